@@ -6,7 +6,7 @@
   proxy     redis-benchmark through the proxy, against Twemproxy in front of the same leader
   handover  the longest write to a slot during each of its moves
   move      the p99 latency of writes during a slot move, relative to none
-  backup    the same during a backup
+  backup    the same during full backups, to the same disk or to --backup-dir
 
 --only takes a comma-separated list of these. Peers that are not on the PATH are left out. A ratio is
 the median over --rounds interleaved rounds, followed by the lowest and the highest.
@@ -19,6 +19,7 @@ import shutil
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 
 HERE = os.path.dirname(os.path.abspath(__file__))
@@ -102,7 +103,8 @@ def proxy(run):
     leader = wait_for(lambda: next(filter(is_leader, nodes), None), "a leader")
     with open(run.path("nutcracker.yml"), "w") as file:
         file.write(f"pool:\n  listen: 127.0.0.1:{ports['nutcracker']}\n  redis: true\n  servers:\n   - {address(leader)}:1\n")
-    start_peer(run, ports["nutcracker"], "nutcracker", "-c", file.name, "-a", "127.0.0.1", "-s", harness.free_port())
+    start_peer(run, ports["nutcracker"], "nutcracker", "-c", file.name, "-o", run.path("nutcracker.log"),
+               "-a", "127.0.0.1", "-s", harness.free_port())
     return benchmark(run, ports, ["set", "get"])
 
 
@@ -153,7 +155,8 @@ def move(run):
 def backup(run):
     server = run.serve("node")
     fill(server, range(200_000))
-    target = run.path("backups")
+    target = tempfile.mkdtemp(dir=run.parsed.backup_dir or run.directory)
+    run.peers.callback(shutil.rmtree, target, ignore_errors=True)
 
     def take_full_backup(_):
         shutil.rmtree(target, ignore_errors=True)
@@ -174,4 +177,5 @@ def work(parsed, directory):
 
 
 if __name__ == "__main__":
-    harness.main(work, harness.arguments(__doc__, only="commands,jobs,proxy,handover,move,backup", rounds=5))
+    harness.main(work, harness.arguments(__doc__, only="commands,jobs,proxy,handover,move,backup", rounds=5,
+                                         backup_dir=""))

@@ -477,6 +477,16 @@ impl Node {
             let reason = format!("a node is limited to {NODE_REPLICAS_MAX} open groups");
             return Err(Error::InvalidInput(reason));
         }
+        // A witness that the others count as a copy would hide that the data has one copy less.
+        let own = self.inner.nodes.own();
+        let is_witness = self.map().and_then(|map| Some(map.nodes.get(&own.id)?.is_witness));
+        if is_witness.is_some_and(|is_witness| is_witness != own.is_witness) {
+            return Err(Error::InvalidInput(format!(
+                "the settings of node {} and the cluster map disagree on whether it is a witness; \
+                 correct the settings, or remove the node and add it again",
+                own.id
+            )));
+        }
         let replica_options = options.replica_options()?;
         let has_commands = machine.is_some();
         let mut machine = machine.unwrap_or_else(|| Box::new(NoCommands));

@@ -90,6 +90,9 @@ pub(crate) fn write_reply(value: &Value, reply: &mut Reply<'_>) -> Result<()> {
 }
 
 fn write_value(value: &Value, reply: &mut Reply<'_>, depth: usize) -> Result<()> {
+    if !matches!(value, Value::String(_)) {
+        reply.charge(0);
+    }
     match value {
         Value::String(text) => reply.bulk(&text.as_bytes()),
         Value::Integer(number) => reply.integer(*number),
@@ -106,8 +109,10 @@ fn write_value(value: &Value, reply: &mut Reply<'_>, depth: usize) -> Result<()>
 fn write_table(table: &Table, reply: &mut Reply<'_>, depth: usize) -> Result<()> {
     let one_line = |text: mlua::LuaString| text.to_string_lossy().replace(['\r', '\n'], " ");
     if let Value::String(text) = table.raw_get("err")? {
+        reply.charge(text.as_bytes().len());
         reply.error(one_line(text).trim_start_matches('-'));
     } else if let Value::String(text) = table.raw_get("ok")? {
+        reply.charge(text.as_bytes().len());
         reply.simple(&one_line(text));
     } else if let Some(number) = crate::libraries::number(&table.raw_get("double")?) {
         reply.double(number);

@@ -11,7 +11,15 @@ local UNPACK_MAX = 7999
 -- Lua 5.1 matches patterns by unbounded recursion in C, one level for each item of the pattern.
 local PATTERN_LEN_MAX = 2000
 
+-- A table within the memory limit has fewer elements. A sparse one can still report such a length.
+local LIST_LEN_MAX = 2 ^ 24
+
 local proxies = {}
+
+-- Lua 5.1 casts positions to a C int, so larger ones would wrap around after they were checked.
+local function is_int(number)
+    return number > -2 ^ 31 and number < 2 ^ 31
+end
 
 local function reject_write()
     error("Attempt to modify a readonly table", 2)
@@ -50,7 +58,7 @@ end
 
 local function checked_unpack(list, first, last)
     first, last = tonumber(first or 1), tonumber(last or #list)
-    if not (first > -2 ^ 31 and last < 2 ^ 31 and last - first < UNPACK_MAX) then
+    if not (is_int(first) and is_int(last) and last - first < UNPACK_MAX) then
         error("too many results to unpack", 2)
     end
     -- The arguments share the stack with the results, so passing fewer leaves room for all of them.
@@ -78,16 +86,21 @@ end
 string.dump, string.gfind = nil, nil
 getmetatable("").__metatable = false
 
-local insert = table.insert
-table.insert = function(list, ...)
-    if proxies[list] then
-        error("Attempt to modify a readonly table", 2)
+-- Lua moves every element after the position in one C loop, even if they are all nil.
+for name, arguments_with_position in pairs({ insert = 2, remove = 1 }) do
+    local original = table[name]
+    table[name] = function(list, ...)
+        if proxies[list] then
+            error("Attempt to modify a readonly table", 2)
+        end
+        if select("#", ...) >= arguments_with_position and type(list) == "table" then
+            local position = tonumber((...)) or 0
+            if not is_int(position) or position < 0 and name == "insert" or #list > LIST_LEN_MAX then
+                error("bad argument #2 to '" .. name .. "' (position out of bounds)", 2)
+            end
+        end
+        return original(list, ...)
     end
-    -- Lua moves every element after the position in one C loop, even if they are all nil.
-    if select("#", ...) > 1 and not ((tonumber((...)) or 0) >= 0) then
-        error("bad argument #2 to 'insert' (position out of bounds)", 2)
-    end
-    return insert(list, ...)
 end
 
 -- Native functions with many arguments or results take and return them as one table.

@@ -124,6 +124,9 @@ fn scripts_cannot_leave_the_sandbox() {
         ("return loadstring", "nonexistent global variable 'loadstring'"),
         ("return os", "nonexistent global variable 'os'"),
         ("return unpack({}, 0, 2147483647)", "too many results"),
+        ("return unpack({1, 2, 3}, 2^31, 2^31 - 1)", "too many results"),
+        ("return unpack({}, 0, -2^31 - 1)", "too many results"),
+        ("table.insert({}, 2^31, 1)", "position out of bounds"),
         ("return ('a'):rep(1e6):match(('a?'):rep(1e6))", "pattern too complex"),
         ("local function f() return f() + 1 end f()", "stack overflow"),
         ("local t = {} t[1] = t return cjson.encode(t)", "excessive nesting"),
@@ -149,6 +152,12 @@ fn scripts_over_a_limit_are_aborted_and_the_interpreter_stays_usable() {
         ("local s = 'x' while true do s = s .. s end", "memory limit"),
         ("pcall(function() local s = 'x' while true do s = s .. s end end)", "memory limit"),
         ("local t = ('x'):rep(1e6) for i = 1, 60 do t = {t, t} end return t", "too large"),
+        // The strings use most of the limit quickly, and the tables must exceed it.
+        (
+            "local s, r, t = ('x'):rep(2^20), {}, {ok = 'x'} for i = 1, 47 do r[i] = s end \
+             for i = 1, 60 do t = {t, t} end r[48] = t return r",
+            "too large",
+        ),
         ("redis.call('KILL') while true do end", "SCRIPT KILL"),
         ("pcall(redis.pcall, 'ABORT') return 1", "aborted by the host"),
     ] {

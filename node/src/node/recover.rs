@@ -2,17 +2,42 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use strandline_replication::cluster::{ClusterMap, NodeReport, RecoveryPlan, Survivor};
 use strandline_replication::group::{NodeId, Refusal};
 use tokio::sync::oneshot;
 
 use super::{Inner, Node, service};
-use crate::{Error, Result};
+use crate::{Error, GroupId, RequestError, Result};
+
+/// How long a node that is starting delays its report until its replicas are open.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Returns a group whose files the node has, but whose replica is not running. Reporting without it
+/// would make a recovery discard that copy.
+fn unopened_group(node: &Node) -> Option<GroupId> {
+    let is_hosted = |id: GroupId| node.map().is_none_or(|map| map.hosts(id, node.id()));
+    let status = |id: GroupId| node.hosted(id)?.status().cluster;
+    let mut stored = GroupId::stored_in(node.dir()).unwrap_or_default().into_iter();
+    stored.find(|id| is_hosted(*id) && status(*id).is_none_or(|status| status.has_stopped))
+}
 
 /// Answers a request to [`service::RECOVERY`].
 pub(super) async fn serve(node: Weak<Inner>) -> std::result::Result<Vec<u8>, String> {
     let node = Node::upgrade(&node).ok_or_else(|| Refusal::Closed.to_string())?;
+    let deadline = Instant::now() + OPEN_TIMEOUT;
+    while let Some(id) = unopened_group(&node) {
+        if Instant::now() > deadline {
+            return Err(format!(
+                "node {} has files of group {id} that it cannot use at present, and they may hold \
+                 the newest writes; wait, or stop that node and name it as lost",
+                node.id()
+            ));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
     let groups = node.groups();
     let replicas = groups.iter().filter_map(|(id, group)| {
         let status = group.status().cluster.filter(|status| !status.has_stopped)?;
@@ -32,7 +57,8 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`Refusal::NotReady`] if this node has no cluster map, or an older one than another node.
+    /// [`Refusal::NotReady`] if this node has no cluster map, or an older one than another node,
+    /// or if a running node has a replica that it cannot open.
     pub async fn plan_recovery(&self) -> Result<RecoveryPlan> {
         Ok(self.survey().await?.1)
     }
@@ -101,6 +127,9 @@ impl Node {
         let mut reports = BTreeMap::new();
         for (peer, answer) in Vec::from_iter(map.nodes.keys().map(ask)) {
             let bytes = answer.await.map_err(|_| Refusal::Closed)?;
+            if let Err(RequestError::Failed(reason)) = &bytes {
+                return Err(not_ready(reason));
+            }
             let report = bytes.ok().and_then(|bytes| postcard::from_bytes(&bytes).ok());
             reports.extend(report.map(|report: NodeReport| (peer, report)));
         }

@@ -32,8 +32,12 @@ const COMMAND_AT: usize = 5;
 /// The number of bits of a session id below the id of its group.
 const SESSION_INDEX_BITS: u32 = 44;
 
+/// A numbered request must be an entry of its own. Its cached reply is outside the entry's budget,
+/// and is neither rolled back with a transaction nor visible to a script.
+const FLAGS: &[&str] = &["write", "denyoom", "noscript"];
+
 pub(super) const COMMANDS: &[Command] = commands! {
-    "strandline" -3 WRITE NUMBERED_KEYS "generic" checked(56, check, apply);
+    "strandline" -3 FLAGS NUMBERED_KEYS "generic" checked(56, check, apply);
 };
 
 /// Returns the command that a valid `STRANDLINE SESSION DO` encloses, with its arguments.

@@ -75,6 +75,11 @@ impl<'a> Reply<'a> {
         Ok(())
     }
 
+    /// Counts a value of `len` bytes toward the limit. Only bulk strings count by themselves.
+    pub fn charge(&mut self, len: usize) {
+        self.admit(len);
+    }
+
     /// Returns the current position.
     pub fn mark(&self) -> Mark {
         Mark { len: self.out.len(), data_len: self.data_len }

@@ -76,7 +76,7 @@ impl Connection {
             Verdict::Admit => None,
             Verdict::Delay(delay) => Some(Step::Delay(delay)),
             // Replies keep the order of the requests.
-            Verdict::Reject(_) if !self.batch.ends.is_empty() => Some(Step::CommitFirst),
+            Verdict::Reject(_) if self.is_collecting() => Some(Step::CommitFirst),
             Verdict::Reject(text) => {
                 self.gate.count_rejection();
                 self.server.stats.commands[place].rejected.fetch_add(1, Ordering::Relaxed);

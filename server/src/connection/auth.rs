@@ -11,7 +11,7 @@
 //! `requirepass` adds a password to `default`, unless `ACL SETUSER` has set that user's passwords.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use strandline_node::clock;
@@ -38,6 +38,8 @@ pub struct Users {
     version: Arc<AtomicU64>,
     /// The version at which the connections of deleted users were last closed.
     swept_version: AtomicU64,
+    /// Whether this is a cluster node that may not have received the replicated users yet.
+    is_catching_up: AtomicBool,
     log: Mutex<VecDeque<Denial>>,
 }
 
@@ -75,7 +77,13 @@ impl Users {
         // Version 0 is reserved for a connection that has not looked up its user yet.
         version.fetch_add(1, Ordering::Release);
         let local = Mutex::new(Local { machine, ..Local::default() });
-        Self { local, version, swept_version: AtomicU64::new(0), log: Mutex::default() }
+        Self {
+            local,
+            version,
+            swept_version: AtomicU64::new(0),
+            is_catching_up: AtomicBool::new(false),
+            log: Mutex::default(),
+        }
     }
 
     /// Returns the table for a state machine that will be passed to [`read_from`](Self::read_from).
@@ -86,6 +94,11 @@ impl Users {
     /// Takes the replicated users from this state machine from now on.
     pub(crate) fn read_from(&self, machine: Arc<Shared>) {
         self.change_local(|local| local.machine = Some(machine));
+    }
+
+    /// Records whether the replicated users may be missing or out of date since the node started.
+    pub(crate) fn set_catching_up(&self, is_catching_up: bool) {
+        self.change_local(|_| self.is_catching_up.store(is_catching_up, Ordering::Release));
     }
 
     /// Returns the users that `ACL SETUSER` has created.
@@ -308,6 +321,9 @@ pub struct Login {
     user: Option<Arc<User>>,
     /// The version of [`Users`] at which `user` was looked up.
     version: u64,
+    /// Whether the login outlasts a change of passwords. One that was accepted before the node had
+    /// caught up does not, because the node may not have known of any password.
+    is_verified: bool,
 }
 
 impl Login {
@@ -348,6 +364,11 @@ impl Login {
         denied.into()
     }
 
+    /// Keeps the login when passwords change, because this connection is about to change them.
+    pub(super) fn mark_verified(&mut self) {
+        self.is_verified = true;
+    }
+
     /// Picks up changes to the users. A connection whose user was deleted is closed, and one that
     /// has not authenticated becomes `default` if that needs no password.
     pub(super) fn refresh(&mut self, users: &Users, client: &Client) {
@@ -355,9 +376,12 @@ impl Login {
         if std::mem::replace(&mut self.version, version) == version {
             return;
         }
+        let was_verified = self.is_verified;
+        self.is_verified |= !users.is_catching_up.load(Ordering::Acquire);
+        let is_valid = |old: &User, new: &User| was_verified || old.passwords() == new.passwords();
         let user = match &self.user {
             None => users.anonymous(),
-            Some(user) => users.current(user).or_else(|| {
+            Some(user) => users.current(user).filter(|new| is_valid(user, new)).or_else(|| {
                 client.kill();
                 None
             }),

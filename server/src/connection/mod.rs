@@ -46,6 +46,7 @@ use crate::routing::Route;
 use crate::routing::forming::Challenge;
 use crate::routing::proxy::Proxy;
 use crate::runtime::server::Server;
+use crate::scripting;
 use io::yield_to_others;
 use proposal::ProposalBatch;
 use strandline_node::clock::{self, Randomness};
@@ -153,6 +154,8 @@ pub struct Connection {
     /// Unsent replies.
     output: Vec<u8>,
     batch: ProposalBatch,
+    /// The pipelined scripts that have not run yet. Either this or `batch` is empty.
+    scripts: Vec<Arc<scripting::Request>>,
     /// The log position of the last acknowledged write in each group.
     last_writes: BTreeMap<GroupId, LogId>,
     /// The number of the last write batch.
@@ -202,6 +205,7 @@ impl Connection {
             has_more: false,
             output: Vec::new(),
             batch: ProposalBatch::default(),
+            scripts: Vec::new(),
             last_writes: BTreeMap::new(),
             batch_number: 0,
             readable: None,
@@ -318,6 +322,11 @@ impl Connection {
                     stays_open = self.block(&table::COMMANDS[place], request).await;
                 }
                 Step::DoneThenCommit => self.commit_batch().await,
+                Step::Next { next: Next::Script(args), is_muted: false }
+                    if !args.args().is(0, "script") =>
+                {
+                    self.collect_script(args).await;
+                }
                 Step::Next { next, is_muted } => {
                     if !matches!(next, Next::Exec | Next::Script(_) | Next::Refresh) {
                         self.gate.skip_timing();
@@ -355,6 +364,11 @@ impl Connection {
         self.now_ms = self.state.route.now_ms();
     }
 
+    /// Returns whether earlier writes or scripts wait for a batch, so that no reply may be sent yet.
+    fn is_collecting(&self) -> bool {
+        !self.batch.ends.is_empty() || !self.scripts.is_empty()
+    }
+
     /// Executes the request just parsed, or adds it to the write batch.
     fn step(&mut self) -> Step {
         if self.state.proxy.is_some()
@@ -363,7 +377,7 @@ impl Connection {
             return step;
         }
         let args = self.parser.args(&self.input[self.taken..]);
-        let is_collecting = !self.batch.ends.is_empty();
+        let is_collecting = self.is_collecting();
         let Some(place) = table::index_of(args.at(0)) else {
             if is_collecting {
                 return Step::CommitFirst;
@@ -378,7 +392,11 @@ impl Connection {
             return self.refuse(&text);
         };
         let command = &table::COMMANDS[place];
-        if is_collecting && !command.is_write() {
+        let joins_batch = match self.scripts.is_empty() {
+            true => command.is_write(),
+            false => command.is_scripting() && command.name != "script",
+        };
+        if is_collecting && !joins_batch {
             return Step::CommitFirst;
         }
         if let Err(refusal) = admission::admit(command, args, &self.state) {

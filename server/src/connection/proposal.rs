@@ -104,6 +104,10 @@ impl Connection {
         if self.state.proxy.is_some() {
             self.forward_batch().await;
         }
+        if !self.scripts.is_empty() {
+            // The future is large, and most connections never need it.
+            Box::pin(self.run_collected_scripts()).await;
+        }
         if self.batch.ends.is_empty() {
             return;
         }

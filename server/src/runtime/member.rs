@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use strandline_node::{Group, GroupId, Hosted, Node};
+use strandline_node::{Group, GroupId, Hosted, Node, NodeId};
 use strandline_redis::state::machine::{RedisMachine, Shared};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange};
 use strandline_wal::disk::{Disk, RealDisk};
@@ -17,6 +17,9 @@ use crate::routing::relay;
 
 /// The interval at which the users in the map are compared with those in the first group.
 const USERS_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The interval at which a starting node checks whether it has the current users.
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Makes `server` a member of the cluster of `node`, and starts everything that needs the node. This
 /// happens at start-up, or later after `CLUSTER MEET`.
@@ -41,6 +44,8 @@ pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     let weak = Arc::downgrade(server);
     node.host_groups(options, move |id, map| host(&weak, &disk, id, map))?;
     node.map().inspect(|map| take_users(server, &node, map));
+    server.users.set_catching_up(true);
+    node.spawn(await_users(Arc::downgrade(server), node.clone()));
     node.spawn(follow_map(Arc::downgrade(server), node.clone()));
     relay::listen(server, &node);
     crate::sentinel::attach(server, &node);
@@ -48,6 +53,24 @@ pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     crate::routing::moves::start(server, &node);
     super::planner::start(server)?;
     Ok(())
+}
+
+/// Tells the server's users when they are current for the first time.
+async fn await_users(server: Weak<Server>, node: Node) {
+    loop {
+        tokio::time::sleep(CATCH_UP_INTERVAL).await;
+        let Some(server) = server.upgrade() else { return };
+        let Some(map) = node.map() else { continue };
+        take_users(&server, &node, &map);
+        if stores_users(&server, &map, node.id()) {
+            let Some(group) = node.hosted(GroupId::FIRST) else { continue };
+            let confirmed = tokio::time::timeout(USERS_INTERVAL, group.confirm_read()).await;
+            if !matches!(confirmed, Ok(Ok(()))) {
+                continue;
+            }
+        }
+        return server.users.set_catching_up(false);
+    }
 }
 
 /// Keeps the server's users and hints in step with the map.
@@ -69,16 +92,23 @@ async fn follow_map(server: Weak<Server>, node: Node) {
     }
 }
 
-/// A sharded cluster keeps its users in the map. An unsharded one keeps them in its first group, and
-/// has a copy in the map for the nodes that lack that group.
-pub(crate) fn take_users(server: &Server, node: &Node, map: &ClusterMap) {
-    let has_group = !server.is_sharded(DEFAULT_DATABASE) && map.hosts(GroupId::FIRST, node.id());
-    server.users.follow_map(map.version, (!has_group).then_some(&map.users));
+/// Returns whether a node has the users in its replica of the first group. A sharded cluster keeps
+/// them in the map instead. An unsharded one has a copy there for witnesses and proxies.
+fn stores_users(server: &Server, map: &ClusterMap, node: NodeId) -> bool {
+    !server.is_sharded(DEFAULT_DATABASE)
+        && map.hosts(GroupId::FIRST, node)
+        && map.nodes.get(&node).is_some_and(|entry| !entry.is_witness)
 }
 
-/// Returns the change that updates that copy, if this node leads the first group.
+/// Makes the server use the users in `map`, unless it stores them itself.
+pub(crate) fn take_users(server: &Server, node: &Node, map: &ClusterMap) {
+    let is_stored = stores_users(server, map, node.id());
+    server.users.follow_map(map.version, (!is_stored).then_some(&map.users));
+}
+
+/// Returns the change that updates the copy in the map, if this node leads the first group.
 fn users_for_map(server: &Server, map: &ClusterMap) -> Option<MapChange> {
-    let is_needed = map.nodes.keys().any(|node| !map.hosts(GroupId::FIRST, *node));
+    let is_needed = map.nodes.keys().any(|node| !stores_users(server, map, *node));
     let store =
         server.main_store().filter(|_| is_needed && !server.is_sharded(DEFAULT_DATABASE))?;
     // A new leader may not have applied the latest changes yet.
@@ -86,7 +116,7 @@ fn users_for_map(server: &Server, map: &ClusterMap) -> Option<MapChange> {
     let is_current = status.last_term == status.term && status.applied >= status.committed;
     let mut after = Vec::new();
     store.redis().users.table().encode(&mut after);
-    (store.is_leader() && is_current && after != map.users)
+    (store.is_leader() && store.has_data() && is_current && after != map.users)
         .then(|| MapChange::SetUsers { before: map.users.clone(), after })
 }
 

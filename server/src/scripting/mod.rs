@@ -81,10 +81,9 @@ impl Scripts {
     }
 }
 
-/// Refuses the request, because this server is built without Lua.
+/// Refuses the first request, because this server is built without Lua.
 #[cfg(not(feature = "lua"))]
-pub async fn run(_: &Arc<crate::runtime::server::Server>, _: Request) -> Response {
-    Response::error(
-        "ERR scripts are not available: this server was built without the feature 'lua'",
-    )
+pub async fn run(_: &Arc<crate::runtime::server::Server>, _: &[Arc<Request>]) -> Vec<Response> {
+    let text = "ERR scripts are not available: this server was built without the feature 'lua'";
+    vec![Response::error(text)]
 }

@@ -5,7 +5,7 @@
 //! can therefore not be starved, whichever keys it uses.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::ThreadId;
 
@@ -94,25 +94,44 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[derive(Debug)]
 struct Job {
-    request: Request,
-    response: oneshot::Sender<Response>,
+    request: Arc<Request>,
+    /// The bytes of replies so far to the requests that were submitted with this one.
+    replied_len: Arc<AtomicUsize>,
+    /// Receives `None` if the request has not run, because those replies are too large.
+    response: oneshot::Sender<Option<Response>>,
 }
 
-/// Executes a request, and returns its reply once its writes are committed.
-pub async fn run(server: &Arc<Server>, request: Request) -> Response {
-    let args = request.commands[0].1.args();
+/// Executes requests of one store in order, and returns their replies once their writes are
+/// committed. If the replies grow large, it stops early, but not before the first.
+pub async fn run(server: &Arc<Server>, requests: &[Arc<Request>]) -> Vec<Response> {
+    let args = requests[0].commands[0].1.args();
     // `SCRIPT KILL` must not queue behind the script that it is meant to stop.
-    if !request.is_transaction && args.is(0, "script") && !args.is(1, "load") {
-        return manage_cache(server, None, &request);
+    if !requests[0].is_transaction && args.is(0, "script") && !args.is(1, "load") {
+        return vec![manage_cache(server, None, &requests[0])];
     }
-    let group = request.store.as_ref().map(|store| store.id());
+    let group = requests[0].store.as_ref().map(|store| store.id());
     let start = || start(Arc::downgrade(server));
     let queue = lock(&server.scripts.queues).entry(group).or_insert_with(start).clone();
-    let (response, receiver) = oneshot::channel();
-    if queue.send(Job { request, response }).await.is_err() {
-        return Response::error("ERR the script thread has stopped; see the server's log");
+    // Reserving all places first makes it likely that the thread sees the requests together.
+    let Ok(places) = queue.reserve_many(requests.len().min(BATCH_MAX)).await else {
+        return vec![Response::error("ERR the script thread has stopped; see the server's log")];
+    };
+    let replied_len = Arc::<AtomicUsize>::default();
+    let submit = |(place, request): (mpsc::Permit<'_, Job>, &Arc<Request>)| {
+        let (response, receiver) = oneshot::channel();
+        place.send(Job { request: request.clone(), replied_len: replied_len.clone(), response });
+        receiver
+    };
+    let receivers: Vec<_> = places.zip(requests).map(submit).collect();
+    let mut responses = Vec::new();
+    for receiver in receivers {
+        match receiver.await {
+            Ok(Some(response)) => responses.push(response),
+            Ok(None) => break,
+            Err(_) => responses.push(Response::error(UNKNOWN)),
+        }
     }
-    receiver.await.unwrap_or_else(|_| Response::error(UNKNOWN))
+    responses
 }
 
 fn start(server: Weak<Server>) -> mpsc::Sender<Job> {
@@ -141,6 +160,15 @@ fn serve(
         jobs.push_front(job);
         jobs.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(BATCH_MAX - jobs.len()));
 
+        let is_deferred =
+            |job: &Job| job.replied_len.load(Ordering::Relaxed) >= BATCH_REPLY_LEN_MAX;
+        let deferred: VecDeque<Job>;
+        (deferred, jobs) = jobs.into_iter().partition(is_deferred);
+        deferred.into_iter().for_each(|job| drop(job.response.send(None)));
+        if jobs.is_empty() {
+            continue;
+        }
+
         // A transaction with watched keys runs alone, so that their guards affect nothing else.
         let store = jobs[0].request.store.clone();
         let can_share = |job: &&Job| {
@@ -159,8 +187,9 @@ fn serve(
         let responses =
             responses.unwrap_or_else(|text| taken.iter().map(|_| Response::error(&text)).collect());
         for (job, response) in jobs.drain(..responses.len()).zip(responses) {
+            job.replied_len.fetch_add(response.reply.len(), Ordering::Relaxed);
             // The client may have disconnected.
-            let _ = job.response.send(response);
+            let _ = job.response.send(Some(response));
         }
         jobs.retain(|job| !job.response.is_closed());
     }
@@ -216,7 +245,7 @@ impl Batch<'_> {
     /// Returns the responses to the first jobs. The others must be passed again. There is at least one
     /// response, unless a client has given up and its job must be removed first.
     async fn commit(&mut self, jobs: &[&Job]) -> Result<Vec<Response>, String> {
-        let requests = &jobs.iter().map(|job| &job.request).collect::<Vec<_>>();
+        let requests = &jobs.iter().map(|job| &*job.request).collect::<Vec<_>>();
         let watches = requests[0].watches.as_ref();
         let mut hold = None;
         for _ in 0..ATTEMPTS_MAX {

@@ -59,10 +59,11 @@ struct View {
 }
 
 impl View {
-    /// Returns `None` on a standalone server, and until the cluster has formed.
+    /// Returns `None` on a standalone server, until the cluster has formed, and on a removed node.
     fn of(server: &Server) -> Option<Self> {
         let node = server.node()?;
         let (map, liveness) = (node.map()?, node.liveness());
+        map.nodes.get(&node.id())?;
         let unsharded = map.groups.iter().filter(|(_, plan)| {
             map.databases.get(&plan.database).is_some_and(|database| !database.is_sharded)
         });

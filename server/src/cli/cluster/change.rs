@@ -90,7 +90,11 @@ pub(super) fn add(args: &AddArgs) -> Result<bool> {
         false if outline.is_sharded() => {
             (&words[..2], format!("node {id} has joined, and the data is balanced"))
         }
-        false => return change(&args.target, timeout, id, &hint, step),
+        false => {
+            // The members do not show a pending removal or the addresses in the map.
+            let request = vec!["ADD".into(), node.to_string()];
+            return change(&args.target, timeout, id, &hint, Some(request), step);
+        }
     };
     rebalance::run(&args.target, &outline, &Change { id, request, done, hint: &hint, timeout })
 }
@@ -137,15 +141,16 @@ pub(super) fn remove(args: &RemoveArgs) -> Result<bool> {
         }
         Step::Done(done.clone())
     };
-    change(&args.target, Duration::from_secs(args.seconds.unwrap_or(60)), args.id, hint, step)
+    change(&args.target, Duration::from_secs(args.seconds.unwrap_or(60)), args.id, hint, None, step)
 }
 
-/// Takes steps until the change is complete. Returns false on timeout.
+/// Sends `request` until it succeeds, and then takes steps until the change is complete. Returns false on timeout.
 fn change(
     target: &Target,
     time_max: Duration,
     id: u64,
     hint: &str,
+    mut request: Option<Vec<String>>,
     step: impl Fn(&[Member]) -> Step,
 ) -> Result<bool> {
     let began = Instant::now();
@@ -159,7 +164,14 @@ fn change(
     nodes.extend(others.filter(|address| !address.is_empty() && *address != target.node));
     let mut target = target.clone();
     while began.elapsed() < time_max {
-        let attempted = attempt(&target, &step);
+        let attempted = match request.as_deref().map(|words| ask(&target, words)) {
+            Some(Ok(Some(reason))) => Ok(ControlFlow::Continue(reason)),
+            Some(Err(error)) => Err(error),
+            Some(Ok(None)) | None => {
+                request = None;
+                attempt(&target, &step)
+            }
+        };
         let is_lost = match &attempted {
             Err(Error::Connection { .. }) => true,
             Ok(ControlFlow::Continue(text)) => text == NO_LEADER,

@@ -29,7 +29,7 @@ impl Connection {
         let Some(place) = place else { return proxy.has_batch().then_some(Step::CommitFirst) };
         let command = &table::COMMANDS[place];
         let runs_alone = proxy.runs_alone(command, args);
-        if !self.batch.ends.is_empty() || runs_alone && proxy.has_batch() {
+        if self.is_collecting() || runs_alone && proxy.has_batch() {
             return Some(Step::CommitFirst);
         }
         self.client.last_command.store(place + 1, Ordering::Relaxed);

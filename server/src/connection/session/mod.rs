@@ -6,22 +6,20 @@ mod blocking;
 mod forwarding;
 pub(crate) mod pubsub;
 mod routed;
+mod scripts;
 pub(crate) mod transaction;
 
 use strandline_engine::View;
 use strandline_redis::commands::{Handler, table};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
-use strandline_redis::session::{OwnedArgs, Subscriber, Topic, Transaction};
-use strandline_redis::slots::Closed;
+use strandline_redis::session::{Subscriber, Topic};
 use strandline_redis::state::reader::{Reader, Source};
 
 use super::client::Client;
 use super::{Connection, Context};
-use crate::routing::Need;
 use crate::runtime::server::Server;
 use crate::runtime::store::Store;
-use crate::scripting;
 
 /// The transaction and the subscriptions of one connection.
 #[derive(Debug, Default)]
@@ -98,52 +96,6 @@ pub(crate) fn with_view<T>(store: &Store, mut action: impl FnMut(&View) -> T) ->
 }
 
 impl Connection {
-    /// Has the script thread execute one scripting command, or a transaction with the given `guards`,
-    /// and returns the reply.
-    pub(super) async fn run_scripts(
-        &mut self,
-        commands: Vec<(usize, OwnedArgs)>,
-        guards: Option<Transaction>,
-    ) -> Vec<u8> {
-        let request = scripting::Request {
-            store: self.state.route.get().cloned(),
-            commands,
-            is_transaction: guards.is_some(),
-            watches: guards.filter(|guards| guards.size() > 0),
-            protocol: self.state.protocol,
-            user: self.state.login.user().cloned(),
-        };
-        // A client that has timed out may send the script again, so the first copy must not run
-        // much later. One that has only closed its own end still gets the usual time.
-        let abandoned = async {
-            loop {
-                tokio::time::sleep(self.server.write_timeout()).await;
-                if self.has_closed().await {
-                    return scripting::Response::error(super::proposal::UNKNOWN);
-                }
-            }
-        };
-        let response = tokio::select! {
-            biased;
-            response = scripting::run(&self.server, request) => response,
-            response = abandoned => response,
-        };
-        self.note_write(response.last_write);
-        match Closed::parse(&response.reply).filter(|closed| !closed.is_sealed) {
-            // A redirection could loop, because the script need not have declared this key.
-            Some(Closed { slot, .. }) if self.state.route.is_sharded() => {
-                let text = match self.state.route.covers(slot, Need::Replica) {
-                    true => Closed { slot, is_sealed: true }.to_string(),
-                    false => {
-                        "ERR Script attempted to access a non local key in a cluster node".into()
-                    }
-                };
-                self.encode_reply(|reply| reply.error(&text))
-            }
-            _ => response.reply,
-        }
-    }
-
     /// Executes read commands, each with its database, against one view. Returns their concatenated
     /// replies, after the header of an array if `is_array`.
     fn read_together(&mut self, commands: &[(usize, Args<'_>)], is_array: bool) -> Vec<u8> {

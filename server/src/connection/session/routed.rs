@@ -51,7 +51,7 @@ impl Connection {
     pub(in crate::connection) fn route_request(&mut self, place: usize) -> Option<Step> {
         let command = &table::COMMANDS[place];
         let args = self.parser.args(&self.input[self.taken..]);
-        let is_collecting = !self.batch.ends.is_empty();
+        let is_collecting = self.is_collecting();
         let (route, in_transaction) = (&self.state.route, self.state.session.in_transaction());
         let is_wide = route.is_sharded() && (spans_slots(command) || command.name == "publish");
         let complete = match is_wide && spans_slots(command) {
@@ -229,6 +229,7 @@ impl Connection {
 
     /// Changes the replicated users with an entry of `ACL`, and appends the reply.
     pub(in crate::connection) async fn change_users(&mut self, opcode: u16, arguments: &[String]) {
+        self.state.login.mark_verified();
         if self.server.is_sharded(DEFAULT_DATABASE) {
             let args = OwnedArgs::new(
                 [""].into_iter().chain(arguments.iter().map(|it| &it[..])).map(str::as_bytes),

@@ -228,11 +228,11 @@ pub(crate) fn unwatch(
 }
 
 /// Returns whether a command cannot be part of a transaction, because it changes the format of the
-/// replies, the permissions of the other commands, or the role of the node.
+/// replies, the permissions of the other commands or the role of the node, or cannot be rolled back.
 fn is_forbidden(command: &Command, args: Args<'_>) -> bool {
     match command.name {
         "auth" | "hello" | "monitor" | "save" | "shutdown" => true,
-        "inslot" | "sentinel" => true,
+        "inslot" | "sentinel" | "strandline" => true,
         "replicaof" | "slaveof" | "follow" | "failover" | "member" | "status" => true,
         "handshake" => true,
         "client" => args.is(1, "reply"),

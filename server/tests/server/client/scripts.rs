@@ -40,6 +40,46 @@ fn scripts_are_cached_and_their_writes_survive_a_crash() {
 }
 
 #[test]
+fn a_numbered_request_is_refused_in_a_script_and_in_a_transaction() {
+    let node = Process::start(&[]);
+    let mut client = node.client();
+    let session = client.ask("strandline session open");
+    let script = "return redis.call('strandline', 'session', 'do', ARGV[1], 1, 'incr', 'n')";
+    assert!(client.ask(&format!("eval \"{script}\" 0 {session}")).contains("not allowed"));
+    let request = format!("strandline session do {session} 1 incr n");
+    check(
+        &mut client,
+        &[("multi", "OK"), (&request, "-ERR"), ("exec", "-EXECABORT"), (&request, "1")],
+    );
+}
+
+#[test]
+fn pipelined_scripts_keep_their_order_among_other_commands() {
+    let node = Process::start(&[]);
+    let mut client = node.client();
+    let counting = |number: usize| match number % 50 {
+        48 => "incr n",
+        _ => r#"eval "return redis.call('incr', 'n')" 0"#,
+    };
+    // The large replies make the script thread hand the later scripts back.
+    let large = r#"eval "return ('x'):rep(5e6)" 0"#;
+    let others = [("eval error() 0", "-ERR"), ("eval", "-ERR wrong"), (large, "xx"), (large, "xx")];
+    let mut exchanges = Vec::new();
+    for number in 1..=200 {
+        exchanges.push((counting(number), number.to_string()));
+        if number % 90 == 0 {
+            exchanges.extend(others.map(|(line, reply)| (line, reply.to_owned())));
+        }
+    }
+    exchanges.push(("get n", "200".into()));
+    client.send(&exchanges.iter().map(|(line, _)| *line).collect::<Vec<_>>().join("\r\n"));
+    for (line, expected) in exchanges {
+        let reply = client.take().unwrap();
+        assert!(reply.starts_with(&expected), "{line}: expected {expected}, got {reply:.80}");
+    }
+}
+
+#[test]
 fn an_aborted_script_writes_nothing() {
     let node = Process::start(&[]);
     let mut client = node.client();

@@ -155,6 +155,13 @@ fn nodes_that_all_moved_use_their_configured_addresses() {
     let leader = cluster.leader();
     assert_eq!(cluster.client(leader).ask("get a"), "1");
     cluster.client(leader).await_answer("set a 2", "OK");
+
+    let settings = std::fs::read_to_string(cluster.settings(2)).unwrap();
+    let (_, node) = settings.split_once("3=").unwrap();
+    let node: String = node.chars().take_while(|end| !"\",'".contains(*end)).collect();
+    let any = format!("127.0.0.1:{}", cluster.ports[leader]);
+    assert!(strandline(&["cluster", "add", &format!("3={node}"), "--node", &any]).status.success());
+    cluster.client(0).await_word("sentinel sentinels mymaster", &cluster.ports[2].to_string());
 }
 
 #[test]
@@ -178,6 +185,7 @@ fn removing_the_leader_changes_the_map_and_its_acceptors() {
     };
     await_answer("status", || run(&["status"]), has_one_acceptor);
     cluster.client(other).await_answer("set a 2", "OK");
+    assert!(!cluster.client(leader).ask("sentinel myid").is_empty());
     let again = cluster.client(other).ask(&format!("member add {}=localhost:1@2", leader + 1));
     assert!(again.contains("was used before"), "{again}");
 }

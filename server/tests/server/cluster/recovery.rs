@@ -91,6 +91,22 @@ fn a_recovery_continues_from_the_survivor_and_fences_the_old_members() {
 }
 
 #[test]
+fn a_replica_that_is_not_open_is_not_taken_for_lost() {
+    let mut cluster = start();
+    (0..3).for_each(|index| cluster.client(index).await_answer("set kept 1", "OK"));
+    // The second group keeps the node running while its first replica cannot be opened.
+    cluster.client(0).await_answer("database create other", "OK");
+    cluster.client(1).await_answer("select other", "OK");
+    let second = cluster.dir.0.join("node-2/groups");
+    await_answer("the second group", || second.join("2/log").exists().then(String::new), |_| true);
+    [1, 2].into_iter().for_each(|index| cluster.kill(index));
+    let lock = fs::File::open(second.join("1/log/LOCK")).unwrap();
+    lock.lock().unwrap();
+    cluster.restart(1);
+    await_plan(&cluster, 0, "node 2 has files of group 1");
+}
+
+#[test]
 fn two_wiped_disks_of_three_need_a_recovery() {
     let mut cluster = start();
     cluster.client(0).await_answer("set kept 1", "OK");

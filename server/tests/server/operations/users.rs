@@ -3,9 +3,9 @@
 use std::fs;
 
 use super::harness::{Server, is_available, run, strandline};
-use crate::cluster::harness::Cluster;
+use crate::cluster::harness::{Cluster, node_list};
 use crate::common::directory::Directory;
-use crate::common::process::Client;
+use crate::common::process::{Client, await_answer};
 
 const CREATE_ALICE: &str = "acl setuser alice on >wonder-land ~app:* +@read +set +acl|whoami";
 
@@ -40,6 +40,26 @@ fn a_user_is_restricted_on_every_node_and_after_a_restart() {
         let closed = client.take().unwrap_err();
         assert_eq!(closed.kind(), std::io::ErrorKind::UnexpectedEof, "idle connections are closed");
     }
+}
+
+#[test]
+fn a_witness_and_a_node_with_a_new_disk_require_the_password_too() {
+    let (ports, list) = node_list(4);
+    let mut cluster = Cluster::launch_nodes((ports, list + "+witness"), &[], |_| "");
+    let mut admin = cluster.client(0);
+    admin.await_answer("acl setuser default >secret", "OK");
+    admin.await_answer("set key 1", "OK");
+    await_answer("the witness", || Some(cluster.client(3).ask("ping")), |it| it.contains("NOAUTH"));
+
+    cluster.kill(2);
+    fs::remove_dir_all(cluster.dir.0.join("node-3")).unwrap();
+    cluster.restart(2);
+    let mut early = cluster.client(2);
+    let ping = || {
+        early.send("ping");
+        Some(early.take().unwrap_or_else(|_| "closed".into()))
+    };
+    await_answer("the early connection", ping, |reply| reply != "PONG");
 }
 
 #[test]
