@@ -339,6 +339,16 @@ mod tests {
     }
 
     #[test]
+    fn replies_are_charged_after_an_earlier_rejection_in_the_round() {
+        let mut gate = gates(1, "app=0/1000").remove(0);
+        gate.begin_round(0, false);
+        gate.count_rejection();
+        assert!(matches!(gate.check(APP, 1, 0), Verdict::Admit));
+        gate.charge_replies(1 << 20);
+        assert!(matches!(gate.check(APP, 1, 0), Verdict::Reject(_)));
+    }
+
+    #[test]
     fn only_a_standing_queue_on_many_connections_is_overload() {
         const DEEP: u64 = 1 << 20;
         assert!(rejections(64, &[(101, 20, DEEP)]) > 0);

@@ -36,6 +36,12 @@ fn initialized_directories_run_only_in_their_own_cluster() {
     let elsewhere =
         refused(&["--dir", &node, "--listen", "127.0.0.1:0", "--node-id", "3", "--cluster", list]);
     assert!(elsewhere.contains("node 3 of cluster 1"), "{elsewhere}");
+
+    // Nor does it open as a witness, which the other nodes would still count as a copy.
+    let as_witness = format!("{other}+witness");
+    let flags = ["--node-id", "3", "--cluster", &as_witness, "--cluster-id", &id];
+    let witness = refused(&[&["--dir", &node, "--listen", "127.0.0.1:0"][..], &flags].concat());
+    assert!(witness.contains("whether it is a witness"), "{witness}");
     cluster.restart(2);
     cluster.client(2).await_answer("get a", "1");
 }
