@@ -132,8 +132,7 @@ fn admit_candidate(core: &Core, from: ReplicaId, request: &Message, output: &mut
         // If this log still has the change, Raft rejects the request as out of date.
         return core.log().term(saved.committed.0) == Some(saved.committed_in.0);
     }
-    // Without the entry's term the candidate could never learn that it is committed.
-    if saved.committed_in == Term(0) || canary::is_on(canary::UNINFORMED_CANDIDATE_GETS_VOTE) {
+    if canary::is_on(canary::UNINFORMED_CANDIDATE_GETS_VOTE) {
         return true;
     }
     // The candidate would drop an answer from before its own term. A pre-vote asks for the next.

@@ -91,7 +91,8 @@ fn select<'a>(archives: &'a [Archive], layout: &Layout, point: &Point) -> Result
     let find = |(group, _): (GroupId, _)| {
         archives.iter().find(|archive| archive.group() == group).ok_or_else(|| {
             Error::NoBackup(format!(
-                "{} has no backup of group {group}; if it is a directory, all nodes must share it",
+                "{} has no backup of group {group}; if the group was new, restore an earlier time \
+                 with --at, and if the target is a directory, all nodes must share it",
                 archives[0].store_url()
             ))
         })

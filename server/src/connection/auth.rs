@@ -364,7 +364,7 @@ impl Login {
         denied.into()
     }
 
-    /// Keeps the login when passwords change, because this connection is about to change them.
+    /// Keeps the login when passwords change, because this connection has changed the users itself.
     pub(super) fn mark_verified(&mut self) {
         self.is_verified = true;
     }
@@ -378,7 +378,9 @@ impl Login {
         }
         let was_verified = self.is_verified;
         self.is_verified |= !users.is_catching_up.load(Ordering::Acquire);
-        let is_valid = |old: &User, new: &User| was_verified || old.passwords() == new.passwords();
+        let is_valid = |old: &User, new: &User| {
+            was_verified || new.is_enabled() && old.passwords() == new.passwords()
+        };
         let user = match &self.user {
             None => users.anonymous(),
             Some(user) => users.current(user).filter(|new| is_valid(user, new)).or_else(|| {

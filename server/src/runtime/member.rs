@@ -55,7 +55,7 @@ pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     Ok(())
 }
 
-/// Tells the server's users when they are current for the first time.
+/// Ends the catch-up once this node has a map and, if it stores the users, has confirmed a read.
 async fn await_users(server: Weak<Server>, node: Node) {
     loop {
         tokio::time::sleep(CATCH_UP_INTERVAL).await;

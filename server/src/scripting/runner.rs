@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::ThreadId;
+use std::time::{Duration, Instant};
 
 use strandline_engine::{EntryHeader, EntryKind};
 use strandline_node::clock::Randomness;
@@ -35,6 +36,9 @@ const BATCH_MAX: usize = 64;
 
 /// A batch ends early when its replies have reached this many bytes.
 const BATCH_REPLY_LEN_MAX: usize = 8 << 20;
+
+/// A batch also ends after this long, so that a second attempt fits into one hold on other writes.
+const BATCH_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// An attempt that holds back other writes fails only if a key expires or the hold ends first.
 const ATTEMPTS_MAX: usize = 8;
@@ -289,7 +293,7 @@ impl Batch<'_> {
         transaction: &mut Transaction,
     ) -> Result<(Vec<Vec<u8>>, bool), String> {
         let (server, store) = (self.server, self.store);
-        let (mut replies, mut len) = (Vec::new(), 0);
+        let (mut replies, mut len, began) = (Vec::new(), 0, Instant::now());
         let result = Trial::run(store.db(), store.redis(), store.now_ms(), transaction, |trial| {
             for request in requests {
                 let mut bytes = Vec::new();
@@ -310,7 +314,7 @@ impl Batch<'_> {
                 }
                 len += bytes.len();
                 replies.push(bytes);
-                if has_failed || len >= BATCH_REPLY_LEN_MAX {
+                if has_failed || len >= BATCH_REPLY_LEN_MAX || began.elapsed() >= BATCH_TIME_MAX {
                     break;
                 }
             }

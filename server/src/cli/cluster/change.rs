@@ -91,7 +91,7 @@ pub(super) fn add(args: &AddArgs) -> Result<bool> {
             (&words[..2], format!("node {id} has joined, and the data is balanced"))
         }
         false => {
-            // The members do not show a pending removal or the addresses in the map.
+            // A listed member needs this too: it cancels a removal, and updates the map's addresses.
             let request = vec!["ADD".into(), node.to_string()];
             return change(&args.target, timeout, id, &hint, Some(request), step);
         }
@@ -174,7 +174,7 @@ fn change(
         };
         let is_lost = match &attempted {
             Err(Error::Connection { .. }) => true,
-            Ok(ControlFlow::Continue(text)) => text == NO_LEADER,
+            Ok(ControlFlow::Continue(text)) => text == NO_LEADER || text.starts_with("CLUSTERDOWN"),
             _ => false,
         };
         if is_lost {

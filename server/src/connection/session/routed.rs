@@ -229,13 +229,17 @@ impl Connection {
 
     /// Changes the replicated users with an entry of `ACL`, and appends the reply.
     pub(in crate::connection) async fn change_users(&mut self, opcode: u16, arguments: &[String]) {
-        self.state.login.mark_verified();
         if self.server.is_sharded(DEFAULT_DATABASE) {
             let args = OwnedArgs::new(
                 [""].into_iter().chain(arguments.iter().map(|it| &it[..])).map(str::as_bytes),
             );
             return match routing::commands::change_users(&self.server, opcode, args.args()).await {
-                Ok(reply) => self.output.extend_from_slice(&reply),
+                Ok(reply) => {
+                    if !reply.starts_with(b"-") {
+                        self.state.login.mark_verified();
+                    }
+                    self.output.extend_from_slice(&reply);
+                }
                 Err(failure) => self.answer_error(&error_text(&self.server, failure)),
             };
         }
@@ -244,7 +248,9 @@ impl Connection {
         self.commit_entry(opcode, arguments).await;
         // The leader can reply before this node has applied the change. Wait for that, so a revoked
         // permission is already gone here. A failure does not undo the change.
-        let _ = self.confirm_read().await;
+        if self.confirm_read().await.is_ok() {
+            self.state.login.mark_verified();
+        }
         self.state.route.begin(&self.server);
     }
 

@@ -46,8 +46,9 @@ impl Connection {
             self.forget_state();
             self.send_what_fits();
             if self.output.len() > OUTPUT_LEN_MAX && self.send().await.is_err() {
-                // The client has left, and will miss no reply.
-                return;
+                // Replies were lost, so no later request may run. Killing the client ends this task.
+                self.client.kill();
+                return std::future::pending().await;
             }
             let replies = self.run_requests(rest).await;
             rest = &rest[replies.len()..];
@@ -69,7 +70,7 @@ impl Connection {
     /// Returns the replies to the first requests, and at least one. The others have not run.
     async fn run_requests(&mut self, requests: &[Arc<Request>]) -> Vec<Vec<u8>> {
         // A client that has timed out may send a script again, so the first copy must not run much
-        // later. One that has only closed its own end still gets the usual time.
+        // later. One that has only closed its own end gets one write timeout for all these requests.
         let abandoned = async {
             loop {
                 tokio::time::sleep(self.server.write_timeout()).await;
