@@ -34,7 +34,7 @@ test_simulators() {
 
 # Naming the default members makes cargo reuse what `cargo test` has built.
 test_corpora() {
-    cargo test --locked -p strandline -p strandline-server -p strandline-fuzz --test corpora "$@"
+    cargo test --locked -p strandline -p strandline-cli -p strandline-fuzz --test corpora "$@"
 }
 
 have cargo || . "$HOME/.cargo/env"

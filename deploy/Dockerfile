@@ -3,7 +3,7 @@
 FROM rust:1-bookworm AS build
 WORKDIR /source
 COPY . .
-RUN cargo build --release --locked -p strandline-server
+RUN cargo build --release --locked -p strandline-cli
 
 FROM debian:bookworm-slim
 # Webhooks and object stores need the root certificates. The health check in compose.yaml needs curl.

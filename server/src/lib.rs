@@ -1,11 +1,10 @@
-//! The Strandline server, which serves Redis clients, and its command line.
+//! The Strandline server, which serves Redis clients.
 //!
 //! A [`connection`] parses requests on one of the event loop threads. It answers a read at once
 //! from a view of the store. It proposes a write to the group, which executes it once it is
 //! committed and returns the reply. The [`admin`] commands act on the connection or the server.
 //!
-//! The binary calls [`cli::run`]. Tests start a server in their own process with
-//! [`runtime::start::start`].
+//! The command line and the tests start a server with [`runtime::start::start`].
 
 const _: () = assert!(
     cfg!(debug_assertions) || !strandline_wal::canary::COMPILED,
@@ -14,7 +13,6 @@ const _: () = assert!(
 
 pub mod admin;
 pub mod backup;
-pub mod cli;
 pub mod config;
 pub mod connection;
 pub mod monitor;

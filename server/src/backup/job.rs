@@ -34,31 +34,45 @@ pub(super) struct Jobs {
 
 /// The reply to `BACKUP STATUS`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct JobState {
-    pub(crate) is_finished: bool,
-    pub(crate) error: Option<String>,
-    pub(crate) groups: Vec<TaskState>,
+pub struct JobState {
+    /// Whether the job has ended, with or without an error.
+    pub is_finished: bool,
+    /// The reason why it failed.
+    pub error: Option<String>,
+    /// The progress of each group.
+    pub groups: Vec<TaskState>,
 }
 
+/// The progress of one group's backup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct TaskState {
-    pub(crate) done_bytes: u64,
-    pub(crate) total_bytes: u64,
-    pub(crate) backup: Option<Summary>,
+pub struct TaskState {
+    /// The bytes that have been copied.
+    pub done_bytes: u64,
+    /// The bytes that have to be copied.
+    pub total_bytes: u64,
+    /// The result, once the backup is complete.
+    pub backup: Option<Summary>,
     is_finished: bool,
     error: Option<String>,
 }
 
 /// A completed backup of one group.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Summary {
-    pub(crate) group: u64,
-    pub(crate) url: String,
-    pub(crate) name: String,
-    pub(crate) index: u64,
-    pub(crate) digest: String,
-    pub(crate) table_bytes: u64,
-    pub(crate) uploaded_bytes: u64,
+pub struct Summary {
+    /// The group's id.
+    pub group: u64,
+    /// The location of the group's archive.
+    pub url: String,
+    /// The backup's name in that archive.
+    pub name: String,
+    /// The last log index that it contains.
+    pub index: u64,
+    /// The digest of its contents.
+    pub digest: String,
+    /// The size of all its tables.
+    pub table_bytes: u64,
+    /// The size of the files that earlier backups did not have.
+    pub uploaded_bytes: u64,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

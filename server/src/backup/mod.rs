@@ -11,7 +11,7 @@
 //! | `restore` | restores all groups into one directory, and makes them agree on their slots |
 
 pub(crate) mod job;
-pub(crate) mod restore;
+pub mod restore;
 mod schedule;
 
 use std::collections::BTreeMap;
@@ -25,6 +25,7 @@ use strandline_replication::cluster::Health;
 
 use crate::monitor::events::Event;
 use crate::runtime::server::Server;
+pub use job::{JobState, Summary, TaskState};
 use job::{Jobs, Poll};
 pub(crate) use schedule::{review, stop};
 

@@ -25,17 +25,18 @@ use super::PROGRAM;
 
 /// The result of a restore.
 #[derive(Debug)]
-pub(crate) struct Outcome {
-    pub(crate) groups: Vec<Restored>,
+pub struct Outcome {
+    /// The groups that were restored.
+    pub groups: Vec<Restored>,
     /// `None` for an embedded store.
-    pub(crate) layout: Option<Layout>,
+    pub layout: Option<Layout>,
 }
 
 /// The groups that were restored to one point, and the slots that each sharded one has.
 type Attempt = (Vec<Restored>, BTreeMap<u64, Arc<Ownership>>);
 
 /// Restores the archives of one store or cluster into `dir`.
-pub(crate) fn run(
+pub fn run(
     archives: &[Archive],
     dir: &Path,
     point: &Point,

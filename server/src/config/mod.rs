@@ -7,6 +7,7 @@
 
 mod file;
 mod settings;
+mod shell;
 #[cfg(test)]
 mod tests;
 mod value;
@@ -17,6 +18,7 @@ use std::path::{Path, PathBuf};
 
 pub(crate) use file::read_text;
 pub use settings::{Effect, SECTIONS, Section, Setting, settings};
+pub use shell::quoted;
 pub use value::{Kind, split_address};
 
 /// The prefix of environment variables that hold settings.

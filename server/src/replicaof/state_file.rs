@@ -11,7 +11,7 @@ use strandline_wal::disk::{Disk, OpenMode, replace_file};
 
 pub use super::target::Target;
 use super::timeline::{TIMELINES_MAX, Timeline, TimelineHistory};
-use crate::cli::shell::quoted;
+use crate::config::quoted;
 
 /// The file's name in the group's directory.
 pub const STATE_FILE: &str = "replication-state";

@@ -9,7 +9,7 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 
 use strandline_engine::Error;
 
-use crate::cli::shell::quoted;
+use crate::config::quoted;
 
 /// The most files reported. `strandline verify` lists all corrupt files.
 const FILES_MAX: usize = 16;

@@ -18,17 +18,17 @@ pub fn strandline_binary() -> Result<PathBuf, String> {
     let program = this.with_file_name("strandline");
     if let Some(cargo) = std::env::var_os("CARGO") {
         let built = Command::new(cargo)
-            .args(["build", "--release", "--quiet", "-p", "strandline-server"])
+            .args(["build", "--release", "--quiet", "-p", "strandline-cli"])
             .status()
             .map_err(|error| error.to_string())?;
         if !built.success() {
-            return Err("`cargo build --release -p strandline-server` failed".into());
+            return Err("`cargo build --release -p strandline-cli` failed".into());
         }
     }
     match program.exists() {
         true => Ok(program),
         false => Err(format!(
-            "{} is missing: run `cargo build --release -p strandline-server` or pass --binary",
+            "{} is missing: run `cargo build --release -p strandline-cli` or pass --binary",
             program.display()
         )),
     }

@@ -10,13 +10,13 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use strandline_client::{Connection, Reply as Received};
 use strandline_node::Secret;
 use strandline_redis::resp::{Args, Reply};
 use strandline_replication::cluster::{NodeEntry, SlotSet};
 
 use super::file::Member;
 use super::random_hex;
-use crate::cli::harness::client::{Connection, Reply as Received};
 
 const VERSION: &[u8] = b"1";
 const NONCE_LEN: usize = 16;

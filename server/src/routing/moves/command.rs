@@ -26,7 +26,7 @@ pub(crate) fn parse(args: Args<'_>) -> Result<MapChange, CommandError> {
 }
 
 /// Parses slots and ranges of slots that are separated by commas.
-pub(crate) fn parse_slots(text: &str) -> Result<SlotSet, String> {
+pub fn parse_slots(text: &str) -> Result<SlotSet, String> {
     let range = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let (first, last): (u16, u16) = (first.parse().ok()?, last.parse().ok()?);

@@ -14,6 +14,7 @@ use strandline_node::{GroupId, Node};
 use strandline_redis::slots::Progress;
 use strandline_replication::cluster::{ClusterMap, Database, MapChange, SlotSet};
 
+pub use command::parse_slots;
 pub(crate) use driver::start;
 
 use crate::runtime::server::Server;

@@ -1,0 +1,124 @@
+//! `strandline backup list`, `verify` and `prune`.
+
+use clap::Args;
+use indicatif::HumanBytes;
+use serde_json::json;
+use strandline_backup::format_time;
+use strandline_node::backup::{self, Archive, Backup, Catalog, Progress, Target};
+
+use super::{TargetArgs, with_progress};
+use crate::error::Result;
+
+/// Delete old backups and the objects that only they need.
+#[derive(Debug, Args)]
+pub(crate) struct PruneArgs {
+    #[command(flatten)]
+    target: TargetArgs,
+    /// The number of backups to keep of each group.
+    #[arg(long, value_name = "COUNT", default_value_t = 7)]
+    keep: usize,
+    /// Show what would be deleted, and delete nothing.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// Runs `operation` on every archive in the target.
+fn for_each_archive<T: Send>(
+    args: &TargetArgs,
+    activity: &'static str,
+    operation: impl Fn(&Archive, &Progress) -> backup::Result<T> + Sync,
+) -> Result<Vec<(Archive, T)>> {
+    with_progress(activity, args.json, |progress| {
+        let archives = Target::open(&args.url)?.stores()?.into_iter().flatten();
+        archives.map(|archive| operation(&archive, progress).map(|it| (archive, it))).collect()
+    })
+}
+
+pub(super) fn list(args: &TargetArgs) -> Result<bool> {
+    let catalogs = for_each_archive(args, "listing", |archive, _| archive.catalog())?;
+    match args.json {
+        true => {
+            let archives: Vec<_> =
+                catalogs.iter().map(|(a, catalog)| describe(a, catalog)).collect();
+            outln!("{}", json!({ "archives": archives }));
+        }
+        false => catalogs.iter().for_each(|(archive, catalog)| print(archive, catalog)),
+    }
+    Ok(catalogs.iter().all(|(_, catalog)| catalog.damaged.is_empty()))
+}
+
+fn describe(archive: &Archive, catalog: &Catalog) -> serde_json::Value {
+    let backup = |backup: &Backup| {
+        let (index, time_ms) = catalog.archived_until(backup);
+        json!({
+            "name": backup.name(),
+            "time": format_time(backup.time_ms()),
+            "index": backup.index().0,
+            "digest": format!("{:016x}", backup.digest()),
+            "table_bytes": backup.table_bytes(),
+            "archived_index": index.0,
+            "archived_time": format_time(time_ms),
+        })
+    };
+    json!({
+        "url": archive.url(),
+        "group": archive.group().0,
+        "backups": catalog.backups.iter().map(backup).collect::<Vec<_>>(),
+        "damaged": catalog.damaged.iter().map(|(name, _)| name).collect::<Vec<_>>(),
+    })
+}
+
+fn print(archive: &Archive, catalog: &Catalog) {
+    outln!("{}", archive.url());
+    outln!("  {:<26} {:<24} {:>12} {:>12}", "backup", "time", "index", "tables");
+    for backup in &catalog.backups {
+        let (name, time) = (backup.name(), format_time(backup.time_ms()));
+        let size = HumanBytes(backup.table_bytes()).to_string();
+        outln!("  {name:<26} {time:<24} {:>12} {size:>12}", backup.index().0);
+    }
+    catalog.damaged.iter().for_each(|(_, error)| outln!("  {error}"));
+    if let Some((index, time_ms)) = catalog.latest().map(|backup| catalog.archived_until(backup)) {
+        outln!("  the log is archived until {}, index {index}", format_time(time_ms));
+    }
+}
+
+pub(super) fn verify(args: &TargetArgs) -> Result<bool> {
+    let results = for_each_archive(args, "verifying", Archive::verify)?;
+    let results = || results.iter().map(|(_, verified)| verified);
+    let problems: Vec<String> =
+        results().flat_map(|it| &it.problems).map(ToString::to_string).collect();
+    let backups: usize = results().map(|it| it.backups).sum();
+    let objects: usize = results().map(|it| it.objects).sum();
+    if args.json {
+        outln!("{}", json!({ "backups": backups, "objects": objects, "problems": problems }));
+    } else {
+        problems.iter().for_each(|problem| outln!("{problem}"));
+        let verdict = match problems.len() {
+            0 => "all are intact".into(),
+            count => format!("{count} are damaged"),
+        };
+        outln!("checked {objects} objects of {backups} backups: {verdict}");
+    }
+    Ok(problems.is_empty())
+}
+
+pub(super) fn prune(args: &PruneArgs) -> Result<bool> {
+    let PruneArgs { target, keep, dry_run } = args;
+    let results =
+        for_each_archive(target, "pruning", |archive, it| archive.prune(*keep, *dry_run, it))?;
+    let mut archives = Vec::new();
+    for (archive, pruned) in results {
+        let (url, expired, kept, objects) =
+            (archive.url(), pruned.expired, pruned.kept, pruned.objects);
+        if !target.json {
+            let verb = if *dry_run { "would delete" } else { "deleted" };
+            outln!("{url}: {verb} {} backups and {objects} objects, {kept} remain", expired.len());
+            expired.iter().for_each(|name| outln!("  {name}"));
+        }
+        archives.push(json!({ "url": url, "expired": expired, "kept": kept, "objects": objects }));
+    }
+    if target.json {
+        outln!("{}", json!({ "dry_run": dry_run, "archives": archives }));
+    }
+    Ok(true)
+}

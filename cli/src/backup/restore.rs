@@ -1,0 +1,99 @@
+//! `strandline restore` and `strandline backup drill`.
+
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use clap::Args;
+use serde_json::json;
+use strandline_backup::format_time;
+use strandline_node::backup::{Point, Restored, Target};
+use strandline_server::backup::restore::{self, Outcome};
+use strandline_server::config::quoted;
+
+use super::{TargetArgs, with_progress};
+use crate::error::Result;
+use crate::harness::temp_dir;
+
+/// The arguments that select a state to restore.
+#[derive(Debug, Args)]
+struct SourceArgs {
+    #[command(flatten)]
+    target: TargetArgs,
+    /// A time in UTC such as 2026-01-31T23:59:00Z, a log index, or the name of a backup.
+    #[arg(long, value_name = "TIME|INDEX|BACKUP", default_value = "latest")]
+    at: Point,
+}
+
+/// Restore a backup into an empty directory.
+#[derive(Debug, Args)]
+pub(crate) struct RestoreArgs {
+    #[command(flatten)]
+    source: SourceArgs,
+    /// The new data directory.
+    dir: PathBuf,
+}
+
+/// Restore into a temporary directory and compare the digest.
+#[derive(Debug, Args)]
+pub(crate) struct DrillArgs {
+    #[command(flatten)]
+    source: SourceArgs,
+    /// The directory in which the temporary one is created. The default is TMPDIR.
+    #[arg(long, value_name = "DIR")]
+    temp_dir: Option<PathBuf>,
+}
+
+pub(super) fn run(args: &RestoreArgs) -> Result<bool> {
+    let (outcome, seconds) = restore_into(&args.source, &args.dir)?;
+    if print(&args.source, &outcome, seconds) {
+        let serve = format!("strandline serve --dir {}", quoted(&args.dir));
+        let Some(layout) = &outcome.layout else { return Ok(true) };
+        if layout.is_single() {
+            outln!("to run it as a single server:\n  {serve}");
+        }
+        let id = layout.cluster.map_or(1, |id| id % (i64::MAX as u64) + 1);
+        outln!(
+            "to found a new cluster, to which `strandline cluster add` adds empty nodes:\n  \
+             {serve} --node-id 1 --cluster 1=127.0.0.1:6379@16379 --cluster-id {id}"
+        );
+    }
+    Ok(true)
+}
+
+pub(super) fn drill(args: &DrillArgs) -> Result<bool> {
+    let dir = temp_dir(args.temp_dir.as_deref(), "drill")?;
+    let (outcome, seconds) = restore_into(&args.source, dir.path())?;
+    drop(dir);
+    if print(&args.source, &outcome, seconds) {
+        outln!("the drill passed in {seconds:.1} s: all checksums and digests match");
+    }
+    Ok(true)
+}
+
+fn restore_into(args: &SourceArgs, dir: &Path) -> Result<(Outcome, f64)> {
+    let started = Instant::now();
+    let outcome = with_progress("restoring", args.target.json, |progress| {
+        restore::run(&Target::open(&args.target.url)?.only_store()?, dir, &args.at, progress)
+    })?;
+    Ok((outcome, started.elapsed().as_secs_f64()))
+}
+
+/// Prints the restored groups, and returns whether the output is for people.
+fn print(args: &SourceArgs, outcome: &Outcome, seconds: f64) -> bool {
+    let mut groups = Vec::new();
+    for Restored { group, backup, index, time_ms, digest, .. } in &outcome.groups {
+        let (name, time, digest) = (backup.name(), format_time(*time_ms), format!("{digest:016x}"));
+        if !args.target.json {
+            outln!(
+                "group {group}: restored backup {name} to {time}, index {index}, digest {digest}"
+            );
+        }
+        groups.push(
+            json!({ "group": group.0, "backup": name, "time": time, "index": index.0, "digest": digest }),
+        );
+    }
+    if args.target.json {
+        outln!("{}", json!({ "groups": groups, "seconds": seconds }));
+    }
+    !args.target.json
+}

@@ -1,0 +1,187 @@
+//! A data set whose values can be computed from their keys, for benchmarks that read everything
+//! back.
+//!
+//! Keys are numbers scattered over the key space, so writing them in order gives compaction work
+//! everywhere. Values are incompressible. Each starts with its key's number and a version, which
+//! exposes a stale value or the value of another key.
+
+use strandline_engine::{Batch, Db, Durability, KeyspaceId};
+
+use super::to_usize;
+use crate::error::Result;
+use crate::harness::interrupt;
+
+/// An odd multiplier, so that distinct numbers give distinct keys.
+const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
+/// The length of a key in bytes.
+pub(crate) const KEY_LEN: u64 = 8;
+/// The length of the number and version at the start of a value.
+pub(crate) const STAMP_LEN: u64 = 16;
+/// The approximate size of the values in one batch, in bytes.
+const BATCH_LEN: u64 = 64 << 10;
+
+/// The dimensions of a data set.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DataSet {
+    /// The number of keys.
+    pub(crate) count: u64,
+    /// The length of a value in bytes.
+    pub(crate) value_len: u64,
+}
+
+/// The result of reading back.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Found {
+    /// Keys with the expected value.
+    pub(crate) right: u64,
+    /// Keys that are missing.
+    pub(crate) missing: u64,
+    /// Keys with a different value.
+    pub(crate) wrong: u64,
+}
+
+impl Found {
+    /// Adds the counts of another thread.
+    pub(crate) fn add(&mut self, other: Found) {
+        self.right += other.right;
+        self.missing += other.missing;
+        self.wrong += other.wrong;
+    }
+
+    /// Counts the result of one read.
+    pub(crate) fn take(&mut self, value: Option<&[u8]>, expected: &[u8]) {
+        match value {
+            None => self.missing += 1,
+            Some(value) if value == expected => self.right += 1,
+            Some(_) => self.wrong += 1,
+        }
+    }
+}
+
+impl DataSet {
+    /// Returns a data set of about `bytes` bytes.
+    pub(crate) fn of_bytes(bytes: u64, value_len: u64) -> DataSet {
+        let value_len = value_len.max(STAMP_LEN);
+        DataSet { count: (bytes / (value_len + KEY_LEN)).max(1), value_len }
+    }
+
+    /// Returns the total size of all keys and values.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.count * (self.value_len + KEY_LEN)
+    }
+
+    /// Returns the key for `number`.
+    pub(crate) fn key(number: u64) -> [u8; 8] {
+        number.wrapping_mul(SCATTER).to_le_bytes()
+    }
+
+    /// Returns the number of `key`, if the key belongs to this data set.
+    pub(crate) fn number(&self, key: &[u8]) -> Option<u64> {
+        // Newton's method finds the inverse modulo 2^64. Each step doubles the number of correct
+        // bits.
+        let inverse = (0..6).fold(SCATTER, |inverse, _| {
+            inverse.wrapping_mul(2_u64.wrapping_sub(SCATTER.wrapping_mul(inverse)))
+        });
+        let key = u64::from_le_bytes(key.try_into().ok()?);
+        let number = key.wrapping_mul(inverse);
+        (number < self.count).then_some(number)
+    }
+
+    /// Returns the given version of the value for `number`.
+    pub(crate) fn value(&self, number: u64, version: u64) -> Vec<u8> {
+        let len = to_usize(self.value_len);
+        let mut value = Vec::with_capacity(len + 8);
+        value.extend_from_slice(&number.to_le_bytes());
+        value.extend_from_slice(&version.to_le_bytes());
+        let mut state =
+            number.wrapping_mul(SCATTER) ^ version.wrapping_mul(0xff51_afd7_ed55_8ccd) | 1;
+        while value.len() < len {
+            // Marsaglia's xorshift is enough to defeat compression.
+            state ^= state << 13;
+            state ^= state >> 7;
+            state ^= state << 17;
+            value.extend_from_slice(&state.to_le_bytes());
+        }
+        value.truncate(len);
+        value
+    }
+
+    /// Writes the given keys durably, in batches, from several threads. Fails on a store error or
+    /// an interrupt.
+    pub(crate) fn write(
+        &self,
+        db: &Db,
+        numbers: impl Iterator<Item = u64> + Clone + Sync,
+        version: u64,
+        threads: usize,
+    ) -> Result<()> {
+        let batch_count = to_usize((BATCH_LEN / self.value_len).clamp(1, 256));
+        in_parallel(threads, &|thread| {
+            let mut numbers = numbers.clone().skip(thread).step_by(threads).peekable();
+            while numbers.peek().is_some() {
+                interrupt::check()?;
+                let mut batch = Batch::new();
+                for number in numbers.by_ref().take(batch_count) {
+                    let value = self.value(number, version);
+                    batch.put(KeyspaceId::DEFAULT, &DataSet::key(number), &value)?;
+                }
+                db.write(&batch, Durability::Disk)?;
+            }
+            Ok(Found::default())
+        })?;
+        Ok(())
+    }
+
+    /// Reads and compares every key from several threads. Fails on a store error or an interrupt.
+    pub(crate) fn read(
+        &self,
+        db: &Db,
+        threads: usize,
+        version_of: &(dyn Fn(u64) -> u64 + Sync),
+    ) -> Result<Found> {
+        in_parallel(threads, &|thread| {
+            let mut found = Found::default();
+            let first = u64::try_from(thread).expect("few threads");
+            for number in (first..self.count).step_by(threads) {
+                interrupt::check()?;
+                let value = db.get(KeyspaceId::DEFAULT, &DataSet::key(number))?;
+                let expected = self.value(number, version_of(number));
+                found.take(value.as_deref(), &expected);
+            }
+            Ok(found)
+        })
+    }
+}
+
+/// Runs `work` on `threads` threads, passing each its index, and sums the results.
+fn in_parallel(threads: usize, work: &(dyn Fn(usize) -> Result<Found> + Sync)) -> Result<Found> {
+    let results: Vec<Result<Found>> = std::thread::scope(|scope| {
+        let threads: Vec<_> =
+            (0..threads).map(|thread| scope.spawn(move || work(thread))).collect();
+        threads.into_iter().map(|thread| thread.join().expect("benchmarks do not panic")).collect()
+    });
+    let mut all = Found::default();
+    for found in results {
+        all.add(found?);
+    }
+    Ok(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_round_trip_and_values_are_distinct() {
+        let set = DataSet::of_bytes(1 << 20, 100);
+        assert_eq!((set.count, set.bytes()), (9709, 9709 * 108));
+        for number in [0, 1, 2, 77, set.count - 1] {
+            assert_eq!(set.number(&DataSet::key(number)), Some(number));
+            assert_eq!(set.value(number, 1).len(), 100);
+            assert_ne!(set.value(number, 1)[16..], set.value(number, 2)[16..]);
+            assert_ne!(set.value(number, 1)[16..], set.value(number + 1, 1)[16..]);
+        }
+        assert_eq!(set.number(&DataSet::key(set.count)), None);
+        assert_eq!(set.number(b"short"), None);
+    }
+}

@@ -1,0 +1,111 @@
+//! `strandline demo backup`: shows that a backup survives the loss of every disk.
+//!
+//! ```text
+//! write -> full backup under load -> write on -> stop writing -> incremental backup
+//!   -> kill -9 and delete all nodes -> restore -> read back every acknowledged write
+//! ```
+
+use std::time::{Duration, Instant};
+
+use strandline_node::backup::{Point, Progress as Restoring, Target};
+use strandline_server::backup::restore;
+
+use super::load::{self, Ledger, Progress};
+use super::nodes::Nodes;
+use super::report::grouped;
+use super::{CONNECTIONS, DemoArgs, TICK};
+use crate::backup::take;
+use crate::error::Result;
+use crate::harness::process::ServerProcess;
+use crate::harness::{interrupt, progress_bar, temp_dir};
+
+#[derive(Debug, serde::Serialize)]
+struct Report {
+    nodes: u32,
+    acknowledged: u64,
+    lost: u64,
+    wrong: u64,
+    full_backup_bytes: u64,
+    incremental_backup_bytes: u64,
+    /// The time from the loss of the nodes until the restored server was ready.
+    writes_resumed_after_ms: u128,
+}
+
+/// Runs the demo. Returns whether every acknowledged write was restored.
+pub(super) fn run(args: &DemoArgs) -> Result<bool> {
+    let report = show(args)?;
+    let is_good = report.acknowledged > 0 && report.lost + report.wrong == 0;
+    if args.json {
+        outln!("{}", serde_json::json!(report));
+        return Ok(is_good);
+    }
+    for (name, value) in [
+        ("acknowledged", grouped(report.acknowledged)),
+        ("full backup", format!("{} KiB", grouped(report.full_backup_bytes >> 10))),
+        ("incremental backup", format!("{} KiB", grouped(report.incremental_backup_bytes >> 10))),
+        ("restored and ready after", format!("{} ms", report.writes_resumed_after_ms)),
+        ("lost", grouped(report.lost)),
+        ("wrong", grouped(report.wrong)),
+    ] {
+        outln!("  {name:<25} {value:>12}");
+    }
+    match is_good {
+        true => outln!("all directories deleted: lost: 0, every acknowledged write was restored"),
+        false => {
+            outln!("NOT every acknowledged write was restored: this is a bug, please report it")
+        }
+    }
+    Ok(is_good)
+}
+
+fn show(args: &DemoArgs) -> Result<Report> {
+    interrupt::watch()?;
+    let (data, elsewhere) = (temp_dir(None, "demo")?, temp_dir(None, "demo")?);
+    let url = elsewhere.path().join("backups").display().to_string();
+    let bar = progress_bar(args.json).with_message("starting the nodes");
+    let count = args.nodes;
+    let nodes = Nodes::start(&data, count)?;
+    let address = nodes.addresses()[0].to_string();
+    let back_up = || -> Result<u64> {
+        Ok(take(&address, None, Some(&url), &bar)?.iter().map(|it| it.uploaded_bytes).sum())
+    };
+
+    let progress = Progress::new(nodes.addresses());
+    let (full_backup_bytes, ledgers) = std::thread::scope(|scope| {
+        let ledgers = (0..CONNECTIONS).map(Ledger::new).collect();
+        let writer = scope.spawn(|| load::write(&progress, ledgers));
+        let end = Instant::now() + Duration::from_secs(args.seconds);
+        while Instant::now() < end && interrupt::check().is_ok() {
+            bar.set_message(format!("{} writes acknowledged", progress.acknowledged()));
+            std::thread::sleep(TICK);
+        }
+        let uploaded = interrupt::check().and_then(|()| back_up());
+        progress.stop();
+        (uploaded, writer.join().expect("writers do not panic"))
+    });
+    let (full_backup_bytes, incremental_backup_bytes) = (full_backup_bytes?, back_up()?);
+
+    bar.set_message("deleting all nodes, and restoring");
+    drop((nodes, data));
+    let (lost_at, dir) = (Instant::now(), elsewhere.path().join("restored"));
+    restore::run(&Target::open(&url)?.only_store()?, &dir, &Point::Latest, &Restoring::default())?;
+    let any_port = (std::net::Ipv4Addr::LOCALHOST, 0).into();
+    let server = ServerProcess::start(&dir, any_port, &[], &elsewhere.path().join("log"))?;
+    let writes_resumed_after_ms = lost_at.elapsed().as_millis();
+
+    let acknowledged = ledgers.iter().map(Ledger::acknowledged).sum();
+    bar.set_message("reading back every acknowledged write");
+    bar.set_length(acknowledged);
+    bar.set_position(0);
+    let check = load::read_back(server.address(), &ledgers, &|count| bar.inc(count))?;
+    bar.finish_and_clear();
+    Ok(Report {
+        nodes: count,
+        acknowledged,
+        lost: check.lost,
+        wrong: check.wrong,
+        full_backup_bytes,
+        incremental_backup_bytes,
+        writes_resumed_after_ms,
+    })
+}

@@ -1,0 +1,195 @@
+//! `strandline demo paxos`: all nodes compete to change the cluster map while acceptors are killed.
+//!
+//! ```text
+//! every node keeps proposing changes -> kill -9 a minority of the acceptors -> changes continue
+//!   -> restart them -> all nodes reach the same version -> no version ever had two values
+//! ```
+//!
+//! Each change gives another address to a spare node that is never started. After each change, the
+//! proposer's version and checksum are compared with all that were seen before.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use indicatif::ProgressBar;
+use strandline_client::{Connection, Reply};
+
+use super::load::Progress;
+use super::nodes::Nodes;
+use super::report::{self, Report};
+use super::{DemoArgs, RESUME_MAX, TICK, under_load};
+use crate::error::{Error, Result};
+use crate::harness::interrupt;
+
+/// The number of nodes unless the user gives another. All five are acceptors.
+const NODES: u32 = 5;
+
+/// The timeout for connecting to a node.
+const CONNECT_MAX: Duration = Duration::from_secs(2);
+
+/// The changes that must succeed while the acceptors are down.
+const CHANGES_WHILE_DOWN: u64 = 10;
+
+/// The results of the proposers.
+#[derive(Debug, Default)]
+struct Contest {
+    is_over: AtomicBool,
+    changes: AtomicU64,
+    /// The checksum of each version that any node has shown.
+    versions: Mutex<BTreeMap<u64, String>>,
+    conflicts: AtomicU64,
+}
+
+/// One node's map, as `INFO` shows it.
+struct Shown {
+    version: u64,
+    checksum: String,
+    acceptors: Vec<usize>,
+}
+
+impl Contest {
+    /// Proposes changes through the node at `address` until the contest is over.
+    fn compete(&self, address: SocketAddr, own: usize, spare: usize) {
+        let mut attempt = 0_u16;
+        while !self.is_over.load(Ordering::Relaxed) {
+            // Nothing listens on these ports of this loopback address, and each change differs from
+            // the one before.
+            attempt = attempt % 1000 + 1;
+            let node = format!("{spare}=127.0.0.2:{}@{own}", 1000 + attempt);
+            if ask(address, &[b"MEMBER", b"ADD", node.as_bytes()]).is_some_and(|it| it.is_ok()) {
+                self.changes.fetch_add(1, Ordering::Relaxed);
+            }
+            self.observe(address);
+            std::thread::sleep(TICK);
+        }
+    }
+
+    /// Reads a node's map and compares it with the earlier sightings of the same version.
+    fn observe(&self, address: SocketAddr) -> Option<Shown> {
+        let Reply::Bulk(text) = ask(address, &[b"INFO", b"replication"])? else { return None };
+        let text = String::from_utf8_lossy(&text);
+        let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name));
+        let shown = Shown {
+            version: field("map_version:")?.parse().ok()?,
+            checksum: field("map_checksum:")?.to_owned(),
+            acceptors: field("map_acceptors:")?.split(',').flat_map(str::parse).collect(),
+        };
+        let mut versions = self.versions.lock().ok()?;
+        if *versions.entry(shown.version).or_insert(shown.checksum.clone()) != shown.checksum {
+            self.conflicts.fetch_add(1, Ordering::Relaxed);
+        }
+        Some(shown)
+    }
+
+    fn changes(&self) -> u64 {
+        self.changes.load(Ordering::Relaxed)
+    }
+}
+
+fn ask(address: SocketAddr, command: &[&[u8]]) -> Option<Reply> {
+    Connection::open(address, CONNECT_MAX).and_then(|mut it| it.ask(command)).ok()
+}
+
+pub(super) fn show(args: &DemoArgs) -> Result<Report> {
+    let count = match args.nodes {
+        1 => NODES,
+        2 => return Err(Error::Usage { reason: "demo paxos needs at least 3 nodes".into() }),
+        count => count,
+    };
+    under_load(args, count, &[], |nodes, progress, bar| run_contest(args, nodes, progress, bar))
+}
+
+fn run_contest(
+    args: &DemoArgs,
+    nodes: &mut Nodes,
+    progress: &Progress,
+    bar: &ProgressBar,
+) -> Result<Report> {
+    let (contest, addresses) = (Contest::default(), nodes.addresses());
+    let mut report = std::thread::scope(|scope| {
+        for (own, address) in (1..).zip(&addresses) {
+            let (contest, spare) = (&contest, addresses.len() + 1);
+            scope.spawn(move || contest.compete(*address, own, spare));
+        }
+        let report = kill_acceptors(args, nodes, progress, bar, &contest);
+        contest.is_over.store(true, Ordering::Relaxed);
+        report
+    })?;
+    bar.set_message("waiting until all nodes have the same map");
+    let version = wait_for("the nodes did not reach the same map", || {
+        let mut versions = addresses.iter().map(|at| Some(contest.observe(*at)?.version));
+        let first = versions.next()??;
+        versions.all(|version| version == Some(first)).then_some(first)
+    })?;
+    let conflicts = contest.conflicts.load(Ordering::Relaxed);
+    report.details.extend([
+        ("map_changes", contest.changes().to_string()),
+        ("map_version", version.to_string()),
+        ("conflicting_maps", conflicts.to_string()),
+    ]);
+    // A version with two values is a wrong answer, and fails the demo.
+    report.check.wrong += conflicts;
+    Ok(report)
+}
+
+fn kill_acceptors(
+    args: &DemoArgs,
+    nodes: &mut Nodes,
+    progress: &Progress,
+    bar: &ProgressBar,
+    contest: &Contest,
+) -> Result<Report> {
+    bar.set_message("all nodes compete to change the map");
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(args.seconds) {
+        interrupt::check()?;
+        std::thread::sleep(TICK);
+    }
+    let writes_per_s = report::per_second(progress.acknowledged(), started.elapsed());
+
+    bar.set_message("kill -9 a minority of the acceptors");
+    let leader = nodes.leader()?;
+    let map = wait_for("no map was decided", || contest.observe(nodes.addresses()[leader]))?;
+    let mut victims: Vec<usize> = map.acceptors.iter().map(|id| id - 1).collect();
+    victims.sort_by_key(|victim| *victim != leader);
+    victims.truncate(map.acceptors.len() / 2);
+    let killed = progress.kill();
+    victims.iter().try_for_each(|victim| nodes.kill(*victim))?;
+    let before = contest.changes();
+    let resumed = wait_for("no write was acknowledged", || progress.resumed())?;
+    wait_for("the map did not change", || {
+        contest.changes().checked_sub(before + CHANGES_WHILE_DOWN)
+    })?;
+    let while_down = contest.changes() - before;
+
+    bar.set_message("restarting the acceptors");
+    victims.iter().try_for_each(|victim| nodes.restart(*victim))?;
+    Ok(Report {
+        seconds: args.seconds,
+        writes_per_s,
+        ready_after: killed.elapsed(),
+        resumed_after: resumed.duration_since(killed),
+        details: vec![
+            ("acceptors_killed", format!("{} of {}", victims.len(), map.acceptors.len())),
+            ("changes_meanwhile", while_down.to_string()),
+        ],
+        ..Report::default()
+    })
+}
+
+/// Polls until `find` succeeds. `failure` describes the opposite.
+fn wait_for<T>(failure: &str, mut find: impl FnMut() -> Option<T>) -> Result<T> {
+    let began = Instant::now();
+    while began.elapsed() < RESUME_MAX {
+        if let Some(found) = find() {
+            return Ok(found);
+        }
+        interrupt::check()?;
+        std::thread::sleep(TICK);
+    }
+    let reason = format!("{failure} within {} s", RESUME_MAX.as_secs());
+    Err(Error::NotReady { reason, log: String::new() })
+}

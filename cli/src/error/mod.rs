@@ -1,0 +1,153 @@
+//! The errors and exit codes of the subcommands.
+//!
+//! An error is printed as one line that says what to do next. A bad result, such as lost writes or
+//! detected corruption, is not an error: the subcommand prints it and returns `Ok(false)`.
+
+mod advice;
+
+use std::io;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use strandline_server::config::ConfigError;
+use strandline_server::runtime::start;
+
+use super::offline::repair::REPLACE_NODE;
+use super::output;
+
+/// The exit code for a bad result.
+pub(crate) const EXIT_BAD: u8 = 1;
+/// The exit code for wrong usage.
+pub(crate) const EXIT_USAGE: u8 = 2;
+/// The exit code for a subcommand that could not run.
+pub(crate) const EXIT_CANNOT: u8 = 3;
+
+pub(crate) type Result<T> = std::result::Result<T, Error>;
+
+/// The reason why a subcommand could not do its work.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    /// The arguments are invalid.
+    #[error("{reason}")]
+    Usage { reason: String },
+    /// The operation is not possible in the current state.
+    #[error("{reason}")]
+    Refused { reason: String },
+    #[error("cannot {operation} {}: {source}", path.display())]
+    Path { operation: &'static str, path: PathBuf, source: io::Error },
+    #[error("cannot start {}: {source}", program.display())]
+    Spawn { program: PathBuf, source: io::Error },
+    /// A child server exited or timed out during start-up. `log` holds its last log lines.
+    #[error("the server did not become ready: {reason}{}", labeled("; its log ends with: ", log))]
+    NotReady { reason: String, log: String },
+    #[error("the child process exited early; its last output was '{output}'")]
+    EarlyExit { output: String },
+    #[error("the connection to {address} failed: {source}; is the server running?")]
+    Connection { address: String, source: io::Error },
+    #[error("the server replied to {command} with {reply}")]
+    UnexpectedReply { command: &'static str, reply: String },
+    /// A path to be created exists. `found` names an entry in it, or is empty for a file.
+    #[error("{} already exists{}: choose another --dir", path.display(), labeled(" and contains ", found))]
+    Occupied { path: PathBuf, found: String },
+    #[error("cannot obtain {what}: {source}")]
+    System { what: &'static str, source: io::Error },
+    #[error("interrupted; all temporary files were removed")]
+    Interrupted,
+    #[error(transparent)]
+    Backup(#[from] strandline_backup::Error),
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Start(start::Error),
+    #[error(transparent)]
+    Replica(#[from] strandline_replication::Error),
+    #[error(transparent)]
+    Log(#[from] strandline_wal::Error),
+    #[error(transparent)]
+    Store(#[from] strandline_engine::Error),
+}
+
+/// Returns `text` after `label`, or nothing if `text` is empty.
+fn labeled(label: &str, text: &str) -> String {
+    if text.is_empty() { String::new() } else { format!("{label}{text}") }
+}
+
+impl From<start::Error> for Error {
+    fn from(error: start::Error) -> Self {
+        use strandline_engine::Error::Wal;
+        match error {
+            // The WAL's own message is worded for a server that keeps running.
+            start::Error::Store(Wal(strandline_wal::Error::Full { path })) => Error::Refused {
+                reason: format!("no space for the log in {}{}", path.display(), advice::DISK_FULL),
+            },
+            start::Error::Config(error) => Error::Config(error),
+            start::Error::Store(error) => Error::Store(error),
+            error => Error::Start(error),
+        }
+    }
+}
+
+impl Error {
+    pub(crate) fn exit_code(&self) -> u8 {
+        match self {
+            Error::Config(ConfigError::Unreadable { .. }) => EXIT_CANNOT,
+            Error::Backup(error) => super::backup::exit_code(error),
+            Error::Usage { .. }
+            | Error::Config(_)
+            | Error::Start(
+                start::Error::Public(_)
+                | start::Error::Cluster(_)
+                | start::Error::NoCluster
+                | start::Error::Unauthenticated
+                | start::Error::Tls(_),
+            ) => EXIT_USAGE,
+            _ => EXIT_CANNOT,
+        }
+    }
+
+    /// Returns the advice to append to the message, which may be empty.
+    fn advice(&self) -> String {
+        use strandline_node::Error::Replica;
+        match self {
+            Error::Path { path, source, .. }
+            | Error::Config(ConfigError::Unreadable { path, source }) => {
+                advice::advice(path, source)
+            }
+            Error::Start(start::Error::Node(Replica(
+                strandline_replication::Error::Corruption { .. },
+            ))) => format!("; {REPLACE_NODE}"),
+            Error::Log(error) => advice::advice_on(error),
+            Error::Store(error) => advice::advice_on(error),
+            Error::Replica(error) | Error::Start(start::Error::Node(Replica(error))) => {
+                advice::advice_on(error)
+            }
+            _ => String::new(),
+        }
+    }
+}
+
+/// Converts the outcome of a subcommand into an exit code, printing an error to standard error.
+/// `Ok(true)` is a good result and `Ok(false)` a bad one.
+pub(crate) fn exit(subcommand: &str, outcome: Result<bool>) -> ExitCode {
+    match outcome {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::from(EXIT_BAD),
+        Err(error) => {
+            let message = format!("{error}{}", error.advice()).replace('\n', " ");
+            output::print_error(format_args!("strandline {subcommand}: {message}"));
+            ExitCode::from(error.exit_code())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn usage_errors_exit_with_2_and_others_with_3() {
+        assert_eq!(Error::Usage { reason: "use --nodes 1".into() }.exit_code(), EXIT_USAGE);
+        assert_eq!(Error::Interrupted.exit_code(), EXIT_CANNOT);
+        assert_eq!(Error::from(strandline_wal::Error::Closed).exit_code(), EXIT_CANNOT);
+    }
+}

@@ -1,0 +1,49 @@
+//! Tools with which `demo`, `bench` and `cluster` start servers and send commands to them.
+
+pub(super) mod interrupt;
+pub(super) mod pool;
+pub(super) mod process;
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use tempfile::TempDir;
+
+use super::error::{Error, Result};
+
+/// Creates a private temporary directory in `parent`, or in the system's temporary directory.
+///
+/// Its name contains `purpose`, which identifies a directory left behind by SIGKILL.
+pub(super) fn temp_dir(parent: Option<&Path>, purpose: &str) -> Result<TempDir> {
+    let parent = parent.map_or_else(std::env::temp_dir, Path::to_path_buf);
+    tempfile::Builder::new()
+        .prefix(&format!("strandline-{purpose}-"))
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir_in(&parent)
+        .map_err(|source| Error::Path { operation: "create a directory in", path: parent, source })
+}
+
+/// Returns a progress bar on standard error. It is hidden with `--json` or without a terminal.
+pub(super) fn progress_bar(json: bool) -> ProgressBar {
+    let bar = ProgressBar::new(1);
+    if json {
+        bar.set_draw_target(ProgressDrawTarget::hidden());
+    }
+    if let Ok(style) = ProgressStyle::with_template("[{elapsed_precise}] {bar:40} {msg}") {
+        bar.set_style(style);
+    }
+    bar
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_a_missing_parent_directory() {
+        let error = temp_dir(Some(Path::new("/nowhere/at/all")), "test").unwrap_err();
+        assert!(error.to_string().contains("/nowhere/at/all"), "{error}");
+    }
+}

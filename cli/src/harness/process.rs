@@ -1,0 +1,190 @@
+//! Runs `strandline serve` as a child process for the demo and the benchmarks.
+//!
+//! The child's standard output is always drained so that it never blocks. Its standard error goes
+//! to a file, whose last lines are shown if it fails to start. Dropping the handle kills the child,
+//! so a server is left behind only if this process receives SIGKILL.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
+
+use super::interrupt;
+use crate::error::{Error, Result};
+
+/// The start-up timeout. Recovery replays at most a few memtables.
+const READY_MAX: Duration = Duration::from_secs(60);
+/// How often to check for an interrupt while waiting.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The number of log lines shown after a failed start.
+const LOG_LINES: usize = 5;
+
+/// A server running in a child process.
+#[derive(Debug)]
+pub(crate) struct ServerProcess {
+    child: Child,
+    address: SocketAddr,
+}
+
+impl ServerProcess {
+    /// Starts a server on `dir` and waits until it is ready. Port 0 in `address` selects a free
+    /// port. `settings` are additional flags for `serve`, and `log` is the path of its log file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server cannot be started, exits, or is not ready within a minute.
+    pub(crate) fn start(
+        dir: &Path,
+        address: SocketAddr,
+        settings: &[String],
+        log: &Path,
+    ) -> Result<ServerProcess> {
+        let program = program()?;
+        let refused =
+            |source| Error::Path { operation: "create file", path: log.to_path_buf(), source };
+        let log_file = File::create(log).map_err(refused)?;
+        let mut command = Command::new(&program);
+        // The user's own settings, such as a password, must not apply to this server.
+        for (name, _) in std::env::vars_os() {
+            if name.to_string_lossy().starts_with("STRANDLINE_") {
+                command.env_remove(name);
+            }
+        }
+        let mut child = command
+            .arg("serve")
+            .arg("--dir")
+            .arg(dir)
+            .arg("--listen")
+            .arg(address.to_string())
+            .args(settings)
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(log_file)
+            .spawn()
+            .map_err(|source| Error::Spawn { program, source })?;
+        let stdout = child.stdout.take().expect("standard output is a pipe");
+        // From here on, an early return kills the child.
+        let mut node = ServerProcess { child, address };
+        let lines = follow(stdout);
+        match node.wait_until_ready(&lines) {
+            Ok(address) => node.address = address,
+            Err(Error::NotReady { reason, .. }) => {
+                return Err(Error::NotReady { reason, log: last_lines(log) });
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(node)
+    }
+
+    /// Returns the address on which the server listens.
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Kills the server with SIGKILL and waits for it to exit.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server had already exited, because the crash would then prove nothing.
+    pub(crate) fn kill(mut self) -> Result<()> {
+        if let Ok(Some(status)) = self.child.try_wait() {
+            return Err(Error::EarlyExit { output: status.to_string() });
+        }
+        self.end();
+        Ok(())
+    }
+
+    fn end(&mut self) {
+        // Both calls fail only if the child has already exited.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+
+    fn wait_until_ready(&mut self, lines: &Receiver<String>) -> Result<SocketAddr> {
+        let started = Instant::now();
+        let not_ready = |reason: String| Error::NotReady { reason, log: String::new() };
+        while started.elapsed() < READY_MAX {
+            interrupt::check()?;
+            match lines.recv_timeout(POLL_INTERVAL) {
+                Ok(line) if line.contains("ready") => {
+                    return address_in(&line).ok_or_else(|| {
+                        not_ready(format!("its ready line names no address: {line}"))
+                    });
+                }
+                Ok(_) | Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => {
+                    let status = match self.child.wait() {
+                        Ok(status) => status.to_string(),
+                        Err(error) => error.to_string(),
+                    };
+                    return Err(not_ready(format!("it exited with {status}")));
+                }
+            }
+        }
+        Err(not_ready(format!("it printed nothing for {} s", READY_MAX.as_secs())))
+    }
+}
+
+impl Drop for ServerProcess {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+/// Returns the path of this executable. If an upgrade has replaced the file, it is still reachable
+/// through `/proc`.
+pub(crate) fn program() -> Result<PathBuf> {
+    let path = std::env::current_exe()
+        .map_err(|source| Error::System { what: "the path of this executable", source })?;
+    match path.exists() {
+        true => Ok(path),
+        false => Ok(PathBuf::from("/proc/self/exe")),
+    }
+}
+
+/// Forwards the server's output lines to a channel from a background thread.
+fn follow(stdout: ChildStdout) -> Receiver<String> {
+    let (sender, receiver) = channel();
+    std::thread::spawn(move || {
+        for line in BufReader::new(stdout).lines() {
+            let Ok(line) = line else { break };
+            // The receiver is dropped once the server is ready. Keep reading so that the server
+            // never blocks.
+            let _ = sender.send(line);
+        }
+    });
+    receiver
+}
+
+/// Returns the first word of `line` that is a socket address.
+fn address_in(line: &str) -> Option<SocketAddr> {
+    let is_around = |letter: char| matches!(letter, ',' | ';' | '.' | '(' | ')' | '"');
+    line.split([' ', '=', '\t']).find_map(|word| word.trim_matches(is_around).parse().ok())
+}
+
+/// Returns the last lines of a log file, joined into one line.
+fn last_lines(log: &Path) -> String {
+    let Ok(text) = std::fs::read_to_string(log) else { return String::new() };
+    let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
+    lines[lines.len().saturating_sub(LOG_LINES)..].join(" | ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_the_address_in_a_ready_line() {
+        let expected = Some(SocketAddr::from(([127, 0, 0, 1], 6379)));
+        for line in
+            ["ready on 127.0.0.1:6379", "ready, addr=127.0.0.1:6379.", "(127.0.0.1:6379) ready"]
+        {
+            assert_eq!(address_in(line), expected, "{line}");
+        }
+        assert_eq!(address_in("ready [::1]:1"), Some("[::1]:1".parse().expect("an address")));
+        assert_eq!(address_in("ready"), None);
+    }
+}

@@ -1,0 +1,292 @@
+//! Compares the destination with a snapshot or with a running source.
+//!
+//! Both sides serialize a key with `DUMP`. Their encodings and the order of unordered elements
+//! differ, so the payloads are decoded and compared by a digest of their elements.
+
+use std::fmt;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use serde::Serialize;
+use strandline_client::{Connection, Reply};
+use strandline_redis::error::CommandError;
+use strandline_redis::rdb::{Element, Value};
+
+use super::destination::{
+    Destination, SCAN_COUNT, broken, databases_in, quote, scanned, successful,
+};
+use super::source::Source;
+use super::{ImportArgs, Snapshot, now_ms, refused};
+use crate::error::Result;
+use crate::harness::progress_bar;
+
+/// Keys are compared in batches of at most this many keys or bytes.
+const BATCH_KEYS: usize = 500;
+const BATCH_LEN: usize = 4 << 20;
+const EXAMPLES_MAX: usize = 10;
+/// A key that expires within this time may be gone on one side, because the clocks differ.
+const CLOCK_SKEW_MS: i64 = 2000;
+/// The replies of `PEXPIRETIME` and `PTTL` for a key without an expiry time and for a missing key.
+const PERSISTENT: i64 = -1;
+const ABSENT: i64 = -2;
+
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Comparison {
+    compared: u64,
+    pub(super) different: u64,
+    /// The keys that exist on both sides but exceed the limit of `DUMP`.
+    too_large: u64,
+    examples: Vec<String>,
+}
+
+impl fmt::Display for Comparison {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Comparison { compared, different, too_large, examples } = self;
+        match different {
+            0 => write!(out, "compared {compared} keys with the source: all are equal")?,
+            _ => write!(out, "compared {compared} keys with the source: {different} differ")?,
+        }
+        if *too_large > 0 {
+            write!(out, "\n{too_large} more keys are too large to be compared")?;
+        }
+        examples.iter().try_for_each(|example| write!(out, "\n  {example}"))?;
+        if *different > 0 {
+            write!(out, "\ndid a client write to either server? If so, stop it and import again")?;
+        }
+        Ok(())
+    }
+}
+
+/// A key as the source has it.
+struct Expected {
+    digest: u64,
+    expire_ms: i64,
+    /// The uncertainty of `expire_ms`.
+    tolerance_ms: u64,
+}
+
+fn is_expiring(expire_ms: i64) -> bool {
+    expire_ms != PERSISTENT && expire_ms <= now_ms() + CLOCK_SKEW_MS
+}
+
+impl Comparison {
+    fn differs(&mut self, key: &[u8], reason: &str) {
+        self.different += 1;
+        if self.examples.len() < EXAMPLES_MAX {
+            self.examples.push(format!("{} {reason}", quote(key)));
+        }
+    }
+
+    /// Compares a batch of keys in the selected database, and empties it.
+    fn check(
+        &mut self,
+        batch: &mut Vec<(Vec<u8>, Expected)>,
+        destination: &mut Destination,
+    ) -> Result<()> {
+        let (keys, expected): (Vec<Vec<u8>>, Vec<Expected>) = batch.drain(..).unzip();
+        let (times, values) =
+            (destination.read(b"PEXPIRETIME", &keys)?, destination.read(b"DUMP", &keys)?);
+        for (((key, expected), time), value) in keys.iter().zip(expected).zip(times).zip(values) {
+            match value {
+                Reply::Null if is_expiring(expected.expire_ms) => continue,
+                Reply::Null => self.differs(key, "is missing"),
+                Reply::Error(text) if text.contains("over the limit") => {
+                    self.too_large += 1;
+                    continue;
+                }
+                ref value if digest_of(value)? != Some(expected.digest) => {
+                    self.differs(key, "has another value");
+                }
+                _ if integer(time)?.abs_diff(expected.expire_ms) > expected.tolerance_ms => {
+                    self.differs(key, "has another expiry time");
+                }
+                _ => {}
+            }
+            self.compared += 1;
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn with_snapshot(
+    args: &ImportArgs,
+    snapshot: &Snapshot,
+    destination: &mut Destination,
+) -> Result<Comparison> {
+    let (mut comparison, mut batch, mut len, mut database) =
+        (Comparison::default(), Vec::new(), 0, 0);
+    destination.select(database)?;
+    snapshot.read("comparing", args, |record| {
+        if record.database != database || batch.len() >= BATCH_KEYS || len >= BATCH_LEN {
+            comparison.check(&mut batch, destination)?;
+            (database, len) = (record.database, 0);
+            destination.select(database)?;
+        }
+        let expire_ms = record.expire_ms.map_or(PERSISTENT, |time| time.max(0));
+        if record.elements > 0 && !is_expiring(expire_ms) {
+            let expected = Expected { digest: digest(record.value)?, expire_ms, tolerance_ms: 0 };
+            batch.push((record.key.into_owned(), expected));
+            len += record.len;
+        }
+        Ok(())
+    })?;
+    comparison.check(&mut batch, destination)?;
+    Ok(comparison)
+}
+
+/// A client connection to the source.
+pub(super) struct Client(Connection, String);
+
+impl Client {
+    pub(super) fn connect(source: &Source) -> Result<Client> {
+        Ok(Client(source.connect()?, source.to_string()))
+    }
+
+    /// Whether the source is older than Redis 7.0, which added `PEXPIRETIME`.
+    pub(super) fn is_old(&mut self) -> bool {
+        self.ask(&[b"PEXPIRETIME", b"key"]).is_err_and(|it| it.to_string().contains("unknown"))
+    }
+
+    /// Selects a database. They must be selected in increasing order.
+    pub(super) fn select(&mut self, database: u64) -> Result<()> {
+        // The connection starts in database 0, and a node of a Redis Cluster has no other.
+        if database > 0 {
+            self.ask(&[b"SELECT", database.to_string().as_bytes()])?;
+        }
+        Ok(())
+    }
+
+    /// Returns the expiry time of each key that has one, from its remaining time.
+    pub(super) fn expiry_times(&mut self, keys: &[Vec<u8>]) -> Result<Vec<Option<i64>>> {
+        self.read(b"PTTL", keys, |reply| {
+            let remaining_ms = integer(reply)?;
+            Ok((remaining_ms >= 0).then(|| now_ms().saturating_add(remaining_ms)))
+        })
+    }
+
+    fn ask(&mut self, arguments: &[&[u8]]) -> Result<Reply> {
+        let reply = self.0.ask(arguments).map_err(broken(&self.1))?;
+        successful(&String::from_utf8_lossy(arguments[0]), reply)
+    }
+
+    /// Sends `name KEY` for each key, and converts each reply as it arrives.
+    fn read<T>(
+        &mut self,
+        name: &[u8],
+        keys: &[Vec<u8>],
+        convert: impl Fn(Reply) -> Result<T>,
+    ) -> Result<Vec<T>> {
+        keys.iter().for_each(|key| self.0.queue(&[name, key]));
+        self.0.send().map_err(broken(&self.1))?;
+        keys.iter().map(|_| convert(self.0.reply().map_err(broken(&self.1))?)).collect()
+    }
+
+    /// Reads the keys that still exist. Before Redis 7.0, only their remaining time can be read.
+    fn expect(&mut self, keys: Vec<Vec<u8>>, is_old: bool) -> Result<Vec<(Vec<u8>, Expected)>> {
+        let started_ms = now_ms();
+        let times = self.read(if is_old { b"PTTL" } else { b"PEXPIRETIME" }, &keys, integer)?;
+        let uncertainty_ms = (now_ms() - started_ms + CLOCK_SKEW_MS).unsigned_abs();
+        let digests = self.read(b"DUMP", &keys, |reply| digest_of(&reply))?;
+        let expected = |((key, time), digest): ((_, i64), Option<u64>)| {
+            let (expire_ms, tolerance_ms) = match time {
+                ABSENT => return None,
+                0.. if is_old => (started_ms + time, uncertainty_ms),
+                _ => (time, 0),
+            };
+            Some((key, Expected { digest: digest?, expire_ms, tolerance_ms }))
+        };
+        Ok(keys.into_iter().zip(times).zip(digests).filter_map(expected).collect())
+    }
+}
+
+pub(super) fn with_source(
+    args: &ImportArgs,
+    source: &Source,
+    destination: &mut Destination,
+) -> Result<Comparison> {
+    let (mut comparison, bar) = (Comparison::default(), progress_bar(args.target.json));
+    bar.set_message("comparing");
+    let mut client = Client::connect(source)?;
+    let is_old = client.is_old();
+    let mut databases = destination.databases()?;
+    databases.extend(databases_in(&client.ask(&[b"INFO", b"keyspace"])?));
+    for database in databases {
+        client.select(database)?;
+        destination.select(database)?;
+        bar.set_length(comparison.compared + integer(client.ask(&[b"DBSIZE"])?)?.unsigned_abs());
+        let mut next = Some(b"0".to_vec());
+        while let Some(cursor) = next {
+            let keys;
+            (next, keys) = scanned(&client.ask(&[b"SCAN", &cursor, b"COUNT", SCAN_COUNT])?)?;
+            comparison.check(&mut client.expect(keys, is_old)?, destination)?;
+            bar.set_position(comparison.compared);
+        }
+        if !args.merge {
+            destination.scan(|destination, keys| {
+                let exists = keys.iter().zip(client.read(b"EXISTS", keys, integer)?);
+                let extra: Vec<_> =
+                    exists.filter(|(_, count)| *count == 0).map(|it| it.0.clone()).collect();
+                for (key, time) in extra.iter().zip(destination.read(b"PEXPIRETIME", &extra)?) {
+                    if !is_expiring(integer(time)?) {
+                        comparison.differs(key, "is not in the source");
+                    }
+                }
+                Ok(())
+            })?;
+        }
+    }
+    bar.finish_and_clear();
+    Ok(comparison)
+}
+
+fn integer(reply: Reply) -> Result<i64> {
+    match reply {
+        Reply::Integer(number) => Ok(number),
+        reply => Err(refused(format!("cannot compare a key: the server replied {reply:?}"))),
+    }
+}
+
+/// Returns the digest of a reply to `DUMP`, or `None` if the key does not exist.
+fn digest_of(reply: &Reply) -> Result<Option<u64>> {
+    let Some(payload) = reply.bytes() else {
+        return successful("DUMP", reply.clone()).map(|_| None);
+    };
+    let value = Value::from_payload(payload);
+    digest(value.ok_or_else(|| refused("a reply to DUMP has an unknown format".into()))?).map(Some)
+}
+
+/// Adds up the hashes of the elements, so that their order matters only in a list. The times and
+/// counters of consumers are left out, because Redis does not replicate all of them exactly.
+fn digest(value: Value<'_>) -> Result<u64> {
+    let (mut sum, mut position) = (0_u64, 0_u64);
+    let (mut group, mut consumer) = (Vec::new(), Vec::new());
+    value.decode(|element| {
+        let mut hasher = DefaultHasher::new();
+        let out = &mut hasher;
+        std::mem::discriminant(&element).hash(out);
+        match element {
+            // Only Redis caches the count in the header of a HyperLogLog.
+            Element::String(bytes) if bytes.len() >= 16 && bytes.starts_with(b"HYLL") => {
+                (&bytes[..8], &bytes[16..]).hash(out);
+            }
+            Element::String(bytes) | Element::SetMember(bytes) => bytes.hash(out),
+            Element::ListElement(bytes) => (position, bytes).hash(out),
+            Element::HashField(field, value) => (field, value).hash(out),
+            // Adding zero turns -0 into 0.
+            Element::SortedSetMember(name, score) => (name, (score + 0.0).to_bits()).hash(out),
+            Element::StreamEntry(id, strings) => (id.ms, id.seq, strings).hash(out),
+            Element::StreamState { last_id: id, .. } => (id.ms, id.seq).hash(out),
+            Element::Group { name, last_delivered: id, .. } => {
+                group = name.to_vec();
+                (name, id.ms, id.seq).hash(out);
+            }
+            Element::Consumer { name, .. } => {
+                consumer = name.to_vec();
+                return Ok(());
+            }
+            Element::Pending { id, .. } => (&group, &consumer, id.ms, id.seq).hash(out),
+        }
+        (sum, position) = (sum.wrapping_add(hasher.finish()), position + 1);
+        Ok::<(), CommandError>(())
+    })?;
+    Ok(sum)
+}

@@ -1,0 +1,373 @@
+//! Writes to and reads from the server that receives the import, which may be sharded.
+//!
+//! Writes are collected into *waves*. Within a wave, all commands for one hash slot, or all
+//! commands if the server is not sharded, form one transaction. A refused or redirected transaction
+//! can then be sent again without reordering the writes to any key. Nothing is sent again after an
+//! unknown outcome, because commands such as `INCR` must run exactly once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::time::{Duration, Instant};
+
+use strandline_client::{Connection, Reply};
+use strandline_redis::commands::table;
+use strandline_redis::encoding::databases::DATABASE_COUNT;
+use strandline_redis::encoding::key::USER_KEY_LEN_MAX;
+use strandline_redis::encoding::slot::slot_of;
+use strandline_redis::rdb::Record;
+use strandline_redis::session::OwnedArgs;
+
+use super::refused;
+use crate::cluster::{Target, connect};
+use crate::error::{Error, Result};
+
+/// A wave is sent when its commands write about this many bytes.
+const WAVE_LEN: usize = 1 << 20;
+/// The bytes that are counted for each argument, in addition to its length.
+const ARGUMENT_OVERHEAD: usize = 64;
+/// How long a request may keep being refused, for example during an election.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// The error codes that mean "not executed, try again".
+const TRANSIENT: [&str; 5] = ["TRYAGAIN", "THROTTLED", "CLUSTERDOWN", "NOREPLICAS", "LOADING"];
+/// The number of keys that each `SCAN` asks for.
+pub(super) const SCAN_COUNT: &[u8] = b"500";
+
+/// The name and the arguments of a command.
+pub(super) type Command = Vec<Vec<u8>>;
+
+pub(super) fn command(arguments: &[&[u8]]) -> Command {
+    arguments.iter().map(|argument| argument.to_vec()).collect()
+}
+
+/// Commands that succeed or are refused together.
+struct Request {
+    slot: u16,
+    commands: Vec<Command>,
+}
+
+pub(super) struct Destination {
+    target: Target,
+    is_sharded: bool,
+    /// The address for each slot, as far as it has been learned from redirections.
+    routes: BTreeMap<u16, String>,
+    /// The connection to each address, and the database that it has selected.
+    connections: BTreeMap<String, (Connection, u64)>,
+    database: u64,
+    wave: BTreeMap<u16, Vec<Command>>,
+    wave_len: usize,
+}
+
+impl Destination {
+    pub(super) fn connect(target: &Target) -> Result<Destination> {
+        let mut destination = Destination {
+            target: target.clone(),
+            is_sharded: false,
+            routes: BTreeMap::new(),
+            connections: BTreeMap::new(),
+            database: 0,
+            wave: BTreeMap::new(),
+            wave_len: 0,
+        };
+        let info = destination.ask_node(&target.node, &[b"INFO", b"cluster"])?;
+        destination.is_sharded = text_of(&info).contains("cluster_enabled:1");
+        Ok(destination)
+    }
+
+    /// Returns the addresses that together have all keys, and refreshes the routes.
+    fn nodes(&mut self) -> Result<BTreeSet<String>> {
+        let node = self.target.node.clone();
+        if !self.is_sharded {
+            return Ok([node].into());
+        }
+        for range in self.ask_node(&node, &[b"CLUSTER", b"SLOTS"])?.items() {
+            if let [Reply::Integer(first), Reply::Integer(last), owner, ..] = range.items()
+                && let [host, Reply::Integer(port), ..] = owner.items()
+            {
+                let slots = (*first..=*last).map_while(|slot| u16::try_from(slot).ok());
+                self.routes.extend(slots.map(|slot| (slot, format!("{}:{port}", text_of(host)))));
+            }
+        }
+        Ok(self.routes.values().cloned().collect())
+    }
+
+    /// Returns the numbers of the databases that have keys.
+    pub(super) fn databases(&mut self) -> Result<BTreeSet<u64>> {
+        let mut databases = BTreeSet::new();
+        for node in self.nodes()? {
+            // A node's counts can lag behind the leader's until it has served a read.
+            self.ask_node(&node, &[b"DBSIZE"])?;
+            databases.extend(databases_in(&self.ask_node(&node, &[b"INFO", b"keyspace"])?));
+        }
+        Ok(databases)
+    }
+
+    /// Checks that the destination can hold a key of the snapshot.
+    pub(super) fn check_record(&self, record: &Record<'_>) -> Result<()> {
+        self.check_database(record.database)?;
+        let problem = if record.key.len() > USER_KEY_LEN_MAX {
+            format!("its name is longer than {USER_KEY_LEN_MAX} bytes")
+        } else if record.elements == 1 && record.len > strandline_engine::VALUE_LEN_MAX {
+            format!("its value is longer than {} bytes", strandline_engine::VALUE_LEN_MAX)
+        } else {
+            return Ok(());
+        };
+        let key = quote(&record.key);
+        Err(refused(format!("cannot import key {key}: {problem}; change it in the source")))
+    }
+
+    fn check_database(&self, database: u64) -> Result<()> {
+        let last = if self.is_sharded { 0 } else { DATABASE_COUNT as u64 - 1 };
+        match database <= last {
+            true => Ok(()),
+            false => Err(refused(format!(
+                "the source uses database {database}, but the destination's last is {last}; move \
+                 those keys in the source"
+            ))),
+        }
+    }
+
+    /// Selects the database for later reads and writes.
+    pub(super) fn select(&mut self, database: u64) -> Result<()> {
+        if database != self.database {
+            self.check_database(database)?;
+            self.flush()?;
+            self.database = database;
+        }
+        Ok(())
+    }
+
+    /// Queues a write. `extra_len` estimates the bytes that it writes beyond its arguments.
+    pub(super) fn write(&mut self, command: Command, extra_len: usize) -> Result<()> {
+        let len: usize = command.iter().map(|argument| argument.len() + ARGUMENT_OVERHEAD).sum();
+        if self.wave_len + len + extra_len > WAVE_LEN {
+            self.flush()?;
+        }
+        self.wave_len += len + extra_len;
+        let name = command[0].to_ascii_lowercase();
+        let stride = match &name[..] {
+            b"del" | b"unlink" => 1,
+            b"mset" | b"msetnx" => 2,
+            _ => usize::MAX,
+        };
+        if self.is_sharded && command.len() - 1 > stride {
+            // The keys may be in different slots.
+            for part in command[1..].chunks(stride) {
+                let name: &[u8] = if stride == 1 { b"DEL" } else { b"SET" };
+                let part = [&[name.to_vec()], part].concat();
+                self.wave.entry(slot_of(&part[1])).or_default().push(part);
+            }
+        } else {
+            self.wave.entry(self.slot_for(&command)).or_default().push(command);
+        }
+        Ok(())
+    }
+
+    /// Runs a command without keys, such as `FLUSHALL`, on every node, after all queued writes.
+    pub(super) fn write_everywhere(&mut self, command: &Command) -> Result<()> {
+        self.flush()?;
+        let arguments: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
+        self.nodes()?.iter().try_for_each(|node| self.ask_node(node, &arguments).map(drop))
+    }
+
+    fn slot_for(&self, command: &Command) -> u16 {
+        if !self.is_sharded {
+            return 0;
+        }
+        let owned = OwnedArgs::new(command.iter().map(Vec::as_slice));
+        let first = table::find(&command[0]).and_then(|it| it.key_positions(owned.args()).next());
+        first.and_then(|at| command.get(at)).map_or(0, |key| slot_of(key))
+    }
+
+    /// Sends the queued writes and waits until all are acknowledged.
+    pub(super) fn flush(&mut self) -> Result<()> {
+        self.wave_len = 0;
+        let wave = std::mem::take(&mut self.wave).into_iter();
+        let requests: Vec<_> = wave.map(|(slot, commands)| Request { slot, commands }).collect();
+        for (request, replies) in requests.iter().zip(self.execute(&requests)?) {
+            for (command, reply) in request.commands.iter().zip(replies) {
+                if let Reply::Error(text) = reply {
+                    let name = String::from_utf8_lossy(&command[0]);
+                    let key = quote(command.get(1).map_or(&[], |key| key));
+                    return Err(refused(format!(
+                        "the destination replied to {name} {key} with: {text}; the import is \
+                         incomplete, so empty the destination before you start it again"
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends the command `name KEY` for each key, and returns the replies.
+    pub(super) fn read(&mut self, name: &[u8], keys: &[Vec<u8>]) -> Result<Vec<Reply>> {
+        self.flush()?;
+        let request = |key: &Vec<u8>| {
+            let slot = if self.is_sharded { slot_of(key) } else { 0 };
+            Request { slot, commands: vec![command(&[name, key])] }
+        };
+        let requests: Vec<Request> = keys.iter().map(request).collect();
+        Ok(self.execute(&requests)?.into_iter().flatten().collect())
+    }
+
+    /// Passes all keys of the selected database to `each`, in batches.
+    pub(super) fn scan(
+        &mut self,
+        mut each: impl FnMut(&mut Destination, &[Vec<u8>]) -> Result<()>,
+    ) -> Result<()> {
+        for node in self.nodes()? {
+            let mut next = Some(b"0".to_vec());
+            while let Some(cursor) = next {
+                let reply = self.ask_node(&node, &[b"SCAN", &cursor, b"COUNT", SCAN_COUNT])?;
+                let keys;
+                (next, keys) = scanned(&reply)?;
+                each(self, &keys)?;
+            }
+        }
+        self.flush()
+    }
+
+    /// Executes independent requests, and returns one reply for each of their commands.
+    fn execute(&mut self, requests: &[Request]) -> Result<Vec<Vec<Reply>>> {
+        let mut replies = vec![Vec::new(); requests.len()];
+        let (mut waiting, started): (Vec<usize>, _) =
+            ((0..requests.len()).collect(), Instant::now());
+        while !waiting.is_empty() {
+            let mut by_address: BTreeMap<String, Vec<usize>> = BTreeMap::new();
+            for at in waiting.drain(..) {
+                let address = self.routes.get(&requests[at].slot).unwrap_or(&self.target.node);
+                by_address.entry(address.clone()).or_default().push(at);
+            }
+            for (address, positions) in &by_address {
+                let connection = self.connection(address)?;
+                positions.iter().for_each(|at| queue(connection, &requests[*at].commands));
+                connection.send().map_err(broken(address))?;
+            }
+            for (address, at) in
+                by_address.iter().flat_map(|(a, all)| all.iter().map(move |at| (a, *at)))
+            {
+                let count = requests[at].commands.len();
+                replies[at] = receive(self.connection(address)?, count).map_err(broken(address))?;
+                let is_late = started.elapsed() > RETRY_TIMEOUT;
+                if !is_late && self.should_retry(requests[at].slot, &replies[at]) {
+                    waiting.push(at);
+                }
+            }
+            if !waiting.is_empty() {
+                std::thread::sleep(RETRY_PAUSE);
+            }
+        }
+        Ok(replies)
+    }
+
+    /// Returns whether the request was not executed and can succeed later. Learns a redirection.
+    fn should_retry(&mut self, slot: u16, replies: &[Reply]) -> bool {
+        // Only a request that was refused as a whole has one reply.
+        let [Reply::Error(text)] = replies else { return false };
+        if let ["MOVED", _, address] = text.split(' ').collect::<Vec<_>>()[..] {
+            self.routes.insert(slot, address.to_owned());
+            return true;
+        }
+        is_transient(text)
+    }
+
+    fn connection(&mut self, address: &str) -> Result<&mut Connection> {
+        if !self.connections.contains_key(address) {
+            let connection = connect(address, self.target.password.as_deref())?;
+            self.connections.insert(address.to_owned(), (connection, 0));
+        }
+        let (connection, database) = self.connections.get_mut(address).expect("it was inserted");
+        if std::mem::replace(database, self.database) != self.database {
+            let select = connection.ask(&[b"SELECT", database.to_string().as_bytes()]);
+            successful("SELECT", select.map_err(broken(address))?)?;
+        }
+        Ok(connection)
+    }
+
+    fn ask_node(&mut self, address: &str, arguments: &[&[u8]]) -> Result<Reply> {
+        let started = Instant::now();
+        loop {
+            match self.connection(address)?.ask(arguments).map_err(broken(address))? {
+                Reply::Error(text) if is_transient(&text) && started.elapsed() < RETRY_TIMEOUT => {
+                    std::thread::sleep(RETRY_PAUSE);
+                }
+                reply => return successful(&String::from_utf8_lossy(arguments[0]), reply),
+            }
+        }
+    }
+}
+
+fn is_transient(error: &str) -> bool {
+    error.split(' ').next().is_some_and(|code| TRANSIENT.contains(&code))
+}
+
+fn queue(connection: &mut Connection, commands: &[Command]) {
+    if commands.len() > 1 {
+        connection.queue(&[b"MULTI"]);
+    }
+    for command in commands {
+        connection.queue(&command.iter().map(Vec::as_slice).collect::<Vec<_>>());
+    }
+    if commands.len() > 1 {
+        connection.queue(&[b"EXEC"]);
+    }
+}
+
+/// Reads the replies to a request of `count` commands. If it is refused as a whole, the result is
+/// only the reason.
+fn receive(connection: &mut Connection, count: usize) -> io::Result<Vec<Reply>> {
+    if count == 1 {
+        return Ok(vec![connection.reply()?]);
+    }
+    if !connection.reply()?.is_ok() {
+        return Err(io::Error::other("it refused MULTI"));
+    }
+    let mut refusal = None;
+    for _ in 0..count {
+        refusal = refusal.or(Some(connection.reply()?).filter(|it| matches!(it, Reply::Error(_))));
+    }
+    match (refusal, connection.reply()?) {
+        (None, Reply::Array(replies)) if replies.len() == count => Ok(replies),
+        (Some(reason), _) | (None, reason @ Reply::Error(_)) => Ok(vec![reason]),
+        (None, _) => Err(io::Error::other("it did not execute a transaction")),
+    }
+}
+
+pub(super) fn broken(address: &str) -> impl Fn(io::Error) -> Error {
+    move |source| Error::Connection { address: address.into(), source }
+}
+
+/// Turns an error reply into an error.
+pub(super) fn successful(name: &str, reply: Reply) -> Result<Reply> {
+    match reply {
+        Reply::Error(text) => Err(refused(format!("the server replied to {name} with: {text}"))),
+        reply => Ok(reply),
+    }
+}
+
+pub(super) fn text_of(reply: &Reply) -> String {
+    String::from_utf8_lossy(reply.bytes().unwrap_or_default()).into_owned()
+}
+
+/// Returns the databases that a reply to `INFO keyspace` lists.
+pub(super) fn databases_in(info: &Reply) -> Vec<u64> {
+    let number = |line: &str| line.strip_prefix("db")?.split_once(':')?.0.parse().ok();
+    text_of(info).lines().filter_map(number).collect()
+}
+
+/// The next cursor, unless the scan has ended, and the keys.
+type Page = (Option<Vec<u8>>, Vec<Vec<u8>>);
+
+/// Decodes a reply to `SCAN`.
+pub(super) fn scanned(reply: &Reply) -> Result<Page> {
+    let [Reply::Bulk(cursor), Reply::Array(keys)] = reply.items() else {
+        return Err(Error::UnexpectedReply { command: "SCAN", reply: format!("{reply:?}") });
+    };
+    let next = (cursor != b"0").then(|| cursor.clone());
+    Ok((next, keys.iter().filter_map(Reply::bytes).map(<[u8]>::to_vec).collect()))
+}
+
+/// Shows the start of a key in a message.
+pub(super) fn quote(key: &[u8]) -> String {
+    format!("'{}'", key[..key.len().min(100)].escape_ascii())
+}

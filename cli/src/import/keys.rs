@@ -1,0 +1,178 @@
+//! Turns a key of the snapshot into commands.
+//!
+//! A small key is one `RESTORE`. A large one would exceed the budget of a log entry, so it is built
+//! by ordinary commands that each add a slice of its elements.
+//!
+//! A pending entry of a consumer group may refer to a stream entry that has been deleted, but
+//! `XCLAIM` needs the entry. Such entries are added as placeholders and removed again at the end.
+
+use std::collections::BTreeSet;
+
+use strandline_redis::rdb::{Element, Record};
+use strandline_redis::types::StreamId;
+
+use super::destination::{Command, Destination, command};
+use crate::error::Result;
+
+/// The most elements and bytes that one command carries.
+const ELEMENTS_MAX: usize = 1024;
+const LEN_MAX: usize = 1 << 20;
+
+pub(super) fn write(record: &Record<'_>, destination: &mut Destination) -> Result<()> {
+    let (key, expire_ms) = (&*record.key, record.expire_ms.unwrap_or(0).to_string());
+    destination.select(record.database)?;
+    // Old versions of Redis could save an empty collection, which is no key.
+    if record.elements == 0 {
+        return Ok(());
+    }
+    if record.elements <= ELEMENTS_MAX && record.len <= LEN_MAX {
+        let payload = record.value.to_payload();
+        let restore = [b"RESTORE", key, expire_ms.as_bytes(), &payload, b"REPLACE", b"ABSTTL"];
+        return destination.write(command(&restore), record.len + 64 * record.elements);
+    }
+    let mut stream = Stream::default();
+    record.value.decode(|element| -> Result<()> {
+        if let Element::Pending { id, .. } = element {
+            stream.unseen.insert(id);
+        }
+        Ok(())
+    })?;
+    let mut writer = Writer { key, destination, slice: Vec::new(), slice_len: 0, stream };
+    writer.send(&[b"DEL", key])?;
+    record.value.decode(|element| writer.add(element))?;
+    writer.end_slice()?;
+    writer.end_stream()?;
+    match record.expire_ms {
+        Some(_) => writer.send(&[b"PEXPIREAT", key, expire_ms.as_bytes()]),
+        None => Ok(()),
+    }
+}
+
+struct Writer<'a> {
+    key: &'a [u8],
+    destination: &'a mut Destination,
+    /// The command that is being filled with elements.
+    slice: Command,
+    slice_len: usize,
+    stream: Stream,
+}
+
+/// The progress of writing a stream.
+#[derive(Default)]
+struct Stream {
+    /// The pending IDs that have not been added yet.
+    unseen: BTreeSet<StreamId>,
+    /// The number of real entries so far.
+    len: usize,
+    /// The number of placeholders before the first real entry, and the IDs of the others.
+    trimmed: usize,
+    deleted: Vec<StreamId>,
+    /// The command that sets the counters, which must come last.
+    set_id: Option<Command>,
+    group: Vec<u8>,
+    consumer: Vec<u8>,
+}
+
+fn text(value: impl ToString) -> Vec<u8> {
+    value.to_string().into_bytes()
+}
+
+impl Writer<'_> {
+    fn add(&mut self, element: Element<'_>) -> Result<()> {
+        let key = self.key;
+        match element {
+            Element::String(value) => self.send(&[b"SET", key, value]),
+            Element::ListElement(element) => self.extend(b"RPUSH", &[element]),
+            Element::SetMember(member) => self.extend(b"SADD", &[member]),
+            Element::HashField(field, value) => self.extend(b"HSET", &[field, value]),
+            Element::SortedSetMember(member, score) => {
+                self.extend(b"ZADD", &[format!("{score:e}").as_bytes(), member])
+            }
+            Element::StreamEntry(id, strings) => {
+                self.stream.unseen.remove(&id);
+                self.add_placeholders(id)?;
+                self.stream.len += 1;
+                self.send(&[&[b"XADD", key, &text(id)], strings].concat())
+            }
+            Element::StreamState { last_id, max_deleted_id, entries_added } => {
+                let (last, deleted, added) =
+                    (text(last_id), text(max_deleted_id), text(entries_added));
+                let set_id =
+                    [b"XSETID", key, &last, b"ENTRIESADDED", &added, b"MAXDELETEDID", &deleted];
+                self.stream.set_id = Some(command(&set_id));
+                self.add_placeholders(last_id)?;
+                // This creates the stream if it has no entries.
+                self.send(&[b"XGROUP", b"CREATE", key, b"import", b"0", b"MKSTREAM"])?;
+                self.send(&[b"XGROUP", b"DESTROY", key, b"import"])
+            }
+            Element::Group { name, last_delivered, entries_read } => {
+                self.stream.group = name.to_vec();
+                let (id, read) = (text(last_delivered), entries_read.map_or(text(-1), text));
+                self.send(&[b"XGROUP", b"CREATE", key, name, &id, b"ENTRIESREAD", &read])
+            }
+            Element::Consumer { name, .. } => {
+                self.stream.consumer = name.to_vec();
+                self.send(&[b"XGROUP", b"CREATECONSUMER", key, &self.stream.group.clone(), name])
+            }
+            Element::Pending { id, delivered_ms, deliveries } => {
+                let (group, consumer) = (self.stream.group.clone(), self.stream.consumer.clone());
+                let (id, time, count) = (text(id), text(delivered_ms), text(deliveries));
+                let claim: [&[u8]; _] = [b"XCLAIM", key, &group, &consumer, b"0", &id];
+                let options: [&[u8]; _] =
+                    [b"TIME", &time, b"RETRYCOUNT", &count, b"FORCE", b"JUSTID"];
+                self.send(&[claim, options].concat())
+            }
+        }
+    }
+
+    /// Adds a placeholder for each pending ID up to `last` whose entry no longer exists.
+    fn add_placeholders(&mut self, last: StreamId) -> Result<()> {
+        while let Some(id) = self.stream.unseen.first().copied().filter(|id| *id <= last) {
+            self.stream.unseen.remove(&id);
+            match self.stream.len {
+                0 => self.stream.trimmed += 1,
+                _ => self.stream.deleted.push(id),
+            }
+            self.send(&[b"XADD", self.key, &text(id), b"", b""])?;
+        }
+        Ok(())
+    }
+
+    /// Removes the placeholders as the source did, because only `XDEL` counts as a deletion.
+    fn end_stream(&mut self) -> Result<()> {
+        let Stream { len, trimmed, deleted, set_id, .. } = std::mem::take(&mut self.stream);
+        for id in deleted {
+            self.send(&[b"XDEL", self.key, &text(id)])?;
+        }
+        for left in (0..trimmed).step_by(ELEMENTS_MAX).rev() {
+            let trim = command(&[b"XTRIM", self.key, b"MAXLEN", &text(len + left)]);
+            self.destination.write(trim, LEN_MAX / 8)?;
+        }
+        set_id.map_or(Ok(()), |set_id| self.destination.write(set_id, 0))
+    }
+
+    fn extend(&mut self, name: &[u8], arguments: &[&[u8]]) -> Result<()> {
+        let len: usize = arguments.iter().map(|argument| argument.len()).sum();
+        if self.slice.len() >= ELEMENTS_MAX || self.slice_len + len > LEN_MAX {
+            self.end_slice()?;
+        }
+        if self.slice.is_empty() {
+            self.slice = command(&[name, self.key]);
+        }
+        self.slice.extend(arguments.iter().map(|argument| argument.to_vec()));
+        self.slice_len += len;
+        Ok(())
+    }
+
+    fn end_slice(&mut self) -> Result<()> {
+        self.slice_len = 0;
+        match std::mem::take(&mut self.slice) {
+            slice if slice.is_empty() => Ok(()),
+            slice => self.destination.write(slice, 0),
+        }
+    }
+
+    fn send(&mut self, arguments: &[&[u8]]) -> Result<()> {
+        self.destination.write(command(arguments), 0)
+    }
+}

@@ -1,0 +1,99 @@
+//! A queue on disk for the source's commands.
+//!
+//! The source disconnects a replica whose output buffer grows too large, and loading the snapshot
+//! can take hours. The commands therefore wait in a file, which is reused whenever it has been
+//! drained.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crate::error::{Error, Result};
+
+/// The most bytes that one read returns.
+const READ_LEN_MAX: u64 = 1 << 20;
+
+pub(super) struct Spool {
+    path: PathBuf,
+    file: File,
+    state: Mutex<State>,
+    appended: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    /// The unread part of the file.
+    start: u64,
+    end: u64,
+    /// The replication offset of the last byte that was appended.
+    received: u64,
+    /// The replication offset up to which the destination has everything, or 0 during the snapshot.
+    applied: u64,
+    /// The reason why nothing more will be appended.
+    failure: Option<Error>,
+}
+
+impl Spool {
+    /// Creates a spool for the stream after `offset`.
+    pub(super) fn create(path: &Path, offset: u64) -> Result<Spool> {
+        let file = File::options().read(true).write(true).create_new(true).open(path);
+        let file =
+            file.map_err(|source| Error::Path { operation: "create", path: path.into(), source })?;
+        let state = Mutex::new(State { received: offset, ..State::default() });
+        Ok(Spool { path: path.into(), file, state, appended: Condvar::new() })
+    }
+
+    pub(super) fn append(&self, bytes: &[u8]) -> Result<()> {
+        let mut state = self.lock();
+        self.file.write_all_at(bytes, state.end).map_err(self.failed("write"))?;
+        state.end += bytes.len() as u64;
+        state.received += bytes.len() as u64;
+        self.appended.notify_one();
+        Ok(())
+    }
+
+    pub(super) fn fail(&self, error: Error) {
+        self.lock().failure = Some(error);
+    }
+
+    /// Appends the next bytes to `into`, after waiting up to `timeout` for some. Returns the
+    /// replication offset at the end of `into`.
+    pub(super) fn read(&self, into: &mut Vec<u8>, timeout: Duration) -> Result<u64> {
+        let waited =
+            self.appended.wait_timeout_while(self.lock(), timeout, |it| it.start == it.end);
+        let mut state = waited.unwrap_or_else(PoisonError::into_inner).0;
+        if let Some(error) = state.failure.take() {
+            return Err(error);
+        }
+        let (count, len) = ((state.end - state.start).min(READ_LEN_MAX), into.len());
+        into.resize(len + count as usize, 0);
+        self.file.read_exact_at(&mut into[len..], state.start).map_err(self.failed("read"))?;
+        state.start += count;
+        if state.start == state.end {
+            (state.start, state.end) = (0, 0);
+        }
+        Ok(state.received - (state.end - state.start))
+    }
+
+    pub(super) fn received(&self) -> u64 {
+        self.lock().received
+    }
+
+    pub(super) fn applied(&self) -> u64 {
+        self.lock().applied
+    }
+
+    pub(super) fn set_applied(&self, offset: u64) {
+        self.lock().applied = offset;
+    }
+
+    fn failed(&self, operation: &'static str) -> impl FnOnce(std::io::Error) -> Error {
+        move |source| Error::Path { operation, path: self.path.clone(), source }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

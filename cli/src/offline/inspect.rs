@@ -1,0 +1,130 @@
+//! `strandline inspect KIND PATH`: prints a file of the store as annotated text.
+//!
+//! The command only reads, and shows as much of a corrupt file as it can. `docs/format/` describes
+//! the formats. It takes no lock, so for a file of a running node it shows the contents at that
+//! moment.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use clap::{Args, ValueEnum};
+use strandline_server::replicaof::state_file;
+use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
+
+use crate::error::{self, Error, Result};
+
+/// Print a file of the store as annotated text.
+#[derive(Debug, Args)]
+pub(crate) struct InspectArgs {
+    /// The kind of file.
+    #[arg(value_enum)]
+    pub(crate) kind: FileKind,
+    /// The path of the file.
+    pub(crate) path: PathBuf,
+    /// Print one JSON object that contains the text.
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+/// The kinds of file that can be inspected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum FileKind {
+    /// A segment of the write-ahead log.
+    Wal,
+    /// A sorted table.
+    Table,
+    /// A file of large values. The manifest shows which tables are value files.
+    ValueFile,
+    /// A manifest, which lists the tables.
+    Manifest,
+    /// A replica's identity, term and vote.
+    HardState,
+    /// The REPLICAOF state: the node's primary and the timeline history of its log.
+    ReplicationState,
+}
+
+/// Prints the file. Exits with 0 if it could be read and 3 if not.
+pub(crate) fn run(args: InspectArgs) -> ExitCode {
+    let outcome = describe(&args).map(|text| {
+        match args.json {
+            true => outln!(
+                "{}",
+                serde_json::json!({"path": args.path.display().to_string(), "text": text})
+            ),
+            false => out!("{text}"),
+        }
+        true
+    });
+    error::exit("inspect", outcome)
+}
+
+fn describe(args: &InspectArgs) -> Result<String> {
+    let path = &args.path;
+    let refused = |source| Error::Path { operation: "read", path: path.clone(), source };
+    let found = std::fs::metadata(path).map_err(refused)?;
+    if !found.is_file() {
+        let reason = format!("{} is not a file: name one of the files in it", path.display());
+        return Err(Error::Usage { reason });
+    }
+    let disk = reading_disk(path)?;
+    let text = match args.kind {
+        FileKind::Wal => strandline_wal::inspect_segment(&*disk, path)?,
+        FileKind::Table | FileKind::ValueFile => strandline_engine::inspect_table(&disk, path)?,
+        FileKind::Manifest => strandline_engine::inspect_manifest(&*disk, path)?,
+        FileKind::HardState => {
+            use strandline_replication::Error as Replica;
+            strandline_replication::inspect_hard_state(&*disk, path).map_err(
+                |error| match error {
+                    Replica::Wal(error) => Error::Log(error),
+                    Replica::Engine(error) => Error::Store(error),
+                    other => refused(std::io::Error::other(other)),
+                },
+            )?
+        }
+        FileKind::ReplicationState => state_file::inspect(&*disk, path)?,
+    };
+    Ok(text)
+}
+
+/// Opens a disk for reading. Naming the sync method skips the probe, so nothing is written.
+pub(crate) fn reading_disk(path: &Path) -> Result<Arc<dyn Disk>> {
+    Ok(Arc::new(RealDisk::open(path, Some(SyncMethod::PortableFsync))?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use strandline_wal::{Options, Wal};
+
+    fn inspect(kind: FileKind, path: PathBuf) -> Result<String> {
+        describe(&InspectArgs { kind, path, json: false })
+    }
+
+    #[test]
+    fn describes_a_segment() {
+        let temp = tempfile::tempdir().unwrap();
+        let disk = Arc::new(RealDisk::open(temp.path(), Some(SyncMethod::PortableFsync)).unwrap());
+        let options = Options { segment_size: 1 << 20, ..Options::default() };
+        let (wal, _) = Wal::open(disk, temp.path(), options).unwrap();
+        let lsn = wal.append(b"record").unwrap();
+        wal.wait(lsn).unwrap();
+        wal.close().unwrap();
+        let mut texts = Vec::new();
+        for entry in std::fs::read_dir(temp.path()).unwrap().flatten() {
+            if entry.file_name() != "LOCK" {
+                texts.push(inspect(FileKind::Wal, entry.path()).unwrap());
+            }
+        }
+        let text = texts.join("\n");
+        assert!(text.contains("positions 1 to 1, 1 records"), "{text}");
+    }
+
+    #[test]
+    fn rejects_a_directory_and_a_missing_file() {
+        let error = inspect(FileKind::Table, std::env::temp_dir()).expect_err("a directory");
+        assert_eq!(error.exit_code(), error::EXIT_USAGE);
+        let error = inspect(FileKind::Manifest, "/nowhere/at/all".into()).expect_err("missing");
+        assert_eq!(error.exit_code(), error::EXIT_CANNOT);
+    }
+}

@@ -1,0 +1,449 @@
+//! `strandline repair DIR`: reports corruption in a store's log and repairs it.
+//!
+//! Without `--apply` the command only prints its plan. `--apply` alone makes repairs that lose
+//! nothing: it restores headers, lengths and markers, and drops corrupt entries that are already in
+//! tables. Truncating the log at a corruption can lose acknowledged entries, so the user must
+//! confirm the first lost position with `--lose-from`.
+//!
+//! The command refuses to act if another node has the data: peers repair a cluster node when it
+//! starts, and a primary resynchronizes its replica. Every changed file is first copied next to the
+//! original. Tables and the manifest cannot be repaired; the directory must then be restored from a
+//! backup.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::Args;
+use serde_json::{Value, json};
+use strandline_server::config::quoted;
+use strandline_server::replicaof::state_file;
+use strandline_wal::{Lsn, Positions, Salvage, Tail};
+
+use super::store::{OfflineStore, StoreArgs};
+use super::verify::{self, Corruption, HARD_STATE_FILE, describe_flushed, verify_store};
+use crate::error::{self, Error, Result};
+
+/// Report corruption in the log of a stopped store, and repair it.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct RepairArgs {
+    #[command(flatten)]
+    pub(crate) store: StoreArgs,
+    /// Only print the plan. This is the default.
+    #[arg(long, conflicts_with = "apply")]
+    pub(crate) dry_run: bool,
+    /// Carry out the plan.
+    #[arg(long)]
+    pub(crate) apply: bool,
+    /// Accept the loss of acknowledged entries from this position on, as shown in the plan.
+    #[arg(long, value_name = "POSITION", requires = "apply")]
+    pub(crate) lose_from: Option<u64>,
+    /// Repair locally even though this is a replica, because no other node has the data.
+    #[arg(long)]
+    pub(crate) without_peers: bool,
+    /// Print one JSON object for each group.
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+/// Runs the repair. Exits with 0 if the store is intact or was repaired without loss, 1 if
+/// corruption remains or entries were lost, and 3 if it could not run.
+pub(crate) fn run(args: RepairArgs) -> ExitCode {
+    let outcome = args.store.each_group().and_then(|groups| {
+        if args.apply && groups.len() > 1 {
+            let reason = "the directory holds several groups: select one with --group".into();
+            return Err(Error::Usage { reason });
+        }
+        groups.into_iter().try_fold(true, |is_good, store| {
+            let args = RepairArgs { store, ..args.clone() };
+            let report = repair(&args)?;
+            args.store.print(args.json, &report.text(), report.json(&args.store.dir));
+            Ok(is_good && report.is_good())
+        })
+    });
+    error::exit("repair", outcome)
+}
+
+/// The reason why the log is not truncated when the manifest is unreadable.
+const NO_MANIFEST: &str = "the manifest cannot be read, so it is unknown which log entries are \
+    still needed: if a volume is not mounted, mount it; otherwise restore the whole directory \
+    from one backup, never single files";
+
+/// Missing files may only mean that a volume is not mounted.
+const MOUNT: &str = "if a volume is not mounted, mount it; otherwise ";
+
+/// The last resort. Restoring single files is unsafe, because an old file can look valid while
+/// lacking later writes.
+const RESTORE: &str = "restore the whole directory from one backup, never single files";
+
+/// Advice for corrupt tables without a backup. The copy comes first because a running store trims
+/// its log, which may hold the only good copy.
+const COPY_OUT: &str =
+    "make a copy of the directory, start the store, and if it opens export the readable data";
+
+/// Advice for a cluster node that cannot start.
+pub(crate) const REPLACE_NODE: &str = "move the directory away, and start the node with an empty \
+    one; it then receives the data from the other nodes";
+
+/// The findings and the actions taken.
+#[derive(Debug)]
+struct Report {
+    salvage: Salvage,
+    /// Corruption in the log.
+    log_corruptions: Vec<Corruption>,
+    /// Corruption outside the log, which this command does not repair.
+    other_corruptions: Vec<Corruption>,
+    /// Advice on recovering from another node, if one has the data.
+    peer: Option<String>,
+    /// The last position stored in tables, if known.
+    flushed: Option<u64>,
+    /// The number of corruptions that remain after the repair and affect needed data.
+    left: usize,
+    /// Whether a server opened the store after the repair, which prevents verifying it again.
+    is_started: bool,
+    /// Whether the node stopped during a full sync, which it resumes at start-up.
+    is_unfinished: bool,
+    /// Advice for the corruption outside the log, if it can be fixed without a backup.
+    remedy: Option<String>,
+    /// The command line of this invocation, for advice that can be pasted.
+    command: String,
+}
+
+fn repair(args: &RepairArgs) -> Result<Report> {
+    let mut store = OfflineStore::open(&args.store)?;
+    let found = verify_store(&store)?;
+    let state = store.state();
+    let is_state_corrupt = found.other_corruptions.iter().any(|one| one.is_in(&state));
+    // If tables are corrupt, the log may hold the only good copy of their data.
+    let held = found.flushed.filter(|_| !is_state_corrupt).unwrap_or(0);
+    let needed = Lsn(held.saturating_add(1));
+    // If the log ends before the tables do, the WAL sees no loss because none of its entries is
+    // needed. But later entries may have been in the missing files.
+    let is_short = found.is_short && !is_state_corrupt;
+    let judged = |mut salvage: Salvage| match (found.flushed, salvage.cut) {
+        (None, Some(_)) => salvage.refused(NO_MANIFEST.into()),
+        (Some(_), Some(_)) if is_state_corrupt => {
+            salvage.refused(both_corrupt(&found, &state, &args.store.command("repair")))
+        }
+        (_, None) if is_short && salvage.is_needed() => {
+            salvage.cut = Some(Positions { first: needed, last: Lsn(u64::MAX / 2) });
+            salvage
+        }
+        _ => salvage,
+    };
+    let salvage = judged(Salvage::plan(&*store.disk, &store.log, needed)?);
+
+    let peer = peer(&store).filter(|_| !args.without_peers);
+    let mut report = Report {
+        remedy: remedy(&found, &store),
+        log_corruptions: Vec::new(),
+        other_corruptions: Vec::new(),
+        peer: peer.clone(),
+        flushed: found.flushed,
+        left: 0,
+        is_started: false,
+        is_unfinished: found.copy.is_some(),
+        command: args.store.command("repair")
+            + if args.without_peers { " --without-peers" } else { "" },
+        salvage,
+    };
+    for error in &report.salvage.corruptions {
+        report.log_corruptions.push(Corruption::of(error.duplicate())?);
+    }
+    let consents = !is_short || args.lose_from.is_some_and(|from| from <= needed.0);
+    if args.apply && consents && report.peer.is_none() && report.salvage.is_needed() {
+        store.release_log();
+        let is_known = found.flushed.is_some() && !is_state_corrupt;
+        let lose_from = args.lose_from.filter(|_| is_known).map(Lsn);
+        let salvage = Salvage::apply(&*store.disk, &store.log, needed, lose_from)?;
+        report.salvage = judged(salvage);
+        report.is_started = report.salvage.is_applied && !store.lock_again()?;
+        if report.salvage.is_applied && !report.is_started {
+            let left = verify_store(&store)?;
+            report.left = left.other_corruptions.len();
+            report.remedy = peer.or_else(|| remedy(&left, &store));
+            // Corrupt log entries do not count if the tables already hold them.
+            if !left.log_corruptions.is_empty()
+                && Salvage::plan(&*store.disk, &store.log, needed)?.is_needed()
+            {
+                report.left += left.log_corruptions.len();
+            }
+        }
+    }
+    report.other_corruptions = found.other_corruptions;
+    Ok(report)
+}
+
+/// Returns the shell command that moves the tables out of the way.
+fn move_aside(state: &Path) -> String {
+    format!("`mv {} {}`", quoted(state), quoted(&state.with_extension("aside")))
+}
+
+/// Returns advice if all corruption outside the log can be fixed without a backup. Tables can be
+/// rebuilt from a valid log that was never trimmed.
+fn remedy(found: &verify::Report, store: &OfflineStore) -> Option<String> {
+    let (state, state_path) = (store.state(), store.file(state_file::STATE_FILE));
+    let is_whole =
+        found.first == 1 && found.log_corruptions.is_empty() && found.tail == Tail::Clean;
+    let mut steps = Vec::new();
+    if found.other_corruptions.iter().any(|one| one.is_in(&state_path)) {
+        steps.push(state_file::remedy(&state_path));
+        if found.missing_state_file.is_some() {
+            steps.push(format!(
+                "if it was a node of a cluster, it lacks {HARD_STATE_FILE}: {REPLACE_NODE}"
+            ));
+        }
+    }
+    if found.other_corruptions.iter().any(|one| one.is_in(&state)) {
+        steps.push(format!(
+            "the log is valid and has every entry since the first, so the tables can be rebuilt \
+             from it: {}, and start the store",
+            move_aside(&state)
+        ));
+        if !is_whole {
+            return None;
+        }
+    }
+    let is_all =
+        found.other_corruptions.iter().all(|one| one.is_in(&state) || one.is_in(&state_path));
+    (is_all && !steps.is_empty()).then(|| steps.join("; "))
+}
+
+/// Explains why the log is left untouched while tables are corrupt, and what to do instead.
+fn both_corrupt(found: &verify::Report, state: &Path, command: &str) -> String {
+    let from_log = match found.first {
+        0 | 1 => {
+            format!(
+                "; then stop it, move the copy back, run {}, and run `{command}` to see what the \
+                 log alone can recover",
+                move_aside(state)
+            )
+        }
+        _ => String::new(),
+    };
+    format!(
+        "tables are also corrupt and the log may have the only good copy of their data, so it is \
+         left untouched: {RESTORE}; if there is none, {COPY_OUT}{from_log}"
+    )
+}
+
+/// Returns advice on recovering from another node, if this node is a replica.
+fn peer(store: &OfflineStore) -> Option<String> {
+    if store.file(HARD_STATE_FILE).exists() {
+        return Some(format!(
+            "this is a node of a cluster: start it, and its peers will repair it; if it does not \
+             start, {REPLACE_NODE}"
+        ));
+    }
+    let follows =
+        state_file::read(&*store.disk, &store.file(state_file::STATE_FILE)).ok()?.follows?;
+    Some(format!(
+        "this is a replica of {follows}: move the directory away, start with an empty one, and \
+         run REPLICAOF {} (unless replicaof is configured; set masterauth first if the primary \
+         has a password) to get a full sync",
+        follows.as_words()
+    ))
+}
+
+impl Report {
+    fn is_good(&self) -> bool {
+        let is_repaired = self.salvage.is_applied && self.salvage.cut.is_none() && self.left == 0;
+        let is_valid = self.log_corruptions.is_empty() && self.other_corruptions.is_empty();
+        is_repaired || (is_valid && !self.salvage.is_needed())
+    }
+
+    /// Returns the next action for the user.
+    fn advice(&self) -> String {
+        let salvage = &self.salvage;
+        if salvage.is_applied {
+            return match (salvage.cut, self.left) {
+                (_, 1..) => {
+                    let remedy = self.remedy.as_deref().unwrap_or(RESTORE);
+                    format!("repaired as far as possible, but corruption remains: {remedy}")
+                }
+                (None, _) if self.is_started => {
+                    "repaired without loss; the store has been started".into()
+                }
+                (None, _) => "repaired without loss: start the store".into(),
+                (Some(cut), _) => format!(
+                    "repaired: the log continues at position {}; the remains of the discarded \
+                     entries are kept in the files named above",
+                    cut.first
+                ),
+            };
+        }
+        if self.is_unfinished {
+            let peer = self
+                .peer
+                .as_ref()
+                .map_or(String::new(), |peer| format!("; if it does not start, {peer}"));
+            return format!(
+                "nothing was changed: start the store, which resumes its full sync{peer}"
+            );
+        }
+        if let Some(peer) = &self.peer
+            && (salvage.is_needed()
+                || salvage.blocked_reason.is_some()
+                || !self.other_corruptions.is_empty())
+        {
+            return format!(
+                "nothing was changed: {peer}; if no other node is left, use --without-peers"
+            );
+        }
+        if let Some(blocked_reason) = &salvage.blocked_reason {
+            return format!("nothing was changed: {blocked_reason}");
+        }
+        match (salvage.cut, salvage.is_needed()) {
+            (Some(cut), _) => format!(
+                "nothing was changed: {}{RESTORE}; if there is none, discard the entries listed \
+                 above with `{} --apply --lose-from {}`",
+                if cut.is_open() { MOUNT } else { "" },
+                self.command,
+                cut.first
+            ),
+            (None, true) if self.other_corruptions.is_empty() => {
+                format!("nothing was changed; `{} --apply` repairs it without loss", self.command)
+            }
+            (None, true) => format!(
+                "nothing was changed; `{} --apply` repairs the log without loss, and says what \
+                 to do about the rest",
+                self.command
+            ),
+            (None, false)
+                if self.other_corruptions.is_empty() && self.log_corruptions.is_empty() =>
+            {
+                "there is nothing to repair".into()
+            }
+            (None, false) if self.other_corruptions.is_empty() => {
+                "nothing has to be repaired: the tables already hold the corrupt entries; start \
+                 the store"
+                    .into()
+            }
+            (None, false) => {
+                let remedy = self.remedy.clone();
+                let remedy =
+                    remedy.unwrap_or_else(|| format!("{RESTORE}; if there is none, {COPY_OUT}"));
+                format!("nothing was changed: {remedy}")
+            }
+        }
+    }
+
+    fn text(&self) -> String {
+        let salvage = &self.salvage;
+        let mut text = String::new();
+        for corruption in self.log_corruptions.iter().chain(&self.other_corruptions) {
+            text += &corruption.line();
+        }
+        text += &format!("the tables hold everything up to {}\n", describe_flushed(self.flushed));
+        if let Tail::Suspect { path, offset, first } = &salvage.tail {
+            text += &format!(
+                "suspect: {} from offset {offset} on: position {first} and later were being \
+                 written during a crash or are corrupt; the log opens without them\n",
+                path.display()
+            );
+        }
+        // A range has no known end only if the file is shorter than its header says.
+        let (cut_off, suspect): (Vec<_>, Vec<_>) =
+            salvage.suspect.iter().copied().partition(Positions::is_open);
+        for (positions, words) in [
+            (&salvage.lost, "were durable and are lost"),
+            (&suspect, "cannot be read, and were perhaps never acknowledged"),
+            (
+                &cut_off,
+                "cannot be read, and may have been acknowledged: the newest file was cut off, \
+                 which no crash does",
+            ),
+            (&salvage.unreadable, "cannot be read, but the tables hold them"),
+        ] {
+            for positions in positions {
+                text += &format!("{}: {words}\n", range(*positions));
+            }
+        }
+        for (positions, words) in [
+            (salvage.cut, "discarded: the corrupt entries and everything after them"),
+            (salvage.trimmed, "trimmed: the tables hold them"),
+            (
+                salvage.uncertain,
+                "remain, but a later segment is missing: if the log was ever truncated there, they \
+                 may be truncated entries",
+            ),
+            (salvage.remains, "remain"),
+        ] {
+            if let Some(positions) = positions {
+                text += &format!("{}: {words}\n", range(positions));
+            }
+        }
+        for path in &salvage.restored {
+            text += &format!("{}: its header, length or a marker is restored\n", path.display());
+        }
+        for (from, to) in &salvage.backups {
+            let tense = if salvage.is_applied { "is" } else { "would be" };
+            text += &format!("{} {tense} kept as {}\n", from.display(), to.display());
+        }
+        text += &format!("{}\n", self.advice());
+        text
+    }
+
+    fn json(&self, dir: &Path) -> Value {
+        let salvage = &self.salvage;
+        let last = |range: &Positions| (!range.is_open()).then_some(range.last.0);
+        let pair = |range: &Positions| json!([range.first.0, last(range)]);
+        let all = |ranges: &[Positions]| ranges.iter().map(pair).collect::<Vec<_>>();
+        let one = |range: Option<Positions>| range.as_ref().map_or(Value::Null, pair);
+        let log_corruptions =
+            self.log_corruptions.iter().chain(&self.other_corruptions).map(Corruption::json);
+        let suspect = match &salvage.tail {
+            Tail::Suspect { path, offset, first } => {
+                json!({"file": path.display().to_string(), "offset": offset, "first": first.0})
+            }
+            _ => Value::Null,
+        };
+        let aside = salvage.backups.iter().map(|(from, to)| {
+            json!({"file": from.display().to_string(), "kept_as": to.display().to_string()})
+        });
+        json!({
+            "dir": dir.display().to_string(),
+            "corruptions": log_corruptions.collect::<Vec<_>>(),
+            "suspect_tail": suspect,
+            "flushed": self.flushed,
+            "lost": all(&salvage.lost),
+            "suspect": all(&salvage.suspect),
+            "unreadable": all(&salvage.unreadable),
+            "discarded": one(salvage.cut),
+            "trimmed": one(salvage.trimmed),
+            "uncertain": one(salvage.uncertain),
+            "remains": one(salvage.remains),
+            "restored": salvage.restored.iter().map(|path| path.display().to_string()).collect::<Vec<_>>(),
+            "aside": aside.collect::<Vec<_>>(),
+            "peer": self.peer,
+            "needed": salvage.is_needed(),
+            "applied": salvage.is_applied,
+            "left_corrupt": self.left,
+            "advice": self.advice(),
+        })
+    }
+}
+
+fn range(positions: Positions) -> String {
+    if positions.is_open() {
+        return format!(
+            "position {} and everything after it (how many is not known)",
+            positions.first
+        );
+    }
+    match positions.last.0 - positions.first.0 {
+        0 => format!("position {}", positions.first),
+        _ => format!("positions {} to {}", positions.first, positions.last),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn formats_closed_and_open_ranges() {
+        let of = |last| range(Positions { first: Lsn(5), last: Lsn(last) });
+        assert_eq!((of(5), of(6)), ("position 5".into(), "positions 5 to 6".into()));
+        assert!(of(u64::MAX / 2).contains("5 and everything after it"));
+    }
+}

@@ -1,0 +1,80 @@
+//! `strandline serve`: runs a node until a signal or `SHUTDOWN` stops it.
+
+mod preflight;
+mod service;
+mod signals;
+
+use std::io::Write;
+use std::process::ExitCode;
+
+use strandline_server::config::Config;
+use strandline_server::connection::descriptors;
+use strandline_server::runtime::{logging, start};
+
+use super::config::flags::SettingFlags;
+use super::error::{self, Error, Result};
+use service::RuntimeFiles;
+use signals::SignalHandler;
+
+pub(super) fn run(settings: &SettingFlags) -> ExitCode {
+    let outcome = settings.load().map_err(Error::from).and_then(|config| {
+        if service::should_detach(&config) {
+            return service::detach();
+        }
+        let has_log_file = config.path("logfile").is_some();
+        let result = serve(settings, config);
+        if let Err(error) = &result
+            && has_log_file
+        {
+            tracing::error!("{error}");
+        }
+        result.map(|()| ExitCode::SUCCESS)
+    });
+    outcome.unwrap_or_else(|error| error::exit("serve", Err(error)))
+}
+
+fn serve(settings: &SettingFlags, config: Config) -> Result<()> {
+    logging::init(&config).map_err(|source| Error::Path {
+        operation: "open the log file",
+        path: config.get("logfile").into(),
+        source,
+    })?;
+    // The kernel drops signals that PID 1 does not handle, so install the handlers before the
+    // store opens, which can take long.
+    let signals = SignalHandler::install(settings.clone())?;
+    let runtime = tokio::runtime::Builder::new_current_thread().build();
+    let runtime = runtime.map_err(|source| Error::System { what: "an event loop", source })?;
+    preflight::run(&config)?;
+    descriptors::raise(config.size("maxclients"));
+
+    let mut node = start::start(config.clone())?;
+    signals.attach(node.server());
+    let _files = RuntimeFiles::create(&config);
+    announce_ready(&config, &node);
+    loop {
+        runtime.block_on(node.server().shutdown.asked());
+        if signals.is_stopping() || !node.server().shutdown.is_restart() {
+            service::notify("STOPPING=1");
+            node.finish()?;
+            tracing::info!("stopped");
+            return Ok(());
+        }
+        node = node.restart()?;
+        signals.attach(node.server());
+    }
+}
+
+/// Prints one line per listening socket and notifies the service manager.
+fn announce_ready(config: &Config, node: &start::Node) {
+    let addresses = node.addresses().into_iter().map(|address| address.to_string());
+    let socket = config.path("unixsocket").map(|path| path.display().to_string());
+    let mut output = std::io::stdout().lock();
+    for address in addresses.chain(socket) {
+        tracing::info!("accepting connections on {address}");
+        // The reader of standard output may have exited, which must not stop the server.
+        let _ = writeln!(output, "ready on {address}");
+    }
+    let _ = output.flush();
+    service::notify("READY=1");
+    service::finish_detaching();
+}

@@ -1,0 +1,62 @@
+//! Start-up checks for configurations that are valid but probably not what the operator intends.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use strandline_server::config::{self, Config, Kind, Origin};
+
+use crate::error::{Error, Result};
+
+/// Logs warnings about `config`. Fails if the server would come up empty next to Redis's data.
+pub(super) fn run(config: &Config) -> Result<()> {
+    check_redis_files(config)?;
+    let ignored = config.without_effect();
+    if !ignored.is_empty() {
+        tracing::info!("these Redis settings have no effect here: {}", ignored.join(", "));
+    }
+    if config.get("durability") == "memory" {
+        tracing::warn!(
+            "durability is memory: a crash of the process or the machine loses acknowledged writes"
+        );
+    }
+    let budget = config.memory_budget();
+    tracing::info!("the memory budget is {} MiB", budget >> 20);
+    if strandline_node::memory::total().is_some_and(|total| budget > total) {
+        tracing::warn!("maxmemory exceeds the memory available to this process: lower it");
+    }
+    warn_about_readable_passwords(config);
+    Ok(())
+}
+
+/// Looks for the dump or append-only file that Redis would load from the data directory.
+fn check_redis_files(config: &Config) -> Result<()> {
+    let dir = Path::new(config.get("dir"));
+    let names = ["dbfilename", "appendfilename", "appenddirname"].map(|name| config.get(name));
+    let paths = names.into_iter().filter(|name| !name.is_empty()).map(|name| dir.join(name));
+    let found: Vec<PathBuf> = paths.filter(|path| path.exists()).collect();
+    let Some(path) = found.first().map(|path| path.display()) else { return Ok(()) };
+    if strandline_engine::group_dir(dir).exists() {
+        tracing::warn!(
+            "{path} is a Redis data file; it is neither loaded nor updated: see `strandline import` \
+             and `strandline backup`"
+        );
+        return Ok(());
+    }
+    let reason = format!(
+        "{path} is a Redis data file, which is not loaded, so this server would start empty: move \
+         the file away or choose another --dir, and then load it with `strandline import FILE`"
+    );
+    Err(Error::Refused { reason })
+}
+
+fn warn_about_readable_passwords(config: &Config) {
+    for setting in config::settings().filter(|setting| matches!(setting.kind, Kind::Secret)) {
+        if let Origin::File { path, .. } = config.origin(setting.name)
+            && !config.get(setting.name).is_empty()
+            && path.metadata().is_ok_and(|file| file.permissions().mode() & 0o004 != 0)
+        {
+            let (path, name) = (path.display(), setting.name);
+            tracing::warn!("{path} contains {name} and is readable by all users: chmod o-r it");
+        }
+    }
+}
