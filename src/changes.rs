@@ -4,7 +4,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use strandline_engine::{self as engine, Entry, EntryKind, Index, KeyspaceCommand, KeyspaceId};
+use strandline_engine::{
+    self as engine, Entry, EntryKind, Index, KeyspaceCommand, KeyspaceId, OpKind,
+};
 use strandline_wal::{Lsn, Reader};
 
 use crate::write::Store;
@@ -194,11 +196,6 @@ impl ChangeFeed {
                 Ok(vec![match engine::decode_keyspace_command(entry.command)? {
                     KeyspaceCommand::Create(name) => Change::CreateKeyspace(name.into()),
                     KeyspaceCommand::Drop(keyspace) => Change::DropKeyspace(self.name(keyspace)?),
-                    KeyspaceCommand::DeleteRange { keyspace, start, end } => Change::DeleteRange {
-                        keyspace: self.name(keyspace)?,
-                        start: start.to_vec(),
-                        end: end.map(<[u8]>::to_vec),
-                    },
                 }])
             }
             EntryKind::NOOP => Ok(Vec::new()),
@@ -208,9 +205,12 @@ impl ChangeFeed {
 
     fn decode_op(&self, op: engine::Op<'_>) -> Result<Change> {
         let (keyspace, key) = (self.name(op.keyspace)?, op.key.to_vec());
-        Ok(match op.value {
-            Some(value) => Change::Put { keyspace, key, value: value.to_vec() },
-            None => Change::Delete { keyspace, key },
+        Ok(match op.kind {
+            OpKind::Put(value) => Change::Put { keyspace, key, value: value.to_vec() },
+            OpKind::Delete => Change::Delete { keyspace, key },
+            OpKind::DeleteRange { end } => {
+                Change::DeleteRange { keyspace, start: key, end: end.map(<[u8]>::to_vec) }
+            }
         })
     }
 

@@ -146,10 +146,9 @@ impl Keyspace {
 
     /// Atomically deletes all keys in `range`.
     ///
-    /// The call writes one small log record, however many keys there are. The next flush, which
-    /// starts within seconds, reads the range and writes a tombstone for each key. Compaction then
-    /// frees the space. Until it has, the first scan over the range steps over the deleted keys.
-    /// Every 128 range deletions force a flush, so delete a handful of known keys with a batch.
+    /// The call writes one small log record, however many keys there are, and scans seek past the
+    /// deleted keys. The space returns in the background. To combine the deletion with other
+    /// writes, use [`Batch::delete_range`].
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -171,8 +170,10 @@ impl Keyspace {
     }
 
     fn delete_bounds(&self, bounds: Bounds) -> Result<()> {
-        let durability = self.store.durability();
-        self.store.prepare(durability)?.delete_range(self.id, bounds, durability)
+        self.check_exists()?;
+        let mut batch = Batch::new(Arc::clone(&self.store));
+        batch.delete_bounds(self, &bounds)?;
+        batch.commit().map(drop)
     }
 
     /// Rewrites the tables that hold `range`, to free the space of deleted and overwritten values

@@ -32,7 +32,7 @@ pub use strandline_node::{
     AdminCommand, Batch, Changes, ClusterId, ClusterStatus, CommitRule, CommittedEntry, Copies,
     DbOptions, Direction, Entry, EntryHeader, Error, Group, GroupOptions, GroupStatus, Hop, Index,
     KeyspaceId, LogId, Machine, MemberRole, Mode, ModeChange, ModeStatus, Node, NodeId, NodeInfo,
-    NodeList, NodeOptions, Op, Payload, PeerState, PeerStatus, Range, Read, Refusal, ReplyBuffer,
-    Request, Result, Role, Route, Secret, Session, Status, StorageError, Subscription, View,
-    WRITE_LEN_MAX,
+    NodeList, NodeOptions, Op, OpKind, Payload, PeerState, PeerStatus, Range, Read, Refusal,
+    ReplyBuffer, Request, Result, Role, Route, Secret, Session, Status, StorageError, Subscription,
+    View, WRITE_LEN_MAX,
 };

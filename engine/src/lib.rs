@@ -53,13 +53,13 @@ pub use table::{Compression, MemoryReservation, inspect as inspect_table};
 pub use tree::engine::Engine;
 pub use tree::view::{Scan, View};
 pub use tree::work::Worked;
-pub use types::batch::{Batch, Op};
+pub use types::batch::{Batch, Op, OpKind};
 pub use types::entry::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind};
 pub use types::group::GroupId;
 pub use types::keyspace::{KEYSPACE_DEFAULT_NAME, KEYSPACE_NAME_LEN_MAX};
 pub use types::keyspace_entry::{
     Decoded as KeyspaceCommand, create as keyspace_create_entry, decode as decode_keyspace_command,
-    delete_range as delete_range_entry, drop as keyspace_drop_entry,
+    drop as keyspace_drop_entry,
 };
 pub use types::read::{Direction, Pair, Range, Read, ScanItem, Value};
 

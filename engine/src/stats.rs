@@ -1,6 +1,8 @@
 //! The engine's statistics.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use crossbeam_utils::CachePadded;
 
 /// Counts background work since the engine was opened.
 #[derive(Debug, Default)]
@@ -26,6 +28,33 @@ impl Counters {
     /// Reads a counter.
     pub(crate) fn read(counter: &AtomicU64) -> u64 {
         counter.load(Ordering::Relaxed)
+    }
+}
+
+/// The number of stripes in a [`StripedCount`].
+const STRIPES: usize = 16;
+
+/// A count that many threads change. Each uses its own cache line, unless there are very many.
+#[derive(Default)]
+pub(crate) struct StripedCount([CachePadded<AtomicUsize>; STRIPES]);
+
+impl StripedCount {
+    /// Adds one, and returns the stripe to pass to [`decrement`](StripedCount::decrement).
+    pub(crate) fn increment(&self) -> usize {
+        static NEXT_STRIPE: AtomicUsize = AtomicUsize::new(0);
+        thread_local!(static STRIPE: usize = NEXT_STRIPE.fetch_add(1, Ordering::Relaxed) % STRIPES);
+
+        let stripe = STRIPE.with(|stripe| *stripe);
+        self.0[stripe].fetch_add(1, Ordering::Relaxed);
+        stripe
+    }
+
+    pub(crate) fn decrement(&self, stripe: usize) {
+        self.0[stripe].fetch_sub(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn sum(&self) -> usize {
+        self.0.iter().map(|stripe| stripe.load(Ordering::Relaxed)).sum()
     }
 }
 
@@ -67,6 +96,8 @@ pub struct Stats {
     pub sealed_bytes: u64,
     /// Memory used by the block cache, including other stores' blocks if it is shared.
     pub block_cache_bytes: u64,
+    /// The number of flushed range deletions whose keys compaction has not removed yet.
+    pub range_tombstones: usize,
     /// The number of open views.
     pub views: usize,
     /// The number of tables that were replaced but are still being read.

@@ -8,11 +8,12 @@ mod common;
 use strandline_wal::canary;
 
 /// Each canary's number and its budget of seeds.
-const CANARIES: [(u8, u64); 4] = [
+const CANARIES: [(u8, u64); 5] = [
     (canary::NO_DIRECTORY_SYNC_AFTER_CREATE, 50),
     (canary::NO_DIRECTORY_SYNC_AFTER_RENAME, 50),
     (canary::COMPACTION_DROPS_NEEDED, 1000),
     (canary::REWRITE_DROPS_LIVE_VALUE, 500),
+    (canary::RANGE_TOMBSTONE_FORGOTTEN_EARLY, 100),
 ];
 
 /// The canary switch is process-wide, so this binary has a single test.

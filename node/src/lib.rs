@@ -59,7 +59,7 @@ pub use node::{Groups, Hosted, Node, PlannerOptions, REQUEST_LEN_MAX, RequestErr
 pub use options::{GroupOptions, NodeOptions};
 pub use strandline_engine::{
     Batch, Changes, DbOptions, Direction, Entry, EntryHeader, Error as StorageError, Index,
-    KeyspaceId, Op, Range, Read, View,
+    KeyspaceId, Op, OpKind, Range, Read, View,
 };
 pub use strandline_replication::cluster;
 pub use strandline_replication::cluster::{CommitRule, Mode, ModeChange, Route};

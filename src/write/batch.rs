@@ -7,10 +7,11 @@ use strandline_engine as engine;
 use super::Store;
 use super::history::ReadSet;
 use super::writer::Write;
-use crate::{Durability, Keyspace, Position, Result};
+use crate::read::range::Bounds;
+use crate::{Durability, KeyRange, Keyspace, Position, Result};
 
-/// Puts and deletes in any keyspaces that take effect atomically, also across a crash. The last
-/// operation on a key wins. Create one with [`Db::batch`](crate::Db::batch).
+/// Puts, deletes and range deletions in any keyspaces that take effect atomically, also across a
+/// crash. The last operation on a key wins. Create one with [`Db::batch`](crate::Db::batch).
 ///
 /// A batch holds at most 48 MiB, counting keys, values and 13 bytes for each operation.
 #[must_use = "a batch does nothing until it is committed"]
@@ -54,6 +55,41 @@ impl Batch {
     /// The same as [`put`](Batch::put).
     pub fn delete(&mut self, keyspace: &Keyspace, key: impl AsRef<[u8]>) -> Result<()> {
         Ok(self.ops.delete(keyspace.id_in(&self.store)?, key.as_ref())?)
+    }
+
+    /// Deletes all keys in `range`, including those that this batch has put so far. See
+    /// [`Keyspace::delete_range`] for the cost.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let db = strandline::Db::open(&dir)?;
+    /// db.put("index/old", "1")?;
+    /// let mut batch = db.batch();
+    /// batch.delete_range(&db, "index/".."index0")?;
+    /// batch.put(&db, "index/new", "2")?;
+    /// batch.commit()?;
+    /// assert_eq!(db.iter().count(), 1);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The same as [`put`](Batch::put).
+    pub fn delete_range(&mut self, keyspace: &Keyspace, range: impl KeyRange) -> Result<()> {
+        self.delete_bounds(keyspace, &Bounds::of(&range))
+    }
+
+    /// Deletes all keys that start with `prefix`, like [`delete_range`](Batch::delete_range).
+    ///
+    /// # Errors
+    ///
+    /// The same as [`put`](Batch::put).
+    pub fn delete_prefix(&mut self, keyspace: &Keyspace, prefix: impl AsRef<[u8]>) -> Result<()> {
+        self.delete_bounds(keyspace, &Bounds::of_prefix(prefix.as_ref()))
+    }
+
+    pub(crate) fn delete_bounds(&mut self, keyspace: &Keyspace, bounds: &Bounds) -> Result<()> {
+        Ok(self.ops.delete_range(keyspace.id_in(&self.store)?, &bounds.to_range())?)
     }
 
     /// Returns the number of operations.

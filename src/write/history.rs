@@ -8,7 +8,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use strandline_engine::{self as engine, Index, KeyspaceId};
+use strandline_engine::{self as engine, Index, KeyspaceId, Op, OpKind, Range};
 
 use crate::read::range::Bounds;
 
@@ -19,30 +19,27 @@ const SIZE_MAX: usize = 32 << 20;
 /// The memory charged for a write besides its keys.
 const WRITE_OVERHEAD: usize = 128;
 
-/// The keys that one commit changes.
-pub(super) enum Footprint {
-    /// Single keys, stored compactly as a batch of deletions.
-    Keys(engine::Batch),
-    Range(KeyspaceId, Bounds),
-}
+/// The keys and ranges that one commit changes, stored compactly as a batch of deletions.
+pub(super) struct Footprint(engine::Batch);
 
 impl Footprint {
     pub(super) fn of(batch: &engine::Batch) -> Self {
         let mut keys = engine::Batch::new();
         for op in batch.ops() {
-            keys.delete(op.keyspace, op.key).expect("the keys of a valid batch fit in a batch");
+            let kind = if let OpKind::Put(_) = op.kind { OpKind::Delete } else { op.kind };
+            keys.push(Op { kind, ..op }).expect("the keys of a valid batch fit in a batch");
         }
-        Footprint::Keys(keys)
+        Footprint(keys)
+    }
+
+    pub(super) fn of_keyspace(keyspace: KeyspaceId) -> Self {
+        let mut keys = engine::Batch::new();
+        keys.delete_range(keyspace, &Range::all()).expect("one range fits in a batch");
+        Footprint(keys)
     }
 
     fn size(&self) -> usize {
-        WRITE_OVERHEAD
-            + match self {
-                Footprint::Keys(keys) => keys.encoded().len(),
-                Footprint::Range(_, Bounds { start, end }) => {
-                    start.len() + end.as_ref().map_or(0, Vec::len)
-                }
-            }
+        WRITE_OVERHEAD + self.0.encoded().len()
     }
 }
 
@@ -77,21 +74,18 @@ impl ReadSet {
     }
 
     fn intersects(&self, footprint: &Footprint) -> bool {
-        match footprint {
-            Footprint::Keys(keys) => keys.ops().any(|op| {
-                self.keyspaces.get(&op.keyspace).is_some_and(|reads| {
-                    reads.keys.contains(op.key)
-                        || reads.ranges.iter().any(|range| range.contains(op.key))
-                })
-            }),
-            Footprint::Range(keyspace, bounds) => {
-                self.keyspaces.get(keyspace).is_some_and(|reads| {
-                    let first = reads.keys.range::<Vec<u8>, _>(&bounds.start..).next();
-                    first.is_some_and(|key| bounds.contains(key))
-                        || reads.ranges.iter().any(|range| range.overlaps(bounds))
-                })
-            }
-        }
+        footprint.0.ops().any(|op| {
+            let Some(reads) = self.keyspaces.get(&op.keyspace) else { return false };
+            let OpKind::DeleteRange { end } = op.kind else {
+                return reads.keys.contains(op.key)
+                    || reads.ranges.iter().any(|range| range.contains(op.key));
+            };
+
+            let bounds = Bounds { start: op.key.to_vec(), end: end.map(<[u8]>::to_vec) };
+            let first = reads.keys.range::<Vec<u8>, _>(&bounds.start..).next();
+            first.is_some_and(|key| bounds.contains(key))
+                || reads.ranges.iter().any(|range| range.overlaps(&bounds))
+        })
     }
 }
 

@@ -16,7 +16,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockW
 use strandline_engine::{self as engine, Index, KeyspaceId, View, Worked};
 
 use super::history::{Footprint, History, ReadSet};
-use crate::read::range::Bounds;
 use crate::{Durability, Error, Position, Result};
 
 /// A batch that is ready to be committed.
@@ -166,23 +165,6 @@ impl Writer {
         self.finish(appended).map(|_| true)
     }
 
-    pub(crate) fn delete_range(
-        &self,
-        keyspace: KeyspaceId,
-        bounds: Bounds,
-        durability: Durability,
-    ) -> Result<()> {
-        let order = self.shared();
-        self.check_keyspace(keyspace)?;
-        if bounds.is_empty() {
-            return Ok(());
-        }
-        let entry = engine::delete_range_entry(keyspace, &bounds.start, bounds.end.as_deref())?;
-        let appended = self.append_entry(&entry, Footprint::Range(keyspace, bounds), durability)?;
-        drop(order);
-        self.finish(appended).map(drop)
-    }
-
     pub(crate) fn create_keyspace(&self, name: &str) -> Result<KeyspaceId> {
         if let Some(keyspace) = self.engine.keyspace(name) {
             return Ok(keyspace);
@@ -197,7 +179,7 @@ impl Writer {
         // acknowledged and then ignored.
         let _order = self.exclusive();
         self.check_keyspace(keyspace)?;
-        let footprint = Footprint::Range(keyspace, Bounds::default());
+        let footprint = Footprint::of_keyspace(keyspace);
         let entry = engine::keyspace_drop_entry(keyspace);
         self.finish(self.append_entry(&entry, footprint, Durability::Disk)?).map(drop)
     }

@@ -166,19 +166,12 @@ fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// The directory was written before range deletion and growing WAL segments existed.
+/// The directory has a manifest of format version 2.
 #[test]
-fn a_directory_of_an_earlier_build_opens() {
+fn a_directory_of_an_earlier_format_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let earlier = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/testdata/earlier-build");
     copy_dir(&earlier, dir.path());
-    let db = Db::open(&dir).unwrap();
-    let moons = db.keyspace("moons").unwrap();
-    assert_eq!(keys(moons.iter()), "flushed large");
-    assert_eq!(moons.get("flushed").unwrap().unwrap(), "in a table");
-    assert_eq!(moons.get("large").unwrap().unwrap(), [7; 2000]);
-    assert_eq!(db.get("logged").unwrap().unwrap(), "in the WAL");
-    moons.delete_prefix("l").unwrap();
-    db.close().unwrap();
-    assert_eq!(keys(Db::open(&dir).unwrap().keyspace("moons").unwrap().iter()), "flushed");
+    let error = Db::open(&dir).unwrap_err().to_string();
+    assert!(error.contains("has format version"), "{error}");
 }

@@ -232,7 +232,6 @@ fn a_power_cut_while_wal_segments_grow_loses_nothing() {
     }
 }
 
-/// Enough keys that the flush of the range deletions takes several slices.
 #[test]
 fn many_overlapping_range_deletions_are_flushed_correctly() {
     for seed in seeds(2) {
@@ -246,13 +245,18 @@ fn many_overlapping_range_deletions_are_flushed_correctly() {
                 batch.put(&db, &key, value).unwrap();
                 model.insert(key, value.to_vec());
             }
-            batch.set_durability(Durability::Memory);
-            batch.commit().unwrap();
             let start = random.below(20_000);
             let range = key(start)..key(start + random.below(200));
             let mut deleted = model.split_off(&range.start);
             model.append(&mut deleted.split_off(&range.end));
-            db.delete_range(range).unwrap();
+            batch.delete_range(&db, range.clone()).unwrap();
+            batch.put(&db, &range.start, "after").unwrap();
+            model.insert(range.start, b"after".to_vec());
+            batch.set_durability(Durability::Memory);
+            batch.commit().unwrap();
+            if round % 128 == 127 {
+                db.compact_range(key(0)..key(1)).unwrap();
+            }
         }
         assert!(contents(&db).unwrap()[0] == model);
         db.compact_range(..).unwrap();

@@ -67,6 +67,8 @@ pub const ELECTION_BY_HALF: u8 = 28;
 pub const LEASE_BY_WALL_CLOCK: u8 = 29;
 /// Compaction drops the newest version, or a tombstone that is still needed.
 pub const COMPACTION_DROPS_NEEDED: u8 = 30;
+/// A range tombstone is forgotten although a table still has cells that it hides.
+pub const RANGE_TOMBSTONE_FORGOTTEN_EARLY: u8 = 105;
 /// The checksum does not cover the position.
 pub const POSITION_NOT_COVERED: u8 = 31;
 /// Part of a batch becomes visible when the disk is full.

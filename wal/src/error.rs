@@ -47,10 +47,10 @@ pub enum Error {
         /// A description of the actual content.
         found: String,
     },
-    /// A file has a newer format than this program supports.
+    /// A file has a format version that this program does not support.
     #[error(
-        "{} has format version {found}, but this program reads only up to version {known}; \
-         use a newer program",
+        "{} has format version {found}, but this program reads version {known}; \
+         use the version of the program that wrote it",
         path.display()
     )]
     FormatVersion {

@@ -15,6 +15,10 @@ const DEBT_FROM: u64 = 8 << 30;
 const DEBT_TO: u64 = 64 << 30;
 const DEBT_PRESSURE_MAX: u64 = 900;
 
+/// The same for range tombstones, in percent of the memory from which compaction purges them.
+const TOMBSTONES_FROM: u64 = 200;
+const TOMBSTONES_TO: u64 = 400;
+
 /// The amount of pending background work.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Backlog {
@@ -26,6 +30,8 @@ pub(crate) struct Backlog {
     pub level_0: usize,
     /// The bytes by which levels exceed their target sizes.
     pub debt: u64,
+    /// The memory of flushed range tombstones, as a percentage of their limit.
+    pub range_tombstones_percent: u64,
 }
 
 /// Returns the pressure for a backlog, from 0 to [`PRESSURE_MAX`].
@@ -45,7 +51,8 @@ pub(crate) fn pressure(backlog: &Backlog, memtable_size: usize, options: &Option
         to_u64(2 * options.level_0_trigger),
         to_u64(options.level_0_max),
     );
-    let of_debt = ramp(backlog.debt, DEBT_FROM, DEBT_TO).min(DEBT_PRESSURE_MAX);
+    let of_tombstones = ramp(backlog.range_tombstones_percent, TOMBSTONES_FROM, TOMBSTONES_TO);
+    let of_debt = ramp(backlog.debt, DEBT_FROM, DEBT_TO).max(of_tombstones).min(DEBT_PRESSURE_MAX);
     let pressure = of_memory.max(of_sealed).max(of_level_0).max(of_debt);
     u32::try_from(pressure).expect("a ramp ends at 1000")
 }

@@ -8,15 +8,15 @@ use std::sync::Arc;
 
 use crate::compaction::CELL_COST;
 use crate::compaction::output::{OlderTables, OutputWriter, Retention, Storage};
-use crate::compaction::range_deletion::Expansion;
 use crate::manifest::VALUES;
 use crate::manifest::edit::Edit;
 use crate::manifest::version::Version;
 use crate::memtable::Memtable;
 use crate::table::pointer;
 use crate::types::cursor::Cursor;
-use crate::types::key::{Cell, CellKind, compare};
+use crate::types::key::{Cell, CellKind};
 use crate::types::keyspace::Keyspaces;
+use crate::types::range_tombstones::RangeTombstones;
 use crate::value::separation::Separation;
 use crate::{Index, Options, Result};
 
@@ -24,8 +24,12 @@ use crate::{Index, Options, Result};
 pub(crate) struct Sealed {
     /// The memtable's cells.
     pub memtable: Arc<Memtable>,
+    /// The range deletions of the same entries.
+    pub range_tombstones: RangeTombstones,
     /// The index of the last entry applied before it was sealed.
     pub last: Index,
+    /// The catalogue as of that entry.
+    pub keyspaces: Arc<Keyspaces>,
     /// The state machine's state as of that entry.
     pub machine_state: Vec<u8>,
 }
@@ -36,8 +40,6 @@ pub(crate) struct Flush {
     sealed: Arc<Sealed>,
     /// The position of the last cell processed.
     reached: Option<(Vec<u8>, Index)>,
-    /// The tombstones for the memtable's range deletions, which are merged with its cells.
-    expansion: Expansion,
     retention: Retention,
     separation: Separation,
     table: OutputWriter,
@@ -45,22 +47,19 @@ pub(crate) struct Flush {
 }
 
 impl Flush {
-    /// Prepares to flush the oldest sealed memtable. No current or future reader is below `floor`.
-    /// `keyspaces` is the catalogue as of the memtable's last entry.
+    /// Prepares to flush the oldest sealed memtable.
     pub(crate) fn new(
         sealed: Arc<Sealed>,
         version: &Version,
-        floor: Index,
-        keyspaces: Arc<Keyspaces>,
         storage: Storage,
         options: &Options,
     ) -> Flush {
+        let older = OlderTables::than_memtables(version);
         Flush {
-            expansion: Expansion::new(sealed.memtable.deleted_ranges.to_vec(), version),
-            sealed,
             reached: None,
-            separation: Separation::new(options, &keyspaces),
-            retention: Retention::new(floor, keyspaces, OlderTables::than_memtables(version)),
+            separation: Separation::new(options, &sealed.keyspaces),
+            retention: Retention::new(sealed.range_tombstones.clone(), older),
+            sealed,
             // Level 0 is ordered by index range, so a flush must produce a single table.
             table: OutputWriter::of_one_table(storage.clone()),
             values: OutputWriter::of_values(storage),
@@ -87,28 +86,11 @@ impl Flush {
                     cursor.next()?;
                 }
             }
-            None => {
-                cursor.first()?;
-                self.expansion.advance()?;
-            }
+            None => cursor.first()?,
         }
         let mut spent = 0;
-        loop {
-            let (cell, is_expanded) = match (cursor.cell(), self.expansion.tombstone()) {
-                (None, None) => return Ok(true),
-                (Some(own), Some(tombstone))
-                    if compare((own.key, own.index), (tombstone.key, tombstone.index)).is_lt() =>
-                {
-                    (own, false)
-                }
-                (_, Some(tombstone)) => (tombstone, true),
-                (Some(own), None) => (own, false),
-            };
-            let is_obsolete = match is_expanded {
-                true => self.expansion.is_redundant(),
-                false => memtable.deleted_ranges.hides(cell.key, cell.index, self.sealed.last),
-            };
-            if !is_obsolete && self.retention.keeps(&cell) {
+        while let Some(cell) = cursor.cell() {
+            if self.retention.keeps(&cell) {
                 if self.separation.is_large(&cell) {
                     self.values.add(cell)?;
                     let value = &pointer::encode(cell.value);
@@ -120,12 +102,11 @@ impl Flush {
             spent += cell.key.len() + cell.value.len() + CELL_COST;
             if spent >= budget {
                 self.reached = Some((cell.key.to_vec(), cell.index));
-            }
-            if is_expanded { self.expansion.advance() } else { cursor.next() }?;
-            if spent >= budget {
                 return Ok(false);
             }
+            cursor.next()?;
         }
+        Ok(true)
     }
 
     /// Makes the output durable and returns the edit that adds it. There are no files if every cell
@@ -135,9 +116,10 @@ impl Flush {
     ///
     /// If the disk fails. The flush must then be abandoned.
     pub(crate) fn finish(&mut self) -> Result<Edit> {
-        let mut edit = Edit::default();
-        edit.add(0, self.table.finish()?);
-        edit.add(VALUES, self.values.finish()?);
+        let range_tombstones = self.sealed.range_tombstones.iter().cloned().collect();
+        let mut edit = Edit { range_tombstones, ..Edit::default() };
+        edit.add(0, self.table.finish()?, self.sealed.last);
+        edit.add(VALUES, self.values.finish()?, self.sealed.last);
         Ok(edit)
     }
 

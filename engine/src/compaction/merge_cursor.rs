@@ -11,6 +11,7 @@ use std::cmp::Ordering;
 
 use crate::types::cursor::Cursor;
 use crate::types::key::{Cell, compare};
+use crate::types::range_tombstones::RangeTombstone;
 use crate::{Direction, Index, Result, Value};
 
 /// A cursor over the union of its children.
@@ -173,6 +174,11 @@ impl<C: Cursor> Cursor for MergeCursor<C> {
     fn value(&self) -> Value {
         let top = *self.heap.first().expect("an invalid cursor has no value");
         self.children[top].value()
+    }
+
+    fn skip_hidden(&mut self, tombstone: &RangeTombstone, direction: Direction) -> Result<()> {
+        assert_eq!(direction, self.direction, "skipping continues the last move");
+        self.place_all(direction, |child| child.skip_hidden(tombstone, direction))
     }
 }
 

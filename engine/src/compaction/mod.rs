@@ -3,8 +3,8 @@
 //! A compaction merges its inputs, drops the cells that no reader can see ([`output`]), and writes
 //! the rest to the next level. The inputs stay in use until one manifest edit installs the result,
 //! so a compaction may fail or crash at any point. The [`scheduler`] alternates between tables,
-//! chosen by the [`picker`], and value files. [`backpressure`] slows writers down when work piles
-//! up.
+//! chosen by the [`picker`] or by [`purge`], and value files. [`backpressure`] slows writers down
+//! when work piles up.
 //!
 //! A [`rewrite`] of value files also runs as a compaction. It keeps the values that tables point
 //! to.
@@ -34,7 +34,7 @@ pub(crate) mod flush;
 pub(crate) mod merge_cursor;
 pub(crate) mod output;
 pub(crate) mod picker;
-pub(crate) mod range_deletion;
+pub(crate) mod purge;
 pub(crate) mod rewrite;
 pub(crate) mod scheduler;
 
@@ -47,6 +47,8 @@ pub(crate) struct Compaction {
     inputs: Inputs,
     /// The total size of the inputs, in bytes.
     input_bytes: u64,
+    /// The index up to which the compaction knows all range deletions.
+    purged: Index,
     cursor: MergeCursor<Box<dyn Cursor + Send>>,
     /// Whether the cursor has been positioned.
     is_started: bool,
@@ -84,11 +86,10 @@ impl Keep {
 }
 
 impl Compaction {
-    /// Prepares to merge `inputs` of `version`. No current or future reader is below `floor`.
+    /// Prepares to merge `inputs` of `version`.
     pub(crate) fn new(
         version: &Arc<Version>,
         inputs: Inputs,
-        floor: Index,
         storage: Storage,
         table_size: u64,
     ) -> Compaction {
@@ -109,7 +110,7 @@ impl Compaction {
             }
         }
         let visible = |older| {
-            let retention = Retention::new(floor, Arc::clone(&version.keyspaces), older);
+            let retention = Retention::new(version.range_tombstones.clone(), older);
             Keep::Visible(retention, GarbageMeter::new(version.values.clone()))
         };
         let (keep, sink) = match inputs.to {
@@ -129,7 +130,15 @@ impl Compaction {
             }
         };
         let cursor = MergeCursor::new(cursors);
-        Compaction { inputs, input_bytes, cursor, is_started: false, keep, sink }
+        Compaction {
+            inputs,
+            input_bytes,
+            purged: version.flushed,
+            cursor,
+            is_started: false,
+            keep,
+            sink,
+        }
     }
 
     /// Merges about `budget` bytes and returns whether the end was reached.
@@ -162,7 +171,7 @@ impl Compaction {
     pub(crate) fn finish(&mut self) -> Result<Edit> {
         let written = self.sink.finish()?;
         let mut edit = Edit { removed: self.inputs.tables.clone(), ..Edit::default() };
-        edit.add(self.inputs.to, written);
+        edit.add(self.inputs.to, written, self.purged);
         match &self.keep {
             Keep::Visible(_, meter) => edit.usage.extend(meter.changed()),
             Keep::PointedAt(_) if canary::is_on(canary::REWRITE_DROPS_LIVE_VALUE) => {}

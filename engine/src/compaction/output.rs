@@ -1,10 +1,9 @@
 //! The output side of flushes and compactions: which cells are kept, and which tables they go to.
 //!
-//! The *floor* is the index of the oldest open view, or the applied index if there is none. A
-//! version is dropped if a newer version of its key is at or below the floor, because no reader can
-//! see it. A tombstone at or below the floor is dropped too, unless a table outside the merge may
-//! hold an older version of its key. Cells of keyspaces dropped at or before the flushed index are
-//! always discarded, because replay never starts earlier.
+//! Only the newest version of each key is kept. An open view reads the memtables and tables that it
+//! was created with, so everyone who reads the output has an index above all its cells. The newest
+//! version is dropped too if a range tombstone hides it, or if it is a tombstone and no table
+//! outside the merge may hold an older version of its key.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,10 +16,9 @@ use crate::manifest::LEVELS;
 use crate::manifest::version::{Level, Version, table_for};
 use crate::table::pointer::weight;
 use crate::table::{self, Table, TableId, TableMeta, TableOptions, TableWriter, Written};
-use crate::types::key::keyspace_of;
 use crate::types::key::{Cell, CellKind, KEYSPACE_LEN};
-use crate::types::keyspace::Keyspaces;
-use crate::{Error, Index, Result};
+use crate::types::range_tombstones::RangeTombstones;
+use crate::{Error, Result};
 
 /// The tables outside a merge that may hold older versions of its keys.
 pub(crate) struct OlderTables {
@@ -69,47 +67,31 @@ impl OlderTables {
 
 /// Decides which cells to keep. It must see the cells in sort order.
 pub(crate) struct Retention {
-    /// The lowest index that any reader uses.
-    floor: Index,
-    /// The catalogue as of the flushed index.
-    keyspaces: Arc<Keyspaces>,
-    /// Whether any keyspace was dropped. If not, the catalogue is never consulted.
-    has_dropped: bool,
+    range_tombstones: RangeTombstones,
     older: OlderTables,
     /// The key of the previous cell.
     key: Vec<u8>,
-    /// Whether a version of that key at or below the floor has been seen.
-    is_settled: bool,
 }
 
 impl Retention {
-    /// Creates a filter that keeps what readers at or above `floor` can see.
-    pub(crate) fn new(floor: Index, keyspaces: Arc<Keyspaces>, older: OlderTables) -> Self {
-        let has_dropped = keyspaces.has_dropped();
-        Self { floor, keyspaces, has_dropped, older, key: Vec::new(), is_settled: false }
+    pub(crate) fn new(range_tombstones: RangeTombstones, older: OlderTables) -> Self {
+        Self { range_tombstones, older, key: Vec::new() }
     }
 
     /// Returns whether to keep the next cell.
     pub(crate) fn keeps(&mut self, cell: &Cell<'_>) -> bool {
-        if self.key != cell.key {
-            self.key.clear();
-            self.key.extend_from_slice(cell.key);
-            self.is_settled = false;
-        }
-        if self.is_settled {
+        if self.key == cell.key {
             return false;
         }
-        if self.has_dropped && self.keyspaces.is_dropped(keyspace_of(cell.key)) {
+        self.key.clear();
+        self.key.extend_from_slice(cell.key);
+
+        if self.range_tombstones.hides(cell.key, cell.index) {
             return false;
         }
-        if cell.index > self.floor {
-            return true;
-        }
-        self.is_settled = true;
         if canary::is_on(canary::COMPACTION_DROPS_NEEDED) {
             // The injected bug loses needed tombstones, and sometimes the newest version.
             let is_unlucky = cell.key[KEYSPACE_LEN..].last().is_some_and(|byte| byte % 16 == 0);
-            self.is_settled = !is_unlucky;
             return !is_unlucky && cell.kind != CellKind::Delete;
         }
         cell.kind != CellKind::Delete || self.older.may_hold(cell.key)
@@ -291,28 +273,9 @@ impl OutputWriter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::KeyspaceId;
-    use crate::types::key::full_key;
-
-    fn kept(floor: u64, older: OlderTables, cells: &[(u32, u64, CellKind)]) -> Vec<(u32, u64)> {
-        let mut keyspaces = Keyspaces::new();
-        let id = keyspaces.create(Index(1), "dropped").unwrap();
-        keyspaces.drop(Index(2), id).unwrap();
-        let mut retention = Retention::new(Index(floor), Arc::new(keyspaces), older);
-        let mut kept = Vec::new();
-        for (keyspace, index, kind) in cells {
-            let key = full_key(KeyspaceId(*keyspace), b"key");
-            let cell = Cell { key: &key, index: Index(*index), kind: *kind, value: b"" };
-            if retention.keeps(&cell) {
-                kept.push((*keyspace, *index));
-            }
-        }
-        kept
-    }
-
-    fn nothing_older() -> OlderTables {
-        OlderTables { single: Vec::new(), levels: Vec::new() }
-    }
+    use crate::types::key::{FullRange, full_key};
+    use crate::types::range_tombstones::RangeTombstone;
+    use crate::{Index, KeyspaceId, Range};
 
     /// Regression: tables before the compaction's first key counted as overlap, so the first output
     /// table ended after one key.
@@ -339,18 +302,26 @@ mod tests {
     }
 
     #[test]
-    fn versions_that_a_view_can_see_are_kept() {
+    fn only_the_newest_version_that_no_tombstone_hides_is_kept() {
         use CellKind::{Delete, Put};
-        let cells = [(0, 9, Put), (0, 7, Delete), (0, 5, Put), (0, 3, Put)];
-        assert_eq!(kept(9, nothing_older(), &cells), [(0, 9)]);
-        assert_eq!(kept(8, nothing_older(), &cells), [(0, 9)], "the tombstone hides nothing");
-        assert_eq!(kept(6, nothing_older(), &cells), [(0, 9), (0, 7), (0, 5)]);
-        assert_eq!(kept(2, nothing_older(), &cells), [(0, 9), (0, 7), (0, 5), (0, 3)]);
-    }
 
-    #[test]
-    fn cells_of_a_dropped_keyspace_are_discarded() {
-        let cells = [(0, 9, CellKind::Put), (1, 8, CellKind::Put)];
-        assert_eq!(kept(2, nothing_older(), &cells), [(0, 9)]);
+        let mut tombstones = RangeTombstones::default();
+        let range = FullRange::new(KeyspaceId(1), &Range::all());
+        tombstones.set(RangeTombstone { range, index: Index(7) });
+        let older = OlderTables { single: Vec::new(), levels: Vec::new() };
+        let mut retention = Retention::new(tombstones, older);
+
+        for (keyspace, key, index, kind, is_kept) in [
+            (0, b"a", 5, Put, true),
+            (0, b"a", 3, Put, false),
+            (0, b"b", 9, Delete, false),
+            (0, b"b", 8, Put, false),
+            (1, b"a", 6, Put, false),
+            (1, b"b", 7, Put, true),
+        ] {
+            let key = full_key(KeyspaceId(keyspace), key);
+            let cell = Cell { key: &key, index: Index(index), kind, value: b"" };
+            assert_eq!(retention.keeps(&cell), is_kept, "{cell:?}");
+        }
     }
 }

@@ -6,9 +6,8 @@
 //! rewritten anyway. From other levels, the table with the least overlap below it is chosen, which
 //! minimizes write amplification.
 //!
-//! Two shortcuts avoid merging. Tables of dropped keyspaces are removed without being read, unless
-//! their pointers must be counted as garbage. A table with no overlap below it moves down by a
-//! manifest edit, so keys written in order are never rewritten.
+//! A table with no overlap below it moves down by a manifest edit, so keys written in order are
+//! never rewritten.
 //!
 //! When no level is over its target, tables that delete much of the data below them are compacted.
 //! Tombstones are small, so size alone would never trigger that.
@@ -18,18 +17,15 @@
 //! once for all of them.
 
 use crate::manifest::LEVELS;
-use crate::manifest::version::Shape;
+use crate::manifest::version::{Shape, overlapping};
 use crate::table::{TableId, TableMeta};
-use crate::types::key::{FullRange, keyspace_of};
-use crate::types::keyspace::Keyspaces;
-use crate::{Index, KeyspaceId, Options};
+use crate::types::key::FullRange;
+use crate::{Index, Options};
 
 /// The size ratio between consecutive levels.
 const FAN_OUT: u64 = 10;
 /// The maximum number of level 0 tables in one compaction, which bounds its temporary space.
 const LEVEL_0_INPUTS_MAX: usize = 16;
-/// The maximum number of tables of dropped keyspaces that one compaction reads.
-const DROPPED_INPUTS_MAX: usize = 256;
 /// Level 0 may be merged within itself from this multiple of the trigger.
 const ESCAPE_TRIGGERS: usize = 3;
 /// Level 0 is merged within itself if its overlap in level 1 is more than this many times its size.
@@ -67,19 +63,7 @@ pub(crate) struct Inputs {
 }
 
 /// Returns the most urgent task, if there is one.
-pub(crate) fn pick(shape: &Shape<'_>, keyspaces: &Keyspaces, options: &Options) -> Option<Task> {
-    if keyspaces.has_dropped() {
-        let dropped = dropped_tables(shape, keyspaces);
-        let unread = dropped.iter().filter(|(_, table)| table.pointed == 0);
-        let unread: Vec<_> = unread.map(|(level, table)| (*level, table.id)).collect();
-        if !unread.is_empty() {
-            return Some(Task::Remove(unread));
-        }
-        // There may be thousands of these, so level 0, which can stall writers, goes first.
-        if !dropped.is_empty() && shape[0].len() < options.level_0_trigger {
-            return Some(count_dropped(&dropped, options));
-        }
-    }
+pub(crate) fn pick(shape: &Shape<'_>, options: &Options) -> Option<Task> {
     let (level, score) = most_urgent(shape, options);
     if score < SCORE_DUE {
         return pick_deletions(shape, options);
@@ -111,27 +95,13 @@ pub(crate) fn pick_manual(
     let (level, table) = find_table(shape, last + 1, |level, table| {
         manual.range.overlaps(&table.smallest, &table.largest)
             && table.index_min <= manual.flushed
-            && (level < last || table.id < manual.first_new_table)
+            && (level < last || table.id < manual.first_new_table || table.purged < manual.flushed)
     })?;
     Some(match level_number(level) {
         0 => pick_level_0(shape, options),
         _ if level < last => push_down(shape, level, table, options),
         to => Task::Merge(Inputs { tables: vec![(to, table.id)], to }),
     })
-}
-
-/// Merges a batch of tables of dropped keyspaces. This writes nothing but counts their pointers as
-/// garbage.
-fn count_dropped(dropped: &[(u8, &TableMeta)], options: &Options) -> Task {
-    let mut left = options.table_size.saturating_mul(OVERLAP_TABLES_MAX);
-    let fits = |(_, table): &&(u8, &TableMeta)| {
-        let has_room = left > 0;
-        left = left.saturating_sub(table.size);
-        has_room
-    };
-    let tables = dropped.iter().take(DROPPED_INPUTS_MAX).take_while(fits);
-    let tables = tables.map(|(level, table)| (*level, table.id)).collect();
-    Task::Merge(Inputs { tables, to: dropped[0].0 })
 }
 
 /// Returns the task that moves or merges a table of a sorted level into the next level.
@@ -204,19 +174,16 @@ pub(crate) fn pick_dead_bytes(
     })
 }
 
-/// Picks a table that has nothing below it and kept its tombstones, and the versions that they
-/// hide, only for views that are now closed. No regular compaction may ever reach such a table.
-pub(crate) fn pick_unpinned(shape: &Shape<'_>, floor: Index, options: &Options) -> Option<Task> {
+/// Picks a table with many tombstones and nothing below it, as is left when the data that they
+/// deleted is removed in another way. No regular compaction may ever reach such a table.
+pub(crate) fn pick_needless_tombstones(shape: &Shape<'_>, options: &Options) -> Option<Task> {
     find_table(shape, LEVELS, |level, table| {
-        let is_wasteful = table.tombstones >= table.cells.div_ceil(4) || table.pointed > 0;
         let overlaps = |other: &&TableMeta| {
             other.index_max < table.index_min
                 && other.smallest <= table.largest
                 && table.smallest <= other.largest
         };
-        table.tombstones > 0
-            && is_wasteful
-            && table.index_max <= floor
+        table.tombstones >= table.cells.div_ceil(4)
             && !(level == 0 && shape[0].iter().any(overlaps))
             && shape[level + 1..]
                 .iter()
@@ -275,31 +242,6 @@ fn level_number(level: usize) -> u8 {
     u8::try_from(level).expect("levels are few")
 }
 
-/// Returns the tables that hold only dropped keyspaces.
-fn dropped_tables<'a>(shape: &Shape<'a>, keyspaces: &Keyspaces) -> Vec<(u8, &'a TableMeta)> {
-    let is_dropped = |table: &TableMeta| {
-        let (first, last) = (keyspace_of(&table.smallest), keyspace_of(&table.largest));
-        (first.0..=last.0).all(|number| keyspaces.is_dropped(KeyspaceId(number)))
-    };
-    let mut dropped = Vec::new();
-    for (level, tables) in (0..).zip(shape) {
-        let here = tables.iter().filter(|table| is_dropped(table));
-        dropped.extend(here.map(|table| (level, *table)));
-    }
-    dropped
-}
-
-/// Returns the tables of a sorted level that overlap `smallest..=largest`.
-fn overlapping<'s, 'a>(
-    level: &'s [&'a TableMeta],
-    smallest: &[u8],
-    largest: &[u8],
-) -> &'s [&'a TableMeta] {
-    let start = level.partition_point(|table| table.largest.as_slice() < smallest);
-    let end = level.partition_point(|table| table.smallest.as_slice() <= largest);
-    &level[start..end.max(start)]
-}
-
 fn pick_level_0(shape: &Shape<'_>, options: &Options) -> Task {
     // Level 0 is ordered newest first.
     let level_0 = &shape[0];
@@ -354,6 +296,7 @@ fn least_below<'a>(level: &[&'a TableMeta], next: &[&'a TableMeta]) -> Option<&'
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::KeyspaceId;
     use crate::types::key::full_key;
 
     const TABLE_SIZE: u64 = 4;
@@ -373,19 +316,18 @@ mod tests {
             cells: 1,
             tombstones: 0,
             pointed: 0,
+            purged: Index(id),
         }
     }
 
     fn picked(levels: &[(usize, &TableMeta)]) -> Option<Task> {
-        let mut keyspaces = Keyspaces::new();
-        keyspaces.create(Index(1), "one").unwrap();
         let mut shape: Shape<'_> = std::array::from_fn(|_| Vec::new());
         for (level, table) in levels {
             shape[*level].push(table);
         }
         let (level_0_trigger, level_1_size, table_size) = (2, 100, TABLE_SIZE);
         let options = Options { level_0_trigger, level_1_size, table_size, ..Options::default() };
-        pick(&shape, &keyspaces, &options)
+        pick(&shape, &options)
     }
 
     #[test]
@@ -458,43 +400,8 @@ mod tests {
             levels.iter().filter(|(own, _)| *own == level).map(|(_, table)| *table).collect()
         });
         let options = Options { level_0_trigger: 2, level_1_size: 5000, ..Options::default() };
-        let task = pick(&shape, &Keyspaces::new(), &options);
+        let task = pick(&shape, &options);
         let Some(Task::Merge(inputs)) = task else { panic!("{task:?} is not a merge") };
         assert_eq!((inputs.to, inputs.tables.len()), (0, 6));
-    }
-
-    #[test]
-    fn dropped_keyspace_tables_with_values_are_batched_after_level_0() {
-        let mut keyspaces = Keyspaces::new();
-        let id = keyspaces.create(Index(1), "one").unwrap();
-        keyspaces.drop(Index(2), id).unwrap();
-        let pointing = |id| TableMeta { pointed: 1000, ..table(id, ("a", "c"), 10) };
-        let tables = [1, 2, 3].map(pointing);
-        let mut shape: Shape<'_> = std::array::from_fn(|_| Vec::new());
-        shape[2].push(&tables[0]);
-        shape[3].push(&tables[1]);
-        let options = Options { level_0_trigger: 1, ..Options::default() };
-        let both = Inputs { tables: vec![(2, TableId(1)), (3, TableId(2))], to: 2 };
-        assert_eq!(pick(&shape, &keyspaces, &options), Some(Task::Merge(both)));
-        shape[0].push(&tables[2]);
-        let down = Task::Move { from: 0, table: TableId(3) };
-        assert_eq!(pick(&shape, &keyspaces, &options), Some(down));
-    }
-
-    /// Regression: a table shared by several dropped keyspaces was never removed.
-    #[test]
-    fn a_table_of_dropped_keyspaces_is_removed_unread() {
-        let mut only = table(1, ("a", "c"), 10);
-        let mut keyspaces = Keyspaces::new();
-        let ids = ["one", "two"].map(|name| keyspaces.create(Index(1), name).unwrap());
-        for (id, last) in ids.into_iter().zip(["c", "d"]) {
-            only.largest = full_key(id, last.as_bytes());
-            let mut shape: Shape<'_> = std::array::from_fn(|_| Vec::new());
-            shape[3].push(&only);
-            assert_eq!(pick(&shape, &keyspaces, &Options::default()), None);
-            keyspaces.drop(Index(2), id).unwrap();
-            let task = pick(&shape, &keyspaces, &Options::default());
-            assert_eq!(task, Some(Task::Remove(vec![(3, TableId(1))])));
-        }
     }
 }

@@ -4,18 +4,12 @@
 //! merge, so garbage would fill the disk. On a full disk a merge keeps failing, and only a rewrite
 //! frees space.
 
-use std::sync::Arc;
-
 use super::dead_bytes::DeadBytes;
 use super::picker::{self, Inputs, ManualCompaction, Task};
-use crate::compaction::rewrite;
+use crate::Options;
+use crate::compaction::{purge, rewrite};
 use crate::manifest::VALUES;
 use crate::manifest::version::Version;
-use crate::table::Table;
-use crate::types::cursor::Cursor;
-use crate::types::key::full_key;
-use crate::types::key::keyspace_of;
-use crate::{Index, Options};
 
 /// Decides which kind of compaction runs next.
 #[derive(Default)]
@@ -28,23 +22,31 @@ pub(crate) struct Scheduler {
 }
 
 impl Scheduler {
-    /// Returns the next task for `version`, if there is one. No reader is below `floor`.
-    pub(crate) fn pick(
-        &mut self,
-        version: &Version,
-        floor: Index,
-        options: &Options,
-    ) -> Option<Task> {
-        if let Some(dead) = dead_values(version) {
-            return Some(dead);
+    /// Returns the next task for `version`, if there is one.
+    pub(crate) fn pick(&mut self, version: &Version, options: &Options) -> Option<Task> {
+        if let Some(removal) = purge::remove_hidden(version).or_else(|| dead_values(version)) {
+            return Some(removal);
         }
+
+        // There may be thousands of tables to purge, so level 0, which can stall writers, goes
+        // first. On a full disk its merge would fail until purging has made room.
+        let is_disk_full = self.is_disk_full;
+        let purges_first = is_disk_full || version.levels[0].len() < options.level_0_trigger;
+        let early_purge = || {
+            purge::count_hidden(version, options)
+                .or_else(|| is_disk_full.then(|| purge::rewrite_partly_hidden(version, options))?)
+                .or_else(|| purge::rewrite_for_memory(version, options))
+        };
         let tables = || {
             let shape = version.shape();
             let dead_bytes = |level, id| self.dead_bytes.get(level, id);
-            picker::pick(&shape, &version.keyspaces, options)
-                .or_else(|| shared_with_dropped(version))
+            purges_first
+                .then(early_purge)
+                .flatten()
+                .or_else(|| picker::pick(&shape, options))
+                .or_else(|| purge::rewrite_partly_hidden(version, options))
                 .or_else(|| picker::pick_dead_bytes(&shape, dead_bytes, options))
-                .or_else(|| picker::pick_unpinned(&shape, floor, options))
+                .or_else(|| picker::pick_needless_tombstones(&shape, options))
         };
         let mut values =
             || rewrite_values(version, options, std::mem::take(&mut self.is_disk_full));
@@ -66,7 +68,8 @@ pub(crate) fn pick_manual(
     manual: &ManualCompaction,
     options: &Options,
 ) -> Option<Task> {
-    picker::pick_manual(&version.shape(), manual, options)
+    purge::remove_hidden(version)
+        .or_else(|| picker::pick_manual(&version.shape(), manual, options))
         .or_else(|| dead_values(version))
         .or_else(|| rewrite_values(version, options, false))
 }
@@ -89,27 +92,4 @@ fn rewrite_values(version: &Version, options: &Options, is_disk_full: bool) -> O
     let run = &files[rewrite::pick(&usage, options.garbage_percent_max, live_max)?];
     let tables = run.iter().map(|file| (VALUES, file.table.meta().id)).collect();
     Some(Task::Merge(Inputs { tables, to: VALUES }))
-}
-
-/// Rewrites a table with pointers that is shared between a dropped keyspace and live ones. The
-/// picker cannot detect this case, because it does not read tables.
-fn shared_with_dropped(version: &Version) -> Option<Task> {
-    let dropped: Vec<_> = version.keyspaces.dropped().collect();
-    let holds_dropped = |table: &&Arc<Table>| {
-        let meta = table.meta();
-        let first = dropped.partition_point(|id| *id < keyspace_of(&meta.smallest));
-        let mut within =
-            dropped[first..].iter().take_while(|id| **id <= keyspace_of(&meta.largest));
-        within.any(|id| {
-            let mut cursor = table.cursor();
-            // If the seek fails, the merge will hit the same error and report it.
-            cursor.seek(&full_key(*id, b""), Index(u64::MAX)).is_err()
-                || cursor.cell().is_some_and(|cell| keyspace_of(cell.key) == *id)
-        })
-    };
-    (0..).zip(&version.levels).find_map(|(level, tables)| {
-        let mut pointing = tables.iter().filter(|table| table.meta().pointed > 0);
-        let table = pointing.find(holds_dropped)?;
-        Some(Task::Merge(Inputs { tables: vec![(level, table.meta().id)], to: level }))
-    })
 }

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use crate::types::key::{FullRange, KEYSPACE_LEN, full_key, successor};
-use crate::{Batch, Direction, KeyspaceId, Pair, Range, Read, Result, Value};
+use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
+use crate::{Batch, Direction, Index, KeyspaceId, OpKind, Pair, Range, Read, Result, Value};
 
 /// If a scan steps over at least this many deleted keys before its first live one, it remembers
 /// that range so that later scans can skip it.
@@ -63,12 +64,25 @@ type Write = Option<Value>;
 /// A sorted index of a prefix of the batch.
 #[derive(Default)]
 struct Overlay {
-    /// The last write to each full key.
+    /// The last write to each full key, unless a range deletion followed it.
     writes: BTreeMap<Vec<u8>, Write>,
+    /// The deleted ranges. They hide the whole state before the entry, so they need no real index.
+    deleted: RangeTombstones,
     /// For each indexed operation, the write that it replaced in `writes`.
     undo: Vec<Option<Write>>,
     /// The number of encoded bytes that are indexed.
     indexed_len: usize,
+}
+
+impl Overlay {
+    fn delete_range(&mut self, range: FullRange) {
+        while let Some((key, _)) = self.writes.range::<Vec<u8>, _>(&range.start..&range.end).next()
+        {
+            let key = key.clone();
+            self.writes.remove(&key);
+        }
+        self.deleted.set(RangeTombstone { range, index: Index(u64::MAX) });
+    }
 }
 
 impl<'a> Changes<'a> {
@@ -106,6 +120,15 @@ impl<'a> Changes<'a> {
         self.batch.delete(keyspace, key)
     }
 
+    /// Deletes the keys in `range`, at a cost that does not depend on their number.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Batch::delete_range`].
+    pub fn delete_range(&mut self, keyspace: KeyspaceId, range: &Range) -> Result<()> {
+        self.batch.delete_range(keyspace, range)
+    }
+
     /// Adds all operations of an encoded batch, or none of them.
     ///
     /// # Errors
@@ -113,22 +136,16 @@ impl<'a> Changes<'a> {
     /// If the bytes are not a valid batch, or the entry's writes would exceed their limit.
     pub fn put_batch(&mut self, encoded: &[u8]) -> Result<()> {
         let start = self.savepoint();
-        let added = Batch::decode(encoded).try_for_each(|op| {
-            let op = op?;
-            match op.value {
-                Some(value) => self.batch.put(op.keyspace, op.key, value),
-                None => self.batch.delete(op.keyspace, op.key),
-            }
-        });
+        let added = Batch::decode(encoded).try_for_each(|op| self.batch.push(op?));
         added.inspect_err(|_| self.rollback(start))
     }
 
-    /// Returns the keyspace of each put and delete after `savepoint`.
+    /// Returns the keyspace of each operation after `savepoint`.
     pub fn written_keyspaces(&self, savepoint: Savepoint) -> impl Iterator<Item = KeyspaceId> {
         self.batch.ops().skip(savepoint.count).map(|op| op.keyspace)
     }
 
-    /// Returns the number of puts and deletes so far. A key that was written twice counts twice.
+    /// Returns the number of operations so far. A key that was written twice counts twice.
     pub fn written_rows(&self) -> usize {
         self.batch.len() - self.start.count
     }
@@ -144,8 +161,9 @@ impl<'a> Changes<'a> {
         Savepoint { count: self.batch.len(), len: self.batch.encoded().len() }
     }
 
-    /// Discards the writes made since `savepoint`, in time proportional to their number. The
-    /// savepoint stays valid, and later ones become invalid.
+    /// Discards the writes made since `savepoint`, in time proportional to their number. If they
+    /// include a range deletion, the next read indexes the entry's writes again. The savepoint
+    /// stays valid, and later ones become invalid.
     ///
     /// # Panics
     ///
@@ -158,7 +176,11 @@ impl<'a> Changes<'a> {
         let kept = savepoint.count.checked_sub(self.start.count).expect(INVALID);
 
         let overlay = self.overlay.get_mut();
-        if overlay.undo.len() > kept {
+        let mut indexed = discarded.iter().take(overlay.undo.len().saturating_sub(kept));
+        if indexed.any(|op| matches!(op.kind, OpKind::DeleteRange { .. })) {
+            *overlay = Overlay { indexed_len: self.start.len, ..Overlay::default() };
+            self.dead_runs.get_mut().clear();
+        } else if overlay.undo.len() > kept {
             for (op, replaced) in discarded.iter().zip(overlay.undo.drain(kept..)).rev() {
                 let key = full_key(op.keyspace, op.key);
                 match replaced {
@@ -180,7 +202,15 @@ impl<'a> Changes<'a> {
             let overlay = &mut *self.overlay.borrow_mut();
             for op in Batch::decode(&encoded[overlay.indexed_len..]) {
                 let op = op.expect("a batch decodes its own operations");
-                let write = op.value.map(|value| Value::from(value.to_vec()));
+                let write = match op.kind {
+                    OpKind::Put(value) => Some(Value::from(value.to_vec())),
+                    OpKind::Delete => None,
+                    OpKind::DeleteRange { .. } => {
+                        op.deleted_range().into_iter().for_each(|it| overlay.delete_range(it));
+                        overlay.undo.push(None);
+                        continue;
+                    }
+                };
                 let key = full_key(op.keyspace, op.key);
                 if write.is_some() {
                     self.split_dead_runs(&key);
@@ -235,6 +265,43 @@ impl<'a> Changes<'a> {
         push_run(&mut runs, run);
     }
 
+    /// Iterates over the pairs of the earlier state in `range` that no range deletion covers.
+    fn base_pairs(
+        &self,
+        keyspace: KeyspaceId,
+        mut range: Range,
+    ) -> impl Iterator<Item = Result<Pair>> + use<'_, 'a> {
+        let (overlay, full) = (self.overlay(), FullRange::new(keyspace, &range));
+        let mut pairs = self.base.range(keyspace, range.clone());
+
+        std::iter::from_fn(move || {
+            loop {
+                let pair = pairs.next()?;
+                let deleted = match &pair {
+                    Ok(_) if overlay.deleted.is_empty() => None,
+                    Ok((key, _)) => overlay.deleted.covering(&full_key(keyspace, key)),
+                    Err(_) => None,
+                };
+                let Some(RangeTombstone { range: deleted, .. }) = deleted else {
+                    return Some(pair);
+                };
+
+                // Start again behind the deleted range, which may hold any number of keys.
+                match range.direction {
+                    Direction::Forward if deleted.end < full.end => {
+                        range.start = Bound::Included(deleted.end[KEYSPACE_LEN..].to_vec());
+                    }
+                    Direction::Backward if deleted.start > full.start => {
+                        range.end = Bound::Excluded(deleted.start[KEYSPACE_LEN..].to_vec());
+                    }
+                    _ => return None,
+                }
+                pairs = self.base.range(keyspace, range.clone());
+            }
+        })
+        .fuse()
+    }
+
     /// Iterates over the entry's own writes in `range`, with one seek per step.
     fn writes_in(
         &self,
@@ -270,10 +337,14 @@ fn push_run(runs: &mut Vec<FullRange>, run: FullRange) {
 
 impl Read for Changes<'_> {
     fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
-        if self.written_rows() > 0
-            && let Some(write) = self.overlay().writes.get(&full_key(keyspace, key))
-        {
-            return Ok(write.clone());
+        if self.written_rows() > 0 {
+            let (overlay, key) = (self.overlay(), full_key(keyspace, key));
+            if let Some(write) = overlay.writes.get(&key) {
+                return Ok(write.clone());
+            }
+            if overlay.deleted.covering(&key).is_some() {
+                return Ok(None);
+            }
         }
         self.base.get(keyspace, key)
     }
@@ -293,7 +364,7 @@ impl Read for Changes<'_> {
             return Box::new(std::iter::empty());
         };
         let mut writes = self.writes_in(keyspace, &range).peekable();
-        let mut base = self.base.range(keyspace, range).peekable();
+        let mut base = self.base_pairs(keyspace, range).peekable();
         let mut has_failed = false;
         let mut next_pair = move |deleted: &mut usize| {
             while !has_failed {
@@ -399,7 +470,12 @@ mod tests {
             let mut savepoints = vec![(changes.savepoint(), model.clone())];
             for step in 0..200_u8 {
                 let [key, other] = [(); 2].map(|()| vec![b"abcdefg"[random.index(7)]]);
-                match random.below(8) {
+                match random.below(9) {
+                    8 => {
+                        let range = Range::half_open(&key, random.chance(800).then_some(&other));
+                        changes.delete_range(keyspace, &range).unwrap();
+                        model.retain(|key, _| !range.contains(key));
+                    }
                     0 => {
                         changes.put(keyspace, &key, &[step]).unwrap();
                         model.insert(key, vec![step]);
@@ -477,6 +553,21 @@ mod tests {
             assert!(changes.range(KeyspaceId::DEFAULT, range).next().is_none());
             assert!(base.1.get() < 10_000, "{} pairs were read", base.1.get());
         }
+    }
+
+    #[test]
+    fn a_scan_seeks_past_a_range_that_the_entry_deleted() {
+        let pairs = (0..1000).map(|at| (format!("{at:04}").into_bytes(), Vec::new().into()));
+        let (base, mut batch) = (Counting(pairs.collect(), 0.into()), Batch::new());
+        let mut changes = Changes::new(&base, &mut batch);
+        changes
+            .delete_range(KeyspaceId::DEFAULT, &Range::half_open(b"0001", Some(b"0999")))
+            .unwrap();
+
+        for range in [Range::all(), Range::all().backward()] {
+            assert_eq!(changes.range(KeyspaceId::DEFAULT, range).count(), 2);
+        }
+        assert!(base.1.get() < 10, "{} pairs were read", base.1.get());
     }
 
     #[test]

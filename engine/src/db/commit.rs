@@ -412,14 +412,11 @@ impl Applier {
         self.is_mid_entry = true;
         catch_panic(index, || self.machine.observe(&entry))?;
         self.batch.clear();
-        let mut has_dropped = false;
         match entry.header.kind {
             EntryKind::NOOP => {}
             EntryKind::BATCH | EntryKind::KEYSPACE if !self.keeps_state => {}
             EntryKind::BATCH => self.batch.load(entry.command)?,
-            EntryKind::KEYSPACE => {
-                has_dropped = apply_keyspace_entry(engine, index, entry.command)?;
-            }
+            EntryKind::KEYSPACE => apply_keyspace_entry(engine, index, entry.command)?,
             _ => {
                 let base = AtApplied::new(engine);
                 let mut changes = Changes::new(&base, &mut self.batch);
@@ -432,9 +429,7 @@ impl Applier {
         engine.apply(index, &self.batch)?;
         self.is_mid_entry = false;
         self.log_len += payload.len();
-        // The tables of a dropped keyspace are removed only after the drop is flushed. Seal only if
-        // no flush is pending, because many keyspaces may be dropped in a row.
-        let seals = engine.wants_seal() || has_dropped && engine.state().sealed.is_empty();
+        let seals = engine.wants_seal();
         if seals {
             self.seal(engine);
         }
@@ -483,19 +478,15 @@ fn notify_failure(machine: &mut dyn StateMachine, error: &Error) {
     let _ = catch_unwind(AssertUnwindSafe(|| machine.failed(error)));
 }
 
-/// Executes a keyspace command and returns whether a keyspace was dropped.
-fn apply_keyspace_entry(engine: &Engine, index: Index, command: &[u8]) -> Result<bool> {
+/// Executes a keyspace command.
+fn apply_keyspace_entry(engine: &Engine, index: Index, command: &[u8]) -> Result<()> {
     match keyspace_entry::decode(command)? {
-        Decoded::Create(name) => engine.create_keyspace(index, name).map(|_| false),
+        Decoded::Create(name) => engine.create_keyspace(index, name).map(drop),
         // Dropping a keyspace that does not exist has no effect, on every replica.
         Decoded::Drop(keyspace) => match engine.drop_keyspace(index, keyspace) {
-            Err(Error::UnknownKeyspace { .. }) => Ok(false),
-            dropped => dropped.map(|()| true),
+            Err(Error::UnknownKeyspace { .. }) => Ok(()),
+            dropped => dropped,
         },
-        Decoded::DeleteRange { keyspace, start, end } => {
-            engine.delete_range(index, keyspace, &Range::half_open(start, end));
-            Ok(false)
-        }
     }
 }
 

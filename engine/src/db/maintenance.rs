@@ -44,7 +44,7 @@ impl Db {
     }
 
     /// Flushes the store and compacts every table that overlaps `range` down to the last level in
-    /// use, on the calling thread. Data that an open view can see is kept.
+    /// use, on the calling thread. Open views keep the files that they read.
     ///
     /// # Errors
     ///
@@ -72,7 +72,8 @@ impl Db {
         let state = self.inner.engine.state();
         state.check()?;
         let range = FullRange::new(keyspace, range);
-        let mut size = state.memtables().map(|memtable| memtable.estimate_size(&range)).sum();
+        let is_in_range = |key: &[u8], _| range.contains(key);
+        let mut size = state.memtables().map(|memtable| memtable.estimate_size(is_in_range)).sum();
         for table in state.version.levels.iter().flat_map(|level| level.iter()) {
             size += table.estimate_size(&range)?;
         }

@@ -1,19 +1,17 @@
-//! The result of applying a manifest's edits: the tables of each level, the flushed index and the
-//! keyspaces. It holds only metadata; [`Version`](super::version::Version) holds the open files.
+//! The result of applying a manifest's edits: the tables of each level, the range tombstones, the
+//! flushed index and the keyspaces. It holds only metadata; [`Version`](super::version::Version)
+//! holds the open files.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::edit::{Edit, Flushed};
+use super::edit::{Edit, Flushed, ITEMS_PER_EDIT};
 use super::replay::NUMBER_MAX;
 use super::{LEVELS, VALUES};
 use crate::Index;
 use crate::table::{TableId, TableMeta};
 use crate::types::keyspace::Keyspaces;
+use crate::types::range_tombstones::RangeTombstones;
 use crate::value::garbage::Usage;
-
-/// The maximum number of tables in one edit of a base. It keeps a record far below the payload
-/// limit even with the longest keys.
-pub(super) const TABLES_PER_EDIT: usize = 256;
 
 /// The state described by a sequence of edits.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,6 +20,8 @@ pub(crate) struct Contents {
     pub levels: [BTreeMap<TableId, TableMeta>; LEVELS + 1],
     /// The usage of each value file.
     pub usage: BTreeMap<TableId, Usage>,
+    /// The range deletions that may hide cells of the tables.
+    pub range_tombstones: RangeTombstones,
     /// All entries up to this index are in tables.
     pub flushed: Index,
     /// The state machine's state as of `flushed`.
@@ -38,6 +38,7 @@ impl Contents {
         Self {
             levels: std::array::from_fn(|_| BTreeMap::new()),
             usage: BTreeMap::new(),
+            range_tombstones: RangeTombstones::default(),
             flushed: Index(0),
             machine_state: Vec::new(),
             keyspaces: Keyspaces::new(),
@@ -89,9 +90,17 @@ impl Contents {
                 self.flushed
             ));
         }
-        if let Some((_, table)) = edit.added.iter().find(|(_, table)| table.index_max > flushed) {
-            let (id, index) = (table.id.0, table.index_max);
-            return Err(format!("table {id} with entry {index}, beyond flushed index {flushed}"));
+        for (_, table) in &edit.added {
+            let (id, index) = (table.id.0, table.index_max.max(table.purged));
+            if index > flushed {
+                return Err(format!(
+                    "table {id} with entry {index}, beyond flushed index {flushed}"
+                ));
+            }
+        }
+        if let Some(tombstone) = edit.range_tombstones.iter().find(|it| it.index > flushed) {
+            let index = tombstone.index;
+            return Err(format!("a range tombstone at {index}, beyond flushed index {flushed}"));
         }
         for keyspace in &edit.keyspaces {
             let dropped = keyspace.dropped.unwrap_or(flushed);
@@ -162,6 +171,9 @@ impl Contents {
         for (level, table) in &edit.added {
             self.levels[usize::from(*level)].insert(table.id, table.clone());
         }
+        for tombstone in &edit.range_tombstones {
+            self.range_tombstones.set(tombstone.clone());
+        }
         if let Some(flushed) = &edit.flushed {
             self.flushed = flushed.index;
             self.machine_state.clone_from(&flushed.machine_state);
@@ -181,12 +193,21 @@ impl Contents {
                 index: self.flushed,
                 machine_state: self.machine_state.clone(),
             }),
-            keyspaces: self.keyspaces.changed_since(&Keyspaces::new()),
             ..Edit::default()
         };
         let mut edits = vec![first];
+
+        for keyspaces in self.keyspaces.changed_since(&Keyspaces::new()).chunks(ITEMS_PER_EDIT) {
+            edits.push(Edit { keyspaces: keyspaces.to_vec(), ..Edit::default() });
+        }
+
+        let tombstones: Vec<_> = self.range_tombstones.iter().cloned().collect();
+        for tombstones in tombstones.chunks(ITEMS_PER_EDIT) {
+            edits.push(Edit { range_tombstones: tombstones.to_vec(), ..Edit::default() });
+        }
+
         let tables: Vec<_> = self.tables().map(|(level, table)| (level, table.clone())).collect();
-        for added in tables.chunks(TABLES_PER_EDIT) {
+        for added in tables.chunks(ITEMS_PER_EDIT) {
             let next_table = self.next_table;
             let usage = added.iter().filter_map(|(_, table)| self.usage_of(table.id)).collect();
             edits.push(Edit { next_table, added: added.to_vec(), usage, ..Edit::default() });
@@ -229,6 +250,7 @@ mod tests {
         assert!(refused(|edit| edit.keyspaces[0].id.0 = 0).contains("keyspace 0"));
         assert!(refused(|edit| edit.next_table = u64::MAX).contains("out of range"));
         assert!(refused(|edit| edit.added[0].1.index_max = Index(42)).contains("table 7"));
+        assert!(refused(|edit| edit.range_tombstones[0].index = Index(42)).contains("tombstone"));
         assert!(refused(|edit| edit.added.push(edit.added[0].clone())).contains("there already"));
         let mut other = edit.added[0].clone();
         other.1.id = TableId(6);

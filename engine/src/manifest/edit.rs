@@ -17,14 +17,14 @@ use super::VALUES;
 use super::replay::NUMBER_MAX;
 
 use crate::table::{TableId, TableMeta, Written};
+use crate::types::key::FullRange;
 use crate::types::keyspace::{KEYSPACE_NAME_LEN_MAX, Keyspace};
+use crate::types::range_tombstones::RangeTombstone;
 use crate::value::garbage::Usage;
 use crate::{Index, KEY_LEN_MAX, KeyspaceId};
 
 const FLAG_MARKER: u8 = 1;
 const FLAG_FLUSHED: u8 = 2;
-/// The edit ends with the fields added in format version 2. Set in every new edit.
-const FLAG_EXTENDED: u8 = 4;
 /// The length of the prefix that every payload has.
 const PREFIX_LEN: usize = 32;
 /// The maximum length of a state machine's state. It leaves room above the documented limit of
@@ -34,6 +34,11 @@ pub(crate) const MACHINE_STATE_LEN_MAX: usize = 8 << 20;
 const USAGE_BYTES_MAX: u64 = 1 << 40;
 /// The maximum length of a full key, in bytes.
 const FULL_KEY_LEN_MAX: usize = crate::types::key::KEYSPACE_LEN + KEY_LEN_MAX;
+/// The maximum number of tables, range tombstones or keyspaces in one edit of a base. It keeps a
+/// record far below the payload limit even with the longest keys.
+pub(super) const ITEMS_PER_EDIT: usize = 256;
+/// The maximum size of the range tombstones and keyspaces in an appended edit, in bytes.
+const APPENDED_SIZE_MAX: usize = 8 << 20;
 
 /// The position of a record in the sequence of manifests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +73,8 @@ pub(crate) struct Edit {
     pub added: Vec<(u8, TableMeta)>,
     /// The usage of each added value file and of each one whose garbage grew.
     pub usage: Vec<(TableId, Usage)>,
+    /// The range tombstones to set, and the ranges to clear of them, in order.
+    pub range_tombstones: Vec<RangeTombstone>,
 }
 
 /// A decoded manifest record.
@@ -115,10 +122,11 @@ fn put_count(bytes: &mut Vec<u8>, count: usize) {
 }
 
 impl Edit {
-    /// Adds the output of a job to `level`. A new value file starts without garbage.
-    pub(crate) fn add(&mut self, level: u8, written: Written<'_>) {
+    /// Adds the output of a job to `level`. The job has applied the range deletions up to
+    /// `purged`. A new value file starts without garbage.
+    pub(crate) fn add(&mut self, level: u8, written: Written<'_>, purged: Index) {
         for table in written.tables {
-            self.added.push((level, table.clone()));
+            self.added.push((level, TableMeta { purged, ..table.clone() }));
             if level == VALUES {
                 assert_eq!(written.tables.len(), 1, "one value file is written at a time");
                 self.usage.push((table.id, Usage { bytes: written.bytes, garbage: 0 }));
@@ -131,10 +139,17 @@ impl Edit {
         self.added.iter().map(|(_, table)| table.clone()).collect()
     }
 
+    /// Returns whether the edit might exceed the size limit of a record.
+    pub(crate) fn is_large(&self) -> bool {
+        let tombstones: usize = self.range_tombstones.iter().map(RangeTombstone::size).sum();
+        let keyspaces = self.keyspaces.len() * KEYSPACE_NAME_LEN_MAX;
+        self.added.len() > ITEMS_PER_EDIT || tombstones + keyspaces > APPENDED_SIZE_MAX
+    }
+
     /// Encodes the edit as the payload of a record.
     pub(crate) fn encode(&self, position: RecordPosition, durable: u64) -> Vec<u8> {
         let flags = if self.flushed.is_some() { FLAG_FLUSHED } else { 0 };
-        let mut bytes = prefix(position, durable, flags | FLAG_EXTENDED);
+        let mut bytes = prefix(position, durable, flags);
         let (index, state) = match &self.flushed {
             Some(flushed) => (flushed.index, flushed.machine_state.as_slice()),
             None => (Index(0), &[][..]),
@@ -163,6 +178,9 @@ impl Edit {
             put_u64(&mut bytes, table.tombstones);
             put_u64(&mut bytes, table.index_min.0);
             put_u64(&mut bytes, table.index_max.0);
+            put_u64(&mut bytes, table.purged.0);
+            put_u64(&mut bytes, table.digest);
+            put_u64(&mut bytes, table.pointed);
             put_count(&mut bytes, table.smallest.len());
             put_count(&mut bytes, table.largest.len());
             bytes.extend_from_slice(&table.smallest);
@@ -172,15 +190,19 @@ impl Edit {
             put_u64(&mut bytes, id.0);
             put_u64(&mut bytes, u64::from(*level));
         }
-        for (_, table) in &self.added {
-            put_u64(&mut bytes, table.digest);
-            put_u64(&mut bytes, table.pointed);
-        }
         put_count(&mut bytes, self.usage.len());
         for (id, usage) in &self.usage {
             for number in [id.0, usage.bytes, usage.garbage] {
                 put_u64(&mut bytes, number);
             }
+        }
+        put_count(&mut bytes, self.range_tombstones.len());
+        for RangeTombstone { range, index } in &self.range_tombstones {
+            put_u64(&mut bytes, index.0);
+            put_count(&mut bytes, range.start.len());
+            put_count(&mut bytes, range.end.len());
+            bytes.extend_from_slice(&range.start);
+            bytes.extend_from_slice(&range.end);
         }
         bytes
     }
@@ -210,9 +232,7 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Record, String> {
     }
     let body = match flags {
         FLAG_MARKER => RecordBody::Marker,
-        _ if flags & !(FLAG_FLUSHED | FLAG_EXTENDED) == 0 => {
-            RecordBody::Edit(decode_edit(&mut input, flags)?)
-        }
+        0 | FLAG_FLUSHED => RecordBody::Edit(decode_edit(&mut input, flags)?),
         _ => return Err(format!("unknown flags {flags:#04x}")),
     };
     if input.offset != payload.len() {
@@ -243,13 +263,23 @@ fn decode_edit(input: &mut Input<'_>, flags: u8) -> Result<Edit, String> {
         let id = TableId(input.u64()?);
         edit.removed.push((level(input.u64()?)?, id));
     }
-    if flags & FLAG_EXTENDED != 0 {
-        for (_, table) in &mut edit.added {
-            [table.digest, table.pointed] = [input.u64()?, input.u64()?];
-        }
-        edit.usage = decode_usage(input)?;
+    edit.usage = decode_usage(input)?;
+    for _ in 0..input.u32()? {
+        edit.range_tombstones.push(decode_range_tombstone(input)?);
     }
     Ok(edit)
+}
+
+fn decode_range_tombstone(input: &mut Input<'_>) -> Result<RangeTombstone, String> {
+    let index = Index(input.u64()?);
+    // A bound may be the successor of the longest key.
+    let [start_len, end_len] = [input.len(FULL_KEY_LEN_MAX + 1)?, input.len(FULL_KEY_LEN_MAX + 1)?];
+    let [start, end] = [input.take(start_len)?.to_vec(), input.take(end_len)?.to_vec()];
+
+    if start >= end || start_len.min(end_len) < crate::types::key::KEYSPACE_LEN {
+        return Err("a range tombstone with bounds that are too short or in the wrong order".into());
+    }
+    Ok(RangeTombstone { range: FullRange { start, end }, index })
 }
 
 fn decode_usage(input: &mut Input<'_>) -> Result<Vec<(TableId, Usage)>, String> {
@@ -282,11 +312,12 @@ fn decode_table(input: &mut Input<'_>) -> Result<(u8, TableMeta), String> {
     let checksum = input.u32()?;
     let [size, cells, tombstones] = [input.u64()?, input.u64()?, input.u64()?];
     let [index_min, index_max] = [Index(input.u64()?), Index(input.u64()?)];
+    let (purged, digest, pointed) = (Index(input.u64()?), input.u64()?, input.u64()?);
     let smallest_len = input.len(FULL_KEY_LEN_MAX)?;
     let largest_len = input.len(FULL_KEY_LEN_MAX)?;
     let smallest = input.take(smallest_len)?.to_vec();
     let largest = input.take(largest_len)?.to_vec();
-    if smallest > largest || index_min > index_max {
+    if smallest > largest || index_min > index_max || index_max > purged {
         return Err(format!("table {} with bounds in the wrong order", id.0));
     }
     if smallest.len() < crate::types::key::KEYSPACE_LEN
@@ -299,14 +330,15 @@ fn decode_table(input: &mut Input<'_>) -> Result<(u8, TableMeta), String> {
         written_as,
         size,
         checksum,
-        digest: 0,
+        digest,
         smallest,
         largest,
         index_min,
         index_max,
         cells,
         tombstones,
-        pointed: 0,
+        pointed,
+        purged,
     };
     Ok((level, table))
 }
@@ -377,12 +409,16 @@ pub(crate) mod tests {
             cells: 39,
             tombstones: 2,
             pointed: 7600,
+            purged: Index(41),
         };
         let keyspace = Keyspace {
             id: KeyspaceId(1),
             name: "users".into(),
             created: Index(5),
             dropped: Some(Index(40)),
+        };
+        let range = |start: &[u8], end: &[u8]| {
+            FullRange::new(KeyspaceId::DEFAULT, &crate::Range::half_open(start, Some(end)))
         };
         Edit {
             next_table: 8,
@@ -391,6 +427,10 @@ pub(crate) mod tests {
             removed: vec![(0, TableId(2)), (1, TableId(3))],
             added: vec![(1, table)],
             usage: Vec::new(),
+            range_tombstones: vec![
+                RangeTombstone { range: range(b"a", b"m"), index: Index(39) },
+                RangeTombstone::none_in(range(b"c", b"e")),
+            ],
         }
     }
 

@@ -117,15 +117,23 @@ fn describe_edit(edit: &Edit) -> String {
             key(&table.smallest),
             key(&table.largest)
         ));
-        if table.digest != 0 {
-            item(format!("  digest {:016x}, points at {} bytes", table.digest, table.pointed));
-        }
+        item(format!(
+            "  digest {:016x}, points at {} bytes, purged up to {}",
+            table.digest, table.pointed, table.purged
+        ));
     }
     for (id, usage) in &edit.usage {
         item(format!(
             "value file {id} holds {} bytes, {} of them garbage",
             usage.bytes, usage.garbage
         ));
+    }
+    for tombstone in &edit.range_tombstones {
+        let keys = format!("keys {} .. {}", key(&tombstone.range.start), key(&tombstone.range.end));
+        item(match tombstone.is_none() {
+            true => format!("forget the range tombstones of {keys}"),
+            false => format!("range tombstone at {} for {keys}", tombstone.index),
+        });
     }
     out
 }

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use crate::table::{Table, TableCursor};
 use crate::types::cursor::Cursor;
 use crate::types::key::Cell;
-use crate::{Index, Result, Value};
+use crate::types::range_tombstones::RangeTombstone;
+use crate::{Direction, Index, Result, Value};
 
 /// A cursor over sorted tables that do not overlap.
 pub(crate) struct LevelCursor {
@@ -131,5 +132,41 @@ impl Cursor for LevelCursor {
     fn value(&self) -> Value {
         assert!(self.is_on_a_cell(), "an invalid cursor has no value");
         self.current.as_ref().expect("asserted just above").1.value()
+    }
+
+    fn skip_hidden(&mut self, tombstone: &RangeTombstone, direction: Direction) -> Result<()> {
+        let RangeTombstone { range, index } = tombstone;
+        let Some((position, cursor)) = &self.current else { return Ok(()) };
+        let position = *position;
+
+        // Within the range, a table that is older than the tombstone has only hidden cells, and a
+        // newer table has none.
+        let is_newer = |table: &Arc<Table>| table.meta().purged >= *index;
+        if is_newer(&self.tables[position])
+            || !cursor.cell().is_some_and(|it| range.contains(it.key))
+        {
+            return Ok(());
+        }
+
+        // Stop at the next newer table or at the end of the range, whichever comes first.
+        match direction {
+            Direction::Forward => {
+                let mut ahead = (position + 1..self.tables.len())
+                    .take_while(|at| self.tables[*at].meta().smallest < range.end);
+                match ahead.find(|at| is_newer(&self.tables[*at])) {
+                    Some(newer) => self.enter(Some(newer), Cursor::first),
+                    None => self.seek(&range.end, Index(u64::MAX)),
+                }
+            }
+            Direction::Backward => {
+                let mut ahead = (0..position)
+                    .rev()
+                    .take_while(|at| self.tables[*at].meta().largest >= range.start);
+                match ahead.find(|at| is_newer(&self.tables[*at])) {
+                    Some(newer) => self.enter(Some(newer), Cursor::last),
+                    None => self.seek_before(&range.start, Index(u64::MAX)),
+                }
+            }
+        }
     }
 }

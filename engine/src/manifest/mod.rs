@@ -33,7 +33,7 @@ pub(crate) mod level_cursor;
 pub(crate) mod replay;
 pub(crate) mod version;
 
-use contents::{Contents, TABLES_PER_EDIT};
+use contents::Contents;
 use edit::{Edit, RecordPosition, encode_marker};
 pub use inspect::inspect_manifest;
 use replay::{FORMAT_VERSION, HEADER_LEN, Header, corruption, replay};
@@ -204,10 +204,7 @@ impl Manifest {
         self.contents = replayed.contents;
         self.offset = to_u64(bytes.len());
         self.base_len = self.offset;
-        // Never append new-format edits to an old-format file: an older program would report them
-        // as corruption.
-        let is_ours = replayed.version == FORMAT_VERSION;
-        if is_ours && !replayed.was_appended_to && replayed.torn_at.is_none() {
+        if !replayed.was_appended_to && replayed.torn_at.is_none() {
             // Opening writes nothing, so it is retried like a read.
             self.file = Some(twice(|| self.disk.open(&path, OpenMode::Write))?);
             // A killed process may have left the rename of `CURRENT` unsynced.
@@ -272,7 +269,7 @@ impl Manifest {
     pub(crate) fn append(&mut self, edit: &Edit) -> Result<()> {
         self.check()?;
         self.contents.check(edit).expect("an edit is made from the contents that it changes");
-        if self.is_without_tables || edit.added.len() > TABLES_PER_EDIT {
+        if self.is_without_tables || edit.is_large() {
             // Write the edit as part of a new base. A crash then never leaves a valid but empty
             // state, and no record exceeds the size limit.
             let mut contents = self.contents.clone();

@@ -25,8 +25,8 @@ use super::edit::{Record, RecordBody, RecordPosition, decode};
 
 /// The first bytes of a manifest.
 const MAGIC: [u8; 8] = *b"STRNDMNF";
-/// The newest format version that this program understands.
-pub(crate) const FORMAT_VERSION: u16 = 2;
+/// The only format version that this program understands.
+pub(crate) const FORMAT_VERSION: u16 = 3;
 /// The length of the file header, in bytes.
 pub(crate) const HEADER_LEN: usize = 40;
 /// The maximum number of a manifest, record or table. Incrementing a decoded number therefore
@@ -95,12 +95,12 @@ impl Header {
             return Err(corruption(path, 0, format!("header checksum {expected:#010x}"), found));
         }
         let version = u16::from_le_bytes([header[8], header[9]]);
-        if version > FORMAT_VERSION {
+        if version != FORMAT_VERSION {
             let (path, known) = (path.to_path_buf(), FORMAT_VERSION);
             return Err(strandline_wal::Error::FormatVersion { path, known, found: version });
         }
-        if version == 0 || header[10..12] != [0; 2] || header[32..36] != [0; 4] {
-            let found = format!("version {version}, or a reserved byte that is not zero");
+        if header[10..12] != [0; 2] || header[32..36] != [0; 4] {
+            let found = "a reserved byte that is not zero".to_owned();
             return Err(corruption(path, 8, "a supported manifest header".into(), found));
         }
         let (base_records, number, first_sequence) = (u32_at(12), u64_at(16), u64_at(24));
@@ -133,8 +133,6 @@ pub(crate) fn corruption(
 pub(crate) struct Replayed {
     /// The result of applying all edits.
     pub contents: Contents,
-    /// The format version of the file.
-    pub version: u16,
     /// The number of the file.
     pub number: u64,
     /// The sequence number of the next record.
@@ -191,7 +189,6 @@ pub(crate) fn replay(path: &Path, bytes: &[u8]) -> strandline_wal::Result<Replay
     })?;
     Ok(Replayed {
         contents,
-        version: header.version,
         number: header.number,
         next_sequence: position.sequence,
         was_appended_to: records > header.base_records,

@@ -8,6 +8,8 @@ use super::inspect::describe;
 use super::*;
 use crate::Index;
 use crate::table::{TableId, TableMeta};
+use crate::types::key::FullRange;
+use crate::types::range_tombstones::RangeTombstone;
 
 const DIR: &str = "/engine";
 
@@ -179,7 +181,7 @@ fn newer_and_foreign_files_are_distinguished() {
     newer[HEADER_LEN - 4..HEADER_LEN].copy_from_slice(&crc.to_le_bytes());
     assert!(matches!(
         open(&with_bytes(&newer)),
-        Err(Error::Wal(strandline_wal::Error::FormatVersion { found: 9, known: 2, .. }))
+        Err(Error::Wal(strandline_wal::Error::FormatVersion { found: 9, known: 3, .. }))
     ));
     let foreign = vec![b'x'; 400];
     assert!(matches!(
@@ -245,26 +247,20 @@ fn long_manifest_is_replaced() {
     assert_eq!(open(&disk).unwrap().contents().flushed, Index(19));
 }
 
-const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v2/");
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v3/");
 
-/// An old-format file is never appended to, even if it holds only its base.
 #[test]
-fn a_manifest_of_format_version_1_is_read_and_rewritten() {
+fn a_manifest_of_an_earlier_format_is_refused() {
     let bytes = include_bytes!("../../testdata/format/v1/MANIFEST-0000000000000001");
-    let text = include_str!("../../testdata/format/v1/MANIFEST-0000000000000001.txt");
-    assert_eq!(describe(Path::new("MANIFEST-0000000000000001"), bytes), text);
-    let table = TableMeta { digest: 0, pointed: 0, ..sample().added.remove(0).1 };
-    let manifest = open(&with_bytes(bytes)).unwrap();
-    assert_eq!(manifest.contents().tables().collect::<Vec<_>>(), [(1, &table)]);
-    // With a different name, a snapshot from a leader running an older program could not be
-    // installed.
-    assert_eq!(table.content_name(), "0000000000000005-12345678-4096.table");
-    assert_eq!(open(&with_bytes(&bytes[..records(bytes)[1].0])).unwrap().number(), 2);
+    assert!(matches!(
+        open(&with_bytes(bytes)),
+        Err(Error::Wal(strandline_wal::Error::FormatVersion { found: 1, known: 3, .. }))
+    ));
 }
 
 #[test]
-fn no_fault_loses_a_manifest_of_format_version_1_while_it_is_rewritten() {
-    let durable = with_bytes(include_bytes!("../../testdata/format/v1/MANIFEST-0000000000000001"));
+fn no_fault_loses_a_manifest_while_it_is_rewritten() {
+    let durable = filled();
     durable.open(&path(1), OpenMode::Write).unwrap().sync().unwrap();
     durable.sync_dir(Path::new(DIR)).unwrap();
     let undisturbed = durable.fork(0);
@@ -340,6 +336,20 @@ fn an_edit_may_name_any_number_of_tables() {
     drop(manifest);
     disk.power_cut();
     assert_eq!(open(&disk).unwrap().contents().tables().count(), 600);
+}
+
+#[test]
+fn an_edit_may_have_any_number_of_range_tombstones() {
+    let disk = SimulatedDisk::new(1);
+    let mut manifest = open(&disk).unwrap();
+    let key = |at: u64, end: u8| [&at.to_le_bytes()[..], &vec![end; 65_000]].concat();
+    let range = |at| FullRange { start: key(at, 0), end: key(at, 1) };
+    let range_tombstones = (0..600).map(|at| RangeTombstone { range: range(at), index: Index(1) });
+
+    manifest.append(&Edit { range_tombstones: range_tombstones.collect(), ..flushed(1) }).unwrap();
+    drop(manifest);
+    disk.power_cut();
+    assert_eq!(open(&disk).unwrap().contents().range_tombstones.len(), 600);
 }
 
 fn sample_without_tables() -> Edit {

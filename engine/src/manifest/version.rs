@@ -5,9 +5,15 @@
 //!
 //! For any key, a higher level holds newer data than a lower one, and level 0 is ordered by index.
 //! A lookup can therefore stop at the first table that has the key.
+//!
+//! Range tombstones belong to the version and not to a table. Each table records the index up to
+//! which it was [purged](TableMeta::purged) of the cells that they hide. A tombstone is kept as
+//! long as it overlaps a table that was purged only up to an earlier index.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+use strandline_wal::canary;
 
 use super::contents::Contents;
 use super::edit::Edit;
@@ -16,8 +22,9 @@ use crate::manifest::level_cursor::LevelCursor;
 use crate::table::pointer::value_len;
 use crate::table::{Table, TableId, TableMeta};
 use crate::types::cursor::Cursor;
-use crate::types::key::{CellKind, Found};
+use crate::types::key::{CellKind, Found, FullRange};
 use crate::types::keyspace::Keyspaces;
+use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::value::file::ValueFiles;
 use crate::{Error, Index, Result, Value};
 
@@ -32,6 +39,8 @@ pub(crate) struct Version {
     pub levels: [Level; LEVELS],
     /// The value files that the tables point to.
     pub values: ValueFiles,
+    /// The range deletions that may hide cells of the tables.
+    pub range_tombstones: RangeTombstones,
     /// All entries up to this index are in tables.
     pub flushed: Index,
     /// The catalogue as of `flushed`.
@@ -86,7 +95,8 @@ impl Version {
             level.iter().map(|table| table.meta().size).sum()
         });
         let values = ValueFiles::new(values, &contents.usage);
-        Version { levels, values, flushed: contents.flushed, keyspaces, bytes, number }
+        let (range_tombstones, flushed) = (contents.range_tombstones.clone(), contents.flushed);
+        Version { levels, values, range_tombstones, flushed, keyspaces, bytes, number }
     }
 
     /// Builds the next version. `opened` are the edit's new tables, and `contents` already include
@@ -114,6 +124,50 @@ impl Version {
             Arc::new(contents.keyspaces.clone())
         };
         Self::of_levels(levels, contents, keyspaces, self.number + 1)
+    }
+
+    /// Extends `edit` so that it forgets the range tombstones that hide nothing after it.
+    pub(crate) fn forget_range_tombstones(&self, edit: &mut Edit) {
+        if self.range_tombstones.is_empty() && edit.range_tombstones.is_empty() {
+            return;
+        }
+
+        let shape = self.shape_after(&edit.removed, &edit.added);
+        let is_needed = |RangeTombstone { range, index }: &RangeTombstone| {
+            let sorted = shape[1..].iter().flat_map(|it| overlapping(it, &range.start, &range.end));
+            let ignores_level_0 = canary::is_on(canary::RANGE_TOMBSTONE_FORGOTTEN_EARLY);
+            let mut tables = shape[0].iter().filter(|_| !ignores_level_0).chain(sorted);
+            tables.any(|it| it.purged < *index && range.overlaps(&it.smallest, &it.largest))
+        };
+
+        edit.range_tombstones.retain(|it| it.is_none() || is_needed(it));
+        let mut after = self.range_tombstones.clone();
+        edit.range_tombstones.iter().for_each(|it| after.set(it.clone()));
+
+        // One range clears a whole run of tombstones.
+        let after: Vec<_> = after.iter().collect();
+        for run in after.split(|it| is_needed(it)) {
+            if let Some((first, last)) = run.first().zip(run.last()) {
+                let (start, end) = (first.range.start.clone(), last.range.end.clone());
+                edit.range_tombstones.push(RangeTombstone::none_in(FullRange { start, end }));
+            }
+        }
+    }
+
+    /// Returns the tables of each level after an edit, ordered by key.
+    fn shape_after<'a>(
+        &'a self,
+        removed: &[(u8, TableId)],
+        added: &'a [(u8, TableMeta)],
+    ) -> Shape<'a> {
+        let removed: BTreeSet<TableId> = removed.iter().map(|(_, id)| *id).collect();
+        let mut shape = self.shape();
+        for (level, tables) in (0..).zip(&mut shape) {
+            tables.retain(|table| !removed.contains(&table.id));
+            tables.extend(added.iter().filter(|(to, _)| *to == level).map(|(_, table)| table));
+            tables.sort_by(|a, b| a.smallest.cmp(&b.smallest));
+        }
+        shape
     }
 
     /// Returns the newest cell of `full_key` at or below `at`.
@@ -146,7 +200,8 @@ impl Version {
     pub(crate) fn cursors(&self) -> Vec<Box<dyn Cursor + Send>> {
         let mut cursors: Vec<Box<dyn Cursor + Send>> = Vec::new();
         for table in self.levels[0].iter() {
-            cursors.push(Box::new(table.cursor()));
+            // Only a level's cursor can skip deleted ranges.
+            cursors.push(Box::new(LevelCursor::new(Arc::new(vec![Arc::clone(table)]))));
         }
         for level in self.levels[1..].iter().filter(|level| !level.is_empty()) {
             cursors.push(Box::new(LevelCursor::new(Arc::clone(level))));
@@ -239,4 +294,15 @@ pub(crate) type Shape<'a> = [Vec<&'a TableMeta>; LEVELS];
 pub(crate) fn table_for<'a>(level: &'a Level, full_key: &[u8]) -> Option<&'a Arc<Table>> {
     let position = level.partition_point(|table| table.meta().largest.as_slice() < full_key);
     level.get(position).filter(|table| table.meta().smallest.as_slice() <= full_key)
+}
+
+/// Returns the tables of a sorted level that overlap `smallest..=largest`.
+pub(crate) fn overlapping<'s, 'a>(
+    level: &'s [&'a TableMeta],
+    smallest: &[u8],
+    largest: &[u8],
+) -> &'s [&'a TableMeta] {
+    let start = level.partition_point(|table| table.largest.as_slice() < smallest);
+    let end = level.partition_point(|table| table.smallest.as_slice() <= largest);
+    &level[start..end.max(start)]
 }

@@ -13,11 +13,10 @@
 //! The structure is a two-level B-tree (Bayer and McCreight, 1972). The cost of a search is
 //! dominated by cache misses: a skip list has one at nearly every step, while this structure has a
 //! few in one leaf. The directory is write-locked only to split a leaf, and a leaf only to insert
-//! one cell.
+//! one cell. The directory's lock is sharded by thread, so readers do not contend for it.
 //!
 //! A memtable is *active* until it is sealed, after which it is immutable.
 
-mod deleted_ranges;
 mod leaf;
 pub(crate) mod sample;
 
@@ -25,10 +24,11 @@ use std::ops::Deref;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
+use crossbeam_utils::sync::{ShardedLock, ShardedLockReadGuard};
+
 use crate::types::cursor::Cursor;
-use crate::types::key::{Cell, CellKind, Found, FullRange, compare};
-use crate::{BATCH_LEN_MAX, Index, Op, Result, Value};
-use deleted_ranges::DeletedRanges;
+use crate::types::key::{Cell, CellKind, Found, compare};
+use crate::{BATCH_LEN_MAX, Index, Op, OpKind, Result, Value};
 use leaf::{Cells, Leaf, NewCell, SearchKey};
 use sample::WriteSamples;
 
@@ -37,13 +37,12 @@ const CELL_OVERHEAD: usize = 112;
 
 /// The sorted writes of a range of entries.
 pub(crate) struct Memtable {
-    directory: RwLock<Directory>,
+    directory: ShardedLock<Directory>,
     /// Estimated memory, in bytes.
     size: AtomicUsize,
     /// The memory budget's counter of memtable bytes. This memtable adds its `size` to it.
     budget: Option<Arc<AtomicUsize>>,
     samples: Mutex<WriteSamples>,
-    pub deleted_ranges: DeletedRanges,
 }
 
 impl Drop for Memtable {
@@ -78,14 +77,8 @@ impl Memtable {
     /// Creates an empty memtable.
     pub(crate) fn new() -> Self {
         let leaves = vec![RwLock::new(Leaf::default())];
-        let directory = RwLock::new(Directory { bounds: Leaf::default(), leaves });
-        Self {
-            directory,
-            size: AtomicUsize::new(0),
-            budget: None,
-            samples: Mutex::default(),
-            deleted_ranges: DeletedRanges::default(),
-        }
+        let directory = ShardedLock::new(Directory { bounds: Leaf::default(), leaves });
+        Self { directory, size: AtomicUsize::new(0), budget: None, samples: Mutex::default() }
     }
 
     /// Creates an empty memtable that keeps its size added to `budget`.
@@ -101,12 +94,13 @@ impl Memtable {
     }
 
     /// Read-locks the directory. Poisoning is ignored because no change to it can panic halfway.
-    fn directory(&self) -> RwLockReadGuard<'_, Directory> {
+    fn directory(&self) -> ShardedLockReadGuard<'_, Directory> {
         self.directory.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Inserts the writes of one entry. The last write to a key wins. Only one thread may insert at
-    /// a time, and `index` must be above the index of every reader. `scratch` is a reusable buffer.
+    /// Inserts the puts and deletes of one entry. The last write to a key wins. Only one thread may
+    /// insert at a time, and `index` must be above the index of every reader. `scratch` is a
+    /// reusable buffer.
     pub(crate) fn insert<'b>(
         &self,
         index: Index,
@@ -120,9 +114,10 @@ impl Memtable {
             scratch.key.clear();
             scratch.key.extend_from_slice(&prefix);
             scratch.key.extend_from_slice(op.key);
-            let (kind, value) = match op.value {
-                Some(value) => (CellKind::Put, value),
-                None => (CellKind::Delete, &[][..]),
+            let (kind, value) = match op.kind {
+                OpKind::Put(value) => (CellKind::Put, value),
+                OpKind::Delete => (CellKind::Delete, &[][..]),
+                OpKind::DeleteRange { .. } => continue,
             };
             self.insert_cell(&NewCell { key: &scratch.key, index, kind, value });
             samples.add(&scratch.key, index, kind);
@@ -130,6 +125,11 @@ impl Memtable {
             let len = scratch.key.len() + value.len();
             size += len + len / 4 + CELL_OVERHEAD;
         }
+        self.charge(size);
+    }
+
+    /// Adds `size` bytes to the memory that is freed when this memtable has been flushed.
+    pub(crate) fn charge(&self, size: usize) {
         self.size.fetch_add(size, Ordering::Relaxed);
         if let Some(budget) = &self.budget {
             budget.fetch_add(size, Ordering::Relaxed);
@@ -167,6 +167,11 @@ impl Memtable {
 
     /// Returns the newest version of `full_key` at or below `at`.
     pub(crate) fn get(&self, full_key: &[u8], at: Index) -> Option<Found> {
+        // In a store that is only read, every thread would lock the same empty leaf.
+        if self.size() == 0 {
+            return None;
+        }
+
         let sought = SearchKey::new(full_key, at);
         let directory = self.directory();
         let mut number = directory.leaf_of(&sought);
@@ -195,10 +200,11 @@ impl Memtable {
         MemtableCursor::new(self)
     }
 
-    /// Estimates the bytes of the keys and values in `range` from a sample of the puts.
-    pub(crate) fn estimate_size(&self, range: &FullRange) -> u64 {
+    /// Estimates the bytes of the keys and values of the puts that `selects` accepts by their full
+    /// key and index, from a sample.
+    pub(crate) fn estimate_size(&self, selects: impl Fn(&[u8], Index) -> bool) -> u64 {
         self.samples().puts.estimate(|key, index| {
-            let found = range.contains(key).then(|| self.get(key, index)).flatten();
+            let found = selects(key, index).then(|| self.get(key, index)).flatten();
             found.map_or(0, |found| (key.len() + found.value.len()) as u64)
         })
     }

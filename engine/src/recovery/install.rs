@@ -20,6 +20,8 @@ use crate::manifest::replay::{corruption, replay};
 use crate::recovery::checkpoint::MANIFEST_NAME;
 use crate::table::{TableId, TableMeta, file_name};
 use crate::tree::engine::new_memtable;
+use crate::types::key::FullRange;
+use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::value::garbage::Usage;
 use crate::{Engine, Error, Index, Result};
 
@@ -225,6 +227,9 @@ impl Engine {
                 removed: contents.tables().map(|(level, table)| (level, table.id)).collect(),
                 added: install.linked.clone(),
                 usage: install.usage.clone(),
+                range_tombstones: std::iter::once(RangeTombstone::none_in(FullRange::everything()))
+                    .chain(install.contents.range_tombstones.iter().cloned())
+                    .collect(),
                 ..Edit::default()
             }
         };
@@ -234,13 +239,12 @@ impl Engine {
         self.install(edit, &tables, |state| {
             self.is_restoring.store(true, Ordering::Release);
             state.active = new_memtable(self.share.as_ref());
+            state.range_tombstones = RangeTombstones::default();
             state.dead_ranges = Arc::default();
             state.sealed.clear();
             state.keyspaces = Arc::clone(&state.version.keyspaces);
             state.missing = None;
-            // Advance the index under the state's lock, because the new tables cannot be read at
-            // the old index.
-            self.applied.store(index.0, Ordering::Release);
+            state.applied_min = index;
         })?;
         if corruption.is_some() {
             self.clear_corruption(was_without_tables);

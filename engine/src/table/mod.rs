@@ -95,6 +95,9 @@ pub(crate) struct TableMeta {
     pub tombstones: u64,
     /// The bytes of keys and values that its pointers refer to.
     pub pointed: u64,
+    /// The table holds no cell that a range deletion up to this index hides. It is at least
+    /// `index_max`, so a later range deletion hides all of the table's cells in its range.
+    pub purged: Index,
 }
 
 impl TableMeta {

@@ -398,8 +398,8 @@ impl Parts {
     /// Returns whether the table's properties match `meta`, ignoring the fields that the file does
     /// not store.
     pub(super) fn matches(&self, meta: &TableMeta) -> bool {
-        let TableMeta { id, checksum, digest, pointed, .. } = *meta;
-        TableMeta { id, checksum, digest, pointed, ..self.meta.clone() } == *meta
+        let TableMeta { id, checksum, digest, pointed, purged, .. } = *meta;
+        TableMeta { id, checksum, digest, pointed, purged, ..self.meta.clone() } == *meta
     }
 
     /// Decodes the metadata from the whole file of a table written as `id`.

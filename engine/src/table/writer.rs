@@ -117,6 +117,7 @@ impl TableWriter {
                 cells: 0,
                 tombstones: 0,
                 pointed: 0,
+                purged: Index(0),
             },
             finished: false,
         })

@@ -22,7 +22,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::{Mutex, MutexGuard};
 
 use crate::types::key::{FullRange, full_key, successor};
-use crate::{Batch, Direction, Index};
+use crate::{Batch, Direction, Index, OpKind};
 
 /// The memory for spans, in bytes. Beyond it the cache is emptied.
 const SPANS_SIZE_MAX: usize = 1 << 20;
@@ -76,7 +76,7 @@ impl DeadRanges {
         let mut inner = self.lock();
         inner.latest = index;
         if inner.puts_left > 0 {
-            for op in batch.ops().filter(|op| op.value.is_some()) {
+            for op in batch.ops().filter(|op| matches!(op.kind, OpKind::Put(_))) {
                 inner.add_put(index, full_key(op.keyspace, op.key));
                 if inner.puts_left == 0 {
                     *inner = Inner { latest: index, ..Inner::default() };

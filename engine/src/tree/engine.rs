@@ -11,24 +11,24 @@
 //! compactions and file removal run in bounded slices inside [`work`](Engine::work), on whichever
 //! thread calls it.
 //!
-//! Readers hold a lock only long enough to copy a pointer to the current `State`, which is replaced
-//! as a whole. A batch becomes visible when `applied` reaches its index. Readers must load the
-//! state *before* `applied`. A state older than the index only lacks whole entries, but a state
-//! newer than the index may have dropped versions that the reader needs.
+//! Readers take no lock to find the current `State`, which is replaced as a whole through an atomic
+//! pointer. An entry that only adds cells to the active memtable becomes visible when `applied`
+//! reaches its index. Any other entry replaces the state, and becomes visible with it.
 //!
 //! Lock order: the directory (`Storage::lock_for_changes`), a job (`flushing`, `compacting`),
-//! `manifest`, `state`, and last the pins and lists, under which no other lock is taken.
+//! `applier`, `manifest`, `replacing`, and last the lists, under which no other lock is taken.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 
+use arc_swap::{ArcSwap, Guard};
 use strandline_wal::disk::Disk;
 
 use crate::compaction::backpressure::{self, Backlog, PRESSURE_MAX};
 use crate::compaction::flush::{Flush, Sealed};
 use crate::compaction::output::Storage;
-use crate::compaction::picker;
+use crate::compaction::{picker, purge};
 use crate::manifest::Manifest;
 use crate::manifest::edit::{Edit, MACHINE_STATE_LEN_MAX};
 use crate::manifest::version::Version;
@@ -37,11 +37,16 @@ use crate::memtable::{Memtable, Scratch};
 use crate::stats::Counters;
 use crate::table::{BlockCache, Table, TableId, TableMeta};
 use crate::tree::scrub::Scrub;
-use crate::tree::view::{Pins, State};
+use crate::tree::view::State;
 use crate::tree::work::Compacting;
-use crate::types::key::FullRange;
+use crate::types::key::{FullRange, full_key};
 use crate::types::keyspace::Keyspaces;
-use crate::{Batch, Index, KeyspaceId, Options, Range, Result, Value, View};
+use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
+use crate::{Batch, Index, KeyspaceId, Op, OpKind, Options, Range, Result, Value, View};
+
+/// A memtable is sealed when it has this many range tombstones, because each range deletion copies
+/// a pointer for about every hundred of them.
+const RANGE_TOMBSTONES_MAX: usize = 16 << 10;
 
 /// An LSM tree: a deterministic, ordered key-value state without a log or threads of its own.
 pub struct Engine {
@@ -51,12 +56,13 @@ pub struct Engine {
     /// This engine's part of the memory budget, if there is one.
     pub(crate) share: Option<MemtableShare>,
     /// The current memtables and tables.
-    state: RwLock<Arc<State>>,
+    state: ArcSwap<State>,
+    /// Held while the state is replaced. Readers do not take it.
+    replacing: Mutex<()>,
     /// The index of the last applied entry. Newer cells are invisible.
     pub(crate) applied: AtomicU64,
     /// Held while an entry is applied. Holds buffers that are reused between entries.
     pub(crate) applier: Mutex<Scratch>,
-    pub(crate) pins: Arc<Pins>,
     manifest: Mutex<Manifest>,
     /// The number of the current manifest, readable without waiting for the manifest's lock.
     pub(crate) manifest_number: AtomicU64,
@@ -137,10 +143,13 @@ impl Engine {
         let share = options.memory_budget.as_ref().map(MemoryBudget::join);
         let state = State {
             active: new_memtable(share.as_ref()),
+            range_tombstones: RangeTombstones::default(),
             dead_ranges: Arc::default(),
             sealed: Vec::new(),
             keyspaces: Arc::clone(&version.keyspaces),
             version,
+            applied_min: flushed,
+            open_views: Arc::default(),
             missing: None,
         };
         Engine {
@@ -154,10 +163,10 @@ impl Engine {
             options,
             cache,
             share,
-            state: RwLock::new(Arc::new(state)),
+            state: ArcSwap::from_pointee(state),
+            replacing: Mutex::default(),
             applied: AtomicU64::new(flushed.0),
             applier: Mutex::new(Scratch::default()),
-            pins: Arc::default(),
             manifest_number: AtomicU64::new(manifest.number()),
             manifest: Mutex::new(manifest),
             confirmed: AtomicU64::new(confirmed.0),
@@ -230,27 +239,47 @@ impl Engine {
             state.dead_ranges.invalidate(index, ops);
             Counters::add(&self.counters.applied_bytes, ops.encoded().len() as u64);
             let ops = ops.ops().filter(|op| state.keyspaces.is_live(op.keyspace));
-            state.active.insert(index, ops, &mut scratch);
+            if ops.clone().any(|op| matches!(op.kind, OpKind::DeleteRange { .. })) {
+                self.apply_with_ranges(index, ops, &mut scratch);
+            } else {
+                state.active.insert(index, ops, &mut scratch);
+            }
         }
         self.applied.store(index.0, Ordering::Release);
         Ok(())
     }
 
-    /// Deletes the keys in `range` for the entry at `index`. The deletion becomes visible when the
-    /// caller then applies an empty batch at `index`.
-    pub fn delete_range(&self, index: Index, keyspace: KeyspaceId, range: &Range) {
-        let _applier = self.applier.lock().expect("an earlier apply panicked");
-        assert!(index > self.applied(), "entries are applied in order, each once");
-        let state = self.state();
-        if state.keyspaces.is_live(keyspace) {
-            state.active.deleted_ranges.add(FullRange::new(keyspace, range), index);
+    /// Applies a batch with range deletions.
+    fn apply_with_ranges<'b>(
+        &self,
+        index: Index,
+        ops: impl Iterator<Item = Op<'b>> + Clone,
+        scratch: &mut Scratch,
+    ) {
+        // All cells of an entry have the same index, so a tombstone cannot hide those before it in
+        // the batch. They are left out instead. To find them, positions stand in for indexes.
+        let positioned = || (1..).map(Index).zip(ops.clone());
+        let mut by_position = RangeTombstones::default();
+        for (position, op) in positioned() {
+            if let Some(range) = op.deleted_range() {
+                by_position.set(RangeTombstone { range, index: position });
+            }
         }
+        let kept = positioned()
+            .filter(|(position, op)| !by_position.hides(&full_key(op.keyspace, op.key), *position));
+        self.state().active.insert(index, kept.map(|(_, op)| op), scratch);
+
+        self.replace_state(|state| {
+            by_position.iter().for_each(|it| state.delete_range(it.range.clone(), index));
+            state.applied_min = index;
+        });
     }
 
     /// Returns whether the active memtable is large enough to be sealed.
     pub fn wants_seal(&self) -> bool {
-        let active = &self.state().active;
-        active.size() >= self.memtable_size() || active.deleted_ranges.is_full()
+        let state = self.state();
+        state.active.size() >= self.memtable_size()
+            || state.range_tombstones.len() >= RANGE_TOMBSTONES_MAX
     }
 
     /// Returns the size at which a memtable is sealed. The memory budget can change it at any time.
@@ -280,7 +309,10 @@ impl Engine {
             if sealed_last < last {
                 let memtable =
                     std::mem::replace(&mut state.active, new_memtable(self.share.as_ref()));
-                state.sealed.insert(0, Arc::new(Sealed { memtable, last, machine_state }));
+                let range_tombstones = std::mem::take(&mut state.range_tombstones);
+                let keyspaces = Arc::clone(&state.keyspaces);
+                let sealed = Sealed { memtable, range_tombstones, last, keyspaces, machine_state };
+                state.sealed.insert(0, Arc::new(sealed));
             }
         });
     }
@@ -305,6 +337,7 @@ impl Engine {
         if !self.is_compaction_corrupt() {
             backlog.level_0 = state.version.levels[0].len();
             backlog.debt = picker::debt(&state.version.bytes, &self.options);
+            backlog.range_tombstones_percent = purge::memory_percent(&state.version, &self.options);
         }
         backpressure::pressure(&backlog, memtable_size, &self.options)
     }
@@ -316,9 +349,8 @@ impl Engine {
 
     /// Returns a consistent snapshot of everything applied so far.
     pub fn view(&self) -> View {
-        // No memtable can be sealed while this lock is held, so the state has every applied entry.
-        let state = self.state.read().expect(STATE_LOCK);
-        View::new(Arc::clone(&state), &self.pins, || self.applied())
+        let (state, applied) = self.state_and_applied();
+        View::new(state, applied)
     }
 
     /// Returns the newest value of `key`, without the cost of creating a view.
@@ -327,23 +359,8 @@ impl Engine {
     ///
     /// If a table is corrupt or cannot be read.
     pub fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
-        let state = self.state();
-        let applied = self.applied();
+        let (state, applied) = self.state_and_applied();
         state.get(keyspace, key, applied)
-    }
-
-    /// Returns the index of the last entry that put or deleted `key`, ignoring range deletions.
-    ///
-    /// The result is exact for changes after the index of any open view, which is what a
-    /// transaction needs to detect conflicts. Older deletions may have been compacted away.
-    ///
-    /// # Errors
-    ///
-    /// If a table is corrupt or cannot be read.
-    pub fn last_change(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Index>> {
-        let state = self.state();
-        let applied = self.applied();
-        state.last_change(keyspace, key, applied)
     }
 
     /// Creates the keyspace `name` for the entry at `index`, unless it exists, and returns its
@@ -354,22 +371,24 @@ impl Engine {
     ///
     /// If the name is empty or too long.
     pub fn create_keyspace(&self, index: Index, name: &str) -> Result<KeyspaceId> {
-        self.change_keyspaces(index, |keyspaces| keyspaces.create(index, name))
+        self.change_keyspaces(index, None, |keyspaces| keyspaces.create(index, name))
     }
 
-    /// Drops a keyspace for the entry at `index`. Only earlier views can still read it, and
-    /// compaction reclaims its space. Dropping it again has no effect.
+    /// Drops a keyspace for the entry at `index`. Only earlier views can still read it, and a range
+    /// tombstone over its keys reclaims its space. Dropping it again has no effect.
     ///
     /// # Errors
     ///
     /// If the keyspace never existed or is the default keyspace.
     pub fn drop_keyspace(&self, index: Index, id: KeyspaceId) -> Result<()> {
-        self.change_keyspaces(index, |keyspaces| keyspaces.drop(index, id))
+        let keys = FullRange::new(id, &Range::all());
+        self.change_keyspaces(index, Some(keys), |keyspaces| keyspaces.drop(index, id))
     }
 
     fn change_keyspaces<T>(
         &self,
         index: Index,
+        deleted: Option<FullRange>,
         change: impl FnOnce(&mut Keyspaces) -> Result<T>,
     ) -> Result<T> {
         let _applier = self.applier.lock().expect("an earlier apply panicked");
@@ -377,9 +396,10 @@ impl Engine {
         let answer = change(&mut keyspaces)?;
         self.replace_state(|state| {
             state.keyspaces = Arc::new(keyspaces);
-            // Advance the index under the state's lock, so that no view sees the new catalogue at
-            // the old index.
-            self.applied.store(index.0, Ordering::Release);
+            if let Some(range) = deleted {
+                state.delete_range(range, index);
+            }
+            state.applied_min = index;
         });
         Ok(answer)
     }
@@ -415,18 +435,42 @@ impl Engine {
     }
 
     /// Returns the current state.
-    pub(crate) fn state(&self) -> Arc<State> {
-        Arc::clone(&self.state.read().expect(STATE_LOCK))
+    pub(crate) fn state(&self) -> Guard<Arc<State>> {
+        let state = self.state.load();
+        // The thread that published this state may not have advanced the index yet. Do it for that
+        // thread instead of waiting, so that nobody sees a change before its index.
+        if self.applied() < state.applied_min {
+            self.applied.fetch_max(state.applied_min.0, Ordering::AcqRel);
+        }
+        state
     }
 
-    /// Replaces the state with a modified copy.
+    /// Returns the state and the applied index of one moment.
+    fn state_and_applied(&self) -> (Guard<Arc<State>>, Index) {
+        let mut state = self.state();
+        loop {
+            // A state that was replaced meanwhile may lack entries up to this index.
+            let applied = self.applied();
+            let current = self.state();
+            if Arc::ptr_eq(&state, &current) {
+                return (state, applied);
+            }
+            state = current;
+        }
+    }
+
+    /// Replaces the state with a modified copy, and advances the applied index to its `applied_min`.
     pub(crate) fn replace_state<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.state.write().expect(STATE_LOCK);
-        let mut changed = State::clone(&state);
+        let replacing = self.replacing.lock().expect(STATE_LOCK);
+        let mut changed = State::clone(&self.state.load());
         let answer = change(&mut changed);
-        let old = std::mem::replace(&mut *state, Arc::new(changed));
-        drop(state);
+
+        let applied_min = changed.applied_min;
+        let old = self.state.swap(Arc::new(changed));
+        self.applied.fetch_max(applied_min.0, Ordering::AcqRel);
+
         // Free the old state after releasing the lock.
+        drop(replacing);
         drop(old);
         answer
     }

@@ -13,8 +13,8 @@ impl Engine {
         // Take each lock in its own statement. Within one expression, all the guards would be held
         // at once.
         let obsolete_tables = self.obsolete.lock().expect(LIST_LOCK).len();
-        let views = self.pins.count();
         let state = self.state();
+        let views = state.open_views.sum();
         let levels = state.version.levels.iter().zip(state.version.bytes);
         let memory = |memtable: &Memtable| u64::try_from(memtable.size()).unwrap_or(u64::MAX);
         let counters = &self.counters;
@@ -34,6 +34,7 @@ impl Engine {
             sealed: state.sealed.len(),
             sealed_bytes: state.sealed.iter().map(|sealed| memory(&sealed.memtable)).sum(),
             block_cache_bytes: u64::try_from(self.cache.blocks.size()).unwrap_or(u64::MAX),
+            range_tombstones: state.version.range_tombstones.len(),
             views,
             obsolete_tables,
             flushes: Counters::read(&counters.flushes),

@@ -4,22 +4,23 @@
 //! at its index. Later writes, flushes and compactions do not affect it. It borrows nothing, so it
 //! can be kept and sent to other threads. While it exists, its files are not removed, so a
 //! forgotten view wastes space; the statistics count open views.
-//!
-//! Each view also pins its index. Compaction keeps every cell that is visible at a pinned index.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use arc_swap::Guard;
 
 use crate::compaction::flush::Sealed;
 use crate::compaction::merge_cursor::MergeCursor;
 use crate::manifest::version::Version;
 use crate::memtable::{Memtable, MemtableCursor};
+use crate::stats::StripedCount;
 use crate::tree::dead_ranges::DeadRanges;
 use crate::tree::visible::Visible;
 use crate::types::cursor::Cursor;
 use crate::types::key::full_key;
-use crate::types::key::{CellKind, Found};
+use crate::types::key::{CellKind, Found, FullRange};
 use crate::types::keyspace::Keyspaces;
+use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::{Index, KeyspaceId, Pair, Range, Read, Result, ScanItem, Value};
 
 /// The memtables and tables at one moment. A state is immutable, except that its active memtable
@@ -28,6 +29,8 @@ use crate::{Index, KeyspaceId, Pair, Range, Read, Result, ScanItem, Value};
 pub(crate) struct State {
     /// The memtable that receives writes.
     pub active: Arc<Memtable>,
+    /// The range deletions of the entries in the active memtable.
+    pub range_tombstones: RangeTombstones,
     /// The memtables waiting for a flush, newest first.
     pub sealed: Vec<Arc<Sealed>>,
     /// The tables.
@@ -37,22 +40,27 @@ pub(crate) struct State {
     pub dead_ranges: Arc<DeadRanges>,
     /// The catalogue as of the last applied entry.
     pub keyspaces: Arc<Keyspaces>,
+    /// The lowest index at which the state may be read: that of the last entry or checkpoint that
+    /// changed more than the active memtable.
+    pub applied_min: Index,
+    /// The number of open views of this state and of all others of the engine.
+    pub open_views: Arc<StripedCount>,
     /// The corruption because of which the engine was opened without tables. Every read returns it.
     pub missing: Option<Arc<strandline_wal::Error>>,
 }
 
 impl State {
-    /// Returns the value of `key` as of `at`, which must not be below the flushed index.
+    /// Returns the value of `key` as of `at`, which must not be below `applied_min`.
     pub(crate) fn get(&self, keyspace: KeyspaceId, key: &[u8], at: Index) -> Result<Option<Value>> {
         self.check()?;
         if !self.keyspaces.is_live(keyspace) {
             return Ok(None);
         }
         let full_key = full_key(keyspace, key);
-        self.visible_value(&full_key, self.newest(&full_key, at)?, at)
+        self.visible_value(&full_key, self.newest(&full_key, at)?)
     }
 
-    /// Returns the value that a reader at `at` sees of `full_key`, given its newest visible cell.
+    /// Returns the value that a reader sees of `full_key`, given its newest visible cell.
     ///
     /// # Errors
     ///
@@ -61,10 +69,9 @@ impl State {
         &self,
         full_key: &[u8],
         newest: Option<Found>,
-        at: Index,
     ) -> Result<Option<Value>> {
         let Some(Found { index, kind, value }) = newest else { return Ok(None) };
-        if self.memtables().any(|memtable| memtable.deleted_ranges.hides(full_key, index, at)) {
+        if self.range_tombstone(full_key).is_some_and(|tombstone| index < tombstone.index) {
             return Ok(None);
         }
         match kind {
@@ -74,15 +81,20 @@ impl State {
         }
     }
 
-    /// Returns the index of the last entry at or below `at` that changed `key`.
-    pub(crate) fn last_change(
-        &self,
-        keyspace: KeyspaceId,
-        key: &[u8],
-        at: Index,
-    ) -> Result<Option<Index>> {
-        self.check()?;
-        Ok(self.newest(&full_key(keyspace, key), at)?.map(|found| found.index))
+    /// Records that the entry at `index` deletes `range`.
+    pub(crate) fn delete_range(&mut self, range: FullRange, index: Index) {
+        let tombstone = RangeTombstone { range, index };
+        self.active.charge(tombstone.size());
+        self.range_tombstones.set(tombstone);
+    }
+
+    /// Returns the newest range tombstone that covers `full_key`.
+    pub(crate) fn range_tombstone(&self, full_key: &[u8]) -> Option<&RangeTombstone> {
+        let sealed = self.sealed.iter().map(|sealed| &sealed.range_tombstones);
+        let mut sets = std::iter::once(&self.range_tombstones)
+            .chain(sealed)
+            .chain([&self.version.range_tombstones]);
+        sets.find_map(|tombstones| tombstones.covering(full_key))
     }
 
     /// Returns the newest cell of `full_key` at or below `at`.
@@ -138,56 +150,19 @@ impl Iterator for Scan {
     }
 }
 
-/// The number of open views at each index.
-#[derive(Debug, Default)]
-pub(crate) struct Pins {
-    held: Mutex<BTreeMap<Index, usize>>,
-}
-
-impl Pins {
-    /// Pins the index returned by `now`. It is read under the lock, so no floor above it can be
-    /// computed meanwhile.
-    fn pin(self: &Arc<Self>, now: impl FnOnce() -> Index) -> Pin {
-        let mut held = self.held.lock().expect("the pin lock is not poisoned");
-        let index = now();
-        *held.entry(index).or_insert(0) += 1;
-        Pin { pins: Arc::clone(self), index }
-    }
-
-    /// Returns the lowest index that any current or future reader can use.
-    pub(crate) fn floor(&self, now: impl FnOnce() -> Index) -> Index {
-        let held = self.held.lock().expect("the pin lock is not poisoned");
-        let now = now();
-        held.keys().next().map_or(now, |oldest| now.min(*oldest))
-    }
-
-    /// Returns the number of open views.
-    pub(crate) fn count(&self) -> usize {
-        self.held.lock().expect("the pin lock is not poisoned").values().sum()
-    }
-}
-
-/// Keeps one index pinned until it is dropped.
-struct Pin {
-    pins: Arc<Pins>,
-    index: Index,
-}
-
-impl Drop for Pin {
-    fn drop(&mut self) {
-        let mut held = self.pins.held.lock().expect("the pin lock is not poisoned");
-        let count = held.get_mut(&self.index).expect("a pin is registered until it is dropped");
-        *count -= 1;
-        if *count == 0 {
-            held.remove(&self.index);
-        }
-    }
-}
-
 /// A consistent snapshot of the store at one index.
 pub struct View {
-    state: Arc<State>,
-    pin: Pin,
+    /// A guard, unlike a cloned `Arc`, does not write to memory that all readers share.
+    state: Guard<Arc<State>>,
+    index: Index,
+    /// The stripe of `open_views` that counts this view.
+    stripe: usize,
+}
+
+impl Drop for View {
+    fn drop(&mut self) {
+        self.state.open_views.decrement(self.stripe);
+    }
 }
 
 impl std::fmt::Debug for View {
@@ -197,20 +172,15 @@ impl std::fmt::Debug for View {
 }
 
 impl View {
-    /// Creates a view of `state` at the index returned by `applied`. The caller must prevent
-    /// sealing meanwhile, so that the state holds every entry up to that index.
-    pub(crate) fn new(
-        state: Arc<State>,
-        pins: &Arc<Pins>,
-        applied: impl FnOnce() -> Index,
-    ) -> View {
-        let pin = pins.pin(applied);
-        View { state, pin }
+    /// Creates a view of `state`, which must hold every entry up to `index`.
+    pub(crate) fn new(state: Guard<Arc<State>>, index: Index) -> View {
+        assert!(index >= state.applied_min, "a state is not read before its last change");
+        View { stripe: state.open_views.increment(), state, index }
     }
 
     /// Returns the index of the last entry that this view sees.
     pub fn index(&self) -> Index {
-        self.pin.index
+        self.index
     }
 
     /// Returns the state that the view reads.

@@ -4,7 +4,8 @@
 //! The cost of a scan does not depend on a key's history. After a few steps over versions of one
 //! key, the scan seeks past the rest, like RocksDB's `max_sequential_skip_in_iterations`. Long runs
 //! of deleted keys are recorded in [`DeadRanges`](super::dead_ranges::DeadRanges), so that later
-//! scans can seek past them too.
+//! scans can seek past them too. Under a range tombstone, the tables that are older than it seek to
+//! its end.
 
 use std::ops::Deref;
 
@@ -114,7 +115,7 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
                 Direction::Forward => self.read_key_forward()?,
                 Direction::Backward => self.read_key_backward()?,
             };
-            match self.state.visible_value(&self.key, newest, self.at)? {
+            match self.state.visible_value(&self.key, newest)? {
                 Some(value) => {
                     self.run_len = 0;
                     self.start_run_after_key();
@@ -190,10 +191,17 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
         Ok(newest)
     }
 
-    /// Accounts for `self.key` having no visible value, and seeks past a known dead range.
+    /// Accounts for `self.key` having no visible value, and seeks past keys known to have none.
     fn skip_deleted_key(&mut self) -> Result<()> {
         self.skips_left -= 1;
         self.run_len += 1;
+
+        if self.run_len.is_multiple_of(LOOKUP_AFTER)
+            && let Some(tombstone) = self.state.range_tombstone(&self.key)
+        {
+            self.cursor.skip_hidden(tombstone, self.direction)?;
+        }
+
         let should_record = self.run_len.is_multiple_of(RECORD_EVERY);
         if self.run_len != LOOKUP_AFTER && !should_record {
             return Ok(());

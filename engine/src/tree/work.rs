@@ -44,8 +44,8 @@ const REMOVALS_PER_SLICE: usize = 8;
 pub(crate) struct Compacting {
     /// The running compaction.
     job: Option<Compaction>,
-    /// The version number and floor with which there was last nothing to compact.
-    idle_at: Option<(u64, Index)>,
+    /// The number of the last version that had nothing to compact.
+    idle_at: Option<u64>,
     scheduler: Scheduler,
 }
 
@@ -132,29 +132,19 @@ impl Engine {
             return Ok(None);
         };
         self.manifest().check()?;
-        let floor = self.pins.floor(|| self.applied());
-        let keyspaces = Arc::new(state.keyspaces.as_of(oldest.last));
         let storage = self.storage.clone();
-        Ok(Some(Flush::new(
-            Arc::clone(oldest),
-            &state.version,
-            floor,
-            keyspaces,
-            storage,
-            &self.options,
-        )))
+        Ok(Some(Flush::new(Arc::clone(oldest), &state.version, storage, &self.options)))
     }
 
     fn install_flush(&self, flush: &Flush, added: Edit) -> Result<()> {
         let sealed = flush.sealed();
         let tables = &added.tables();
-        let keyspaces = self.state().keyspaces.as_of(sealed.last);
         let edit = Edit {
             flushed: Some(Flushed {
                 index: sealed.last,
                 machine_state: sealed.machine_state.clone(),
             }),
-            keyspaces: keyspaces.changed_since(&self.manifest().contents().keyspaces),
+            keyspaces: sealed.keyspaces.changed_since(&self.manifest().contents().keyspaces),
             ..added
         };
         self.install(edit, tables, |state| {
@@ -227,28 +217,25 @@ impl Engine {
         }
         let state = self.state();
         let version = &state.version;
-        let floor = self.pins.floor(|| self.applied());
         if let Some(manual) = manual {
             // Stalled writers are waiting for regular compactions, so those go first.
-            let urgent =
-                self.stalled().then(|| compacting.scheduler.pick(version, floor, &self.options));
+            let urgent = self.stalled().then(|| compacting.scheduler.pick(version, &self.options));
             return match urgent.flatten().or_else(|| pick_manual(version, manual, &self.options)) {
-                Some(task) => self.start(task, compacting, version, floor),
+                Some(task) => self.start(task, compacting, version),
                 None => Ok(Worked::Idle),
             };
         }
-        let conditions = (version.number, floor.min(version.flushed));
-        if self.is_compaction_corrupt() || compacting.idle_at == Some(conditions) {
+        if self.is_compaction_corrupt() || compacting.idle_at == Some(version.number) {
             return Ok(Worked::Idle);
         }
-        let Some(task) = compacting.scheduler.pick(version, floor, &self.options) else {
+        let Some(task) = compacting.scheduler.pick(version, &self.options) else {
             if compacting.scheduler.dead_bytes.estimate_next(version) {
                 return Ok(Worked::Done);
             }
-            compacting.idle_at = Some(conditions);
+            compacting.idle_at = Some(version.number);
             return Ok(Worked::Idle);
         };
-        self.start(task, compacting, version, floor)
+        self.start(task, compacting, version)
     }
 
     /// Starts a merge, or completes a task that only edits the manifest.
@@ -257,7 +244,6 @@ impl Engine {
         task: Task,
         compacting: &mut Compacting,
         version: &Arc<Version>,
-        floor: Index,
     ) -> Result<Worked> {
         self.manifest().check()?;
         match task {
@@ -267,7 +253,7 @@ impl Engine {
             Task::Move { from, table } => self.move_down(version, from, table)?,
             Task::Merge(inputs) => {
                 let (storage, table_size) = (self.storage.clone(), self.options.table_size);
-                compacting.job = Some(Compaction::new(version, inputs, floor, storage, table_size));
+                compacting.job = Some(Compaction::new(version, inputs, storage, table_size));
             }
         }
         Ok(Worked::Done)
@@ -330,6 +316,9 @@ impl Engine {
                 let _ = self.storage.disk.remove(&self.table_path(table.id));
             }
         })?;
+        // Versions change only under the manifest's lock, so this one stays current.
+        let old = Arc::clone(&self.state().version);
+        old.forget_range_tombstones(&mut edit);
         let appended = manifest.append(&edit);
         self.manifest_number.store(manifest.number(), Ordering::Relaxed);
         if let Err(error) = appended {
@@ -337,9 +326,6 @@ impl Engine {
             uncertain.extend(tables.iter().map(|table| table.id));
             return Err(error);
         }
-        // Versions change only under the manifest's lock, so the new one can be built before the
-        // state is locked.
-        let old = Arc::clone(&self.state().version);
         let version = Arc::new(old.after(&edit, &opened, manifest.contents()));
         let kept: BTreeSet<TableId> = edit.added.iter().map(|(_, table)| table.id).collect();
         let gone: BTreeSet<TableId> = edit.removed.iter().map(|(_, id)| *id).collect();

@@ -1,4 +1,4 @@
-//! Write batches: puts and deletes that take effect atomically, as one entry.
+//! Write batches: puts, deletes and range deletions that take effect atomically, as one entry.
 //!
 //! ```text
 //! 0     1          5            9              13
@@ -7,31 +7,62 @@
 //! +-----+----------+------------+--------------+-----+-------+
 //! ```
 //!
-//! The tag is 1 for a put and 2 for a delete, whose value length is 0.
+//! The tag is 1 for a put and 2 for a delete, whose value length is 0. Tag 3 deletes a range: the
+//! key is its inclusive start, and the value is its exclusive end, or empty if it has none.
 
+use std::ops::Bound;
+
+use crate::types::key::{FullRange, successor};
 use crate::{
-    BATCH_LEN_MAX, ENTRY_HEADER_LEN, EntryHeader, EntryKind, Error, KEY_LEN_MAX, KeyspaceId,
+    BATCH_LEN_MAX, ENTRY_HEADER_LEN, EntryHeader, EntryKind, Error, KEY_LEN_MAX, KeyspaceId, Range,
     Result, VALUE_LEN_MAX,
 };
 
 const TAG_PUT: u8 = 1;
 const TAG_DELETE: u8 = 2;
+const TAG_DELETE_RANGE: u8 = 3;
 const OP_HEADER_LEN: usize = 13;
 
-/// One put or delete in a batch.
+/// The maximum length of a range's bound, which may be the successor of the longest key.
+const BOUND_LEN_MAX: usize = KEY_LEN_MAX + 1;
+
+/// One operation in a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Op<'a> {
     /// The keyspace of the key.
     pub keyspace: KeyspaceId,
-    /// The key.
+    /// The key, or the inclusive start of a range.
     pub key: &'a [u8],
-    /// The new value, or `None` to delete the key.
-    pub value: Option<&'a [u8]>,
-    /// The offset of the value in the encoded batch, in bytes.
-    pub value_offset: usize,
+    /// What the operation does.
+    pub kind: OpKind<'a>,
 }
 
-/// Puts and deletes that take effect atomically. The last operation on a key wins.
+/// The effect of an [`Op`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OpKind<'a> {
+    /// Sets the key to this value.
+    Put(&'a [u8]),
+    /// Deletes the key.
+    Delete,
+    /// Deletes the keys from this key on.
+    DeleteRange {
+        /// The exclusive end of the range, if it has one.
+        end: Option<&'a [u8]>,
+    },
+}
+
+impl Op<'_> {
+    /// Returns the deleted keys if this is a range deletion.
+    pub(crate) fn deleted_range(&self) -> Option<FullRange> {
+        let OpKind::DeleteRange { end } = self.kind else { return None };
+        let range = FullRange::new(self.keyspace, &Range::half_open(self.key, end));
+        // The range is empty in the last keyspace, whose number is never assigned.
+        (range.start < range.end).then_some(range)
+    }
+}
+
+/// Puts, deletes and range deletions that take effect atomically, in the order in which they were
+/// added.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
     /// An entry header followed by the encoded operations. Empty until the first operation.
@@ -66,7 +97,8 @@ impl Batch {
         if len > VALUE_LEN_MAX {
             return Err(Error::ValueLength { len });
         }
-        self.push(TAG_PUT, keyspace, key, value)
+        check_key(key)?;
+        self.encode(TAG_PUT, keyspace, key, value)
     }
 
     /// Deletes `key`.
@@ -75,14 +107,60 @@ impl Batch {
     ///
     /// The same as [`put`](Batch::put).
     pub fn delete(&mut self, keyspace: KeyspaceId, key: &[u8]) -> Result<()> {
-        self.push(TAG_DELETE, keyspace, key, [&[], &[]])
+        check_key(key)?;
+        self.encode(TAG_DELETE, keyspace, key, [&[], &[]])
     }
 
-    fn push(&mut self, tag: u8, keyspace: KeyspaceId, key: &[u8], value: [&[u8]; 2]) -> Result<()> {
-        let value_len = value[0].len() + value[1].len();
-        if key.is_empty() || key.len() > KEY_LEN_MAX {
-            return Err(Error::KeyLength { len: key.len() });
+    /// Deletes the keys in `range`, including those that earlier operations of this batch put. The
+    /// cost does not depend on the number of keys. An empty range adds no operation.
+    ///
+    /// # Errors
+    ///
+    /// If a bound is longer than a key may be, or the batch would exceed its limit. The batch is
+    /// then unchanged.
+    pub fn delete_range(&mut self, keyspace: KeyspaceId, range: &Range) -> Result<()> {
+        let start = match &range.start {
+            Bound::Included(key) => key.clone(),
+            Bound::Excluded(key) => successor(key),
+            Bound::Unbounded => Vec::new(),
+        };
+        let end = match &range.end {
+            Bound::Included(key) => Some(successor(key)),
+            Bound::Excluded(key) => Some(key.clone()),
+            Bound::Unbounded => None,
+        };
+        self.push(Op { keyspace, key: &start, kind: OpKind::DeleteRange { end: end.as_deref() } })
+    }
+
+    /// Adds an operation of any kind.
+    ///
+    /// # Errors
+    ///
+    /// The same as the method for that kind.
+    pub fn push(&mut self, Op { keyspace, key, kind }: Op<'_>) -> Result<()> {
+        match kind {
+            OpKind::Put(value) => self.put(keyspace, key, value),
+            OpKind::Delete => self.delete(keyspace, key),
+            OpKind::DeleteRange { end: Some(end) } if end <= key => Ok(()),
+            OpKind::DeleteRange { end } => {
+                let end = end.unwrap_or_default();
+                let len = key.len().max(end.len());
+                if len > BOUND_LEN_MAX {
+                    return Err(Error::KeyLength { len });
+                }
+                self.encode(TAG_DELETE_RANGE, keyspace, key, [end, &[]])
+            }
         }
+    }
+
+    fn encode(
+        &mut self,
+        tag: u8,
+        keyspace: KeyspaceId,
+        key: &[u8],
+        value: [&[u8]; 2],
+    ) -> Result<()> {
+        let value_len = value[0].len() + value[1].len();
         let len = self.encoded().len() + OP_HEADER_LEN + key.len() + value_len;
         if len > BATCH_LEN_MAX {
             return Err(Error::BatchLength { len });
@@ -155,7 +233,7 @@ impl Batch {
     }
 
     /// Iterates over the operations in the order in which they were added.
-    pub fn ops(&self) -> impl Iterator<Item = Op<'_>> {
+    pub fn ops(&self) -> impl Iterator<Item = Op<'_>> + Clone {
         Batch::decode(self.encoded()).map(|op| op.expect("a batch holds what it encoded"))
     }
 
@@ -164,23 +242,28 @@ impl Batch {
     /// # Errors
     ///
     /// An item is [`Error::Malformed`] if the bytes are not a valid operation.
-    pub fn decode(bytes: &[u8]) -> impl Iterator<Item = Result<Op<'_>>> {
+    pub fn decode(bytes: &[u8]) -> impl Iterator<Item = Result<Op<'_>>> + Clone {
         let mut offset = 0;
         std::iter::from_fn(move || {
             if offset >= bytes.len() {
                 return None;
             }
-            let op = decode_op(bytes, offset);
-            offset = match &op {
-                Ok(op) => op.value_offset + op.value.map_or(0, <[u8]>::len),
-                Err(_) => bytes.len(),
-            };
-            Some(op)
+            let decoded = decode_op(bytes, offset);
+            offset = decoded.as_ref().map_or(bytes.len(), |(_, len)| offset + len);
+            Some(decoded.map(|(op, _)| op))
         })
     }
 }
 
-fn decode_op(bytes: &[u8], offset: usize) -> Result<Op<'_>> {
+fn check_key(key: &[u8]) -> Result<()> {
+    if key.is_empty() || key.len() > KEY_LEN_MAX {
+        return Err(Error::KeyLength { len: key.len() });
+    }
+    Ok(())
+}
+
+/// Decodes the operation at `offset`, and returns it with its encoded length.
+fn decode_op(bytes: &[u8], offset: usize) -> Result<(Op<'_>, usize)> {
     let malformed = |reason: String| Error::Malformed { what: "batch", offset, reason };
     let rest = &bytes[offset..];
     let Some((header, body)) = rest.split_first_chunk::<OP_HEADER_LEN>() else {
@@ -191,7 +274,11 @@ fn decode_op(bytes: &[u8], offset: usize) -> Result<Op<'_>> {
     };
     let key_len = usize::try_from(u32_at(5)).unwrap_or(usize::MAX);
     let value_len = usize::try_from(u32_at(9)).unwrap_or(usize::MAX);
-    if key_len == 0 || key_len > KEY_LEN_MAX || value_len > VALUE_LEN_MAX {
+    let is_within_limits = match header[0] {
+        TAG_DELETE_RANGE => key_len.max(value_len) <= BOUND_LEN_MAX,
+        _ => (1..=KEY_LEN_MAX).contains(&key_len) && value_len <= VALUE_LEN_MAX,
+    };
+    if !is_within_limits {
         return Err(malformed(format!("a key of {key_len} and a value of {value_len} bytes")));
     }
     let Some(key_and_value) = body.get(..key_len + value_len) else {
@@ -202,13 +289,16 @@ fn decode_op(bytes: &[u8], offset: usize) -> Result<Op<'_>> {
         )));
     };
     let (key, value) = key_and_value.split_at(key_len);
-    let value = match header[0] {
-        TAG_PUT => Some(value),
-        TAG_DELETE if value.is_empty() => None,
+    let kind = match header[0] {
+        TAG_PUT => OpKind::Put(value),
+        TAG_DELETE if value.is_empty() => OpKind::Delete,
+        TAG_DELETE_RANGE if value.is_empty() => OpKind::DeleteRange { end: None },
+        TAG_DELETE_RANGE if key < value => OpKind::DeleteRange { end: Some(value) },
+        TAG_DELETE_RANGE => return Err(malformed("an empty range".into())),
         tag => return Err(malformed(format!("tag {tag} with a value of {value_len} bytes"))),
     };
     let keyspace = KeyspaceId(u32_at(1));
-    Ok(Op { keyspace, key, value, value_offset: offset + OP_HEADER_LEN + key_len })
+    Ok((Op { keyspace, key, kind }, OP_HEADER_LEN + key_and_value.len()))
 }
 
 #[cfg(test)]
@@ -221,15 +311,33 @@ mod tests {
         batch.put(KeyspaceId(7), b"a", b"1").unwrap();
         batch.delete(KeyspaceId(0), b"b").unwrap();
         batch.put(KeyspaceId(7), b"c", b"").unwrap();
-        let ops: Vec<_> = batch.ops().map(|op| (op.keyspace.0, op.key, op.value)).collect();
+        let ops: Vec<_> = batch.ops().map(|op| (op.keyspace.0, op.key, op.kind)).collect();
         assert_eq!(
             ops,
-            [(7, &b"a"[..], Some(&b"1"[..])), (0, b"b", None), (7, b"c", Some(&b""[..]))]
+            [
+                (7, &b"a"[..], OpKind::Put(b"1")),
+                (0, b"b", OpKind::Delete),
+                (7, b"c", OpKind::Put(b""))
+            ]
         );
         for end in 0..batch.encoded().len() {
             let cut = Batch::decode(&batch.encoded()[..end]);
             assert!(cut.filter(|op| op.is_ok()).count() < 3);
         }
+    }
+
+    #[test]
+    fn a_range_deletion_has_a_fixed_encoding() {
+        let encoded = |start: &[u8], end: Option<&[u8]>| {
+            let mut batch = Batch::new();
+            batch.delete_range(KeyspaceId(7), &Range::half_open(start, end)).unwrap();
+            batch.encoded().to_vec()
+        };
+        assert_eq!(encoded(b"ab", Some(b"c")), b"\x03\x07\0\0\0\x02\0\0\0\x01\0\0\0abc");
+        assert_eq!(encoded(b"", None), b"\x03\x07\0\0\0\0\0\0\0\0\0\0\0");
+
+        assert_eq!(encoded(b"", Some(b"")), b"", "an empty end is not an absent one");
+        assert!(Batch::new().load(b"\x03\x07\0\0\0\x01\0\0\0\x01\0\0\0ba").is_err());
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! The [`Cursor`] trait, which memtables, tables and merges of them implement.
 
 use crate::types::key::Cell;
-use crate::{Index, Result, Value};
+use crate::types::range_tombstones::RangeTombstone;
+use crate::{Direction, Index, Result, Value};
 
 /// A position in a sorted sequence of cells. See [`super::key`] for the order.
 ///
@@ -28,6 +29,11 @@ pub(crate) trait Cursor {
     ///
     /// If the cursor is invalid.
     fn value(&self) -> Value;
+    /// Continues in `direction`, which must be that of the last move, past cells that `tombstone`
+    /// hides. A cursor skips only those that it can tell from others without reading them.
+    fn skip_hidden(&mut self, _tombstone: &RangeTombstone, _direction: Direction) -> Result<()> {
+        Ok(())
+    }
 }
 
 impl<C: Cursor + ?Sized> Cursor for Box<C> {
@@ -54,5 +60,8 @@ impl<C: Cursor + ?Sized> Cursor for Box<C> {
     }
     fn value(&self) -> Value {
         (**self).value()
+    }
+    fn skip_hidden(&mut self, tombstone: &RangeTombstone, direction: Direction) -> Result<()> {
+        (**self).skip_hidden(tombstone, direction)
     }
 }

@@ -100,6 +100,11 @@ impl FullRange {
         Self { start, end }
     }
 
+    /// Returns the range of all keys in all keyspaces.
+    pub(crate) fn everything() -> Self {
+        Self { start: full_key(KeyspaceId(0), b""), end: full_key(KeyspaceId(u32::MAX), b"") }
+    }
+
     /// Returns whether `full_key` is in the range.
     pub(crate) fn contains(&self, full_key: &[u8]) -> bool {
         &self.start[..] <= full_key && full_key < &self.end[..]

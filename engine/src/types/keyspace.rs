@@ -8,8 +8,10 @@
 //! could leave a keyspace that no entry created.
 //!
 //! Numbers are assigned in order of creation and never reused. A dropped keyspace stays in the
-//! catalogue so that compaction knows which cells to discard. The catalogue is designed for
-//! thousands of keyspaces, not millions.
+//! catalogue, because readers of the log need its name. Each change works on a copy of the
+//! catalogue, so copies share their records, and lookups by name see only the live ones.
+
+use std::sync::Arc;
 
 use crate::{Error, Index, KeyspaceId, Result};
 
@@ -18,6 +20,9 @@ pub const KEYSPACE_DEFAULT_NAME: &str = "default";
 
 /// The maximum length of a keyspace name, in bytes.
 pub const KEYSPACE_NAME_LEN_MAX: usize = 255;
+
+/// The number of keyspaces in a chunk. A change copies one chunk and one pointer for each other.
+const CHUNK_LEN: usize = 256;
 
 /// A live or dropped keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +43,10 @@ pub(crate) struct Keyspace {
 /// distinct names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Keyspaces {
-    all: Vec<Keyspace>,
+    /// All keyspaces, in chunks of which only the last is not full.
+    chunks: Vec<Arc<Vec<Arc<Keyspace>>>>,
+    /// The numbers of the live keyspaces, ascending.
+    live: Vec<KeyspaceId>,
 }
 
 impl Keyspaces {
@@ -50,7 +58,7 @@ impl Keyspaces {
             created: Index(0),
             dropped: None,
         };
-        Self { all: vec![default] }
+        Self { chunks: vec![Arc::new(vec![Arc::new(default)])], live: vec![KeyspaceId::DEFAULT] }
     }
 
     /// Looks up a live keyspace by name.
@@ -63,29 +71,39 @@ impl Keyspaces {
         id == KeyspaceId::DEFAULT || self.get(id).is_some_and(|keyspace| keyspace.dropped.is_none())
     }
 
-    /// Returns whether the keyspace was dropped.
-    pub(crate) fn is_dropped(&self, id: KeyspaceId) -> bool {
-        self.get(id).is_some_and(|keyspace| keyspace.dropped.is_some())
-    }
-
-    /// Returns whether any keyspace was dropped.
-    pub(crate) fn has_dropped(&self) -> bool {
-        self.dropped().next().is_some()
-    }
-
-    /// Iterates over the dropped keyspaces in order of their numbers.
-    pub(crate) fn dropped(&self) -> impl Iterator<Item = KeyspaceId> {
-        self.all.iter().filter(|keyspace| keyspace.dropped.is_some()).map(|keyspace| keyspace.id)
-    }
-
     /// Iterates over the live keyspaces in order of their numbers.
     pub(crate) fn live(&self) -> impl Iterator<Item = &Keyspace> {
-        self.all.iter().filter(|keyspace| keyspace.dropped.is_none())
+        self.live.iter().filter_map(|id| self.get(*id))
     }
 
     /// Looks up a live or dropped keyspace by number.
     pub(crate) fn get(&self, id: KeyspaceId) -> Option<&Keyspace> {
-        self.all.get(usize::try_from(id.0).ok()?)
+        let position = id.0 as usize;
+        self.chunks.get(position / CHUNK_LEN)?.get(position % CHUNK_LEN).map(|it| &**it)
+    }
+
+    /// Returns the number of keyspaces that were ever created.
+    fn len(&self) -> usize {
+        self.chunks.last().map_or(0, |last| (self.chunks.len() - 1) * CHUNK_LEN + last.len())
+    }
+
+    /// Replaces the keyspace with the same number, or adds the next one.
+    fn store(&mut self, keyspace: Keyspace) {
+        match (self.live.binary_search(&keyspace.id), keyspace.dropped) {
+            (Ok(position), Some(_)) => drop(self.live.remove(position)),
+            (Err(position), None) => self.live.insert(position, keyspace.id),
+            _ => {}
+        }
+
+        let position = keyspace.id.0 as usize;
+        if position / CHUNK_LEN == self.chunks.len() {
+            self.chunks.push(Arc::default());
+        }
+        let chunk = Arc::make_mut(&mut self.chunks[position / CHUNK_LEN]);
+        match chunk.get_mut(position % CHUNK_LEN) {
+            Some(old) => *old = Arc::new(keyspace),
+            None => chunk.push(Arc::new(keyspace)),
+        }
     }
 
     /// Returns the number of the keyspace `name`, creating it at `index` if necessary.
@@ -105,7 +123,7 @@ impl Keyspaces {
         if let Some(id) = self.find(name) {
             return Ok(id);
         }
-        let id = match u32::try_from(self.all.len()) {
+        let id = match u32::try_from(self.len()) {
             // The last number is never assigned, so that every keyspace has an upper bound.
             Ok(id) if id < u32::MAX => KeyspaceId(id),
             _ => {
@@ -114,7 +132,7 @@ impl Keyspaces {
                 });
             }
         };
-        self.all.push(Keyspace { id, name: name.to_owned(), created: index, dropped: None });
+        self.store(Keyspace { id, name: name.to_owned(), created: index, dropped: None });
         Ok(id)
     }
 
@@ -124,30 +142,23 @@ impl Keyspaces {
     ///
     /// If the keyspace never existed or is the default keyspace.
     pub(crate) fn drop(&mut self, index: Index, id: KeyspaceId) -> Result<()> {
-        let position = usize::try_from(id.0).unwrap_or(usize::MAX);
-        match self.all.get_mut(position) {
+        match self.get(id) {
             Some(keyspace) if id != KeyspaceId::DEFAULT => {
-                keyspace.dropped.get_or_insert(index);
+                self.store(Keyspace {
+                    dropped: keyspace.dropped.or(Some(index)),
+                    ..keyspace.clone()
+                });
                 Ok(())
             }
             _ => Err(Error::UnknownKeyspace { keyspace: id.0.to_string() }),
         }
     }
 
-    /// Returns the catalogue as it was at `index`.
-    pub(crate) fn as_of(&self, index: Index) -> Keyspaces {
-        let mut all = self.all.clone();
-        all.retain(|keyspace| keyspace.created <= index);
-        for keyspace in &mut all {
-            keyspace.dropped = keyspace.dropped.filter(|dropped| *dropped <= index);
-        }
-        Self { all }
-    }
-
     /// Returns the keyspaces that were created or dropped since `older`.
     pub(crate) fn changed_since(&self, older: &Keyspaces) -> Vec<Keyspace> {
         let changed = |keyspace: &&Keyspace| older.get(keyspace.id) != Some(*keyspace);
-        self.all.iter().filter(changed).cloned().collect()
+        let keyspaces = self.chunks.iter().flat_map(|chunk| chunk.iter().map(|it| &**it));
+        keyspaces.filter(changed).cloned().collect()
     }
 
     /// Adds or updates a keyspace from a manifest edit.
@@ -162,22 +173,22 @@ impl Keyspaces {
         if !has_name || (is_taken && keyspace.dropped.is_none()) {
             return Err(format!("keyspace {} with an invalid or duplicate name", keyspace.id.0));
         }
-        if position == self.all.len() {
-            self.all.push(keyspace);
+        if position == self.len() {
+            self.store(keyspace);
             return Ok(());
         }
         let is_fixed = keyspace.id == KeyspaceId::DEFAULT;
-        match self.all.get_mut(position) {
+        match self.get(keyspace.id) {
             Some(old)
                 if !is_fixed && old.name == keyspace.name && old.created == keyspace.created =>
             {
-                *old = keyspace;
+                self.store(keyspace);
                 Ok(())
             }
             _ => Err(format!(
                 "keyspace {} is out of sequence in a catalogue of {} keyspaces",
                 keyspace.id.0,
-                self.all.len()
+                self.len()
             )),
         }
     }
@@ -194,7 +205,7 @@ mod tests {
         assert_eq!((a, keyspaces.create(Index(4), "a").unwrap()), (KeyspaceId(1), a));
         keyspaces.drop(Index(5), a).unwrap();
         assert_eq!(keyspaces.find("a"), None);
-        assert!(keyspaces.is_dropped(a));
+        assert!(!keyspaces.is_live(a));
         assert_eq!(keyspaces.create(Index(6), "a").unwrap(), KeyspaceId(2));
         assert!(keyspaces.drop(Index(7), KeyspaceId::DEFAULT).is_err());
         assert!(keyspaces.drop(Index(7), KeyspaceId(9)).is_err());
@@ -202,18 +213,33 @@ mod tests {
     }
 
     #[test]
-    fn as_of_ignores_later_changes() {
+    fn changes_since_a_copy_bring_it_up_to_date() {
         let mut keyspaces = Keyspaces::new();
         let a = keyspaces.create(Index(3), "a").unwrap();
+        let mut copy = keyspaces.clone();
         keyspaces.drop(Index(5), a).unwrap();
-        assert_eq!(keyspaces.as_of(Index(2)), Keyspaces::new());
-        assert!(keyspaces.as_of(Index(4)).is_live(a));
-        assert!(!keyspaces.as_of(Index(5)).is_live(a));
-        let older = keyspaces.as_of(Index(4));
-        let mut copy = older.clone();
-        for keyspace in keyspaces.changed_since(&older) {
+        keyspaces.create(Index(6), "a").unwrap();
+        assert!(copy.is_live(a));
+
+        for keyspace in keyspaces.changed_since(&copy) {
             copy.put(keyspace).unwrap();
         }
         assert_eq!(copy, keyspaces);
+    }
+
+    /// Regression: each change copied and searched every keyspace that had ever been dropped.
+    #[test]
+    fn a_change_copies_only_one_chunk_of_dropped_keyspaces() {
+        let mut keyspaces = Keyspaces::new();
+        for index in (1..2000).map(Index) {
+            let id = keyspaces.create(index, "temporary").unwrap();
+            keyspaces.drop(index, id).unwrap();
+        }
+
+        let mut changed = keyspaces.clone();
+        assert_eq!(changed.create(Index(2000), "temporary").unwrap(), KeyspaceId(2000));
+        let chunks = keyspaces.chunks.iter().zip(&changed.chunks);
+        assert_eq!(chunks.filter(|(old, new)| !Arc::ptr_eq(old, new)).count(), 1);
+        assert_eq!(changed.live, [KeyspaceId::DEFAULT, KeyspaceId(2000)]);
     }
 }

@@ -8,4 +8,5 @@ pub(crate) mod group;
 pub(crate) mod key;
 pub(crate) mod keyspace;
 pub(crate) mod keyspace_entry;
+pub(crate) mod range_tombstones;
 pub(crate) mod read;

@@ -103,7 +103,11 @@ fn write(db: &Db, random: &mut Random, model: &mut Model) -> Result<()> {
     let mut next = model.present();
     for _ in 0..1 + random.below(4) {
         let key = format!("key{:03}", random.below(60)).into_bytes();
-        if random.below(4) == 0 {
+        if random.below(20) == 0 {
+            let range = Range::prefix(&key[..key.len() - random.index(2)]);
+            batch.delete_range(KeyspaceId::DEFAULT, &range)?;
+            next.retain(|key, _| !range.contains(key));
+        } else if random.below(4) == 0 {
             batch.delete(KeyspaceId::DEFAULT, &key)?;
             next.remove(&key);
         } else {

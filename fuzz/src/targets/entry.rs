@@ -44,13 +44,7 @@ fn batch(bytes: &[u8]) {
     };
     let mut made = Batch::new();
     for op in &ops {
-        match op.value {
-            Some(value) => made.put(op.keyspace, op.key, value),
-            None => made.delete(op.keyspace, op.key),
-        }
-        .expect("a decoded operation exceeds the limits");
-        let value = op.value.unwrap_or_default();
-        assert_eq!(&bytes[op.value_offset..op.value_offset + value.len()], value);
+        made.push(*op).expect("a decoded operation exceeds the limits");
     }
     assert_eq!(
         (made.encoded(), made.len()),

@@ -1,10 +1,10 @@
 //! Compares a store on a simulated disk with a model made of sorted maps.
 //!
-//! An input is a sequence of batches at both durability levels, keyspace changes, views, flushes,
-//! compactions, I/O faults, kills and power cuts. Point reads and scans in both directions must
-//! always match the model, and a view must match the model at the time it was taken. After a crash
-//! the store must hold the state after the last acknowledged write or after a later one, and never
-//! part of a batch.
+//! An input is a sequence of batches with range deletions at both durability levels, keyspace
+//! changes, views, flushes, compactions, I/O faults, kills and power cuts. Point reads and scans in
+//! both directions must always match the model, and a view must match the model at the time it was
+//! taken. After a crash the store must hold the state after the last acknowledged write or after a
+//! later one, and never part of a batch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -151,15 +151,23 @@ impl Run<'_> {
             let (name, keyspace) = self.keyspace();
             let key = self.key();
             let pairs = next.get_mut(name).expect("it is there now");
-            if self.choices.once_in(4) {
-                batch.delete(keyspace, &key)?;
-                pairs.remove(&key);
-            } else {
+            if !self.choices.once_in(3) {
                 let len = self.choices.below(2500);
                 let value: Vec<u8> =
                     batch.len().to_le_bytes().into_iter().cycle().take(len).collect();
                 batch.put(keyspace, &key, &value)?;
                 pairs.insert(key, value);
+            } else if self.choices.once_in(2) {
+                batch.delete(keyspace, &key)?;
+                pairs.remove(&key);
+            } else {
+                let range = match self.choices.below(3) {
+                    0 => Range::prefix(&key),
+                    1 => Range::half_open(&key, None),
+                    _ => Range { end: Bound::Included(key), ..Range::all() },
+                };
+                batch.delete_range(keyspace, &range)?;
+                pairs.retain(|key, _| !range.contains(key));
             }
         }
         let level = if self.choices.once_in(4) { Durability::Memory } else { Durability::Disk };

@@ -6,8 +6,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use strandline_engine::{
-    Batch, Changes, Direction, Entry, EntryHeader, EntryKind, Index, KeyspaceId, Pair, Range, Read,
-    Result, ScanItem, Value,
+    Batch, Changes, Direction, Entry, EntryHeader, EntryKind, Index, KeyspaceId, OpKind, Pair,
+    Range, Read, Result, ScanItem, Value,
 };
 use strandline_replication::group::{Machine, ReplyBuffer};
 
@@ -225,8 +225,15 @@ impl Fixture {
         let reply = ReplyBuffer { bytes: &mut bytes, format: self.protocol.format() };
         self.machine.apply(&Entry::decode(index, payload)?, &mut changes, reply)?;
         for op in batch.ops() {
-            let value = op.value.map(|value| value.to_vec().into());
-            self.map.rows.insert((op.keyspace, op.key.to_vec()), value);
+            let row = (op.keyspace, op.key.to_vec());
+            match op.kind {
+                OpKind::Put(value) => drop(self.map.rows.insert(row, Some(value.to_vec().into()))),
+                OpKind::Delete => drop(self.map.rows.insert(row, None)),
+                OpKind::DeleteRange { end } => {
+                    let range = Range::half_open(op.key, end);
+                    self.map.rows.retain(|(id, key), _| *id != op.keyspace || !range.contains(key));
+                }
+            }
         }
         let events = self.machine.pending_events().iter();
         self.events =

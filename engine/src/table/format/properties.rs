@@ -36,7 +36,7 @@ pub(in crate::table) fn encode(meta: &TableMeta) -> Vec<u8> {
 }
 
 /// Decodes the section at `offset` of a table written as `id`, whose file has `size` bytes. The
-/// section does not store `checksum`, `digest` or `pointed`, which are returned as 0.
+/// section does not store `checksum`, `digest`, `pointed` or `purged`, which are returned as 0.
 ///
 /// # Errors
 ///
@@ -60,6 +60,7 @@ pub(in crate::table) fn decode(
         checksum: 0,
         digest: 0,
         pointed: 0,
+        purged: Index(0),
         smallest: smallest.to_vec(),
         largest: largest.to_vec(),
         index_min: Index(fixed.u64(INDEX_MIN_AT)),

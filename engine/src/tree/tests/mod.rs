@@ -12,8 +12,8 @@ use strandline_wal::disk::simulated::{Random, SimulatedDisk};
 use strandline_wal::disk::{Disk, OpenMode};
 
 use crate::{
-    Batch, Changes, Checkpoint, Compression, Engine, Entry, Error, Index, KeyspaceId, Options,
-    Range, Read, Result, StateMachine,
+    Batch, Changes, Checkpoint, Compression, Engine, Entry, Error, Index, KeyspaceId, OpKind,
+    Options, Range, Read, Result, StateMachine,
 };
 
 mod corruption;
@@ -21,6 +21,7 @@ mod crash;
 mod measure;
 mod measure_values;
 mod model;
+mod range_deletions;
 mod readers;
 mod scans;
 mod unreadable;
@@ -60,10 +61,14 @@ impl Model {
                 for op in batch.ops() {
                     let keyspace = usize::try_from(op.keyspace.0).unwrap();
                     let Some((_, Some(pairs))) = self.keyspaces.get_mut(keyspace) else { continue };
-                    match op.value {
-                        Some(value) => pairs.insert(op.key.to_vec(), value.to_vec()),
-                        None => pairs.remove(op.key),
-                    };
+                    match op.kind {
+                        OpKind::Put(value) => drop(pairs.insert(op.key.to_vec(), value.to_vec())),
+                        OpKind::Delete => drop(pairs.remove(op.key)),
+                        OpKind::DeleteRange { end } => {
+                            let range = Range::half_open(op.key, end);
+                            pairs.retain(|key, _| !range.contains(key));
+                        }
+                    }
                 }
             }
             Logged::Create(name) => {
@@ -229,13 +234,20 @@ fn work_all(engine: &Engine) {
     while engine.work(synced).unwrap() == crate::Worked::Done {}
 }
 
-/// Returns a batch of 1 to `ops_max` puts and deletes, often with repeated keys.
+/// Returns a batch of 1 to `ops_max` operations, often with repeated keys.
 fn random_batch(random: &mut Random, keyspaces: u64, ops_max: u64) -> Batch {
     let mut batch = Batch::new();
     for _ in 0..=random.below(ops_max) {
         let keyspace = KeyspaceId(u32::try_from(random.below(keyspaces)).unwrap());
         let key = random_key(random);
-        if random.chance(300) {
+        if random.chance(30) {
+            let range = match random.below(10) {
+                0 => Range::half_open(&key, None),
+                1..4 => Range::half_open(&key, Some(&random_key(random))),
+                _ => Range::prefix(&key[..key.len().min(4)]),
+            };
+            batch.delete_range(keyspace, &range).unwrap();
+        } else if random.chance(300) {
             batch.delete(keyspace, &key).unwrap();
         } else {
             let mut value = vec![0; random.index(60)];

@@ -1,11 +1,11 @@
 //! Checks that every reader sees what a sorted map would show at its index, whatever the order of
-//! applying, sealing, flushing, compacting, dropping and reopening. Random steps run on both the
-//! engine and the map, and each view is kept with a copy of the map.
+//! applying, sealing, flushing, compacting, dropping, installing and reopening. Random steps run on
+//! both the engine and the map, and each view is kept with a copy of the map.
 
 use std::ops::Bound;
 
 use super::*;
-use crate::{Direction, View, Worked};
+use crate::{Direction, InstallProgress, View, Worked};
 
 const STEPS: usize = 1200;
 const KEYSPACES: u64 = 4;
@@ -51,6 +51,35 @@ impl Run {
                 apply(&self.engine, index, entry);
             }
         }
+    }
+
+    /// Installs a checkpoint in a replica that has fallen behind, which then replays the rest.
+    fn check_checkpoint(&mut self) {
+        let (checkpoint, disk) = (self.engine.checkpoint(), SimulatedDisk::new(self.seed));
+        let replica = open(&disk).unwrap();
+        let log = || (1..).map(Index).zip(&self.log);
+
+        let behind = checkpoint.index().0.saturating_sub(self.random.below(60));
+        for (index, entry) in log().take_while(|(index, _)| index.0 <= behind) {
+            apply(&replica, index, entry);
+            if index.0 + 30 == behind || index.0 + 10 == behind {
+                replica.seal(machine_state(index));
+                while replica.flush_work(index).unwrap() == Worked::Done {}
+            }
+        }
+
+        stage(&disk, Path::new("/staging"), &checkpoint).unwrap();
+        let mut install = replica.begin_install(Path::new("/staging")).unwrap();
+        let mut checked = Default::default();
+        while let InstallProgress::Part =
+            replica.continue_install(&mut install, &mut checked).unwrap()
+        {}
+        replica.finish_install(&install).unwrap();
+
+        for (index, entry) in log().filter(|(index, _)| *index > checkpoint.index()) {
+            apply(&replica, index, entry);
+        }
+        self.model.check(&replica.view(), &format!("seed {}, replica", self.seed));
     }
 
     fn random_range(&mut self) -> Range {
@@ -128,6 +157,7 @@ impl Run {
                 }
             }
             97 => self.reopen(),
+            98 if self.random.chance(400) => self.check_checkpoint(),
             _ => {
                 let key = random_key(&mut self.random);
                 let value = self.engine.get(KeyspaceId::DEFAULT, &key).unwrap();
@@ -252,22 +282,33 @@ fn obsolete_tables_are_removed_between_compactions() {
     assert!((1..50).contains(&most), "{most} of {}", engine.stats().tables_removed);
 }
 
+/// Regression: one open view made flushes and compactions keep every later version.
 #[test]
-fn a_deletion_after_a_view_is_still_detected_as_a_change() {
-    let engine = open(&SimulatedDisk::new(4)).unwrap();
-    let key = b"contested";
-    let mut batch = Batch::new();
-    batch.put(KeyspaceId::DEFAULT, key, b"1").unwrap();
-    engine.apply(Index(1), &batch).unwrap();
+fn an_open_view_costs_only_the_versions_that_it_sees() {
+    let disk = SimulatedDisk::new(4);
+    let engine = open(&disk).unwrap();
+    let put = |index: u64| {
+        let mut batch = Batch::new();
+        batch.put(KeyspaceId::DEFAULT, b"key", &index.to_le_bytes()).unwrap();
+        engine.apply(Index(index), &batch).unwrap();
+        if index % 10 == 1 {
+            engine.seal(Vec::new());
+            work_all(&engine);
+        }
+    };
+
+    put(1);
     let view = engine.view();
-    batch.clear();
-    batch.delete(KeyspaceId::DEFAULT, key).unwrap();
-    engine.apply(Index(2), &batch).unwrap();
-    engine.seal(Vec::new());
+    (2..=201).for_each(put);
+
+    let cells: u64 = engine.state().version.tables().map(|table| table.meta().cells).sum();
+    assert!(cells <= 2, "{cells} versions");
+    assert_eq!(view.get(KeyspaceId::DEFAULT, b"key").unwrap().unwrap(), 1_u64.to_le_bytes());
+
+    let files = tables(&disk).len();
+    drop(view);
     work_all(&engine);
-    assert_eq!(engine.last_change(KeyspaceId::DEFAULT, key).unwrap(), Some(Index(2)));
-    assert_eq!(view.get(KeyspaceId::DEFAULT, key).unwrap().unwrap(), b"1"[..]);
-    assert!(engine.get(KeyspaceId::DEFAULT, key).unwrap().is_none());
+    assert_eq!(tables(&disk).len(), files - 1);
 }
 
 /// Regression: a pair had the same digest as an empty keyspace.

@@ -61,6 +61,10 @@ fn readers_see_whole_batches_in_order() {
         }
         for index in (1..=ENTRIES).map(Index) {
             let mut batch = Batch::new();
+            if index.0.is_multiple_of(3) {
+                // This replaces the state, which readers must not see apart from the puts.
+                batch.delete_range(KeyspaceId::DEFAULT, &Range::all()).unwrap();
+            }
             for key in 0..KEYS {
                 let mut value = index.0.to_le_bytes().to_vec();
                 value.resize(40, key);
@@ -84,6 +88,15 @@ fn the_engine_and_its_views_can_be_sent_to_other_threads() {
     fn check<T: Send + Sync + 'static>() {}
     check::<Engine>();
     check::<crate::View>();
+}
+
+#[test]
+fn reads_do_not_wait_while_the_state_is_replaced() {
+    let engine = Arc::new(open(&SimulatedDisk::new(1)).unwrap());
+    engine.replace_state(|_| {
+        let engine = Arc::clone(&engine);
+        returns(move || (engine.view().index(), engine.get(KeyspaceId::DEFAULT, b"key").unwrap()));
+    });
 }
 
 /// Regression: `stats` held several locks at once, against the lock order, and deadlocked with a

@@ -8,6 +8,7 @@ use super::*;
 use crate::tree::visible::Visible;
 use crate::types::cursor::Cursor;
 use crate::types::key::Cell;
+use crate::types::range_tombstones::RangeTombstone;
 use crate::{Direction, ScanItem, Value, View, Worked};
 
 const KEYSPACE: KeyspaceId = KeyspaceId::DEFAULT;
@@ -54,6 +55,10 @@ impl<C: Cursor> Cursor for Counting<'_, C> {
     fn value(&self) -> Value {
         self.0.value()
     }
+
+    fn skip_hidden(&mut self, tombstone: &RangeTombstone, direction: Direction) -> Result<()> {
+        self.moved().skip_hidden(tombstone, direction)
+    }
 }
 
 /// Reads up to `limit` pairs, and returns them with the number of cursor moves.
@@ -90,6 +95,13 @@ fn write(engine: &Engine, keys: impl IntoIterator<Item = u32>, value: Option<u32
     engine.apply(Index(engine.applied().0 + 1), &batch).unwrap();
 }
 
+fn delete_range(engine: &Engine, keys: &std::ops::Range<u32>) {
+    let mut batch = Batch::new();
+    let range = Range::half_open(&encode(keys.start), Some(&encode(keys.end)));
+    batch.delete_range(KEYSPACE, &range).unwrap();
+    engine.apply(Index(engine.applied().0 + 1), &batch).unwrap();
+}
+
 /// Flushes without compacting.
 fn flush(engine: &Engine) {
     engine.seal(Vec::new());
@@ -106,7 +118,7 @@ fn scans_seek_past_old_and_new_versions() {
             views.push((engine.view(), round));
         }
     }
-    // The open views make the flush keep every version.
+    // The earlier views keep the memtable, which has every version.
     flush(&engine);
     views.push((engine.view(), 999));
     for (view, round) in &views {
@@ -124,8 +136,6 @@ fn the_cost_of_a_queue_does_not_grow() {
     for direction in [Direction::Forward, Direction::Backward] {
         for (is_flushed, lag) in [(false, 0), (true, 0), (false, 5)] {
             let engine = new_engine();
-            // An old view keeps flushes from dropping the tombstones.
-            let _old = engine.view();
             let key = |at: u32| if direction == Direction::Forward { at } else { u32::MAX - at };
             write(&engine, (0..100).map(key), Some(0));
             for round in 0..3000 {
@@ -184,11 +194,41 @@ fn only_the_first_scan_after_a_mass_deletion_steps_over_it() {
     assert!(first.1 > 300_000 && second.1 < 100, "{} and {} moves", first.1, second.1);
 }
 
+#[test]
+fn even_the_first_scan_seeks_past_a_deleted_range() {
+    for direction in [Direction::Forward, Direction::Backward] {
+        for is_flushed in [false, true] {
+            let options = Options { table_size: 8 << 10, level_0_trigger: 2, ..Options::default() };
+            let engine = Engine::open(SimulatedDisk::new(1), Path::new(DIR), options).unwrap();
+            for _ in 0..3 {
+                write(&engine, 0..10_000, Some(0));
+                flush(&engine);
+            }
+            work_all(&engine);
+            write(&engine, 0..10_000, Some(0));
+            flush(&engine);
+
+            delete_range(&engine, &(1..9999));
+            write(&engine, [5000], Some(1));
+            if is_flushed {
+                flush(&engine);
+            }
+
+            let (mut pairs, moves) = scan(&engine.view(), direction, usize::MAX);
+            pairs.sort_unstable();
+            assert_eq!(pairs, [(0, 0), (5000, 1), (9999, 0)]);
+            assert!(moves < 50, "{moves} moves {direction:?}");
+        }
+    }
+}
+
 /// Long runs are deleted and single keys are put back into them, while old and new views scan.
 #[test]
 fn skipping_dead_ranges_matches_a_sorted_map() {
     for seed in seeds(0..40).step_by(sweep_stride(1, 5)) {
-        let (engine, mut random) = (new_engine(), Random::new(seed));
+        let options = Options { memtable_size: 1 << 20, ..tiny() };
+        let engine = Engine::open(SimulatedDisk::new(1), Path::new(DIR), options).unwrap();
+        let mut random = Random::new(seed);
         let mut model = BTreeMap::new();
         let mut views = vec![(engine.view(), model.clone())];
         for step in 0..1500 {
@@ -196,7 +236,10 @@ fn skipping_dead_ranges_matches_a_sorted_map() {
             let run = start..start + u32::try_from(random.below(150)).unwrap();
             match random.below(100) {
                 0..10 => {
-                    write(&engine, run.clone(), None);
+                    match random.chance(500) {
+                        true => write(&engine, run.clone(), None),
+                        false => delete_range(&engine, &run),
+                    }
                     model.retain(|key, _| !run.contains(key));
                 }
                 10..35 => {
@@ -205,7 +248,7 @@ fn skipping_dead_ranges_matches_a_sorted_map() {
                     model.extend(keys.map(|key| (key, step)));
                 }
                 35 => flush(&engine),
-                36 => work_all(&engine),
+                36 => (0..random.below(10)).for_each(|_| _ = engine.compact_work().unwrap()),
                 37..60 => {
                     if views.len() == 4 {
                         views.remove(random.index(4));

@@ -30,9 +30,9 @@ pub(super) fn pointed_at(engine: &Engine) -> u64 {
 }
 
 /// An engine and its model.
-struct Store {
-    disk: Arc<SimulatedDisk>,
-    engine: Engine,
+pub(super) struct Store {
+    pub disk: Arc<SimulatedDisk>,
+    pub engine: Engine,
     model: Model,
     random: Random,
 }
@@ -42,7 +42,7 @@ impl Store {
         Self::with(Self::options())
     }
 
-    fn options() -> Options {
+    pub(super) fn options() -> Options {
         // With a single level, the first compaction after an overwrite drops the old pointer.
         Options {
             memtable_size: 64 << 10,
@@ -53,18 +53,18 @@ impl Store {
         }
     }
 
-    fn with(options: Options) -> Self {
+    pub(super) fn with(options: Options) -> Self {
         let disk = SimulatedDisk::new(1);
         let engine = Engine::open(disk.mount(), Path::new(DIR), options).unwrap();
         Self { disk, engine, model: Model::new(), random: Random::new(1) }
     }
 
-    fn append(&mut self, entry: &Logged) {
+    pub(super) fn append(&mut self, entry: &Logged) {
         self.model.apply(entry);
         apply(&self.engine, Index(self.engine.applied().0 + 1), entry);
     }
 
-    fn put(&mut self, keyspace: u32, key: u64, len: usize) {
+    pub(super) fn put(&mut self, keyspace: u32, key: u64, len: usize) {
         let (mut batch, mut value) = (Batch::new(), vec![0; len]);
         self.random.fill(&mut value);
         batch.put(KeyspaceId(keyspace), format!("key{key:04}").as_bytes(), &value).unwrap();
@@ -81,17 +81,17 @@ impl Store {
         }
     }
 
-    fn flush(&self) {
+    pub(super) fn flush(&self) {
         self.engine.seal(Vec::new());
         while self.engine.flush_work(self.engine.applied()).unwrap() == Worked::Done {}
     }
 
-    fn settle(&self) {
+    pub(super) fn settle(&self) {
         self.flush();
         work_all(&self.engine);
     }
 
-    fn check(&self) {
+    pub(super) fn check(&self) {
         self.model.check(&self.engine.view(), "large values");
         let report = self.engine.verify().unwrap();
         assert!(report.is_clean(), "{report:?}");

@@ -1,0 +1,132 @@
+//! Chooses the tables from which to purge the cells that range tombstones hide.
+//!
+//! Every compaction purges its inputs, so under load most range tombstones cost no extra work. The
+//! rules here cover the rest:
+//!
+//! 1. A table that is hidden completely is removed, which writes no table.
+//! 2. A table of which a large part is hidden is rewritten in place.
+//! 3. While the tombstones take too much memory, the table with the most of them for its size is
+//!    rewritten in place. A tombstone is forgotten when its last table has been purged.
+
+use std::sync::Arc;
+
+use super::picker::{Inputs, OVERLAP_TABLES_MAX, Task};
+use crate::Options;
+use crate::manifest::version::Version;
+use crate::table::{Table, TableMeta};
+use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
+
+/// The maximum number of hidden tables that one compaction reads.
+const HIDDEN_INPUTS_MAX: usize = 256;
+
+/// A table is rewritten when one part in this many is hidden.
+const HIDDEN_PART: u64 = 4;
+
+/// The tombstones may take one byte of memory for this many bytes of tables. Rule 3 then rewrites
+/// about 32 KiB for each tombstone that it frees.
+const TABLE_BYTES_PER_BYTE: u64 = 256;
+
+/// Removes the hidden tables that have no pointers, without reading them.
+pub(crate) fn remove_hidden(version: &Version) -> Option<Task> {
+    let unread = hidden_tables(version).filter(|(_, table)| table.pointed == 0);
+    let unread: Vec<_> = unread.map(|(level, table)| (level, table.id)).collect();
+    (!unread.is_empty()).then_some(Task::Remove(unread))
+}
+
+/// Merges a batch of hidden tables. This writes nothing, but counts their pointers as garbage.
+pub(crate) fn count_hidden(version: &Version, options: &Options) -> Option<Task> {
+    let mut left = options.table_size.saturating_mul(OVERLAP_TABLES_MAX);
+    let fits = |(_, table): &(u8, &TableMeta)| {
+        let has_room = left > 0;
+        left = left.saturating_sub(table.size);
+        has_room
+    };
+
+    let tables = hidden_tables(version).take(HIDDEN_INPUTS_MAX).take_while(fits);
+    let tables: Vec<_> = tables.map(|(level, table)| (level, table.id)).collect();
+    Some(Task::Merge(Inputs { to: tables.first()?.0, tables }))
+}
+
+/// Rewrites a table of which a large part is hidden.
+pub(crate) fn rewrite_partly_hidden(version: &Version, options: &Options) -> Option<Task> {
+    let is_worthwhile = |table: &Table| {
+        hidden_bytes(&version.range_tombstones, table, options)
+            > table.meta().weight() / HIDDEN_PART
+    };
+    let (level, table) = tables(version).find(|(_, table)| is_worthwhile(table))?;
+    Some(rewrite(level, table))
+}
+
+/// Rewrites the table that frees the most tombstones per byte, if they are over their limit.
+pub(crate) fn rewrite_for_memory(version: &Version, options: &Options) -> Option<Task> {
+    if memory_percent(version, options) <= 100 {
+        return None;
+    }
+
+    let density = |table: &TableMeta| {
+        let size: usize = pending(&version.range_tombstones, table).map(|it| it.size()).sum();
+        ((size as u128) << u64::BITS) / u128::from(table.size.max(1))
+    };
+    let densities = tables(version).map(|(level, table)| (density(table.meta()), level, table));
+    let (density, level, table) = densities.max_by_key(|(density, ..)| *density)?;
+    (density > 0).then(|| rewrite(level, table))
+}
+
+/// Returns the memory of the version's tombstones, as a percentage of their limit. The limit grows
+/// with the store, from a sixteenth of a memtable to a whole one.
+pub(crate) fn memory_percent(version: &Version, options: &Options) -> u64 {
+    let memtable_size = options.memtable_size as u64;
+    let limit = version.bytes.iter().sum::<u64>() / TABLE_BYTES_PER_BYTE;
+    let limit = limit.clamp(memtable_size / 16, memtable_size).max(1);
+    version.range_tombstones.size() as u64 * 100 / limit
+}
+
+/// Estimates the bytes of a table, and of the values that it points to, that `tombstones` hide.
+pub(crate) fn hidden_bytes(tombstones: &RangeTombstones, table: &Table, options: &Options) -> u64 {
+    let meta = table.meta();
+    if is_hidden(tombstones, meta) {
+        return meta.weight();
+    }
+
+    // An estimate counts whole blocks, so on average it is one block too high. The values behind
+    // that block's pointers stay in it, because a single one of them can be huge.
+    let excess = (meta.size / table.block_count().max(1) as u64).min(options.block_size as u64);
+    // A failed read is recorded as corruption where that applies.
+    let estimate = |it: &RangeTombstone| table.estimate_size(&it.range).unwrap_or(0);
+    pending(tombstones, meta).map(|it| estimate(it).saturating_sub(excess)).sum()
+}
+
+fn rewrite(level: u8, table: &Table) -> Task {
+    Task::Merge(Inputs { tables: vec![(level, table.meta().id)], to: level })
+}
+
+/// Iterates over the tables with their levels, unless the version has no tombstones.
+fn tables(version: &Version) -> impl Iterator<Item = (u8, &Arc<Table>)> {
+    let levels = (0..).zip(&version.levels).filter(|_| !version.range_tombstones.is_empty());
+    levels.flat_map(|(level, tables)| tables.iter().map(move |table| (level, table)))
+}
+
+fn hidden_tables(version: &Version) -> impl Iterator<Item = (u8, &TableMeta)> {
+    let tables = tables(version).map(|(level, table)| (level, table.meta()));
+    tables.filter(|(_, table)| is_hidden(&version.range_tombstones, table))
+}
+
+/// Iterates over the tombstones that overlap `table` and that it has not been purged of.
+fn pending<'a>(
+    tombstones: &'a RangeTombstones,
+    table: &'a TableMeta,
+) -> impl Iterator<Item = &'a RangeTombstone> {
+    tombstones.overlapping(&table.smallest, &table.largest).filter(|it| it.index > table.purged)
+}
+
+/// Returns whether the pending tombstones cover the table's key range without a gap.
+fn is_hidden(tombstones: &RangeTombstones, table: &TableMeta) -> bool {
+    let mut uncovered = &table.smallest;
+    for tombstone in tombstones.overlapping(&table.smallest, &table.largest) {
+        if tombstone.index <= table.purged || tombstone.range.start > *uncovered {
+            return false;
+        }
+        uncovered = &tombstone.range.end;
+    }
+    *uncovered > table.largest
+}

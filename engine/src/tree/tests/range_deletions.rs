@@ -1,0 +1,151 @@
+//! Checks what range deletions cost, and that their space and their tombstones go away. The model
+//! and crash tests check what they delete.
+
+use super::values::Store;
+use super::*;
+use crate::Worked;
+
+const KEYS: u64 = 2000;
+
+fn key(number: u64) -> Vec<u8> {
+    format!("key{number:04}").into_bytes()
+}
+
+fn deletion(keys: std::ops::Range<u64>) -> Logged {
+    let mut batch = Batch::new();
+    let range = Range::half_open(&key(keys.start), Some(&key(keys.end)));
+    batch.delete_range(KeyspaceId::DEFAULT, &range).unwrap();
+    Logged::Batch(batch)
+}
+
+/// Returns a store with many tables, whose values have `len` bytes.
+fn filled(len: usize) -> Store {
+    let mut store = Store::with(Options { table_size: 16 << 10, ..Store::options() });
+    for number in 0..KEYS {
+        store.put(0, number * 617 % KEYS, len);
+        if number % 250 == 249 {
+            store.settle();
+        }
+    }
+    store
+}
+
+#[test]
+fn a_flush_writes_no_tombstone_for_the_keys_of_a_range() {
+    let mut store = filled(100);
+    let before = store.engine.stats();
+
+    store.append(&deletion(100..1900));
+    assert!(store.engine.is_flush_worthwhile());
+    store.flush();
+
+    let after = store.engine.stats();
+    assert_eq!((after.flushed_bytes, after.range_tombstones), (before.flushed_bytes, 1));
+    store.check();
+}
+
+#[test]
+fn hidden_tables_are_removed_without_writing_a_table() {
+    for len in [100, 1000] {
+        let mut store = filled(len);
+        let before = store.engine.stats();
+
+        store.append(&deletion(0..KEYS));
+        store.settle();
+
+        let after = store.engine.stats();
+        assert_eq!((tables(&store.disk).len(), after.range_tombstones), (0, 0));
+        assert_eq!(after.compaction_written_bytes, before.compaction_written_bytes);
+        // Only tables with pointers are read, to count the garbage in value files.
+        assert_eq!(after.compaction_read_bytes > before.compaction_read_bytes, len == 1000);
+        store.check();
+    }
+}
+
+#[test]
+fn the_space_of_partly_hidden_tables_returns() {
+    for len in [100, 1000] {
+        let mut store = filled(len);
+        let before = store.engine.stats().stored_bytes();
+
+        // Each table keeps some keys.
+        (0..KEYS).step_by(10).for_each(|first| store.append(&deletion(first + 1..first + 10)));
+        store.settle();
+
+        let after = store.engine.stats();
+        assert!(after.stored_bytes() < before / 4, "{after:?} of {before} bytes");
+        store.check();
+    }
+}
+
+#[test]
+fn a_few_small_deletions_cause_no_flush_and_no_compaction() {
+    let mut store = filled(100);
+    let before = store.engine.stats();
+
+    (0..KEYS).step_by(200).for_each(|first| store.append(&deletion(first..first + 2)));
+    assert!(!store.engine.wants_seal() && !store.engine.is_flush_worthwhile());
+    store.settle();
+
+    let after = store.engine.stats();
+    assert_eq!((after.compactions, after.range_tombstones), (before.compactions, 10));
+    store.check();
+}
+
+/// The ranges are between the keys, so they free no space that would justify a compaction.
+#[test]
+fn the_number_of_tombstones_is_bounded() {
+    let mut store = filled(100);
+
+    for number in 0..KEYS {
+        let mut batch = Batch::new();
+        let range = Range::prefix(&[&key(number)[..], b"-"].concat());
+        batch.delete_range(KeyspaceId::DEFAULT, &range).unwrap();
+        store.append(&Logged::Batch(batch));
+
+        if number % 20 == 0 {
+            store.settle();
+            assert!(store.engine.stats().range_tombstones < 40, "{:?}", store.engine.stats());
+        }
+    }
+    store.check();
+}
+
+/// The compaction started without the tombstone, so its output still has the deleted keys.
+#[test]
+fn a_tombstone_outlives_a_compaction_that_started_before_it() {
+    let mut store = filled(100);
+    for _ in 0..2 {
+        (0..KEYS).step_by(7).for_each(|number| store.put(0, number, 100));
+        store.flush();
+    }
+    let compactions = store.engine.stats().compactions;
+    assert_eq!(store.engine.compact_work().unwrap(), Worked::Done);
+    assert_eq!(store.engine.stats().compactions, compactions);
+
+    store.append(&deletion(700..702));
+    store.settle();
+
+    assert!(store.engine.stats().compactions > compactions);
+    store.check();
+}
+
+/// Regression: tables that a dropped keyspace shared with a live one were never compacted.
+#[test]
+fn dropped_keyspaces_give_back_the_space_of_shared_tables() {
+    let mut store = Store::with(Options { table_size: 1 << 20, ..Store::options() });
+    for name in ["dropped", "behind it"] {
+        store.append(&Logged::Create(name.into()));
+    }
+    [0, 2].into_iter().for_each(|keyspace| store.put(keyspace, 0, 10));
+    (0..KEYS).for_each(|number| store.put(1, number, 100));
+    store.settle();
+
+    store.append(&Logged::Drop(KeyspaceId(1)));
+    assert!(store.engine.is_flush_worthwhile());
+    store.settle();
+
+    let stats = store.engine.stats();
+    assert!(stats.stored_bytes() < 1000 && stats.range_tombstones == 0, "{stats:?}");
+    store.check();
+}
