@@ -6,8 +6,9 @@ use strandline_client::Reply;
 use strandline_server::backup::{JobState, Summary};
 
 use super::TICK;
-use crate::cluster::{Target, connect};
+use crate::cluster::Target;
 use crate::error::{Error, Result};
+use crate::harness::access::Access;
 use crate::harness::progress_bar;
 
 /// Take a backup of a running server or cluster now.
@@ -21,14 +22,14 @@ pub(crate) struct CreateArgs {
 }
 
 pub(super) fn run(args: &CreateArgs) -> Result<bool> {
-    let Target { node, password, json } = &args.target;
+    let Target { node, access, json } = &args.target;
     // The server has another working directory.
     let absolute = |url: &String| match url.contains("://") {
         true => url.clone(),
         false => std::path::absolute(url).map_or(url.clone(), |path| path.display().to_string()),
     };
     let (url, bar) = (args.to.as_ref().map(absolute), progress_bar(*json));
-    let groups = take(node, password.as_deref(), url.as_deref(), &bar)?;
+    let groups = take(node, access, url.as_deref(), &bar)?;
     bar.finish_and_clear();
     let uploaded_bytes: u64 = groups.iter().map(|group| group.uploaded_bytes).sum();
     if *json {
@@ -47,11 +48,11 @@ pub(super) fn run(args: &CreateArgs) -> Result<bool> {
 /// Makes the server at `address` take a backup, and returns the result for each group.
 pub(crate) fn take(
     address: &str,
-    password: Option<&str>,
+    access: &Access,
     url: Option<&str>,
     bar: &ProgressBar,
 ) -> Result<Vec<Summary>> {
-    let mut connection = connect(address, password)?;
+    let mut connection = access.connect(address)?;
     let mut ask = |arguments: &[&[u8]]| match connection.ask(arguments) {
         Ok(Reply::Error(text)) => Err(Error::Refused { reason: text.replacen("ERR ", "", 1) }),
         reply => reply.map_err(|source| Error::Connection { address: address.into(), source }),

@@ -20,7 +20,6 @@ mod recovery;
 mod server;
 mod wal;
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -29,6 +28,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use strandline_wal::disk::SyncMethod;
 
 use super::error::{self, Error, Result};
+use super::harness::access::Access;
 use super::harness::interrupt;
 use measure::Plan;
 
@@ -141,7 +141,10 @@ pub(crate) struct ServerArgs {
     pub(crate) pipeline: u64,
     /// Measure a running server instead of starting one. The written keys stay on it.
     #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["dir", "sync_method", "durability"])]
-    pub(crate) connect: Option<SocketAddr>,
+    pub(crate) connect: Option<String>,
+    /// The access to that server.
+    #[command(flatten)]
+    pub(crate) access: Access,
 }
 
 impl LoadArgs {

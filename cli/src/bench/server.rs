@@ -7,11 +7,12 @@ use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use strandline_client::{Connection, Reply};
+use strandline_client::{Connection, Options, Reply};
 
 use super::measure::{self, Counted, Pace, Report, Times};
 use super::{ServerArgs, to_usize};
 use crate::error::{Error, Result};
+use crate::harness::access::connect;
 use crate::harness::pool::{Pool, Task};
 use crate::harness::process::ServerProcess;
 use crate::harness::temp_dir;
@@ -20,8 +21,6 @@ use crate::harness::temp_dir;
 const KEYS: u64 = 1 << 20;
 /// An odd stride, so that every key is visited.
 const STRIDE: u64 = 0x9_e377;
-/// The timeout for connecting.
-const CONNECT_MAX: Duration = Duration::from_secs(5);
 /// How long to wait for outstanding replies at the end.
 const LAST_REPLIES: Duration = Duration::from_secs(30);
 /// How long to wait for replies before checking the clock.
@@ -32,8 +31,11 @@ pub(crate) fn run(args: &ServerArgs) -> Result<Report> {
     // Locals drop in reverse order, so the server stops before its directory is removed.
     let temp;
     let node;
-    let address = match args.connect {
-        Some(address) => address,
+    let (address, options) = match &args.connect {
+        Some(address) => (address.clone(), args.access.options()?),
+        None if args.access.options()?.tls.is_some() => {
+            return Err(Error::Usage { reason: "--tls needs --connect".into() });
+        }
         None => {
             temp = temp_dir(args.load.dir.as_deref(), "bench")?;
             let mut settings =
@@ -44,7 +46,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<Report> {
             let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
             let log = temp.path().join("log");
             node = ServerProcess::start(&temp.path().join("node"), any_port, &settings, &log)?;
-            node.address()
+            (node.address().to_string(), Options::default())
         }
     };
     let mut plan = args.load.plan();
@@ -52,11 +54,11 @@ pub(crate) fn run(args: &ServerArgs) -> Result<Report> {
     plan.threads = plan.threads.min(to_usize(args.connections));
     let connections = to_usize(args.connections);
     let value = args.load.value();
-    let broken = |source| Error::Connection { address: address.to_string(), source };
-    let before = counted(address).map_err(broken)?;
+    let broken = |source| Error::Connection { address: address.clone(), source };
+    let before = counted(connect(&address, &options)?).map_err(broken)?;
     let (times, took) = measure::run(&plan, args.pipeline, &|thread, pace, times| {
         let count = connections / plan.threads + usize::from(thread < connections % plan.threads);
-        let mut pool = Pool::open(address, count).map_err(broken)?;
+        let mut pool = Pool::open(&address, &options, count)?;
         let asked = vec![VecDeque::new(); count];
         let first_key = u64::try_from(thread).expect("few threads") << 40;
         let mut writer = Writer {
@@ -76,12 +78,12 @@ pub(crate) fn run(args: &ServerArgs) -> Result<Report> {
             None => Ok(()),
         }
     })?;
-    let after = counted(address).map_err(broken)?;
+    let after = counted(connect(&address, &options)?).map_err(broken)?;
     let counted = before.zip(after).map(|(before, after)| after.since(before));
     let key_bytes = u64::try_from(key(0).len()).expect("keys are short");
     let payload_bytes = times.count().saturating_mul(args.load.value_bytes + key_bytes);
     let facts = vec![
-        ("address", address.to_string().into()),
+        ("address", address.into()),
         ("threads", plan.threads.into()),
         ("connections", args.connections.into()),
         ("pipeline", args.pipeline.into()),
@@ -99,8 +101,8 @@ pub(crate) fn run(args: &ServerArgs) -> Result<Report> {
 }
 
 /// Returns the counters of the server's log, or `None` if it is not a Strandline server.
-fn counted(address: SocketAddr) -> std::io::Result<Option<Counted>> {
-    let Reply::Bulk(text) = Connection::open(address, CONNECT_MAX)?.ask(&[b"INFO", b"all"])? else {
+fn counted(mut connection: Connection) -> std::io::Result<Option<Counted>> {
+    let Reply::Bulk(text) = connection.ask(&[b"INFO", b"all"])? else {
         return Ok(None);
     };
     let text = String::from_utf8_lossy(&text).into_owned();

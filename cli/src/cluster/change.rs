@@ -9,12 +9,12 @@ use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use strandline_client::Reply;
+use strandline_client::{Failure, Reply};
 use strandline_node::NodeInfo;
 
 use super::rebalance::{self, Change, Outline};
 use super::view::{self, Member, members};
-use super::{Target, connect, leader_address, leader_fields};
+use super::{Target, leader_address, leader_fields};
 use crate::error::{Error, Result};
 use crate::output;
 
@@ -29,9 +29,6 @@ const SECONDS_MAX: u64 = 86_400;
 /// The reason for waiting when the change is in the cluster map.
 const NOT_FOLLOWED: &str = "the leader has not made the change yet; it waits until a majority of \
                             the resulting voters is running";
-/// Error codes that justify a retry.
-pub(super) const TRANSIENT_ERRORS: [&str; 5] =
-    ["CLUSTERDOWN", "TRYAGAIN", "THROTTLED", "MISCONF", "UNKNOWN"];
 
 /// Add a node: it catches up as a learner and then becomes a voter.
 #[derive(Debug, Args)]
@@ -157,7 +154,7 @@ fn change(
     let mut last_progress = Instant::now();
     let mut why = String::new();
     // An unreachable `--node` is the user's mistake. A node that fails later is not.
-    connect(&target.node, target.password.as_deref())?;
+    target.access.connect(&target.node)?;
     // A removed node stops hearing from the leader, so keep the other addresses as fallbacks.
     let mut nodes = VecDeque::from([target.node.clone()]);
     let others = members(target)?.into_iter().map(|member| member.get("address").to_owned());
@@ -230,15 +227,16 @@ fn attempt(
 
 /// Sends a command to the leader. Returns the error if the command should be retried.
 fn ask(target: &Target, words: &[String]) -> Result<Option<String>> {
-    let fields = view::fields(&target.node, target.password.as_deref())?;
+    let fields = view::fields(&target.node, &target.access)?;
     let address = leader_address(&fields).unwrap_or_else(|| target.node.clone());
-    let mut connection = connect(&address, target.password.as_deref())?;
+    let mut connection = target.access.connect(&address)?;
     let mut arguments: Vec<&[u8]> = vec![b"MEMBER"];
     arguments.extend(words.iter().map(|word| word.as_bytes()));
     let reply = connection.ask(&arguments);
     match reply.map_err(|source| Error::Connection { address, source })? {
         Reply::Error(text) => {
-            if TRANSIENT_ERRORS.iter().any(|word| text.starts_with(word)) {
+            // Repeating a change of members is harmless, so an unknown outcome is retried too.
+            if Failure::of(&text) != Failure::Final {
                 return Ok(Some(text));
             }
             Err(match text.strip_prefix("ERR ") {

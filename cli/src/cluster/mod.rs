@@ -17,9 +17,9 @@ use clap::{Args, Subcommand};
 use strandline_client::Reply;
 
 use super::error::{self, Error, Result};
+use super::harness::access::Access;
 
 pub(crate) use init::{ClusterSpec, prepare};
-pub(crate) use view::connect;
 use view::{fields, leader_address, leader_fields, members};
 
 /// How long to wait for a leadership transfer.
@@ -54,9 +54,8 @@ pub(crate) struct Target {
     /// The client address of any node of the cluster.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:6379")]
     pub(crate) node: String,
-    /// The password of the user `default`.
-    #[arg(long, value_name = "PASSWORD", env = "STRANDLINE_REQUIREPASS", hide_env_values = true)]
-    pub(crate) password: Option<String>,
+    #[command(flatten)]
+    pub(crate) access: Access,
     /// Print JSON.
     #[arg(long)]
     pub(crate) json: bool,
@@ -145,7 +144,7 @@ fn status(args: &StatusArgs) -> Result<bool> {
 
 /// Prints the same JSON as `/status.json`, and returns whether every group has a leader.
 fn print_snapshot(target: &Target) -> Result<bool> {
-    let reply = connect(&target.node, target.password.as_deref())?.ask(&[b"STATUS"]);
+    let reply = target.access.connect(&target.node)?.ask(&[b"STATUS"]);
     let reply =
         reply.map_err(|source| Error::Connection { address: target.node.clone(), source })?;
     let Reply::Bulk(json) = reply else {
@@ -156,9 +155,9 @@ fn print_snapshot(target: &Target) -> Result<bool> {
 }
 
 fn transfer(args: &TransferArgs) -> Result<bool> {
-    let before = fields(&args.target.node, args.target.password.as_deref())?;
+    let before = fields(&args.target.node, &args.target.access)?;
     let address = leader_address(&before).unwrap_or_else(|| args.target.node.clone());
-    let mut connection = connect(&address, args.target.password.as_deref())?;
+    let mut connection = args.target.access.connect(&address)?;
     let reply = match &args.to {
         Some(to) => {
             let (host, port) = to.rsplit_once(':').ok_or_else(|| Error::Usage {

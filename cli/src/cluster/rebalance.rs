@@ -7,10 +7,10 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use strandline_client::Reply;
+use strandline_client::{Failure, Reply};
 
-use super::change::{POLL_INTERVAL, TRANSIENT_ERRORS};
-use super::{Target, connect};
+use super::Target;
+use super::change::POLL_INTERVAL;
 use crate::error::{Error, Result};
 use crate::output;
 
@@ -134,9 +134,7 @@ fn poll(
 /// Returns the text of an error that justifies a retry, and fails for any other reply.
 fn refusal(reply: Reply) -> Result<String> {
     match reply {
-        Reply::Error(text) if TRANSIENT_ERRORS.iter().any(|code| text.starts_with(code)) => {
-            Ok(text)
-        }
+        Reply::Error(text) if Failure::of(&text) != Failure::Final => Ok(text),
         Reply::Error(text) if text.starts_with("ERR ") => {
             Err(Error::Usage { reason: text["ERR ".len()..].to_owned() })
         }
@@ -146,6 +144,6 @@ fn refusal(reply: Reply) -> Result<String> {
 
 fn ask(target: &Target, address: &str, words: &[&str]) -> Result<Reply> {
     let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-    let reply = connect(address, target.password.as_deref())?.ask(&words);
+    let reply = target.access.connect(address)?.ask(&words);
     reply.map_err(|source| Error::Connection { address: address.to_owned(), source })
 }

@@ -9,7 +9,7 @@ use clap::Args;
 use serde::{Deserialize, Serialize};
 use strandline_client::Reply;
 
-use super::{Target, connect};
+use super::Target;
 use crate::error::{Error, Result};
 
 /// How long to wait for the rebuilt groups. Each survivor must first apply its whole log.
@@ -73,7 +73,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<bool> {
 fn ask(target: &Target, words: &[String]) -> Result<Plan> {
     let mut request: Vec<&[u8]> = vec![b"MEMBER", b"RECOVER"];
     request.extend(words.iter().map(String::as_bytes));
-    let reply = connect(&target.node, target.password.as_deref())?.ask(&request);
+    let reply = target.access.connect(&target.node)?.ask(&request);
     let reply =
         reply.map_err(|source| Error::Connection { address: target.node.clone(), source })?;
     let plan = match &reply {

@@ -6,7 +6,7 @@ use clap::{ArgGroup, Args};
 use strandline_client::Reply;
 
 use super::Target;
-use super::view::{Fields, Member, connect};
+use super::view::{Fields, Member};
 use crate::error::{Error, Result};
 
 /// How long to wait for all replicas to confirm the commit rule `all`.
@@ -75,7 +75,7 @@ pub(super) fn set(args: &SetArgs) -> Result<bool> {
 fn ask<'a>(target: &Target, options: impl IntoIterator<Item = &'a str>) -> Result<Vec<Member>> {
     let words: Vec<&[u8]> =
         ["MEMBER", "MODE"].into_iter().chain(options).map(str::as_bytes).collect();
-    let reply = connect(&target.node, target.password.as_deref())?.ask(&words);
+    let reply = target.access.connect(&target.node)?.ask(&words);
     match reply.map_err(|source| Error::Connection { address: target.node.clone(), source })? {
         Reply::Array(lines) => Ok(lines.iter().filter_map(Member::from_reply).collect()),
         reply if reply.is_ok() => Ok(Vec::new()),

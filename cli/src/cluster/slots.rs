@@ -10,7 +10,7 @@ use strandline_redis::slots::Progress;
 use strandline_replication::cluster::{DEFAULT_DATABASE, SlotSet};
 use strandline_server::routing::moves::parse_slots;
 
-use super::{Target, connect};
+use super::Target;
 use crate::error::{Error, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -174,7 +174,7 @@ fn describe(slots: &SlotSet) -> String {
 
 fn ask(target: &Target, words: &[&str]) -> Result<Reply> {
     let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-    let reply = connect(&target.node, target.password.as_deref())?.ask(&words);
+    let reply = target.access.connect(&target.node)?.ask(&words);
     reply.map_err(|source| Error::Connection { address: target.node.clone(), source })
 }
 

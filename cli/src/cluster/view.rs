@@ -2,16 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::{SocketAddr, ToSocketAddrs};
-use std::time::Duration;
 
-use strandline_client::{Connection, Reply};
+use strandline_client::Reply;
 
 use super::Target;
 use crate::error::{Error, Result};
-
-/// The timeout of one connection attempt.
-const CONNECT_MAX: Duration = Duration::from_secs(5);
+use crate::harness::access::Access;
 
 /// The fields of `INFO replication`.
 pub(super) type Fields = BTreeMap<String, String>;
@@ -77,9 +73,9 @@ impl fmt::Display for Member {
 /// Returns the members according to the leader, or according to the queried node if it knows no
 /// leader.
 pub(super) fn members(target: &Target) -> Result<Vec<Member>> {
-    let own = fields(&target.node, target.password.as_deref())?;
+    let own = fields(&target.node, &target.access)?;
     let address = leader_address(&own).unwrap_or_else(|| target.node.clone());
-    let mut connection = connect(&address, target.password.as_deref())?;
+    let mut connection = target.access.connect(&address)?;
     let reply = connection
         .ask(&[b"MEMBER", b"LIST"])
         .map_err(|source| Error::Connection { address, source })?;
@@ -91,10 +87,9 @@ pub(super) fn members(target: &Target) -> Result<Vec<Member>> {
 
 /// Returns the leader's `INFO replication`, or that of the queried node if it knows no leader.
 pub(super) fn leader_fields(target: &Target) -> Result<Fields> {
-    let password = target.password.as_deref();
-    let own = fields(&target.node, password)?;
+    let own = fields(&target.node, &target.access)?;
     match leader_address(&own) {
-        Some(address) => fields(&address, password),
+        Some(address) => fields(&address, &target.access),
         None => Ok(own),
     }
 }
@@ -105,8 +100,8 @@ pub(super) fn leader_address(fields: &Fields) -> Option<String> {
     (!host.is_empty()).then(|| format!("{host}:{port}"))
 }
 
-pub(super) fn fields(address: &str, password: Option<&str>) -> Result<Fields> {
-    let mut connection = connect(address, password)?;
+pub(super) fn fields(address: &str, access: &Access) -> Result<Fields> {
+    let mut connection = access.connect(address)?;
     let reply = connection
         .ask(&[b"INFO", b"replication"])
         .map_err(|source| Error::Connection { address: address.into(), source })?;
@@ -119,27 +114,6 @@ pub(super) fn fields(address: &str, password: Option<&str>) -> Result<Fields> {
     let text = String::from_utf8_lossy(&text).into_owned();
     let pairs = text.lines().filter_map(|line| line.split_once(':'));
     Ok(pairs.map(|(name, value)| (name.to_owned(), value.trim().to_owned())).collect())
-}
-
-pub(crate) fn connect(address: &str, password: Option<&str>) -> Result<Connection> {
-    let broken = |source| Error::Connection { address: address.into(), source };
-    let resolved: Vec<SocketAddr> = address.to_socket_addrs().map_err(broken)?.collect();
-    // A name may resolve to several addresses, and the server may listen on only one of them.
-    let mut connection = Err(std::io::ErrorKind::NotFound.into());
-    for one in resolved {
-        connection = Connection::open(one, CONNECT_MAX);
-        if connection.is_ok() {
-            break;
-        }
-    }
-    let mut connection = connection.map_err(broken)?;
-    if let Some(password) = password {
-        let reply = connection.ask(&[b"AUTH", password.as_bytes()]).map_err(broken)?;
-        if !reply.is_ok() {
-            return Err(Error::UnexpectedReply { command: "AUTH", reply: format!("{reply:?}") });
-        }
-    }
-    Ok(connection)
 }
 
 /// Splits a line of `MEMBER LIST` into its fields.

@@ -16,6 +16,7 @@ use super::report::grouped;
 use super::{CONNECTIONS, DemoArgs, TICK};
 use crate::backup::take;
 use crate::error::Result;
+use crate::harness::access::Access;
 use crate::harness::process::ServerProcess;
 use crate::harness::{interrupt, progress_bar, temp_dir};
 
@@ -67,7 +68,10 @@ fn show(args: &DemoArgs) -> Result<Report> {
     let nodes = Nodes::start(&data, count)?;
     let address = nodes.addresses()[0].to_string();
     let back_up = || -> Result<u64> {
-        Ok(take(&address, None, Some(&url), &bar)?.iter().map(|it| it.uploaded_bytes).sum())
+        Ok(take(&address, &Access::default(), Some(&url), &bar)?
+            .iter()
+            .map(|it| it.uploaded_bytes)
+            .sum())
     };
 
     let progress = Progress::new(nodes.addresses());

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use strandline_client::{Connection, Reply};
+use strandline_client::{Connection, Failure, Options, Reply};
 
 use crate::error::{Error, Result};
 use crate::harness::interrupt;
@@ -219,7 +219,9 @@ pub(crate) fn write(progress: &Progress, ledgers: Vec<Ledger>) -> Vec<Ledger> {
             break;
         }
         let address = progress.addresses[attempt % progress.addresses.len()];
-        let Ok(mut pool) = Pool::open(address, writer.ledgers.len()) else {
+        let Ok(mut pool) =
+            Pool::open(&address.to_string(), &Options::default(), writer.ledgers.len())
+        else {
             std::thread::sleep(RECONNECT);
             continue;
         };
@@ -287,7 +289,7 @@ impl Task for Reader<'_> {
     fn take(&mut self, connection: usize, reply: Reply) {
         let number = self.asked[connection].pop_front().expect("a reply belongs to a request");
         if let Reply::Error(text) = &reply
-            && (text.starts_with("CLUSTERDOWN") || text.starts_with("TRYAGAIN"))
+            && matches!(Failure::of(text), Failure::NotExecuted(_))
             && self.answered_at.elapsed() < LEADERLESS_MAX
         {
             return self.refused[connection].push(number);
@@ -316,7 +318,7 @@ pub(crate) fn read_back(
     progress: &dyn Fn(u64),
 ) -> Result<Check> {
     let broken = |source| Error::Connection { address: address.to_string(), source };
-    let mut pool = Pool::open(address, ledgers.len()).map_err(broken)?;
+    let mut pool = Pool::open(&address.to_string(), &Options::default(), ledgers.len())?;
     let mut reader = Reader {
         ledgers,
         open: ledgers

@@ -13,7 +13,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use strandline_client::{Connection, Reply};
+use strandline_client::{Cause, Connection, Failure, REPLY_LEN_MAX, Reply, Scanner};
 
 use super::nodes::Nodes;
 use super::report::{grouped, per_second};
@@ -115,28 +115,28 @@ impl Writer {
         Ok(())
     }
 
-    /// Counts the received replies. Each reply to `SET` is one line.
+    /// Counts the received replies.
     fn count_replies(&mut self, measured_from: Instant, tally: &mut Tally) {
-        let (now, mut rest) = (Instant::now(), &self.unparsed[..]);
-        let complete = rest.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-        while self.unparsed.len() - rest.len() < complete
+        let (now, mut used) = (Instant::now(), 0);
+        while let Ok(Some(len)) = Scanner::new(REPLY_LEN_MAX).scan(&self.unparsed[used..])
             && let Some(intended) = self.outstanding.pop_front()
         {
+            let reply = &self.unparsed[used..used + len];
             let written = &mut self.written[self.answered % KEYS];
-            if rest.starts_with(b"+OK") {
+            if reply == b"+OK\r\n" {
                 *written = (Some(self.answered), false);
                 tally.acknowledged += 1;
                 tally.in_time += u64::from(intended >= measured_from && now - intended <= DEADLINE);
-            } else if rest.starts_with(b"-THROTTLED") {
+            } else if Failure::of_encoded(reply) == Some(Failure::NotExecuted(Cause::Throttled)) {
                 tally.throttled += 1;
             } else {
                 written.1 = true;
                 tally.other_errors += 1;
             }
             self.answered += 1;
-            io::BufRead::skip_until(&mut rest, b'\n').expect("reading a slice cannot fail");
+            used += len;
         }
-        self.unparsed.drain(..complete);
+        self.unparsed.drain(..used);
     }
 
     /// Returns the numbers of keys that lack their last acknowledged write, and that hold a

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
-use strandline_client::{Connection, Reply};
+use strandline_client::{Cause, Connection, Failure, Reply};
 
 use super::load::{Check, value};
 use super::nodes::free_addresses;
@@ -70,8 +70,10 @@ impl Client {
                     log: error,
                 });
             }
-            let moved =
-                error.strip_prefix("MOVED ").and_then(|rest| rest.split(' ').nth(1)?.parse().ok());
+            let moved = match Failure::of(&error) {
+                Failure::NotExecuted(Cause::Moved(address)) => address.parse().ok(),
+                _ => None,
+            };
             let next = moved.unwrap_or_else(|| {
                 std::thread::sleep(Duration::from_millis(5));
                 self.addresses.rotate_left(1);

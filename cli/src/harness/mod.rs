@@ -1,5 +1,6 @@
 //! Tools with which `demo`, `bench` and `cluster` start servers and send commands to them.
 
+pub(super) mod access;
 pub(super) mod interrupt;
 pub(super) mod pool;
 pub(super) mod process;

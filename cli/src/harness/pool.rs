@@ -5,13 +5,12 @@
 //! [`Task`] supplies the requests and handles the replies.
 
 use std::io;
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use strandline_client::{self as client, Connection, Reply};
+use strandline_client::{self as client, Connection, Options, Reply};
 
-/// The timeout of one connection attempt.
-const CONNECT_MAX: Duration = Duration::from_secs(5);
+use super::access::connect;
+use crate::error::Result;
 
 /// The workload that a pool runs.
 pub(crate) trait Task {
@@ -34,10 +33,9 @@ pub(crate) struct Pool {
 
 impl Pool {
     /// Opens `count` connections to `address`.
-    pub(crate) fn open(address: SocketAddr, count: usize) -> io::Result<Pool> {
-        let connections = (0..count)
-            .map(|_| Connection::open(address, CONNECT_MAX))
-            .collect::<io::Result<Vec<_>>>()?;
+    pub(crate) fn open(address: &str, options: &Options, count: usize) -> Result<Pool> {
+        let connections =
+            (0..count).map(|_| connect(address, options)).collect::<Result<Vec<_>>>()?;
         Ok(Pool { pending: vec![0; connections.len()], ready: Vec::new(), connections })
     }
 

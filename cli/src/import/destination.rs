@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::{Duration, Instant};
 
-use strandline_client::{Connection, Reply};
+use strandline_client::{Cause, Connection, Failure, Reply};
 use strandline_redis::commands::table;
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::encoding::key::USER_KEY_LEN_MAX;
@@ -18,7 +18,7 @@ use strandline_redis::rdb::Record;
 use strandline_redis::session::OwnedArgs;
 
 use super::refused;
-use crate::cluster::{Target, connect};
+use crate::cluster::Target;
 use crate::error::{Error, Result};
 
 /// A wave is sent when its commands write about this many bytes.
@@ -28,8 +28,6 @@ const ARGUMENT_OVERHEAD: usize = 64;
 /// How long a request may keep being refused, for example during an election.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// The error codes that mean "not executed, try again".
-const TRANSIENT: [&str; 5] = ["TRYAGAIN", "THROTTLED", "CLUSTERDOWN", "NOREPLICAS", "LOADING"];
 /// The number of keys that each `SCAN` asks for.
 pub(super) const SCAN_COUNT: &[u8] = b"500";
 
@@ -264,16 +262,16 @@ impl Destination {
     fn should_retry(&mut self, slot: u16, replies: &[Reply]) -> bool {
         // Only a request that was refused as a whole has one reply.
         let [Reply::Error(text)] = replies else { return false };
-        if let ["MOVED", _, address] = text.split(' ').collect::<Vec<_>>()[..] {
+        let Failure::NotExecuted(cause) = Failure::of(text) else { return false };
+        if let Cause::Moved(address) = cause {
             self.routes.insert(slot, address.to_owned());
-            return true;
         }
-        is_transient(text)
+        true
     }
 
     fn connection(&mut self, address: &str) -> Result<&mut Connection> {
         if !self.connections.contains_key(address) {
-            let connection = connect(address, self.target.password.as_deref())?;
+            let connection = self.target.access.connect(address)?;
             self.connections.insert(address.to_owned(), (connection, 0));
         }
         let (connection, database) = self.connections.get_mut(address).expect("it was inserted");
@@ -288,17 +286,16 @@ impl Destination {
         let started = Instant::now();
         loop {
             match self.connection(address)?.ask(arguments).map_err(broken(address))? {
-                Reply::Error(text) if is_transient(&text) && started.elapsed() < RETRY_TIMEOUT => {
+                Reply::Error(text)
+                    if matches!(Failure::of(&text), Failure::NotExecuted(_))
+                        && started.elapsed() < RETRY_TIMEOUT =>
+                {
                     std::thread::sleep(RETRY_PAUSE);
                 }
                 reply => return successful(&String::from_utf8_lossy(arguments[0]), reply),
             }
         }
     }
-}
-
-fn is_transient(error: &str) -> bool {
-    error.split(' ').next().is_some_and(|code| TRANSIENT.contains(&code))
 }
 
 fn queue(connection: &mut Connection, commands: &[Command]) {

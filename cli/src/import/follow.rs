@@ -3,7 +3,7 @@
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-use strandline_client::{self as client, Reply};
+use strandline_client::{REPLY_LEN_MAX, Reply, Scanner};
 use strandline_redis::resp::parse_integer;
 
 use super::compare::{self, Client, Comparison};
@@ -47,12 +47,12 @@ pub(super) fn run(
     let (bar, mut reported) = (progress_bar(args.target.json), Instant::now());
     let mut follower = Follower { args, destination, database, changes: 0 };
     let (mut buffer, mut last_offset) = (Vec::new(), None);
+    let (mut scanner, address) = (Scanner::new(REPLY_LEN_MAX), source.to_string());
     loop {
         let offset = spool.read(&mut buffer, POLL_INTERVAL)?;
         let mut used = 0;
-        while let Some((reply, len)) =
-            client::parse(&buffer[used..], 0).map_err(broken(&source.to_string()))?
-        {
+        while let Some(len) = scanner.scan(&buffer[used..]).map_err(broken(&address))? {
+            let reply = Reply::decode(&buffer[used..used + len]).map_err(broken(&address))?;
             follower
                 .apply(reply.items().iter().filter_map(Reply::bytes).map(Vec::from).collect())?;
             used += len;

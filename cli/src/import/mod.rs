@@ -42,7 +42,8 @@ use source::Source;
 /// Copy data from an RDB file or from a running Redis or Valkey.
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
-    /// An RDB file, or redis://[[USER]:PASSWORD@]HOST[:PORT].
+    /// An RDB file, or redis://[[USER]:PASSWORD@]HOST[:PORT]. With rediss:// the source is reached with
+    /// TLS, using --cacert, --cert and --key unless the URL ends with ?cacert=FILE&cert=FILE&key=FILE.
     source: String,
     #[command(flatten)]
     target: Target,
@@ -80,12 +81,17 @@ pub(crate) fn run(args: &ImportArgs) -> ExitCode {
 }
 
 fn import(args: &ImportArgs) -> Result<Report> {
-    let source = Source::parse(&args.source)?;
+    let source = Source::parse(&args.source, &args.target.access.certificates)?;
     if args.follow && source.is_none() {
         let reason = "--follow needs a running source, such as redis://127.0.0.1:6379".into();
         return Err(Error::Usage { reason });
     }
-    let mut destination = Destination::connect(&args.target)?;
+    let mut target = args.target.clone();
+    if !target.access.tls && source.as_ref().is_some_and(Source::has_tls) {
+        // The files were meant for the source.
+        target.access.certificates = Default::default();
+    }
+    let mut destination = Destination::connect(&target)?;
     if !args.merge && !destination.databases()?.is_empty() {
         let node = &args.target.node;
         return Err(refused(format!(

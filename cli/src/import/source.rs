@@ -4,21 +4,22 @@
 //! commands to the [`Spool`], acknowledges the applied offset once a second, and continues with a
 //! partial resynchronization if the connection breaks.
 
-use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
-use std::net::TcpStream;
+use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use std::{fmt, fs};
 
 use indicatif::ProgressBar;
-use strandline_client::Connection;
+use percent_encoding::percent_decode_str;
+use strandline_client::{Connection, Login, Options};
+use url::Url;
 
-use super::destination::{broken, successful};
+use super::destination::broken;
 use super::refused;
 use super::spool::Spool;
-use crate::cluster::connect;
 use crate::error::{Error, Result};
+use crate::harness::access::{self, Certificates};
 use crate::harness::interrupt;
 
 /// The source is considered dead after this long without a byte. It pings every 10 s by default.
@@ -26,15 +27,14 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 const ACKNOWLEDGE_INTERVAL: Duration = Duration::from_secs(1);
 /// A broken connection is retried this many times, once a second.
 const RECONNECTS_MAX: u32 = 30;
-const LINE_LEN_MAX: u64 = 4096;
+const LINE_LEN_MAX: usize = 4096;
 /// The length of the random marker that ends a snapshot of unknown size.
 const MARKER_LEN: usize = 40;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(super) struct Source {
     address: String,
-    /// The arguments of `AUTH`, if any.
-    credentials: Vec<Vec<u8>>,
+    options: Options,
 }
 
 impl fmt::Display for Source {
@@ -44,35 +44,63 @@ impl fmt::Display for Source {
 }
 
 impl Source {
-    /// Parses a URL. Returns `None` for the path of a file.
-    pub(super) fn parse(text: &str) -> Result<Option<Source>> {
-        let Some((scheme, rest)) = text.split_once("://") else { return Ok(None) };
-        let (user, host) = rest.rsplit_once('@').unwrap_or(("", rest));
-        let host = host.trim_end_matches('/');
-        if !matches!(scheme, "redis" | "valkey") || host.is_empty() || host.contains('/') {
-            let reason = "the source must be a file or redis://[[USER]:PASSWORD@]HOST[:PORT], \
-                          without a database; for TLS, connect through a tunnel such as stunnel";
-            return Err(Error::Usage { reason: reason.into() });
+    /// Parses a URL. Returns `None` for the path of a file. TLS uses `certificates`, unless the URL
+    /// names its own.
+    pub(super) fn parse(text: &str, certificates: &Certificates) -> Result<Option<Source>> {
+        if !text.contains("://") {
+            return Ok(None);
         }
-        let has_port = host.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-        let address = if has_port { host.to_owned() } else { format!("{host}:6379") };
-        let parts = user.splitn(2, ':').filter(|part| !part.is_empty());
-        Ok(Some(Source { address, credentials: parts.map(percent_decode).collect() }))
+        // The message does not repeat the URL, which may contain a password.
+        let invalid = || Error::Usage {
+            reason:
+                "the source must be a file or redis[s]://[[USER]:PASSWORD@]HOST[:PORT], without \
+                     a database; percent-encode any /, ? or # in the password"
+                    .into(),
+        };
+        let url = Url::parse(text).map_err(|_| invalid())?;
+        let has_tls = match url.scheme() {
+            "redis" | "valkey" if url.query().is_none() => false,
+            "rediss" | "valkeys" => true,
+            _ => return Err(invalid()),
+        };
+        let is_whole = matches!(url.path(), "" | "/") && url.fragment().is_none();
+        let host = url.host_str().filter(|_| is_whole).ok_or_else(invalid)?;
+
+        let mut files = url.query().map_or_else(|| certificates.clone(), |_| Default::default());
+        for (name, path) in url.query_pairs() {
+            let file = match &*name {
+                "cacert" => &mut files.cacert,
+                "cert" => &mut files.cert,
+                "key" => &mut files.key,
+                _ => return Err(invalid()),
+            };
+            *file = (!path.is_empty()).then(|| path.into_owned().into());
+        }
+
+        let decode = |text| percent_decode_str(text).collect::<Vec<u8>>();
+        let user = Some(decode(url.username())).filter(|user| !user.is_empty());
+        let login = match url.password() {
+            Some(password) => Some(Login { user, password: decode(password) }),
+            // As in redis-cli, a single word is the password.
+            None => user.map(|password| Login { user: None, password }),
+        };
+
+        let tls = has_tls.then(|| files.load()).transpose()?;
+        let address = format!("{host}:{}", url.port().unwrap_or(6379));
+        Ok(Some(Source { address, options: Options { tls, login, ..Options::default() } }))
+    }
+
+    pub(super) fn has_tls(&self) -> bool {
+        self.options.tls.is_some()
     }
 
     /// Opens an ordinary client connection.
     pub(super) fn connect(&self) -> Result<Connection> {
-        let mut connection = connect(&self.address, None)?;
-        if !self.credentials.is_empty() {
-            let credentials = self.credentials.iter().map(Vec::as_slice);
-            let auth: Vec<&[u8]> = std::iter::once(&b"AUTH"[..]).chain(credentials).collect();
-            successful("AUTH", connection.ask(&auth).map_err(broken(&self.address))?)?;
-        }
-        Ok(connection)
+        access::connect(&self.address, &self.options)
     }
 
     /// Sends `PSYNC`, and returns the connection and the first line of the reply.
-    fn synchronize(&self, id: &str, offset: &str) -> Result<(BufReader<TcpStream>, String)> {
+    fn synchronize(&self, id: &str, offset: &str) -> Result<(Connection, String)> {
         let mut connection = self.connect()?;
         let mut handshake = || {
             // An old source replies with an error, and then sends the length of its snapshot.
@@ -81,21 +109,28 @@ impl Source {
             connection.send()
         };
         handshake().map_err(broken(&self.address))?;
-        let mut stream = BufReader::with_capacity(1 << 16, connection.into_stream());
-        let line = self.read_line(&mut stream)?;
-        Ok((stream, line))
+
+        let line = self.read_line(&mut connection)?;
+        Ok((connection, line))
     }
 
     /// Reads the next line that is not empty. Empty lines keep the connection alive during a save.
-    fn read_line(&self, stream: &mut BufReader<TcpStream>) -> Result<String> {
+    fn read_line(&self, connection: &mut Connection) -> Result<String> {
         loop {
-            let mut line = String::new();
-            match stream.take(LINE_LEN_MAX).read_line(&mut line) {
-                Ok(0) => return Err(broken(&self.address)(ErrorKind::UnexpectedEof.into())),
-                Ok(_) if line.trim().is_empty() => interrupt::check()?,
-                Ok(_) => return Ok(line.trim().to_owned()),
-                Err(error) => return Err(broken(&self.address)(error)),
+            let received = connection.received();
+            let Some(end) = received.iter().position(|byte| *byte == b'\n') else {
+                if received.len() > LINE_LEN_MAX {
+                    return Err(refused(format!("{self} does not reply to PSYNC as Redis does")));
+                }
+                connection.fill().map_err(broken(&self.address))?;
+                continue;
+            };
+            let line = String::from_utf8_lossy(&received[..end]).trim().to_owned();
+            connection.consume(end + 1);
+            if !line.is_empty() {
+                return Ok(line);
             }
+            interrupt::check()?;
         }
     }
 
@@ -123,12 +158,10 @@ impl Source {
         let (mut received, mut tail) = (0, Vec::new());
         while received < len && marker.is_none_or(|marker| tail != marker.as_bytes()) {
             interrupt::check()?;
-            let bytes = match stream.fill_buf() {
-                Ok([]) => Err(ErrorKind::UnexpectedEof.into()),
-                Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-                bytes => bytes,
-            };
-            let bytes = bytes.map_err(broken(&self.address))?;
+            if stream.received().is_empty() {
+                stream.fill().map_err(broken(&self.address))?;
+            }
+            let bytes = stream.received();
             let count = bytes.len().min(usize::try_from(len - received).unwrap_or(usize::MAX));
             file.write_all(&bytes[..count]).map_err(failed)?;
             // After the marker, the source sends nothing until it gets an acknowledgement.
@@ -144,22 +177,10 @@ impl Source {
     }
 }
 
-fn percent_decode(text: &str) -> Vec<u8> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        match part.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
-            Some(byte) => bytes.extend([&[byte], &part.as_bytes()[2..]].concat()),
-            None => bytes.extend([b"%", part.as_bytes()].concat()),
-        }
-    }
-    bytes
-}
-
 /// The replication stream after the snapshot.
 pub(super) struct Link {
     source: Source,
-    stream: BufReader<TcpStream>,
+    stream: Connection,
     /// The source's replication id.
     id: String,
     /// The replication offset of the last byte received.
@@ -188,14 +209,18 @@ impl Link {
                 // A broken connection also fails the next read.
                 let _ = self.acknowledge(spool.applied());
             }
-            match self.stream.fill_buf() {
-                Ok(bytes) if !bytes.is_empty() => {
-                    spool.append(bytes)?;
-                    let count = bytes.len();
+            // The first bytes may have arrived together with the snapshot or the reply to PSYNC.
+            let filled =
+                if self.stream.received().is_empty() { self.stream.fill() } else { Ok(()) };
+            match filled {
+                Ok(()) => {
+                    let count = self.stream.received().len();
+                    spool.append(self.stream.received())?;
                     self.stream.consume(count);
                     (self.offset, heard) = (self.offset + count as u64, Instant::now());
                 }
-                Err(error) if is_timeout(&error) && heard.elapsed() < SILENCE_MAX => {}
+                Err(error)
+                    if error.kind() == ErrorKind::TimedOut && heard.elapsed() < SILENCE_MAX => {}
                 _ => {
                     self.reconnect()?;
                     (heard, acknowledged) = (Instant::now(), None);
@@ -206,11 +231,9 @@ impl Link {
     }
 
     fn acknowledge(&mut self, offset: u64) -> io::Result<()> {
-        let (stream, offset) = (self.stream.get_mut(), offset.to_string());
-        stream.set_read_timeout(Some(ACKNOWLEDGE_INTERVAL))?;
-        let command =
-            format!("*3\r\n$8\r\nREPLCONF\r\n$3\r\nACK\r\n${}\r\n{offset}\r\n", offset.len());
-        stream.write_all(command.as_bytes())
+        self.stream.socket().set_read_timeout(Some(ACKNOWLEDGE_INTERVAL))?;
+        self.stream.queue(&[b"REPLCONF", b"ACK", offset.to_string().as_bytes()]);
+        self.stream.send()
     }
 
     fn reconnect(&mut self) -> Result<()> {
@@ -239,21 +262,35 @@ impl Link {
     }
 }
 
-fn is_timeout(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn a_url_gives_an_address_and_credentials() {
-        let parse = |text| Source::parse(text).unwrap().map(|it| (it.address, it.credentials));
-        assert_eq!(parse("dump.rdb"), None);
-        assert_eq!(parse("redis://db"), Some(("db:6379".into(), vec![])));
-        assert_eq!(parse("redis://:a%40b@[::1]:7/"), Some(("[::1]:7".into(), vec![b"a@b".into()])));
-        assert_eq!(parse("redis://u:p:q@db:7").unwrap().1, [&b"u"[..], b"p:q"]);
-        assert!(Source::parse("rediss://db").is_err() && Source::parse("redis://db/3").is_err());
+        let parse = |text| Source::parse(text, &Certificates::default());
+        assert!(parse("dump.rdb").unwrap().is_none());
+        for (url, address, user, password) in [
+            ("redis://db", "db:6379", None, None),
+            ("redis://:a%40b@[::1]:7/", "[::1]:7", None, Some("a@b")),
+            ("valkey://u:p:q@db:7", "db:7", Some("u"), Some("p:q")),
+            ("redis://p@db", "db:6379", None, Some("p")),
+        ] {
+            let source = parse(url).unwrap().unwrap();
+            let login = password
+                .map(|text: &str| Login { user: user.map(Vec::from), password: text.into() });
+            assert_eq!((&*source.address, source.options.login), (address, login), "{url}");
+        }
+        for url in [
+            "http://db",
+            "redis://",
+            "redis://db/3",
+            "redis://db:70000",
+            "redis://u:12#3@db",
+            "redis://db?cacert=a",
+            "rediss://db?insecure=yes",
+        ] {
+            assert!(matches!(parse(url), Err(Error::Usage { .. })), "{url}");
+        }
     }
 }

@@ -19,7 +19,7 @@ pub use broker::{Broker, CHANNEL_LEN_MAX, Message, Outlet, Subscriber, Topic};
 pub use commands::{BlockingRequest, check_channel};
 pub use guard::{ChangeHistory, Guard};
 pub use notifications::NotifyFlags;
-pub use transaction::{OwnedArgs, TRANSACTION_LEN_MAX, Transaction, split_array, split_replies};
+pub use transaction::{OwnedArgs, TRANSACTION_LEN_MAX, Transaction};
 pub use trial::{PublishedState, Trial};
 pub use waiters::{Interrupt, Ticket, Waiter, Waiters};
 

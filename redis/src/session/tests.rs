@@ -101,16 +101,6 @@ fn a_fixed_clock_replaces_the_time_and_seed_of_the_entry() {
     assert!(run(0).ends_with(":5001"));
 }
 
-#[test]
-fn an_array_reply_is_split_into_its_elements() {
-    let elements: [&[u8]; 5] =
-        [b":5\r\n", b"$2\r\n\r\n\r\n", b"%1\r\n_\r\n~1\r\n,1\r\n", b"*-1\r\n", b"-ERR 1\r\n"];
-    let reply = [b"*5\r\n", &elements.concat()[..]].concat();
-    assert_eq!(split_array(&reply).unwrap(), elements);
-    assert!((0..reply.len()).all(|end| split_array(&reply[..end]).is_none()));
-    assert!(split_array(b"*-1\r\n").is_none());
-}
-
 fn received(subscriber: &mut Subscriber) -> String {
     let mut bytes = Vec::new();
     subscriber.take(&mut Reply::new(&mut bytes, Protocol::Resp2), usize::MAX);

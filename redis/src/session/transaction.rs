@@ -19,7 +19,7 @@ use crate::commands::table;
 use crate::encoding::databases::DATABASE_COUNT;
 use crate::encoding::number::{push_sized, push_varint, take_sized, take_varint};
 use crate::error::{Failure, Result, malformed};
-use crate::resp::{Args, Reply, Span, parse_integer};
+use crate::resp::{Args, Reply, Span};
 use crate::state::apply::Apply;
 use crate::state::entry;
 use crate::state::random::Random;
@@ -200,40 +200,4 @@ impl OwnedArgs {
     pub fn size(&self) -> usize {
         size_of::<Self>() + self.bytes.len() + size_of_val(&self.spans[..])
     }
-}
-
-/// Splits an array reply into its encoded elements. Returns `None` for any other reply.
-pub fn split_array(mut reply: &[u8]) -> Option<Vec<&[u8]>> {
-    let (b'*', count) = take_line(&mut reply)? else { return None };
-    split_replies(reply, count?)
-}
-
-/// Splits `count` concatenated replies. Returns `None` if there are fewer.
-pub fn split_replies(mut reply: &[u8], count: usize) -> Option<Vec<&[u8]>> {
-    let mut elements = Vec::new();
-    for _ in 0..count {
-        let start = reply;
-        // The number of values that remain in this element.
-        let mut remaining = 1_usize;
-        while remaining > 0 {
-            remaining -= 1;
-            match take_line(&mut reply)? {
-                (b'$' | b'=', Some(len)) => reply = reply.get(len + 2..)?,
-                (b'*' | b'~', Some(len)) => remaining += len,
-                (b'%', Some(len)) => remaining += 2 * len,
-                _ => {}
-            }
-        }
-        elements.push(&start[..start.len() - reply.len()]);
-    }
-    Some(elements)
-}
-
-/// Removes a line, and returns its type and its number if that is a length.
-fn take_line(reply: &mut &[u8]) -> Option<(u8, Option<usize>)> {
-    let end = reply.iter().position(|byte| *byte == b'\r')?;
-    let (kind, text) = reply[..end].split_first()?;
-    let line = (*kind, parse_integer(text).and_then(|len| usize::try_from(len).ok()));
-    *reply = reply.get(end + 2..)?;
-    Some(line)
 }

@@ -16,6 +16,8 @@ use std::collections::HashMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use strandline_client::{Tls, TlsError, TlsFiles};
+
 pub(crate) use file::read_text;
 pub use settings::{Effect, SECTIONS, Section, Setting, settings};
 pub use shell::quoted;
@@ -288,7 +290,13 @@ impl Config {
         let is_changed = |name: &&&str| find(name).is_some_and(|one| self.get(name) != one.default);
         let (inapplicable, reason): (&[&str], _) = match self.get("cluster") {
             "" if self.is_on("cluster-enabled") => (
-                &["join", "cluster-tls-cert", "replicaof", "min-replicas-to-write"],
+                &[
+                    "join",
+                    "cluster-tls-cert",
+                    "replicaof",
+                    "min-replicas-to-write",
+                    "tls-replication",
+                ],
                 "it does not apply to a node that joins its cluster by CLUSTER MEET",
             ),
             "" => (
@@ -310,6 +318,10 @@ impl Config {
         };
         if let Some(name) = inapplicable.iter().find(is_changed) {
             return Err(self.invalid(name, reason));
+        }
+        if self.is_on("tls-replication") && !self.get("cluster").is_empty() {
+            let reason = "it applies only to REPLICAOF; use cluster-tls-cert between cluster nodes";
+            return Err(self.invalid("tls-replication", reason));
         }
         let for_meeting = [
             "cluster-role",
@@ -344,6 +356,21 @@ impl Config {
     /// Returns whether the node gets its cluster and its id from `CLUSTER MEET`.
     pub fn is_meeting(&self) -> bool {
         self.is_on("cluster-enabled") && self.get("cluster").is_empty()
+    }
+
+    /// Returns whether clients reach this node over TCP only with TLS.
+    pub fn is_tls_only(&self) -> bool {
+        self.number("port") == 0 && self.number("tls-port") != 0
+    }
+
+    /// Reads the files with which this node connects to another server's TLS port. It is called for
+    /// each connection, so that renewed certificates are used.
+    pub(crate) fn outgoing_tls(&self) -> std::result::Result<Tls, TlsError> {
+        Tls::load(TlsFiles {
+            authorities: self.path("tls-ca-cert-file"),
+            certificate: self.path("tls-cert-file"),
+            key: self.path("tls-key-file"),
+        })
     }
 
     /// Builds the error that rejects the current value of a setting.

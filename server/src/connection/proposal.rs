@@ -12,6 +12,7 @@ use super::admission::READ_ONLY;
 use super::{CLOCK_REFRESH_INTERVAL, Connection, KEPT_LEN_MAX, ReplyMode, Step};
 use crate::replicaof::state::admission_flags;
 use crate::runtime::server::PERMIT_LEN;
+use strandline_client::split_replies;
 use strandline_node::transport::link::BODY_LEN_MAX;
 use strandline_node::{Completion, Failure, Refusal, Tag, Waiter};
 use strandline_redis::commands::Command;
@@ -19,7 +20,6 @@ use strandline_redis::encoding::head::PAYLOAD_LEN_MAX;
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::{DISK_FULL, THROTTLED};
 use strandline_redis::resp::{Protocol, Reply};
-use strandline_redis::session::split_replies;
 use strandline_redis::state::entry;
 
 /// The timeout is split into this many waits, and at least [`WAIT_PARTS_MIN`] of them must pass. A

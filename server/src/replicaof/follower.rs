@@ -10,7 +10,6 @@
 //! The thread reconnects after any failure, at first quickly and then once a second. A full sync is
 //! expensive, so a failed one is retried with a longer backoff.
 
-use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -195,7 +194,8 @@ enum Never {}
 
 fn follow(server: &Arc<Server>, assignment: &Assignment) -> Result<Never, Ended> {
     let (replication, db) = (server.sole_store().replication(), server.sole_store().db());
-    let mut upstream = Upstream::connect(&assignment.target, &assignment.password)?;
+    let config = server.config().clone();
+    let mut upstream = Upstream::connect(&config, &assignment.target, &assignment.password)?;
     let hello = upstream.hello(&server.run_id)?;
     let handle = upstream.handle().map_err(upstream::Error::Lost)?;
     if !replication.connected(assignment.epoch, handle, &hello.path) {
@@ -224,6 +224,16 @@ fn follow(server: &Arc<Server>, assignment: &Assignment) -> Result<Never, Ended>
     }
 }
 
+/// Returns the port at which the primary reaches this node after `FAILOVER`.
+fn announced_port(server: &Server) -> i64 {
+    let first = server.addresses().first().map_or(0, |address| address.port().into());
+    let config = server.config();
+    match config.number("tls-port") {
+        port @ 1.. if config.is_on("tls-replication") => port,
+        _ => first,
+    }
+}
+
 fn take_entries(
     server: &Arc<Server>,
     assignment: &Assignment,
@@ -235,7 +245,7 @@ fn take_entries(
     let before = Index(from.0 - 1);
     let timeline = replication.history().at(before).map_or(0, |timeline| timeline.id);
     let node = replication.node().unwrap_or(0);
-    let port = server.addresses().first().map_or(0, std::net::SocketAddr::port);
+    let port = announced_port(server);
     upstream.ask(&[
         "FOLLOW",
         "FROM",
@@ -249,8 +259,8 @@ fn take_entries(
     replication.heard(assignment.epoch, hello.last);
     server.refresh_admission();
     let mut ended = None;
-    let result = upstream.take_frames(|stream, frame, more| {
-        match take_frame(server, assignment, stream, frame, more) {
+    let result = upstream.take_frames(|answer, frame, more| {
+        match take_frame(server, assignment, answer, frame, more) {
             Ok(()) => Ok(None),
             Err(Ended::Link(error)) => Err(error),
             Err(other) => {
@@ -271,7 +281,7 @@ fn take_entries(
 fn take_frame(
     server: &Arc<Server>,
     assignment: &Assignment,
-    stream: &mut TcpStream,
+    answer: &mut Vec<u8>,
     frame: Frame<'_>,
     more: bool,
 ) -> Result<(), Ended> {
@@ -316,9 +326,7 @@ fn take_frame(
     if !more {
         let last = Index(db.log().last().0);
         server.sole_store().group().wait_durable(last)?;
-        let mut bytes = Vec::new();
-        Frame::Durable(last).encode(&mut bytes);
-        std::io::Write::write_all(stream, &bytes).map_err(upstream::Error::Lost)?;
+        Frame::Durable(last).encode(answer);
     }
     Ok(())
 }

@@ -122,7 +122,8 @@ async fn follow(server: &Arc<Server>, target: Target, may_discard: bool) -> Resu
     let password = if typed.is_empty() { replication.password() } else { typed };
     let (on, asked, given) = (server.clone(), target.clone(), password.clone());
     let hello = blocking(move || {
-        Upstream::connect(&asked, &given).and_then(|mut upstream| upstream.hello(&on.run_id))
+        let config = on.config().clone();
+        Upstream::connect(&config, &asked, &given)?.hello(&on.run_id)
     });
     let (hello, trouble) = match hello.await? {
         Ok(hello) => (Some(hello), None),
@@ -333,8 +334,9 @@ async fn catch_up(
 async fn promote(server: &Arc<Server>, target: Target) -> Result<(), String> {
     let (server, password) = (server.clone(), replica_password(server));
     blocking(move || {
+        let config = server.config().clone();
         let mut replica =
-            Upstream::connect(&target, &password).map_err(|error| error.to_string())?;
+            Upstream::connect(&config, &target, &password).map_err(|error| error.to_string())?;
         // The address may lead to a different node than the one that caught up.
         let found = replica.hello(&server.run_id).map_err(|error| error.to_string())?;
         let last = Index(server.sole_store().db().log().last().0);

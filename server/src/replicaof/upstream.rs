@@ -3,24 +3,22 @@
 //! All calls block. Another thread interrupts them by shutting the socket down.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
-use std::time::{Duration, Instant};
+use std::io::{self, ErrorKind};
+use std::net::TcpStream;
+use std::time::Duration;
 
+use strandline_client::{ConnectError, Connection, Login, Options, Reply};
 use strandline_engine::Index;
 
 use super::frame::{self, Frame};
 use super::state_file::Target;
 use super::timeline::TimelineHistory;
+use crate::config::Config;
 
 /// The timeout for connecting.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
 /// The timeout for a reply or a frame. The primary sends a heartbeat every second.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// How often a blocked read checks its deadline.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The longest line of a reply.
-const LINE_LEN_MAX: usize = 64 << 10;
 /// The longest reply. A history of 1,024 timelines fits.
 const REPLY_LEN_MAX: usize = 1 << 20;
 
@@ -42,14 +40,14 @@ pub enum Error {
     /// The password is missing or wrong.
     #[error(
         "the primary rejects the password ({0}); run CONFIG SET masterauth <password> here, \
-         with the primary's requirepass"
+         with the primary's requirepass or the password of masteruser"
     )]
     Password(String),
     /// The primary replied with this error.
     #[error("the primary refuses: {0}")]
     Refused(String),
-    /// The server is not Strandline.
-    #[error("the server there is not Strandline; it replied: {0}")]
+    /// The server is not Strandline, or only one side uses TLS.
+    #[error("the server there is not Strandline, or tls-replication does not fit its port: {0}")]
     Foreign(String),
     /// The primary violated the protocol.
     #[error("the primary sends {0}")]
@@ -77,39 +75,36 @@ pub struct Hello {
 
 /// A blocking connection to a primary.
 #[derive(Debug)]
-pub struct Upstream {
-    stream: TcpStream,
-    /// Received bytes. Those before `taken` have been processed.
-    input: Vec<u8>,
-    taken: usize,
-}
+pub struct Upstream(Connection);
 
 impl Upstream {
-    /// Connects, and authenticates unless `password` is empty.
+    /// Connects as `tls-replication` says, and logs in as `masteruser` if there is such a user or
+    /// `password` is not empty.
     ///
     /// # Errors
     ///
     /// If the primary cannot be reached or rejects the password.
-    pub fn connect(target: &Target, password: &str) -> Result<Self, Error> {
+    pub fn connect(config: &Config, target: &Target, password: &str) -> Result<Self, Error> {
         let unreachable = |source| Error::Unreachable { target: target.clone(), source };
-        let mut last = io::Error::from(io::ErrorKind::AddrNotAvailable);
-        let addresses = (target.host.as_str(), target.port).to_socket_addrs();
-        for address in addresses.map_err(unreachable)? {
-            match TcpStream::connect_timeout(&address, CONNECT_MAX) {
-                Ok(stream) => {
-                    let settings = stream
-                        .set_nodelay(true)
-                        .and_then(|()| stream.set_read_timeout(Some(POLL_INTERVAL)))
-                        .and_then(|()| stream.set_write_timeout(Some(SILENCE_MAX)));
-                    settings.map_err(unreachable)?;
-                    let mut upstream = Self { stream, input: Vec::new(), taken: 0 };
-                    upstream.authenticate(password)?;
-                    return Ok(upstream);
-                }
-                Err(error) => last = error,
+        let tls = config.is_on("tls-replication").then(|| config.outgoing_tls());
+        let user = Some(config.get("masteruser")).filter(|user| !user.is_empty());
+        let login = Login { user: user.map(Vec::from), password: password.into() };
+        let options = Options {
+            tls: tls.transpose().map_err(io::Error::other).map_err(unreachable)?,
+            login: (user.is_some() || !password.is_empty()).then_some(login),
+            connect_timeout: CONNECT_MAX,
+            timeout: SILENCE_MAX,
+            reply_len_max: REPLY_LEN_MAX,
+        };
+
+        match Connection::connect(&target.to_string(), &options) {
+            Ok(connection) => Ok(Self(connection)),
+            Err(ConnectError::Io(error)) => Err(unreachable(error)),
+            Err(ConnectError::Login(text)) if text.starts_with("WRONGPASS") => {
+                Err(Error::Password(text))
             }
+            Err(ConnectError::Login(text)) => Err(Error::Refused(text)),
         }
-        Err(unreachable(last))
     }
 
     /// Returns another handle to the socket, with which it can be shut down.
@@ -118,21 +113,7 @@ impl Upstream {
     ///
     /// If the process has run out of file descriptors.
     pub fn handle(&self) -> io::Result<TcpStream> {
-        self.stream.try_clone()
-    }
-
-    fn authenticate(&mut self, password: &str) -> Result<(), Error> {
-        if password.is_empty() {
-            return Ok(());
-        }
-        match self.ask(&["AUTH", password]) {
-            Err(Error::Refused(text)) if text.starts_with("WRONGPASS") => {
-                Err(Error::Password(text))
-            }
-            // A primary that needs no password is fine.
-            Err(Error::Refused(text)) if text.contains("without any password") => Ok(()),
-            other => other.map(drop),
-        }
+        self.0.socket().try_clone()
     }
 
     /// Asks the primary for its position and history.
@@ -174,119 +155,54 @@ impl Upstream {
     ///
     /// [`Error::Refused`] for an error reply, or a connection error.
     pub fn ask(&mut self, words: &[&str]) -> Result<String, Error> {
-        let mut request = format!("*{}\r\n", words.len()).into_bytes();
-        for word in words {
-            request.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-            request.extend_from_slice(word.as_bytes());
-            request.extend_from_slice(b"\r\n");
-        }
-        self.stream.write_all(&request).map_err(Error::Lost)?;
-        let deadline = Instant::now() + SILENCE_MAX;
-        let line = self.line(deadline)?;
-        let (kind, rest) = line.split_at_checked(1).ok_or(Error::Malformed("an empty reply"))?;
-        match kind {
-            "+" | ":" => Ok(rest.to_owned()),
-            "-" => Err(Error::Refused(rest.to_owned())),
-            "$" => {
-                let len: usize = rest.parse().map_err(|_| Error::Malformed("a wrong length"))?;
-                if len > REPLY_LEN_MAX {
-                    return Err(Error::Malformed("a reply that is too long"));
-                }
-                let bytes = self.exactly(len + 2, deadline)?;
-                Ok(String::from_utf8_lossy(&bytes[..len]).into_owned())
+        let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
+        match self.0.ask(&words) {
+            Ok(Reply::Status(text)) => Ok(text),
+            Ok(Reply::Bulk(bytes)) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
+            Ok(Reply::Error(text)) => Err(Error::Refused(text)),
+            Ok(_) => Err(Error::Malformed("a reply of the wrong type")),
+            Err(error) if error.kind() == ErrorKind::InvalidData => {
+                Err(Error::Foreign(error.to_string()))
             }
-            _ => Err(Error::Foreign(line)),
+            Err(error) => Err(Error::Lost(error)),
         }
     }
 
-    fn line(&mut self, deadline: Instant) -> Result<String, Error> {
-        loop {
-            let waiting = &self.input[self.taken..];
-            if let Some(len) = waiting.windows(2).position(|pair| pair == b"\r\n") {
-                let line = String::from_utf8_lossy(&waiting[..len]).into_owned();
-                self.taken += len + 2;
-                return Ok(line);
-            }
-            if waiting.len() > LINE_LEN_MAX {
-                return Err(Error::Malformed("a line that is too long"));
-            }
-            self.receive(deadline)?;
-        }
-    }
-
-    fn exactly(&mut self, len: usize, deadline: Instant) -> Result<Vec<u8>, Error> {
-        while self.input.len() - self.taken < len {
-            self.receive(deadline)?;
-        }
-        let bytes = self.input[self.taken..self.taken + len].to_vec();
-        self.taken += len;
-        Ok(bytes)
-    }
-
-    /// Blocks until more bytes have arrived.
-    fn receive(&mut self, deadline: Instant) -> Result<(), Error> {
-        while !self.receive_some()? {
-            if Instant::now() > deadline {
-                return Err(Error::Lost(io::ErrorKind::TimedOut.into()));
-            }
-        }
-        Ok(())
-    }
-
-    /// Reads the available bytes. Returns false if none arrived within the poll interval.
-    fn receive_some(&mut self) -> Result<bool, Error> {
-        if self.taken > 0 {
-            self.input.drain(..self.taken);
-            self.taken = 0;
-        }
-        let before = self.input.len();
-        self.input.resize(before + (256 << 10).max(before / 2), 0);
-        let read = self.stream.read(&mut self.input[before..]);
-        self.input.truncate(before + *read.as_ref().unwrap_or(&0));
-        match read {
-            Ok(0) => Err(Error::Lost(io::ErrorKind::UnexpectedEof.into())),
-            Ok(_) => Ok(true),
-            Err(error) => match error.kind() {
-                io::ErrorKind::WouldBlock
-                | io::ErrorKind::TimedOut
-                | io::ErrorKind::Interrupted => Ok(false),
-                _ => Err(Error::Lost(error)),
-            },
-        }
-    }
-
-    /// Passes each frame to `take`, with a flag that says whether another complete frame is already
-    /// buffered. Ends when `take` returns a value.
+    /// Passes each frame to `take`, with a buffer for an answer, and a flag that says whether
+    /// another complete frame is already buffered. Ends when `take` returns a value.
     ///
     /// # Errors
     ///
     /// If the connection fails or is silent, a frame is corrupt, or `take` fails.
     pub fn take_frames<T>(
         &mut self,
-        mut take: impl FnMut(&mut TcpStream, Frame<'_>, bool) -> Result<Option<T>, Error>,
+        mut take: impl FnMut(&mut Vec<u8>, Frame<'_>, bool) -> Result<Option<T>, Error>,
     ) -> Result<T, Error> {
+        let mut answer = Vec::new();
         loop {
-            while self.whole_frame()?.is_none() {
+            let Some(len) = whole_frame(self.0.received())? else {
                 // A large frame may take long, so only silence counts as a timeout.
-                self.receive(Instant::now() + SILENCE_MAX)?;
+                self.0.fill().map_err(Error::Lost)?;
+                continue;
+            };
+            let (bytes, rest) = self.0.received().split_at(len);
+            let done = take(&mut answer, frame::decode(bytes)?, whole_frame(rest)?.is_some())?;
+            self.0.consume(len);
+
+            if !answer.is_empty() {
+                self.0.queue_bytes(&std::mem::take(&mut answer));
+                self.0.send().map_err(Error::Lost)?;
             }
-            while let Some(len) = self.whole_frame()? {
-                let start = self.taken;
-                self.taken += len;
-                let more = self.whole_frame()?.is_some();
-                let frame = frame::decode(&self.input[start..start + len])?;
-                if let Some(done) = take(&mut self.stream, frame, more)? {
-                    return Ok(done);
-                }
+            if let Some(done) = done {
+                return Ok(done);
             }
         }
     }
+}
 
-    /// Returns the length of the next frame, if it has arrived completely.
-    fn whole_frame(&self) -> Result<Option<usize>, Error> {
-        let waiting = &self.input[self.taken..];
-        let Some(header) = waiting.first_chunk() else { return Ok(None) };
-        let len = frame::body_len(header)? + frame::HEADER_LEN;
-        Ok((waiting.len() >= len).then_some(len))
-    }
+/// Returns the length of the first frame in `received`, if it has arrived completely.
+fn whole_frame(received: &[u8]) -> Result<Option<usize>, Error> {
+    let Some(header) = received.first_chunk() else { return Ok(None) };
+    let len = frame::body_len(header)? + frame::HEADER_LEN;
+    Ok((received.len() >= len).then_some(len))
 }

@@ -9,4 +9,6 @@ mod service;
 mod settings;
 #[cfg(feature = "tls")]
 mod tls;
+#[cfg(feature = "tls")]
+mod tls_clients;
 mod users;

@@ -18,6 +18,11 @@ pub struct ClientTls {
 impl ClientTls {
     /// Loads the certificates, or returns `None` if `tls-port` is not set.
     pub(super) fn load(config: &Config) -> Result<Option<Self>> {
+        // A replica with unusable files must fail now, and not each time that it connects.
+        if config.is_on("tls-replication") {
+            config.outgoing_tls().map_err(|error| Error::Tls(error.to_string()))?;
+        }
+
         if config.number("tls-port") == 0 { Ok(None) } else { Self::open(config).map(Some) }
     }
 }

@@ -7,12 +7,13 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use strandline_client::{Cause, Failure, split_array};
 use strandline_redis::commands::{Command, Handler};
 use strandline_redis::encoding::head::Kind;
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::Result;
 use strandline_redis::resp::Reply;
-use strandline_redis::session::{BlockingRequest, Interrupt, OwnedArgs, Ticket, split_array};
+use strandline_redis::session::{BlockingRequest, Interrupt, OwnedArgs, Ticket};
 use strandline_redis::slots::Closed;
 use strandline_redis::state::entry;
 use strandline_redis::state::reader::{Reader, Source};
@@ -63,9 +64,10 @@ fn is_null(reply: &[u8]) -> bool {
 
 /// Returns whether the reply says that the write was not executed, but may be later.
 fn is_temporary_refusal(reply: &[u8]) -> bool {
-    ["-TRYAGAIN", "-CLUSTERDOWN", "-THROTTLED"]
-        .iter()
-        .any(|code| reply.starts_with(code.as_bytes()))
+    matches!(
+        Failure::of_encoded(reply),
+        Some(Failure::NotExecuted(Cause::Unavailable | Cause::Throttled))
+    )
 }
 
 impl Connection {

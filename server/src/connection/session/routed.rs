@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use strandline_client::{split_array, split_replies};
 use strandline_redis::commands::{Command, Handler, numbered, table};
 use strandline_redis::encoding::key;
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply, parse_unsigned};
-use strandline_redis::session::{OwnedArgs, split_array, split_replies};
+use strandline_redis::session::OwnedArgs;
 use strandline_redis::slots::Closed;
 use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 use strandline_redis::state::entry;

@@ -8,12 +8,13 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
+use strandline_client::split_array;
 use strandline_engine::Index;
 use strandline_redis::commands::{Command, Handler, numbers, table};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::{CommandError, Result};
 use strandline_redis::resp::{Args, Reply};
-use strandline_redis::session::{Guard, OwnedArgs, TRANSACTION_LEN_MAX, Transaction, split_array};
+use strandline_redis::session::{Guard, OwnedArgs, TRANSACTION_LEN_MAX, Transaction};
 use strandline_redis::slots::Closed;
 use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 

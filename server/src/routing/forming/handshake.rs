@@ -10,17 +10,20 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use strandline_client::{Connection, Reply as Received};
+use strandline_client::{Connection, Options, Reply as Received};
 use strandline_node::Secret;
 use strandline_redis::resp::{Args, Reply};
 use strandline_replication::cluster::{NodeEntry, SlotSet};
 
 use super::file::Member;
 use super::random_hex;
+use crate::config::Config;
 
 const VERSION: &[u8] = b"1";
 const NONCE_LEN: usize = 16;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The longest reply. The list of the largest cluster fits.
+const REPLY_LEN_MAX: usize = 1 << 20;
 /// The longest argument that a server accepts before authentication.
 const PIECE_LEN: usize = 16 << 10;
 
@@ -113,7 +116,8 @@ pub(super) fn resolve(address: &str) -> io::Result<SocketAddr> {
 
 /// Sends one request to the node with this client address, and blocks until it answers.
 pub(super) fn call(
-    address: SocketAddr,
+    config: &Config,
+    address: &str,
     secret: Option<&Secret>,
     request: &Request,
 ) -> io::Result<Response> {
@@ -121,12 +125,22 @@ pub(super) fn call(
         Received::Error(text) => io::Error::other(text.trim_start_matches("ERR ").to_owned()),
         _ => io::Error::other("it is not a Strandline node"),
     };
-    let mut connection = Connection::open(address, CONNECT_TIMEOUT)?;
+    // Such a node announces its TLS port, and so must all the others of its cluster.
+    let tls = config.is_tls_only().then(|| config.outgoing_tls());
+    let options = Options {
+        tls: tls.transpose().map_err(io::Error::other)?,
+        connect_timeout: CONNECT_TIMEOUT,
+        reply_len_max: REPLY_LEN_MAX,
+        ..Options::default()
+    };
+    let mut connection = Connection::connect(address, &options).map_err(io::Error::other)?;
+
     let caller = random_hex(NONCE_LEN).into_bytes();
     let challenge = match connection.ask(&[b"HANDSHAKE", VERSION, &caller])? {
         Received::Bulk(callee) => Challenge { caller, callee },
         other => return Err(unexpected(other)),
     };
+
     let body = serde_json::to_vec(request)?;
     let tag = challenge.sign(secret, "meet request", &body);
     let arguments: Vec<&[u8]> =

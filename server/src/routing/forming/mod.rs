@@ -260,13 +260,17 @@ pub(crate) async fn meet(server: &Arc<Server>, address: String) -> Result<String
 }
 
 /// Makes one attempt. Returns `None` if one of the nodes is busy.
-fn try_to_meet(server: &Arc<Server>, address: &str) -> Result<Option<String>> {
+fn try_to_meet(server: &Arc<Server>, given: &str) -> Result<Option<String>> {
     let secret = secret(server)?;
-    let address = handshake::resolve(address).map_err(|error| error.to_string())?;
+    let address = handshake::resolve(given).map_err(|error| error.to_string())?;
     if secret.is_none() && is_public(address.ip()) {
         return Err(NEEDS_SECRET.into());
     }
-    let call = |request| match handshake::call(address, secret.as_ref(), &request) {
+    // Without a secret, only the address that was just checked may be used. With one, the name is
+    // kept, because a certificate may have to match it.
+    let target = if secret.is_some() { given.to_owned() } else { address.to_string() };
+    let config = server.config().clone();
+    let call = |request| match handshake::call(&config, &target, secret.as_ref(), &request) {
         Ok(Response::Refused(reason)) => Err(reason),
         response => response.map_err(|error| error.to_string()),
     };

@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use strandline_client::{Cause, Failure, split_replies};
 use strandline_node::breaker::CircuitBreaker;
 use strandline_node::clock;
 use strandline_redis::commands::Command;
 use strandline_redis::resp::Protocol;
-use strandline_redis::session::split_replies;
 use strandline_replication::cluster::{DEFAULT_DATABASE, Health};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -136,12 +136,12 @@ impl Request {
         let Some(first_error) = parts.iter().find(|part| part.starts_with(b"-")) else {
             return Outcome::Final(replies);
         };
-        let text = String::from_utf8_lossy(first_error);
-        match text.split_whitespace().collect::<Vec<_>>()[..] {
-            ["-MOVED", _, address] if !self.is_script || is_node(address) => {
-                Outcome::Moved(address.to_owned())
+        // The other refusals go to the client, which must slow down or learn that writes fail.
+        match Failure::of_encoded(first_error) {
+            Some(Failure::NotExecuted(Cause::Moved(to))) if !self.is_script || is_node(to) => {
+                Outcome::Moved(to.to_owned())
             }
-            ["-TRYAGAIN" | "-CLUSTERDOWN", ..] if !self.is_script => {
+            Some(Failure::NotExecuted(Cause::Unavailable)) if !self.is_script => {
                 Outcome::Refused(first_error.to_vec())
             }
             _ => Outcome::Final(replies),

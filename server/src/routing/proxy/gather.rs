@@ -4,12 +4,12 @@
 //! therefore wraps the command in `INSLOT`, which directs it to one group and reports the slots that
 //! the group had. It continues until the reported slots cover the whole database.
 
+use strandline_client::split_array;
 use strandline_node::clock::Randomness;
 use strandline_redis::commands::Command;
 use strandline_redis::encoding::key::{CURSOR_MAX, cursor_of_slot, slot_of_cursor};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::resp::{Args, Protocol, Reply};
-use strandline_redis::session::split_array;
 use strandline_replication::cluster::SlotSet;
 
 use super::OK;

@@ -21,9 +21,10 @@ mod upstream;
 
 use std::collections::BTreeSet;
 
+use strandline_client::split_replies;
 use strandline_redis::commands::{Command, Handler};
 use strandline_redis::resp::{Args, Protocol, Reply};
-use strandline_redis::session::{TRANSACTION_LEN_MAX, split_replies};
+use strandline_redis::session::TRANSACTION_LEN_MAX;
 
 pub use forward::{Breakers, Cluster};
 use forward::{Forwarder, Request};

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
+use strandline_client::split_array;
 use strandline_redis::commands::Command;
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::resp::{Args, Protocol, Reply, parse_integer};
-use strandline_redis::session::{BlockingRequest, OwnedArgs, split_array};
+use strandline_redis::session::{BlockingRequest, OwnedArgs};
 
 use super::forward::{Cluster, Request};
 use super::gather::Gather;

@@ -1,9 +1,10 @@
-//! One connection from the proxy to the client port of a node.
+//! One connection from the proxy to the client port of a node. It delimits the replies and does not
+//! decode them.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use strandline_redis::resp::parse_integer;
+use strandline_client::Scanner;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
@@ -51,10 +52,16 @@ impl Upstream {
     ) -> io::Result<()> {
         let ((mut reader, mut writer), input) = (self.stream.split(), &mut self.input);
         let receive = async {
-            let (mut start, mut heard) = (0, Instant::now());
-            for remaining in counts {
-                let mut scanner = Scanner { end: start, remaining };
-                while !scanner.advance(input)? {
+            let mut scanner = Scanner::new(REPLIES_LEN_MAX);
+            let (mut end, mut heard) = (0, Instant::now());
+            for mut missing in counts {
+                let start = end;
+                while missing > 0 {
+                    if let Some(len) = scanner.scan(&input[end..])? {
+                        end += len;
+                        missing -= 1;
+                        continue;
+                    }
                     if input.len() > REPLIES_LEN_MAX {
                         return Err(io::Error::other("the replies of one pipeline are too large"));
                     }
@@ -69,7 +76,7 @@ impl Upstream {
                         Err(_) => {}
                     }
                 }
-                replies.push(input[std::mem::replace(&mut start, scanner.end)..start].to_vec());
+                replies.push(input[start..end].to_vec());
             }
             Ok(())
         };
@@ -78,54 +85,5 @@ impl Upstream {
         self.input.clear();
         self.input.shrink_to(READ_LEN);
         Ok(())
-    }
-}
-
-/// Finds the end of a number of replies that arrive in pieces, without reading any byte twice.
-struct Scanner {
-    /// The offset after the last complete value or aggregate header.
-    end: usize,
-    /// The number of values that are still missing, including nested ones.
-    remaining: usize,
-}
-
-impl Scanner {
-    /// Returns whether `input` now holds all replies.
-    fn advance(&mut self, input: &[u8]) -> io::Result<bool> {
-        while self.remaining > 0 {
-            let rest = &input[self.end..];
-            let Some(line_len) = rest.iter().position(|byte| *byte == b'\n') else { break };
-            let [kind, text @ .., b'\r'] = &rest[..line_len] else {
-                return Err(ErrorKind::InvalidData.into());
-            };
-            let len = parse_integer(text).and_then(|len| usize::try_from(len).ok());
-            let (body, elements) = match (kind, len.map(|len| len.min(REPLIES_LEN_MAX))) {
-                (b'$' | b'=', Some(len)) => (len + 2, 0),
-                (b'*' | b'~', Some(len)) => (0, len),
-                (b'%', Some(len)) => (0, 2 * len),
-                _ => (0, 0),
-            };
-            if rest.len() < line_len + 1 + body {
-                break;
-            }
-            self.end += line_len + 1 + body;
-            self.remaining = self.remaining - 1 + elements;
-        }
-        Ok(self.remaining == 0)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn replies_end_at_the_same_byte_however_they_are_cut() {
-        let replies = b"*3\r\n$2\r\n\r\n\r\n%1\r\n+a\r\n*-1\r\n$-1\r\n:5\r\n";
-        let mut scanner = Scanner { end: 0, remaining: 2 };
-        assert!((0..replies.len()).all(|len| !scanner.advance(&replies[..len]).unwrap()));
-        assert!(scanner.advance(&[&replies[..], b"+next\r\n"].concat()).unwrap());
-        assert_eq!(scanner.end, replies.len());
-        assert!(Scanner { end: 0, remaining: 1 }.advance(b"\n").is_err());
     }
 }

@@ -1,0 +1,80 @@
+//! The flags with which a subcommand gets access to a running server.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use strandline_client::{ConnectError, Connection, Login, Options, Tls, TlsFiles};
+
+use crate::error::{Error, Result};
+
+/// Credentials and TLS.
+#[derive(Clone, Debug, Default, Args)]
+pub(crate) struct Access {
+    /// The ACL user. The default is `default`.
+    #[arg(long)]
+    user: Option<String>,
+    /// The user's password.
+    #[arg(long, env = "STRANDLINE_REQUIREPASS", hide_env_values = true)]
+    password: Option<String>,
+    /// Connect with TLS.
+    #[arg(long)]
+    pub(crate) tls: bool,
+    #[command(flatten)]
+    pub(crate) certificates: Certificates,
+}
+
+/// The PEM files for TLS.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
+pub(crate) struct Certificates {
+    /// The authorities that sign the server's certificate. The default is those of the system.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) cacert: Option<PathBuf>,
+    /// The certificate to present to the server.
+    #[arg(long, value_name = "FILE", requires = "key")]
+    pub(crate) cert: Option<PathBuf>,
+    /// The private key of that certificate.
+    #[arg(long, value_name = "FILE", requires = "cert")]
+    pub(crate) key: Option<PathBuf>,
+}
+
+impl Access {
+    /// Reads the certificates and returns the options for a connection.
+    pub(crate) fn options(&self) -> Result<Options> {
+        // Ignoring the files would send the password in plain text.
+        if !self.tls && self.certificates != Certificates::default() {
+            return Err(Error::Usage { reason: "--cacert, --cert and --key need --tls".into() });
+        }
+
+        let tls = self.tls.then(|| self.certificates.load()).transpose()?;
+        let login = (self.user.is_some() || self.password.is_some()).then(|| Login {
+            user: self.user.clone().map(Vec::from),
+            password: self.password.clone().unwrap_or_default().into(),
+        });
+        Ok(Options { tls, login, ..Options::default() })
+    }
+
+    /// Connects to `HOST:PORT` and logs in.
+    pub(crate) fn connect(&self, address: &str) -> Result<Connection> {
+        connect(address, &self.options()?)
+    }
+}
+
+impl Certificates {
+    pub(crate) fn load(&self) -> Result<Tls> {
+        let files = TlsFiles {
+            authorities: self.cacert.as_deref(),
+            certificate: self.cert.as_deref(),
+            key: self.key.as_deref(),
+        };
+        Tls::load(files).map_err(|error| Error::Usage { reason: error.to_string() })
+    }
+}
+
+pub(crate) fn connect(address: &str, options: &Options) -> Result<Connection> {
+    Connection::connect(address, options).map_err(|error| match error {
+        ConnectError::Io(source) => Error::Connection { address: address.into(), source },
+        ConnectError::Login(text) => Error::Refused {
+            reason: format!("{address} replied to AUTH with: {text}; check the user and password"),
+        },
+    })
+}

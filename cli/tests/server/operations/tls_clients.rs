@@ -1,0 +1,186 @@
+//! The subcommands, `REPLICAOF` and `CLUSTER MEET` as clients of servers that have only a TLS port
+//! and no user `default`.
+
+use std::fs;
+use std::process::Stdio;
+
+use rustix::process::Signal;
+use strandline_client::{Connection, Login, Options, Reply, Tls, TlsFiles};
+
+use super::harness::{Server, await_file, is_available, strandline};
+use crate::common::directory::Directory;
+use crate::common::process::{await_answer, clean_command, own_port};
+
+const FILES: &str = "--cacert tls/authority.pem --cert tls/node-1.pem --key tls/node-1.key";
+const LOGIN: &str = "--user admin --password tide";
+
+/// A directory with the users, the certificates in `tls/`, and unrelated ones in `other/`.
+struct Site(Directory);
+
+impl Site {
+    fn new() -> Site {
+        let dir = Directory::new();
+        for name in ["tls", "other"] {
+            let (code, _) =
+                strandline(&dir, &format!("cluster certificates --dir {name} --nodes 1"));
+            assert_eq!(code, 0);
+        }
+        let users = "user default off\nuser admin on >tide ~* &* +@all\n\
+                     user replica on >ebb +follow +replicaof\n";
+        fs::write(dir.sibling("users"), users).unwrap();
+        Site(dir)
+    }
+
+    /// Returns the flags that give Strandline or Redis only this TLS port.
+    fn flags(&self, port: u16) -> String {
+        let dir = self.0.sibling("").display().to_string();
+        format!(
+            "--port 0 --tls-port {port} --tls-cert-file {dir}/tls/node-1.pem --tls-key-file \
+             {dir}/tls/node-1.key --tls-ca-cert-file {dir}/tls/authority.pem"
+        )
+    }
+
+    fn start(&self, flags: &str) -> Server {
+        let (port, users) = (own_port(), self.0.sibling("users"));
+        let mut server =
+            Server::start(&format!("{} --aclfile {} {flags}", self.flags(port), users.display()));
+        server.port = port;
+        server
+    }
+
+    fn try_ask(&self, port: u16, line: &str) -> Option<String> {
+        let [authorities, certificate, key] = ["authority.pem", "node-1.pem", "node-1.key"]
+            .map(|name| self.0.sibling("tls").join(name));
+        let files = TlsFiles {
+            authorities: Some(&authorities),
+            certificate: Some(&certificate),
+            key: Some(&key),
+        };
+        let login = Some(Login { user: Some("admin".into()), password: "tide".into() });
+        let options = Options { tls: Some(Tls::load(files).unwrap()), login, ..Options::default() };
+        let mut connection = Connection::connect(&format!("127.0.0.1:{port}"), &options).ok()?;
+
+        let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+        Some(match connection.ask(&words).ok()? {
+            Reply::Status(text) | Reply::Error(text) => text,
+            Reply::Bulk(bytes) => String::from_utf8(bytes).unwrap(),
+            other => format!("{other:?}"),
+        })
+    }
+
+    fn ask(&self, port: u16, line: &str) -> String {
+        self.try_ask(port, line).unwrap()
+    }
+
+    fn await_word(&self, port: u16, line: &str, word: &str) {
+        await_answer(line, || self.try_ask(port, line), |reply| reply.contains(word));
+    }
+}
+
+#[test]
+fn every_subcommand_connects_with_tls_and_a_user() {
+    let site = Site::new();
+    let server = site.start("");
+    let node = format!("127.0.0.1:{}", server.port);
+    fs::write(site.0.sibling("a.rdb"), b"REDIS0003\0\x01k\x01v\xff").unwrap();
+    for subcommand in [
+        "import a.rdb --node",
+        "cluster status --json --node",
+        "backup create --to backups --node",
+        "bench server --seconds 1 --connections 2 --pipeline 50 --rate 500 --connect",
+    ] {
+        let (code, output) =
+            strandline(&site.0, &format!("{subcommand} {node} --tls {FILES} {LOGIN}"));
+        assert_eq!(code, 0, "{subcommand}: {output}");
+    }
+    assert_eq!(site.ask(server.port, "get k"), "v");
+
+    for (flags, expected_code, expected) in [
+        (format!("--tls {FILES} --user admin --password ebb"), 3, "WRONGPASS"),
+        (format!("--tls --cacert other/authority.pem {LOGIN}"), 3, "invalid peer certificate"),
+        (format!("--tls {LOGIN}"), 3, "invalid peer certificate"),
+        (format!("--tls --cacert missing.pem {LOGIN}"), 2, "missing.pem"),
+        (format!("{FILES} {LOGIN}"), 2, "need --tls"),
+        (LOGIN.to_owned(), 3, "accepts only TLS"),
+    ] {
+        let (code, output) = strandline(&site.0, &format!("cluster status --node {node} {flags}"));
+        assert!(code == expected_code && output.contains(expected), "{flags}: {code} {output}");
+    }
+}
+
+#[test]
+fn a_replica_follows_and_takes_over_with_tls_and_a_user() {
+    let site = Site::new();
+    let flags = "--tls-replication yes --masteruser replica --masterauth ebb";
+    let primary = site.start(flags);
+    // With both ports, a replica must announce the one with TLS.
+    let replica = site.start(&format!("{flags} --port {}", own_port()));
+    site.ask(primary.port, "setrange large 2999999 x");
+
+    assert_eq!(site.ask(replica.port, &format!("replicaof 127.0.0.1 {}", primary.port)), "OK");
+    site.await_word(replica.port, "strlen large", "3000000");
+    site.await_word(
+        primary.port,
+        "info replication",
+        &format!("port={},state=online", replica.port),
+    );
+
+    assert_eq!(site.ask(primary.port, "failover timeout 60000"), "OK");
+    site.await_word(replica.port, "set a 1", "OK");
+    site.await_word(primary.port, "get a", "1");
+
+    let plain = site.start("--masteruser replica --masterauth ebb");
+    let reply = site.ask(plain.port, &format!("replicaof 127.0.0.1 {}", primary.port));
+    assert!(reply.contains("accepts only TLS"), "{reply}");
+}
+
+#[test]
+fn nodes_without_a_plain_port_meet_with_tls() {
+    let site = Site::new();
+    let [first, second, third] = [(); 3]
+        .map(|()| site.start(&format!("--cluster-enabled yes --cluster-port {}", own_port())));
+    // The second request makes the invited node call back.
+    for (from, to) in [(&second, &first), (&first, &third)] {
+        assert_eq!(site.ask(from.port, &format!("cluster meet 127.0.0.1 {}", to.port)), "OK");
+    }
+    site.await_word(second.port, "cluster nodes", &format!("127.0.0.1:{}@", third.port));
+}
+
+#[test]
+fn an_import_follows_redis_with_tls_and_a_user() {
+    if !is_available("redis-cli --help 2>&1 | grep -e --tls && redis-server --version") {
+        return;
+    }
+    let (site, port) = (Site::new(), own_port());
+    let flags =
+        format!("{} --repl-diskless-sync-delay 0 --user admin on >tide ~* +@all", site.flags(port));
+    let mut redis = clean_command("redis-server");
+    redis.args(flags.split_whitespace()).current_dir(site.0.sibling("")).stdout(Stdio::null());
+    let _source = Server { dir: Directory::new(), port, child: redis.spawn().unwrap() };
+    site.await_word(port, "setrange large 2999999 x", "3000000");
+
+    // The files are for the source, because the destination has no TLS.
+    let destination = Server::start("");
+    let source = format!("rediss://admin:tide@localhost:{port}");
+    let arguments =
+        format!("import {source} {FILES} --follow --node 127.0.0.1:{}", destination.port);
+    let log = site.0.sibling("import.log");
+    let mut import = clean_command(env!("CARGO_BIN_EXE_strandline"));
+    import.args(arguments.split(' ')).current_dir(site.0.sibling("")).stdout(Stdio::null());
+    let child = import.stderr(fs::File::create(&log).unwrap()).spawn().unwrap();
+    let mut import = Server { dir: Directory::new(), port: 0, child };
+    await_file(&log, "following");
+    assert_eq!(site.ask(port, "set later 1"), "OK");
+    destination.client().await_answer("get later", "1");
+    import.signal(Signal::TERM);
+    assert!(import.child.wait().unwrap().success(), "{:?}", fs::read_to_string(&log));
+
+    // A URL can name its own files.
+    let query = "cacert=tls/authority.pem&cert=tls/node-1.pem&key=tls/node-1.key";
+    let arguments = format!(
+        "import {source}?{query} --cacert other/authority.pem --merge --node 127.0.0.1:{}",
+        destination.port
+    );
+    let (code, output) = strandline(&site.0, &arguments);
+    assert!(code == 0 && output.contains("compared 2 keys"), "{output}");
+}

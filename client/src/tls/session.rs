@@ -1,0 +1,146 @@
+//! Loads certificates and performs the handshake, with rustls.
+
+use std::io;
+use std::net::TcpStream;
+use std::path::Path;
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{self, WebPkiSupportedAlgorithms};
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{
+    ClientConfig, ClientConnection, DigitallySignedStruct, RootCertStore, SignatureScheme,
+    StreamOwned,
+};
+
+use super::{Stream, TlsError, TlsFiles};
+
+/// The trusted authorities and the client's own certificate, for TLS 1.2 and 1.3.
+#[derive(Clone, Debug)]
+pub struct Tls(Arc<ClientConfig>);
+
+impl Tls {
+    /// Reads the files.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file is unreadable or invalid, or the processor is too old.
+    pub fn load(files: TlsFiles<'_>) -> Result<Tls, TlsError> {
+        if !graviola::util::is_cpu_supported() {
+            return Err(unusable("this processor lacks the instructions; use an encrypted tunnel"));
+        }
+        let provider = Arc::new(rustls_graviola::default_provider());
+        let algorithms = provider.signature_verification_algorithms;
+        let builder = ClientConfig::builder_with_provider(provider);
+        let builder = builder.with_safe_default_protocol_versions().map_err(unusable)?;
+
+        let mut roots = RootCertStore::empty();
+        let builder = if let Some(path) = files.authorities {
+            for authority in read_certificates("authority", path)? {
+                roots.add(authority).map_err(|error| unreadable("authority", path, error))?;
+            }
+            let verifier = Arc::new(AnyName { roots, algorithms });
+            builder.dangerous().with_custom_certificate_verifier(verifier)
+        } else {
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            builder.with_root_certificates(roots)
+        };
+
+        let config = match (files.certificate, files.key) {
+            (None, None) => builder.with_no_client_auth(),
+            (Some(certificate), Some(path)) => {
+                let chain = read_certificates("certificate", certificate)?;
+                let key = PrivateKeyDer::from_pem_file(path);
+                let key = key.map_err(|error| unreadable("key", path, error))?;
+                builder.with_client_auth_cert(chain, key).map_err(unusable)?
+            }
+            _ => return Err(unusable("give both a certificate and its key, or neither")),
+        };
+        Ok(Tls(Arc::new(config)))
+    }
+
+    /// Performs the handshake with the server named `host`.
+    pub(crate) fn connect(&self, host: &str, mut socket: TcpStream) -> io::Result<Box<dyn Stream>> {
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        let mut session = ClientConnection::new(self.0.clone(), name).map_err(io::Error::other)?;
+        while session.is_handshaking() {
+            session.complete_io(&mut socket)?;
+        }
+        Ok(Box::new(StreamOwned::new(session, socket)))
+    }
+}
+
+impl Stream for StreamOwned<ClientConnection, TcpStream> {
+    fn socket(&self) -> &TcpStream {
+        &self.sock
+    }
+}
+
+fn unusable(reason: impl ToString) -> TlsError {
+    TlsError::Unusable(reason.to_string())
+}
+
+fn unreadable(what: &'static str, path: &Path, reason: impl ToString) -> TlsError {
+    TlsError::File { what, path: path.to_owned(), reason: reason.to_string() }
+}
+
+fn read_certificates(
+    what: &'static str,
+    path: &Path,
+) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    CertificateDer::pem_file_iter(path)
+        .and_then(Iterator::collect::<Result<Vec<_>, _>>)
+        .and_then(|all| if all.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(all) })
+        .map_err(|error| unreadable(what, path, error))
+}
+
+/// Accepts every valid server certificate that one of `roots` has signed.
+#[derive(Debug)]
+struct AnyName {
+    roots: RootCertStore,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for AnyName {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        rustls::client::verify_server_cert_signed_by_trust_anchor(
+            &ParsedCertificate::try_from(certificate)?,
+            &self.roots,
+            intermediates,
+            now,
+            self.algorithms.all,
+        )?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
