@@ -75,15 +75,23 @@ fn a_few_deleted_or_overwritten_large_values_are_reclaimed() {
 
 #[test]
 fn values_that_a_view_kept_alive_are_reclaimed_after_it_closes() {
-    let db = open(options());
+    let disk = SimulatedDisk::new(1);
+    let db = Db::open_with(disk.clone(), Path::new("/db"), options(), Box::new(Nothing)).unwrap();
+    let table_bytes = || -> usize {
+        let paths = disk.files().into_iter().map(|file| file.path);
+        let tables = paths.filter(|path| path.extension().is_some_and(|end| end == "table"));
+        tables.map(|path| disk.visible_content(&path).unwrap().len()).sum()
+    };
+
     let (large, view) = (load(&db), db.view());
     write(&db, large, None);
     assert!(db.reclaim_space().unwrap());
     work(&db);
-    assert!(db.stats().0.stored_bytes() > 6 << 20);
+    assert!(table_bytes() > 6 << 20);
+
     drop(view);
     work(&db);
-    assert!(db.stats().0.stored_bytes() < 1 << 20, "{:?}", db.stats().0);
+    assert!(table_bytes() < 1 << 20, "{:?}", db.stats().0);
 }
 
 /// The sealed memtable is not durable, and no writer is left to sync it.
