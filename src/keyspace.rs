@@ -67,6 +67,26 @@ impl Keyspace {
         }
     }
 
+    /// Returns the value of each of `keys`, in the same order and as of one moment.
+    ///
+    /// Values that are not in memory are read from the disk at the same time, through io_uring
+    /// where it is available. That is several times as fast as one [`get`](Keyspace::get) after
+    /// another.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let db = strandline::Db::open(&dir)?;
+    /// db.put("tide", "high")?;
+    /// let values = db.multi_get(&["tide", "wind"])?;
+    /// assert!(values[0].is_some() && values[1].is_none());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn multi_get(&self, keys: &[impl AsRef<[u8]>]) -> Result<Vec<Option<Value>>> {
+        let view = self.store.engine().view();
+        self.check_exists()?;
+        Ok(view.multi_get(self.id, keys)?)
+    }
+
     /// Returns whether `key` exists.
     pub fn contains_key(&self, key: impl AsRef<[u8]>) -> Result<bool> {
         Ok(self.get(key)?.is_some())

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use strandline_engine::{Checkpoint, CheckpointFile, Db, Index, LogHold};
+use strandline_engine::{Checkpoint, Db, Index, LogHold};
 use strandline_wal::Lsn;
 use strandline_wal::disk::{Disk, OpenMode, replace_file};
 
@@ -309,8 +309,11 @@ impl Archiver {
                 continue;
             }
             let mut chunks = Vec::new();
-            for bytes in read_chunks(checkpoint, position, file)? {
-                let hash = format::hash(bytes);
+            for offset in (0..file.len).step_by(CHUNK_LEN as usize) {
+                let len = (file.len - offset).min(CHUNK_LEN) as usize;
+                let bytes = checkpoint.read(position, offset, len)?;
+                let bytes = bytes.expect("the chunk is within the file");
+                let hash = format::hash(&bytes);
                 lease.keep(progress)?;
                 if present.insert(hash.clone()) {
                     self.put(&format!("{CHUNKS}/{hash}"), bytes.to_vec())?;
@@ -479,18 +482,6 @@ fn read_log(db: &Db, first: u64, last: u64) -> Result<Vec<Vec<u8>>> {
             }
         }
     }
-}
-
-/// Returns the chunks of a file of a checkpoint, after checking that the file is intact.
-fn read_chunks<'a>(
-    checkpoint: &'a Checkpoint,
-    position: usize,
-    file: &CheckpointFile,
-) -> Result<std::slice::Chunks<'a, u8>> {
-    let bytes = checkpoint.read(position, 0, usize::try_from(file.len).unwrap_or(usize::MAX))?;
-    let intact = bytes.filter(|bytes| crc32fast::hash(bytes) == file.checksum);
-    let reason = || format!("{} does not match its checksum; verify the store", file.name);
-    Ok(intact.ok_or_else(|| malformed("table", reason()))?.chunks(CHUNK_LEN as usize))
 }
 
 fn malformed(what: &'static str, reason: impl ToString) -> Error {

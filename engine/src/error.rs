@@ -103,6 +103,9 @@ pub enum Error {
         /// The store directory.
         dir: std::path::PathBuf,
     },
+    /// A read [without waiting](crate::View::without_waiting) needs data from the disk.
+    #[error("the data is not in memory")]
+    NotInMemory(crate::Miss),
     /// The store was closed.
     #[error("the store is closed")]
     Closed,

@@ -49,7 +49,7 @@ pub use recovery::verify_state::verify_state;
 pub use stats::{LevelStats, Stats, ValueFileStats};
 #[doc(hidden)]
 pub use table::fuzzing;
-pub use table::{Compression, MemoryReservation, inspect as inspect_table};
+pub use table::{Compression, MemoryReservation, Miss, inspect as inspect_table};
 pub use tree::engine::Engine;
 pub use tree::view::{Scan, View};
 pub use tree::work::Worked;

@@ -31,8 +31,8 @@ const WAL_DIVISOR: usize = 16;
 ///
 /// It does not cover the entry that is being applied, memtables that only an open view keeps alive,
 /// the buffers of running flushes and compactions, or allocator overhead, so leave some headroom.
-/// Table files, including their Bloom filters, are memory-mapped, and the kernel reclaims those
-/// pages when it needs to. Each store may always use 64 KiB per memtable and one WAL group.
+/// Table files are read through the kernel's page cache, which is not covered either and shrinks
+/// when memory is needed. Each store may always use 64 KiB per memtable and one WAL group.
 ///
 /// ```
 /// use strandline_engine::{Db, DbOptions, MemoryBudget};

@@ -17,7 +17,7 @@ pub struct Options {
     /// The number of sealed memtables that may wait for a flush before writes stall. The default is
     /// 4.
     pub sealed_max: usize,
-    /// The capacity of the cache of decompressed blocks. The default is 256 MiB.
+    /// The capacity of the cache of table blocks, filters and indexes. The default is 256 MiB.
     pub block_cache_size: usize,
     /// A limit on memory, which several stores can share. It replaces `block_cache_size` and may
     /// lower `memtable_size`. The default is `None`.

@@ -34,5 +34,11 @@ fn every_canary_is_caught_within_its_budget() {
             None => missed.push((number, budget)),
         }
     }
+
+    canary::switch_on(canary::BLOCK_VERIFIED_ONLY_ONCE);
+    let wrong = (1..=50).find_map(|seed| common::bit_rot::run(seed, ".table").err());
+    canary::switch_on(0);
+    println!("canary {}: {}", canary::BLOCK_VERIFIED_ONLY_ONCE, wrong.expect("it is caught"));
+
     assert!(missed.is_empty(), "not caught (number, budget): {missed:?}");
 }

@@ -84,7 +84,9 @@ impl Node {
         let address = listen.unwrap_or_else(|| nodes.own().peer_address.clone());
         let listener =
             TcpListener::bind(&address).map_err(|source| Error::Listen { address, source })?;
-        let controller = open_controller(dir.as_ref(), &nodes, founding)?;
+        // Groups are opened later, when the working directory may be another.
+        let dir = std::path::absolute(dir).map_err(Error::System)?;
+        let controller = open_controller(&dir, &nodes, founding)?;
         if let Some(current) = controller.map().map(|map| map.default_mode)
             && mode != current
             && mode != Mode::default()
@@ -94,7 +96,7 @@ impl Node {
         let network =
             Network::start(nodes.clone(), listener, security, controller).map_err(Error::System)?;
         let inner = Arc::new(Inner {
-            dir: dir.as_ref().to_path_buf(),
+            dir,
             nodes,
             joins,
             groups: watch::Sender::default(),

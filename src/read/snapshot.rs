@@ -54,6 +54,15 @@ impl Snapshot {
         Ok(self.view.get(keyspace.id_in(&self.store)?, key.as_ref())?)
     }
 
+    /// Returns the value of each of `keys`. See [`Keyspace::multi_get`].
+    pub fn multi_get(
+        &self,
+        keyspace: &Keyspace,
+        keys: &[impl AsRef<[u8]>],
+    ) -> Result<Vec<Option<Value>>> {
+        Ok(self.view.multi_get(keyspace.id_in(&self.store)?, keys)?)
+    }
+
     /// Iterates over all pairs of a keyspace.
     pub fn iter(&self, keyspace: &Keyspace) -> Iter {
         self.range(keyspace, ..)

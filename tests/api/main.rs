@@ -4,6 +4,7 @@
 
 mod basics;
 mod changes;
+mod directory;
 mod maintenance;
 mod model;
 mod transactions;

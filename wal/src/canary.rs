@@ -147,6 +147,8 @@ pub const ACCEPTED_VALUE_IGNORED: u8 = 74;
 pub const ACCEPTOR_NOT_SAVED: u8 = 75;
 /// A node that has lost its directory answers as the acceptor that it was before.
 pub const WIPED_ACCEPTOR_ANSWERS: u8 = 76;
+/// A block of a table is verified only the first time that it is read from its file.
+pub const BLOCK_VERIFIED_ONLY_ONCE: u8 = 90;
 
 #[cfg(any(feature = "canary", debug_assertions))]
 static ON: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);

@@ -121,7 +121,7 @@ pub enum Error {
         path.display()
     )]
     Vanished {
-        /// The path that the segment should have.
+        /// The path that the file should have.
         path: PathBuf,
     },
     /// The disk is full. The write was refused before anything changed, and appends succeed again
@@ -281,7 +281,7 @@ impl Error {
     /// failed write does not count.
     pub fn is_unreadable(&self) -> bool {
         let Error::Io { operation, source, .. } = self else { return false };
-        matches!(*operation, "open" | "stat" | "map" | "read")
+        matches!(*operation, "open" | "stat" | "read")
             && source.raw_os_error().map(Errno::from_raw_os_error).is_some_and(|errno| {
                 // Linux file systems report corrupt metadata as `EUCLEAN`.
                 #[cfg(target_os = "linux")]

@@ -2,7 +2,7 @@
 //! compaction runs, reads all of it back, reopens the store and scans it.
 //!
 //! Memtables get three eighths of the memory, the block cache two and pending log writes one. The
-//! rest is left for compaction. Tables are memory-mapped, so their cached pages count as resident.
+//! rest is left for compaction.
 //! Anonymous memory is reported separately, because the kernel can reclaim those pages.
 
 use std::path::{Path, PathBuf};

@@ -24,16 +24,15 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
+use memmap2::Mmap;
 use serde::Serialize;
 use strandline_node::clock;
 use strandline_redis::error::CommandError;
 use strandline_redis::rdb::{File, FileError, Record};
-use strandline_wal::disk::Map;
 
 use super::cluster::Target;
 use super::error::{self, Error, Result};
 use super::harness::{interrupt, progress_bar, temp_dir};
-use super::offline::inspect::reading_disk;
 use super::output::print_error;
 use compare::Comparison;
 use destination::Destination;
@@ -159,17 +158,19 @@ fn load(
 
 /// An RDB file that is mapped into memory.
 struct Snapshot {
-    bytes: Map,
+    bytes: Mmap,
 }
 
 impl Snapshot {
     fn open(path: &Path) -> Result<Snapshot> {
         let failed = |source| Error::Path { operation: "read", path: path.into(), source };
-        let bytes = match std::fs::metadata(path).map_err(failed)?.len() {
-            0 => Map::new(std::sync::Arc::new(Vec::new())),
-            _ => reading_disk(path)?.map(path)?,
-        };
-        bytes.touch(0..bytes.len())?;
+        let file = std::fs::File::open(path).map_err(failed)?;
+
+        // SAFETY: the bytes must not change while they are mapped. The file is either this
+        // program's own copy of a snapshot, which is complete, or a dump. Redis writes a new dump
+        // under another name and renames it, which does not affect the mapping.
+        #[allow(unsafe_code)]
+        let bytes = unsafe { Mmap::map(&file) }.map_err(failed)?;
         Ok(Snapshot { bytes })
     }
 

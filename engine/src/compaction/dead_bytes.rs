@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use crate::manifest::version::{Version, table_for};
 use crate::table::pointer::{value_len, weight};
-use crate::table::{Table, TableId};
+use crate::table::{ReadMode, Table, TableId};
 use crate::types::cursor::Cursor;
 use crate::types::key::{CellKind, Found};
 use crate::{Index, Result};
@@ -101,7 +101,11 @@ fn older_version(
     key: &[u8],
 ) -> Result<Option<Found>> {
     if level == 0 {
-        return version.get(key, Index(table.meta().index_min.0.saturating_sub(1)));
+        return version.get(
+            key,
+            Index(table.meta().index_min.0.saturating_sub(1)),
+            ReadMode::Cached,
+        );
     }
     let below = version.levels[level + 1..].iter().filter_map(|level| table_for(level, key));
     below.map(|table| table.get(key, Index(u64::MAX))).find_map(Result::transpose).transpose()

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use crate::table::{Table, TableCursor};
+use crate::table::{ReadMode, Table, TableCursor};
 use crate::types::cursor::Cursor;
 use crate::types::key::Cell;
 use crate::types::range_tombstones::RangeTombstone;
@@ -15,29 +15,24 @@ use crate::{Direction, Index, Result, Value};
 pub(crate) struct LevelCursor {
     /// Invariant: the tables ascend by key, and no key is in two of them.
     tables: Arc<Vec<Arc<Table>>>,
-    /// Whether blocks are added to the block cache.
-    keep: bool,
+    mode: ReadMode,
     /// The current table and the cursor in it, or `None` if this cursor is invalid.
     current: Option<(usize, TableCursor)>,
 }
 
 impl LevelCursor {
-    /// Creates an invalid cursor over `tables`.
-    pub(crate) fn new(tables: Arc<Vec<Arc<Table>>>) -> Self {
-        Self::with_cache(tables, true)
-    }
-
-    /// Like [`new`](LevelCursor::new), but does not fill the block cache.
+    /// Creates an invalid cursor over `tables` that does not fill the block cache.
     pub(crate) fn uncached(tables: Arc<Vec<Arc<Table>>>) -> Self {
-        Self::with_cache(tables, false)
+        Self::new(tables, ReadMode::Uncached)
     }
 
-    fn with_cache(tables: Arc<Vec<Arc<Table>>>, keep: bool) -> Self {
+    /// Creates an invalid cursor over `tables`.
+    pub(crate) fn new(tables: Arc<Vec<Arc<Table>>>, mode: ReadMode) -> Self {
         debug_assert!(
             tables.windows(2).all(|pair| pair[0].meta().largest < pair[1].meta().smallest),
             "tables of a level are sorted and do not overlap"
         );
-        Self { tables, keep, current: None }
+        Self { tables, mode, current: None }
     }
 
     /// Opens a cursor on the table at `position`, if there is one, and positions it.
@@ -51,7 +46,7 @@ impl LevelCursor {
             return Ok(());
         };
         let table = &self.tables[position];
-        let mut cursor = if self.keep { table.cursor() } else { table.uncached_cursor() };
+        let mut cursor = table.cursor_with(self.mode);
         place(&mut cursor)?;
         self.current = Some((position, cursor));
         Ok(())

@@ -20,7 +20,7 @@ use super::edit::Edit;
 use super::{LEVELS, VALUES};
 use crate::manifest::level_cursor::LevelCursor;
 use crate::table::pointer::value_len;
-use crate::table::{Table, TableId, TableMeta};
+use crate::table::{ReadMode, Table, TableId, TableMeta};
 use crate::types::cursor::Cursor;
 use crate::types::key::{CellKind, Found, FullRange};
 use crate::types::keyspace::Keyspaces;
@@ -175,20 +175,20 @@ impl Version {
     /// # Errors
     ///
     /// If a table is corrupt or cannot be read.
-    pub(crate) fn get(&self, full_key: &[u8], at: Index) -> Result<Option<Found>> {
+    pub(crate) fn get(&self, full_key: &[u8], at: Index, mode: ReadMode) -> Result<Option<Found>> {
         let hash = crate::table::hash(full_key);
         for table in self.levels[0].iter() {
             let meta = table.meta();
             let is_within = meta.smallest.as_slice() <= full_key
                 && full_key <= meta.largest.as_slice()
                 && meta.index_min <= at;
-            if is_within && let Some(found) = table.get_hashed(full_key, hash, at)? {
+            if is_within && let Some(found) = table.get_hashed(full_key, hash, at, mode)? {
                 return Ok(Some(found));
             }
         }
         for level in &self.levels[1..] {
             if let Some(table) = table_for(level, full_key)
-                && let Some(found) = table.get_hashed(full_key, hash, at)?
+                && let Some(found) = table.get_hashed(full_key, hash, at, mode)?
             {
                 return Ok(Some(found));
             }
@@ -197,14 +197,14 @@ impl Version {
     }
 
     /// Returns cursors that together cover all cells.
-    pub(crate) fn cursors(&self) -> Vec<Box<dyn Cursor + Send>> {
+    pub(crate) fn cursors(&self, mode: ReadMode) -> Vec<Box<dyn Cursor + Send>> {
         let mut cursors: Vec<Box<dyn Cursor + Send>> = Vec::new();
         for table in self.levels[0].iter() {
             // Only a level's cursor can skip deleted ranges.
-            cursors.push(Box::new(LevelCursor::new(Arc::new(vec![Arc::clone(table)]))));
+            cursors.push(Box::new(LevelCursor::new(Arc::new(vec![Arc::clone(table)]), mode)));
         }
         for level in self.levels[1..].iter().filter(|level| !level.is_empty()) {
-            cursors.push(Box::new(LevelCursor::new(Arc::clone(level))));
+            cursors.push(Box::new(LevelCursor::new(Arc::clone(level), mode)));
         }
         cursors
     }
@@ -233,9 +233,17 @@ impl Version {
     /// # Errors
     ///
     /// If the value file is corrupt, cannot be read, or does not have the value.
-    pub(crate) fn follow(&self, full_key: &[u8], index: Index, pointer: &[u8]) -> Result<Value> {
+    pub(crate) fn follow(
+        &self,
+        full_key: &[u8],
+        index: Index,
+        pointer: &[u8],
+        mode: ReadMode,
+    ) -> Result<Value> {
         let found = match self.values.covering(index) {
-            Some(file) => file.table.get(full_key, index)?,
+            Some(file) => {
+                file.table.get_hashed(full_key, crate::table::hash(full_key), index, mode)?
+            }
             None => None,
         };
         match found {
@@ -260,7 +268,7 @@ impl Version {
         let sorted = self.levels[1..].iter().filter_map(|level| table_for(level, full_key));
         for table in self.levels[0].iter().chain(sorted) {
             if (table.meta().index_min..=table.meta().index_max).contains(&index)
-                && let Some(found) = table.get_hashed(full_key, hash, index)?
+                && let Some(found) = table.get_hashed(full_key, hash, index, ReadMode::Cached)?
                 && (found.index, found.kind) == (index, CellKind::Pointer)
             {
                 return Ok(Some(table));

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use strandline_wal::canary;
 use strandline_wal::disk::{Disk, OpenMode, replace_file};
@@ -19,15 +19,24 @@ use crate::manifest::contents::Contents;
 use crate::manifest::{CURRENT, encode_base, encode_current, manifest_name};
 use crate::table::{Table, TableId, TableMeta, file_name};
 use crate::tree::engine::LIST_LOCK;
-use crate::{Engine, Index, Result};
+use crate::{Engine, Index, Result, Value};
 
 /// The file name of a checkpoint's manifest.
 pub(crate) const MANIFEST_NAME: &str = "manifest";
 
+/// The bytes that are copied at a time when a table cannot be linked.
+const COPY_LEN: usize = 1 << 20;
+
+/// Verified bytes of a table: its position in the checkpoint, their offset, and the bytes.
+type Verified = (usize, usize, Arc<Vec<u8>>);
+
 /// The engine's flushed state at one index.
 pub struct Checkpoint {
     tables: Vec<Arc<Table>>,
-    manifest: Vec<u8>,
+    manifest: Arc<Vec<u8>>,
+    /// The result of the last read. A block is verified as a whole, and one with a large value is
+    /// then returned in many pieces.
+    last_read: Mutex<Option<Verified>>,
     index: Index,
     machine_state: Vec<u8>,
 }
@@ -64,7 +73,7 @@ impl Checkpoint {
             ..Contents::new()
         };
         let (manifest, _) = encode_base(&contents, 1, 1);
-        Checkpoint { tables: Vec::new(), manifest, ..self }
+        Checkpoint { tables: Vec::new(), manifest: Arc::new(manifest), ..self }
     }
 
     /// Lists the files, starting with the manifest.
@@ -80,19 +89,40 @@ impl Checkpoint {
         std::iter::once(manifest).chain(self.tables.iter().map(table)).collect()
     }
 
-    /// Returns `len` bytes at `offset` of the file at position `file` in
+    /// Returns `len` verified bytes at `offset` of the file at position `file` in
     /// [`files`](Checkpoint::files), or `None` if that is out of bounds.
     ///
     /// # Errors
     ///
-    /// If the bytes cannot be read. This is also recorded as corruption of the engine's state.
-    pub fn read(&self, file: usize, offset: u64, len: usize) -> Result<Option<&[u8]>> {
+    /// If the bytes are corrupt or cannot be read. This is also recorded as corruption of the
+    /// engine's state.
+    pub fn read(&self, file: usize, offset: u64, len: usize) -> Result<Option<Value>> {
         let Ok(start) = usize::try_from(offset) else { return Ok(None) };
-        let range = start..start.saturating_add(len);
-        let Some(table) = file.checked_sub(1) else { return Ok(self.manifest.get(range)) };
-        let Some(table) = self.tables.get(table) else { return Ok(None) };
-        table.touch(range.clone())?;
-        Ok(table.bytes().get(range))
+        let end = start.saturating_add(len);
+        let Some(position) = file.checked_sub(1) else {
+            let is_within = end <= self.manifest.len();
+            return Ok(is_within.then(|| Value::new(self.manifest.clone(), start..end)));
+        };
+        let table = self.tables.get(position).filter(|table| end as u64 <= table.meta().size);
+        let Some(table) = table else { return Ok(None) };
+        if len == 0 {
+            return Ok(Some(Vec::new().into()));
+        }
+
+        let mut last_read = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
+        let covers = |(of, from, bytes): &Verified| {
+            *of == position && *from <= start && end <= from + bytes.len()
+        };
+        let (from, bytes) = match last_read.take().filter(covers) {
+            Some((_, from, bytes)) => (from, bytes),
+            None => table.read_verified(start..end).map(|(from, bytes)| (from, Arc::new(bytes)))?,
+        };
+
+        // Keep the bytes only if they can serve the next piece.
+        if end < from + bytes.len() {
+            *last_read = Some((position, from, Arc::clone(&bytes)));
+        }
+        Ok(Some(Value::new(bytes, start - from..end - from)))
     }
 
     /// Durably writes the checkpoint to the empty directory `dir`, in the layout of an engine.
@@ -102,14 +132,26 @@ impl Checkpoint {
             let path = dir.join(file_name(table.meta().id));
             // Linking fails across file systems, and on those without hard links.
             if disk.link(table.path(), &path).is_err() {
-                table.touch(0..table.bytes().len())?;
-                write_file(disk, &path, table.bytes())?;
+                copy_table(table, disk, &path)?;
             }
         }
         write_file(disk, &dir.join(manifest_name(1)), &self.manifest)?;
         disk.sync_dir(dir)?;
         Ok(replace_file(disk, &dir.join(CURRENT), encode_current(1).as_bytes())?)
     }
+}
+
+/// Durably copies the verified contents of `table` to the new file `path`.
+fn copy_table(table: &Table, disk: &dyn Disk, path: &Path) -> Result<()> {
+    let file = disk.open(path, OpenMode::Create)?;
+    let size = usize::try_from(table.meta().size).expect("a table fits in the address space");
+    let mut offset = 0;
+    while offset < size {
+        let (from, bytes) = table.read_verified(offset..size.min(offset + COPY_LEN))?;
+        file.write_at(&bytes, from as u64)?;
+        offset = from + bytes.len();
+    }
+    Ok(file.sync()?)
 }
 
 fn write_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
@@ -138,7 +180,8 @@ impl Engine {
         };
         Checkpoint {
             tables: contents.tables().map(table).collect(),
-            manifest: bytes,
+            manifest: Arc::new(bytes),
+            last_read: Mutex::default(),
             index: contents.flushed,
             machine_state: contents.machine_state.clone(),
         }

@@ -16,7 +16,7 @@ use strandline_wal::canary;
 use crate::compaction::output::Storage;
 use crate::manifest::contents::Contents;
 use crate::manifest::edit::{Edit, Flushed};
-use crate::manifest::replay::{corruption, replay};
+use crate::manifest::replay::replay;
 use crate::recovery::checkpoint::MANIFEST_NAME;
 use crate::table::{TableId, TableMeta, file_name};
 use crate::tree::engine::new_memtable;
@@ -165,7 +165,7 @@ impl Engine {
         let found = match is_checked {
             // Open it anyway, so that the final installation does not fail on it.
             true => self.open_table(&here).map(drop),
-            false => self.check_file(&here),
+            false => self.open_table(&here).and_then(|table| table.verify_checksums()),
         };
         if let Err(error) = found {
             self.storage.disk.remove(&path)?;
@@ -175,19 +175,6 @@ impl Engine {
         install.waiting.pop_front();
         install.linked.push((level, here));
         Ok(None)
-    }
-
-    /// Checks a table's whole file against its checksum and digest in the manifest.
-    fn check_file(&self, meta: &TableMeta) -> Result<()> {
-        let table = self.open_table(meta)?;
-        table.touch(0..table.bytes().len())?;
-        let found = crc32fast::hash(table.bytes());
-        if found == meta.checksum {
-            return table.check_digest();
-        }
-        let path = self.table_path(meta.id);
-        let expected = format!("a file with the checksum {:#010x}", meta.checksum);
-        Err(corruption(&path, 0, expected, format!("{found:#010x}")).into())
     }
 
     /// Atomically replaces the whole state with the checkpoint. The applier calls this between

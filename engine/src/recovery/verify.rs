@@ -10,7 +10,7 @@ use crate::manifest::replay::{corruption, replay};
 use crate::manifest::version::Version;
 use crate::manifest::{read_current, read_file};
 use crate::table::pointer;
-use crate::table::{Table, TableId};
+use crate::table::{ReadMode, Table, TableId};
 use crate::types::cursor::Cursor;
 use crate::types::key::CellKind;
 use crate::{Engine, Error, Index, Result};
@@ -76,7 +76,7 @@ fn follow_all(
     cursor.first()?;
     while let Some(cell) = cursor.cell() {
         if cell.kind == CellKind::Pointer {
-            version.follow(cell.key, cell.index, cell.value)?;
+            version.follow(cell.key, cell.index, cell.value, ReadMode::Cached)?;
             let file = version.values.covering(cell.index).expect("the value was found");
             *live.entry(file.table.meta().id).or_default() += pointer::pointed(&cell);
             pointed += pointer::pointed(&cell);

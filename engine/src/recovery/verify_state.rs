@@ -18,6 +18,9 @@ use crate::manifest::{CURRENT, manifest_name, read_current, read_file};
 use crate::table::{BlockCache, Table, TableMeta};
 use crate::{Result, VerifyReport};
 
+/// The cache for following pointers, which reads the same blocks and indexes many times.
+const CACHE_SIZE: usize = 32 << 20;
+
 /// Verifies the manifest and every table in `dir`, the state directory of a store that is not open.
 ///
 /// # Errors
@@ -43,8 +46,7 @@ fn verify_named(disk: &Arc<dyn Disk>, dir: &Path, report: &mut VerifyReport) -> 
     // A torn tail is normal after a crash. `replay` has checked that no durable record follows it.
     report.manifest = true;
     report.flushed = replayed.contents.flushed;
-    // Verification bypasses the cache.
-    let cache = BlockCache::new(0);
+    let cache = BlockCache::new(CACHE_SIZE);
     let open = |meta: &TableMeta| Table::open(disk, dir, meta.clone(), Arc::clone(&cache));
     for (_, meta) in replayed.contents.tables() {
         report.add(open(meta).and_then(|table| table.verify()));

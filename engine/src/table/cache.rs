@@ -1,14 +1,11 @@
-//! The block cache: a bounded cache of decompressed blocks.
-//!
-//! Uncompressed blocks are not kept here. They are read in place from the memory map and cached by
-//! the operating system.
+//! The block cache: a bounded cache of verified, decompressed blocks and metadata pages.
 //!
 //! The cache is split into shards, each with its own lock and its share of the capacity. A shard
 //! evicts with the CLOCK algorithm: a hit marks the block, and the hand clears marks until it finds
 //! an unmarked block. A hit therefore needs only a shared lock. New blocks start unmarked, so a
 //! large scan mostly evicts its own blocks.
 //!
-//! A block's key is an owner number and its offset. A table gets a new owner number each time it is
+//! A block's key is an owner number and its number. A table gets a new owner number each time it is
 //! opened, because table numbers are not unique across restores or across stores that share the
 //! cache.
 
@@ -20,7 +17,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use super::corruption_log::CorruptionLog;
 
 /// The maximum number of shards, well above the usual number of concurrent readers.
-const SHARDS_MAX: usize = 16;
+const SHARDS_MAX: usize = 64;
 
 /// The minimum size of a shard, so that unusually large blocks still fit.
 const SHARD_SIZE_MIN: usize = 512 << 10;
@@ -28,17 +25,10 @@ const SHARD_SIZE_MIN: usize = 512 << 10;
 /// The memory charged per block besides its bytes: the slot, the map entry and allocation headers.
 const ENTRY_OVERHEAD: usize = 128;
 
-/// A decompressed block.
-#[derive(Debug)]
-pub(super) struct DecodedBlock(pub(super) Box<[u8]>);
+/// The metadata of tables may be pinned in one part in this many of the capacity.
+const PINNED_DIVISOR: usize = 4;
 
-impl AsRef<[u8]> for DecodedBlock {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-/// The owner number of a table and the offset of a block in it.
+/// The owner number of a table and the number of a block in it.
 type Key = (u64, u64);
 
 /// One engine's access to a block cache, and the corruption that its readers have found.
@@ -70,6 +60,18 @@ pub(crate) struct SharedBlocks {
     capacity: AtomicUsize,
     /// The total of all reservations, in bytes.
     reserved: AtomicUsize,
+    /// The part of `reserved` that is [`Pinned`].
+    pinned: AtomicUsize,
+}
+
+/// The reservation for table metadata that stays in memory.
+#[derive(Debug)]
+pub(super) struct Pinned(MemoryReservation);
+
+impl Drop for Pinned {
+    fn drop(&mut self) {
+        self.0.blocks.pinned.fetch_sub(self.0.bytes, Ordering::Relaxed);
+    }
 }
 
 /// Memory that is charged to a [`MemoryBudget`](crate::MemoryBudget) until this is dropped.
@@ -91,7 +93,9 @@ impl std::fmt::Debug for MemoryReservation {
     }
 }
 
+/// The alignment keeps the locks of different shards in different CPU cache lines.
 #[derive(Debug, Default)]
+#[repr(align(128))]
 struct Shard {
     slots: Vec<Option<Slot>>,
     /// Invariant: maps the key of every occupied slot to that slot.
@@ -107,7 +111,7 @@ struct Shard {
 #[derive(Debug)]
 struct Slot {
     key: Key,
-    block: Arc<DecodedBlock>,
+    block: Arc<Vec<u8>>,
     /// Whether the block was read since the hand last passed.
     marked: AtomicBool,
 }
@@ -118,8 +122,8 @@ impl Slot {
     }
 }
 
-fn charge(block: &DecodedBlock) -> usize {
-    block.0.len() + ENTRY_OVERHEAD
+fn charge(block: &Arc<Vec<u8>>) -> usize {
+    block.capacity() + ENTRY_OVERHEAD
 }
 
 impl SharedBlocks {
@@ -131,6 +135,7 @@ impl SharedBlocks {
             owner_next: AtomicU64::new(0),
             capacity: AtomicUsize::new(capacity),
             reserved: AtomicUsize::new(0),
+            pinned: AtomicUsize::new(0),
         })
     }
 
@@ -145,6 +150,14 @@ impl SharedBlocks {
         self.reserved.fetch_add(bytes, Ordering::Relaxed);
         self.evict_excess();
         MemoryReservation { blocks: Arc::clone(self), bytes }
+    }
+
+    /// Reserves `bytes` for table metadata, unless its share of the capacity is used up.
+    pub(super) fn pin(self: &Arc<Self>, bytes: usize) -> Option<Pinned> {
+        let limit = self.capacity.load(Ordering::Relaxed) / PINNED_DIVISOR;
+        let grow = |pinned: usize| pinned.checked_add(bytes).filter(|total| *total <= limit);
+        self.pinned.fetch_update(Ordering::Relaxed, Ordering::Relaxed, grow).ok()?;
+        Some(Pinned(self.reserve(bytes)))
     }
 
     /// Returns the total of all reservations, in bytes.
@@ -175,7 +188,7 @@ impl SharedBlocks {
     }
 
     /// Returns a block if it is cached.
-    pub(super) fn get(&self, key: Key) -> Option<Arc<DecodedBlock>> {
+    pub(super) fn get(&self, key: Key) -> Option<Arc<Vec<u8>>> {
         let shard = self.shard(key).read().unwrap_or_else(PoisonError::into_inner);
         let slot = shard.slots[*shard.places.get(&key)?].as_ref()?;
         // Skipping the redundant store keeps a hot block's cache line shared between cores.
@@ -186,9 +199,17 @@ impl SharedBlocks {
     }
 
     /// Adds a block, evicting others if necessary. A block larger than a shard is not cached.
-    pub(super) fn insert(&self, key: Key, block: &Arc<DecodedBlock>) {
+    pub(super) fn insert(&self, key: Key, block: &Arc<Vec<u8>>) {
         let mut shard = self.shard(key).write().unwrap_or_else(PoisonError::into_inner);
         shard.insert(key, block, self.shard_capacity());
+    }
+
+    /// Removes a block if it is cached.
+    pub(super) fn remove(&self, key: Key) {
+        let mut shard = self.shard(key).write().unwrap_or_else(PoisonError::into_inner);
+        if let Some(place) = shard.places.get(&key).copied() {
+            shard.empty_slot(place);
+        }
     }
 
     fn shard(&self, key: Key) -> &RwLock<Shard> {
@@ -208,7 +229,7 @@ impl Shard {
         }
     }
 
-    fn insert(&mut self, key: Key, block: &Arc<DecodedBlock>, size_max: usize) {
+    fn insert(&mut self, key: Key, block: &Arc<Vec<u8>>, size_max: usize) {
         let charge = charge(block);
         // Another reader may have inserted the same block first.
         if charge > size_max || self.places.contains_key(&key) {
@@ -237,12 +258,15 @@ impl Shard {
             if std::mem::take(slot.marked.get_mut()) {
                 continue;
             }
-            let dropped = self.slots[place].take().expect("found full just above");
-            self.places.remove(&dropped.key);
-            self.free.push(place);
-            self.size -= dropped.charge();
-            return;
+            return self.empty_slot(place);
         }
+    }
+
+    fn empty_slot(&mut self, place: usize) {
+        let dropped = self.slots[place].take().expect("the slot is occupied");
+        self.places.remove(&dropped.key);
+        self.free.push(place);
+        self.size -= dropped.charge();
     }
 }
 
@@ -270,8 +294,8 @@ impl Hasher for KeyHasher {
 mod tests {
     use super::*;
 
-    fn block(len: usize) -> Arc<DecodedBlock> {
-        Arc::new(DecodedBlock(vec![0; len].into()))
+    fn block(len: usize) -> Arc<Vec<u8>> {
+        Arc::new(vec![0; len])
     }
 
     #[test]

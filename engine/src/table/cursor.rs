@@ -8,7 +8,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::format::block::{Block, EncodedCell, Malformed};
-use super::reader::{BlockBytes, Table};
+use super::load::ReadMode;
+use super::read_ahead::ReadAhead;
+use super::reader::Table;
 use crate::types::cursor::Cursor;
 use crate::types::key::{Cell, CellKind};
 use crate::{Index, Result, Value};
@@ -17,8 +19,8 @@ use crate::{Index, Result, Value};
 #[derive(Debug)]
 pub(crate) struct TableCursor {
     table: Arc<Table>,
-    /// Whether decompressed blocks are added to the cache.
-    keep: bool,
+    mode: ReadMode,
+    read_ahead: ReadAhead,
     /// The current cell, or `None` if the cursor is invalid.
     at: Option<Position>,
     /// The key of the current cell.
@@ -31,7 +33,7 @@ struct Position {
     /// The number of the block in the table.
     number: usize,
     /// The bytes of the block.
-    bytes: BlockBytes,
+    bytes: Arc<Vec<u8>>,
     /// The offset of the cell in the block.
     offset: usize,
     index: Index,
@@ -41,7 +43,7 @@ struct Position {
 }
 
 impl Position {
-    fn new(number: usize, bytes: BlockBytes, offset: usize, cell: CellFields) -> Self {
+    fn new(number: usize, bytes: Arc<Vec<u8>>, offset: usize, cell: CellFields) -> Self {
         let CellFields { index, kind, value } = cell;
         Self { number, bytes, offset, index, kind, value }
     }
@@ -62,8 +64,15 @@ impl From<EncodedCell<'_>> for CellFields {
 
 impl TableCursor {
     /// Creates an invalid cursor.
-    pub(super) fn new(table: Arc<Table>, keep: bool) -> Self {
-        Self { table, keep, at: None, key: Vec::new() }
+    pub(super) fn new(table: Arc<Table>, mode: ReadMode) -> Self {
+        Self { table, mode, read_ahead: ReadAhead::default(), at: None, key: Vec::new() }
+    }
+
+    fn load(&self, number: usize) -> Result<Arc<Vec<u8>>> {
+        // A scan that does not wait starts again with a new cursor after each miss, so only the
+        // table can see that it is sequential.
+        let read_ahead = (self.mode != ReadMode::InMemory).then_some(&self.read_ahead);
+        self.table.block(number, self.mode, read_ahead)
     }
 
     /// Returns the number of the current block, or `None` if the cursor is invalid.
@@ -77,7 +86,7 @@ impl TableCursor {
         if number >= self.table.block_count() {
             return Ok(());
         }
-        let bytes = self.table.block(number, self.keep)?;
+        let bytes = self.load(number)?;
         self.key.clear();
         let cell = step(bytes.as_slice(), 0, &mut self.key);
         let cell = cell.map_err(|malformed| self.table.malformed(number, malformed))?;
@@ -88,14 +97,14 @@ impl TableCursor {
     /// Moves to the last cell of block `number`.
     fn enter_last_of(&mut self, number: usize) -> Result<()> {
         self.at = None;
-        let bytes = self.table.block(number, self.keep)?;
+        let bytes = self.load(number)?;
         let malformed = |malformed| self.table.malformed(number, malformed);
         let end = Block::new(bytes.as_slice()).map_err(malformed)?.cells_len();
         self.enter_last_before(number, bytes, end)
     }
 
     /// Moves to the last cell that starts before `end`, which must be a cell boundary other than 0.
-    fn enter_last_before(&mut self, number: usize, bytes: BlockBytes, end: usize) -> Result<()> {
+    fn enter_last_before(&mut self, number: usize, bytes: Arc<Vec<u8>>, end: usize) -> Result<()> {
         let found = last_before(bytes.as_slice(), end, &mut self.key);
         let (offset, cell) = found.map_err(|malformed| self.table.malformed(number, malformed))?;
         self.at = Some(Position::new(number, bytes, offset, cell));
@@ -136,8 +145,8 @@ fn last_before(
 impl Cursor for TableCursor {
     fn seek(&mut self, key: &[u8], index: Index) -> Result<()> {
         self.at = None;
-        let Some(number) = self.table.find_block(key, index)? else { return Ok(()) };
-        let bytes = self.table.block(number, self.keep)?;
+        let Some(number) = self.table.find_block(key, index, self.mode)? else { return Ok(()) };
+        let bytes = self.load(number)?;
         let malformed = |malformed| self.table.malformed(number, malformed);
         let block = Block::new(bytes.as_slice()).map_err(malformed)?;
         let Some((offset, cell)) = block.seek(key, index).map_err(malformed)? else {
@@ -206,6 +215,6 @@ impl Cursor for TableCursor {
 
     fn value(&self) -> Value {
         let at = self.at.as_ref().expect("the cursor is on a cell");
-        at.bytes.clone().into_value(at.value.clone())
+        Value::new(at.bytes.clone(), at.value.clone())
     }
 }

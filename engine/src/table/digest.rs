@@ -6,8 +6,6 @@
 //! arithmetic.
 
 use super::format::trailer::{self, TRAILER_LEN};
-use super::reader::Table;
-use crate::Result;
 
 /// The digest of the blocks added so far.
 #[derive(Clone, Copy, Debug, Default)]
@@ -24,29 +22,5 @@ impl Digest {
     /// Returns the digest for the manifest, which reserves 0 for "none".
     pub(super) fn finish(self) -> u64 {
         self.0.max(1)
-    }
-}
-
-impl Table {
-    /// Checks the blocks against the digest in the manifest, if there is one. The caller must have
-    /// touched the whole file.
-    ///
-    /// # Errors
-    ///
-    /// If the digests differ.
-    pub(crate) fn check_digest(&self) -> Result<()> {
-        let mut digest = Digest::default();
-        for number in 0..self.block_count() {
-            let end = self.block_entry(number)?.0.range().map(|range| range.end);
-            if let Some(trailer) = end.and_then(|end| self.bytes().get(end..)?.first_chunk()) {
-                digest.add(trailer);
-            }
-        }
-        let (expected, found) = (self.meta().digest, digest.finish());
-        if expected == 0 || expected == found {
-            return Ok(());
-        }
-        let expected = format!("a table with the digest {expected:016x}");
-        Err(self.file_corruption(expected, format!("{found:016x}")))
     }
 }

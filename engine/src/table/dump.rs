@@ -15,7 +15,7 @@ use super::format::block::Block;
 use super::format::corruption::Corruption;
 use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, decode_header};
 use super::format::trailer::{self, Extent, TRAILER_LEN};
-use super::reader::Parts;
+use super::reader::{Parts, read_file};
 use crate::Result;
 
 /// The maximum number of cells printed. All blocks are still verified.
@@ -31,10 +31,9 @@ const BYTES_SHOWN_MAX: usize = 48;
 /// If the file cannot be read, or its header is invalid (`Foreign`, `FormatVersion` or
 /// `Corruption`).
 pub fn inspect(disk: &Arc<dyn Disk>, path: &Path) -> Result<String> {
-    let map = disk.map(path)?;
-    map.touch(0..map.len())?;
-    let id = decode_header(&map, path)?;
-    let mut dump = Dump { file: &map, id, text: String::new(), cells: 0, errors: 0 };
+    let file = read_file(&**disk, path)?;
+    let id = decode_header(&file, path)?;
+    let mut dump = Dump { file: &file, id, text: String::new(), cells: 0, errors: 0 };
     dump.all();
     Ok(dump.text)
 }
@@ -66,25 +65,20 @@ impl Dump<'_> {
         self.line(format_args!(
             "0 header ({HEADER_LEN} bytes): magic, format version 1, table {id}"
         ));
-        match Parts::decode(self.file, id) {
+        match Parts::decode(self.file, 0, id) {
             Ok(parts) => {
                 for number in 0..parts.index.count() {
-                    match parts.index.entry(self.file, number) {
-                        Some(entry) => {
-                            self.block(entry.extent);
-                            let (key, index) = entry.separator;
-                            let key = shown(key);
-                            self.line(format_args!("  separator {key} @{index}"));
-                        }
-                        None => self.line(format_args!("  block {number} is not in the index")),
-                    }
+                    let entry = parts.index.entry(&self.file[parts.index.entry_range(number)]);
+                    self.block(entry.extent);
+                    let key = shown(&self.file[entry.separator_key]);
+                    self.line(format_args!("  separator {key} @{}", entry.separator_index));
                 }
                 self.sections(&parts);
             }
             Err(corruption) => {
                 self.corruption(&corruption);
                 self.found_by_checksum();
-                match Footer::decode(self.file, id) {
+                match Footer::decode(self.file, 0, id) {
                     Ok(footer) => self.footer(&footer),
                     Err(corruption) => self.corruption(&corruption),
                 }
@@ -101,7 +95,7 @@ impl Dump<'_> {
     fn found_by_checksum(&mut self) {
         let mut offset = u64::try_from(HEADER_LEN).expect("a small constant");
         while let Some(extent) = trailer::find(self.file, self.id, offset) {
-            let is_block = trailer::check(self.file, self.id, extent)
+            let is_block = trailer::check(self.file, 0, self.id, extent)
                 .and_then(|section| section.decode())
                 .is_ok_and(|decoded| Block::new(&decoded).is_ok_and(|b| b.cell_at(0).is_ok()));
             if is_block {
@@ -120,7 +114,7 @@ impl Dump<'_> {
 
     fn block(&mut self, extent: Extent) {
         let Extent { offset, len } = extent;
-        let decoded = trailer::check(self.file, self.id, extent).and_then(|section| {
+        let decoded = trailer::check(self.file, 0, self.id, extent).and_then(|section| {
             let how = format!("{:?}", section.compression);
             Ok((how, section.decode()?))
         });

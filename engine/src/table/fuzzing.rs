@@ -77,7 +77,7 @@ impl Table {
     ///
     /// If the block that would hold it is corrupt.
     pub fn get(&self, key: &[u8], at: Index) -> Result<Option<Cell>> {
-        let found = self.0.get_hashed(key, table::hash(key), at)?;
+        let found = self.0.get(key, at)?;
         Ok(found.map(|found| Cell {
             key: key.to_vec(),
             index: found.index,

@@ -11,23 +11,18 @@
 //! Guarantees to readers:
 //!
 //! - A read returns what was written or an error that names the file and offset, and never panics.
-//!   The metadata is verified when the table is opened, and each block when it is first read.
-//!   Checksums cover the table number and the offset, so a misdirected write is detected.
-//! - An unreadable sector is an error when a block is first read or is decompressed. If a verified
-//!   page is evicted and then cannot be read again, the process ends, and the next process reports
-//!   the error. See [`Map`](strandline_wal::disk::Map).
+//!   Bytes are verified each time that they come from the file, so this holds even if the file is
+//!   changed, truncated or unreadable while it is open. Checksums cover the table number and the
+//!   offset, so a misdirected write is detected.
 //! - A lookup in cached blocks allocates nothing, and hashes the key once for all tables ([`hash`],
 //!   [`Table::get_hashed`]).
-//! - A value shares memory with the mapped file or the cached block that it came from.
+//! - A value shares memory with the verified block that it came from, and never with the file.
 //!
 //! A table knows nothing about keyspaces, views or versions, and does not delete itself.
 //!
-//! The file must not change while it is mapped. An uncompressed block is verified once per opening.
-//! If the kernel later evicts it and reads corrupt data back, its lengths are still checked but its
-//! values are not. `verify` always checks everything.
-//!
 //! [`writer`] builds a file from the sections in [`format`](mod@format). [`reader`] and [`cursor`]
-//! read it through the [`cache`], [`verify`] checks it, and [`dump`] prints it.
+//! [`load`] its blocks and [`metadata`] through the [`cache`], with [`read_ahead`] for scans.
+//! [`verify`] checks it, and [`dump`] prints it.
 
 mod cache;
 mod corruption_log;
@@ -36,6 +31,9 @@ mod digest;
 mod dump;
 mod format;
 pub mod fuzzing;
+mod load;
+mod metadata;
+mod read_ahead;
 mod reader;
 mod verify;
 mod writer;
@@ -53,6 +51,8 @@ pub use dump::inspect;
 pub(crate) use format::filter::hash;
 pub(crate) use format::pointer;
 pub use format::trailer::Compression;
+pub use load::Miss;
+pub(crate) use load::ReadMode;
 pub(crate) use reader::Table;
 pub(crate) use reader::meta_of;
 pub(crate) use writer::TableWriter;

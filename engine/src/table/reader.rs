@@ -1,85 +1,67 @@
 //! Opening a table, looking up keys and loading blocks.
 //!
 //! A lookup checks the table's key range and Bloom filter, finds the block in the index, and
-//! searches the block. Uncompressed blocks are read in place from the memory map, and compressed
-//! ones are decompressed into the block cache. Mapped bytes are touched before they are verified,
-//! so that an unreadable sector causes an error instead of a signal.
+//! searches the block. See [`load`](super::load) for how bytes get from the file into memory.
 
+use std::cmp::Ordering::Less;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use strandline_wal::disk::{Disk, Map, twice};
+use strandline_wal::canary;
+use strandline_wal::disk::{Disk, File, OpenMode, ReadRequest, twice};
 
-use super::cache::DecodedBlock;
 use super::cursor::TableCursor;
 use super::format::block::{Block, Malformed, common_prefix_len};
 use super::format::corruption::Corruption;
 use super::format::filter::Filter;
 use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, decode_header};
-use super::format::index::BlockIndex;
+use super::format::index::{BlockEntry, BlockIndex};
 use super::format::properties;
 use super::format::trailer::{self, Compression, Extent};
+use super::load::{Miss, Part, ReadMode};
+use super::metadata::{Metadata, MetadataBytes};
+use super::read_ahead::ReadAhead;
 use super::{BlockCache, MemoryReservation, TableId, TableMeta, file_name};
-use crate::types::key::Found;
-use crate::{Index, Result, Value};
-
-/// The mapped file, which values can share.
-#[derive(Debug)]
-pub(super) struct MappedFile(Map);
-
-impl AsRef<[u8]> for MappedFile {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-/// The uncompressed bytes of a block.
-#[derive(Clone, Debug)]
-pub(super) enum BlockBytes {
-    /// A range of the mapped file.
-    Mapped(Arc<MappedFile>, Range<usize>),
-    /// A decompressed copy.
-    Decoded(Arc<DecodedBlock>),
-}
-
-impl BlockBytes {
-    /// Returns the bytes of the block.
-    pub(super) fn as_slice(&self) -> &[u8] {
-        match self {
-            // The range was verified with the block, and a map never shrinks.
-            BlockBytes::Mapped(file, range) => (**file).as_ref().get(range.clone()).unwrap_or(&[]),
-            BlockBytes::Decoded(block) => &block.0,
-        }
-    }
-
-    /// Returns `range` of the block as a value that keeps the block alive.
-    pub(super) fn into_value(self, range: Range<usize>) -> Value {
-        match self {
-            BlockBytes::Mapped(file, block) => {
-                Value::new(file, block.start + range.start..block.start + range.end)
-            }
-            BlockBytes::Decoded(block) => Value::new(block, range),
-        }
-    }
-}
+use crate::tree::engine::or_missing;
+use crate::types::key::{Found, compare};
+use crate::{Error, Index, Result, Value};
 
 /// An open table.
 #[derive(Debug)]
 pub(crate) struct Table {
     path: PathBuf,
     meta: TableMeta,
-    file: Arc<MappedFile>,
+    file: Arc<dyn File>,
     filter: Option<Filter>,
     index: BlockIndex,
-    /// One bit per block, set once its mapped bytes have been verified.
-    checked: Box<[AtomicU64]>,
+    metadata: Metadata,
     cache: Arc<BlockCache>,
     /// The number that identifies this table's blocks in the cache.
     owner: u64,
-    /// Charges `index` and `checked` to the cache.
+    /// Whether anything was added to the cache.
+    has_cached: AtomicBool,
+    /// Detects lookups in key order, such as those of a scan in a value file.
+    read_ahead: ReadAhead,
+    /// This table, for a [`Miss`] to keep.
+    this: Weak<Table>,
+    /// The blocks that were read before. Only a canary uses this.
+    read_before: Mutex<BTreeSet<usize>>,
+    /// Charges the parts of `index` and `metadata` that are always in memory to the cache.
     _index_memory: MemoryReservation,
+}
+
+impl Drop for Table {
+    /// Frees the table's share of the cache for blocks that can still be read.
+    fn drop(&mut self) {
+        if *self.has_cached.get_mut() {
+            for number in 0..self.block_count() + self.metadata.page_count() {
+                self.cache.blocks.remove(self.cache_key(number));
+            }
+        }
+    }
 }
 
 impl Table {
@@ -96,23 +78,30 @@ impl Table {
         cache: Arc<BlockCache>,
     ) -> Result<Arc<Table>> {
         let path = dir.join(file_name(meta.id));
-        let map = twice(|| disk.map(&path))?;
-        touch(&map, 0..HEADER_LEN)?;
-        let id = decode_header(&map, &path)?;
+        let file = twice(|| disk.open(&path, OpenMode::Immutable))?;
+        let read = |range| request(&*file, range).read();
+
+        let id = decode_header(&read(0..HEADER_LEN)?, &path)?;
         if id != meta.written_as {
-            return Err(crate::Error::Wal(strandline_wal::Error::Foreign {
+            return Err(Error::Wal(strandline_wal::Error::Foreign {
                 path,
                 expected: format!("table {}", meta.written_as),
                 found: format!("table {id}"),
             }));
         }
-        let size = u64::try_from(map.len()).expect("a length fits 64 bits");
+        let size = twice(|| file.len())?;
         if size != meta.size {
             let expected = format!("a table of {} bytes", meta.size);
             return Err(Corruption::new(size, expected, format!("{size} bytes")).of(&path));
         }
-        touch_end(&map, id)?;
-        let parts = Parts::decode(&map, id).map_err(|corruption| corruption.of(&path))?;
+
+        // The footer says where the metadata starts.
+        let end = to_usize(size);
+        let start = end.saturating_sub(FOOTER_LEN);
+        let footer = Footer::decode(&read(start..end)?, start, id);
+        let start = to_usize(footer.map_err(|corruption| corruption.of(&path))?.blocks_end());
+        let bytes = read(start..end)?;
+        let parts = Parts::decode(&bytes, start, id).map_err(|corruption| corruption.of(&path))?;
         if !parts.matches(&meta) {
             let offset = parts.footer.properties.offset;
             let corruption = Corruption::new(
@@ -122,16 +111,22 @@ impl Table {
             );
             return Err(corruption.of(&path));
         }
-        let words = parts.index.count().div_ceil(64);
-        let index_memory = (parts.index.count() + words) * size_of::<u64>();
-        Ok(Arc::new(Table {
+
+        let metadata = Metadata::new(start, bytes, &cache.blocks);
+        let index_memory =
+            parts.index.count() * size_of::<u64>() + metadata.page_count() * size_of::<u32>();
+        Ok(Arc::new_cyclic(|this| Table {
             path,
             meta,
-            file: Arc::new(MappedFile(map)),
+            file,
             filter: parts.filter,
             index: parts.index,
-            checked: (0..words).map(|_| AtomicU64::new(0)).collect(),
+            metadata,
             owner: cache.blocks.owner(),
+            has_cached: AtomicBool::new(false),
+            read_ahead: ReadAhead::default(),
+            this: Weak::clone(this),
+            read_before: Mutex::default(),
             _index_memory: cache.blocks.reserve(index_memory),
             cache,
         }))
@@ -148,7 +143,7 @@ impl Table {
     ///
     /// If the block that would hold it is corrupt.
     pub(crate) fn get(&self, full_key: &[u8], at: Index) -> Result<Option<Found>> {
-        self.get_hashed(full_key, super::format::filter::hash(full_key), at)
+        self.get_hashed(full_key, super::format::filter::hash(full_key), at, ReadMode::Cached)
     }
 
     /// Like [`get`](Table::get), with the key's [`hash`](super::hash) already computed.
@@ -161,38 +156,52 @@ impl Table {
         full_key: &[u8],
         hash: u64,
         at: Index,
+        mode: ReadMode,
     ) -> Result<Option<Found>> {
-        if !self.may_hold(full_key, hash) {
+        if !self.passes_filter(full_key, hash, mode)? {
             return Ok(None);
         }
+
         // One block is enough. If older versions of the key continued in the next block, the
         // separator would be this block's last cell; see `index::separator`.
-        let Some(number) = self.find_block(full_key, at)? else { return Ok(None) };
-        let bytes = self.block(number, true)?;
+        let Some(number) = self.find_block(full_key, at, mode)? else { return Ok(None) };
+        let bytes = self.block(number, mode, None)?;
         let malformed = |malformed| self.malformed(number, malformed);
-        let block = Block::new(bytes.as_slice()).map_err(malformed)?;
+        let block = Block::new(&bytes).map_err(malformed)?;
         let (index, kind, value) = match block.seek(full_key, at).map_err(malformed)? {
             Some((_, cell)) if cell.is_of(full_key) => (cell.index, cell.kind, cell.value),
             _ => return Ok(None),
         };
-        Ok(Some(Found { index, kind, value: bytes.into_value(value) }))
+        Ok(Some(Found { index, kind, value: Value::new(bytes, value) }))
     }
 
     /// Returns whether the key range and the Bloom filter admit this key. Reads no data block.
     pub(crate) fn may_hold(&self, full_key: &[u8], hash: u64) -> bool {
-        self.meta.smallest.as_slice() <= full_key
-            && full_key <= self.meta.largest.as_slice()
-            && self.filter.is_none_or(|filter| filter.may_contain(self.bytes(), hash))
+        // A filter that cannot be read rules nothing out.
+        self.passes_filter(full_key, hash, ReadMode::Cached).unwrap_or(true)
+    }
+
+    fn passes_filter(&self, full_key: &[u8], hash: u64, mode: ReadMode) -> Result<bool> {
+        if full_key < self.meta.smallest.as_slice() || self.meta.largest.as_slice() < full_key {
+            return Ok(false);
+        }
+        let Some(filter) = &self.filter else { return Ok(true) };
+        Ok(filter.may_contain(&self.metadata_bytes(filter.line(hash), mode)?, hash))
     }
 
     /// Returns a cursor over all cells that fills the block cache.
     pub(crate) fn cursor(self: &Arc<Self>) -> TableCursor {
-        TableCursor::new(Arc::clone(self), true)
+        self.cursor_with(ReadMode::Cached)
     }
 
     /// Returns a cursor that does not fill the block cache, for compactions and other full scans.
     pub(crate) fn uncached_cursor(self: &Arc<Self>) -> TableCursor {
-        TableCursor::new(Arc::clone(self), false)
+        self.cursor_with(ReadMode::Uncached)
+    }
+
+    /// Returns a cursor over all cells that reads in the given mode.
+    pub(crate) fn cursor_with(self: &Arc<Self>, mode: ReadMode) -> TableCursor {
+        TableCursor::new(Arc::clone(self), mode)
     }
 
     /// Returns the number of data blocks.
@@ -205,35 +214,26 @@ impl Table {
         &self.path
     }
 
-    /// Faults a range of the file into memory, so that it can be read safely. The metadata sections
-    /// were touched when the table was opened.
-    ///
-    /// # Errors
-    ///
-    /// If the range cannot be read. This is recorded as corruption.
-    pub(crate) fn touch(&self, range: Range<usize>) -> Result<()> {
-        touch(&self.file.0, range).map_err(|error| self.refused(error))
-    }
-
-    /// Returns the mapped file.
-    pub(crate) fn bytes(&self) -> &[u8] {
-        (*self.file).as_ref()
-    }
-
     /// Estimates the bytes of the blocks that overlap `range`, with the values that they point to.
     pub(crate) fn estimate_size(&self, range: &crate::types::key::FullRange) -> Result<u64> {
         if !range.overlaps(&self.meta.smallest, &self.meta.largest) {
             return Ok(0);
         }
         let count = self.block_count();
-        let first = self.find_block(&range.start, Index(u64::MAX))?.unwrap_or(count);
-        let end = self.find_block(&range.end, Index(u64::MAX))?.map_or(count, |last| last + 1);
+        let find = |key| self.find_block(key, Index(u64::MAX), ReadMode::Cached);
+        let first = find(&range.start)?.unwrap_or(count);
+        let end = find(&range.end)?.map_or(count, |last| last + 1);
         Ok(self.meta.weight() / count.max(1) as u64 * end.saturating_sub(first) as u64)
     }
 
     /// Returns the first block that can hold a cell at or after the position, or `None` if all
     /// cells are before it.
-    pub(super) fn find_block(&self, key: &[u8], index: Index) -> Result<Option<usize>> {
+    pub(super) fn find_block(
+        &self,
+        key: &[u8],
+        index: Index,
+        mode: ReadMode,
+    ) -> Result<Option<usize>> {
         // The index skips the prefix that all keys share, so it cannot handle keys outside the
         // table's range.
         if key < self.meta.smallest.as_slice() {
@@ -242,56 +242,146 @@ impl Table {
         if key > self.meta.largest.as_slice() {
             return Ok(None);
         }
-        self.index.find(self.bytes(), key, index).map_err(|corruption| self.corrupt(corruption))
+
+        // The heads usually decide. Separators are compared only where the heads are equal.
+        let Range { start: mut low, end: mut high } = self.index.candidates(key);
+        while low < high {
+            let middle = low + (high - low) / 2;
+            let entry = self.block_entry(middle, mode)?;
+            let separator = self.metadata_bytes(entry.separator_key, mode)?;
+            if compare((&separator, entry.separator_index), (key, index)) == Less {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        Ok((low < self.block_count()).then_some(low))
     }
 
-    /// Returns the verified bytes of a block. With `keep`, a decompressed block is added to the
-    /// cache.
-    pub(super) fn block(&self, number: usize, keep: bool) -> Result<BlockBytes> {
-        let (extent, compression) = self.block_entry(number)?;
-        let key = (self.owner, extent.offset);
-        match compression {
-            Compression::None => {
-                let (word, bit) = (&self.checked[number / 64], 1 << (number % 64));
-                if word.load(Ordering::Relaxed) & bit == 0 {
-                    self.check_block(extent, compression)?;
-                    word.fetch_or(bit, Ordering::Relaxed);
-                }
-                let range = extent.range().ok_or_else(|| self.index_changed())?;
-                Ok(BlockBytes::Mapped(Arc::clone(&self.file), range))
-            }
-            Compression::Lz4 => {
-                if let Some(block) = self.cache.blocks.get(key) {
-                    return Ok(BlockBytes::Decoded(block));
-                }
-                let section = self.check_block(extent, compression)?;
-                let decoded = section.decode().map_err(|corruption| self.corrupt(corruption))?;
-                let block = Arc::new(DecodedBlock(decoded));
-                if keep {
-                    self.cache.blocks.insert(key, &block);
-                }
-                Ok(BlockBytes::Decoded(block))
-            }
+    /// Returns the verified, uncompressed bytes of a block. `read_ahead` follows the caller's own
+    /// reads. Without it, the table follows the reads of all such callers together.
+    pub(super) fn block(
+        &self,
+        number: usize,
+        mode: ReadMode,
+        read_ahead: Option<&ReadAhead>,
+    ) -> Result<Arc<Vec<u8>>> {
+        if let Some(block) = self.cache.blocks.get(self.cache_key(number)) {
+            return Ok(block);
+        }
+
+        let BlockEntry { extent, compression, .. } = self.block_entry(number, mode)?;
+        self.read_ahead_of(number, extent, read_ahead.unwrap_or(&self.read_ahead));
+        self.load(Part::Block { number, extent, compression }, mode)
+    }
+
+    /// Prefetches the blocks that follow block `number` if it continues a sequential read.
+    pub(super) fn read_ahead_of(&self, number: usize, extent: Extent, read_ahead: &ReadAhead) {
+        let end = extent.end().expect("the index was validated");
+        if let Some(ahead) = read_ahead.advise(number, extent.offset..end) {
+            self.file.prefetch(ahead.start, ahead.end - ahead.start);
         }
     }
 
-    /// Returns the location and compression of a block.
-    pub(super) fn block_entry(&self, number: usize) -> Result<(Extent, Compression)> {
-        let entry = self.index.entry(self.bytes(), number).ok_or_else(|| self.index_changed())?;
-        Ok((entry.extent, entry.compression))
+    /// Returns the index entry of a block.
+    pub(super) fn block_entry(&self, number: usize, mode: ReadMode) -> Result<BlockEntry> {
+        let bytes = self.metadata_bytes(self.index.entry_range(number), mode)?;
+        Ok(self.index.entry(&bytes))
     }
 
-    /// Verifies the stored bytes of a block, even if they were verified before.
-    pub(super) fn check_block(
+    fn metadata_bytes(&self, range: Range<usize>, mode: ReadMode) -> Result<MetadataBytes<'_>> {
+        // One page serves many blocks, so even a compaction keeps it.
+        let mode = if mode == ReadMode::Uncached { ReadMode::Cached } else { mode };
+        self.metadata.read(range, |page| {
+            let cached = self.cache.blocks.get(self.cache_key(self.block_count() + page));
+            cached.map_or_else(|| self.load(Part::Page(page), mode), Ok)
+        })
+    }
+
+    /// Returns the key of a block, or of a metadata page. Pages are numbered after the blocks.
+    fn cache_key(&self, number: usize) -> (u64, u64) {
+        (self.owner, number as u64)
+    }
+
+    /// Reads `part` from the file and verifies it.
+    fn load(&self, part: Part, mode: ReadMode) -> Result<Arc<Vec<u8>>> {
+        let range = self.range_of(part);
+        if mode != ReadMode::InMemory {
+            return self.admit(part, self.read(range)?, mode);
+        }
+
+        let mut stored = vec![0; range.len()];
+        if !self.file.read_cached(&mut stored, range.start as u64) {
+            let table = self.this.upgrade().expect("the caller holds the table");
+            return Err(Error::NotInMemory(Miss { table, part }));
+        }
+        self.admit(part, stored, mode)
+    }
+
+    /// Verifies the `stored` bytes of `part`, decompresses them and adds them to the cache.
+    pub(super) fn admit(
         &self,
+        part: Part,
+        mut stored: Vec<u8>,
+        mode: ReadMode,
+    ) -> Result<Arc<Vec<u8>>> {
+        let (number, bytes) = match part {
+            Part::Page(page) => {
+                self.check_page(page, &stored)?;
+                (self.block_count() + page, stored)
+            }
+            Part::Block { number, extent, compression: Compression::None } => {
+                if !self.canary_skips_check(number) {
+                    self.check_block(&stored, extent, Compression::None)?;
+                }
+                stored.truncate(to_usize(extent.len));
+                (number, stored)
+            }
+            Part::Block { number, extent, compression } => {
+                let decoded = self.check_block(&stored, extent, compression)?.decode();
+                (number, decoded.map_err(|corruption| self.corrupt(corruption))?.into())
+            }
+        };
+
+        let bytes = Arc::new(bytes);
+        if mode != ReadMode::Uncached {
+            self.has_cached.store(true, Ordering::Relaxed);
+            self.cache.blocks.insert(self.cache_key(number), &bytes);
+        }
+        Ok(bytes)
+    }
+
+    fn canary_skips_check(&self, number: usize) -> bool {
+        canary::is_on(canary::BLOCK_VERIFIED_ONLY_ONCE)
+            && !self.read_before.lock().unwrap_or_else(PoisonError::into_inner).insert(number)
+    }
+
+    /// Returns the range of the file that holds `part`, including the trailer of a block.
+    pub(super) fn range_of(&self, part: Part) -> Range<usize> {
+        match part {
+            Part::Block { extent, .. } => extent.with_trailer(),
+            Part::Page(page) => self.metadata.page_range(page),
+        }
+    }
+
+    /// Describes a read of a range of the file.
+    pub(super) fn request(&self, range: Range<usize>) -> ReadRequest<'_> {
+        request(&*self.file, range)
+    }
+
+    /// Reads a range of the file. The bytes are not verified, and fewer if the file was truncated.
+    pub(super) fn read(&self, range: Range<usize>) -> Result<Vec<u8>> {
+        self.request(range).read().map_err(|error| self.refused(error))
+    }
+
+    /// Verifies a block. `stored` starts with it and includes its trailer.
+    pub(super) fn check_block<'a>(
+        &self,
+        stored: &'a [u8],
         extent: Extent,
         compression: Compression,
-    ) -> Result<trailer::Section<'_>> {
-        if let Some(range) = extent.range() {
-            // The trailer may be on the next page.
-            self.touch(range.start..range.end.saturating_add(trailer::TRAILER_LEN))?;
-        }
-        let section = trailer::check(self.bytes(), self.meta.written_as, extent);
+    ) -> Result<trailer::Section<'a>> {
+        let section = trailer::check(stored, to_usize(extent.offset), self.meta.written_as, extent);
         let section = section.map_err(|corruption| self.corrupt(corruption))?;
         if section.compression != compression {
             let found = format!("{:?}", section.compression);
@@ -299,6 +389,21 @@ impl Table {
             return Err(self.corrupt(Corruption::new(extent.offset, expected, found)));
         }
         Ok(section)
+    }
+
+    /// Verifies that a page of the metadata is as it was when the table was opened.
+    pub(super) fn check_page(&self, page: usize, stored: &[u8]) -> Result<()> {
+        let range = self.metadata.page_range(page);
+        let (expected, found) = (self.metadata.checksum(page), crc32fast::hash(stored));
+        if expected == found && stored.len() == range.len() {
+            return Ok(());
+        }
+        Err(self.corrupt(Corruption::checksum(range.start as u64, expected, found)))
+    }
+
+    /// Returns the description of the metadata.
+    pub(super) fn metadata(&self) -> &Metadata {
+        &self.metadata
     }
 
     /// Records corruption if `found` is not the file's checksum in the manifest.
@@ -332,14 +437,19 @@ impl Table {
         expected: String,
         found: String,
     ) -> crate::Error {
-        let number = self.find_block(full_key, index).ok().flatten();
-        let entry = number.and_then(|number| self.block_entry(number).ok());
-        self.corrupt(Corruption::new(entry.map_or(0, |(extent, _)| extent.offset), expected, found))
+        let number = self.find_block(full_key, index, ReadMode::Cached).ok().flatten();
+        self.corrupt(Corruption::new(
+            number.map_or(0, |number| self.offset_of(number)),
+            expected,
+            found,
+        ))
     }
 
     /// Converts a disk error, and records it as corruption if stored data is lost.
     #[cold]
     pub(crate) fn refused(&self, error: strandline_wal::Error) -> crate::Error {
+        // The file is opened again whenever it has lost its descriptor.
+        let error = or_missing(&self.path, error);
         let is_lost =
             error.is_unreadable() || matches!(error, strandline_wal::Error::Corruption { .. });
         let error = error.into();
@@ -352,37 +462,38 @@ impl Table {
     /// Records a malformed block with a valid checksum, and returns the error.
     #[cold]
     pub(super) fn malformed(&self, number: usize, malformed: Malformed) -> crate::Error {
-        let offset = self.block_entry(number).map_or(0, |(extent, _)| extent.offset);
+        let offset = self.offset_of(number);
         let found = format!("other bytes at {} of the decoded block", malformed.offset);
         self.corrupt(Corruption::new(offset, malformed.expected, found))
     }
 
-    /// Records that the block index changed after the table was opened, and returns the error.
-    #[cold]
-    fn index_changed(&self) -> crate::Error {
-        let offset = self.index.extent().offset;
-        self.corrupt(Corruption::new(offset, "the block index as it was opened", "other bytes"))
+    /// Returns the offset of a block for an error message, or 0 if the index cannot be read.
+    fn offset_of(&self, number: usize) -> u64 {
+        self.block_entry(number, ReadMode::Cached).map_or(0, |entry| entry.extent.offset)
     }
 }
 
-fn touch(map: &Map, range: Range<usize>) -> strandline_wal::Result<()> {
-    twice(|| map.touch(range.clone()))
+fn request(file: &dyn File, range: Range<usize>) -> ReadRequest<'_> {
+    ReadRequest { file, offset: range.start as u64, len: range.len() }
 }
 
-/// Touches everything after the data blocks of a table written as `id`.
-fn touch_end(map: &Map, id: TableId) -> strandline_wal::Result<()> {
-    touch(map, map.len().saturating_sub(FOOTER_LEN)..map.len())?;
-    // A corrupt footer is reported when the metadata is decoded.
-    let Ok(footer) = Footer::decode(map, id) else { return Ok(()) };
-    touch(map, usize::try_from(footer.blocks_end()).unwrap_or(map.len())..map.len())
+/// Converts an offset in a table. One that is too large stays beyond the end of every file.
+pub(super) fn to_usize(offset: u64) -> usize {
+    usize::try_from(offset).unwrap_or(usize::MAX)
 }
 
 /// Reads a table's metadata from the file itself, for fuzz targets, which have no manifest.
 pub(crate) fn meta_of(disk: &Arc<dyn Disk>, path: &Path) -> Result<TableMeta> {
-    let map = disk.map(path)?;
-    let id = decode_header(&map, path)?;
-    let meta = Parts::decode(&map, id).map_err(|corruption| corruption.of(path))?.meta;
-    Ok(TableMeta { checksum: crc32fast::hash(&map), ..meta })
+    let file = read_file(&**disk, path)?;
+    let id = decode_header(&file, path)?;
+    let meta = Parts::decode(&file, 0, id).map_err(|corruption| corruption.of(path))?.meta;
+    Ok(TableMeta { checksum: crc32fast::hash(&file), ..meta })
+}
+
+/// Reads a whole table file without verifying it.
+pub(super) fn read_file(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>> {
+    let file = twice(|| disk.open(path, OpenMode::Read))?;
+    Ok(request(&*file, 0..to_usize(file.len()?)).read()?)
 }
 
 /// The decoded and verified metadata sections of a table.
@@ -402,11 +513,16 @@ impl Parts {
         TableMeta { id, checksum, digest, pointed, purged, ..self.meta.clone() } == *meta
     }
 
-    /// Decodes the metadata from the whole file of a table written as `id`.
-    pub(super) fn decode(file: &[u8], id: TableId) -> std::result::Result<Self, Corruption> {
-        let footer = Footer::decode(file, id)?;
-        let section = |extent| trailer::check(file, id, extent)?.raw();
-        let size = u64::try_from(file.len()).expect("a length fits 64 bits");
+    /// Decodes the metadata of a table written as `id`. `tail` holds the file from the offset
+    /// `start` to its end.
+    pub(super) fn decode(
+        tail: &[u8],
+        start: usize,
+        id: TableId,
+    ) -> std::result::Result<Self, Corruption> {
+        let footer = Footer::decode(tail, start, id)?;
+        let section = |extent| trailer::check(tail, start, id, extent)?.raw();
+        let size = u64::try_from(start + tail.len()).expect("a length fits 64 bits");
         let filter = match footer.filter {
             Some(extent) => Some(Filter::decode(section(extent)?, extent)?),
             None => None,

@@ -1,16 +1,41 @@
 //! Verifies a table: every checksum, and the consistency of its sections with each other.
 //!
-//! Everything is checked again, even if it was checked when the table was opened, and the block
-//! cache is bypassed. Verification stops at the first corrupt block, because the whole table must
-//! be replaced anyway.
+//! Everything is read from the file again, and the block cache is bypassed. Verification stops at
+//! the first corrupt block, because the whole table must be replaced anyway.
 
+use std::ops::Range;
+
+use super::digest::Digest;
 use super::format::block::{Block, EncodedCell};
 use super::format::corruption::Corruption;
 use super::format::filter;
-use super::format::footer::decode_header;
+use super::format::footer::{HEADER_LEN, encode_header};
+use super::format::trailer::Section;
+use super::load::ReadMode;
+use super::metadata::relative;
+use super::read_ahead::ReadAhead;
 use super::reader::{Parts, Table};
 use crate::types::key::{CellKind, compare};
 use crate::{Index, Result};
+
+/// The metadata of a table, freshly read and decoded.
+struct Tail {
+    /// The file offset of `bytes`.
+    start: usize,
+    bytes: Vec<u8>,
+    parts: Parts,
+}
+
+impl Tail {
+    fn get(&self, range: &Range<usize>) -> &[u8] {
+        &self.bytes[relative(range, self.start)]
+    }
+
+    fn separator(&self, number: usize) -> (&[u8], Index) {
+        let entry = self.parts.index.entry(self.get(&self.parts.index.entry_range(number)));
+        (self.get(&entry.separator_key), entry.separator_index)
+    }
+}
 
 /// A summary of the cells seen so far.
 #[derive(Debug, Default)]
@@ -33,14 +58,13 @@ impl Table {
     ///
     /// The first corruption found.
     pub(crate) fn verify(&self) -> Result<u64> {
-        self.touch(0..self.bytes().len())?;
-        let id = decode_header(self.bytes(), self.path())?;
-        let parts =
-            Parts::decode(self.bytes(), id).map_err(|corruption| self.corrupt(corruption))?;
+        let tail = self.read_tail()?;
+        let parts = &tail.parts;
         let mut seen = Seen::default();
-        for number in 0..parts.index.count() {
-            self.verify_block(&parts, number, &mut seen)?;
-        }
+        self.check_sections(&tail, |number, section| {
+            self.verify_block(&tail, number, section, &mut seen)
+        })?;
+
         let meta = self.meta();
         let is_consistent = seen.cells == meta.cells
             && seen.tombstones == meta.tombstones
@@ -48,32 +72,165 @@ impl Table {
             && seen.key == meta.largest
             && seen.index_min == Some(meta.index_min)
             && seen.index_max == Some(meta.index_max)
-            && crc32fast::hash(self.bytes()) == meta.checksum
             && parts.matches(meta);
         if !is_consistent {
             let offset = parts.footer.properties.offset;
             let found = format!("{:?} and {seen:?}", parts.meta);
             return Err(self.corrupt(Corruption::new(offset, format!("{meta:?}"), found)));
         }
-        self.check_digest()?;
         Ok(seen.cells)
     }
 
-    fn verify_block(&self, parts: &Parts, number: usize, seen: &mut Seen) -> Result<()> {
-        let (extent, compression) = self.block_entry(number)?;
-        let section = self.check_block(extent, compression)?;
+    /// Verifies all checksums and the digest, without decoding the blocks.
+    ///
+    /// # Errors
+    ///
+    /// The first corruption found.
+    pub(crate) fn verify_checksums(&self) -> Result<()> {
+        self.check_sections(&self.read_tail()?, |_, _| Ok(()))
+    }
+
+    /// Reads and verifies the whole sections that overlap `range` of the file, for copying the
+    /// file elsewhere. Returns the offset of the first one and their stored bytes.
+    ///
+    /// # Errors
+    ///
+    /// The first corruption found.
+    ///
+    /// # Panics
+    ///
+    /// If the range is empty or not within the file.
+    pub(crate) fn read_verified(&self, range: Range<usize>) -> Result<(usize, Vec<u8>)> {
+        let metadata = self.metadata();
+        let blocks_end = metadata.range().start;
+        assert!(range.start < range.end && range.end <= metadata.range().end, "within the file");
+
+        // Find the sections, which tile the file: the header, the blocks, and the metadata pages.
+        let mut blocks = Vec::new();
+        for number in self.first_block_after(range.start)?..self.block_count() {
+            let entry = self.block_entry(number, ReadMode::Cached)?;
+            if entry.extent.with_trailer().start >= range.end {
+                break;
+            }
+            blocks.push(entry);
+        }
+        let pages = if range.end > blocks_end {
+            metadata.pages_of(&(range.start.max(blocks_end)..range.end))
+        } else {
+            0..0
+        };
+        let header = (range.start < HEADER_LEN).then_some(0..HEADER_LEN);
+        let sections = (header.clone().into_iter())
+            .chain(blocks.iter().map(|entry| entry.extent.with_trailer()))
+            .chain(pages.clone().map(|page| metadata.page_range(page)));
+        let whole =
+            sections.reduce(|first, last| first.start..last.end).expect("they tile the file");
+
+        // Files are copied from front to back.
+        let request = self.request(whole.clone());
+        let bytes = self.read(whole.clone())?;
+        request.file.prefetch(whole.end as u64, whole.len() as u64);
+        if bytes.len() != whole.len() {
+            return Err(self.wrong_size((whole.start + bytes.len()) as u64));
+        }
+
+        let stored = |range| &bytes[relative(&range, whole.start)];
+        if header.is_some_and(|header| stored(header) != encode_header(self.meta().written_as)) {
+            let expected = format!("the header of table {}", self.meta().written_as);
+            return Err(self.file_corruption(expected, "other bytes".into()));
+        }
+        for entry in blocks {
+            self.check_block(stored(entry.extent.with_trailer()), entry.extent, entry.compression)?;
+        }
+        for page in pages {
+            self.check_page(page, stored(metadata.page_range(page)))?;
+        }
+        Ok((whole.start, bytes))
+    }
+
+    /// Returns the number of the first block that ends after `offset`.
+    fn first_block_after(&self, offset: usize) -> Result<usize> {
+        let (mut low, mut high) = (0, self.block_count());
+        while low < high {
+            let middle = low + (high - low) / 2;
+            if self.block_entry(middle, ReadMode::Cached)?.extent.with_trailer().end <= offset {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        Ok(low)
+    }
+
+    fn wrong_size(&self, size: u64) -> crate::Error {
+        let expected = format!("a table of {} bytes", self.meta().size);
+        self.corrupt(Corruption::new(size, expected, format!("{size} bytes")))
+    }
+
+    fn read_tail(&self) -> Result<Tail> {
+        let size = self.request(0..0).file.len().map_err(|error| self.refused(error))?;
+        if size != self.meta().size {
+            return Err(self.wrong_size(size));
+        }
+
+        let (start, bytes) = self.read_verified(self.metadata().range())?;
+        let parts = Parts::decode(&bytes, start, self.meta().written_as);
+        Ok(Tail { start, parts: parts.map_err(|corruption| self.corrupt(corruption))?, bytes })
+    }
+
+    /// Passes each block to `visit` with its number, and checks the file's checksum and digest.
+    fn check_sections(
+        &self,
+        tail: &Tail,
+        mut visit: impl FnMut(usize, Section<'_>) -> Result<()>,
+    ) -> Result<()> {
+        let mut checksum = crc32fast::Hasher::new();
+        checksum.update(&self.read_verified(0..HEADER_LEN)?.1);
+
+        let mut digest = Digest::default();
+        let read_ahead = ReadAhead::default();
+        let index = &tail.parts.index;
+        for number in 0..index.count() {
+            let entry = index.entry(tail.get(&index.entry_range(number)));
+            self.read_ahead_of(number, entry.extent, &read_ahead);
+            let stored = self.read(entry.extent.with_trailer())?;
+            visit(number, self.check_block(&stored, entry.extent, entry.compression)?)?;
+            checksum.update(&stored);
+            digest.add(stored.last_chunk().expect("a verified block ends with its trailer"));
+        }
+        checksum.update(&tail.bytes);
+
+        let (expected, found) = (self.meta().checksum, checksum.finalize());
+        if expected != found {
+            let expected = format!("a file with the checksum {expected:#010x}");
+            return Err(self.file_corruption(expected, format!("{found:#010x}")));
+        }
+
+        // A table that was opened without a manifest has no digest.
+        let (expected, found) = (self.meta().digest, digest.finish());
+        if expected != 0 && expected != found {
+            let expected = format!("a table with the digest {expected:016x}");
+            return Err(self.file_corruption(expected, format!("{found:016x}")));
+        }
+        Ok(())
+    }
+
+    fn verify_block(
+        &self,
+        tail: &Tail,
+        number: usize,
+        section: Section<'_>,
+        seen: &mut Seen,
+    ) -> Result<()> {
         let decoded = section.decode().map_err(|corruption| self.corrupt(corruption))?;
         let malformed = |malformed| self.malformed(number, malformed);
         let block = Block::new(&decoded).map_err(malformed)?;
         let corruption = |expected: String| {
             let found = format!("a violation in block {number}");
-            Err(self.corrupt(Corruption::new(extent.offset, expected, found)))
+            Err(self.corrupt(Corruption::new(section.offset, expected, found)))
         };
-        let entry = parts.index.entry(self.bytes(), number);
-        let separator_before = match number.checked_sub(1) {
-            Some(before) => parts.index.entry(self.bytes(), before).map(|entry| entry.separator),
-            None => None,
-        };
+        let separator_before = number.checked_sub(1).map(|before| tail.separator(before));
+
         let mut offset = 0;
         let mut key = Vec::new();
         while offset < block.cells_len() {
@@ -94,16 +251,21 @@ impl Table {
                 return corruption("every cell to be found by a seek".into());
             }
             let hash = filter::hash(&key);
-            if parts.filter.is_some_and(|filter| !filter.may_contain(self.bytes(), hash)) {
+            if tail
+                .parts
+                .filter
+                .is_some_and(|filter| !filter.may_contain(tail.get(&filter.line(hash)), hash))
+            {
                 return corruption(format!("the filter to contain the key {}", key.escape_ascii()));
             }
             seen.add(&key, &cell);
             offset = cell.value.end;
         }
-        match entry {
-            Some(entry) if compare((&seen.key, seen.index), entry.separator).is_le() => Ok(()),
-            _ => corruption("a last cell at or before the separator".into()),
+
+        if compare((&seen.key, seen.index), tail.separator(number)).is_gt() {
+            return corruption("a last cell at or before the separator".into());
         }
+        Ok(())
     }
 }
 

@@ -35,7 +35,7 @@ use crate::manifest::version::Version;
 use crate::memory::{MemoryBudget, MemtableShare};
 use crate::memtable::{Memtable, Scratch};
 use crate::stats::Counters;
-use crate::table::{BlockCache, Table, TableId, TableMeta};
+use crate::table::{BlockCache, ReadMode, Table, TableId, TableMeta};
 use crate::tree::scrub::Scrub;
 use crate::tree::view::State;
 use crate::tree::work::Compacting;
@@ -151,6 +151,7 @@ impl Engine {
             applied_min: flushed,
             open_views: Arc::default(),
             missing: None,
+            mode: ReadMode::Cached,
         };
         Engine {
             storage: Storage {

@@ -5,6 +5,7 @@
 
 mod dead_ranges;
 pub(crate) mod engine;
+mod multi_get;
 mod reclaim;
 pub(crate) mod scrub;
 mod stats;

@@ -14,6 +14,7 @@ use crate::compaction::merge_cursor::MergeCursor;
 use crate::manifest::version::Version;
 use crate::memtable::{Memtable, MemtableCursor};
 use crate::stats::StripedCount;
+use crate::table::ReadMode;
 use crate::tree::dead_ranges::DeadRanges;
 use crate::tree::visible::Visible;
 use crate::types::cursor::Cursor;
@@ -47,6 +48,8 @@ pub(crate) struct State {
     pub open_views: Arc<StripedCount>,
     /// The corruption because of which the engine was opened without tables. Every read returns it.
     pub missing: Option<Arc<strandline_wal::Error>>,
+    /// Whether reads of tables wait for the disk.
+    pub mode: ReadMode,
 }
 
 impl State {
@@ -77,7 +80,7 @@ impl State {
         match kind {
             CellKind::Put => Ok(Some(value)),
             CellKind::Delete => Ok(None),
-            CellKind::Pointer => self.version.follow(full_key, index, &value).map(Some),
+            CellKind::Pointer => self.version.follow(full_key, index, &value, self.mode).map(Some),
         }
     }
 
@@ -101,7 +104,7 @@ impl State {
     pub(crate) fn newest(&self, full_key: &[u8], at: Index) -> Result<Option<Found>> {
         match self.memtables().find_map(|memtable| memtable.get(full_key, at)) {
             Some(found) => Ok(Some(found)),
-            None => self.version.get(full_key, at),
+            None => self.version.get(full_key, at, self.mode),
         }
     }
 
@@ -129,7 +132,7 @@ impl State {
         for memtable in self.memtables() {
             cursors.push(Box::new(MemtableCursor::new(Arc::clone(memtable))));
         }
-        for cursor in self.version.cursors() {
+        for cursor in self.version.cursors(self.mode) {
             cursors.push(cursor);
         }
         MergeCursor::new(cursors)
@@ -186,6 +189,31 @@ impl View {
     /// Returns the state that the view reads.
     pub(crate) fn state(&self) -> &State {
         &self.state
+    }
+
+    /// Returns a view of the same state whose reads never wait for the disk. A lookup or scan that
+    /// would have to fails with [`Error::NotInMemory`](crate::Error::NotInMemory), so that an event
+    /// loop can leave the [`Miss`](crate::Miss) to another thread and serve other clients.
+    ///
+    /// ```
+    /// use strandline_engine::{Db, DbOptions, Error, KeyspaceId, Read};
+    ///
+    /// # let dir = tempfile::tempdir()?;
+    /// let db = Db::open(dir.path(), DbOptions::default())?;
+    /// db.put(KeyspaceId::DEFAULT, b"tide", b"high")?;
+    /// db.flush()?;
+    ///
+    /// let view = db.view();
+    /// if let Err(Error::NotInMemory(miss)) = view.without_waiting().get(KeyspaceId::DEFAULT, b"tide") {
+    ///     std::thread::spawn(move || miss.load()).join().unwrap()?;
+    /// }
+    /// assert!(view.without_waiting().get(KeyspaceId::DEFAULT, b"tide")?.is_some());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[must_use]
+    pub fn without_waiting(&self) -> View {
+        let state = Arc::new(State { mode: ReadMode::InMemory, ..State::clone(&self.state) });
+        View::new(state.into(), self.index)
     }
 
     /// Like [`Read::range`], but the iterator can outlive the view and move to another thread.

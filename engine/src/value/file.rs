@@ -60,8 +60,7 @@ impl ValueFiles {
     }
 
     /// Checks that a rewrite of `inputs` wrote exactly their live bytes, within their index range.
-    /// The inputs are the only copy, and the decision to drop a value relied on Bloom filters that
-    /// were verified only when their table was opened.
+    /// The inputs are the only copy, so a value that was dropped by mistake would be lost.
     ///
     /// # Errors
     ///

@@ -1,6 +1,8 @@
 //! A random workload for the whole store on the simulated disk, and the checks on its result.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
+pub(crate) mod bit_rot;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;

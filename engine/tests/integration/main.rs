@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod cold_reads;
 #[path = "../common/mod.rs"]
 mod common;
 mod regressions;

@@ -4,7 +4,7 @@
 //! `STRANDLINE_SEED` is the first seed and `STRANDLINE_SEEDS` is the number of seeds. A failure
 //! prints its seed.
 
-use crate::common::{Model, check, run, work};
+use crate::common::{Model, bit_rot, check, run, work};
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 
 fn is_exhaustive() -> bool {
@@ -63,4 +63,19 @@ fn every_fault_at_every_operation_of_a_workload() {
         }
     }
     println!("{runs} runs over {operations} operations, 0 lost");
+}
+
+#[test]
+fn bit_rot_under_a_running_store_never_gives_a_wrong_answer() {
+    let (first, count) = (number("STRANDLINE_SEED", 1), number("STRANDLINE_SEEDS", 60) / 4 + 1);
+    for kind in bit_rot::KINDS {
+        let run = |seed| {
+            bit_rot::run(seed, kind).unwrap_or_else(|reason| {
+                panic!("{reason} after rot in {kind}; STRANDLINE_SEED={seed}")
+            })
+        };
+        let noticed = (first..first + count).filter(|seed| run(*seed)).count();
+        println!("{kind}: noticed in {noticed} of {count} seeds");
+        assert!(noticed > 0 || count < 10, "the test does not reach the files of kind {kind}");
+    }
 }

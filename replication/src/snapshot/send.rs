@@ -345,7 +345,7 @@ impl Sender {
                 let (id, at) = (transfer.id, usize::try_from(file).unwrap_or(usize::MAX));
                 let wanted = usize::try_from(len.min(CHUNK_LEN_MAX)).expect("a chunk is small");
                 let read = transfer.checkpoint.read(at, offset, wanted);
-                match read.map(|found| found.map(Bytes::copy_from_slice)) {
+                match read.map(|found| found.map(Bytes::from_owner)) {
                     Ok(Some(bytes)) => {
                         transfer.advance(file, offset.saturating_add(u64::from(len)));
                         self.budget -= i64::try_from(bytes.len()).expect("a chunk is small");

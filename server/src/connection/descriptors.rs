@@ -5,7 +5,7 @@
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-/// The descriptors reserved for the log, the tables and peer connections.
+/// The descriptors reserved for logs, files that are being written, and peer connections.
 const RESERVED: usize = 256;
 
 /// Raises the soft limit to the hard limit, and warns if that is too low for `clients_max` clients.
@@ -26,8 +26,9 @@ pub fn raise(clients_max: usize) {
 /// Returns how many of `clients_max` clients fit within the limit.
 pub fn clients_at_most(clients_max: usize) -> usize {
     let limit = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
+    let reserved = RESERVED + strandline_wal::disk::descriptors_max();
     limit
-        .map_or(clients_max, |files| clients_max.min(files.saturating_sub(RESERVED).max(files / 2)))
+        .map_or(clients_max, |files| clients_max.min(files.saturating_sub(reserved).max(files / 2)))
 }
 
 #[cfg(test)]

@@ -136,7 +136,7 @@ impl Connection {
                 let rest = usize::try_from(len - offset).unwrap_or(usize::MAX);
                 let part = checkpoint.read(file, offset, rest.min(PART_LEN))?;
                 let part = part.ok_or("a checkpoint file is shorter than announced")?;
-                Frame::Part { file, offset, bytes: part }.encode(&mut bytes);
+                Frame::Part { file, offset, bytes: &part }.encode(&mut bytes);
                 offset += u64::try_from(part.len())?;
                 if bytes.len() >= PART_LEN {
                     write_all(&mut self.stream, &bytes, stalled).await?;

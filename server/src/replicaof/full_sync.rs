@@ -284,7 +284,7 @@ mod tests {
                 incoming.write(
                     place,
                     offset,
-                    checkpoint.read(place, offset, len).unwrap().unwrap(),
+                    &checkpoint.read(place, offset, len).unwrap().unwrap(),
                 )?;
                 offset += 1000;
             }

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use strandline_wal::disk::{
-    Buffer, Completion, Disk, DurableWrite, File, Lock, Map, OpenMode, Profile, Submitted,
+    Buffer, Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, Submitted,
     SyncMethod, WriteQueue,
 };
 use strandline_wal::frame::{GROUP_HEADER_LEN, GroupHeader};
@@ -276,11 +276,6 @@ impl Disk for ModelDisk {
 
     fn sync_dir(&self, _: &Path) -> Result<()> {
         Ok(())
-    }
-
-    fn map_front(&self, path: &Path, _: u64) -> Result<Map> {
-        let (path, source) = (path.to_path_buf(), std::io::ErrorKind::Unsupported.into());
-        Err(Error::Io { operation: "map", path, offset: 0, source })
     }
 
     fn lock(&self, _: &Path) -> Result<Box<dyn Lock>> {

@@ -48,10 +48,10 @@ use crate::Result;
 mod atomic_file;
 mod buffer;
 mod durable_writes;
-mod map;
 mod parallel;
 mod platform;
 pub mod probe;
+mod read;
 pub mod real;
 mod retry;
 mod shared;
@@ -61,10 +61,11 @@ mod sync_method;
 pub use atomic_file::replace_file;
 pub use buffer::Buffer;
 pub(crate) use durable_writes::{write_all, write_now};
-pub use map::Map;
 pub(crate) use parallel::parallel_map;
 pub use probe::{ProbeReport, ProbeResult, SyncMethodReport, probe};
+pub use read::{ReadRequest, read_together};
 pub use real::RealDisk;
+pub use real::immutable::descriptors_max;
 pub use retry::twice;
 pub use shared::{SharedDisk, WorkerSlot};
 pub use simulated::SimulatedDisk;
@@ -75,6 +76,12 @@ pub use sync_method::WriterThreads;
 pub enum OpenMode {
     /// Opens an existing file for reading.
     Read,
+    /// Opens an existing file that never changes, for reads at random offsets.
+    ///
+    /// The system does not read ahead unless [asked](File::prefetch). Any number of such files can
+    /// be open, because they share [`descriptors_max`] descriptors. The file must therefore keep
+    /// its path, or reads may fail.
+    Immutable,
     /// Opens an existing file for reading and buffered writing.
     Write,
     /// Creates a file for reading and buffered writing. Fails with `AlreadyExists` if it exists.
@@ -109,14 +116,6 @@ pub trait Disk: Send + Sync + fmt::Debug {
     fn link(&self, from: &Path, to: &Path) -> Result<()>;
     /// Makes earlier changes to the entries of `dir` durable.
     fn sync_dir(&self, dir: &Path) -> Result<()>;
-    /// Maps a file into memory. The file must never be written or truncated again. Read errors are
-    /// reported by [`Map::touch`].
-    fn map(&self, path: &Path) -> Result<Map> {
-        self.map_front(path, u64::MAX)
-    }
-    /// Maps the first `len` bytes of a file, or the whole file if it is shorter. The file must
-    /// never be truncated, and the mapped bytes must never be written again.
-    fn map_front(&self, path: &Path, len: u64) -> Result<Map>;
     /// Locks the file `path` exclusively until the guard is dropped, creating it if necessary.
     ///
     /// Before returning, this waits for any writes that a killed process still has in flight to
@@ -157,6 +156,13 @@ pub trait File: Any + Send + Sync + fmt::Debug {
     /// Reads into `into` from `offset` and returns the number of bytes read. The count is short
     /// only at the end of the file.
     fn read_at(&self, into: &mut [u8], offset: u64) -> Result<usize>;
+    /// Fills `into` from `offset` if all those bytes are in the page cache, and returns whether it
+    /// did. It never waits for the disk. The default suits files that cannot tell.
+    fn read_cached(&self, _into: &mut [u8], _offset: u64) -> bool {
+        false
+    }
+    /// Starts reading `len` bytes at `offset` into the page cache. This is only advice.
+    fn prefetch(&self, _offset: u64, _len: u64) {}
     /// Writes all of `bytes` at `offset`, without making them durable.
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<()>;
     /// Makes the file's length and all earlier writes to it durable.
@@ -166,11 +172,6 @@ pub trait File: Any + Send + Sync + fmt::Debug {
     /// Sets the length to `len` bytes and reserves the blocks if the file system can. The new
     /// contents are unspecified. A full disk may be reported here or by a later write.
     fn allocate(&self, len: u64) -> Result<()>;
-    /// Returns whether this process has the file [mapped](Disk::map_front), so that a write would
-    /// change mapped bytes. Always false on a disk whose maps are copies.
-    fn is_mapped(&self) -> bool {
-        false
-    }
     /// Returns whether the length is zero.
     fn is_empty(&self) -> Result<bool> {
         Ok(self.len()? == 0)

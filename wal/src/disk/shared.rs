@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use super::{Disk, File, Lock, Map, OpenMode, Profile, WriteQueue};
+use super::{Disk, File, Lock, OpenMode, Profile, WriteQueue};
 use crate::Result;
 
 /// A disk whose logs share one background thread. Clones share the same thread.
@@ -96,14 +96,6 @@ impl Disk for SharedDisk {
 
     fn sync_dir(&self, dir: &Path) -> Result<()> {
         self.inner.sync_dir(dir)
-    }
-
-    fn map(&self, path: &Path) -> Result<Map> {
-        self.inner.map(path)
-    }
-
-    fn map_front(&self, path: &Path, len: u64) -> Result<Map> {
-        self.inner.map_front(path, len)
     }
 
     fn lock(&self, path: &Path) -> Result<Box<dyn Lock>> {

@@ -1,5 +1,5 @@
 //! Reads durable records in order.
 
-pub(crate) mod mapped_segment;
 pub(crate) mod read_ahead;
 pub(crate) mod reader;
+pub(crate) mod sealed_segment;

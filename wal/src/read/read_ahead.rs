@@ -1,26 +1,37 @@
-//! Read-ahead for the active segment.
+//! Loads groups from a segment file into memory and verifies them.
 //!
-//! The active segment is never mapped, and its file usually bypasses the page cache. Each small
-//! group would cost two disk reads. A sequential reader therefore reads a larger range at once, and
-//! doubles it each time up to [`LEN_MAX`].
+//! The file usually bypasses the page cache. Each small group would cost two disk reads. A
+//! sequential reader therefore reads a larger range at once, and doubles it each time up to
+//! [`LEN_MAX`].
 //!
-//! The segment grows while it is read. A buffer is valid only for groups that were durable *before*
-//! it was filled, because later ones may have been half written at that time.
+//! The active segment grows while it is read. A buffer is valid only for groups that were durable
+//! *before* it was filled, because later ones may have been half written at that time.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::Lsn;
-use crate::disk::File;
+use crate::disk::{File, twice};
 use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
-use crate::format::segment::SegmentHeader;
+use crate::format::group;
+use crate::format::segment::{Segment, SegmentHeader};
+use crate::read::reader::corrupt;
+use crate::{Lsn, Result};
 
 /// The size of the first read, in bytes. It is small, so that reading one record stays cheap.
 const LEN_MIN: usize = 16 << 10;
 /// The size of the largest read, in bytes. Most groups fit, because they are sealed at this size.
 const LEN_MAX: usize = 1 << 20;
 
-/// A buffered range of the active segment.
+/// A group whose checksums have been verified.
+pub(crate) struct LoadedGroup {
+    pub header: GroupHeader,
+    /// The memory that holds the body.
+    pub bytes: Arc<Vec<u8>>,
+    /// The range of the body in `bytes`.
+    pub body: Range<usize>,
+}
+
+/// A buffered range of a segment.
 #[derive(Debug)]
 pub(crate) struct ReadAhead {
     /// The sequence number of the segment.
@@ -33,9 +44,41 @@ pub(crate) struct ReadAhead {
 }
 
 impl ReadAhead {
+    /// Returns the group at `offset`, which holds or precedes the LSN `next`. It is taken from
+    /// `ahead` if possible, and otherwise `ahead` is refilled. The log is durable up to `durable`.
+    ///
+    /// # Errors
+    ///
+    /// If the group is corrupt or unreadable.
+    pub(crate) fn load(
+        ahead: &mut Option<ReadAhead>,
+        segment: &Segment,
+        header: &SegmentHeader,
+        offset: u64,
+        next: Lsn,
+        durable: Lsn,
+    ) -> Result<LoadedGroup> {
+        let buffered = |ahead: &Option<ReadAhead>| {
+            let ahead = ahead.as_ref()?;
+            let (header, body) = ahead.group(header, offset, next)?;
+            Some(LoadedGroup { header, bytes: Arc::clone(&ahead.bytes), body })
+        };
+        if let Some(group) = buffered(ahead) {
+            return Ok(group);
+        }
+
+        *ahead = ReadAhead::read(ahead.take(), &*segment.file, header, offset, durable);
+        if let Some(group) = buffered(ahead) {
+            return Ok(group);
+        }
+
+        // The group is larger than the buffer or corrupt. A separate read shows which.
+        twice(|| load_alone(segment, header, offset))
+    }
+
     /// Reads a range that starts at `offset` and is longer than the previous one. Returns `None` on
     /// a read error, after which the caller reads each group separately.
-    pub(crate) fn read(
+    fn read(
         before: Option<ReadAhead>,
         file: &dyn File,
         header: &SegmentHeader,
@@ -55,7 +98,7 @@ impl ReadAhead {
     /// Returns the header and the body range of the group at `offset`, which holds or precedes the
     /// LSN `next`. Returns `None` unless the group is completely buffered and valid. A separate
     /// read then finds the reason.
-    pub(crate) fn group(
+    fn group(
         &self,
         header: &SegmentHeader,
         offset: u64,
@@ -73,11 +116,26 @@ impl ReadAhead {
         let from = at + GROUP_HEADER_LEN;
         Some((group, from..from + body_len))
     }
+}
 
-    /// The buffer, which contains the group bodies.
-    pub(crate) fn bytes(&self) -> Arc<Vec<u8>> {
-        self.bytes.clone()
+/// Reads exactly the group at `offset`.
+fn load_alone(segment: &Segment, header: &SegmentHeader, offset: u64) -> Result<LoadedGroup> {
+    let Segment { file, path, .. } = segment;
+    let mut bytes = [0; GROUP_HEADER_LEN];
+    file.read_at(&mut bytes, offset)?;
+    let group = GroupHeader::decode(&bytes, header.log_id, header.sequence, offset)
+        .map_err(|error| corrupt(path, offset, &error))?;
+    if u64::from(group.body_len) > header.len {
+        return Err(corrupt(path, offset, &"a body longer than the segment"));
     }
+
+    let mut body = vec![0; usize::try_from(group.body_len).unwrap_or(usize::MAX)];
+    let header_len = u64::try_from(GROUP_HEADER_LEN).expect("a small constant");
+    let count = file.read_at(&mut body, offset + header_len)?;
+    body.truncate(count);
+    group::check_body(&group, &body).map_err(|error| corrupt(path, offset, &error))?;
+
+    Ok(LoadedGroup { header: group, body: 0..body.len(), bytes: Arc::new(body) })
 }
 
 #[cfg(test)]
@@ -133,7 +191,7 @@ mod tests {
         let first = ahead.group(&header(1), 4096, Lsn(1)).unwrap();
         assert_eq!((first.0.first, first.1), (Lsn(1), GROUP_HEADER_LEN..GROUP_HEADER_LEN + 1));
         let second = ahead.group(&header(1), 2 * 4096, Lsn(2)).unwrap();
-        assert_eq!(ahead.bytes()[second.1], [7]);
+        assert_eq!(ahead.bytes[second.1], [7]);
         assert_eq!(ahead.group(&header(1), 3 * 4096, Lsn(3)), None, "not durable before the read");
         assert_eq!(ahead.group(&header(2), 4096, Lsn(1)), None, "another use of the file");
         assert_eq!(ahead.group(&header(1), 0, Lsn(1)), None, "before the range");
@@ -146,12 +204,12 @@ mod tests {
         let mut ahead = None;
         for len in [16, 32, 64, 128, 256, 512, 1024, 1024].map(|kib| kib << 10) {
             ahead = ReadAhead::read(ahead, &*file, &header(1), 4096, Lsn(1));
-            assert_eq!(ahead.as_ref().unwrap().bytes().len(), len);
+            assert_eq!(ahead.as_ref().unwrap().bytes.len(), len);
         }
         ahead = ReadAhead::read(ahead, &*file, &header(2), 4096, Lsn(1));
-        assert_eq!(ahead.unwrap().bytes().len(), LEN_MIN);
+        assert_eq!(ahead.unwrap().bytes.len(), LEN_MIN);
         let end = (4 << 20) - 4096;
         let ahead = ReadAhead::read(None, &*file, &header(1), end, Lsn(1)).unwrap();
-        assert_eq!(ahead.bytes().len(), BLOCK, "the file ends there");
+        assert_eq!(ahead.bytes.len(), BLOCK, "the file ends there");
     }
 }

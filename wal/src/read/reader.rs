@@ -1,22 +1,21 @@
 //! Reads durable records in order, and follows the log as it grows.
 //!
-//! Records are not copied if that can be avoided. Recent groups are read from the buffers that they
-//! were written from, and sealed segments through a memory map. Only older groups of the active
-//! segment are read from the file, with [read-ahead](super::read_ahead). Compressed groups are
+//! Recent groups are read from the buffers that they were written from. Older groups are read from
+//! their files with [read-ahead](super::read_ahead), and verified each time. Compressed groups are
 //! decompressed into new memory.
 
 use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::disk::{Buffer, File, twice};
+use crate::disk::Buffer;
 use crate::driver::Shared;
 use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
 use crate::format::group;
 use crate::format::record::{DecodeError, Record};
-use crate::format::segment::{GROUPS_START, SegmentHeader};
-use crate::read::mapped_segment::MappedSegment;
-use crate::read::read_ahead::ReadAhead;
+use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
+use crate::read::read_ahead::{LoadedGroup, ReadAhead};
+use crate::read::sealed_segment::SealedSegment;
 use crate::recovery::scan::read_unchained_group;
 use crate::recovery::walk::{Step, Walk};
 use crate::recovery::window::Window;
@@ -32,15 +31,13 @@ pub struct Reader {
     shared: Arc<Shared>,
     next: Lsn,
     /// The sealed segment being read.
-    sealed: Option<MappedSegment>,
+    sealed: Option<SealedSegment>,
     /// Data read ahead from the active segment.
     ahead: Option<ReadAhead>,
 }
 
-/// Consecutive records that share the log's memory.
-///
-/// They stay valid while they are held, even if this process closes and reopens the log. Another
-/// process that opens the log does not know about them and may overwrite them.
+/// Consecutive records in memory that the process owns. They never change, whatever happens to the
+/// log or its files.
 #[derive(Clone)]
 pub struct Records {
     owner: Arc<dyn AsRef<[u8]> + Send + Sync>,
@@ -60,8 +57,8 @@ impl Records {
     ///
     /// # Errors
     ///
-    /// An item is an error if a mapped file was modified after it was checked, or if another
-    /// program wrote a group with a valid checksum and invalid records.
+    /// An item is an error if another program wrote a group with a valid checksum and invalid
+    /// records.
     pub fn iter(
         &self,
     ) -> impl Iterator<Item = std::result::Result<(Lsn, Record<'_>), DecodeError>> {
@@ -97,12 +94,11 @@ enum Source {
     Recent(group::Group),
     Sealed(Arc<LiveSegment>),
     Active {
-        file: Arc<dyn File>,
+        segment: Segment,
         header: SegmentHeader,
         offset: u64,
         /// Whether the offset may come from a tail hint.
         is_hinted: bool,
-        path: std::path::PathBuf,
     },
 }
 
@@ -129,7 +125,7 @@ impl Reader {
     /// - [`Error::OutOfRange`] if the next LSN has been trimmed.
     /// - [`Error::Corruption`] or [`Error::Io`] if the group is corrupt or unreadable.
     /// - [`Error::RemovedFeature`] if an earlier version encrypted it.
-    /// - [`Error::Closed`] if the log is closed and the reader would have to map another segment.
+    /// - [`Error::Closed`] if the log is closed and the reader would have to enter another segment.
     pub fn next_records(&mut self) -> Result<Option<Records>> {
         let (source, durable) = {
             let state = self.shared.lock();
@@ -149,15 +145,17 @@ impl Reader {
             Source::Recent(group) => {
                 let len = group.body().len();
                 let body = GROUP_HEADER_LEN..GROUP_HEADER_LEN + len;
-                self.records(BufferOwner(group.bytes), body, &group.header)
+                self.records(Arc::new(BufferOwner(group.bytes)), body, &group.header)
             }
-            Source::Sealed(in_use) => self.read_sealed(in_use)?,
-            Source::Active { file, header, offset, is_hinted, path } => {
-                match self.walk_active(&*file, &header, offset, durable, &path) {
+            Source::Sealed(in_use) => {
+                self.read_sealed(in_use).map_err(|error| self.closed_or(error))?
+            }
+            Source::Active { segment, header, offset, is_hinted } => {
+                match self.walk_active(&segment, &header, offset, durable) {
                     Ok(records) if records.first <= self.next => records,
                     // Like a footer, a tail hint is only advisory. Fall back to the first group.
                     _ if is_hinted && offset > GROUPS_START => {
-                        self.walk_active(&*file, &header, GROUPS_START, durable, &path)?
+                        self.walk_active(&segment, &header, GROUPS_START, durable)?
                     }
                     records => records?,
                 }
@@ -186,11 +184,10 @@ impl Reader {
         }
         if core.segments().active().header.first <= self.next {
             return Ok(Source::Active {
-                file: core.segments().active().segment.file.clone(),
+                segment: core.segments().active().segment.clone(),
                 header: core.segments().active().header,
                 offset: core.segments().active().offset_of(self.next),
                 is_hinted: core.options().tail_hint_interval > 0,
-                path: core.segments().active().segment.path.clone(),
             });
         }
         let at =
@@ -204,47 +201,20 @@ impl Reader {
     /// Finds the next records in the active segment, starting with the group at `offset`.
     fn walk_active(
         &mut self,
-        file: &dyn File,
+        segment: &Segment,
         header: &SegmentHeader,
         mut offset: u64,
         durable: Lsn,
-        path: &std::path::Path,
     ) -> Result<Records> {
         loop {
-            let (group, bytes, body) = self.read_active(file, header, offset, durable, path)?;
-            offset += group.len_on_disk();
-            if group.end() > self.next {
-                return self.decoded(ReadAheadOwner(bytes), body, &group, path);
+            let group =
+                ReadAhead::load(&mut self.ahead, segment, header, offset, self.next, durable);
+            let group = group.map_err(|error| self.trimmed_or(error))?;
+            if group.header.end() > self.next {
+                return self.decoded(&group, &segment.path);
             }
+            offset += group.header.len_on_disk();
         }
-    }
-
-    /// Reads the group at `offset` of the active segment, from the read-ahead buffer if possible.
-    fn read_active(
-        &mut self,
-        file: &dyn File,
-        header: &SegmentHeader,
-        offset: u64,
-        durable: Lsn,
-        path: &std::path::Path,
-    ) -> Result<(GroupHeader, Arc<Vec<u8>>, Range<usize>)> {
-        let found = |ahead: &Option<ReadAhead>| {
-            let ahead = ahead.as_ref()?;
-            let (group, body) = ahead.group(header, offset, self.next)?;
-            Some((group, ahead.bytes(), body))
-        };
-        if let Some(found) = found(&self.ahead) {
-            return Ok(found);
-        }
-        self.ahead = ReadAhead::read(self.ahead.take(), file, header, offset, durable);
-        if let Some(found) = found(&self.ahead) {
-            return Ok(found);
-        }
-        // The group is larger than the buffer or corrupt. A separate read shows which.
-        let loaded = twice(|| load(file, header, offset, path));
-        let (group, bytes) = loaded.map_err(|error| self.trimmed_or(error))?;
-        let body = 0..bytes.len();
-        Ok((group, Arc::new(bytes), body))
     }
 
     /// Reads the next records from a sealed segment, and skips corruption that lies before them.
@@ -254,10 +224,10 @@ impl Reader {
             |error: &Error| matches!(error, Error::Corruption { .. } | Error::Io { .. });
         if found.as_ref().map_or_else(is_corruption, |records| records.first > self.next)
             && !self.shared.scrub_state().is_lost(self.next)
-            && let Some(mapped) = self.sealed.as_mut().filter(|mapped| mapped.is_of(&in_use))
+            && let Some(cursor) = self.sealed.as_mut().filter(|cursor| cursor.is_of(&in_use))
             && let Some(offset) = find_after_corruption(&in_use, self.next)
         {
-            mapped.seek(offset);
+            cursor.seek(offset);
             return self.walk_sealed();
         }
         found
@@ -266,11 +236,14 @@ impl Reader {
     /// Reads the next records, starting at the cursor or at the nearest index entry.
     fn read_from_cursor(&mut self, in_use: Arc<LiveSegment>) -> Result<Records> {
         let hinted = in_use.offset_of(self.next);
-        let was_mapped = self.sealed.as_ref().is_some_and(|mapped| mapped.is_of(&in_use));
-        if !was_mapped {
-            let mut mapped = self.map(in_use)?;
-            mapped.seek(hinted);
-            self.sealed = Some(mapped);
+        let was_entered = self.sealed.as_ref().is_some_and(|cursor| cursor.is_of(&in_use));
+        if !was_entered {
+            if self.is_closed() {
+                return Err(Error::Closed);
+            }
+            let mut cursor = SealedSegment::new(in_use);
+            cursor.seek(hinted);
+            self.sealed = Some(cursor);
         }
         let found = self.walk_sealed();
         if found.as_ref().is_ok_and(|records| records.first <= self.next) {
@@ -279,40 +252,41 @@ impl Reader {
         // The index comes from a footer and is only advisory. If it led nowhere, start at the first
         // group. If the cursor ran into corruption, which may be only a marker, try the index
         // entry.
-        let mapped = self.sealed.as_mut().expect("it was set above");
-        let other = if was_mapped { hinted.max(mapped.offset()) } else { GROUPS_START };
-        if other == mapped.offset() {
+        let cursor = self.sealed.as_mut().expect("it was set above");
+        let other = if was_entered { hinted.max(cursor.offset()) } else { GROUPS_START };
+        if other == cursor.offset() {
             return found;
         }
-        mapped.seek(other);
-        self.walk_sealed().or_else(|error| if was_mapped { found } else { Err(error) })
+        cursor.seek(other);
+        self.walk_sealed().or_else(|error| if was_entered { found } else { Err(error) })
     }
 
-    /// Maps a segment, provided that the log is still open afterwards. The next instance of the log
-    /// checks only once, during recovery, which files are mapped.
-    fn map(&self, in_use: Arc<LiveSegment>) -> Result<MappedSegment> {
-        let mapped = MappedSegment::open(&*self.shared.disk, in_use);
-        match self.shared.lock().core.failure() {
-            Some(Error::Closed) => Err(Error::Closed),
-            _ => mapped,
-        }
+    fn is_closed(&self) -> bool {
+        matches!(self.shared.lock().core.failure(), Some(Error::Closed))
     }
 
-    /// Reads the next records from the cursor of the mapped segment.
+    /// Replaces `error` if the log is closed. Its next instance may have recycled the file, which
+    /// is not corruption.
+    fn closed_or(&self, error: Error) -> Error {
+        if self.is_closed() { Error::Closed } else { error }
+    }
+
+    /// Reads the next records from the cursor of the sealed segment.
     fn walk_sealed(&mut self) -> Result<Records> {
-        let mut mapped = self.sealed.take().expect("the segment has been mapped");
-        let records = self.walk(&mut mapped);
-        self.sealed = Some(mapped);
+        let mut cursor = self.sealed.take().expect("the reader is in a sealed segment");
+        let records = self.walk(&mut cursor);
+        self.sealed = Some(cursor);
         records
     }
 
-    fn walk(&self, mapped: &mut MappedSegment) -> Result<Records> {
-        let (group, body) = mapped.group_containing(self.next)?;
-        let in_use = mapped.in_use().clone();
+    fn walk(&self, cursor: &mut SealedSegment) -> Result<Records> {
+        let loaded = cursor.group_containing(self.next)?;
+        let group = &loaded.header;
+        let in_use = cursor.in_use().clone();
         let path = &in_use.segment.path;
-        let mut records = self.decoded(mapped.memory(), body, &group, path)?;
+        let mut records = self.decoded(&loaded, path)?;
         // Advance only after decoding has succeeded, so that a retry reports the same error.
-        mapped.seek(group.offset + group.len_on_disk());
+        cursor.seek(group.offset + group.len_on_disk());
         records.end = records.end.min(in_use.end.unwrap_or(records.end));
         if records.end <= self.next {
             return Err(Error::Corruption {
@@ -326,14 +300,9 @@ impl Reader {
     }
 
     /// Wraps a group body from disk as records, and decompresses it if necessary.
-    fn decoded(
-        &self,
-        owner: impl AsRef<[u8]> + Send + Sync + 'static,
-        body: Range<usize>,
-        header: &GroupHeader,
-        path: &std::path::Path,
-    ) -> Result<Records> {
-        let bytes = &owner.as_ref()[body.clone()];
+    fn decoded(&self, group: &LoadedGroup, path: &std::path::Path) -> Result<Records> {
+        let LoadedGroup { header, bytes: owner, body } = group;
+        let bytes = &owner[body.clone()];
         let decoded = match header.decode_body(bytes) {
             Ok(Cow::Borrowed(_)) => None,
             Ok(Cow::Owned(records)) => Some(records),
@@ -343,22 +312,22 @@ impl Reader {
             }
         };
         Ok(match decoded {
-            None => self.records(owner, body, header),
+            None => self.records(Arc::<Vec<u8>>::clone(owner), body.clone(), header),
             Some(records) => {
                 let all = 0..records.len();
-                self.records(records, all, header)
+                self.records(Arc::new(records), all, header)
             }
         })
     }
 
     fn records(
         &self,
-        owner: impl AsRef<[u8]> + Send + Sync + 'static,
+        owner: Arc<dyn AsRef<[u8]> + Send + Sync>,
         body: Range<usize>,
         header: &GroupHeader,
     ) -> Records {
         Records {
-            owner: Arc::new(owner),
+            owner,
             body,
             body_first: header.first,
             body_count: header.count,
@@ -404,43 +373,12 @@ fn find_after_corruption(in_use: &LiveSegment, lsn: Lsn) -> Option<u64> {
     None
 }
 
-struct ReadAheadOwner(Arc<Vec<u8>>);
-
-impl AsRef<[u8]> for ReadAheadOwner {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
 struct BufferOwner(Arc<Buffer>);
 
 impl AsRef<[u8]> for BufferOwner {
     fn as_ref(&self) -> &[u8] {
         self.0.as_slice()
     }
-}
-
-/// Reads the group at `offset` from the file of the active segment.
-fn load(
-    file: &dyn File,
-    header: &SegmentHeader,
-    offset: u64,
-    path: &std::path::Path,
-) -> Result<(GroupHeader, Vec<u8>)> {
-    let mut bytes = [0; GROUP_HEADER_LEN];
-    file.read_at(&mut bytes, offset)?;
-    let group = GroupHeader::decode(&bytes, header.log_id, header.sequence, offset)
-        .map_err(|error| corrupt(path, offset, &error))?;
-    let body_len = usize::try_from(group.body_len).unwrap_or(usize::MAX);
-    if u64::from(group.body_len) > header.len {
-        return Err(corrupt(path, offset, &"a body longer than the segment"));
-    }
-    let mut body = vec![0; body_len];
-    let header_len = u64::try_from(GROUP_HEADER_LEN).expect("a small constant");
-    let count = file.read_at(&mut body, offset + header_len)?;
-    body.truncate(count);
-    group::check_body(&group, &body).map_err(|error| corrupt(path, offset, &error))?;
-    Ok((group, body))
 }
 
 /// The error for invalid data where a durable group should be.

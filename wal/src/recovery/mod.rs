@@ -255,8 +255,7 @@ fn remove_temporary_files(disk: &dyn Disk, dir: &Path, selected: fn(&str) -> boo
     temporary.try_for_each(|name| disk.remove(&dir.join(name)))
 }
 
-/// Keeps up to `count` free segments of `size` bytes and removes the others. A file that a reader
-/// of a previous instance of the log still maps is removed too, because it must not be overwritten.
+/// Keeps up to `count` free segments of `size` bytes and removes the others.
 fn keep_free(
     disk: &dyn Disk,
     dir: &Path,
@@ -265,7 +264,7 @@ fn keep_free(
     count: usize,
 ) -> Result<Vec<Segment>> {
     let (mut kept, mut others): (Vec<_>, Vec<_>) =
-        free.into_iter().partition(|segment| segment.len == size && !segment.file.is_mapped());
+        free.into_iter().partition(|segment| segment.len == size);
     others.extend(kept.drain(count.min(kept.len())..));
     others.iter().try_for_each(|segment| disk.remove(&segment.path))?;
     if !others.is_empty() {

@@ -42,17 +42,14 @@ impl LiveSegment {
     }
 
     /// Describes the same records in a replacement file that has taken this file's name. The reader
-    /// count is shared, because an existing reader may map either file.
+    /// count is shared, because an existing reader may read either file.
     pub(super) fn in_file(&self, segment: Segment, index: Vec<(Lsn, u64)>) -> Self {
         Self { segment, header: self.header, end: self.end, index, readers: self.readers.clone() }
     }
 
-    /// Whether a reader, or records that it returned, may still map this file. That includes
-    /// readers from before the log was reopened. Such a file must not be overwritten.
+    /// Whether a reader may still read this file. Such a file must not be overwritten.
     pub(super) fn has_readers(this: &Arc<Self>) -> bool {
-        Arc::strong_count(this) > 1
-            || Arc::strong_count(&this.readers) > 1
-            || this.segment.file.is_mapped()
+        Arc::strong_count(this) > 1 || Arc::strong_count(&this.readers) > 1
     }
 
     /// The LSN after the last record of a sealed segment.

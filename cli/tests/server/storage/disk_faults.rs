@@ -12,7 +12,7 @@ use strandline_server::runtime::start::{Node, start_with};
 use strandline_server::runtime::store::Store;
 use strandline_wal::Result;
 use strandline_wal::disk::{
-    Completion, Disk, DurableWrite, File, Lock, Map, OpenMode, Profile, SimulatedDisk, Submitted,
+    Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, SimulatedDisk, Submitted,
     WriteQueue, WriterThreads,
 };
 
@@ -83,9 +83,6 @@ impl Disk for StallingDisk {
     }
     fn sync_dir(&self, dir: &Path) -> Result<()> {
         self.inner.sync_dir(dir)
-    }
-    fn map_front(&self, path: &Path, len: u64) -> Result<Map> {
-        self.inner.map_front(path, len)
     }
     fn lock(&self, path: &Path) -> Result<Box<dyn Lock>> {
         self.inner.lock(path)

@@ -14,7 +14,7 @@
 use super::corruption::Corruption;
 use super::trailer::Extent;
 
-/// The length of a line. Lines are aligned to CPU cache lines in the mapped file.
+/// The length of a line. Lines are aligned in the file, so none spans two pages.
 const LINE_LEN: usize = 64;
 const LINE_BITS: usize = LINE_LEN * 8;
 
@@ -165,13 +165,14 @@ impl Filter {
         Ok(Self { start, lines: lines.len() / LINE_LEN, probes })
     }
 
-    /// Returns whether the key with this hash may be in the table. `file` is the whole table file.
-    pub(in crate::table) fn may_contain(&self, file: &[u8], hash: u64) -> bool {
+    /// Returns the range of the file that holds the line for this hash.
+    pub(in crate::table) fn line(&self, hash: u64) -> std::ops::Range<usize> {
         let start = self.start + line_of(hash, self.lines) * LINE_LEN;
-        // The extent was checked, so this cannot fail. If it did, true would be the safe answer.
-        let Some(line) = file.get(start..).and_then(|rest| rest.first_chunk::<LINE_LEN>()) else {
-            return true;
-        };
+        start..start + LINE_LEN
+    }
+
+    /// Returns whether the key with this hash may be in the table, given its [`line`](Self::line).
+    pub(in crate::table) fn may_contain(&self, line: &[u8], hash: u64) -> bool {
         probes_of(hash, self.probes).all(|(byte, mask)| line[byte] & mask != 0)
     }
 
@@ -196,12 +197,12 @@ mod tests {
             file.extend_from_slice(&section);
             let filter = Filter::decode(&section, extent).unwrap();
             assert_eq!(filter.start % LINE_LEN, 0);
-            for key in 0..count {
-                assert!(filter.may_contain(&file, hash(format!("key{key:08}").as_bytes())));
-            }
-            let passed = (count..count + 100_000)
-                .filter(|key| filter.may_contain(&file, hash(format!("key{key:08}").as_bytes())))
-                .count();
+            let passes = |key: u32| {
+                let hash = hash(format!("key{key:08}").as_bytes());
+                filter.may_contain(&file[filter.line(hash)], hash)
+            };
+            assert!((0..count).all(passes));
+            let passed = (count..count + 100_000).filter(|key| passes(*key)).count();
             // The theoretical rate is 1%. Twice that would indicate a bad hash.
             assert!(passed < 2_000, "{passed} false positives in 100000 lookups");
         }

@@ -146,16 +146,20 @@ impl Footer {
         footer
     }
 
-    /// Decodes the footer at the end of `file`, which must be table `id`.
+    /// Decodes the footer of table `id`. `tail` holds the file from the offset `start` to its end.
     ///
     /// # Errors
     ///
     /// If the footer is corrupt or the sections do not fill the file.
-    pub(in crate::table) fn decode(file: &[u8], id: TableId) -> Result<Self, Corruption> {
-        let Some((body, footer)) = file.split_last_chunk::<FOOTER_LEN>() else {
-            return Err(Corruption::new(0, "a footer", format!("{} bytes", file.len())));
+    pub(in crate::table) fn decode(
+        tail: &[u8],
+        start: usize,
+        id: TableId,
+    ) -> Result<Self, Corruption> {
+        let Some((body, footer)) = tail.split_last_chunk::<FOOTER_LEN>() else {
+            return Err(Corruption::new(0, "a footer", format!("{} bytes", start + tail.len())));
         };
-        let offset = u64::try_from(body.len()).expect("a length fits 64 bits");
+        let offset = u64::try_from(start + body.len()).expect("a length fits 64 bits");
         if footer[FOOTER_MAGIC_AT..] != FOOTER_MAGIC {
             let found = format!("{}", footer[FOOTER_MAGIC_AT..].escape_ascii());
             return Err(Corruption::new(offset, "the end of a table", found));

@@ -12,16 +12,15 @@
 //! next block, with the shortest possible key. It includes an index because the versions of one key
 //! can span several blocks. `key end` is relative to the first separator key.
 //!
-//! The section stays in the mapped file. Memory holds only a *head* per block: the eight bytes of
-//! its separator that follow the prefix common to all keys. Most searches need only the heads.
+//! Only a *head* per block is always in memory: the eight bytes of its separator that follow the
+//! prefix common to all keys. Most searches need only the heads.
 
-use std::cmp::Ordering;
+use std::ops::Range;
 
 use super::block::common_prefix_len;
 use super::corruption::{Bytes, Corruption};
 use super::trailer::{Compression, Extent};
 use crate::Index;
-use crate::types::key::compare;
 
 /// The length of an entry.
 pub(in crate::table) const ENTRY_LEN: usize = 32;
@@ -34,14 +33,16 @@ const COMPRESSION_AT: usize = 28;
 const RESERVED_AT: usize = 29;
 
 /// The index entry of one block.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::table) struct BlockEntry<'a> {
+#[derive(Clone, Debug)]
+pub(in crate::table) struct BlockEntry {
     /// The location of the block.
     pub(in crate::table) extent: Extent,
     /// The compression of the block.
     pub(in crate::table) compression: Compression,
-    /// A position at or after its last cell and before the next block's first.
-    pub(in crate::table) separator: (&'a [u8], Index),
+    /// The range of the file that holds the key of its separator.
+    pub(in crate::table) separator_key: Range<usize>,
+    /// The index of its separator.
+    pub(in crate::table) separator_index: Index,
 }
 
 /// Builds the block index of a table being written.
@@ -109,8 +110,8 @@ fn separator<'a>(last: (&'a [u8], Index), next: &'a [u8]) -> (&'a [u8], Index) {
 /// The block index of an open table.
 #[derive(Debug)]
 pub(in crate::table) struct BlockIndex {
-    /// The location of the section.
-    extent: Extent,
+    /// The file offset of the section.
+    start: usize,
     /// The length of the prefix that all keys of the table share.
     lead: usize,
     /// For each block, the next eight bytes of its separator, as a number with the same order.
@@ -129,7 +130,7 @@ impl BlockIndex {
         extent: Extent,
         count: u64,
         lead: &[u8],
-        blocks: std::ops::Range<u64>,
+        blocks: Range<u64>,
     ) -> Result<Self, Corruption> {
         let corruption = |at: usize, expected: &'static str| {
             let at = u64::try_from(at).expect("a length fits 64 bits");
@@ -144,17 +145,19 @@ impl BlockIndex {
         let mut block_offset = blocks.start;
         for number in 0..keys_start / ENTRY_LEN {
             let at = number * ENTRY_LEN;
-            let entry = entry(section, keys_start, number)
+            let malformed = || corruption(at, "an entry of the block index");
+            let entry = decode_entry(&section[entry_range(0, number)], keys_start)
                 .filter(|_| section[at + RESERVED_AT..at + ENTRY_LEN] == [0; 3])
-                .ok_or_else(|| corruption(at, "an entry of the block index"))?;
+                .ok_or_else(malformed)?;
+            let separator = section.get(entry.separator_key).ok_or_else(malformed)?;
             let end = entry.extent.end().filter(|_| entry.extent.offset == block_offset);
             block_offset =
                 end.ok_or_else(|| corruption(at, "a block adjacent to the previous one"))?;
             // Searches skip the common prefix, so it must be checked here.
-            if !entry.separator.0.starts_with(lead) {
+            if !separator.starts_with(lead) {
                 return Err(corruption(at, "a separator with the table's common prefix"));
             }
-            heads.push(head(entry.separator.0, lead.len()));
+            heads.push(head(separator, lead.len()));
         }
         if block_offset != blocks.end {
             return Err(corruption(
@@ -166,7 +169,8 @@ impl BlockIndex {
         if usize::try_from(keys_end).ok() != Some(section.len() - keys_start) {
             return Err(corruption(keys_start, "separator keys that fill the section"));
         }
-        Ok(Self { extent, lead: lead.len(), heads: heads.into() })
+        let start = extent.range().expect("the section was read").start;
+        Ok(Self { start, lead: lead.len(), heads: heads.into() })
     }
 
     /// Returns the number of blocks.
@@ -174,53 +178,29 @@ impl BlockIndex {
         self.heads.len()
     }
 
-    /// Returns the location of the section.
-    pub(in crate::table) fn extent(&self) -> Extent {
-        self.extent
+    /// Returns the range of the file that [`entry`](Self::entry) needs for block `number`.
+    pub(in crate::table) fn entry_range(&self, number: usize) -> Range<usize> {
+        assert!(number < self.count(), "the block exists");
+        entry_range(self.start, number)
     }
 
-    /// Returns the entry of block `number`, or `None` if there is no such block or the mapped bytes
-    /// have changed since they were validated.
-    pub(in crate::table) fn entry<'a>(
-        &self,
-        file: &'a [u8],
-        number: usize,
-    ) -> Option<BlockEntry<'a>> {
-        entry(file.get(self.extent.range()?)?, self.heads.len() * ENTRY_LEN, number)
+    /// Decodes an entry from the verified bytes of its [range](Self::entry_range).
+    pub(in crate::table) fn entry(&self, bytes: &[u8]) -> BlockEntry {
+        let keys_start = self.start + self.count() * ENTRY_LEN;
+        decode_entry(bytes, keys_start).expect("every entry was validated")
     }
 
-    /// Returns the first block whose separator is at or after the position, or `None` if the
-    /// position is after all blocks. `key` must start with the prefix that all keys share.
-    pub(in crate::table) fn find(
-        &self,
-        file: &[u8],
-        key: &[u8],
-        index: Index,
-    ) -> Result<Option<usize>, Corruption> {
+    /// Returns the blocks whose separators have the same head as `key`. Earlier separators are
+    /// below `key`, and later ones above it. `key` must start with the prefix that all keys share.
+    pub(in crate::table) fn candidates(&self, key: &[u8]) -> Range<usize> {
         let wanted = head(key, self.lead);
-        let mut low = self.heads.partition_point(|&head| head < wanted);
-        // The heads usually decide. Keys are compared only where the heads are equal.
-        let mut high = match self.heads.get(low) {
+        let low = self.heads.partition_point(|&head| head < wanted);
+        match self.heads.get(low) {
             Some(&head) if head == wanted => {
-                low + self.heads[low..].partition_point(|&head| head == wanted)
+                low..low + self.heads[low..].partition_point(|&head| head == wanted)
             }
-            _ => low,
-        };
-        while low < high {
-            let middle = low + (high - low) / 2;
-            let Some(entry) = self.entry(file, middle) else {
-                return Err(Corruption::new(
-                    self.extent.offset,
-                    "a block index",
-                    "bytes that changed after the table was opened",
-                ));
-            };
-            match compare(entry.separator, (key, index)) {
-                Ordering::Less => low = middle + 1,
-                Ordering::Equal | Ordering::Greater => high = middle,
-            }
+            _ => low..low,
         }
-        Ok((low < self.heads.len()).then_some(low))
     }
 }
 
@@ -233,25 +213,32 @@ fn head(key: &[u8], lead: usize) -> u64 {
     u64::from_le_bytes(bytes).swap_bytes()
 }
 
-fn entry(section: &[u8], keys_start: usize, number: usize) -> Option<BlockEntry<'_>> {
-    let at = number.checked_mul(ENTRY_LEN).filter(|&at| at < keys_start)?;
-    let bytes = Bytes(section.get(at..at + ENTRY_LEN)?);
-    let keys = section.get(keys_start..)?;
-    let key_end = usize::try_from(bytes.u64(KEY_END_AT)).ok()?;
-    let key_start = match at.checked_sub(ENTRY_LEN) {
-        Some(before) => usize::try_from(Bytes(section).u64(before + KEY_END_AT)).ok()?,
-        None => 0,
-    };
+/// Returns the range of an entry in a section at `start`. It includes the previous entry, whose key
+/// ends where this one's begins.
+fn entry_range(start: usize, number: usize) -> Range<usize> {
+    start + number.saturating_sub(1) * ENTRY_LEN..start + (number + 1) * ENTRY_LEN
+}
+
+/// Decodes the bytes of an [`entry_range`]. The separator keys begin at `keys_start`.
+fn decode_entry(bytes: &[u8], keys_start: usize) -> Option<BlockEntry> {
+    let (previous, entry) = bytes.split_last_chunk::<ENTRY_LEN>()?;
+    let key_end =
+        |entry| usize::try_from(Bytes(entry).u64(KEY_END_AT)).ok()?.checked_add(keys_start);
+    let key_start = if previous.is_empty() { keys_start } else { key_end(previous)? };
+
+    let fields = Bytes(entry);
     Some(BlockEntry {
-        extent: Extent { offset: bytes.u64(OFFSET_AT), len: u64::from(bytes.u32(STORED_LEN_AT)) },
-        compression: Compression::of_code(bytes.0[COMPRESSION_AT])?,
-        separator: (keys.get(key_start..key_end)?, Index(bytes.u64(SEPARATOR_INDEX_AT))),
+        extent: Extent { offset: fields.u64(OFFSET_AT), len: u64::from(fields.u32(STORED_LEN_AT)) },
+        compression: Compression::of_code(entry[COMPRESSION_AT])?,
+        separator_key: key_start..key_end(entry)?,
+        separator_index: Index(fields.u64(SEPARATOR_INDEX_AT)),
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::key::compare;
 
     #[test]
     fn separator_sorts_between_its_blocks() {

@@ -82,10 +82,20 @@ impl Extent {
         self.offset.checked_add(self.len)?.checked_add(u64::try_from(TRAILER_LEN).ok()?)
     }
 
-    /// Returns the range of the stored bytes in the mapped file.
+    /// Returns the range of the stored bytes in the file.
     pub(in crate::table) fn range(self) -> Option<std::ops::Range<usize>> {
         let start = usize::try_from(self.offset).ok()?;
         Some(start..start.checked_add(usize::try_from(self.len).ok()?)?)
+    }
+
+    /// Returns the range of the stored bytes and the trailer.
+    ///
+    /// # Panics
+    ///
+    /// If the extent is not within a file.
+    pub(in crate::table) fn with_trailer(self) -> std::ops::Range<usize> {
+        let range = self.range().expect("the extent was validated");
+        range.start..range.end + TRAILER_LEN
     }
 }
 
@@ -99,7 +109,7 @@ pub(in crate::table) struct Section<'a> {
     /// Their uncompressed length.
     decoded_len: usize,
     /// Their file offset.
-    offset: u64,
+    pub(in crate::table) offset: u64,
 }
 
 /// Encodes the trailer for `stored`, which will be written at `offset` in `table`.
@@ -123,24 +133,26 @@ pub(in crate::table) fn encode(
     trailer
 }
 
-/// Verifies the section at `extent` of `file` against its trailer.
+/// Verifies the section at `extent` against its trailer. `bytes` holds the file from the offset
+/// `start` on.
 ///
 /// # Errors
 ///
 /// The first mismatch found.
 pub(in crate::table) fn check(
-    file: &[u8],
+    bytes: &[u8],
+    start: usize,
     table: TableId,
     extent: Extent,
 ) -> Result<Section<'_>, Corruption> {
     let outside =
         || Corruption::new(extent.offset, format!("{} bytes", extent.len), "the file's end");
     let range = extent.range().ok_or_else(outside)?;
-    let stored = file.get(range.clone()).ok_or_else(outside)?;
-    let trailer = file
-        .get(range.end..)
-        .and_then(|rest| rest.first_chunk::<TRAILER_LEN>())
-        .ok_or_else(outside)?;
+    let section = range.start.checked_sub(start).and_then(|from| bytes.get(from..));
+    let (stored, rest) =
+        section.and_then(|section| section.split_at_checked(range.len())).ok_or_else(outside)?;
+    let trailer = rest.first_chunk::<TRAILER_LEN>().ok_or_else(outside)?;
+
     let trailer_offset = extent.offset + extent.len;
     let crc_expected = Bytes(trailer).u32(CRC_AT);
     let crc_found = checksum(table, extent.offset, stored, &trailer[..CRC_AT]);
@@ -235,7 +247,7 @@ pub(in crate::table) fn find(file: &[u8], table: TableId, offset: u64) -> Option
             };
         if plausible {
             let extent = Extent { offset, len: u64::try_from(len).ok()? };
-            if check(file, table, extent).is_ok() {
+            if check(file, 0, table, extent).is_ok() {
                 return Some(extent);
             }
         }
@@ -263,18 +275,18 @@ mod tests {
         file.extend_from_slice(stored);
         file.extend(encode(TableId(7), 6, stored, Compression::None, stored.len()));
         let extent = Extent { offset: 6, len: 21 };
-        assert_eq!(check(&file, TableId(7), extent).unwrap().raw().unwrap(), stored);
-        assert!(check(&file, TableId(8), extent).is_err(), "of another table");
-        assert!(check(&file[1..], TableId(7), Extent { offset: 5, len: 21 }).is_err(), "moved");
+        assert_eq!(check(&file, 0, TableId(7), extent).unwrap().raw().unwrap(), stored);
+        assert!(check(&file, 0, TableId(8), extent).is_err(), "of another table");
+        assert!(check(&file[1..], 0, TableId(7), Extent { offset: 5, len: 21 }).is_err(), "moved");
         assert_eq!(find(&file, TableId(7), 6), Some(extent));
         assert_eq!(find(&file, TableId(8), 6), None);
         for bit in 6 * 8..file.len() * 8 {
             let mut corrupt = file.clone();
             corrupt[bit / 8] ^= 1 << (bit % 8);
-            assert!(check(&corrupt, TableId(7), extent).is_err(), "bit {bit} was not noticed");
+            assert!(check(&corrupt, 0, TableId(7), extent).is_err(), "bit {bit} was not noticed");
         }
         for end in 0..file.len() {
-            assert!(check(&file[..end], TableId(7), extent).is_err(), "cut at {end}");
+            assert!(check(&file[..end], 0, TableId(7), extent).is_err(), "cut at {end}");
         }
     }
 }

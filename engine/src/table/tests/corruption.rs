@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_wal::disk::Disk;
+use strandline_wal::disk::{Disk, OpenMode};
 
 use super::model::{Model, Random, disk_with, empty_disk, write};
 use crate::table::format::footer::HEADER_LEN;
@@ -53,7 +53,10 @@ fn any_read_fails(bytes: Vec<u8>, meta: &TableMeta, model: &Model) -> bool {
     let (disk, table) = opened(bytes, meta);
     // The dump may report anything but must not panic.
     let _ = inspect(&disk, &path());
-    let Ok(table) = table else { return true };
+    table.map_or(true, |table| any_read_of_table_fails(&table, model))
+}
+
+fn any_read_of_table_fails(table: &Arc<Table>, model: &Model) -> bool {
     let mut refused = table.verify().is_err();
     for ((key, Reverse(index)), (kind, value)) in model {
         match table.get(key, *index) {
@@ -110,6 +113,28 @@ fn every_changed_byte_is_noticed() {
                 let noticed = any_read_fails(corrupt, &meta, &model);
                 assert!(noticed, "byte {at} of {} ^ {change:#x}, {options:?}", bytes.len());
             }
+        }
+    }
+}
+
+/// Without a cache, the filter and the index are read from the file again too.
+#[test]
+fn every_byte_that_changes_after_it_was_read_is_noticed() {
+    for options in all_options() {
+        let (model, meta, bytes) = small_table(&options);
+        let disk = disk_with(&path(), &bytes);
+        let file = disk.open(&path(), OpenMode::Write).unwrap();
+        let table = Table::open(&disk, Path::new("/t"), meta, BlockCache::new(0)).unwrap();
+
+        for at in (0..bytes.len()).step_by(sweep_stride(1, 5)) {
+            assert!(!any_read_of_table_fails(&table, &model), "intact");
+            let (start, copy) = table.read_verified(at..at + 1).unwrap();
+            assert_eq!(copy, bytes[start..start + copy.len()]);
+
+            file.write_at(&[bytes[at] ^ 0x10], at as u64).unwrap();
+            assert!(any_read_of_table_fails(&table, &model), "byte {at}, {options:?}");
+            assert!(table.read_verified(at..at + 1).is_err(), "byte {at}, {options:?}");
+            file.write_at(&bytes[at..=at], at as u64).unwrap();
         }
     }
 }
@@ -242,30 +267,4 @@ fn a_truncated_table_can_still_be_dumped() {
         assert!(text.contains("CORRUPT"), "{text}");
         assert!(text.contains(&format!("{} cells read", model.len())), "{text}");
     }
-}
-
-/// Regression: only a block's trailer was in the bad sector. It was read without being touched
-/// first, which killed the process at every restart.
-#[test]
-fn a_trailer_that_cannot_be_read_is_an_error() {
-    let options = TableOptions { compression: Compression::None, ..TableOptions::default() };
-    let is_at_sector = |len: &usize| {
-        let cell = |key| ((vec![key], Reverse(Index(1))), (CellKind::Put, vec![key; 5000 + len]));
-        let model = Model::from([1, 2, 3].map(cell));
-        let machine = empty_disk();
-        let disk: Arc<dyn Disk> = Arc::clone(&machine) as Arc<dyn Disk>;
-        let meta = write(&disk, &model, &options);
-        let open =
-            || Table::open(&disk, Path::new("/t"), meta.clone(), BlockCache::new(0)).unwrap();
-        let (block, compression) = open().block_entry(0).unwrap();
-        let trailer = block.offset + block.len;
-        if !trailer.is_multiple_of(512) {
-            return false;
-        }
-        machine.make_unreadable(&path(), trailer);
-        let met = open().check_block(block, compression).map(|_| ());
-        assert!(matches!(&met, Err(Error::Wal(error)) if error.is_unreadable()), "{met:?}");
-        true
-    };
-    assert_eq!((0..512).filter(is_at_sector).count(), 1);
 }

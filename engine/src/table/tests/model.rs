@@ -241,7 +241,7 @@ fn a_full_scan_returns_every_cell_once_in_both_directions() {
 }
 
 #[test]
-fn a_table_on_a_real_disk_is_read_through_its_map() {
+fn truncating_a_table_changes_no_value_and_fails_later_reads() {
     let dir = tempfile::tempdir().unwrap();
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(dir.path(), None).unwrap());
     let model = Random::new(2).model(2_000);
@@ -252,15 +252,15 @@ fn a_table_on_a_real_disk_is_read_through_its_map() {
             writer.add(Cell { key, index: *index, kind: *kind, value }).unwrap();
         }
         let meta = writer.finish().unwrap();
-        let table = Table::open(&disk, dir.path(), meta, BlockCache::new(1 << 20)).unwrap();
+        let table = Table::open(&disk, dir.path(), meta, BlockCache::new(0)).unwrap();
         table.verify().unwrap();
         let values: Vec<_> = model
             .keys()
             .map(|(key, Reverse(index))| table.get(key, *index).unwrap().unwrap().value)
             .collect();
-        // Values keep the map alive, and the kernel keeps a mapped file after it is removed.
-        drop(table);
-        disk.remove(&dir.path().join(file_name(TableId(id)))).unwrap();
+
+        std::fs::File::create(dir.path().join(file_name(TableId(id)))).unwrap();
+        assert!(model.keys().all(|(key, Reverse(index))| table.get(key, *index).is_err()));
         for (value, (_, expected)) in values.iter().zip(model.values()) {
             assert_eq!(**value, **expected);
         }

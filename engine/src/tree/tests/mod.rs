@@ -151,7 +151,7 @@ pub(crate) fn stage(
             disk.remove(&path)?;
         }
         let len = usize::try_from(file.len).unwrap();
-        let bytes = checkpoint.read(place, 0, len).unwrap().unwrap();
+        let bytes = &checkpoint.read(place, 0, len).unwrap().unwrap();
         let file = disk.open(&path, OpenMode::Create)?;
         file.write_at(bytes, 0)?;
         file.sync()?;

@@ -215,7 +215,7 @@ fn a_failed_write_is_not_reported_as_corruption() {
     }
 }
 
-/// The scrubber must read the file, because the memory map may still show the old bytes.
+/// The scrubber must read the file, because the cache may still have the old bytes.
 #[test]
 fn a_byte_that_flips_while_the_table_is_open_is_found() {
     let (disk, model) = filled(35);

@@ -19,7 +19,7 @@ const LEN: usize = 1000;
 /// Sums the weights of the values that the engine's tables point to.
 pub(super) fn pointed_at(engine: &Engine) -> u64 {
     let mut bytes = 0;
-    for mut cursor in engine.state().version.cursors() {
+    for mut cursor in engine.state().version.cursors(Default::default()) {
         cursor.first().unwrap();
         while let Some(cell) = cursor.cell() {
             bytes += pointer::pointed(&cell);

@@ -1,15 +1,16 @@
 //! The Linux backend.
 
 use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::io::{self, IoSliceMut};
+use std::num::NonZeroU64;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use memmap2::{Advice, Mmap, MmapMut};
+use memmap2::{Advice, MmapMut};
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::{AtFlags, FallocateFlags, IFlags, OFlags, StatxFlags};
-use rustix::io::Errno;
+use rustix::io::{Errno, ReadWriteFlags};
 
 pub(crate) use rustix::fs::{fdatasync, fsync};
 
@@ -74,14 +75,25 @@ pub(crate) fn advise_huge_pages(memory: &MmapMut) {
     let _ = memory.advise(Advice::HugePage);
 }
 
-/// Reads part of a mapping into memory. Fails with `EINVAL` before Linux 5.14.
-pub(crate) fn populate(map: &Mmap, start: usize, len: usize) -> io::Result<()> {
-    map.advise_range(Advice::PopulateRead, start, len)
+/// Turns off the kernel's read-ahead for a file. If that fails, reads are only larger.
+pub(crate) fn disable_read_ahead(file: &File) {
+    let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::Random);
 }
 
-/// Returns whether this error of [`populate`] means that accessing the page would raise `SIGBUS`.
-pub(crate) fn is_page_fault(errno: Errno) -> bool {
-    matches!(errno, Errno::FAULT | Errno::HWPOISON)
+/// Starts reading a range into the page cache.
+pub(crate) fn prefetch(file: &File, offset: u64, len: u64) {
+    // The kernel takes a length of 0 to mean the rest of the file.
+    if let Some(len) = NonZeroU64::new(len) {
+        let _ = rustix::fs::fadvise(file, offset, Some(len), rustix::fs::Advice::WillNeed);
+    }
+}
+
+/// Fills `into` from the page cache, and returns whether all bytes were there. Some file systems
+/// do not support this and always answer no.
+pub(crate) fn read_cached(file: &File, into: &mut [u8], offset: u64) -> bool {
+    let len = into.len();
+    rustix::io::preadv2(file, &mut [IoSliceMut::new(into)], offset, ReadWriteFlags::NOWAIT)
+        == Ok(len)
 }
 
 /// A non-blocking `eventfd`.

@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-use memmap2::{Mmap, MmapMut};
+use memmap2::MmapMut;
 use rustix::io::Errno;
 
 // On Apple systems, `fsync` only hands the data to the drive, which may keep it in a volatile
@@ -53,12 +53,13 @@ pub(crate) fn device_directory(_: &Path) -> Option<PathBuf> {
 
 pub(crate) fn advise_huge_pages(_: &MmapMut) {}
 
-/// Does nothing, because POSIX cannot report read errors of a mapping other than by `SIGBUS`.
-pub(crate) fn populate(_: &Mmap, _: usize, _: usize) -> io::Result<()> {
-    Ok(())
-}
+/// Does nothing. The system then reads ahead by its own rules, and needs no [`prefetch`].
+pub(crate) fn disable_read_ahead(_: &File) {}
 
-pub(crate) fn is_page_fault(_: Errno) -> bool {
+pub(crate) fn prefetch(_: &File, _: u64, _: u64) {}
+
+/// Answers no, because POSIX has no read that refuses to wait for the disk.
+pub(crate) fn read_cached(_: &File, _: &mut [u8], _: u64) -> bool {
     false
 }
 

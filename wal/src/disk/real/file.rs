@@ -18,8 +18,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use super::mapped_file::{self, Identity};
 use super::path_check::PathCheck;
+use super::root::Identity;
 use super::transfer::write_fully;
 use super::{FILE_MODE, orphaned_writes};
 use crate::disk::probe::trial::SECTOR;
@@ -90,8 +90,6 @@ pub(crate) struct RealFile {
     sync: SyncCall,
     /// An ID of this handle. Unlike a descriptor, it is never reused.
     handle_id: u64,
-    /// The device and inode numbers.
-    identity: Identity,
     /// Present if the file must keep its path while it receives durable writes.
     path_check: Option<PathCheck>,
 }
@@ -137,18 +135,7 @@ impl RealFile {
         static NEXT: AtomicU64 = AtomicU64::new(1);
         let handle_id = NEXT.fetch_add(1, Ordering::Relaxed);
         let (file, is_marked) = (Arc::new(file), AtomicBool::new(false));
-        Ok(Self {
-            file,
-            is_marked,
-            path,
-            log,
-            direct,
-            alignment,
-            sync,
-            handle_id,
-            identity,
-            path_check,
-        })
+        Ok(Self { file, is_marked, path, log, direct, alignment, sync, handle_id, path_check })
     }
 
     /// Returns the ID of this handle. Unlike a descriptor, it is never reused.
@@ -235,22 +222,7 @@ impl RealFile {
         bytes.as_ptr().addr().is_multiple_of(self.alignment)
     }
 
-    /// Reads until `into` is full or the file ends.
-    fn read_buffered(&self, into: &mut [u8], offset: u64) -> io::Result<usize> {
-        let mut done = 0;
-        while done < into.len() {
-            let position = position_after(offset, done)?;
-            match self.file.read_at(&mut into[done..], position) {
-                Ok(0) => break,
-                Ok(count) => done += count,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(done)
-    }
-
-    /// Reads like [`Self::read_buffered`], but uses only aligned memory and offsets.
+    /// Reads like [`read_buffered`], but uses only aligned memory and offsets.
     fn read_direct(&self, into: &mut [u8], offset: u64) -> io::Result<usize> {
         if self.memory_is_aligned(into) && self.check_aligned(offset, into.len()).is_ok() {
             return self.read_pieces(into, offset);
@@ -308,6 +280,21 @@ impl RealFile {
     }
 }
 
+/// Reads until `into` is full or the file ends.
+pub(super) fn read_buffered(file: &fs::File, into: &mut [u8], offset: u64) -> io::Result<usize> {
+    let mut done = 0;
+    while done < into.len() {
+        let position = position_after(offset, done)?;
+        match file.read_at(&mut into[done..], position) {
+            Ok(0) => break,
+            Ok(count) => done += count,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(done)
+}
+
 /// Returns `offset + count`, or an error on overflow.
 fn position_after(offset: u64, count: usize) -> io::Result<u64> {
     let count = u64::try_from(count).map_err(|_| io::ErrorKind::InvalidInput)?;
@@ -325,7 +312,7 @@ impl File for RealFile {
         let read = if self.direct {
             self.read_direct(into, offset)
         } else {
-            self.read_buffered(into, offset)
+            read_buffered(&self.file, into, offset)
         };
         read.map_err(|error| io_error("read", &self.path, offset, error))
     }
@@ -381,10 +368,6 @@ impl File for RealFile {
                 Err(error) => return Err(io_error("allocate", &self.path, len, error.into())),
             }
         }
-    }
-
-    fn is_mapped(&self) -> bool {
-        mapped_file::is_mapped(self.identity)
     }
 }
 

@@ -15,7 +15,7 @@
 //! file.write_at(b"hello", 0)?;
 //! file.sync()?;
 //! disk.sync_dir(&dir)?;
-//! assert_eq!(&*disk.map(&path)?, b"hello");
+//! assert_eq!(file.len()?, 5);
 //! # disk.remove(&path)?;
 //! # std::fs::remove_dir(&dir).ok();
 //! # Ok::<(), strandline_wal::Error>(())
@@ -23,12 +23,12 @@
 
 pub(crate) mod directory;
 pub(crate) mod file;
+pub(super) mod immutable;
 mod lock_file;
-#[allow(unsafe_code)]
-mod mapped_file;
 #[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
 mod orphaned_writes;
 mod path_check;
+mod root;
 pub(crate) mod transfer;
 
 use std::fs;
@@ -36,10 +36,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use self::file::Access;
+use self::immutable::ImmutableFile;
+use self::root::{Identity, Root};
 use crate::Result;
 use crate::disk::probe::trial::SECTOR;
 use crate::disk::{
-    Disk, File, Lock, Map, OpenMode, Profile, SyncMethod, WriteQueue, io_error, probe, sync_method,
+    Disk, File, Lock, OpenMode, Profile, SyncMethod, WriteQueue, io_error, probe, sync_method,
 };
 
 /// The permissions of new files. They hold user data, so other users get no access.
@@ -51,10 +53,17 @@ const DIRECTORY_MODE: u32 = 0o700;
 const READERS_MAX: usize = 4;
 
 /// The operating system's file system. It holds no descriptors, so any number can be open.
+///
+/// Paths keep the meaning that they had when the disk was opened, even if the working directory or
+/// a symbolic link changes. While a [lock](Disk::lock) is held, operations fail with
+/// [`Error::Vanished`](crate::Error::Vanished) if another directory has taken the place of the
+/// disk's own.
 #[derive(Clone, Debug)]
 pub struct RealDisk {
     /// The directory that the disk was opened in, for errors that do not concern one file.
     dir: PathBuf,
+    /// Resolves paths.
+    root: Arc<Root>,
     /// How durable writes are made.
     sync_method: SyncMethod,
     /// How files are opened.
@@ -97,6 +106,7 @@ impl RealDisk {
         let access = Access::of(sync_method, alignment);
         Ok(RealDisk {
             dir: dir.to_path_buf(),
+            root: Arc::new(Root::new(dir)),
             sync_method,
             access,
             why,
@@ -110,45 +120,57 @@ impl RealDisk {
     }
 }
 
+/// A lock that also keeps the disk bound to its directory.
+#[derive(Debug)]
+struct BoundLock {
+    _lock: Box<dyn Lock>,
+    _binding: Option<Arc<Identity>>,
+}
+
+impl Lock for BoundLock {}
+
 impl Disk for RealDisk {
     fn create_dir_all(&self, dir: &Path) -> Result<()> {
-        directory::create_all(dir)
+        directory::create_all(&self.root.resolve(dir)?)
     }
 
     fn list(&self, dir: &Path) -> Result<Vec<String>> {
-        directory::list(dir)
+        directory::list(&self.root.resolve(dir)?)
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>> {
-        file::open(path, mode, self.access)
+        if mode == OpenMode::Immutable {
+            return Ok(Arc::new(ImmutableFile::open(&self.root, path)?));
+        }
+        file::open(&self.root.resolve(path)?, mode, self.access)
     }
 
     fn exists(&self, path: &Path) -> Result<bool> {
-        directory::exists(path)
+        directory::exists(&self.root.resolve(path)?)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        fs::rename(from, to).map_err(|error| io_error("rename", from, 0, error))
+        fs::rename(self.root.resolve(from)?, self.root.resolve(to)?)
+            .map_err(|error| io_error("rename", from, 0, error))
     }
 
     fn remove(&self, path: &Path) -> Result<()> {
-        fs::remove_file(path).map_err(|error| io_error("remove", path, 0, error))
+        fs::remove_file(self.root.resolve(path)?)
+            .map_err(|error| io_error("remove", path, 0, error))
     }
 
     fn link(&self, from: &Path, to: &Path) -> Result<()> {
-        fs::hard_link(from, to).map_err(|error| io_error("link", to, 0, error))
+        fs::hard_link(self.root.resolve(from)?, self.root.resolve(to)?)
+            .map_err(|error| io_error("link", to, 0, error))
     }
 
     fn sync_dir(&self, dir: &Path) -> Result<()> {
-        directory::sync(dir)
-    }
-
-    fn map_front(&self, path: &Path, len: u64) -> Result<Map> {
-        mapped_file::map_front(path, len)
+        directory::sync(&self.root.resolve(dir)?)
     }
 
     fn lock(&self, path: &Path) -> Result<Box<dyn Lock>> {
-        lock_file::lock(path)
+        let lock = lock_file::lock(&self.root.resolve(path)?)?;
+        Ok(Box::new(BoundLock { _lock: lock, _binding: self.root.bind() }))
     }
 
     fn write_queue(&self) -> Result<Box<dyn WriteQueue>> {

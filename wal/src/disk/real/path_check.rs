@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::mapped_file::Identity;
+use super::root::Identity;
 use crate::{Error, Result};
 
 /// How long a successful check stays valid.
@@ -24,7 +24,6 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// The periodic check of one open file.
 #[derive(Debug)]
 pub(super) struct PathCheck {
-    /// An absolute path, so that a change of the working directory is not mistaken for a removal.
     path: PathBuf,
     identity: Identity,
     opened: Instant,
@@ -34,8 +33,7 @@ pub(super) struct PathCheck {
 
 impl PathCheck {
     pub(super) fn new(path: &Path, identity: Identity) -> Self {
-        let path = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
-        Self { path, identity, opened: Instant::now(), due: AtomicU64::new(0) }
+        Self { path: path.to_path_buf(), identity, opened: Instant::now(), due: AtomicU64::new(0) }
     }
 
     /// Fails with [`Error::Vanished`] if a check is due and the path no longer leads to the file.

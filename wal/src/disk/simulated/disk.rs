@@ -1,19 +1,17 @@
 //! The implementation of [`Disk`] for [`SimulatedDisk`].
 
 use std::io;
-use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::{Disk, File, Lock, Map, OpenMode, Profile, SyncMethod, WriteQueue, io_error};
+use super::super::{Disk, File, Lock, OpenMode, Profile, SyncMethod, WriteQueue, io_error};
 use super::SimulatedDisk;
-use super::fault::{self, Operation};
+use super::fault::Operation;
 use super::file::{SimulatedFile, SimulatedLock};
-use super::image::SECTOR;
 use super::names::FileId;
 use super::queue::SimulatedQueue;
-use super::state::{State, lock_state, to_u64};
+use super::state::{State, lock_state};
 use crate::{Error, Result, canary};
 
 /// The amount by which the simulated clock advances at each event.
@@ -46,7 +44,9 @@ impl SimulatedDisk {
 /// Opens or creates a file and increments its user count.
 fn open_file(state: &mut State, path: &Path, mode: OpenMode) -> io::Result<(FileId, u64)> {
     let file = match mode {
-        OpenMode::Read | OpenMode::Write | OpenMode::Log => state.names.file(path)?,
+        OpenMode::Read | OpenMode::Immutable | OpenMode::Write | OpenMode::Log => {
+            state.names.file(path)?
+        }
         OpenMode::Create | OpenMode::CreateLog => create_file(state, path)?,
     };
     state.content(file).users += 1;
@@ -78,27 +78,6 @@ fn lock_file(state: &mut State, path: &Path) -> io::Result<Option<(FileId, u64)>
     Ok(Some((file, state.generation)))
 }
 
-/// Fills every unreadable sector with `0xff` and returns the offsets of those sectors.
-///
-/// On a real disk, accessing such a sector without touching it first kills the process. Here it
-/// causes a checksum mismatch instead, which a test can tell from a read error.
-fn mask_unreadable(
-    bytes: &mut [u8],
-    unreadable_in: impl Fn(Range<usize>) -> Option<usize>,
-) -> Vec<usize> {
-    let mut lost = Vec::new();
-    let mut from = 0;
-    while from < bytes.len()
-        && let Some(bad) = unreadable_in(from..bytes.len())
-    {
-        from = bad + SECTOR;
-        let end = from.min(bytes.len());
-        bytes[bad..end].fill(u8::MAX);
-        lost.push(bad);
-    }
-    lost
-}
-
 impl Disk for SimulatedDisk {
     fn create_dir_all(&self, dir: &Path) -> Result<()> {
         let operation = Operation::CreateDirectory;
@@ -122,7 +101,9 @@ impl Disk for SimulatedDisk {
 
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>> {
         let operation = match mode {
-            OpenMode::Read | OpenMode::Write | OpenMode::Log => Operation::Open,
+            OpenMode::Read | OpenMode::Immutable | OpenMode::Write | OpenMode::Log => {
+                Operation::Open
+            }
             OpenMode::Create | OpenMode::CreateLog => Operation::Create,
         };
         let (file, generation) =
@@ -173,27 +154,6 @@ impl Disk for SimulatedDisk {
             state.collect_all();
         }
         Ok(())
-    }
-
-    fn map_front(&self, path: &Path, len: u64) -> Result<Map> {
-        let (file, bytes, lost) = self.operate(Operation::Map, path, |state| {
-            let file = state.names.file(path)?;
-            let image = state.content(file).cache();
-            let len = image.len().min(usize::try_from(len).unwrap_or(usize::MAX));
-            let mut bytes = image.bytes().copy(0..len);
-            let lost = mask_unreadable(&mut bytes, |range| image.unreadable_in(range));
-            Ok((file, bytes, lost))
-        })?;
-        let (state, path) = (Arc::clone(&self.state), path.to_path_buf());
-        Ok(Map::with_touch(Arc::new(bytes), move |range| {
-            let touched = lock_state(&state).touch(file, range.clone());
-            // Sectors that were unreadable when the copy was made stay unreadable in this map.
-            let lost = lost.iter().find(|at| **at < range.end && range.start < **at + SECTOR);
-            let bad = touched.err().into_iter().chain(lost.copied()).min();
-            let operation = Operation::Read.name();
-            let error = |bad| io_error(operation, &path, to_u64(bad), fault::unreadable());
-            bad.map_or(Ok(()), |bad| Err(error(bad)))
-        }))
     }
 
     fn lock(&self, path: &Path) -> Result<Box<dyn Lock>> {

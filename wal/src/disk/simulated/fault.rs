@@ -105,9 +105,9 @@ impl Survival {
 pub struct Counters {
     /// Operations of all kinds.
     pub operations: u64,
-    /// Reads and memory mappings.
+    /// Reads.
     pub reads: u64,
-    /// Bytes returned by reads. Mapped bytes are not counted.
+    /// Bytes returned by reads.
     pub bytes_read: u64,
     /// Buffered writes.
     pub writes: u64,
@@ -141,7 +141,6 @@ pub(super) enum Operation {
     Remove,
     Link,
     SyncDirectory,
-    Map,
     Lock,
     Read,
     Write,
@@ -163,7 +162,6 @@ impl Operation {
             Operation::Remove => "remove",
             Operation::Link => "link",
             Operation::SyncDirectory => "sync directory",
-            Operation::Map => "map",
             Operation::Lock => "lock",
             Operation::Read => "read",
             Operation::Write => "write",
@@ -185,7 +183,6 @@ impl Operation {
                     | Operation::Open
                     | Operation::Exists
                     | Operation::Remove
-                    | Operation::Map
                     | Operation::Read
             ),
         }
@@ -195,7 +192,7 @@ impl Operation {
     pub(super) fn count(self, counters: &mut Counters, len: u64) {
         counters.operations += 1;
         match self {
-            Operation::Read | Operation::Map => counters.reads += 1,
+            Operation::Read => counters.reads += 1,
             Operation::Write => {
                 counters.writes += 1;
                 counters.bytes_written += len;

@@ -89,7 +89,7 @@ impl SimulatedFile {
     }
 
     fn check_writable(&self, operation: Operation, offset: u64) -> Result<()> {
-        if self.mode == OpenMode::Read {
+        if matches!(self.mode, OpenMode::Read | OpenMode::Immutable) {
             let source = io::ErrorKind::PermissionDenied.into();
             return Err(self.error(operation, offset, source));
         }
@@ -111,8 +111,8 @@ impl File for SimulatedFile {
         }
         // An offset that is too large for any file is simply past the end of this one.
         let Ok(start) = usize::try_from(offset) else { return Ok(0) };
-        let touched = state.touch(self.file, start..start.saturating_add(into.len()));
-        let read = touched.and_then(|()| state.content(self.file).cache().read(into, start));
+        let readable = state.check_readable(self.file, start..start.saturating_add(into.len()));
+        let read = readable.and_then(|()| state.content(self.file).cache().read(into, start));
         if let Ok(count) = read {
             state.counters.bytes_read += to_u64(count);
         }

@@ -57,9 +57,9 @@
 //!   removed. Relative paths start at the root. Only file contents count towards the capacity.
 //! - A failed [`sync_dir`](super::Disk::sync_dir) loses nothing by itself, because real file
 //!   systems keep metadata dirty or shut down.
-//! - A [`Map`](super::Map) is a copy, so it does not show later changes to the file. Sectors that
-//!   become unreadable later are still reported by [`touch`](super::Map::touch). A sector that was
-//!   already unreadable reads as `0xff` bytes instead of raising `SIGBUS`.
+//! - There is no separate page cache for clean data. Bit rot and bad sectors affect the very next
+//!   read, even of bytes that were just read successfully, and
+//!   [`read_cached`](super::File::read_cached) never finds anything.
 //!
 //! # Example
 //!

@@ -265,7 +265,7 @@ impl State {
     }
 
     /// Checks that a range of a file is readable. The error is the offset of an unreadable sector.
-    pub(super) fn touch(
+    pub(super) fn check_readable(
         &mut self,
         file: FileId,
         range: std::ops::Range<usize>,
@@ -276,12 +276,7 @@ impl State {
             *count -= 1;
             return Err(entry.1 * SECTOR);
         }
-        // A deleted file exists only in the memory of those who mapped it, so it cannot fail.
-        let content = self.files.get(&file);
-        match content.and_then(|content| content.cache().unreadable_in(range)) {
-            Some(bad) => Err(bad),
-            None => Ok(()),
-        }
+        self.content(file).cache().unreadable_in(range).map_or(Ok(()), Err)
     }
 
     /// Performs a buffered write, or the part of it that the fault and the free space allow.

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use strandline_wal::disk::{
-    Completion, Disk, DurableWrite, File, Lock, Map, OpenMode, Profile, SimulatedDisk, Submitted,
+    Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, SimulatedDisk, Submitted,
     WriteQueue,
 };
 use strandline_wal::{Options, Result, Wal};
@@ -117,9 +117,6 @@ impl Disk for EagerDisk {
     }
     fn sync_dir(&self, dir: &Path) -> Result<()> {
         self.inner.sync_dir(dir)
-    }
-    fn map_front(&self, path: &Path, len: u64) -> Result<Map> {
-        self.inner.map_front(path, len)
     }
     fn lock(&self, path: &Path) -> Result<Box<dyn Lock>> {
         self.inner.lock(path)

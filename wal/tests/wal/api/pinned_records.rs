@@ -1,4 +1,4 @@
-//! Records returned by a reader never change, because a mapped segment is not recycled.
+//! Records returned by a reader never change, even if their segment is recycled.
 use std::sync::Arc;
 
 use strandline_wal::disk::RealDisk;
@@ -6,7 +6,7 @@ use strandline_wal::{Error, Lsn, Options, Records, Wal};
 
 const SEGMENT: u64 = 64 << 10;
 
-/// Opens a log on the real disk, where a mapping would show later writes to its file.
+/// Opens a log on the real disk.
 fn open(dir: &std::path::Path) -> Wal {
     let options = Options {
         segment_size: SEGMENT,
@@ -34,7 +34,7 @@ fn assert_are(records: &Records, byte: u8) {
     }
 }
 
-/// Fills and reopens a log, and returns its first records. Reopening makes the reader use a mapping
+/// Fills and reopens a log, and returns its first records. Reopening makes the reader use the file
 /// instead of the recent groups in memory.
 fn filled(dir: &std::path::Path) -> (Wal, Records) {
     let wal = open(dir);
@@ -60,10 +60,7 @@ fn records_outlive_their_reader_and_the_trimming_of_their_segment() {
     let (wal, records) = filled(dir.path());
     reuse(&wal);
     assert_are(&records, 1);
-    assert_eq!(wal.stats().segments_read, 1, "the pinned segment is counted");
-    drop(records);
-    reuse(&wal);
-    assert_eq!(wal.stats().segments_read, 0);
+    assert_eq!(wal.stats().segments_read, 0, "records do not keep their segment");
 }
 
 #[test]
@@ -86,8 +83,6 @@ fn records_outlive_a_reset() {
     assert_are(&records, 1);
 }
 
-/// Regression test: a reopened log did not know which files the previous instance still had mapped,
-/// and recycled them while their records were in use.
 #[test]
 fn records_outlive_their_log() {
     for is_trimmed in [false, true] {
@@ -104,15 +99,7 @@ fn records_outlive_their_log() {
         let wal = open(dir.path());
         reuse(&wal);
         assert_are(&records, 1);
-        assert_eq!(
-            wal.stats().segments_read,
-            usize::from(!is_trimmed),
-            "the pinned segment is counted"
-        );
-        drop(records);
-        reuse(&wal);
-        assert_eq!(wal.stats().segments_read, 0);
-        // A reader of the closed log must not create new mappings.
+        // The closed log does not report its recycled segments as corrupt.
         let error = late.next_records().map(|_| ()).unwrap_err();
         assert!(matches!(error, Error::Closed | Error::OutOfRange { .. }), "{error}");
     }

@@ -15,7 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
-use strandline_wal::{Error, Lsn, Options, Records, Wal};
+use strandline_wal::{Error, Lsn, Options, Reader, Wal};
 
 /// The directory of the log.
 pub(crate) const DIR: &str = "/log";
@@ -64,11 +64,17 @@ static RESIZING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
     static TAIL_HINT_INTERVAL: std::cell::Cell<u64> = const { std::cell::Cell::new(8 << 10) };
 }
 
-/// Returns records that pin the `count` oldest segments, so that they cannot be recycled. Each must
+/// Returns readers that pin the `count` oldest segments, so that they cannot be recycled. Each must
 /// have four groups and must have been written before the log was opened.
-pub(crate) fn hold_oldest(wal: &Wal, count: usize) -> Vec<Records> {
-    let mut reader = wal.reader(wal.first());
-    (0..4 * count).map(|_| reader.next_records().unwrap().unwrap()).collect()
+pub(crate) fn hold_oldest(wal: &Wal, count: usize) -> Vec<Reader> {
+    let reader_in = |segment| {
+        let mut reader = wal.reader(wal.first());
+        for _ in 0..=4 * segment {
+            reader.next_records().unwrap().unwrap();
+        }
+        reader
+    };
+    (0..count).map(reader_in).collect()
 }
 
 /// Sets whether the logs that this thread opens use compression.

@@ -5,9 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use strandline_wal::disk::{
-    Disk, File, Lock, Map, OpenMode, Profile, RealDisk, SyncMethod, WriteQueue,
-};
+use strandline_wal::disk::{Disk, File, Lock, OpenMode, Profile, RealDisk, SyncMethod, WriteQueue};
 use strandline_wal::record::{Kind, Record};
 use strandline_wal::{Lsn, Options, Result, Wal};
 
@@ -70,9 +68,6 @@ impl Disk for BlockingDisk {
     }
     fn sync_dir(&self, dir: &Path) -> Result<()> {
         self.disk.sync_dir(dir)
-    }
-    fn map_front(&self, path: &Path, len: u64) -> Result<Map> {
-        self.disk.map_front(path, len)
     }
     fn lock(&self, path: &Path) -> Result<Box<dyn Lock>> {
         self.disk.lock(path)

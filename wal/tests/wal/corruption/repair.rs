@@ -137,7 +137,7 @@ fn corruption_is_found_and_repaired_and_the_records_are_verified() {
     }
 }
 
-/// An earlier reader may have either the old or the new file mapped, so neither may be recycled.
+/// An earlier reader may have either the old or the new file open, so neither may be recycled.
 #[test]
 fn a_repaired_segment_is_not_recycled_while_it_is_read() {
     let disk = SimulatedDisk::new(9);

@@ -87,7 +87,7 @@ fn headers_fail(sealed: usize, trimmed_and_read: Option<usize>) {
             write(&wal, &[1; 9000]);
         }
         if trimmed_and_read > Some(0) {
-            // Reopen, so that readers map the segments instead of using memory.
+            // Reopen, so that readers use the segments instead of using memory.
             drop(wal);
             wal = open(&disk);
         }

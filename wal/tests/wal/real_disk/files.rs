@@ -1,7 +1,7 @@
 //! Files, directories, locks and mappings.
 
 use strandline_wal::Error;
-use strandline_wal::disk::{ALIGNMENT_MAX, Buffer, Disk, OpenMode, replace_file};
+use strandline_wal::disk::{Disk, OpenMode, replace_file};
 
 use super::{on_every_sync_method, pattern, read};
 
@@ -65,44 +65,19 @@ fn a_lock_is_exclusive_until_it_is_dropped() {
 }
 
 #[test]
-fn a_map_outlives_the_name_of_its_file() {
+fn an_immutable_file_is_read_but_not_written() {
     on_every_sync_method(|disk, dir| {
-        let path = dir.join("sealed");
+        let path = dir.join("table");
         let bytes = pattern(9, 10_001);
-        let file = disk.open(&path, OpenMode::Create).unwrap();
-        file.write_at(&bytes, 0).unwrap();
-        file.sync().unwrap();
-        let map = disk.map(&path).unwrap();
-        disk.remove(&path).unwrap();
-        drop(file);
-        assert_eq!(map[..], bytes[..]);
-        disk.open(&path, OpenMode::Create).unwrap();
-        assert!(disk.map(&path).unwrap().is_empty());
-        assert!(disk.map(&dir.join("none")).unwrap_err().is_not_found());
-    });
-}
+        disk.open(&path, OpenMode::Create).unwrap().write_at(&bytes, 0).unwrap();
 
-/// A segment's footer is written after the range that readers have mapped.
-#[test]
-fn writes_after_the_mapped_range_do_not_change_the_map() {
-    on_every_sync_method(|disk, dir| {
-        let path = dir.join("segment");
-        let bytes = pattern(9, 5 * ALIGNMENT_MAX);
-        let file = disk.open(&path, OpenMode::CreateLog).unwrap();
-        let block = |bytes: &[u8]| {
-            let mut block = Buffer::with_capacity(bytes.len());
-            block.extend(bytes);
-            block
-        };
-        file.write_at(&block(&bytes), 0).unwrap();
-        let front = 4 * ALIGNMENT_MAX;
-        let offset = u64::try_from(front).unwrap();
-        let map = disk.map_front(&path, offset).unwrap();
-        assert_eq!(map[..], bytes[..front]);
-        file.write_at(&block(&[7; ALIGNMENT_MAX]), offset).unwrap();
-        assert_eq!(map[..], bytes[..front], "the map ends before the write");
-        let whole = disk.map(&path).unwrap();
-        assert_eq!((&whole[..front], &whole[front..]), (&bytes[..front], &[7; ALIGNMENT_MAX][..]));
+        let file = disk.open(&path, OpenMode::Immutable).unwrap();
+        let mut read = vec![0; 20_000];
+        assert_eq!(file.read_at(&mut read, 0).unwrap(), bytes.len());
+        assert_eq!(read[..bytes.len()], bytes[..]);
+        assert!(!file.read_cached(&mut read, 0), "the file is shorter than the buffer");
+        assert!(file.write_at(b"x", 0).is_err());
+        assert!(disk.open(&dir.join("none"), OpenMode::Immutable).unwrap_err().is_not_found());
     });
 }
 

@@ -14,7 +14,6 @@ fn reads_see_writes_at_once_and_stop_at_the_end() {
     assert_eq!(&into[..9], b"\0\0\0hello\x09");
     assert_eq!(file.read_at(&mut into, 8).unwrap(), 0);
     assert_eq!(file.read_at(&mut into, u64::MAX).unwrap(), 0);
-    assert_eq!(&*disk.map(&path("a")).unwrap(), b"\0\0\0hello");
 }
 
 #[test]

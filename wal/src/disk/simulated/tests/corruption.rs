@@ -30,46 +30,29 @@ fn an_unreadable_sector_returns_errors_until_rewritten() {
 }
 
 #[test]
-fn touching_a_map_reports_unreadable_sectors() {
+fn a_transient_read_error_ends_after_its_count() {
     let disk = disk(1, Survival::NOTHING);
     let file = durable_file(&disk, "a", &[1; 2000]);
-    let before = disk.map(&path("a")).unwrap();
-    disk.make_unreadable(&path("a"), 700);
-    let after = disk.map(&path("a")).unwrap();
-    for map in [before, after] {
-        map.touch(0..512).unwrap();
-        map.touch(1024..5000).unwrap();
-        let error = map.touch(0..513).unwrap_err();
-        assert!(matches!(error, Error::Io { operation: "read", offset: 512, .. }), "{error}");
-        assert!(error.is_unreadable());
-    }
-    disk.make_unreadable(&path("a"), 1999);
-    let map = disk.map_front(&path("a"), 1990).unwrap();
-    let expected = [vec![1; 512], vec![255; 512], vec![1; 512], vec![255; 454]].concat();
-    assert_eq!(map[..], expected, "unreadable sectors do not expose their data");
-    file.write_at(&[1; 2000], 0).unwrap();
-    let error = map.touch(1024..1990).unwrap_err();
-    assert!(
-        matches!(error, Error::Io { offset: 1536, .. }),
-        "still unreadable in this map: {error}"
-    );
     disk.fail_reads(&path("a"), 1999, 2);
-    let map = disk.map(&path("a")).unwrap();
-    assert!(map.touch(1536..1537).is_err());
-    assert!(file.read_at(&mut [0; 10], 1990).is_err());
-    map.touch(1536..1537).unwrap();
-    assert_eq!(file.read_at(&mut [0; 10], 1990).unwrap(), 10, "the transient fault is over");
+    for _ in 0..2 {
+        let error = file.read_at(&mut [0; 10], 1990).unwrap_err();
+        assert!(matches!(error, Error::Io { operation: "read", offset: 1536, .. }), "{error}");
+    }
+    assert_eq!(file.read_at(&mut [0; 10], 1990).unwrap(), 10);
 }
 
 #[test]
 fn bit_rot_is_visible_immediately_and_survives_a_power_cut() {
     let disk = disk(1, Survival::NOTHING);
     durable_file(&disk, "a", &[0; 4]);
-    let map = disk.map(&path("a")).unwrap();
+    let file = disk.open(&path("a"), OpenMode::Immutable).unwrap();
+    let mut bytes = [0; 4];
+    file.read_at(&mut bytes, 0).unwrap();
     disk.flip_bit(&path("a"), 17);
     disk.flip_bit(&path("a"), 1_000_000);
     assert_eq!(read(&disk, "a").unwrap(), [0, 0, 2, 0]);
-    assert_eq!(&*map, [0; 4], "a map is a copy");
+    file.read_at(&mut bytes, 0).unwrap();
+    assert_eq!(bytes, [0, 0, 2, 0], "an earlier successful read protects nothing");
     disk.corrupt(&path("a"), 3, b"xyz");
     disk.power_cut();
     assert_eq!(read(&disk, "a").unwrap(), [0, 0, 2, b'x']);
@@ -127,7 +110,7 @@ fn a_planned_read_error_is_transient() {
     assert_eq!(code(&file.read_at(&mut [0; 7], 0).unwrap_err()), Some(5));
     assert_eq!(file.read_at(&mut [0; 7], 0).unwrap(), 7);
     fail_next(&disk, Fault::Eio);
-    assert!(disk.map(&path("a")).is_err());
+    assert!(disk.open(&path("a"), OpenMode::Immutable).is_err());
     fail_next(&disk, Fault::Eio);
     assert!(disk.rename(&path("a"), &path("b")).is_err());
     assert!(exists(&disk, "a"), "a rename that failed changed nothing");

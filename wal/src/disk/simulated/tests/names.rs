@@ -234,7 +234,7 @@ fn errors_match_those_of_a_real_file_system() {
     refused(disk.link(&path("none"), &path("c")), ErrorKind::NotFound);
     refused(disk.sync_dir(&path("none")), ErrorKind::NotFound);
     refused(disk.create_dir_all(&path("a/x")), ErrorKind::NotADirectory);
-    refused(disk.map(&path("none")).map(drop), ErrorKind::NotFound);
+    refused(disk.open(&path("none"), OpenMode::Immutable).map(drop), ErrorKind::NotFound);
     assert_eq!(disk.list(Path::new(DIR)).unwrap(), ["a", "b"], "nothing changed");
 }
 

@@ -1,0 +1,93 @@
+//! Loads the blocks and metadata pages of a table: from the block cache, or else from the file.
+//!
+//! ```text
+//!   block cache --miss--> read into a new buffer --> verify --> decompress --> block cache
+//! ```
+//!
+//! Every byte that comes from the file is verified, each time, in memory that the process owns.
+//! Nothing that happens to the file afterwards can change it.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use strandline_wal::disk::{ReadRequest, read_together};
+
+use super::format::trailer::{Compression, Extent};
+use super::reader::Table;
+use crate::Result;
+
+/// How a read uses the block cache and the disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum ReadMode {
+    /// Waits for the disk, and adds the blocks to the cache.
+    #[default]
+    Cached,
+    /// Waits for the disk, but does not add blocks to the cache. For compactions and other reads
+    /// of whole tables.
+    Uncached,
+    /// Fails with a [`Miss`] if the data is in neither the block cache nor the page cache.
+    InMemory,
+}
+
+/// A part of a table that is loaded, verified and cached as a unit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Part {
+    /// A data block.
+    Block { number: usize, extent: Extent, compression: Compression },
+    /// A page of the [metadata](super::metadata).
+    Page(usize),
+}
+
+/// The data that a read [without waiting](crate::View::without_waiting) did not find in memory.
+///
+/// After [`load`](Miss::load), the same read gets further, but it may need more data. A small cache
+/// may also evict the data first, so give up after a few attempts and use a read that waits.
+#[derive(Clone)]
+pub struct Miss {
+    pub(super) table: Arc<Table>,
+    pub(super) part: Part,
+}
+
+impl std::fmt::Debug for Miss {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_tuple("Miss").field(&self.table.path()).field(&self.range()).finish()
+    }
+}
+
+impl Miss {
+    /// Reads the data into the block cache, waiting for the disk. Any thread may call this.
+    ///
+    /// # Errors
+    ///
+    /// If the data is corrupt or cannot be read.
+    pub fn load(&self) -> Result<()> {
+        Miss::load_all(std::slice::from_ref(self))
+    }
+
+    /// Like [`load`](Miss::load) for each of `misses`, but with all reads in flight together.
+    ///
+    /// # Errors
+    ///
+    /// The first error. The other data is loaded anyway.
+    pub fn load_all(misses: &[Miss]) -> Result<()> {
+        // Neighbouring keys miss the same block.
+        let place = |miss: &&Miss| (Arc::as_ptr(&miss.table), miss.range().start);
+        let mut misses: Vec<_> = misses.iter().collect();
+        let mut seen = std::collections::BTreeSet::new();
+        misses.retain(|miss| seen.insert(place(miss)));
+
+        let reads: Vec<ReadRequest<'_>> =
+            misses.iter().map(|miss| miss.table.request(miss.range())).collect();
+        let mut outcome = Ok(());
+        for (Miss { table, part }, read) in misses.iter().zip(read_together(&reads)) {
+            let stored = read.map_err(|error| table.refused(error));
+            let loaded = stored.and_then(|stored| table.admit(*part, stored, ReadMode::Cached));
+            outcome = outcome.and(loaded.map(drop));
+        }
+        outcome
+    }
+
+    fn range(&self) -> Range<usize> {
+        self.table.range_of(self.part)
+    }
+}

@@ -1,0 +1,172 @@
+//! Flips bits in the files of a running store, before or after their bytes were read. The store
+//! then compacts, is copied and restarts, and every read must give the right value or an error.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use strandline_engine::{Batch, Db, DbOptions, Durability, KeyspaceId, Range, Read, Worked};
+use strandline_wal::Lsn;
+use strandline_wal::disk::simulated::{Random, SimulatedDisk};
+
+use super::{DIR, Nothing, Pairs, options};
+
+/// The kinds of file, by a part of their names. Tables and value files have the same suffix.
+pub(crate) const KINDS: [&str; 4] = [".table", ".segment", "MANIFEST", "CURRENT"];
+
+const KEYSPACE: KeyspaceId = KeyspaceId::DEFAULT;
+
+/// Whether any read failed, or the description of a wrong answer.
+type Outcome = Result<bool, String>;
+
+/// A store and what it must contain.
+struct Store {
+    db: Db,
+    pairs: Pairs,
+    /// Every entry that was written, in order.
+    entries: Vec<Vec<u8>>,
+}
+
+impl Store {
+    /// Writes up to `count` values, stopping when the store refuses one.
+    fn write(&mut self, random: &mut Random, count: usize) {
+        for _ in 0..count {
+            let key = format!("key{:03}", random.below(150)).into_bytes();
+            let mut value = vec![7; random.index(1500)];
+            if random.chance(800) {
+                random.fill(&mut value);
+            }
+
+            let mut batch = Batch::new();
+            batch.put(KEYSPACE, &key, &value).unwrap();
+            if self.db.write(&batch, Durability::Disk).is_err() {
+                return;
+            }
+            self.pairs.insert(key, value);
+            self.entries.push(batch.as_entry().to_vec());
+            while matches!(self.db.work(), Ok(Worked::Done)) {}
+        }
+    }
+
+    /// Reads the WAL, as replication, backups and the change feed do.
+    fn read_log(&self) -> Outcome {
+        let mut reader = self.db.log().reader(self.db.log().first());
+        loop {
+            let records = match reader.next_records() {
+                Ok(Some(records)) => records,
+                Ok(None) => return Ok(false),
+                Err(_) => return Ok(true),
+            };
+            for (Lsn(lsn), record) in records.iter().map(Result::unwrap) {
+                if record.payload != self.entries[usize::try_from(lsn).unwrap() - 1] {
+                    return Err(format!("entry {lsn} has changed"));
+                }
+            }
+        }
+    }
+}
+
+/// Reads `db` by key, by several keys and by a scan.
+fn read(db: &Db, expected: &Pairs) -> Outcome {
+    let view = db.view();
+    let mut has_failed = false;
+    for (key, value) in expected {
+        match view.get(KEYSPACE, key) {
+            Ok(Some(found)) if found == *value => {}
+            Ok(_) => return Err(format!("{} has a wrong value", key.escape_ascii())),
+            Err(_) => has_failed = true,
+        }
+    }
+
+    let keys: Vec<_> = expected.keys().collect();
+    match view.multi_get(KEYSPACE, &keys) {
+        Ok(found) if found.iter().flatten().eq(expected.values()) => {}
+        Ok(_) => return Err("a multi-get returns wrong values".into()),
+        Err(_) => has_failed = true,
+    }
+
+    let mut rest = expected.iter();
+    for pair in view.range(KEYSPACE, Range::all()) {
+        let Ok((key, value)) = pair else { return Ok(true) };
+        if rest.next() != Some((&key, &value.to_vec())) {
+            return Err(format!("a scan is wrong at {}", key.escape_ascii()));
+        }
+    }
+    if rest.next().is_some() {
+        return Err("a scan ends early".into());
+    }
+    Ok(has_failed)
+}
+
+/// Reads the files of a checkpoint in pieces, as backups and snapshot transfers do.
+fn read_checkpoint(db: &Db) -> Outcome {
+    let checkpoint = db.checkpoint();
+    for (position, file) in checkpoint.files().iter().enumerate() {
+        let mut checksum = crc32fast::Hasher::new();
+        for offset in (0..file.len).step_by(3000) {
+            let len = usize::try_from((file.len - offset).min(3000)).unwrap();
+            let Ok(bytes) = checkpoint.read(position, offset, len) else { return Ok(true) };
+            checksum.update(&bytes.unwrap());
+        }
+        if checksum.finalize() != file.checksum {
+            return Err(format!("{} was copied with wrong bytes", file.name));
+        }
+    }
+    Ok(false)
+}
+
+/// Flips a bit in each of a few files whose names contain `kind`.
+fn flip(disk: &SimulatedDisk, kind: &str, random: &mut Random) {
+    let paths = disk.files().into_iter().map(|file| file.path);
+    let paths: Vec<PathBuf> = paths.filter(|path| path.to_string_lossy().contains(kind)).collect();
+    for _ in 0..3 {
+        let path = &paths[random.index(paths.len())];
+        // Most of a segment can be unused.
+        let bytes = disk.visible_content(path).unwrap();
+        let used = bytes.iter().rposition(|byte| *byte != 0).map_or(1, |last| last + 1);
+        disk.flip_bit(path, random.below(8 * used as u64));
+    }
+}
+
+/// Runs one case, with rot in files of the given kind.
+pub(crate) fn run(seed: u64, kind: &str) -> Outcome {
+    let mut random = Random::new(seed);
+    let mut options = DbOptions { retained_entries: 100, ..options() };
+    options.engine.memtable_size = 32 << 10;
+    options.engine.block_cache_size = [0, 20 << 10, 1 << 20][random.index(3)];
+    let open = |disk: &Arc<SimulatedDisk>| {
+        Db::open_with(disk.clone(), Path::new(DIR), options.clone(), Box::new(Nothing))
+    };
+
+    let disk = SimulatedDisk::new(seed);
+    let mut store = Store { db: open(&disk).unwrap(), pairs: Pairs::new(), entries: Vec::new() };
+    store.write(&mut random, 200);
+
+    // Until the store is opened again, its WAL serves recent entries from memory.
+    store.db.close().unwrap();
+    store.db = open(&disk).unwrap();
+    if random.chance(700) && (read(&store.db, &store.pairs)? || store.read_log()?) {
+        return Err("an intact store cannot be read".into());
+    }
+
+    flip(&disk, kind, &mut random);
+    let mut has_failed = read(&store.db, &store.pairs)?;
+    has_failed |= store.read_log()?;
+    has_failed |= read_checkpoint(&store.db)?;
+    has_failed |= !store.db.verify().unwrap().is_clean();
+
+    // Compaction must not give wrong bytes a valid checksum.
+    store.write(&mut random, 30);
+    has_failed |= store.db.compact_range(KEYSPACE, &Range::all()).is_err();
+    has_failed |= read(&store.db, &store.pairs)?;
+
+    let other = SimulatedDisk::new(seed);
+    if store.db.checkpoint_to(other.clone(), Path::new(DIR), options.wal.clone()).is_ok()
+        && open(&other).map_or(Ok(true), |copy| read(&copy, &store.pairs))?
+    {
+        return Err("a copy that succeeded is corrupt".into());
+    }
+
+    let _ = store.db.close();
+    drop(store.db);
+    Ok(open(&disk).map_or(Ok(true), |db| read(&db, &store.pairs))? || has_failed)
+}

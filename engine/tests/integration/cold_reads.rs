@@ -1,0 +1,100 @@
+//! Checks how much a read fetches from the disk, and the reads that do not wait for it.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use strandline_engine::{
+    Batch, Db, DbOptions, Durability, Error, KeyspaceId, MemoryBudget, Range, Read,
+};
+use strandline_wal::disk::simulated::{Random, SimulatedDisk};
+
+use crate::common::{DIR, Nothing, options};
+
+const KEYSPACE: KeyspaceId = KeyspaceId::DEFAULT;
+const COUNT: u64 = 3000;
+
+fn key(number: u64) -> Vec<u8> {
+    format!("key{number:05}").into_bytes()
+}
+
+/// Every tenth value goes to a value file.
+fn value(number: u64) -> Vec<u8> {
+    let mut value = vec![0; if number.is_multiple_of(10) { 2000 } else { 800 }];
+    Random::new(number).fill(&mut value);
+    value
+}
+
+/// Returns a store whose data is all in tables.
+fn cold_store(budget: &MemoryBudget) -> (Arc<SimulatedDisk>, Db) {
+    let disk = SimulatedDisk::new(1);
+    let mut options = DbOptions { engine: Default::default(), ..options() };
+    options.engine.memory_budget = Some(budget.clone());
+    let db = Db::open_with(disk.clone(), Path::new(DIR), options, Box::new(Nothing)).unwrap();
+    for number in 0..COUNT {
+        let mut batch = Batch::new();
+        batch.put(KEYSPACE, &key(number), &value(number)).unwrap();
+        db.write(&batch, Durability::Memory).unwrap();
+    }
+    db.compact_range(KEYSPACE, &Range::all()).unwrap();
+    (disk, db)
+}
+
+#[test]
+fn a_point_read_fetches_at_most_16_kib_and_the_budget_holds() {
+    // The smaller budget has no room for the filters and indexes.
+    for limit in [64 << 20, 100 << 10] {
+        let budget = MemoryBudget::new(limit);
+        let (disk, db) = cold_store(&budget);
+        for number in (1..COUNT).step_by(70) {
+            let before = disk.counters().bytes_read;
+            assert_eq!(db.get(KEYSPACE, &key(number)).unwrap().unwrap(), value(number));
+            let fetched = disk.counters().bytes_read - before;
+            assert!(fetched <= 16 << 10, "{fetched} bytes with a budget of {limit}");
+        }
+        assert!(budget.usage().total() <= limit, "{:?}", budget.usage());
+    }
+}
+
+#[test]
+fn a_read_without_waiting_leaves_the_disk_to_its_misses() {
+    let (disk, db) = cold_store(&MemoryBudget::new(64 << 20));
+    let view = db.view().without_waiting();
+    let lookup = || Ok(vec![view.get(KEYSPACE, &key(100))?.unwrap()]);
+    let scan = || {
+        let pairs = view.range(KEYSPACE, Range::half_open(&key(200), Some(&key(230))));
+        pairs.map(|pair| Ok(pair?.1)).collect()
+    };
+
+    let reads: [(&dyn Fn() -> Result<Vec<_>, Error>, _); 2] =
+        [(&lookup, 100..101), (&scan, 200..230)];
+    for (read, numbers) in reads {
+        let mut misses = 0;
+        let values = loop {
+            let before = disk.counters().reads;
+            let outcome = read();
+            assert_eq!(disk.counters().reads, before, "the read itself used the disk");
+            match outcome {
+                Err(Error::NotInMemory(miss)) => miss.load().unwrap(),
+                outcome => break outcome.unwrap(),
+            }
+            misses += 1;
+        };
+        assert!(misses > 0);
+        assert_eq!(values, numbers.map(value).collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn a_multi_get_returns_each_value_in_its_place_with_any_cache() {
+    for limit in [64 << 20, 0] {
+        let (_, db) = cold_store(&MemoryBudget::new(limit));
+        let mut random = Random::new(7);
+        let numbers: Vec<_> = (0..200).map(|_| random.below(COUNT + 300)).collect();
+        let keys: Vec<_> = numbers.iter().copied().map(key).collect();
+
+        let values = db.view().multi_get(KEYSPACE, &keys).unwrap();
+        for (number, found) in numbers.into_iter().zip(values) {
+            assert_eq!(found.map(|found| found.to_vec()), (number < COUNT).then(|| value(number)));
+        }
+    }
+}

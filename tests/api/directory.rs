@@ -1,0 +1,31 @@
+//! A store stays bound to the directory that it opened.
+
+use strandline::Db;
+
+/// The other tests use absolute paths, so this one may change the working directory.
+#[test]
+fn a_store_with_a_relative_path_survives_a_change_of_directory() {
+    let parent = tempfile::tempdir().unwrap();
+    let original = std::env::current_dir().unwrap();
+    let open_in = |name: &str| {
+        std::fs::create_dir_all(parent.path().join(name)).unwrap();
+        std::env::set_current_dir(parent.path().join(name)).unwrap();
+        Db::open("data").unwrap()
+    };
+
+    // Both stores use the same file names, so either could remove the other's tables.
+    let stores = ["first", "second"].map(|name| (name, open_in(name)));
+    for round in 0..3 {
+        for (name, db) in &stores {
+            db.put(round.to_string(), name).unwrap();
+            db.compact_range(..).unwrap();
+        }
+    }
+    drop(stores);
+
+    for name in ["first", "second"] {
+        let values = open_in(name).multi_get(&["0", "1", "2"]).unwrap();
+        assert!(values.into_iter().all(|value| value.unwrap() == name));
+    }
+    std::env::set_current_dir(original).unwrap();
+}
