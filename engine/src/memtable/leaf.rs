@@ -2,7 +2,8 @@
 //!
 //! The key prefixes are stored in their own array, so a search touches few cache lines and compares
 //! whole keys only when prefixes are equal. Cells never move; only an array of their numbers is
-//! kept sorted.
+//! kept sorted. A prefix starts after the bytes that all keys between the leaf's separators share,
+//! such as the keyspace and the number of a collection.
 //!
 //! Keys and small values are packed into one buffer per leaf. One allocation per write would have
 //! to be freed by the flush thread, which would contend with the apply thread in the allocator.
@@ -162,11 +163,12 @@ fn to_usize(number: u32) -> usize {
     usize::try_from(number).expect("this program needs pointers of 32 bits or more")
 }
 
-/// The first 16 bytes of a full key, as a number with the same order. Shorter keys are padded with
-/// zeros, so equal prefixes do not imply equal keys.
+/// The first 16 bytes of a key that are not shared, as a number with the same order. Shorter keys
+/// are padded with zeros, so equal prefixes do not imply equal keys.
 type Prefix = u128;
 
-fn prefix_of(key: &[u8]) -> Prefix {
+fn prefix_of(key: &[u8], shared_len: usize) -> Prefix {
+    let key = key.get(shared_len..).unwrap_or_default();
     let mut bytes = [0; size_of::<Prefix>()];
     let len = key.len().min(bytes.len());
     bytes[..len].copy_from_slice(&key[..len]);
@@ -174,16 +176,15 @@ fn prefix_of(key: &[u8]) -> Prefix {
     Prefix::from_le_bytes(bytes)
 }
 
-/// A position to search for, with its prefix precomputed.
+/// A position to search for.
 pub(super) struct SearchKey<'a> {
-    prefix: Prefix,
     key: &'a [u8],
     index: Index,
 }
 
 impl<'a> SearchKey<'a> {
     pub(super) fn new(key: &'a [u8], index: Index) -> Self {
-        Self { prefix: prefix_of(key), key, index }
+        Self { key, index }
     }
 }
 
@@ -192,6 +193,9 @@ impl<'a> SearchKey<'a> {
 /// Invariant: `prefixes` and `order` have the same length, and `order` lists every cell once.
 #[derive(Default)]
 pub(super) struct Leaf {
+    /// The number of leading bytes that are the same in every key that belongs in this leaf. Only
+    /// such keys may be searched for.
+    shared_len: usize,
     /// The key prefixes, sorted.
     prefixes: Vec<Prefix>,
     /// The cell numbers, in sort order.
@@ -217,7 +221,7 @@ impl Leaf {
     /// Returns whether there is a cell at `position` with the prefix of `sought`, without touching
     /// the cell.
     pub(super) fn has_prefix_of(&self, position: usize, sought: &SearchKey<'_>) -> bool {
-        self.prefixes.get(position) == Some(&sought.prefix)
+        self.prefixes.get(position) == Some(&prefix_of(sought.key, self.shared_len))
     }
 
     /// Counts the prefixes that are less than `sought`.
@@ -239,11 +243,12 @@ impl Leaf {
     /// Counts the cells for which `is_before` accepts their comparison with `sought`.
     #[inline]
     fn count(&self, sought: &SearchKey<'_>, is_before: impl Fn(Order) -> bool) -> usize {
-        let first = self.count_below(sought.prefix);
-        if !self.has_prefix_of(first, sought) {
+        let own = prefix_of(sought.key, self.shared_len);
+        let first = self.count_below(own);
+        if self.prefixes.get(first) != Some(&own) {
             return first;
         }
-        let alike = self.prefixes[first..].partition_point(|prefix| *prefix == sought.prefix);
+        let alike = self.prefixes[first..].partition_point(|prefix| *prefix == own);
         let order = &self.order[first..first + alike];
         first
             + order
@@ -282,7 +287,7 @@ impl Leaf {
     /// Inserts a cell at `position`, which must be its place in the sort order.
     pub(super) fn insert_at(&mut self, position: usize, sought: &SearchKey<'_>, new: &NewCell<'_>) {
         let number = u32::try_from(self.cells.len()).expect("a memtable has fewer than 2^32 cells");
-        self.prefixes.insert(position, sought.prefix);
+        self.prefixes.insert(position, prefix_of(sought.key, self.shared_len));
         self.order.insert(position, number);
         let cell = self.cells.append(new);
         self.cells.list.push(cell);
@@ -296,10 +301,30 @@ impl Leaf {
         }
     }
 
-    /// Returns the full key and index of the first cell.
-    pub(super) fn first(&self) -> Option<(&[u8], Index)> {
-        let number = to_usize(*self.order.first()?);
+    /// Returns the full key and index of the cell at a sorted position.
+    pub(super) fn get(&self, position: usize) -> Option<(&[u8], Index)> {
+        let number = to_usize(*self.order.get(position)?);
         Some((self.cells.key(number), self.cells.list[number].index))
+    }
+
+    /// Records that every key that belongs in this leaf is within `lower..=upper`.
+    pub(super) fn narrow(&mut self, lower: &[u8], upper: &[u8]) {
+        let shared_len = lower.iter().zip(upper).take_while(|(a, b)| a == b).count();
+        assert!(shared_len >= self.shared_len, "the range of a leaf never grows");
+        if shared_len == self.shared_len {
+            return;
+        }
+
+        self.shared_len = shared_len;
+        for (prefix, number) in self.prefixes.iter_mut().zip(&self.order) {
+            *prefix = prefix_of(self.cells.key(to_usize(*number)), shared_len);
+        }
+    }
+
+    /// Returns whether a search has to compare whole keys to tell some cells apart.
+    #[cfg(test)]
+    pub(super) fn has_equal_prefixes(&self) -> bool {
+        self.prefixes.windows(2).any(|pair| pair[0] == pair[1])
     }
 
     /// Splits a full leaf and returns the upper half. When appending to the last leaf, the upper
@@ -316,6 +341,7 @@ impl Leaf {
 
     fn part(&self, start: usize, end: usize) -> Leaf {
         let mut part = Leaf {
+            shared_len: self.shared_len,
             prefixes: Vec::with_capacity(LEAF_CELLS_MAX),
             order: Vec::with_capacity(LEAF_CELLS_MAX),
             cells: Cells { list: Vec::with_capacity(LEAF_CELLS_MAX), bytes: Vec::new() },

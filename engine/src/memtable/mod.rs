@@ -153,15 +153,25 @@ impl Memtable {
         let is_last = number + 1 == leaves.len();
         let leaf = leaves[number].get_mut().unwrap_or_else(PoisonError::into_inner);
         let mut upper = leaf.split(&search_key, is_last);
-        let goes_up = upper.first().is_none_or(|(key, index)| {
+        let goes_up = upper.get(0).is_none_or(|(key, index)| {
             compare((key, index), (cell.key, cell.index)) != std::cmp::Ordering::Greater
         });
         let taken =
             if goes_up { upper.insert(&search_key, cell) } else { leaf.insert(&search_key, cell) };
         assert!(taken, "half a leaf has room");
-        let (key, index) = upper.first().expect("a split leaves something on both sides");
+        let (key, index) = upper.get(0).expect("a split leaves something on both sides");
         let bound = NewCell { key, index, kind: CellKind::Delete, value: &[] };
         bounds.insert_at(number, &bound.search_key(), &bound);
+
+        // The first and the last leaf have only one separator, so their keys need share nothing.
+        let separator = |position: usize| bounds.get(position).map(|(key, _)| key);
+        let middle = separator(number).expect("it was just inserted");
+        if let Some(before) = number.checked_sub(1).and_then(separator) {
+            leaf.narrow(before, middle);
+        }
+        if let Some(after) = separator(number + 1) {
+            upper.narrow(middle, after);
+        }
         leaves.insert(number + 1, RwLock::new(upper));
     }
 
@@ -174,11 +184,11 @@ impl Memtable {
 
         let sought = SearchKey::new(full_key, at);
         let directory = self.directory();
-        let mut number = directory.leaf_of(&sought);
+        let first = directory.leaf_of(&sought);
         // The first cell at or after the position may be in the next leaf.
-        while number < directory.leaves.len() {
+        for number in first..directory.leaves.len() {
             let leaf = directory.read_leaf(number);
-            let position = leaf.count_before(&sought);
+            let position = if number == first { leaf.count_before(&sought) } else { 0 };
             if position < leaf.len() {
                 if !leaf.has_prefix_of(position, &sought) {
                     return None;
@@ -190,7 +200,6 @@ impl Memtable {
                 let (index, kind) = cells.index_and_kind(number);
                 return Some(Found { index, kind, value: cells.value(number) });
             }
-            number += 1;
         }
         None
     }
@@ -448,6 +457,27 @@ mod tests {
     fn a_full_key_names_its_keyspace() {
         let keyspace = KeyspaceId(0x0102_0304);
         assert_eq!(keyspace_of(&full_key(keyspace, b"k")), keyspace);
+    }
+
+    #[test]
+    fn leaves_tell_keys_apart_behind_a_long_shared_prefix() {
+        let (memtable, mut scratch) = (Memtable::new(), Scratch::default());
+        let key = |number: u64| format!("a collection with a long name/{number:04}").into_bytes();
+        for number in 0..5000 {
+            let mut batch = Batch::new();
+            batch.put(KeyspaceId::DEFAULT, &key(number * 617 % 5000 * 2), b"").unwrap();
+            memtable.insert(Index(number + 1), batch.ops(), &mut scratch);
+        }
+
+        for number in 0..10_000 {
+            let found = memtable.get(&full_key(KeyspaceId::DEFAULT, &key(number)), Index(5000));
+            assert_eq!(found.is_some(), number % 2 == 0, "{number}");
+        }
+
+        let directory = memtable.directory();
+        let mut inner = 1..directory.leaves.len() - 1;
+        assert!(inner.len() > 30);
+        assert!(!inner.any(|number| directory.read_leaf(number).has_equal_prefixes()));
     }
 
     #[test]
