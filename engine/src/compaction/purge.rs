@@ -12,9 +12,11 @@ use std::sync::Arc;
 
 use super::picker::{Inputs, OVERLAP_TABLES_MAX, Task};
 use crate::Options;
+use crate::manifest::VALUES;
 use crate::manifest::version::Version;
 use crate::table::{Table, TableMeta};
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
+use crate::value::garbage::Usage;
 
 /// The maximum number of hidden tables that one compaction reads.
 const HIDDEN_INPUTS_MAX: usize = 256;
@@ -26,11 +28,39 @@ const HIDDEN_PART: u64 = 4;
 /// about 32 KiB for each tombstone that it frees.
 const TABLE_BYTES_PER_BYTE: u64 = 256;
 
-/// Removes the hidden tables that have no pointers, without reading them.
+/// Removes hidden tables without reading them. Those with pointers qualify only if whole value
+/// files go with them, because otherwise their pointers must be counted as garbage.
 pub(crate) fn remove_hidden(version: &Version) -> Option<Task> {
-    let unread = hidden_tables(version).filter(|(_, table)| table.pointed == 0);
-    let unread: Vec<_> = unread.map(|(level, table)| (level, table.id)).collect();
-    (!unread.is_empty()).then_some(Task::Remove(unread))
+    let (pointing, plain): (Vec<_>, Vec<_>) =
+        hidden_tables(version).partition(|(_, table)| table.pointed > 0);
+    let ids =
+        |tables: &[(u8, &TableMeta)]| tables.iter().map(|(level, it)| (*level, it.id)).collect();
+    if !plain.is_empty() {
+        return Some(Task::Remove(ids(&plain)));
+    }
+    if pointing.is_empty() {
+        return None;
+    }
+
+    // No other table can point to a value file outside the indexes that those tables span.
+    let others = tables(version).map(|(_, table)| table.meta());
+    let others = others.filter(|it| it.pointed > 0 && !is_hidden(&version.range_tombstones, it));
+    let spanned = others.map(|it| (it.index_min, it.index_max));
+    let spanned = spanned.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
+    let files = version.values.all().iter().filter(|file| {
+        let meta = file.table.meta();
+        spanned.is_none_or(|(first, last)| meta.index_max < first || last < meta.index_min)
+    });
+
+    // If those files hold all that the hidden tables point to, no other file's usage changes.
+    let pointed: u64 = pointing.iter().map(|(_, table)| table.pointed).sum();
+    if pointed != Usage::sum(files.clone().map(|file| file.usage)).live() {
+        return None;
+    }
+
+    let mut removed: Vec<_> = ids(&pointing);
+    removed.extend(files.map(|file| (VALUES, file.table.meta().id)));
+    Some(Task::Remove(removed))
 }
 
 /// Merges a batch of hidden tables. This writes nothing, but counts their pointers as garbage.

@@ -45,7 +45,7 @@ fn a_flush_writes_no_tombstone_for_the_keys_of_a_range() {
 }
 
 #[test]
-fn hidden_tables_are_removed_without_writing_a_table() {
+fn hidden_tables_are_removed_without_reading_or_writing_a_table() {
     for len in [100, 1000] {
         let mut store = filled(len);
         let before = store.engine.stats();
@@ -56,8 +56,30 @@ fn hidden_tables_are_removed_without_writing_a_table() {
         let after = store.engine.stats();
         assert_eq!((tables(&store.disk).len(), after.range_tombstones), (0, 0));
         assert_eq!(after.compaction_written_bytes, before.compaction_written_bytes);
-        // Only tables with pointers are read, to count the garbage in value files.
-        assert_eq!(after.compaction_read_bytes > before.compaction_read_bytes, len == 1000);
+        assert_eq!(after.compaction_read_bytes, before.compaction_read_bytes);
+        store.check();
+    }
+}
+
+#[test]
+fn value_files_that_other_tables_point_to_stay() {
+    // Keys that are written in order have value files of their own, and scattered ones share them.
+    for (stride, is_read) in [(1, false), (617, true)] {
+        let mut store = Store::with(Options { table_size: 16 << 10, ..Store::options() });
+        for number in 0..KEYS {
+            store.put(0, number * stride % KEYS, 1000);
+            if number % 250 == 249 {
+                store.settle();
+            }
+        }
+        let before = store.engine.stats();
+
+        store.append(&deletion(0..1500));
+        store.settle();
+
+        let after = store.engine.stats();
+        assert_eq!(after.compaction_read_bytes > before.compaction_read_bytes, is_read);
+        assert_eq!(after.values.live_bytes, before.values.live_bytes / 4);
         store.check();
     }
 }
