@@ -225,10 +225,13 @@ impl Archiver {
         self.resume_from(&catalog)?;
         let tables = self.choose_tables(&catalog)?;
         let view = self.source.db().view();
-        let (index, time_ms, digest) = (view.index().0, self.source.now_ms(), view.digest()?);
-        drop(view);
+        let (index, time_ms) = (view.index().0, self.source.now_ms());
 
         let mut lease = Lease::take(&self.archive, Holder::Backup, progress)?;
+        let pacer = self.source.db().pacer();
+        let digest = view.digest_paced(pacer, || self.keep_up(&mut lease, progress, 0))?;
+        drop(view);
+
         let base = match tables {
             Tables::Archived(base) => base,
             Tables::Local(checkpoint) => {
@@ -303,6 +306,7 @@ impl Archiver {
         let (listed, mut files) = (checkpoint.files(), Vec::new());
         let new = listed.iter().filter(|file| !known.contains_key(&*file.name));
         progress.expect(new.map(|file| file.len).sum());
+        let mut pacer = self.source.db().pacer();
         for (position, file) in listed.iter().enumerate() {
             if let Some(known) = known.get(&*file.name) {
                 files.push(File::clone(known));
@@ -311,7 +315,7 @@ impl Archiver {
             let mut chunks = Vec::new();
             for offset in (0..file.len).step_by(CHUNK_LEN as usize) {
                 let len = (file.len - offset).min(CHUNK_LEN) as usize;
-                let bytes = checkpoint.read(position, offset, len)?;
+                let bytes = pacer.wait_and_run(len, || checkpoint.read(position, offset, len))?;
                 let bytes = bytes.expect("the chunk is within the file");
                 let hash = format::hash(&bytes);
                 lease.keep(progress)?;
@@ -319,15 +323,23 @@ impl Archiver {
                     self.put(&format!("{CHUNKS}/{hash}"), bytes.to_vec())?;
                 }
                 chunks.push(hash);
-                progress.advance(bytes.len() as u64)?;
-                if self.archived_at.elapsed() >= Self::LOG_INTERVAL {
-                    self.archive_entries(&mut || lease.keep(progress))?;
-                }
+                self.keep_up(lease, progress, bytes.len() as u64)?;
             }
             files.push(File { name: file.name.clone(), len: file.len, chunks });
         }
         let replication_state_len = self.source.replication_state_len(checkpoint.machine_state());
         Ok(Base { index: checkpoint.index().0, replication_state_len, files })
+    }
+
+    /// Reports `done` more bytes of a long backup, renews its lease, and archives the log if that
+    /// is due.
+    fn keep_up(&mut self, lease: &mut Lease, progress: &Progress, done: u64) -> Result<()> {
+        progress.advance(done)?;
+        lease.keep(progress)?;
+        if self.archived_at.elapsed() >= Self::LOG_INTERVAL {
+            self.archive_entries(&mut || lease.keep(progress))?;
+        }
+        Ok(())
     }
 
     /// Checks that every object of a backup exists and is durable.

@@ -10,7 +10,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `db` | the store: WAL, apply loop, background threads |
+//! | `db` | the store: WAL, apply loop, background work, scrubbing |
 //! | `recovery` | checkpoints, verification, opening a corrupt state |
 //! | `tree` | the LSM tree and its readers |
 //! | `compaction` | flushes, compactions and backpressure |

@@ -8,11 +8,11 @@
 //! |           |           |           | table indexes  | by all stores    |
 //! ```
 //!
-//! Each store sizes its memtables from its own share. Stores therefore never wait for each other,
-//! and a stalled store cannot take memory from the rest.
+//! Each store sizes its memtables and WAL buffers from its own share. Stores therefore never wait
+//! for each other, and a stalled store cannot take memory from the rest.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::table::{MemoryReservation, SharedBlocks};
 
@@ -20,19 +20,20 @@ use crate::table::{MemoryReservation, SharedBlocks};
 const MEMTABLE_SIZE_MIN: usize = 64 << 10;
 
 /// The WAL buffers of the stores get one part in this many of the limit.
-const WAL_DIVISOR: usize = 16;
+const WAL_DIVISOR: usize = 8;
 
 /// A limit on the memory of one or more stores. Clones share the same budget.
 ///
 /// The budget covers memtables, the block cache, the in-memory part of table indexes, and the
 /// writes that wait in WAL buffers. It replaces
 /// [`block_cache_size`](crate::Options::block_cache_size), and lowers
-/// [`memtable_size`](crate::Options::memtable_size) and the WAL's `pending_size_max` as needed.
+/// [`memtable_size`](crate::Options::memtable_size) and the size of the WAL's buffers as needed.
 ///
 /// It does not cover the entry that is being applied, memtables that only an open view keeps alive,
 /// the buffers of running flushes and compactions, or allocator overhead, so leave some headroom.
 /// Table files are read through the kernel's page cache, which is not covered either and shrinks
-/// when memory is needed. Each store may always use 64 KiB per memtable and one WAL group.
+/// when memory is needed. Each store may always use 64 KiB per memtable, and the WAL buffers for
+/// two writes.
 ///
 /// ```
 /// use strandline_engine::{Db, DbOptions, MemoryBudget};
@@ -56,6 +57,10 @@ struct Shared {
     /// The bytes in the memtables of all stores that share the budget.
     memtables: Arc<AtomicUsize>,
     blocks: Arc<SharedBlocks>,
+    /// The bytes that the WAL of each store may buffer.
+    wal_share: Arc<AtomicUsize>,
+    /// Charges the buffers of all WALs while any store is open. It is locked to change the shares.
+    wal_memory: Mutex<Option<MemoryReservation>>,
 }
 
 /// The memory that is charged to a [`MemoryBudget`], in bytes.
@@ -85,6 +90,8 @@ impl MemoryBudget {
             members: AtomicUsize::new(0),
             memtables: Arc::default(),
             blocks: SharedBlocks::new(limit / 2),
+            wal_share: Arc::new(AtomicUsize::new(limit / WAL_DIVISOR)),
+            wal_memory: Mutex::default(),
         }))
     }
 
@@ -93,11 +100,12 @@ impl MemoryBudget {
         self.0.limit.load(Ordering::Relaxed)
     }
 
-    /// Changes the limit. The block cache shrinks at once, and memtables as they are flushed. The
-    /// WAL buffers of stores that are already open keep their size.
+    /// Changes the limit. The block cache shrinks at once, memtables as they are flushed, and
+    /// WAL buffers as they are written.
     pub fn set_limit(&self, limit: usize) {
         self.0.limit.store(limit, Ordering::Relaxed);
         self.0.blocks.set_capacity(limit / 2);
+        self.share_wal_memory();
     }
 
     /// Returns the memory in use.
@@ -121,14 +129,28 @@ impl MemoryBudget {
         Arc::clone(&self.0.blocks)
     }
 
-    /// Returns the bytes that the WAL of a store that is about to open may buffer.
-    pub(crate) fn wal_share(&self) -> usize {
-        self.limit() / WAL_DIVISOR / (self.0.members.load(Ordering::Relaxed) + 1)
+    /// Returns the bytes that the WAL of each store may buffer. They change as stores open and
+    /// close.
+    pub(crate) fn wal_share(&self) -> Arc<AtomicUsize> {
+        Arc::clone(&self.0.wal_share)
+    }
+
+    /// Divides the memory for WAL buffers again, after the limit or the members have changed.
+    fn share_wal_memory(&self) {
+        let mut reservation = self.0.wal_memory.lock().unwrap_or_else(PoisonError::into_inner);
+        let total = self.limit() / WAL_DIVISOR;
+        let members = self.0.members.load(Ordering::Relaxed);
+        self.0.wal_share.store(total / members.max(1), Ordering::Relaxed);
+
+        // Release the old reservation first, or the two together would evict blocks.
+        *reservation = None;
+        *reservation = (members > 0).then(|| self.reserve(total));
     }
 
     /// Registers an engine, which reduces the memtable share of the others.
     pub(crate) fn join(&self) -> MemtableShare {
         self.0.members.fetch_add(1, Ordering::Relaxed);
+        self.share_wal_memory();
         MemtableShare(self.clone())
     }
 }
@@ -158,5 +180,6 @@ impl MemtableShare {
 impl Drop for MemtableShare {
     fn drop(&mut self) {
         self.0.0.members.fetch_sub(1, Ordering::Relaxed);
+        self.0.share_wal_memory();
     }
 }

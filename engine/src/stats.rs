@@ -7,8 +7,6 @@ use crossbeam_utils::CachePadded;
 /// Counts background work since the engine was opened.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
-    /// The encoded length of all applied batches.
-    pub applied_bytes: AtomicU64,
     pub flushes: AtomicU64,
     pub flushed_bytes: AtomicU64,
     pub compactions: AtomicU64,
@@ -17,6 +15,9 @@ pub(crate) struct Counters {
     pub compaction_written_bytes: AtomicU64,
     pub moves: AtomicU64,
     pub tables_removed: AtomicU64,
+    pub scrubbed_bytes: AtomicU64,
+    pub scrub_passes: AtomicU64,
+    pub manifest_repairs: AtomicU64,
 }
 
 impl Counters {
@@ -118,6 +119,10 @@ pub struct Stats {
     pub moves: u64,
     /// The number of table files removed.
     pub tables_removed: u64,
+    /// Bytes of tables, value files and the WAL that scrubbing has verified.
+    pub scrubbed_bytes: u64,
+    /// How often scrubbing found the manifest corrupt or missing, and wrote it again.
+    pub manifest_repairs: u64,
     /// The number of the current manifest file.
     pub manifest: u64,
     /// The corruption that stopped compaction, if any.

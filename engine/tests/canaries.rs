@@ -7,23 +7,28 @@ mod common;
 
 use strandline_wal::canary;
 
-/// Each canary's number and its budget of seeds.
-const CANARIES: [(u8, u64); 5] = [
-    (canary::NO_DIRECTORY_SYNC_AFTER_CREATE, 50),
-    (canary::NO_DIRECTORY_SYNC_AFTER_RENAME, 50),
-    (canary::COMPACTION_DROPS_NEEDED, 1000),
-    (canary::REWRITE_DROPS_LIVE_VALUE, 500),
-    (canary::RANGE_TOMBSTONE_FORGOTTEN_EARLY, 100),
+/// Runs a simulation with one seed.
+type Simulation = fn(u64) -> Result<u64, String>;
+
+/// Each canary's number, its budget of seeds, and the simulation that must find it.
+const CANARIES: &[(u8, u64, Simulation)] = &[
+    (canary::NO_DIRECTORY_SYNC_AFTER_CREATE, 50, common::run),
+    (canary::NO_DIRECTORY_SYNC_AFTER_RENAME, 50, common::run),
+    (canary::COMPACTION_DROPS_NEEDED, 1000, common::run),
+    (canary::REWRITE_DROPS_LIVE_VALUE, 500, common::run),
+    (canary::COMPACTIONS_OVERLAP, 20, common::compactions::run),
+    (canary::CONCURRENT_GARBAGE_LOST, 20, common::compactions::run),
+    (canary::RANGE_TOMBSTONE_FORGOTTEN_EARLY, 100, common::run),
 ];
 
 /// The canary switch is process-wide, so this binary has a single test.
 #[test]
 fn every_canary_is_caught_within_its_budget() {
     let mut missed = Vec::new();
-    for (number, budget) in CANARIES {
+    for &(number, budget, simulation) in CANARIES {
         canary::switch_on(number);
         let found =
-            (1..=budget).find_map(|seed| match std::panic::catch_unwind(|| common::run(seed)) {
+            (1..=budget).find_map(|seed| match std::panic::catch_unwind(|| simulation(seed)) {
                 Ok(Ok(_)) => None,
                 Ok(Err(reason)) => Some((seed, reason)),
                 Err(_) => Some((seed, "a panic".into())),

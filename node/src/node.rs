@@ -21,7 +21,7 @@ use strandline_replication::group::{
     ClusterId, Failure, GroupConfig, GroupId, GroupReplica, Machine, NodeId, NodeList, Refusal,
 };
 use strandline_replication::{Options, ReplicaId, SetAside};
-use strandline_wal::disk::{Disk, RealDisk, SharedDisk, SyncMethod};
+use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 use tokio::sync::{oneshot, watch};
 
 pub(crate) use control::Control;
@@ -577,7 +577,7 @@ impl Storage {
         }
         let disk =
             RealDisk::open(dir, options.db.sync_method).map_err(strandline_engine::Error::from)?;
-        Ok(self.disk.insert(Arc::new(SharedDisk::new(Arc::new(disk)))).clone())
+        Ok(self.disk.insert(Arc::new(disk)).clone())
     }
 }
 

@@ -186,8 +186,6 @@ pub struct GroupOptions {
     pub lag_bytes_max: Option<u64>,
     /// Limits the rate at which snapshots are sent. The default is 400 MiB/s.
     pub snapshot_bytes_per_second: u64,
-    /// The rate at which stored checksums are verified in the background. The default is 0, off.
-    pub scrub_bytes_per_second: u64,
     /// A leader transfers leadership if one disk write takes longer than this while a follower's
     /// disk makes progress. Zero turns the check off. The default is 1 s.
     pub disk_stall_max: Duration,
@@ -209,7 +207,6 @@ impl Default for GroupOptions {
             retention_bytes_max: 1 << 30,
             lag_bytes_max: None,
             snapshot_bytes_per_second: 400 << 20,
-            scrub_bytes_per_second: 0,
             disk_stall_max: Duration::from_secs(1),
             memory_free_min: 0,
             exactly_once: true,
@@ -238,7 +235,6 @@ impl GroupOptions {
             retention_bytes_max: self.retention_bytes_max,
             lag_bytes_max: self.lag_bytes_max,
             snapshot_bytes_per_tick: per_tick(self.snapshot_bytes_per_second).max(1),
-            scrub_bytes_per_tick: per_tick(self.scrub_bytes_per_second),
             ..Options::default()
         })
     }

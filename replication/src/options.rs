@@ -52,9 +52,6 @@ pub struct Options {
     pub lag_bytes_max: Option<u64>,
     /// The bytes of snapshots sent per tick, to all peers together. Default: 4 MiB.
     pub snapshot_bytes_per_tick: u32,
-    /// The bytes of log, and again of tables, verified per tick. Default: 0, which disables
-    /// scrubbing.
-    pub scrub_bytes_per_tick: u32,
     /// Whether this replica is a witness, which keeps a log and votes but has no state. This must
     /// match its role in the membership and cannot change for a directory.
     pub is_witness: bool,
@@ -96,7 +93,6 @@ impl Default for Options {
             retention_bytes_max: 1 << 30,
             lag_bytes_max: None,
             snapshot_bytes_per_tick: 4 << 20,
-            scrub_bytes_per_tick: 0,
             is_witness: false,
             starts_dormant: false,
             replaces_unusable: false,

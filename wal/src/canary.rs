@@ -149,6 +149,10 @@ pub const ACCEPTOR_NOT_SAVED: u8 = 75;
 pub const WIPED_ACCEPTOR_ANSWERS: u8 = 76;
 /// A block of a table is verified only the first time that it is read from its file.
 pub const BLOCK_VERIFIED_ONLY_ONCE: u8 = 90;
+/// Compactions of adjacent levels run together although their key ranges overlap.
+pub const COMPACTIONS_OVERLAP: u8 = 100;
+/// A compaction records garbage totals that ignore what concurrent compactions have counted.
+pub const CONCURRENT_GARBAGE_LOST: u8 = 101;
 
 #[cfg(any(feature = "canary", debug_assertions))]
 static ON: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);

@@ -66,8 +66,7 @@
 //! An event loop opens the log with [`Options::events`] and calls [`Wal::pump`] whenever
 //! [`Wal::completion_fd`] is readable. `examples/futures.rs` runs a thousand writers on one thread.
 //!
-//! A process with many logs can open them on one [`SharedDisk`](disk::SharedDisk), so that they
-//! share one background thread.
+//! A log owns no thread. Its background work runs on the [`pool`] of the process.
 //!
 //! # Source layout
 //!
@@ -83,6 +82,7 @@
 //! | `recovery` | opening a log after a crash |
 //! | `segments` | creating, sizing, recycling and removing segment files |
 //! | `format` | encoding and decoding |
+//! | [`pool`] | the threads for the background work of all logs and stores |
 //! | [`disk`] | the disk interface, with a real and a simulated implementation |
 
 pub mod canary;
@@ -91,6 +91,7 @@ mod driver;
 mod error;
 mod format;
 mod options;
+pub mod pool;
 mod read;
 mod recovery;
 mod repair;

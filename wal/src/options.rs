@@ -1,6 +1,8 @@
 //! The settings of a log.
 
 use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::format::frame::BLOCK_LEN;
 use crate::format::parts;
@@ -31,6 +33,10 @@ pub struct Options {
     pub group_size_max: usize,
     /// How many bytes of records may wait for the disk before appends block. The default is 64 MiB.
     pub pending_size_max: usize,
+    /// A limit on the log's buffers, in bytes, that its owner may change at any time. Half is for
+    /// records that wait for the disk, and half for recent records and unused buffers. The log may
+    /// always hold one append of each kind. The default is `None`.
+    pub memory_max: Option<Arc<AtomicUsize>>,
     /// The distance between tail hints in the active segment, in bytes, at most 4 GiB. The default
     /// is 4 MiB.
     ///
@@ -48,7 +54,7 @@ pub struct Options {
     pub allow_corrupt_tail: bool,
     /// Fail instead of creating a new log if the directory holds none. The default is `false`.
     pub must_exist: bool,
-    /// Run a background thread that preallocates segments and marks an idle tail. Without it, the
+    /// Preallocate segments and mark an idle tail on the [pool](crate::pool). Without this, the
     /// caller must call [`Wal::prepare`](crate::Wal::prepare). The default is `true`.
     pub background: bool,
     /// Perform all writes asynchronously and signal their completion on
@@ -76,6 +82,7 @@ impl Default for Options {
             depth: 0,
             group_size_max: 1 << 20,
             pending_size_max: 64 << 20,
+            memory_max: None,
             tail_hint_interval: 4 << 20,
             keep_suspect_tail: false,
             allow_corrupt_tail: false,
@@ -120,6 +127,11 @@ impl Options {
         let files = u64::try_from(count + 3).unwrap_or(u64::MAX);
         let is_valid = self.log_size_max == 0 || self.log_size_max / self.segment_size >= files;
         require(is_valid, "log_size_max", &self.log_size_max, &format!("at least {files} segments"))
+    }
+
+    /// Half of [`memory_max`](Options::memory_max) at this moment.
+    pub(crate) fn half_of_memory(&self) -> usize {
+        self.memory_max.as_ref().map_or(usize::MAX, |max| max.load(Ordering::Relaxed) / 2)
     }
 
     /// The smallest and the largest size of a new segment.

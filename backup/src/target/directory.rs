@@ -1,9 +1,9 @@
 //! Objects as files in a directory.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
-use strandline_wal::disk::{Disk, OpenMode};
+use strandline_wal::disk::{Disk, OpenMode, Pacer};
 use strandline_wal::{Error, Result};
 
 use super::{Objects, Outcome, checked_len};
@@ -13,20 +13,33 @@ use crate::random_id;
 pub(super) struct Directory {
     disk: Arc<dyn Disk>,
     root: PathBuf,
+    /// The directory may be on the device of a store.
+    pacer: Mutex<Pacer>,
 }
 
 impl Directory {
     pub(super) fn new(disk: Arc<dyn Disk>, root: &Path) -> Self {
-        Self { disk, root: root.to_path_buf() }
+        let pacer = Mutex::new(Pacer::new(&*disk));
+        Self { disk, root: root.to_path_buf(), pacer }
     }
 
     fn write(&self, temporary: &Path, path: &Path, bytes: &[u8]) -> Result<()> {
         let dir = path.parent().unwrap_or(&self.root);
         self.disk.create_dir_all(dir)?;
         let file = self.disk.open(temporary, OpenMode::Create)?;
-        file.write_at(bytes, 0)?;
-        // Otherwise the name could survive a power cut without the data.
-        file.sync()?;
+
+        // The data is synced before the rename, or the name could survive a power cut without it.
+        // Each slice is synced by itself, so that a commit never queues behind a whole object.
+        let mut pacer = self.pacer.lock().unwrap_or_else(PoisonError::into_inner);
+        for start in (0..bytes.len().max(1)).step_by(Pacer::SLICE_LEN) {
+            let slice = &bytes[start..bytes.len().min(start + Pacer::SLICE_LEN)];
+            pacer.wait_and_run(slice.len(), || {
+                file.write_at(slice, start as u64)?;
+                file.sync()
+            })?;
+        }
+        drop(pacer);
+
         self.disk.rename(temporary, path)?;
         self.disk.sync_dir(dir)
     }

@@ -9,9 +9,9 @@
 //! A [`rewrite`] of value files also runs as a compaction. It keeps the values that tables point
 //! to.
 //!
-//! Compactions run in slices ([`Compaction::step`]), one compaction at a time. Only a [`flush`] can
-//! run concurrently. It adds a newer table to level 0 that points to no existing value file, so it
-//! does not affect a running compaction.
+//! Compactions run in slices ([`Compaction::step`]). Several can run at once, in the parts of the
+//! tree that they have [claimed](claims). A [`flush`] claims nothing. It adds a newer table to
+//! level 0 that points to no existing value file, so it does not affect a running compaction.
 
 use std::sync::Arc;
 
@@ -25,10 +25,12 @@ use crate::manifest::version::Version;
 use crate::table::Table;
 use crate::types::cursor::Cursor;
 use crate::types::key::Cell;
+use crate::value::file::ValueFiles;
 use crate::value::garbage::GarbageMeter;
 use crate::{Index, Result};
 
 pub(crate) mod backpressure;
+pub(crate) mod claims;
 pub(crate) mod dead_bytes;
 pub(crate) mod flush;
 pub(crate) mod merge_cursor;
@@ -163,7 +165,8 @@ impl Compaction {
         Ok(false)
     }
 
-    /// Makes the output durable and returns the edit that replaces the inputs with it.
+    /// Makes the output durable and returns the edit that replaces the inputs with it, except for
+    /// the [garbage](Compaction::record_garbage).
     ///
     /// # Errors
     ///
@@ -172,12 +175,28 @@ impl Compaction {
         let written = self.sink.finish()?;
         let mut edit = Edit { removed: self.inputs.tables.clone(), ..Edit::default() };
         edit.add(self.inputs.to, written, self.purged);
-        match &self.keep {
-            Keep::Visible(_, meter) => edit.usage.extend(meter.changed()),
-            Keep::PointedAt(_) if canary::is_on(canary::REWRITE_DROPS_LIVE_VALUE) => {}
-            Keep::PointedAt(version) => version.values.check_rewrite(&edit.removed, written)?,
+        if let Keep::PointedAt(version) = &self.keep
+            && !canary::is_on(canary::REWRITE_DROPS_LIVE_VALUE)
+        {
+            version.values.check_rewrite(&edit.removed, written)?;
         }
         Ok(edit)
+    }
+
+    /// Adds the new garbage totals to the edit of a finished compaction. `current` are the value
+    /// files to which the edit will be applied. Other compactions may have changed them.
+    pub(crate) fn record_garbage(&self, edit: &mut Edit, current: &ValueFiles) {
+        match &self.keep {
+            Keep::Visible(_, meter) => edit.usage.extend(meter.totals(current)),
+            // The output also holds the values whose pointers were dropped during the rewrite.
+            Keep::PointedAt(version) => {
+                let garbage = |files: &ValueFiles| files.usage_of(&self.inputs.tables).garbage;
+                if let Some((_, output)) = edit.usage.first_mut() {
+                    output.garbage =
+                        (garbage(current) - garbage(&version.values)).min(output.bytes);
+                }
+            }
+        }
     }
 
     /// Removes the output.

@@ -16,6 +16,7 @@
 //! other, as in universal compaction. Lookups get cheaper at once, and level 1 is rewritten only
 //! once for all of them.
 
+use super::claims::Claims;
 use crate::manifest::LEVELS;
 use crate::manifest::version::{Shape, overlapping};
 use crate::table::{TableId, TableMeta};
@@ -32,6 +33,8 @@ const ESCAPE_TRIGGERS: usize = 3;
 const ESCAPE_RATIO: u64 = 4;
 /// The minimum number of tables for a merge within level 0.
 const ESCAPE_TABLES_MIN: usize = 4;
+/// The number of tables of a level that are tried while other compactions are in the way.
+const ALTERNATIVES_MAX: usize = 16;
 
 /// A table may overlap at most this many full tables in the level below it, which bounds the size
 /// of one compaction.
@@ -62,17 +65,19 @@ pub(crate) struct Inputs {
     pub to: u8,
 }
 
-/// Returns the most urgent task, if there is one.
-pub(crate) fn pick(shape: &Shape<'_>, options: &Options) -> Option<Task> {
-    let (level, score) = most_urgent(shape, options);
-    if score < SCORE_DUE {
-        return pick_deletions(shape, options);
+/// Returns the most urgent task that `claims` admit, if there is one.
+pub(crate) fn pick(shape: &Shape<'_>, options: &Options, claims: &mut Claims) -> Option<Task> {
+    let due = due_levels(shape, options, claims);
+    if due.is_empty() {
+        return claims.admit(shape, pick_deletions(shape, options));
     }
-    if level == 0 {
-        return Some(pick_level_0(shape, options));
-    }
-    let table = least_below(&shape[level], &shape[level + 1])?;
-    Some(push_down(shape, level, table, options))
+    due.into_iter().find_map(|level| {
+        if level == 0 {
+            return claims.admit(shape, [pick_level_0(shape, options)]);
+        }
+        let tables = by_overlap_below(shape, level, claims).into_iter().take(ALTERNATIVES_MAX);
+        claims.admit(shape, tables.map(|table| push_down(shape, level, table, options)))
+    })
 }
 
 /// A request to compact all data that was in a range at one moment. Later writes do not prolong it.
@@ -215,19 +220,28 @@ pub(crate) fn debt(bytes: &[u64; LEVELS], options: &Options) -> u64 {
 /// A level needs compaction from this score, in thousandths of its target.
 const SCORE_DUE: u64 = 1000;
 
-fn most_urgent(shape: &Shape<'_>, options: &Options) -> (usize, u64) {
-    let trigger = u64::try_from(options.level_0_trigger).unwrap_or(u64::MAX);
-    let count = u64::try_from(shape[0].len()).unwrap_or(u64::MAX);
-    let mut most = (0, count.saturating_mul(SCORE_DUE) / trigger);
-    for (level, tables) in shape.iter().enumerate().take(LEVELS - 1).skip(1) {
-        let score =
-            u128::from(weight(tables)) * u128::from(SCORE_DUE) / u128::from(target(level, options));
-        let score = u64::try_from(score).unwrap_or(u64::MAX);
-        if score > most.1 {
-            most = (level, score);
-        }
-    }
-    most
+/// Returns the levels that are over their target, the most urgent first. Tables that are being
+/// compacted already do not count.
+fn due_levels(shape: &Shape<'_>, options: &Options, claims: &Claims) -> Vec<usize> {
+    let score = |level: usize| {
+        let tables = unclaimed(shape, level, claims);
+        let (size, target) = match level {
+            0 => (tables.len() as u64, options.level_0_trigger as u64),
+            _ => (weight(&tables), target(level, options)),
+        };
+        u128::from(size) * u128::from(SCORE_DUE) / u128::from(target)
+    };
+
+    let mut due: Vec<_> = (0..LEVELS - 1).map(|level| (level, score(level))).collect();
+    due.retain(|(_, score)| *score >= u128::from(SCORE_DUE));
+    due.sort_by_key(|(_, score)| std::cmp::Reverse(*score));
+    due.into_iter().map(|(level, _)| level).collect()
+}
+
+/// Returns the tables of a level that no running compaction reads.
+fn unclaimed<'a>(shape: &Shape<'a>, level: usize, claims: &Claims) -> Vec<&'a TableMeta> {
+    let is_free = |table: &&TableMeta| !claims.is_input(level_number(level), table.id);
+    shape[level].iter().copied().filter(is_free).collect()
 }
 
 fn target(level: usize, options: &Options) -> u64 {
@@ -283,20 +297,22 @@ fn newest_run<'s, 'a>(level_0: &'s [&'a TableMeta]) -> &'s [&'a TableMeta] {
     &level_0[..len]
 }
 
-/// Returns the first table of `level` with the smallest ratio of overlap in `next` to its own
-/// weight.
-fn least_below<'a>(level: &[&'a TableMeta], next: &[&'a TableMeta]) -> Option<&'a TableMeta> {
-    let cost = |table: &TableMeta| {
-        let below = weight(overlapping(next, &table.smallest, &table.largest));
+/// Returns the unclaimed tables of a sorted level, ascending by the ratio of their overlap in the
+/// next level to their own weight.
+fn by_overlap_below<'a>(shape: &Shape<'a>, level: usize, claims: &Claims) -> Vec<&'a TableMeta> {
+    let mut tables = unclaimed(shape, level, claims);
+    tables.sort_by_cached_key(|table| {
+        let below = weight(overlapping(&shape[level + 1], &table.smallest, &table.largest));
         u128::from(below) * 1_000_000 / u128::from(table.weight().max(1))
-    };
-    level.iter().copied().min_by_key(|table| cost(table))
+    });
+    tables
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::KeyspaceId;
+    use crate::compaction::claims::Claim;
     use crate::types::key::full_key;
 
     const TABLE_SIZE: u64 = 4;
@@ -321,13 +337,38 @@ mod tests {
     }
 
     fn picked(levels: &[(usize, &TableMeta)]) -> Option<Task> {
+        picked_beside(&[], levels)
+    }
+
+    fn picked_beside(running: &[Task], levels: &[(usize, &TableMeta)]) -> Option<Task> {
         let mut shape: Shape<'_> = std::array::from_fn(|_| Vec::new());
         for (level, table) in levels {
             shape[*level].push(table);
         }
         let (level_0_trigger, level_1_size, table_size) = (2, 100, TABLE_SIZE);
         let options = Options { level_0_trigger, level_1_size, table_size, ..Options::default() };
-        pick(&shape, &options)
+        let running = running.iter().map(|task| Claim::of(task, &shape));
+        pick(&shape, &options, &mut Claims::new(running.collect()))
+    }
+
+    #[test]
+    fn compactions_run_together_unless_they_overlap_or_delay_a_more_urgent_one() {
+        let tables =
+            [table(1, ("a", "c"), 100), table(2, ("d", "f"), 60), table(3, ("x", "z"), 60)];
+        let below = [table(4, ("a", "d"), 10), table(5, ("y", "y"), 90)];
+        let mut levels: Vec<_> = tables.iter().map(|table| (1, table)).collect();
+        levels.extend(below.iter().map(|table| (2, table)));
+        let merge = |upper, lower| {
+            Task::Merge(Inputs { tables: vec![(1, TableId(upper)), (2, TableId(lower))], to: 2 })
+        };
+
+        assert_eq!(picked(&levels), Some(merge(1, 4)));
+        assert_eq!(picked_beside(&[merge(1, 4)], &levels), Some(merge(3, 5)));
+        assert_eq!(picked_beside(&[merge(1, 4), merge(3, 5)], &levels), None);
+
+        let new = [9, 8, 7].map(|id| table(id, ("a", "z"), 1));
+        levels.extend(new.iter().map(|table| (0, table)));
+        assert_eq!(picked_beside(&[merge(1, 4)], &levels), None, "level 0 waits for all keys");
     }
 
     #[test]
@@ -400,7 +441,7 @@ mod tests {
             levels.iter().filter(|(own, _)| *own == level).map(|(_, table)| *table).collect()
         });
         let options = Options { level_0_trigger: 2, level_1_size: 5000, ..Options::default() };
-        let task = pick(&shape, &options);
+        let task = pick(&shape, &options, &mut Claims::default());
         let Some(Task::Merge(inputs)) = task else { panic!("{task:?} is not a merge") };
         assert_eq!((inputs.to, inputs.tables.len()), (0, 6));
     }

@@ -4,6 +4,7 @@
 //! merge, so garbage would fill the disk. On a full disk a merge keeps failing, and only a rewrite
 //! frees space.
 
+use super::claims::Claims;
 use super::dead_bytes::DeadBytes;
 use super::picker::{self, Inputs, ManualCompaction, Task};
 use crate::Options;
@@ -22,9 +23,16 @@ pub(crate) struct Scheduler {
 }
 
 impl Scheduler {
-    /// Returns the next task for `version`, if there is one.
-    pub(crate) fn pick(&mut self, version: &Version, options: &Options) -> Option<Task> {
-        if let Some(removal) = purge::remove_hidden(version).or_else(|| dead_values(version)) {
+    /// Returns the next task for `version` that `claims` admit, if there is one.
+    pub(crate) fn pick(
+        &mut self,
+        version: &Version,
+        options: &Options,
+        mut claims: Claims,
+    ) -> Option<Task> {
+        let shape = &version.shape();
+        let removal = claims.admit(shape, purge::remove_hidden(version));
+        if let Some(removal) = removal.or_else(|| claims.admit(shape, dead_values(version))) {
             return Some(removal);
         }
 
@@ -37,23 +45,28 @@ impl Scheduler {
                 .or_else(|| is_disk_full.then(|| purge::rewrite_partly_hidden(version, options))?)
                 .or_else(|| purge::rewrite_for_memory(version, options))
         };
-        let tables = || {
-            let shape = version.shape();
-            let dead_bytes = |level, id| self.dead_bytes.get(level, id);
-            purges_first
-                .then(early_purge)
-                .flatten()
-                .or_else(|| picker::pick(&shape, options))
-                .or_else(|| purge::rewrite_partly_hidden(version, options))
-                .or_else(|| picker::pick_dead_bytes(&shape, dead_bytes, options))
-                .or_else(|| picker::pick_needless_tombstones(&shape, options))
+        let dead_bytes = |level, id| self.dead_bytes.get(level, id);
+        let optional = || {
+            purge::rewrite_partly_hidden(version, options)
+                .or_else(|| picker::pick_dead_bytes(shape, dead_bytes, options))
+                .or_else(|| picker::pick_needless_tombstones(shape, options))
         };
-        let mut values =
-            || rewrite_values(version, options, std::mem::take(&mut self.is_disk_full));
-        let task = match self.is_values_turn {
-            true => values().or_else(tables),
-            false => tables().or_else(values),
+        let tables = |claims: &mut Claims| {
+            claims
+                .admit(shape, purges_first.then(early_purge).flatten())
+                .or_else(|| picker::pick(shape, options, claims))
+                .or_else(|| claims.admit(shape, optional()))
         };
+        let mut values = |claims: &mut Claims| {
+            let is_disk_full = std::mem::take(&mut self.is_disk_full);
+            claims.admit(shape, rewrite_values(version, options, is_disk_full))
+        };
+        let task = if self.is_values_turn {
+            values(&mut claims).or_else(|| tables(&mut claims))
+        } else {
+            tables(&mut claims).or_else(|| values(&mut claims))
+        };
+
         // A task that only edits the manifest does not use up a turn.
         if let Some(Task::Merge(inputs)) = &task {
             self.is_values_turn = inputs.to != VALUES;

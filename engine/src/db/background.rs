@@ -1,54 +1,36 @@
-//! The background threads that flush memtables and compact tables.
+//! Runs the flushes and compactions of a store as jobs on the [pool](strandline_wal::pool).
 //!
-//! The threads sleep until a memtable is sealed and then work in bounded slices. A writer that
-//! finds a large backlog runs a slice itself, so writes slow down gradually instead of stopping
-//! abruptly.
+//! There is one job for flushes, one for each compaction slot and one for [scrubbing](super::scrub).
+//! They sleep until a memtable is sealed and then work in bounded slices. A writer that finds a
+//! large backlog runs a slice itself, so writes slow down gradually instead of stopping abruptly.
 //!
-//! Table writes and WAL syncs share the disk. While writers are waiting for small syncs and the
-//! backlog is low, the threads sleep between slices so that most syncs find the disk idle.
+//! Table writes and WAL syncs share the disk, so the jobs pause as the disk's
+//! [I/O budget](strandline_wal::disk::IoBudget) requires. They stop pausing as soon as a backlog
+//! builds up, long before writers would have to wait. Callers that run slices never pause.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread::JoinHandle;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use strandline_wal::disk::Pacer;
+use strandline_wal::pool::{Job, Lane, Next};
 use strandline_wal::{Lsn, Wal};
 
 use super::commit::Committer;
+use super::scrub::{ScrubRate, Scrubber};
 use crate::db::log_hold::LogHolds;
-use crate::stats::Counters;
 use crate::tree::engine::Engine;
+use crate::tree::work::SLICE_LEN;
 use crate::{Error, Index, Result, Worked};
 
 /// The pressure, in thousandths, from which writers help with background work.
 const HELP_FROM: u32 = 600;
-/// How often idle threads check for work. Another thread may have left a job unfinished, and
-/// nothing signals when the last reader of an obsolete table goes away.
+/// How often an idle store checks for work. Failed work must be retried, and nothing signals when
+/// the last reader of an obsolete table goes away.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-
-/// When it yields to the WAL, a thread sleeps this many times as long as its last slice took.
-const YIELD_FACTOR: u32 = 4;
-
-/// The longest sleep between two slices.
-const YIELD_MAX: Duration = Duration::from_millis(50);
-
-/// Background work yields only while writers add fewer bytes than this per slice, a sixteenth of
-/// what a slice processes. The backlog then still shrinks.
-const LIGHT_LOAD_BYTES: u64 = 16 << 10;
-
-/// The progress of the writers at one moment.
-#[derive(Clone, Copy)]
-struct Foreground {
-    durable: Lsn,
-    /// The total bytes applied.
-    bytes: u64,
-}
-
-/// Returns whether a background thread should leave the disk to the WAL for a while: writers are
-/// syncing small writes, so they are bound by fsync latency, and no backlog is building up.
-fn should_yield(before: Foreground, now: Foreground, pressure: u32) -> bool {
-    now.durable > before.durable && now.bytes - before.bytes < LIGHT_LOAD_BYTES && pressure == 0
-}
+/// The bytes that flushes and compactions may process for each byte of the WAL, however busy that
+/// is. This exceeds the usual write amplification, so the backlog still shrinks.
+const WRITE_AMPLIFICATION: usize = 16;
 /// How long to sleep while waiting for another thread's flush.
 const PAUSE: Duration = Duration::from_millis(1);
 
@@ -65,15 +47,27 @@ pub(crate) struct Background {
     /// The number of most recent durable entries that are retained as well.
     retained_entries: u64,
     state: Mutex<State>,
-    /// Signalled when there may be new work or when work has progressed.
-    changed: Condvar,
+    pub(super) scrubber: Scrubber,
+    /// Empty in a store whose owner drives the work.
+    jobs: OnceLock<Jobs>,
+}
+
+struct Jobs {
+    flush: Job,
+    /// One job for each slot of the engine.
+    compactions: Vec<Job>,
+    scrub: Option<Job>,
+}
+
+/// The state of the periodic check for space that can be reclaimed.
+struct Poll {
+    due: Instant,
+    sealed_at_last_poll: Option<Index>,
+    applied_at_last_estimate: Index,
 }
 
 #[derive(Default)]
 struct State {
-    stopping: bool,
-    /// Incremented whenever there may be new work.
-    wakeups: u64,
     /// The last error of background work. The next success clears it.
     error: Option<Error>,
     /// The flushed index and the time at which work began to fail without progress. A full disk
@@ -84,28 +78,6 @@ struct State {
 /// How long background work may fail before a replica is notified. Most failures succeed on retry.
 const FAILING_MAX: Duration = Duration::from_secs(2);
 
-/// Runs one slice of one kind of background work.
-type Work = fn(&Background) -> Result<Worked>;
-
-/// The background threads, which are joined on drop.
-pub(crate) struct Threads {
-    background: Arc<Background>,
-    threads: Vec<JoinHandle<()>>,
-}
-
-impl Drop for Threads {
-    fn drop(&mut self) {
-        self.background.lock().stopping = true;
-        self.background.changed.notify_all();
-        for thread in self.threads.drain(..) {
-            // A background thread may itself drop the last handle.
-            if thread.thread().id() != std::thread::current().id() {
-                let _ = thread.join();
-            }
-        }
-    }
-}
-
 impl Background {
     pub(crate) fn new(
         engine: Arc<Engine>,
@@ -114,7 +86,6 @@ impl Background {
         trims: bool,
         retained_entries: u64,
     ) -> Arc<Self> {
-        let (state, changed) = (Mutex::new(State::default()), Condvar::new());
         let (kept, holds) = (AtomicU64::new(u64::MAX), LogHolds::default());
         Arc::new(Self {
             engine,
@@ -124,8 +95,9 @@ impl Background {
             kept,
             holds,
             retained_entries,
-            state,
-            changed,
+            state: Mutex::default(),
+            scrubber: Scrubber::default(),
+            jobs: OnceLock::new(),
         })
     }
 
@@ -149,107 +121,124 @@ impl Background {
         self.wal.trim(Lsn(self.holds.limit(last, &self.wal).0));
     }
 
-    /// Starts one flush thread and one compaction thread.
-    pub(crate) fn start(self: &Arc<Self>) -> Result<Threads> {
-        let mut threads = Threads { background: self.clone(), threads: Vec::new() };
-        let works: [(&str, Work, bool); 2] = [
-            ("strandline-flush", Background::flush, true),
-            ("strandline-compact", Background::compact, false),
-        ];
-        for (name, work, reclaims) in works {
-            let background = self.clone();
-            let spawned = std::thread::Builder::new()
-                .name(name.into())
-                .spawn(move || background.run(work, reclaims))
-                .map_err(|source| strandline_wal::Error::Io {
-                    operation: "thread start",
-                    path: Default::default(),
-                    offset: 0,
-                    source,
-                })?;
-            threads.threads.push(spawned);
+    /// Hands the work to the pool.
+    pub(crate) fn start(self: &Arc<Self>, scrub_bytes_per_second: u64) -> Result<()> {
+        let due = Instant::now() + POLL_INTERVAL;
+        let mut poll = Poll { due, sealed_at_last_poll: None, applied_at_last_estimate: Index(0) };
+        let flush = self.job(Lane::Flush, move |this, pacer| this.flush_turn(pacer, &mut poll))?;
+
+        let compaction =
+            |slot| self.job(Lane::Compaction, move |this, pacer| this.compaction_turn(pacer, slot));
+        let compactions = (0..self.engine.slots.len()).map(compaction).collect::<Result<_>>()?;
+
+        let scrub = ScrubRate::new(scrub_bytes_per_second).map(|mut rate| {
+            self.job(Lane::Compaction, move |this, pacer| {
+                rate.turn(pacer, |len| this.scrubber.step(&this.engine, &this.wal, len))
+            })
+        });
+        let scrub = scrub.transpose()?;
+
+        let jobs = self.jobs.get_or_init(|| Jobs { flush, compactions, scrub });
+        jobs.scrub.iter().for_each(Job::wake);
+        self.wake();
+        Ok(())
+    }
+
+    /// Creates a job with a pacer of its own. It does not keep the store alive.
+    fn job(
+        self: &Arc<Self>,
+        lane: Lane,
+        mut turn: impl FnMut(&Background, &mut Pacer) -> Next + Send + 'static,
+    ) -> Result<Job> {
+        let this = Arc::downgrade(self);
+        let mut pacer = Pacer::new(&*self.engine.storage.disk);
+        let slice = move || this.upgrade().map_or(Next::WhenWoken, |this| turn(&this, &mut pacer));
+        Ok(Job::new(lane, slice)?)
+    }
+
+    /// Cancels the jobs and waits for the slices that are running.
+    pub(crate) fn stop(&self) {
+        if let Some(Jobs { flush, compactions, scrub }) = self.jobs.get() {
+            compactions.iter().chain([flush]).chain(scrub).for_each(Job::stop);
         }
-        Ok(threads)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The main loop of a background thread. One of the threads `reclaims` space.
-    fn run(&self, work: Work, reclaims: bool) {
-        let mut seen = 0;
-        let mut next_poll = Instant::now() + POLL_INTERVAL;
-        let mut sealed_at_last_poll = None;
-        let mut applied_at_last_estimate = Index(0);
-        loop {
-            let timeout = next_poll.saturating_duration_since(Instant::now());
-            let is_idle = |state: &mut State| state.wakeups == seen && !state.stopping;
-            let woken = self.changed.wait_timeout_while(self.lock(), timeout, is_idle);
-            let (state, _) = woken.unwrap_or_else(PoisonError::into_inner);
-            if state.stopping {
-                return;
-            }
-            seen = state.wakeups;
-            drop(state);
+    fn flush_turn(&self, pacer: &mut Pacer, poll: &mut Poll) -> Next {
+        if Instant::now() >= poll.due {
+            self.poll(poll);
+        }
 
-            if Instant::now() >= next_poll {
-                next_poll = Instant::now() + POLL_INTERVAL;
-                if reclaims {
-                    // An idle WAL seals its large active segment, which only a later trim removes.
-                    self.trim();
-                }
-                // A memtable that is younger than one interval will soon fill up by itself.
-                let sealed = Some(self.engine.state().last_sealed());
-                let is_old = std::mem::replace(&mut sealed_at_last_poll, sealed) == sealed;
-                let applied = self.engine.applied();
-                // An error can be ignored here, because writers get it too.
-                if reclaims
-                    && is_old
-                    && applied != applied_at_last_estimate
-                    && matches!(self.reclaim_space(), Ok(false))
-                {
-                    applied_at_last_estimate = applied;
-                }
-            }
-            self.work_until_idle(work);
+        let has_work = !self.engine.state().sealed.is_empty();
+        let next =
+            if has_work { self.paced(pacer, || self.flush_slice()) } else { Next::WhenWoken };
+        match next {
+            Next::WhenWoken => Next::After(poll.due.saturating_duration_since(Instant::now())),
+            sooner => sooner,
         }
     }
 
-    fn work_until_idle(&self, work: Work) {
-        let mut before = self.foreground();
-        loop {
-            let started = Instant::now();
-            match work(self) {
-                Ok(Worked::Idle) => return,
-                Ok(Worked::Done) => {}
-                Err(error) => {
-                    self.note_failure(error);
-                    self.changed.notify_all();
-                    return;
-                }
+    fn compaction_turn(&self, pacer: &mut Pacer, slot: usize) -> Next {
+        let version = || self.engine.state().version.number;
+        let before = version();
+        let next = self.paced(pacer, || self.engine.compact_in(slot, None));
+
+        // The other slots may have been waiting for this one's claim, or for its output.
+        if version() != before {
+            self.wake_compactions();
+        }
+        next
+    }
+
+    /// Runs one slice for a job, unless the I/O budget requires a pause first.
+    fn paced(&self, pacer: &mut Pacer, slice: impl FnOnce() -> Result<Worked>) -> Next {
+        // With a backlog, a pause would soon hold up writers. On a full disk it already does.
+        let is_urgent =
+            self.engine.pressure() > 0 || self.lock().error.as_ref().is_some_and(Error::is_full);
+
+        let worked = if is_urgent {
+            slice()
+        } else if let Some(pause) = pacer.pause() {
+            return Next::After(pause);
+        } else {
+            pacer.run(SLICE_LEN / WRITE_AMPLIFICATION, slice)
+        };
+
+        match worked {
+            Ok(Worked::Done) => {
+                self.lock().error = None;
+                Next::Now
             }
-            let pressure = self.engine.pressure();
-            let mut state = self.lock();
-            state.error = None;
-            // Progress by this thread may have created work for the other.
-            if pressure > 0 {
-                self.changed.notify_all();
-            }
-            if state.stopping {
-                return;
-            }
-            drop(state);
-            let now = self.foreground();
-            if should_yield(std::mem::replace(&mut before, now), now, pressure) {
-                std::thread::sleep((started.elapsed() * YIELD_FACTOR).min(YIELD_MAX));
+            Ok(Worked::Idle) => Next::WhenWoken,
+            Err(error) => {
+                self.note_failure(error);
+                Next::WhenWoken
             }
         }
     }
 
-    fn foreground(&self) -> Foreground {
-        let bytes = Counters::read(&self.engine.counters.applied_bytes);
-        Foreground { durable: self.wal.durable(), bytes }
+    /// Looks for work that nothing signals.
+    fn poll(&self, poll: &mut Poll) {
+        poll.due = Instant::now() + POLL_INTERVAL;
+        // An idle WAL seals its large active segment, which only a later trim removes.
+        self.trim();
+
+        // A memtable that is younger than one interval will soon fill up by itself.
+        let sealed = Some(self.engine.state().last_sealed());
+        let is_old = std::mem::replace(&mut poll.sealed_at_last_poll, sealed) == sealed;
+        let applied = self.engine.applied();
+        // A memtable can also outgrow its share without a write, when other stores are opened.
+        let has_changed = applied != poll.applied_at_last_estimate || self.engine.wants_seal();
+        // An error can be ignored here, because writers get it too.
+        if is_old && has_changed && matches!(self.reclaim_space(), Ok(false)) {
+            poll.applied_at_last_estimate = applied;
+        }
+
+        // If this slot finds work, it wakes the others.
+        self.jobs.get().iter().for_each(|jobs| jobs.compactions[0].wake());
     }
 
     /// Seals the active memtable if it is worth flushing early, or is over a budget that has
@@ -290,10 +279,14 @@ impl Background {
         state.failing = state.failing.map(|(upto, _)| (upto, Instant::now() - ago));
     }
 
-    /// Wakes the background threads.
+    /// Wakes the jobs for flushes and compactions.
     pub(crate) fn wake(&self) {
-        self.lock().wakeups += 1;
-        self.changed.notify_all();
+        self.jobs.get().iter().for_each(|jobs| jobs.flush.wake());
+        self.wake_compactions();
+    }
+
+    fn wake_compactions(&self) {
+        self.jobs.get().iter().flat_map(|jobs| &jobs.compactions).for_each(Job::wake);
     }
 
     /// Reports a lasting failure to write tables. A full disk is not reported because space may be
@@ -311,16 +304,30 @@ impl Background {
         }
     }
 
-    /// Wakes the background threads unless the disk was full. In that case the next rejected write
-    /// wakes them.
+    /// Wakes the job for flushes unless the disk was full. In that case the next rejected write
+    /// wakes it.
     pub(crate) fn wake_unless_full(&self) {
         if !self.lock().error.as_ref().is_some_and(Error::is_full) {
-            self.wake();
+            self.jobs.get().iter().for_each(|jobs| jobs.flush.wake());
         }
     }
 
-    /// Runs one slice of a flush, and trims the WAL if the flush completed.
+    /// Runs one slice of a flush on the calling thread.
     pub(crate) fn flush(&self) -> Result<Worked> {
+        self.hand_back(self.flush_slice())
+    }
+
+    /// Wakes the jobs after a caller has run a slice. They may have found the work taken and gone
+    /// to sleep, and the caller may not finish it.
+    fn hand_back(&self, worked: Result<Worked>) -> Result<Worked> {
+        if matches!(worked, Ok(Worked::Done)) {
+            self.wake();
+        }
+        worked
+    }
+
+    /// Runs one slice of a flush, and trims the WAL if the flush completed.
+    fn flush_slice(&self) -> Result<Worked> {
         let before = self.engine.trimmable();
         let worked = self.engine.flush_work(Index(self.wal.durable().0))?;
         let trimmable = self.engine.trimmable();
@@ -332,9 +339,9 @@ impl Background {
         Ok(worked)
     }
 
-    /// Runs one slice of a compaction.
+    /// Runs one slice of a compaction on the calling thread.
     pub(crate) fn compact(&self) -> Result<Worked> {
-        self.engine.compact_work()
+        self.hand_back(self.engine.compact_work())
     }
 
     /// Flushes until the memtables are within their limit. Gives up if the disk fails.
@@ -402,17 +409,6 @@ mod tests {
         Batch, Changes, Db, DbOptions, Durability, Entry, EntryHeader, EntryKind, KeyspaceId,
         Options, Result, StateMachine,
     };
-
-    #[test]
-    fn background_work_yields_only_to_light_synced_writes() {
-        use super::{Foreground, Lsn, should_yield};
-
-        let at = |durable, bytes| Foreground { durable: Lsn(durable), bytes };
-        assert!(should_yield(at(1, 0), at(5, 400), 0));
-        assert!(!should_yield(at(1, 0), at(1, 400), 0), "nobody syncs");
-        assert!(!should_yield(at(1, 0), at(5, 1 << 20), 0), "a bulk load needs throughput");
-        assert!(!should_yield(at(1, 0), at(5, 400), 1), "the backlog is growing");
-    }
 
     struct Nothing;
 

@@ -39,6 +39,8 @@ const PUBLISH_EVERY: u64 = 128;
 const LOG_PER_MEMTABLE: usize = 16;
 /// The maximum padding of one group commit in the WAL, which writes whole blocks.
 const GROUP_OVERHEAD: usize = 4 << 10;
+/// The buffer of a larger batch is freed, because no memory budget covers it.
+const REUSED_BATCH_LEN_MAX: usize = 64 << 10;
 
 /// Applies committed entries to the engine and owns the state machine.
 pub(crate) struct Committer {
@@ -427,6 +429,9 @@ impl Applier {
             self.batch.clear();
         }
         engine.apply(index, &self.batch)?;
+        if self.batch.encoded().len() > REUSED_BATCH_LEN_MAX {
+            self.batch = Batch::new();
+        }
         self.is_mid_entry = false;
         self.log_len += payload.len();
         let seals = engine.wants_seal();

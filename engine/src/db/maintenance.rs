@@ -4,13 +4,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use strandline_wal::disk::Disk;
+use strandline_wal::disk::{Disk, Pacer};
 use strandline_wal::{Lsn, Wal};
 
 use crate::compaction::picker::ManualCompaction;
 use crate::table::TableId;
 use crate::types::key::FullRange;
-use crate::{Db, Error, Index, KeyspaceId, Range, Result, Worked, log_dir, state_dir};
+use crate::{Db, Error, Index, KeyspaceId, Range, Result, log_dir, state_dir};
 
 impl Db {
     /// Flushes the store and writes a copy of it to `dir` on `disk`, with a new, empty WAL that is
@@ -57,9 +57,14 @@ impl Db {
             flushed: engine.flushed(),
             first_new_table: TableId(engine.storage.next_table.load(Ordering::Relaxed)),
         };
-        while engine.compact_step(Some(&manual))? == Worked::Done {}
+        let compacted = engine.compact_manually(&manual);
         self.inner.background.wake();
-        Ok(())
+        compacted
+    }
+
+    /// Returns a pacer for background I/O on this store's disk, such as the reads of a backup.
+    pub fn pacer(&self) -> Pacer {
+        Pacer::new(&*self.inner.engine.storage.disk)
     }
 
     /// Estimates the bytes that `range` occupies in tables, value files and memtables, including

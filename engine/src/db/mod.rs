@@ -2,14 +2,15 @@
 //!
 //! A write is appended to the WAL. Once it is committed, [`commit`] applies it to the tree, and
 //! [`background`] later flushes it to a table and trims the WAL. [`open`] replays the entries that
-//! were not flushed. [`replicated`] has the additional methods that a replica needs.
+//! were not flushed. [`scrub`] verifies the files of the open store. [`replicated`] has the
+//! additional methods that a replica needs.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use strandline_wal::disk::SyncMethod;
 use strandline_wal::{Lsn, Recovery, Wal};
 
-use crate::db::background::{Background, Threads};
+use crate::db::background::Background;
 use crate::db::commit::Committer;
 use crate::tree::engine::Engine;
 use crate::tree::view::View;
@@ -26,6 +27,7 @@ pub(crate) mod log_hold;
 mod maintenance;
 mod open;
 mod replicated;
+mod scrub;
 pub(crate) mod state_machine;
 
 pub use self::open::{RESTORING_FILE, group_dir, log_dir, state_dir};
@@ -77,9 +79,13 @@ pub struct DbOptions {
     /// its peers. Reads of a corrupt state fail until a checkpoint replaces it, and a corrupt WAL
     /// waits to be [repaired](strandline_wal::Wal::repair). The default is false.
     pub allow_corrupt_tail: bool,
-    /// Whether the store starts background threads. Without them, the caller must call [`Db::work`]
-    /// regularly. The default is true.
+    /// Whether background work runs on the [pool](strandline_wal::pool) of the process. Otherwise
+    /// the caller must call [`Db::work`] and [`Db::scrub`] regularly. The default is true.
     pub background: bool,
+    /// The rate at which the store's files are [scrubbed](Db::scrub) in the background. The stores
+    /// of a process take turns, so this is also their combined rate. The default is 1 MiB/s, and 0
+    /// turns scrubbing off.
+    pub scrub_bytes_per_second: u64,
     /// The number of most recent entries that a standalone store keeps in its WAL even after they
     /// are flushed. The default is 0.
     pub retained_entries: u64,
@@ -95,6 +101,7 @@ impl Default for DbOptions {
             commit: Commit::default(),
             allow_corrupt_tail: false,
             background: true,
+            scrub_bytes_per_second: 1 << 20,
             retained_entries: 0,
         }
     }
@@ -130,23 +137,19 @@ pub(crate) struct Inner {
     pub(crate) engine: Arc<Engine>,
     pub(crate) committer: Arc<Committer>,
     pub(crate) background: Arc<Background>,
-    /// The background threads. They are joined on close, before the directory is unlocked.
-    threads: Mutex<Option<Threads>>,
     recovery: Recovery,
     commit: Commit,
     /// The result of [`StateMachine::has_commands`](crate::StateMachine::has_commands).
     has_commands: bool,
-    /// Charges the WAL's buffers to the memory budget.
-    _wal_memory: Option<crate::MemoryReservation>,
 }
 
 impl Inner {
     /// Implements [`Db::close`].
     fn close(&self) -> Result<()> {
-        // Sync before joining the threads, which may be stuck on a hanging disk. If the sync fails,
+        // Sync before waiting for the jobs, which may be stuck on a hanging disk. If the sync fails,
         // closing the WAL reports the error.
         let _ = self.wal.sync();
-        self.threads.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.background.stop();
         self.engine.close();
         // Closing the WAL releases the directory lock.
         Ok(self.wal.close()?)
@@ -472,7 +475,7 @@ impl Db {
     /// Starts a flush if recent writes have deleted enough keys or bytes to make compacting them
     /// worthwhile, and returns whether a flush is pending.
     ///
-    /// The background threads do this every few seconds. A store without them should call it at a
+    /// The background work does this every few seconds. A store without it should call this at a
     /// similar rate, because deletions alone may never fill a memtable.
     ///
     /// # Errors
@@ -482,7 +485,7 @@ impl Db {
         self.inner.background.reclaim_space()
     }
 
-    /// Runs one slice of background work, for stores opened without background threads.
+    /// Runs one slice of background work, for stores opened without [`DbOptions::background`].
     ///
     /// # Errors
     ///

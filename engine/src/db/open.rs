@@ -3,9 +3,10 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use strandline_wal::disk::{Disk, RealDisk};
+use strandline_wal::pool::Lane;
 use strandline_wal::{Lsn, Options as WalOptions, Recovery, Wal};
 
 use super::{Commit, Db, DbOptions, Inner};
@@ -124,7 +125,7 @@ impl Db {
             && disk.exists(&options.group.state_dir(dir).join(crate::manifest::CURRENT))?;
         let (background, allow_corrupt_tail) = (options.background, options.allow_corrupt_tail);
         let mut wal = options.wal.clone();
-        wal.pending_size_max = wal_buffer_size(options);
+        wal.memory_max = options.engine.memory_budget.as_ref().map(MemoryBudget::wal_share);
         let wal = WalOptions { background, must_exist, allow_corrupt_tail, ..wal };
         Ok(Wal::open(disk, &options.group.log_dir(dir), wal)?)
     }
@@ -143,13 +144,15 @@ impl Db {
     ) -> Result<Db> {
         let state = options.group.state_dir(dir);
         disk.create_dir_all(&state)?;
-        let budget = options.engine.memory_budget.as_ref();
-        let _wal_memory = budget.map(|budget| budget.reserve(wal_buffer_size(&options)));
         let engine = match options.allow_corrupt_tail {
             true => Engine::open_allowing_corruption(disk, &state, options.engine, wal.first()),
             false => Engine::open(disk, &state, options.engine),
         };
-        let engine = Arc::new(engine?);
+        let mut engine = engine?;
+        if options.background {
+            engine.slots.resize_with(Lane::Compaction.width(), Default::default);
+        }
+        let engine = Arc::new(engine);
         let is_replica = options.commit != Commit::WhenDurable;
         if is_replica && wal.last().0 < engine.flushed().0 {
             // The process crashed after installing a snapshot and before resetting the WAL.
@@ -185,32 +188,13 @@ impl Db {
         if !is_replica {
             wal.set_hook(Box::new(move |lsn| on_durable(&hook.0, &hook.1, Index(lsn.0))));
         }
-        let threads = match options.background {
-            true => Some(background.start()?),
-            false => None,
-        };
-        background.wake();
-        let threads = Mutex::new(threads);
+        if options.background {
+            background.start(options.scrub_bytes_per_second)?;
+        }
         let commit = options.commit;
-        let inner = Inner {
-            wal,
-            engine,
-            committer,
-            background,
-            threads,
-            recovery,
-            commit,
-            has_commands,
-            _wal_memory,
-        };
+        let inner = Inner { wal, engine, committer, background, recovery, commit, has_commands };
         Ok(Db { inner: Arc::new(inner) })
     }
-}
-
-/// Returns the bytes of writes that may wait in the WAL's buffers.
-fn wal_buffer_size(options: &DbOptions) -> usize {
-    let share = options.engine.memory_budget.as_ref().map_or(usize::MAX, MemoryBudget::wal_share);
-    options.wal.pending_size_max.min(share.max(options.wal.group_size_max))
 }
 
 /// Called by the WAL when more entries are durable. Applies them and starts any flush that is due.

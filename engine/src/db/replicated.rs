@@ -23,7 +23,7 @@ impl Db {
     /// [`Error::ReadOnly`](crate::Error::ReadOnly) or [`Error::Stalled`](crate::Error::Stalled) if
     /// tables cannot be written for a reason other than a full disk.
     pub fn commit(&self, index: Index) -> Result<Index> {
-        // A stalled engine seals nothing, so nothing else would wake the background threads after a
+        // A stalled engine seals nothing, so nothing else would wake the background jobs after a
         // failure.
         if self.inner.committer.apply_until(index)? || self.stalled() {
             self.inner.background.wake();
@@ -196,7 +196,8 @@ impl Db {
         self.inner.engine.corruption()
     }
 
-    /// Verifies about `len` more bytes of tables and returns whether a full pass has ended.
+    /// Advances the [scrub](Db::scrub) of the tables alone, for a replica that suspects them.
+    /// Verifies about `len` more bytes and returns whether the last table has been reached.
     /// [`corruption`](Db::corruption) reports the findings.
     pub fn scrub_tables(&self, len: u64) -> bool {
         self.inner.engine.scrub(len)

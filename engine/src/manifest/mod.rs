@@ -248,6 +248,13 @@ impl Manifest {
         matches!(self.health, Health::Ready)
     }
 
+    /// Makes the next edit start a new file.
+    pub(crate) fn retire(&mut self) {
+        if self.is_confirmed() {
+            self.health = Health::Retired;
+        }
+    }
+
     /// Checks that the manifest accepts edits.
     ///
     /// # Errors

@@ -41,7 +41,7 @@ const ASIDE_MAX: usize = 4;
 const ASIDE_SUFFIX: &str = ".aside-1";
 
 /// Returns `Ok` with the error if it indicates a corrupt file, and passes other errors on.
-fn as_corruption(error: Error) -> Result<Corruption> {
+pub(crate) fn as_corruption(error: Error) -> Result<Corruption> {
     match error {
         Error::Wal(error @ (Corruption::Corruption { .. } | Corruption::Foreign { .. })) => {
             Ok(error)

@@ -194,8 +194,7 @@ impl Engine {
         if let Some(flush) = flushing.take() {
             flush.abandon();
         }
-        let mut compacting = self.compacting.lock().expect("an earlier compaction panicked");
-        compacting.abandon();
+        let _slots = self.suspend_compactions();
         if let Some(corruption) = &corruption {
             self.set_aside(corruption);
         }

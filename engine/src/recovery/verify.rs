@@ -118,7 +118,7 @@ impl Engine {
         Ok(report)
     }
 
-    fn verify_manifest(&self, report: &mut VerifyReport) -> Result<()> {
+    pub(crate) fn verify_manifest(&self, report: &mut VerifyReport) -> Result<()> {
         let manifest = self.manifest();
         if !manifest.is_confirmed() {
             return Ok(());

@@ -15,11 +15,12 @@
 //! pointer. An entry that only adds cells to the active memtable becomes visible when `applied`
 //! reaches its index. Any other entry replaces the state, and becomes visible with it.
 //!
-//! Lock order: the directory (`Storage::lock_for_changes`), a job (`flushing`, `compacting`),
-//! `applier`, `manifest`, `replacing`, and last the lists, under which no other lock is taken.
+//! Lock order: the directory (`Storage::lock_for_changes`), a job (`flushing`, `slots`),
+//! `compacting`, `applier`, `manifest`, `replacing`, and last the lists, under which no other lock
+//! is taken.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 
 use arc_swap::{ArcSwap, Guard};
@@ -38,7 +39,7 @@ use crate::stats::Counters;
 use crate::table::{BlockCache, ReadMode, Table, TableId, TableMeta};
 use crate::tree::scrub::Scrub;
 use crate::tree::view::State;
-use crate::tree::work::Compacting;
+use crate::tree::work::{Compacting, SLOTS_DEFAULT, Slot};
 use crate::types::key::{FullRange, full_key};
 use crate::types::keyspace::Keyspaces;
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
@@ -72,7 +73,10 @@ pub struct Engine {
     pub(crate) is_restoring: AtomicBool,
     /// The running flush.
     pub(crate) flushing: Mutex<Option<Flush>>,
-    /// The running compaction.
+    /// The running compactions.
+    pub(crate) slots: Vec<Slot>,
+    /// Counts the calls that take the slots in turn.
+    pub(crate) next_slot: AtomicUsize,
     pub(crate) compacting: Mutex<Compacting>,
     /// The corruption that stopped compaction. Cleared when the state is replaced.
     pub(crate) compaction_corruption: RwLock<Option<String>>,
@@ -173,6 +177,8 @@ impl Engine {
             confirmed: AtomicU64::new(confirmed.0),
             is_restoring: AtomicBool::new(false),
             flushing: Mutex::new(None),
+            slots: (0..SLOTS_DEFAULT).map(|_| Slot::default()).collect(),
+            next_slot: AtomicUsize::new(0),
             compacting: Mutex::default(),
             compaction_corruption: RwLock::default(),
             rebuilt: OnceLock::new(),
@@ -238,7 +244,6 @@ impl Engine {
         if !ops.is_empty() {
             let state = self.state();
             state.dead_ranges.invalidate(index, ops);
-            Counters::add(&self.counters.applied_bytes, ops.encoded().len() as u64);
             let ops = ops.ops().filter(|op| state.keyspaces.is_live(op.keyspace));
             if ops.clone().any(|op| matches!(op.kind, OpKind::DeleteRange { .. })) {
                 self.apply_with_ranges(index, ops, &mut scratch);

@@ -1,20 +1,22 @@
-//! Scrubbing: verifies the tables of an open engine a little at a time.
+//! The engine's part of [scrubbing](crate::Db::scrub): the tables and the manifest.
 //!
-//! Data that is never read could stay corrupt until no peer has a good copy. The scrubber therefore
-//! reads the tables in order of their numbers and compares each file with its checksum in the
-//! manifest. [`Engine::corruption`] reports what it finds.
+//! The scrubber reads the tables in order of their numbers and compares each file with its checksum
+//! in the manifest. [`Engine::corruption`] reports what it finds.
 //!
-//! It uses `read` calls instead of the memory map, so an unreadable sector is always an error
-//! rather than a signal, and a file that was deleted while open is noticed.
+//! It opens each file again, so a file that was deleted while open is noticed.
 
 use std::sync::Arc;
 
 use crc32fast::Hasher;
 use strandline_wal::disk::{File, OpenMode, twice};
 
-use crate::Engine;
+use crate::manifest::edit::Edit;
+use crate::manifest::replay::corruption;
+use crate::recovery::corrupt::as_corruption;
+use crate::stats::Counters;
 use crate::table::{Table, TableId};
 use crate::tree::engine::{LIST_LOCK, or_missing};
+use crate::{Engine, Error, VerifyReport};
 
 /// The size of one read, in bytes.
 const READ_LEN: usize = 64 << 10;
@@ -65,6 +67,35 @@ impl Scrub {
 }
 
 impl Engine {
+    /// Verifies the manifest. If it is corrupt or missing, writes a new one from the contents in
+    /// memory. Returns the corruption if that fails too, which the next call gets as
+    /// `known`.
+    pub(crate) fn scrub_manifest(
+        &self,
+        known: Option<strandline_wal::Error>,
+    ) -> Option<strandline_wal::Error> {
+        // A closed engine no longer owns the directory.
+        let Ok(_guard) = self.storage.lock_for_changes() else { return known };
+
+        let corruption = match self.verify_manifest(&mut VerifyReport::default()) {
+            // A manifest that is waiting to be replaced has not been read.
+            Ok(()) if !self.manifest().is_confirmed() => known?,
+            Err(Error::Wal(error)) if error.is_not_found() => {
+                let expected = "the manifest and the file that names it".into();
+                corruption(&self.storage.dir, 0, expected, error.to_string())
+            }
+            Err(error) => as_corruption(error).ok()?,
+            Ok(()) => return None,
+        };
+
+        self.manifest().retire();
+        if self.install(Edit::default(), &[], |_| ()).is_err() {
+            return Some(corruption);
+        }
+        Counters::add(&self.counters.manifest_repairs, 1);
+        None
+    }
+
     /// Verifies about `len` more bytes of tables. Stops at the end of a pass and returns whether it
     /// was reached.
     pub fn scrub(&self, len: u64) -> bool {
@@ -85,6 +116,7 @@ impl Engine {
                 Ok(0) => table.check_file(std::mem::take(&mut scrub.checksum).finalize()),
                 Ok(count) => {
                     left -= count;
+                    Counters::add(&self.counters.scrubbed_bytes, count as u64);
                     continue;
                 }
                 // An error that does not indicate lost data is not recorded, and the next pass

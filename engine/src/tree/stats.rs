@@ -45,6 +45,8 @@ impl Engine {
             compaction_written_bytes: Counters::read(&counters.compaction_written_bytes),
             moves: Counters::read(&counters.moves),
             tables_removed: Counters::read(&counters.tables_removed),
+            scrubbed_bytes: Counters::read(&counters.scrubbed_bytes),
+            manifest_repairs: Counters::read(&counters.manifest_repairs),
             manifest: self.manifest_number.load(Ordering::Relaxed),
             compaction_error: self.compaction_corruption.read().expect(ERROR_LOCK).clone(),
         }

@@ -1,17 +1,21 @@
 //! Background work in bounded slices: flushes, compactions and file removal.
 //!
 //! Each call does a small amount of work and returns, so the caller can be a background thread, a
-//! writer that helps, or a simulator. One flush and one compaction can run at the same time on two
-//! threads; a third thread finds nothing to do. A slice takes long only when it waits for an fsync.
+//! writer that helps, or a simulator. A slice takes long only when it waits for an fsync.
+//!
+//! One flush and several compactions can be in progress at once. Each compaction occupies a *slot*.
+//! Several threads can work on different slots in parallel, and a single thread takes them in turn.
 //!
 //! Every job ends the same way: its tables are opened, one edit is appended to the manifest, and
 //! the state is replaced. Obsolete files are removed once no reader uses them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError, TryLockError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
+use std::time::Duration;
 
 use crate::compaction::Compaction;
+use crate::compaction::claims::{Claim, Claims};
 use crate::compaction::flush::Flush;
 use crate::compaction::picker::{ManualCompaction, Task};
 use crate::compaction::scheduler::{Scheduler, pick_manual};
@@ -34,27 +38,46 @@ pub enum Worked {
 }
 
 /// The approximate bytes of cells that one slice processes: a few milliseconds at 100 MB/s.
-const SLICE_LEN: usize = 256 << 10;
+pub(crate) const SLICE_LEN: usize = 256 << 10;
 
 /// The maximum number of files that one slice removes.
 const REMOVALS_PER_SLICE: usize = 8;
 
-/// The state of compaction.
+/// The number of slots of an engine whose owner drives it. It does not depend on the machine, so
+/// that a simulation runs the same everywhere.
+pub(crate) const SLOTS_DEFAULT: usize = 3;
+
+/// How long a manual compaction sleeps while other threads run the jobs that it waits for.
+const MANUAL_PAUSE: Duration = Duration::from_millis(1);
+
+/// The `expect` message for the locks of compaction.
+const COMPACTION_LOCK: &str = "no earlier compaction panicked";
+
+/// Holds a running compaction. It is locked during each slice.
+pub(crate) type Slot = Mutex<Option<Compaction>>;
+
+/// The state that all slots share. It is locked to start a compaction and to install one, so the
+/// claims always match the current version.
 #[derive(Default)]
 pub(crate) struct Compacting {
-    /// The running compaction.
-    job: Option<Compaction>,
-    /// The number of the last version that had nothing to compact.
+    /// The claim of each running compaction, by slot.
+    claims: BTreeMap<usize, Claim>,
+    /// The number of the last version that had nothing to start.
     idle_at: Option<u64>,
+    /// The number of manual compactions in progress.
+    manual: usize,
     scheduler: Scheduler,
 }
 
 impl Compacting {
-    /// Abandons the running compaction and removes its output.
-    pub(crate) fn abandon(&mut self) {
-        if let Some(job) = self.job.take() {
-            job.abandon();
-        }
+    fn claims(&self) -> Claims {
+        Claims::new(self.claims.values().cloned().collect())
+    }
+
+    /// Ends the claim of a slot, which may let another task start.
+    fn release(&mut self, slot: usize) {
+        self.claims.remove(&slot);
+        self.idle_at = None;
     }
 }
 
@@ -162,32 +185,76 @@ impl Engine {
     ///
     /// The same as [`work`](Engine::work).
     pub fn compact_work(&self) -> Result<Worked> {
-        self.compact_step(None)
+        self.compact_any(None)
     }
 
-    /// Runs one slice of compaction. With `manual`, it waits for other threads' slices and is idle
-    /// only when that compaction is complete.
-    pub(crate) fn compact_step(&self, manual: Option<&ManualCompaction>) -> Result<Worked> {
+    /// Runs a manual compaction to its end. Other threads may help with its jobs.
+    pub(crate) fn compact_manually(&self, manual: &ManualCompaction) -> Result<()> {
+        let run = || loop {
+            if self.compact_any(Some(manual))? == Worked::Done {
+                continue;
+            }
+            let compacting = self.compacting();
+            let is_done = compacting.claims.is_empty()
+                && pick_manual(&self.state().version, manual, &self.options).is_none();
+            if is_done {
+                return Ok(());
+            }
+            drop(compacting);
+            std::thread::sleep(MANUAL_PAUSE);
+        };
+
+        self.compacting().manual += 1;
+        let result = run();
+        self.compacting().manual -= 1;
+        result
+    }
+
+    /// Runs one slice in the next slot that has work.
+    fn compact_any(&self, manual: Option<&ManualCompaction>) -> Result<Worked> {
+        let first = self.next_slot.fetch_add(1, Ordering::Relaxed) % self.slots.len();
+        for slot in (first..self.slots.len()).chain(0..first) {
+            if self.compact_in(slot, manual)? == Worked::Done {
+                return Ok(Worked::Done);
+            }
+        }
+        Ok(Worked::Idle)
+    }
+
+    /// Runs one slice of the compaction in `slot`, or starts one there. It is idle if another
+    /// thread is working on that slot.
+    pub(crate) fn compact_in(
+        &self,
+        slot: usize,
+        manual: Option<&ManualCompaction>,
+    ) -> Result<Worked> {
         let _guard = self.storage.lock_for_changes()?;
         // Remove files first. Under load there is always something to compact, and on a full disk
         // only removal frees space.
         if self.remove_obsolete() == Worked::Done {
             return Ok(Worked::Done);
         }
-        let mut compacting = match self.compacting.try_lock() {
-            Ok(compacting) => compacting,
-            Err(TryLockError::WouldBlock) if manual.is_some() => {
-                self.compacting.lock().expect("an earlier compaction panicked")
-            }
+
+        let mut job = match self.slots[slot].try_lock() {
+            Ok(job) => job,
             Err(TryLockError::WouldBlock) => return Ok(Worked::Idle),
             Err(TryLockError::Poisoned(_)) => panic!("an earlier compaction panicked"),
         };
-        let worked = self.compact_slice(&mut compacting, manual);
+        let worked = match &*job {
+            // Other slots would find the same corruption and report it again.
+            Some(_) if self.is_compaction_corrupt() && self.compacting().manual == 0 => {
+                self.abandon(slot, &mut job);
+                Ok(Worked::Done)
+            }
+            Some(_) => self.continue_compaction(slot, &mut job),
+            None => self.start_next(slot, &mut job, manual),
+        };
+
         if let Err(error) = &worked {
-            compacting.scheduler.is_disk_full |= error.is_full();
+            self.compacting().scheduler.is_disk_full |= error.is_full();
             // If the job is already gone, the error came from installing its output, not from its
             // inputs.
-            let was_reading = compacting.job.take().map(Compaction::abandon).is_some();
+            let was_reading = job.is_some();
             let is_input_corrupt = match error {
                 Error::Wal(strandline_wal::Error::Corruption { .. }) => was_reading,
                 // Only an unreadable input counts. An unreadable output is simply written again.
@@ -198,53 +265,93 @@ impl Engine {
                 // Report the corruption once and stop compacting.
                 *self.compaction_corruption.write().expect(ERROR_LOCK) = Some(error.to_string());
             }
+            self.abandon(slot, &mut job);
         }
         worked
     }
 
-    fn compact_slice(
-        &self,
-        compacting: &mut Compacting,
-        manual: Option<&ManualCompaction>,
-    ) -> Result<Worked> {
-        if let Some(job) = compacting.job.as_mut() {
-            if job.step(SLICE_LEN)? {
-                let edit = job.finish()?;
-                let job = compacting.job.take().expect("a job is running");
-                self.install_compaction(&job, edit)?;
-            }
-            return Ok(Worked::Done);
-        }
-        let state = self.state();
-        let version = &state.version;
-        if let Some(manual) = manual {
-            // Stalled writers are waiting for regular compactions, so those go first.
-            let urgent = self.stalled().then(|| compacting.scheduler.pick(version, &self.options));
-            return match urgent.flatten().or_else(|| pick_manual(version, manual, &self.options)) {
-                Some(task) => self.start(task, compacting, version),
-                None => Ok(Worked::Idle),
-            };
-        }
-        if self.is_compaction_corrupt() || compacting.idle_at == Some(version.number) {
-            return Ok(Worked::Idle);
-        }
-        let Some(task) = compacting.scheduler.pick(version, &self.options) else {
-            if compacting.scheduler.dead_bytes.estimate_next(version) {
-                return Ok(Worked::Done);
-            }
-            compacting.idle_at = Some(version.number);
-            return Ok(Worked::Idle);
-        };
-        self.start(task, compacting, version)
+    fn compacting(&self) -> MutexGuard<'_, Compacting> {
+        self.compacting.lock().expect(COMPACTION_LOCK)
     }
 
-    /// Starts a merge, or completes a task that only edits the manifest.
-    fn start(
+    /// Abandons the compaction in a slot, if there is one, and removes its output.
+    fn abandon(&self, slot: usize, job: &mut Option<Compaction>) {
+        if let Some(job) = job.take() {
+            job.abandon();
+            self.compacting().release(slot);
+        }
+    }
+
+    /// Abandons all compactions. None starts until the result is dropped.
+    pub(crate) fn suspend_compactions(&self) -> Vec<MutexGuard<'_, Option<Compaction>>> {
+        let mut jobs: Vec<_> =
+            self.slots.iter().map(|slot| slot.lock().expect(COMPACTION_LOCK)).collect();
+        for (slot, job) in jobs.iter_mut().enumerate() {
+            self.abandon(slot, job);
+        }
+        jobs
+    }
+
+    /// Runs one slice of the compaction in `job`, and installs it if that was the last.
+    fn continue_compaction(&self, slot: usize, job: &mut Option<Compaction>) -> Result<Worked> {
+        let running = job.as_mut().expect("a job is running");
+        if !running.step(SLICE_LEN)? {
+            return Ok(Worked::Done);
+        }
+        let mut edit = running.finish()?;
+        let finished = job.take().expect("a job is running");
+
+        // Only compactions change the garbage totals, so they stay as they are under this lock.
+        let mut compacting = self.compacting();
+        compacting.release(slot);
+        finished.record_garbage(&mut edit, &self.state().version.values);
+        self.install_compaction(&finished, edit)?;
+        Ok(Worked::Done)
+    }
+
+    /// Starts the most urgent task that does not overlap a running one, in an empty slot.
+    fn start_next(
         &self,
-        task: Task,
-        compacting: &mut Compacting,
-        version: &Arc<Version>,
+        slot: usize,
+        job: &mut Option<Compaction>,
+        manual: Option<&ManualCompaction>,
     ) -> Result<Worked> {
+        let mut compacting = self.compacting();
+        let version = &Arc::clone(&self.state().version);
+
+        // Regular compactions could keep a manual one waiting for ever. They go first only if
+        // stalled writers are waiting for them.
+        let is_regular_turn =
+            !self.is_compaction_corrupt() && (compacting.manual == 0 || self.stalled());
+        let mut task = None;
+        if is_regular_turn && compacting.idle_at != Some(version.number) {
+            let claims = compacting.claims();
+            task = compacting.scheduler.pick(version, &self.options, claims);
+            if task.is_none() {
+                let is_alone = compacting.claims.is_empty();
+                if is_alone && compacting.scheduler.dead_bytes.estimate_next(version) {
+                    return Ok(Worked::Done);
+                }
+                compacting.idle_at = Some(version.number);
+            }
+        }
+        if let (None, Some(manual)) = (&task, manual) {
+            let next = pick_manual(version, manual, &self.options);
+            task = compacting.claims().admit(&version.shape(), next);
+        }
+        let Some(task) = task else { return Ok(Worked::Idle) };
+
+        let claim = Claim::of(&task, &version.shape());
+        *job = self.start(task, version)?;
+        if job.is_some() {
+            let earlier = compacting.claims.insert(slot, claim);
+            assert!(earlier.is_none(), "an empty slot has no claim");
+        }
+        Ok(Worked::Done)
+    }
+
+    /// Returns the job for a merge, or completes a task that only edits the manifest.
+    fn start(&self, task: Task, version: &Arc<Version>) -> Result<Option<Compaction>> {
         self.manifest().check()?;
         match task {
             Task::Remove(removed) => {
@@ -253,10 +360,10 @@ impl Engine {
             Task::Move { from, table } => self.move_down(version, from, table)?,
             Task::Merge(inputs) => {
                 let (storage, table_size) = (self.storage.clone(), self.options.table_size);
-                compacting.job = Some(Compaction::new(version, inputs, storage, table_size));
+                return Ok(Some(Compaction::new(version, inputs, storage, table_size)));
             }
         }
-        Ok(Worked::Done)
+        Ok(None)
     }
 
     fn move_down(&self, version: &Version, from: u8, id: TableId) -> Result<()> {
@@ -293,8 +400,8 @@ impl Engine {
         {
             flush.abandon();
         }
-        if let Ok(mut compacting) = self.compacting.lock() {
-            compacting.abandon();
+        for job in self.slots.iter().filter_map(|slot| slot.lock().ok()?.take()) {
+            job.abandon();
         }
     }
 

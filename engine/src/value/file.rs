@@ -59,6 +59,12 @@ impl ValueFiles {
         Usage::sum(self.0.iter().map(|file| file.usage))
     }
 
+    /// Returns the total usage of those files that are among `inputs`.
+    pub(crate) fn usage_of(&self, inputs: &[(u8, TableId)]) -> Usage {
+        let is_input = |file: &&ValueFile| inputs.iter().any(|(_, id)| *id == file.table.meta().id);
+        Usage::sum(self.0.iter().filter(is_input).map(|file| file.usage))
+    }
+
     /// Checks that a rewrite of `inputs` wrote exactly their live bytes, within their index range.
     /// The inputs are the only copy, so a value that was dropped by mistake would be lost.
     ///

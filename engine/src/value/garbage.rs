@@ -7,8 +7,10 @@
 
 use std::collections::BTreeMap;
 
-use super::file::ValueFiles;
+use strandline_wal::canary;
 
+use super::file::ValueFiles;
+use crate::Index;
 use crate::table::{TableId, pointer};
 use crate::types::key::{Cell, CellKind};
 
@@ -38,15 +40,17 @@ impl Usage {
 
 /// Counts the garbage that one compaction creates.
 pub(crate) struct GarbageMeter {
-    /// The value files when the compaction began. Nothing else changes their usage until it ends.
+    /// The value files when the compaction began.
     files: ValueFiles,
-    changed: BTreeMap<TableId, Usage>,
+    /// For each of those files, the index of one dropped value and the bytes of all of them. If
+    /// the file is rewritten meanwhile, that index identifies its successor.
+    dropped: BTreeMap<TableId, (Index, u64)>,
 }
 
 impl GarbageMeter {
-    /// Starts counting from the current usage of `files`.
+    /// Starts counting the garbage in `files`.
     pub(crate) fn new(files: ValueFiles) -> Self {
-        Self { files, changed: BTreeMap::new() }
+        Self { files, dropped: BTreeMap::new() }
     }
 
     /// Records that `cell` was dropped.
@@ -54,13 +58,26 @@ impl GarbageMeter {
         if cell.kind == CellKind::Pointer
             && let Some(file) = self.files.covering(cell.index)
         {
-            let usage = self.changed.entry(file.table.meta().id).or_insert(file.usage);
-            usage.garbage += pointer::pointed(cell).min(usage.live());
+            let (_, bytes) = self.dropped.entry(file.table.meta().id).or_insert((cell.index, 0));
+            *bytes += pointer::pointed(cell);
         }
     }
 
-    /// Returns the new usage of each value file whose garbage grew.
-    pub(crate) fn changed(&self) -> impl Iterator<Item = (TableId, Usage)> {
-        self.changed.iter().map(|(id, usage)| (*id, *usage))
+    /// Returns the new usage of each of the `current` value files whose garbage grows.
+    pub(crate) fn totals(&self, current: &ValueFiles) -> BTreeMap<TableId, Usage> {
+        let mut totals = BTreeMap::new();
+        for (index, bytes) in self.dropped.values() {
+            let Some(file) = current.covering(*index) else { continue };
+            let before = match self.files.covering(*index) {
+                Some(old) if canary::is_on(canary::CONCURRENT_GARBAGE_LOST) => {
+                    Usage { garbage: old.usage.garbage.min(file.usage.bytes), ..file.usage }
+                }
+                _ => file.usage,
+            };
+
+            let usage = totals.entry(file.table.meta().id).or_insert(before);
+            usage.garbage += usage.live().min(*bytes);
+        }
+        totals
     }
 }

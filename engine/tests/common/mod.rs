@@ -13,6 +13,8 @@ use strandline_engine::{
 };
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 
+pub(crate) mod compactions;
+
 pub(crate) const DIR: &str = "/store";
 
 /// Returns small memtables and segments, so that a short workload flushes and compacts.

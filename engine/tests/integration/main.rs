@@ -7,4 +7,5 @@ mod cold_reads;
 mod common;
 mod regressions;
 mod resources;
+mod scrub;
 mod simulation;

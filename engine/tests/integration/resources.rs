@@ -158,8 +158,6 @@ fn several_stores_stay_within_one_budget() {
 fn a_store_keeps_writing_after_its_budget_shrinks() {
     let budget = MemoryBudget::new(1 << 30);
     let mut options = options();
-    // The WAL buffers of an open store keep their size.
-    options.wal.pending_size_max = 256 << 10;
     options.engine.memtable_size = 64 << 20;
     options.engine.memory_budget = Some(budget.clone());
     let db = open(options);
@@ -170,6 +168,21 @@ fn a_store_keeps_writing_after_its_budget_shrinks() {
     assert!(budget.usage().total() > budget.limit());
     for key in 0..2 {
         write(&db, [key], Some(b"small"));
+    }
+    assert!(budget.usage().total() <= budget.limit(), "{:?}", budget.usage());
+}
+
+/// Regression: each store reserved at least one WAL group, which left no room for the block cache.
+#[test]
+fn many_stores_stay_within_one_budget() {
+    let budget = MemoryBudget::new(16 << 20);
+    let mut options = DbOptions { background: false, ..DbOptions::default() };
+    options.engine.memory_budget = Some(budget.clone());
+    let stores = [(); 20].map(|()| open(options.clone()));
+
+    for db in &stores {
+        (0..4).for_each(|group| write(db, group * 50..(group + 1) * 50, Some(&[7; 500])));
+        assert!(db.stats().1.pending_bytes <= budget.limit() / 16 / stores.len());
     }
     assert!(budget.usage().total() <= budget.limit(), "{:?}", budget.usage());
 }

@@ -32,6 +32,15 @@ fn nothing_acknowledged_is_lost_whatever_the_seed() {
     assert!(writes > count, "the workload writes something");
 }
 
+#[test]
+fn concurrent_compactions_keep_the_data_and_the_garbage_totals() {
+    let first = number("STRANDLINE_SEED", 1);
+    for seed in first..first + number("STRANDLINE_SEEDS", 20) {
+        let compactions = crate::common::compactions::run(seed);
+        assert!(compactions.as_ref().is_ok_and(|count| *count > 0), "seed {seed}: {compactions:?}");
+    }
+}
+
 /// Runs the same workload with the fault at each operation in turn. `STRANDLINE_STRIDE` sets the
 /// step between the operations that are tried, and `STRANDLINE_EXHAUSTIVE=1` lowers its default.
 #[test]

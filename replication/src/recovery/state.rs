@@ -24,22 +24,18 @@ use crate::message::SnapshotBody;
 use crate::state::machine::Shared;
 use crate::{MemberRole, Membership, Output, ReplicaId, Result, Role, Term};
 
-/// Tables are scrubbed in steps of at least this many bytes.
-const SCRUB_STEP_LEN: u64 = 64 << 10;
-/// Additional bytes scrubbed per tick after a peer could not use a snapshot from this replica.
+/// The bytes scrubbed per tick after a peer could not use a snapshot from this replica.
 const URGENT_SCRUB_LEN: u64 = 128 << 10;
 /// A replica with a corrupt state waits this many election timeouts before it campaigns. As leader
 /// it waits equally long for a successor before it steps down.
 const WAIT_TIMEOUTS: u64 = 20;
 
-/// Scrubs the tables and drives the replacement of a corrupt state.
+/// Drives the replacement of a corrupt state.
 #[derive(Debug, Default)]
 pub(crate) struct StateRepair {
     /// Ticks since the corruption was found, or since this replica last stepped down over it.
     corrupt_ticks: u64,
-    /// Bytes that the next scrub step may read.
-    scrub_budget: u64,
-    /// The number of scrub passes still to run at the higher rate.
+    /// The number of scrub passes still to run ahead of the store's own.
     urgent_passes: u8,
     replaced: u64,
 }
@@ -146,7 +142,7 @@ impl StateRepair {
         true
     }
 
-    /// Scrubs an intact state. With a corrupt one, a follower asks its leader for a snapshot unless
+    /// Scrubs a suspect state. With a corrupt one, a follower asks its leader for a snapshot unless
     /// `sender` is that leader, and a leader is told to resign.
     pub(crate) fn tick(
         &mut self,
@@ -177,13 +173,8 @@ impl StateRepair {
     }
 
     fn scrub(&mut self, core: &Core) {
-        self.scrub_budget += u64::from(core.options.scrub_bytes_per_tick);
-        if self.urgent_passes > 0 {
-            self.scrub_budget += URGENT_SCRUB_LEN;
-        }
-        if self.scrub_budget >= SCRUB_STEP_LEN {
-            let has_finished_pass = core.db().scrub_tables(std::mem::take(&mut self.scrub_budget));
-            self.urgent_passes = self.urgent_passes.saturating_sub(u8::from(has_finished_pass));
+        if self.urgent_passes > 0 && core.db().scrub_tables(URGENT_SCRUB_LEN) {
+            self.urgent_passes -= 1;
         }
     }
 }

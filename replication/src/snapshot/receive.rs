@@ -146,9 +146,11 @@ impl Incoming {
         self.next = (0, 0);
     }
 
-    /// Requests chunks until the window is full.
+    /// Requests chunks until the window is full. While the disk's I/O budget asks for a pause, that
+    /// is left to a later tick.
     fn fill_window(&mut self, core: &Core, output: &mut Output) {
         while self.outstanding.len() + self.early.len() < WINDOW
+            && self.staging.pause().is_none()
             && let Some(at) = self.staging.incomplete_from(self.next.0)
         {
             let (len, staged) = self.staging.extent(at).expect("it is one of the files");
@@ -343,9 +345,14 @@ impl Receiver {
             let Some(meta) = self.verify_next(core, output)? else { return Ok(None) };
             return self.use_snapshot(core, &meta);
         }
-        match incoming.idle_ticks > core.election_timeouts(STALL_TIMEOUTS) {
-            true => self.abandon(),
-            false => incoming.retry(core, output),
+        if incoming.outstanding.is_empty() && incoming.staging.pause().is_some() {
+            // The sender is not to blame for this wait.
+            incoming.idle_ticks = 0;
+        } else if incoming.idle_ticks > core.election_timeouts(STALL_TIMEOUTS) {
+            self.abandon();
+        } else {
+            incoming.retry(core, output);
+            incoming.fill_window(core, output);
         }
         Ok(None)
     }

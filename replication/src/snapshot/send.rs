@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use strandline_engine::{Checkpoint, CheckpointFile, Index};
+use strandline_wal::disk::Pacer;
 
 use super::CHUNK_LEN_MAX;
 use crate::consensus::Progress;
@@ -41,6 +42,8 @@ pub(crate) struct Sender {
     corrupt: BTreeSet<ReplicaId>,
     /// Bytes that may still be sent in this tick. A negative value is borrowed from later ticks.
     budget: i64,
+    /// Makes the reads yield to the logs on the same device.
+    pacer: Option<Pacer>,
     /// The number of checkpoints prepared for sending.
     count: u64,
 }
@@ -331,9 +334,13 @@ impl Sender {
         });
     }
 
-    /// Serves the queued requests round-robin until the budget is used up.
+    /// Serves the queued requests round-robin until the tick's budget is used up, or the disk's
+    /// I/O budget asks for a pause.
     fn send_chunks(&mut self, core: &mut Core, output: &mut Output) {
-        while self.budget > 0 && self.transfers.values().any(|transfer| !transfer.queue.is_empty())
+        let pacer = self.pacer.get_or_insert_with(|| core.db().pacer());
+        while self.budget > 0
+            && pacer.pause().is_none()
+            && self.transfers.values().any(|transfer| !transfer.queue.is_empty())
         {
             self.transfers.retain(|peer, transfer| {
                 if self.budget <= 0 {
@@ -344,7 +351,7 @@ impl Sender {
                 };
                 let (id, at) = (transfer.id, usize::try_from(file).unwrap_or(usize::MAX));
                 let wanted = usize::try_from(len.min(CHUNK_LEN_MAX)).expect("a chunk is small");
-                let read = transfer.checkpoint.read(at, offset, wanted);
+                let read = pacer.run(wanted, || transfer.checkpoint.read(at, offset, wanted));
                 match read.map(|found| found.map(Bytes::from_owner)) {
                     Ok(Some(bytes)) => {
                         transfer.advance(file, offset.saturating_add(u64::from(len)));

@@ -17,9 +17,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use crc32fast::Hasher;
-use strandline_wal::disk::{Disk, File, OpenMode, replace_file};
+use strandline_wal::disk::{Disk, File, OpenMode, Pacer, replace_file};
 use strandline_wal::{Result, canary};
 
 use crate::Transfer;
@@ -29,8 +30,8 @@ use crate::message::FileOffer;
 const PART_SUFFIX: &str = ".part";
 const PROGRESS_FILE: &str = "PROGRESS";
 /// Progress is made durable after this many bytes of a file, at the cost of two syncs. A crash
-/// loses at most this much.
-const NOTE_EVERY: u64 = 4 << 20;
+/// loses at most this much, and a commit on the same device queues behind no more.
+const NOTE_EVERY: u64 = Pacer::SLICE_LEN as u64;
 /// The size of the reads that verify a partial file.
 const CHECK_LEN: usize = 1 << 20;
 
@@ -42,6 +43,7 @@ pub struct Staging {
     files: Vec<Staged>,
     /// The progress file and its length.
     progress: (Arc<dyn File>, u64),
+    pacer: Pacer,
     /// The bytes that were already present when the transfer began.
     reused: u64,
     /// [`NOTE_EVERY`], except in tests.
@@ -140,7 +142,8 @@ impl Staging {
         let progress = begin_progress(&*disk, dir, &files)?;
         let reused = files.iter().map(|file| file.here).sum();
         let (dir, note_every) = (dir.to_path_buf(), NOTE_EVERY);
-        Ok(Self { disk, dir, files, progress, reused, note_every })
+        let pacer = Pacer::new(&*disk);
+        Ok(Self { disk, dir, files, progress, pacer, reused, note_every })
     }
 
     /// Allocates the disk space for all missing files now, so that a transfer that cannot fit fails
@@ -206,6 +209,19 @@ impl Staging {
     ///
     /// If the bytes exceed the file's offered length.
     pub fn write(&mut self, at: usize, bytes: &[u8]) -> Result<Wrote> {
+        let mut pacer = std::mem::take(&mut self.pacer);
+        let wrote = pacer.run(bytes.len(), || self.append(at, bytes));
+        self.pacer = pacer;
+        wrote
+    }
+
+    /// Returns how long the caller should wait before it fetches more, so that the logs on the same
+    /// device get their turn.
+    pub fn pause(&self) -> Option<Duration> {
+        self.pacer.pause()
+    }
+
+    fn append(&mut self, at: usize, bytes: &[u8]) -> Result<Wrote> {
         let (path, part_path) = (self.path(at), self.part_path(at));
         let file = &mut self.files[at];
         let part = match &file.part {

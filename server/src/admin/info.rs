@@ -136,7 +136,22 @@ fn persistence(server: &Server, out: &mut String) -> std::fmt::Result {
     write!(out, "aof_enabled:1\r\naof_rewrite_in_progress:0\r\naof_rewrite_scheduled:0\r\n")?;
     write!(out, "aof_last_rewrite_time_sec:-1\r\naof_current_rewrite_time_sec:-1\r\n")?;
     write!(out, "aof_last_bgrewrite_status:ok\r\naof_last_write_status:{status}\r\n")?;
+    scrubbing(server, out)?;
     server.main_store().map_or(Ok(()), |store| log(&store.db().stats().1, out))
+}
+
+/// Describes the scrubbing of all groups, and the corruption that is known in their files.
+fn scrubbing(server: &Server, out: &mut String) -> std::fmt::Result {
+    let stores = server.stores();
+    let dbs = || stores.iter().map(|store| store.db());
+
+    let bytes: u64 = dbs().map(|db| db.stats().0.scrubbed_bytes).sum();
+    let passes = dbs().map(|db| db.scrub_passes()).min().unwrap_or(0);
+    write!(out, "scrubbed_bytes:{bytes}\r\nscrub_passes:{passes}\r\n")?;
+
+    let first = dbs().flat_map(|db| db.findings()).next();
+    let first = first.map_or("none".into(), |error| error.to_string().replace(['\r', '\n'], " "));
+    write!(out, "corruption:{first}\r\n")
 }
 
 /// Describes the backups in `backup-to`, partly in the fields that Redis has for RDB files.

@@ -275,7 +275,7 @@ const CLUSTER: &[Setting] = &[
     live("stale-read-max-ms", Number(0, HOUR_MS), "500",
         "Maximum staleness after `READONLY`. 0 makes all reads linearizable."),
     startup("scrub-rate", Bytes, "1048576",
-        "Bytes verified per second in the background. 0 disables it."),
+        "Bytes verified per second in the background, for all groups together. 0 disables it."),
     startup("snapshot-rate", Bytes, "52428800", "Snapshot bytes sent per second."),
     startup("lag-bytes-max", Bytes, "0",
         "Follower lag at which writes are throttled. 0 disables it."),

@@ -130,11 +130,15 @@ impl Connection {
         Frame::FullSync { index, history, files }.encode(&mut bytes);
         tracing::info!(client = %self.client.address, %index, "starting a full sync");
         let stalled = server.stall_timeout();
+        let mut pacer = server.sole_store().db().pacer();
         for (file, len) in lens.into_iter().enumerate() {
             let mut offset = 0;
             while offset < len {
-                let rest = usize::try_from(len - offset).unwrap_or(usize::MAX);
-                let part = checkpoint.read(file, offset, rest.min(PART_LEN))?;
+                if let Some(pause) = pacer.pause() {
+                    tokio::time::sleep(pause).await;
+                }
+                let wanted = usize::try_from(len - offset).unwrap_or(usize::MAX).min(PART_LEN);
+                let part = pacer.run(wanted, || checkpoint.read(file, offset, wanted))?;
                 let part = part.ok_or("a checkpoint file is shorter than announced")?;
                 Frame::Part { file, offset, bytes: &part }.encode(&mut bytes);
                 offset += u64::try_from(part.len())?;

@@ -117,6 +117,9 @@ impl Incoming {
         if !is_next_file || !self.staging.extent(place).is_some_and(follows) {
             return Err(malformed("a part is out of order"));
         }
+        if let Some(pause) = self.staging.pause() {
+            std::thread::sleep(pause);
+        }
         if self.staging.write(place, bytes)? == Wrote::Mismatch {
             return Err(malformed("a file has the wrong checksum"));
         }

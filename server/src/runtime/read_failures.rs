@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, PoisonError};
 
 use strandline_engine::Error;
 
@@ -19,16 +19,11 @@ const FILES_MAX: usize = 16;
 pub struct ReadFailures {
     /// The reported files. Errors without a file share the empty path.
     reported: Mutex<BTreeSet<PathBuf>>,
-    /// The first failure that was caused by corruption.
-    corruption: OnceLock<String>,
 }
 
 impl ReadFailures {
     /// Logs a read error of the store in `dir`, if it is the first one for its file.
     pub fn report(&self, error: &Error, dir: &Path) {
-        if matches!(error, Error::Wal(strandline_wal::Error::Corruption { .. })) {
-            self.corruption.get_or_init(|| error.to_string());
-        }
         if self.is_new(error) {
             tracing::error!(
                 "a read failed: {error}; copy out the readable data first, because the store may \
@@ -37,11 +32,6 @@ impl ReadFailures {
                 quoted(dir)
             );
         }
-    }
-
-    /// Returns the first failure that was caused by corruption.
-    pub fn corruption(&self) -> Option<String> {
-        self.corruption.get().cloned()
     }
 
     fn is_new(&self, error: &Error) -> bool {

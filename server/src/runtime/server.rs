@@ -463,11 +463,6 @@ impl Server {
         format!("ERR the store cannot be read: {error}")
     }
 
-    /// Returns the first corruption that a read on a standalone server has found.
-    pub fn read_corruption(&self) -> Option<String> {
-        self.read_failures.corruption()
-    }
-
     /// Returns the total number of in-flight permits.
     pub fn permits(&self) -> usize {
         self.permits

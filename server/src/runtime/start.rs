@@ -157,6 +157,7 @@ fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
 fn db_options(config: &Config) -> DbOptions {
     let sync_method = parse_sync_method(config.get("wal-sync-method"));
     let mut options = DbOptions { sync_method, wal: log_options(config), ..DbOptions::default() };
+    options.scrub_bytes_per_second = u64::try_from(config.size("scrub-rate")).unwrap_or(u64::MAX);
     options.engine.memory_budget = Some(MemoryBudget::new(config.engine_memory()));
     options
 }
@@ -232,7 +233,6 @@ pub(super) fn group_options(config: &Config) -> GroupOptions {
         retention_bytes_max: bytes("retention-bytes-max"),
         lag_bytes_max: Some(bytes("lag-bytes-max")).filter(|bound| *bound > 0),
         snapshot_bytes_per_second: bytes("snapshot-rate"),
-        scrub_bytes_per_second: bytes("scrub-rate"),
         disk_stall_max: millis("stall-max-ms"),
         memory_free_min: bytes("memory-left-min"),
         // The Redis machine has its own commands for numbered requests.

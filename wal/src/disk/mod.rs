@@ -46,6 +46,7 @@ use std::time::{Duration, Instant};
 use crate::Result;
 
 mod atomic_file;
+mod budget;
 mod buffer;
 mod durable_writes;
 mod parallel;
@@ -54,11 +55,11 @@ pub mod probe;
 mod read;
 pub mod real;
 mod retry;
-mod shared;
 pub mod simulated;
 mod sync_method;
 
 pub use atomic_file::replace_file;
+pub use budget::{IoBudget, Pacer};
 pub use buffer::Buffer;
 pub(crate) use durable_writes::{write_all, write_now};
 pub(crate) use parallel::parallel_map;
@@ -67,7 +68,6 @@ pub use read::{ReadRequest, read_together};
 pub use real::RealDisk;
 pub use real::immutable::descriptors_max;
 pub use retry::twice;
-pub use shared::{SharedDisk, WorkerSlot};
 pub use simulated::SimulatedDisk;
 pub use sync_method::WriterThreads;
 
@@ -131,9 +131,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
     fn event_queue(&self) -> Result<Box<dyn WriteQueue>> {
         self.write_queue()
     }
-    /// Returns the slot for a background worker that all logs on this disk share, or `None` if each
-    /// log starts its own.
-    fn background_worker(&self) -> Option<&WorkerSlot> {
+    /// Returns the budget for background I/O on this device, or `None` if that is never paced.
+    fn io_budget(&self) -> Option<&Arc<IoBudget>> {
         None
     }
     /// Returns the sync method, alignment and queue depth of this disk.
@@ -242,6 +241,8 @@ pub trait WriteQueue: Send + Sync + fmt::Debug {
     }
     /// Makes the [`completion_fd`](WriteQueue::completion_fd) readable, to wake the event loop.
     fn notify(&self) {}
+    /// Releases the memory that the queue has pinned to speed up later writes.
+    fn release_memory(&self) {}
 }
 
 /// The guard of a lock file. Dropping it releases the lock.

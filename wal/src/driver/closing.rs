@@ -103,6 +103,7 @@ impl Shared {
         let failure = state.core.failure();
         state.core.close();
         state.worker.detach();
+        state.leaders.clear();
         let waiters = state.waiters.take_all();
         drop(state);
         waiters.wake(WakeReason::Retry);

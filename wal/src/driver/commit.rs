@@ -17,6 +17,7 @@ use std::time::Duration;
 use super::waiters::{Task, Waiter, WakeReason};
 use super::{Shared, State};
 use crate::disk::{DurableWrite, Submitted};
+use crate::pool::{Job, Lane, Next};
 use crate::sync::{MutexGuard, yield_now};
 use crate::{Lsn, Result, canary};
 
@@ -26,8 +27,8 @@ const YIELDS_BEFORE_PARK: u32 = 3;
 /// How often a thread yields during the commit delay before it checks the group again.
 const YIELDS_PER_DELAY: u32 = 8;
 
-/// How many threads commit on behalf of futures. One runs the hook while the other writes.
-const LEADER_THREADS: usize = 2;
+/// How many jobs commit on behalf of futures. One runs the hook while the other writes.
+const LEADER_JOBS: usize = 2;
 
 impl Shared {
     /// Implements [`Wal::wait`](crate::Wal::wait).
@@ -282,6 +283,10 @@ impl Shared {
         }
         let durable = state.core.durable();
         if durable > state.waiters.acknowledged {
+            if let Some(budget) = self.disk.io_budget() {
+                let bytes = state.core.counters().payload_bytes;
+                budget.note_commit(bytes - std::mem::replace(&mut state.reported_bytes, bytes));
+            }
             if let Some(hook) = self.hook.get() {
                 state.waiters.hooks += 1;
                 self.wake_next_leader(state);
@@ -412,27 +417,28 @@ impl Shared {
         }
         state.core.want(lsn);
         state.waiters.add_task(lsn, task);
-        let is_first = !std::mem::replace(&mut state.has_leader_threads, true);
-        let starts_leaders = is_first && !has_events && state.core.options().background;
+        if !has_events && state.core.options().background {
+            self.wake_leader_jobs(&mut state);
+        }
         self.wake_next_leader(state);
         if has_events {
             // A failure reaches the task in the same way as every other waiter.
             let _ = self.pump();
         }
-        if starts_leaders {
-            self.start_leader_threads();
-        }
         None
     }
 
-    fn start_leader_threads(self: &Arc<Self>) {
-        for _ in 0..LEADER_THREADS {
-            let shared = self.clone();
-            let builder = std::thread::Builder::new().name("strandline-lead".into());
-            if builder.spawn(move || shared.lead()).is_err() {
-                // The next future tries again. Until then, only waiting threads write.
-                self.lock().has_leader_threads = false;
-            }
+    fn wake_leader_jobs(self: &Arc<Self>, state: &mut State) {
+        while state.leaders.len() < LEADER_JOBS {
+            let log = Arc::downgrade(self);
+            let commit = move || {
+                // A failure reaches the tasks in the same way as every other waiter.
+                let _ = log.upgrade().map(|shared| shared.drain());
+                Next::WhenWoken
+            };
+            let job = Job::new(Lane::Commit, commit);
+            state.leaders.push(job.expect("the log's worker has started the pool"));
         }
+        state.leaders.iter().for_each(Job::wake);
     }
 }

@@ -16,10 +16,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, PoisonError};
 
 use self::preallocation::Preallocator;
-use self::scrub_state::ScrubState;
+use self::scrub_state::{ScrubCursor, ScrubState};
 use self::waiters::Waiters;
-use self::worker::{BackgroundWorker, WorkerLink};
+use self::worker::WorkerLink;
 use crate::disk::{Disk, Lock, WriteQueue};
+use crate::pool::Job;
 use crate::recovery::{self, Recovery};
 use crate::segments::{LOCK_FILE, LiveSegment};
 use crate::sync::{Mutex, MutexGuard};
@@ -42,6 +43,7 @@ pub(crate) struct Shared {
     /// Held during a repair, a truncation or a reset, which must not overlap. It protects the
     /// repaired segments whose new name may not be durable, which are never recycled.
     layout: Mutex<Vec<Arc<LiveSegment>>>,
+    scrub_cursor: Mutex<ScrubCursor>,
     scrub_state: Mutex<ScrubState>,
     /// The directory lock, released when the log is closed.
     dir_lock: Mutex<Option<Box<dyn Lock>>>,
@@ -52,8 +54,10 @@ pub(crate) struct State {
     pub core: Core,
     pub waiters: Waiters,
     worker: WorkerLink,
-    /// Whether the threads that commit on behalf of futures have been started.
-    has_leader_threads: bool,
+    /// The jobs that commit on behalf of futures. The first future creates them.
+    leaders: Vec<Job>,
+    /// The bytes of records that the disk's I/O budget has been told about.
+    reported_bytes: u64,
     /// Whether a non-blocking caller must be woken when a segment becomes available.
     loop_awaits_segment: bool,
 }
@@ -85,7 +89,8 @@ impl Shared {
             core: Core::new(options, depth_max, recovered, disk.now()),
             waiters: Waiters::new(recovery.last),
             worker: WorkerLink::default(),
-            has_leader_threads: false,
+            leaders: Vec::new(),
+            reported_bytes: 0,
             loop_awaits_segment: false,
         };
         let shared = Shared {
@@ -97,6 +102,7 @@ impl Shared {
             hook: OnceLock::new(),
             preallocator,
             layout: Mutex::new(Vec::new()),
+            scrub_cursor: Mutex::new(None),
             scrub_state: Mutex::new(ScrubState::default()),
             dir_lock: Mutex::new(Some(dir_lock)),
         };
@@ -115,9 +121,7 @@ impl Shared {
         }
         self.preallocate_at_open(background)?;
         if background {
-            let shared_worker =
-                self.disk.background_worker().map(|slot| slot.get::<BackgroundWorker>());
-            shared_worker.unwrap_or_default().register(self)?;
+            self.start_worker()?;
         }
         Ok(())
     }
@@ -137,6 +141,11 @@ impl Shared {
 
     pub(crate) fn lock_layout(&self) -> MutexGuard<'_, Vec<Arc<LiveSegment>>> {
         lock(&self.layout)
+    }
+
+    /// Waits for a running step of the scrub, and keeps others from starting.
+    pub(crate) fn scrub_cursor(&self) -> MutexGuard<'_, ScrubCursor> {
+        lock(&self.scrub_cursor)
     }
 
     pub(crate) fn scrub_state(&self) -> MutexGuard<'_, ScrubState> {

@@ -24,10 +24,12 @@ pub struct Corruption {
     pub found: String,
 }
 
+/// The sequence number of the segment being scrubbed, and the position in it. Its lock is held
+/// throughout a step, so the findings have their own, which nobody holds while reading the disk.
+pub(crate) type ScrubCursor = Option<(u64, Walk)>;
+
 #[derive(Default)]
 pub(crate) struct ScrubState {
-    /// The sequence number of the segment being scrubbed, and the position in it.
-    pub cursor: Option<(u64, Walk)>,
     /// Corruption that has not been repaired, in LSN order.
     corruptions: Vec<Corruption>,
 }
@@ -72,7 +74,5 @@ impl ScrubState {
     /// Drops the findings within the repaired range `first..end`.
     pub(crate) fn forget(&mut self, first: Lsn, end: Lsn) {
         self.corruptions.retain(|found| found.first < first || found.end > end);
-        // Groups may have moved in the replaced file.
-        self.cursor = None;
     }
 }

@@ -13,8 +13,14 @@ impl Shared {
         state.core.truncate(last)?;
         state.waiters.rewind_to_at_most(last);
         drop(state);
-        self.scrub_state().forget_after(last);
+        self.forget_findings_after(last);
         Ok(())
+    }
+
+    /// Drops what the scrub has found in records that are gone, even in a step that is running.
+    fn forget_findings_after(&self, last: Lsn) {
+        let _cursor = self.scrub_cursor();
+        self.scrub_state().forget_after(last);
     }
 
     /// Implements [`Wal::reset`](crate::Wal::reset).
@@ -42,7 +48,7 @@ impl Shared {
             state.waiters.rewind_to(last);
             drop(state);
             old.extend(sealed);
-            self.scrub_state().forget_after(last);
+            self.forget_findings_after(last);
             // A failure shows in the rewrite counter.
             let _ = self.perform(write);
             let state = self.lock_idle()?;

@@ -1,20 +1,16 @@
-//! The background thread. It preallocates segments, writes footers and tail hints, marks idle tails
-//! and shrinks idle logs.
-//!
-//! Each log has its own worker, unless several logs share a
-//! [`SharedDisk`](crate::disk::SharedDisk). A shared worker serves its logs in turn and creates at
+//! The background worker of a log, which is a job on the [pool](crate::pool). It preallocates
+//! segments, writes footers and tail hints, marks idle tails and shrinks idle logs. It creates at
 //! most one segment per turn.
 //!
-//! The worker sleeps until a log notifies it. It sets a timer only while a log needs a marker or
-//! has disk space to give back.
+//! The worker sleeps until its log notifies it. It sets a timer only while the log needs a marker
+//! or has memory or disk space to give back.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::thread::Thread;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use super::throttle::Throttle;
 use super::{Shared, State};
-use crate::disk::io_error;
+use crate::pool::{Job, Lane, Next};
 use crate::segments::FooterWrite;
 use crate::segments::create::unthrottled;
 use crate::{Lsn, Result};
@@ -24,88 +20,25 @@ use crate::{Lsn, Result};
 const MARKER_DELAY: Duration = Duration::from_millis(20);
 /// How often the worker checks whether a log has been idle for long enough to shrink.
 const SHRINK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A thread that serves one or more logs. It runs while at least one of them is open.
-#[derive(Default)]
-pub(super) struct BackgroundWorker {
-    registry: Mutex<Registry>,
-}
-
-#[derive(Default)]
-struct Registry {
-    /// Logs that the thread has not picked up yet.
-    new_logs: Vec<Weak<Shared>>,
-    thread: Option<Thread>,
-}
-
-impl BackgroundWorker {
-    /// Serves the log until it is closed. Starts the thread if it is not running.
-    pub(super) fn register(self: Arc<Self>, shared: &Arc<Shared>) -> Result<()> {
-        let mut registry = self.lock();
-        let thread = match &registry.thread {
-            Some(thread) => thread.clone(),
-            None => {
-                let worker = self.clone();
-                let builder = std::thread::Builder::new().name("strandline-wal".into());
-                let spawned = builder.spawn(move || worker.run());
-                let spawned =
-                    spawned.map_err(|source| io_error("thread start", &shared.dir, 0, source))?;
-                registry.thread.insert(spawned.thread().clone()).clone()
-            }
-        };
-        registry.new_logs.push(Arc::downgrade(shared));
-        drop(registry);
-        let mut state = shared.lock();
-        state.worker.thread = Some(thread);
-        state.notify_worker();
-        Ok(())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Registry> {
-        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn run(&self) {
-        let mut logs: Vec<ServedLog> = Vec::new();
-        loop {
-            {
-                let mut registry = self.lock();
-                logs.extend(registry.new_logs.drain(..).map(ServedLog::new));
-                if logs.is_empty() {
-                    registry.thread = None;
-                    return;
-                }
-            }
-            let is_alone = logs.len() == 1;
-            logs.retain_mut(|log| log.turn(self, is_alone));
-            match logs.iter().map(|log| log.next).max() {
-                Some(NextTurn::WhenNotified) => std::thread::park(),
-                Some(NextTurn::ShrinkCheck) => std::thread::park_timeout(SHRINK_CHECK_INTERVAL),
-                Some(NextTurn::MarkerCheck) => std::thread::park_timeout(MARKER_DELAY),
-                Some(NextTurn::Immediately) | None => {}
-            }
-        }
-    }
-}
+/// How long a log must receive no appends before it frees its buffers.
+const RELEASE_DELAY: Duration = Duration::from_secs(1);
 
 /// A log's connection to its worker. It is kept under the log's lock.
 #[derive(Default)]
 pub(super) struct WorkerLink {
-    thread: Option<Thread>,
-    /// Whether the worker has been woken and has not served this log since.
-    is_notified: bool,
+    job: Option<Job>,
     /// Whether the worker will check the tail soon without being woken.
     is_watching: bool,
 }
 
 impl WorkerLink {
     pub(super) fn is_running(&self) -> bool {
-        self.thread.is_some()
+        self.job.is_some()
     }
 
-    /// Wakes the worker so that it drops the closed log.
+    /// Cancels the worker of a closed log.
     pub(super) fn detach(&mut self) {
-        self.thread.take().inspect(Thread::unpark);
+        self.job = None;
     }
 }
 
@@ -124,27 +57,16 @@ impl State {
         }
     }
 
-    /// Wakes the worker, at most once per turn.
+    /// Wakes the worker.
     pub(crate) fn notify_worker(&mut self) {
-        if let Some(thread) = &self.worker.thread
-            && !std::mem::replace(&mut self.worker.is_notified, true)
-        {
-            thread.unpark();
+        if let Some(job) = &self.worker.job {
+            job.wake();
         }
     }
 }
 
-/// When a log needs its next turn. Greater means sooner.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum NextTurn {
-    WhenNotified,
-    ShrinkCheck,
-    MarkerCheck,
-    Immediately,
-}
-
-/// The worker's view of one log.
-struct ServedLog {
+/// The state that the worker keeps between its turns.
+struct Worker {
     log: Weak<Shared>,
     /// The last LSN that the worker saw, and when it first saw it.
     last: Lsn,
@@ -152,27 +74,16 @@ struct ServedLog {
     /// Whether a write of the worker is in flight that no other thread may ever reap. An event loop
     /// reaps such writes itself.
     must_reap: bool,
-    next: NextTurn,
 }
 
-impl ServedLog {
-    fn new(log: Weak<Shared>) -> Self {
-        let since = Instant::now();
-        Self { log, last: Lsn(0), since, must_reap: false, next: NextTurn::Immediately }
-    }
-
-    /// Does one turn of work. Returns `false` if the log has stopped. Preallocation is throttled
-    /// only if the log `is_alone`, because other logs would have to wait as well.
-    fn turn(&mut self, worker: &BackgroundWorker, is_alone: bool) -> bool {
-        let Some(shared) = self.log.upgrade() else { return false };
+impl Worker {
+    /// Does one turn of work.
+    fn turn(&mut self) -> Next {
+        let Some(shared) = self.log.upgrade() else { return Next::WhenWoken };
         let (may_need_marker, last) = {
             let mut state = shared.lock();
             if state.core.failure().is_some() {
-                return false;
-            }
-            let is_notified = std::mem::take(&mut state.worker.is_notified);
-            if !is_notified && self.next == NextTurn::WhenNotified {
-                return true;
+                return Next::WhenWoken;
             }
             state.worker.is_watching = false;
             (state.core.needs_marker() || !state.core.is_idle(), state.core.last())
@@ -180,18 +91,22 @@ impl ServedLog {
         if last != self.last {
             (self.last, self.since) = (last, Instant::now());
         }
+
         // The tail hint comes first, because commits may be about to reach the scan limit.
         let mut has_written = shared.write_tail_hint();
         // Footers come before preallocation, which can take seconds.
         shared.write_footers();
+
+        // The throttle sleeps, which must not keep other logs from getting their segments.
         let mut throttle = Throttle::default();
-        let mut pace = |left| match is_alone && worker.lock().new_logs.is_empty() {
-            true => throttle.next_slice(&shared, left),
-            false => unthrottled(left),
+        let mut pace = |left| {
+            let is_crowded = shared.lock().worker.job.as_ref().is_some_and(Job::is_lane_crowded);
+            if is_crowded { unthrottled(left) } else { throttle.next_slice(&shared, left) }
         };
         // An error can be ignored here: an append that needs a segment tries again and reports it.
         let has_more = shared.preallocate_one(&mut pace).unwrap_or(false);
         shared.announce_segment();
+
         let is_idle =
             self.since.elapsed() >= MARKER_DELAY && shared.lock().core.last() == self.last;
         if may_need_marker && is_idle {
@@ -203,26 +118,48 @@ impl ServedLog {
         if self.must_reap {
             shared.poll();
         }
-        self.schedule(&mut shared.lock(), has_more, may_need_marker && !is_idle);
-        true
+
+        if is_idle && self.since.elapsed() >= RELEASE_DELAY {
+            shared.release_memory();
+        }
+        self.schedule(&mut shared.lock(), has_more, may_need_marker && !is_idle)
     }
 
-    fn schedule(&mut self, state: &mut State, has_more: bool, is_busy: bool) {
+    fn schedule(&mut self, state: &mut State, has_more: bool, is_busy: bool) -> Next {
         let core = &state.core;
         self.must_reap &= core.has_writes_in_flight();
         // The marker is still due if a tail hint had to be written first.
         let watches = is_busy || core.needs_marker() || state.loop_awaits_segment || self.must_reap;
-        self.next = match () {
-            () if has_more => NextTurn::Immediately,
-            () if watches => NextTurn::MarkerCheck,
-            () if core.can_shrink() => NextTurn::ShrinkCheck,
-            () => NextTurn::WhenNotified,
+        let next = match () {
+            () if has_more => Next::Now,
+            () if watches => Next::After(MARKER_DELAY),
+            () if core.can_shrink() || core.has_buffers() => Next::After(SHRINK_CHECK_INTERVAL),
+            () => Next::WhenWoken,
         };
         state.worker.is_watching = watches;
+        next
     }
 }
 
 impl Shared {
+    /// Starts the worker, which serves the log until it is closed.
+    pub(super) fn start_worker(self: &Arc<Self>) -> Result<()> {
+        let log = Arc::downgrade(self);
+        let mut worker = Worker { log, last: Lsn(0), since: Instant::now(), must_reap: false };
+        let job = Job::new(Lane::Log, move || worker.turn())?;
+
+        let mut state = self.lock();
+        state.worker.job = Some(job);
+        state.notify_worker();
+        Ok(())
+    }
+
+    /// Frees the buffers of an idle log. Readers then find its records on the disk.
+    fn release_memory(&self) {
+        self.lock().core.release_buffers();
+        self.queue.release_memory();
+    }
+
     /// Does the worker's job once, for a log that has no worker.
     pub(crate) fn maintain(&self, is_idle: bool) -> Result<()> {
         self.write_footers();
@@ -266,5 +203,27 @@ impl Shared {
                 self.lock().core.footer_written();
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::SimulatedDisk;
+    use crate::{Options, Wal};
+
+    #[test]
+    fn an_idle_log_frees_its_buffers_and_stays_readable() {
+        let (wal, _) =
+            Wal::open(SimulatedDisk::new(1), "/log".as_ref(), Options::default()).unwrap();
+        let lsn = wal.append(&[7; 100_000]).unwrap();
+        wal.wait(lsn).unwrap();
+
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while wal.shared.lock().core.has_buffers() {
+            assert!(Instant::now() < deadline, "the buffers were kept");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        assert_eq!(wal.reader(lsn).next_records().unwrap().unwrap().iter().count(), 1);
     }
 }

@@ -116,13 +116,17 @@ pub(crate) fn repair(shared: &Shared, first: Lsn, records: &[Record<'_>]) -> Res
     };
     let mut plans = Vec::new();
     for in_use in &sealed {
-        plans.push(plan(in_use, &supplied, compress, &mut done)?);
+        let is_missing = !shared.disk.exists(&in_use.segment.path)?;
+        plans.push(plan(in_use, &supplied, is_missing, compress, &mut done)?);
     }
     for (in_use, pieces) in sealed.iter().zip(plans) {
         if let Some(pieces) = pieces {
             replace(shared, &mut pinned, in_use, &pieces, &supplied)?;
         }
     }
+
+    // Groups may have moved in the replaced files.
+    *shared.scrub_cursor() = None;
     shared.scrub_state().forget(first, supplied.end());
     Ok(done)
 }
@@ -221,6 +225,7 @@ fn write_replacement(
 fn plan(
     in_use: &LiveSegment,
     supplied: &Supplied<'_>,
+    is_missing: bool,
     mut compress: bool,
     done: &mut Repaired,
 ) -> Result<Option<Vec<Piece>>> {
@@ -229,7 +234,8 @@ fn plan(
     let mut window = Window::new();
     let mut walk = Walk::new(header);
     let mut pieces = Vec::new();
-    let mut is_corrupt = false;
+    // A file that was deleted can still be read, because it is open.
+    let mut is_corrupt = is_missing;
     let mut left = None;
     let mut chain = header.chain;
     while let Some(step) = walk.step(segment, header, end, &mut window) {

@@ -55,7 +55,7 @@ impl ScrubRange {
 
 /// Implements [`Wal::scrub`](crate::Wal::scrub).
 pub(crate) fn scrub(shared: &Shared, bytes: u64) -> Result<Scrub> {
-    let mut progress = shared.scrub_state();
+    let mut cursor = shared.scrub_cursor();
     let mut done = Scrub::default();
     let slice = bytes.clamp(*SLICE_LEN.start(), *SLICE_LEN.end());
     while done.bytes < bytes.max(1) && !done.finished {
@@ -64,15 +64,23 @@ pub(crate) fn scrub(shared: &Shared, bytes: u64) -> Result<Scrub> {
             if let Some(Error::Closed) = core.failure() {
                 return Err(Error::Closed);
             }
-            ScrubRange::at(core, progress.cursor.map_or(Lsn(0), |(_, walk)| walk.next))
+            ScrubRange::at(core, cursor.map_or(Lsn(0), |(_, walk)| walk.next))
         };
         let Some(ScrubRange { segment, header, end, sealed }) = range else {
-            (progress.cursor, done.finished) = (None, true);
+            (*cursor, done.finished) = (None, true);
             break;
         };
-        let mut walk = match progress.cursor {
+        let mut walk = match *cursor {
             Some((sequence, walk)) if sequence == header.sequence => walk,
-            _ => Walk::new(&header),
+            _ => {
+                // The open file stays readable after it is deleted, but a restart would miss it.
+                if matches!(shared.disk.exists(&segment.path), Ok(false)) {
+                    let (path, found) = (segment.path.clone(), "no such file".into());
+                    let missing = Corruption { path, offset: 0, first: header.first, end, found };
+                    report(shared, &header, missing, &mut done);
+                }
+                Walk::new(&header)
+            }
         };
         // A window from an earlier step could hold blocks that have been written since.
         let mut window = Window::of_len(usize::try_from(slice).expect("a slice is small"));
@@ -83,11 +91,7 @@ pub(crate) fn scrub(shared: &Shared, bytes: u64) -> Result<Scrub> {
                 let (path, found) = (segment.path.clone(), gap.error.to_string());
                 let corruption =
                     Corruption { path, offset: gap.offset, first: gap.first, end: gap.end, found };
-                // A segment that was dropped while it was being read is not corrupt.
-                let is_live = shared.lock().core.segments().contains(header.sequence);
-                if is_live && progress.record(&corruption) {
-                    done.corruptions.push(corruption);
-                }
+                report(shared, &header, corruption, &mut done);
             }
             done.bytes += (walk.offset - from).max(1);
         }
@@ -95,7 +99,46 @@ pub(crate) fn scrub(shared: &Shared, bytes: u64) -> Result<Scrub> {
         // After corruption at the end of the active segment, the offset of the next group is
         // unknown.
         done.finished = sealed.is_none() && walk.offset >= segment.len;
-        progress.cursor = (!done.finished).then_some((header.sequence, walk));
+        *cursor = (!done.finished).then_some((header.sequence, walk));
     }
     Ok(done)
+}
+
+/// Records a finding in the segment with this header.
+fn report(shared: &Shared, header: &SegmentHeader, corruption: Corruption, done: &mut Scrub) {
+    // A segment that was dropped while it was being read is not corrupt.
+    let is_live = shared.lock().core.segments().contains(header.sequence);
+    if is_live && shared.scrub_state().record(&corruption) {
+        done.corruptions.push(corruption);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::disk::{Disk, SimulatedDisk};
+    use crate::record::{Kind, Record};
+    use crate::{Options, Wal};
+
+    #[test]
+    fn a_deleted_segment_is_found_and_repaired() {
+        let disk = SimulatedDisk::new(1);
+        let options = Options { segment_size: 64 << 10, background: false, ..Options::default() };
+        let open = || Wal::open(disk.mount(), "/log".as_ref(), options.clone()).unwrap().0;
+        let wal = open();
+        let payload = [7; 10_000];
+        (0..12).for_each(|_| wal.wait(wal.append(&payload).unwrap()).unwrap());
+
+        let path = wal.shared.lock().core.segments().sealed()[0].segment.path.clone();
+        disk.remove(&path).unwrap();
+        let found = wal.scrub(u64::MAX).unwrap().corruptions;
+        assert!(found.len() == 1 && found[0].path == path, "{found:?}");
+
+        let record = |_| Record { kind: Kind::ENTRY, payload: &payload };
+        let records: Vec<_> = (found[0].first.0..found[0].end.0).map(record).collect();
+        wal.repair(found[0].first, &records).unwrap();
+        assert!(wal.scrub(u64::MAX).unwrap().corruptions.is_empty());
+
+        disk.power_cut();
+        assert_eq!((open().first().0, wal.corruptions().len()), (1, 0));
+    }
 }

@@ -15,7 +15,7 @@ use crate::{Lsn, Result, Wal};
 ///
 /// | options of the log | writer |
 /// |---|---|
-/// | default | a waiting thread, or one of two threads that start with the first poll |
+/// | default | a waiting thread, or a thread of the [pool](crate::pool) |
 /// | with [`events`](crate::Options::events) | the event loop, with [`Wal::pump`] |
 /// | without [`background`](crate::Options::background) | the caller, with [`Wal::pump`] |
 ///

@@ -31,6 +31,17 @@ impl BufferPool {
         Some(self.0.swap_remove(at))
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Frees buffers until the rest take at most `size_max` bytes.
+    pub(super) fn shrink_to(&mut self, size_max: usize) {
+        while self.0.iter().map(Buffer::capacity).sum::<usize>() > size_max {
+            self.0.pop();
+        }
+    }
+
     /// Keeps the buffer for reuse, unless a reader still holds it.
     pub(super) fn put(&mut self, bytes: Arc<Buffer>) {
         if let Ok(buffer) = Arc::try_unwrap(bytes)
@@ -51,15 +62,24 @@ pub(super) struct RecentGroups {
 }
 
 impl RecentGroups {
-    /// Adds a group and evicts the oldest ones into `buffers` if the cache is over its limit.
-    pub(super) fn push(&mut self, group: Group, buffers: &mut BufferPool) {
+    /// Adds a group and evicts the oldest ones into `buffers` if the cache is over its limit. The
+    /// two together keep at most `memory_max` bytes, or just the new group.
+    pub(super) fn push(&mut self, group: Group, buffers: &mut BufferPool, memory_max: usize) {
         self.size += group.memory();
         self.groups.push_back(group);
-        while self.size > RECENT_SIZE_MAX && self.groups.len() > 1 {
+
+        // The evicted buffers need room as well, or none would ever be reused.
+        let size_max = RECENT_SIZE_MAX.min(memory_max / 2);
+        while self.size > size_max && self.groups.len() > 1 {
             let Some(oldest) = self.groups.pop_front() else { break };
             self.size -= oldest.memory();
             buffers.put(oldest.bytes);
         }
+        buffers.shrink_to(memory_max.saturating_sub(self.size));
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.groups.is_empty()
     }
 
     /// The cached group that contains `lsn`.

@@ -192,6 +192,17 @@ impl Core {
         self.recent.find(lsn)
     }
 
+    /// Whether [`release_buffers`](Self::release_buffers) would free memory.
+    pub(crate) fn has_buffers(&self) -> bool {
+        !self.recent.is_empty() || !self.buffers.is_empty()
+    }
+
+    /// Frees the recent groups and the unused buffers.
+    pub(crate) fn release_buffers(&mut self) {
+        self.recent = RecentGroups::default();
+        self.buffers = BufferPool::default();
+    }
+
     /// The space left for groups in the active segment, in bytes.
     pub(crate) fn room(&self) -> u64 {
         self.segments.active().groups_end().saturating_sub(self.cursor.offset)
@@ -241,7 +252,8 @@ impl Core {
             return Err(Refused::Error(error));
         }
         let waiting = self.pending.size();
-        if waiting > 0 && waiting + append.len() > self.options.pending_size_max {
+        let waiting_max = self.options.pending_size_max.min(self.options.half_of_memory());
+        if waiting > 0 && waiting + append.len() > waiting_max {
             return Err(Refused::Backpressure);
         }
         self.try_finish_resize();
@@ -538,7 +550,7 @@ impl Core {
             }
             if group.header.count > 0 {
                 self.hints.group_written(self.segments.active(), group.header);
-                self.recent.push(group, &mut self.buffers);
+                self.recent.push(group, &mut self.buffers, self.options.half_of_memory());
             }
         }
         (bytes, records)

@@ -18,8 +18,6 @@ use crate::{
 
 mod corruption;
 mod crash;
-mod measure;
-mod measure_values;
 mod model;
 mod range_deletions;
 mod readers;

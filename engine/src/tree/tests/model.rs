@@ -131,7 +131,14 @@ impl Run {
                 self.append(Logged::Drop(id));
             }
             43..50 => self.engine.seal(machine_state(self.engine.applied())),
-            50..75 => {
+            50..60 => {
+                // Compactions start and finish in any order, as they do on several threads.
+                for _ in 0..self.random.below(8) {
+                    let slot = self.random.index(self.engine.slots.len());
+                    self.engine.compact_in(slot, None).unwrap();
+                }
+            }
+            60..75 => {
                 let applied = self.engine.applied().0;
                 let synced = applied - self.random.below(5).min(applied);
                 for _ in 0..self.random.below(8) {

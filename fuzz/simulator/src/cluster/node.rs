@@ -98,6 +98,8 @@ pub(crate) struct Node {
     pub(crate) lifetime: u64,
     /// Value file rewrites already counted in this lifetime.
     pub(crate) rewrites: u64,
+    /// The chance, in thousandths, that the store is scrubbed on a tick.
+    scrub_chance: u32,
     /// True if the replica has been opened before, so an empty directory means data loss.
     pub(crate) has_existed: bool,
     /// True if the node is not an initial member and must be added to the cluster.
@@ -167,6 +169,7 @@ impl Node {
             controller: None,
             lifetime: 0,
             rewrites: 0,
+            scrub_chance: [0, 0, 16, 1000][swarm.stream("scrub").index(4)],
             has_existed: false,
             is_joining: false,
             is_gone: false,
@@ -282,6 +285,16 @@ impl Node {
                 None if self.needs_flush && self.inbox.is_empty() => Input::Flush,
                 None => return result,
             };
+        }
+    }
+
+    /// Runs a step of the scrub on some ticks, in place of the store's background job.
+    pub(crate) fn scrub(&mut self) {
+        if self.scrub_chance > 0
+            && self.random.chance(self.scrub_chance)
+            && let Some(replica) = self.replica()
+        {
+            replica.db().scrub(64 << 10);
         }
     }
 
@@ -568,7 +581,6 @@ fn options(id: ReplicaId, swarm: &Swarm) -> Options {
     let message_len_max = pick([16 << 10, 16 << 10, 64 << 10, 1 << 20]);
     let snapshot_bytes_per_tick = pick([4 << 20, 256 << 10, 32 << 10, 8 << 10]);
     let lag_bytes_max = pick([0, 0, 256 << 10, 16 << 10]);
-    let scrub_bytes_per_tick = pick([0, 0, 1 << 10, 64 << 10]);
     Options {
         id,
         starts_dormant: true,
@@ -587,7 +599,6 @@ fn options(id: ReplicaId, swarm: &Swarm) -> Options {
         },
         snapshot_bytes_per_tick,
         lag_bytes_max: (lag_bytes_max > 0).then_some(u64::from(lag_bytes_max)),
-        scrub_bytes_per_tick,
         ..Options::default()
     }
 }

@@ -97,6 +97,10 @@ impl Simulation {
         }
         let tick = self.nodes[&id].clock.duration(self.swarm.shape.tick);
         self.queue.after(tick, Event::Tick { node: id, lifetime });
+        self.node(id).scrub();
+        if self.nodes[&id].disk.is_down() {
+            return self.dies(id, "while scrubbing");
+        }
         self.process(id, Input::Tick)?;
         self.control(id, ControlInput::Tick)?;
         self.run_active_expiry(id)

@@ -1,6 +1,6 @@
 //! Repairs corrupt log entries with copies from peers.
 //!
-//! The log is scrubbed a little on every tick, and faster after a read has failed. A corrupt range
+//! The store scrubs its log, and the replica speeds that up after a failed read. A corrupt range
 //! in a sealed segment is requested from one peer after another. It is written back with
 //! [`Wal::repair`](strandline_wal::Wal::repair), which checks it against the surviving checksums.
 //!
@@ -43,20 +43,18 @@ use crate::message::Body;
 use crate::storage::log::Log;
 use crate::{Output, ReplicaId, Result, Term};
 
-/// The log is scrubbed in steps of at least this many bytes.
-const SCRUB_STEP_LEN: u64 = 64 << 10;
-/// Additional bytes scrubbed per tick after a read has failed.
+/// The bytes scrubbed per tick after a read has failed.
 const URGENT_SCRUB_LEN: u64 = 1 << 20;
 /// The bytes of entries in one answer, which must arrive before the request times out.
 const ANSWER_LEN_MAX: u64 = 1 << 20;
 /// The request timeout doubles at most this many times.
 const BACKOFF_MAX: u32 = 4;
 
-/// Scrubs the log and repairs one corrupt range at a time.
+/// Repairs one corrupt range at a time.
 #[derive(Debug, Default)]
 pub(crate) struct LogRepair {
-    /// Bytes that the next scrub step may read.
-    scrub_budget: u64,
+    /// The number of scrub passes and their findings, as of the last tick.
+    scrubbed: (u64, Vec<Corruption>),
     is_log_corrupt: bool,
     current: Option<Fetch>,
     repaired: u64,
@@ -218,7 +216,7 @@ impl LogRepair {
         }
     }
 
-    /// Scrubs part of the log, and starts or continues a repair.
+    /// Starts or continues a repair.
     pub(crate) fn tick(
         &mut self,
         core: &mut Core,
@@ -233,21 +231,22 @@ impl LogRepair {
         self.ask_next_peer(core, output)
     }
 
+    /// Looks for the cause of a failed read, and retries postponed ranges if the scrub has news.
     fn scrub(&mut self, core: &Core) -> Result<()> {
-        let is_urgent = core.log().take_failed_read();
-        self.scrub_budget += u64::from(core.options.scrub_bytes_per_tick);
-        if is_urgent {
-            self.scrub_budget += URGENT_SCRUB_LEN;
+        let wal = core.db().log();
+        if core.log().take_failed_read() {
+            let scrub = wal.scrub(URGENT_SCRUB_LEN)?;
+            if scrub.finished || !scrub.corruptions.is_empty() {
+                self.postponed.clear();
+            } else {
+                core.log().note_failed_read();
+            }
         }
-        if self.scrub_budget < SCRUB_STEP_LEN {
-            return Ok(());
-        }
-        let scrub = core.db().log().scrub(self.scrub_budget)?;
-        self.scrub_budget = 0;
-        if scrub.finished || !scrub.corruptions.is_empty() {
+
+        let scrubbed = (core.db().scrub_passes(), wal.corruptions());
+        if scrubbed != self.scrubbed {
+            self.scrubbed = scrubbed;
             self.postponed.clear();
-        } else if is_urgent {
-            core.log().note_failed_read();
         }
         Ok(())
     }

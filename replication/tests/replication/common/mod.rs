@@ -54,6 +54,8 @@ pub struct Node {
     pub stopped: Option<Error>,
     /// Whether the test corrupts this node's state. Otherwise a corrupt state is a failure.
     pub may_be_corrupt: bool,
+    /// The bytes that are scrubbed before each tick, in place of the store's background job.
+    pub scrub_len: u64,
     /// The apply task that has not run yet.
     pub task: Option<ApplyTask>,
     /// The result of a task that has run, until it is reported.
@@ -160,6 +162,7 @@ impl Cluster {
             noted: 0,
             stopped: None,
             may_be_corrupt: false,
+            scrub_len: 0,
             task: None,
             result: None,
         };
@@ -236,6 +239,9 @@ impl Cluster {
         let mut output = Output::default();
         let node = self.node(id);
         let Some(replica) = &mut node.replica else { return };
+        if matches!(event, Event::Tick) && node.scrub_len > 0 {
+            replica.db().scrub(node.scrub_len);
+        }
         match replica.step(event, &mut output) {
             Ok(()) => {}
             Err(error @ Error::Message { .. }) => node.refused_messages.push(error),

@@ -10,12 +10,13 @@ use strandline_replication::{
 };
 
 /// A cluster whose memtables are so large that nothing is flushed.
-pub(crate) fn cluster(seed: u64, scrub_bytes_per_tick: u32) -> Cluster {
+pub(crate) fn cluster(seed: u64, scrub_len: u64) -> Cluster {
     let mut cluster = Cluster::empty(seed);
     for id in 1..=3 {
         let mut options = options(id, &voters(&[1, 2, 3]), seed);
         options.db.engine.memtable_size = 8 << 20;
-        cluster.add(Options { scrub_bytes_per_tick, ..options });
+        cluster.add(options);
+        cluster.node(id).scrub_len = scrub_len;
     }
     cluster
 }
@@ -394,7 +395,7 @@ fn a_log_corrupt_replica_with_a_higher_term_recovers() {
     for id in 1..=3 {
         let mut options = options(id, &voters(&[1, 2, 3]), 13);
         options.db.engine.memtable_size = if id == 3 { 8 << 20 } else { 16 << 10 };
-        cluster.add(Options { scrub_bytes_per_tick: 0, retention_bytes_max: 128 << 10, ..options });
+        cluster.add(Options { retention_bytes_max: 128 << 10, ..options });
     }
     let leader = cluster.elect();
     if leader == 3 {

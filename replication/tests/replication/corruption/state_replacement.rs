@@ -120,7 +120,7 @@ fn corruption_at_rest_is_found() {
     fill(&mut cluster);
     let id = follower(&cluster);
     let path = tables(&cluster, id).last().unwrap().0.clone();
-    cluster.node(id).options.scrub_bytes_per_tick = 4 << 10;
+    cluster.node(id).scrub_len = 4 << 10;
     cluster.crash(id, true);
     cluster.nodes[&id].disk.flip_bit(&path, 8 * 60);
     cluster.open(id).unwrap();

@@ -31,7 +31,7 @@ fn check_replaced(cluster: &mut Cluster, id: u64, path: &Path, context: &str) {
 fn any_unreadable_state_file_is_replaced() {
     let mut cluster = cluster(21);
     for id in 1..=3 {
-        cluster.node(id).options.scrub_bytes_per_tick = 16 << 10;
+        cluster.node(id).scrub_len = 16 << 10;
     }
     fill(&mut cluster);
     let mut count = 0;

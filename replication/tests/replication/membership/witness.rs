@@ -6,7 +6,7 @@ use crate::common;
 use common::Cluster;
 use common::log_groups::log_groups;
 use strandline_replication::{
-    Body, Envelope, Event, Index, Message, Options, RecoveryStatus, ReplicaId, Term,
+    Body, Envelope, Event, Index, Message, RecoveryStatus, ReplicaId, Term,
 };
 
 #[test]
@@ -95,8 +95,7 @@ fn a_witness_at_its_bound_keeps_the_newest_part_of_its_log() {
 /// the lagging voter and its last index.
 fn one_lags(seed: u64) -> (Cluster, u64, u64, Index) {
     let mut cluster = Cluster::with_a_witness(seed, 64 << 20);
-    let node = cluster.node(3);
-    node.options = Options { scrub_bytes_per_tick: 64 << 10, ..node.options.clone() };
+    cluster.node(3).scrub_len = 64 << 10;
     cluster.reopen(3, false);
     let leader = cluster.elect();
     let other = 3 - leader;

@@ -148,12 +148,12 @@ impl NodeReport {
         report.memory_bytes = admin::resident_bytes();
         report.replicas = server.stores().iter().map(|store| ReplicaReport::of(store)).collect();
         if let Some(store) = server.standalone() {
-            report.add_standalone(server, store);
+            report.add_standalone(store);
         }
         report
     }
 
-    fn add_standalone(&mut self, server: &Server, store: &Store) {
+    fn add_standalone(&mut self, store: &Store) {
         let own = store.db().durable().0;
         self.primary = store.replication().follows().map(|primary| {
             let (state, lag_entries) = match store.replication().link() {
@@ -169,15 +169,14 @@ impl NodeReport {
             state: if replica.is_online() { "online" } else { "offline" }.into(),
             lag_entries: own.saturating_sub(replica.durable.0),
         }));
-        for replica in &mut self.replicas {
-            replica.corruption = replica.corruption.take().or_else(|| server.read_corruption());
-        }
     }
 }
 
 impl ReplicaReport {
     fn of(store: &Store) -> ReplicaReport {
         let (status, (engine, log)) = (store.group().status(), store.db().stats());
+        let finding = store.db().findings().first().map(ToString::to_string);
+        let corruption = engine.compaction_error.clone().or(finding);
         let divergence = store.redis().consistency.check_readable().err();
         let directory = &store.redis().directory;
         let mut report = ReplicaReport {
@@ -189,8 +188,8 @@ impl ReplicaReport {
             stored_bytes: engine.stored_bytes() + log.live_bytes,
             is_disk_full: log.space == Space::Full,
             failure: store.group().failure().map(str::to_owned),
-            corruption: engine.compaction_error.or(divergence.map(|error| error.to_string())),
-            repairs: u64::from(store.db().rebuilt().is_some()),
+            corruption: corruption.or(divergence.map(|error| error.to_string())),
+            repairs: u64::from(store.db().rebuilt().is_some()) + engine.manifest_repairs,
             ..ReplicaReport::default()
         };
         if let Some(cluster) = status.cluster {
@@ -214,11 +213,10 @@ impl ReplicaReport {
         self.is_catching_up = status.receiving.is_some();
         self.is_disk_full |= status.lacks_room;
         self.repairs += status.repaired + status.states_replaced;
-        let is_log_corrupt = status.is_log_corrupt || status.corrupt > 0;
-        let log_corruption =
-            is_log_corrupt.then(|| "entries of the log fail their checksum".into());
-        self.corruption =
-            self.corruption.take().or(status.state_corruption.clone()).or(log_corruption);
+        self.corruption = self.corruption.take().or(status.state_corruption.clone());
+        if status.is_log_corrupt {
+            self.corruption.get_or_insert_with(|| "entries of the log fail their checksum".into());
+        }
         if is_leader {
             let node = NodeId::hosting(status.id).0;
             let (role, state) = ("voter".into(), "online".into());

@@ -41,7 +41,8 @@ use self::root::{Identity, Root};
 use crate::Result;
 use crate::disk::probe::trial::SECTOR;
 use crate::disk::{
-    Disk, File, Lock, OpenMode, Profile, SyncMethod, WriteQueue, io_error, probe, sync_method,
+    Disk, File, IoBudget, Lock, OpenMode, Profile, SyncMethod, WriteQueue, io_error, probe,
+    sync_method,
 };
 
 /// The permissions of new files. They hold user data, so other users get no access.
@@ -72,6 +73,8 @@ pub struct RealDisk {
     why: String,
     /// Whether the sync method was chosen automatically.
     is_probed: bool,
+    /// Shared with every other disk of this process that is on the same device.
+    io_budget: Arc<IoBudget>,
 }
 
 impl RealDisk {
@@ -111,6 +114,7 @@ impl RealDisk {
             access,
             why,
             is_probed: wanted.is_none(),
+            io_budget: IoBudget::of_device(dir),
         })
     }
 
@@ -179,6 +183,10 @@ impl Disk for RealDisk {
 
     fn event_queue(&self) -> Result<Box<dyn WriteQueue>> {
         sync_method::event_queue(self.sync_method, self.is_probed, &self.dir)
+    }
+
+    fn io_budget(&self) -> Option<&Arc<IoBudget>> {
+        Some(&self.io_budget)
     }
 
     fn profile(&self) -> Profile {

@@ -1,11 +1,11 @@
-//! All logs on a `SharedDisk` use one background thread.
+//! The logs of a process share their background threads, and idle logs need none.
 
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use strandline_wal::disk::{RealDisk, SharedDisk};
+use strandline_wal::disk::RealDisk;
 use strandline_wal::{Lsn, Options, Wal};
 
 use super::{assert_passed, child_directory, on_every_sync_method, rerun_in_child};
@@ -27,7 +27,7 @@ fn wait_until(failure: &str, condition: impl Fn() -> bool) {
 }
 
 #[test]
-fn one_thread_serves_many_logs() {
+fn idle_logs_own_no_threads() {
     match child_directory() {
         Some(_) => on_every_sync_method(open_many_logs),
         // Other tests in this process have their own threads, so count in a child.
@@ -35,21 +35,16 @@ fn one_thread_serves_many_logs() {
     }
 }
 
-/// Opens many logs and writes to each. The one thread must preallocate segments and write idle
+/// Opens many logs and writes to each. The pool must preallocate segments and write idle
 /// markers for all of them.
 fn open_many_logs(disk: &RealDisk, dir: &Path) {
     let count = extent(10, 100);
-    let disk = Arc::new(SharedDisk::new(Arc::new(disk.clone())));
+    let disk = Arc::new(disk.clone());
     let options =
         Options { segment_size: 64 << 10, preallocated_segments: 2, ..Options::default() };
     let open =
         |log: u64| Wal::open(disk.clone(), &dir.join(log.to_string()), options.clone()).unwrap().0;
-    assert_eq!(threads(), 0);
-    let mut logs = vec![open(0)];
-    // A thread only sets its name once it runs.
-    wait_until("there is no background worker", || threads() == 1);
-    logs.extend((1..count).map(open));
-    assert_eq!(threads(), 1);
+    let logs: Vec<Wal> = (0..count).map(open).collect();
     std::thread::scope(|scope| {
         for (log, wal) in (0..count).zip(&logs) {
             scope.spawn(move || {
@@ -69,7 +64,7 @@ fn open_many_logs(disk: &RealDisk, dir: &Path) {
             stats.groups > 3 && stats.syncs == stats.groups
         });
     }
-    assert_eq!(threads(), 1);
+    wait_until("more than the timer thread stays", || threads() == 1);
     // Close and reopen each log while the later ones are still open.
     for (log, wal) in (0..count).zip(logs) {
         wal.close().unwrap();

@@ -354,6 +354,20 @@ impl WriteQueue for UringQueue {
         self.fetch()
     }
 
+    fn release_memory(&self) {
+        let mut state = self.state();
+        // The remainder of a write in flight, or a refused entry, may still name a slot.
+        if state.refused || state.slots.iter().any(Option::is_some) || state.buffers.is_unused() {
+            return;
+        }
+
+        let submitter = self.ring.submitter();
+        state.buffers = Slots::for_buffers(|count| {
+            submitter.unregister_buffers()?;
+            submitter.register_buffers_sparse(count)
+        });
+    }
+
     fn concurrency(&self) -> Option<usize> {
         Some(DEPTH_MAX)
     }

@@ -13,7 +13,8 @@
 //! **Registrations are looked up by a unique ID, never by address or descriptor.** Addresses and
 //! descriptors are reused, and the ring would then write from the old memory or to the old file. A
 //! registration whose owner is gone is never found again and is eventually evicted. Until then it
-//! pins memory or the blocks of a removed file, so the tables are small.
+//! pins memory or the blocks of a removed file, so the tables are small, and an idle log drops
+//! its buffer registrations.
 //!
 //! **A slot must not change while an unsubmitted entry refers to it**, because the kernel resolves
 //! slots at submission. Entries submitted together form a [batch](Slots::begin_batch), and no slot
@@ -82,6 +83,11 @@ impl Slots {
     fn new(count: usize, make: impl FnOnce(u32) -> io::Result<()>) -> Self {
         let is_on = make(u32::try_from(count).expect("a few")).is_ok();
         Self { slots: vec![Slot::default(); count], clock: 0, batch: 0, lookups: 0, hits: 0, is_on }
+    }
+
+    /// Returns whether nothing is registered.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.slots.iter().all(|slot| slot.id == 0)
     }
 
     /// Starts a new batch. The kernel must have received all earlier entries.

@@ -1,11 +1,10 @@
-//! Many logs on one `SharedDisk`. No log loses acknowledged records or suffers from another's
+//! Many logs in one process. No log loses acknowledged records or suffers from another's
 //! failure.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Barrier};
 
-use strandline_wal::disk::SharedDisk;
 use strandline_wal::disk::simulated::{Fault, SimulatedDisk};
 use strandline_wal::{Error, Lsn, Options, Wal};
 
@@ -22,11 +21,6 @@ fn options() -> Options {
 
 fn dir(log: usize) -> PathBuf {
     PathBuf::from(format!("/log-{log}"))
-}
-
-/// Creates a shared disk for the current simulated process.
-fn shared(disk: &SimulatedDisk) -> Arc<SharedDisk> {
-    Arc::new(SharedDisk::new(disk.mount()))
 }
 
 fn payload(log: usize, number: u64) -> Vec<u8> {
@@ -83,7 +77,7 @@ fn many_logs_keep_their_acknowledged_records_in_a_crash() {
     ] {
         let disk = SimulatedDisk::new(seed);
         disk.set_stepped(stepped);
-        let process = shared(&disk);
+        let process = disk.mount();
         let logs: Vec<Wal> = (0..count)
             .map(|log| Wal::open(process.clone(), &dir(log), options()).unwrap().0)
             .collect();
@@ -102,7 +96,7 @@ fn many_logs_keep_their_acknowledged_records_in_a_crash() {
         assert!(acknowledged.iter().all(|count| *count > 0), "{seed}: {acknowledged:?}");
         assert_eq!(disk.restart(), Some(crash), "{seed}");
         disk.set_stepped(false);
-        let process = shared(&disk);
+        let process = disk.mount();
         for (log, acknowledged) in acknowledged.into_iter().enumerate() {
             let (wal, _) = Wal::open(process.clone(), &dir(log), options()).unwrap();
             let found = check(&wal, log);
@@ -117,7 +111,7 @@ fn many_logs_keep_their_acknowledged_records_in_a_crash() {
 fn a_log_whose_file_fails_does_not_hurt_the_others() {
     let disk = SimulatedDisk::new(6);
     disk.set_stepped(true);
-    let process = shared(&disk);
+    let process = disk.mount();
     let options = Options { background: false, ..options() };
     let logs =
         [0, 1, 2].map(|log| Wal::open(process.clone(), &dir(log), options.clone()).unwrap().0);
@@ -158,7 +152,7 @@ fn logs_are_closed_and_opened_while_others_write() {
     for stepped in [true, false] {
         let disk = SimulatedDisk::new(7);
         disk.set_stepped(stepped);
-        let process = shared(&disk);
+        let process = disk.mount();
         let ends = Arc::new(AtomicBool::new(false));
         let openings = Arc::new(AtomicU64::new(0));
         let writers: Vec<_> = (0..LOGS)

@@ -1,0 +1,103 @@
+//! Keeps concurrent compactions apart.
+//!
+//! A compaction claims the key range of its inputs, in every level from its first input to its
+//! output. Two compactions may run together only if their claims do not overlap. Then they share no
+//! input, their outputs do not overlap, and neither moves older versions below the other's
+//! tombstones.
+//!
+//! Level 0 and the value files are ordered by index instead of by key, so each of them is claimed
+//! as a whole.
+
+use std::ops::RangeInclusive;
+
+use strandline_wal::canary;
+
+use super::picker::Task;
+use crate::manifest::VALUES;
+use crate::manifest::version::Shape;
+use crate::table::TableId;
+
+/// The part of the tree that one task changes.
+#[derive(Clone, Debug)]
+pub(crate) struct Claim {
+    levels: RangeInclusive<u8>,
+    /// The smallest and the largest key of the inputs. Both are empty for value files.
+    keys: (Vec<u8>, Vec<u8>),
+    inputs: Vec<(u8, TableId)>,
+}
+
+impl Claim {
+    /// Returns the claim of a task that was picked from `shape`.
+    pub(crate) fn of(task: &Task, shape: &Shape<'_>) -> Claim {
+        let (inputs, to) = match task {
+            Task::Remove(tables) => (tables.clone(), None),
+            Task::Move { from, table } => (vec![(*from, *table)], Some(from + 1)),
+            Task::Merge(merge) => (merge.tables.clone(), Some(merge.to)),
+        };
+
+        let levels = inputs.iter().map(|(level, _)| *level).chain(to);
+        let levels = levels.clone().min().unwrap_or(0)..=levels.max().unwrap_or(0);
+
+        let tables = inputs.iter().filter_map(|(level, id)| {
+            shape.get(usize::from(*level))?.iter().find(|table| table.id == *id)
+        });
+        let smallest = tables.clone().map(|table| &table.smallest).min();
+        let largest = tables.map(|table| &table.largest).max();
+        let keys = (smallest.cloned().unwrap_or_default(), largest.cloned().unwrap_or_default());
+
+        Claim { levels, keys, inputs }
+    }
+
+    fn overlaps(&self, other: &Claim) -> bool {
+        // The injected bug overlooks that compactions of adjacent levels share one level.
+        if canary::is_on(canary::COMPACTIONS_OVERLAP) && self.levels != other.levels {
+            return false;
+        }
+
+        let first = *self.levels.start().max(other.levels.start());
+        let last = *self.levels.end().min(other.levels.end());
+        let is_whole_level = first == 0 || last == VALUES;
+        let share_keys = self.keys.0 <= other.keys.1 && other.keys.0 <= self.keys.1;
+        first <= last && (is_whole_level || share_keys)
+    }
+}
+
+/// The claims that the next task must respect. Tasks are offered in order of urgency.
+#[derive(Default)]
+pub(crate) struct Claims {
+    running: Vec<Claim>,
+    /// The claims of more urgent tasks that have to wait. If other tasks could start there, the
+    /// urgent ones might never find their part of the tree free.
+    waiting: Vec<Claim>,
+}
+
+impl Claims {
+    pub(crate) fn new(running: Vec<Claim>) -> Self {
+        Self { running, waiting: Vec::new() }
+    }
+
+    /// Returns whether a running compaction reads this table.
+    pub(crate) fn is_input(&self, level: u8, table: TableId) -> bool {
+        self.running.iter().any(|claim| claim.inputs.contains(&(level, table)))
+    }
+
+    /// Returns the first of the `alternatives` that may start now. If none may, later tasks must
+    /// stay clear of the first.
+    pub(crate) fn admit(
+        &mut self,
+        shape: &Shape<'_>,
+        alternatives: impl IntoIterator<Item = Task>,
+    ) -> Option<Task> {
+        let mut first = None;
+        for task in alternatives {
+            let claim = Claim::of(&task, shape);
+            if !self.running.iter().chain(&self.waiting).any(|other| claim.overlaps(other)) {
+                return Some(task);
+            }
+            first.get_or_insert(claim);
+        }
+
+        self.waiting.extend(first);
+        None
+    }
+}

@@ -1,0 +1,173 @@
+//! Scrubbing: verifies the files of an open store a little at a time.
+//!
+//! Data that is never read could stay corrupt until no peer and no backup has a good copy. A pass
+//! therefore reads the manifest, the tables and value files, and the WAL, and checks that each of
+//! them still exists and matches its checksums.
+//!
+//! | finding | consequence |
+//! |---|---|
+//! | table or value file | reported; a replica replaces its state from a peer |
+//! | WAL segment | reported until it is trimmed; a replica fetches the entries from a peer |
+//! | manifest | written again from memory, and counted; reported only if that fails |
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use strandline_wal::Wal;
+use strandline_wal::disk::Pacer;
+use strandline_wal::pool::Next;
+
+use crate::stats::Counters;
+use crate::{Db, Engine};
+
+/// A small store rests after each pass as if it had this many bytes, so that it stays idle.
+const PASS_LEN_MIN: u64 = 4 << 20;
+/// The shortest rest after a pass, however high the rate is.
+const REST_MIN: Duration = Duration::from_millis(100);
+/// The longest time for which one step keeps other stores from scrubbing.
+const TURN_MAX: Duration = Duration::from_secs(1);
+
+impl Db {
+    /// Verifies about `len` more bytes of the store's files, and returns whether a pass over all
+    /// of them has ended. [`findings`](Db::findings) reports the result.
+    ///
+    /// A store with [background work](crate::DbOptions::background) calls this by itself.
+    pub fn scrub(&self, len: u64) -> bool {
+        let inner = &*self.inner;
+        inner.background.scrubber.step(&inner.engine, &inner.wal, len).has_ended_pass
+    }
+
+    /// Returns the corrupt or missing files that scrubbing, reads or compactions have found, and
+    /// that the store still uses. Each error names its file. Only the first corrupt table is
+    /// listed; [`verify`](Db::verify) finds all of them. This call does no I/O.
+    pub fn findings(&self) -> Vec<strandline_wal::Error> {
+        let in_log = self.inner.wal.corruptions().into_iter().map(|corruption| {
+            let expected = format!("the log entries from {} on", corruption.first);
+            let offset = usize::try_from(corruption.offset).unwrap_or(usize::MAX);
+            crate::manifest::replay::corruption(
+                &corruption.path,
+                offset,
+                expected,
+                corruption.found,
+            )
+        });
+
+        let in_manifest = self.inner.background.scrubber.manifest_finding();
+        let in_manifest = in_manifest.as_ref().map(strandline_wal::Error::duplicate);
+        self.corruption().into_iter().chain(in_manifest).chain(in_log).collect()
+    }
+
+    /// Returns the number of scrub passes that have ended since the store was opened.
+    pub fn scrub_passes(&self) -> u64 {
+        Counters::read(&self.inner.engine.counters.scrub_passes)
+    }
+}
+
+/// The progress of a store's scrub.
+#[derive(Default)]
+pub(super) struct Scrubber {
+    /// Locked during each step.
+    phase: Mutex<Phase>,
+    /// The corruption in a manifest that could not be written again.
+    manifest_finding: Mutex<Option<strandline_wal::Error>>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Manifest,
+    Tables,
+    Log,
+}
+
+/// The result of [`Scrubber::step`].
+pub(super) struct Step {
+    /// The bytes that were read.
+    len: u64,
+    has_ended_pass: bool,
+}
+
+impl Scrubber {
+    /// Continues the pass for about `len` bytes, but not beyond its end.
+    pub(super) fn step(&self, engine: &Engine, wal: &Wal, len: u64) -> Step {
+        let mut phase = self.phase.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut step = Step { len: 0, has_ended_pass: false };
+
+        if *phase == Phase::Manifest {
+            let known = self.manifest_finding().as_ref().map(strandline_wal::Error::duplicate);
+            let finding = engine.scrub_manifest(known);
+            *self.manifest_finding() = finding;
+            *phase = Phase::Tables;
+        }
+
+        if *phase == Phase::Tables {
+            let scrubbed = || Counters::read(&engine.counters.scrubbed_bytes);
+            let before = scrubbed();
+            if engine.scrub(len) {
+                *phase = Phase::Log;
+            }
+            step.len = scrubbed() - before;
+        }
+
+        // The WAL fails only if the store is closed.
+        if *phase == Phase::Log
+            && step.len < len
+            && let Ok(log) = wal.scrub(len - step.len)
+        {
+            Counters::add(&engine.counters.scrubbed_bytes, log.bytes);
+            step = Step { len: step.len + log.bytes, has_ended_pass: log.finished };
+        }
+
+        if step.has_ended_pass {
+            Counters::add(&engine.counters.scrub_passes, 1);
+            *phase = Phase::Manifest;
+        }
+        step
+    }
+
+    fn manifest_finding(&self) -> MutexGuard<'_, Option<strandline_wal::Error>> {
+        self.manifest_finding.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Spaces the steps of a background scrub.
+pub(super) struct ScrubRate {
+    bytes_per_second: u64,
+    has_started: bool,
+}
+
+impl ScrubRate {
+    /// Returns `None` if scrubbing is off.
+    pub(super) fn new(bytes_per_second: u64) -> Option<Self> {
+        (bytes_per_second > 0).then_some(Self { bytes_per_second, has_started: false })
+    }
+
+    /// Runs one step, and returns when the next one is due.
+    pub(super) fn turn(&mut self, pacer: &mut Pacer, step: impl FnOnce(u64) -> Step) -> Next {
+        /// When the steps of all stores so far are paid for. With a rate for each store, a process
+        /// with a hundred of them would never be idle.
+        static PAID_UNTIL: Mutex<Option<Instant>> = Mutex::new(None);
+
+        // A store that has just been opened has better uses for the disk.
+        let rest = self.time_for(PASS_LEN_MIN).max(REST_MIN);
+        if !std::mem::replace(&mut self.has_started, true) {
+            return Next::After(rest);
+        }
+
+        let len = (self.bytes_per_second / 4).clamp(1, Pacer::SLICE_LEN as u64);
+        let step = pacer.run(len as usize, || step(len));
+        let cost = self.time_for(step.len);
+
+        let mut paid_until = PAID_UNTIL.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
+        let queued = paid_until.map_or(Duration::ZERO, |end| end.saturating_duration_since(now));
+        *paid_until = Some(now + queued + cost.min(TURN_MAX));
+
+        let delay = (queued + cost).max(pacer.pause().unwrap_or_default());
+        Next::After(if step.has_ended_pass { delay.max(rest) } else { delay })
+    }
+
+    fn time_for(&self, len: u64) -> Duration {
+        Duration::from_secs_f64(len as f64 / self.bytes_per_second as f64)
+    }
+}

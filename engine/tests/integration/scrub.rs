@@ -1,0 +1,99 @@
+//! Checks that an open store notices corrupt and missing files that nothing reads.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use strandline_engine::{Db, DbOptions, KeyspaceId};
+use strandline_wal::disk::{Disk, SimulatedDisk};
+
+use crate::common::{DIR, open, options};
+
+/// Writes one table and one value file, and more than one segment of the WAL.
+fn fill(db: &Db) {
+    db.keep_from(Some(strandline_engine::Index(1)));
+    for key in 0..15 {
+        db.put(KeyspaceId::DEFAULT, &[key], &[key; 2000]).unwrap();
+    }
+    db.flush().unwrap();
+    db.put(KeyspaceId::DEFAULT, b"last", &[7; 2000]).unwrap();
+}
+
+/// Returns the files whose name contains `part`, sorted.
+fn files(disk: &SimulatedDisk, part: &str) -> Vec<PathBuf> {
+    let mut paths: Vec<_> = disk.files().into_iter().map(|file| file.path).collect();
+    paths.retain(|path| path.to_string_lossy().contains(part));
+    paths.sort();
+    paths
+}
+
+fn damage(disk: &Arc<SimulatedDisk>, path: &Path, offset: u64, is_removed: bool) {
+    if is_removed { disk.remove(path).unwrap() } else { disk.flip_bit(path, 8 * offset) }
+}
+
+fn scrub_once(db: &Db) {
+    while !db.scrub(1000) {}
+}
+
+#[test]
+fn corrupt_and_missing_tables_value_files_and_segments_are_reported() {
+    for (part, place, offset) in [(".table", 0, 50), (".table", 1, 50), (".segment", 0, 4200)] {
+        for is_removed in [false, true] {
+            let disk = SimulatedDisk::new(1);
+            let db = open(&disk).unwrap();
+            fill(&db);
+            scrub_once(&db);
+            assert!(db.findings().is_empty());
+
+            let path = &files(&disk, part)[place];
+            damage(&disk, path, offset, is_removed);
+            scrub_once(&db);
+
+            let findings = db.findings();
+            let names_it =
+                |finding: &_| ToString::to_string(finding).contains(path.to_str().unwrap());
+            assert!(findings.iter().any(names_it), "{path:?}, {is_removed}: {findings:?}");
+        }
+    }
+}
+
+#[test]
+fn a_corrupt_or_missing_manifest_is_written_again() {
+    for part in ["MANIFEST", "CURRENT"] {
+        for is_removed in [false, true] {
+            let disk = SimulatedDisk::new(2);
+            let db = open(&disk).unwrap();
+            fill(&db);
+            damage(&disk, &files(&disk, part)[0], 10, is_removed);
+
+            disk.set_full(true);
+            for _ in 0..2 {
+                scrub_once(&db);
+                assert_eq!(db.findings().len(), 1, "{part}, {is_removed}");
+            }
+
+            disk.set_full(false);
+            scrub_once(&db);
+            assert_eq!((db.findings().len(), db.stats().0.manifest_repairs), (0, 1));
+
+            let digest = db.digest().unwrap();
+            disk.power_cut();
+            assert_eq!(open(&disk).unwrap().digest().unwrap(), digest);
+        }
+    }
+}
+
+#[test]
+fn a_store_scrubs_in_the_background() {
+    let disk = SimulatedDisk::new(3);
+    let options = DbOptions { background: true, ..options() };
+    let db = Db::open_on_disk(disk.clone(), Path::new(DIR), options).unwrap();
+    fill(&db);
+    disk.flip_bit(&files(&disk, ".table")[0], 8 * 50);
+
+    let deadline = Instant::now() + Duration::from_secs(120);
+    while db.findings().is_empty() {
+        assert!(Instant::now() < deadline, "the corruption was not found");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
