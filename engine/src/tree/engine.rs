@@ -465,7 +465,7 @@ impl Engine {
         }
     }
 
-    /// Replaces the state with a modified copy, and advances the applied index to its `applied_min`.
+    /// Replaces the state with a modified copy, and advances `applied` to its `applied_min`.
     pub(crate) fn replace_state<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let replacing = self.replacing.lock().expect(STATE_LOCK);
         let mut changed = State::clone(&self.state.load());

@@ -40,7 +40,7 @@ impl Engine {
         dead > (capacity / 4).max(stored / 16)
     }
 
-    /// Estimates the bytes that the range deletions of the active memtable hide, in it and in tables.
+    /// Estimates the bytes that the active memtable's range deletions hide, in it and in tables.
     fn range_deleted_bytes(&self, state: &State) -> u64 {
         let tombstones = &state.range_tombstones;
         if tombstones.is_empty() {

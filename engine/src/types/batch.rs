@@ -33,7 +33,7 @@ pub struct Op<'a> {
     pub keyspace: KeyspaceId,
     /// The key, or the inclusive start of a range.
     pub key: &'a [u8],
-    /// What the operation does.
+    /// The effect of the operation.
     pub kind: OpKind<'a>,
 }
 
