@@ -43,7 +43,7 @@ pub enum Error {
     /// The directory is open in another process, or elsewhere in this one.
     #[error(transparent)]
     Locked(StorageError),
-    /// The disk is full. Reads continue, and writes resume when space is freed.
+    /// The disk is full. Reads and deletions continue, and other writes resume when space is freed.
     #[error(transparent)]
     DiskFull(StorageError),
     /// A file is corrupt or unreadable. The message names it and says how to repair the store.
@@ -78,7 +78,7 @@ impl From<EngineError> for Error {
             EngineError::Wal(WalError::Locked { .. }) => Error::Locked,
             EngineError::Wal(WalError::Corruption { .. }) => Error::Corruption,
             EngineError::Wal(error) if error.is_unreadable() => Error::Corruption,
-            EngineError::Wal(error) if error.is_full() => Error::DiskFull,
+            error if error.is_full() => Error::DiskFull,
             EngineError::Wal(
                 WalError::FormatVersion { .. }
                 | WalError::Unknown { .. }

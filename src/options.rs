@@ -61,7 +61,7 @@ impl Options {
     }
 
     /// Sets the size at which a memtable is flushed to a table, from 1 byte to 2 GiB. The default
-    /// is 64 MiB. A memory budget may lower it.
+    /// is 64 MiB. A memory budget or a volume of less than 8 GiB may lower it.
     pub fn memtable_size(mut self, bytes: usize) -> Self {
         self.engine.engine.memtable_size = bytes;
         self
@@ -83,7 +83,8 @@ impl Options {
     pub fn open(&self, path: impl AsRef<Path>) -> Result<Db> {
         self.validate()?;
         let disk = RealDisk::open(path.as_ref(), None)?;
-        Db::open_on(Arc::new(disk), path.as_ref(), self)
+        let disk = strandline_engine::with_reserve(Arc::new(disk), path.as_ref());
+        Db::open_on(disk, path.as_ref(), self)
     }
 
     pub(crate) fn validate(&self) -> Result<()> {

@@ -62,6 +62,16 @@ pub enum Error {
         /// The error of the background work.
         reason: String,
     },
+    /// Only the reserve of disk space is left, and the write would add data. It changed nothing.
+    #[error(
+        "the disk of {} is full: the write was refused; delete data or free other space, and \
+         writes resume",
+        dir.display()
+    )]
+    DiskFull {
+        /// The directory of the store's groups.
+        dir: std::path::PathBuf,
+    },
     /// The store belongs to a replica, so writes must be proposed to the replica.
     #[error("this store belongs to a replica; propose writes to the replica instead")]
     Replicated,
@@ -114,7 +124,8 @@ pub enum Error {
 impl Error {
     /// Returns whether the disk was full. The write changed nothing and may succeed later.
     pub fn is_full(&self) -> bool {
-        matches!(self, Error::Wal(error) if error.is_full())
+        matches!(self, Error::DiskFull { .. })
+            || matches!(self, Error::Wal(error) if error.is_full())
     }
 
     /// Returns whether a key, a value or a batch was outside its size limit.

@@ -36,6 +36,7 @@ mod value;
 pub use compaction::backpressure::PRESSURE_MAX;
 pub use db::changes::{Changes, Savepoint};
 pub use db::log_hold::LogHold;
+pub use db::space::{GrowthCheck, with_reserve};
 pub use db::state_machine::StateMachine;
 pub use db::{Commit, Db, DbOptions, Durability, RESTORING_FILE, group_dir, log_dir, state_dir};
 pub use error::{Error, Result};

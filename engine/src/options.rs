@@ -7,7 +7,8 @@ use crate::table::{BlockCache, Compression, TableOptions};
 use crate::{Error, MemoryBudget, Result};
 
 /// The settings of an [`Engine`](crate::Engine). The defaults suit a machine with a few gigabytes
-/// of memory. All sizes are in bytes.
+/// of memory. All sizes are in bytes. On a volume of less than 8 GiB, a [`Db`](crate::Db) lowers
+/// `memtable_size`, `table_size` and `level_1_size` in proportion.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The memory use at which a memtable is sealed. The default of 64 MiB makes a flush one long

@@ -19,6 +19,8 @@ const CANARIES: &[(u8, u64, Simulation)] = &[
     (canary::COMPACTIONS_OVERLAP, 20, common::compactions::run),
     (canary::CONCURRENT_GARBAGE_LOST, 20, common::compactions::run),
     (canary::RANGE_TOMBSTONE_FORGOTTEN_EARLY, 100, common::run),
+    (canary::RESERVE_SPENT_ON_GROWTH, 20, common::full_disk::run),
+    (canary::RESERVE_NOT_HELD, 20, common::full_disk::run),
 ];
 
 /// The canary switch is process-wide, so this binary has a single test.

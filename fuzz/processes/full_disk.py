@@ -1,110 +1,249 @@
 #!/usr/bin/env python3
-"""Checks that a server with a full disk rejects writes, serves reads and recovers by itself.
+"""Fills and empties the disks of one server, of three nodes and of three sharded nodes.
 
-The server runs on a small tmpfs that also holds a filler file. The script writes until a write
-is rejected and reads back all acknowledged writes. It then removes the filler, after which
-writes must succeed without a restart. Finally it checks the data again after kill -9.
+Each node has a small file system of its own. A round writes until a write is refused, checks that
+reads work and that the node reports why, removes data, and waits until writes resume. The rounds
+differ in who fills the disk, in how the data is removed, and in when all processes are killed.
+Every acknowledged write that was not removed must be there at the end of each round.
+
+`tests/api/full_disk.rs` does the same with the library.
 """
 
+import concurrent.futures
+import contextlib
 import os
 import subprocess
 import sys
 import time
 
-from harness import CannotRun, Server, ServerError, arguments, check_all, main, skip, value_of
+from harness import PATIENT_FLAGS, Server, ServerError, arguments, main, skip, value_of, wait_for_slots
+from harness.nodes import Cluster
 
-VALUE_LEN = 32 << 10
+VALUE_LEN = 16 << 10
 PIPELINE = 16
-RESUME_MAX_S = 30
+WAIT_MAX_S = 60
+# The batches that must be accepted after a round, and before another program fills the disk.
+RESUMED_BATCHES = 8
+PRELOADED_BATCHES = 80
+# After these errors a command was not executed, or can be repeated without harm.
+RETRIED = ("TRYAGAIN", "CLUSTERDOWN", "THROTTLED", "READONLY", "UNKNOWN")
 
 
-def mount(path, megabytes):
+@contextlib.contextmanager
+def mounted(path, parsed):
     os.makedirs(path)
-    command = ["mount", "-t", "tmpfs", "-o", f"size={megabytes}m,mode=700", "tmpfs", path]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        os.rmdir(path)
-        skip(f"mount is not allowed: {done.stderr.strip()}")
+    size, image = f"{parsed.megabytes}m", path + ".image"
+    steps = {
+        "tmpfs": [["mount", "-t", "tmpfs", "-o", f"size={size},mode=700", "tmpfs", path]],
+        "ext4": [["truncate", "-s", size, image], ["mkfs.ext4", "-q", "-m0", "-b4096", image],
+                 ["mount", "-o", "loop", image, path], ["rmdir", path + "/lost+found"]],
+    }
+    for command in steps[parsed.file_system]:
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        if done.returncode != 0:
+            skip(f"mount is not allowed: {done.stderr.strip()}")
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "-l", path], check=False)
 
 
-def write_until_refused(client, first, count_max):
-    """Returns the acknowledged keys and the first error reply, if any."""
-    keys = []
-    for start in range(first, first + count_max, PIPELINE):
-        batch = [f"full:{number}" for number in range(start, start + PIPELINE)]
-        refusal = None
-        replies = client.ask_all([("SET", key, value_of(key, VALUE_LEN)) for key in batch])
-        for key, reply in zip(batch, replies):
-            if isinstance(reply, ServerError):
-                refusal = refusal or reply
-            elif reply != "OK":
-                raise CannotRun(f"SET {key}: {reply!r}")
-            else:
-                keys.append(key)
-        if refusal:
-            return keys, refusal
-    return keys, None
+def wait_for(what, condition):
+    deadline = time.monotonic() + WAIT_MAX_S
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out waiting until {what}"
+        time.sleep(0.1)
 
 
-def pairs(keys):
-    return [(key, value_of(key, VALUE_LEN)) for key in keys]
+def is_error(reply, codes):
+    return isinstance(reply, ServerError) and reply.text.startswith(codes)
+
+
+class Run:
+    """The servers of one setup, and the writes that they have acknowledged."""
+
+    def __init__(self, servers, is_sharded):
+        self.servers, self.is_sharded = servers, is_sharded
+        self.batches = []  # the acknowledged keys of each batch, which share a slot
+        self.number = self.acknowledged = 0
+        self.clients = {}
+
+    def restart(self):
+        for client in self.clients.values():
+            client.close()
+        for server in self.servers:
+            server.kill9()
+        for server in self.servers:
+            server.start()
+        if self.is_sharded:
+            wait_for_slots(self.servers)
+        self.clients = {server.port: server.connect() for server in self.servers}
+
+    def ask_all(self, commands, port=None):
+        """Sends commands for one slot. Follows redirections and outlasts elections."""
+        port, replies = port or self.servers[0].port, [None] * len(commands)
+        left = list(range(len(commands)))
+
+        def attempt():
+            nonlocal port, left
+            for at, reply in zip(left, self.clients[port].ask_all([commands[at] for at in left])):
+                replies[at] = reply
+                if is_error(reply, "MOVED"):
+                    port = int(reply.text.rpartition(":")[2])
+            left = [at for at in left if is_error(replies[at], (*RETRIED, "MOVED"))]
+            return not left
+
+        attempt() or attempt() or wait_for(f"{commands[0][0]} is answered: {replies[left[0]]}", attempt)
+        return replies
+
+    def write(self, count):
+        """Writes batches until one is refused, and returns whether none was."""
+        for _ in range(count):
+            self.number += 1
+            keys = [f"{{{self.number}}}:{index}" for index in range(PIPELINE)]
+            replies = self.ask_all([("SET", key, value_of(key, VALUE_LEN)) for key in keys])
+            accepted = [key for key, reply in zip(keys, replies) if reply == "OK"]
+            self.batches += [accepted] if accepted else []
+            self.acknowledged += len(accepted)
+
+            refusals = [reply for reply in replies if reply != "OK"]
+            assert all(is_error(reply, "MISCONF the disk is full") for reply in refusals), refusals
+            if refusals:
+                return False
+        return True
+
+    def reports_full(self, server):
+        return b"aof_last_write_status:err" in self.clients[server.port].ask("INFO", "persistence")
+
+    def fill(self):
+        """Writes until the refusals last. Early ones end when flushes and trims have freed space."""
+
+        def is_full():
+            assert not self.write(2000), "nothing was refused"
+            time.sleep(0.3)
+            return not self.write(1) and any(map(self.reports_full, self.servers))
+
+        wait_for("the disk stays full", is_full)
+        self.check()
+
+    def take_free_space(self, servers):
+        """Fills the volumes to the last byte, as another program would."""
+        for server in servers:
+            with open(os.path.join(server.directory, "filler"), "ab", buffering=0) as file:
+                for size in (1 << 20, 4096, 1):
+                    with contextlib.suppress(OSError):
+                        while file.write(b"x" * size):
+                            pass
+
+    def remove(self, command, batches):
+        """Removes keys with `command`, each behind a write that may be refused."""
+        for keys in batches:
+            pairs = [(("SET", key, "x"), (command[0], key, *command[1:])) for key in keys]
+            replies = self.ask_all([one for pair in pairs for one in pair])
+            assert not any(isinstance(reply, ServerError) for reply in replies[1::2]), replies
+        self.batches = [keys for keys in self.batches if keys not in batches]
+
+    def flush_all(self):
+        for server in self.servers if self.is_sharded else self.servers[:1]:
+            reply = self.ask_all([("FLUSHALL",)], server.port)
+            assert reply == ["OK"], reply
+        self.batches = []
+
+    def check(self):
+        for keys in self.batches:
+            for key, found in zip(keys, self.ask_all([("GET", key) for key in keys])):
+                assert found == value_of(key, VALUE_LEN), f"{key} was acknowledged, and is now {found!r:.60}"
+
+    def resume(self):
+        """Waits until every node has space without a client's help, and writes again."""
+        wait_for("no node reports a full disk", lambda: not any(map(self.reports_full, self.servers)))
+        wait_for("writes resume", lambda: self.write(RESUMED_BATCHES))
+        self.check()
+        for server in self.servers:
+            assert server.is_running(), server.tail()
+            with contextlib.suppress(FileNotFoundError):
+                os.remove(os.path.join(server.directory, "filler"))
+
+
+def killed_while_full(run):
+    run.fill()
+    run.restart()
+    run.check()
+    run.remove(["DEL"], run.batches[::2])
+
+
+def expired(run):
+    run.fill()
+    run.remove(["PEXPIRE", 1], run.batches)
+
+
+def filled_by_another_program(run):
+    wait_for("data is loaded", lambda: run.write(PRELOADED_BATCHES))
+    assert run.ask_all([("RPUSH", "queue", "job")]) == [1]
+    run.take_free_space(run.servers)
+    run.fill()
+    run.take_free_space(run.servers)
+    run.restart()
+    assert run.ask_all([("LPOP", "queue")]) == [b"job"]
+    run.remove(["UNLINK"], run.batches)
+
+
+def flushed(run):
+    run.fill()
+    run.flush_all()
+
+
+def killed_while_reclaiming(run):
+    flushed(run)
+    run.restart()
+
+
+def one_node_full(run):
+    wait_for("data is loaded", lambda: run.write(PRELOADED_BATCHES))
+    run.take_free_space(run.servers[-1:])
+    wait_for("the other nodes continue", lambda: run.write(PRELOADED_BATCHES // 2))
+    run.check()
+    run.flush_all()
+
+
+def run_setup(name, parsed, directory):
+    """Returns the number of acknowledged writes, and what went wrong."""
+    rounds = [killed_while_full, expired, filled_by_another_program, flushed, killed_while_reclaiming]
+    if name == "server":
+        servers = [Server(parsed.binary, directory, flags=PATIENT_FLAGS[:2])]
+    else:
+        flags = [*PATIENT_FLAGS, *(["--cluster-enabled", "yes"] if name == "sharded" else [])]
+        servers = list(Cluster(parsed.binary, directory, is_plain=True, flags=flags).servers.values())
+        rounds.append(one_node_full)
+
+    run, step = Run(servers, name == "sharded"), "start"
+    with contextlib.ExitStack() as stack:
+        for server in servers:
+            stack.enter_context(mounted(server.directory, parsed))
+            stack.callback(server.kill9)
+        try:
+            run.restart()
+            for one in rounds:
+                step, started = one.__name__, time.monotonic()
+                one(run)
+                run.resume()
+                print(f"{name}: {step}: {time.monotonic() - started:.1f} s", file=sys.stderr)
+        except (AssertionError, OSError) as error:
+            for server in servers:
+                print(f"{name}: {server.tail()}", file=sys.stderr)
+            return run.acknowledged, [f"{name}: {step}: {error!r:.500}"]
+    return run.acknowledged, []
 
 
 def work(parsed, directory):
-    disk = directory + "/disk"
-    mount(disk, parsed.megabytes)
-    problems = []
-    server = Server(parsed.binary, disk + "/data")
-    try:
-        filler = disk + "/filler"
-        with open(filler, "wb") as file:
-            file.write(b"x" * (parsed.filler_megabytes << 20))
-        server.start()
-        client = server.connect()
-        enough = (parsed.megabytes << 20) // VALUE_LEN * 2
-        keys, refusal = write_until_refused(client, 0, enough)
-        print(f"{len(keys)} acknowledged, then {refusal!r}", file=sys.stderr)
-        if refusal is None:
-            problems.append("twice the disk's size was written and nothing refused")
-        right, lost, wrong, _ = check_all(client, pairs(keys), chunk=16)
-        if right != len(keys):
-            problems.append(f"while full: {lost} lost, {wrong} wrong")
-        if not server.is_running():
-            problems.append("the server ended on a full disk")
+    # The setups run side by side, because they spend most of their time waiting.
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        run = lambda name: run_setup(name, parsed, os.path.join(directory, name))
+        results = list(pool.map(run, parsed.setups.split(",")))
 
-        os.remove(filler)
-        started = time.monotonic()
-        resumed_after = None
-        while time.monotonic() - started < RESUME_MAX_S:
-            reply = client.ask("SET", "resumed", "yes")
-            if reply == "OK":
-                resumed_after = time.monotonic() - started
-                break
-            time.sleep(0.05)
-        if resumed_after is None:
-            problems.append(f"no write succeeded within {RESUME_MAX_S} s of freeing space: {reply!r}")
-        more, _ = write_until_refused(client, 2 * enough, 64)
-        keys += more
-        client.close()
-        server.kill9()
-        server.start()
-        client = server.connect()
-        _, lost, wrong, examples = check_all(client, pairs(keys), chunk=16)
-        for example in examples:
-            print(f"BAD {example}", file=sys.stderr)
-        if resumed_after is not None and client.ask("GET", "resumed") != b"yes":
-            lost += 1
-    finally:
-        server.kill9()
-        subprocess.run(["umount", "-l", disk], check=False)
-    good = not lost and not wrong and not problems
-    return {
-        "acknowledged": len(keys), "lost": lost, "wrong": wrong, "problems": problems,
-        "resumed_after_ms": None if resumed_after is None else round(resumed_after * 1000),
-        "good": good,
-    }
+    problems = [problem for _, problems in results for problem in problems]
+    return {"acknowledged": sum(count for count, _ in results), "problems": problems, "good": not problems}
 
 
 if __name__ == "__main__":
-    # Enough space for the active, preallocated and reserve segments, the tables and the filler.
-    main(work, arguments(__doc__, megabytes=640, filler_megabytes=160))
+    main(work, arguments(__doc__, megabytes=64, file_system="tmpfs", setups="server,cluster,sharded"))

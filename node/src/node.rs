@@ -14,6 +14,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 
+use strandline_engine::with_reserve;
 use strandline_engine::{Db, KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry};
 use strandline_replication::cluster::NODE_REPLICAS_MAX;
 use strandline_replication::cluster::{ClusterMap, ControlConfig, Controller, Liveness, MapChange};
@@ -577,7 +578,7 @@ impl Storage {
         }
         let disk =
             RealDisk::open(dir, options.db.sync_method).map_err(strandline_engine::Error::from)?;
-        Ok(self.disk.insert(Arc::new(disk)).clone())
+        Ok(self.disk.insert(with_reserve(Arc::new(disk), dir)).clone())
     }
 }
 
@@ -589,7 +590,7 @@ fn open_controller(
 ) -> Result<Controller> {
     let wrong_directory = |reason| Error::WrongDirectory { dir: dir.to_owned(), reason };
     let disk = RealDisk::open(dir, Some(SyncMethod::PortableFsync));
-    let disk: Arc<dyn Disk> = Arc::new(disk.map_err(strandline_engine::Error::from)?);
+    let disk = with_reserve(Arc::new(disk.map_err(strandline_engine::Error::from)?), dir);
     // A directory can belong to a node before it has a map, and must not be given another's.
     if let Ok(Some((cluster, node))) = strandline_replication::identity(&*disk, dir)
         && (ClusterId(cluster), node) != (nodes.cluster, nodes.own)

@@ -14,7 +14,7 @@ pub const THROTTLED: &str =
 
 /// The reply to a write when the disk is full.
 pub const DISK_FULL: &str =
-    "MISCONF the disk is full; nothing was written, and writes resume when space is available";
+    "MISCONF the disk is full; nothing was written; delete keys or free space, and writes resume";
 
 /// The result of a command handler.
 pub type Result<T = (), E = Failure> = std::result::Result<T, E>;

@@ -24,6 +24,11 @@ fn random(seed: u64) {
     workload::run(seed);
 }
 
+/// The leader has space, but both followers run out of it.
+fn full_followers(seed: u64) {
+    common::full_disks::fill_and_empty(&[2, 3], seed);
+}
+
 /// A follower loses its log while the leader is partitioned.
 fn lost_log(seed: u64) {
     let mut cluster = Cluster::new(3, seed);
@@ -437,7 +442,7 @@ fn lost_membership_change(seed: u64) {
 }
 
 /// Each canary's number, its budget of seeds, and the scenario that must catch it.
-const CANARIES: [(u8, u64, Checker); 27] = [
+const CANARIES: [(u8, u64, Checker); 28] = [
     (canary::LEADER_COUNTS_UNSYNCED, 1_000, unsynced_leader),
     (canary::FOLLOWER_ACKNOWLEDGES_UNSYNCED, 500, unsynced_follower),
     (canary::VOTE_NOT_PERSISTED, 2_000, double_vote),
@@ -464,6 +469,7 @@ const CANARIES: [(u8, u64, Checker); 27] = [
     (canary::UNINFORMED_CANDIDATE_GETS_VOTE, 10, common::grown::campaign_with_old_voters),
     (canary::OLD_MEMBER_NOT_FENCED, 1, old_members),
     (canary::NEWER_SURVIVOR_KEEPS_DATA, 1, newer_survivor),
+    (canary::FULL_FOLLOWERS_IGNORED, 1, full_followers),
     // Skipped here. The test also runs every scenario without a canary.
     (0, 0, random),
 ];

@@ -5,6 +5,7 @@
 mod basics;
 mod changes;
 mod directory;
+mod full_disk;
 mod maintenance;
 mod model;
 mod transactions;

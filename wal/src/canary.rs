@@ -115,6 +115,12 @@ pub const LATE_IN_SYNC_CHANGE_APPLIED: u8 = 85;
 pub const COMMIT_RULE_NOT_CONFIRMED: u8 = 86;
 /// A member of a chain acknowledges an append on behalf of the members to which it forwards it.
 pub const RELAY_ACKNOWLEDGES_FOR_DOWNSTREAM: u8 = 87;
+/// Writes that add data are accepted until the reserve of disk space is used up.
+pub const RESERVE_SPENT_ON_GROWTH: u8 = 95;
+/// The reserve of disk space is only counted, so another program can take it.
+pub const RESERVE_NOT_HELD: u8 = 96;
+/// A leader ignores the reports of followers whose disks are full.
+pub const FULL_FOLLOWERS_IGNORED: u8 = 97;
 /// The target of a slot move opens the slots without the last changed rows.
 pub const OPENED_BEFORE_TAIL: u8 = 59;
 /// The source of a slot move reopens sealed slots because the target does not answer.

@@ -69,7 +69,7 @@ pub(crate) struct Inputs {
 pub(crate) fn pick(shape: &Shape<'_>, options: &Options, claims: &mut Claims) -> Option<Task> {
     let due = due_levels(shape, options, claims);
     if due.is_empty() {
-        return claims.admit(shape, pick_deletions(shape, options));
+        return claims.admit(shape, pick_deletions(shape, 2, options));
     }
     due.into_iter().find_map(|level| {
         if level == 0 {
@@ -129,14 +129,14 @@ fn is_wide(shape: &Shape<'_>, level: usize, table: &TableMeta, options: &Options
     below > options.table_size.saturating_mul(OVERLAP_TABLES_MAX)
 }
 
-/// Picks the uppermost table that deletes at least half of the data below it.
-fn pick_deletions(shape: &Shape<'_>, options: &Options) -> Option<Task> {
+/// Picks the uppermost table that deletes at least one in `divisor` of the cells below it.
+pub(crate) fn pick_deletions(shape: &Shape<'_>, divisor: u64, options: &Options) -> Option<Task> {
     let live = |table: &&TableMeta| table.cells.saturating_sub(table.tombstones);
     let below = |level: usize, smallest: &[u8], largest: &[u8]| -> u64 {
         let below = shape[level + 1..].iter();
         below.flat_map(|level| overlapping(level, smallest, largest)).map(live).sum()
     };
-    let is_worth = |tombstones: u64, below: u64| below > 0 && tombstones >= below.div_ceil(2);
+    let is_worth = |tombstones: u64, below: u64| below > 0 && tombstones >= below.div_ceil(divisor);
     let smallest = shape[0].iter().map(|table| &table.smallest[..]).min();
     let largest = shape[0].iter().map(|table| &table.largest[..]).max();
     if let Some((smallest, largest)) = smallest.zip(largest) {

@@ -79,9 +79,17 @@ pub(crate) fn count_hidden(version: &Version, options: &Options) -> Option<Task>
 
 /// Rewrites a table of which a large part is hidden.
 pub(crate) fn rewrite_partly_hidden(version: &Version, options: &Options) -> Option<Task> {
+    rewrite_if_hidden(version, HIDDEN_PART, options)
+}
+
+/// Rewrites a table of which more than one part in `divisor` is hidden.
+pub(crate) fn rewrite_if_hidden(
+    version: &Version,
+    divisor: u64,
+    options: &Options,
+) -> Option<Task> {
     let is_worthwhile = |table: &Table| {
-        hidden_bytes(&version.range_tombstones, table, options)
-            > table.meta().weight() / HIDDEN_PART
+        hidden_bytes(&version.range_tombstones, table, options) > table.meta().weight() / divisor
     };
     let (level, table) = tables(version).find(|(_, table)| is_worthwhile(table))?;
     Some(rewrite(level, table))

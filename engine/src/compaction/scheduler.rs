@@ -12,6 +12,9 @@ use crate::compaction::{purge, rewrite};
 use crate::manifest::VALUES;
 use crate::manifest::version::Version;
 
+/// The share of garbage, in percent, from which it is reclaimed while disk space is scarce.
+const SCARCE_GARBAGE_PERCENT: u32 = 5;
+
 /// Decides which kind of compaction runs next.
 #[derive(Default)]
 pub(crate) struct Scheduler {
@@ -19,6 +22,8 @@ pub(crate) struct Scheduler {
     is_values_turn: bool,
     /// Whether a compaction failed on a full disk. The next rewrite then takes a single file.
     pub is_disk_full: bool,
+    /// Whether the disk is full or nearly so.
+    pub is_short_of_space: bool,
     pub dead_bytes: DeadBytes,
 }
 
@@ -71,8 +76,18 @@ impl Scheduler {
         if let Some(Task::Merge(inputs)) = &task {
             self.is_values_turn = inputs.to != VALUES;
         }
-        task
+        let for_space = || self.is_short_of_space.then(|| pick_for_space(version, options))?;
+        task.or_else(|| claims.admit(shape, for_space()))
     }
+}
+
+/// Returns a task that frees too little to be worth its writes, unless disk space is scarce.
+fn pick_for_space(version: &Version, options: &Options) -> Option<Task> {
+    let eager = Options { garbage_percent_max: SCARCE_GARBAGE_PERCENT, ..options.clone() };
+    let divisor = u64::from(100 / SCARCE_GARBAGE_PERCENT);
+    rewrite_values(version, &eager, true)
+        .or_else(|| purge::rewrite_if_hidden(version, divisor, options))
+        .or_else(|| picker::pick_deletions(&version.shape(), divisor, options))
 }
 
 /// Returns the next task of a manual compaction, which ends by collecting garbage in value files.

@@ -196,8 +196,9 @@ impl Background {
     /// Runs one slice for a job, unless the I/O budget requires a pause first.
     fn paced(&self, pacer: &mut Pacer, slice: impl FnOnce() -> Result<Worked>) -> Next {
         // With a backlog, a pause would soon hold up writers. On a full disk it already does.
-        let is_urgent =
-            self.engine.pressure() > 0 || self.lock().error.as_ref().is_some_and(Error::is_full);
+        let is_urgent = self.engine.pressure() > 0
+            || self.engine.is_disk_full()
+            || self.lock().error.as_ref().is_some_and(Error::is_full);
 
         let worked = if is_urgent {
             slice()
@@ -231,7 +232,10 @@ impl Background {
         let is_old = std::mem::replace(&mut poll.sealed_at_last_poll, sealed) == sealed;
         let applied = self.engine.applied();
         // A memtable can also outgrow its share without a write, when other stores are opened.
-        let has_changed = applied != poll.applied_at_last_estimate || self.engine.wants_seal();
+        // Asking whether the disk is full also lets an idle store regain its reserve.
+        let has_changed = self.engine.is_disk_full()
+            || applied != poll.applied_at_last_estimate
+            || self.engine.wants_seal();
         // An error can be ignored here, because writers get it too.
         if is_old && has_changed && matches!(self.reclaim_space(), Ok(false)) {
             poll.applied_at_last_estimate = applied;

@@ -28,6 +28,7 @@ mod maintenance;
 mod open;
 mod replicated;
 mod scrub;
+pub(crate) mod space;
 pub(crate) mod state_machine;
 
 pub use self::open::{RESTORING_FILE, group_dir, log_dir, state_dir};
@@ -141,6 +142,7 @@ pub(crate) struct Inner {
     commit: Commit,
     /// The result of [`StateMachine::has_commands`](crate::StateMachine::has_commands).
     has_commands: bool,
+    claim: space::Claim,
 }
 
 impl Inner {
@@ -151,6 +153,7 @@ impl Inner {
         let _ = self.wal.sync();
         self.background.stop();
         self.engine.close();
+        self.claim.close();
         // Closing the WAL releases the directory lock.
         Ok(self.wal.close()?)
     }
@@ -195,9 +198,9 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// If the disk is full ([`Error::is_full`]), the write is rejected and nothing changes. If an
-    /// fsync fails and cannot be retried, the outcome of this write is unknown and all later writes
-    /// are rejected.
+    /// If the disk is full ([`Error::is_full`]), a write that adds data is rejected and nothing
+    /// changes. If an fsync fails and cannot be retried, the outcome of this write is unknown and
+    /// all later writes are rejected.
     pub fn write(&self, batch: &Batch, durability: Durability) -> Result<Index> {
         if batch.is_empty() {
             return Ok(self.applied());
@@ -205,6 +208,7 @@ impl Db {
         for op in batch.ops() {
             self.check_keyspace(op.keyspace)?;
         }
+        self.check_space(&[batch.as_entry()])?;
         let index = self.append_unchecked(&[batch.as_entry()], durability, |_| ())?;
         // A write at level `Memory` is already applied, unless an earlier write is still waiting
         // for the disk.
@@ -246,7 +250,19 @@ impl Db {
         then: impl FnOnce(Index),
     ) -> Result<Index> {
         Entry::check_appended(payloads, self.inner.has_commands)?;
+        self.check_space(payloads)?;
         self.append_unchecked(payloads, durability, then)
+    }
+
+    /// Like [`append`](Db::append), for entries that another store has accepted. They may use the
+    /// [reserve](Db::reserve), because the deletions that free space come after them in the log.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`append`](Db::append).
+    pub fn append_from_primary(&self, payloads: &[&[u8]], durability: Durability) -> Result<Index> {
+        Entry::check_appended(payloads, self.inner.has_commands)?;
+        self.append_unchecked(payloads, durability, |_| ())
     }
 
     /// Like [`append_then`](Db::append_then), for entries that are known to be valid.

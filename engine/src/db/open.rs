@@ -9,7 +9,7 @@ use strandline_wal::disk::{Disk, RealDisk};
 use strandline_wal::pool::Lane;
 use strandline_wal::{Lsn, Options as WalOptions, Recovery, Wal};
 
-use super::{Commit, Db, DbOptions, Inner};
+use super::{Commit, Db, DbOptions, Inner, space};
 use crate::db::background::Background;
 use crate::db::commit::{Committer, panicked};
 use crate::{
@@ -64,7 +64,7 @@ impl Db {
     /// newer format, or cannot be read.
     pub fn open(dir: &Path, options: DbOptions) -> Result<Db> {
         let disk = RealDisk::open(dir, options.sync_method)?;
-        Db::open_on_disk(Arc::new(disk), dir, options)
+        Db::open_on_disk(space::with_reserve(Arc::new(disk), dir), dir, options)
     }
 
     /// Like [`open`](Db::open), but on `disk`.
@@ -139,11 +139,12 @@ impl Db {
         (wal, recovery): (Wal, Recovery),
         disk: Arc<dyn Disk>,
         dir: &Path,
-        options: DbOptions,
+        mut options: DbOptions,
         machine: Box<dyn StateMachine>,
     ) -> Result<Db> {
         let state = options.group.state_dir(dir);
         disk.create_dir_all(&state)?;
+        space::fit_to_volume(&mut options.engine, &*disk);
         let engine = match options.allow_corrupt_tail {
             true => Engine::open_allowing_corruption(disk, &state, options.engine, wal.first()),
             false => Engine::open(disk, &state, options.engine),
@@ -162,6 +163,7 @@ impl Db {
         let limit = if is_replica { engine.flushed() } else { Index(u64::MAX) };
         let keeps_state = options.commit != Commit::WithoutState;
         let has_commands = machine.has_commands();
+        let growth_check = machine.growth_check();
         let committer = Committer::new(engine.clone(), machine, limit, keeps_state)?;
         let committer = Arc::new(committer);
         let background = Background::new(
@@ -184,6 +186,7 @@ impl Db {
                     flushed.is_ok() && (compacted.is_ok() || engine.is_compaction_corrupt());
             }
         })?;
+        let claim = space::Claim::new(&engine, growth_check);
         let hook = (Arc::downgrade(&committer), Arc::downgrade(&background));
         if !is_replica {
             wal.set_hook(Box::new(move |lsn| on_durable(&hook.0, &hook.1, Index(lsn.0))));
@@ -192,7 +195,8 @@ impl Db {
             background.start(options.scrub_bytes_per_second)?;
         }
         let commit = options.commit;
-        let inner = Inner { wal, engine, committer, background, recovery, commit, has_commands };
+        let inner =
+            Inner { wal, engine, committer, background, recovery, commit, has_commands, claim };
         Ok(Db { inner: Arc::new(inner) })
     }
 }

@@ -1,6 +1,6 @@
 //! The [`StateMachine`] trait, through which a program executes its own commands.
 
-use crate::{Changes, Entry, Error, Index, Result};
+use crate::{Changes, Entry, Error, GrowthCheck, Index, Result};
 
 /// A deterministic state machine whose data lives in the engine.
 ///
@@ -23,6 +23,13 @@ pub trait StateMachine: Send {
     /// to append them. Called once, when the store is opened.
     fn has_commands(&self) -> bool {
         true
+    }
+
+    /// Returns a function that tells whether a command may add data. Such commands are refused
+    /// while the disk is full, which by default applies to all. Called once, when the store is
+    /// opened.
+    fn growth_check(&self) -> GrowthCheck {
+        Box::new(|_| true)
     }
 
     /// Called before each entry is applied, including entries that the engine executes itself.

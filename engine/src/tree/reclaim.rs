@@ -18,6 +18,14 @@ impl Engine {
     /// bytes. This takes a few hundred lookups, searches table indexes, and reads no value file.
     pub(crate) fn is_flush_worthwhile(&self) -> bool {
         let state = self.state();
+        // On a full disk every deletion counts, and so does the WAL that a flush releases. The
+        // tiny tables must not stall writes, though, if compaction lacks the space to merge them.
+        if self.is_disk_full()
+            && self.applied() > state.last_sealed()
+            && state.version.levels[0].len() < 2 * self.options.level_0_trigger
+        {
+            return true;
+        }
         let samples = state.active.samples();
         let capacity = self.memtable_size() as u64;
         let (puts, deletes) = (samples.puts.count(), samples.deletes.count());

@@ -319,12 +319,19 @@ impl Engine {
         let mut compacting = self.compacting();
         let version = &Arc::clone(&self.state().version);
 
+        let is_short = self.is_short_of_space();
+        if std::mem::replace(&mut compacting.scheduler.is_short_of_space, is_short) != is_short {
+            compacting.idle_at = None;
+        }
+        // The reserve of disk space has room for the output of only one compaction.
+        let has_room = !is_short || compacting.claims.is_empty();
+
         // Regular compactions could keep a manual one waiting for ever. They go first only if
         // stalled writers are waiting for them.
         let is_regular_turn =
             !self.is_compaction_corrupt() && (compacting.manual == 0 || self.stalled());
         let mut task = None;
-        if is_regular_turn && compacting.idle_at != Some(version.number) {
+        if is_regular_turn && has_room && compacting.idle_at != Some(version.number) {
             let claims = compacting.claims();
             task = compacting.scheduler.pick(version, &self.options, claims);
             if task.is_none() {

@@ -14,6 +14,7 @@ use strandline_engine::{
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 
 pub(crate) mod compactions;
+pub(crate) mod full_disk;
 
 pub(crate) const DIR: &str = "/store";
 

@@ -4,7 +4,7 @@
 //! `STRANDLINE_SEED` is the first seed and `STRANDLINE_SEEDS` is the number of seeds. A failure
 //! prints its seed.
 
-use crate::common::{Model, bit_rot, check, run, work};
+use crate::common::{Model, bit_rot, check, full_disk, run, work};
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 
 fn is_exhaustive() -> bool {
@@ -38,6 +38,15 @@ fn concurrent_compactions_keep_the_data_and_the_garbage_totals() {
     for seed in first..first + number("STRANDLINE_SEEDS", 20) {
         let compactions = crate::common::compactions::run(seed);
         assert!(compactions.as_ref().is_ok_and(|count| *count > 0), "seed {seed}: {compactions:?}");
+    }
+}
+
+#[test]
+fn a_full_disk_can_be_emptied_whatever_the_seed() {
+    let (first, count) = (number("STRANDLINE_SEED", 1), number("STRANDLINE_SEEDS", 4));
+    // A seed writes a hundred times as much as one of the test above.
+    for seed in (first..first + count).take(100) {
+        full_disk::run(seed).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
     }
 }
 

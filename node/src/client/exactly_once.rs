@@ -12,7 +12,9 @@
 //! Every attempt of a request is in the log, and a subscriber must see only the one that was
 //! executed. The index of each other attempt is therefore stored next to the cached replies.
 
-use strandline_engine::{Changes, Db, Entry, EntryHeader, EntryKind, Index, KeyspaceId};
+use strandline_engine::{
+    Changes, Db, Entry, EntryHeader, EntryKind, GrowthCheck, Index, KeyspaceId,
+};
 use strandline_replication::Request;
 use strandline_replication::group::{Machine, ReplyBuffer, ReplyCache, RequestState};
 
@@ -187,6 +189,16 @@ impl ExactlyOnce {
 impl Machine for ExactlyOnce {
     fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
         &self.keyspaces
+    }
+
+    fn growth_check(&self) -> GrowthCheck {
+        // Sessions and their cached replies are bounded, so only the enclosed write counts.
+        let inner = self.inner.growth_check();
+        Box::new(move |entry| match entry.header.kind {
+            OPEN_SESSION => false,
+            NUMBERED => decode_request(entry).map_or(true, |(_, write)| write.may_grow(&inner)),
+            _ => inner(entry),
+        })
     }
 
     fn apply(

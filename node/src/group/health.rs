@@ -130,6 +130,10 @@ impl Health {
         let (durable, last) = (status.durable.0, status.last.0);
         let positions = Positions { durable, last, successor: successor.unwrap_or(0) };
         let problem = self.check(now, positions, log, memory::left)?;
+        // Without a quorum that has space, the next leader would refuse the same writes.
+        if problem == Problem::DiskFull && status.is_quorum_full {
+            return None;
+        }
         (successor.is_some() && self.may_transfer(now)).then_some(problem)
     }
 
@@ -149,7 +153,8 @@ impl Health {
             self.memory_checked = Some(now);
             self.has_memory = free_memory().is_none_or(|free| free >= self.memory_free_min);
         }
-        let is_full = std::mem::take(&mut self.was_disk_full) || log.is_full;
+        let is_full =
+            std::mem::take(&mut self.was_disk_full) || log.is_full || log.space == Space::Full;
         let waited = now.duration_since(self.durable.1);
         if !self.disk_stall_max.is_zero() && waited > self.disk_stall_max {
             (successor > durable).then_some(Problem::DiskStalled)

@@ -127,6 +127,18 @@ fn take_step(rest: &mut &[u8], total: usize, spans: &mut Vec<Span>) -> Option<St
     }
 }
 
+/// Returns whether the transaction with these arguments has a command that `matches`.
+pub(crate) fn has_command(args: Args<'_>, matches: impl Fn(Args<'_>) -> bool) -> bool {
+    let steps = args.get(2).unwrap_or_default();
+    let (mut rest, mut spans) = (steps, Vec::new());
+    while let Some(step) = take_step(&mut rest, steps.len(), &mut spans) {
+        if matches!(step, Step::Command(_)) && matches(Args::new(steps, &spans)) {
+            return true;
+        }
+    }
+    false
+}
+
 /// Applies a transaction. The caller rolls it back if this fails.
 pub(crate) fn apply(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let invalid = || malformed("transaction", "it is invalid, or a newer program wrote it");

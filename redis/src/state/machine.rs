@@ -140,6 +140,10 @@ impl Machine for RedisMachine {
         &KEYSPACES
     }
 
+    fn growth_check(&self) -> strandline_engine::GrowthCheck {
+        Box::new(super::growth::may_grow)
+    }
+
     fn apply(
         &mut self,
         entry: &Entry<'_>,

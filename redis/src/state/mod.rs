@@ -12,6 +12,7 @@ pub mod consistency;
 pub mod entry;
 pub mod events;
 pub mod expiry;
+mod growth;
 pub mod machine;
 pub mod random;
 pub mod reader;

@@ -175,6 +175,7 @@ impl Consensus {
             }
             Body::Probe { .. }
             | Body::ProbeAnswer { .. }
+            | Body::DiskFull { .. }
             | Body::Snapshot(_)
             | Body::RepairRequest { .. }
             | Body::Repair { .. } => return None,

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use strandline_engine::{
-    Changes, Db, Entry, EntryKind, Error, Index, KeyspaceId, Result, StateMachine,
+    Changes, Db, Entry, EntryKind, Error, GrowthCheck, Index, KeyspaceId, Result, StateMachine,
     keyspace_create_entry,
 };
 
@@ -24,6 +24,13 @@ pub trait Machine: Send {
     /// group creates them before the first command. `apply` must not write to any others.
     fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
         &[]
+    }
+
+    /// Returns a function that tells whether a command may add data. Such commands are refused
+    /// while the disk is full. By default that applies to all, so implement this if commands delete
+    /// data.
+    fn growth_check(&self) -> GrowthCheck {
+        Box::new(|_| true)
     }
 
     /// Executes one committed command. Reads and writes go through `changes` and take effect
@@ -147,6 +154,11 @@ impl std::fmt::Debug for GroupMachine {
 }
 
 impl StateMachine for GroupMachine {
+    fn growth_check(&self) -> GrowthCheck {
+        let inner = self.inner.growth_check();
+        Box::new(move |entry| !hold::is_marker(entry.header.kind) && inner(entry))
+    }
+
     fn observe(&mut self, entry: &Entry<'_>) {
         self.last_entry = entry.index;
         self.matcher.begin(entry.index, &entry.header);

@@ -102,6 +102,7 @@ impl PeerMessage {
                 envelope.message.body,
                 Body::Heartbeat { .. }
                     | Body::HeartbeatAnswer { .. }
+                    | Body::DiskFull { .. }
                     | Body::VoteRequest { .. }
                     | Body::VoteAnswer { .. }
                     | Body::ReadRequest { .. }

@@ -590,6 +590,18 @@ impl GroupReplica {
         if offer.entries.is_empty() {
             return;
         }
+        // One proposal that adds data must not get the deletions of other clients refused.
+        if offer.waiters.len() > 1 && self.replica.is_short_of_space() {
+            let mut rest = offer.entries.into_iter();
+            for (count, waiter) in offer.waiters {
+                let taken = usize::try_from(count).expect("the entries are in memory");
+                let entries: Vec<_> = rest.by_ref().take(taken).collect();
+                let len = entries.iter().map(Vec::len).sum();
+                self.offer(Offer { entries, len, waiters: vec![(count, waiter)] }, effects);
+            }
+            return;
+        }
+
         let mut appended = self.append(offer.entries, effects);
         for (count, waiter) in offer.waiters {
             match &mut appended {

@@ -19,7 +19,7 @@ use crate::{Error, Index, Membership, ReplicaId, Result, Term};
 pub const ENVELOPE_HEADER_LEN: usize = 48;
 
 const MAGIC: [u8; 4] = *b"SLMG";
-const VERSION: u16 = 2;
+const VERSION: u16 = 3;
 const CHECKSUM: std::ops::Range<usize> = 12..16;
 
 /// The limit on a body. It fits the largest log record and its surrounding fields.
@@ -48,6 +48,7 @@ const SNAPSHOT_GONE: u8 = 15;
 const REPAIR_REQUEST: u8 = 18;
 const REPAIR: u8 = 19;
 const SNAPSHOT_WANTED: u8 = 20;
+const DISK_FULL: u8 = 21;
 
 /// Appends the encoded message to `out`.
 ///
@@ -216,6 +217,10 @@ fn encode_body(body: &Body, out: &mut Vec<u8>) -> u8 {
             put_bytes(out, context);
             READ_ANSWER
         }
+        Body::DiskFull { room, spare } => {
+            put_words(out, &[*room, *spare]);
+            DISK_FULL
+        }
         Body::Probe { nonce, last } => {
             put_words(out, &[*nonce, last.0]);
             PROBE
@@ -328,6 +333,7 @@ fn decode_body(kind: u8, fields: &mut Fields<'_>) -> Result<Body> {
         TIMEOUT_NOW => Body::TimeoutNow,
         READ_REQUEST => Body::ReadRequest { context: fields.bytes()? },
         READ_ANSWER => Body::ReadAnswer { index: fields.index()?, context: fields.bytes()? },
+        DISK_FULL => Body::DiskFull { room: fields.u64()?, spare: fields.u64()? },
         PROBE => Body::Probe { nonce: fields.u64()?, last: fields.index()? },
         PROBE_ANSWER => Body::ProbeAnswer {
             nonce: fields.u64()?,

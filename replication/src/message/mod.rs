@@ -145,6 +145,13 @@ pub enum Body {
         /// Whether the sender is the leader, or led this term until it was removed.
         has_led: bool,
     },
+    /// Tells the leader that the sender's disk is full. It is repeated for as long as that lasts.
+    DiskFull {
+        /// The bytes that the sender can still spend on entries.
+        room: u64,
+        /// The bytes that it can spend on a snapshot.
+        spare: u64,
+    },
     /// Part of a snapshot transfer.
     Snapshot(SnapshotBody),
     /// Requests entries that are corrupt or missing in the sender's log.

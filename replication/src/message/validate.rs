@@ -131,7 +131,9 @@ fn numbers(body: &Body) -> Vec<u64> {
         }
         Body::Repair { first, .. } => vec![first.0],
         Body::Snapshot(crate::SnapshotBody::Wanted { index }) => vec![index.0],
-        Body::TimeoutNow | Body::ReadRequest { .. } | Body::Snapshot(_) => Vec::new(),
+        Body::TimeoutNow | Body::ReadRequest { .. } | Body::DiskFull { .. } | Body::Snapshot(_) => {
+            Vec::new()
+        }
     }
 }
 

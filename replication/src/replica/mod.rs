@@ -17,6 +17,7 @@ mod monitor;
 pub(crate) mod open;
 mod proposal;
 mod reconfigure;
+mod space;
 pub(crate) mod status;
 
 use std::path::Path;
@@ -29,6 +30,7 @@ use strandline_wal::disk::Disk;
 use self::identity::{Assignment, Identity};
 use self::monitor::Monitor;
 use self::proposal::Proposals;
+use self::space::FullDisks;
 use crate::cluster::DirectoryId;
 use crate::consensus::{Progress, Ready};
 use crate::core::Core;
@@ -54,6 +56,7 @@ pub struct Replica {
     identity: Identity,
     set_aside: Option<SetAside>,
     proposals: Proposals,
+    full_disks: FullDisks,
     reads: Reads,
     monitor: Monitor,
     sender: Sender,
@@ -92,6 +95,7 @@ impl Replica {
             identity: Identity::default(),
             set_aside,
             proposals: Proposals::default(),
+            full_disks: FullDisks::default(),
             reads: Reads::new(&core.options, run_id),
             monitor: Monitor::default(),
             sender: Sender::default(),
@@ -168,7 +172,7 @@ impl Replica {
             return Ok(());
         }
         self.proposals
-            .propose(&mut self.core, token, entries, output)
+            .propose(&mut self.core, &self.full_disks, token, entries, output)
             .inspect_err(|error| self.failure = Some(error.to_string()))
     }
 
@@ -310,6 +314,12 @@ impl Replica {
         self.invalid_messages
     }
 
+    /// Whether proposals that may add data are refused for lack of disk space, or soon will be.
+    pub(crate) fn is_short_of_space(&self) -> bool {
+        self.db().reserve().is_some_and(|reserve| reserve.is_low())
+            || self.full_disks.lack_quorum(&self.core)
+    }
+
     /// The replica's current role, indexes, membership and health.
     pub fn status(&self) -> Status {
         let Core { consensus, applier, .. } = &self.core;
@@ -326,6 +336,7 @@ impl Replica {
             is_active: peer.is_active,
             is_recovering: self.rejoin.is_peer_recovering(&self.core, peer.id),
             is_corrupt: self.sender.is_corrupt(peer.id),
+            is_disk_full: self.full_disks.is_full(peer.id),
             sending: self.sender.progress(peer.id),
         };
         let peers =
@@ -358,6 +369,7 @@ impl Replica {
             lease_reads: self.lease_reads(),
             receiving: self.receiver.progress(),
             lacks_room: self.receiver.lacks_room(),
+            is_quorum_full: self.full_disks.lack_quorum(&self.core),
             unusable_snapshot: self.receiver.unusable(applier.applied()),
             membership: membership.clone(),
         }
@@ -390,7 +402,7 @@ impl Replica {
                 received?;
             }
             Event::Propose { token, entries } => {
-                self.proposals.propose(core, token, entries, output)?;
+                self.proposals.propose(core, &self.full_disks, token, entries, output)?;
             }
             Event::ChangeMembership { token, changes } => {
                 self.proposals.change_membership(core, token, &changes, output)?;
@@ -431,6 +443,7 @@ impl Replica {
             if self.core.options.is_witness && self.core.consensus.is_leader() {
                 self.transfer_to_successor();
             }
+            self.tick_full_disks(output);
             self.tick_snapshots(output)?;
             self.tick_state_repair(output);
         }
@@ -468,6 +481,19 @@ impl Replica {
         self.core.count_leaderless_tick();
         let next = self.tail_repair.tick(&mut self.core)?;
         self.continue_with(next)
+    }
+
+    fn tick_full_disks(&mut self, output: &mut Output) {
+        let core = &mut self.core;
+        self.full_disks.tick(core, output);
+
+        for (peer, matched) in self.full_disks.awaiting_snapshot(core) {
+            if core.db().flushed() > matched {
+                self.sender.offer(core, &self.rejoin, peer, output);
+            } else if !core.lacks_state() {
+                core.applier.request_flush();
+            }
+        }
     }
 
     fn tick_snapshots(&mut self, output: &mut Output) -> Result<()> {
@@ -565,6 +591,7 @@ impl Replica {
                     self.log_repair.receive_answer(core, tail, sender, message.body, output)?;
                 self.continue_with(next)?;
             }
+            Body::DiskFull { room, spare } => self.full_disks.receive(core, from, room, spare),
             _ if self.log_repair.is_log_corrupt() => {
                 self.log_repair.note_leader(from, &message.body)
             }
@@ -796,6 +823,9 @@ impl Replica {
         let len_max = usize::try_from(core.options.message_len_max).unwrap_or(usize::MAX);
         batching::merge(&mut messages, len_max);
         for (to, mut message) in messages {
+            if self.full_disks.withholds(core, to, &message.body) {
+                continue;
+            }
             match &mut message.body {
                 Body::Snapshot(SnapshotBody::Offer { .. }) => {
                     self.sender.offer(core, &self.rejoin, to, output);

@@ -9,6 +9,7 @@ use strandline_engine::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Index};
 
 use super::lag::LagLimit;
 use super::reconfigure;
+use super::space::FullDisks;
 use crate::core::Core;
 use crate::state::membership::{encode_changes, encode_initial_members};
 use crate::storage::log::Appended;
@@ -29,6 +30,7 @@ impl Proposals {
     pub(super) fn propose(
         &self,
         core: &mut Core,
+        full_disks: &FullDisks,
         token: u64,
         mut entries: Vec<Vec<u8>>,
         output: &mut Output,
@@ -37,7 +39,8 @@ impl Proposals {
         let invalid = || validate(&entries, len_max).err();
         let rejection = self
             .check_capacity(core)
-            .or_else(|| invalid().map(|reason| RejectReason::Invalid { reason }));
+            .or_else(|| invalid().map(|reason| RejectReason::Invalid { reason }))
+            .or_else(|| lacks_space(core, full_disks, &entries).then_some(RejectReason::Full));
         if let Some(reason) = rejection {
             output.outcomes.push(Outcome::Refused { token, reason });
             return Ok(());
@@ -107,6 +110,12 @@ impl Proposals {
         let count = u64::try_from(payloads.len()).expect("a length fits 64 bits");
         Ok(Outcome::Accepted { token, first: Index(first), count, term: core.consensus.term() })
     }
+}
+
+/// Whether the entries may add data although the leader's disk, or a quorum's, is full.
+fn lacks_space(core: &Core, full_disks: &FullDisks, entries: &[Vec<u8>]) -> bool {
+    core.db().check_space(entries).is_err()
+        || full_disks.lack_quorum(core) && entries.iter().any(|entry| core.db().may_grow(entry))
 }
 
 /// Proposes the entries that a leader adds by itself. Returns whether it proposed one.

@@ -77,6 +77,8 @@ pub struct Status {
     /// Whether the disk lacks space for an incoming snapshot next to the current state. The
     /// transfer is retried.
     pub lacks_room: bool,
+    /// Whether this leader refuses to add data because too many followers have a full disk.
+    pub is_quorum_full: bool,
     /// Why the last snapshot could not be installed, unless the replica has made progress since. It
     /// may be corrupt, unreadable, or in a newer format. The transfer is retried.
     pub unusable_snapshot: Option<String>,
@@ -84,12 +86,12 @@ pub struct Status {
 
 impl Status {
     /// The best target for a leadership transfer: the most up-to-date voter that is active and
-    /// whose state is intact. Witnesses are excluded.
+    /// whose state is intact. Witnesses are excluded, and voters with disk space are preferred.
     pub fn successor(&self) -> Option<&PeerStatus> {
         // The peers include members that are being removed.
         let stays = |id| self.membership.get(id).is_some_and(|it| it.role == MemberRole::Voter);
         let may_lead = |peer: &&PeerStatus| peer.is_active && !peer.is_corrupt && stays(peer.id);
-        self.peers.iter().filter(may_lead).max_by_key(|peer| peer.matched)
+        self.peers.iter().filter(may_lead).max_by_key(|peer| (!peer.is_disk_full, peer.matched))
     }
 }
 
@@ -131,6 +133,8 @@ pub struct PeerStatus {
     pub is_recovering: bool,
     /// Whether it is waiting for a snapshot to replace a corrupt state.
     pub is_corrupt: bool,
+    /// Whether it has recently reported that its disk is full.
+    pub is_disk_full: bool,
     /// The snapshot that is being sent to it.
     pub sending: Option<Transfer>,
 }

@@ -3,7 +3,7 @@
 //! Only entries that are flushed to tables are ever trimmed. While the log is smaller than
 //! [`retention_bytes_max`](crate::Options::retention_bytes_max), a leader trims what every peer
 //! has, and a follower trims nothing, in case it is elected. A larger log is cut down to that size.
-//! A snapshot transfer pins the entries after its checkpoint.
+//! The limit is lower when disk space is scarce. A snapshot transfer pins the entries after its checkpoint.
 
 use strandline_engine::Index;
 use strandline_wal::{Lsn, Space, Stats, canary};
@@ -20,7 +20,7 @@ const PINNED_FACTOR_MAX: u64 = 4;
 
 /// Whether the log is out of space and has no trimmed segments that are about to be freed.
 fn lacks_room(log: &Stats) -> bool {
-    matches!(log.space, Space::Full | Space::Capped) && log.segments_held <= log.segments_read
+    (log.is_full || log.space == Space::Capped) && log.segments_held <= log.segments_read
 }
 
 /// Whether more than half of the log is kept only for snapshot transfers.
@@ -41,7 +41,8 @@ pub(crate) fn trim_log(core: &mut Core, sender: &mut Sender) {
     }
     let stats = core.db().log().stats();
     let len = stats.live_bytes;
-    let mut len_max = core.options.retention_bytes_max;
+    let share = core.db().reserve().map_or(u64::MAX, |reserve| reserve.log_share());
+    let mut len_max = core.options.retention_bytes_max.min(share);
     let lacks_room = lacks_room(&stats) && !core.options.is_witness;
     if lacks_room {
         // Entries kept for peers must not block writes. If all disks were full, no new leader could

@@ -161,6 +161,10 @@ fn malformed(index: Index, error: &crate::Error) -> Error {
 }
 
 impl StateMachine for ReplicatedMachine {
+    fn growth_check(&self) -> strandline_engine::GrowthCheck {
+        self.inner.growth_check()
+    }
+
     fn observe(&mut self, entry: &Entry<'_>) {
         self.shared.lock().observe(entry.index, entry.header.term);
         self.inner.observe(entry);

@@ -7,6 +7,8 @@ use std::sync::atomic::Ordering;
 use super::connection::REDIS_VERSION;
 use super::table::COMMANDS;
 use super::{Next, replication};
+use strandline_wal::Space;
+
 use crate::connection::Context;
 use crate::runtime::server::Server;
 use crate::runtime::store::Store;
@@ -128,8 +130,8 @@ fn memory(server: &Server, out: &mut String) -> std::fmt::Result {
 }
 
 fn persistence(server: &Server, out: &mut String) -> std::fmt::Result {
-    let is_stopped = server.stores().iter().any(|store| store.group().failure().is_some());
-    let status = if is_stopped { "err" } else { "ok" };
+    let is_failing = |store: &Store| store.group().failure().is_some() || store.is_disk_full();
+    let status = if server.stores().iter().any(|store| is_failing(store)) { "err" } else { "ok" };
     write!(out, "loading:0\r\nasync_loading:0\r\nrdb_changes_since_last_save:0\r\n")?;
     backups(server, out)?;
     write!(out, "rdb_current_bgsave_time_sec:-1\r\nrdb_saves:0\r\n")?;
@@ -175,7 +177,7 @@ fn backups(server: &Server, out: &mut String) -> std::fmt::Result {
 /// Writes the log's counters. Sizes are in bytes and times in microseconds.
 fn log(log: &strandline_wal::Stats, out: &mut String) -> std::fmt::Result {
     let sync_method = log.sync_method.map_or("none", strandline_wal::disk::SyncMethod::name);
-    let space = if log.is_full { "full" } else { "ok" };
+    let space = if log.space == Space::Full { "full" } else { "ok" };
     write!(
         out,
         "wal_sync_method:{sync_method}\r\nlog_space:{space}\r\nlog_preallocated_segments:{}\r\n",
@@ -298,7 +300,7 @@ fn strandline(server: &Server, out: &mut String) -> std::fmt::Result {
     write!(out, "value_file_rewrites:{}\r\n", engine.rewrites)?;
     let (hits, misses) = store.redis().cache.hits_and_misses();
     write!(out, "cache_hits:{hits}\r\ncache_misses:{misses}\r\n")?;
-    write!(out, "log_full:{}\r\nstopped:{stopped}\r\n", u8::from(wal.is_full))
+    write!(out, "log_full:{}\r\nstopped:{stopped}\r\n", u8::from(wal.space == Space::Full))
 }
 
 fn cluster(server: &Server, database: &str, out: &mut String) -> std::fmt::Result {

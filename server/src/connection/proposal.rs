@@ -192,10 +192,53 @@ impl Connection {
     }
 
     /// Proposes the batch and returns one reply per write.
+    pub(super) async fn propose(&mut self) -> Vec<u8> {
+        let (mut replies, failure) = self.propose_through_elections().await;
+        if failure == Some(Failure::Refused(Refusal::DiskFull)) {
+            // The future is large, and most connections never need it.
+            replies.extend_from_slice(&Box::pin(self.propose_without_growth()).await);
+            return replies;
+        }
+        self.answer_rest(replies, failure)
+    }
+
+    /// Answers a batch that a full disk has refused as a whole. The writes that add no data are
+    /// proposed again.
+    async fn propose_without_growth(&mut self) -> Vec<u8> {
+        let entries = std::mem::take(&mut self.batch.entries);
+        let (mut start, mut is_refused) = (0, Vec::new());
+        for end in std::mem::take(&mut self.batch.ends) {
+            let entry = &entries[std::mem::replace(&mut start, end)..end];
+            let may_grow = self.state.route.store().db().may_grow(entry);
+            if !may_grow {
+                self.batch.entries.extend_from_slice(entry);
+                self.batch.ends.push(self.batch.entries.len());
+            }
+            is_refused.push(may_grow);
+        }
+
+        let (count, mut accepted) = (self.batch.ends.len(), Vec::new());
+        if count > 0 {
+            let (replies, failure) = self.propose_through_elections().await;
+            accepted = self.answer_rest(replies, failure);
+        }
+
+        let mut accepted = split_replies(&accepted, count).unwrap_or_default().into_iter();
+        is_refused.into_iter().fold(Vec::new(), |mut replies, is_refused| {
+            let reply = if is_refused { None } else { accepted.next() };
+            let Some(reply) = reply else {
+                return self.refusals(replies, if is_refused { DISK_FULL } else { UNKNOWN }, 1);
+            };
+            replies.extend_from_slice(reply);
+            replies
+        })
+    }
+
+    /// Proposes the batch. If that fails, the batch keeps the writes without a reply.
     ///
     /// Writes that a change of leader has refused were certainly not executed, so they are proposed
     /// again. Most clients then notice a failover only as a pause.
-    pub(super) async fn propose(&mut self) -> Vec<u8> {
+    async fn propose_through_elections(&mut self) -> (Vec<u8>, Option<Failure>) {
         // If a blocking pop is answered with `UNKNOWN`, its element may be lost.
         let timeout = match self.ticket {
             Some(_) => self.server.job_timeout(),
@@ -213,6 +256,11 @@ impl Connection {
             (more, failure) = self.propose_once(began, timeout).await;
             replies.extend_from_slice(&more);
         }
+        (replies, failure)
+    }
+
+    /// Adds the reply for `failure` to `replies`, once for each write that is left in the batch.
+    fn answer_rest(&self, replies: Vec<u8>, failure: Option<Failure>) -> Vec<u8> {
         let left = self.batch.ends.len();
         match failure {
             None => replies,

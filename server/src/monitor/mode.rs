@@ -15,6 +15,7 @@ pub(super) fn current(server: &Server, snapshot: &Snapshot) -> (Mode, &'static s
     let is_draining = snapshot.node(snapshot.node_id).is_some_and(|node| node.is_draining);
     let has_stopped = own.replicas.iter().any(|replica| replica.failure.is_some());
     let is_full = own.replicas.iter().any(|replica| replica.is_disk_full);
+    let is_quorum_full = own.replicas.iter().any(|replica| replica.is_quorum_full);
     let lacks_replicas = server.admission_flags() & NO_REPLICAS != 0;
     let lacks_in_sync = snapshot.groups.iter().any(|group| {
         let in_sync = group.members.iter().filter(|member| member.is_in_sync == Some(true));
@@ -29,6 +30,7 @@ pub(super) fn current(server: &Server, snapshot: &Snapshot) -> (Mode, &'static s
         (is_draining, Mode::Draining, "its replicas are moving to other nodes"),
         (has_stopped, Mode::ReadOnly, "a storage error has stopped the log"),
         (is_full, Mode::ReadOnly, "the disk is full"),
+        (is_quorum_full, Mode::ReadOnly, "the disks of too many replicas are full"),
         (lacks_replicas, Mode::ReadOnly, "fewer than min-replicas-to-write are connected"),
         (lacks_leader, Mode::StaleReads, "no majority is reachable"),
         (lacks_in_sync, Mode::ReadOnly, "fewer than min-in-sync replicas are in sync"),

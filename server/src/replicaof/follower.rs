@@ -315,7 +315,7 @@ fn take_frame(
             if first.0 != db.log().last().0 + 1 {
                 return Err(malformed("entries out of order"));
             }
-            let last = db.append(&payloads, Durability::Disk)?;
+            let last = db.append_from_primary(&payloads, Durability::Disk)?;
             let count = u64::try_from(payloads.len()).unwrap_or(u64::MAX);
             assert_eq!(last.0 + 1, first.0 + count, "only this thread appends on a replica");
             server.sole_store().group().drive();

@@ -81,8 +81,8 @@ fn log_space_change(space: Space, before: &mut Space) {
     match space {
         Space::Normal => tracing::info!("disk space is available again: accepting writes"),
         Space::Full => tracing::warn!(
-            "the disk is full: writes will be refused once the preallocated log segments are used \
-             up; reads continue, and writes resume when you free space"
+            "the disk is full: this node accepts no writes that add data; reads and deletions \
+             continue, and writes resume when you delete keys or free other space"
         ),
         _ => tracing::warn!("the log is not accepting writes: {space:?}"),
     }

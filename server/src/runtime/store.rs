@@ -41,7 +41,7 @@ impl Store {
     /// If the directory is in use, corrupt, unreadable, a cluster node's, or in an unknown format.
     pub fn open(dir: &Path, options: DbOptions) -> Result<Store> {
         let disk = RealDisk::open(dir, options.sync_method)?;
-        Store::open_on(Arc::new(disk), dir, options)
+        Store::open_on(strandline_engine::with_reserve(Arc::new(disk), dir), dir, options)
     }
 
     /// Opens a standalone store in `dir` on `disk`.
@@ -188,6 +188,11 @@ impl Store {
         self.disk.profile().sync_method
     }
 
+    /// Whether this node's disk is full, so that it does not let the data grow.
+    pub fn is_disk_full(&self) -> bool {
+        self.db().log().stats().space == strandline_wal::Space::Full
+    }
+
     /// Proposes a housekeeping entry and waits for it. Returns false if it was not applied, or if
     /// another node is responsible for housekeeping.
     pub fn propose_housekeeping(&self, entry: &[u8]) -> bool {
@@ -197,6 +202,8 @@ impl Store {
             // appended nothing, so it leaves the first entry of its timeline to a client.
             let newest = self.replication.history().newest();
             let is_unused = newest.is_some_and(|newest| newest.first.0 > self.db().log().last().0);
+            // On a full disk, clients may be unable to write before housekeeping has freed space.
+            let is_unused = is_unused && !self.is_disk_full();
             let is_blocked = self.replication.admission_flags()
                 & (admission_flags::READ_ONLY | admission_flags::NO_TIMELINE)
                 != 0;

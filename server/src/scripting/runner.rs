@@ -15,7 +15,7 @@ use strandline_node::clock::Randomness;
 use strandline_node::{
     Completion, CompletionSink, Failure as ProposalFailure, GroupId, LogId, Tag, Waiter,
 };
-use strandline_redis::error::{CommandError, Failure, THROTTLED};
+use strandline_redis::error::{CommandError, DISK_FULL, Failure, THROTTLED};
 use strandline_redis::resp::{Protocol, Reply};
 use strandline_redis::session::{Transaction, Trial};
 use strandline_replication::group::{hold_entry, release_entry};
@@ -249,6 +249,17 @@ impl Batch<'_> {
     /// Returns the responses to the first jobs. The others must be passed again. There is at least one
     /// response, unless a client has given up and its job must be removed first.
     async fn commit(&mut self, jobs: &[&Job]) -> Result<Vec<Response>, String> {
+        match self.commit_together(jobs).await {
+            // A script that adds data must not get the deletions of other scripts refused.
+            Err(text) if text == DISK_FULL && jobs.len() > 1 => {
+                let first = self.commit_together(&jobs[..1]).await;
+                first.or_else(|text| Ok(vec![Response::error(&text)]))
+            }
+            result => result,
+        }
+    }
+
+    async fn commit_together(&mut self, jobs: &[&Job]) -> Result<Vec<Response>, String> {
         let requests = &jobs.iter().map(|job| &*job.request).collect::<Vec<_>>();
         let watches = requests[0].watches.as_ref();
         let mut hold = None;

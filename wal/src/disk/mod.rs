@@ -54,6 +54,7 @@ mod platform;
 pub mod probe;
 mod read;
 pub mod real;
+pub mod reserve;
 mod retry;
 pub mod simulated;
 mod sync_method;
@@ -135,6 +136,14 @@ pub trait Disk: Send + Sync + fmt::Debug {
     fn io_budget(&self) -> Option<&Arc<IoBudget>> {
         None
     }
+    /// Returns the size of the file system that holds `dir`, or `None` if it is unknown.
+    fn volume(&self, _dir: &Path) -> Option<Volume> {
+        None
+    }
+    /// Returns the space that is kept for getting out of a full disk, if this disk keeps any.
+    fn reserve(&self) -> Option<&reserve::Reserve> {
+        None
+    }
     /// Returns the sync method, alignment and queue depth of this disk.
     fn profile(&self) -> Profile;
     /// Returns the number of threads worth using for parallel reads. It is 1 on a disk where the
@@ -148,6 +157,15 @@ pub trait Disk: Send + Sync + fmt::Debug {
         static START: OnceLock<Instant> = OnceLock::new();
         START.get_or_init(Instant::now).elapsed()
     }
+}
+
+/// The size of a file system, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Volume {
+    /// Its capacity.
+    pub total: u64,
+    /// The free space that an unprivileged process may use.
+    pub available: u64,
 }
 
 /// An open file. The `Any` bound lets a [`WriteQueue`] downcast to its disk's file type.

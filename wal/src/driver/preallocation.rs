@@ -230,8 +230,12 @@ impl Shared {
     }
 
     fn refill_pool(&self, files: &mut Files, pace: Pace<'_>) -> Result<bool> {
+        let space = self.disk.reserve().map(|reserve| (reserve.is_low(), reserve.spare()));
         {
             let core = &mut self.lock_now().core;
+            if let Some((is_low, spare)) = space {
+                core.pool_mut().set_space(spare, is_low);
+            }
             // A stopped log needs no space, and a closed one no longer owns its directory.
             if core.failure().is_some() {
                 return Ok(false);
@@ -245,6 +249,7 @@ impl Shared {
         let id = SegmentId(files.next_id);
         files.next_id += 1;
         let created = create_segment(&*self.disk, &self.dir, id, len, log_id, pace);
+        self.disk.reserve().inspect(|reserve| reserve.measure());
         let now = self.disk.now();
         let mut state = self.lock();
         let pool = state.core.pool_mut();

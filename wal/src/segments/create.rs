@@ -49,7 +49,10 @@ pub(crate) fn create_segment(
     let unfinished = path.with_extension(UNFINISHED);
     let file = disk.open(&unfinished, OpenMode::CreateLog)?;
     let mut name = &unfinished;
-    let created = write_free_segment(&*file, len, log_id, is_buffered, pace).and_then(|()| {
+    let allocated =
+        disk.reserve().map_or(Ok(()), |reserve| reserve.retry(len, || file.allocate(len)));
+    let created = allocated.and_then(|()| {
+        write_free_segment(&*file, len, log_id, is_buffered, pace)?;
         disk.rename(&unfinished, &path)?;
         name = &path;
         // Reopen the file so that later errors report its final name.

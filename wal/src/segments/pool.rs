@@ -48,6 +48,8 @@ pub(crate) struct SegmentPool {
     is_capped: bool,
     /// Whether it failed for another reason.
     is_failing: bool,
+    /// Whether the disk is full or nearly so, by the measure of its reserve.
+    is_low_on_space: bool,
 }
 
 impl SegmentPool {
@@ -67,6 +69,7 @@ impl SegmentPool {
             is_full: false,
             is_capped: false,
             is_failing: false,
+            is_low_on_space: false,
         }
     }
 
@@ -207,6 +210,12 @@ impl SegmentPool {
         (self.wanted, self.is_awaited) = (0, false);
     }
 
+    /// Records that the disk has `spare` bytes left, and whether that `is_low`.
+    pub(crate) fn set_space(&mut self, spare: u64, is_low: bool) {
+        self.sizer.set_spare(spare);
+        self.is_low_on_space = is_low;
+    }
+
     /// Counts `bytes` written to the log towards the write rate.
     pub(crate) fn record_write(&mut self, now: Duration, bytes: u64) {
         self.sizer.record_write(now, bytes);
@@ -270,9 +279,9 @@ impl SegmentPool {
         !self.sizer.is_fixed()
     }
 
-    /// Whether the log has been nearly idle for long enough to give disk space back.
-    pub(crate) fn is_idle(&self, now: Duration) -> bool {
-        self.sizer.is_idle(now)
+    /// Whether the log should give disk space back, because it is nearly idle or space is scarce.
+    pub(crate) fn should_free_space(&self, now: Duration) -> bool {
+        self.is_low_on_space || self.sizer.is_idle(now)
     }
 
     /// Whether the segment size will shrink if the log stays idle.

@@ -9,6 +9,7 @@
 //! | an append does not fit | the smallest step that fits it |
 //! | another [`FILES_PER_STEP`] sealed segments accumulate | at least the next step |
 //! | the log is nearly idle for [`SHRINK_AFTER`] | the smallest that the file count allows |
+//! | a segment takes more than a sixteenth of the spare disk space | the largest that takes half as much |
 //!
 //! The caller passes the time in. See `docs/decisions/0061-segments-grow-and-shrink.md`.
 
@@ -31,6 +32,9 @@ const SHRINK_AFTER: Duration = Duration::from_secs(10);
 const FILES_PER_STEP: usize = 8;
 /// How long the size stays as it is after the disk has refused a resize.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
+/// Segments grow to at most this fraction of the spare disk space, and shrink at twice as much. The
+/// log holds about eight of them that no trim gives back, and flushes need the space more.
+const SPARE_DIVISOR: u64 = 32;
 
 /// The current segment size, and the size that the log is moving to.
 #[derive(Debug)]
@@ -48,6 +52,10 @@ pub(super) struct SegmentSizer {
     busy_at: Duration,
     /// No optional resize starts before this time.
     paused_until: Duration,
+    /// The spare disk space, in bytes.
+    spare: u64,
+    /// Whether the size was raised for an append that has not been written yet.
+    is_promised: bool,
 }
 
 impl SegmentSizer {
@@ -63,6 +71,8 @@ impl SegmentSizer {
             window_bytes: 0,
             busy_at: now,
             paused_until: now,
+            spare: u64::MAX,
+            is_promised: false,
         }
     }
 
@@ -88,9 +98,14 @@ impl SegmentSizer {
             (self.window_start, self.window_bytes) = (now, 0);
         }
         self.window_bytes += bytes;
+        self.is_promised &= bytes < self.size / GROWTH / 2;
         if self.window_bytes > self.size / IDLE_DIVISOR {
             self.mark_busy(now);
         }
+    }
+
+    pub(super) fn set_spare(&mut self, bytes: u64) {
+        self.spare = bytes;
     }
 
     pub(super) fn mark_busy(&mut self, now: Duration) {
@@ -121,6 +136,17 @@ impl SegmentSizer {
             false if is_fast => self.max.min(self.size * GROWTH),
             false => self.size,
         };
+
+        self.is_promised &= !self.is_idle(now);
+        let limit = self.spare / SPARE_DIVISOR;
+        if self.target > limit {
+            let is_too_large = self.size / 2 > limit && !self.is_promised;
+            let fitting = self.steps(self.min).take_while(|size| *size <= limit).last();
+            self.target = match is_too_large {
+                true => fitting.unwrap_or(self.min),
+                false => self.target.min(self.size),
+            };
+        }
     }
 
     /// Starts a resize if one segment cannot hold `len` bytes of records and a larger size exists.
@@ -137,7 +163,8 @@ impl SegmentSizer {
         if self.target > self.size {
             self.mark_busy(now);
         }
-        (self.size, self.is_required) = (self.target, false);
+        self.is_promised = std::mem::take(&mut self.is_required);
+        self.size = self.target;
         (self.window_start, self.window_bytes) = (now, 0);
     }
 
@@ -178,6 +205,25 @@ mod tests {
         assert_eq!(sizes(BOUNDS.1, 2 << 20), [0; 0]);
         assert_eq!(sizes(BOUNDS.1, 500 << 10), [256, 1024, 4096]);
         assert_eq!(sizes(BOUNDS.1, 0), [256]);
+    }
+
+    #[test]
+    fn segments_shrink_with_the_spare_space_but_not_below_a_waiting_append() {
+        let now = Duration::ZERO;
+        let mut sizer = SegmentSizer::new(BOUNDS, BOUNDS.1, now);
+        sizer.set_spare(40 << 20);
+        sizer.update(now, 0);
+        assert_eq!(sizer.target(), 1 << 20);
+        sizer.finish(now);
+
+        sizer.require(2 << 20);
+        sizer.finish(now);
+        sizer.update(now, 0);
+        assert_eq!(sizer.target(), 4 << 20);
+
+        sizer.record_write(now, 2 << 20);
+        sizer.update(now, 0);
+        assert_eq!(sizer.target(), 1 << 20);
     }
 
     #[test]

@@ -12,8 +12,8 @@ pub enum Space {
     /// Space is available.
     #[default]
     Normal,
-    /// The disk is full. Appends continue while preallocated segments last, and resume when space
-    /// is freed.
+    /// The disk is full, or only its [reserve](crate::disk::reserve) is left. Appends continue while
+    /// that and the preallocated segments last, and resume when space is freed.
     Full,
     /// The log has reached [`Options::log_size_max`](crate::Options::log_size_max). Appends
     /// continue while preallocated segments last, and resume when trimmed segments can be recycled.

@@ -190,7 +190,12 @@ impl Wal {
     /// The counters and the current state of the log.
     pub fn stats(&self) -> Stats {
         let sync_method = Some(self.shared.disk.profile().sync_method);
-        Stats { sync_method, ..self.shared.lock().core.stats() }
+        let mut stats = Stats { sync_method, ..self.shared.lock().core.stats() };
+        let is_full = self.shared.disk.reserve().is_some_and(|reserve| reserve.is_full());
+        if is_full && stats.space == crate::Space::Normal {
+            stats.space = crate::Space::Full;
+        }
+        stats
     }
 
     /// Makes all records durable, marks the log as cleanly closed and unlocks the directory. Every

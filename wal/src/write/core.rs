@@ -791,7 +791,7 @@ impl Core {
         // A suspect tail is fenced only on request, and a pending resize would retire the new
         // segment.
         let is_settled = !self.fence.is_needed && self.pool.next_size().is_none();
-        let is_idle = self.is_idle() && self.pool.is_idle(self.now) && !self.is_closing;
+        let is_idle = self.is_idle() && self.pool.should_free_space(self.now) && !self.is_closing;
         (is_settled && is_idle && self.is_worth_sealing()).then(|| self.seal_active())?
     }
 }

@@ -37,6 +37,7 @@ fn bodies() -> Vec<Body> {
             lost_in: Term(8),
             run_id: 8,
         },
+        Body::DiskFull { room: 1 << 20, spare: 1 << 33 },
         Body::Probe { nonce: u64::MAX, last: Index(3) },
         Body::ProbeAnswer { nonce: 5, last: Index(3), has_led: true },
         Body::RepairRequest {

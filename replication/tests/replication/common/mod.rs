@@ -6,6 +6,7 @@
 
 pub mod corrupt_state;
 mod disks;
+pub mod full_disks;
 pub mod groups;
 pub mod grown;
 pub mod log_groups;
@@ -56,6 +57,8 @@ pub struct Node {
     pub may_be_corrupt: bool,
     /// The bytes that are scrubbed before each tick, in place of the store's background job.
     pub scrub_len: u64,
+    /// Whether it keeps a reserve of disk space.
+    pub has_reserve: bool,
     /// The apply task that has not run yet.
     pub task: Option<ApplyTask>,
     /// The result of a task that has run, until it is reported.
@@ -163,6 +166,7 @@ impl Cluster {
             stopped: None,
             may_be_corrupt: false,
             scrub_len: 0,
+            has_reserve: false,
             task: None,
             result: None,
         };
@@ -188,7 +192,10 @@ impl Cluster {
         (node.task, node.result) = (None, None);
         let applied = node.applied.clone();
         let machine = Recorder { applied, count: 0 };
-        let disk = node.disk.mount();
+        let mut disk: Arc<dyn strandline_wal::disk::Disk> = node.disk.mount();
+        if node.has_reserve {
+            disk = strandline_engine::with_reserve(disk, Path::new(DIR));
+        }
         let opened = Replica::open(disk, Path::new(DIR), node.options.clone(), Box::new(machine));
         node.disk.set_stepped(true);
         let opened = opened?;

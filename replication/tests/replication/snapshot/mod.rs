@@ -1,4 +1,5 @@
 //! Snapshot transfer and installation.
 
+mod full_disk;
 mod install;
 mod transfer;

@@ -198,7 +198,7 @@ impl Event {
             Event::QuorumLost { .. } => "Start a majority of its nodes, or restore their network.",
             Event::ReplicaLagging { .. } => "Check that node's disk and network.",
             Event::DiskSlow { .. } => "Check the disk with `strandline doctor`.",
-            Event::DiskFull { .. } => "Free some space. Writes resume without a restart.",
+            Event::DiskFull { .. } => "Delete keys or free space. Writes resume without a restart.",
             Event::StorageFailed { .. } => "Check the node's log and disk, then restart it.",
             Event::CorruptionFound { .. } => {
                 "Check the disk. A cluster repairs itself; a single node needs `strandline repair`."

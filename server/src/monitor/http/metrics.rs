@@ -197,7 +197,7 @@ impl Metrics {
             self.gauge("applied_index", replica.applied, "The last entry applied on this node.");
             self.gauge("keys", replica.keys, "Keys in this node's replica.");
             self.gauge("stored_bytes", replica.stored_bytes, "Size of tables, values and log.");
-            self.gauge("disk_full", replica.is_disk_full, "Whether the log lacks disk space.");
+            self.gauge("disk_full", replica.is_disk_full, "Whether the disk is full.");
             self.gauge("storage_failed", replica.failure.is_some(),
                 "Whether an error has stopped the replica.");
             self.gauge("corrupt", replica.corruption.is_some(),

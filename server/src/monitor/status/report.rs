@@ -91,6 +91,8 @@ pub struct ReplicaReport {
     pub is_catching_up: bool,
     /// Whether the log cannot get more space.
     pub is_disk_full: bool,
+    /// Whether this leader refuses to add data because too many followers have a full disk.
+    pub is_quorum_full: bool,
     /// The error that has stopped the replica.
     pub failure: Option<String>,
     /// The corruption that has not been repaired yet.
@@ -212,6 +214,7 @@ impl ReplicaReport {
         self.min_match_index = status.min_match_index.0;
         self.is_catching_up = status.receiving.is_some();
         self.is_disk_full |= status.lacks_room;
+        self.is_quorum_full = status.is_quorum_full;
         self.repairs += status.repaired + status.states_replaced;
         self.corruption = self.corruption.take().or(status.state_corruption.clone());
         if status.is_log_corrupt {

@@ -41,7 +41,7 @@ use self::root::{Identity, Root};
 use crate::Result;
 use crate::disk::probe::trial::SECTOR;
 use crate::disk::{
-    Disk, File, IoBudget, Lock, OpenMode, Profile, SyncMethod, WriteQueue, io_error, probe,
+    Disk, File, IoBudget, Lock, OpenMode, Profile, SyncMethod, Volume, WriteQueue, io_error, probe,
     sync_method,
 };
 
@@ -187,6 +187,15 @@ impl Disk for RealDisk {
 
     fn io_budget(&self) -> Option<&Arc<IoBudget>> {
         Some(&self.io_budget)
+    }
+
+    fn volume(&self, dir: &Path) -> Option<Volume> {
+        let stats = rustix::fs::statvfs(&*self.root.resolve(dir).ok()?).ok()?;
+        let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
+        let (total, available) = (bytes(stats.f_blocks), bytes(stats.f_bavail));
+
+        // Some network and FUSE file systems report a size of zero.
+        (total > 0).then_some(Volume { total, available })
     }
 
     fn profile(&self) -> Profile {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::{Disk, File, Lock, OpenMode, Profile, SyncMethod, WriteQueue, io_error};
+use super::super::{Disk, File, Lock, OpenMode, Profile, SyncMethod, Volume, WriteQueue, io_error};
 use super::SimulatedDisk;
 use super::fault::Operation;
 use super::file::{SimulatedFile, SimulatedLock};
@@ -173,6 +173,11 @@ impl Disk for SimulatedDisk {
     fn now(&self) -> Duration {
         let state = lock_state(&self.state);
         EVENT_TIME * state.events + state.idle_time
+    }
+
+    fn volume(&self, _dir: &Path) -> Option<Volume> {
+        let state = lock_state(&self.state);
+        state.capacity.map(|total| Volume { total, available: state.free_space() })
     }
 
     fn profile(&self) -> Profile {

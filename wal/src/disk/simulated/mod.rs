@@ -262,7 +262,8 @@ impl SimulatedDisk {
     /// Limits the total size of all files, or removes the limit with `None`.
     ///
     /// A write that exceeds the limit stores the bytes that fit and then fails. Removing a file
-    /// frees its space once its last handle is closed.
+    /// frees its space once its last handle is closed. The disk reports the limit as the size of
+    /// its [volume](super::Disk::volume).
     pub fn set_capacity(&self, bytes: Option<u64>) {
         lock_state(&self.state).capacity = bytes;
     }

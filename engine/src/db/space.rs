@@ -1,0 +1,151 @@
+//! Keeps a store from filling its disk, and gets it out of a full one.
+//!
+//! The disk's [`Reserve`] decides when the disk counts as full. From then on, entries that may add
+//! data are refused, and all others are accepted. Their effects are flushed at once, because only
+//! then can the WAL be trimmed and compaction free the space of what they deleted.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use strandline_wal::disk::Disk;
+use strandline_wal::disk::reserve::{Reserve, ReservedDisk, Usage, UsageSource};
+
+use crate::types::keyspace_entry::{self, Decoded};
+use crate::{Batch, Db, Engine, Entry, EntryKind, Error, GroupId, Index, OpKind, Options, Result};
+
+/// Returns whether a state machine's command may add data. See
+/// [`StateMachine::growth_check`](crate::StateMachine::growth_check).
+pub type GrowthCheck = Box<dyn Fn(&Entry<'_>) -> bool + Send + Sync>;
+
+/// The least that an entry is expected to add. A short command can write much more than its length.
+const ENTRY_GROWTH_MIN: usize = 128;
+
+/// Gives `disk` a reserve of space for the store directory `dir`, which all its groups share.
+pub fn with_reserve(disk: Arc<dyn Disk>, dir: &Path) -> Arc<dyn Disk> {
+    Arc::new(ReservedDisk::new(disk, &GroupId::parent_dir(dir)))
+}
+
+/// Lowers the sizes of memtables, tables and levels until every flush and compaction fits into the
+/// working space of the reserve. The defaults fit on a volume of 8 GiB.
+pub(super) fn fit_to_volume(options: &mut Options, disk: &dyn Disk) {
+    // Only the largest working space is too small for some settings, and those were chosen freely.
+    let space = disk.reserve().map(Reserve::working_space);
+    let Some(space) = space.filter(|space| *space < 4 * Options::default().level_1_size) else {
+        return;
+    };
+
+    let share = |divisor: u64| (space / divisor).max(16 << 10);
+    options.memtable_size = options.memtable_size.min(share(16).try_into().unwrap_or(usize::MAX));
+    options.table_size = options.table_size.min(share(32));
+    options.level_1_size = options.level_1_size.min(share(4));
+}
+
+/// A store's claim on the reserve of its disk.
+pub(crate) struct Claim {
+    /// Reports the store's usage to the reserve until the store is closed.
+    source: Mutex<Option<Arc<UsageSource>>>,
+    growth_check: GrowthCheck,
+    /// The second, by the disk's clock, in which a write last asked for room.
+    asked_at: AtomicU64,
+}
+
+impl Claim {
+    pub(super) fn new(engine: &Arc<Engine>, growth_check: GrowthCheck) -> Claim {
+        let weak = Arc::downgrade(engine);
+        let source: Arc<UsageSource> =
+            Arc::new(move || weak.upgrade().map(|engine| engine.usage()).unwrap_or_default());
+        if let Some(reserve) = engine.reserve() {
+            reserve.register(&source);
+        }
+        Claim { source: Mutex::new(Some(source)), growth_check, asked_at: AtomicU64::new(u64::MAX) }
+    }
+
+    pub(super) fn close(&self) {
+        self.source.lock().unwrap_or_else(PoisonError::into_inner).take();
+    }
+}
+
+impl Engine {
+    fn reserve(&self) -> Option<&Reserve> {
+        self.storage.disk.reserve()
+    }
+
+    /// Returns whether growth is refused.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.reserve().is_some_and(Reserve::is_full)
+    }
+
+    /// Returns whether the disk is so full that even small amounts of garbage are worth reclaiming.
+    pub(crate) fn is_short_of_space(&self) -> bool {
+        self.reserve().is_some_and(Reserve::is_low)
+    }
+
+    fn usage(&self) -> Usage {
+        let state = self.state();
+        let values = state.version.values.all().iter().map(|file| file.table.meta().size);
+        let memtables = || state.memtables().map(|memtable| memtable.size() as u64);
+        Usage {
+            stored: state.version.bytes.into_iter().chain(values).sum(),
+            unflushed: memtables().sum(),
+            largest_flush: memtables().max().unwrap_or(0),
+        }
+    }
+}
+
+impl Db {
+    /// Returns the reserve of the store's disk, if it [has one](with_reserve).
+    pub fn reserve(&self) -> Option<&Reserve> {
+        self.inner.engine.reserve()
+    }
+
+    /// Checks that there is disk space for these entries. A replica calls this before it proposes
+    /// them, and [`append`](Db::append) does so itself.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::DiskFull`] if the disk is full and one of the entries [may add
+    /// data](Db::may_grow).
+    pub fn check_space(&self, payloads: &[impl AsRef<[u8]>]) -> Result<()> {
+        let Some(reserve) = self.reserve() else { return Ok(()) };
+        let lengths = payloads.iter().map(|payload| payload.as_ref().len().max(ENTRY_GROWTH_MIN));
+        if reserve.admit(lengths.sum::<usize>() as u64) {
+            return Ok(());
+        }
+
+        // A flush for every write would fill level 0 with tiny tables.
+        let second = self.inner.engine.storage.disk.now().as_secs();
+        if self.inner.claim.asked_at.swap(second, Ordering::Relaxed) != second {
+            self.inner.background.trim();
+            // A failure of the store is reported when the entries are appended.
+            let _ = self.reclaim_space();
+        }
+
+        match payloads.iter().any(|payload| self.may_grow(payload.as_ref())) {
+            true => Err(Error::DiskFull { dir: reserve.dir().to_path_buf() }),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns whether an entry may add data, so that it is refused while the disk is full.
+    pub fn may_grow(&self, payload: &[u8]) -> bool {
+        let entry = Entry::decode(Index(0), payload);
+        entry.map_or(true, |entry| entry.may_grow(&self.inner.claim.growth_check))
+    }
+}
+
+impl Entry<'_> {
+    /// Returns whether this entry may add data. `check` decides for a state machine's commands.
+    pub fn may_grow(&self, check: &GrowthCheck) -> bool {
+        match self.header.kind {
+            EntryKind::NOOP | EntryKind::MEMBERSHIP => false,
+            EntryKind::BATCH => {
+                Batch::decode(self.command).flatten().any(|op| matches!(op.kind, OpKind::Put(_)))
+            }
+            EntryKind::KEYSPACE => {
+                matches!(keyspace_entry::decode(self.command), Ok(Decoded::Create(_)))
+            }
+            _ => check(self),
+        }
+    }
+}

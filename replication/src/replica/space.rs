@@ -1,0 +1,114 @@
+//! Keeps full disks from stopping the group for good.
+//!
+//! A replica can only delete data after it has stored all earlier entries. The leader must
+//! therefore not append more than a quorum can store, and must not let a follower spend its whole
+//! [reserve](strandline_wal::disk::reserve). Followers report a full disk with
+//! [`Body::DiskFull`], and the leader acts as follows:
+//!
+//! | disks that are full | entries that may add data |
+//! |---|---|
+//! | the leader's, or so many that the others are no quorum | are refused |
+//! | a minority of followers | are withheld from those that lack the room for their backlog |
+//!
+//! A follower from which entries are withheld catches up when space is freed on its disk, or from a
+//! snapshot when so much has been deleted that one fits. Withholding looks like message loss to
+//! Raft, so none of this affects safety.
+
+use std::collections::BTreeMap;
+
+use strandline_engine::Index;
+use strandline_wal::canary;
+
+use crate::consensus::Progress;
+use crate::core::Core;
+use crate::message::Body;
+use crate::{Output, ReplicaId};
+
+/// A report is forgotten after this many election timeouts.
+const REPORT_TIMEOUTS: u64 = 2;
+
+/// The last report of a follower whose disk is full.
+#[derive(Clone, Copy, Debug)]
+struct Report {
+    room: u64,
+    spare: u64,
+    tick: u64,
+}
+
+/// Reports this replica's full disk, and on a leader tracks those of its followers.
+#[derive(Debug, Default)]
+pub(super) struct FullDisks {
+    reports: BTreeMap<ReplicaId, Report>,
+    ticks: u64,
+}
+
+impl FullDisks {
+    pub(super) fn tick(&mut self, core: &Core, output: &mut Output) {
+        self.ticks += 1;
+        let oldest = self.ticks.saturating_sub(core.election_timeouts(REPORT_TIMEOUTS));
+        self.reports.retain(|_, report| core.consensus.is_leader() && report.tick >= oldest);
+
+        if self.ticks.is_multiple_of(u64::from(core.options.heartbeat_ticks))
+            && let Some(leader) = core.consensus.leader().filter(|leader| *leader != core.id())
+            && let Some(reserve) = core.db().reserve().filter(|reserve| reserve.is_full())
+        {
+            let report = Body::DiskFull { room: reserve.room(), spare: reserve.spare() };
+            core.send(leader, report, output);
+        }
+    }
+
+    pub(super) fn receive(&mut self, core: &Core, from: ReplicaId, room: u64, spare: u64) {
+        if core.consensus.is_leader() && core.applier.membership().contains(from) {
+            self.reports.insert(from, Report { room, spare, tick: self.ticks });
+        }
+    }
+
+    pub(super) fn is_full(&self, peer: ReplicaId) -> bool {
+        self.reports.contains_key(&peer) && !canary::is_on(canary::FULL_FOLLOWERS_IGNORED)
+    }
+
+    /// Whether the group needs a follower whose disk is full for its quorum.
+    pub(super) fn lack_quorum(&self, core: &Core) -> bool {
+        !self.reports.is_empty() && !is_quorum_without(core, |peer| self.is_full(peer.id))
+    }
+
+    /// Whether the message is an append that its recipient should not store.
+    pub(super) fn withholds(&self, core: &Core, to: ReplicaId, body: &Body) -> bool {
+        let Body::Append { entries, .. } = body else { return false };
+        self.is_full(to)
+            && entries.iter().any(|entry| core.db().may_grow(entry))
+            && self.left_behind(core).iter().any(|peer| peer.id == to)
+    }
+
+    /// The followers that lack the room for their backlog, unless the quorum needs one of them.
+    fn left_behind(&self, core: &Core) -> Vec<Progress> {
+        // A follower writes each entry to its log and then to a table.
+        let lacks_room = |peer: &Progress| {
+            let needed = core.log().bytes_after(peer.matched).saturating_mul(2);
+            self.reports.get(&peer.id).is_some_and(|report| needed > report.room)
+        };
+        match is_quorum_without(core, lacks_room) {
+            true => core.consensus.progress().into_iter().filter(lacks_room).collect(),
+            false => Vec::new(),
+        }
+    }
+
+    /// The followers that were left behind and have the space for a snapshot, with their match
+    /// indexes. It is empty on most ticks, because the caller may have to start a flush.
+    pub(super) fn awaiting_snapshot(&self, core: &Core) -> Vec<(ReplicaId, Index)> {
+        if self.reports.is_empty() || !self.ticks.is_multiple_of(core.election_timeouts(1)) {
+            return Vec::new();
+        }
+
+        let stored = core.db().stats().0.stored_bytes();
+        let fits = |peer: &Progress| stored < self.reports[&peer.id].spare / 2;
+        let peers = self.left_behind(core).into_iter().filter(fits);
+        peers.map(|peer| (peer.id, Index(peer.matched))).collect()
+    }
+}
+
+/// Whether the leader and its active followers are a quorum without the `excluded` ones.
+fn is_quorum_without(core: &Core, excluded: impl Fn(&Progress) -> bool) -> bool {
+    let counts = |peer: &Progress| peer.id == core.id() || peer.is_active && !excluded(peer);
+    core.consensus.is_quorum(core.consensus.progress().into_iter().filter(counts).map(|it| it.id))
+}

@@ -1,0 +1,102 @@
+//! Fills the disks of some or all replicas with the group's own data, and empties them again.
+
+use std::time::Duration;
+
+use strandline_engine::{Batch, KeyspaceId};
+use strandline_replication::{Event, RejectReason};
+
+use super::Cluster;
+
+const SMALL: u64 = 8 << 20;
+const LARGE: u64 = 64 << 20;
+const VALUE_LEN: usize = 16 << 10;
+/// Half as much again as a small disk holds.
+const KEY_COUNT: u64 = SMALL * 3 / 2 / VALUE_LEN as u64;
+
+/// Starts three replicas whose leader is 1. Those in `small` have a small disk.
+fn start(small: &[u64], seed: u64) -> Cluster {
+    let mut cluster = Cluster::new(3, seed);
+    for id in 1..=3 {
+        let node = cluster.node(id);
+        node.has_reserve = true;
+        node.disk.set_capacity(Some(if small.contains(&id) { SMALL } else { LARGE }));
+        cluster.reopen(id, false);
+    }
+    cluster.step(1, Event::Campaign);
+    assert_eq!(cluster.elect(), 1);
+    cluster
+}
+
+/// Runs a round of 50 ms, with the work of the background threads.
+fn round(cluster: &mut Cluster) {
+    cluster.round();
+    for node in cluster.nodes.values() {
+        node.disk.advance_clock(Duration::from_millis(50));
+        let db = node.replica.as_ref().unwrap().db();
+        for _ in 0..4 {
+            let _ = db.work();
+        }
+    }
+}
+
+fn idle(cluster: &mut Cluster) {
+    for _ in 0..10 {
+        (0..30).for_each(|_| round(cluster));
+        for node in cluster.nodes.values() {
+            node.replica.as_ref().unwrap().db().reclaim_space().unwrap();
+        }
+    }
+}
+
+/// Commits a batch. Returns false if it is refused for lack of space.
+fn write(cluster: &mut Cluster, batch: &Batch) -> bool {
+    for _ in 0..200 {
+        let leader = cluster.leader().unwrap_or(1);
+        cluster.token += 1;
+        let token = cluster.token;
+        cluster.proposed.insert(token, vec![batch.encoded().to_vec()]);
+        cluster.step(leader, Event::Propose { token, entries: vec![batch.as_entry().to_vec()] });
+
+        match cluster.refusal(leader, token) {
+            Some(RejectReason::Full) => return false,
+            Some(_) => round(cluster),
+            None => {
+                let is_committed = (0..200).any(|_| {
+                    round(cluster);
+                    cluster.acknowledged.contains(&token)
+                });
+                assert!(is_committed, "an accepted write is not committed");
+                return true;
+            }
+        }
+    }
+    panic!("no leader accepts writes");
+}
+
+fn put(cluster: &mut Cluster, key: u64) -> bool {
+    let (mut batch, mut value) = (Batch::new(), vec![0; VALUE_LEN]);
+    cluster.random.fill(&mut value);
+    batch.put(KeyspaceId::DEFAULT, &key.to_be_bytes(), &value).unwrap();
+    write(cluster, &batch)
+}
+
+/// Writes more than the replicas in `small` can store, deletes it, and checks that all replicas
+/// take writes again. Returns whether writes were refused in between.
+pub fn fill_and_empty(small: &[u64], seed: u64) -> bool {
+    let mut cluster = start(small, seed);
+    let was_refused = !(0..KEY_COUNT).all(|key| put(&mut cluster, key));
+
+    for id in small {
+        cluster.reopen(*id, seed.is_multiple_of(2));
+    }
+    let mut batch = Batch::new();
+    for key in 0..KEY_COUNT {
+        batch.delete(KeyspaceId::DEFAULT, &key.to_be_bytes()).unwrap();
+    }
+    assert!(write(&mut cluster, &batch), "a deletion is refused");
+
+    idle(&mut cluster);
+    assert!((0..100).all(|key| put(&mut cluster, key)), "writes have not resumed");
+    cluster.converge();
+    was_refused
+}

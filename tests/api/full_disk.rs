@@ -1,0 +1,170 @@
+//! Fills and empties a small real file system. `fuzz/processes/full_disk.py` does so with servers.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::{BufRead, BufReader, Write};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use strandline::{Db, Error, Keyspace};
+
+/// Names the store that a copy of this program fills until it is killed.
+const CHILD_DIR: &str = "STRANDLINE_FULL_DISK_CHILD";
+const BATCH_KEYS: u64 = 100;
+
+struct Mount(PathBuf);
+
+impl Mount {
+    fn new(dir: &Path) -> Option<Mount> {
+        let options = ["-t", "tmpfs", "-o", "size=32m", "tmpfs"];
+        let mounted = Command::new("mount").args(options).arg(dir).output().ok()?;
+        mounted.status.success().then(|| Mount(dir.to_owned()))
+    }
+}
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("-l").arg(&self.0).status();
+    }
+}
+
+fn key(number: u64) -> String {
+    format!("{number:08}")
+}
+
+/// An incompressible value. Every other one is long enough for a value file.
+fn value(number: u64) -> Vec<u8> {
+    let word = |position: u64| {
+        let mut hasher = DefaultHasher::new();
+        (number, position).hash(&mut hasher);
+        hasher.finish().to_le_bytes()
+    };
+    (0..[100, 300][usize::from(number.is_multiple_of(2))]).flat_map(word).collect()
+}
+
+/// Writes the keys until the disk is full, and returns the first one that was not acknowledged.
+fn load(db: &Db, keyspace: &Keyspace, keys: Range<u64>) -> u64 {
+    let is_refused = |first: &u64| {
+        let mut batch = db.batch();
+        for number in *first..first + BATCH_KEYS {
+            batch.put(keyspace, key(number), value(number)).unwrap();
+        }
+        let committed = batch.commit();
+        assert!(matches!(committed, Ok(_) | Err(Error::DiskFull(_))), "{committed:?}");
+        committed.is_err()
+    };
+    keys.clone().step_by(BATCH_KEYS.try_into().unwrap()).find(is_refused).unwrap_or(keys.end)
+}
+
+/// Writes the keys, and waits for space whenever the disk is full.
+fn load_patiently(db: &Db, keyspace: &Keyspace, mut keys: Range<u64>) {
+    let began = Instant::now();
+    while !keys.is_empty() {
+        assert!(began.elapsed() < Duration::from_secs(120), "writes have not resumed");
+        std::thread::sleep(Duration::from_millis(50));
+        keys.start = load(db, keyspace, keys.clone());
+    }
+}
+
+/// Writes the keys from `first` on until the refusals last. Returns the end of those written.
+fn fill(db: &Db, keyspace: &Keyspace, first: u64) -> u64 {
+    let mut count = first + BATCH_KEYS;
+    load_patiently(db, keyspace, first..count);
+    loop {
+        let before = count;
+        count = load(db, keyspace, before..100_000);
+        assert!(count < 100_000, "nothing was refused");
+        if count == before {
+            return count;
+        }
+        std::thread::sleep(Duration::from_millis(200));
+    }
+}
+
+fn check(keyspace: &Keyspace, keys: impl Iterator<Item = u64>) {
+    let found = keyspace.iter().map(|pair| pair.map(|(key, value)| (key, value.to_vec())).unwrap());
+    assert!(found.eq(keys.map(|number| (key(number).into_bytes(), value(number)))));
+}
+
+fn delete(db: &Db, keyspace: &Keyspace, keys: impl Iterator<Item = u64>) {
+    for numbers in keys.collect::<Vec<_>>().chunks(100) {
+        let mut batch = db.batch();
+        numbers.iter().for_each(|number| batch.delete(keyspace, key(*number)).unwrap());
+        batch.commit().unwrap();
+    }
+}
+
+/// Waits until 3 MiB can be written, and removes them again.
+fn resume(db: &Db) {
+    load_patiently(db, db, 0..2000);
+    db.delete_range(..).unwrap();
+}
+
+/// Fills the store in another process, and kills that while the disk is full.
+fn fill_and_kill(dir: &Path) -> u64 {
+    let mut child = Command::new(std::env::current_exe().unwrap())
+        .args(["a_full_disk_is_emptied", "--nocapture"])
+        .env(CHILD_DIR, dir)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    let count = lines.find_map(|line| line.unwrap().split_once("acknowledged ")?.1.parse().ok());
+    child.kill().unwrap();
+    child.wait().unwrap();
+    count.unwrap()
+}
+
+#[test]
+fn a_full_disk_is_emptied_five_times() {
+    if let Some(dir) = std::env::var_os(CHILD_DIR) {
+        let db = Db::open(dir).unwrap();
+        let [data, _] = ["data", "other"].map(|name| db.keyspace(name).unwrap());
+        println!("acknowledged {}", fill(&db, &data, 0));
+        std::io::stdin().read_line(&mut String::new()).unwrap();
+        return;
+    }
+    let volume = tempfile::tempdir().unwrap();
+    let Some(_mount) = Mount::new(volume.path()) else {
+        return eprintln!("skipped: a full disk, because mounting is not allowed");
+    };
+    let dir = volume.path().join("store");
+
+    // The process is killed, and the next one deletes a third of the keys.
+    let count = fill_and_kill(&dir);
+    let db = Db::open(&dir).unwrap();
+    let data = db.keyspace("data").unwrap();
+    check(&data, 0..count);
+    delete(&db, &data, (0..count).step_by(3));
+    resume(&db);
+    check(&data, (0..count).filter(|number| !number.is_multiple_of(3)));
+
+    // A keyspace is dropped.
+    let other = db.keyspace("other").unwrap();
+    let count = fill(&db, &other, 0);
+    db.drop_keyspace(&data).unwrap();
+    resume(&db);
+
+    // The oldest half is deleted as a range, and then everything.
+    let count = fill(&db, &other, count);
+    other.delete_range(..key(count / 2)).unwrap();
+    resume(&db);
+    check(&other, count / 2..count);
+    fill(&db, &other, count);
+    other.delete_range(..).unwrap();
+    resume(&db);
+
+    // Another program takes the last byte, and the store is reopened.
+    load_patiently(&db, &other, 0..6000);
+    let mut filler = std::fs::File::create(volume.path().join("filler")).unwrap();
+    drop((db, data, other));
+    while filler.write_all(&[1; 4096]).is_ok() {}
+    let db = Db::open(&dir).unwrap();
+    let other = db.keyspace("other").unwrap();
+    check(&other, 0..6000);
+    delete(&db, &other, 1000..6000);
+    resume(&db);
+    check(&other, 0..1000);
+}
