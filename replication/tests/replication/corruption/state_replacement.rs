@@ -104,6 +104,7 @@ fn a_replica_with_a_corrupt_state_is_not_chosen_as_successor() {
             if is_known(&cluster) {
                 break;
             }
+
             cluster.round();
         }
         assert!(is_known(&cluster));
@@ -217,11 +218,16 @@ fn a_sole_replica_with_a_corrupt_state_does_not_open() {
 /// The power fails at points throughout the replacement and after it.
 #[test]
 fn a_power_cut_leaves_the_corruption_or_a_valid_state() {
-    let mut replacements = 0;
     // The three cases together cover every other operation.
     let stride = 6 * common::stride();
     for (lost, first) in [(None, 0), (Some("CURRENT"), 1), (Some("MANIFEST"), 2)] {
-        for at in (first..180).step_by(stride) {
+        // The power cut moves later until a replacement completes before it.
+        let mut replacements = 0;
+        for at in (first..2000).step_by(stride) {
+            if replacements > 0 {
+                break;
+            }
+
             let mut cluster = cluster(6);
             fill(&mut cluster);
             let id = follower(&cluster);
@@ -263,8 +269,8 @@ fn a_power_cut_leaves_the_corruption_or_a_valid_state() {
             cluster.converge();
             assert!(cluster.replica(id).db().verify().unwrap().is_clean(), "{lost:?} at {at}");
         }
+        assert!(replacements > 0, "a replacement completed");
     }
-    assert!(replacements > 0, "some replacements completed");
 }
 
 /// An untrimmed log rebuilds the state without a snapshot.

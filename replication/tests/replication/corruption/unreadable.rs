@@ -176,12 +176,17 @@ fn a_sole_replica_reports_the_unreadable_sector() {
 /// The power fails at points throughout the replacement and after it.
 #[test]
 fn a_power_cut_leaves_the_bad_sector_or_a_valid_state() {
-    let mut replacements = 0;
     // The three cases (a table's data, a table's footer, the manifest) together cover every other
     // operation.
     let stride = 6 * common::stride();
     for kind in 0..3 {
-        for at in (kind..180).step_by(stride) {
+        // The power cut moves later until a replacement completes before it.
+        let mut replacements = 0;
+        for at in (kind..2000).step_by(stride) {
+            if replacements > 0 {
+                break;
+            }
+
             let mut cluster = cluster(26);
             fill(&mut cluster);
             let id = follower(&cluster);
@@ -212,8 +217,8 @@ fn a_power_cut_leaves_the_bad_sector_or_a_valid_state() {
             cluster.rounds(10);
             check_replaced(&mut cluster, id, &path, &format!("kind {kind} at {at}"));
         }
+        assert!(replacements > 0, "a replacement completed");
     }
-    assert!(replacements > 0, "some replacements completed");
 }
 
 /// The unreadable table is no longer part of the state and is kept only for the transfer. The
