@@ -122,7 +122,7 @@ pub(super) fn with_snapshot(
             destination.select(database)?;
         }
         let expire_ms = record.expire_ms.map_or(PERSISTENT, |time| time.max(0));
-        if record.elements > 0 && !is_expiring(expire_ms) {
+        if record.unsupported.is_none() && record.elements > 0 && !is_expiring(expire_ms) {
             let expected = Expected { digest: digest(record.value)?, expire_ms, tolerance_ms: 0 };
             batch.push((record.key.into_owned(), expected));
             len += record.len;

@@ -10,6 +10,7 @@ use super::compare::{self, Client, Comparison};
 use super::destination::{Command, Destination, broken, command, text_of};
 use super::source::Source;
 use super::spool::Spool;
+use super::translate::translate;
 use super::{ImportArgs, expiry, refused};
 use crate::error::Result;
 use crate::harness::{interrupt, progress_bar};
@@ -81,6 +82,32 @@ pub(super) fn run(
     }
 }
 
+/// Checks that the source allows the commands of the switch, before the application is stopped for
+/// it.
+pub(super) fn check_source(args: &ImportArgs, source: &Source) -> Result<()> {
+    replication_offset(source)?;
+    if args.no_compare {
+        return Ok(());
+    }
+
+    let mut connection = source.connect()?;
+    for probe in ["DBSIZE", "SCAN 0 COUNT 1", "EXISTS k", "DUMP k", "PTTL k", "PEXPIRETIME k"] {
+        let words: Vec<&[u8]> = probe.split(' ').map(str::as_bytes).collect();
+        let reply = connection.ask(&words).map_err(broken(&source.to_string()))?;
+        // An error about the key, such as MOVED, says nothing about the keys that exist. A source
+        // without PEXPIRETIME is old, and is asked with PTTL.
+        if let Reply::Error(text) = reply
+            && (text.contains("to run") || text.contains("unknown") && probe != "PEXPIRETIME k")
+        {
+            return Err(refused(format!(
+                "{source} cannot be compared at the end, because it replies: {text}; allow that \
+                 command, or add --no-compare"
+            )));
+        }
+    }
+    Ok(())
+}
+
 fn replication_offset(source: &Source) -> Result<u64> {
     let info = source.connect()?.ask(&[b"INFO", b"replication"]);
     let info = text_of(&info.map_err(broken(&source.to_string()))?);
@@ -100,7 +127,7 @@ struct Follower<'a> {
 }
 
 impl Follower<'_> {
-    fn apply(&mut self, mut command: Command) -> Result<()> {
+    fn apply(&mut self, command: Command) -> Result<()> {
         let name = command.first().map(|name| String::from_utf8_lossy(name).to_ascii_lowercase());
         match name.as_deref().unwrap_or("ping") {
             "select" => {
@@ -124,9 +151,11 @@ impl Follower<'_> {
             }
             name => {
                 let extra_len = if COPYING.contains(&name) { usize::MAX / 4 } else { 0 };
-                expiry::postpone_in(&mut command);
                 self.destination.select(self.database)?;
-                self.destination.write(command, extra_len)?;
+                for mut command in translate(command)? {
+                    expiry::postpone_in(&mut command);
+                    self.destination.write(command, extra_len)?;
+                }
             }
         }
         self.changes += 1;

@@ -19,6 +19,7 @@ mod follow;
 mod keys;
 mod source;
 mod spool;
+mod translate;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -35,8 +36,11 @@ use super::error::{self, Error, Result};
 use super::harness::{interrupt, progress_bar, temp_dir};
 use super::output::print_error;
 use compare::Comparison;
-use destination::Destination;
+use destination::{Destination, quote};
 use source::Source;
+
+/// An error names at most this many unsupported keys.
+const NAMED_KEYS_MAX: usize = 10;
 
 /// Copy data from an RDB file or from a running Redis or Valkey.
 #[derive(Debug, Args)]
@@ -53,6 +57,9 @@ pub(crate) struct ImportArgs {
     /// Allow a destination that already has keys. Keys with the same name are replaced.
     #[arg(long)]
     merge: bool,
+    /// Leave out the keys that need an unsupported feature, such as a module or expiring hash fields.
+    #[arg(long, conflicts_with = "follow")]
+    skip_unsupported: bool,
     /// Do not compare the result with the source.
     #[arg(long)]
     no_compare: bool,
@@ -67,6 +74,8 @@ struct Report {
     keys: u64,
     /// The keys of the snapshot that had expired.
     expired: u64,
+    /// The keys that were left out because of `--skip-unsupported`.
+    unsupported: u64,
     /// The function libraries that were skipped.
     functions: usize,
     /// The commands applied after the snapshot.
@@ -101,6 +110,9 @@ fn import(args: &ImportArgs) -> Result<Report> {
     let Some(source) = source else {
         return import_snapshot(args, &Snapshot::open(Path::new(&args.source))?, &mut destination);
     };
+    if args.follow {
+        follow::check_source(args, &source)?;
+    }
     let dir = temp_dir(args.temp_dir.as_deref(), "import")?;
     let path = dir.path().join("snapshot.rdb");
     let link = source.download(&path, &progress_bar(args.target.json))?;
@@ -138,7 +150,8 @@ fn load(
     snapshot: &Snapshot,
     destination: &mut Destination,
 ) -> Result<(Report, u64)> {
-    snapshot.read("checking", args, |record| destination.check_record(&record))?;
+    check(args, snapshot, destination)?;
+
     let mut report = Report::default();
     let file = snapshot.read("importing", args, |mut record| {
         if args.follow {
@@ -148,12 +161,41 @@ fn load(
             report.expired += 1;
             return Ok(());
         }
+        if let Some(feature) = record.unsupported {
+            print_error(format_args!("skipped key {}, which has {feature}", quote(&record.key)));
+            report.unsupported += 1;
+            return Ok(());
+        }
         report.keys += 1;
         keys::write(&record, destination)
     })?;
     destination.flush()?;
     report.functions = file.functions();
     Ok((report, file.stream_database()))
+}
+
+/// Checks that the destination can hold every key of a snapshot.
+fn check(args: &ImportArgs, snapshot: &Snapshot, destination: &Destination) -> Result<()> {
+    let (mut count, mut named) = (0, Vec::new());
+    snapshot.read("checking", args, |record| {
+        let Some(feature) = record.unsupported else { return destination.check_record(&record) };
+        count += 1;
+        if named.len() < NAMED_KEYS_MAX {
+            named.push(format!("{} has {feature}", quote(&record.key)));
+        }
+        Ok(())
+    })?;
+    if count == 0 || args.skip_unsupported {
+        return Ok(());
+    }
+
+    let more = if count > named.len() { ", and others" } else { "" };
+    let advice = if args.follow { "" } else { ", or add --skip-unsupported" };
+    Err(refused(format!(
+        "nothing was written, because unsupported features are used by {count} of the keys: \
+         {}{more}; change them in the source{advice}",
+        named.join(", ")
+    )))
 }
 
 /// An RDB file that is mapped into memory.
@@ -219,8 +261,11 @@ fn print(report: &Report, is_json: bool) -> bool {
         outln!("{}", serde_json::json!(report));
         return is_equal;
     }
-    let Report { keys, expired, functions, changes, comparison } = report;
+    let Report { keys, expired, unsupported, functions, changes, comparison } = report;
     outln!("imported {keys} keys and {changes} later changes; skipped {expired} expired keys");
+    if *unsupported > 0 {
+        outln!("skipped {unsupported} keys that use unsupported features");
+    }
     if *functions > 0 {
         outln!("skipped {functions} function libraries, because FUNCTION is not supported");
     }

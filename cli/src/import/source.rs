@@ -105,6 +105,8 @@ impl Source {
         let mut handshake = || {
             // An old source replies with an error, and then sends the length of its snapshot.
             connection.ask(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"])?;
+            // Valkey sends its current RDB format only to a replica that names a version.
+            connection.ask(&[b"REPLCONF", b"version", b"9.0.0"])?;
             connection.queue(&[b"PSYNC", id.as_bytes(), offset.as_bytes()]);
             connection.send()
         };

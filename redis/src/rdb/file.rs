@@ -3,17 +3,22 @@
 //! ```text
 //! "REDIS" | version (4 digits) | opcode and its data, or type, key and value ... | 0xff | CRC-64
 //! ```
+//!
+//! A file of Valkey 9 starts with `VALKEY` and 3 digits instead.
 
 use std::borrow::Cow;
 
 use super::input::Input;
-use super::value::{self, Element, Value};
-use super::{CHECKSUM, MALFORMED, VERSION_MAX};
+use super::unsupported::{self, Unsupported};
+use super::value::{self, Element, METADATA, VALKEY_EXPIRING_HASH, Value};
+use super::{CHECKSUM, VALKEY_VERSION, VERSION_MAX, require};
 use crate::error::CommandError;
 use crate::resp::parse_integer;
 
-const MODULE_1: u8 = 6;
-const MODULE_2: u8 = 7;
+/// A module type of the release candidates of Redis 4.0, whose end only the module can find.
+const OLD_MODULE: u8 = 6;
+const VALKEY_SLOT_IMPORT: u8 = 0xf3;
+const SLOT_SIZES: u8 = 0xf4;
 const FUNCTION: u8 = 0xf5;
 const MODULE_AUX: u8 = 0xf7;
 const IDLE: u8 = 0xf8;
@@ -31,13 +36,13 @@ const CHECKSUM_VERSION: u16 = 5;
 /// Why an RDB file cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FileError {
-    /// The file does not start with `REDIS` and a version.
-    #[error("it is not an RDB file of Redis 7.2, Valkey 8 or an earlier version")]
+    /// The file does not start with `REDIS` or `VALKEY` and a version.
+    #[error("it is not an RDB file")]
     NotRdb,
     /// The version is too new.
     #[error(
-        "it has RDB version {0}, and only versions up to {VERSION_MAX} (Redis 7.2 and Valkey 8) \
-         are supported"
+        "it has RDB version {0}, and only those of Redis up to 8.8 and of Valkey up to 9.1 are \
+         supported"
     )]
     Version(u16),
     /// The file ends early.
@@ -52,16 +57,13 @@ pub enum FileError {
     /// Other data follows, as in an append-only file with an RDB preamble.
     #[error("more data follows its end; if it is an append-only file, import from Redis instead")]
     Trailing,
-    /// A key has a type that a module defines.
-    #[error(
-        "key '{key}' has the module type {module}, and modules are not supported; convert or \
-         delete such keys in the source"
-    )]
-    Module {
+    /// An unsupported value cannot even be skipped.
+    #[error("key '{key}' has {feature}, which is not supported; delete such keys in the source")]
+    Unsupported {
         /// The key, with unprintable bytes escaped.
         key: String,
-        /// The name of the type, such as `ReJSON-RL`.
-        module: String,
+        /// What it needs.
+        feature: Unsupported,
     },
 }
 
@@ -76,6 +78,8 @@ pub struct Record<'a> {
     pub expire_ms: Option<i64>,
     /// Its value, which has been checked.
     pub value: Value<'a>,
+    /// The reason why this server cannot hold the key. Its value must not be used then.
+    pub unsupported: Option<Unsupported>,
     /// The number of elements in the value.
     pub elements: usize,
     /// An upper estimate of the bytes in the value, both encoded and decoded.
@@ -95,7 +99,7 @@ pub struct File<'a> {
 
 enum Step<'a> {
     Record(Record<'a>),
-    Module(Cow<'a, [u8]>, u64),
+    OldModule(Cow<'a, [u8]>, u64),
     End,
 }
 
@@ -106,11 +110,16 @@ impl<'a> File<'a> {
     ///
     /// If the header is invalid.
     pub fn open(bytes: &'a [u8]) -> Result<Self, FileError> {
-        let header = bytes.strip_prefix(b"REDIS").and_then(|rest| rest.split_at_checked(4));
-        let (digits, rest) = header.ok_or(FileError::NotRdb)?;
+        let (header, rest) = bytes.split_at_checked(9).ok_or(FileError::NotRdb)?;
+        let (digits, known) = match (header.strip_prefix(b"REDIS"), header.strip_prefix(b"VALKEY"))
+        {
+            (Some(digits), _) => (digits, 0..=VERSION_MAX),
+            (_, Some(digits)) => (digits, VALKEY_VERSION..=VALKEY_VERSION),
+            _ => return Err(FileError::NotRdb),
+        };
         let version = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok());
         let version = version.ok_or(FileError::NotRdb)?;
-        if version > VERSION_MAX {
+        if !known.contains(&version) {
             return Err(FileError::Version(version));
         }
         let input = Input::new(rest);
@@ -137,15 +146,15 @@ impl<'a> File<'a> {
     ///
     /// # Errors
     ///
-    /// If the file is truncated or corrupt, or has a key of a module type.
+    /// If the file is truncated or corrupt, or has a value whose end cannot be found.
     pub fn next_record(&mut self) -> Result<Option<Record<'a>>, FileError> {
         let offset = self.offset();
         match self.step() {
             Ok(Step::Record(record)) => Ok(Some(record)),
             Ok(Step::End) => self.check_end().map(|()| None),
-            Ok(Step::Module(key, id)) => {
+            Ok(Step::OldModule(key, id)) => {
                 let key = key.escape_ascii().to_string();
-                Err(FileError::Module { key, module: module_name(id) })
+                Err(FileError::Unsupported { key, feature: Unsupported::Module(id) })
             }
             Err(_) if self.input.has_run_out() => Err(FileError::Truncated(offset)),
             Err(_) => Err(FileError::Malformed(offset)),
@@ -154,6 +163,7 @@ impl<'a> File<'a> {
 
     fn step(&mut self) -> Result<Step<'a>, CommandError> {
         let (input, mut expire_ms) = (&mut self.input, None);
+        let (is_valkey, mut has_metadata) = (self.version == VALKEY_VERSION, false);
         loop {
             match input.byte()? {
                 END => return Ok(Step::End),
@@ -164,7 +174,16 @@ impl<'a> File<'a> {
                 IDLE => _ = input.number()?,
                 FREQUENCY => _ = input.byte()?,
                 FUNCTION => self.functions += input.string().map(|_| 1)?,
-                MODULE_AUX => skip_module_data(input)?,
+                MODULE_AUX => _ = unsupported::skip_module(input)?,
+                SLOT_SIZES => _ = (input.number()?, input.number()?, input.number()?),
+                VALKEY_SLOT_IMPORT if is_valkey => {
+                    // The name of a migration that is in progress, and its ranges of slots.
+                    input.string()?;
+                    for _ in 0..input.number()? {
+                        _ = (input.number()?, input.number()?);
+                    }
+                }
+                METADATA => has_metadata = unsupported::skip_metadata(input).map(|()| true)?,
                 AUX => {
                     let (name, value) = (input.string()?, input.string()?);
                     if *name == *b"repl-stream-db" {
@@ -172,8 +191,15 @@ impl<'a> File<'a> {
                         self.stream_database = u64::try_from(database).unwrap_or(0);
                     }
                 }
-                MODULE_1 | MODULE_2 => return Ok(Step::Module(input.string()?, input.number()?)),
-                type_byte => return self.record(type_byte, expire_ms).map(Step::Record),
+                OLD_MODULE => return Ok(Step::OldModule(input.string()?, input.number()?)),
+                type_byte => {
+                    require(is_valkey || type_byte != VALKEY_EXPIRING_HASH)?;
+                    let mut record = self.record(type_byte, expire_ms)?;
+                    if has_metadata {
+                        record.unsupported.get_or_insert(Unsupported::Metadata);
+                    }
+                    return Ok(Step::Record(record));
+                }
             }
         }
     }
@@ -183,17 +209,16 @@ impl<'a> File<'a> {
         type_byte: u8,
         expire_ms: Option<i64>,
     ) -> Result<Record<'a>, CommandError> {
-        value::kind_of(type_byte)?;
         let key = self.input.string()?;
         let (start, mut elements, mut len) = (self.offset(), 0, 0);
         // A value does not say how long it is, so it must be decoded to find the next key.
-        value::decode(type_byte, &mut self.input, &mut |element| {
+        let unsupported = value::read(type_byte, &mut self.input, &mut |element| {
             (elements, len) = (elements + 1, len + data_len(element));
             Ok::<(), CommandError>(())
         })?;
         let value = Value { type_byte, bytes: &self.bytes[start..self.offset()] };
         let len = len.max(value.bytes.len());
-        Ok(Record { database: self.database, key, expire_ms, value, elements, len })
+        Ok(Record { database: self.database, key, expire_ms, value, unsupported, elements, len })
     }
 
     fn check_end(&mut self) -> Result<(), FileError> {
@@ -221,27 +246,6 @@ fn data_len(element: Element<'_>) -> usize {
     }
 }
 
-/// Skips the data that a module keeps outside of keys: its id and a list of tagged values.
-fn skip_module_data(input: &mut Input<'_>) -> Result<(), CommandError> {
-    input.number()?;
-    loop {
-        match input.number()? {
-            0 => return Ok(()),
-            1 | 2 => _ = input.number()?,
-            3 => _ = input.bytes(4)?,
-            4 => _ = input.bytes(8)?,
-            5 => _ = input.string()?,
-            _ => return Err(MALFORMED),
-        }
-    }
-}
-
-/// The id of a module type holds nine characters of six bits, followed by ten bits of version.
-fn module_name(id: u64) -> String {
-    const ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    (0..9).map(|at| char::from(ALPHABET[(id >> (58 - 6 * at)) as usize & 63])).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -257,7 +261,12 @@ mod tests {
     /// Describes each key as its database, name, expiry time and elements.
     fn read(bytes: &[u8]) -> Result<Vec<String>, FileError> {
         let (mut file, mut keys) = (File::open(bytes)?, Vec::new());
-        while let Some(Record { database, key, expire_ms, value, .. }) = file.next_record()? {
+        while let Some(record) = file.next_record()? {
+            let Record { database, key, expire_ms, value, unsupported, .. } = record;
+            if let Some(feature) = unsupported {
+                keys.push(format!("{} has {feature}", key.escape_ascii()));
+                continue;
+            }
             let mut text = format!("{database} {} {expire_ms:?}", key.escape_ascii());
             let describe = |element: Element<'_>| {
                 text += &match element {
@@ -312,14 +321,101 @@ mod tests {
             assert!(read(&flipped).is_err(), "byte {at}");
         }
         assert_eq!(read(&[&bytes[..], b"*1"].concat()), Err(FileError::Trailing));
-        assert_eq!(read(&file("0012", b"")), Err(FileError::Version(12)));
+        assert_eq!(read(&file("0015", b"")), Err(FileError::Version(15)));
+        assert_eq!(read(&file("0080", b"")), Err(FileError::Version(80)));
+        assert_eq!(read(b"VALKEY081"), Err(FileError::Version(81)));
         assert_eq!(read(b"*2\r\n$6\r\nSELECT"), Err(FileError::NotRdb));
     }
 
     #[test]
-    fn a_module_type_is_named() {
-        let error = read(&file("0009", b"\x07\x03doc\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03"));
-        let (key, module) = ("doc".into(), "ReJSON-RL".into());
-        assert_eq!(error, Err(FileError::Module { key, module }));
+    fn a_module_type_that_cannot_be_skipped_is_named() {
+        let error = read(&file("0008", b"\x06\x03doc\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03"));
+        assert!(error.unwrap_err().to_string().contains("'doc' has the module type ReJSON-RL"));
+    }
+
+    const ID: &[u8] = b"\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x01";
+
+    /// Returns files of current versions, and a part of the description of their first key. Each has
+    /// a second key, and no checksum.
+    fn current_files() -> Vec<(Vec<u8>, &'static str)> {
+        let (redis, valkey, time) = ("REDIS0014", "VALKEY080", &b"\0@\x94R\xa3\x03\0\0"[..]);
+        let (stream, producers) =
+            (&b"\0\0\x01\x01\0\0\0\0\x01"[..], b"@d@d\x01\x01p\x01\x01m\x01\x01\x01\0");
+        let group = [b"\x01\x01g\x01\x01\x01\x01", ID, time, b"\x01"].concat();
+        let owned = [b"\x01\x01c", time, time, b"\x01", ID].concat();
+        let packed =
+            |time| [&b"\x0e\x0e\0\0\0\x03\0\x81a\x02\x01\x01"[..], &[time, 1, 0xff]].concat();
+        let cases: [(&str, &[&[u8]], &str); 15] = [
+            (redis, &[b"\xf4\x01\x02\x03\0\x01k\x01v"], "None v"),
+            (valkey, &[b"\xf3\x03job\x01\x05\x06\0\x01k\x01v"], "None v"),
+            (redis, &[b"\xf3\x01meta\x02\x05\0\0\x01k\x01v"], "k has metadata of a module"),
+            (redis, &[b"\x18\x01k", time, b"\x01\0\x01a\xc0\x01"], "None a=1"),
+            (
+                redis,
+                &[b"\x18\x01k", time, b"\x02\x01\x01b\xc0\x02\0\x01a\xc0\x01"],
+                "k has hash fields",
+            ),
+            (redis, &[b"\x19\x01k", time, &packed(0)], "None a=1"),
+            (redis, &[b"\x19\x01k", time, &packed(9)], "k has hash fields"),
+            (valkey, &[b"\x16\x01k\x01\x01a\xc0\x01", &[0xff; 8]], "None a=1"),
+            (valkey, &[b"\x16\x01k\x01\x01a\xc0\x01", time], "k has hash fields"),
+            ("REDIS0013", &[b"\x1a\x01k", stream, &group, &owned, producers], "Pending"),
+            (redis, &[b"\x1b\x01k", stream, &group, &owned, b"\0", producers], "Pending"),
+            (
+                redis,
+                &[b"\x1b\x01k", stream, &group, b"\0\x01", ID, producers],
+                "k has pending entries",
+            ),
+            (redis, &[b"\x1c\x01k\x02\0\0\x03\x01a\x05\x01", time], "k has the type array"),
+            (redis, &[b"\x1c\x01k\x01\x01\0\0\0\x01a"], "k has the type array"),
+            (
+                redis,
+                &[b"\x07\x01k\x81\xbd\xe7-\xa2\xbb\x1e\xb4\0\x02\x02\x05\x01e\0"],
+                "type vectorset",
+            ),
+        ];
+        let file = |(header, parts, expected): (&str, &[&[u8]], _)| {
+            ([header.as_bytes(), &parts.concat(), b"\0\x01z\x01v\xff", &[0; 8]].concat(), expected)
+        };
+        cases.map(file).into()
+    }
+
+    #[test]
+    fn values_of_current_versions_are_read_or_named_and_skipped() {
+        for (bytes, expected) in current_files() {
+            let keys = read(&bytes).unwrap_or_else(|error| panic!("{expected}: {error}"));
+            assert!(keys[0].contains(expected) && keys[1..] == ["0 z None v"], "{keys:?}");
+
+            // `RESTORE` must agree with the file.
+            let record = File::open(&bytes).unwrap().next_record().unwrap().unwrap();
+            let payload = record.value.to_payload();
+            let decoded =
+                Value::from_payload(&payload).unwrap().decode(|_| Ok::<_, CommandError>(()));
+            let is_supported = matches!(record.unsupported, None | Some(Unsupported::Metadata));
+            assert_eq!(decoded.is_ok(), is_supported, "{expected}");
+        }
+    }
+
+    #[test]
+    fn type_22_is_read_only_as_valkey_defines_it() {
+        let value = [&b"\x01\x01a\x01b"[..], &[0xff; 8]].concat();
+        let bytes = file("0012", &[b"\x16\x01k", &value[..]].concat());
+        assert_eq!(read(&bytes), Err(FileError::Malformed(9)));
+        let payload = crate::rdb::seal([b"\x16", &value[..]].concat(), 12);
+        assert!(Value::from_payload(&payload).is_none());
+    }
+
+    #[test]
+    fn no_changed_or_missing_byte_causes_a_panic() {
+        for (bytes, _) in current_files() {
+            for at in 0..bytes.len() {
+                assert!(read(&bytes[..at]).is_err());
+                for byte in 0..=u8::MAX {
+                    let mut changed = bytes.clone();
+                    changed[at] = byte;
+                    _ = read(&changed);
+                }
+            }
+        }
     }
 }

@@ -1,13 +1,18 @@
-//! Decodes the RDB format of Redis, versions 1 to 11 (Redis 7.2 and Valkey 8).
+//! Decodes the RDB format of Redis up to 8.8 (versions 1 to 14) and of Valkey up to 9.1 (version 80).
 //!
 //! `RESTORE` and the import of RDB files share this decoder. It turns a [`Value`] in any encoding
 //! into a sequence of [`Element`]s, and never trusts a length in its input.
+//!
+//! The two projects share the versions up to 11. Since then they have given different meanings to
+//! type 22 and opcode 243, so the version also says whose file it is. A value that needs a feature
+//! which this server lacks is read to its end and reported as [`Unsupported`].
 
 mod file;
 pub(crate) mod input;
 mod legacy;
 pub(crate) mod listpack;
 pub(crate) mod stream;
+mod unsupported;
 pub(crate) mod value;
 
 use std::borrow::Cow;
@@ -15,12 +20,15 @@ use std::borrow::Cow;
 use crc::{CRC_64_REDIS, Crc};
 
 pub use file::{File, FileError, Record};
+pub use unsupported::Unsupported;
 pub use value::{Element, Value};
 
 use crate::error::CommandError;
 
-/// The newest version that can be read.
-pub const VERSION_MAX: u16 = 11;
+/// The newest version of Redis that can be read.
+const VERSION_MAX: u16 = 14;
+/// The only version of Valkey that Redis does not have.
+const VALKEY_VERSION: u16 = 80;
 
 static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
@@ -47,5 +55,9 @@ pub(crate) fn unseal(payload: &[u8]) -> Option<&[u8]> {
     let (covered, checksum) = payload.split_last_chunk()?;
     let (body, version) = covered.split_last_chunk()?;
     let is_intact = CHECKSUM.checksum(covered) == u64::from_le_bytes(*checksum);
-    (is_intact && u16::from_le_bytes(*version) <= VERSION_MAX).then_some(body)
+    let is_known = match u16::from_le_bytes(*version) {
+        VALKEY_VERSION => true,
+        version => version <= VERSION_MAX && body.first() != Some(&value::VALKEY_EXPIRING_HASH),
+    };
+    (is_intact && is_known).then_some(body)
 }

@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 
 use super::input::Input;
 use super::listpack::Listpack;
-use super::value::{Element, STREAM_1, STREAM_3, Visit};
-use super::{MALFORMED, require};
+use super::value::{Element, STREAM_1, STREAM_3, STREAM_4, STREAM_5, Visit};
+use super::{MALFORMED, Unsupported, require};
 use crate::error::CommandError;
 use crate::state::budget::Budget;
 use crate::types::StreamId;
@@ -45,7 +45,7 @@ pub(super) fn decode<E: From<CommandError>>(
     type_byte: u8,
     input: &mut Input<'_>,
     visit: Visit<'_, E>,
-) -> Result<(), E> {
+) -> Result<Option<Unsupported>, E> {
     let mut seen = Seen::default();
     for _ in 0..input.number()? {
         let base = raw_id(&input.string()?)?;
@@ -61,13 +61,33 @@ pub(super) fn decode<E: From<CommandError>>(
         (max_deleted_id, entries_added) = (read_id(input)?, input.number()?);
     }
     visit(Element::StreamState { last_id, max_deleted_id, entries_added })?;
+
+    let mut has_released = false;
     for _ in 0..input.number()? {
         let (name, last_delivered) = (input.string()?, read_id(input)?);
         let entries_read = if has_counters { input.number()? } else { UNKNOWN };
         let entries_read = Some(entries_read).filter(|count| *count != UNKNOWN);
         visit(Element::Group { name: &name, last_delivered, entries_read })?;
-        decode_consumers(type_byte, input, visit)?;
+        has_released |= decode_consumers(type_byte, input, visit)?;
     }
+
+    if type_byte >= STREAM_4 {
+        skip_producers(input)?;
+    }
+    Ok(has_released.then_some(Unsupported::ReleasedEntries))
+}
+
+/// Skips the state of `XADD IDMP`: two limits, the recent message ids of each producer, and two
+/// counters. That option is refused here, so no command can depend on it.
+fn skip_producers(input: &mut Input<'_>) -> Result<(), CommandError> {
+    _ = (input.number()?, input.number()?);
+    for _ in 0..input.number()? {
+        input.string()?;
+        for _ in 0..input.number()? {
+            _ = (input.string()?, read_id(input)?);
+        }
+    }
+    _ = (input.number()?, input.number()?);
     Ok(())
 }
 
@@ -114,12 +134,13 @@ fn read_strings<'a>(
     (0..count).map(|_| budget.count_bytes(STRING_OVERHEAD).and_then(|()| block.string())).collect()
 }
 
-/// Decodes the pending entries of a group, and then the consumers that own them.
+/// Decodes the pending entries of a group, and then the consumers that own them. Returns whether
+/// `XNACK` has left some without an owner.
 fn decode_consumers<E: From<CommandError>>(
     type_byte: u8,
     input: &mut Input<'_>,
     visit: Visit<'_, E>,
-) -> Result<(), E> {
+) -> Result<bool, E> {
     let read_time = |input: &mut Input<'_>| input.signed(8).map(|time| time.max(0).unsigned_abs());
     // Each of these takes 25 bytes of the input, which bounds their memory.
     let mut unowned = BTreeMap::new();
@@ -129,7 +150,7 @@ fn decode_consumers<E: From<CommandError>>(
     }
     for _ in 0..input.number()? {
         visit(Element::Consumer { name: &input.string()?, seen_ms: read_time(input)? })?;
-        if type_byte == STREAM_3 {
+        if type_byte >= STREAM_3 {
             read_time(input)?;
         }
         for _ in 0..input.number()? {
@@ -138,5 +159,11 @@ fn decode_consumers<E: From<CommandError>>(
             visit(Element::Pending { id, delivered_ms, deliveries })?;
         }
     }
-    Ok(require(unowned.is_empty())?)
+
+    let released = if type_byte >= STREAM_5 { input.number()? } else { 0 };
+    for _ in 0..released {
+        unowned.remove(&raw_id(input.bytes(16)?)?).ok_or(MALFORMED)?;
+    }
+    require(unowned.is_empty())?;
+    Ok(released > 0)
 }

@@ -4,7 +4,10 @@ use std::borrow::Cow;
 
 use super::input::Input;
 use super::listpack::Listpack;
-use super::{MALFORMED, VERSION_MAX, decimal, legacy, require, seal, stream, unseal};
+use super::unsupported::{self, Unsupported};
+use super::{
+    MALFORMED, VALKEY_VERSION, VERSION_MAX, decimal, legacy, require, seal, stream, unseal,
+};
 use crate::commands::numbers;
 use crate::encoding::head::Kind;
 use crate::error::CommandError;
@@ -17,6 +20,7 @@ pub(crate) const SET: u8 = 2;
 const TEXT_SORTED_SET: u8 = 3;
 pub(crate) const HASH: u8 = 4;
 pub(crate) const SORTED_SET: u8 = 5;
+const MODULE: u8 = 7;
 const ZIPMAP_HASH: u8 = 9;
 const ZIPLIST_LIST: u8 = 10;
 const INTEGER_SET: u8 = 11;
@@ -32,6 +36,17 @@ pub(crate) const STREAM_2: u8 = 19;
 const PACKED_SET: u8 = 20;
 /// Adds the time at which each consumer was last active.
 pub(super) const STREAM_3: u8 = 21;
+/// Release candidates of Redis 7.4 used this number differently. Their files are refused.
+pub(super) const VALKEY_EXPIRING_HASH: u8 = 22;
+const EXPIRING_HASH: u8 = 24;
+const PACKED_EXPIRING_HASH: u8 = 25;
+/// Adds the message ids with which `XADD IDMP` detects duplicates.
+pub(super) const STREAM_4: u8 = 26;
+/// Adds the pending entries that have no consumer.
+pub(super) const STREAM_5: u8 = 27;
+const ARRAY: u8 = 28;
+/// Precedes the type of a key to which a module has attached data. Only Redis has it.
+pub(super) const METADATA: u8 = 243;
 
 // The kinds of node in a quicklist: one element, or a listpack of elements.
 const PLAIN_NODE: u64 = 1;
@@ -96,14 +111,17 @@ impl<'a> Value<'a> {
 
     /// Returns the value as a payload for `RESTORE`.
     pub fn to_payload(&self) -> Vec<u8> {
-        seal([&[self.type_byte], self.bytes].concat(), VERSION_MAX)
+        let version =
+            if self.type_byte == VALKEY_EXPIRING_HASH { VALKEY_VERSION } else { VERSION_MAX };
+        seal([&[self.type_byte], self.bytes].concat(), version)
     }
 
     /// Passes each element to `visit`.
     ///
     /// # Errors
     ///
-    /// The first error of `visit`, or a [`CommandError`] if the value is malformed.
+    /// The first error of `visit`, or a [`CommandError`] if the value is malformed or
+    /// [`Unsupported`].
     pub fn decode<E: From<CommandError>>(
         &self,
         mut visit: impl FnMut(Element<'_>) -> Result<(), E>,
@@ -122,7 +140,11 @@ pub(crate) fn kind_of(type_byte: u8) -> Result<Kind, CommandError> {
         SET | INTEGER_SET | PACKED_SET => Kind::Set,
         HASH | ZIPMAP_HASH | ZIPLIST_HASH | PACKED_HASH => Kind::Hash,
         TEXT_SORTED_SET | SORTED_SET | ZIPLIST_SORTED_SET | PACKED_SORTED_SET => Kind::SortedSet,
-        STREAM_1 | STREAM_2 | STREAM_3 => Kind::Stream,
+        VALKEY_EXPIRING_HASH | EXPIRING_HASH | PACKED_EXPIRING_HASH => Kind::Hash,
+        STREAM_1 | STREAM_2 | STREAM_3 | STREAM_4 | STREAM_5 => Kind::Stream,
+        MODULE => return Err(CommandError::other("ERR module types are not supported")),
+        ARRAY => return Err(Unsupported::Array.into()),
+        METADATA => return Err(Unsupported::Metadata.into()),
         _ => return Err(MALFORMED),
     })
 }
@@ -133,7 +155,39 @@ pub(crate) fn decode<E: From<CommandError>>(
     input: &mut Input<'_>,
     visit: Visit<'_, E>,
 ) -> Result<(), E> {
-    let kind = kind_of(type_byte)?;
+    kind_of(type_byte)?;
+    match read(type_byte, input, visit)? {
+        Some(feature) => Err(CommandError::from(feature).into()),
+        None => Ok(()),
+    }
+}
+
+/// Like [`decode`], but an unsupported value is no error. Its elements must be discarded.
+pub(super) fn read<E: From<CommandError>>(
+    type_byte: u8,
+    input: &mut Input<'_>,
+    visit: Visit<'_, E>,
+) -> Result<Option<Unsupported>, E> {
+    match type_byte {
+        MODULE => Ok(Some(Unsupported::Module(unsupported::skip_module(input)?))),
+        ARRAY => Ok(unsupported::skip_array(input).map(|()| Some(Unsupported::Array))?),
+        VALKEY_EXPIRING_HASH | EXPIRING_HASH | PACKED_EXPIRING_HASH => {
+            Ok(decode_expiring_hash(type_byte, input, visit)?.then_some(Unsupported::FieldExpiry))
+        }
+        _ => match kind_of(type_byte)? {
+            Kind::Stream => stream::decode(type_byte, input, visit),
+            kind => decode_simple(type_byte, kind, input, visit).map(|()| None),
+        },
+    }
+}
+
+/// Decodes a type whose values are all supported.
+fn decode_simple<E: From<CommandError>>(
+    type_byte: u8,
+    kind: Kind,
+    input: &mut Input<'_>,
+    visit: Visit<'_, E>,
+) -> Result<(), E> {
     match type_byte {
         STRING => visit(Element::String(&input.string()?)),
         LIST | SET | HASH | TEXT_SORTED_SET | SORTED_SET => decode_plain(type_byte, input, visit),
@@ -161,8 +215,41 @@ pub(crate) fn decode<E: From<CommandError>>(
             }
             Ok(())
         }
-        _ => stream::decode(type_byte, input, visit),
+        _ => Err(MALFORMED.into()),
     }
+}
+
+/// Decodes a hash whose fields can expire, and returns whether any does. Redis keeps such an
+/// encoding after the last expiry time has been removed.
+fn decode_expiring_hash<E: From<CommandError>>(
+    type_byte: u8,
+    input: &mut Input<'_>,
+    visit: Visit<'_, E>,
+) -> Result<bool, E> {
+    let is_valkey = type_byte == VALKEY_EXPIRING_HASH;
+    if !is_valkey {
+        // The earliest expiry time, which is not updated when that time is removed.
+        input.signed(8)?;
+    }
+
+    let mut expires = false;
+    if type_byte == PACKED_EXPIRING_HASH {
+        let bytes = input.string()?;
+        let mut triples = Listpack::open(&bytes)?;
+        while !triples.is_empty() {
+            visit(Element::HashField(&triples.string()?, &triples.string()?))?;
+            expires |= triples.integer()? != 0;
+        }
+        return Ok(expires);
+    }
+
+    // Redis puts the time before the field, and Valkey after the value.
+    for _ in 0..input.number()? {
+        expires |= !is_valkey && input.number()? != 0;
+        visit(Element::HashField(&input.string()?, &input.string()?))?;
+        expires |= is_valkey && input.signed(8)? != -1;
+    }
+    Ok(expires)
 }
 
 /// Decodes a count and that many elements.

@@ -37,7 +37,8 @@ fn an_rdb_file_is_imported_whole_or_not_at_all() {
             .unwrap();
         strandline(&server.dir, &format!("import in.rdb --node 127.0.0.1:{}", server.port))
     };
-    for (records, message) in [(&b"\x01\x01l"[..], "truncated"), (b"\x07\x01m\x01\xff", "module")] {
+    for (records, message) in [(&b"\x01\x01l"[..], "truncated"), (b"\x07\x01m\x01\0\xff", "module")]
+    {
         let (code, output) = import(records);
         assert!(code == 3 && output.contains(message), "{output}");
     }
