@@ -13,10 +13,11 @@ use crate::error::{Error, Result};
 use crate::harness::process::program;
 
 /// Flags whose value is a password, and the environment variable that replaces each.
-const SECRET_FLAGS: [(&str, &str); 4] = [
+const SECRET_FLAGS: [(&str, &str); 5] = [
     ("--notify-webhook", "STRANDLINE_NOTIFY_WEBHOOK"),
     ("--requirepass", "STRANDLINE_REQUIREPASS"),
     ("--masterauth", "STRANDLINE_MASTERAUTH"),
+    ("--primaryauth", "STRANDLINE_MASTERAUTH"),
     ("--password", "STRANDLINE_REQUIREPASS"),
 ];
 
@@ -32,9 +33,10 @@ impl SettingFlags {
     /// Reads the file, the environment and the flags.
     pub(crate) fn load(&self) -> std::result::Result<Config, ConfigError> {
         let mut config = Config::load(self.file.as_deref(), environment())?;
-        for (name, value) in &self.values {
-            config.set(name, value, Origin::Flag(name))?;
-        }
+        let flags = self.values.iter();
+        ConfigError::collect(
+            flags.map(|(name, value)| config.set(name, value, Origin::Flag(name))),
+        )?;
         Ok(config)
     }
 }

@@ -132,6 +132,12 @@ pub(crate) fn exit(subcommand: &str, outcome: Result<bool>) -> ExitCode {
     match outcome {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(EXIT_BAD),
+        Err(Error::Config(ConfigError::Several(errors))) => {
+            for error in errors {
+                exit(subcommand, Err(error.into()));
+            }
+            ExitCode::from(EXIT_USAGE)
+        }
         Err(error) => {
             let message = format!("{error}{}", error.advice()).replace('\n', " ");
             output::print_error(format_args!("strandline {subcommand}: {message}"));

@@ -11,6 +11,16 @@ use crate::error::CommandError;
 pub const DEFAULT_USER: &str = "default";
 /// The maximum length of a name or a rule, in bytes.
 const WORD_LEN_MAX: usize = 1024;
+/// Commands of Redis 8.8 and Valkey 9.1 that do not exist here. Existing rules name them, and such a
+/// rule matches nothing. Any other unknown name is refused, because it is probably a typing error.
+#[rustfmt::skip]
+const ABSENT_COMMANDS: &[&str] = &[
+    "clusterscan", "commandlog", "delex", "delifeq", "digest", "fcall", "fcall_ro", "function",
+    "hexpire", "hexpireat", "hexpiretime", "hgetdel", "hgetex", "hotkeys", "hpersist", "hpexpire",
+    "hpexpireat", "hpexpiretime", "hpttl", "hsetex", "httl", "increx", "migrate", "module", "msetex",
+    "pfdebug", "pfselftest", "psync", "replconf", "restore-asking", "sync", "trimslots", "xackdel",
+    "xcfgset", "xdelex", "xidmprecord", "xnack",
+];
 
 /// An invalid user name or rule. It never contains a password.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -76,12 +86,14 @@ pub fn normalize_rule(rule: &[u8]) -> Result<String, RuleError> {
     }
     let word = as_word(rule).ok_or_else(|| invalid("...", "Syntax error"))?;
     if let Some(target) = word.strip_prefix(['+', '-']).map(str::to_ascii_lowercase) {
+        let exists =
+            |name: &str| table::find(name.as_bytes()).is_some() || ABSENT_COMMANDS.contains(&name);
         let is_known = match (target.strip_prefix('@'), target.split_once('|')) {
             (Some(category), _) => category == "all" || CATEGORIES.contains(&category),
             (None, Some((name, first))) => {
-                !first.is_empty() && !first.contains('|') && table::find(name.as_bytes()).is_some()
+                !first.is_empty() && !first.contains('|') && exists(name)
             }
-            (None, None) => table::find(target.as_bytes()).is_some(),
+            (None, None) => exists(&target),
         };
         if !is_known {
             return Err(invalid(word, "Unknown command or category name in ACL"));
@@ -199,8 +211,8 @@ impl User {
             "allcommands" | "+@all" => (self.allows_all, self.commands) = (true, Vec::new()),
             "nocommands" | "-@all" => (self.allows_all, self.commands) = (false, Vec::new()),
             "reset" => *self = Self::new(&self.name, self.created),
-            // Redis writes these into its ACL files. They concern features that do not exist here.
-            "sanitize-payload" | "skip-sanitize-payload" | "clearselectors" => {}
+            // Redis and Valkey write these into their files. The features do not exist here.
+            "sanitize-payload" | "skip-sanitize-payload" | "clearselectors" | "alldbs" => {}
             _ => self.apply_prefixed(rule).map_err(|reason| invalid(rule, reason))?,
         }
         Ok(())

@@ -116,7 +116,7 @@ fn changeable<'a>(users: &Users, name: &'a [u8]) -> Result<&'a str> {
     let name = acl::normalize_name(name)?;
     if users.is_from_file(name) {
         return Err(error(format!(
-            "user '{name}' is defined in aclfile: edit it and run ACL LOAD"
+            "user '{name}' is defined in aclfile or the settings: edit it, and run ACL LOAD or restart"
         )));
     }
     Ok(name)

@@ -6,6 +6,7 @@ use std::time::Duration;
 use strandline_engine::Index;
 
 use super::Next;
+use crate::config::is_in_host;
 use crate::connection::Context;
 use crate::replicaof::frame;
 use crate::replicaof::link_state::LinkState;
@@ -77,12 +78,15 @@ pub(super) fn follow(
         return Ok(Next::Continue);
     }
     let node = u128::from_str_radix(&text(args, 3), 16).ok();
-    if args.is(1, "from") && args.len() == 7 {
+    if args.is(1, "from") && matches!(args.len(), 7 | 8) {
+        // The host becomes part of INFO, so it must not contain separators.
+        let host = (args.len() == 8).then(|| text(args, 7));
+        let host = host.filter(|host| host.len() <= 253 && host.chars().all(is_in_host));
         let port = text(args, 4).parse().ok();
         let from = text(args, 5).parse().ok().map(Index);
         let timeline = u128::from_str_radix(&text(args, 6), 16).ok();
         if let (Some(node), Some(port), Some(from), Some(timeline)) = (node, port, from, timeline) {
-            return Ok(Next::Stream(Request::Entries { node, port, from, timeline }));
+            return Ok(Next::Stream(Request::Entries { node, host, port, from, timeline }));
         }
     }
     if args.is(1, "copy")

@@ -27,7 +27,7 @@ pub(super) struct Assignment {
 const FILE_LEN_MAX: u64 = 16 << 20;
 
 /// Reads a configuration or ACL file. Fails if it is not UTF-8 or exceeds [`FILE_LEN_MAX`] bytes.
-pub(crate) fn read_text(path: &Path) -> Result<String> {
+pub(super) fn read_text(path: &Path) -> Result<String> {
     let read = || {
         let mut file = File::open(path)?.take(FILE_LEN_MAX + 1);
         let text = io::read_to_string(&mut file)?;
@@ -40,9 +40,15 @@ pub(crate) fn read_text(path: &Path) -> Result<String> {
     read().map_err(|source| ConfigError::Unreadable { path: path.to_path_buf(), source })
 }
 
-/// Returns the settings in `text`, in order.
-pub(super) fn parse(path: &Path, text: &str) -> Result<Vec<Assignment>> {
-    if is_toml(text) { parse_toml(path, text) } else { parse_redis(path, text) }
+/// Returns the settings and the syntax errors in `text`, in order. TOML ends at its first error.
+pub(super) fn parse(path: &Path, text: &str) -> Vec<Result<Assignment>> {
+    if !is_toml(text) {
+        return parse_redis(path, text);
+    }
+    match parse_toml(path, text) {
+        Ok(assignments) => assignments.into_iter().map(Ok).collect(),
+        Err(error) => vec![Err(error)],
+    }
 }
 
 fn is_toml(text: &str) -> bool {
@@ -82,8 +88,8 @@ fn parse_toml(path: &Path, text: &str) -> Result<Vec<Assignment>> {
             _ => vec![text_of(value)?],
         };
         let (name, line) = (name.get_ref().replace('_', "-"), line_of(text, at));
-        // TOML cannot repeat a key, so each item of an `include` array is its own assignment.
-        if name != "include" {
+        // TOML cannot repeat a key, so each item of these arrays is its own assignment.
+        if !matches!(name.as_str(), "include" | "user" | "rename-command") {
             values = vec![values.join(" ")];
         }
         assignments.extend(values.into_iter().map(|value| Assignment {
@@ -99,36 +105,45 @@ fn parse_toml(path: &Path, text: &str) -> Result<Vec<Assignment>> {
 /// Settings that redis.conf may repeat. Their values are joined.
 const REPEATED: [&str; 2] = ["save", "client-output-buffer-limit"];
 
-fn parse_redis(path: &Path, text: &str) -> Result<Vec<Assignment>> {
-    let mut assignments: Vec<Assignment> = Vec::new();
-    for (line, content) in text.lines().enumerate().map(|(at, content)| (at + 1, content.trim())) {
+fn parse_redis(path: &Path, text: &str) -> Vec<Result<Assignment>> {
+    let mut assignments: Vec<Result<Assignment>> = Vec::new();
+    for (line, content) in (1..).zip(text.lines().map(str::trim)) {
         if content.is_empty() || content.starts_with('#') {
             continue;
         }
-        let (name, value) = content.split_once(char::is_whitespace).unwrap_or((content, ""));
-        let name = name.to_ascii_lowercase();
-        let malformed = |reason: &str| ConfigError::Malformed {
+        let parsed = parse_line(content, line).map_err(|reason| ConfigError::Malformed {
             path: path.to_path_buf(),
             line,
             reason: reason.into(),
-        };
-        let words = unquote(value)
-            .ok_or_else(|| malformed("unbalanced quotes or an invalid escape sequence"))?;
-        // A comment after a value would otherwise become part of a path or a password. In the rules
-        // of `user`, `#` starts a password hash.
-        if name != "user" && words.iter().skip(1).any(|word| word.starts_with('#')) {
-            return Err(malformed("a comment must be on a line of its own"));
-        }
-        let value = words.join(" ");
-        let earlier = assignments.iter_mut().find(|other| other.name == name);
-        match earlier {
-            Some(earlier) if REPEATED.contains(&name.as_str()) => {
-                earlier.value = format!("{} {value}", earlier.value);
-            }
-            _ => assignments.push(Assignment { name, value, line }),
+        });
+
+        if let Ok(Assignment { name, value, .. }) = &parsed
+            && REPEATED.contains(&name.as_str())
+            && let Some(earlier) = assignments.iter_mut().flatten().find(|one| one.name == *name)
+        {
+            earlier.value = format!("{} {value}", earlier.value);
+        } else {
+            assignments.push(parsed);
         }
     }
-    Ok(assignments)
+    assignments
+}
+
+fn parse_line(content: &str, line: usize) -> std::result::Result<Assignment, &'static str> {
+    let (name, value) = content.split_once(char::is_whitespace).unwrap_or((content, ""));
+    let name = name.to_ascii_lowercase();
+    let words = unquote(value).ok_or("unbalanced quotes or an invalid escape sequence")?;
+
+    // A comment after a value would otherwise become part of a path or a password. In the rules of
+    // `user`, `#` starts a password hash.
+    if name != "user" && words.iter().skip(1).any(|word| word.starts_with('#')) {
+        return Err("a comment must be on a line of its own");
+    }
+    // The words are split again later, which would turn the rest of a password into rules.
+    if name == "user" && words.iter().any(|word| word.contains(char::is_whitespace)) {
+        return Err("a rule cannot contain a space; give such a password as its #hash");
+    }
+    Ok(Assignment { name, value: words.join(" "), line })
 }
 
 /// Splits a value into words and removes their quotes. Returns `None` if a quote is not closed.
@@ -179,8 +194,12 @@ mod tests {
     use super::*;
 
     fn parsed(text: &str) -> Vec<(String, String, usize)> {
-        let assignments = parse(Path::new("f"), text).unwrap();
-        assignments.into_iter().map(|found| (found.name, found.value, found.line)).collect()
+        let assignments = parse(Path::new("f"), text);
+        assignments
+            .into_iter()
+            .map(Result::unwrap)
+            .map(|found| (found.name, found.value, found.line))
+            .collect()
     }
 
     fn owned(list: &[(&str, &str, usize)]) -> Vec<(String, String, usize)> {
@@ -202,13 +221,13 @@ mod tests {
         let found = parsed("# text\nport 1\nrequirepass \"a=\\\"b\"\n\nsave 900 1\nsave 300 10\n");
         let expected = [("port", "1", 2), ("requirepass", "a=\"b", 3), ("save", "900 1 300 10", 5)];
         assert_eq!(found, owned(&expected));
-        assert!(parse(Path::new("f"), "requirepass \"a").is_err());
+        assert!(parse(Path::new("f"), "requirepass \"a")[0].is_err());
     }
 
     #[test]
     fn comment_after_a_redis_conf_value_is_refused() {
         for line in ["dir data # the data", "requirepass \"a\" #old"] {
-            let error = parse(Path::new("f"), line).unwrap_err();
+            let error = parse(Path::new("f"), line).remove(0).unwrap_err();
             assert!(error.to_string().contains("a line of its own"), "{error}");
         }
         let found = parsed("requirepass #a#\nmasterauth \"a # b\"");

@@ -10,6 +10,7 @@ mod settings;
 mod shell;
 #[cfg(test)]
 mod tests;
+mod users;
 mod value;
 
 use std::collections::HashMap;
@@ -18,15 +19,17 @@ use std::path::{Path, PathBuf};
 
 use strandline_client::{Tls, TlsError, TlsFiles};
 
-pub(crate) use file::read_text;
 pub use settings::{Effect, SECTIONS, Section, Setting, settings};
 pub use shell::quoted;
+pub(crate) use value::is_in_host;
 pub use value::{Kind, split_address};
 
 /// The prefix of environment variables that hold settings.
 pub const ENV_PREFIX: &str = "STRANDLINE_";
 /// The maximum nesting of `include`, which also ends a cycle.
 const INCLUDE_DEPTH_MAX: usize = 8;
+/// Reading stops after this many errors, because the file is probably of another kind.
+const ERRORS_MAX: usize = 100;
 /// The smallest memory budget with which a node can work.
 const BUDGET_MIN: u64 = 16 << 20;
 /// The largest default budget without a cgroup limit. More memory is better left to the page cache.
@@ -112,13 +115,45 @@ pub enum ConfigError {
         /// The I/O error.
         source: std::io::Error,
     },
+    /// There are two or more errors, none of them of this kind.
+    #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
+    Several(Vec<ConfigError>),
+}
+
+impl ConfigError {
+    /// Runs all steps and returns all their errors, so that one edit can correct everything.
+    ///
+    /// # Errors
+    ///
+    /// The only error, or [`ConfigError::Several`].
+    pub fn collect(steps: impl Iterator<Item = Result<()>>) -> Result<()> {
+        let errors = steps.filter_map(Result::err).flat_map(|error| match error {
+            ConfigError::Several(errors) => errors,
+            error => vec![error],
+        });
+        let mut errors: Vec<ConfigError> = errors.take(ERRORS_MAX).collect();
+        match errors.len() {
+            0 => Ok(()),
+            1 => Err(errors.remove(0)),
+            _ => Err(ConfigError::Several(errors)),
+        }
+    }
 }
 
 /// The result of reading settings.
 pub type Result<T> = std::result::Result<T, ConfigError>;
 
-/// Old names that Redis still accepts, and the current name of each.
-pub const OLD_NAMES: [(&str, &str); 8] = [
+/// Old names that Redis still accepts and Valkey's new ones, with the name that each has here.
+pub const OLD_NAMES: [(&str, &str); 17] = [
+    ("commandlog-execution-slower-than", "slowlog-log-slower-than"),
+    ("commandlog-slow-execution-max-len", "slowlog-max-len"),
+    ("primaryauth", "masterauth"),
+    ("primaryuser", "masteruser"),
+    ("repl-ping-slave-period", "repl-ping-replica-period"),
+    ("slave-announce-ip", "replica-announce-ip"),
+    ("slave-announce-port", "replica-announce-port"),
+    ("slave-ignore-maxmemory", "replica-ignore-maxmemory"),
+    ("slave-lazy-flush", "replica-lazy-flush"),
     ("cluster-slave-no-failover", "cluster-replica-no-failover"),
     ("cluster-slave-validity-factor", "cluster-replica-validity-factor"),
     ("slaveof", "replicaof"),
@@ -148,6 +183,7 @@ pub fn is_setting(name: &str) -> bool {
 #[derive(Clone)]
 pub struct Config {
     values: HashMap<&'static str, (String, Origin)>,
+    definitions: users::Definitions,
     include_depth: usize,
 }
 
@@ -161,7 +197,11 @@ impl fmt::Debug for Config {
 impl Default for Config {
     fn default() -> Self {
         let default = |setting: &Setting| (setting.name, (setting.default.into(), Origin::Default));
-        Self { values: settings().map(default).collect(), include_depth: 0 }
+        Self {
+            values: settings().map(default).collect(),
+            definitions: Default::default(),
+            include_depth: 0,
+        }
     }
 }
 
@@ -170,29 +210,26 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// Returns the first error in either source.
+    /// Returns the errors in both sources.
     pub fn load(
         path: Option<&Path>,
         environment: impl Iterator<Item = (String, String)>,
     ) -> Result<Self> {
         let mut config = Self::default();
-        if let Some(path) = path {
-            config.read_file(path)?;
-        }
-        config.apply_environment(environment)?;
+        let from_file = path.map_or(Ok(()), |path| config.read_file(path));
+        ConfigError::collect([from_file, config.apply_environment(environment)].into_iter())?;
         Ok(config)
     }
 
     fn read_file(&mut self, path: &Path) -> Result<()> {
-        self.apply_file(path, &read_text(path)?)
+        self.apply_file(path, &file::read_text(path)?)
     }
 
     fn apply_file(&mut self, path: &Path, text: &str) -> Result<()> {
-        for assignment in file::parse(path, text)? {
-            let origin = Origin::File { path: path.to_path_buf(), line: assignment.line };
-            self.set(&assignment.name, &assignment.value, origin)?;
-        }
-        Ok(())
+        ConfigError::collect(file::parse(path, text).into_iter().map(|assignment| {
+            let file::Assignment { name, value, line } = assignment?;
+            self.set(&name, &value, Origin::File { path: path.to_path_buf(), line })
+        }))
     }
 
     fn apply_environment(
@@ -202,15 +239,15 @@ impl Config {
         let mut variables: Vec<_> = environment.collect();
         // The environment has no order. An included file comes first, so the others override it.
         variables.sort_by_key(|(name, _)| (!name.ends_with("_INCLUDE"), name.clone()));
-        for (variable, value) in variables {
-            let Some(name) = variable.strip_prefix(ENV_PREFIX) else { continue };
+        ConfigError::collect(variables.into_iter().map(|(variable, value)| {
+            let Some(name) = variable.strip_prefix(ENV_PREFIX) else { return Ok(()) };
             let name = name.to_lowercase().replace('_', "-");
             // The command line reads STRANDLINE_CONFIG itself.
             if name != "config" && !is_service_link(&name, &value) {
                 self.set(&name, &value, Origin::Environment(variable))?;
             }
-        }
-        Ok(())
+            Ok(())
+        }))
     }
 
     /// Sets one setting.
@@ -222,10 +259,12 @@ impl Config {
         let Some(setting) = find(name) else {
             return Err(ConfigError::Unknown { name: name.to_owned(), origin });
         };
+        // The rules of `user` can contain passwords, and a command's new name is a secret.
+        let is_secret = matches!(setting.kind, Kind::Secret)
+            || matches!(setting.name, "user" | "rename-command");
         let invalid = |expected| ConfigError::Invalid {
             name: setting.name,
-            // The rules of `user` can contain passwords.
-            value: if setting.name == "user" { "(redacted)" } else { value }.to_owned(),
+            value: if is_secret { "(redacted)" } else { value }.to_owned(),
             expected,
             origin: origin.clone(),
         };
@@ -234,7 +273,15 @@ impl Config {
             return Err(invalid(format!("not supported. {}", setting.help)));
         }
         match (setting.name, value.as_str()) {
-            ("include" | "listen", "") => return Ok(()),
+            ("include" | "listen" | "user" | "rename-command", "") => return Ok(()),
+            ("user", text) => return self.definitions.add_user(text).map_err(invalid),
+            ("rename-command", text) => return self.definitions.add_denial(text).map_err(invalid),
+            ("client-output-buffer-limit", text) => {
+                value::check_output_limits(text).map_err(invalid)?
+            }
+            ("replica-announce-ip", host) if host.len() > 253 || !host.chars().all(is_in_host) => {
+                return Err(invalid("it must be a host name or an IP address".into()));
+            }
             ("include", _) if self.include_depth == INCLUDE_DEPTH_MAX => {
                 return Err(invalid("includes are nested too deeply; is there a cycle?".into()));
             }
@@ -322,6 +369,12 @@ impl Config {
         if self.is_on("tls-replication") && !self.get("cluster").is_empty() {
             let reason = "it applies only to REPLICAOF; use cluster-tls-cert between cluster nodes";
             return Err(self.invalid("tls-replication", reason));
+        }
+        let is_standalone = self.get("cluster").is_empty() && !self.is_on("cluster-enabled");
+        let announced = ["replica-announce-ip", "replica-announce-port"];
+        if let Some(name) = announced.iter().find(is_changed).filter(|_| !is_standalone) {
+            let reason = "it applies only to REPLICAOF; use cluster or cluster-announce-ip";
+            return Err(self.invalid(name, reason));
         }
         let for_meeting = [
             "cluster-role",
@@ -462,7 +515,8 @@ impl Config {
 
     /// Returns the name, value and origin of every setting, in table order.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, String, &Origin)> {
-        let stored = settings().filter(|setting| !matches!(setting.name, "include" | "listen"));
+        let directives = ["include", "listen", "user", "rename-command"];
+        let stored = settings().filter(move |setting| !directives.contains(&setting.name));
         stored.map(|setting| {
             // Tools read these two to learn how durable writes are, so report the truth.
             let value = match (setting.name, self.get("durability")) {

@@ -43,8 +43,17 @@ fn errors_name_the_line_and_the_alternative() {
         ("[server]\nport = 1", "line 1: server is a section"),
         ("leases yes\nelection-ms 1500", "line 2: election-ms cannot be '1500': it must be 150"),
         ("maxmemory-policy allkeys-lru", "time to live"),
-        ("rename-command FLUSHALL \"\"", "ACL"),
-        ("user alice on >hunter2", "user cannot be '(redacted)': not supported"),
+        ("rename-command FLUSHALL hunter2", "'(redacted)': a command can only be disabled"),
+        ("rename-command FLUSHAL \"\"", "no such command"),
+        ("rename-command AUTH \"\"", "cannot be disabled"),
+        ("client-output-buffer-limit pubsub 1gb 0 0", "fixed"),
+        ("tls-key-file-pass hunter2", "'(redacted)': not supported"),
+        ("user alice on \">a nopass\"", "cannot contain a space"),
+        (
+            "user alice on\nuser alice off",
+            "line 2: user cannot be '(redacted)': user alice is defined",
+        ),
+        ("user alice on >hunter2 +nothing", "user cannot be '(redacted)': Error in ACL"),
         ("maxmemory 1mb", "at least 16mb"),
         ("maxmemory 100mb\ncache-bytes 1gb", "raise maxmemory"),
         ("join yes", "only to a node of a cluster"),
@@ -55,6 +64,31 @@ fn errors_name_the_line_and_the_alternative() {
     }
     parse("leases yes").unwrap();
     parse("election-ms 1500").unwrap();
+}
+
+#[test]
+fn all_bad_lines_are_reported_at_once() {
+    let text = "prot 1\nport 1\ndir \"a\nmaxmemory-policy allkeys-lru\ntimeout x\n";
+    let Err(ConfigError::Several(errors)) = parse(text) else { panic!("expected several errors") };
+    let lines = errors.iter().map(|error| error.to_string()[.."test.conf line 1".len()].to_owned());
+    assert!(lines.eq([1, 3, 4, 5].map(|line| format!("test.conf line {line}"))), "{errors:?}");
+
+    let many = parse(&"prot 1\n".repeat(2 * ERRORS_MAX));
+    assert!(matches!(many, Err(ConfigError::Several(errors)) if errors.len() == ERRORS_MAX));
+}
+
+#[test]
+fn lines_that_redis_and_valkey_write_are_accepted() {
+    let text = "array-slice-size 4096\nhide-user-data-from-log yes\nprimaryauth tide\n\
+        commandlog-execution-slower-than 7\nlatency-tracking-info-percentiles 50 99 99.9\n\
+        client-output-buffer-limit normal 0 0 0\nclient-output-buffer-limit pubsub 32mb 8mb 60\n\
+        client-output-buffer-limit replica 1gb 64mb 60\nrename-command MIGRATE \"\"\n\
+        user default on nopass sanitize-payload ~* &* alldbs +@all\n\
+        user app on >ebb resetchannels -@all +@read -module +psync +function|list\n";
+    let config = parse(text).unwrap();
+    assert_eq!((config.get("slowlog-log-slower-than"), config.get("masterauth")), ("7", "tide"));
+    assert!(config.read_users().unwrap().keys().eq(["app", "default"]));
+    assert!(config.all().all(|(_, value, _)| !value.contains("ebb")));
 }
 
 #[test]

@@ -103,6 +103,28 @@ pub fn split_address(address: &str) -> Option<(&str, u16)> {
     Some((host, port.parse().ok()?)).filter(|_| !host.is_empty())
 }
 
+/// Returns whether a host name or an IP address can contain this character.
+pub(crate) fn is_in_host(character: char) -> bool {
+    character.is_ascii_alphanumeric() || "-_.:".contains(character)
+}
+
+/// Checks that `client-output-buffer-limit` asks for nothing but the fixed limits, which are the
+/// hard limits of a stock Redis. A replica has no output buffer, so any limit holds for it.
+pub(super) fn check_output_limits(value: &str) -> Result<(), String> {
+    let value = value.to_ascii_lowercase();
+    let words: Vec<&str> = value.split_whitespace().collect();
+    let is_fixed = |limit: &[&str]| match *limit {
+        ["replica" | "slave", _, _, _] => true,
+        ["normal", hard, soft, _] => (parse_bytes(hard), parse_bytes(soft)) == (Some(0), Some(0)),
+        ["pubsub", hard, _, _] => parse_bytes(hard) == Some(32 << 20),
+        _ => false,
+    };
+    if words.chunks(4).all(is_fixed) {
+        return Ok(());
+    }
+    Err("the limits are fixed at normal 0 0 0 and pubsub 32mb; see maxmemory-clients".into())
+}
+
 /// Parses a time between a second and a year. A number without a unit counts seconds.
 pub(super) fn parse_interval(value: &str) -> Option<std::time::Duration> {
     let seconds = value.parse().map(std::time::Duration::from_secs).ok();

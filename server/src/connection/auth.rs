@@ -2,20 +2,21 @@
 //!
 //! A user comes from the first of these sources that defines it:
 //!
-//! 1. The node's `aclfile`. Commands cannot change these users, so the file is always the truth,
-//!    and it lets an operator back in after a mistake with `ACL SETUSER`.
+//! 1. The node's `aclfile` and `user` settings. Commands cannot change these users, so the file is
+//!    always the truth, and it lets an operator back in after a mistake with `ACL SETUSER`.
 //! 2. The replicated table that `ACL SETUSER` changes. It is part of the state of the first group, or
 //!    of the cluster map if the cluster is sharded.
 //! 3. For `default` only, a built-in user that may do everything.
 //!
 //! `requirepass` adds a password to `default`, unless `ACL SETUSER` has set that user's passwords.
+//! `rename-command` adds a rule to every user.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use strandline_node::clock;
-use strandline_redis::acl::{self, DEFAULT_USER, Denied, RuleError, SharedUsers, User, UserTable};
+use strandline_redis::acl::{self, DEFAULT_USER, Denied, SharedUsers, User, UserTable};
 use strandline_redis::commands::Command;
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::Args;
@@ -54,6 +55,8 @@ struct Local {
     file: FileUsers,
     /// The rule that adds the hash of `requirepass`, if that is set.
     password_rule: Option<String>,
+    /// The rules that deny the commands which `rename-command` has disabled.
+    denials: Vec<String>,
     log_len_max: usize,
 }
 
@@ -149,19 +152,21 @@ impl Users {
         self.version.load(Ordering::Acquire)
     }
 
-    /// Applies `requirepass` and `acllog-max-len`.
+    /// Applies `requirepass`, `rename-command` and `acllog-max-len`.
     pub(crate) fn configure(&self, config: &Config) {
         let password = Some(config.get("requirepass")).filter(|password| !password.is_empty());
         self.change_local(|local| {
             local.password_rule =
                 password.map(|it| format!("#{}", acl::hash_password(it.as_bytes())));
+            local.denials = config.denials().to_vec();
             local.log_len_max = config.size("acllog-max-len");
         });
     }
 
     /// Replaces the users from `aclfile`. An error changes nothing.
     pub(crate) fn load_file(&self, config: &Config) -> Result<(), ConfigError> {
-        let file = read_file(config)?;
+        let users = config.read_users()?.into_iter();
+        let file = users.map(|(name, user)| (name, Arc::new(user))).collect();
         self.change_local(|local| local.file = file);
         if self.requirepass_rule().is_some() && self.overrides_requirepass() {
             tracing::warn!(
@@ -173,6 +178,14 @@ impl Users {
 
     /// Returns the user with this name.
     pub(crate) fn get(&self, name: &str) -> Option<Arc<User>> {
+        let mut user = self.defined(name)?;
+        for rule in &self.local().denials {
+            Arc::make_mut(&mut user).apply(rule).expect("the settings have checked the rule");
+        }
+        Some(user)
+    }
+
+    fn defined(&self, name: &str) -> Option<Arc<User>> {
         let from_file = self.local().file.get(name).cloned();
         let stored = from_file.or_else(|| self.table().get(name).cloned());
         if name != DEFAULT_USER || self.overrides_requirepass() {
@@ -280,38 +293,8 @@ fn is_open(user: &User) -> bool {
 /// Returns whether the settings alone let clients in without a password. Fails if `aclfile` is
 /// invalid.
 pub(crate) fn allows_anonymous(config: &Config) -> Result<bool, ConfigError> {
-    let is_open = read_file(config)?.get(DEFAULT_USER).is_none_or(|user| is_open(user));
+    let is_open = config.read_users()?.get(DEFAULT_USER).is_none_or(is_open);
     Ok(is_open && config.get("requirepass").is_empty())
-}
-
-/// Reads `aclfile`, whose lines have the form `user NAME RULE ...`.
-fn read_file(config: &Config) -> Result<FileUsers, ConfigError> {
-    let mut users = FileUsers::new();
-    let Some(path) = config.path("aclfile") else { return Ok(users) };
-    let text = crate::config::read_text(path)?;
-    for (line, content) in (1..).zip(text.lines()) {
-        let words: Vec<&str> = content.split_whitespace().collect();
-        let malformed = |reason| ConfigError::Malformed { path: path.into(), line, reason };
-        match words[..] {
-            [] => {}
-            [first, ..] if first.starts_with('#') => {}
-            ["user", name, ..] if users.contains_key(name) => {
-                return Err(malformed(format!("user {name} is defined twice")));
-            }
-            ["user", name, ref rules @ ..] => {
-                let user = parse_user(name, rules).map_err(|error| malformed(error.to_string()))?;
-                users.insert(name.to_owned(), Arc::new(user));
-            }
-            _ => return Err(malformed("a line must have the form: user NAME RULE ...".into())),
-        }
-    }
-    Ok(users)
-}
-
-fn parse_user(name: &str, rules: &[&str]) -> Result<User, RuleError> {
-    let mut user = User::new(acl::normalize_name(name.as_bytes())?, 0);
-    rules.iter().try_for_each(|rule| user.apply(&acl::normalize_rule(rule.as_bytes())?))?;
-    Ok(user)
 }
 
 /// The user of one connection.

@@ -51,8 +51,8 @@ impl Connection {
         // A stream does not delay a shutdown. Its acknowledgements keep `timeout` from closing it.
         self.slot.idle.set(true);
         let ended = match request {
-            Request::Entries { node, port, from, timeline } => {
-                self.stream_entries(node, port, from, timeline).await
+            Request::Entries { node, host, port, from, timeline } => {
+                self.stream_entries(node, host, port, from, timeline).await
             }
             Request::FullSync { node } => self.stream_checkpoint(node).await,
         };
@@ -69,6 +69,7 @@ impl Connection {
     async fn stream_entries(
         &mut self,
         node: u128,
+        host: Option<String>,
         port: u16,
         from: Index,
         timeline: u128,
@@ -85,7 +86,7 @@ impl Connection {
         }
         self.accept("STREAM").await?;
         let replicas = store.replicas();
-        let host = self.client.address.ip().to_canonical().to_string();
+        let host = host.unwrap_or_else(|| self.client.address.ip().to_canonical().to_string());
         replicas.begin(self.client.id, node, host, port, before, store.db().durable());
         let _registration = Registration(replicas, self.client.id);
         server.refresh_admission();

@@ -228,8 +228,9 @@ fn follow(server: &Arc<Server>, assignment: &Assignment) -> Result<Never, Ended>
 fn announced_port(server: &Server) -> i64 {
     let first = server.addresses().first().map_or(0, |address| address.port().into());
     let config = server.config();
-    match config.number("tls-port") {
-        port @ 1.. if config.is_on("tls-replication") => port,
+    match (config.number("replica-announce-port"), config.number("tls-port")) {
+        (port @ 1.., _) => port,
+        (_, port @ 1..) if config.is_on("tls-replication") => port,
         _ => first,
     }
 }
@@ -246,7 +247,8 @@ fn take_entries(
     let timeline = replication.history().at(before).map_or(0, |timeline| timeline.id);
     let node = replication.node().unwrap_or(0);
     let port = announced_port(server);
-    upstream.ask(&[
+    let host = server.config().get("replica-announce-ip").to_owned();
+    let request = [
         "FOLLOW",
         "FROM",
         &frame::VERSION.to_string(),
@@ -254,7 +256,9 @@ fn take_entries(
         &port.to_string(),
         &from.to_string(),
         &format!("{timeline:032x}"),
-    ])?;
+        &host,
+    ];
+    upstream.ask(&request[..request.len() - usize::from(host.is_empty())])?;
     tracing::info!(primary = %assignment.target, %from, "following");
     replication.heard(assignment.epoch, hello.last);
     server.refresh_admission();

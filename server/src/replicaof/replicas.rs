@@ -89,6 +89,8 @@ pub enum Request {
     Entries {
         /// The replica's node id.
         node: u128,
+        /// Its `replica-announce-ip`, if that is set.
+        host: Option<String>,
         /// Its port for clients.
         port: u16,
         /// The first entry that it lacks.

@@ -288,8 +288,9 @@ async fn replica_at(server: &Arc<Server>, target: Target) -> Result<Option<Repli
     replicas.retain(ReplicaInfo::is_online);
     blocking(move || {
         let named = (target.host.as_str(), target.port).to_socket_addrs();
-        let named: Vec<String> =
+        let mut named: Vec<String> =
             named.into_iter().flatten().map(|at| at.ip().to_canonical().to_string()).collect();
+        named.push(target.host.clone());
         replicas
             .into_iter()
             .find(|replica| replica.port == target.port && named.contains(&replica.host))

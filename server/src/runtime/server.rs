@@ -346,8 +346,9 @@ impl Server {
             self.check_requirepass(&changed)?;
         }
         // A replica uses the saved password, so the change fails if it cannot be saved.
-        if changes.iter().any(|(name, _)| name.eq_ignore_ascii_case("masterauth"))
-            && let Some(store) = self.standalone()
+        if changes.iter().any(|(name, _)| {
+            crate::config::find(name).is_some_and(|found| found.name == "masterauth")
+        }) && let Some(store) = self.standalone()
             && let Err(error) = store.replication().set_password(changed.get("masterauth"))
         {
             return Err(ConfigError::Invalid {

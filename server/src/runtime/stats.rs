@@ -172,8 +172,9 @@ impl SlowLog {
         let is = |at: usize, name: &str| {
             all.get(at).is_some_and(|argument| argument.eq_ignore_ascii_case(name.as_bytes()))
         };
-        let secret =
-            ["requirepass", "masterauth"].iter().any(|name| (2..all.len()).any(|at| is(at, name)));
+        let secret = ["requirepass", "masterauth", "primaryauth"]
+            .iter()
+            .any(|name| (2..all.len()).any(|at| is(at, name)));
         let shown = match () {
             () if is(0, "auth") => 1,
             () if is(0, "hello") || is(0, "acl") => 2,

@@ -134,3 +134,18 @@ fn passwords_do_not_leak() {
         assert!(!text.is_empty() && !text.contains("tide-"), "{text}");
     }
 }
+
+#[test]
+fn a_replica_is_listed_and_promoted_under_its_announced_address() {
+    let (primary, port) = (Server::start(""), crate::common::process::own_port());
+    let follow = format!("--replicaof 127.0.0.1 {}", primary.port);
+    let _far = Server::start(&format!(
+        "{follow} --replica-announce-ip a.invalid --replica-announce-port 7"
+    ));
+    let _near = Server::start(&format!("{follow} --port {port} --replica-announce-ip localhost"));
+
+    let mut client = primary.client();
+    client.await_word("info replication", "ip=a.invalid,port=7,state=online");
+    client.await_word("info replication", &format!("ip=localhost,port={port},state=online"));
+    assert_eq!(client.ask(&format!("failover to localhost {port} timeout 60000")), "OK");
+}

@@ -151,3 +151,24 @@ fn a_monitor_is_disconnected_when_its_user_loses_the_permission() {
         assert!(!line.contains("confidential"), "{line}");
     }
 }
+
+#[test]
+fn a_redis_conf_defines_users_and_disables_commands() {
+    let dir = Directory::new();
+    let text = "rename-command FLUSHALL \"\"\nuser default off\nuser admin on >tide ~* +@all\n";
+    std::fs::write(dir.sibling("redis.conf"), text).unwrap();
+    let server = Server::start_in(dir, "--include redis.conf --rename-command KEYS", |_| {});
+    let mut client = server.client();
+    assert!(client.ask("get a").starts_with("-NOAUTH"));
+    assert_eq!(client.ask("auth admin tide"), "OK");
+    assert_eq!(client.ask("set a 1"), "OK");
+    assert_eq!(client.ask("acl setuser later on nopass ~* +@all +flushall"), "OK");
+
+    for login in ["auth admin tide", "auth later any"] {
+        assert_eq!(client.ask(login), "OK");
+        for line in ["flushall", "keys *", "eval \"redis.call('flushall')\" 0"] {
+            assert!(client.ask(line).starts_with('-'), "{login}: {line}");
+        }
+    }
+    assert_eq!(client.ask("get a"), "1");
+}
