@@ -3,12 +3,12 @@
 FROM rust:1-bookworm AS build
 WORKDIR /source
 COPY . .
-RUN cargo build --release --locked -p strandline-cli
+RUN cargo build --profile dist --locked -p strandline-cli
 
 FROM debian:bookworm-slim
 # Webhooks and object stores need the root certificates. The health check in compose.yaml needs curl.
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates curl && rm -rf /var/lib/apt/lists/*
-COPY --from=build /source/target/release/strandline /usr/local/bin/strandline
+COPY --from=build /source/target/dist/strandline /usr/local/bin/strandline
 RUN install -d -o 10001 -g 10001 -m 700 /data
 USER 10001:10001
 VOLUME /data

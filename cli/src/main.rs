@@ -32,6 +32,10 @@ use clap::{CommandFactory, Parser, Subcommand};
 use config::flags::{self, SettingFlags};
 use offline::{doctor, inspect, repair, verify};
 
+#[cfg(feature = "mimalloc")]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Strandline: a persistent key-value server that does not lose acknowledged writes.
 #[derive(Debug, Parser)]
 #[command(name = "strandline", version, propagate_version = true)]
