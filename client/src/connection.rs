@@ -245,7 +245,7 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// Fails if the connection is broken or closed, and with [`ErrorKind::TimedOut`] if it is silent.
+    /// Fails if the connection is broken or closed. Silence gives [`ErrorKind::TimedOut`].
     pub fn fill(&mut self) -> io::Result<()> {
         if self.received().len() > REPLY_LEN_MAX {
             return Err(malformed("the server has sent more than any reply can have"));

@@ -1,4 +1,4 @@
-//! What an error reply says about its command.
+//! Classifies error replies by whether their command was executed.
 
 /// The meaning of an error reply, which decides whether the command may be sent again.
 ///

@@ -45,8 +45,9 @@ const NAMED_KEYS_MAX: usize = 10;
 /// Copy data from an RDB file or from a running Redis or Valkey.
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
-    /// An RDB file, or redis://[[USER]:PASSWORD@]HOST[:PORT]. With rediss:// the source is reached with
-    /// TLS, using --cacert, --cert and --key unless the URL ends with ?cacert=FILE&cert=FILE&key=FILE.
+    /// An RDB file, or redis://[[USER]:PASSWORD@]HOST[:PORT]. With rediss:// the source is reached
+    /// with TLS, using --cacert, --cert and --key unless the URL ends with
+    /// ?cacert=FILE&cert=FILE&key=FILE.
     source: String,
     #[command(flatten)]
     target: Target,
@@ -57,7 +58,7 @@ pub(crate) struct ImportArgs {
     /// Allow a destination that already has keys. Keys with the same name are replaced.
     #[arg(long)]
     merge: bool,
-    /// Leave out the keys that need an unsupported feature, such as a module or expiring hash fields.
+    /// Leave out the keys that need an unsupported feature, such as a module or hash field expiry.
     #[arg(long, conflicts_with = "follow")]
     skip_unsupported: bool,
     /// Do not compare the result with the source.

@@ -1,7 +1,7 @@
 //! Rewrites the commands that newer versions of Redis and Valkey replicate.
 //!
 //! A source replicates a conditional command only if its condition held, so the condition can be
-//! dropped. What remains usually has an older equivalent.
+//! dropped. The rest of the command usually has an older equivalent.
 
 use strandline_redis::commands::table;
 use strandline_redis::resp::parse_integer;

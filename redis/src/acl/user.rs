@@ -11,8 +11,8 @@ use crate::error::CommandError;
 pub const DEFAULT_USER: &str = "default";
 /// The maximum length of a name or a rule, in bytes.
 const WORD_LEN_MAX: usize = 1024;
-/// Commands of Redis 8.8 and Valkey 9.1 that do not exist here. Existing rules name them, and such a
-/// rule matches nothing. Any other unknown name is refused, because it is probably a typing error.
+/// Commands of Redis 8.8 and Valkey 9.1 that do not exist here. Existing rules name them, and such
+/// a rule matches nothing. Any other unknown name is refused, as it is probably a typing error.
 #[rustfmt::skip]
 const ABSENT_COMMANDS: &[&str] = &[
     "clusterscan", "commandlog", "delex", "delifeq", "digest", "fcall", "fcall_ro", "function",

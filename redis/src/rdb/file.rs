@@ -62,7 +62,7 @@ pub enum FileError {
     Unsupported {
         /// The key, with unprintable bytes escaped.
         key: String,
-        /// What it needs.
+        /// The feature that its value needs.
         feature: Unsupported,
     },
 }
@@ -335,8 +335,8 @@ mod tests {
 
     const ID: &[u8] = b"\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x01";
 
-    /// Returns files of current versions, and a part of the description of their first key. Each has
-    /// a second key, and no checksum.
+    /// Returns files of current versions, and a part of the description of their first key. Each
+    /// has a second key, and no checksum.
     fn current_files() -> Vec<(Vec<u8>, &'static str)> {
         let (redis, valkey, time) = ("REDIS0014", "VALKEY080", &b"\0@\x94R\xa3\x03\0\0"[..]);
         let (stream, producers) =

@@ -1,4 +1,4 @@
-//! Decodes the RDB format of Redis up to 8.8 (versions 1 to 14) and of Valkey up to 9.1 (version 80).
+//! Decodes the RDB format of Redis up to 8.8 (version 14) and of Valkey up to 9.1 (version 80).
 //!
 //! `RESTORE` and the import of RDB files share this decoder. It turns a [`Value`] in any encoding
 //! into a sequence of [`Element`]s, and never trusts a length in its input.
