@@ -196,6 +196,22 @@ impl Db {
         Ok(Position(self.engine().checkpoint_to(disk, path, Default::default())?.0))
     }
 
+    /// Returns an error for each corrupt or missing file that the store has found and still uses.
+    /// Of the tables, only the first is listed. This call does no I/O, so it can be polled.
+    ///
+    /// An open store verifies all its files in the background, at the
+    /// [scrub rate](crate::Options::scrub_rate). Reads and compactions add what they find.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// let db = strandline::Db::open(dir.path())?;
+    /// assert!(db.corruption().is_empty());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn corruption(&self) -> Vec<crate::Error> {
+        self.engine().findings().into_iter().map(crate::Error::from).collect()
+    }
+
     /// Syncs all writes and unlocks the directory. Writes through other handles then fail with
     /// [`Error::Closed`]. Dropping the last handle does the same, but cannot report an error.
     ///

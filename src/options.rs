@@ -67,6 +67,14 @@ impl Options {
         self
     }
 
+    /// Sets the bytes per second at which the store verifies its files in the background; see
+    /// [`Db::corruption`]. The stores of a process share this rate. The default is 1 MiB, and 0
+    /// turns scrubbing off.
+    pub fn scrub_rate(mut self, bytes_per_second: u64) -> Self {
+        self.engine.scrub_bytes_per_second = bytes_per_second;
+        self
+    }
+
     /// Keeps at least the latest `count` commits in the WAL, so that a [change feed](Db::changes)
     /// can fall that far behind. They take their own size on disk, and each fsync adds up to 4 KiB.
     /// With the default of 0, commits can be trimmed as soon as they are flushed.

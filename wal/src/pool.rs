@@ -360,7 +360,7 @@ impl Pool {
             state.idle.push(this.clone());
             self.dispatch(&mut state, Instant::now());
 
-            // Whoever wakes a worker removes it from the list.
+            // The thread that wakes a worker removes it from the list.
             let deadline = Instant::now() + LINGER;
             while let Some(place) = state.idle.iter().position(|idle| idle.id() == this.id()) {
                 let Some(left) = deadline.checked_duration_since(Instant::now()) else {

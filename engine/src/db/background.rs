@@ -1,8 +1,9 @@
 //! Runs the flushes and compactions of a store as jobs on the [pool](strandline_wal::pool).
 //!
-//! There is one job for flushes, one for each compaction slot and one for [scrubbing](super::scrub).
-//! They sleep until a memtable is sealed and then work in bounded slices. A writer that finds a
-//! large backlog runs a slice itself, so writes slow down gradually instead of stopping abruptly.
+//! There is one job for flushes, one for each compaction slot and one for the
+//! [scrub](super::scrub). The first two kinds sleep until a memtable is sealed and then work in
+//! bounded slices. A writer that finds a large backlog runs a slice itself, so writes slow down
+//! gradually instead of stopping abruptly.
 //!
 //! Table writes and WAL syncs share the disk, so the jobs pause as the disk's
 //! [I/O budget](strandline_wal::disk::IoBudget) requires. They stop pausing as soon as a backlog
