@@ -1,5 +1,5 @@
-//! Runs a replicated store in three processes, kills the leader with SIGKILL, keeps writing, and
-//! checks that every acknowledged write can be read back.
+//! Runs a bank in three processes, kills the leader with SIGKILL during concurrent transfers, and
+//! checks that the total is intact and that every acknowledged transfer was applied exactly once.
 //!
 //! ```text
 //! cargo run --release --features replicated --example replicated
@@ -11,36 +11,60 @@ use std::io::{BufRead, BufReader, Write, stdin};
 use std::net::TcpListener;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use strandline::replicated::{Batch, GroupOptions, KeyspaceId, Node, NodeOptions, Read};
+use strandline::replicated::NodeOptions;
+use strandline::{Db, Value};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-// BEGIN: the part that uses the store
-/// Runs one node, which answers the commands `put KEY VALUE`, `get KEY` and `leader` on stdin.
+const ACCOUNTS: u64 = 5;
+const TOTAL: u64 = 1000;
+/// The command `transfer` makes this many transfers on each of four threads.
+const TRANSFERS: u64 = 25;
+
+fn number(value: Option<Value>) -> u64 {
+    value.and_then(|value| value.first_chunk().copied()).map_or(0, u64::from_le_bytes)
+}
+
+/// Moves half of one account to the next, and counts the transfer.
+fn transfer(db: &Db) -> strandline::Result<()> {
+    db.transact(|tx| {
+        let count = number(tx.get(db, "count")?);
+        let [from, to] = [count, count + 1].map(|turn| format!("account {}", turn % ACCOUNTS));
+        let (source, target) = (number(tx.get(db, &from)?), number(tx.get(db, &to)?));
+        tx.put(db, from, (source - source / 2).to_le_bytes())?;
+        tx.put(db, to, (target + source / 2).to_le_bytes())?;
+        tx.put(db, "count", (count + 1).to_le_bytes())
+    })
+}
+
+/// Runs one node, which answers the commands `deposit`, `transfer`, `audit` and `leader` on stdin.
 fn run_node(id: u64, peers: &str, dir: &str) -> Result<()> {
-    let node = Node::open(dir, NodeOptions::new(id, peers)?)?;
-    let store = node.group(GroupOptions::default())?;
-    let mut session = store.open_session()?;
+    // This is the only line that differs from a program with a local store.
+    let db = Db::options().replicated(NodeOptions::new(id, peers)).open(dir)?;
+
     for line in stdin().lines() {
-        match line?.split(' ').collect::<Vec<_>>()[..] {
-            ["put", key, value] => {
-                let mut batch = Batch::new();
-                batch.put(KeyspaceId::DEFAULT, key.as_bytes(), value.as_bytes())?;
-                // Works on any node. If the leader dies, the write is retried and applied once.
-                store.write_once(session.next_request(), &batch)?;
+        match line?.as_str() {
+            "deposit" => db.put("account 0", TOTAL.to_le_bytes()).map(|()| println!("ok"))?,
+            "transfer" => {
+                let run = || (0..TRANSFERS).try_for_each(|_| transfer(&db));
+                std::thread::scope(|scope| {
+                    let threads = [(); 4].map(|()| scope.spawn(run));
+                    threads.into_iter().try_for_each(|thread| thread.join().expect("no panic"))
+                })?;
                 println!("ok");
             }
-            ["get", key] => {
-                // Sees every acknowledged write, whichever node acknowledged it.
-                let value = store.read()?.get(KeyspaceId::DEFAULT, key.as_bytes())?;
-                println!("{}", String::from_utf8_lossy(value.as_deref().unwrap_or(b"missing")));
+            "audit" => {
+                let snapshot = db.snapshot();
+                let accounts = snapshot.prefix(&db, "account ");
+                let total: strandline::Result<u64> =
+                    accounts.map(|pair| Ok(number(Some(pair?.1)))).sum();
+                println!("{} after {} transfers", total?, number(snapshot.get(&db, "count")?));
             }
-            _ => println!("{}", store.status().leader.map_or(0, |leader| leader.0)),
+            _ => println!("{}", db.group().ok_or("closed")?.status()?.leader.unwrap_or(0)),
         }
     }
-    Ok(node.close()?)
+    Ok(db.close()?)
 }
-// END
 
 /// A child process that runs a node.
 struct Process {
@@ -58,8 +82,16 @@ impl Process {
         Ok(Self { id, child, output })
     }
 
+    fn send(&mut self, command: &str) -> Result<()> {
+        Ok(writeln!(self.child.stdin.as_mut().ok_or("no stdin")?, "{command}")?)
+    }
+
     fn ask(&mut self, command: &str) -> Result<String> {
-        writeln!(self.child.stdin.as_mut().ok_or("no stdin")?, "{command}")?;
+        self.send(command)?;
+        self.reply()
+    }
+
+    fn reply(&mut self) -> Result<String> {
         let mut reply = String::new();
         match self.output.read_line(&mut reply)? {
             0 => Err(format!("node {} exited", self.id).into()),
@@ -74,14 +106,6 @@ impl Drop for Process {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
-}
-
-/// Writes the keys through the nodes in turn.
-fn write(nodes: &mut [Process], keys: std::ops::Range<usize>) -> Result<()> {
-    for key in keys {
-        nodes[key % nodes.len()].ask(&format!("put key-{key} value-{key}"))?;
-    }
-    Ok(())
 }
 
 fn main() -> Result<()> {
@@ -101,27 +125,30 @@ fn main() -> Result<()> {
         (1..=3).map(|id| Process::start(id, &peers, dir.path())).collect::<Result<_>>()?;
     println!("started three nodes: {peers}");
 
-    write(&mut nodes, 0..100)?;
+    nodes[0].ask("deposit")?;
     let leader = loop {
         match nodes[0].ask("leader")?.parse()? {
             0 => std::thread::yield_now(),
             leader => break leader,
         }
     };
-    println!("wrote 100 keys; killing the leader, node {leader}");
-    nodes.retain(|node| node.id != leader);
 
-    write(&mut nodes, 100..200)?;
-    println!("wrote 100 more; node {} is the leader now", nodes[0].ask("leader")?);
+    // Both followers transfer at once. The leader dies as soon as it has seen them start.
+    let mut old_leader =
+        nodes.remove(nodes.iter().position(|node| node.id == leader).ok_or("lost")?);
+    nodes.iter_mut().try_for_each(|node| node.send("transfer"))?;
+    while old_leader.ask("audit")?.ends_with(" 0 transfers") {}
+    println!("killing the leader, node {leader}");
+    drop(old_leader);
+    nodes.iter_mut().try_for_each(|node| node.reply().map(drop))?;
 
+    nodes.push(Process::start(leader, &peers, dir.path())?);
     for node in &mut nodes {
-        for key in 0..200 {
-            let value = node.ask(&format!("get key-{key}"))?;
-            if value != format!("value-{key}") {
-                return Err(format!("node {} has {value} for key-{key}", node.id).into());
-            }
+        let audit = node.ask("audit")?;
+        println!("node {} has {audit}", node.id);
+        if audit != format!("{TOTAL} after {} transfers", 2 * 4 * TRANSFERS) {
+            return Err("a transfer was lost or repeated".into());
         }
-        println!("node {} has all 200 acknowledged writes", node.id);
     }
     Ok(())
 }

@@ -46,14 +46,22 @@ impl Db {
     ///
     /// If the store's name, which is chosen for its first backup, cannot be read or saved.
     pub fn archiver(&self, target: &Target) -> Result<Archiver> {
+        let writer =
+            self.store().writer().map_err(|error| Error::Unavailable(error.to_string()))?;
+        writer.check_writable().map_err(|error| Error::Unavailable(error.to_string()))?;
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = writer.replica() {
+            return replica.node().archiver(replica.group(), target);
+        }
+
         let (disk, dir) = self.store().location();
         let archive = target.archive(&standalone_name(disk, dir)?, GroupId::FIRST);
-        Ok(Archiver::new(Embedded(self.store().engine().clone()), archive))
+        Ok(Archiver::new(Embedded(writer.engine().clone()), archive))
     }
 }
 
 /// Restores the store that is backed up in `target` into the empty directory `dir`, which can then
-/// be opened with [`Db::open`].
+/// be opened with [`Db::open`]. A replicated store has its own `restore` function.
 ///
 /// # Errors
 ///

@@ -2,20 +2,22 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_engine::{
     self as engine, Entry, EntryKind, Index, KeyspaceCommand, KeyspaceId, OpKind,
 };
-use strandline_wal::{Lsn, Reader};
+use strandline_wal::Lsn;
 
-use crate::write::Store;
+use crate::store::{INTERNAL_KEYSPACE, Store};
+use crate::write::threads::block_on;
 use crate::{Error, Result};
 
-/// How often a waiting feed checks for commits. Polling adds no cost to writers.
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// A feed copies about this many bytes out of the WAL at a time.
+const READ_AHEAD_LEN: usize = 1 << 20;
 
-/// The number of a commit. Commits are numbered consecutively from 1, across restarts.
+/// The number of a commit. Commits are numbered consecutively from 1, across restarts. In a
+/// replicated store the numbers have gaps, and are the same on every node.
 ///
 /// The position of a durable commit is permanent. If a crash loses commits at
 /// [`Durability::Memory`](crate::Durability::Memory), their positions are used again.
@@ -76,6 +78,9 @@ pub enum Change {
     CreateKeyspace(String),
     /// The keyspace with this name was dropped with all its keys.
     DropKeyspace(String),
+    /// The state machine of a replicated store executed this command. The keys that it has changed
+    /// are not reported.
+    Command(Vec<u8>),
 }
 
 /// The commits of a store, in order and without gaps.
@@ -98,11 +103,10 @@ pub enum Change {
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct ChangeFeed {
-    /// The position of the last commit that was returned.
+    /// The position of the last entry that was returned or skipped.
     position: Position,
-    /// The entries after `position` from one group commit, copied out of the WAL.
+    /// The entries after `position`, copied out of the WAL.
     entries: VecDeque<Vec<u8>>,
-    reader: Reader,
     store: Arc<Store>,
 }
 
@@ -114,8 +118,9 @@ impl std::fmt::Debug for ChangeFeed {
 
 impl ChangeFeed {
     pub(crate) fn new(store: Arc<Store>, position: Position) -> Result<Self> {
-        let wal = store.engine().log();
-        let (oldest, last) = (Position(wal.first().0 - 1), Position(wal.last().0));
+        let wal = store.current()?.log();
+        let (oldest, last) =
+            (Position(wal.first().0 - 1), Position(wal.last().0.max(store.applied().0)));
         if position < oldest {
             return Err(Error::ChangesTrimmed { position, oldest });
         }
@@ -123,8 +128,7 @@ impl ChangeFeed {
             let reason = format!("position {position} is after the store's last commit, {last}");
             return Err(Error::InvalidArgument(reason));
         }
-        let reader = wal.reader(Lsn(position.0 + 1));
-        Ok(Self { position, entries: VecDeque::new(), reader, store })
+        Ok(Self { position, entries: VecDeque::new(), store })
     }
 
     /// Returns the position after which the feed continues.
@@ -137,70 +141,124 @@ impl ChangeFeed {
     ///
     /// # Errors
     ///
-    /// [`Error::ChangesTrimmed`] or [`Error::Corruption`]. The feed does not advance after an
-    /// error.
+    /// [`Error::ChangesTrimmed`], [`Error::Corruption`], [`Error::Closed`], or the error that has
+    /// stopped the store. The feed does not advance after an error.
     pub fn try_next(&mut self) -> Result<Option<Commit>> {
-        let index = Index(self.position.0 + 1);
-        if self.store.engine().applied() < index {
-            return Ok(None);
+        self.store.lifecycle().check()?;
+        loop {
+            if self.entries.is_empty() {
+                self.entries = self.read_entries()?;
+            }
+            let Some(entry) = self.entries.front() else { return Ok(None) };
+
+            let index = Index(self.position.0 + 1);
+            let changes = self.decode(&Entry::decode(index, entry)?)?;
+            self.entries.pop_front();
+            self.position = Position(index.0);
+            if !changes.is_empty() {
+                return Ok(Some(Commit { position: self.position, changes }));
+            }
         }
-        if self.entries.is_empty() {
-            self.entries = self.read_entries().inspect_err(|_| {
-                self.reader = self.store.engine().log().reader(Lsn(index.0));
-            })?;
-        }
-        let Some(entry) = self.entries.front() else { return Ok(None) };
-        let changes = self.decode(&Entry::decode(index, entry)?)?;
-        self.entries.pop_front();
-        self.position = Position(index.0);
-        Ok(Some(Commit { position: self.position, changes }))
     }
 
-    /// Like [`try_next`](Self::try_next), but waits up to `timeout` for a commit. It checks every
-    /// 2 ms.
+    /// Like [`try_next`](Self::try_next), but waits up to `timeout` for a commit.
     ///
     /// # Errors
     ///
     /// The same as [`try_next`](Self::try_next).
     pub fn next_timeout(&mut self, timeout: Duration) -> Result<Option<Commit>> {
-        let started = Instant::now();
+        block_on(timeout, self.next_async()).transpose()
+    }
+
+    /// Waits for the next commit, on any async runtime. Dropping the future loses no commit. A feed
+    /// that is far behind reads the disk, which blocks.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`try_next`](Self::try_next).
+    pub async fn next_async(&mut self) -> Result<Commit> {
+        let store = Arc::clone(&self.store);
         loop {
-            let commit = self.try_next()?;
-            let left = timeout.saturating_sub(started.elapsed());
-            if commit.is_some() || left.is_zero() {
+            let committed = store.writer()?.listen();
+            if let Some(commit) = self.try_next()? {
                 return Ok(commit);
             }
-            std::thread::sleep(left.min(POLL_INTERVAL));
+            committed.await;
         }
     }
 
-    fn read_entries(&mut self) -> Result<VecDeque<Vec<u8>>> {
-        let records = match self.reader.next_records() {
-            Err(strandline_wal::Error::OutOfRange { first, .. }) => {
-                let oldest = Position(first - 1);
-                return Err(Error::ChangesTrimmed { position: self.position, oldest });
-            }
-            records => records?,
+    /// Copies the next committed entries out of the WAL.
+    fn read_entries(&self) -> Result<VecDeque<Vec<u8>>> {
+        let writer = self.store.writer()?;
+        let wal = writer.engine().log();
+        let trimmed = |first: u64| Error::ChangesTrimmed {
+            position: self.position,
+            oldest: Position(first - 1),
         };
-        let records = records.iter().flat_map(|records| records.iter());
-        let entries = records.map(|record| record.map(|(_, record)| record.payload.to_vec()));
-        entries.collect::<Result<_, _>>().map_err(|error| malformed(error.to_string()))
+        if self.position.0 + 1 < wal.first().0 {
+            return Err(trimmed(wal.first().0));
+        }
+
+        // The bound is taken before the reader is created. A reader that was kept could hold
+        // uncommitted records, which a new leader may replace.
+        let last = writer.committed()?;
+        let mut reader = wal.reader(Lsn(self.position.0 + 1));
+        let (mut entries, mut len) = (VecDeque::new(), 0);
+        while reader.next_lsn().0 <= last.0 && len < READ_AHEAD_LEN {
+            let records = match reader.next_records() {
+                Ok(Some(records)) => records,
+                Ok(None) => break,
+                // Return the entries before the problem first.
+                Err(_) if !entries.is_empty() => break,
+                Err(strandline_wal::Error::OutOfRange { first, .. }) => return Err(trimmed(first)),
+                Err(error) => return Err(error.into()),
+            };
+            for record in records.iter() {
+                let (lsn, record) = record.map_err(|error| malformed(error.to_string()))?;
+                if lsn.0 <= last.0 {
+                    len += record.payload.len();
+                    entries.push_back(record.payload.to_vec());
+                }
+            }
+        }
+        Ok(entries)
     }
 
+    /// Returns the changes of an entry. There are none if it is internal or had no effect.
     fn decode(&self, entry: &Entry<'_>) -> Result<Vec<Change>> {
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = self.store.writer()?.replica()
+            && entry.header.kind > EntryKind::KEYSPACE
+        {
+            use crate::replicated::Body;
+            return match replica.executed(entry, self.position)? {
+                Some(Body::Write { batch, .. }) => self.decode_batch(batch),
+                Some(Body::Command { command, .. }) => Ok(vec![Change::Command(command.to_vec())]),
+                _ => Ok(Vec::new()),
+            };
+        }
+
         match entry.header.kind {
-            EntryKind::BATCH => {
-                engine::Batch::decode(entry.command).map(|op| self.decode_op(op?)).collect()
-            }
+            EntryKind::BATCH => self.decode_batch(entry.command),
             EntryKind::KEYSPACE => {
+                // Several nodes may have proposed the same change, and only the first had an
+                // effect.
+                let changed = self.store.engine()?.keyspace_changed_by(entry)?;
+                let Some(name) = changed.filter(|name| name != INTERNAL_KEYSPACE) else {
+                    return Ok(Vec::new());
+                };
                 Ok(vec![match engine::decode_keyspace_command(entry.command)? {
-                    KeyspaceCommand::Create(name) => Change::CreateKeyspace(name.into()),
-                    KeyspaceCommand::Drop(keyspace) => Change::DropKeyspace(self.name(keyspace)?),
+                    KeyspaceCommand::Create(_) => Change::CreateKeyspace(name),
+                    KeyspaceCommand::Drop(_) => Change::DropKeyspace(name),
                 }])
             }
             EntryKind::NOOP => Ok(Vec::new()),
             EntryKind(kind) => Err(malformed(format!("unexpected kind {kind}"))),
         }
+    }
+
+    fn decode_batch(&self, batch: &[u8]) -> Result<Vec<Change>> {
+        engine::Batch::decode(batch).map(|op| self.decode_op(op?)).collect()
     }
 
     fn decode_op(&self, op: engine::Op<'_>) -> Result<Change> {
@@ -215,7 +273,7 @@ impl ChangeFeed {
     }
 
     fn name(&self, keyspace: KeyspaceId) -> Result<String> {
-        let name = self.store.engine().keyspace_name(keyspace);
+        let name = self.store.engine()?.keyspace_name(keyspace);
         name.ok_or_else(|| malformed(format!("keyspace {} was never created", keyspace.0)))
     }
 }

@@ -7,13 +7,15 @@ use std::sync::Arc;
 use strandline_engine::{self as engine, KEYSPACE_DEFAULT_NAME, KeyspaceId};
 use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
-use crate::write::Store;
-use crate::{Batch, ChangeFeed, Error, Keyspace, Options, Position, Result, Snapshot, Transaction};
+use crate::store::{INTERNAL_KEYSPACE, Store};
+use crate::write::transaction::transact;
+use crate::write::{Action, Write};
+use crate::{
+    Batch, ChangeFeed, Error, Keyspace, Options, Position, Result, Snapshot, Statistics,
+    Transaction,
+};
 
-/// How often [`Db::transact`] runs a transaction before it reports the conflict.
-const ATTEMPTS_MAX: usize = 1000;
-
-/// A store in a directory.
+/// A store in a directory, which may be one replica of a replicated store.
 ///
 /// A `Db` dereferences to its `default` [`Keyspace`], so `db.put(key, value)` works directly. It is
 /// cheap to clone and can be shared between threads. The store closes when the last `Db`, keyspace,
@@ -48,12 +50,11 @@ impl Db {
     }
 
     pub(crate) fn open_on(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Result<Db> {
-        let store = Arc::new(Store::open(disk, path, options)?);
-        Ok(Db { default: Keyspace::new(store, KeyspaceId::DEFAULT, KEYSPACE_DEFAULT_NAME) })
+        Ok(Db::of(Arc::new(Store::open(disk, path, options)?)))
     }
 
-    fn engine(&self) -> &engine::Db {
-        self.store().engine()
+    pub(crate) fn of(store: Arc<Store>) -> Db {
+        Db { default: Keyspace::new(store, KeyspaceId::DEFAULT, KEYSPACE_DEFAULT_NAME) }
     }
 
     /// Returns the keyspace with this name, and creates it durably if it does not exist. Keyspaces
@@ -61,15 +62,31 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidArgument`] unless the name has 1 to 255 bytes, or an error of the disk.
+    /// [`Error::InvalidArgument`] unless the name has 1 to 255 bytes and differs from
+    /// `strandline.internal`, or the error of a write.
     pub fn keyspace(&self, name: &str) -> Result<Keyspace> {
-        let id = self.store().writer().create_keyspace(name)?;
-        Ok(Keyspace::new(Arc::clone(self.store()), id, name))
+        if name == INTERNAL_KEYSPACE {
+            return Err(Error::InvalidArgument(format!("the keyspace name {name} is reserved")));
+        }
+
+        // The loop repeats only if somebody drops the keyspace right after its creation.
+        loop {
+            if let Some(id) = self.store().current()?.keyspace(name) {
+                return Ok(Keyspace::new(Arc::clone(self.store()), id, name));
+            }
+            engine::keyspace_create_entry(name)?;
+            self.store().commit(Write::durable(Action::CreateKeyspace(name.into())))?;
+        }
     }
 
     /// Lists the names of all keyspaces in order of creation, starting with `default`.
-    pub fn keyspace_names(&self) -> Vec<String> {
-        self.engine().view().keyspaces().into_iter().map(|(_, name)| name).collect()
+    ///
+    /// # Errors
+    ///
+    /// Those of a read from a [`Keyspace`](Keyspace#errors).
+    pub fn keyspace_names(&self) -> Result<Vec<String>> {
+        let names = self.store().view()?.keyspaces().into_iter().map(|(_, name)| name);
+        Ok(names.filter(|name| name != INTERNAL_KEYSPACE).collect())
     }
 
     /// Durably drops a keyspace with all its keys, in constant time. Its handles then return
@@ -84,7 +101,10 @@ impl Db {
             KeyspaceId::DEFAULT => {
                 Err(Error::InvalidArgument("the default keyspace cannot be dropped".into()))
             }
-            id => self.store().writer().drop_keyspace(id),
+            id => {
+                self.store().current()?;
+                self.store().commit(Write::durable(Action::DropKeyspace(id))).map(drop)
+            }
         }
     }
 
@@ -95,16 +115,21 @@ impl Db {
 
     /// Returns a consistent view of all keyspaces. It includes every acknowledged write.
     pub fn snapshot(&self) -> Snapshot {
-        Snapshot::new(Arc::clone(self.store()), self.engine().view())
+        Snapshot::new(Arc::clone(self.store()), self.store().view())
     }
 
     /// Starts a transaction. Use [`transact`](Db::transact) to retry conflicts automatically.
     pub fn transaction(&self) -> Transaction {
-        Transaction::new(self.store())
+        Transaction::new(self.store(), false)
     }
 
-    /// Runs `body` in a transaction and commits it. After a conflict it runs `body` again, up to
-    /// 1,000 times, so `body` should have no other effects.
+    /// Runs `body` in a transaction and commits it. After a conflict it runs `body` again, so
+    /// `body` should have no other effects.
+    ///
+    /// The transaction finishes however slow it is and however busy its keys are: when it runs
+    /// again, other writes to what it has read wait for it. It may then read writes that are still
+    /// being synced, and returns only once those are committed. Transactions on one key thus share
+    /// fsyncs like plain writes.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -122,26 +147,28 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// The error of `body`, in which case nothing is written, or that of [`Transaction::commit`].
+    /// The error of `body`, in which case nothing is written, or that of [`Batch::commit`].
+    /// [`Error::Conflict`] means that `body` itself keeps changing what it has read, outside of the
+    /// transaction.
     pub fn transact<T, E: From<Error>>(
         &self,
-        mut body: impl FnMut(&mut Transaction) -> Result<T, E>,
+        body: impl FnMut(&mut Transaction) -> Result<T, E>,
     ) -> Result<T, E> {
-        for _ in 0..ATTEMPTS_MAX {
-            let mut transaction = self.transaction();
-            let output = body(&mut transaction)?;
-            match transaction.commit() {
-                Ok(_) => return Ok(output),
-                Err(Error::Conflict) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        Err(Error::Conflict.into())
+        transact(self.store(), body)
     }
 
-    /// Returns the position of the last commit that readers can see.
+    /// Returns the position of the last commit that this node has applied.
     pub fn position(&self) -> Position {
-        Position(self.engine().applied().0)
+        Position(self.store().applied().0)
+    }
+
+    /// Returns the sizes and the activity of the store on this node.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Closed`] or [`Error::Forked`].
+    pub fn statistics(&self) -> Result<Statistics> {
+        Ok(Statistics::of(self.store().engine()?))
     }
 
     /// Returns a feed of the commits after the position `after`. See [`ChangeFeed`].
@@ -161,7 +188,7 @@ impl Db {
     ///
     /// [`Error::Storage`] if the disk fails.
     pub fn sync(&self) -> Result<()> {
-        Ok(self.engine().log().sync()?)
+        self.store().writer()?.sync()
     }
 
     /// Writes a consistent, durable copy of the store to the directory `path`, which can then be
@@ -169,7 +196,8 @@ impl Db {
     ///
     /// The copy includes every write that was acknowledged before the call, and writes continue
     /// meanwhile. On the same file system the tables are hard-linked, which takes almost no time or
-    /// space but does not protect against the loss of that disk. Elsewhere they are copied.
+    /// space but does not protect against the loss of that disk. Elsewhere they are copied. The
+    /// copy of a replicated store is not replicated.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -187,20 +215,29 @@ impl Db {
     /// an error or a crash, remove the directory. An incomplete copy is refused by
     /// [`open`](Db::open), or is empty if nothing had been written yet.
     pub fn checkpoint(&self, path: impl AsRef<Path>) -> Result<Position> {
-        let path = path.as_ref();
-        let disk = match self.store().simulated_disk() {
+        let (path, engine) = (path.as_ref(), self.store().current()?);
+        self.store().writer()?.check_writable()?;
+        let disk: Arc<dyn Disk> = match self.store().simulated_disk() {
             Some(disk) => Arc::clone(disk),
             // The destination may be another file system, and plain fsync works on all of them.
             None => Arc::new(RealDisk::open(path, Some(SyncMethod::PortableFsync))?),
         };
-        Ok(Position(self.engine().checkpoint_to(disk, path, Default::default())?.0))
+        let index = engine.checkpoint_to(Arc::clone(&disk), path, Default::default())?;
+
+        // Without the state of replication, the copy is an ordinary store.
+        if !engine.machine_state().is_empty() {
+            let options = engine::DbOptions { background: false, ..Default::default() };
+            engine::Db::open_on_disk(disk, path, options)?.close_with_machine_state(Vec::new())?;
+        }
+        Ok(Position(index.0))
     }
 
     /// Returns an error for each corrupt or missing file that the store has found and still uses.
     /// Of the tables, only the first is listed. This call does no I/O, so it can be polled.
     ///
     /// An open store verifies all its files in the background, at the
-    /// [scrub rate](crate::Options::scrub_rate). Reads and compactions add what they find.
+    /// [scrub rate](crate::Options::scrub_rate). Reads and compactions add what they find. A closed
+    /// store returns only [`Error::Closed`].
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -208,20 +245,21 @@ impl Db {
     /// assert!(db.corruption().is_empty());
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn corruption(&self) -> Vec<crate::Error> {
-        self.engine().findings().into_iter().map(crate::Error::from).collect()
+    pub fn corruption(&self) -> Vec<Error> {
+        match self.store().engine() {
+            Ok(engine) => engine.findings().into_iter().map(Error::from).collect(),
+            Err(error) => vec![error],
+        }
     }
 
-    /// Syncs all writes and unlocks the directory. Writes through other handles then fail with
-    /// [`Error::Closed`]. Dropping the last handle does the same, but cannot report an error.
-    ///
-    /// Reads through other handles keep returning the data as it was at closing, even if the
-    /// directory is opened again.
+    /// Syncs all writes and unlocks the directory. All other handles, snapshots, iterators and
+    /// feeds then fail with [`Error::Closed`]. Dropping the last handle also closes the store, but
+    /// cannot report an error.
     ///
     /// # Errors
     ///
     /// [`Error::Storage`] if some writes could not be synced.
     pub fn close(self) -> Result<()> {
-        Ok(self.engine().close()?)
+        self.store().close()
     }
 }

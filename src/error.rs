@@ -1,5 +1,7 @@
 //! The error type of the embedded store.
 
+use std::sync::Arc;
+
 use strandline_engine::Error as EngineError;
 use strandline_wal::Error as WalError;
 
@@ -10,8 +12,9 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// An error of the store.
 ///
-/// A write that fails has changed nothing, except after [`Storage`](Error::Storage).
-#[derive(Debug, thiserror::Error)]
+/// A write that fails has changed nothing, except after [`Storage`](Error::Storage),
+/// [`Unknown`](Error::Unknown) and [`ReplyLost`](Error::ReplyLost).
+#[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// Another write changed data that the transaction had read. Run the transaction again.
@@ -20,6 +23,14 @@ pub enum Error {
     /// A key, value, batch, name, option or other argument is invalid or exceeds its limit.
     #[error("{0}")]
     InvalidArgument(String),
+    /// A stored key or value does not have the type that the handle expects.
+    #[error("keyspace {keyspace:?} holds data of another type: {reason}")]
+    WrongType {
+        /// The name of the keyspace.
+        keyspace: String,
+        /// Why the data could not be decoded.
+        reason: String,
+    },
     /// The keyspace of this handle was dropped.
     #[error("keyspace {name:?} was dropped")]
     KeyspaceDropped {
@@ -40,6 +51,27 @@ pub enum Error {
     /// The store was closed through another handle.
     #[error("the store is closed")]
     Closed,
+    /// The handle was inherited through `fork`. Only the process that opened a store can use it.
+    #[error("the store was opened by the parent process and cannot be used after a fork")]
+    Forked,
+    /// The store was opened [read-only](crate::Options::read_only).
+    #[error("the store was opened read-only")]
+    ReadOnly,
+    /// A replicated store cannot serve the request at present, usually because no majority of its
+    /// nodes answers. The request has had no effect.
+    #[error("the request was not executed: {0}")]
+    Unavailable(String),
+    /// A replicated store could not find out in time whether the write was committed. It takes
+    /// effect at most once, and never after a later write through this `Db`.
+    #[error("the write may or may not take effect; read to find out")]
+    Unknown,
+    /// The command was executed once, but its reply was lost in a failover because it is too long
+    /// to be kept.
+    #[error("the command was executed, but its reply was lost in a failover")]
+    ReplyLost,
+    /// The state machine's name or version does not fit the directory, the group or a peer.
+    #[error("{0}")]
+    MachineMismatch(String),
     /// The directory is open in another process, or elsewhere in this one.
     #[error(transparent)]
     Locked(StorageError),
@@ -49,7 +81,8 @@ pub enum Error {
     /// A file is corrupt or unreadable. The message names it and says how to repair the store.
     #[error(transparent)]
     Corruption(StorageError),
-    /// The files were written by another program or an incompatible version.
+    /// The files were written by another program, version, node or cluster, or a peer has different
+    /// settings.
     #[error(transparent)]
     Incompatible(StorageError),
     /// The disk or the operating system failed. A write that returns this error may or may not take
@@ -59,9 +92,15 @@ pub enum Error {
 }
 
 /// The details of a failure of the files or the disk: the path, the operation and the remedy.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[error(transparent)]
-pub struct StorageError(Box<EngineError>);
+pub struct StorageError(Arc<dyn std::error::Error + Send + Sync>);
+
+impl StorageError {
+    pub(crate) fn new(error: impl std::error::Error + Send + Sync + 'static) -> Self {
+        Self(Arc::new(error))
+    }
+}
 
 #[doc(hidden)]
 impl From<EngineError> for Error {
@@ -90,7 +129,7 @@ impl From<EngineError> for Error {
             EngineError::Malformed { .. } => Error::Corruption,
             _ => Error::Storage,
         };
-        variant(StorageError(Box::new(error)))
+        variant(StorageError::new(error))
     }
 }
 

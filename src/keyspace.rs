@@ -5,7 +5,8 @@ use std::sync::Arc;
 use strandline_engine::KeyspaceId;
 
 use crate::read::range::Bounds;
-use crate::write::Store;
+use crate::store::Store;
+use crate::write::transaction::transact;
 use crate::{Batch, Error, Iter, KeyRange, Result, Value};
 
 /// An ordered map from keys to values within a store. See [`Db::keyspace`](crate::Db::keyspace).
@@ -16,9 +17,10 @@ use crate::{Batch, Error, Iter, KeyRange, Result, Value};
 /// # Errors
 ///
 /// Reads fail with [`Error::Corruption`] if they need a corrupt file. Writes fail with
-/// [`Error::InvalidArgument`] if a key is empty or a [limit](crate#limits) is exceeded, and with
-/// [`Error::DiskFull`], [`Error::Storage`] or [`Error::Closed`]. Both fail with
-/// [`Error::KeyspaceDropped`] after the keyspace was dropped.
+/// [`Error::InvalidArgument`] if a [limit](crate#limits) is exceeded, and with [`Error::ReadOnly`],
+/// [`Error::DiskFull`] or [`Error::Storage`]. Both fail with [`Error::KeyspaceDropped`],
+/// [`Error::Closed`] or [`Error::Forked`]. A replicated store adds [`Error::Unavailable`], and
+/// [`Error::Unknown`] for writes.
 #[derive(Clone)]
 pub struct Keyspace {
     store: Arc<Store>,
@@ -51,7 +53,7 @@ impl Keyspace {
     }
 
     fn check_exists(&self) -> Result<()> {
-        self.store.writer().check_keyspace(self.id)
+        self.store.check_keyspace(self.id)
     }
 
     /// Returns the name of the keyspace.
@@ -61,7 +63,7 @@ impl Keyspace {
 
     /// Returns the value of `key`, or `None` if the key does not exist.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Value>> {
-        match self.store.engine().get(self.id, key.as_ref())? {
+        match self.store.current()?.get(self.id, key.as_ref())? {
             None => self.check_exists().map(|()| None),
             value => Ok(value),
         }
@@ -82,7 +84,7 @@ impl Keyspace {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn multi_get(&self, keys: &[impl AsRef<[u8]>]) -> Result<Vec<Option<Value>>> {
-        let view = self.store.engine().view();
+        let view = self.store.view()?;
         self.check_exists()?;
         Ok(view.multi_get(self.id, keys)?)
     }
@@ -108,8 +110,9 @@ impl Keyspace {
     }
 
     fn scan(&self, bounds: Bounds) -> Iter {
-        let view = Arc::new(self.store.engine().view());
-        Iter::new(view, self.check_exists().map(|()| self.id), &bounds)
+        let source =
+            self.store.view().and_then(|view| self.check_exists().map(|()| (view, self.id)));
+        Iter::of_view(&self.store, source, bounds)
     }
 
     /// Sets `key` to `value`.
@@ -160,8 +163,18 @@ impl Keyspace {
         expected: Option<&[u8]>,
         new: Option<&[u8]>,
     ) -> Result<bool> {
-        let write = self.batch_of(key.as_ref(), new)?.into_write();
-        self.store.prepare(write.durability)?.write_if(self.id, key.as_ref(), expected, &write)
+        self.store.writer()?.check_writable()?;
+        self.check_exists()?;
+        transact(&self.store, |tx| {
+            if tx.get(self, &key)?.as_deref() != expected {
+                return Ok(false);
+            }
+            match new {
+                Some(new) => tx.put(self, &key, new)?,
+                None => tx.delete(self, &key)?,
+            }
+            Ok(true)
+        })
     }
 
     /// Atomically deletes all keys in `range`.
@@ -200,10 +213,12 @@ impl Keyspace {
     /// now. It blocks until that is done, while other threads can read and write.
     ///
     /// Compaction also runs by itself, so most programs never call this. Data that an open
-    /// snapshot, transaction or iterator can see is kept.
+    /// snapshot, transaction or iterator can see is kept. In a replicated store, this compacts only
+    /// this node's copy.
     pub fn compact_range(&self, range: impl KeyRange) -> Result<()> {
+        self.store.writer()?.check_writable()?;
         self.check_exists()?;
-        Ok(self.store.engine().compact_range(self.id, &Bounds::of(&range).to_range())?)
+        Ok(self.store.engine()?.compact_range(self.id, &Bounds::of(&range).to_range())?)
     }
 
     /// Estimates the bytes that `range` occupies, without reading its data.
@@ -212,6 +227,6 @@ impl Keyspace {
     /// excludes the WAL. Large values and recent writes count with their uncompressed size.
     pub fn estimate_size(&self, range: impl KeyRange) -> Result<u64> {
         self.check_exists()?;
-        Ok(self.store.engine().estimate_size(self.id, &Bounds::of(&range).to_range())?)
+        Ok(self.store.engine()?.estimate_size(self.id, &Bounds::of(&range).to_range())?)
     }
 }

@@ -45,15 +45,18 @@
 //! | read and then write safely | [`Db::transact`], [`Keyspace::compare_and_swap`] |
 //! | write from async code, on any runtime | [`Keyspace::put_async`], [`Batch::commit_async`] |
 //! | delete many keys | [`Keyspace::delete_range`], [`Db::drop_keyspace`] |
-//! | copy a store | [`Db::checkpoint`] |
+//! | copy a store, or read a copy | [`Db::checkpoint`], [`Options::read_only`] |
+//! | let keys expire | [`Expiring`] |
+//! | store Rust types | `Typed`, behind the feature `typed` |
+//! | monitor a store | [`Db::statistics`] |
 //! | take incremental backups | the module `backup`, behind the feature of that name |
 //! | follow all writes | [`Db::changes`] |
 //! | test your own code against power cuts | [`testing::crash_test`] |
-//! | replicate a store with Raft | the module `replicated`, behind the feature of that name |
+//! | replicate a store with Raft | `Options::replicated`, behind the feature `replicated` |
 //!
 //! # Limits
 //!
-//! A key has 1 byte to 64 KiB, a value at most 32 MiB, and a batch or transaction at most 48 MiB of
+//! A key has at most 64 KiB, a value at most 32 MiB, and a batch or transaction at most 48 MiB of
 //! writes. Keys are compared as bytes, so store numbers in big-endian order. One process at a time
 //! can open a directory.
 
@@ -63,10 +66,14 @@ mod changes;
 mod db;
 mod error;
 mod keyspace;
+mod layers;
 mod options;
 mod read;
+mod read_only;
 #[cfg(feature = "replicated")]
 pub mod replicated;
+mod statistics;
+mod store;
 pub mod testing;
 mod write;
 
@@ -74,10 +81,14 @@ pub use changes::{Change, ChangeFeed, Commit, Position};
 pub use db::Db;
 pub use error::{Error, Result, StorageError};
 pub use keyspace::Keyspace;
+pub use layers::expiring::Expiring;
+#[cfg(feature = "typed")]
+pub use layers::typed::Typed;
 pub use options::Options;
 pub use read::iter::Iter;
 pub use read::range::KeyRange;
 pub use read::snapshot::Snapshot;
+pub use statistics::Statistics;
 pub use strandline_engine::{
     BATCH_LEN_MAX, Durability, KEY_LEN_MAX, MemoryBudget, MemoryReservation, MemoryUsage,
     VALUE_LEN_MAX, Value,

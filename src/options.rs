@@ -26,6 +26,9 @@ pub struct Options {
     pub(crate) engine: DbOptions,
     pub(crate) durability: Durability,
     pub(crate) sync_interval: Duration,
+    pub(crate) is_read_only: bool,
+    #[cfg(feature = "replicated")]
+    pub(crate) node: Option<crate::replicated::NodeOptions>,
 }
 
 impl Default for Options {
@@ -34,20 +37,27 @@ impl Default for Options {
             engine: DbOptions::default(),
             durability: Durability::Disk,
             sync_interval: Duration::from_secs(1),
+            is_read_only: false,
+            #[cfg(feature = "replicated")]
+            node: None,
         }
     }
 }
 
 impl Options {
     /// Sets when writes are acknowledged. The default is [`Durability::Disk`]. A batch or a
-    /// transaction can override it.
+    /// transaction can override it. A replicated store always waits for a majority of the disks.
+    ///
+    /// At [`Durability::Memory`], a write survives the death of the process, but not a power cut
+    /// before the next sync.
     pub fn durability(mut self, durability: Durability) -> Self {
         self.durability = durability;
         self
     }
 
-    /// Sets how often writes at [`Durability::Memory`] are synced. A crash loses at most the writes
-    /// of one interval plus the time of a sync. It must be at least 1 ms. The default is 1 second.
+    /// Sets how often writes at [`Durability::Memory`] are synced. A power cut loses at most the
+    /// writes of one interval plus the time of a sync. It must be at least 1 ms. The default is
+    /// 1 second.
     pub fn sync_interval(mut self, interval: Duration) -> Self {
         self.sync_interval = interval;
         self
@@ -83,6 +93,21 @@ impl Options {
         self
     }
 
+    /// Opens an existing store without changing any file, which also works on a read-only file
+    /// system. Writes fail with [`Error::ReadOnly`]. Any number of readers can share a directory,
+    /// but not with a writer: to read beside one, open a [checkpoint](Db::checkpoint).
+    pub fn read_only(mut self, is_read_only: bool) -> Self {
+        self.is_read_only = is_read_only;
+        self
+    }
+
+    /// Makes the store one replica of a [replicated store](crate::replicated).
+    #[cfg(feature = "replicated")]
+    pub fn replicated(mut self, node: crate::replicated::NodeOptions) -> Self {
+        self.node = Some(node);
+        self
+    }
+
     /// Opens the store in the directory `path`, creating it if necessary.
     ///
     /// # Errors
@@ -90,6 +115,14 @@ impl Options {
     /// Those of [`Db::open`], and [`Error::InvalidArgument`] if an option is out of range.
     pub fn open(&self, path: impl AsRef<Path>) -> Result<Db> {
         self.validate()?;
+        #[cfg(feature = "replicated")]
+        if let Some(node) = &self.node {
+            return crate::replicated::Node::open_store(path.as_ref(), node.clone(), self);
+        }
+        if self.is_read_only {
+            return crate::read_only::open(path.as_ref(), self);
+        }
+
         let disk = RealDisk::open(path.as_ref(), None)?;
         let disk = strandline_engine::with_reserve(Arc::new(disk), path.as_ref());
         Db::open_on(disk, path.as_ref(), self)

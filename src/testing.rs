@@ -39,6 +39,12 @@ impl TestDisk {
     /// The same as [`Options::open`].
     pub fn open_with(&self, path: impl AsRef<Path>, options: &Options) -> Result<Db> {
         options.validate()?;
+        #[cfg(feature = "replicated")]
+        if options.node.is_some() {
+            let reason = "a crash test cannot open a replicated store";
+            return Err(crate::Error::InvalidArgument(reason.into()));
+        }
+
         let mut options = options.clone();
         options.engine.background = false;
         // A random id would make the bytes on disk differ between runs.

@@ -12,8 +12,8 @@ pub enum Error {
     /// The WAL or the disk failed, or a file is corrupt.
     #[error("{0}")]
     Wal(#[from] strandline_wal::Error),
-    /// A key is empty or longer than [`KEY_LEN_MAX`].
-    #[error("key has {len} bytes, but must have 1 to {KEY_LEN_MAX}")]
+    /// A key is longer than [`KEY_LEN_MAX`].
+    #[error("key has {len} bytes, but the limit is {KEY_LEN_MAX}")]
     KeyLength {
         /// The length of the key, in bytes.
         len: usize,

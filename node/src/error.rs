@@ -3,7 +3,6 @@
 use std::io;
 use std::path::PathBuf;
 
-use strandline_engine::Index;
 use strandline_replication::cluster::ChangeError;
 use strandline_replication::group::{NodeId, Refusal, nodes};
 
@@ -14,16 +13,12 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 /// Why an operation failed.
 ///
-/// A write that fails has had no effect, unless the error is [`Unknown`](Error::Unknown),
-/// [`SessionExpired`](Error::SessionExpired) or [`ReplyLost`](Error::ReplyLost).
+/// A write that fails has had no effect, unless the error is [`Unknown`](Error::Unknown).
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The write may have been applied, or may still be.
-    #[error(
-        "the outcome of the write is unknown: it may have been applied; read before writing again, \
-         or number your writes with a session so that a retry is safe"
-    )]
+    #[error("the outcome of the write is unknown: it may have been applied; read to find out")]
     Unknown,
     /// The group refused the request. A transient refusal was retried until the request timeout.
     #[error("the request was not executed: {0}")]
@@ -37,21 +32,6 @@ pub enum Error {
         len: usize,
         /// The limit in bytes.
         max: usize,
-    },
-    /// The session was evicted, or the request is too far behind the session's newest one.
-    #[error(
-        "the group no longer knows whether this request was executed earlier, and did not execute \
-         it now; read to find out, and open a new session"
-    )]
-    SessionExpired,
-    /// The command was executed by an earlier attempt, but its reply was too long to cache.
-    #[error("the request was executed earlier, but its reply was too long to be cached")]
-    ReplyLost,
-    /// The log no longer contains the entry that a subscription needs next.
-    #[error("the log now starts at index {first}; read the current state and subscribe again")]
-    Trimmed {
-        /// The first index in the log.
-        first: Index,
     },
     /// A change of the cluster map did not succeed.
     #[error(transparent)]

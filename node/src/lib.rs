@@ -1,4 +1,5 @@
-//! A replicated store that a Rust program can embed.
+//! Runs replicated groups, for the server and for `strandline::replicated`. Programs should use that
+//! module instead of this crate.
 //!
 //! A [`Node`] is one process's membership in a cluster. It hosts one or more [`Group`]s, each a
 //! log replicated by Raft, a storage engine and a state machine. Any node accepts writes and reads.
@@ -52,7 +53,7 @@ mod options;
 #[doc(hidden)]
 pub mod transport;
 
-pub use client::{CommittedEntry, Payload, Proposed, Session, Subscription, WRITE_LEN_MAX};
+pub use client::{Proposed, WRITE_LEN_MAX};
 pub use error::{Error, Result};
 pub use group::{ClusterStatus, Group, GroupStatus, TICK};
 pub use node::{Groups, Hosted, Node, PlannerOptions, REQUEST_LEN_MAX, RequestError, service};

@@ -33,7 +33,7 @@ pub use planner::PlannerOptions;
 pub use services::{REQUEST_LEN_MAX, RequestError, service};
 
 use crate::backup::{Layout, founding};
-use crate::client::{ExactlyOnce, NoCommands};
+use crate::client::NoCommands;
 use crate::clock::Randomness;
 use crate::group::{Site, lock};
 use crate::transport::DatagramStats;
@@ -492,10 +492,7 @@ impl Node {
         }
         let replica_options = options.replica_options()?;
         let has_commands = machine.is_some();
-        let mut machine = machine.unwrap_or_else(|| Box::new(NoCommands));
-        if options.exactly_once {
-            machine = Box::new(ExactlyOnce::new(machine));
-        }
+        let machine = machine.unwrap_or_else(|| Box::new(NoCommands));
         let keyspaces = machine.keyspaces().to_vec();
         check_keyspaces(&keyspaces)?;
         let disk = storage.disk(dir, options)?;
@@ -536,8 +533,7 @@ impl Node {
             network: network.clone(),
             retention_bytes_max: options.retention_bytes_max,
         };
-        let writable = keyspaces.len() - usize::from(options.exactly_once);
-        let group = Group::start_replicated(replica, site, options, writable, has_commands)?;
+        let group = Group::start_replicated(replica, site, options, keyspaces.len(), has_commands)?;
         self.inner
             .groups
             .send_modify(|groups| drop(Arc::make_mut(groups).insert(id, group.clone())));
@@ -627,7 +623,7 @@ fn check_keyspaces(keyspaces: &[(&str, KeyspaceId)]) -> Result<()> {
         let problem = if id.0 != expected {
             "the ids must count up from 1".into()
         } else if !names.insert(*name) {
-            "the names must differ from each other and from \"default\" and \"replies\"".into()
+            "the names must differ from each other and from \"default\"".into()
         } else if let Err(error) = keyspace_create_entry(name) {
             error.to_string()
         } else {

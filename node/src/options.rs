@@ -192,9 +192,6 @@ pub struct GroupOptions {
     /// A leader transfers leadership if the system has less free memory than this many bytes. The
     /// default is 0, off.
     pub memory_free_min: u64,
-    /// Whether the group supports sessions and the `_once` methods. The default is true. All nodes
-    /// must use the same value for the lifetime of the group.
-    pub exactly_once: bool,
 }
 
 impl Default for GroupOptions {
@@ -209,7 +206,6 @@ impl Default for GroupOptions {
             snapshot_bytes_per_second: 400 << 20,
             disk_stall_max: Duration::from_secs(1),
             memory_free_min: 0,
-            exactly_once: true,
         }
     }
 }

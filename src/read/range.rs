@@ -67,6 +67,10 @@ impl Bounds {
         }
     }
 
+    pub(crate) fn of_key(key: &[u8]) -> Self {
+        Self { start: key.to_vec(), end: Some([key, &[0]].concat()) }
+    }
+
     pub(crate) fn of_prefix(prefix: &[u8]) -> Self {
         let Range { start, end, .. } = Range::prefix(prefix);
         Self::of(&(start, end))
@@ -76,7 +80,7 @@ impl Bounds {
         Range::half_open(&self.start, self.end.as_deref())
     }
 
-    fn ends_after(&self, key: &[u8]) -> bool {
+    pub(crate) fn ends_after(&self, key: &[u8]) -> bool {
         self.end.as_deref().is_none_or(|end| key < end)
     }
 
@@ -88,8 +92,15 @@ impl Bounds {
         &self.start[..] <= key && self.ends_after(key)
     }
 
-    pub(crate) fn overlaps(&self, other: &Bounds) -> bool {
-        let start = (&self.start).max(&other.start);
-        self.ends_after(start) && other.ends_after(start)
+    /// Raises the upper bound to `end`, if that is higher.
+    pub(crate) fn extend_to(&mut self, end: Option<&[u8]>) {
+        if end.is_none_or(|end| !self.ends_after(end)) {
+            self.end = end.map(<[u8]>::to_vec);
+        }
+    }
+
+    /// Returns the total length of both bounds.
+    pub(crate) fn key_bytes(&self) -> usize {
+        self.start.len() + self.end.as_ref().map_or(0, Vec::len)
     }
 }

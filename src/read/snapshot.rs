@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
-use strandline_engine::{Read, View};
+use strandline_engine::{KeyspaceId, Read, View};
 
 use super::range::Bounds;
-use crate::write::Store;
-use crate::{Iter, KeyRange, Keyspace, Position, Result, Value};
+use crate::store::Store;
+use crate::{Error, Iter, KeyRange, Keyspace, Position, Result, Value};
 
 /// All keyspaces of a store at one point in time. Later writes do not affect it.
 ///
 /// A snapshot is cheap to create and to clone. It keeps the memtables and files that it reads from
 /// being freed, so do not keep one for hours. Its methods fail like those of [`Keyspace`], except
-/// that a keyspace that did not exist at that time is empty.
+/// that a keyspace that did not exist at that time is empty. If the snapshot could not be taken,
+/// for example because no majority of a replicated store answered, every read returns that error.
 ///
 /// ```
 /// # let dir = tempfile::tempdir()?;
@@ -25,7 +26,7 @@ use crate::{Iter, KeyRange, Keyspace, Position, Result, Value};
 /// ```
 #[derive(Clone)]
 pub struct Snapshot {
-    view: Arc<View>,
+    view: Result<Arc<View>>,
     store: Arc<Store>,
 }
 
@@ -36,22 +37,25 @@ impl std::fmt::Debug for Snapshot {
 }
 
 impl Snapshot {
-    pub(crate) fn new(store: Arc<Store>, view: View) -> Self {
-        Self { view: Arc::new(view), store }
+    pub(crate) fn new(store: Arc<Store>, view: Result<Arc<View>>) -> Self {
+        Self { view, store }
     }
 
-    pub(crate) fn store(&self) -> &Arc<Store> {
-        &self.store
+    fn source(&self, keyspace: &Keyspace) -> Result<(&Arc<View>, KeyspaceId)> {
+        self.store.lifecycle().check()?;
+        Ok((self.view.as_ref().map_err(Error::clone)?, keyspace.id_in(&self.store)?))
     }
 
-    /// Returns the position of the last commit that the snapshot includes.
+    /// Returns the position of the last commit that the snapshot includes. It is
+    /// [`Position::START`] if the snapshot could not be taken.
     pub fn position(&self) -> Position {
-        Position(self.view.index().0)
+        self.view.as_ref().map_or(Position::START, |view| Position(view.index().0))
     }
 
     /// Returns the value of `key`, or `None` if the key does not exist.
     pub fn get(&self, keyspace: &Keyspace, key: impl AsRef<[u8]>) -> Result<Option<Value>> {
-        Ok(self.view.get(keyspace.id_in(&self.store)?, key.as_ref())?)
+        let (view, keyspace) = self.source(keyspace)?;
+        Ok(view.get(keyspace, key.as_ref())?)
     }
 
     /// Returns the value of each of `keys`. See [`Keyspace::multi_get`].
@@ -60,7 +64,8 @@ impl Snapshot {
         keyspace: &Keyspace,
         keys: &[impl AsRef<[u8]>],
     ) -> Result<Vec<Option<Value>>> {
-        Ok(self.view.multi_get(keyspace.id_in(&self.store)?, keys)?)
+        let (view, keyspace) = self.source(keyspace)?;
+        Ok(view.multi_get(keyspace, keys)?)
     }
 
     /// Iterates over all pairs of a keyspace.
@@ -70,15 +75,16 @@ impl Snapshot {
 
     /// Iterates over the pairs in `range`.
     pub fn range(&self, keyspace: &Keyspace, range: impl KeyRange) -> Iter {
-        self.scan(keyspace, &Bounds::of(&range))
+        self.scan(keyspace, Bounds::of(&range))
     }
 
     /// Iterates over the pairs whose keys start with `prefix`.
     pub fn prefix(&self, keyspace: &Keyspace, prefix: impl AsRef<[u8]>) -> Iter {
-        self.scan(keyspace, &Bounds::of_prefix(prefix.as_ref()))
+        self.scan(keyspace, Bounds::of_prefix(prefix.as_ref()))
     }
 
-    pub(crate) fn scan(&self, keyspace: &Keyspace, bounds: &Bounds) -> Iter {
-        Iter::new(Arc::clone(&self.view), keyspace.id_in(&self.store), bounds)
+    fn scan(&self, keyspace: &Keyspace, bounds: Bounds) -> Iter {
+        let source = self.source(keyspace).map(|(view, keyspace)| (Arc::clone(view), keyspace));
+        Iter::of_view(&self.store, source, bounds)
     }
 }

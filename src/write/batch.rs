@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use strandline_engine as engine;
+use strandline_engine::{self as engine, Op};
 
-use super::Store;
-use super::history::ReadSet;
-use super::writer::Write;
+use super::{Action, Write};
 use crate::read::range::Bounds;
+use crate::store::Store;
 use crate::{Durability, KeyRange, Keyspace, Position, Result};
 
 /// Puts, deletes and range deletions in any keyspaces that take effect atomically, also across a
@@ -32,13 +31,20 @@ impl Batch {
         Self { durability: store.durability(), store, ops: engine::Batch::new() }
     }
 
+    pub(super) fn store(&self) -> &Arc<Store> {
+        &self.store
+    }
+
+    pub(super) fn push(&mut self, op: Op<'_>) -> Result<()> {
+        Ok(self.ops.push(op)?)
+    }
+
     /// Sets `key` to `value`.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidArgument`](crate::Error::InvalidArgument) if the key is empty, a
-    /// [limit](crate#limits) would be exceeded, or the keyspace belongs to another store. The batch
-    /// is then unchanged.
+    /// [`Error::InvalidArgument`](crate::Error::InvalidArgument) if a [limit](crate#limits) would
+    /// be exceeded, or the keyspace belongs to another store. The batch is then unchanged.
     pub fn put(
         &mut self,
         keyspace: &Keyspace,
@@ -114,12 +120,15 @@ impl Batch {
     ///
     /// Those of a write to a [`Keyspace`](Keyspace#errors).
     pub fn commit(self) -> Result<Position> {
-        Arc::clone(&self.store).commit(&self.into_write())
+        Ok(Arc::clone(&self.store).commit(self.into_write())?.position)
     }
 
     /// Like [`commit`](Batch::commit), but does not block. It works on any async runtime, and
-    /// concurrent writes share one fsync. If the future is dropped after its first poll, the batch
-    /// may still be applied.
+    /// concurrent writes share one fsync.
+    ///
+    /// The batch is submitted when the future is first polled. Writes take effect in the order of
+    /// their submission, and before any blocking write that starts later. It is safe to drop the
+    /// future: the batch then takes effect in its place in that order, or not at all.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -136,10 +145,10 @@ impl Batch {
     ///
     /// The same as [`commit`](Batch::commit).
     pub async fn commit_async(self) -> Result<Position> {
-        Arc::clone(&self.store).commit_async(self.into_write()).await
+        Ok(Arc::clone(&self.store).commit_async(self.into_write()).await?.position)
     }
 
     pub(crate) fn into_write(self) -> Write {
-        Write { batch: self.ops, durability: self.durability, reads: ReadSet::default() }
+        Write { action: Action::Batch(self.ops), durability: self.durability, reads: None }
     }
 }

@@ -1,15 +1,19 @@
 //! The keys of recent writes, against which transactions are validated.
 //!
+//! Writes are identified by a *sequence number*, which increases in log order. In a local store it
+//! is the log index. A replicated store counts the writes of this process.
+//!
 //! The history has every write after the snapshot of the oldest open transaction. It also has every
-//! write that is appended but not applied, because a transaction that starts now cannot see those.
-//! It lives only in memory: a transaction does not survive a restart, and the WAL holds only writes
-//! that passed validation.
+//! write that is *pending*: appended, but not visible yet. It lives only in memory, because a
+//! transaction does not survive a restart.
 
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Weak};
 
-use strandline_engine::{self as engine, Index, KeyspaceId, Op, OpKind, Range};
+use strandline_engine::{self as engine, KeyspaceId, Op, OpKind, Range};
 
+use super::{Action, Write};
 use crate::read::range::Bounds;
 
 /// The memory for the history, in bytes. Beyond it the oldest writes are forgotten, and the
@@ -17,75 +21,91 @@ use crate::read::range::Bounds;
 const SIZE_MAX: usize = 32 << 20;
 
 /// The memory charged for a write besides its keys.
-const WRITE_OVERHEAD: usize = 128;
+const WRITE_OVERHEAD: usize = 256;
 
-/// The keys and ranges that one commit changes, stored compactly as a batch of deletions.
-pub(super) struct Footprint(engine::Batch);
+/// The most pending writes, and their most bytes, that a transaction reads before they are visible.
+/// It copies them, so beyond these limits it is cheaper to wait.
+const PENDING_MAX: usize = 256;
+const PENDING_SIZE_MAX: usize = 256 << 10;
+
+/// The keys that one write changes.
+pub(super) struct Footprint {
+    /// Stored compactly, as a batch of deletions.
+    keys: engine::Batch,
+    /// The write itself, which its caller keeps alive while it is pending.
+    write: Weak<Write>,
+}
 
 impl Footprint {
-    pub(super) fn of(batch: &engine::Batch) -> Self {
+    pub(super) fn of(write: &Arc<Write>) -> Self {
+        const FITS: &str = "the keys of a valid batch fit in a batch";
         let mut keys = engine::Batch::new();
-        for op in batch.ops() {
-            let kind = if let OpKind::Put(_) = op.kind { OpKind::Delete } else { op.kind };
-            keys.push(Op { kind, ..op }).expect("the keys of a valid batch fit in a batch");
+        match &write.action {
+            Action::Batch(batch) => {
+                for op in batch.ops() {
+                    match op.kind {
+                        OpKind::Put(_) => keys.delete(op.keyspace, op.key).expect(FITS),
+                        _ => keys.push(op).expect(FITS),
+                    }
+                }
+            }
+            Action::DropKeyspace(keyspace) => {
+                keys.delete_range(*keyspace, &Range::all()).expect(FITS);
+            }
+            _ => {}
         }
-        Footprint(keys)
-    }
-
-    pub(super) fn of_keyspace(keyspace: KeyspaceId) -> Self {
-        let mut keys = engine::Batch::new();
-        keys.delete_range(keyspace, &Range::all()).expect("one range fits in a batch");
-        Footprint(keys)
+        Self { keys, write: Arc::downgrade(write) }
     }
 
     fn size(&self) -> usize {
-        WRITE_OVERHEAD + self.0.encoded().len()
+        WRITE_OVERHEAD + self.keys.encoded().len()
     }
 }
 
-/// The keys and ranges that a transaction has read from its snapshot.
-#[derive(Default)]
-pub(super) struct ReadSet {
-    snapshot: Index,
-    keyspaces: BTreeMap<KeyspaceId, KeyspaceReads>,
-}
-
-#[derive(Default)]
-struct KeyspaceReads {
-    keys: BTreeSet<Vec<u8>>,
-    ranges: Vec<Bounds>,
-}
+/// The keys that a transaction has read, as sorted ranges that do not overlap.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ReadSet(Vec<(KeyspaceId, Bounds)>);
 
 impl ReadSet {
-    pub(super) fn new(snapshot: Index) -> Self {
-        Self { snapshot, keyspaces: BTreeMap::new() }
+    pub(crate) fn new(ranges: impl Iterator<Item = (KeyspaceId, Bounds)>) -> Self {
+        let mut ranges: Vec<_> = ranges.filter(|(_, bounds)| !bounds.is_empty()).collect();
+        ranges.sort_unstable_by(|a, b| (a.0, &a.1.start).cmp(&(b.0, &b.1.start)));
+
+        ranges.dedup_by(|(keyspace, bounds), (kept_keyspace, kept)| {
+            let overlaps = keyspace == kept_keyspace && kept.contains(&bounds.start);
+            if overlaps {
+                kept.extend_to(bounds.end.as_deref());
+            }
+            overlaps
+        });
+        Self(ranges)
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.keyspaces.is_empty()
+    pub(crate) fn ranges(&self) -> &[(KeyspaceId, Bounds)] {
+        &self.0
     }
 
-    pub(super) fn add_key(&mut self, keyspace: KeyspaceId, key: &[u8]) {
-        self.keyspaces.entry(keyspace).or_default().keys.insert(key.to_vec());
+    pub(crate) fn size(&self) -> usize {
+        self.0.iter().map(|(_, bounds)| size_of::<Bounds>() + bounds.key_bytes()).sum()
     }
 
-    pub(super) fn add_range(&mut self, keyspace: KeyspaceId, bounds: Bounds) {
-        self.keyspaces.entry(keyspace).or_default().ranges.push(bounds);
+    pub(super) fn intersects(&self, footprint: &Footprint) -> bool {
+        footprint.keys.ops().any(|op| self.is_changed_by(&op))
     }
 
-    fn intersects(&self, footprint: &Footprint) -> bool {
-        footprint.0.ops().any(|op| {
-            let Some(reads) = self.keyspaces.get(&op.keyspace) else { return false };
-            let OpKind::DeleteRange { end } = op.kind else {
-                return reads.keys.contains(op.key)
-                    || reads.ranges.iter().any(|range| range.contains(op.key));
-            };
+    fn is_changed_by(&self, op: &Op<'_>) -> bool {
+        let is_before = |(keyspace, bounds): &(KeyspaceId, Bounds)| {
+            *keyspace < op.keyspace || *keyspace == op.keyspace && !bounds.ends_after(op.key)
+        };
+        let next = self.0.get(self.0.partition_point(is_before));
+        let Some((_, next)) = next.filter(|(keyspace, _)| *keyspace == op.keyspace) else {
+            return false;
+        };
 
-            let bounds = Bounds { start: op.key.to_vec(), end: end.map(<[u8]>::to_vec) };
-            let first = reads.keys.range::<Vec<u8>, _>(&bounds.start..).next();
-            first.is_some_and(|key| bounds.contains(key))
-                || reads.ranges.iter().any(|range| range.overlaps(&bounds))
-        })
+        match op.kind {
+            OpKind::DeleteRange { end } => end.is_none_or(|end| &next.start[..] < end),
+            _ => &next.start[..] <= op.key,
+        }
     }
 }
 
@@ -93,19 +113,19 @@ impl ReadSet {
 #[derive(Default)]
 pub(super) struct History {
     /// Every write after `forgotten`, in log order.
-    writes: VecDeque<(Index, Footprint)>,
+    writes: VecDeque<(u64, Footprint)>,
     size: usize,
-    forgotten: Index,
+    forgotten: u64,
     /// The number of open transactions with each snapshot.
-    snapshots: BTreeMap<Index, usize>,
+    snapshots: BTreeMap<u64, usize>,
 }
 
 impl History {
-    pub(super) fn begin(&mut self, snapshot: Index) {
+    pub(super) fn begin(&mut self, snapshot: u64) {
         *self.snapshots.entry(snapshot).or_default() += 1;
     }
 
-    pub(super) fn end(&mut self, snapshot: Index) {
+    pub(super) fn end(&mut self, snapshot: u64) {
         if let Entry::Occupied(mut count) = self.snapshots.entry(snapshot) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
@@ -114,25 +134,56 @@ impl History {
         }
     }
 
-    /// Adds the write at `index`, and forgets those that no transaction needs.
-    pub(super) fn record(&mut self, index: Index, footprint: Footprint, applied: Index) {
+    /// Returns the sequence number of the last write.
+    pub(super) fn last(&self) -> u64 {
+        self.writes.back().map_or(self.forgotten, |(sequence, _)| *sequence)
+    }
+
+    /// Adds a write, and forgets the visible ones that no transaction needs.
+    pub(super) fn record(&mut self, sequence: u64, footprint: Footprint, visible: u64) {
+        assert!(sequence > self.last(), "writes are recorded in log order");
         self.size += footprint.size();
-        self.writes.push_back((index, footprint));
-        let oldest = self.snapshots.keys().next().map_or(applied, |oldest| applied.min(*oldest));
-        while let Some((index, footprint)) = self.writes.front()
-            && (*index <= oldest || self.size > SIZE_MAX)
+        self.writes.push_back((sequence, footprint));
+
+        let oldest = self.snapshots.keys().next().map_or(visible, |oldest| visible.min(*oldest));
+        while let Some((sequence, footprint)) = self.writes.front()
+            && (*sequence <= oldest || self.size > SIZE_MAX)
         {
             self.size -= footprint.size();
-            self.forgotten = *index;
+            self.forgotten = *sequence;
             self.writes.pop_front();
         }
     }
 
-    /// Returns the last write after the snapshot of `reads` that may have changed what was read.
-    pub(super) fn conflict(&self, reads: &ReadSet) -> Option<Index> {
-        let mut later = self.writes.iter().rev().take_while(|(index, _)| *index > reads.snapshot);
-        let found = later.find(|(_, footprint)| reads.intersects(footprint));
-        let forgotten = (self.forgotten > reads.snapshot).then_some(self.forgotten);
-        found.map(|(index, _)| *index).or(forgotten)
+    /// Returns the last write after `snapshot` that may have changed something in `reads`.
+    pub(super) fn conflict(&self, snapshot: u64, reads: &ReadSet) -> Option<u64> {
+        let found = self.after(snapshot).find(|(_, footprint)| reads.intersects(footprint));
+        let forgotten = (self.forgotten > snapshot).then_some(self.forgotten);
+        found.map(|(sequence, _)| *sequence).or(forgotten)
+    }
+
+    /// Returns all writes after `visible` in log order, if they are a few small batches.
+    pub(super) fn pending(&self, visible: u64) -> Option<Vec<Arc<Write>>> {
+        if self.forgotten > visible {
+            return None;
+        }
+
+        let (mut pending, mut size) = (Vec::new(), 0);
+        for (_, footprint) in self.after(visible) {
+            let write = footprint.write.upgrade()?;
+            size += write.size();
+            let is_small = pending.len() < PENDING_MAX && size <= PENDING_SIZE_MAX;
+            if !is_small || !matches!(write.action, Action::Batch(_)) {
+                return None;
+            }
+            pending.push(write);
+        }
+        pending.reverse();
+        Some(pending)
+    }
+
+    /// Iterates over the writes after `sequence`, newest first.
+    fn after(&self, sequence: u64) -> impl Iterator<Item = &(u64, Footprint)> {
+        self.writes.iter().rev().take_while(move |(later, _)| *later > sequence)
     }
 }

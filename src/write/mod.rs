@@ -1,117 +1,83 @@
-//! Writing. Every write goes through the [`writer`], which validates transactions against the
-//! [`history`] of recent writes and appends to the WAL. The [`threads`] serve async writes and the
-//! periodic sync.
+//! Writing. A [`batch`] or a [`transaction`] becomes a [`Write`], and every write goes through the
+//! [`writer`], which validates it against the [`history`] of recent writes and appends it to the
+//! local or the replicated log. Async writes first wait in the [`queue`]. Transactions that have
+//! conflicted take [`turns`]. Writes without a sync are repeated in the [`journal`].
 
-use std::path::Path;
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use strandline_engine::{self as engine, KeyspaceId};
 
-use strandline_engine as engine;
-use strandline_wal::disk::Disk;
-
-use crate::{Durability, Options, Position, Result};
-use threads::{AsyncQueue, PeriodicSync};
-use writer::{Write, Writer};
+use crate::{Durability, Position};
+use history::ReadSet;
 
 pub(crate) mod batch;
-mod history;
-mod threads;
+pub(crate) mod history;
+pub(crate) mod journal;
+pub(crate) mod queue;
+pub(crate) mod threads;
 pub(crate) mod transaction;
-mod writer;
+mod turns;
+pub(crate) mod writer;
 
-/// The state that all handles of a store share. Dropping it stops the threads and closes the store.
-pub(crate) struct Store {
-    /// Started by the first async write.
-    async_queue: OnceLock<AsyncQueue>,
-    /// Started by the first write at level `Memory`.
-    periodic_sync: OnceLock<PeriodicSync>,
-    writer: Arc<Writer>,
-    durability: Durability,
-    sync_interval: Duration,
-    disk: Arc<dyn Disk>,
-    #[cfg(feature = "backup")]
-    dir: std::path::PathBuf,
-    /// A store under a crash test starts no threads, so that its I/O happens in the same order in
-    /// every run.
-    has_threads: bool,
+/// Something that is ready to be committed.
+pub(crate) struct Write {
+    pub action: Action,
+    pub durability: Durability,
+    /// The condition of a transaction that has read something.
+    pub reads: Option<Reads>,
 }
 
-impl Store {
-    pub(crate) fn open(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Result<Self> {
-        let has_threads = options.engine.background;
-        engine::Db::refuse_incomplete_restore(&*disk, path)?;
-        let engine = engine::Db::open_on_disk(Arc::clone(&disk), path, options.engine.clone())?;
-        if !engine.machine_state().is_empty() {
-            // The next flush would discard that state, and the keys have the server's encoding.
-            let expected = "an embedded store".into();
-            let found = "the directory of a server or a replicated store".into();
-            return Err(
-                strandline_wal::Error::Foreign { path: path.into(), expected, found }.into()
-            );
-        }
-        Ok(Self {
-            async_queue: OnceLock::new(),
-            periodic_sync: OnceLock::new(),
-            writer: Arc::new(Writer::new(engine, has_threads)),
-            durability: options.durability,
-            sync_interval: options.sync_interval,
-            disk,
-            #[cfg(feature = "backup")]
-            dir: path.into(),
-            has_threads,
-        })
+/// The operation of a [`Write`].
+pub(crate) enum Action {
+    Batch(engine::Batch),
+    CreateKeyspace(String),
+    DropKeyspace(KeyspaceId),
+    /// An encoded request that only a replicated store executes, such as a command.
+    #[cfg(feature = "replicated")]
+    Request(Vec<u8>),
+}
+
+/// The reads of a transaction.
+pub(crate) struct Reads {
+    pub set: ReadSet,
+    /// The last write of this process that the transaction could see.
+    pub sequence: u64,
+    /// Whether it could see writes that were not committed yet.
+    pub is_speculative: bool,
+    /// Whether it will run again in a turn after a conflict, and so need not wait for anything.
+    pub is_retried: bool,
+    /// The keys that were read and a hash of their values, for the other replicas to check.
+    #[cfg(feature = "replicated")]
+    pub proof: Vec<u8>,
+}
+
+impl Write {
+    /// Returns an unconditional write that waits for the disk.
+    pub(crate) fn durable(action: Action) -> Self {
+        Self { action, durability: Durability::Disk, reads: None }
     }
 
-    pub(crate) fn engine(&self) -> &engine::Db {
-        self.writer.engine()
-    }
-
-    pub(crate) fn writer(&self) -> &Writer {
-        &self.writer
-    }
-
-    pub(crate) fn durability(&self) -> Durability {
-        self.durability
-    }
-
-    pub(crate) fn simulated_disk(&self) -> Option<&Arc<dyn Disk>> {
-        (!self.has_threads).then_some(&self.disk)
-    }
-
-    #[cfg(feature = "backup")]
-    pub(crate) fn location(&self) -> (&dyn Disk, &Path) {
-        (&*self.disk, &self.dir)
-    }
-
-    /// Returns the writer, after starting the periodic sync if a write at `durability` needs it.
-    pub(crate) fn prepare(&self, durability: Durability) -> Result<&Writer> {
-        if durability == Durability::Memory && self.has_threads {
-            get_or_start(&self.periodic_sync, || {
-                PeriodicSync::start(self.engine().clone(), self.sync_interval)
-            })?;
-        }
-        Ok(&self.writer)
-    }
-
-    fn commit(&self, write: &Write) -> Result<Position> {
-        let writer = self.prepare(write.durability)?;
-        writer.finish(writer.append(write)?)
-    }
-
-    async fn commit_async(&self, write: Write) -> Result<Position> {
-        if !self.has_threads {
-            return self.commit(&write);
-        }
-        self.prepare(write.durability)?;
-        let start = || AsyncQueue::start(Arc::clone(&self.writer));
-        get_or_start(&self.async_queue, start)?.commit(write).await
+    /// The approximate memory of the write, in bytes.
+    pub(crate) fn size(&self) -> usize {
+        let action = match &self.action {
+            Action::Batch(batch) => batch.encoded().len(),
+            Action::CreateKeyspace(_) | Action::DropKeyspace(_) => 0,
+            #[cfg(feature = "replicated")]
+            Action::Request(request) => request.len(),
+        };
+        size_of::<Self>() + action + self.reads.as_ref().map_or(0, |reads| reads.set.size())
     }
 }
 
-/// Returns the thread in `slot`, starting it if necessary. The loser of a race stops its own.
-fn get_or_start<T>(slot: &OnceLock<T>, start: impl FnOnce() -> Result<T>) -> Result<&T> {
-    match slot.get() {
-        Some(running) => Ok(running),
-        None => start().map(|started| slot.get_or_init(|| started)),
+/// The outcome of a committed [`Write`].
+#[derive(Debug)]
+pub(crate) struct Done {
+    pub position: Position,
+    /// The reply to a command.
+    #[cfg_attr(not(feature = "replicated"), expect(dead_code))]
+    pub reply: Vec<u8>,
+}
+
+impl Done {
+    pub(crate) fn at(index: u64) -> Self {
+        Self { position: Position(index), reply: Vec::new() }
     }
 }

@@ -1,22 +1,23 @@
-//! The threads for async writes and for the periodic sync. Each stops when its handle is dropped.
+//! Threads that a store starts on demand, and waiting for a future without a runtime.
 
-use std::sync::{Arc, mpsc};
-use std::thread::JoinHandle;
-use std::time::Duration;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, mpsc};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{JoinHandle, Thread};
+use std::time::{Duration, Instant};
 
+use event_listener::Event;
 use strandline_engine as engine;
 
-use super::writer::{Write, Writer};
-use crate::{Error, Position, Result};
-
-/// The number of async writes that can be queued, and that one round of the thread takes.
-const QUEUE_LEN: usize = 1024;
+use crate::Result;
+use crate::store::lock;
 
 /// A thread that is joined on drop. Declare it after the sender whose drop stops it.
-struct Joined(Option<JoinHandle<()>>);
+pub(crate) struct Joined(Option<JoinHandle<()>>);
 
 impl Joined {
-    fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<Self> {
+    pub(crate) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<Self> {
         let thread =
             std::thread::Builder::new().name(name.into()).spawn(run).map_err(|source| {
                 let (operation, path) = ("thread start", name.into());
@@ -37,63 +38,77 @@ impl Drop for Joined {
     }
 }
 
-type Job = (Write, async_channel::Sender<Result<Position>>);
-
-/// Commits writes on behalf of futures. Even an append can block, on backpressure or on a new WAL
-/// segment, so none of a write runs on the executor.
-pub(super) struct AsyncQueue {
-    jobs: async_channel::Sender<Job>,
-    _thread: Joined,
-}
-
-impl AsyncQueue {
-    pub(super) fn start(writer: Arc<Writer>) -> Result<Self> {
-        let (jobs, queue) = async_channel::bounded::<Job>(QUEUE_LEN);
-        let _thread = Joined::spawn("strandline-async", move || {
-            while let Ok(first) = queue.recv_blocking() {
-                // Append everything that is queued before waiting, so that it shares one fsync.
-                let others = std::iter::from_fn(|| queue.try_recv().ok());
-                let round = std::iter::once(first).chain(others).take(QUEUE_LEN);
-                let appended: Vec<_> =
-                    round.map(|(write, reply)| (writer.append(&write), reply)).collect();
-                for (appended, reply) in appended {
-                    // The future may have been dropped.
-                    let _ = reply.try_send(appended.and_then(|it| writer.finish(it)));
-                }
-            }
-        })?;
-        Ok(Self { jobs, _thread })
-    }
-
-    pub(super) async fn commit(&self, write: Write) -> Result<Position> {
-        let (reply, result) = async_channel::bounded(1);
-        self.jobs.send((write, reply)).await.map_err(|_| thread_panicked())?;
-        result.recv().await.map_err(|_| thread_panicked())?
-    }
-}
-
-fn thread_panicked() -> Error {
-    let reason = "the thread for async writes panicked; reopen the store".into();
-    engine::Error::Stopped { reason }.into()
-}
-
-/// Syncs the WAL at a fixed interval if it has writes that are not durable.
+/// Syncs the WAL at a fixed interval. Its thread runs only while there are unsynced writes.
 pub(super) struct PeriodicSync {
-    _stop: mpsc::Sender<()>,
-    _thread: Joined,
+    interval: Duration,
+    is_running: Arc<AtomicBool>,
+    thread: Mutex<Option<(mpsc::Sender<()>, Joined)>>,
 }
 
 impl PeriodicSync {
-    pub(super) fn start(engine: engine::Db, interval: Duration) -> Result<Self> {
-        let (_stop, stopped) = mpsc::channel();
-        let _thread = Joined::spawn("strandline-sync", move || {
+    pub(super) fn new(interval: Duration) -> Self {
+        Self { interval, is_running: Arc::default(), thread: Mutex::default() }
+    }
+
+    /// Makes sure that a write that was just appended is synced within the interval, and that
+    /// `synced` is then notified.
+    pub(super) fn cover(&self, engine: &engine::Db, synced: &Arc<Event>) -> Result<()> {
+        if self.is_running.load(Ordering::SeqCst) {
+            return Ok(());
+        }
+        let mut thread = lock(&self.thread);
+        if self.is_running.swap(true, Ordering::SeqCst) {
+            return Ok(());
+        }
+
+        let (stop, stopped) = mpsc::channel();
+        let (wal, synced) = (engine.log().clone(), Arc::clone(synced));
+        let (interval, is_running) = (self.interval, Arc::clone(&self.is_running));
+        let started = Joined::spawn("strandline-sync", move || {
             while stopped.recv_timeout(interval) == Err(mpsc::RecvTimeoutError::Timeout) {
-                if engine.durable() < engine.applied() {
-                    // A failed sync stops the WAL, so the next write reports it.
-                    let _ = engine.log().sync();
+                // The flag is cleared before the last sync, so that a write either is covered by it
+                // or starts the next thread.
+                let was_idle = wal.durable() >= wal.last();
+                if was_idle {
+                    is_running.store(false, Ordering::SeqCst);
+                }
+                // A failed sync stops the WAL, so the next write reports it.
+                let _ = wal.sync();
+                synced.notify(usize::MAX);
+                if was_idle {
+                    return;
                 }
             }
-        })?;
-        Ok(Self { _stop, _thread })
+        });
+
+        match started {
+            Ok(started) => *thread = Some((stop, started)),
+            Err(_) => {
+                // The write has taken effect and cannot be refused any more.
+                self.is_running.store(false, Ordering::SeqCst);
+                engine.log().sync()?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Runs `future` on this thread until it finishes or `timeout` passes.
+pub(crate) fn block_on<T>(timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
+    struct Unpark(Thread);
+
+    impl Wake for Unpark {
+        fn wake(self: Arc<Self>) {
+            self.0.unpark();
+        }
+    }
+
+    let (mut future, began) = (pin!(future), Instant::now());
+    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+    loop {
+        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            return Some(output);
+        }
+        std::thread::park_timeout(timeout.checked_sub(began.elapsed())?);
     }
 }

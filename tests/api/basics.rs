@@ -1,86 +1,87 @@
-//! Opening, keyspaces, ranges, errors and async writes.
+//! Opening a local store.
 
-use std::ops::Bound;
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_lite::future::{block_on, poll_once};
-use strandline::{Db, Durability, Error, KEY_LEN_MAX, MemoryBudget, Position};
+use futures_lite::future::block_on;
+use strandline::{Db, Durability, Error, MemoryBudget, Position};
 use strandline_engine as engine;
 use strandline_wal::disk::RealDisk;
 
 use crate::{keys, open};
 
 #[test]
-fn every_kind_of_range_is_accepted() {
-    let (_dir, db) = open();
-    for key in ["a", "b", "ba", "c"] {
-        db.put(key, "").unwrap();
-    }
-    assert_eq!(keys(db.range(..)), "a b ba c");
-    assert_eq!(keys(db.range("b".."c")), "b ba");
-    assert_eq!(keys(db.range(b"b"..=b"c").rev()), "c ba b");
-    assert_eq!(keys(db.range(vec![b'b']..)), "b ba c");
-    assert_eq!(keys(db.range(..="b")), "a b");
-    assert_eq!(keys(db.range((Bound::Excluded("b"), Bound::Unbounded))), "ba c");
-    assert_eq!(keys(db.range("c".."a")), "");
-    assert_eq!(keys(db.prefix("b")), "b ba");
-}
-
-#[test]
-fn an_iterator_outlives_its_store_on_another_thread() {
-    let (_dir, db) = open();
-    db.put("a", "").unwrap();
-    let pairs = db.iter();
-    db.put("b", "").unwrap();
-    db.close().unwrap();
-    assert_eq!(std::thread::spawn(|| keys(pairs)).join().unwrap(), "a");
-}
-
-#[test]
-fn mistakes_return_typed_errors_and_change_nothing() {
-    let ((dir, db), (_other_dir, other)) = (open(), open());
-    let invalid = [
-        db.put("", "value"),
-        db.put(vec![0; KEY_LEN_MAX + 1], "value"),
-        db.delete_prefix(vec![0; KEY_LEN_MAX + 2]),
-        db.keyspace("").map(drop),
-        db.drop_keyspace(&db),
-        db.batch().put(&other, "key", "value"),
-        db.transaction().iter(&other).next().unwrap().map(drop),
-        db.changes(Position(1)).map(drop),
-        db.checkpoint(&dir).map(drop),
-        Db::options().sync_interval(Duration::ZERO).open(&dir).map(drop),
-        Db::options().memtable_size(0).open(&dir).map(drop),
-    ];
-    for (case, result) in invalid.iter().enumerate() {
-        assert!(matches!(result, Err(Error::InvalidArgument(_))), "case {case}: {result:?}");
-    }
-    assert_eq!(db.position(), Position::START);
+fn a_directory_has_one_writer_or_any_number_of_readers() {
+    let (dir, db) = open();
+    let read_only = Db::options().read_only(true);
     assert!(matches!(Db::open(&dir), Err(Error::Locked(_))));
-    db.clone().close().unwrap();
-    assert!(matches!(db.put("key", "value"), Err(Error::Closed)));
-    assert!(matches!(block_on(db.put_async("key", "value")), Err(Error::Closed)));
+    assert!(matches!(read_only.open(&dir), Err(Error::Locked(_))));
+    db.close().unwrap();
+
+    let readers = [(); 2].map(|()| read_only.open(&dir).unwrap());
+    assert!(matches!(Db::open(&dir), Err(Error::Locked(_))));
+    drop(readers);
+    Db::open(&dir).unwrap();
+}
+
+fn contents(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flat_map(|entry| contents(&entry.unwrap().path())).collect(),
+        Err(_) => [(path.to_owned(), std::fs::read(path).unwrap())].into(),
+    }
 }
 
 #[test]
-fn a_dropped_keyspace_is_readable_only_through_older_snapshots() {
-    let (_dir, db) = open();
-    let old = db.keyspace("moons").unwrap();
-    old.put("io", "").unwrap();
-    let (snapshot, mut batch) = (db.snapshot(), db.batch());
-    batch.put(&db, "key", "").unwrap();
-    batch.put(&old, "europa", "").unwrap();
-    db.drop_keyspace(&old).unwrap();
-    assert_eq!(db.keyspace_names(), ["default"]);
-    assert_eq!(keys(db.keyspace("moons").unwrap().iter()), "");
-    let scan = old.iter().next().unwrap().map(drop);
-    for result in [batch.commit().map(drop), old.get("io").map(drop), old.delete_range(..), scan] {
-        assert!(matches!(result, Err(Error::KeyspaceDropped { name }) if name == "moons"));
+fn a_read_only_store_replays_its_log_and_changes_no_file() {
+    let (dir, db) = open();
+    db.put("flushed", "").unwrap();
+    db.compact_range(..).unwrap();
+    db.put("logged", "").unwrap();
+    db.close().unwrap();
+    let before = contents(dir.path());
+
+    let read_only = Db::options().read_only(true);
+    let db = read_only.open(&dir).unwrap();
+    assert_eq!(keys(db.iter()), "flushed logged");
+    let refused = [
+        db.put("key", ""),
+        block_on(db.delete_async("key")),
+        db.transact(|tx| tx.put(&db, "key", "")),
+        db.keyspace("new").map(drop),
+        db.compact_range(..),
+    ];
+    assert!(refused.iter().all(|result| matches!(result, Err(Error::ReadOnly))), "{refused:?}");
+    db.close().unwrap();
+
+    assert!(matches!(read_only.open(dir.path().join("absent")), Err(Error::InvalidArgument(_))));
+    assert!(contents(dir.path()) == before && !dir.path().join("absent").exists());
+}
+
+#[test]
+#[allow(unsafe_code)]
+fn a_forked_child_gets_an_error_and_leaves_the_store_alone() {
+    let (dir, db) = open();
+    db.put("before", "").unwrap();
+
+    // SAFETY: the child only reads atomics and frees memory before it exits.
+    let child = unsafe { libc::fork() };
+    if child == 0 {
+        let is_refused = matches!(db.get("before"), Err(Error::Forked))
+            && matches!(db.put("child", ""), Err(Error::Forked))
+            && matches!(db.close(), Err(Error::Forked));
+        // SAFETY: exiting at once skips the destructors of the parent's other tests.
+        unsafe { libc::_exit((!is_refused).into()) };
     }
-    assert_eq!(keys(db.iter()), "");
-    assert_eq!(keys(snapshot.iter(&old)), "io");
+    let mut status = -1;
+    // SAFETY: `status` is a valid place for the result.
+    assert_eq!(unsafe { libc::waitpid(child, &mut status, 0) }, child);
+    assert_eq!(status, 0);
+
+    db.put("later", "").unwrap();
+    db.close().unwrap();
+    assert_eq!(keys(Db::open(&dir).unwrap().iter()), "before later");
 }
 
 #[test]
@@ -90,27 +91,6 @@ fn stores_share_a_memory_budget() {
     let stores = ["a", "b"].map(|name| options.open(dir.path().join(name)).unwrap());
     stores.iter().for_each(|db| db.put("key", [0; 100_000]).unwrap());
     assert!(budget.usage().memtables >= 200_000);
-}
-
-#[test]
-fn many_async_writes_complete_from_one_thread() {
-    fn sendable<T: Send>(future: T) -> T {
-        future
-    }
-    let (dir, db) = open();
-    // More than the queue holds, so that some futures wait for room.
-    let mut writes: Vec<_> =
-        (0..3000).map(|key| Box::pin(sendable(db.put_async(key.to_string(), "")))).collect();
-    while !writes.is_empty() {
-        writes.retain_mut(|write| block_on(poll_once(write)).transpose().unwrap().is_none());
-        std::thread::sleep(Duration::from_millis(1));
-    }
-    drop(writes);
-    block_on(sendable(db.transaction().commit_async())).unwrap();
-    block_on(db.delete_async("0")).unwrap();
-    // Dropping the last handle stops the thread and unlocks the directory.
-    drop(db);
-    assert_eq!(Db::open(&dir).unwrap().iter().count(), 2999);
 }
 
 #[test]

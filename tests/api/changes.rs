@@ -1,36 +1,9 @@
-//! The change feed.
+//! How long the change feed of a local store keeps its commits.
 
 use strandline::{Change, ChangeFeed, Db, Error, Position};
 
-use crate::open;
-
-fn drain(mut feed: ChangeFeed) -> Vec<Vec<Change>> {
+pub(crate) fn drain(mut feed: ChangeFeed) -> Vec<Vec<Change>> {
     std::iter::from_fn(|| feed.try_next().unwrap()).map(|commit| commit.changes).collect()
-}
-
-#[test]
-fn a_feed_reports_every_kind_of_change_and_resumes_after_a_restart() {
-    let (dir, db) = open();
-    let moons = db.keyspace("moons").unwrap();
-    let mut batch = db.batch();
-    batch.put(&moons, "io", "hot").unwrap();
-    batch.delete(&db, "key").unwrap();
-    let position = batch.commit().unwrap();
-    moons.delete_prefix("i").unwrap();
-    db.drop_keyspace(&moons).unwrap();
-    let name = || String::from("moons");
-    let expected = [
-        vec![Change::CreateKeyspace(name())],
-        vec![
-            Change::Put { keyspace: name(), key: "io".into(), value: "hot".into() },
-            Change::Delete { keyspace: "default".into(), key: "key".into() },
-        ],
-        vec![Change::DeleteRange { keyspace: name(), start: "i".into(), end: Some("j".into()) }],
-        vec![Change::DropKeyspace(name())],
-    ];
-    assert_eq!(drain(db.changes(Position::START).unwrap()), expected);
-    db.close().unwrap();
-    assert_eq!(drain(Db::open(&dir).unwrap().changes(position).unwrap()), expected[2..]);
 }
 
 #[test]

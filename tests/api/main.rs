@@ -4,14 +4,33 @@
 
 mod basics;
 mod changes;
+mod cluster;
 mod directory;
+mod follower;
 mod full_disk;
+mod local;
 mod maintenance;
 mod model;
-mod transactions;
+mod replicated;
+
+use std::time::{Duration, Instant};
 
 use strandline::{Db, Iter};
 use tempfile::TempDir;
+
+/// How long a test waits for something that should happen.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn wait_for<T>(mut condition: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        if let Some(found) = condition() {
+            return found;
+        }
+        assert!(Instant::now() < deadline, "the condition never held");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
 
 /// Opens a store in a temporary directory, which must outlive it.
 fn open() -> (TempDir, Db) {

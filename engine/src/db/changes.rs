@@ -140,11 +140,6 @@ impl<'a> Changes<'a> {
         added.inspect_err(|_| self.rollback(start))
     }
 
-    /// Returns the keyspace of each operation after `savepoint`.
-    pub fn written_keyspaces(&self, savepoint: Savepoint) -> impl Iterator<Item = KeyspaceId> {
-        self.batch.ops().skip(savepoint.count).map(|op| op.keyspace)
-    }
-
     /// Returns the number of operations so far. A key that was written twice counts twice.
     pub fn written_rows(&self) -> usize {
         self.batch.len() - self.start.count
@@ -336,6 +331,14 @@ fn push_run(runs: &mut Vec<FullRange>, run: FullRange) {
 }
 
 impl Read for Changes<'_> {
+    fn find_keyspace(&self, name: &str) -> Option<KeyspaceId> {
+        self.base.find_keyspace(name)
+    }
+
+    fn has_keyspace(&self, keyspace: KeyspaceId) -> bool {
+        self.base.has_keyspace(keyspace)
+    }
+
     fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
         if self.written_rows() > 0 {
             let (overlay, key) = (self.overlay(), full_key(keyspace, key));

@@ -515,6 +515,14 @@ impl<'a> AtApplied<'a> {
 }
 
 impl Read for AtApplied<'_> {
+    fn find_keyspace(&self, name: &str) -> Option<KeyspaceId> {
+        self.engine.keyspace(name)
+    }
+
+    fn has_keyspace(&self, keyspace: KeyspaceId) -> bool {
+        self.engine.has_keyspace(keyspace)
+    }
+
     fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
         self.engine.get(keyspace, key)
     }

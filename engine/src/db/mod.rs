@@ -87,8 +87,8 @@ pub struct DbOptions {
     /// of a process take turns, so this is also their combined rate. The default is 1 MiB/s, and 0
     /// turns scrubbing off.
     pub scrub_bytes_per_second: u64,
-    /// The number of most recent entries that a standalone store keeps in its WAL even after they
-    /// are flushed. The default is 0.
+    /// The number of most recent entries that the WAL keeps even after they are flushed. A replica
+    /// keeps them only within its own limit on the log's size. The default is 0.
     pub retained_entries: u64,
 }
 
@@ -380,6 +380,23 @@ impl Db {
     /// Returns the name of a keyspace that exists or was dropped.
     pub fn keyspace_name(&self, keyspace: KeyspaceId) -> Option<String> {
         self.inner.engine.state().keyspaces.get(keyspace).map(|keyspace| keyspace.name.clone())
+    }
+
+    /// Returns the name of the keyspace that an applied `KEYSPACE` entry has created or dropped, or
+    /// `None` if the entry had no effect.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Malformed`] if the entry is invalid.
+    pub fn keyspace_changed_by(&self, entry: &Entry<'_>) -> Result<Option<String>> {
+        let keyspaces = &self.inner.engine.state().keyspaces;
+        let changed = match keyspace_entry::decode(entry.command)? {
+            keyspace_entry::Decoded::Create(_) => keyspaces.created_at(entry.index),
+            keyspace_entry::Decoded::Drop(id) => {
+                keyspaces.get(id).filter(|keyspace| keyspace.dropped == Some(entry.index))
+            }
+        };
+        Ok(changed.map(|keyspace| keyspace.name.clone()))
     }
 
     /// Returns whether the keyspace exists.

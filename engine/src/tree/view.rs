@@ -285,6 +285,14 @@ impl View {
 }
 
 impl Read for View {
+    fn find_keyspace(&self, name: &str) -> Option<KeyspaceId> {
+        self.keyspace(name)
+    }
+
+    fn has_keyspace(&self, keyspace: KeyspaceId) -> bool {
+        self.state.keyspaces.is_live(keyspace)
+    }
+
     fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
         self.state.get(keyspace, key, self.index())
     }

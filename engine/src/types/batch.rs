@@ -81,8 +81,7 @@ impl Batch {
     ///
     /// # Errors
     ///
-    /// If the key is empty, or the key, the value or the batch would exceed its limit. The batch is
-    /// then unchanged.
+    /// If the key, the value or the batch would exceed its limit. The batch is then unchanged.
     pub fn put(&mut self, keyspace: KeyspaceId, key: &[u8], value: &[u8]) -> Result<()> {
         self.put_parts(keyspace, key, [value, &[]])
     }
@@ -256,7 +255,7 @@ impl Batch {
 }
 
 fn check_key(key: &[u8]) -> Result<()> {
-    if key.is_empty() || key.len() > KEY_LEN_MAX {
+    if key.len() > KEY_LEN_MAX {
         return Err(Error::KeyLength { len: key.len() });
     }
     Ok(())
@@ -276,7 +275,7 @@ fn decode_op(bytes: &[u8], offset: usize) -> Result<(Op<'_>, usize)> {
     let value_len = usize::try_from(u32_at(9)).unwrap_or(usize::MAX);
     let is_within_limits = match header[0] {
         TAG_DELETE_RANGE => key_len.max(value_len) <= BOUND_LEN_MAX,
-        _ => (1..=KEY_LEN_MAX).contains(&key_len) && value_len <= VALUE_LEN_MAX,
+        _ => key_len <= KEY_LEN_MAX && value_len <= VALUE_LEN_MAX,
     };
     if !is_within_limits {
         return Err(malformed(format!("a key of {key_len} and a value of {value_len} bytes")));
@@ -343,10 +342,6 @@ mod tests {
     #[test]
     fn exceeding_a_limit_leaves_the_batch_unchanged() {
         let mut batch = Batch::new();
-        assert!(matches!(
-            batch.put(KeyspaceId::DEFAULT, b"", b"v"),
-            Err(Error::KeyLength { len: 0 })
-        ));
         let long = vec![0; KEY_LEN_MAX + 1];
         assert!(matches!(batch.delete(KeyspaceId::DEFAULT, &long), Err(Error::KeyLength { .. })));
         assert!(batch.is_empty());

@@ -82,6 +82,12 @@ impl Keyspaces {
         self.chunks.get(position / CHUNK_LEN)?.get(position % CHUNK_LEN).map(|it| &**it)
     }
 
+    /// Returns the keyspace that the entry at `index` created, if any.
+    pub(crate) fn created_at(&self, index: Index) -> Option<&Keyspace> {
+        let chunk = self.chunks.iter().rfind(|chunk| chunk[0].created <= index)?;
+        Some(&chunk[chunk.binary_search_by_key(&index, |keyspace| keyspace.created).ok()?])
+    }
+
     /// Returns the number of keyspaces that were ever created.
     fn len(&self) -> usize {
         self.chunks.last().map_or(0, |last| (self.chunks.len() - 1) * CHUNK_LEN + last.len())

@@ -160,6 +160,16 @@ pub trait Read {
         range: Range,
     ) -> Box<dyn Iterator<Item = Result<Pair>> + 'a>;
 
+    /// Looks up a keyspace by name. A state without a catalogue knows none.
+    fn find_keyspace(&self, _name: &str) -> Option<KeyspaceId> {
+        None
+    }
+
+    /// Returns whether the keyspace exists. A state without a catalogue accepts any.
+    fn has_keyspace(&self, _keyspace: KeyspaceId) -> bool {
+        true
+    }
+
     /// Like [`range`](Read::range), but pauses after skipping `skip_limit` deleted keys in total,
     /// so that the work is bounded by that limit plus the number of pairs taken. A scan always
     /// makes progress, even with a limit of 0.

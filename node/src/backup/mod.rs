@@ -51,7 +51,7 @@ pub use layout::{DatabaseLayout, Layout};
 #[doc(hidden)]
 pub use source::archiver;
 
-use crate::client::{ExactlyOnce, NoCommands};
+use crate::client::NoCommands;
 use crate::{Group, GroupId, GroupOptions, Machine, Node};
 
 /// The program name in the backups of a library user's groups.
@@ -99,10 +99,7 @@ pub fn restore(
             if backup.program() != REPLICATED {
                 return Err(backup.of_another_program(REPLICATED));
             }
-            let mut machine = machine(archive.group()).unwrap_or_else(|| Box::new(NoCommands));
-            if options.exactly_once {
-                machine = Box::new(ExactlyOnce::new(machine));
-            }
+            let machine = machine(archive.group()).unwrap_or_else(|| Box::new(NoCommands));
             Ok(Some(replaying(machine)))
         };
         restored.push(restore.group(archive, point, options.db.clone(), machine, &progress)?);

@@ -15,8 +15,9 @@ use crate::{ClusterStatus, Error, Group, Result};
 const REPEAT_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Group {
-    /// Adds a node, written as `ID=HOST:PORT`, and waits until it has the data and is a voter. Call
-    /// this on any member, after starting the node with [`join`](crate::NodeOptions::join).
+    /// Adds a node, written as `ID=HOST:PORT`, to this group and waits until it has the data and is
+    /// a voter. Call this on any member, after starting the node with
+    /// [`join`](crate::NodeOptions::join).
     ///
     /// # Errors
     ///
@@ -24,24 +25,31 @@ impl Group {
     /// cluster may still finish the work; call again to keep waiting.
     pub fn add_node(&self, node: &str) -> Result<()> {
         let node = NodeInfo::parse_peer(node)?;
-        block_on(self.control()?.change(MapChange::AddMember(node.clone())))?;
+        block_on(self.control()?.change(MapChange::JoinGroup(self.id(), node.clone())))?;
         self.wait_until(|status| {
             let member = status.replica.membership.on_node(node.id);
             !status.replica.is_changing && member.is_some_and(|it| it.role != MemberRole::Learner)
         })
     }
 
-    /// Removes a node permanently, so that its id cannot be used again. Call this on any other
-    /// member. A leader transfers its leadership first, and the removal waits until a majority of
-    /// the remaining voters is running.
+    /// Removes a node from this group. If it is then in no group, it leaves the cluster, and its id
+    /// cannot be used again. Call this on any other member. A leader transfers its leadership
+    /// first, and the removal waits until a majority of the remaining voters is running.
     ///
     /// # Errors
     ///
     /// As for [`add_node`](Self::add_node).
     pub fn remove_node(&self, id: NodeId) -> Result<()> {
         let control = self.control()?;
-        block_on(control.change(MapChange::RemoveMember(id)))?;
+        block_on(control.change(MapChange::LeaveGroup(self.id(), id)))?;
         self.wait_until(|_| control.map().is_some_and(|map| !map.hosts(self.id(), id)))?;
+        self.wait_until(|status| {
+            id == status.nodes.own || status.replica.membership.on_node(id).is_none()
+        })?;
+        if control.map().is_some_and(|map| map.replica_count(id) > 0) {
+            return Ok(());
+        }
+
         block_on(control.change(MapChange::RemoveNode(id)))?;
         self.wait_until(|status| id == status.nodes.own || status.nodes.get(id).is_none())
     }
@@ -50,8 +58,8 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// [`NotLeader`](crate::Refusal::NotLeader) names the leader. [`Error::Unknown`] means that the transfer did not
-    /// finish within the request timeout.
+    /// [`NotLeader`](crate::Refusal::NotLeader) names the leader. [`Error::Unknown`] means that the
+    /// transfer did not finish within the request timeout.
     pub fn transfer_leadership(&self, to: NodeId) -> Result<()> {
         self.repeat(&AdminCommand::Transfer(to), |status| {
             status.replica.leader.map(NodeId::hosting) == Some(to)

@@ -1,11 +1,9 @@
 //! The convenient methods of [`Group`]: writes, reads and administration, with retries and timeouts.
 //!
 //! A request that the group refuses for a transient reason, such as an election, is retried until
-//! the request timeout. A write whose outcome is unknown is retried only if it is numbered.
+//! the request timeout. A write whose outcome is unknown is never retried.
 
 mod admin;
-mod exactly_once;
-mod subscription;
 
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
@@ -17,22 +15,16 @@ use pollster::block_on;
 use strandline_engine::{
     BATCH_LEN_MAX, Batch, Changes, Entry, EntryHeader, EntryKind, Index, KeyspaceId, View,
 };
-use strandline_replication::Request;
 use strandline_replication::group::{
     Completion, CompletionSink, Failure, Machine, Refusal, ReplyBuffer, Tag, Waiter,
 };
 use tokio::sync::oneshot;
 
-pub(crate) use exactly_once::ExactlyOnce;
-pub use exactly_once::Session;
-pub use subscription::{CommittedEntry, Payload, Subscription};
-
 use crate::clock::Randomness;
 use crate::group::lock;
 use crate::{Error, Group, GroupOptions, Result};
 
-/// The bytes of a log entry, and of the engine's batch, that are reserved for headers and a cached
-/// reply.
+/// The bytes of a log entry, and of the engine's batch, that are reserved for headers.
 const WRITE_OVERHEAD: usize = 64 << 10;
 
 /// The size limit of a batch or command in bytes. Small log segments lower it.
@@ -48,7 +40,6 @@ pub(crate) struct Limits {
     /// The highest keyspace that a batch may write.
     last_keyspace: usize,
     has_commands: bool,
-    has_sessions: bool,
 }
 
 impl Limits {
@@ -60,7 +51,6 @@ impl Limits {
             write_len_max: WRITE_LEN_MAX.min(entry_len_max.saturating_sub(WRITE_OVERHEAD)),
             last_keyspace,
             has_commands,
-            has_sessions: options.exactly_once,
         }
     }
 }
@@ -85,31 +75,7 @@ impl Group {
     pub async fn write_async(&self, batch: &Batch) -> Result<Index> {
         self.check_batch(batch)?;
         let entry = self.entry(EntryKind::BATCH, &[batch.encoded()]);
-        Ok(self.commit(&entry, false).await?.last.index)
-    }
-
-    /// Like [`write`](Self::write), but the batch is applied at most once however often `request` is
-    /// sent, on this node or any other. It returns the index of the latest attempt. After a retry,
-    /// that is higher than the index at which the batch was applied.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Unknown`] if the timeout passes; call again with the same request.
-    /// [`Error::SessionExpired`] if the group has forgotten the request. Otherwise as for `write`.
-    /// An error describes only this call. After `Unknown`, the outcome stays unknown until a retry
-    /// succeeds.
-    pub fn write_once(&self, request: Request, batch: &Batch) -> Result<Index> {
-        block_on(self.write_once_async(request, batch))
-    }
-
-    /// The async form of [`write_once`](Self::write_once).
-    ///
-    /// # Errors
-    ///
-    /// As for [`write_once`](Self::write_once).
-    pub async fn write_once_async(&self, request: Request, batch: &Batch) -> Result<Index> {
-        self.check_batch(batch)?;
-        Ok(self.commit_once(request, EntryKind::BATCH, batch.encoded()).await?.0)
+        Ok(self.commit(&entry).await?.last.index)
     }
 
     /// Executes `command` in the group's [`Machine`] on every replica, and returns its reply.
@@ -128,49 +94,7 @@ impl Group {
     /// As for [`execute`](Self::execute).
     pub async fn execute_async(&self, command: &[u8]) -> Result<Vec<u8>> {
         self.check_command(command)?;
-        Ok(self.commit(&self.entry(EntryKind::COMMAND, &[command]), false).await?.replies)
-    }
-
-    /// Like [`execute`](Self::execute), but a retry of `request` returns the first reply without
-    /// executing the command again.
-    ///
-    /// # Errors
-    ///
-    /// As for [`write_once`](Self::write_once), and [`Error::ReplyLost`] if the first reply was
-    /// longer than 1 KiB.
-    pub fn execute_once(&self, request: Request, command: &[u8]) -> Result<Vec<u8>> {
-        block_on(self.execute_once_async(request, command))
-    }
-
-    /// The async form of [`execute_once`](Self::execute_once).
-    ///
-    /// # Errors
-    ///
-    /// As for [`execute_once`](Self::execute_once).
-    pub async fn execute_once_async(&self, request: Request, command: &[u8]) -> Result<Vec<u8>> {
-        self.check_command(command)?;
-        Ok(self.commit_once(request, EntryKind::COMMAND, command).await?.1)
-    }
-
-    /// Opens a session, which numbers the requests of [`write_once`](Self::write_once) and
-    /// [`execute_once`](Self::execute_once). The group keeps the 4,096 most recently used sessions.
-    ///
-    /// # Errors
-    ///
-    /// As for [`write`](Self::write). It is always safe to retry.
-    pub fn open_session(&self) -> Result<Session> {
-        block_on(self.open_session_async())
-    }
-
-    /// The async form of [`open_session`](Self::open_session).
-    ///
-    /// # Errors
-    ///
-    /// As for [`open_session`](Self::open_session).
-    pub async fn open_session_async(&self) -> Result<Session> {
-        self.check_sessions()?;
-        let entry = self.entry(exactly_once::OPEN_SESSION, &[]);
-        Ok(Session::new(self.commit(&entry, true).await?.last.index.0))
+        Ok(self.commit(&self.entry(EntryKind::COMMAND, &[command])).await?.replies)
     }
 
     /// Returns a linearizable view: it contains every write that was acknowledged, on any node,
@@ -259,13 +183,6 @@ impl Group {
         self.check_len(command.len())
     }
 
-    fn check_sessions(&self) -> Result<()> {
-        match self.limits().has_sessions {
-            true => Ok(()),
-            false => Err(Error::InvalidInput("this group was opened without exactly_once".into())),
-        }
-    }
-
     fn entry(&self, kind: EntryKind, parts: &[&[u8]]) -> Vec<u8> {
         let (time_ms, seed) = (self.now_ms(), Randomness::new().draw());
         let mut entry =
@@ -274,39 +191,20 @@ impl Group {
         entry
     }
 
-    async fn commit_once(
-        &self,
-        request: Request,
-        kind: EntryKind,
-        command: &[u8],
-    ) -> Result<(Index, Vec<u8>)> {
-        self.check_sessions()?;
-        let prefix = exactly_once::encode_prefix(request, kind);
-        let done =
-            self.commit(&self.entry(exactly_once::NUMBERED, &[&prefix, command]), true).await?;
-        Ok((done.last.index, exactly_once::decode_reply(done.replies)?))
-    }
-
-    /// Proposes `entry` until it is executed. After an unknown outcome it is proposed again only if
-    /// `is_idempotent`.
-    async fn commit(&self, entry: &[u8], is_idempotent: bool) -> Result<Completion> {
+    /// Proposes `entry` until it is executed or its outcome is unknown.
+    async fn commit(&self, entry: &[u8]) -> Result<Completion> {
         let mut deadline = Delay::new(self.limits().timeout);
-        let mut may_be_applied = false;
         loop {
             let Some(Ok(completion)) = until(&mut deadline, self.propose(entry).0).await else {
                 return Err(Error::Unknown);
             };
-            let refusal = match &completion.failure {
+            match completion.failure.clone() {
                 None => return Ok(completion),
-                Some(Failure::Refused(refusal)) => refusal.clone(),
-                Some(Failure::Unknown) if is_idempotent => {
-                    may_be_applied = true;
-                    Refusal::NoLeader
+                Some(Failure::Refused(refusal)) => {
+                    self.pause_or_fail(refusal, &mut deadline).await?
                 }
                 Some(Failure::Unknown) => return Err(Error::Unknown),
-            };
-            let paused = self.pause_or_fail(refusal, &mut deadline).await;
-            paused.map_err(|error| if may_be_applied { Error::Unknown } else { error })?;
+            }
         }
     }
 
@@ -327,7 +225,7 @@ impl Group {
     }
 
     /// Replaces the lack of a leader with its cause, if that is a misconfigured peer.
-    fn explain(&self, refusal: Refusal) -> Error {
+    pub fn explain(&self, refusal: Refusal) -> Error {
         let lacks_leader = matches!(
             refusal,
             Refusal::NoLeader | Refusal::NoQuorum | Refusal::LeaderUnreachable(_)

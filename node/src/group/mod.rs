@@ -111,7 +111,7 @@ impl Group {
         // The suspect tail is logged before it is fenced off.
         options.wal.keep_suspect_tail = true;
         let keyspaces = machine.keyspaces().to_vec();
-        let defaults = GroupOptions { db: options, exactly_once: false, ..GroupOptions::default() };
+        let defaults = GroupOptions { db: options, ..GroupOptions::default() };
         let limits = Limits::new(&defaults, keyspaces.len(), true);
         let shared = Arc::new(Shared::default());
         let progress = watch_progress(&shared);
@@ -360,7 +360,7 @@ impl Group {
     /// The index up to which this node's log is known to be committed. This can be below the applied
     /// index: installing a snapshot advances that index while the log still holds uncommitted
     /// entries.
-    pub(crate) fn committed_in_log(&self) -> Index {
+    pub fn committed_in_log(&self) -> Index {
         self.inner.applied_at_open.max(self.inner.shared.published())
     }
 
@@ -372,7 +372,8 @@ impl Group {
         }
     }
 
-    pub(crate) fn is_witness(&self) -> bool {
+    /// Whether this replica votes without holding data.
+    pub fn is_witness(&self) -> bool {
         self.replicated().is_some_and(Replicated::is_witness)
     }
 

@@ -141,7 +141,7 @@ impl Control {
     pub(crate) async fn change(&self, change: MapChange) -> ChangeResult {
         let added = match &change {
             MapChange::AddNode { id, entry } => Some(entry.info(*id)),
-            MapChange::AddMember(node) => Some(node.clone()),
+            MapChange::AddMember(node) | MapChange::JoinGroup(_, node) => Some(node.clone()),
             _ => None,
         };
         if let Some(node) = added.filter(|node| !self.is_authenticated && !node.is_loopback()) {

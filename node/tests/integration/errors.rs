@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_node::{
-    Batch, Changes, Entry, Error, Group, Index, KeyspaceId, Machine, Node, NodeId, NodeOptions,
-    Refusal, ReplyBuffer, Secret, StorageError,
+    Batch, Changes, Entry, Error, Group, KeyspaceId, Machine, Node, NodeId, NodeOptions, Refusal,
+    ReplyBuffer, Secret, StorageError,
 };
 use strandline_wal::disk::RealDisk;
 
@@ -64,10 +64,8 @@ fn oversized_and_misdirected_writes_are_rejected() {
     let Err(Error::TooLarge { max, .. }) = group.write(&batch("key", &vec![0; 2 << 20])) else {
         panic!("the write was not rejected as too large");
     };
-    let request = group.open_session().unwrap().next_request();
     assert!(matches!(group.execute(&vec![0; max + 1]), Err(Error::TooLarge { .. })));
-    assert_eq!(group.execute_once(request, &vec![0; max]).unwrap(), [1]);
-    // Keyspace 1 holds the group's cached replies.
+    assert_eq!(group.execute(&vec![0; max]).unwrap(), [1]);
     let mut misdirected = Batch::new();
     misdirected.put(KeyspaceId(1), b"key", b"value").unwrap();
     assert!(matches!(group.write(&misdirected), Err(Error::InvalidInput(_))));
@@ -85,7 +83,7 @@ fn a_write_that_times_out_has_an_unknown_outcome_and_may_still_be_applied() {
     wait_for(|| group.db().get(KeyspaceId::DEFAULT, b"count").unwrap());
 }
 
-/// Declares the given keyspaces, and writes to keyspace 2 whether or not it is among them.
+/// Declares the given keyspaces.
 struct Declares(Vec<(&'static str, KeyspaceId)>);
 
 impl Machine for Declares {
@@ -95,11 +93,11 @@ impl Machine for Declares {
 
     fn apply(
         &mut self,
-        entry: &Entry<'_>,
-        changes: &mut Changes<'_>,
+        _: &Entry<'_>,
+        _: &mut Changes<'_>,
         _: ReplyBuffer<'_>,
     ) -> Result<(), StorageError> {
-        changes.put(KeyspaceId(2), b"key", entry.command)
+        Ok(())
     }
 }
 
@@ -107,39 +105,11 @@ impl Machine for Declares {
 fn keyspace_names_that_are_invalid_reserved_or_repeated_are_rejected() {
     let cluster = Cluster::new(1);
     let node = Node::open(&cluster.dir, cluster.node_options(1)).unwrap();
-    for names in [&[""][..], &["default"], &["replies"], &["same", "same"]] {
+    for names in [&[""][..], &["default"], &["same", "same"]] {
         let machine = Declares(names.iter().copied().zip((1..).map(KeyspaceId)).collect());
         let opened = node.group_with(cluster.options.clone(), machine);
         assert!(matches!(opened, Err(Error::InvalidInput(_))), "{names:?}");
     }
-}
-
-#[test]
-fn a_write_to_an_undeclared_keyspace_is_not_acknowledged_until_the_machine_is_corrected() {
-    let cluster = Cluster::new(1);
-    let node = Node::open(&cluster.dir, cluster.node_options(1)).unwrap();
-    let group = node.group_with(cluster.options.clone(), Declares(Vec::new())).unwrap();
-    assert!(matches!(group.execute(b"value"), Err(Error::Unknown)));
-    assert!(group.failure().unwrap().contains("does not declare"));
-    group.close().unwrap();
-
-    // The command runs again after the restart, while this read is waiting for it.
-    let group = node.group_with(cluster.options.clone(), Declares(Vec::new())).unwrap();
-    assert!(matches!(group.read(), Err(Error::Refused(Refusal::Stopped))));
-    assert!(matches!(group.execute(b"value"), Err(Error::Refused(Refusal::Stopped))));
-    group.close().unwrap();
-
-    let group = node.group_with(cluster.options.clone(), Counter).unwrap();
-    assert_eq!(group.execute(b"count").unwrap(), [2]);
-}
-
-#[test]
-fn a_witness_refuses_subscriptions() {
-    let cluster = Cluster::new(2);
-    let peers = format!("{},{}+witness", cluster.peers[0], cluster.peers[1]);
-    let witness = cluster.open(2, NodeOptions::new(2, &peers).unwrap()).unwrap();
-    let received = witness.subscribe(Index(1)).recv_timeout(Duration::ZERO);
-    assert!(matches!(received, Err(Error::Refused(Refusal::Witness))));
 }
 
 /// Panics on every command.

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use strandline_node::cluster::ClusterMap;
 use strandline_node::{
-    CommitRule, Error, Group, GroupId, Index, KeyspaceId, Mode, NodeId, NodeList, NodeOptions,
-    Payload, Read, Refusal, Request, Route,
+    CommitRule, Error, Group, GroupId, KeyspaceId, Mode, NodeId, NodeList, NodeOptions, Read,
+    Refusal, Route,
 };
 
 use crate::cluster::{Cluster, PATIENCE, batch, get, term, wait_for};
@@ -37,12 +37,11 @@ fn every_node_writes_and_reads_and_the_data_survives_a_restart() {
             assert_eq!(get(other, "key"), Some(vec![number]));
         }
     }
-    let request = cluster.groups[0].open_session().unwrap().next_request();
-    assert_eq!(cluster.groups[0].execute_once(request, b"count").unwrap(), [1]);
+    assert_eq!(cluster.groups[0].execute(b"count").unwrap(), [1]);
     cluster.groups.iter().for_each(|group| group.db().flush().unwrap());
     cluster.start_all(|_, options| options);
     assert_eq!(get(&cluster.groups[0], "key"), Some(vec![2]));
-    assert_eq!(cluster.groups[1].execute_once(request, b"count").unwrap(), [1]);
+    assert_eq!(cluster.groups[1].execute(b"count").unwrap(), [2]);
 }
 
 #[test]
@@ -78,28 +77,6 @@ fn async_writes_run_concurrently_on_a_runtime_without_timers() {
 }
 
 #[test]
-fn a_numbered_request_is_executed_once_across_nodes_and_leaders() {
-    let mut cluster = Cluster::start(3);
-    let mut session = cluster.groups[0].open_session().unwrap();
-    let (command, write) = (session.next_request(), session.next_request());
-    assert_eq!(cluster.groups[0].execute_once(command, b"count").unwrap(), [1]);
-    cluster.groups[1].write_once(write, &batch("key", b"first")).unwrap();
-    let leader = cluster.groups.remove(cluster.leader());
-    leader.close().unwrap();
-    assert!(matches!(leader.execute(b"count"), Err(Error::Refused(Refusal::Closed))));
-
-    let group = &cluster.groups[0];
-    group.write(&batch("key", b"second")).unwrap();
-    group.write_once(write, &batch("key", b"first")).unwrap();
-    assert_eq!(get(group, "key"), Some(b"second".to_vec()));
-    assert_eq!(group.execute_once(command, b"count").unwrap(), [1]);
-    assert!(matches!(group.execute_once(command, b"other"), Err(Error::InvalidInput(_))));
-    let unknown = Request { session: 1 << 40, number: 1 };
-    assert!(matches!(group.execute_once(unknown, b"count"), Err(Error::SessionExpired)));
-    assert_eq!(group.execute(b"count").unwrap(), [2]);
-}
-
-#[test]
 fn a_command_that_outlasts_the_election_timeout_causes_no_election() {
     let cluster = Cluster::start(3);
     cluster.groups.iter().for_each(|group| drop(group.execute(b"count").unwrap()));
@@ -124,50 +101,6 @@ fn a_follower_serves_bounded_stale_reads_by_itself() {
 }
 
 #[test]
-fn subscribers_on_all_nodes_see_the_same_writes_in_order() {
-    let cluster = Cluster::start(3);
-    let first = cluster.groups[0].write(&batch("key", b"value")).unwrap();
-    let mut subscriptions: Vec<_> =
-        cluster.groups.iter().map(|it| it.subscribe(Index(1))).collect();
-    let request = cluster.groups[1].open_session().unwrap().next_request();
-    cluster.groups[1].execute_once(request, b"count").unwrap();
-    for subscription in &mut subscriptions {
-        let entry = subscription.recv_timeout(PATIENCE).unwrap().unwrap();
-        let Payload::Batch(written) = entry.payload else { panic!("{entry:?}") };
-        assert_eq!((entry.index, written.encoded()), (first, batch("key", b"value").encoded()));
-        let entry = subscription.recv_timeout(PATIENCE).unwrap().unwrap();
-        assert!(matches!(&entry.payload, Payload::Command(command) if command == b"count"));
-        assert_eq!(entry.request, Some(request));
-        assert!(subscription.recv_timeout(Duration::from_millis(10)).unwrap().is_none());
-    }
-    cluster.groups[0].close().unwrap();
-    assert!(matches!(
-        subscriptions[0].recv_timeout(PATIENCE),
-        Err(Error::Refused(Refusal::Closed))
-    ));
-}
-
-#[test]
-fn a_subscription_omits_attempts_that_had_no_effect() {
-    let mut cluster = Cluster::start(1);
-    let group = &cluster.groups[0];
-    let request = group.open_session().unwrap().next_request();
-    let first = group.write_once(request, &batch("key", b"first")).unwrap();
-    let second = group.write(&batch("key", b"second")).unwrap();
-    group.write_once(request, &batch("key", b"first")).unwrap();
-    group.write_once(request, &batch("key", b"same number")).unwrap_err();
-    group.write_once(Request { session: 1 << 40, number: 1 }, &batch("key", b"")).unwrap_err();
-    let last = group.write(&batch("other", b"")).unwrap();
-    cluster.start_all(|_, options| options);
-    for (from, expected) in [(first, &[first, second, last][..]), (second, &[second, last])] {
-        let mut subscription = cluster.groups[0].subscribe(from);
-        for index in expected {
-            assert_eq!(subscription.recv_timeout(PATIENCE).unwrap().unwrap().index, *index);
-        }
-    }
-}
-
-#[test]
 fn closing_a_leader_without_a_quorum_releases_its_pending_writes() {
     let cluster = Cluster::start(2);
     cluster.groups[0].write(&batch("key", b"value")).unwrap();
@@ -181,19 +114,6 @@ fn closing_a_leader_without_a_quorum_releases_its_pending_writes() {
     let (sender, outcome) = std::sync::mpsc::channel();
     std::thread::spawn(move || sender.send(proposed.wait(2 * PATIENCE)));
     assert!(outcome.recv_timeout(PATIENCE).unwrap().is_err());
-}
-
-#[test]
-fn a_subscription_to_a_trimmed_log_says_where_the_log_starts() {
-    let cluster = Cluster::start(1);
-    let group = &cluster.groups[0];
-    wait_for(|| {
-        group.write(&batch("key", &[7; 200_000])).unwrap();
-        group.db().flush().unwrap();
-        (group.db().log().first().0 > 1).then_some(())
-    });
-    let error = group.subscribe(Index(1)).recv_timeout(PATIENCE).unwrap_err();
-    assert!(matches!(error, Error::Trimmed { first } if first > Index(1)), "{error}");
 }
 
 #[test]

@@ -20,7 +20,7 @@ const STATE_MAGIC: [u8; 4] = *b"SLG3";
 /// entry and on the stored data. Take time and randomness from the entry's header.
 pub trait Machine: Send {
     /// The keyspaces that this machine needs in addition to the default one. Their ids must count
-    /// up from 1, and their names must differ from each other and from `default` and `replies`. The
+    /// up from 1, and their names must differ from each other and from `default`. The
     /// group creates them before the first command. `apply` must not write to any others.
     fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
         &[]

@@ -61,7 +61,9 @@ pub(crate) fn trim_log(core: &mut Core, sender: &mut Sender) {
         // the only copy of entries that a peer lacks.
         core.log().index_before_newest(len_max, len)
     } else if core.consensus.is_leader() {
-        Index(core.consensus.progress().iter().map(|peer| peer.matched).min().unwrap_or(0))
+        let matched = core.consensus.progress().iter().map(|peer| peer.matched).min().unwrap_or(0);
+        let old = core.applier.applied().0.saturating_sub(core.options.db.retained_entries);
+        Index(matched.min(old))
     } else {
         return;
     };

@@ -236,7 +236,6 @@ pub(super) fn group_options(config: &Config) -> GroupOptions {
         disk_stall_max: millis("stall-max-ms"),
         memory_free_min: bytes("memory-left-min"),
         // The Redis machine has its own commands for numbered requests.
-        exactly_once: false,
         ..GroupOptions::default()
     }
 }

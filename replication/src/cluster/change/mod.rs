@@ -54,6 +54,10 @@ pub enum MapChange {
     /// step removes the node's replica. Once that has left its group, the change removes the node.
     /// A node with other replicas is [drained](Self::Drain).
     RemoveMember(NodeId),
+    /// Adds a node as [`AddNode`](Self::AddNode) does, and gives it a replica of one group.
+    JoinGroup(GroupId, NodeInfo),
+    /// Removes a node's replica of one group, which then wants one copy less.
+    LeaveGroup(GroupId, NodeId),
     /// Records a node's current directory, which makes the node eligible as an acceptor.
     RegisterDirectory {
         /// The node.
@@ -241,6 +245,11 @@ impl ClusterMap {
             MapChange::RemoveNode(id) => nodes::remove(self, *id),
             MapChange::AddMember(node) => nodes::add_member(self, node),
             MapChange::RemoveMember(id) => nodes::remove_member(self, *id, suspected),
+            MapChange::JoinGroup(group, node) => {
+                nodes::add(self, node.id, &nodes::unnamed_entry(node))
+                    .and_then(|()| nodes::join_group(self, *group, node.id))
+            }
+            MapChange::LeaveGroup(group, id) => nodes::leave_group(self, *group, *id),
             MapChange::RegisterDirectory { node, directory } => {
                 self.node_mut(*node).map(|node| node.directory = Some(*directory))
             }

@@ -90,9 +90,14 @@ pub(super) fn add_member(map: &mut ClusterMap, node: &NodeInfo) -> Result<(), Ma
         database.is_balanced |= gains_capacity && database.is_sharded;
     }
     if let Some(group) = ordinary_group(map).filter(|_| !map.nodes[&node.id].is_proxy) {
-        replicas::add(map, group, node.id)?;
-        count_copies(map, group);
+        join_group(map, group, node.id)?;
     }
+    Ok(())
+}
+
+pub(super) fn join_group(map: &mut ClusterMap, group: GroupId, id: NodeId) -> Result<(), MapError> {
+    replicas::add(map, group, id)?;
+    count_copies(map, group);
     Ok(())
 }
 
@@ -108,8 +113,18 @@ pub(super) fn remove_member(
     if map.replica_count(id) > usize::from(ordinary.is_some()) {
         super::groups::drain(map, id, true, suspected)?;
     }
-    let Some(group) = ordinary else { return Ok(()) };
-    let copies = map.groups[&group].data_replicas().count();
+    ordinary.map_or(Ok(()), |group| leave_group(map, group, id))
+}
+
+pub(super) fn leave_group(
+    map: &mut ClusterMap,
+    group: GroupId,
+    id: NodeId,
+) -> Result<(), MapError> {
+    if id.0 > map.last_node {
+        return Err(MapError::UnknownNode(id));
+    }
+    let copies = map.plan_mut(group)?.data_replicas().count();
     replicas::remove(map, group, id)?;
     let left = map.groups[&group].data_replicas().count();
     if left < copies {
@@ -126,7 +141,8 @@ fn ordinary_group(map: &ClusterMap) -> Option<GroupId> {
 
 fn count_copies(map: &mut ClusterMap, group: GroupId) {
     let copies = u8::try_from(map.groups[&group].replicas.len()).unwrap_or(u8::MAX);
-    map.databases.entry(DEFAULT_DATABASE.into()).and_modify(|database| database.copies = copies);
+    let name = map.groups[&group].database.clone();
+    map.databases.entry(name).and_modify(|database| database.copies = copies);
 }
 
 #[cfg(test)]

@@ -1,11 +1,13 @@
 //! Isolation of transactions and compare-and-swap.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use futures_lite::future::{block_on, zip};
 use strandline::{Db, Durability, Error, KEY_LEN_MAX, Keyspace, Transaction, Value};
 
-use crate::open;
+use super::{Place, open};
+use crate::keys;
 
 fn number(value: &Value) -> u64 {
     u64::from_le_bytes(value[..].try_into().unwrap())
@@ -34,7 +36,7 @@ fn a_transaction_conflicts_exactly_when_its_reads_were_written() {
         (scan, |_, it| it.put("c", "").and(it.delete("c")).and(it.compact_range(..)), true),
         (|_, _| (), |db, _| db.put("result", ""), false),
     ];
-    let (_dir, db) = open();
+    let (_place, db) = open();
     for (case, (read, write, conflicts)) in cases.into_iter().enumerate() {
         let (keyspace, value) = (db.keyspace(&case.to_string()).unwrap(), case.to_string());
         let (mut tx, read_only) = (db.transaction(), db.transaction());
@@ -51,7 +53,7 @@ fn a_transaction_conflicts_exactly_when_its_reads_were_written() {
 /// The first transaction is usually still waiting for its fsync when the second is validated.
 #[test]
 fn write_skew_is_rejected() {
-    let (_dir, db) = open();
+    let (_place, db) = open();
     for round in 0..20 {
         let [first, second] = ["ada", "bob"].map(|name| {
             let mut tx = db.transaction();
@@ -65,7 +67,7 @@ fn write_skew_is_rejected() {
 
 #[test]
 fn a_transaction_conflicts_when_its_history_is_forgotten() {
-    let (_dir, db) = open();
+    let (_place, db) = open();
     let mut tx = db.transaction();
     tx.get(&db, "key").unwrap();
     tx.put(&db, "key", "stale").unwrap();
@@ -79,8 +81,8 @@ fn a_transaction_conflicts_when_its_history_is_forgotten() {
 
 #[test]
 fn concurrent_transfers_keep_their_total() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = Db::options().memtable_size(32 << 10).open(&dir).unwrap();
+    let place = Place::new();
+    let db = place.open(&Db::options().memtable_size(32 << 10));
     let banks = |db: &Db| ["north", "south"].map(|name| db.keyspace(name).unwrap());
     let total = |db: &Db| {
         let (banks, snapshot) = (banks(db), db.snapshot());
@@ -118,12 +120,12 @@ fn concurrent_transfers_keep_their_total() {
         assert!(results.iter().all(Result::is_ok));
     });
     db.close().unwrap();
-    assert_eq!(total(&Db::open(&dir).unwrap()), 600);
+    assert_eq!(total(&place.open(&Db::options())), 600);
 }
 
 #[test]
 fn compare_and_swap_loses_no_increment() {
-    let (_dir, db) = open();
+    let (_place, db) = open();
     let increment = || {
         let old = db.get("counter").unwrap();
         let new = (old.as_ref().map_or(0, number) + 1).to_le_bytes();
@@ -135,4 +137,109 @@ fn compare_and_swap_loses_no_increment() {
         }
     });
     assert_eq!(number(&db.get("counter").unwrap().unwrap()), 200);
+}
+
+#[test]
+fn a_scan_conflicts_only_on_the_part_that_it_has_passed() {
+    let (place, db) = open();
+    let other = place.elsewhere(&db);
+    let cases = [("a", true), ("b", true), ("c", false), ("x", false), ("y", true), ("z", true)];
+    for (key, conflicts) in cases {
+        db.transact(|tx| tx.delete_range(&db, ..)).unwrap();
+        ["b", "m", "y"].iter().for_each(|key| db.put(key, "").unwrap());
+
+        let mut tx = db.transaction();
+        let mut pairs = tx.iter(&db);
+        assert!(pairs.next().is_some() && pairs.next_back().is_some());
+        tx.put(&db, "m", "").unwrap();
+        other.put(key, "changed").unwrap();
+        assert_eq!(matches!(tx.commit(), Err(Error::Conflict)), conflicts, "{key}");
+    }
+}
+
+#[test]
+fn a_transaction_sees_its_own_range_deletions() {
+    let (_place, db) = open();
+    ["a", "b", "c", "d", "e"].iter().for_each(|key| db.put(key, "").unwrap());
+    let mut tx = db.transaction();
+    tx.put(&db, "bb", "").unwrap();
+    let before = tx.iter(&db);
+    tx.delete_range(&db, "b"..="d").unwrap();
+    tx.put(&db, "c", "").unwrap();
+
+    assert_eq!(keys(before), "a b bb c d e");
+    assert_eq!((keys(tx.iter(&db)), keys(tx.iter(&db).rev())), ("a c e".into(), "e c a".into()));
+    assert_eq!(tx.get(&db, "b").unwrap(), None);
+    tx.commit().unwrap();
+    assert_eq!(keys(db.iter()), "a c e");
+}
+
+fn increment(tx: &mut Transaction, keyspace: &Keyspace, pause: Duration) -> Result<u64, Error> {
+    let count = tx.get(keyspace, "count")?.as_ref().map_or(0, number) + 1;
+    std::thread::sleep(pause);
+    tx.put(keyspace, "count", count.to_le_bytes()).map(|()| count)
+}
+
+#[test]
+fn a_slow_transaction_finishes_beside_fast_writers_of_its_keys() {
+    let (place, db) = open();
+    let (other, is_done, fast) = (place.elsewhere(&db), AtomicBool::new(false), AtomicU64::new(0));
+    let slow = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                other.transact(|tx| increment(tx, &other, Duration::ZERO)).unwrap();
+                other.put("noise", fast.fetch_add(1, Ordering::Relaxed).to_le_bytes()).unwrap();
+            }
+        });
+        let slow = (0..3).try_for_each(|_| {
+            let mut attempts = 0;
+            db.transact(|tx| {
+                attempts += 1;
+                assert!(attempts < 20);
+                tx.get(&db, "noise")?;
+                increment(tx, &db, Duration::from_millis(100)).map(drop)
+            })
+        });
+        is_done.store(true, Ordering::Relaxed);
+        slow
+    });
+    slow.unwrap();
+    assert_eq!(number(&db.get("count").unwrap().unwrap()), fast.into_inner() + 3);
+}
+
+#[test]
+fn increments_of_one_key_return_distinct_counts_and_need_few_attempts() {
+    let (_place, db) = open();
+    let attempts = AtomicU64::new(0);
+    let once = |tx: &mut Transaction| {
+        attempts.fetch_add(1, Ordering::Relaxed);
+        increment(tx, &db, Duration::ZERO)
+    };
+    let mut counts: Vec<u64> = std::thread::scope(|scope| {
+        let threads =
+            [(); 16].map(|()| scope.spawn(|| [(); 20].map(|()| db.transact(once).unwrap())));
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+    });
+    counts.sort_unstable();
+    assert_eq!(counts, (1..=320).collect::<Vec<_>>());
+    assert!(attempts.into_inner() < 3 * 320);
+}
+
+#[test]
+fn a_closure_that_writes_outside_its_transaction_does_not_deadlock() {
+    let (_place, db) = open();
+    let mut attempts = 0_u64;
+    let write_outside = |tx: &mut Transaction| {
+        attempts += 1;
+        tx.get(&db, "key")?;
+        let put = || db.put("key", attempts.to_le_bytes());
+        match attempts {
+            1 | 2 => put()?,
+            3 => std::thread::scope(|scope| scope.spawn(put).join().unwrap())?,
+            _ => {}
+        }
+        tx.put(&db, "result", "")
+    };
+    db.transact(write_outside).unwrap();
+    assert_eq!(attempts, 4);
 }

@@ -1,0 +1,46 @@
+//! A store that is replicated across several processes with Raft.
+//!
+//! It is the same [`Db`](crate::Db), opened with
+//! [`Options::replicated`](crate::Options::replicated). Any node accepts writes and reads. A write
+//! is acknowledged once a majority of the nodes has it on disk, and is applied exactly once even if
+//! the leader dies. A read sees every write that was acknowledged before it, on any node.
+//!
+//! ```
+//! use strandline::Db;
+//! use strandline::replicated::NodeOptions;
+//!
+//! # let dir = tempfile::tempdir()?;
+//! # let peers = format!("1={}", std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?);
+//! // A real cluster lists three or five nodes: "1=10.0.0.1:7101,2=10.0.0.2:7101,...".
+//! let db = Db::options().replicated(NodeOptions::new(1, &peers)).open(&dir)?;
+//! db.put("order:1", "paid")?;
+//! assert_eq!(db.get("order:1")?.unwrap(), "paid");
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! [`Db::group`](crate::Db::group) leads to the members and the leader. A [`Node`] hosts several
+//! independent stores, or runs your own state [`Machine`].
+//!
+//! Opening does not wait for the other nodes. Requests wait for a leader, for about the
+//! [request timeout](NodeOptions::request_timeout). Each read, snapshot and transaction starts with
+//! a round trip to a majority, which blocks. The store needs no async runtime.
+
+mod applier;
+mod format;
+mod group;
+mod machine;
+mod node;
+mod options;
+mod proposer;
+mod replica;
+
+pub(crate) use format::{Body, prove};
+pub use group::{Group, Status};
+pub use machine::{Command, Machine};
+pub use node::{Node, restore};
+pub use options::NodeOptions;
+pub(crate) use proposer::Ticket;
+pub(crate) use replica::Replica;
+#[cfg(feature = "tls")]
+pub use strandline_node::Tls;
+pub use strandline_node::{CommitRule, Mode, ModeChange, Route, Secret};

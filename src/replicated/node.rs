@@ -1,0 +1,236 @@
+//! Opening replicated stores, and restoring them from backups.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Arc, Mutex, Weak};
+
+use strandline_node::backup::Layout;
+use strandline_node::{self as node, GroupId, GroupOptions};
+use strandline_replication::cluster::{DEFAULT_DATABASE, MAP_FILE};
+use strandline_wal::disk::{RealDisk, SyncMethod};
+
+use super::applier::{Applier, describe_mismatch, machine_in_force};
+use super::format::MachineId;
+use super::proposer::Proposer;
+use super::{Machine, ModeChange, NodeOptions, Replica};
+use crate::backup::{self, Point, Restored, Target};
+use crate::store::{Lifecycle, Store, lock};
+use crate::write::writer::Log;
+use crate::{Db, Error, Options, Result};
+
+/// The service that answers a group's id with the node's [`MachineId`] for it.
+pub(super) const MACHINE_SERVICE: u8 = 128;
+
+/// One process's membership in a cluster, which hosts up to 32 independent stores.
+///
+/// Each store has its own log, leader and members, so a slow or failed one does not hold up the
+/// others. They share the node's directory, port and connections. For a single store without a
+/// state machine, [`Options::replicated`] is simpler.
+///
+/// ```
+/// use strandline::Db;
+/// use strandline::replicated::{Node, NodeOptions};
+///
+/// # let dir = tempfile::tempdir()?;
+/// # let peers = format!("1={}", std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?);
+/// let node = Node::open(&dir, NodeOptions::new(1, &peers))?;
+/// let orders = node.store("orders", &Db::options())?;
+/// orders.put("order:1", "paid")?;
+/// node.close()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone)]
+pub struct Node(Arc<Inner>);
+
+struct Inner {
+    node: node::Node,
+    options: NodeOptions,
+    stores: Arc<Mutex<BTreeMap<GroupId, Hosted>>>,
+    lifecycle: Lifecycle,
+}
+
+struct Hosted {
+    store: Weak<Store>,
+    machine: Option<MachineId>,
+}
+
+impl std::fmt::Debug for Node {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_tuple("Node").field(&self.0.node.id()).finish()
+    }
+}
+
+impl Node {
+    /// Binds the port for peers, for both TCP and UDP, and starts connecting to them. The node runs
+    /// until it is closed, or until it and all its stores have been dropped.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidArgument`] for invalid options, [`Error::Incompatible`] if the directory
+    /// belongs to another node or cluster, or [`Error::Storage`] if the port is in use.
+    pub fn open(dir: impl AsRef<Path>, options: NodeOptions) -> Result<Node> {
+        let node_options = options.of_node()?;
+        refuse_local_store(dir.as_ref())?;
+        let node = node::Node::open(dir, node_options)?;
+        let stores = Arc::<Mutex<BTreeMap<GroupId, Hosted>>>::default();
+
+        let hosted = Arc::clone(&stores);
+        node.serve(MACHINE_SERVICE, move |_, group| {
+            let hosted = lock(&hosted);
+            let found = hosted.iter().find(|(id, _)| id.0.to_le_bytes()[..] == group[..]);
+            let machine = found.map(|(_, hosted)| hosted.machine.as_ref());
+            let answer = machine.map(|machine| machine.map(MachineId::encode).unwrap_or_default());
+            std::future::ready(answer.ok_or_else(|| "the store is not open there".into()))
+        });
+        Ok(Node(Arc::new(Inner { node, options, stores, lifecycle: Lifecycle::new() })))
+    }
+
+    /// Implements [`Options::replicated`].
+    pub(crate) fn open_store(dir: &Path, node: NodeOptions, options: &Options) -> Result<Db> {
+        let options = Options { node: None, ..options.clone() };
+        check_options(&options)?;
+        Node::open(dir, node)?.start(DEFAULT_DATABASE, &options, None, true)
+    }
+
+    /// Opens this node's replica of the store `name`. Every member of the store must open it.
+    ///
+    /// The store `default` is the one that [`Options::replicated`] opens. Any other is created by
+    /// the first call in the cluster, with a replica on every node, which needs a majority. A name
+    /// starts with a letter and has up to 64 letters, digits, hyphens and underscores.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidArgument`] if the name is invalid, the store is already open, or this node
+    /// has not been [added](super::Group::add_node) to it within the request timeout.
+    /// [`Error::MachineMismatch`] if the store has a state machine. Otherwise as for [`Db::open`].
+    pub fn store(&self, name: &str, options: &Options) -> Result<Db> {
+        self.start(name, options, None, false)
+    }
+
+    /// Like [`store`](Node::store), with a state machine that executes commands.
+    ///
+    /// # Errors
+    ///
+    /// As for [`store`](Node::store). [`Error::MachineMismatch`] means that `machine` cannot
+    /// execute the version that the directory records.
+    pub fn store_with(&self, name: &str, options: &Options, machine: impl Machine) -> Result<Db> {
+        self.start(name, options, Some(Box::new(machine)), false)
+    }
+
+    fn start(
+        &self,
+        name: &str,
+        options: &Options,
+        machine: Option<Box<dyn Machine>>,
+        owns_node: bool,
+    ) -> Result<Db> {
+        let Inner { node, stores, lifecycle, .. } = &*self.0;
+        lifecycle.check()?;
+        check_options(options)?;
+        let applier = Applier::new(machine)?;
+        let (machine, mismatch) = (applier.machine_id().cloned(), Arc::clone(applier.mismatch()));
+        let disk = Arc::new(RealDisk::open(node.dir(), Some(SyncMethod::PortableFsync))?);
+
+        let group_options = self.0.options.of_group(options);
+        let timeout = group_options.request_timeout;
+        let group = match name {
+            DEFAULT_DATABASE => node.group_with(group_options, applier)?,
+            _ => node.named_group_with(name, group_options, applier)?,
+        };
+        let (id, engine) = (group.id(), group.db().clone());
+        let proposer = Proposer::new(group, machine.clone(), mismatch, timeout);
+        let replica = Replica::start(proposer, node.clone(), owns_node)?;
+
+        // A corrupt state is about to be replaced, and the applier checks every command anyway.
+        if let Ok(Some(in_force)) = machine_in_force(&engine.view())
+            && !machine.as_ref().is_some_and(|own| own.can_execute(&in_force))
+        {
+            return Err(Error::MachineMismatch(describe_mismatch(machine.as_ref(), &in_force)));
+        }
+
+        let store =
+            Arc::new(Store::new(engine, Log::Replicated(replica), disk, node.dir(), options));
+        lock(stores).insert(id, Hosted { store: Arc::downgrade(&store), machine });
+        Ok(Db::of(store))
+    }
+
+    /// Changes the route, the commit rule or the minimum of replicas in sync, for all stores.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidArgument`], [`Error::Unavailable`] or [`Error::Unknown`].
+    pub fn set_mode(&self, change: ModeChange) -> Result<()> {
+        self.0.lifecycle.check()?;
+        Ok(self.0.node.set_mode(change)?)
+    }
+
+    /// Closes all stores, transfers leadership where this node has it, and releases the directory
+    /// and the port.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Db::close`].
+    pub fn close(self) -> Result<()> {
+        self.0.lifecycle.close()?;
+        let hosted = std::mem::take(&mut *lock(&self.0.stores));
+        let stores = hosted.values().filter_map(|hosted| hosted.store.upgrade());
+        let closed: Vec<_> = stores.map(|store| store.close()).collect();
+        closed.into_iter().chain([self.0.node.close().map_err(Error::from)]).collect()
+    }
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        if self.lifecycle.is_forked() {
+            // The node's threads do not exist in this process, so they cannot be joined.
+            std::mem::forget(self.node.clone());
+        }
+    }
+}
+
+/// The other nodes would not get the data of a local store. It is refused before anything is
+/// written into its directory.
+fn refuse_local_store(dir: &Path) -> Result<()> {
+    let is_node = dir.join(MAP_FILE).exists()
+        || strandline_engine::group_dir(dir).join("hard-state").exists();
+    if is_node || !strandline_engine::state_dir(dir).exists() || Layout::of_restored(dir)?.is_some()
+    {
+        return Ok(());
+    }
+    let expected = "a node's directory or an empty one, into which the data can be copied".into();
+    let found = "a store that is not replicated".into();
+    Err(strandline_wal::Error::Foreign { path: dir.into(), expected, found }.into())
+}
+
+fn check_options(options: &Options) -> Result<()> {
+    let reason = if options.is_read_only {
+        "a replica cannot be opened read-only; open a checkpoint of it instead"
+    } else if options.node.is_some() {
+        "the options of a node's store must not name a node of their own"
+    } else {
+        return options.validate();
+    };
+    Err(Error::InvalidArgument(reason.into()))
+}
+
+/// Restores the cluster that is backed up in `target` into the empty directory `dir`. Open the
+/// directory as the only node of a cluster with a new [id](NodeOptions::cluster_id), and then add
+/// the other nodes.
+///
+/// `machine` returns the state machine, if any, of the store with a given [id](super::Status::id).
+///
+/// # Errors
+///
+/// As for [`backup::restore`].
+pub fn restore(
+    target: &Target,
+    dir: impl AsRef<Path>,
+    point: &Point,
+    mut machine: impl FnMut(u64) -> Option<Box<dyn Machine>>,
+) -> backup::Result<Vec<Restored>> {
+    node::backup::restore(target, dir, point, &GroupOptions::default(), |group| {
+        // Without its machine, the replay of a command fails with a message that names it.
+        let applier = Applier::new(machine(group.0)).or_else(|_| Applier::new(None));
+        applier.ok().map(|applier| Box::new(applier) as _)
+    })
+}

@@ -1,0 +1,215 @@
+//! The state that all handles of a store share, and whether they may still use it.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+
+use strandline_engine::{self as engine, KeyspaceId, View};
+use strandline_wal::disk::Disk;
+
+use crate::write::journal::Journal;
+use crate::write::queue::Queue;
+use crate::write::writer::{Log, Writer};
+use crate::write::{Done, Write};
+use crate::{Durability, Error, Options, Result};
+
+/// The keyspace in which a replicated store keeps its own records. Programs never see it.
+pub(crate) const INTERNAL_KEYSPACE: &str = "strandline.internal";
+
+/// An open store. Dropping it stops its threads and closes it.
+pub(crate) struct Store {
+    queue: Arc<Queue>,
+    writer: Arc<Writer>,
+    lifecycle: Arc<Lifecycle>,
+    durability: Durability,
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+    /// A store under a crash test starts no threads, so that its I/O happens in the same order in
+    /// every run.
+    has_threads: bool,
+}
+
+impl Store {
+    /// Opens a store that is not replicated.
+    pub(crate) fn open(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Result<Self> {
+        engine::Db::refuse_incomplete_restore(&*disk, path)?;
+        let engine = engine::Db::open_on_disk(Arc::clone(&disk), path, options.engine.clone())?;
+        if !engine.machine_state().is_empty() {
+            // The next flush would discard that state, and the keys may have the server's encoding.
+            let expected = "a store that is not replicated".into();
+            let found = "the directory of a server or a replicated store".into();
+            return Err(
+                strandline_wal::Error::Foreign { path: path.into(), expected, found }.into()
+            );
+        }
+
+        let journal =
+            Journal::recover(Arc::clone(&disk), path, &engine, !options.engine.background)?;
+        let log = if options.is_read_only { Log::ReadOnly } else { Log::Local(journal.into()) };
+        Ok(Self::new(engine, log, disk, path, options))
+    }
+
+    pub(crate) fn new(
+        engine: engine::Db,
+        log: Log,
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        options: &Options,
+    ) -> Self {
+        let writer = Arc::new(Writer::new(engine, log, options));
+        Self {
+            queue: Arc::new(Queue::new(Arc::clone(&writer))),
+            writer,
+            lifecycle: Arc::new(Lifecycle::new()),
+            durability: options.durability,
+            disk,
+            dir: dir.into(),
+            has_threads: options.engine.background,
+        }
+    }
+
+    pub(crate) fn lifecycle(&self) -> &Arc<Lifecycle> {
+        &self.lifecycle
+    }
+
+    /// Returns the writer, unless the store is closed or belongs to the parent process.
+    pub(crate) fn writer(&self) -> Result<&Writer> {
+        self.lifecycle.check().map(|()| &*self.writer)
+    }
+
+    /// Returns this node's engine, under the same condition as [`writer`](Self::writer).
+    pub(crate) fn engine(&self) -> Result<&engine::Db> {
+        self.writer().map(Writer::engine)
+    }
+
+    /// Returns the engine once it has every write that was acknowledged before the call.
+    pub(crate) fn current(&self) -> Result<&engine::Db> {
+        let writer = self.writer()?;
+        writer.catch_up()?;
+        Ok(writer.engine())
+    }
+
+    /// Returns a view with every write that was acknowledged before the call.
+    pub(crate) fn view(&self) -> Result<Arc<View>> {
+        Ok(Arc::new(self.current()?.view()))
+    }
+
+    /// Returns the index of the last applied entry. This works on a closed store too.
+    pub(crate) fn applied(&self) -> engine::Index {
+        self.writer.engine().applied()
+    }
+
+    pub(crate) fn durability(&self) -> Durability {
+        self.durability
+    }
+
+    pub(crate) fn simulated_disk(&self) -> Option<&Arc<dyn Disk>> {
+        (!self.has_threads).then_some(&self.disk)
+    }
+
+    #[cfg_attr(not(feature = "backup"), expect(dead_code))]
+    pub(crate) fn location(&self) -> (&dyn Disk, &Path) {
+        (&*self.disk, &self.dir)
+    }
+
+    pub(crate) fn check_keyspace(&self, keyspace: KeyspaceId) -> Result<()> {
+        self.writer()?.check_keyspace(keyspace)
+    }
+
+    /// Commits a write after all async writes that were submitted before it.
+    pub(crate) fn commit(&self, write: Write) -> Result<Done> {
+        let writer = self.writer()?;
+        // The queue may be waiting for this thread's turn to end.
+        if self.queue.is_empty() || writer.has_turn() {
+            return writer.finish(writer.append(Arc::new(write))?);
+        }
+        self.queue.submit(write)?.wait()
+    }
+
+    pub(crate) async fn commit_async(&self, write: Write) -> Result<Done> {
+        if !self.has_threads {
+            return self.commit(write);
+        }
+        self.lifecycle.check()?;
+        self.queue.submit(write)?.outcome().await
+    }
+
+    pub(crate) fn close(&self) -> Result<()> {
+        self.lifecycle.close()?;
+        let closed = self.writer.close();
+        self.queue.stop();
+        closed
+    }
+}
+
+impl Drop for Store {
+    fn drop(&mut self) {
+        if self.lifecycle.is_forked() {
+            // The files belong to the parent, and the threads do not exist in this process.
+            std::mem::forget((Arc::clone(&self.queue), Arc::clone(&self.writer)));
+            return;
+        }
+        self.queue.stop();
+    }
+}
+
+/// The number of forks between the first store's process and this one.
+static FORKS: AtomicU64 = AtomicU64::new(0);
+
+/// Whether a store was closed, and whether this is still the process that opened it.
+#[derive(Debug)]
+pub(crate) struct Lifecycle {
+    forks: u64,
+    is_closed: AtomicBool,
+}
+
+impl Lifecycle {
+    pub(crate) fn new() -> Self {
+        count_forks();
+        Self { forks: FORKS.load(Ordering::Relaxed), is_closed: AtomicBool::new(false) }
+    }
+
+    pub(crate) fn is_forked(&self) -> bool {
+        FORKS.load(Ordering::Relaxed) != self.forks
+    }
+
+    pub(crate) fn check(&self) -> Result<()> {
+        if self.is_forked() {
+            return Err(Error::Forked);
+        }
+        if self.is_closed.load(Ordering::Acquire) {
+            return Err(Error::Closed);
+        }
+        Ok(())
+    }
+
+    /// Marks the store as closed. Closing twice is harmless.
+    pub(crate) fn close(&self) -> Result<()> {
+        if self.is_forked() {
+            return Err(Error::Forked);
+        }
+        self.is_closed.store(true, Ordering::SeqCst);
+        Ok(())
+    }
+}
+
+/// Makes each later `fork` increment [`FORKS`] in the child. Comparing process ids instead would
+/// add a system call to every read.
+#[allow(unsafe_code)]
+fn count_forks() {
+    extern "C" fn in_child() {
+        FORKS.fetch_add(1, Ordering::Relaxed);
+    }
+
+    static REGISTERED: Once = Once::new();
+    REGISTERED.call_once(|| {
+        // SAFETY: the handler only increments an atomic, which is allowed in a forked child.
+        let code = unsafe { libc::pthread_atfork(None, None, Some(in_child)) };
+        assert_eq!(code, 0, "there is memory for a fork handler");
+    });
+}
+
+/// Locks a mutex of this crate. They protect plain values, which a panic leaves consistent.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,56 @@
+//! The directories and addresses of a cluster in this process.
+
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use strandline::replicated::{Node, NodeOptions};
+use strandline::{Db, Options};
+
+use crate::PATIENCE;
+
+pub(crate) struct Cluster {
+    dir: tempfile::TempDir,
+    /// The `ID=HOST:PORT` of each founder.
+    pub peers: Vec<String>,
+}
+
+/// Returns an address that no other test in this process gets. Its port is below the ephemeral
+/// range, so no connection takes it while its node is stopped.
+pub(crate) fn unused_address() -> SocketAddr {
+    static TRIED: AtomicU32 = AtomicU32::new(0);
+    loop {
+        let step =
+            std::process::id().wrapping_mul(256) % 20_000 + TRIED.fetch_add(1, Ordering::Relaxed);
+        let address = SocketAddr::from(([127, 0, 0, 1], 10_000 + (step % 20_000) as u16));
+        if TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok() {
+            return address;
+        }
+    }
+}
+
+impl Cluster {
+    pub(crate) fn new(size: u64) -> Self {
+        let peers = (1..=size).map(|id| format!("{id}={}", unused_address())).collect();
+        Self { dir: tempfile::tempdir().unwrap(), peers }
+    }
+
+    pub(crate) fn dir(&self, id: u64) -> PathBuf {
+        self.dir.path().join(id.to_string())
+    }
+
+    pub(crate) fn options(&self, id: u64) -> NodeOptions {
+        NodeOptions::new(id, &self.peers.join(","))
+            .request_timeout(PATIENCE)
+            .election_timeout(Duration::from_millis(600))
+    }
+
+    pub(crate) fn open(&self, id: u64, options: &Options) -> Db {
+        options.clone().replicated(self.options(id)).open(self.dir(id)).unwrap()
+    }
+
+    pub(crate) fn node(&self, id: u64) -> Node {
+        Node::open(self.dir(id), self.options(id)).unwrap()
+    }
+}

@@ -1,0 +1,38 @@
+//! Runs the shared tests on a follower of three.
+
+#[path = "shared/mod.rs"]
+#[allow(clippy::duplicate_mod)]
+mod shared;
+
+use strandline::{Db, Options};
+
+use crate::cluster::Cluster;
+use crate::wait_for;
+
+/// Nodes 1 and 2 of a cluster, whose node 3 can be opened again and again.
+struct Place {
+    others: [Db; 2],
+    cluster: Cluster,
+}
+
+impl Place {
+    fn new() -> Self {
+        let cluster = Cluster::new(3);
+        Self { others: [1, 2].map(|id| cluster.open(id, &Db::options())), cluster }
+    }
+
+    fn open(&self, options: &Options) -> Db {
+        let db = self.cluster.open(3, options);
+        let group = db.group().unwrap();
+        wait_for(|| match group.status().unwrap().leader? {
+            3 => group.transfer_leadership(1).ok().and(None),
+            _ => Some(()),
+        });
+        db
+    }
+
+    /// Returns a handle on the same data that shares as little as possible with `db`.
+    fn elsewhere(&self, _: &Db) -> Db {
+        self.others[0].clone()
+    }
+}

@@ -1,0 +1,24 @@
+//! Runs the shared tests on a local store.
+
+#[path = "shared/mod.rs"]
+mod shared;
+
+use strandline::{Db, Options};
+
+/// Where a store can be opened, again and again.
+struct Place(tempfile::TempDir);
+
+impl Place {
+    fn new() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    fn open(&self, options: &Options) -> Db {
+        options.open(&self.0).unwrap()
+    }
+
+    /// Returns a handle on the same data that shares as little as possible with `db`.
+    fn elsewhere(&self, db: &Db) -> Db {
+        db.clone()
+    }
+}

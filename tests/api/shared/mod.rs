@@ -1,0 +1,17 @@
+//! Tests that run unchanged on a local store and on a follower of three.
+
+mod basics;
+mod changes;
+mod layers;
+mod transactions;
+
+use strandline::Db;
+
+use super::Place;
+
+/// Opens a store with the default options. Its place must outlive it.
+fn open() -> (Place, Db) {
+    let place = Place::new();
+    let db = place.open(&Db::options());
+    (place, db)
+}
