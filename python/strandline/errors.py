@@ -1,0 +1,49 @@
+"""The exceptions of a store. A wrong type raises `TypeError`, and an invalid value `ValueError`."""
+
+
+class Error(Exception):
+    """The base class. A write that fails has had no effect, unless its class says otherwise."""
+
+
+class ConflictError(Error):
+    """Another write changed what the transaction had read. Run the transaction again."""
+
+
+class ClosedError(Error, ValueError):
+    """The store is closed, the keyspace was dropped, or the batch or transaction has ended."""
+
+
+class ForkedError(Error):
+    """The store was opened by the parent process."""
+
+
+class ReadOnlyError(Error):
+    """The store was opened read-only."""
+
+
+class LockedError(Error):
+    """The directory is already open."""
+
+
+class DiskFullError(Error):
+    """The disk is full. Writes resume when space is freed."""
+
+
+class CorruptionError(Error):
+    """A file is corrupt or unreadable."""
+
+
+class IncompatibleError(Error):
+    """The directory or a peer belongs to another program, version, node or cluster."""
+
+
+class UnavailableError(Error):
+    """No majority of a replicated store's nodes answers."""
+
+
+class UnknownOutcomeError(Error):
+    """A replicated write may or may not take effect. Read to find out."""
+
+
+class StorageError(Error):
+    """The disk failed. The write may or may not take effect."""

@@ -1,0 +1,167 @@
+"""Tests of the Python package. Run `python -m unittest discover python/tests` after installing it."""
+
+import os
+import shelve
+import socket
+import subprocess
+import sys
+import tempfile
+import unittest
+from collections.abc import MutableMapping
+from concurrent.futures import ThreadPoolExecutor
+
+import strandline
+
+try:
+    from test import mapping_tests
+except ImportError:
+    mapping_tests = None
+    print("skipped: this Python lacks its test package, which has the tests of the mapping protocol")
+
+
+class Case(unittest.TestCase):
+    def directory(self):
+        directory = tempfile.TemporaryDirectory()
+        self.addCleanup(directory.cleanup)
+        return directory.name
+
+    def open(self, path=None, **options):
+        db = strandline.open(path or self.directory(), **options)
+        self.addCleanup(db.close)
+        return db
+
+
+if mapping_tests:
+
+    class MappingProtocol(Case, mapping_tests.BasicTestMappingProtocol):
+        """CPython's own tests. `shelve` turns their keys and values into bytes, as it does for `dbm`."""
+
+        def type2test(self):
+            return shelve.Shelf(self.open())
+
+        def _reference(self):
+            return {"key1": "value1", "key2": 2, "key3": (1, 2, 3)}
+
+        def _empty_mapping(self):
+            shelf = self.type2test()
+            self.addCleanup(shelf.close)
+            return shelf
+
+    class ByteMappingProtocol(Case, mapping_tests.BasicTestMappingProtocol):
+        """The same tests without `shelve`, as far as they take their keys from `_reference`."""
+
+        def type2test(self):
+            return self.open()
+
+        def _reference(self):
+            return {b"": b"empty", b"key": b"value", b"\xff": b""}
+
+        test_update = test_items = test_get = None
+
+
+class Store(Case):
+    def test_ranges_and_keyspaces(self):
+        db = self.open()
+        self.assertIsInstance(db, MutableMapping)
+        moons = db.keyspace("moons")
+        moons.update({b"a": b"1", b"b": b"2", b"b\xff": b"3", b"c": b"4"})
+        self.assertEqual([key for key, _ in moons.range(b"b", b"c", reverse=True)], [b"b\xff", b"b"])
+        self.assertEqual(list(moons.prefix(b"b\xff")), [(b"b\xff", b"3")])
+
+        snapshot = db.snapshot().on(moons)
+        moons.delete_range(b"b")
+        self.assertEqual((list(moons), len(snapshot), len(db)), ([b"a"], 4, 0))
+
+    def test_a_block_commits_unless_it_raises(self):
+        db = self.open()
+        other = db.keyspace("other")
+        for begin in (db.batch, db.transaction):
+            with self.assertRaises(ZeroDivisionError), begin() as unit:
+                unit[b"lost"] = b""
+                1 / 0
+            with begin() as unit:
+                unit[b"key"] = unit.on(other)[b"key"] = begin.__name__.encode()
+            self.assertEqual([dict(db), dict(other)], 2 * [{b"key": begin.__name__.encode()}])
+            self.assertRaises(strandline.ClosedError, unit.discard, b"key")
+
+        with self.assertRaises(strandline.ConflictError), db.transaction() as tx:
+            tx[b"copy"] = tx[b"key"]
+            db[b"key"] = b"changed"
+
+    def test_threads_lose_no_increment(self):
+        db = self.open()
+
+        def increment(tx):
+            tx[b"count"] = b"%d" % (int(tx.get(b"count", b"0")) + 1)
+            return tx
+
+        with ThreadPoolExecutor(16) as threads:
+            ended = list(threads.map(lambda _: db.transact(increment), range(400)))
+        self.assertEqual(db[b"count"], b"400")
+        self.assertRaises(strandline.ClosedError, ended[0].get, b"count")
+
+    def test_threads_share_syncs(self):
+        db = self.open()
+        with ThreadPoolExecutor(16) as threads:
+            list(threads.map(lambda key: db.__setitem__(b"%d" % key, b""), range(2000)))
+        self.assertLess(db.statistics()["syncs"], 2000)
+
+    def test_bad_input_raises(self):
+        path = self.directory()
+        db = self.open(path)
+        for key, value in [("text", b""), (b"key", "text"), (1, b""), (b"key", None), (b"key", [1])]:
+            self.assertRaises(TypeError, db.__setitem__, key, value)
+        self.assertRaises(TypeError, db.batch().on, "name")
+        self.assertRaises(ValueError, db.__setitem__, bytes(100_000), b"")
+        self.assertRaises(strandline.LockedError, strandline.open, path)
+
+        db[b"key"] = b"value"
+        pairs = iter(db)
+        db.close()
+        self.assertRaises(strandline.ClosedError, db.get, b"key")
+        self.assertRaises(strandline.ClosedError, next, pairs)
+        self.assertRaises(strandline.ReadOnlyError, self.open(path, read_only=True).clear)
+
+    def test_a_forked_child_cannot_use_the_store(self):
+        db = self.open()
+        child = os.fork()
+        if child == 0:
+            try:
+                db[b"child"] = b""
+            except strandline.ForkedError:
+                os._exit(0)
+            finally:
+                os._exit(1)
+        self.assertEqual(os.waitpid(child, 0)[1], 0)
+        db[b"parent"] = b""
+        self.assertEqual(list(db), [b"parent"])
+
+    def test_a_killed_program_loses_no_acknowledged_write(self):
+        path = self.directory()
+        program = f"""
+import itertools, strandline
+db = strandline.open({path!r})
+for number in itertools.count():
+    db[b"%d" % number] = b"value"
+    print(number, flush=True)
+"""
+        with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE) as writer:
+            acknowledged = [writer.stdout.readline().strip() for _ in range(200)]
+            writer.kill()
+            acknowledged += writer.stdout.read().split()
+        self.assertLessEqual(set(acknowledged), set(self.open(path)))
+
+    def test_a_replicated_store_survives_its_leader(self):
+        listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
+        peers = ",".join(f"{id}=127.0.0.1:{one.getsockname()[1]}" for id, one in enumerate(listeners, 1))
+        for listener in listeners:
+            listener.close()
+        nodes = {id: self.open(replicated=strandline.Node(id, peers, request_timeout=60)) for id in (1, 2, 3)}
+
+        nodes[1][b"before"] = b""
+        while (leader := nodes[1].leader()) is None:
+            pass
+        nodes.pop(leader).close()
+        first, second = nodes.values()
+        first[b"later"] = b""
+        self.assertEqual(list(second), [b"before", b"later"])
