@@ -10,7 +10,7 @@ use strandline_engine::{
 use strandline_wal::Lsn;
 
 use crate::store::{INTERNAL_KEYSPACE, Store};
-use crate::write::threads::block_on;
+use crate::write::waiting::block_on;
 use crate::{Error, Result};
 
 /// A feed copies about this many bytes out of the WAL at a time.

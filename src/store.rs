@@ -16,7 +16,7 @@ use crate::{Durability, Error, Options, Result};
 /// The keyspace in which a replicated store keeps its own records. Programs never see it.
 pub(crate) const INTERNAL_KEYSPACE: &str = "strandline.internal";
 
-/// An open store. Dropping it stops its threads and closes it.
+/// An open store. Dropping it stops its background work and closes it.
 pub(crate) struct Store {
     queue: Arc<Queue>,
     writer: Arc<Writer>,
@@ -46,7 +46,7 @@ impl Store {
         let journal =
             Journal::recover(Arc::clone(&disk), path, &engine, !options.engine.background)?;
         let log = if options.is_read_only { Log::ReadOnly } else { Log::Local(journal.into()) };
-        Ok(Self::new(engine, log, disk, path, options))
+        Self::new(engine, log, disk, path, options)
     }
 
     pub(crate) fn new(
@@ -55,9 +55,9 @@ impl Store {
         disk: Arc<dyn Disk>,
         dir: &Path,
         options: &Options,
-    ) -> Self {
-        let writer = Arc::new(Writer::new(engine, log, options));
-        Self {
+    ) -> Result<Self> {
+        let writer = Arc::new(Writer::new(engine, log, options)?);
+        Ok(Self {
             queue: Arc::new(Queue::new(Arc::clone(&writer))),
             writer,
             lifecycle: Arc::new(Lifecycle::new()),
@@ -65,7 +65,7 @@ impl Store {
             disk,
             dir: dir.into(),
             has_threads: options.engine.background,
-        }
+        })
     }
 
     pub(crate) fn lifecycle(&self) -> &Arc<Lifecycle> {

@@ -10,7 +10,7 @@ use super::applier::machine_in_force;
 use super::format::{Body, MachineId};
 use super::node::MACHINE_SERVICE;
 use crate::store::Store;
-use crate::write::threads::block_on;
+use crate::write::waiting::block_on;
 use crate::write::{Action, Write};
 use crate::{Db, Error, Position, Result, Snapshot};
 

@@ -149,7 +149,7 @@ impl Node {
         }
 
         let store =
-            Arc::new(Store::new(engine, Log::Replicated(replica), disk, node.dir(), options));
+            Arc::new(Store::new(engine, Log::Replicated(replica), disk, node.dir(), options)?);
         lock(stores).insert(id, Hosted { store: Arc::downgrade(&store), machine });
         Ok(Db::of(store))
     }

@@ -24,7 +24,7 @@ use super::format::{
     Body, INTERNAL, LEASE_KEY, MachineId, OPEN_SESSION, Outcome, Reply, request_prefix,
 };
 use crate::store::lock;
-use crate::write::threads::block_on;
+use crate::write::waiting::block_on;
 use crate::write::{Action, Done, Write};
 use crate::{Error, Position, Result};
 

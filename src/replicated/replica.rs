@@ -1,6 +1,7 @@
 //! The replicated log, as the [writer](crate::write::writer) and the change feed use it.
 
 use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use strandline_engine::{self as engine, Entry, Index};
@@ -14,7 +15,6 @@ use super::format::{
 use super::proposer::{Proposer, Ticket};
 use crate::read::overlay::Layered;
 use crate::store::lock;
-use crate::write::threads::Joined;
 use crate::write::{Action, Write};
 use crate::{Error, Position, Result, StorageError};
 
@@ -22,7 +22,7 @@ use crate::{Error, Position, Result, StorageError};
 pub(crate) struct Replica {
     proposer: Arc<Proposer>,
     /// `None` once the replica is closed.
-    thread: Mutex<Option<Joined>>,
+    thread: Mutex<Option<JoinHandle<()>>>,
     node: node::Node,
     /// Whether the node was opened for this store alone, and closes with it.
     owns_node: bool,
@@ -32,7 +32,8 @@ impl Replica {
     pub(super) fn start(proposer: Proposer, node: node::Node, owns_node: bool) -> Result<Self> {
         let proposer = Arc::new(proposer);
         let own = Arc::clone(&proposer);
-        let thread = Joined::spawn("strandline-propose", move || own.run())?;
+        let thread = std::thread::Builder::new().name("strandline-propose".into());
+        let thread = thread.spawn(move || own.run()).map_err(node::Error::System)?;
         Ok(Self { proposer, thread: Mutex::new(Some(thread)), node, owns_node })
     }
 
@@ -139,7 +140,8 @@ impl Replica {
         }
 
         let closed = if self.owns_node { self.node.close() } else { self.group().close() };
-        drop(running);
+        // The writes of a thread that has panicked were reported as unknown.
+        let _ = running.join();
         Ok(closed?)
     }
 }

@@ -12,9 +12,9 @@ pub(crate) mod batch;
 pub(crate) mod history;
 pub(crate) mod journal;
 pub(crate) mod queue;
-pub(crate) mod threads;
 pub(crate) mod transaction;
 mod turns;
+pub(crate) mod waiting;
 pub(crate) mod writer;
 
 /// Something that is ready to be committed.

@@ -1,19 +1,20 @@
 //! The queue of async writes.
 //!
-//! Even an append can block, on backpressure or on a new WAL segment, so a thread commits on behalf
-//! of futures. It takes the writes in the order of their submission, and a blocking write joins the
-//! queue unless that is empty. A write whose future was dropped therefore never lands after a later
-//! one.
+//! Even an append can block, on backpressure or on a new WAL segment, so a job of the shared pool
+//! commits on behalf of futures.
 //!
-//! Dropping a future withdraws its write if the thread has not taken it yet. The queue thus holds
+//! It takes the writes in the order of their submission, and a blocking write joins the queue if
+//! that is not empty. A write whose future was dropped therefore never lands after a later one.
+//!
+//! Dropping a future withdraws its write if the job has not taken it yet. The queue thus holds
 //! only what the program's own futures would hold, plus one round, and needs no other limit.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
 
-use super::threads::Joined;
+use strandline_wal::pool::{self, Lane, Next};
+
 use super::writer::Writer;
 use super::{Done, Write};
 use crate::store::lock;
@@ -23,27 +24,23 @@ use crate::{Error, MemoryReservation, Result};
 const ROUND_LEN: usize = 1024;
 const ROUND_SIZE: usize = 4 << 20;
 
-/// The thread ends after this time without a write.
-const IDLE_MAX: Duration = Duration::from_secs(1);
-
 pub(crate) struct Queue {
     writer: Arc<Writer>,
     waiting: Mutex<Waiting>,
-    arrived: Condvar,
     /// The writes that were submitted, and neither appended nor withdrawn.
     unappended: AtomicUsize,
 }
 
 #[derive(Default)]
 struct Waiting {
-    jobs: BTreeMap<u64, Job>,
+    writes: BTreeMap<u64, Queued>,
     last_id: u64,
-    thread: Option<Joined>,
-    is_running: bool,
+    /// Created by the first write.
+    committer: Option<pool::Job>,
     is_stopped: bool,
 }
 
-struct Job {
+struct Queued {
     write: Arc<Write>,
     reply: async_channel::Sender<Result<Done>>,
     _memory: Option<MemoryReservation>,
@@ -51,7 +48,7 @@ struct Job {
 
 impl Queue {
     pub(crate) fn new(writer: Arc<Writer>) -> Self {
-        Self { writer, waiting: Mutex::default(), arrived: Condvar::new(), unappended: 0.into() }
+        Self { writer, waiting: Mutex::default(), unappended: 0.into() }
     }
 
     /// Returns whether every submitted write has its place in the log.
@@ -68,67 +65,70 @@ impl Queue {
         if waiting.is_stopped {
             return Err(Error::Closed);
         }
-        if !waiting.is_running {
-            let queue = Arc::clone(self);
-            waiting.thread = Some(Joined::spawn("strandline-async", move || queue.run())?);
-            waiting.is_running = true;
-        }
+        let committer = match &mut waiting.committer {
+            Some(committer) => committer,
+            none => {
+                let queue = Arc::downgrade(self);
+                let slice = move || queue.upgrade().map_or(Next::WhenWoken, |queue| queue.run());
+                none.insert(pool::Job::new(Lane::Commit, slice)?)
+            }
+        };
+        committer.wake();
 
         waiting.last_id += 1;
         let id = waiting.last_id;
-        waiting.jobs.insert(id, Job { write: Arc::new(write), reply, _memory });
+        waiting.writes.insert(id, Queued { write: Arc::new(write), reply, _memory });
         self.unappended.fetch_add(1, Ordering::AcqRel);
-        if waiting.jobs.len() == 1 {
-            self.arrived.notify_one();
-        }
         Ok(Submitted { queue: self, id, outcome })
     }
 
-    /// Refuses further writes, and waits until the thread has ended.
+    /// Refuses the queued writes and all later ones, and waits for the current round.
     pub(crate) fn stop(&self) {
-        let mut waiting = lock(&self.waiting);
-        waiting.is_stopped = true;
-        let thread = waiting.thread.take();
-        drop(waiting);
+        let stopped = Waiting { is_stopped: true, ..Waiting::default() };
+        let Waiting { writes, committer, .. } =
+            std::mem::replace(&mut *lock(&self.waiting), stopped);
+        self.unappended.fetch_sub(writes.len(), Ordering::AcqRel);
 
-        self.arrived.notify_one();
-        drop(thread);
-    }
-
-    fn run(&self) {
-        while let Some(round) = self.next_round() {
-            // A panic must not leave the queue without its thread. The futures of this round learn
-            // of it when their channels close.
-            let commit = std::panic::AssertUnwindSafe(|| self.commit(round));
-            let _ = std::panic::catch_unwind(commit);
+        for queued in writes.into_values() {
+            let _ = queued.reply.try_send(Err(Error::Closed));
+        }
+        if let Some(committer) = committer {
+            committer.stop();
         }
     }
 
-    /// Waits for writes. Returns `None` if the thread should end.
-    fn next_round(&self) -> Option<Vec<Job>> {
-        let is_idle = |waiting: &mut Waiting| waiting.jobs.is_empty() && !waiting.is_stopped;
-        let waited = self.arrived.wait_timeout_while(lock(&self.waiting), IDLE_MAX, is_idle);
-        let (mut waiting, _) = waited.unwrap_or_else(PoisonError::into_inner);
+    fn run(&self) -> Next {
+        let round = self.next_round();
+        if round.is_empty() {
+            return Next::WhenWoken;
+        }
 
+        // A panic must not end the job. The futures of this round learn of it when their channels
+        // close.
+        let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.commit(round)));
+        Next::Now
+    }
+
+    fn next_round(&self) -> Vec<Queued> {
+        let mut waiting = lock(&self.waiting);
         let (mut round, mut size) = (Vec::new(), 0);
         while round.len() < ROUND_LEN
             && size < ROUND_SIZE
-            && let Some((_, job)) = waiting.jobs.pop_first()
+            && let Some((_, queued)) = waiting.writes.pop_first()
         {
-            size += job.write.size();
-            round.push(job);
+            size += queued.write.size();
+            round.push(queued);
         }
-        waiting.is_running = !round.is_empty();
-        waiting.is_running.then_some(round)
+        round
     }
 
-    fn commit(&self, round: Vec<Job>) {
+    fn commit(&self, round: Vec<Queued>) {
         // Append everything before waiting, so that it shares one fsync.
-        let append = |job: &Job| self.writer.append(Arc::clone(&job.write));
+        let append = |queued: &Queued| self.writer.append(Arc::clone(&queued.write));
         let appended: Vec<_> = round.iter().map(append).collect();
         self.unappended.fetch_sub(round.len(), Ordering::AcqRel);
 
-        for (Job { reply, write, _memory }, appended) in round.into_iter().zip(appended) {
+        for (Queued { reply, write, _memory }, appended) in round.into_iter().zip(appended) {
             let outcome = appended.and_then(|appended| self.writer.finish(appended));
             drop((write, _memory));
             // The future may have been dropped.
@@ -156,7 +156,7 @@ impl Submitted<'_> {
 
 impl Drop for Submitted<'_> {
     fn drop(&mut self) {
-        let withdrawn = lock(&self.queue.waiting).jobs.remove(&self.id);
+        let withdrawn = lock(&self.queue.waiting).writes.remove(&self.id);
         if withdrawn.is_some() {
             self.queue.unappended.fetch_sub(1, Ordering::AcqRel);
         }

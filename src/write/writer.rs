@@ -34,8 +34,8 @@ use strandline_engine::{self as engine, Index, KeyspaceId, View, Worked};
 
 use super::history::{Footprint, History, ReadSet};
 use super::journal::Journal;
-use super::threads::PeriodicSync;
 use super::turns::Turns;
+use super::waiting::PeriodicSync;
 use super::{Action, Done, Write};
 use crate::read::overlay::{Layered, Overlay};
 #[cfg(feature = "replicated")]
@@ -90,18 +90,20 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub(crate) fn new(engine: engine::Db, log: Log, options: &Options) -> Self {
-        let has_threads = options.engine.background;
-        Self {
-            periodic_sync: has_threads.then(|| PeriodicSync::new(options.sync_interval)),
+    pub(crate) fn new(engine: engine::Db, log: Log, options: &Options) -> Result<Self> {
+        let committed = Arc::<Event>::default();
+        let start_sync =
+            || PeriodicSync::new(engine.log().clone(), options.sync_interval, committed.clone());
+        Ok(Self {
+            periodic_sync: options.engine.background.then(start_sync).transpose()?,
             log,
             engine,
             order: RwLock::default(),
             history: Mutex::default(),
             turns: Turns::default(),
-            committed: Arc::default(),
+            committed,
             has_listeners: AtomicBool::new(false),
-        }
+        })
     }
 
     pub(crate) fn engine(&self) -> &engine::Db {
@@ -237,7 +239,7 @@ impl Writer {
         }
 
         if let (Durability::Memory, Some(sync)) = (write.durability, &self.periodic_sync) {
-            sync.cover(&self.engine, &self.committed)?;
+            sync.cover();
         }
         Ok(Appended::Local(index, Arc::clone(write)))
     }
@@ -482,7 +484,7 @@ mod tests {
         let dir = "/db".as_ref();
         let engine = engine::Db::open_on_disk(disk.clone(), dir, options.engine.clone()).unwrap();
         let journal = Journal::recover(disk, dir, &engine, true).unwrap();
-        Writer::new(engine, Log::Local(journal.into()), &options)
+        Writer::new(engine, Log::Local(journal.into()), &options).unwrap()
     }
 
     /// Appends a transaction that has read `key` in `snapshot`, and makes its value longer.
