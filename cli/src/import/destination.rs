@@ -10,12 +10,14 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use strandline_client::{Cause, Connection, Failure, Reply};
+use strandline_engine::VALUE_LEN_MAX;
 use strandline_redis::commands::table;
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::encoding::key::USER_KEY_LEN_MAX;
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::rdb::Record;
 use strandline_redis::session::OwnedArgs;
+use strandline_redis::types::STRING_LEN_MAX;
 
 use super::refused;
 use crate::cluster::Target;
@@ -103,10 +105,11 @@ impl Destination {
     /// Checks that the destination can hold a key of the snapshot.
     pub(super) fn check_record(&self, record: &Record<'_>) -> Result<()> {
         self.check_database(record.database)?;
+        let len_max = if record.value.is_string() { STRING_LEN_MAX } else { VALUE_LEN_MAX };
         let problem = if record.key.len() > USER_KEY_LEN_MAX {
             format!("its name is longer than {USER_KEY_LEN_MAX} bytes")
-        } else if record.elements == 1 && record.len > strandline_engine::VALUE_LEN_MAX {
-            format!("its value is longer than {} bytes", strandline_engine::VALUE_LEN_MAX)
+        } else if record.elements == 1 && record.len > len_max {
+            format!("its value is longer than {len_max} bytes")
         } else {
             return Ok(());
         };

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 
+use strandline_redis::encoding::head::PAYLOAD_LEN_MAX;
 use strandline_redis::rdb::{Element, Record};
 use strandline_redis::types::StreamId;
 
@@ -81,7 +82,7 @@ impl Writer<'_> {
     fn add(&mut self, element: Element<'_>) -> Result<()> {
         let key = self.key;
         match element {
-            Element::String(value) => self.send(&[b"SET", key, value]),
+            Element::String(value) => self.set(value),
             Element::ListElement(element) => self.extend(b"RPUSH", &[element]),
             Element::SetMember(member) => self.extend(b"SADD", &[member]),
             Element::HashField(field, value) => self.extend(b"HSET", &[field, value]),
@@ -123,6 +124,19 @@ impl Writer<'_> {
                 self.send(&[claim, options].concat())
             }
         }
+    }
+
+    /// Writes a string. A bitmap can be longer than one argument may be.
+    fn set(&mut self, value: &[u8]) -> Result<()> {
+        if value.len() <= PAYLOAD_LEN_MAX {
+            return self.send(&[b"SET", self.key, value]);
+        }
+        for (at, part) in (0..).step_by(LEN_MAX).zip(value.chunks(LEN_MAX)) {
+            if at + part.len() == value.len() || part.iter().any(|byte| *byte != 0) {
+                self.send(&[b"SETRANGE", self.key, &text(at), part])?;
+            }
+        }
+        Ok(())
     }
 
     /// Adds a placeholder for each pending ID up to `last` whose entry no longer exists.

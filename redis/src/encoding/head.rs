@@ -9,14 +9,14 @@
 //!
 //! `written` is the little-endian index of the last log entry that changed the key.
 //! `expire_ms` is a little-endian Unix time in milliseconds, or 0 if the key does not expire. The
-//! payload of a string is the string. The payload of a collection starts with the id of its element
+//! payload of a whole string is the string. Any other payload starts with the id of its element
 //! rows (8 bytes, little-endian), and [`crate::types::Collection`] defines the rest.
 
 use std::sync::Arc;
 
 use strandline_engine::{Index, Result, VALUE_LEN_MAX, Value};
 
-use crate::error::{CommandError, malformed};
+use crate::error::malformed;
 
 /// The number of bytes before the payload.
 pub const HEADER_LEN: usize = 18;
@@ -28,7 +28,7 @@ pub const PAYLOAD_LEN_MAX: usize = VALUE_LEN_MAX - HEADER_LEN;
 /// The data type of a key. The numbers are part of the stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A string. Bitmaps and HyperLogLogs are strings too.
+    /// A string that is stored whole. Bitmaps and HyperLogLogs are strings too.
     String = 1,
     /// A hash.
     Hash = 2,
@@ -40,18 +40,26 @@ pub enum Kind {
     SortedSet = 5,
     /// A stream.
     Stream = 6,
+    /// A string that is stored in chunks. Clients cannot tell it from a whole one.
+    ChunkedString = 7,
 }
 
 impl Kind {
     fn decode(byte: u8) -> Option<Self> {
-        let all = [Self::String, Self::Hash, Self::List, Self::Set, Self::SortedSet, Self::Stream];
+        use Kind::{ChunkedString, Hash, List, Set, SortedSet, Stream, String};
+        let all = [String, Hash, List, Set, SortedSet, Stream, ChunkedString];
         all.into_iter().find(|kind| *kind as u8 == byte)
+    }
+
+    /// Returns whether this is either kind of string.
+    pub fn is_string(self) -> bool {
+        matches!(self, Self::String | Self::ChunkedString)
     }
 
     /// Returns the name that `TYPE` reports.
     pub fn name(self) -> &'static str {
         match self {
-            Self::String => "string",
+            Self::String | Self::ChunkedString => "string",
             Self::Hash => "hash",
             Self::List => "list",
             Self::Set => "set",
@@ -140,15 +148,6 @@ impl Head {
         &self.encoded()[HEADER_LEN..]
     }
 
-    /// Returns the string that the key holds.
-    ///
-    /// # Errors
-    ///
-    /// [`CommandError::WrongType`] if it holds a collection.
-    pub fn string(&self) -> std::result::Result<&[u8], CommandError> {
-        if self.kind == Kind::String { Ok(self.payload()) } else { Err(CommandError::WrongType) }
-    }
-
     /// Returns the id of the element rows, or `None` if the head holds the whole value.
     pub fn elements_id(&self) -> Option<u64> {
         elements_id(self.kind, self.payload())
@@ -204,7 +203,7 @@ mod tests {
     fn malformed_heads_are_rejected() {
         let good = encode_string(b"abc", None);
         assert!(Head::decode(good[..HEADER_LEN - 1].to_vec().into()).is_err());
-        for (at, byte) in [(0, 0), (0, 7), (1, 1)] {
+        for (at, byte) in [(0, 0), (0, 8), (1, 1)] {
             let mut bad = good.clone();
             bad[at] = byte;
             assert!(Head::decode(bad.into()).is_err());

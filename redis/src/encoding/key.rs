@@ -53,6 +53,9 @@ pub const USER_KEY_LEN_MAX: usize = strandline_engine::KEY_LEN_MAX - PREFIX_LEN 
 
 /// The number of bits of a collection id below its slot.
 const COUNTER_BITS: u32 = 50;
+/// Added to an id in the garbage queue if the collection is alive, and only some of its rows are
+/// garbage. No id has this bit.
+pub const PARTIAL_GARBAGE: u64 = 1 << (COUNTER_BITS - 1);
 
 /// The number of low hash bits that a cursor omits.
 const CURSOR_HASH_SHIFT: u32 = 25;
@@ -98,9 +101,9 @@ pub fn garbage_key(position: u64) -> Vec<u8> {
 ///
 /// # Panics
 ///
-/// If `counter` has more than 50 bits.
+/// If `counter` has more than 49 bits.
 pub fn collection_id(slot: u16, counter: u64) -> u64 {
-    assert!(counter >> COUNTER_BITS == 0, "there are fewer than 2^50 large collections");
+    assert!(counter < PARTIAL_GARBAGE, "there are fewer than 2^49 large collections");
     u64::from(slot) << COUNTER_BITS | counter
 }
 

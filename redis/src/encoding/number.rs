@@ -35,6 +35,16 @@ pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
+/// Appends a signed number in zigzag encoding, which keeps small negative numbers short.
+pub fn push_signed(out: &mut Vec<u8>, number: i64) {
+    push_varint(out, (number << 1 ^ number >> 63).cast_unsigned());
+}
+
+/// Removes a number that [`push_signed`] wrote from the start of `bytes`.
+pub fn take_signed(bytes: &mut &[u8]) -> Option<i64> {
+    take_varint(bytes).map(|number| (number >> 1).cast_signed() ^ -(number & 1).cast_signed())
+}
+
 /// Appends a byte string, preceded by its length in LEB128.
 pub fn push_sized(out: &mut Vec<u8>, bytes: &[u8]) {
     push_varint(out, bytes.len() as u64);

@@ -109,6 +109,11 @@ impl<'a> Value<'a> {
         Some(Self { type_byte: *type_byte, bytes })
     }
 
+    /// Returns whether the value is a string.
+    pub fn is_string(&self) -> bool {
+        self.type_byte == STRING
+    }
+
     /// Returns the value as a payload for `RESTORE`.
     pub fn to_payload(&self) -> Vec<u8> {
         let version =

@@ -79,7 +79,8 @@ fn an_exceeded_budget_rolls_back_writes_and_messages() {
     let mut fixture = Fixture::new();
     let mut subscriber = Subscriber::new(fixture.shared.broker.clone(), 1);
     subscriber.subscribe(Topic::Channel, b"c");
-    let lines = ["set k v", "publish c m", "setrange a 30000000 x", "setrange b 30000000 x"];
+    let lines =
+        ["set k v", "publish c m", "setrange a 30000000 x", "bitop not b a", "bitop not c a"];
     let reply = commit(&mut fixture, Transaction::default(), &lines);
     assert!(reply.starts_with("-ERR the command is over the limit"), "{reply}");
     check(&mut fixture, &[("dbsize", ":0"), ("get k", "$-1")]);

@@ -338,6 +338,26 @@ fn a_slot_returns_intact_although_its_old_rows_were_flushed() {
 }
 
 #[test]
+fn the_rows_of_a_large_removal_are_reclaimed_wherever_the_slot_goes() {
+    let (first, second) = pair();
+    let members: Vec<_> = (0..3_000).map(|number| format!("{number} m{number}")).collect();
+    first.run(&format!("zadd a {}", members.join(" ")));
+    first.check(&[("zremrangebyrank a 0 -2", ":2999"), ("setbit {a}bits 99999999 1", ":0")]);
+    assert!(Move::new(5, &first, &second, 1).finish());
+    second.check(&[("zscore a m1500", "$-1")]);
+    second.clean_up();
+    assert_eq!(second.rows(), [2, 0, 2]);
+
+    // The first group still has the collection in its garbage queue.
+    assert!(Move::new(6, &second, &first, 1).finish());
+    first.check(&[("zscore a m1500", "$-1"), ("bitpos {a}bits 1", ":99999999")]);
+
+    [&first, &second].into_iter().for_each(Group::clean_up);
+    first.check(&[("zscore a m1500", "$-1"), ("zscore a m2999", "$4 2999")]);
+    assert_eq!([first.rows(), second.rows()], [[2, 0, 2], [0; 3]]);
+}
+
+#[test]
 fn a_flush_of_either_group_cancels_a_move() {
     for flushes_source in [true, false] {
         let (source, target) = (Group::new(1, slot()), Group::new(2, slot().complement()));

@@ -8,6 +8,7 @@ use strandline_replication::cluster::SlotSet;
 use crate::encoding::head::{self, HEADER_LEN, Head, Kind};
 use crate::encoding::key;
 use crate::encoding::number::take_varint;
+use crate::types::CHUNK_LEN;
 
 /// The assumed size of one element of a large collection. The true size would cost a read for each
 /// row that is overwritten or deleted.
@@ -20,7 +21,7 @@ pub struct Usage {
     pub keys: u64,
     /// The number of keys that have an expiry time.
     pub expires: u64,
-    /// The size in bytes. It is exact for strings and small collections, and estimated from the
+    /// The size in bytes. It is exact for whole strings and small collections, and estimated from the
     /// number of elements for large collections.
     pub bytes: u64,
 }
@@ -31,7 +32,8 @@ impl Usage {
         let elements = head::elements_id(kind, payload)
             .and_then(|_| take_varint(&mut &payload[key::ID_LEN..]))
             .unwrap_or(0);
-        let bytes = (data_key.len() + HEADER_LEN + payload.len()) as u64 + elements * ELEMENT_LEN;
+        let element_len = if kind == Kind::ChunkedString { CHUNK_LEN as u64 } else { ELEMENT_LEN };
+        let bytes = (data_key.len() + HEADER_LEN + payload.len()) as u64 + elements * element_len;
         Usage { keys: 1, expires: expires.into(), bytes }
     }
 

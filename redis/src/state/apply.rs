@@ -156,11 +156,6 @@ impl KeyState {
         self.live().and_then(Head::expire_ms)
     }
 
-    /// Returns the string under the key, or `WRONGTYPE` if the key holds a collection.
-    pub fn string(&self) -> Result<Option<&[u8]>, CommandError> {
-        self.live().map(Head::string).transpose()
-    }
-
     /// Returns the collection under the key, or `WRONGTYPE` if the key holds another type. An
     /// absent key yields an empty collection.
     pub fn collection(&self, kind: Kind) -> Result<Collection> {

@@ -19,6 +19,7 @@ use super::entry;
 use super::machine::Shared;
 use crate::encoding::databases::DATABASE_COUNT;
 use crate::encoding::head::Head;
+use crate::encoding::number::split_ordered;
 use crate::encoding::{DATA, ELEMENTS, EXPIRY, key};
 use crate::error::{Result, malformed};
 use crate::resp::Args;
@@ -255,7 +256,7 @@ pub(super) fn reclaim_keys(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result 
 /// Deletes a slice of the element rows of the collections at the front of the garbage queue.
 ///
 /// The value of a queue row is the element key at which deletion continues. It starts as the bare
-/// id.
+/// id. If that has the bit [`key::PARTIAL_GARBAGE`], the collection itself says which rows to delete.
 pub(super) fn reclaim_elements(apply: &mut Apply<'_, '_>) -> Result {
     let mut slice = Slice::default();
     while !apply.state.databases.garbage.is_empty() && slice.takes(0) {
@@ -269,23 +270,52 @@ pub(super) fn reclaim_elements(apply: &mut Apply<'_, '_>) -> Result {
         if apply.ownership().zip(slot).is_some_and(|(slots, slot)| slots.sealed.contains(slot)) {
             break;
         }
-        let mut range = Range::prefix(&from[..key::ID_LEN]);
-        range.start = Bound::Included(from.to_vec());
-        let (mut keys, mut next) = (Vec::new(), None);
-        for row in apply.changes.range(ELEMENTS, range) {
-            let (element_key, value) = row?;
-            if !slice.takes(element_key.len() + value.len()) {
-                next = Some(element_key);
+
+        let (id, _) = split_ordered(&from).expect("the length was checked");
+        if id & key::PARTIAL_GARBAGE != 0 {
+            if !reclaim_part(apply, id & !key::PARTIAL_GARBAGE, &mut slice)? {
                 break;
             }
-            keys.push(element_key);
-        }
-        keys.iter().try_for_each(|element_key| apply.delete_row(ELEMENTS, element_key))?;
-        if let Some(next) = next {
+        } else if let Some(next) = reclaim_whole(apply, &from, &mut slice)? {
             return apply.put_row(ELEMENTS, &queue_key, [&next, &[]]);
         }
         apply.delete_row(ELEMENTS, &queue_key)?;
         apply.state.databases.garbage.start += 1;
     }
     Ok(())
+}
+
+/// Deletes the rows of a deleted collection, starting at the element key `from`. Returns the key at
+/// which the next slice must continue.
+fn reclaim_whole(
+    apply: &mut Apply<'_, '_>,
+    from: &[u8],
+    slice: &mut Slice,
+) -> Result<Option<Vec<u8>>> {
+    let mut range = Range::prefix(&from[..key::ID_LEN]);
+    range.start = Bound::Included(from.to_vec());
+    let (mut keys, mut next) = (Vec::new(), None);
+    for row in apply.changes.range(ELEMENTS, range) {
+        let (element_key, value) = row?;
+        if !slice.takes(element_key.len() + value.len()) {
+            next = Some(element_key);
+            break;
+        }
+        keys.push(element_key);
+    }
+    keys.iter().try_for_each(|element_key| apply.delete_row(ELEMENTS, element_key))?;
+    Ok(next)
+}
+
+/// Deletes rows that a live collection no longer uses. Returns whether it can leave the queue.
+fn reclaim_part(apply: &mut Apply<'_, '_>, id: u64, slice: &mut Slice) -> Result<bool> {
+    // This follows references between rows, so it needs all of them. It waits for a slot that is
+    // arriving, and leaves a slot that has gone to its new owner.
+    let slot = key::slot_of_id(id);
+    match &apply.state.shard {
+        Some(shard) if !shard.ownership.open.contains(slot) => {
+            Ok(!shard.ledger.incoming().values().any(|incoming| incoming.slots.contains(slot)))
+        }
+        _ => crate::types::reclaim(apply, id, slice),
+    }
 }

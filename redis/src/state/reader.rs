@@ -15,7 +15,7 @@ use crate::commands::ReadHandler;
 use crate::encoding::databases::Database;
 use crate::encoding::head::{Head, Kind};
 use crate::encoding::{DATA, key};
-use crate::error::{CommandError, Result};
+use crate::error::Result;
 use crate::resp::{Args, Reply};
 use crate::slots::Ownership;
 use crate::types::Collection;
@@ -177,14 +177,6 @@ impl<'a> Reader<'a> {
 
     fn find_in_view(&self) -> Result<Option<Head>> {
         Ok(self.view().get(DATA, self.scratch)?.map(Head::decode).transpose()?)
-    }
-
-    /// Returns the head of a string, or `WRONGTYPE` if the key holds a collection.
-    pub fn string(&mut self, user_key: &[u8]) -> Result<Option<Head>> {
-        match self.find(user_key)? {
-            Some(head) if head.kind() != Kind::String => Err(CommandError::WrongType.into()),
-            head => Ok(head),
-        }
     }
 
     /// Returns the collection under a key, or `WRONGTYPE` if the key holds another type. An absent

@@ -30,6 +30,20 @@ const TEMPLATES: &str = "
     getrange $s $i $i
     =setrange $s $c $v
     =setbit $s $c 0/1
+    =setrange $S $F $v
+    =append $S $v
+    =setbit $S $F/$F/$T 0/1
+    =getbit $S $F/$T
+    =getrange $S $F $F/-1
+    =get/strlen/incr/getex/getdel/get $S
+    =set $S $v, get?
+    =bitcount $S, $F $F/$T/-1?
+    =bitcount $S $T $T/-1 bit
+    =bitpos $S 0/1, $F?
+    =bitpos $S 0/1 $T $T/-1 bit
+    =bitop and/or/xor/not/not $S, $S+
+    =bitfield $S, set/incrby $w $T $j+, get $w $T?
+    =copy/rename $S $S
     bitcount $s, $i $i?, bit/byte?
     lcs $s $s, len?
     =incrbyfloat float $q
@@ -202,6 +216,10 @@ impl Generator {
             "$w" => self.word("u1/u8/u13/u63/u64/i1/i5/i16/i63/i64"),
             "$o" => self.word("$c/$c/#0/#3"),
             "$j" => self.word("$i/$i/$i/4611686018427387904/-4611686018427387904"),
+            // The key of a string that is often chunked, and a byte and a bit near a chunk's edge.
+            "$S" => self.word("long0/long1/long2"),
+            "$F" => (1000 * self.below(13) + 990 + number % 20).to_string(),
+            "$T" => (8000 * self.below(13) + 7930 + self.below(140)).to_string(),
             // The keys of HyperLogLogs and of geospatial indexes.
             "$p" => self.word("p0/p1/p2/p0/p1/p2/float/numbers"),
             "$G" => self.word("geo0/geo0/geo0/geo1/float"),
@@ -213,6 +231,7 @@ impl Generator {
             "$m" if number % 7 == 3 => format!("{}{number}", "long".repeat(80)),
             "$m" => format!("m{number}"),
             "$v" => self.word("$m/$i"),
+            "$N" => self.below(4_000).to_string(),
             "$c" => number.to_string(),
             "$i" => format!("{}{}", self.pick(&["", "-"]), number + 1).replace("400", "0"),
             "$f" => self.word("$i/$i/$i/$i/$q/0/0.1/1e20/1.5e-7/inf/-inf"),
@@ -569,7 +588,70 @@ fn large_and_compactly_encoded_values_can_be_exchanged_with_redis() {
         comparison.compare(&words);
         comparison.compare(&["pfcount", "hll"]);
     }
+    for number in 0..200 {
+        comparison.compare(&["pfadd", "hll", &number.to_string(), &format!("{number}!")]);
+    }
     comparison.compare(&["pfmerge", "merged", "hll"]);
+    comparison.compare_and_flush();
+    assert!(comparison.differences.is_empty(), "{}", comparison.differences.join("\n"));
+}
+
+/// Commands that remove thousands of elements, and others that could see the rows that remain.
+const LARGE_TEMPLATES: &str = "
+    =zremrangebyscore/zremrangebyrank/zcount z $N $N/$N/-1
+    =zpopmin/zpopmax z $N/$c
+    =zadd z, nx/xx?, ch?, $N $N+
+    =zrem/zmscore z, $N+
+    =zrank/zscore z $N
+    =zintercard 2 z copy
+    =ltrim l $N/$c -1/-1/-1500
+    =lpop/rpop l, $N/$c?
+    =lrem l 0/1/-1/$N $c/$N
+    =linsert l before/after $c/$N $m
+    =lset l $N $m
+    =lindex l $N
+    =lpush/rpush l, $m+
+    =lpos l $c, rank $i?
+    =xtrim r maxlen/minid $N
+    =xdel r, $N+
+    =xrange/xrevrange r $N $N count 3
+    =copy z copy replace
+    =copy l/r other replace
+";
+
+#[test]
+fn large_removals_behave_as_in_redis() {
+    let Some(mut server) = Server::start() else {
+        println!("skipped: redis-server 7.0 is not installed");
+        return;
+    };
+    let seed = super::test_seed();
+    println!("seed {seed}");
+    let mut generator = Generator(Random::new(seed));
+    let templates: Vec<_> = LARGE_TEMPLATES.trim().lines().map(str::trim).collect();
+    let (redis, mut subscriber) = (server.connect(), server.connect());
+    subscriber.call(&["psubscribe", "*"]);
+    let mut comparison =
+        Comparison { fixture: Fixture::new(), redis, subscriber, differences: Vec::new() };
+
+    for id in 1..3_000 {
+        comparison.compare(&["xadd", "r", &id.to_string(), "f", "v"]);
+    }
+    for _ in 0..6 {
+        let (mut members, mut elements) =
+            (generator.command(&["=zadd z"]), generator.command(&["=rpush l"]));
+        members.extend((0..8_000).map(|number| (number / 2).to_string()));
+        elements
+            .extend((0..4_000).map(|number| if number % 2 == 0 { 1 } else { number }.to_string()));
+        comparison.compare(&members);
+        comparison.compare(&elements);
+        for step in 0..60 {
+            comparison.compare(&generator.command(&templates));
+            if step % 8 == 0 {
+                comparison.fixture.reclaim();
+            }
+        }
+    }
     comparison.compare_and_flush();
     assert!(comparison.differences.is_empty(), "{}", comparison.differences.join("\n"));
 }

@@ -130,6 +130,8 @@ pub(crate) struct Fixture {
     pub(crate) protocol: Protocol,
     /// The events of the last write, each as `name key`.
     pub(crate) events: Vec<String>,
+    /// The bytes of the keys and values that have been written.
+    pub(crate) written: usize,
     last_index: u64,
     random: Random,
 }
@@ -150,9 +152,17 @@ impl Fixture {
             database: 0,
             protocol: Protocol::Resp2,
             events: Vec::new(),
+            written: 0,
             last_index: 0,
             random: Random::new(0),
         }
+    }
+
+    /// Returns a fixture with the same data.
+    pub(crate) fn duplicate(&self) -> Self {
+        let mut copy = Self { map: self.map.clone(), last_index: self.last_index, ..Self::new() };
+        copy.machine.restore(&self.machine.state()).unwrap();
+        copy
     }
 
     /// Executes an inline request and returns the reply.
@@ -225,6 +235,10 @@ impl Fixture {
         let reply = ReplyBuffer { bytes: &mut bytes, format: self.protocol.format() };
         self.machine.apply(&Entry::decode(index, payload)?, &mut changes, reply)?;
         for op in batch.ops() {
+            self.written += op.key.len();
+            if let OpKind::Put(value) = op.kind {
+                self.written += value.len();
+            }
             let row = (op.keyspace, op.key.to_vec());
             match op.kind {
                 OpKind::Put(value) => drop(self.map.rows.insert(row, Some(value.to_vec().into()))),

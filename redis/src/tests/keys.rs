@@ -195,7 +195,7 @@ fn flushing_hides_at_once_and_reclaims_in_slices() {
 fn slices_end_after_some_large_values() {
     let mut fixture = Fixture::new();
     for number in 0..6 {
-        fixture.run(&format!("setrange key:{number} {} v", SLICE_BYTES_MAX / 2));
+        fixture.call(&["set", &format!("key:{number}"), &"v".repeat(SLICE_BYTES_MAX / 2 + 1)]);
         fixture.run(&format!("pexpire key:{number} 100"));
     }
     fixture.now_ms += 200;

@@ -8,6 +8,7 @@ mod documentation;
 mod dump;
 pub(crate) mod fixture;
 mod keys;
+mod large;
 mod sort_and_geo;
 mod storage;
 mod streams;

@@ -13,18 +13,22 @@
 
 use std::ops::Bound;
 
-use strandline_engine::{Direction, Range, Value};
+use strandline_engine::{Direction, Range, Read, Value};
 
 use crate::encoding::head::{Head, Kind};
-use crate::encoding::number::{ordered, push_sized, push_varint, take_sized, take_varint};
+use crate::encoding::number::{
+    ordered, push_sized, push_varint, split_ordered, take_sized, take_varint,
+};
 use crate::encoding::{ELEMENTS, key};
 use crate::error::{CommandError, Result, malformed};
 use crate::state::apply::Apply;
-use crate::state::budget::{BoundedRows, Rows, Store, range_bounded};
+use crate::state::budget::{BoundedRows, Budget, Rows, Store, range_bounded};
 use crate::state::events::EventClass;
 
 /// The maximum size of the packed rows in bytes. Every change rewrites all of them.
 const PACKED_LEN_MAX: usize = 1024;
+/// Up to this many consecutive rows are looked up one by one, which is faster than starting a scan.
+const LOOKUPS_MAX: u64 = 8;
 
 /// An ordered map from row keys to values, with an element count and type-specific metadata.
 ///
@@ -51,6 +55,11 @@ impl Collection {
     /// Creates an empty collection.
     pub fn new(kind: Kind) -> Self {
         Self { len: 0, meta: Vec::new(), kind, storage: Storage::Packed(Vec::new()) }
+    }
+
+    /// Gives access to the rows under `id`, without their length, metadata or data type.
+    pub(super) fn without_head(id: u64) -> Self {
+        Self { storage: Storage::Elements(id), ..Self::new(Kind::List) }
     }
 
     /// Decodes the collection in `head`, or creates an empty one if there is no head.
@@ -105,7 +114,7 @@ impl Collection {
     /// Returns the class of the events that commands report for this data type.
     pub(crate) fn event_class(&self) -> EventClass {
         match self.kind {
-            Kind::String => EventClass::String,
+            Kind::String | Kind::ChunkedString => EventClass::String,
             Kind::Hash => EventClass::Hash,
             Kind::List => EventClass::List,
             Kind::Set => EventClass::Set,
@@ -133,7 +142,10 @@ impl Collection {
 
     /// Returns the error for rows that contradict the structure of the data type.
     pub fn corrupt(&self) -> crate::error::Failure {
-        let reason = format!("a row of a {} is missing or malformed", self.kind.name());
+        let reason = match self.storage {
+            Storage::Packed(_) => "a packed row is missing or malformed".to_owned(),
+            Storage::Elements(id) => format!("a row under the id {id} is missing or malformed"),
+        };
         malformed("collection", reason).into()
     }
 
@@ -160,6 +172,31 @@ impl Collection {
                 }))
             }
         }
+    }
+
+    /// Returns the rows whose keys are a range of [`ordered`] numbers, with those numbers.
+    pub(super) fn numbered<'a>(
+        &'a self,
+        store: &'a dyn Store,
+        mut numbers: std::ops::Range<u64>,
+        direction: Direction,
+    ) -> Box<dyn Iterator<Item = Result<(u64, Value)>> + 'a> {
+        if numbers.end - numbers.start <= LOOKUPS_MAX {
+            let numbers = std::iter::from_fn(move || match direction {
+                Direction::Forward => numbers.next(),
+                Direction::Backward => numbers.next_back(),
+            });
+            return Box::new(numbers.filter_map(move |number| {
+                let row = self.get(store, &ordered(number)).transpose()?;
+                Some(row.map(|value| (number, value)))
+            }));
+        }
+
+        let range = Range::half_open(&ordered(numbers.start), Some(&ordered(numbers.end)));
+        Box::new(self.range(store, Range { direction, ..range }).map(|row| {
+            let (key, value) = row?;
+            Ok((split_ordered(&key).ok_or_else(|| self.corrupt())?.0, value))
+        }))
     }
 
     /// Like [`range`](Self::range), but pauses after a bounded number of tombstones.
@@ -189,13 +226,23 @@ impl Collection {
         push_sized(&mut row, value);
         packed.splice(packed_span(packed, row_key), row);
         if packed.len() > PACKED_LEN_MAX {
-            let id = apply.allocate_id();
-            for row in packed_rows(packed) {
-                apply.put_row(ELEMENTS, &key::element_key(id, row.key), [row.value, &[]])?;
-            }
-            self.storage = Storage::Elements(id);
+            self.unpack(apply)?;
         }
         Ok(())
+    }
+
+    /// Moves the rows out of the head if they are still there, and returns their id.
+    pub(super) fn unpack(&mut self, apply: &mut Apply<'_, '_>) -> Result<u64> {
+        let packed = match &self.storage {
+            Storage::Packed(packed) => packed,
+            Storage::Elements(id) => return Ok(*id),
+        };
+        let id = apply.allocate_id();
+        for row in packed_rows(packed) {
+            apply.put_row(ELEMENTS, &key::element_key(id, row.key), [row.value, &[]])?;
+        }
+        self.storage = Storage::Elements(id);
+        Ok(id)
     }
 
     /// Deletes a row if it exists.
@@ -209,12 +256,40 @@ impl Collection {
         }
     }
 
-    /// Returns a copy with rows of its own.
-    pub fn duplicate(&self, apply: &mut Apply<'_, '_>) -> Result<Self> {
+    /// Returns a copy that has the rows in some ranges of row keys.
+    pub(super) fn copy(
+        &self,
+        apply: &mut Apply<'_, '_>,
+        ranges: impl IntoIterator<Item = Range>,
+    ) -> Result<Self> {
         let mut copy = Self { len: self.len, meta: self.meta.clone(), ..Self::new(self.kind) };
-        let rows: Vec<_> = self.range(apply, Range::all()).collect::<Result<_>>()?;
-        rows.iter().try_for_each(|(row_key, value)| copy.put(apply, row_key, value))?;
+        for range in ranges {
+            let rows: Vec<_> = self.range(apply, range).collect::<Result<_>>()?;
+            rows.iter().try_for_each(|(row_key, value)| copy.put(apply, row_key, value))?;
+        }
         Ok(copy)
+    }
+}
+
+/// Reads element rows without counting them against the budget. It is for a command that a client
+/// cannot split, and that does not keep the rows that it reads.
+pub struct Unmetered<'a>(pub &'a dyn Store);
+
+impl Store for Unmetered<'_> {
+    fn view(&self) -> &dyn Read {
+        self.0.view()
+    }
+
+    fn budget(&self) -> &Budget {
+        self.0.budget()
+    }
+
+    fn element(&self, key: &[u8]) -> Result<Option<Value>> {
+        Ok(self.view().get(ELEMENTS, key)?)
+    }
+
+    fn elements(&self, range: Range) -> Rows<'_> {
+        Box::new(self.view().range(ELEMENTS, range).map(|row| Ok(row?)))
     }
 }
 

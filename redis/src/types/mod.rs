@@ -1,4 +1,4 @@
-//! The collection types, built from rows.
+//! The data types, built from rows.
 //!
 //! A [`Collection`] is an ordered map of rows that hides whether they are packed into the head or
 //! stored one by one. The other types arrange their elements in such rows.
@@ -9,13 +9,50 @@
 
 mod collection;
 mod dictionary;
+mod garbage;
 mod list;
 mod sorted_set;
 mod stream;
+mod string;
 mod tree;
 
-pub use collection::Collection;
+pub use collection::{Collection, Unmetered};
 pub use dictionary::{Dictionary, Item};
+pub(crate) use garbage::{DIRECT_ROWS_MAX, reclaim};
 pub use list::{End, List};
 pub use sorted_set::{Member, SortedSet};
 pub use stream::{Consumer, Group, Pending, Stream, StreamEntry, StreamId};
+pub use string::{ByteString, CHUNK_LEN, STRING_LEN_MAX};
+
+use strandline_engine::Range;
+
+use crate::encoding::head::Kind;
+use crate::error::Result;
+use crate::state::apply::Apply;
+
+/// Returns a copy of a collection with rows of its own. It leaves out the elements that have been
+/// removed but not yet deleted, since they can be far more than the others.
+pub fn duplicate(apply: &mut Apply<'_, '_>, rows: Collection) -> Result<Collection> {
+    match rows.kind() {
+        Kind::List if garbage::is_pending(apply, &rows)? => {
+            let (list, mut copy) = (List::open(rows)?, List::default());
+            let elements: Vec<_> = list.iter(apply, End::Left).collect::<Result<_>>()?;
+            elements.iter().try_for_each(|(_, element)| copy.push(apply, End::Right, element))?;
+            copy.finish(apply)
+        }
+        Kind::SortedSet if garbage::is_pending(apply, &rows)? => {
+            let (set, mut copy) = (SortedSet::from(rows), SortedSet::default());
+            let members: Vec<_> = set.iter(apply).collect::<Result<_>>()?;
+            members.iter().try_for_each(|one| copy.update(apply, &one.name, None, one.score))?;
+            copy.finish(apply)
+        }
+        Kind::Stream if garbage::is_pending(apply, &rows)? => {
+            // The copy gets the tasks too, for the rows of destroyed groups.
+            let ranges = Stream::open(rows.clone())?.untrimmed_rows();
+            let mut copy = rows.copy(apply, ranges)?;
+            garbage::enqueue(apply, &mut copy)?;
+            Ok(copy)
+        }
+        _ => rows.copy(apply, [Range::all()]),
+    }
+}

@@ -224,7 +224,7 @@ fn large_values_pass_and_too_large_ones_are_refused() {
     client.expect("+OK\r\n");
     client.ask("strlen big", ":20971520\r\n");
     let too_long = "-ERR string exceeds maximum allowed size (proto-max-bulk-len)\r\n";
-    client.ask("setrange big 33554430 xx", too_long);
+    client.ask("setrange big 536870911 xx", too_long);
     client.ask("setrange big 99999999999 xx", too_long);
     client.send(b"get big\r\n");
     client.expect(&format!("${}\r\n", value.len()));

@@ -106,8 +106,10 @@ fn the_memory_budget_follows_the_cgroup_limit_and_maxmemory() {
     let server = Server::start("--maxmemory 256mb");
     let mut client = server.client();
     assert_eq!(client.ask("config set maxmemory 16mb"), "OK");
-    for number in 0..200 {
-        assert_eq!(client.ask(&format!("setrange key{number} 200000 x")), "200001");
+    // Zeros take no space, so the keys get the inverse of a string of zeros.
+    assert_eq!(client.ask("setrange key0 200000 x"), "200001");
+    for number in 1..200 {
+        assert_eq!(client.ask(&format!("bitop not key{number} key0")), "200001");
     }
     let info = client.ask("info memory");
     let field = |name: &str| -> u64 {

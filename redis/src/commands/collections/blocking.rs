@@ -12,8 +12,8 @@ use crate::encoding::head::Kind;
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
 use crate::state::apply::{Apply, KeyState};
-use crate::types::Collection;
 use crate::types::End::{self, Left, Right};
+use crate::types::{Collection, List};
 
 const POP: Flags = &["write", "blocking"];
 const POP_FAST: Flags = &["write", "blocking", "fast"];
@@ -90,7 +90,7 @@ fn first_key(
 /// `BLPOP key [key ...] timeout` and `BRPOP`
 fn pop_list(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>, end: End) -> Result {
     let Some((key, rows)) = first_key(apply, args, reply, Kind::List, 2)? else { return Ok(()) };
-    list::pop_elements(apply, &key, rows.into(), end, 1, reply)
+    list::pop_elements(apply, &key, List::open(rows)?, end, 1, reply)
 }
 
 /// `BZPOPMIN key [key ...] timeout` and `BZPOPMAX`

@@ -1,5 +1,7 @@
 //! List commands. The blocking commands are built on `LMOVE` and `LMPOP`.
 
+use std::ops::Range;
+
 use strandline_engine::Direction;
 
 use super::MultiPop;
@@ -12,7 +14,7 @@ use crate::state::budget::Store;
 use crate::state::events::EventClass;
 use crate::state::reader::Reader;
 use crate::types::End::{self, Left, Right};
-use crate::types::List;
+use crate::types::{List, Unmetered};
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "llen" 2 READ_FAST ONE "list" Read(llen);
@@ -35,14 +37,22 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "ltrim" 4 REMOVE ONE "list" write(108, ltrim);
 };
 
+/// The bytes of memory that `LREM` needs for each range of matches.
+const RANGE_MEMORY: usize = 80;
+
 fn read(reader: &mut Reader<'_>, args: Args<'_>) -> Result<List> {
-    Ok(reader.collection(args.at(1), Kind::List)?.into())
+    List::open(reader.collection(args.at(1), Kind::List)?)
 }
 
 fn open(apply: &Apply<'_, '_>, name: &[u8]) -> Result<(KeyState, List)> {
     let key = apply.find(name)?;
-    let list = key.collection(Kind::List)?.into();
+    let list = List::open(key.collection(Kind::List)?)?;
     Ok((key, list))
+}
+
+fn save(apply: &mut Apply<'_, '_>, key: &KeyState, list: List, event: &'static str) -> Result {
+    let rows = list.finish(apply)?;
+    apply.save(key, &rows, event)
 }
 
 pub(super) fn parse_end(args: Args<'_>, at: usize) -> Result<End, CommandError> {
@@ -113,7 +123,8 @@ fn lpos(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resul
         }
     }
     let list = read(reader, args)?;
-    let found = find(&list, reader, if rank > 0 { Left } else { Right }, args.at(2), len_max);
+    let store = Unmetered(reader);
+    let found = find(&list, &store, if rank > 0 { Left } else { Right }, args.at(2), len_max);
     let mut skipped = 1..rank.unsigned_abs();
     let found = found.filter(|index| index.is_err() || skipped.next().is_none());
     let found: Vec<_> = found.take(zero_as_unlimited(count.unwrap_or(1))).collect::<Result<_>>()?;
@@ -133,12 +144,12 @@ fn zero_as_unlimited(count: u64) -> usize {
 /// Returns the indexes of `wanted` among the `len_max` elements nearest to one end, or among all
 /// elements if `len_max` is 0.
 fn find<'a>(
-    list: &List,
+    list: &'a List,
     store: &'a dyn Store,
     from: End,
     wanted: &'a [u8],
     len_max: u64,
-) -> impl Iterator<Item = Result<u64>> + use<'a> {
+) -> impl Iterator<Item = Result<u64>> + 'a {
     list.iter(store, from).take(zero_as_unlimited(len_max)).filter_map(move |element| {
         element.map(|(index, element)| (*element == *wanted).then_some(index)).transpose()
     })
@@ -152,12 +163,13 @@ fn push<const IS_LEFT: bool, const CREATES: bool>(
 ) -> Result {
     let end = if IS_LEFT { Left } else { Right };
     let (key, mut list) = open(apply, args.at(1))?;
-    if CREATES || !list.is_empty() {
-        args.from(2).try_for_each(|element| list.push(apply, end, element))?;
-        apply.save(&key, &list.rows, push_name(end))?;
+    if !CREATES && list.is_empty() {
+        reply.integer(0);
+        return Ok(());
     }
+    args.from(2).try_for_each(|element| list.push(apply, end, element))?;
     reply.unsigned(list.len());
-    Ok(())
+    save(apply, &key, list, push_name(end))
 }
 
 /// `LPOP key [count]` and `RPOP key [count]`
@@ -185,11 +197,19 @@ pub(super) fn pop_elements(
     count: u64,
     reply: &mut Reply<'_>,
 ) -> Result {
-    let count = count.min(list.len());
-    for _ in 0..count {
-        reply.bulk(&list.pop(apply, end)?);
+    match count.min(list.len()) {
+        0 => return Ok(()),
+        1 => reply.bulk(&list.pop(apply, end)?),
+        count => {
+            let indexes = end.indexes(count, list.len());
+            for element in list.range(&Unmetered(apply), indexes.clone(), end.inwards()) {
+                reply.bulk(&element?);
+                reply.check_limit()?;
+            }
+            list.remove(apply, indexes)?;
+        }
     }
-    if count == 0 { Ok(()) } else { apply.save(key, &list.rows, pop_name(end)) }
+    save(apply, key, list, pop_name(end))
 }
 
 /// `LMPOP numkeys key [key ...] LEFT | RIGHT [COUNT count]`
@@ -199,7 +219,7 @@ pub(super) fn lmpop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply
     pop_elements(
         apply,
         &key,
-        rows.into(),
+        List::open(rows)?,
         if pop.is_first { Left } else { Right },
         pop.count,
         reply,
@@ -239,10 +259,10 @@ fn move_element(
     } else {
         let (target_key, mut target) = open(apply, args.at(2))?;
         target.push(apply, to, &element)?;
-        apply.save(&target_key, &target.rows, push_name(to))?;
+        save(apply, &target_key, target, push_name(to))?;
     }
     reply.bulk(&element);
-    apply.save(&source_key, &source.rows, pop_name(from))
+    save(apply, &source_key, source, pop_name(from))
 }
 
 /// `LSET key index element`
@@ -252,7 +272,7 @@ fn lset(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
     let index = parse_index(&list, args.at(2))?;
     list.set(apply, index.ok_or(CommandError::other("ERR index out of range"))?, args.at(3))?;
     reply.ok();
-    apply.save(&key, &list.rows, "lset")
+    save(apply, &key, list, "lset")
 }
 
 /// `LINSERT key BEFORE | AFTER pivot element`
@@ -262,29 +282,44 @@ fn linsert(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
         return Err(CommandError::Syntax.into());
     }
     let (key, mut list) = open(apply, args.at(1))?;
-    let Some(pivot) = find(&list, apply, Left, args.at(3), 0).next().transpose()? else {
+    let Some(pivot) = find(&list, &Unmetered(apply), Left, args.at(3), 0).next().transpose()?
+    else {
         reply.integer(if list.is_empty() { 0 } else { -1 });
         return Ok(());
     };
     list.insert(apply, pivot + u64::from(is_after), args.at(4))?;
     reply.unsigned(list.len());
-    apply.save(&key, &list.rows, "linsert")
+    save(apply, &key, list, "linsert")
 }
 
 /// `LREM key count element`
 fn lrem(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let count = numbers::integer(args.at(2))?;
     let (key, mut list) = open(apply, args.at(1))?;
-    let found = find(&list, apply, if count < 0 { Right } else { Left }, args.at(3), 0);
-    let mut indexes: Vec<_> =
-        found.take(zero_as_unlimited(count.unsigned_abs())).collect::<Result<_>>()?;
-    reply.count(indexes.len());
-    if indexes.is_empty() {
-        return Ok(());
+
+    // Adjacent matches form one range, which is removed at once however long it is.
+    let (store, mut ranges) = (Unmetered(apply), Vec::<Range<u64>>::new());
+    let found = find(&list, &store, if count < 0 { Right } else { Left }, args.at(3), 0);
+    for index in found.take(zero_as_unlimited(count.unsigned_abs())) {
+        let index = index?;
+        match ranges.last_mut() {
+            Some(last) if last.end == index => last.end += 1,
+            Some(last) if last.start == index + 1 => last.start -= 1,
+            _ => {
+                store.budget().count_bytes(RANGE_MEMORY)?;
+                ranges.push(index..index + 1);
+            }
+        }
     }
-    indexes.sort_unstable();
-    list.remove(apply, &indexes)?;
-    apply.save(&key, &list.rows, "lrem")
+
+    // Start with the highest indexes, so that the others stay valid.
+    if count >= 0 {
+        ranges.reverse();
+    }
+    let len = list.len();
+    ranges.into_iter().try_for_each(|range| list.remove(apply, range))?;
+    reply.unsigned(len - list.len());
+    if list.len() == len { Ok(()) } else { save(apply, &key, list, "lrem") }
 }
 
 /// `LTRIM key start stop`
@@ -299,7 +334,8 @@ fn ltrim(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Re
         apply.notify(EventClass::List, "ltrim", &key);
         apply.delete_and_notify(&key)
     } else {
-        list.trim(apply, kept)?;
-        apply.save(&key, &list.rows, "ltrim")
+        list.remove(apply, kept.end..list.len())?;
+        list.remove(apply, 0..kept.start)?;
+        save(apply, &key, list, "ltrim")
     }
 }

@@ -8,8 +8,10 @@ use crate::encoding::head::Kind;
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
 use crate::state::apply::{Apply, KeyState};
+use crate::state::budget::Store;
+use crate::state::events::EventClass;
 use crate::state::reader::Reader;
-use crate::types::{Collection, Dictionary, Item};
+use crate::types::{Collection, DIRECT_ROWS_MAX, Dictionary, Item, Unmetered};
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "scard" 2 READ_FAST ONE "set" Read(scard);
@@ -223,6 +225,10 @@ fn spop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
         None if count == 0 => reply.null(),
         None => {}
     }
+    if count > DIRECT_ROWS_MAX && count >= set.len() / 2 {
+        return pop_most(apply, &key, &set, count, reply);
+    }
+
     for _ in 0..count {
         let position = apply.random.below(set.len());
         let item = set.at(apply, position)?;
@@ -230,6 +236,41 @@ fn spop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
         reply.bulk(item.name());
     }
     if count == 0 { Ok(()) } else { apply.save(&key, &set.rows, "spop") }
+}
+
+/// Pops at least half of a large set by copying the other members to a new one. The old rows are
+/// then reclaimed in the background.
+fn pop_most(
+    apply: &mut Apply<'_, '_>,
+    key: &KeyState,
+    set: &Dictionary,
+    count: u64,
+    reply: &mut Reply<'_>,
+) -> Result {
+    // This is Knuth's selection sampling, which makes every subset equally likely.
+    let (mut random, mut unseen, mut wanted) = (apply.random, set.len(), count);
+    let mut kept = Vec::new();
+    for item in set.iter(&Unmetered(apply)) {
+        let item = item?;
+        if random.below(unseen) < wanted {
+            wanted -= 1;
+            reply.bulk(item.name());
+            reply.check_limit()?;
+        } else {
+            apply.budget().count_row(item.name().len())?;
+            kept.push(item);
+        }
+        unseen -= 1;
+    }
+    apply.random = random;
+
+    if kept.is_empty() {
+        apply.notify(EventClass::Set, "spop", key);
+        return apply.delete_and_notify(key);
+    }
+    let mut rest = Dictionary::from(Collection::new(Kind::Set));
+    kept.iter().try_for_each(|item| rest.append(apply, item.name(), &[]))?;
+    apply.save(key, &rest.rows, "spop")
 }
 
 /// `SMOVE source destination member`

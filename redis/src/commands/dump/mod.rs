@@ -13,7 +13,7 @@
 mod stream;
 
 use super::{Command, numbers};
-use crate::encoding::head::{Head, Kind};
+use crate::encoding::head::{Head, Kind, PAYLOAD_LEN_MAX};
 use crate::error::{CommandError, Result};
 use crate::rdb::input::{Input, push_len, push_string};
 use crate::rdb::value::{self, HASH, LIST, SET, SORTED_SET, STREAM_2, STRING};
@@ -23,7 +23,7 @@ use crate::state::apply::Apply;
 use crate::state::budget::Store;
 use crate::state::events::EventClass;
 use crate::state::reader::Reader;
-use crate::types::{Collection, Dictionary, End, List, SortedSet, Stream};
+use crate::types::{ByteString, Collection, Dictionary, End, List, SortedSet, Stream};
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "dump" 2 READ ONE "generic" Read(dump);
@@ -53,12 +53,12 @@ fn encode(store: &dyn Store, head: &Head) -> Result<Vec<u8>> {
         Ok(rows)
     };
     match head.kind() {
-        Kind::String => {
+        Kind::String | Kind::ChunkedString => {
             out.push(STRING);
-            push_string(&mut out, head.payload());
+            push_string(&mut out, &ByteString::load(store, Some(head))?.unwrap_or_default());
         }
         Kind::List => {
-            for element in List::from(begin(LIST)?).iter(store, End::Left) {
+            for element in List::open(begin(LIST)?)?.iter(store, End::Left) {
                 push_string(&mut out, &element?.1);
             }
         }
@@ -135,7 +135,15 @@ fn restore(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
     let damaged = CommandError::other("ERR DUMP payload version or checksum are wrong");
     let mut input = Input::for_entry(rdb::unseal(args.at(3)).ok_or(damaged)?);
     match input.array()? {
-        [STRING] => apply.put(&key, &input.string()?, expire_ms)?,
+        [STRING] => match input.string()? {
+            bytes if bytes.len() <= PAYLOAD_LEN_MAX => apply.put(&key, &bytes, expire_ms)?,
+            // A compressed payload can hold more than fits into a head.
+            bytes => {
+                let mut string = ByteString::default();
+                string.write(apply, 0, &bytes)?;
+                string.save(apply, &key, expire_ms)?;
+            }
+        },
         [type_byte] => {
             let rows = restore_collection(apply, type_byte, &mut input)?;
             require(rows.len > 0 || rows.kind() == Kind::Stream)?;
@@ -179,7 +187,7 @@ fn restore_collection(
         Ok(require(is_new)?)
     })?;
     match kind {
-        Kind::List => Ok(list.rows),
+        Kind::List => list.finish(apply),
         Kind::SortedSet => sorted_set.finish(apply),
         _ => Ok(dictionary.rows),
     }

@@ -13,6 +13,7 @@ use crate::resp::{Args, Reply};
 use crate::state::apply::{Apply, KeyState};
 use crate::state::events::EventClass;
 use crate::state::reader::Reader;
+use crate::types;
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "exists" -2 READ_FAST ALL "generic" Read(exists);
@@ -111,7 +112,7 @@ fn copy_value(apply: &mut Apply<'_, '_>, source: &KeyState, target: &KeyState) -
     if head.kind() == Kind::String {
         return apply.put(target, head.payload(), head.expire_ms());
     }
-    let copy = source.collection(head.kind())?.duplicate(apply)?;
+    let copy = types::duplicate(apply, source.collection(head.kind())?)?;
     apply.put_collection(target, &copy, head.expire_ms())
 }
 

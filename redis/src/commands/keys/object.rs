@@ -7,7 +7,7 @@ use crate::encoding::key::PREFIX_LEN;
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply, parse_integer};
 use crate::state::reader::Reader;
-use crate::types::Collection;
+use crate::types::{Collection, List};
 
 /// The maximum length of a string for which Redis reports the encoding `embstr`.
 const EMBEDDED_LEN_MAX: usize = 44;
@@ -124,7 +124,7 @@ fn encoding(head: &Head) -> &'static str {
     match (head.kind(), head.elements_id()) {
         (Kind::String, _) if parse_integer(head.payload()).is_some() => "int",
         (Kind::String, _) if head.payload().len() <= EMBEDDED_LEN_MAX => "embstr",
-        (Kind::String, _) => "raw",
+        (Kind::String | Kind::ChunkedString, _) => "raw",
         (Kind::List, _) => "quicklist",
         (Kind::Stream, _) => "stream",
         (Kind::Hash | Kind::SortedSet, None) => "listpack",
@@ -139,6 +139,11 @@ fn elements_len(reader: &Reader<'_>, head: &Head) -> Result<u64> {
         return Ok(0);
     }
     let collection = Collection::open(Some(head), head.kind())?;
+    if head.kind() == Kind::List {
+        let list = List::open(collection)?;
+        return Ok(list.len().saturating_mul((list.get(reader, 0)?.len() + OVERHEAD_LEN) as u64));
+    }
+
     // The last row of a hash has a value. The first row of a sorted set belongs to one member.
     let range = if head.kind() == Kind::Hash { Range::all().backward() } else { Range::all() };
     let row = collection.range_bounded(reader, range).next().transpose()?;

@@ -14,7 +14,7 @@ use crate::resp::{Args, Reply};
 use crate::state::apply::Apply;
 use crate::state::budget::Store;
 use crate::state::reader::Reader;
-use crate::types::{Collection, Dictionary, End, List, SortedSet};
+use crate::types::{ByteString, Collection, Dictionary, End, List, SortedSet};
 
 const WITH_STORE: Keys = ONE.and(store_position);
 /// `SORT_RO` has no further keys, but Redis marks it as a command with movable keys.
@@ -134,7 +134,7 @@ fn select(reader: &mut Reader<'_>, head: &Head, options: &Options<'_>) -> Result
     };
     let elements: Result<Vec<_>> = match head.kind() {
         Kind::List => {
-            List::from(rows).range(reader, indexes, direction).map(|e| keep(&e?)).collect()
+            List::open(rows)?.range(reader, indexes, direction).map(|e| keep(&e?)).collect()
         }
         Kind::Set => Dictionary::from(rows).iter(reader).map(|item| keep(item?.name())).collect(),
         _ => SortedSet::from(rows)
@@ -186,7 +186,9 @@ fn look_up(reader: &mut Reader<'_>, pattern: &[u8], element: &[u8]) -> Result<Op
     let name = [&pattern[..star], element, suffix].concat();
     let head = if name.len() > USER_KEY_LEN_MAX { None } else { reader.find(&name)? };
     let value = match (head, field) {
-        (Some(head), None) if head.kind() == Kind::String => Some(head.payload().to_vec()),
+        (Some(head), None) if head.kind().is_string() => {
+            ByteString::load(reader, Some(&head))?.map(|string| string.into_owned())
+        }
         (Some(head), Some(field)) if head.kind() == Kind::Hash => {
             let hash = Dictionary::from(Collection::open(Some(&head), Kind::Hash)?);
             hash.get(reader, field)?.map(|item| item.value().to_vec())
@@ -221,5 +223,6 @@ fn sort(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
         list.push(apply, End::Right, value.as_deref().unwrap_or_default())?;
     }
     reply.count(values.len());
-    apply.store(&apply.find(args.at(store_at))?, &list.rows, "sortstore")
+    let rows = list.finish(apply)?;
+    apply.store(&apply.find(args.at(store_at))?, &rows, "sortstore")
 }

@@ -254,7 +254,7 @@ pub(super) fn xsetid(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Repl
             "ERR The entries_added specified in XSETID is smaller than the target stream length",
         );
     }
-    stream.last_id = id;
+    stream.set_last_id(id);
     stream.entries_added = entries_added.unwrap_or(stream.entries_added);
     if max_deleted_id != StreamId::MIN {
         stream.max_deleted_id = max_deleted_id;

@@ -1,13 +1,13 @@
 //! `BITFIELD` and `BITFIELD_RO`: integers of any width at any bit offset of a string.
 
-use super::bits::{BAD_OFFSET, REDIS_LEN_MAX};
+use super::bits::BAD_OFFSET;
 use crate::commands::numbers;
-use crate::encoding::head::{Head, PAYLOAD_LEN_MAX};
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply, parse_integer};
 use crate::state::apply::Apply;
 use crate::state::events::EventClass;
 use crate::state::reader::Reader;
+use crate::types::{ByteString, STRING_LEN_MAX};
 
 /// The treatment of a value that does not fit into its field.
 #[derive(Clone, Copy)]
@@ -49,12 +49,18 @@ impl Field {
         };
         let (digits, unit) = offset.strip_prefix(b"#").map_or((offset, 1), |rest| (rest, width));
         let offset = parse_integer(digits).and_then(|n| usize::try_from(n).ok()?.checked_mul(unit));
-        let offset = offset.filter(|offset| offset / 8 < REDIS_LEN_MAX).ok_or(BAD_OFFSET)?;
+        let offset = offset.filter(|offset| offset / 8 < STRING_LEN_MAX).ok_or(BAD_OFFSET)?;
         Ok(Self { is_signed, width, offset })
     }
 
+    /// Returns the offsets of the bytes that hold the field.
+    fn bytes(self) -> std::ops::Range<usize> {
+        self.offset / 8..(self.offset + self.width).div_ceil(8)
+    }
+
+    /// Returns the positions of the field's bits within those bytes.
     fn bits(self) -> std::ops::Range<usize> {
-        self.offset..self.offset + self.width
+        self.offset % 8..self.offset % 8 + self.width
     }
 
     /// Returns the smallest value of the type.
@@ -77,9 +83,9 @@ impl Field {
         }
     }
 
-    /// Reads the field. Bits beyond the end of the string are 0.
+    /// Reads the field from its [bytes](Self::bytes).
     fn get(self, bytes: &[u8]) -> i64 {
-        let bit = |at: usize| bytes.get(at / 8).map_or(0, |byte| byte >> (7 - at % 8) & 1);
+        let bit = |at: usize| bytes[at / 8] >> (7 - at % 8) & 1;
         self.wrap(self.bits().fold(0, |value, at| value << 1 | i128::from(bit(at))))
     }
 
@@ -120,7 +126,7 @@ fn parse(args: Args<'_>) -> Result<Vec<(Field, Action)>, CommandError> {
 /// Returns the length in bytes that the writes among the operations need, if there are any.
 fn written_len(operations: &[(Field, Action)]) -> Option<usize> {
     let writes = operations.iter().filter(|(_, action)| !matches!(action, Action::Get));
-    writes.map(|(field, _)| field.bits().end.div_ceil(8)).max()
+    writes.map(|(field, _)| field.bytes().end).max()
 }
 
 /// `BITFIELD_RO key [GET type offset ...]`
@@ -133,10 +139,12 @@ pub(super) fn bitfield_ro(
     if written_len(&operations).is_some() {
         return Err(CommandError::other("ERR BITFIELD_RO only supports the GET subcommand").into());
     }
-    let head = reader.string(args.at(1))?;
-    let bytes = head.as_ref().map_or(&[][..], Head::payload);
+    let head = reader.find(args.at(1))?;
+    let string = ByteString::open(head.as_ref())?;
     reply.array(operations.len());
-    operations.iter().for_each(|(field, _)| reply.integer(field.get(bytes)));
+    for (field, _) in operations {
+        reply.integer(field.get(&string.read(reader, field.bytes())?));
+    }
     Ok(())
 }
 
@@ -147,15 +155,19 @@ pub(super) fn bitfield(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Re
     let Some(len) = written_len(&operations) else {
         return apply.read(|reader| bitfield_ro(reader, args, reply));
     };
-    if len > PAYLOAD_LEN_MAX {
+    if len > STRING_LEN_MAX {
         return Err(BAD_OFFSET.into());
     }
     let key = apply.find(args.at(1))?;
-    let mut bytes = key.string()?.unwrap_or_default().to_vec();
-    let (has_grown, mut is_changed) = (len > bytes.len(), false);
-    bytes.resize(len.max(bytes.len()), 0);
+    let mut string = ByteString::open(key.live())?;
+    let (has_grown, mut is_changed) = (len > string.len(), false);
+    if has_grown {
+        string.grow(apply, len)?;
+    }
+
     reply.array(operations.len());
     for (field, action) in operations {
+        let mut bytes = string.read(apply, field.bytes())?.into_owned();
         let old = field.get(&bytes);
         let new = match action {
             Action::Get => {
@@ -173,12 +185,16 @@ pub(super) fn bitfield(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Re
             reply.null();
             continue;
         };
-        field.set(&mut bytes, new);
+        if new != old {
+            field.set(&mut bytes, new);
+            string.write(apply, field.bytes().start, &bytes)?;
+        }
         is_changed |= has_grown || new != old;
         reply.integer(if matches!(action, Action::Set(..)) { old } else { new });
     }
+
     if has_grown || is_changed {
-        apply.put(&key, &bytes, key.expire_ms())?;
+        string.save(apply, &key, key.expire_ms())?;
     }
     if is_changed {
         apply.notify(EventClass::String, "setbit", &key);

@@ -1,14 +1,16 @@
 //! Bitmap commands. Bit 0 is the most significant bit of the first byte of a string.
 
+use std::ops::{ControlFlow, Range};
+
 use super::{bitfield, inclusive_range};
 use crate::commands::{Command, Keys, numbers};
-use crate::encoding::head::{Head, PAYLOAD_LEN_MAX};
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
 use crate::state::apply::Apply;
 use crate::state::budget::Store;
 use crate::state::events::EventClass;
 use crate::state::reader::Reader;
+use crate::types::{ByteString, CHUNK_LEN, STRING_LEN_MAX};
 
 const FROM_SECOND: Keys = Keys::range(2, -1, 1);
 
@@ -22,17 +24,17 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "bitfield" -2 WRITE ONE "bitmap" write(19, bitfield::bitfield);
 };
 
-/// The maximum string length of Redis in bytes. `GETBIT` accepts offsets up to this length.
-pub(super) const REDIS_LEN_MAX: usize = 512 << 20;
+/// The number of bytes that `BITOP` computes at a time.
+const WINDOW_LEN: usize = 1000 * CHUNK_LEN;
 
 pub(super) const BAD_OFFSET: CommandError =
     CommandError::other("ERR bit offset is not an integer or out of range");
 
 /// Parses a bit offset into the offset of its byte and its mask in that byte.
-fn parse_offset(argument: &[u8], len_max: usize) -> Result<(usize, u8), CommandError> {
+fn parse_offset(argument: &[u8]) -> Result<(usize, u8), CommandError> {
     let offset = numbers::integer(argument).ok().and_then(|offset| usize::try_from(offset).ok());
     let offset = offset.ok_or(BAD_OFFSET)?;
-    if offset / 8 >= len_max {
+    if offset / 8 >= STRING_LEN_MAX {
         return Err(BAD_OFFSET);
     }
     Ok((offset / 8, 0x80 >> (offset % 8)))
@@ -40,16 +42,15 @@ fn parse_offset(argument: &[u8], len_max: usize) -> Result<(usize, u8), CommandE
 
 /// `GETBIT key offset`
 fn getbit(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let (byte, mask) = parse_offset(args.at(2), REDIS_LEN_MAX)?;
-    let found = reader.string(args.at(1))?;
-    let payload = found.as_ref().map_or(&[][..], Head::payload);
-    let bit = payload.get(byte).is_some_and(|byte| byte & mask != 0);
+    let (byte, mask) = parse_offset(args.at(2))?;
+    let head = reader.find(args.at(1))?;
+    let bit = ByteString::open(head.as_ref())?.read(reader, byte..byte + 1)?[0] & mask != 0;
     reply.integer(i64::from(bit));
     Ok(())
 }
 
 fn parse_setbit(args: Args<'_>) -> Result<(usize, u8, bool), CommandError> {
-    let (byte, mask) = parse_offset(args.at(2), PAYLOAD_LEN_MAX)?;
+    let (byte, mask) = parse_offset(args.at(2))?;
     let bit = match args.at(3) {
         b"0" => false,
         b"1" => true,
@@ -66,17 +67,13 @@ fn check_setbit(args: Args<'_>) -> Result<(), CommandError> {
 fn setbit(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (byte, mask, bit) = parse_setbit(args)?;
     let key = apply.find(args.at(1))?;
-    let mut payload = key.string()?.unwrap_or_default().to_vec();
-    let grows = byte >= payload.len();
-    payload.resize(payload.len().max(byte + 1), 0);
-    let before = payload[byte] & mask != 0;
-    if bit {
-        payload[byte] |= mask;
-    } else {
-        payload[byte] &= !mask;
-    }
-    if grows || before != bit {
-        apply.put(&key, &payload, key.expire_ms())?;
+    let mut string = ByteString::open(key.live())?;
+    let old = string.read(apply, byte..byte + 1)?[0];
+    let before = old & mask != 0;
+
+    if byte >= string.len() || before != bit {
+        string.write(apply, byte, &[if bit { old | mask } else { old & !mask }])?;
+        string.save(apply, &key, key.expire_ms())?;
         apply.notify(EventClass::String, "setbit", &key);
     }
     reply.integer(i64::from(before));
@@ -85,12 +82,12 @@ fn setbit(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
 
 /// `BITCOUNT key [start end [BYTE | BIT]]`
 fn bitcount(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let Some(head) = reader.string(args.at(1))? else {
+    let Some(head) = reader.find(args.at(1))? else {
         // Redis does not validate the range if the key is absent.
         reply.integer(0);
         return Ok(());
     };
-    let payload = head.payload();
+    let string = ByteString::open(Some(&head))?;
     let (start, end) = match args.len() {
         2 => (0, -1),
         4 | 5 => (numbers::integer(args.at(2))?, numbers::integer(args.at(3))?),
@@ -101,24 +98,42 @@ fn bitcount(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
         reply.integer(0);
         return Ok(());
     }
-    let by_bit = match args.len() {
-        5 if args.is(4, "bit") => true,
+    let bits_per_unit = match args.len() {
+        5 if args.is(4, "bit") => 1,
         5 if !args.is(4, "byte") => return Err(CommandError::Syntax.into()),
-        _ => false,
+        _ => 8,
     };
-    let count: usize = if by_bit {
-        let range = inclusive_range(payload.len() * 8, start, end);
-        range.filter(|bit| payload[bit / 8] & (0x80 >> (bit % 8)) != 0).count()
-    } else {
-        let range = inclusive_range(payload.len(), start, end);
-        payload[range].iter().map(|byte| ones(*byte)).sum()
-    };
-    reply.count(count);
+    let units = inclusive_range(string.len() * 8 / bits_per_unit, start, end);
+    reply.count(count_ones(
+        reader,
+        &string,
+        units.start * bits_per_unit..units.end * bits_per_unit,
+    )?);
     Ok(())
 }
 
-fn ones(byte: u8) -> usize {
-    usize::try_from(byte.count_ones()).expect("at most eight")
+fn bytes_of(bits: &Range<usize>) -> Range<usize> {
+    bits.start / 8..bits.end.div_ceil(8)
+}
+
+fn is_set(bytes: &[u8], bit: usize) -> bool {
+    bytes[bit / 8] & 0x80 >> (bit % 8) != 0
+}
+
+fn count_ones(store: &dyn Store, string: &ByteString<'_>, bits: Range<usize>) -> Result<usize> {
+    let mut count = 0;
+    string.visit(store, bytes_of(&bits), |at, part| {
+        let (words, rest) = part.as_chunks();
+        let words = words.iter().map(|word| u64::from_le_bytes(*word));
+        let words = words.chain(rest.iter().map(|byte| u64::from(*byte)));
+        count += words.map(|word| word.count_ones() as usize).sum::<usize>();
+
+        // The first and the last byte can have bits outside the range.
+        let outside = (at * 8..bits.start).chain(bits.end..(at + part.len()) * 8);
+        count -= outside.filter(|bit| is_set(part, bit - at * 8)).count();
+        ControlFlow::Continue(())
+    })?;
+    Ok(count)
 }
 
 /// `BITPOS key bit [start [end [BYTE | BIT]]]`
@@ -127,10 +142,11 @@ fn bitpos(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
         bit @ (0 | 1) => bit == 1,
         _ => return Err(CommandError::other("ERR The bit argument must be 1 or 0.").into()),
     };
-    let Some(head) = reader.string(args.at(1))? else {
+    let Some(head) = reader.find(args.at(1))? else {
         reply.integer(if wanted { -1 } else { 0 });
         return Ok(());
     };
+    let string = ByteString::open(Some(&head))?;
     if args.len() > 6 {
         return Err(CommandError::Syntax.into());
     }
@@ -141,13 +157,12 @@ fn bitpos(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
         _ => 8,
     };
     let end = args.get(4).map(numbers::integer).transpose()?;
-    let payload = head.payload();
-    let len = payload.len() * 8 / bits_per_unit;
+    let len = string.len() * 8 / bits_per_unit;
     // Unlike BITCOUNT, this command clamps negative offsets before it compares them.
     let clamp = |offset: i64| offset.max(-(len as i64));
     let units = inclusive_range(len, clamp(start), clamp(end.unwrap_or(-1)));
     let bits = units.start * bits_per_unit..units.end * bits_per_unit;
-    match find_bit(payload, bits.clone(), wanted) {
+    match find_bit(reader, &string, bits.clone(), wanted)? {
         Some(position) => reply.count(position),
         // Without an end, the string counts as followed by zeros.
         None if !wanted && end.is_none() && !bits.is_empty() => reply.count(bits.end),
@@ -157,12 +172,29 @@ fn bitpos(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
 }
 
 /// Returns the first position in `bits` at which the bit has the wanted value.
-fn find_bit(bytes: &[u8], bits: std::ops::Range<usize>, wanted: bool) -> Option<usize> {
+fn find_bit(
+    store: &dyn Store,
+    string: &ByteString<'_>,
+    bits: Range<usize>,
+    wanted: bool,
+) -> Result<Option<usize>> {
     let without_match = if wanted { 0 } else { 0xff };
-    (bits.start / 8..bits.end.div_ceil(8))
-        .filter(|byte| bytes[*byte] != without_match)
-        .flat_map(|byte| byte * 8..byte * 8 + 8)
-        .find(|bit| bits.contains(bit) && (bytes[bit / 8] & (0x80 >> (bit % 8)) != 0) == wanted)
+    let (mut found, mut searched) = (None, bits.start);
+    string.visit(store, bytes_of(&bits), |at, part| {
+        if !wanted && searched < at * 8 {
+            return ControlFlow::Break(());
+        }
+        let bytes = (0..part.len()).filter(|byte| part[*byte] != without_match);
+        let matches = bytes
+            .flat_map(|byte| byte * 8..byte * 8 + 8)
+            .filter(|bit| is_set(part, *bit) == wanted);
+        found = matches.map(|bit| at * 8 + bit).find(|bit| bits.contains(bit));
+        searched = (at + part.len()) * 8;
+        if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })?;
+
+    // The bytes that are not stored are 0.
+    Ok(found.or((!wanted && searched < bits.end).then_some(searched)))
 }
 
 /// `BITOP AND | OR | XOR | NOT destination key [key ...]`
@@ -173,30 +205,64 @@ fn bitop(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Re
         let message = "ERR BITOP NOT must be called with a single source key.";
         return Err(CommandError::other(message).into());
     }
-    let mut result = Vec::new();
-    for (index, name) in args.from(3).enumerate() {
-        let source = apply.find(name)?;
-        let bytes = source.string()?.unwrap_or_default();
-        result.resize(result.len().max(bytes.len()), 0);
-        apply.budget().count_row(result.len())?;
-        let (common, rest) = result.split_at_mut(bytes.len());
-        let pairs = common.iter_mut().zip(bytes);
-        match operation {
-            "and" if index > 0 => {
-                pairs.for_each(|(out, byte)| *out &= byte);
-                rest.fill(0);
-            }
-            "xor" => pairs.for_each(|(out, byte)| *out ^= byte),
-            "not" => pairs.for_each(|(out, byte)| *out = !byte),
-            _ => pairs.for_each(|(out, byte)| *out |= byte),
-        }
+
+    let mut keys = Vec::new();
+    for name in args.from(3) {
+        let key = apply.find(name)?;
+        apply.budget().count_bytes(key.live().map_or(0, |head| head.payload().len()))?;
+        keys.push(key);
     }
-    reply.count(result.len());
+    let sources: Vec<_> =
+        keys.iter().map(|key| ByteString::open(key.live())).collect::<Result<_>>()?;
+    let len = sources.iter().map(ByteString::len).max().unwrap_or(0);
+
+    let mut result = ByteString::default();
+    for start in (0..len).step_by(WINDOW_LEN) {
+        let window = combine(apply, operation, &sources, start..len.min(start + WINDOW_LEN))?;
+        result.write(apply, start, &window)?;
+    }
+    result.grow(apply, len)?;
+
+    reply.count(len);
     let key = apply.find(args.at(2))?;
-    if result.is_empty() {
+    if len == 0 {
         return apply.delete_and_notify(&key);
     }
-    apply.put(&key, &result, None)?;
+    result.save(apply, &key, None)?;
     apply.notify(EventClass::String, "set", &key);
     Ok(())
+}
+
+/// Returns a range of the result of `BITOP`. Trailing zeros may be missing, so the gaps of sparse
+/// bitmaps cost nothing.
+fn combine(
+    store: &dyn Store,
+    operation: &str,
+    sources: &[ByteString<'_>],
+    range: Range<usize>,
+) -> Result<Vec<u8>> {
+    let mut result = if operation == "not" { vec![0xff; range.len()] } else { Vec::new() };
+    for (index, source) in sources.iter().enumerate() {
+        let (intersects, mut end) = (operation == "and" && index > 0, 0);
+        source.visit(store, range.clone(), |at, part| {
+            let start = at - range.start;
+            result.resize(result.len().max(start + part.len()), 0);
+            if intersects {
+                result[end..start].fill(0);
+            }
+            end = start + part.len();
+
+            let pairs = result[start..].iter_mut().zip(part);
+            match operation {
+                _ if intersects => pairs.for_each(|(out, byte)| *out &= byte),
+                "xor" | "not" => pairs.for_each(|(out, byte)| *out ^= byte),
+                _ => pairs.for_each(|(out, byte)| *out |= byte),
+            }
+            ControlFlow::Continue(())
+        })?;
+        if intersects {
+            result.truncate(end);
+        }
+    }
+    Ok(result)
 }

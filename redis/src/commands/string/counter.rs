@@ -1,11 +1,27 @@
 //! Commands that treat a string as a number.
 
+use std::borrow::Cow;
+
 use crate::commands::numbers::integer;
 use crate::commands::parse::float::Float;
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply, push_decimal};
-use crate::state::apply::Apply;
+use crate::state::apply::{Apply, KeyState};
 use crate::state::events::EventClass;
+use crate::types::ByteString;
+
+/// No number has this many bytes.
+const TEXT_LEN_MAX: usize = 8192;
+
+/// Returns the string under a key, or enough of it to show that it is not a number.
+fn load<'a>(apply: &Apply<'_, '_>, key: &'a KeyState) -> Result<Option<Cow<'a, [u8]>>> {
+    match ByteString::open(key.live())? {
+        string if string.len() > TEXT_LEN_MAX => {
+            Ok(Some(string.read(apply, 0..TEXT_LEN_MAX)?.into_owned().into()))
+        }
+        _ => ByteString::load(apply, key.live()),
+    }
+}
 
 /// `INCR key`
 pub(super) fn incr(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
@@ -41,7 +57,7 @@ pub(super) fn decrby(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Repl
 
 fn add(apply: &mut Apply<'_, '_>, args: Args<'_>, increment: i64, reply: &mut Reply<'_>) -> Result {
     let key = apply.find(args.at(1))?;
-    let before = key.string()?.map(integer).transpose()?.unwrap_or(0);
+    let before = load(apply, &key)?.as_deref().map(integer).transpose()?.unwrap_or(0);
     let after = before.checked_add(increment).ok_or(CommandError::Overflow)?;
     let mut payload = Vec::with_capacity(20);
     push_decimal(&mut payload, after);
@@ -58,8 +74,8 @@ pub(super) fn incrbyfloat(
     reply: &mut Reply<'_>,
 ) -> Result {
     let key = apply.find(args.at(1))?;
-    let before = match key.string()? {
-        Some(string) => Float::parse(string).ok_or(CommandError::NotFloat)?,
+    let before = match load(apply, &key)? {
+        Some(string) => Float::parse(&string).ok_or(CommandError::NotFloat)?,
         None => Float::ZERO,
     };
     let increment = Float::parse(args.at(2)).ok_or(CommandError::NotFloat)?;

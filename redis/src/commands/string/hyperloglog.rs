@@ -18,12 +18,14 @@
 
 use crate::commands::Command;
 use crate::commands::table::row::Flags;
+use crate::encoding::head::Head;
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
 use crate::state::apply::{Apply, KeyState};
 use crate::state::budget::Store;
 use crate::state::events::EventClass;
 use crate::state::reader::Reader;
+use crate::types::ByteString;
 
 const DEBUG: Flags = &["write", "denyoom", "admin"];
 const SELF_TEST: Flags = &["admin"];
@@ -46,6 +48,8 @@ const DENSE_LEN: usize = HEADER_LEN + REGISTERS * 6 / 8;
 /// A longer sparse string becomes dense. This is the default of `hll-sparse-max-bytes` in Redis.
 const SPARSE_LEN_MAX: usize = 3000;
 const SPARSE_VALUE_MAX: u8 = 32;
+/// `PFADD` reads and writes dense registers together if they are less than this far apart.
+const NEAR_REGISTERS: usize = 1024;
 /// The bit that marks the cached count as stale.
 const STALE: u64 = 1 << 63;
 
@@ -56,16 +60,70 @@ struct Sketch {
     is_dense: bool,
 }
 
-/// Validates a header, and returns whether the encoding is dense and the cached count.
-fn parse_header(bytes: &[u8]) -> Result<(bool, u64), CommandError> {
-    match bytes.first_chunk::<HEADER_LEN>() {
+const CORRUPT: CommandError = CommandError::other("INVALIDOBJ Corrupted HLL object detected");
+
+/// Validates the header, and returns whether the encoding is dense and the cached count.
+fn read_header(store: &dyn Store, string: &ByteString<'_>) -> Result<(bool, u64)> {
+    match string.read(store, 0..HEADER_LEN.min(string.len()))?.first_chunk::<HEADER_LEN>() {
         Some(&[b'H', b'Y', b'L', b'L', encoding, _, _, _, count @ ..])
-            if encoding == 1 || encoding == 0 && bytes.len() == DENSE_LEN =>
+            if encoding == 1 || encoding == 0 && string.len() == DENSE_LEN =>
         {
             Ok((encoding == 0, u64::from_le_bytes(count)))
         }
-        _ => Err(CommandError::other("WRONGTYPE Key is not a valid HyperLogLog string value.")),
+        _ => {
+            Err(CommandError::other("WRONGTYPE Key is not a valid HyperLogLog string value.")
+                .into())
+        }
     }
+}
+
+/// Returns the register that an element selects, and the value that it raises the register to.
+fn locate(element: &[u8]) -> (usize, u8) {
+    let hash = murmur_hash_64a(element);
+    (hash as usize % REGISTERS, (hash >> INDEX_BITS | 1 << RANK_BITS).trailing_zeros() as u8 + 1)
+}
+
+/// Returns the index and value of each register that is not 0 in a sparse encoding, in order.
+fn decode_sparse(mut runs: &[u8]) -> Result<Vec<(usize, u8)>, CommandError> {
+    let (mut registers, mut index) = (Vec::with_capacity(runs.len().min(REGISTERS)), 0);
+    while index <= REGISTERS
+        && let Some(&byte) = runs.split_off_first()
+    {
+        index += 1 + match byte >> 6 {
+            0 => usize::from(byte),
+            1 => usize::from(byte & 63) << 8 | usize::from(*runs.split_off_first().ok_or(CORRUPT)?),
+            _ => {
+                let (value, more) = ((byte >> 2 & 31) + 1, usize::from(byte & 3));
+                registers.extend((index..=index + more).map(|index| (index, value)));
+                more
+            }
+        };
+    }
+    if index == REGISTERS { Ok(registers) } else { Err(CORRUPT) }
+}
+
+/// Encodes the registers that are not 0, with a stale cached count, if the sparse encoding can.
+fn encode_sparse(registers: &[(usize, u8)]) -> Option<Vec<u8>> {
+    let push_zeros = |bytes: &mut Vec<u8>, count: usize| match count.checked_sub(1) {
+        None => {}
+        Some(len @ ..64) => bytes.push(len as u8),
+        Some(len) => bytes.extend([0x40 | (len >> 8) as u8, len as u8]),
+    };
+
+    let (mut bytes, mut end) = (header(false), 0);
+    for run in registers.chunk_by(|one, next| *next == (one.0 + 1, one.1)) {
+        let (index, value @ ..=SPARSE_VALUE_MAX) = run[0] else { return None };
+        push_zeros(&mut bytes, index - end);
+        bytes.extend(run.chunks(4).map(|four| 0x80 | (value - 1) << 2 | (four.len() - 1) as u8));
+        end = index + run.len();
+    }
+    push_zeros(&mut bytes, REGISTERS - end);
+    (bytes.len() <= SPARSE_LEN_MAX).then_some(bytes)
+}
+
+/// Returns a header with a stale cached count.
+fn header(is_dense: bool) -> Vec<u8> {
+    [[b'H', b'Y', b'L', b'L', (!is_dense).into(), 0, 0, 0], STALE.to_le_bytes()].concat()
 }
 
 impl Sketch {
@@ -73,16 +131,24 @@ impl Sketch {
         Self { registers: vec![0; REGISTERS], is_dense: false }
     }
 
-    /// Raises each register to its value in an encoded sketch, if there is one.
-    fn merge(&mut self, store: &dyn Store, bytes: Option<&[u8]>) -> Result<(), CommandError> {
-        let Some(bytes) = bytes else { return Ok(()) };
+    /// Raises each register to its value in the sketch under a key, if there is one.
+    fn merge(&mut self, store: &dyn Store, head: Option<&Head>) -> Result {
+        if head.is_none() {
+            return Ok(());
+        }
+        let string = ByteString::open(head)?;
+        let (is_dense, _) = read_header(store, &string)?;
         store.budget().count_row(REGISTERS)?;
-        if !parse_header(bytes)?.0 {
-            let corrupt = CommandError::other("INVALIDOBJ Corrupted HLL object detected");
-            return self.merge_sparse(&bytes[HEADER_LEN..]).ok_or(corrupt);
+        self.merge_encoded(is_dense, &string.read(store, HEADER_LEN..string.len())?)
+    }
+
+    fn merge_encoded(&mut self, is_dense: bool, body: &[u8]) -> Result {
+        if !is_dense {
+            decode_sparse(body)?.into_iter().for_each(|register| self.raise(register));
+            return Ok(());
         }
         self.is_dense = true;
-        let packed = bytes[HEADER_LEN..].as_chunks::<3>().0;
+        let packed = body.as_chunks::<3>().0;
         for (registers, &[low, middle, high]) in self.registers.chunks_mut(4).zip(packed) {
             let bits = u32::from_le_bytes([low, middle, high, 0]);
             for (at, register) in registers.iter_mut().enumerate() {
@@ -92,59 +158,25 @@ impl Sketch {
         Ok(())
     }
 
-    /// Returns `None` unless the runs cover exactly all registers.
-    fn merge_sparse(&mut self, mut runs: &[u8]) -> Option<()> {
-        let mut rest = &mut self.registers[..];
-        while let Some(&byte) = runs.split_off_first() {
-            let (value, len) = match byte >> 6 {
-                0 => (0, usize::from(byte)),
-                1 => (0, usize::from(byte & 63) << 8 | usize::from(*runs.split_off_first()?)),
-                _ => ((byte >> 2 & 31) + 1, usize::from(byte & 3)),
-            };
-            let run = rest.split_off_mut(..=len)?;
-            if value > 0 {
-                run.iter_mut().for_each(|register| *register = value.max(*register));
-            }
-        }
-        rest.is_empty().then_some(())
-    }
-
-    /// Adds an element, and returns whether a register changed.
-    fn add(&mut self, element: &[u8]) -> bool {
-        let hash = murmur_hash_64a(element);
-        let rank = (hash >> INDEX_BITS | 1 << RANK_BITS).trailing_zeros() as u8 + 1;
-        let register = &mut self.registers[hash as usize % REGISTERS];
-        rank > std::mem::replace(register, rank.max(*register))
+    fn raise(&mut self, (index, value): (usize, u8)) {
+        self.registers[index] = self.registers[index].max(value);
     }
 
     /// Encodes the sketch with a stale cached count.
     fn encode(&self) -> Vec<u8> {
-        let sparse = if self.is_dense { None } else { self.encode_sparse() };
-        let mut bytes = vec![b'H', b'Y', b'L', b'L', sparse.is_some().into(), 0, 0, 0];
-        bytes.extend(STALE.to_le_bytes());
-        match sparse {
-            Some(runs) => bytes.extend(runs),
-            None => self.registers.chunks(4).for_each(|four| {
-                let bits = four.iter().rfold(0, |bits, register| bits << 6 | u32::from(*register));
-                bytes.extend_from_slice(&bits.to_le_bytes()[..3]);
-            }),
-        }
-        bytes
-    }
-
-    fn encode_sparse(&self) -> Option<Vec<u8>> {
-        let mut runs = Vec::new();
-        for run in self.registers.chunk_by(PartialEq::eq) {
-            match (run[0], run.len() - 1) {
-                (0, len @ ..64) => runs.push(len as u8),
-                (0, len) => runs.extend([0x40 | (len >> 8) as u8, len as u8]),
-                (value @ ..=SPARSE_VALUE_MAX, _) => runs.extend(
-                    run.chunks(4).map(|four| 0x80 | (value - 1) << 2 | (four.len() - 1) as u8),
-                ),
-                _ => return None,
+        if !self.is_dense {
+            let used = self.registers.iter().copied().enumerate().filter(|(_, value)| *value > 0);
+            if let Some(bytes) = encode_sparse(&used.collect::<Vec<_>>()) {
+                return bytes;
             }
         }
-        (HEADER_LEN + runs.len() <= SPARSE_LEN_MAX).then_some(runs)
+
+        let mut bytes = header(true);
+        for four in self.registers.chunks(4) {
+            let bits = four.iter().rfold(0, |bits, register| bits << 6 | u32::from(*register));
+            bytes.extend_from_slice(&bits.to_le_bytes()[..3]);
+        }
+        bytes
     }
 
     /// Estimates the cardinality with algorithm 6 of Otmar Ertl, "New cardinality estimation
@@ -207,33 +239,108 @@ fn murmur_hash_64a(bytes: &[u8]) -> u64 {
     mix(multiply(mix(hash)))
 }
 
-fn save(apply: &mut Apply<'_, '_>, key: &KeyState, sketch: &Sketch) -> Result {
-    apply.put(key, &sketch.encode(), key.expire_ms())?;
-    apply.notify(EventClass::String, "pfadd", key);
+/// `PFADD key [element ...]`
+fn pfadd(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let key = apply.find(args.at(1))?;
+    let string = ByteString::open(key.live())?;
+    let header = key.live().map(|_| read_header(apply, &string)).transpose()?;
+
+    // Sorting makes the work on each part of the value happen once.
+    let mut updates: Vec<_> = args.from(2).map(locate).collect();
+    updates.sort_unstable_by_key(|(index, value)| (*index, std::cmp::Reverse(*value)));
+    updates.dedup_by_key(|(index, _)| *index);
+
+    let is_changed = match header {
+        Some((true, cached)) => add_dense(apply, &key, string, cached, &updates)?,
+        _ => add_sparse(apply, &key, &string, &updates)?,
+    };
+    if is_changed {
+        apply.notify(EventClass::String, "pfadd", &key);
+    }
+    reply.integer(is_changed.into());
     Ok(())
 }
 
-/// `PFADD key [element ...]`
-fn pfadd(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let (key, mut sketch) = (apply.find(args.at(1))?, Sketch::new());
-    sketch.merge(apply, key.string()?)?;
-    let mut is_changed = key.live().is_none();
-    args.from(2).for_each(|element| is_changed |= sketch.add(element));
-    reply.integer(is_changed.into());
-    if is_changed { save(apply, &key, &sketch) } else { Ok(()) }
+/// Raises registers of a dense sketch in place, and returns whether any changed.
+fn add_dense(
+    apply: &mut Apply<'_, '_>,
+    key: &KeyState,
+    mut string: ByteString<'_>,
+    cached: u64,
+    updates: &[(usize, u8)],
+) -> Result<bool> {
+    // Three bytes hold four registers.
+    let offset_of = |index: usize| HEADER_LEN + index / 4 * 3;
+    let mut is_changed = false;
+    for near in updates.chunk_by(|one, next| next.0 - one.0 < NEAR_REGISTERS) {
+        let (start, end) = (offset_of(near[0].0), offset_of(near[near.len() - 1].0) + 3);
+        let (mut bytes, mut is_raised) = (string.read(apply, start..end)?.into_owned(), false);
+        for &(index, value) in near {
+            let (three, shift) = (&mut bytes[offset_of(index) - start..][..3], index % 4 * 6);
+            let bits = u32::from_le_bytes([three[0], three[1], three[2], 0]);
+            if bits >> shift & 63 < value.into() {
+                let bits = bits & !(63 << shift) | u32::from(value) << shift;
+                three.copy_from_slice(&bits.to_le_bytes()[..3]);
+                is_raised = true;
+            }
+        }
+        if is_raised {
+            string.write(apply, start, &bytes)?;
+            is_changed = true;
+        }
+    }
+
+    if is_changed {
+        if cached & STALE == 0 {
+            string.write(apply, 0, &header(true))?;
+        }
+        string.save(apply, key, key.expire_ms())?;
+    }
+    Ok(is_changed)
+}
+
+/// Raises registers of a sparse sketch or a new one, and returns whether the key changed.
+fn add_sparse(
+    apply: &mut Apply<'_, '_>,
+    key: &KeyState,
+    string: &ByteString<'_>,
+    updates: &[(usize, u8)],
+) -> Result<bool> {
+    let (mut registers, mut is_changed) = match key.live() {
+        Some(_) => (decode_sparse(&string.read(apply, HEADER_LEN..string.len())?)?, false),
+        None => (Vec::new(), true),
+    };
+    for &(index, value) in updates {
+        match registers.binary_search_by_key(&index, |(index, _)| *index) {
+            Ok(at) if registers[at].1 >= value => continue,
+            Ok(at) => registers[at].1 = value,
+            Err(at) => registers.insert(at, (index, value)),
+        }
+        is_changed = true;
+    }
+
+    if is_changed {
+        let bytes = encode_sparse(&registers).unwrap_or_else(|| {
+            let mut sketch = Sketch { is_dense: true, ..Sketch::new() };
+            registers.iter().for_each(|register| sketch.raise(*register));
+            sketch.encode()
+        });
+        apply.put(key, &bytes, key.expire_ms())?;
+    }
+    Ok(is_changed)
 }
 
 /// `PFCOUNT key [key ...]`. It is a pure read, so it uses a cached count but never stores one.
 fn pfcount(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let mut sketch = Sketch::new();
     for name in args.from(1) {
-        let Some(head) = reader.string(name)? else { continue };
-        let (_, cached) = parse_header(head.payload())?;
+        let Some(head) = reader.find(name)? else { continue };
+        let (_, cached) = read_header(reader, &ByteString::open(Some(&head))?)?;
         if args.len() == 2 && cached & STALE == 0 {
             reply.unsigned(cached);
             return Ok(());
         }
-        sketch.merge(reader, Some(head.payload()))?;
+        sketch.merge(reader, Some(&head))?;
     }
     reply.unsigned(sketch.count());
     Ok(())
@@ -243,17 +350,22 @@ fn pfcount(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Re
 fn pfmerge(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let mut sketch = Sketch::new();
     for name in args.from(1) {
-        sketch.merge(apply, apply.find(name)?.string()?)?;
+        sketch.merge(apply, apply.find(name)?.live())?;
     }
+
+    let key = apply.find(args.at(1))?;
+    apply.put(&key, &sketch.encode(), key.expire_ms())?;
+    apply.notify(EventClass::String, "pfadd", &key);
     reply.ok();
-    save(apply, &apply.find(args.at(1))?, &sketch)
+    Ok(())
 }
 
 /// `PFDEBUG GETREG|DECODE|ENCODING|TODENSE key`. As in Redis, `GETREG` also makes the value dense.
 fn pfdebug(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (key, mut sketch) = (apply.find(args.at(2))?, Sketch::new());
-    let bytes = key.string()?.ok_or(CommandError::other("ERR The specified key does not exist"))?;
-    sketch.merge(apply, Some(bytes))?;
+    let bytes = ByteString::load(apply, key.live())?;
+    let bytes = bytes.ok_or(CommandError::other("ERR The specified key does not exist"))?;
+    sketch.merge(apply, key.live())?;
     let subcommand = String::from_utf8_lossy(&args.at(1)[..args.at(1).len().min(128)]);
     match subcommand.to_lowercase().as_str() {
         "encoding" => reply.simple(if sketch.is_dense { "dense" } else { "sparse" }),
@@ -298,13 +410,13 @@ fn describe_runs(mut runs: &[u8]) -> String {
 
 /// `PFSELFTEST`: checks that both encodings keep the registers, and that the estimate is within six
 /// standard errors.
-fn pfselftest(reader: &mut Reader<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+fn pfselftest(_: &mut Reader<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (mut sketch, mut added) = (Sketch::new(), 0_u64);
     for count in [10, 100, 1_000, 10_000, 100_000] {
         (std::mem::replace(&mut added, count)..count)
-            .for_each(|n| _ = sketch.add(&n.to_le_bytes()));
-        let mut decoded = Sketch::new();
-        decoded.merge(reader, Some(&sketch.encode()))?;
+            .for_each(|n| sketch.raise(locate(&n.to_le_bytes())));
+        let (mut decoded, bytes) = (Sketch::new(), sketch.encode());
+        decoded.merge_encoded(bytes.len() == DENSE_LEN, &bytes[HEADER_LEN..])?;
         if decoded.registers != sketch.registers || sketch.count().abs_diff(count) > 1 + count / 20
         {
             return Err(

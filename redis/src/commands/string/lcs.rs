@@ -1,9 +1,9 @@
 //! `LCS`: the longest common subsequence of two strings.
 
-use crate::encoding::head::Head;
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
 use crate::state::reader::Reader;
+use crate::types::ByteString;
 
 /// The maximum number of cells in the dynamic programming table, which then takes 256 MiB.
 const CELLS_MAX: usize = 64 << 20;
@@ -105,12 +105,12 @@ fn walk_back(lengths: &Lengths, one: &[u8], other: &[u8]) -> (Vec<u8>, Vec<Match
 /// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN len] [WITHMATCHLEN]`
 pub(super) fn lcs(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (one, other) = (reader.find(args.at(1))?, reader.find(args.at(2))?);
-    if one.iter().chain(&other).any(|head| head.string().is_err()) {
+    if one.iter().chain(&other).any(|head| !head.kind().is_string()) {
         return Err(CommandError::other("ERR The specified keys must contain string values").into());
     }
     let options = parse(args)?;
-    let one = one.as_ref().map_or(&[][..], Head::payload);
-    let other = other.as_ref().map_or(&[][..], Head::payload);
+    let one = &ByteString::load(reader, one.as_ref())?.unwrap_or_default();
+    let other = &ByteString::load(reader, other.as_ref())?.unwrap_or_default();
     let lengths = Lengths::new(one, other)?;
     let (common, matches) = walk_back(&lengths, one, other);
     if options.len {

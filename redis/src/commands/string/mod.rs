@@ -8,12 +8,12 @@ mod lcs;
 mod set;
 
 use super::{Command, numbers};
-use crate::encoding::head::{Head, PAYLOAD_LEN_MAX};
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
 use crate::state::apply::Apply;
 use crate::state::events::EventClass;
 use crate::state::reader::Reader;
+use crate::types::ByteString;
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "get" 2 READ_FAST ONE "string" Read(get);
@@ -42,10 +42,8 @@ pub(crate) const COMMANDS: &[Command] = commands! {
 
 /// `GET key`
 fn get(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    match reader.string(args.at(1))? {
-        Some(head) => reply.bulk(head.payload()),
-        None => reply.null(),
-    }
+    let head = reader.find(args.at(1))?;
+    reply.bulk_or_null(ByteString::load(reader, head.as_ref())?.as_deref());
     Ok(())
 }
 
@@ -53,8 +51,8 @@ fn get(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result
 fn mget(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     reply.array(args.len() - 1);
     for key in args.from(1) {
-        let head = reader.find(key)?;
-        reply.bulk_or_null(head.as_ref().and_then(|head| head.string().ok()));
+        let head = reader.find(key)?.filter(|head| head.kind().is_string());
+        reply.bulk_or_null(ByteString::load(reader, head.as_ref())?.as_deref());
         reply.check_limit()?;
     }
     Ok(())
@@ -62,17 +60,16 @@ fn mget(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resul
 
 /// `STRLEN key`
 fn strlen(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let found = reader.string(args.at(1))?;
-    reply.count(found.as_ref().map_or(0, |head| head.payload().len()));
+    reply.count(ByteString::open(reader.find(args.at(1))?.as_ref())?.len());
     Ok(())
 }
 
 /// `GETRANGE key start end`
 fn getrange(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (start, end) = (numbers::integer(args.at(2))?, numbers::integer(args.at(3))?);
-    let found = reader.string(args.at(1))?;
-    let payload = found.as_ref().map_or(&[][..], Head::payload);
-    reply.bulk(&payload[inclusive_range(payload.len(), start, end)]);
+    let head = reader.find(args.at(1))?;
+    let string = ByteString::open(head.as_ref())?;
+    reply.bulk(&string.read(reader, inclusive_range(string.len(), start, end))?);
     Ok(())
 }
 
@@ -129,14 +126,12 @@ fn put_pairs(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result {
 /// `APPEND key value`
 fn append(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let key = apply.find(args.at(1))?;
-    let (string, tail) = (key.string()?.unwrap_or_default(), args.at(2));
-    if string.len() + tail.len() > PAYLOAD_LEN_MAX {
-        return Err(CommandError::StringTooLong.into());
-    }
-    let joined = [string, tail].concat();
-    apply.put(&key, &joined, key.expire_ms())?;
+    let mut string = ByteString::open(key.live())?;
+    string.write(apply, string.len(), args.at(2))?;
+
+    reply.count(string.len());
+    string.save(apply, &key, key.expire_ms())?;
     apply.notify(EventClass::String, "append", &key);
-    reply.count(joined.len());
     Ok(())
 }
 
@@ -155,21 +150,16 @@ fn setrange(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) ->
     let offset = parse_setrange(args)?;
     let patch = args.at(3);
     let key = apply.find(args.at(1))?;
-    let string = key.string()?.unwrap_or_default();
-    if !patch.is_empty() && offset.saturating_add(patch.len()) > PAYLOAD_LEN_MAX {
-        return Err(CommandError::StringTooLong.into());
-    }
+    let mut string = ByteString::open(key.live())?;
     if patch.is_empty() {
         reply.count(string.len());
         return Ok(());
     }
-    let mut payload = string.to_vec();
-    let end = offset + patch.len();
-    payload.resize(payload.len().max(end), 0);
-    payload[offset..end].copy_from_slice(patch);
-    apply.put(&key, &payload, key.expire_ms())?;
+    string.write(apply, offset, patch)?;
+
+    reply.count(string.len());
+    string.save(apply, &key, key.expire_ms())?;
     apply.notify(EventClass::String, "setrange", &key);
-    reply.count(payload.len());
     Ok(())
 }
 

@@ -5,6 +5,7 @@ use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
 use crate::state::apply::{Apply, KeyState};
 use crate::state::events::EventClass;
+use crate::types::ByteString;
 
 /// A condition on the existence of the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +65,7 @@ pub(super) fn set(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'
     let options = parse_set(args)?;
     let expire_ms = options.expiry.map(|expiry| expiry.at_ms(apply.time_ms, "set")).transpose()?;
     let key = apply.find(args.at(1))?;
-    let before = if options.get { key.string()? } else { None };
+    let before = if options.get { ByteString::load(apply, key.live())? } else { None };
     let is_met = match options.condition {
         None => true,
         Some(Condition::Absent) => key.live().is_none(),
@@ -81,7 +82,7 @@ pub(super) fn set(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'
     if is_met && !options.get {
         reply.ok();
     } else {
-        reply.bulk_or_null(before);
+        reply.bulk_or_null(before.as_deref());
     }
     Ok(())
 }
@@ -148,17 +149,15 @@ fn put_expiring(
 /// `GETSET key value`
 pub(super) fn getset(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let key = apply.find(args.at(1))?;
-    replace(apply, &key, args.at(2), None)?;
-    reply.bulk_or_null(key.string()?);
-    Ok(())
+    reply.bulk_or_null(ByteString::load(apply, key.live())?.as_deref());
+    replace(apply, &key, args.at(2), None)
 }
 
 /// `GETDEL key`
 pub(super) fn getdel(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let key = apply.find(args.at(1))?;
-    apply.delete_and_notify(&key)?;
-    reply.bulk_or_null(key.string()?);
-    Ok(())
+    reply.bulk_or_null(ByteString::load(apply, key.live())?.as_deref());
+    apply.delete_and_notify(&key)
 }
 
 /// The change that `GETEX` makes to the expiry time.
@@ -186,7 +185,7 @@ pub(super) fn check_getex(args: Args<'_>) -> Result<(), CommandError> {
 pub(super) fn getex(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let new_expiry = parse_getex(args)?;
     let key = apply.find(args.at(1))?;
-    let Some(string) = key.string()? else {
+    let Some(string) = ByteString::load(apply, key.live())? else {
         reply.null();
         return Ok(());
     };
@@ -199,6 +198,6 @@ pub(super) fn getex(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply
             set_expiry(apply, &key, Some(expire_ms))?;
         }
     }
-    reply.bulk(string);
+    reply.bulk(&string);
     Ok(())
 }

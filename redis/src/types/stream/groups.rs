@@ -20,6 +20,7 @@ use crate::error::Result;
 use crate::state::apply::Apply;
 use crate::state::budget::Store;
 use crate::types::dictionary::name_key;
+use crate::types::garbage::{DIRECT_ROWS_MAX, Leaves, Task};
 
 /// A consumer group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,11 +112,30 @@ impl Stream {
 
     /// Removes a group with its consumers and pending entries.
     pub fn remove_group(&mut self, apply: &mut Apply<'_, '_>, group: &Group) -> Result {
+        let is_large = self.pending_count(apply, group, None)? > DIRECT_ROWS_MAX;
+        if is_large {
+            // The group's number is never used again, so nothing can reach these rows.
+            let start = pending_prefix(group, None);
+            let end = [StreamId::MAX.key(&start), vec![0]].concat();
+            self.detach_pending(apply, &start)?;
+            self.deferred.push(Task::Rows(start, end));
+        }
+
         for consumer in self.consumers(apply, group)? {
+            if is_large {
+                self.detach_pending(apply, &pending_prefix(group, Some(&consumer)))?;
+            }
             self.remove_consumer(apply, group, &consumer)?;
         }
         self.tree.remove(apply, &[b"g", &group.name[..]].concat())?;
         self.tree.rows.delete(apply, &named(b"g", &group.name))
+    }
+
+    /// Removes the keys that start with `prefix` from the tree, without reading most of them.
+    fn detach_pending(&mut self, store: &dyn Store, prefix: &[u8]) -> Result {
+        let removed = self.tree.remove_range(store, self.ranks(store, prefix)?, true)?;
+        self.deferred.extend(removed.subtrees.iter().map(|id| Task::Subtree(Leaves::Plain, *id)));
+        Ok(())
     }
 
     /// Returns the consumer with this name.
@@ -315,7 +335,7 @@ impl Stream {
     fn ranks(&self, store: &dyn Store, prefix: &[u8]) -> Result<Range<u64>> {
         let end = match strandline_engine::Range::prefix(prefix).end {
             Bound::Excluded(end) => self.tree.rank(store, &end)?,
-            _ => self.tree.rows.len,
+            _ => self.tree.len,
         };
         Ok(self.tree.rank(store, prefix)?..end)
     }

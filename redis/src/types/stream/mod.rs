@@ -2,12 +2,13 @@
 //!
 //! | row key                     | value                                                   |
 //! |-----------------------------|---------------------------------------------------------|
-//! | `e`, entry ID (16 bytes)    | the fields and values of the entry, as sized strings    |
+//! | `e`, generation, entry ID   | the fields and values of the entry, as sized strings    |
 //! | `c`, `g` or `p`, ...        | a consumer, group or pending entry; see [`groups`]      |
 //! | `t`, node id                | a node of the [counted tree](super::tree) of the groups |
 //!
 //! The head holds the ID of the first entry, and every scan starts there or later. A stream that is
-//! used as a queue therefore steps over each tombstone at most once, when that ID advances.
+//! used as a queue therefore steps over each tombstone at most once, when that ID advances. A
+//! large trim only advances the ID, and leaves the rows to the [garbage](super::garbage) collector.
 
 mod groups;
 
@@ -16,8 +17,9 @@ use std::ops::{Bound, RangeInclusive};
 
 use strandline_engine::{Direction, Range, Value};
 
-use super::Collection;
+use super::garbage::{self, DIRECT_ROWS_MAX, Task};
 use super::tree::Tree;
+use super::{Collection, Unmetered};
 use crate::encoding::number::{
     ordered, push_sized, push_varint, split_ordered, take_sized, take_varint,
 };
@@ -105,7 +107,7 @@ impl StreamEntry {
 /// A stream. Call [`finish`](Self::finish) after changing it.
 #[derive(Debug)]
 pub struct Stream {
-    /// The ID that a new entry must exceed.
+    /// The ID that a new entry must exceed. Only [`set_last_id`](Self::set_last_id) may lower it.
     pub last_id: StreamId,
     /// The largest ID that was deleted other than by trimming.
     pub max_deleted_id: StreamId,
@@ -116,15 +118,17 @@ pub struct Stream {
     len: u64,
     /// The highest number that was given to a group or consumer.
     last_number: u64,
-    /// The index of the groups. It owns the rows, and while the stream is open, their `len` and
-    /// `meta` describe the tree.
+    /// A part of each entry's row key. It changes when the IDs of trimmed entries can be used again.
+    generation: u64,
+    /// The index of the groups. It owns the rows.
     tree: Tree,
+    deferred: Vec<Task>,
 }
 
 impl Stream {
     /// Opens the stream in a collection, which may be new.
     pub fn open(mut rows: Collection) -> Result<Self> {
-        let (len, meta) = (std::mem::take(&mut rows.len), std::mem::take(&mut rows.meta));
+        let (len, meta) = (rows.len, std::mem::take(&mut rows.meta));
         let mut stream = Self {
             last_id: StreamId::MIN,
             max_deleted_id: StreamId::MIN,
@@ -132,7 +136,9 @@ impl Stream {
             first_id: StreamId::MIN,
             len,
             last_number: 0,
-            tree: Tree::new(rows),
+            generation: 0,
+            tree: Tree::new(rows, 0, 0),
+            deferred: Vec::new(),
         };
         if !meta.is_empty() {
             stream.decode_meta(&meta).ok_or_else(|| stream.tree.rows.corrupt())?;
@@ -144,24 +150,25 @@ impl Stream {
         for id in [&mut self.first_id, &mut self.last_id, &mut self.max_deleted_id] {
             *id = StreamId::take(&mut meta)?;
         }
-        for number in [&mut self.entries_added, &mut self.last_number, &mut self.tree.rows.len] {
+        let Self { entries_added, last_number, generation, tree, .. } = self;
+        for number in [entries_added, last_number, generation, &mut tree.len, &mut tree.last_id] {
             *number = take_varint(&mut meta)?;
         }
-        self.tree.rows.meta = meta.to_vec();
         Some(())
     }
 
     /// Writes the pending changes and returns the collection, whose head the caller must save.
     pub fn finish(mut self, apply: &mut Apply<'_, '_>) -> Result<Collection> {
         self.tree.flush(apply)?;
-        let (mut rows, mut meta) = (self.tree.rows, Vec::new());
+        garbage::defer(apply, &mut self.tree.rows, &self.deferred)?;
+
+        let (Tree { mut rows, len, last_id, .. }, mut meta) = (self.tree, Vec::new());
         for id in [self.first_id, self.last_id, self.max_deleted_id] {
             id.push(&mut meta);
         }
-        for number in [self.entries_added, self.last_number, rows.len] {
+        for number in [self.entries_added, self.last_number, self.generation, len, last_id] {
             push_varint(&mut meta, number);
         }
-        meta.append(&mut rows.meta);
         (rows.len, rows.meta) = (self.len, meta);
         Ok(rows)
     }
@@ -181,9 +188,44 @@ impl Stream {
         self.first_id
     }
 
+    /// Sets the ID that a new entry must exceed. No entry may have a larger one.
+    pub fn set_last_id(&mut self, id: StreamId) {
+        // The rows of trimmed entries may still exist, and be deleted at any time.
+        if self.is_empty() && id < self.last_id {
+            self.generation += 1;
+        }
+        self.last_id = id;
+    }
+
+    fn row_key(&self, id: StreamId) -> Vec<u8> {
+        let mut key = Vec::with_capacity(20);
+        key.push(b'e');
+        push_varint(&mut key, self.generation);
+        key.extend_from_slice([id.ms, id.seq].map(ordered).as_flattened());
+        key
+    }
+
+    /// Returns ranges of row keys that cover all rows except those of trimmed entries.
+    pub(super) fn untrimmed_rows(&self) -> Vec<Range> {
+        let others = [Range::half_open(b"", Some(b"e")), Range::half_open(b"f", None)];
+        others.into_iter().chain(self.entry_rows(StreamId::ALL, Direction::Forward)).collect()
+    }
+
+    fn entry_rows(&self, ids: RangeInclusive<StreamId>, direction: Direction) -> Option<Range> {
+        let (start, end) = (self.first_id.max(*ids.start()), self.last_id.min(*ids.end()));
+        (!self.is_empty() && start <= end).then(|| Range {
+            start: Bound::Included(self.row_key(start)),
+            end: Bound::Included(self.row_key(end)),
+            direction,
+        })
+    }
+
     /// Returns the entry with this ID.
     pub fn get(&self, store: &dyn Store, id: StreamId) -> Result<Option<StreamEntry>> {
-        Ok(self.tree.rows.get(store, &id.key(b"e"))?.map(|row| StreamEntry { id, row }))
+        if self.is_empty() || id < self.first_id {
+            return Ok(None);
+        }
+        Ok(self.tree.rows.get(store, &self.row_key(id))?.map(|row| StreamEntry { id, row }))
     }
 
     /// Returns the entries in a range of IDs.
@@ -193,12 +235,7 @@ impl Stream {
         ids: RangeInclusive<StreamId>,
         direction: Direction,
     ) -> impl Iterator<Item = Result<StreamEntry>> + 'a {
-        let (start, end) = (self.first_id.max(*ids.start()), self.last_id.min(*ids.end()));
-        let range = (!self.is_empty() && start <= end).then(|| Range {
-            start: Bound::Included(start.key(b"e")),
-            end: Bound::Included(end.key(b"e")),
-            direction,
-        });
+        let range = self.entry_rows(ids, direction);
         let rows = range.into_iter().flat_map(move |range| self.tree.rows.range(store, range));
         // Stop at the last entry, without scanning the tombstones behind it.
         rows.take(usize::try_from(self.len).unwrap_or(usize::MAX)).map(|row| {
@@ -233,7 +270,7 @@ impl Stream {
         self.len += 1;
         self.last_id = id;
         self.entries_added = self.entries_added.saturating_add(1);
-        self.tree.rows.put(apply, &id.key(b"e"), &row)
+        self.tree.rows.put(apply, &self.row_key(id), &row)
     }
 
     /// Deletes an entry, and returns whether it existed.
@@ -243,7 +280,7 @@ impl Stream {
                 return Ok(false);
             }
         } else if self.get(apply, id)?.is_some() {
-            self.tree.rows.delete(apply, &id.key(b"e"))?;
+            self.tree.rows.delete(apply, &self.row_key(id))?;
             self.len -= 1;
         } else {
             return Ok(false);
@@ -263,19 +300,40 @@ impl Stream {
         if count == 0 || through < self.first_id {
             return Ok(0);
         }
-        let (mut deleted, mut first_id) = (Vec::new(), StreamId::MIN);
-        for entry in self.range(apply, StreamId::ALL, Direction::Forward) {
-            let id = entry?.id;
-            if deleted.len() as u64 == count || id > through {
-                first_id = id;
-                break;
+
+        // Only the IDs of a small trim are kept, so a large one needs no memory.
+        let (mut ids, mut removed, mut first_id) = (Vec::new(), 0, None);
+        if count.min(self.len) > DIRECT_ROWS_MAX.max(self.len / 2) && through >= self.last_id {
+            // It is faster to count the entries that stay.
+            removed = count.min(self.len);
+            let (store, kept) = (Unmetered(apply), (self.len - removed) as usize);
+            for entry in self.range(&store, StreamId::ALL, Direction::Backward).take(kept) {
+                first_id = Some(entry?.id);
             }
-            deleted.push(id);
+        } else {
+            for entry in self.range(&Unmetered(apply), StreamId::ALL, Direction::Forward) {
+                let id = entry?.id;
+                if removed == count || id > through {
+                    first_id = Some(id);
+                    break;
+                }
+                removed += 1;
+                ids.extend((removed <= DIRECT_ROWS_MAX).then_some(id));
+            }
         }
-        deleted.iter().try_for_each(|id| self.tree.rows.delete(apply, &id.key(b"e")))?;
-        self.first_id = first_id;
-        self.len -= deleted.len() as u64;
-        Ok(deleted.len() as u64)
+
+        if ids.len() as u64 == removed {
+            for id in ids {
+                self.tree.rows.delete(apply, &self.row_key(id))?;
+            }
+        } else {
+            let after_last = || [self.row_key(self.last_id), vec![0]].concat();
+            let end = first_id.map_or_else(after_last, |id| self.row_key(id));
+            self.deferred.push(Task::Rows(self.row_key(self.first_id), end));
+        }
+        self.first_id = first_id.unwrap_or(StreamId::MIN);
+        self.len -= removed;
+        Ok(removed)
     }
 
     /// Records that a group has been given the entry `id`, which follows its last delivered ID.

@@ -253,7 +253,7 @@ pub(super) fn remove(
         apply.notify(EventClass::SortedSet, event, &key);
         apply.delete_and_notify(&key)
     } else {
-        set.drain(apply, ranks, Direction::Forward)?;
+        set.remove_range(apply, ranks)?;
         save(apply, &key, set, event)
     }
 }

@@ -1,0 +1,223 @@
+//! The deletion, in the background, of rows that a live collection no longer uses.
+//!
+//! A command that removes many elements only makes them unreachable: it detaches subtrees, or moves
+//! a bound in the head. It records the rows that remain as [`Task`]s, and puts the collection in the
+//! garbage queue. Active expiry then works off the tasks in slices.
+//!
+//! | row key                     | value                                 |
+//! |-----------------------------|---------------------------------------|
+//! | `x`                         | the number of pages, as a varint      |
+//! | `x`, page number (8 bytes)  | a page of tasks; the last comes first |
+//!
+//! The tasks are rows of the collection, so they follow it through `RENAME` and slot moves. The data
+//! types never write to a key that a task covers. The exception is the row of a member of a sorted
+//! set, which is therefore checked against the tree before it is deleted.
+
+use strandline_engine::Range;
+
+use super::list::{self, Run};
+use super::tree::{Corrupt, Tree};
+use super::{Collection, sorted_set};
+use crate::encoding::key::PARTIAL_GARBAGE;
+use crate::encoding::number::{
+    ordered, push_signed, push_sized, push_varint, take_signed, take_sized, take_varint,
+};
+use crate::error::Result;
+use crate::state::apply::Apply;
+use crate::state::budget::Store;
+use crate::state::expiry::Slice;
+
+/// A removal deletes up to this many elements itself. That costs less than deferring them, and
+/// takes about as long as one slice.
+pub(crate) const DIRECT_ROWS_MAX: u64 = 1024;
+
+/// The most tasks that a command puts on one page. Each slice rewrites one page.
+const PAGE_TASKS_MAX: usize = 256;
+const PAGE_COUNT_KEY: &[u8] = b"x";
+
+/// The rows that the leaves of a subtree refer to. The numbers are part of the stored format.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Leaves {
+    /// None.
+    Plain = 0,
+    /// The rows of the members of a sorted set.
+    Members = 1,
+    /// The rows of the runs of a list.
+    Runs = 2,
+}
+
+const RUN: u8 = 3;
+const ROWS: u8 = 4;
+
+/// Rows that are to be deleted.
+#[derive(Clone, Debug)]
+pub(super) enum Task {
+    /// The node with this id, and everything below it.
+    Subtree(Leaves, u64),
+    /// A run of a list.
+    Run(Run),
+    /// The rows from the first key up to, but not including, the second.
+    Rows(Vec<u8>, Vec<u8>),
+}
+
+impl Task {
+    fn push(&self, out: &mut Vec<u8>) {
+        match self {
+            Task::Subtree(leaves, id) => {
+                out.push(*leaves as u8);
+                push_varint(out, *id);
+            }
+            Task::Run(run) => {
+                out.push(RUN);
+                push_signed(out, run.start);
+                push_varint(out, run.end.abs_diff(run.start));
+            }
+            Task::Rows(start, end) => {
+                out.push(ROWS);
+                push_sized(out, start);
+                push_sized(out, end);
+            }
+        }
+    }
+
+    fn take(bytes: &mut &[u8]) -> Option<Self> {
+        Some(match *bytes.split_off_first()? {
+            RUN => {
+                let start = take_signed(bytes)?;
+                Task::Run(start..start.checked_add_unsigned(take_varint(bytes)?)?)
+            }
+            ROWS => Task::Rows(take_sized(bytes)?.to_vec(), take_sized(bytes)?.to_vec()),
+            tag => {
+                let leaves = [Leaves::Plain, Leaves::Members, Leaves::Runs];
+                Task::Subtree(*leaves.get(usize::from(tag))?, take_varint(bytes)?)
+            }
+        })
+    }
+}
+
+/// Returns whether a list, sorted set or stream has rows that are waiting to be deleted.
+pub(super) fn is_pending(store: &dyn Store, rows: &Collection) -> Result<bool> {
+    Ok(page_count(store, rows)? > 0)
+}
+
+/// Records tasks. The collection's tree must have been flushed.
+pub(super) fn defer(apply: &mut Apply<'_, '_>, rows: &mut Collection, tasks: &[Task]) -> Result {
+    if tasks.is_empty() {
+        return Ok(());
+    }
+    let mut count = page_count(apply, rows)?;
+    if count == 0 {
+        enqueue(apply, rows)?;
+    }
+
+    for page in tasks.chunks(PAGE_TASKS_MAX) {
+        put_page(apply, rows, count, page)?;
+        count += 1;
+    }
+    put_page_count(apply, rows, count)
+}
+
+/// Puts a collection that has tasks in the garbage queue.
+pub(super) fn enqueue(apply: &mut Apply<'_, '_>, rows: &mut Collection) -> Result {
+    let id = rows.unpack(apply)?;
+    apply.discard_elements(Some(id | PARTIAL_GARBAGE))
+}
+
+/// Works on the tasks of the collection `id` until the slice is full. Returns whether none remain.
+pub(crate) fn reclaim(apply: &mut Apply<'_, '_>, id: u64, slice: &mut Slice) -> Result<bool> {
+    let mut tree = Tree::without_head(apply, Collection::without_head(id))?;
+    let mut count = page_count(apply, &tree.rows)?;
+    while count > 0 {
+        let page = tree.rows.require(apply, &page_key(count - 1))?;
+        let (mut rest, mut tasks) = (&page[..], Vec::new());
+        while !rest.is_empty() {
+            tasks.push(Task::take(&mut rest).ok_or_else(|| tree.rows.corrupt())?);
+        }
+
+        while let Some(task) = tasks.pop_if(|_| slice.takes(0)) {
+            work_on(apply, &mut tree, task, &mut tasks, slice)?;
+        }
+        if !tasks.is_empty() {
+            put_page(apply, &mut tree.rows, count - 1, &tasks)?;
+            break;
+        }
+        count -= 1;
+        tree.rows.delete(apply, &page_key(count))?;
+    }
+
+    tree.flush(apply)?;
+    put_page_count(apply, &mut tree.rows, count)?;
+    Ok(count == 0)
+}
+
+/// Does a part of a task, and adds what is left of it to `tasks`.
+fn work_on(
+    apply: &mut Apply<'_, '_>,
+    tree: &mut Tree,
+    task: Task,
+    tasks: &mut Vec<Task>,
+    slice: &mut Slice,
+) -> Result {
+    match task {
+        Task::Subtree(leaves, id) => {
+            let node = tree.take(apply, id)?;
+            slice.takes(node.as_ref().len());
+            match leaves {
+                _ if !node.is_leaf() => (0..node.len()).try_for_each(|at| {
+                    tasks.push(Task::Subtree(leaves, node.entry(at)?.child));
+                    Ok::<_, Corrupt>(())
+                })?,
+                Leaves::Runs => list::runs_in(&node)
+                    .try_for_each(|run| run.map(|run| tasks.push(Task::Run(run))))?,
+                Leaves::Members => sorted_set::reclaim_members(apply, tree, &node, slice)?,
+                Leaves::Plain => {}
+            }
+        }
+        Task::Run(mut run) => {
+            while let Some(position) = run.next() {
+                tree.rows.delete(apply, &list::row_key(position))?;
+                if !run.is_empty() && !slice.takes(0) {
+                    tasks.push(Task::Run(run));
+                    break;
+                }
+            }
+        }
+        Task::Rows(start, end) => {
+            let mut keys = Vec::new();
+            for row in tree.rows.range(apply, Range::half_open(&start, Some(&end))) {
+                let (key, value) = row?;
+                if !slice.takes(key.len() + value.len()) && !keys.is_empty() {
+                    tasks.push(Task::Rows(key, end));
+                    break;
+                }
+                keys.push(key);
+            }
+            keys.iter().try_for_each(|key| tree.rows.delete(apply, key))?;
+        }
+    }
+    Ok(())
+}
+
+fn page_count(store: &dyn Store, rows: &Collection) -> Result<u64> {
+    let Some(row) = rows.get(store, PAGE_COUNT_KEY)? else { return Ok(0) };
+    take_varint(&mut &row[..]).ok_or_else(|| rows.corrupt())
+}
+
+fn put_page_count(apply: &mut Apply<'_, '_>, rows: &mut Collection, count: u64) -> Result {
+    if count == 0 {
+        return rows.delete(apply, PAGE_COUNT_KEY);
+    }
+    let mut row = Vec::new();
+    push_varint(&mut row, count);
+    rows.put(apply, PAGE_COUNT_KEY, &row)
+}
+
+fn put_page(apply: &mut Apply<'_, '_>, rows: &mut Collection, page: u64, tasks: &[Task]) -> Result {
+    let mut row = Vec::new();
+    tasks.iter().for_each(|task| task.push(&mut row));
+    rows.put(apply, &page_key(page), &row)
+}
+
+fn page_key(page: u64) -> Vec<u8> {
+    [PAGE_COUNT_KEY, &ordered(page)].concat()
+}

@@ -1,0 +1,231 @@
+//! The storage of strings: whole in the head, or in chunks.
+//!
+//! A string that is written as a whole stays in its head, where one lookup reads it. The first
+//! change to a part of a long string divides it into chunks, and later changes write only the chunks
+//! that they touch. Each chunk is one row of a collection, whose key is the chunk's number (8 bytes).
+//! Trailing zeros are left out, and so is a chunk that has only zeros.
+//!
+//! The collection's length is the number of stored chunks. Its metadata is the length of the string
+//! as a varint.
+
+use std::borrow::Cow;
+use std::ops::{ControlFlow, Range};
+
+use strandline_engine::Direction;
+
+use super::{Collection, Unmetered};
+use crate::encoding::head::{Head, Kind};
+use crate::encoding::number::{ordered, push_varint, take_varint};
+use crate::error::{CommandError, Result};
+use crate::state::apply::{Apply, KeyState};
+use crate::state::budget::{READ_REPLY_LEN_MAX, Store};
+
+/// The maximum length of a string in bytes, which is 2^32 bits, as in Redis.
+pub const STRING_LEN_MAX: usize = 512 << 20;
+/// The length of a chunk in bytes. It is below the 1 KiB from which the engine moves a value to a
+/// value file, where each overwritten chunk would leave garbage.
+pub const CHUNK_LEN: usize = 1000;
+/// A string of up to this many bytes stays in its head when a part of it changes.
+const WHOLE_LEN_MAX: usize = 4096;
+
+/// A string, bitmap or HyperLogLog. Call [`save`](Self::save) after changing it.
+#[derive(Debug)]
+pub struct ByteString<'a>(Storage<'a>);
+
+#[derive(Debug)]
+enum Storage<'a> {
+    Whole(Cow<'a, [u8]>),
+    Chunked { rows: Collection, len: usize },
+}
+
+impl Default for ByteString<'_> {
+    fn default() -> Self {
+        Self(Storage::Whole(Cow::Borrowed(&[])))
+    }
+}
+
+impl<'a> ByteString<'a> {
+    /// Opens the string in `head`, or an empty one if there is no head.
+    ///
+    /// # Errors
+    ///
+    /// `WRONGTYPE` if the head is not that of a string, and a store error if it is malformed.
+    pub fn open(head: Option<&'a Head>) -> Result<Self> {
+        match head {
+            None => Ok(Self::default()),
+            Some(head) if head.kind() == Kind::String => {
+                Ok(Self(Storage::Whole(head.payload().into())))
+            }
+            Some(head) => {
+                let rows = Collection::open(Some(head), Kind::ChunkedString)?;
+                let len =
+                    take_varint(&mut &rows.meta[..]).filter(|len| *len <= STRING_LEN_MAX as u64);
+                let len = len.ok_or_else(|| rows.corrupt())? as usize;
+                Ok(Self(Storage::Chunked { rows, len }))
+            }
+        }
+    }
+
+    /// Returns the whole string in `head`, or `None` if there is no head.
+    pub fn load(store: &dyn Store, head: Option<&'a Head>) -> Result<Option<Cow<'a, [u8]>>> {
+        let Some(head) = head else { return Ok(None) };
+        match Self::open(Some(head))? {
+            Self(Storage::Whole(bytes)) => Ok(Some(bytes)),
+            string => Ok(Some(string.read(store, 0..string.len())?.into_owned().into())),
+        }
+    }
+
+    /// Returns the length in bytes.
+    pub fn len(&self) -> usize {
+        match &self.0 {
+            Storage::Whole(bytes) => bytes.len(),
+            Storage::Chunked { len, .. } => *len,
+        }
+    }
+
+    /// Returns whether the length is 0.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns a range of bytes. Those beyond the end of the string are 0.
+    pub fn read(&self, store: &dyn Store, range: Range<usize>) -> Result<Cow<'_, [u8]>> {
+        if let Storage::Whole(bytes) = &self.0
+            && let Some(bytes) = bytes.get(range.clone())
+        {
+            return Ok(bytes.into());
+        }
+
+        // A sparse string can be long without having any rows, so count the result instead.
+        if range.len() > READ_REPLY_LEN_MAX {
+            let limit = READ_REPLY_LEN_MAX;
+            return Err(CommandError::OverBudget { limit, unit: "bytes in one reply" }.into());
+        }
+        store.budget().count_row(range.len())?;
+
+        let mut bytes = vec![0; range.len()];
+        self.visit(store, range.clone(), |at, part| {
+            bytes[at - range.start..][..part.len()].copy_from_slice(part);
+            ControlFlow::Continue(())
+        })?;
+        Ok(bytes.into())
+    }
+
+    /// Calls `visit` with the offset and the bytes of each stored part of a range, in order. All
+    /// other bytes are 0. The parts do not count against the budget.
+    pub fn visit(
+        &self,
+        store: &dyn Store,
+        range: Range<usize>,
+        mut visit: impl FnMut(usize, &[u8]) -> ControlFlow<()>,
+    ) -> Result {
+        let range = range.start..range.end.min(self.len());
+        let mut visit = |at: usize, part: &[u8]| {
+            let (start, end) = (range.start.max(at), range.end.min(at + part.len()));
+            if start < end {
+                visit(start, &part[start - at..end - at])
+            } else {
+                ControlFlow::Continue(())
+            }
+        };
+        match &self.0 {
+            _ if range.is_empty() => {}
+            Storage::Whole(bytes) => _ = visit(0, bytes),
+            Storage::Chunked { rows, .. } => {
+                let numbers =
+                    (range.start / CHUNK_LEN) as u64..range.end.div_ceil(CHUNK_LEN) as u64;
+                for row in rows.numbered(&Unmetered(store), numbers, Direction::Forward) {
+                    let (number, chunk) = row?;
+                    if visit(number as usize * CHUNK_LEN, &chunk).is_break() {
+                        break;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends zeros until the string has at least `len` bytes.
+    ///
+    /// # Errors
+    ///
+    /// [`CommandError::StringTooLong`] if `len` exceeds [`STRING_LEN_MAX`].
+    pub fn grow(&mut self, apply: &mut Apply<'_, '_>, len: usize) -> Result {
+        let len = len.max(self.len());
+        if len > STRING_LEN_MAX {
+            return Err(CommandError::StringTooLong.into());
+        }
+
+        match &mut self.0 {
+            Storage::Chunked { len: stored, .. } => *stored = len,
+            Storage::Whole(bytes) if len <= WHOLE_LEN_MAX => bytes.to_mut().resize(len, 0),
+            Storage::Whole(bytes) => {
+                let mut rows = Collection::new(Kind::ChunkedString);
+                for (number, chunk) in bytes.chunks(CHUNK_LEN).enumerate() {
+                    put_chunk(apply, &mut rows, number, &[], chunk)?;
+                }
+                self.0 = Storage::Chunked { rows, len };
+            }
+        }
+        Ok(())
+    }
+
+    /// Overwrites the bytes at an offset, and [grows](Self::grow) the string if necessary.
+    pub fn write(&mut self, apply: &mut Apply<'_, '_>, mut at: usize, mut bytes: &[u8]) -> Result {
+        let old_len = self.len();
+        self.grow(apply, at.saturating_add(bytes.len()))?;
+        let rows = match &mut self.0 {
+            Storage::Chunked { rows, .. } => rows,
+            Storage::Whole(whole) => {
+                whole.to_mut()[at..][..bytes.len()].copy_from_slice(bytes);
+                return Ok(());
+            }
+        };
+
+        while !bytes.is_empty() {
+            let (number, offset) = (at / CHUNK_LEN, at % CHUNK_LEN);
+            let (part, rest) = bytes.split_at(bytes.len().min(CHUNK_LEN - offset));
+            let may_exist = number * CHUNK_LEN < old_len;
+            let old = if may_exist { rows.get(apply, &ordered(number as u64))? } else { None };
+            let old = old.as_deref().unwrap_or_default();
+
+            let mut chunk = Vec::with_capacity(CHUNK_LEN);
+            chunk.extend_from_slice(old);
+            chunk.resize(old.len().max(offset + part.len()), 0);
+            chunk[offset..][..part.len()].copy_from_slice(part);
+            put_chunk(apply, rows, number, old, &chunk)?;
+            (at, bytes) = (at + part.len(), rest);
+        }
+        Ok(())
+    }
+
+    /// Writes the head of the string, without reporting an event.
+    pub fn save(self, apply: &mut Apply<'_, '_>, key: &KeyState, expire_ms: Option<u64>) -> Result {
+        match self.0 {
+            Storage::Whole(bytes) => apply.put(key, &bytes, expire_ms),
+            Storage::Chunked { mut rows, len } => {
+                rows.meta.clear();
+                push_varint(&mut rows.meta, len as u64);
+                apply.put_collection(key, &rows, expire_ms)
+            }
+        }
+    }
+}
+
+/// Replaces a chunk whose stored bytes are `old`.
+fn put_chunk(
+    apply: &mut Apply<'_, '_>,
+    rows: &mut Collection,
+    number: usize,
+    old: &[u8],
+    chunk: &[u8],
+) -> Result {
+    let chunk = &chunk[..chunk.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)];
+    if chunk == old {
+        return Ok(());
+    }
+
+    let key = ordered(number as u64);
+    rows.len = (rows.len + u64::from(old.is_empty())).saturating_sub(chunk.is_empty().into());
+    if chunk.is_empty() { rows.delete(apply, &key) } else { rows.put(apply, &key, chunk) }
+}

@@ -1,0 +1,360 @@
+//! A counted B+tree, stored in the rows of a collection.
+//!
+//! Each [node](node) is one row under `t` and the node's id (8 bytes, big-endian). The root has id
+//! 0, and no other id is used twice. An inner node records how many ranks are below each child, so
+//! finding a key's rank, or the key at a rank, reads one node per level.
+//!
+//! Sorted sets and streams keep sorted keys in a tree. A list keeps a sequence of entries that are
+//! addressed only by rank, and of which each may cover many ranks.
+//!
+//! Modified nodes stay in memory until [`Tree::flush`], so a command writes each node only once.
+
+mod node;
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use strandline_engine::Direction;
+
+use super::Collection;
+use crate::encoding::number::ordered;
+use crate::error::Result;
+use crate::state::apply::Apply;
+use crate::state::budget::Store;
+use node::Shape;
+pub(super) use node::{Corrupt, Entry, Node};
+
+const ROOT: u64 = 0;
+/// No valid tree is this deep. The limit turns a cycle in corrupt rows into an error.
+const DEPTH_MAX: usize = 64;
+
+/// A node that was taken out for modification, and the position of the next step in it.
+struct Step {
+    id: u64,
+    node: Node,
+    at: usize,
+}
+
+/// The result of [`Tree::remove_range`].
+#[derive(Default)]
+pub(super) struct Removed {
+    /// The key and the count of each entry that was taken out of a leaf, in order.
+    pub(super) entries: Vec<(Vec<u8>, u64)>,
+    /// The roots of the detached subtrees. Their rows still exist.
+    pub(super) subtrees: Vec<u64>,
+}
+
+/// A tree. Its owner keeps `len` and `last_id` in the head.
+#[derive(Debug)]
+pub(super) struct Tree {
+    pub(super) rows: Collection,
+    /// The number of ranks.
+    pub(super) len: u64,
+    /// The highest node id used so far.
+    pub(super) last_id: u64,
+    /// The modified nodes by id. `None` marks a deleted node.
+    dirty: BTreeMap<u64, Option<Node>>,
+}
+
+impl Tree {
+    pub(super) fn new(rows: Collection, len: u64, last_id: u64) -> Self {
+        Self { rows, len, last_id, dirty: BTreeMap::new() }
+    }
+
+    /// Opens a tree whose head is not at hand. Nothing may be inserted.
+    pub(super) fn without_head(store: &dyn Store, rows: Collection) -> Result<Self> {
+        let root = rows.get(store, &node_key(ROOT))?;
+        let len = root.map_or(Ok(0), |root| Node::open(root)?.count())?;
+        Ok(Self::new(rows, len, ROOT))
+    }
+
+    fn node(&self, store: &dyn Store, id: u64) -> Result<Cow<'_, Node>> {
+        Ok(match self.dirty.get(&id) {
+            Some(node) => Cow::Borrowed(node.as_ref().ok_or(Corrupt)?),
+            None => Cow::Owned(Node::open(self.rows.require(store, &node_key(id))?)?),
+        })
+    }
+
+    /// Takes a node out of the tree. It counts as deleted unless it is put back.
+    pub(super) fn take(&mut self, store: &dyn Store, id: u64) -> Result<Node> {
+        Ok(match self.dirty.insert(id, None) {
+            Some(node) => node.ok_or(Corrupt)?,
+            None => Node::open(self.rows.require(store, &node_key(id))?)?,
+        })
+    }
+
+    /// Stores a node under a new id, and returns its parent's entry for it.
+    fn add<'a>(&mut self, bound: &'a [u8], node: Node) -> Result<Entry<'a>> {
+        self.last_id += 1;
+        let entry = Entry { key: bound, count: node.count()?, child: self.last_id };
+        self.dirty.insert(self.last_id, Some(node));
+        Ok(entry)
+    }
+
+    /// Takes the nodes from the root downwards, and returns the ancestors and the last node.
+    /// `choose` returns the position in a node, and whether to stop there even if it is no leaf.
+    fn take_path(
+        &mut self,
+        store: &dyn Store,
+        leaf_shape: Shape,
+        mut choose: impl FnMut(&Node) -> Result<(usize, bool), Corrupt>,
+    ) -> Result<(Vec<Step>, Step)> {
+        let (mut path, mut id) = (Vec::new(), ROOT);
+        loop {
+            let node = if self.len == 0 { Node::new(leaf_shape) } else { self.take(store, id)? };
+            let (at, stops) = choose(&node)?;
+            let step = Step { id, node, at };
+            if stops || step.node.is_leaf() {
+                return Ok((path, step));
+            }
+            id = step.node.entry(at)?.child;
+            path.push(step);
+        }
+    }
+
+    fn take_key(&mut self, store: &dyn Store, key: &[u8]) -> Result<(Vec<Step>, Step)> {
+        self.take_path(store, Shape::Keys, |node| Ok((node.find_key(key)?, false)))
+    }
+
+    /// Takes the path to `rank`, and reduces `rank` to the rank within the entry that covers it.
+    fn take_rank(&mut self, store: &dyn Store, rank: &mut u64) -> Result<(Vec<Step>, Step)> {
+        self.take_path(store, Shape::Counted, |node| {
+            let at;
+            (at, *rank) = node.find_rank(*rank)?;
+            Ok((at, false))
+        })
+    }
+
+    /// Puts back a path whose last node has gained `change` ranks. Splits large nodes, drops empty
+    /// ones and, if `merges`, merges small ones.
+    fn put_back(
+        &mut self,
+        store: &dyn Store,
+        (mut path, mut step): (Vec<Step>, Step),
+        change: i64,
+        merges: bool,
+    ) -> Result {
+        self.len = self.len.checked_add_signed(change).ok_or(Corrupt)?;
+        while let Some(mut parent) = path.pop() {
+            if step.node.len() == 0 {
+                parent.node.remove(parent.at..parent.at + 1)?;
+            } else if let Some((bound, upper)) = step.node.split()? {
+                let upper = self.add(&bound, upper)?;
+                parent.node.add_count(parent.at, change - upper.count.cast_signed())?;
+                parent.node.insert(parent.at + 1, upper);
+                self.dirty.insert(step.id, Some(step.node));
+            } else {
+                parent.node.add_count(parent.at, change)?;
+                let is_small = step.node.is_small();
+                self.dirty.insert(step.id, Some(step.node));
+                if merges && is_small && parent.node.len() > 1 {
+                    self.merge(store, &mut parent.node, parent.at.max(1))?;
+                }
+            }
+            step = parent;
+        }
+
+        let mut root = step.node;
+        while !root.is_leaf() && root.len() == 1 {
+            root = self.take(store, root.entry(0)?.child)?;
+        }
+        if let Some((bound, upper)) = root.split()? {
+            let lower = std::mem::replace(&mut root, Node::new(Shape::Inner));
+            root.insert(0, self.add(&[], lower)?);
+            root.insert(1, self.add(&bound, upper)?);
+        }
+        self.dirty.insert(ROOT, Some(root).filter(|root| root.len() > 0));
+        Ok(())
+    }
+
+    /// Merges the child at `at` into its left neighbour, if the result needs no split.
+    fn merge(&mut self, store: &dyn Store, parent: &mut Node, at: usize) -> Result {
+        let (left_id, right) = (parent.entry(at - 1)?.child, parent.entry(at)?);
+        let (left_node, right_node) = (self.node(store, left_id)?, self.node(store, right.child)?);
+        let Some(merged) = left_node.merged(&right_node, right.key)? else { return Ok(()) };
+
+        self.dirty.extend([(left_id, Some(merged)), (right.child, None)]);
+        parent.add_count(at - 1, right.count.cast_signed())?;
+        Ok(parent.remove(at..at + 1)?)
+    }
+
+    /// Inserts a key that is not in the tree.
+    pub(super) fn insert(&mut self, store: &dyn Store, key: &[u8]) -> Result {
+        let (path, mut step) = self.take_key(store, key)?;
+        step.node.insert(step.at, Entry { key, count: 1, child: 0 });
+        self.put_back(store, (path, step), 1, false)
+    }
+
+    /// Removes a key that is in the tree.
+    pub(super) fn remove(&mut self, store: &dyn Store, key: &[u8]) -> Result {
+        let (path, mut step) = self.take_key(store, key)?;
+        if step.at == step.node.len() || step.node.entry(step.at)?.key != key {
+            return Err(Corrupt.into());
+        }
+        step.node.remove(step.at..step.at + 1)?;
+        self.put_back(store, (path, step), -1, true)
+    }
+
+    /// Inserts an entry that covers `count` ranks into a sequence. No entry may straddle `rank`.
+    pub(super) fn insert_at(
+        &mut self,
+        store: &dyn Store,
+        mut rank: u64,
+        key: &[u8],
+        count: u64,
+    ) -> Result {
+        let (path, mut step) = self.take_rank(store, &mut rank)?;
+        if rank > 0 || step.node.shape() != Shape::Counted {
+            return Err(Corrupt.into());
+        }
+        step.node.insert(step.at, Entry { key, count, child: 0 });
+        self.put_back(store, (path, step), count.cast_signed(), false)
+    }
+
+    /// Removes a range of ranks. No entry may straddle its ends.
+    ///
+    /// With `detaches`, each subtree within the range is unlinked without being read. The work then
+    /// depends on the depth of the tree, and not on the size of the range.
+    pub(super) fn remove_range(
+        &mut self,
+        store: &dyn Store,
+        ranks: Range<u64>,
+        detaches: bool,
+    ) -> Result<Removed> {
+        assert!(ranks.start <= ranks.end && ranks.end <= self.len, "the ranks are in the tree");
+        let (mut removed, mut remaining) = (Removed::default(), ranks.end - ranks.start);
+        while remaining > 0 {
+            let mut rank = ranks.start;
+            let (path, mut step) = self.take_path(store, Shape::Keys, |node| {
+                let at;
+                (at, rank) = node.find_rank(rank)?;
+                let may_detach = detaches && rank == 0 && !node.is_leaf();
+                Ok((at, may_detach && node.entry(at)?.count <= remaining))
+            })?;
+
+            let (mut end, mut count) = (step.at, 0);
+            while end < step.node.len() {
+                let entry = step.node.entry(end)?;
+                if count + entry.count > remaining {
+                    break;
+                }
+                match step.node.is_leaf() {
+                    true => removed.entries.push((entry.key.to_vec(), entry.count)),
+                    false => removed.subtrees.push(entry.child),
+                }
+                (end, count) = (end + 1, count + entry.count);
+            }
+            if rank > 0 || count == 0 {
+                return Err(Corrupt.into());
+            }
+
+            // Only the last step merges. An earlier merge would pull the next node of the range
+            // into this one, and so on until the whole range had been read.
+            step.node.remove(step.at..end)?;
+            remaining -= count;
+            self.put_back(store, (path, step), -count.cast_signed(), remaining == 0)?;
+        }
+        Ok(removed)
+    }
+
+    /// Returns the number of keys that are less than `key`, and whether `key` is in the tree.
+    pub(super) fn search(&self, store: &dyn Store, key: &[u8]) -> Result<(u64, bool)> {
+        if self.len == 0 {
+            return Ok((0, false));
+        }
+        let (mut id, mut rank) = (ROOT, 0);
+        for _ in 0..DEPTH_MAX {
+            let node = self.node(store, id)?;
+            let at = node.find_key(key)?;
+            rank += node.count_before(at)?;
+            if node.is_leaf() {
+                return Ok((rank, at < node.len() && node.entry(at)?.key == key));
+            }
+            id = node.entry(at)?.child;
+        }
+        Err(Corrupt.into())
+    }
+
+    /// Returns the number of keys that are less than `key`.
+    pub(super) fn rank(&self, store: &dyn Store, key: &[u8]) -> Result<u64> {
+        Ok(self.search(store, key)?.0)
+    }
+
+    /// Returns the keys at a range of ranks, which must lie within a tree of sorted keys.
+    pub(super) fn range<'a>(
+        &'a self,
+        store: &'a dyn Store,
+        mut ranks: Range<u64>,
+        direction: Direction,
+    ) -> impl Iterator<Item = Result<Vec<u8>>> + 'a {
+        let mut cursor = self.cursor(store);
+        std::iter::from_fn(move || {
+            let rank =
+                if direction == Direction::Forward { ranks.next() } else { ranks.next_back() }?;
+            Some(cursor.seek(rank).and_then(|(ranks, leaf)| {
+                let (at, _) = leaf.find_rank(rank - ranks.start)?;
+                Ok(leaf.entry(Some(at).filter(|at| *at < leaf.len()).ok_or(Corrupt)?)?.key.to_vec())
+            }))
+        })
+    }
+
+    /// Returns the entry that covers `rank`, as its key and its ranks.
+    pub(super) fn entry_at(&self, store: &dyn Store, rank: u64) -> Result<(Vec<u8>, Range<u64>)> {
+        let mut cursor = self.cursor(store);
+        let (ranks, leaf) = cursor.seek(rank)?;
+        let (at, within) = leaf.find_rank(rank - ranks.start)?;
+        let entry = leaf.entry(Some(at).filter(|at| *at < leaf.len()).ok_or(Corrupt)?)?;
+        Ok((entry.key.to_vec(), rank - within..rank - within + entry.count))
+    }
+
+    pub(super) fn cursor<'a>(&'a self, store: &'a dyn Store) -> Cursor<'a> {
+        Cursor { tree: self, store, path: Vec::new() }
+    }
+
+    /// Writes the modified nodes to the collection.
+    pub(super) fn flush(&mut self, apply: &mut Apply<'_, '_>) -> Result {
+        for (id, node) in std::mem::take(&mut self.dirty) {
+            match node {
+                Some(node) => self.rows.put(apply, &node_key(id), &node.into_row())?,
+                None => self.rows.delete(apply, &node_key(id))?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Finds leaves by rank. It keeps the path to the last one, so a scan reads each node once.
+pub(super) struct Cursor<'a> {
+    tree: &'a Tree,
+    store: &'a dyn Store,
+    /// The nodes from the root downwards, with the ranks that they cover.
+    path: Vec<(Range<u64>, Cow<'a, Node>)>,
+}
+
+impl Cursor<'_> {
+    /// Returns the leaf that covers a rank within the tree, and all ranks that it covers.
+    pub(super) fn seek(&mut self, rank: u64) -> Result<(Range<u64>, &Node)> {
+        while self.path.pop_if(|(ranks, _)| !ranks.contains(&rank)).is_some() {}
+        if self.path.is_empty() {
+            self.path.push((0..self.tree.len, self.tree.node(self.store, ROOT)?));
+        }
+
+        while let Some((ranks, node)) = self.path.last().filter(|(_, node)| !node.is_leaf()) {
+            let (at, within) = node.find_rank(rank - ranks.start)?;
+            let (Entry { child, count, .. }, start) = (node.entry(at)?, rank - within);
+            if within >= count || self.path.len() == DEPTH_MAX {
+                return Err(Corrupt.into());
+            }
+            self.path.push((start..start + count, self.tree.node(self.store, child)?));
+        }
+        let (ranks, leaf) = self.path.last().expect("the path has the root");
+        Ok((ranks.clone(), leaf))
+    }
+}
+
+fn node_key(id: u64) -> [u8; 9] {
+    let mut key = [b't'; 9];
+    key[1..].copy_from_slice(&ordered(id));
+    key
+}
