@@ -1,25 +1,24 @@
 //! Compiles and runs scripts within their limits. `sandbox.lua` defines what a script can reach.
 
-use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use mlua::chunk::ChunkMode;
-use mlua::{Function, HookTriggers, Lua, LuaOptions, StdLib, Table, Value, VmState};
-use strandline_redis::resp::{Protocol, Reply};
+use mlua::{Function, Lua, LuaOptions, StdLib, Table, Value};
+use strandline_redis::resp::Reply;
 
-use crate::{Error, Script, convert, libraries};
+use crate::convert::Converter;
+use crate::libraries::{self, JsonSettings};
+use crate::run::Run;
+use crate::stack::{self, Buffers};
+use crate::{Error, KillSwitch, Script};
 
-/// The most Lua instructions that one run may execute. This takes a few seconds.
+/// The most Lua instructions that one run may execute. This takes a few seconds. A step of matching
+/// a string pattern counts as an instruction.
 pub const INSTRUCTIONS_MAX: u64 = 500_000_000;
 
 /// The most memory that the interpreter may use, in bytes. It includes the compiled scripts.
 pub const MEMORY_MAX: usize = 128 << 20;
-
-/// The number of instructions between two checks of the limit and of the [`KillSwitch`].
-const CHECK_INTERVAL: u32 = 10_000;
 
 /// Compiled scripts are discarded when their sources add up to this many bytes.
 const COMPILED_LEN_MAX: usize = 8 << 20;
@@ -42,40 +41,6 @@ pub trait Host {
     fn is_allowed(&self, command: &[Vec<u8>]) -> Option<bool>;
 }
 
-/// Lets another thread stop the script that is running. Each run starts with the switch off.
-#[derive(Clone, Debug, Default)]
-pub struct KillSwitch(Arc<AtomicBool>);
-
-impl KillSwitch {
-    /// Ends the current run with [`Error::Aborted`].
-    pub fn kill(&self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
-/// The state of the current run, shared with the callbacks.
-#[derive(Debug, Default)]
-struct Run {
-    instructions_left: Cell<u64>,
-    abort_reason: RefCell<Option<String>>,
-    error_line: Cell<usize>,
-}
-
-impl Run {
-    /// Records why the run must end, and returns the Lua error that unwinds it.
-    fn abort(&self, reason: String) -> mlua::Error {
-        mlua::Error::runtime(self.abort_reason.borrow_mut().get_or_insert(reason))
-    }
-
-    /// Returns whether the run must end, given an error that the script has raised.
-    fn must_stop(&self, problem: &Value) -> bool {
-        if error_text(problem).is_some_and(|text| text.ends_with("not enough memory")) {
-            self.abort(out_of_memory());
-        }
-        self.abort_reason.borrow().is_some()
-    }
-}
-
 /// A Lua state that runs one script at a time. It stays on the thread that created it.
 #[derive(Debug)]
 pub struct Interpreter {
@@ -86,7 +51,9 @@ pub struct Interpreter {
     compiled: HashMap<String, Function>,
     compiled_len: usize,
     run: Rc<Run>,
-    kill_switch: KillSwitch,
+    buffers: Buffers,
+    converter: Converter,
+    json_settings: Rc<JsonSettings>,
     pub(crate) instructions_max: u64,
 }
 
@@ -102,27 +69,31 @@ impl Interpreter {
 
     fn create() -> mlua::Result<Self> {
         let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::new())?;
-        let (run, kill_switch) = (Rc::new(Run::default()), KillSwitch::default());
-        let native = libraries::load(&lua)?;
+        let (run, json_settings) = (Rc::new(Run::default()), Rc::new(JsonSettings::default()));
+        let native = libraries::load(&lua, &run, &json_settings)?;
+        stack::install(&lua, &native.get("redis")?)?;
         add_error_handling(&lua, &native, &run)?;
         let (environment, runner) =
             lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(native)?;
-        add_limits(&lua, run.clone(), kill_switch.clone())?;
+        lua.set_memory_limit(MEMORY_MAX)?;
+
         Ok(Self {
+            converter: Converter::new(&lua)?,
             lua,
             environment,
             runner,
             compiled: HashMap::new(),
             compiled_len: 0,
             run,
-            kill_switch,
+            buffers: Buffers::default(),
+            json_settings,
             instructions_max: INSTRUCTIONS_MAX,
         })
     }
 
     /// Returns the switch that stops this interpreter's scripts.
     pub fn kill_switch(&self) -> KillSwitch {
-        self.kill_switch.clone()
+        self.run.kill_switch.clone()
     }
 
     /// Checks the syntax of a script without running it.
@@ -171,67 +142,38 @@ impl Interpreter {
         reply: &mut Reply<'_>,
     ) -> Result<(), Error> {
         let function = self.compile(script)?;
-        self.kill_switch.0.store(false, Ordering::Relaxed);
-        self.run.instructions_left.set(self.instructions_max);
+        self.run.start(self.instructions_max);
+        self.json_settings.reset();
+
+        let (functions, lists) = ([&self.runner, &function], [keys, arguments]);
+        let results =
+            stack::call_script(&self.lua, functions, lists, &self.run, host, &mut self.buffers);
         let mark = reply.mark();
-        let outcome = match self.call(function, keys, arguments, host) {
-            Ok((true, value)) => convert::write_reply(&value, reply)
+        let outcome = match results {
+            Ok((true, value)) => self
+                .converter
+                .write_reply(&value, reply)
                 .map_err(|error| Error::Aborted(format!("ERR {}", message(&error)))),
             Ok((false, problem)) => {
-                self.run.must_stop(&problem);
+                must_stop(&self.run, &problem);
                 Err(Error::Raised(self.describe(&problem, script)))
             }
             Err(mlua::Error::MemoryError(_)) => Err(Error::Aborted(out_of_memory())),
             Err(error) => Err(Error::Aborted(format!("ERR {}", message(&error)))),
         };
-        let outcome =
-            self.run.abort_reason.take().map_or(outcome, |text| Err(Error::Aborted(text)));
+        let outcome = self.run.finish().map_or(outcome, |text| Err(Error::Aborted(text)));
         if outcome.is_err() {
             reply.rewind(mark);
         }
+        if let Some(panic) = self.run.panic.take() {
+            std::panic::resume_unwind(panic);
+        }
+
         // Lua 5.1 does not collect when an allocation fails, so garbage could fail the next script.
         if self.lua.used_memory() > MEMORY_MAX / 4 {
             let _ = self.lua.gc_collect();
         }
         outcome
-    }
-
-    /// Returns `true` and the script's result, or `false` and the error that it raised.
-    fn call(
-        &self,
-        function: Function,
-        keys: &[&[u8]],
-        arguments: &[&[u8]],
-        host: &mut dyn Host,
-    ) -> mlua::Result<(bool, Value)> {
-        let host = RefCell::new(host);
-        let mut bytes = Vec::new();
-        self.lua.scope(|scope| {
-            let call = scope.create_function_mut(|lua, (command, version): (Table, u8)| {
-                bytes.clear();
-                let protocol = if version == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
-                let mut reply = Reply::new(&mut bytes, protocol);
-                match convert::command(&command) {
-                    Ok(command) => (host.borrow_mut().call(&command, &mut reply))
-                        .map_err(|reason| self.run.abort(reason))?,
-                    Err(error) => reply.error(&format!("ERR {}", message(&error))),
-                }
-                Ok((convert::read_reply(lua, &mut &bytes[..])?, bytes.starts_with(b"-")))
-            })?;
-            let is_allowed = scope.create_function(|_, command: Table| {
-                let allowed = host.borrow().is_allowed(&convert::command(&command)?);
-                allowed
-                    .ok_or(mlua::Error::runtime("Invalid command passed to redis.acl_check_cmd()"))
-            })?;
-            let (keys, arguments) = (self.list(keys)?, self.list(arguments)?);
-            self.runner.call((function, keys, arguments, call, is_allowed))
-        })
-    }
-
-    fn list(&self, items: &[&[u8]]) -> mlua::Result<Table> {
-        let list = self.lua.create_table_with_capacity(items.len(), 0)?;
-        items.iter().try_for_each(|item| list.raw_push(self.lua.create_string(item)?))?;
-        Ok(list)
     }
 
     /// Returns the error reply for an error that a script did not catch, in Redis's format.
@@ -244,28 +186,19 @@ impl Interpreter {
     }
 }
 
-fn add_limits(lua: &Lua, run: Rc<Run>, kill_switch: KillSwitch) -> mlua::Result<()> {
-    lua.set_memory_limit(MEMORY_MAX)?;
-    lua.set_hook(HookTriggers::new().every_nth_instruction(CHECK_INTERVAL), move |_, _| {
-        if kill_switch.0.load(Ordering::Relaxed) {
-            return Err(run.abort("ERR Script killed by user with SCRIPT KILL...".into()));
-        }
-        let Some(left) = run.instructions_left.get().checked_sub(CHECK_INTERVAL.into()) else {
-            return Err(run.abort(format!(
-                "ERR the script exceeded the limit of {INSTRUCTIONS_MAX} instructions; \
-                 nothing was written"
-            )));
-        };
-        run.instructions_left.set(left);
-        Ok(VmState::Continue)
-    })
+/// Returns whether the run must end, given an error that the script has raised.
+fn must_stop(run: &Run, problem: &Value) -> bool {
+    if error_text(problem).is_some_and(|text| text.ends_with("not enough memory")) {
+        run.abort(out_of_memory());
+    }
+    run.is_aborted()
 }
 
 /// Adds the functions that `sandbox.lua` uses to inspect errors.
 fn add_error_handling(lua: &Lua, native: &Table, run: &Rc<Run>) -> mlua::Result<()> {
     let state = run.clone();
-    let must_stop = lua.create_function(move |_, problem: Value| Ok(state.must_stop(&problem)))?;
-    native.set("must_stop", must_stop)?;
+    let check = lua.create_function(move |_, problem: Value| Ok(must_stop(&state, &problem)))?;
+    native.set("must_stop", check)?;
 
     let text = lua.create_function(|_, problem: Value| {
         Ok(error_text(&problem).filter(|_| problem.is_table() || problem.is_error()))

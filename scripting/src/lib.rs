@@ -36,11 +36,14 @@
 mod convert;
 mod interpreter;
 mod libraries;
+mod run;
 mod script;
+mod stack;
 #[cfg(test)]
 mod tests;
 
-pub use interpreter::{Host, INSTRUCTIONS_MAX, Interpreter, KillSwitch, MEMORY_MAX};
+pub use interpreter::{Host, INSTRUCTIONS_MAX, Interpreter, MEMORY_MAX};
+pub use run::KillSwitch;
 pub use script::Script;
 
 /// The longest reply of a script, and the longest string that an encoder builds, in bytes.

@@ -8,8 +8,6 @@ local error, pcall, select, type, unpack, xpcall = error, pcall, select, type, u
 
 -- Lua 5.1 pushes the results of unpack on the C stack, and its range check can overflow.
 local UNPACK_MAX = 7999
--- Lua 5.1 matches patterns by unbounded recursion in C, one level for each item of the pattern.
-local PATTERN_LEN_MAX = 2000
 
 -- A table within the memory limit has fewer elements. A sparse one can still report such a length.
 local LIST_LEN_MAX = 2 ^ 24
@@ -68,22 +66,67 @@ local function checked_unpack(list, first, last)
     return unpack(list, first, last)
 end
 
-for _, name in ipairs({ "find", "match", "gmatch", "gsub" }) do
-    local original = string[name]
-    string[name] = function(subject, pattern, ...)
-        local is_plain = name == "find" and select(2, ...)
-        if type(pattern) == "string" and #pattern > PATTERN_LEN_MAX and not is_plain then
-            error("pattern too complex", 2)
+-- Lua's own pattern functions cannot be stopped, so they are replaced.
+local next_match, replace = native.pattern.next_match, native.pattern.replace
+local concat, sub = table.concat, string.sub
+string.find, string.match = native.pattern.find, native.pattern.match
+
+function string.gmatch(subject, pattern)
+    local from = 0
+    local function advance(first, last, ...)
+        if first then
+            from = last > first and last or last + 1
+            return ...
         end
-        return original(subject, pattern, ...)
+    end
+    return function()
+        return advance(next_match(subject, pattern, from, false, false))
     end
 end
+
+-- A replacement that runs the script's code is called from here, so that its errors pass unchanged.
+function string.gsub(subject, pattern, replacement, limit)
+    local kind = type(replacement)
+    if kind ~= "function" and kind ~= "table" then
+        return replace(subject, pattern, replacement, limit)
+    end
+
+    local parts, count, copied, from = {}, 0, 0, 0
+    local function add(first, last, ...)
+        if not first then
+            return false
+        end
+        local value
+        if kind == "table" then
+            value = replacement[(...)]
+        else
+            value = replacement(...)
+        end
+        if value then
+            if type(value) ~= "string" and type(value) ~= "number" then
+                error("invalid replacement value (a " .. type(value) .. ")", 3)
+            end
+            parts[#parts + 1] = sub(subject, copied + 1, first)
+            parts[#parts + 1] = value
+            copied = last
+        end
+        count, from = count + 1, last > first and last or last + 1
+        return sub(pattern, 1, 1) ~= "^"
+    end
+
+    limit = tonumber(limit) or math.huge
+    while count + 1 <= limit and add(next_match(subject, pattern, from, true, kind == "table")) do
+    end
+    parts[#parts + 1] = sub(subject, copied + 1)
+    return concat(parts), count
+end
+
 local rep = string.rep
 string.rep = function(text, count)
     -- Repeating an empty string would loop in C without ever reaching the memory limit.
     return text == "" and "" or rep(text, count)
 end
-string.dump, string.gfind = nil, nil
+string.dump, string.gfind = nil, string.gmatch
 getmetatable("").__metatable = false
 
 -- Lua moves every element after the position in one C loop, even if they are all nil.
@@ -103,6 +146,23 @@ for name, arguments_with_position in pairs({ insert = 2, remove = 1 }) do
     end
 end
 
+-- The limits are checked only between Lua instructions, so these loops must run some in each round.
+local sort = table.sort
+
+local function is_less(one, other)
+    return one < other
+end
+
+function table.sort(list, order)
+    sort(list, order and function(one, other) return (order(one, other)) end or is_less)
+end
+
+for name, original in pairs({ foreach = table.foreach, foreachi = table.foreachi }) do
+    table[name] = function(list, action)
+        return original(list, function(key, value) return (action(key, value)) end)
+    end
+end
+
 -- Native functions with many arguments or results take and return them as one table.
 local function variadic(call)
     return function(...)
@@ -118,33 +178,13 @@ native.cmsgpack.unpack_one = function(bytes, offset) return unpack_limit(bytes, 
 native.struct.pack = variadic(native.struct.pack)
 native.struct.unpack = variadic(native.struct.unpack)
 
--- These two reach the host of the script that is running.
-local host_call, host_is_allowed
-local protocol
-
 local redis = native.redis
 
-function redis.pcall(...)
-    return (host_call(pack(...), protocol))
-end
+-- These two do nothing outside Redis's debugger.
+function redis.debug() end
 
-function redis.call(...)
-    local reply, failed = host_call(pack(...), protocol)
-    if failed then
-        error(reply)
-    end
-    return reply
-end
-
-function redis.acl_check_cmd(...)
-    return host_is_allowed(pack(...))
-end
-
-function redis.setresp(version)
-    if version ~= 2 and version ~= 3 then
-        error({ err = "ERR RESP version must be 2 or 3." })
-    end
-    protocol = version
+function redis.breakpoint()
+    return false
 end
 
 function redis.status_reply(text)
@@ -155,7 +195,7 @@ function redis.error_reply(text)
     if type(text) ~= "string" then
         return { err = "ERR wrong number or type of arguments" }
     end
-    text = text:gsub("^-", "")
+    text = sub(text, 1, 1) == "-" and sub(text, 2) or text
     return { err = text:find(" ", 1, true) and text or "ERR " .. text }
 end
 
@@ -177,6 +217,9 @@ local globals = {
     redis = read_only(redis), bit = read_only(native.bit), cjson = read_only(native.cjson),
     cmsgpack = read_only(native.cmsgpack), struct = read_only(native.struct),
 }
+
+-- This is Valkey's name for it.
+globals.server = globals.redis
 
 function globals.pcall(...)
     return after_pcall(pcall(...))
@@ -202,9 +245,8 @@ setmetatable(globals, {
 })
 globals._G = read_only(globals)
 
-return globals._G, function(script, keys, arguments, call, is_allowed)
+return globals._G, function(script, keys, arguments)
     globals.KEYS, globals.ARGV = keys, arguments
-    host_call, host_is_allowed, protocol = call, is_allowed, 2
     local ok, result = xpcall(script, native.note_error_line)
     globals.KEYS, globals.ARGV = nil, nil
     return ok, result

@@ -18,6 +18,7 @@ impl Host for TestHost {
                 reply.ok();
             }
             b"ABORT" => return Err("ERR aborted by the host".into()),
+            b"PANIC" => panic!("as the test asked"),
             _ => reply.error("WRONGTYPE no"),
         }
         Ok(())
@@ -130,7 +131,8 @@ fn scripts_cannot_leave_the_sandbox() {
         ("return ('a'):rep(1e6):match(('a?'):rep(1e6))", "pattern too complex"),
         ("local function f() return f() + 1 end f()", "stack overflow"),
         ("local t = {} t[1] = t return cjson.encode(t)", "excessive nesting"),
-        ("return cjson.decode(('['):rep(1e5))", "recursion limit"),
+        ("local t = {} t.a = t return cjson.encode(t)", "excessive nesting"),
+        ("return cjson.decode(('['):rep(1e5))", "too many nested"),
         (r"return cmsgpack.unpack(('\145'):rep(1e5))", "excessive nesting"),
         (r"return cmsgpack.unpack('\221\255\255\255\255')", "Missing bytes"),
         ("return struct.unpack('c4000000000', '')", "too short"),
@@ -158,6 +160,16 @@ fn scripts_over_a_limit_are_aborted_and_the_interpreter_stays_usable() {
              for i = 1, 60 do t = {t, t} end r[48] = t return r",
             "too large",
         ),
+        ("return ('a'):rep(99):find(('a*'):rep(20) .. 'b')", "instructions"),
+        ("pcall(string.gsub, ('a'):rep(1e5), '.-b', '') return 1", "instructions"),
+        ("for _ in ('('):rep(1e5):gmatch('%b()') do end", "instructions"),
+        ("redis.call('KILL') return ('a'):rep(99):match(('a-'):rep(20) .. 'b')", "SCRIPT KILL"),
+        ("local t = {} for i = 1, 999 do t[i] = -i end redis.call('KILL') table.sort(t)", "KILL"),
+        ("return ('a'):rep(1e6):gsub('.+', ('%0'):rep(200))", "memory limit"),
+        (
+            "local s, t = ('x'):rep(1e7), {} for i = 1, 20 do t[i] = redis.call('ECHO', i .. s) end",
+            "memory limit",
+        ),
         ("redis.call('KILL') while true do end", "SCRIPT KILL"),
         ("pcall(redis.pcall, 'ABORT') return 1", "aborted by the host"),
     ] {
@@ -167,4 +179,101 @@ fn scripts_over_a_limit_are_aborted_and_the_interpreter_stays_usable() {
         }
         assert_eq!(run(&mut interpreter, "return 1").as_deref(), Ok(":1"));
     }
+}
+
+#[test]
+fn scripts_that_redis_accepts_run_to_their_end() {
+    check_replies(&[
+        ("redis.log(redis.LOG_DEBUG, 'old', false, nil, {}, 1) redis.debug('x') return 1", ":1"),
+        ("return redis.sha1hex(false) == server.sha1hex('')", ":1"),
+        (r"return cjson.decode(cjson.encode({'\128\4\255'}))[1] == '\128\4\255'", ":1"),
+        (r#"return cjson.decode('["a\tb\\u00e9\\ud83d\\ude00\\n"]')[1]"#, "$10 a\tbé😀"),
+        (
+            "local t = cjson.decode('[NaN, -Infinity, 0x1F, +1, 1e2]') \
+             return {t[1] ~= t[1], t[2] == -1/0, t[3], t[4], t[5]}",
+            "*5 :1 :1 :31 :1 :100",
+        ),
+        ("return #cjson.encode(cjson.decode(('['):rep(256) .. (']'):rep(256)))", ":512"),
+        ("cjson.encode_sparse_array(true) return cjson.encode({[50] = 1})", r#"$8 {"50":1}"#),
+        ("return pcall(cjson.encode, {[50] = 1}) == false", ":1"),
+        ("cjson.encode_number_precision(3) return cjson.encode(1 / 3)", "$5 0.333"),
+        ("return (pcall(cjson.decode, '[1,]') or pcall(cjson.decode, '{} x')) == false", ":1"),
+        (
+            "return select(2, pcall(string.gsub, 'a', 'a', function() redis.call('BAD') end))",
+            "$12 WRONGTYPE no",
+        ),
+    ]);
+}
+
+/// Lua's own functions are the reference. They exist in a state without the sandbox.
+#[test]
+fn string_patterns_behave_as_in_lua() {
+    let source = r#"
+        local items = {'a', 'b', '.', '%a', '%D', '%s', '[ab]', '[^a]', '[a-c%d]', '[]a-]', '*', '+',
+            '-', '?', '(', ')', '()', '(.)', '(a*)', '^', '$', '%1', '%b()', '%f[%w]', '%', '[', '%z'}
+        local letters = {'a', 'a', 'b', 'c', '1', ' ', '(', ')', '-', ']', '^', '\0'}
+        local seed, lines = 1, {}
+        local function below(bound)
+            seed = seed * 16807 % 2147483647
+            return seed % bound
+        end
+        local function draw(choices, count)
+            local text = ''
+            for _ = 1, below(count) do text = text .. choices[below(#choices) + 1] end
+            return text
+        end
+        local function all(subject, pattern)
+            local text = ''
+            for one, other in string.gmatch(subject, pattern) do text = text .. one .. tostring(other) end
+            return text
+        end
+        local function add(ok, ...)
+            local line = tostring(ok)
+            for at = 1, ok and select('#', ...) or 0 do line = line .. ',' .. tostring((select(at, ...))) end
+            lines[#lines + 1] = line
+        end
+        for _ = 1, 1500 do
+            local subject, pattern = draw(letters, 8), draw(items, 5)
+            add(true, subject, pattern)
+            add(pcall(string.find, subject, pattern, below(12) - 4, below(9) == 0))
+            add(pcall(string.match, subject, pattern))
+            add(pcall(all, subject, pattern))
+            add(pcall(string.gsub, subject, pattern, '<%0%1%%>', below(5)))
+            add(pcall(string.gsub, subject, pattern, {a = 1, b = false, [''] = 'x'}))
+            add(pcall(string.gsub, subject, pattern, function(one, other) return other end))
+        end
+        return table.concat(lines, '\n')"#;
+    let expected: String = mlua::Lua::new().load(source).eval().unwrap();
+    let found = run(&mut Interpreter::new().unwrap(), source).unwrap();
+
+    let found: Vec<_> = found.split_once(' ').unwrap().1.lines().collect();
+    let expected: Vec<_> = expected.lines().collect();
+    assert_eq!(found.len(), expected.len());
+    found
+        .chunks(7)
+        .zip(expected.chunks(7))
+        .for_each(|(found, expected)| assert_eq!(found, expected));
+}
+
+/// A table lists its keys in the order of their hashes. If those were all equal, the order would not
+/// depend on the bytes that Lua's own hash skips.
+#[test]
+fn every_byte_of_a_long_string_is_hashed() {
+    let source = "local function order(salt) \
+            local t, text = {}, '' \
+            for i = 10, 40 do t[salt .. i .. ('x'):rep(1000)] = i end \
+            for _, i in pairs(t) do text = text .. i end \
+            return text \
+        end \
+        return order('a') ~= order('b')";
+    check_replies(&[(source, ":1")]);
+}
+
+#[test]
+fn a_panic_of_the_host_reaches_the_caller_and_the_interpreter_stays_usable() {
+    let mut interpreter = interpreter();
+    let attempt =
+        std::panic::AssertUnwindSafe(|| run(&mut interpreter, "pcall(redis.call, 'PANIC')"));
+    assert!(std::panic::catch_unwind(attempt).is_err());
+    assert_eq!(run(&mut interpreter, "return 1").as_deref(), Ok(":1"));
 }

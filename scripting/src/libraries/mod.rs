@@ -1,5 +1,5 @@
-//! The native libraries that Redis offers to scripts: `bit`, `cjson`, `cmsgpack`, `struct`, and the
-//! part of `redis` that does not need the host.
+//! The native libraries that Redis offers to scripts: `bit`, `cjson`, `cmsgpack`, `struct`, string
+//! patterns, and the part of `redis` that does not need the host.
 //!
 //! Functions with any number of arguments or results exchange them as a table whose field `n` is
 //! their count. `sandbox.lua` wraps those functions.
@@ -7,25 +7,31 @@
 mod bit;
 mod json;
 mod msgpack;
+mod pattern;
 mod structure;
 
-use mlua::{Error, Lua, LuaString, Result, Table, Value, Variadic};
+use std::rc::Rc;
 
+use mlua::{Error, Lua, Result, Table, Value, Variadic};
+
+use crate::run::Run;
 use crate::script::sha1_hex;
 use crate::{DEPTH_MAX, OUTPUT_LEN_MAX};
+pub(crate) use json::JsonSettings;
 
 /// Returns a table that holds each library under its name.
-pub(crate) fn load(lua: &Lua) -> Result<Table> {
+pub(crate) fn load(lua: &Lua, run: &Rc<Run>, settings: &Rc<JsonSettings>) -> Result<Table> {
     lua.create_table_from([
         ("bit", bit::load(lua)?),
-        ("cjson", json::load(lua)?),
+        ("cjson", json::load(lua, settings)?),
         ("cmsgpack", msgpack::load(lua)?),
         ("struct", structure::load(lua)?),
-        ("redis", load_redis(lua)?),
+        ("pattern", pattern::load(lua, run)?),
+        ("redis", load_redis(lua, run.clone())?),
     ])
 }
 
-fn load_redis(lua: &Lua) -> Result<Table> {
+fn load_redis(lua: &Lua, run: Rc<Run>) -> Result<Table> {
     let redis = lua.create_table_from([
         ("LOG_DEBUG", 0),
         ("LOG_VERBOSE", 1),
@@ -39,24 +45,47 @@ fn load_redis(lua: &Lua) -> Result<Table> {
         ("REDIS_VERSION_NUM", 0x0007_000f),
     ])?;
     redis.set("REDIS_VERSION", "7.0.15")?;
-    let sha1hex = |_: &Lua, text: Option<LuaString>| {
-        let text = text.ok_or(Error::runtime("wrong number of arguments"))?;
-        Ok(sha1_hex(&text.as_bytes()))
+
+    // As in Redis, a value that is neither a string nor a number counts as an empty string.
+    let sha1hex = |lua: &Lua, arguments: Variadic<Value>| {
+        let [value] = &arguments[..] else {
+            return Err(Error::runtime("wrong number of arguments"));
+        };
+        let text = lua.coerce_string(value.clone())?;
+        Ok(text.map_or_else(|| sha1_hex(&[]), |text| sha1_hex(&text.as_bytes())))
     };
     redis.set("sha1hex", lua.create_function(sha1hex)?)?;
     redis.set("log", lua.create_function(log)?)?;
+
+    let setresp = move |lua: &Lua, version: Value| {
+        let version =
+            lua.coerce_number(version)?.filter(|version| matches!(*version as i64, 2 | 3));
+        let version = version.ok_or_else(|| Error::runtime("RESP version must be 2 or 3."))?;
+        run.uses_resp3.set(version >= 3.0);
+        Ok(())
+    };
+    redis.set("setresp", lua.create_function(setresp)?)?;
     Ok(redis)
 }
 
-fn log(_: &Lua, (level, parts): (u8, Variadic<LuaString>)) -> Result<()> {
+fn log(lua: &Lua, (level, parts): (Value, Variadic<Value>)) -> Result<()> {
     /// The rest of a longer message is dropped.
     const LINE_LEN_MAX: usize = 1024;
+    if parts.is_empty() {
+        return Err(Error::runtime("redis.log() requires two arguments or more."));
+    }
+    let level = lua.coerce_number(level)?;
+    let level =
+        level.ok_or_else(|| Error::runtime("First argument must be a number (log level)."))?;
+
     let mut line = Vec::new();
-    for part in parts.iter() {
+    for part in parts {
+        // As in Redis, a value that is neither a string nor a number is left out.
+        let Some(part) = lua.coerce_string(part)? else { continue };
         line.extend(part.as_bytes().iter().chain(b" ").take(LINE_LEN_MAX - line.len()));
     }
     let line = line.trim_ascii_end().escape_ascii();
-    match level {
+    match level as i64 {
         0 | 1 => tracing::debug!("script: {line}"),
         2 => tracing::info!("script: {line}"),
         3 => tracing::warn!("script: {line}"),

@@ -116,6 +116,7 @@ fn a_replica_follows_and_takes_over_with_tls_and_a_user() {
     // With both ports, a replica must announce the one with TLS.
     let replica = site.start(&format!("{flags} --port {}", own_port()));
     site.ask(primary.port, "setrange large 2999999 x");
+    site.ask(primary.port, "bitop not large large");
 
     assert_eq!(site.ask(replica.port, &format!("replicaof 127.0.0.1 {}", primary.port)), "OK");
     site.await_word(replica.port, "strlen large", "3000000");
