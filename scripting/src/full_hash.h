@@ -5,9 +5,9 @@
  * differ in a few bytes, such as jobs with different IDs, then share one bucket, and reading them
  * takes quadratic time.
  *
- * `lua.h` includes this file. In `lstring.c`, the name `step` occurs three times: where the distance
- * between the sampled bytes is computed, and twice in the loop that uses it. The macros below turn
- * those two uses into 1. Any further occurrence is a compile error.
+ * `lua.h` includes this file. In `lstring.c`, the name `step` occurs three times: where the
+ * distance between the sampled bytes is computed, and twice in the loop that uses it. The macros
+ * below turn those two uses into 1. Any further occurrence is a compile error.
  */
 
 #ifdef lstring_c

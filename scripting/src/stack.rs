@@ -3,8 +3,8 @@
 //! They are on the path of every command, where `mlua`'s protected call for each value costs more
 //! than most commands do.
 //!
-//! Lua raises an error with `longjmp`, and any function that allocates can raise one. A frame in this
-//! module therefore holds nothing that needs to be dropped while it calls such a function. The
+//! Lua raises an error with `longjmp`, and any function that allocates can raise one. A frame in
+//! this module therefore holds nothing that needs to be dropped while it calls such a function. The
 //! buffers belong to the [`Interpreter`](crate::Interpreter), and are reused by every call.
 
 #![expect(unsafe_code, reason = "this module is the boundary to Lua's C API")]
@@ -45,7 +45,8 @@ struct Context<'a> {
 }
 
 thread_local! {
-    /// The [`Context`] of the script that this thread is running. A hook has no other way to get it.
+    /// The [`Context`] of the script that this thread is running. A hook has no other way to get
+    /// it.
     static CONTEXT: Cell<Option<NonNull<()>>> = const { Cell::new(None) };
 }
 
@@ -53,7 +54,8 @@ thread_local! {
 ///
 /// # Safety
 ///
-/// The caller must be a callback of Lua, and must stop using the reference before any Lua code runs.
+/// The caller must be a callback of Lua, and must stop using the reference before any Lua code
+/// runs.
 unsafe fn context<'a>() -> Option<&'a mut Context<'a>> {
     // SAFETY: `call_script` sets the pointer only while its context is alive and otherwise unused.
     CONTEXT.get().map(|context| unsafe { context.cast().as_mut() })

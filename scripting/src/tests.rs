@@ -255,8 +255,8 @@ fn string_patterns_behave_as_in_lua() {
         .for_each(|(found, expected)| assert_eq!(found, expected));
 }
 
-/// A table lists its keys in the order of their hashes. If those were all equal, the order would not
-/// depend on the bytes that Lua's own hash skips.
+/// A table lists its keys in the order of their hashes. If those were all equal, the order would
+/// not depend on the bytes that Lua's own hash skips.
 #[test]
 fn every_byte_of_a_long_string_is_hashed() {
     let source = "local function order(salt) \

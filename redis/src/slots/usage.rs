@@ -21,8 +21,8 @@ pub struct Usage {
     pub keys: u64,
     /// The number of keys that have an expiry time.
     pub expires: u64,
-    /// The size in bytes. It is exact for whole strings and small collections, and estimated from the
-    /// number of elements for large collections.
+    /// The size in bytes. It is exact for whole strings and small collections, and estimated from
+    /// the number of elements for large collections.
     pub bytes: u64,
 }
 

@@ -256,7 +256,8 @@ pub(super) fn reclaim_keys(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result 
 /// Deletes a slice of the element rows of the collections at the front of the garbage queue.
 ///
 /// The value of a queue row is the element key at which deletion continues. It starts as the bare
-/// id. If that has the bit [`key::PARTIAL_GARBAGE`], the collection itself says which rows to delete.
+/// id. If that has the bit [`key::PARTIAL_GARBAGE`], the collection itself says which rows to
+/// delete.
 pub(super) fn reclaim_elements(apply: &mut Apply<'_, '_>) -> Result {
     let mut slice = Slice::default();
     while !apply.state.databases.garbage.is_empty() && slice.takes(0) {

@@ -1,17 +1,17 @@
 //! The deletion, in the background, of rows that a live collection no longer uses.
 //!
 //! A command that removes many elements only makes them unreachable: it detaches subtrees, or moves
-//! a bound in the head. It records the rows that remain as [`Task`]s, and puts the collection in the
-//! garbage queue. Active expiry then works off the tasks in slices.
+//! a bound in the head. It records the rows that remain as [`Task`]s, and puts the collection in
+//! the garbage queue. Active expiry then works off the tasks in slices.
 //!
 //! | row key                     | value                                 |
 //! |-----------------------------|---------------------------------------|
 //! | `x`                         | the number of pages, as a varint      |
 //! | `x`, page number (8 bytes)  | a page of tasks; the last comes first |
 //!
-//! The tasks are rows of the collection, so they follow it through `RENAME` and slot moves. The data
-//! types never write to a key that a task covers. The exception is the row of a member of a sorted
-//! set, which is therefore checked against the tree before it is deleted.
+//! The tasks are rows of the collection, so they follow it through `RENAME` and slot moves. The
+//! data types never write to a key that a task covers. The exception is the row of a member of a
+//! sorted set, which is therefore checked against the tree before it is deleted.
 
 use strandline_engine::Range;
 

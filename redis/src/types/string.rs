@@ -1,9 +1,9 @@
 //! The storage of strings: whole in the head, or in chunks.
 //!
 //! A string that is written as a whole stays in its head, where one lookup reads it. The first
-//! change to a part of a long string divides it into chunks, and later changes write only the chunks
-//! that they touch. Each chunk is one row of a collection, whose key is the chunk's number (8 bytes).
-//! Trailing zeros are left out, and so is a chunk that has only zeros.
+//! change to a part of a long string divides it into chunks, and later changes write only the
+//! chunks that they touch. Each chunk is one row of a collection, whose key is the chunk's number
+//! (8 bytes). Trailing zeros are left out, and so is a chunk that has only zeros.
 //!
 //! The collection's length is the number of stored chunks. Its metadata is the length of the string
 //! as a varint.

@@ -1,7 +1,7 @@
 //! The `cjson` library, with the behaviour of lua-cjson.
 //!
-//! No JSON crate fits. Scripts store and compare the encoder's output, which copies any bytes into a
-//! string, escapes `/` and prints 14 digits. The decoder accepts all of that, and also control
+//! No JSON crate fits. Scripts store and compare the encoder's output, which copies any bytes into
+//! a string, escapes `/` and prints 14 digits. The decoder accepts all of that, and also control
 //! characters in strings and such numbers as `NaN`, `Infinity` and `0x1F`.
 
 use std::cell::Cell;
@@ -401,7 +401,8 @@ impl Decoder<'_> {
     }
 }
 
-/// Returns the character that the escape sequence at the start of `text` stands for, and its length.
+/// Returns the character that the escape sequence at the start of `text` stands for, and its
+/// length.
 fn unescape(text: &[u8]) -> Option<(char, usize)> {
     let character = match *text.get(1)? {
         byte @ (b'"' | b'\\' | b'/') => byte.into(),

@@ -1,8 +1,8 @@
 //! Lua's string patterns, as section 5.4.1 of the Lua 5.1 manual defines them.
 //!
-//! Lua's own matcher can backtrack for years without running an instruction, and so without noticing
-//! a limit or `SCRIPT KILL`. This one counts its steps as instructions. `sandbox.lua` builds
-//! `string.gmatch`, and the forms of `string.gsub` that call the script, on `next_match`.
+//! Lua's own matcher can backtrack for years without running an instruction, and so without
+//! noticing a limit or `SCRIPT KILL`. This one counts its steps as instructions. `sandbox.lua`
+//! builds `string.gmatch`, and the forms of `string.gsub` that call the script, on `next_match`.
 
 use std::ops::Range;
 use std::rc::Rc;

@@ -118,7 +118,8 @@ pub struct Stream {
     len: u64,
     /// The highest number that was given to a group or consumer.
     last_number: u64,
-    /// A part of each entry's row key. It changes when the IDs of trimmed entries can be used again.
+    /// A part of each entry's row key. It changes when the IDs of trimmed entries can be used
+    /// again.
     generation: u64,
     /// The index of the groups. It owns the rows.
     tree: Tree,

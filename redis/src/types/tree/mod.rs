@@ -1,6 +1,6 @@
 //! A counted B+tree, stored in the rows of a collection.
 //!
-//! Each [node](node) is one row under `t` and the node's id (8 bytes, big-endian). The root has id
+//! Each [`Node`] is one row under `t` and the node's id (8 bytes, big-endian). The root has id
 //! 0, and no other id is used twice. An inner node records how many ranks are below each child, so
 //! finding a key's rank, or the key at a rank, reads one node per level.
 //!

@@ -48,7 +48,8 @@ type Result<T = ()> = std::result::Result<T, Corrupt>;
 pub(in crate::types) enum Shape {
     /// A leaf of sorted keys, each of which counts as 1.
     Keys = 0,
-    /// An inner node. Each entry has a lower bound, a count and a child. The first bound is ignored.
+    /// An inner node. Each entry has a lower bound, a count and a child. The first bound is
+    /// ignored.
     Inner = 1,
     /// A leaf whose keys are in no order, and each have a count.
     Counted = 2,
