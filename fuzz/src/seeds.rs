@@ -1,7 +1,7 @@
 //! The initial corpus of each target: valid files and random operation sequences.
 
 use strandline_engine::{Batch, EntryHeader, EntryKind, KeyspaceId};
-use strandline_redis::state::entry as command;
+use strandline_redis::state::request::{self as command, Envelope};
 use strandline_wal::Lsn;
 use strandline_wal::disk::simulated::Random;
 use strandline_wal::frame::GroupHeader;
@@ -144,7 +144,12 @@ fn entries() -> Vec<Vec<u8>> {
     batch.delete(keyspace, b"other").expect("within the limits");
     let mut set = Vec::new();
     let header = EntryHeader::of_kind(EntryKind::COMMAND);
-    command::encode(&mut set, &header, 1, [&b"key"[..], b"", b"value"].into_iter());
+    command::encode(
+        &mut set,
+        &header,
+        Envelope::internal(1),
+        [&b"key"[..], b"", b"value"].into_iter(),
+    );
     let create = after(&EntryHeader::of_kind(EntryKind::KEYSPACE).encode(), b"\x01\0\0\0\0name");
     let drop = after(&EntryHeader::of_kind(EntryKind::KEYSPACE).encode(), b"\x02\x01\0\0\0");
     vec![

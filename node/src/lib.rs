@@ -1,5 +1,5 @@
-//! Runs replicated groups, for the server and for `strandline::replicated`. Programs should use that
-//! module instead of this crate.
+//! Runs replicated groups, for the server and for `strandline::replicated`. Programs should use
+//! that module instead of this crate.
 //!
 //! A [`Node`] is one process's membership in a cluster. It hosts one or more [`Group`]s, each a
 //! log replicated by Raft, a storage engine and a state machine. Any node accepts writes and reads.
@@ -44,6 +44,8 @@ pub mod breaker;
 mod client;
 #[doc(hidden)]
 pub mod clock;
+#[doc(hidden)]
+pub mod disk_reads;
 mod error;
 mod group;
 #[doc(hidden)]

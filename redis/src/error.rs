@@ -1,7 +1,7 @@
 //! The errors of commands.
 //!
-//! A [`CommandError`] is an ordinary reply: every replica computes the same one, and the command
-//! has changed nothing. A [`Failure::Store`] is a fault of the node.
+//! A [`CommandError`] is an ordinary reply, and the command has changed nothing. A
+//! [`Failure::Store`] is a fault of the node.
 
 use std::borrow::Cow;
 
@@ -66,7 +66,7 @@ pub enum CommandError {
     #[error("ERR the command is over the limit of {} bytes", strandline_engine::BATCH_LEN_MAX)]
     CommandTooLarge,
     /// The command needs more than its [budget](crate::state::budget). This error rolls back the
-    /// whole log entry, including the earlier commands of a transaction.
+    /// whole request, including the earlier commands of a transaction.
     #[error(
         "ERR the command is over the limit of {limit} {unit}; nothing was changed, so split it \
          into smaller commands"
@@ -74,16 +74,20 @@ pub enum CommandError {
     OverBudget {
         /// The limit that was exceeded.
         limit: usize,
-        /// The unit of the limit, such as "rows read".
+        /// The unit of the limit, such as "bytes read".
         unit: &'static str,
     },
-    /// The slot of a key is not open in this group. This error rolls back the whole log entry.
+    /// The slot of a key is not open in this group. This error rolls back the whole request.
     #[error(transparent)]
     Closed(#[from] Closed),
-    /// A request to a sharded database uses keys of two slots. This error rolls back the whole log
-    /// entry.
+    /// A request to a sharded database uses keys of two slots. This error rolls back the whole
+    /// request.
     #[error("CROSSSLOT Keys in request don't hash to the same slot")]
     CrossSlot,
+    /// A script was stopped or a command panicked. This error rolls back the whole request. The
+    /// text starts with the error code.
+    #[error("{0}")]
+    Aborted(String),
     /// Any other error. The text starts with the error code.
     #[error("{0}")]
     Other(Cow<'static, str>),
@@ -97,7 +101,10 @@ impl CommandError {
 
     /// Whether the error ends a transaction or script, and not just one of its commands.
     pub fn aborts_request(&self) -> bool {
-        matches!(self, Self::OverBudget { .. } | Self::Closed(_) | Self::CrossSlot)
+        matches!(
+            self,
+            Self::OverBudget { .. } | Self::Closed(_) | Self::CrossSlot | Self::Aborted(_)
+        )
     }
 }
 

@@ -1,7 +1,8 @@
 //! A sandboxed Lua 5.1 interpreter with the scripting API of Redis 7.0.
 //!
 //! This crate runs a script and converts values between Lua and RESP. It knows nothing about
-//! storage or replication: `redis.call` goes to a [`Host`], which the caller provides. It is a
+//! storage or replication: `redis.call` goes to a [`Host`], which the caller provides.
+//! [`Scripts`] is the host that passes those calls to the executor. This is a
 //! separate crate because the interpreter is written in C, and the library crates must not need a C
 //! compiler.
 //!
@@ -33,7 +34,9 @@
 //! # Ok::<(), strandline_scripting::Error>(())
 //! ```
 
+mod cache;
 mod convert;
+mod eval;
 mod interpreter;
 mod libraries;
 mod run;
@@ -42,6 +45,7 @@ mod stack;
 #[cfg(test)]
 mod tests;
 
+pub use eval::{NO_SCRIPT, Scripts};
 pub use interpreter::{Host, INSTRUCTIONS_MAX, Interpreter, MEMORY_MAX};
 pub use run::KillSwitch;
 pub use script::Script;

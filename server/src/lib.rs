@@ -1,8 +1,10 @@
 //! The Strandline server, which serves Redis clients.
 //!
 //! A [`connection`] parses requests on one of the event loop threads. It answers a read at once
-//! from a view of the store. It proposes a write to the group, which executes it once it is
-//! committed and returns the reply. The [`admin`] commands act on the connection or the server.
+//! from a view of the store. It sends a write to the executor of the group's leader, which returns
+//! the reply once the changes are committed.
+//!
+//! The [`admin`] commands act on the connection or the server.
 //!
 //! The command line and the tests start a server with [`runtime::start::start`].
 
@@ -20,5 +22,4 @@ pub mod overload;
 pub mod replicaof;
 pub mod routing;
 pub mod runtime;
-pub mod scripting;
 mod sentinel;

@@ -127,12 +127,28 @@ pub const OPENED_BEFORE_TAIL: u8 = 59;
 pub const UNSEALED_ON_TIMEOUT: u8 = 60;
 /// The ownership of a slot is checked when a write is proposed, but not when it is applied.
 pub const OWNERSHIP_NOT_CHECKED_AT_APPLY: u8 = 61;
-/// A guard does not notice that its key was overwritten.
-pub const GUARD_MISSES_WRITE: u8 = 67;
-/// A guard does not notice that its key was deleted.
-pub const GUARD_MISSES_DELETION: u8 = 68;
+/// A watch does not notice that its key was written.
+pub const WATCH_MISSES_WRITE: u8 = 67;
+/// A watch that the executor does not know counts as unchanged.
+pub const UNKNOWN_WATCH_HOLDS: u8 = 68;
 /// A transaction ends at its first failing command.
 pub const TRANSACTION_HALF_APPLIED: u8 = 69;
+/// The executor starts before an entry of its term is installed.
+pub const EXECUTOR_STARTS_EARLY: u8 = 110;
+/// A round is appended although the term in which it ran has ended.
+pub const ROUND_APPENDED_IN_LATER_TERM: u8 = 111;
+/// The executor continues after one of its rounds was refused.
+pub const ROUND_KEPT_AFTER_REFUSAL: u8 = 112;
+/// A round without changes replies before the rounds that it has seen are committed.
+pub const REPLY_BEFORE_EARLIER_COMMIT: u8 = 113;
+/// A round without changes replies without confirming that its node still leads.
+pub const REPLY_WITHOUT_CONFIRMATION: u8 = 114;
+/// The overlay drops a row when its first change is installed, and not its last.
+pub const OVERLAY_DROPS_ROW_EARLY: u8 = 115;
+/// A request that fails keeps the rows that it has written.
+pub const FAILED_REQUEST_NOT_UNDONE: u8 = 116;
+/// A waiter is served although its client has cancelled the wait.
+pub const CANCELLED_WAITER_SERVED: u8 = 117;
 /// The vote of a replica that may have lost acknowledged entries counts like any other.
 pub const CONDITIONAL_VOTE_COUNTED: u8 = 53;
 /// A save of the hard state writes only one slot, so a corrupt slot can lose a vote.

@@ -33,6 +33,7 @@ use crate::hash::Hash;
 use crate::runner::stats::Stats;
 use crate::workload::client::{Client, Reply};
 use crate::workload::history::History;
+use crate::workload::jobs::Jobs;
 use crate::workload::machine::Catalog;
 use crate::workload::requests::Request;
 
@@ -145,6 +146,8 @@ pub(crate) struct Simulation {
     pub(crate) attempts: BTreeMap<u64, usize>,
     /// The operation behind each proposed command.
     pub(crate) catalog: Catalog,
+    /// The jobs that consumers have taken.
+    pub(crate) jobs: Jobs,
     /// The last register value issued. Each value is written once.
     pub(crate) values: u64,
     /// The last client ID issued.
@@ -204,6 +207,7 @@ impl Simulation {
             tokens: 0,
             attempts: BTreeMap::new(),
             catalog: Catalog::default(),
+            jobs: Jobs::default(),
             values: 0,
             streams: streams.collect(),
             random: swarm.stream("run"),

@@ -6,7 +6,9 @@
 use std::sync::{Arc, OnceLock};
 
 use strandline_engine::{Batch, ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Index, Result};
-use strandline_redis::state::entry as command;
+use strandline_redis::resp::Args;
+use strandline_redis::state::request::{self as command, Envelope};
+use strandline_redis::state::round;
 use strandline_wal::disk::SimulatedDisk;
 
 use crate::{Choices, store};
@@ -56,11 +58,14 @@ fn batch(bytes: &[u8]) {
 
 fn decode_command(bytes: &[u8]) {
     let mut spans = Vec::new();
-    let Ok(opcode) = command::decode(bytes, &mut spans) else { return };
-    let args = command::args(bytes, &spans);
+    if let Ok((_, changes)) = round::decode(bytes) {
+        changes.for_each(drop);
+    }
+    let Ok(envelope) = command::decode(bytes, &mut spans) else { return };
+    let args = Args::new(bytes, &spans);
     let mut again = Vec::new();
     let header = EntryHeader::of_kind(EntryKind::COMMAND);
-    command::encode(&mut again, &header, opcode, args.from(1));
+    command::encode(&mut again, &header, envelope, args.from(1));
     assert_eq!(&again[ENTRY_HEADER_LEN..], bytes, "the command does not round-trip");
 }
 
@@ -79,13 +84,13 @@ fn encode_command(choices: &mut Choices<'_>) {
         arguments.push(choices.bytes(20));
     }
     let mut bytes = Vec::new();
-    command::encode(&mut bytes, &header, opcode, arguments.iter().copied());
+    command::encode(&mut bytes, &header, Envelope::internal(opcode), arguments.iter().copied());
     let entry = Entry::decode(Index(1), &bytes).expect("an entry that was just encoded");
     assert_eq!(entry.header, header);
     let mut spans = Vec::new();
     let found = command::decode(entry.command, &mut spans).expect("a command just encoded");
-    assert_eq!(found, opcode);
-    assert!(command::args(entry.command, &spans).from(1).eq(arguments));
+    assert_eq!(found, Envelope::internal(opcode));
+    assert!(Args::new(entry.command, &spans).from(1).eq(arguments));
 }
 
 /// Puts the payload into a store's log and checks that a restart has the same outcome.

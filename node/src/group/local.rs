@@ -6,16 +6,22 @@
 //!
 //! A helper thread takes over when so many entries are in flight that applying them would delay the
 //! event loop. It also serves callers that have no event loop.
+//!
+//! If the machine has an executor, the event loop also runs one round of brief requests at the end
+//! of its turn. The executor's own thread runs all other rounds.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 
 use crossbeam::channel::{self, Receiver, Sender};
 use strandline_engine::{Db, Durability, Error, Index, KeyspaceId, Result};
-use strandline_replication::group::{Failure, LogId, Refusal, Shared, Waiter, keyspace_entries};
+use strandline_replication::group::{
+    Accepted, Execution, Failure, LogId, Proposal, Refusal, Round, Shared, Waiter, keyspace_entries,
+};
 
+use super::executor::{ExecutorThread, run_round};
 use super::{join, lock, spawn};
 
 /// With this many entries in flight, waking the helper costs about a hundredth of applying them.
@@ -34,6 +40,9 @@ pub(super) struct Local {
     unsubmitted: AtomicU64,
     /// The first entry that was not durable when a write timed out, or 0.
     stalled_at: AtomicU64,
+    /// The index of the executor's last entry.
+    last_round: AtomicU64,
+    executor: OnceLock<ExecutorThread>,
     helper: Arc<Helper>,
     /// Wakes the helper. It has room for one signal, so signals coalesce.
     wake: Sender<()>,
@@ -53,7 +62,7 @@ impl Local {
         db: &Db,
         shared: Arc<Shared>,
         keyspaces: &[(&str, KeyspaceId)],
-    ) -> Result<Self> {
+    ) -> Result<Arc<Self>> {
         let has_other_id = |(name, id): &(&str, _)| db.keyspace(name).is_some_and(|at| at != *id);
         // The first log entry creates the first keyspace, so a non-empty log without that keyspace
         // was written by another program.
@@ -66,7 +75,7 @@ impl Local {
         let (wake, signals) = channel::bounded(1);
         let (state, store) = (helper.clone(), db.clone());
         let thread = spawn("apply", move || state.run(&store, &signals));
-        Ok(Self {
+        let local = Arc::new(Self {
             db: db.clone(),
             shared,
             keyspaces: Mutex::new(keyspaces.iter().map(|(name, _)| (*name).to_owned()).collect()),
@@ -74,16 +83,76 @@ impl Local {
             acknowledges_early: AtomicBool::new(false),
             unsubmitted: AtomicU64::new(0),
             stalled_at: AtomicU64::new(0),
+            last_round: AtomicU64::new(0),
+            executor: OnceLock::new(),
             helper,
             wake,
             thread: Mutex::new(Some(thread.expect("a thread can be started at startup"))),
-        })
+        });
+        local.start_executor();
+        Ok(local)
+    }
+
+    fn start_executor(self: &Arc<Self>) {
+        let Some(execution) = self.shared.execution() else { return };
+        let weak = Arc::downgrade(self);
+        let (db, appending) = (self.db.clone(), execution.clone());
+        let thread = ExecutorThread::start(execution.clone(), db, move |round| {
+            // The proposers may have no event loop, so the helper waits for the disk.
+            if let Some(local) = weak.upgrade().filter(|local| local.append(&appending, round)) {
+                let _ = local.db.submit_due();
+                local.drive();
+            }
+        });
+        self.executor.get_or_init(|| thread.expect("a thread can be started at startup"));
+        execution.lead(Some(0), &Refusal::Closed);
+    }
+
+    /// Appends the entry of a round, and returns whether there was one.
+    fn append(&self, execution: &Arc<Execution>, round: Round) -> bool {
+        let (entry, base, waiter) = match execution.accept(round) {
+            Some(Accepted::Append { entry, base, waiter }) => (entry, base, waiter),
+            Some(Accepted::Confirm(serial)) => {
+                execution.confirm(serial, Ok(()));
+                return false;
+            }
+            None => return false,
+        };
+
+        // The log also takes the entries of a primary. The round must have seen all of those.
+        let last = self.db.log().last().0;
+        let is_current = last == base.0 || last == self.last_round.load(Ordering::Relaxed);
+        if !is_current && self.db.check_running().is_ok() && self.shared.failure().is_none() {
+            execution.refuse_append(waiter, &Refusal::Overwritten);
+            self.drive();
+            return false;
+        }
+
+        let mut waiter = Some(waiter);
+        let register = |index: Index| {
+            self.last_round.store(index.0, Ordering::Relaxed);
+            let waiter = waiter.take().expect("it is called once");
+            self.shared.register(LogId { index, term: 0 }, 1, waiter);
+        };
+        let appended = self
+            .create_keyspaces()
+            .and_then(|()| self.db.append_then(&[&entry], self.durability(), register));
+        if let (Err(error), Some(waiter)) = (&appended, waiter) {
+            execution.refuse_append(waiter, &refusal(error));
+        }
+        appended
+            .is_ok_and(|index| self.durability() == Durability::Disk || self.db.applied() < index)
     }
 
     pub(super) fn submit(&self, entries: &[&[u8]], waiter: Waiter) -> bool {
         if self.is_stalled() {
             waiter.fail(Failure::Refused(Refusal::Overloaded));
             return false;
+        }
+        if let Some(execution) = self.shared.execution() {
+            let entries = entries.iter().map(|entry| entry.to_vec()).collect();
+            execution.submit(Proposal { entries, waiter }, None, 0);
+            return true;
         }
         let count = u64::try_from(entries.len()).expect("a length fits 64 bits");
         let durability = self.durability();
@@ -133,12 +202,18 @@ impl Local {
     }
 
     pub(super) fn flush(&self) {
+        if let Some(execution) = self.shared.execution() {
+            run_round(execution, &self.db, true, |round| {
+                self.append(execution, round);
+            });
+        }
         self.unsubmitted.store(0, Ordering::Relaxed);
         // An error also reaches the machine, which fails the waiting proposals.
         let _ = self.db.submit_due();
     }
 
     pub(super) fn drive(&self) {
+        self.shared.execution().inspect(|execution| execution.wake());
         self.helper.target.fetch_max(self.db.log().last().0, Ordering::Release);
         self.wake_helper();
     }
@@ -204,10 +279,12 @@ impl Local {
 
     pub(super) fn close(&self) -> crate::Result<()> {
         let Some(thread) = lock(&self.thread).take() else { return Ok(()) };
+        let stopped = self.executor.get().map_or(Ok(()), ExecutorThread::close);
         let closed = self.db.close();
         self.helper.is_closed.store(true, Ordering::Release);
         self.wake_helper();
         join(thread)?;
+        stopped?;
         Ok(closed?)
     }
 }

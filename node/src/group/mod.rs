@@ -9,6 +9,7 @@
 //! `client` module builds `write`, `read` and the other convenient methods on it.
 
 mod driver;
+mod executor;
 mod health;
 mod local;
 mod replicated;
@@ -58,7 +59,7 @@ struct Inner {
 }
 
 enum Kind {
-    Local(Local),
+    Local(Arc<Local>),
     Replicated(Replicated),
 }
 
@@ -170,8 +171,8 @@ impl Group {
         }
     }
 
-    /// Passes the submitted proposals to the disk or to the replica's thread. The caller's event loop must watch
-    /// [`completion_fd`](Self::completion_fd).
+    /// Passes the submitted proposals to the disk or to the replica's thread. The caller's event
+    /// loop must watch [`completion_fd`](Self::completion_fd).
     pub fn flush(&self) {
         match &self.inner.kind {
             Kind::Local(local) => local.flush(),
@@ -179,8 +180,8 @@ impl Group {
         }
     }
 
-    /// Like [`flush`](Self::flush), for a caller without an event loop. The group's own threads make
-    /// the submitted entries durable and apply them. The call does not wait.
+    /// Like [`flush`](Self::flush), for a caller without an event loop. The group's own threads
+    /// make the submitted entries durable and apply them. The call does not wait.
     pub fn drive(&self) {
         match &self.inner.kind {
             Kind::Local(local) => local.drive(),
@@ -211,6 +212,18 @@ impl Group {
         if let Some(local) = self.local() {
             local.report_timeout();
         }
+    }
+
+    /// How long ago the leader's executor was last known to be occupied by a slow request, such as
+    /// a script. Proposals wait meanwhile, so a caller should not give up on them while this is
+    /// short.
+    #[doc(hidden)]
+    pub fn since_busy(&self) -> Option<Duration> {
+        let execution = self.inner.shared.execution()?;
+        let now_us = clock::steady_us();
+        execution.check_busy(now_us);
+        let busy_us = Some(execution.busy_us()).filter(|busy_us| *busy_us > 0)?;
+        Some(Duration::from_micros(now_us.saturating_sub(busy_us)))
     }
 
     /// Blocks until the log is on this node's disk up to `index`. In a local group, those entries
@@ -335,9 +348,9 @@ impl Group {
     }
 
     /// Transfers leadership if this node has it, makes everything durable, stops the group's
-    /// threads and releases the directory. Writes that are still in progress fail with [`Error::Unknown`], and
-    /// later requests on any handle are refused. The node's other groups and its peer connections
-    /// are not affected.
+    /// threads and releases the directory. Writes that are still in progress fail with
+    /// [`Error::Unknown`], and later requests on any handle are refused. The node's other groups
+    /// and its peer connections are not affected.
     ///
     /// # Errors
     ///
@@ -357,9 +370,9 @@ impl Group {
         &self.inner.limits
     }
 
-    /// The index up to which this node's log is known to be committed. This can be below the applied
-    /// index: installing a snapshot advances that index while the log still holds uncommitted
-    /// entries.
+    /// The index up to which this node's log is known to be committed. This can be below the
+    /// applied index: installing a snapshot advances that index while the log still holds
+    /// uncommitted entries.
     pub fn committed_in_log(&self) -> Index {
         self.inner.applied_at_open.max(self.inner.shared.published())
     }
@@ -384,7 +397,7 @@ impl Group {
 
     fn local(&self) -> Option<&Local> {
         match &self.inner.kind {
-            Kind::Local(local) => Some(local),
+            Kind::Local(local) => Some(&**local),
             Kind::Replicated(_) => None,
         }
     }

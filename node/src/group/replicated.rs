@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crossbeam::channel::{self, Sender};
+use crossbeam::channel::{self, SendError, Sender};
 use futures_timer::Delay;
 use strandline_engine::Db;
 use strandline_replication::Status;
@@ -19,6 +19,7 @@ use strandline_replication::group::{
 use tokio::sync::oneshot;
 
 use super::driver::{Driver, Site};
+use super::executor::ExecutorThread;
 use super::health::Health;
 use super::{ClusterStatus, join, lock, spawn};
 use crate::client::until;
@@ -89,8 +90,8 @@ pub(crate) struct Mailbox {
 }
 
 impl Mailbox {
-    /// Sends a request. If the thread has ended, the request is dropped with its reply channel, which
-    /// wakes the caller.
+    /// Sends a request. If the thread has ended, the request is dropped with its reply channel,
+    /// which wakes the caller.
     pub(super) fn send(&self, request: Request) {
         let _ = self.requests.send(request);
     }
@@ -137,6 +138,7 @@ pub(super) struct Replicated {
 struct Threads {
     replica: Option<JoinHandle<()>>,
     apply: Option<JoinHandle<()>>,
+    executor: Option<ExecutorThread>,
     /// Keeps the node's connections open for as long as the group is.
     network: Option<Arc<Network>>,
     commit: Vec<JoinHandle<()>>,
@@ -176,6 +178,7 @@ impl Replicated {
         // The replica has at most one apply task in flight.
         let (tasks, queue) = channel::bounded(1);
         let health = Health::new(options);
+        let execution = replica.execution().cloned();
         let driver = Driver::new(replica, site, mailbox.clone(), received, tasks, health);
         let spawn_all = || {
             let mut threads = lock(&group.threads);
@@ -183,6 +186,17 @@ impl Replicated {
                 let db = group.db.clone();
                 // The result is ignored, because the log also reports its errors to the replica.
                 threads.commit.push(spawn(&format!("commit-{number}"), move || drop(db.lead()))?);
+            }
+            if let Some(execution) = execution {
+                let (mailbox, dropping) = (mailbox.clone(), execution.clone());
+                let emit = move |round| {
+                    let unsent = mailbox.requests.send(Request::Step(Input::Round(round)));
+                    // The replica has ended, and has invalidated the round. This refuses it.
+                    if let Err(SendError(Request::Step(Input::Round(round)))) = unsent {
+                        dropping.accept(round);
+                    }
+                };
+                threads.executor = Some(ExecutorThread::start(execution, group.db.clone(), emit)?);
             }
             threads.apply = Some(spawn("apply", move || {
                 queue
@@ -326,8 +340,9 @@ impl Replicated {
             return Ok(());
         }
         self.begin_close();
-        let Threads { replica, apply, network, commit } = std::mem::take(&mut *threads);
+        let Threads { replica, apply, executor, network, commit } = std::mem::take(&mut *threads);
         let mut results: Vec<Result<()>> = replica.into_iter().chain(apply).map(join).collect();
+        results.extend(executor.as_ref().map(ExecutorThread::close));
         if let Some(network) = network {
             network.routes().detach(&self.mailbox);
         }

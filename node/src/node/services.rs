@@ -22,7 +22,8 @@ use crate::clock::Randomness;
 use crate::group::{join, lock};
 use crate::transport::{Frame, Peers};
 
-/// The numbers of the services that nodes offer to each other. See [`Node::serve`](crate::Node::serve).
+/// The numbers of the services that nodes offer to each other. See
+/// [`Node::serve`](crate::Node::serve).
 ///
 /// Numbers from 128 are free for applications.
 pub mod service {
@@ -42,8 +43,6 @@ pub mod service {
     pub const RECOVERY: u8 = 7;
     /// Asks a group's leader to hand over, for `SENTINEL FAILOVER`.
     pub const FAILOVER: u8 = 8;
-    /// Asks for the newest behaviour version that a node implements.
-    pub const VERSION: u8 = 9;
 }
 
 /// The size limit of a request, notification or response in bytes.

@@ -11,14 +11,14 @@ use super::user::{DEFAULT_USER, User, normalize_name};
 use crate::error::{CommandError, malformed};
 use crate::resp::{Args, Reply};
 
-/// The opcode of the entry `name rule ...`, which creates or changes a user.
+/// The opcode of the request `name rule ...`, which creates or changes a user.
 pub const OPCODE_SET_USER: u16 = 1040;
-/// The opcode of the entry `name ...`, which deletes users.
+/// The opcode of the request `name ...`, which deletes users.
 pub const OPCODE_DELETE_USERS: u16 = 1041;
 
 /// The maximum size of the encoded table. It is written to the manifest at every flush.
 const TABLE_LEN_MAX: usize = 256 << 10;
-/// The maximum number of rules in one entry.
+/// The maximum number of rules in one request.
 const RULES_MAX: usize = 4096;
 
 /// The users created with `ACL SETUSER`. Cloning is cheap.
@@ -36,10 +36,24 @@ impl UserTable {
         self.0.keys().map(String::as_str)
     }
 
-    /// Applies an [`OPCODE_SET_USER`] entry with log index `index`. An error changes nothing.
-    pub(crate) fn set_user(
+    /// Executes the request with this `opcode`. `stamp` dates a new user. An error changes nothing.
+    pub(crate) fn change(
         &mut self,
-        index: u64,
+        stamp: u64,
+        opcode: u16,
+        args: Args<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result<(), CommandError> {
+        if opcode == OPCODE_SET_USER {
+            return self.set_user(stamp, args, reply);
+        }
+        self.delete_users(args, reply);
+        Ok(())
+    }
+
+    fn set_user(
+        &mut self,
+        stamp: u64,
         args: Args<'_>,
         reply: &mut Reply<'_>,
     ) -> Result<(), CommandError> {
@@ -49,7 +63,7 @@ impl UserTable {
             _ if args.len() > RULES_MAX => return Err(too_large),
             Some(user) => User::clone(user),
             None if name == DEFAULT_USER => User::unrestricted_default(),
-            None => User::new(name, index),
+            None => User::new(name, stamp),
         };
         for rule in args.from(2) {
             user.apply(&String::from_utf8_lossy(rule))?;
@@ -64,14 +78,13 @@ impl UserTable {
         Ok(())
     }
 
-    /// Applies an [`OPCODE_DELETE_USERS`] entry.
-    pub(crate) fn delete_users(&mut self, args: Args<'_>, reply: &mut Reply<'_>) {
+    fn delete_users(&mut self, args: Args<'_>, reply: &mut Reply<'_>) {
         let users = Arc::make_mut(&mut self.0);
         let deleted = args.from(1).filter_map(|name| users.remove(&*String::from_utf8_lossy(name)));
         reply.count(deleted.count());
     }
 
-    /// Applies the entry with this `opcode` to the encoded table `before`, and returns the new
+    /// Applies the request with this `opcode` to the encoded table `before`, and returns the new
     /// encoding. A sharded cluster keeps its users in the cluster map, whose `version` dates them.
     ///
     /// # Errors
@@ -85,16 +98,13 @@ impl UserTable {
         reply: &mut Reply<'_>,
     ) -> crate::error::Result<Vec<u8>> {
         let (mut table, mut after) = (Self::decode(before)?.0, Vec::new());
-        match opcode {
-            OPCODE_SET_USER => table.set_user(version, args, reply)?,
-            _ => table.delete_users(args, reply),
-        }
+        table.change(version, opcode, args, reply)?;
         table.encode(&mut after);
         Ok(after)
     }
 
     fn text(&self) -> String {
-        self.0.values().map(|user| format!("{} {} {user}\n", user.created(), user.name())).collect()
+        self.0.values().map(|user| user.description() + "\n").collect()
     }
 
     /// Appends the table to a machine state.
@@ -117,11 +127,8 @@ impl UserTable {
             return Ok((Self::default(), bytes));
         }
         let decode_user = |line: &str| {
-            let mut words = line.split(' ');
-            let (created, name) = (words.next()?.parse().ok()?, words.next()?);
-            let mut user = User::new(name, created);
-            words.try_for_each(|rule| user.apply(rule)).ok()?;
-            Some((name.to_owned(), Arc::new(user)))
+            let user = User::from_description(line)?;
+            Some((user.name().to_owned(), Arc::new(user)))
         };
         let decode = || {
             let (len, rest) = bytes.split_first_chunk()?;
@@ -156,13 +163,10 @@ impl SharedUsers {
         &self.version
     }
 
-    /// Changes the table. Only the state machine does this, for committed entries, so the change
-    /// can be visible at once. Connections keep using the old table until `change` has returned.
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut UserTable) -> T) -> T {
-        let mut table = self.table();
-        let result = change(&mut table);
+    /// Replaces the table. Only the state machine does this, for committed entries, so the change
+    /// can be visible at once.
+    pub(crate) fn replace(&self, table: UserTable) {
         *self.table.write().unwrap_or_else(PoisonError::into_inner) = table;
         self.version.fetch_add(1, Ordering::Release);
-        result
     }
 }

@@ -90,7 +90,7 @@ fn the_table_round_trips_and_a_failed_change_leaves_it_alone() {
     let mut set = |line: &str| {
         let mut output = Vec::new();
         let mut reply = Reply::new(&mut output, Protocol::Resp2);
-        with_args(line, |args| table.set_user(7, args, &mut reply)).is_ok()
+        with_args(line, |args| table.change(7, super::OPCODE_SET_USER, args, &mut reply)).is_ok()
     };
     assert!(set("- alice on nopass ~a* %R~b &c +@read -get +config|get"));
     assert!(set("- default -flushall"));

@@ -296,6 +296,22 @@ impl User {
     }
 }
 
+impl User {
+    /// Returns one line from which [`from_description`](Self::from_description) rebuilds the user.
+    pub fn description(&self) -> String {
+        format!("{} {} {self}", self.created(), self.name())
+    }
+
+    /// Returns the user that `line` describes, or `None` if it is malformed.
+    pub(crate) fn from_description(line: &str) -> Option<Self> {
+        let mut words = line.split(' ');
+        let (created, name) = (words.next()?.parse().ok()?, words.next()?);
+        let mut user = User::new(name, created);
+        words.try_for_each(|rule| user.apply(rule)).ok()?;
+        Some(user)
+    }
+}
+
 impl fmt::Display for User {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut rules = vec![if self.is_enabled { "on" } else { "off" }.to_owned()];

@@ -2,12 +2,10 @@
 //!
 //! There are three kinds of command:
 //!
-//! - A **read** executes at once against a view of the store.
-//! - A **write** is checked as far as that is possible without the data, and then logged. It
-//!   executes, and its reply is produced, when the log entry is applied.
+//! - A **read** executes at once against a view of the store, or in the [executor](crate::executor)
+//!   if it follows a write of the same pipeline.
+//! - A **write** is checked as far as that is possible without the data, and then sent to the executor.
 //! - A **server** command concerns the connection or the server and touches no data.
-//!
-//! The log does not store the command's name, so argument 0 may be empty in a write handler.
 
 #[macro_use]
 pub mod table;
@@ -69,13 +67,11 @@ pub const CATEGORIES: [&str; 21] = [
 pub enum Handler {
     /// Against a view.
     Read(ReadHandler),
-    /// Through the log.
+    /// In the executor.
     Write {
-        /// Identifies the command in log entries. It is part of the log format.
-        opcode: u16,
-        /// Runs before the command is logged.
+        /// Runs before the command is sent there.
         check: CheckHandler,
-        /// Runs when the entry is applied.
+        /// Executes it.
         apply: ApplyHandler,
     },
     /// By the server, which looks up its handler by name.
@@ -163,18 +159,30 @@ impl Command {
         }
     }
 
-    /// Returns whether this is a write whose reply may contain stored data, and so may be large.
-    pub fn returns_value(&self, args: Args<'_>) -> bool {
-        match self.name {
-            "getset" | "getdel" | "getex" => true,
-            "lpop" | "rpop" | "lmpop" | "lmove" | "rpoplpush" => true,
-            "spop" | "zpopmin" | "zpopmax" | "zmpop" => true,
-            _ if self.flags.contains(&"blocking") => true,
-            "xclaim" | "xautoclaim" | "sort" | "georadius" | "georadiusbymember" => true,
-            "set" => args.from(3).any(|option| option.eq_ignore_ascii_case(b"get")),
-            "strandline" => numbered::returns_value(args),
-            _ => false,
-        }
+    /// Returns whether this is `EVAL` or one of its variants.
+    pub fn runs_script(&self) -> bool {
+        self.name.starts_with("eval")
+    }
+
+    /// Returns whether the first argument is the digest of a script.
+    pub fn names_script(&self) -> bool {
+        self.name.starts_with("evalsha")
+    }
+
+    /// Returns whether this is a read, a write or a script, and so needs the data of a group.
+    pub fn has_data(&self) -> bool {
+        !matches!(self.handler, Handler::Server) || self.runs_script()
+    }
+
+    /// Returns whether this is a write, or a script that is not declared to be read-only.
+    pub fn may_write(&self) -> bool {
+        self.is_write() || self.runs_script() && !self.flags.contains(&"readonly")
+    }
+
+    /// Returns whether the time of the command follows from the size of its arguments.
+    pub fn is_brief(&self) -> bool {
+        self.flags.contains(&"fast")
+            || matches!(self.name, "set" | "setex" | "psetex" | "mset" | "del" | "blpop" | "brpop")
     }
 
     /// Returns whether this is `EVAL`, one of its variants, or `SCRIPT`.
@@ -182,7 +190,19 @@ impl Command {
         self.group == "scripting" && self.name != "function"
     }
 
-    /// Returns whether the command goes through the log.
+    /// Returns whether the command is refused while the disk is full. These are the commands that
+    /// Redis refuses when it is out of memory.
+    pub fn may_grow(&self, args: Args<'_>) -> bool {
+        match self.name {
+            "strandline" => numbered::inner_command(self, args)
+                .is_some_and(|(command, args)| command.may_grow(args)),
+            "xgroup" => args.is(1, "create") || args.is(1, "createconsumer"),
+            "getex" => false,
+            _ => self.flags.contains(&"denyoom"),
+        }
+    }
+
+    /// Returns whether the command changes data or publishes.
     pub fn is_write(&self) -> bool {
         matches!(self.handler, Handler::Write { .. })
     }

@@ -2,17 +2,17 @@
 //!
 //! `STRANDLINE SESSION OPEN` returns a session id. `STRANDLINE SESSION DO session number command
 //! [argument ...]` executes a write. A client that does not know the outcome sends the same request
-//! again, to any node, and gets the cached reply. A retry is an ordinary log entry, so duplicates
-//! are detected when they are applied, even after a change of leader.
+//! again, to any node, and gets the cached reply. The executor looks up every request, so
+//! it detects duplicates even after a change of leader.
 //!
 //! The [`ReplyCache`](strandline_replication::group::ReplyCache) in the machine state records which
-//! numbers were executed. It writes each reply in the same batch as the command's changes. If it no
+//! numbers were executed. It writes each reply in the same round as the command's changes. If it no
 //! longer knows about a request, the client gets `EXPIRED`.
 //!
 //! In a sharded database a session belongs to one group, whose id is part of the session's. Any
 //! other group answers `EXPIRED`.
 
-use strandline_engine::{BATCH_LEN_MAX, Error};
+use strandline_engine::BATCH_LEN_MAX;
 use strandline_replication::group::RequestState;
 use strandline_replication::{Request, SESSION_WINDOW};
 
@@ -32,12 +32,12 @@ const COMMAND_AT: usize = 5;
 /// The number of bits of a session id below the id of its group.
 const SESSION_INDEX_BITS: u32 = 44;
 
-/// A numbered request must be an entry of its own. Its cached reply is outside the entry's budget,
-/// and is neither rolled back with a transaction nor visible to a script.
+/// The table of sessions cannot be rolled back, so a numbered request cannot be part of a
+/// transaction or script.
 const FLAGS: &[&str] = &["write", "denyoom", "noscript"];
 
 pub(super) const COMMANDS: &[Command] = commands! {
-    "strandline" -3 FLAGS NUMBERED_KEYS "generic" checked(56, check, apply);
+    "strandline" -3 FLAGS NUMBERED_KEYS "generic" checked(check, apply);
 };
 
 /// Returns the command that a valid `STRANDLINE SESSION DO` encloses, with its arguments.
@@ -108,40 +108,29 @@ pub(super) fn check(args: Args<'_>) -> Result<(), CommandError> {
     }
 }
 
-/// Returns whether the reply of the enclosed command may contain stored data.
-pub(super) fn returns_value(args: Args<'_>) -> bool {
-    let inner = args.rest(COMMAND_AT);
-    let command = inner.get(0).and_then(table::find);
-    command.is_some_and(|command| command.returns_value(inner))
-}
-
 /// Opens a session, or executes a request unless it was executed before.
 pub(super) fn apply(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    // The command was checked before it was logged, so only a newer program can cause an error
-    // here.
-    let subcommand = parse(args).map_err(|error| Error::Malformed {
-        what: "numbered command",
-        offset: 0,
-        reason: format!("{error}; a newer program wrote it"),
-    })?;
+    let subcommand = parse(args)?;
     let prefix = apply.ownership().map_or(0, |ownership| ownership.group.0 << SESSION_INDEX_BITS);
     let (request, command, args) = match subcommand {
         Subcommand::Open => {
-            apply.state.replies.open_session(apply.index, apply.changes)?;
-            reply.integer(i64::try_from(prefix ^ apply.index.0).unwrap_or(i64::MAX));
+            let stamp = apply.stamp_session(None);
+            apply.with_sessions(|sessions, rows| sessions.open_session(stamp, rows))?;
+            reply.integer(i64::try_from(prefix ^ stamp.0).unwrap_or(i64::MAX));
             return Ok(());
         }
         Subcommand::Do { request, command, args } => (request, command, args),
     };
-    // This precedes `begin`, which uses up the number even if the entry is rolled back.
+    // This precedes `begin`, which uses up the number even if the request is rolled back.
     command.key_positions(args).try_for_each(|at| apply.admit(args.at(at)))?;
     let Request { session, number } = request;
     let (named, request) = (request, Request { session: prefix ^ session, number });
     let digest = digest(args);
-    match apply.state.replies.begin(apply.index, request, digest, apply.changes)? {
+    let stamp = apply.stamp_session(Some(request));
+    match apply.with_sessions(|sessions, rows| sessions.begin(stamp, request, digest, rows))? {
         RequestState::New => {
             let bytes = execute(apply, command, args)?;
-            apply.state.replies.record(request, digest, &bytes, apply.changes)?;
+            apply.with_sessions(|sessions, rows| sessions.record(request, digest, &bytes, rows))?;
             reply.replay(&bytes);
         }
         RequestState::Cached(bytes) => reply.replay(&bytes),

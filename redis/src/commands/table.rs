@@ -1,20 +1,4 @@
 //! The table of all commands, and the vocabulary in which each family writes its part.
-//!
-//! Opcodes are stored in the log, so they are never changed or reused. Each family has a range:
-//!
-//! | opcodes      | family                             |
-//! |--------------|------------------------------------|
-//! | 1 to 31      | strings and bitmaps                |
-//! | 32 to 55     | keys and databases                 |
-//! | 56 to 63     | numbered requests                  |
-//! | 64 to 95     | hashes                             |
-//! | 96 to 127    | lists                              |
-//! | 128 to 159   | sets                               |
-//! | 160 to 191   | sorted sets                        |
-//! | 192 to 223   | streams                            |
-//! | 224 to 255   | HyperLogLog and geospatial indexes |
-//! | 256 to 287   | transactions, pub/sub and scripts  |
-//! | 1024 or more | internal entries, not in the table |
 
 use std::sync::LazyLock;
 
@@ -67,14 +51,14 @@ pub(crate) mod row {
     /// `destination numkeys key [key ...]`
     pub(crate) const ONE_AND_COUNTED: Keys = ONE.and(counted_keys::<2>);
 
-    /// A write whose arguments are examined only when it is applied.
-    pub(crate) const fn write(opcode: u16, apply: ApplyHandler) -> Handler {
-        checked(opcode, |_| Ok(()), apply)
+    /// A write whose arguments are examined only when it is executed.
+    pub(crate) const fn write(apply: ApplyHandler) -> Handler {
+        checked(|_| Ok(()), apply)
     }
 
-    /// A write that `check` can reject before it is logged.
-    pub(crate) const fn checked(opcode: u16, check: CheckHandler, apply: ApplyHandler) -> Handler {
-        Handler::Write { opcode, check, apply }
+    /// A write that `check` can reject before it is sent to the executor.
+    pub(crate) const fn checked(check: CheckHandler, apply: ApplyHandler) -> Handler {
+        Handler::Write { check, apply }
     }
 }
 
@@ -162,37 +146,16 @@ pub fn find(name: &[u8]) -> Option<&'static Command> {
     index_of(name).map(|index| &COMMANDS[index])
 }
 
-/// The write commands, indexed by opcode.
-static BY_OPCODE: LazyLock<Vec<Option<&'static Command>>> = LazyLock::new(|| {
-    let mut by_opcode = Vec::new();
-    for command in COMMANDS {
-        if let Handler::Write { opcode, .. } = command.handler {
-            let opcode = usize::from(opcode);
-            by_opcode.resize(by_opcode.len().max(opcode + 1), None);
-            assert!(by_opcode[opcode].replace(command).is_none(), "opcode {opcode} is used twice");
-        }
-    }
-    by_opcode
-});
-
-/// Returns the write command with this opcode.
-pub fn with_opcode(opcode: u16) -> Option<&'static Command> {
-    BY_OPCODE.get(usize::from(opcode)).copied().flatten()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::tests::fixture::with_args;
 
     #[test]
-    fn every_command_is_found_by_name_and_opcode() {
+    fn every_command_is_found_by_name() {
         for (index, command) in COMMANDS.iter().enumerate() {
             assert_eq!(command.name, command.name.to_lowercase());
             assert_eq!(index_of(command.name.to_uppercase().as_bytes()), Some(index));
-            if let Handler::Write { opcode, .. } = command.handler {
-                assert_eq!(with_opcode(opcode).unwrap().name, command.name);
-            }
         }
         assert!(find(b"gett").is_none());
         assert!(find(b"").is_none());

@@ -33,6 +33,7 @@ const HEADER_LEN: usize = 32;
 const DATABASE_LEN: usize = 20;
 /// The length of the encoded state in bytes.
 pub const STATE_LEN: usize = HEADER_LEN + DATABASE_COUNT * DATABASE_LEN;
+const _: () = assert!(STATE_LEN.is_multiple_of(8), "a round logs the words that it has changed");
 
 /// One database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,6 +94,11 @@ impl Databases {
     /// Exchanges two databases.
     pub fn swap(&mut self, one: usize, other: usize) {
         self.list.swap(one, other);
+    }
+
+    /// Returns the epoch of each database.
+    pub(crate) fn epochs(&self) -> [u32; DATABASE_COUNT] {
+        self.list.map(|database| database.epoch)
     }
 
     /// Returns the number of the database that has this epoch, or `None` if it was abandoned.

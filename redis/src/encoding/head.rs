@@ -1,27 +1,24 @@
 //! The head row: the value that is stored under a data key.
 //!
 //! ```text
-//! 0      1       2           10        18
-//! +------+-------+-----------+---------+---------+
-//! | kind | 0     | expire_ms | written | payload |
-//! +------+-------+-----------+---------+---------+
+//! 0      1       2           10
+//! +------+-------+-----------+---------+
+//! | kind | 0     | expire_ms | payload |
+//! +------+-------+-----------+---------+
 //! ```
 //!
-//! `written` is the little-endian index of the last log entry that changed the key.
 //! `expire_ms` is a little-endian Unix time in milliseconds, or 0 if the key does not expire. The
 //! payload of a whole string is the string. Any other payload starts with the id of its element
 //! rows (8 bytes, little-endian), and [`crate::types::Collection`] defines the rest.
 
 use std::sync::Arc;
 
-use strandline_engine::{Index, Result, VALUE_LEN_MAX, Value};
+use strandline_engine::{Result, VALUE_LEN_MAX, Value};
 
 use crate::error::malformed;
 
 /// The number of bytes before the payload.
-pub const HEADER_LEN: usize = 18;
-/// The offset of `written`.
-const WRITTEN_AT: usize = 10;
+pub const HEADER_LEN: usize = 10;
 /// The maximum length of a payload in bytes.
 pub const PAYLOAD_LEN_MAX: usize = VALUE_LEN_MAX - HEADER_LEN;
 
@@ -112,10 +109,13 @@ impl Head {
     }
 
     fn parse(bytes: Bytes) -> Result<Self> {
-        let header = bytes.as_slice().get(..HEADER_LEN);
-        let Some(&[kind, reserved, expire_ms @ ..]) =
-            header.and_then(<[u8]>::first_chunk::<WRITTEN_AT>)
-        else {
+        let (kind, expire_ms) = Self::check(bytes.as_slice())?;
+        Ok(Self { bytes, kind, expire_ms })
+    }
+
+    /// Validates an encoded head, and returns its type and its expiry time.
+    pub(crate) fn check(encoded: &[u8]) -> Result<(Kind, u64)> {
+        let Some(&[kind, reserved, expire_ms @ ..]) = encoded.first_chunk::<HEADER_LEN>() else {
             return Err(malformed("head row", "the header is truncated"));
         };
         let Some(kind) = Kind::decode(kind) else {
@@ -124,7 +124,7 @@ impl Head {
         if reserved != 0 {
             return Err(malformed("head row", "a reserved byte is not zero"));
         }
-        Ok(Self { bytes, kind, expire_ms: u64::from_le_bytes(expire_ms) })
+        Ok((kind, u64::from_le_bytes(expire_ms)))
     }
 
     /// Returns the header and the payload as they are stored.
@@ -135,12 +135,6 @@ impl Head {
     /// Returns the data type.
     pub fn kind(&self) -> Kind {
         self.kind
-    }
-
-    /// Returns the index of the last log entry that changed the key.
-    pub fn written(&self) -> Index {
-        let bytes = self.encoded()[WRITTEN_AT..].first_chunk().expect("the header is complete");
-        Index(u64::from_le_bytes(*bytes))
     }
 
     /// Returns the bytes after the header, whatever the data type is.
@@ -171,18 +165,17 @@ pub(crate) fn elements_id(kind: Kind, payload: &[u8]) -> Option<u64> {
 }
 
 /// Encodes the bytes before the payload.
-pub fn header(kind: Kind, expire_ms: Option<u64>, written: Index) -> [u8; HEADER_LEN] {
+pub fn header(kind: Kind, expire_ms: Option<u64>) -> [u8; HEADER_LEN] {
     let mut header = [0; HEADER_LEN];
     header[0] = kind as u8;
-    header[WRITTEN_AT..].copy_from_slice(&written.0.to_le_bytes());
-    header[2..WRITTEN_AT].copy_from_slice(&expire_ms.unwrap_or(0).to_le_bytes());
+    header[2..].copy_from_slice(&expire_ms.unwrap_or(0).to_le_bytes());
     header
 }
 
 /// Encodes the head of a string.
 #[cfg(test)]
 pub(crate) fn encode_string(payload: &[u8], expire_ms: Option<u64>) -> Vec<u8> {
-    [&header(Kind::String, expire_ms, Index(1)), payload].concat()
+    [&header(Kind::String, expire_ms), payload].concat()
 }
 
 #[cfg(test)]

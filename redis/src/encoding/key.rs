@@ -97,6 +97,9 @@ pub fn garbage_key(position: u64) -> Vec<u8> {
     element_key(0, &ordered(position))
 }
 
+/// The prefix of the rows that list the ids of a large result while it is being logged.
+pub const UNFINISHED_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0unfinished";
+
 /// Returns the id of a collection.
 ///
 /// # Panics

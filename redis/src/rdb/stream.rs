@@ -130,7 +130,7 @@ fn read_strings<'a>(
 ) -> Result<Vec<Cow<'a, [u8]>>, CommandError> {
     /// A generous estimate of the memory that a decoded string takes, besides the payload.
     const STRING_OVERHEAD: usize = 96;
-    let budget = Budget::for_read();
+    let budget = Budget::default();
     (0..count).map(|_| budget.count_bytes(STRING_OVERHEAD).and_then(|()| block.string())).collect()
 }
 

@@ -1,7 +1,8 @@
 //! The arguments of one request, borrowed from a buffer.
 //!
-//! A request in a read buffer, an unquoted inline request and a command in a log entry all have the
-//! same form: a byte slice and the span of each argument in it. Argument 0 is the command's name.
+//! A request in a read buffer, an unquoted inline request and a request to the executor all have
+//! the same form: a byte slice and the span of each argument in it. Argument 0 is the command's
+//! name.
 
 /// The position of one argument in a buffer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -66,6 +67,11 @@ impl<'a> Args<'a> {
     /// Returns the arguments from position `at` onwards, renumbered from 0.
     pub fn rest(&self, at: usize) -> Args<'a> {
         Args { bytes: self.bytes, spans: &self.spans[at.min(self.spans.len())..] }
+    }
+
+    /// Returns the first `count` arguments, if there are that many.
+    pub fn first(&self, count: usize) -> Option<Args<'a>> {
+        Some(Args { bytes: self.bytes, spans: self.spans.get(..count)? })
     }
 
     /// Returns whether the argument at position `at` exists and equals `word`, ignoring case.

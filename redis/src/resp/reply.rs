@@ -85,6 +85,11 @@ impl<'a> Reply<'a> {
         Mark { len: self.out.len(), data_len: self.data_len }
     }
 
+    /// Returns the number of bytes that were written after `mark`.
+    pub fn len_since(&self, mark: Mark) -> usize {
+        self.out.len() - mark.len
+    }
+
     /// Removes everything that was written after `mark`.
     pub fn rewind(&mut self, mark: Mark) {
         self.out.truncate(mark.len);

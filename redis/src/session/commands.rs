@@ -1,7 +1,7 @@
-//! The table rows of transactions and pub/sub, and the commands that touch no key but can be part of
-//! a log entry.
+//! The table rows of transactions and pub/sub, and the commands that touch no key but can be part
+//! of a transaction or script.
 
-use super::{CHANNEL_LEN_MAX, Message, Topic};
+use super::{CHANNEL_LEN_MAX, Topic};
 use crate::commands::collections::blocking;
 use crate::commands::table::commands;
 use crate::commands::table::row::Flags;
@@ -31,9 +31,9 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "punsubscribe" -1 SUBSCRIBE NO_KEYS "pubsub" Server;
     "sunsubscribe" -1 SUBSCRIBE NO_KEYS "pubsub" Server;
     "pubsub" -2 INSPECT NO_KEYS "pubsub" Server;
-    "publish" 3 PUBLISH NO_KEYS "pubsub" checked(256, |args| check_channel(args.at(1)),
+    "publish" 3 PUBLISH NO_KEYS "pubsub" checked(|args| check_channel(args.at(1)),
         |apply, args, reply| publish(apply, args, reply, Topic::Channel));
-    "spublish" 3 PUBLISH NO_KEYS "pubsub" checked(257, |args| check_channel(args.at(1)),
+    "spublish" 3 PUBLISH NO_KEYS "pubsub" checked(|args| check_channel(args.at(1)),
         |apply, args, reply| publish(apply, args, reply, Topic::Shard));
     "monitor" 1 MONITOR NO_KEYS "server" Server;
 };
@@ -51,8 +51,8 @@ pub fn check_channel(name: &[u8]) -> Result<(), CommandError> {
     Err(CommandError::Other(text.into()))
 }
 
-/// `PUBLISH channel message` and `SPUBLISH`. The reply counts the subscribers of the node that
-/// applies the entry, so it must never be stored.
+/// `PUBLISH channel message` and `SPUBLISH`. The reply counts the subscribers of the
+/// leader.
 fn publish(
     apply: &mut Apply<'_, '_>,
     args: Args<'_>,
@@ -62,14 +62,12 @@ fn publish(
     if topic == Topic::Shard {
         apply.admit(args.at(1))?;
     }
-    let (channel, payload) = (args.at(1).to_vec(), args.at(2).to_vec());
-    reply.count(apply.broker.map_or(0, |broker| broker.reach(topic, &channel)));
-    let position = apply.effects.events.iter().len();
-    apply.effects.messages.push(Message { index: apply.index, position, topic, channel, payload });
+    reply.count(apply.broker.map_or(0, |broker| broker.reach(topic, args.at(1))));
+    apply.publish(topic, args.at(1), args.at(2));
     Ok(())
 }
 
-/// Executes a server command as part of a log entry. Only those that need no connection can be.
+/// Executes a server command in the executor. Only those that need no connection can be.
 pub(crate) fn execute_in_entry(
     apply: &mut Apply<'_, '_>,
     command: &Command,
@@ -106,6 +104,8 @@ pub struct BlockingRequest {
     pub kind: Kind,
     /// The positions of the keys that it waits for.
     pub keys: std::ops::Range<usize>,
+    /// The position of the consumer group of `XREADGROUP`.
+    pub group: Option<usize>,
     /// The timeout, or 0 to wait forever.
     pub timeout_ms: u64,
 }
@@ -123,16 +123,24 @@ impl BlockingRequest {
             _ => return None,
         };
         let kind = if command.group == "list" { Kind::List } else { Kind::SortedSet };
-        Some(Self { kind, keys, timeout_ms: blocking::timeout_ms(args.at(timeout_at)).ok()? })
+        Some(Self {
+            kind,
+            keys,
+            group: None,
+            timeout_ms: blocking::timeout_ms(args.at(timeout_at)).ok()?,
+        })
     }
 
     /// Parses `[option ...] STREAMS key [key ...] id [id ...]`.
     fn parse_stream_read(args: Args<'_>) -> Option<Self> {
-        let (mut at, mut timeout_ms) = (1, None);
+        let (mut at, mut timeout_ms, mut group) = (1, None, None);
         while !args.is(at, "streams") {
             let next = args.get(at + 1)?;
             if args.is(at, "block") {
                 timeout_ms = Some(u64::try_from(parse_integer(next)?).ok()?);
+            }
+            if args.is(at, "group") {
+                group = Some(at + 1);
             }
             at += match () {
                 () if args.is(at, "group") => 3,
@@ -141,6 +149,11 @@ impl BlockingRequest {
             };
         }
         let count = Some(args.len() - at - 1).filter(|count| count.is_multiple_of(2))? / 2;
-        Some(Self { kind: Kind::Stream, keys: at + 1..at + 1 + count, timeout_ms: timeout_ms? })
+        Some(Self {
+            kind: Kind::Stream,
+            keys: at + 1..at + 1 + count,
+            group,
+            timeout_ms: timeout_ms?,
+        })
     }
 }

@@ -1,21 +1,20 @@
-//! The clients of this node that are blocked on keys.
+//! The clients of this node that are blocked.
 //!
-//! A client registers before it examines its keys, and the state machine wakes it after a change is
-//! visible, so no wake-up is lost. A wake-up is only a hint: the client then proposes an ordinary
-//! pop, and waits again if another client was faster.
+//! A client that waits to *take* something is queued in the leader's executor, which executes its
+//! command when it can succeed. The reply is part of that round's entry, and names the client's
+//! [`Ticket`]. This node hands it over when it installs the entry.
 //!
-//! The waiters of a list or sorted set take turns in the order of their arrival. Only the first one
-//! that has no pop in flight is woken. It passes the turn on as soon as its pop is in the log, so
-//! that many pops can share one fsync. All waiters of a stream are woken, because all may read it.
+//! `XREAD` changes nothing, so it needs no leader and works on replicas too. Its ticket lists its
+//! keys, and is woken after an event on one of them is visible. The client then reads again.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
+use strandline_engine::Index;
+
 use super::lock;
 use crate::encoding::databases::DATABASE_COUNT;
-use crate::encoding::head::Kind;
 use crate::state::events::Events;
 
 /// The way in which `CLIENT UNBLOCK` ends a wait.
@@ -27,138 +26,135 @@ pub enum Interrupt {
     Error,
 }
 
-/// One blocked client.
-#[derive(Debug)]
-pub struct Waiter {
-    kind: Kind,
-    /// Whether its pop is in flight. This changes only while the registry is locked.
-    is_popping: AtomicBool,
-    signal: Mutex<Signal>,
+/// The end of a wait in the executor.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Delivery {
+    /// The position of the blocked command in its proposal.
+    pub position: usize,
+    /// The reply. If it is empty, the command was not executed and must be sent again.
+    pub reply: Vec<u8>,
+    /// The entry that holds the changes of the command.
+    pub index: Index,
 }
+
+/// One blocked client.
+#[derive(Debug, Default)]
+pub struct Waiter(Mutex<Signal>);
 
 #[derive(Debug, Default)]
 struct Signal {
     is_woken: bool,
-    /// Whether it has decided to run its command, after which it cannot be interrupted.
-    is_claimed: bool,
+    delivery: Option<Delivery>,
     interrupt: Option<Interrupt>,
     waker: Option<Waker>,
 }
 
 impl Waiter {
-    /// Ends the wait. Returns false if the client is already being served or was interrupted.
+    /// Ends the wait. Returns false if the client has already been served or interrupted.
     pub fn interrupt(&self, interrupt: Interrupt) -> bool {
-        let mut signal = lock(&self.signal);
-        if signal.is_claimed || signal.interrupt.is_some() {
-            return false;
-        }
-        signal.interrupt = Some(interrupt);
-        drop(signal);
-        self.wake();
-        true
+        self.wake(|signal| {
+            let is_waiting = signal.delivery.is_none() && signal.interrupt.is_none();
+            signal.interrupt.get_or_insert(interrupt);
+            is_waiting
+        })
     }
 
-    fn wake(&self) {
-        let mut signal = lock(&self.signal);
+    fn wake<T>(&self, change: impl FnOnce(&mut Signal) -> T) -> T {
+        let mut signal = lock(&self.0);
         signal.is_woken = true;
         if let Some(waker) = signal.waker.take() {
             waker.wake();
         }
+        change(&mut signal)
     }
 }
 
-/// The waiters of one key, by the number of their ticket.
+/// Some waiters, by the id of their ticket.
 type Line = BTreeMap<u64, Arc<Waiter>>;
-
-/// Wakes the waiters whose turn it is.
-fn wake_next(line: &Line) {
-    let idle = |kind| {
-        let of_kind = line.values().filter(move |waiter| waiter.kind == kind);
-        of_kind.filter(|waiter| !waiter.is_popping.load(Ordering::Relaxed))
-    };
-    let first = idle(Kind::List).take(1).chain(idle(Kind::SortedSet).take(1));
-    first.for_each(|waiter| waiter.wake());
-}
 
 #[derive(Debug, Default)]
 struct Registry {
-    lines: [HashMap<Vec<u8>, Line>; DATABASE_COUNT],
-    last_number: u64,
+    all: Line,
+    /// The waiters that read a stream, by its key.
+    readers: [HashMap<Vec<u8>, Line>; DATABASE_COUNT],
 }
 
 /// All blocked clients of one node.
 #[derive(Debug, Default)]
-pub struct Waiters {
-    registry: Mutex<Registry>,
-}
+pub struct Waiters(Mutex<Registry>);
 
 impl Waiters {
-    /// Puts a client at the end of the line of each key, to wait for a value of type `kind`.
-    pub fn register(self: &Arc<Self>, database: usize, kind: Kind, keys: Vec<Vec<u8>>) -> Ticket {
-        let waiter = Arc::new(Waiter { kind, is_popping: false.into(), signal: Mutex::default() });
-        let mut registry = lock(&self.registry);
-        registry.last_number += 1;
-        let number = registry.last_number;
-        for key in &keys {
-            registry.lines[database].entry(key.clone()).or_default().insert(number, waiter.clone());
-        }
-        Ticket { waiters: self.clone(), waiter, number, database, keys }
+    /// Returns the ticket of a client that may be about to block. `id` must be random and not 0.
+    pub fn register(self: &Arc<Self>, id: u64) -> Ticket {
+        self.register_reader(id, 0, Vec::new())
     }
 
-    /// Wakes the waiters of the keys that have changed.
-    pub(crate) fn wake(&self, events: &Events) {
-        let registry = lock(&self.registry);
-        for event in events.iter() {
-            if let Some(line) = registry.lines[event.database].get(event.key) {
-                wake_next(line);
-                let readers = line.values().filter(|waiter| waiter.kind == Kind::Stream);
-                readers.for_each(|waiter| waiter.wake());
+    /// Returns a ticket that is woken whenever one of `keys` changes.
+    pub fn register_reader(
+        self: &Arc<Self>,
+        id: u64,
+        database: usize,
+        keys: Vec<Vec<u8>>,
+    ) -> Ticket {
+        let waiter = Arc::<Waiter>::default();
+        let mut registry = lock(&self.0);
+        registry.all.insert(id, waiter.clone());
+        for key in &keys {
+            registry.readers[database].entry(key.clone()).or_default().insert(id, waiter.clone());
+        }
+        Ticket { waiters: self.clone(), waiter, id, database, keys }
+    }
+
+    /// Returns whether a client of this node has the ticket `id`.
+    pub(crate) fn contains(&self, id: u64) -> bool {
+        lock(&self.0).all.contains_key(&id)
+    }
+
+    /// Hands over the replies of entries that have become visible, and wakes the readers of the
+    /// keys that they changed.
+    pub(crate) fn deliver(&self, replies: impl Iterator<Item = (u64, Delivery)>, events: &Events) {
+        let registry = lock(&self.0);
+        for (id, delivery) in replies {
+            if let Some(waiter) = registry.all.get(&id) {
+                waiter.wake(|signal| signal.delivery = Some(delivery));
             }
         }
+        for event in events.iter() {
+            let readers = registry.readers[event.database].get(event.key);
+            readers.into_iter().flat_map(Line::values).for_each(|waiter| waiter.wake(|_| {}));
+        }
     }
 
-    /// Wakes all waiters, after keys have changed without events.
-    pub(crate) fn wake_all(&self) {
-        let registry = lock(&self.registry);
-        let lines = registry.lines.iter().flat_map(HashMap::values);
-        lines.flat_map(Line::values).for_each(|waiter| waiter.wake());
+    /// Wakes all waiters, so that they check whether their wait is still valid.
+    pub fn wake_all(&self) {
+        lock(&self.0).all.values().for_each(|waiter| waiter.wake(|_| {}));
     }
 }
 
-/// A client's place in the lines of its keys. Dropping it passes the turn on.
+/// A client's registration. The executor of this node serves no client whose ticket was dropped.
 #[derive(Debug)]
 pub struct Ticket {
     waiters: Arc<Waiters>,
     waiter: Arc<Waiter>,
-    number: u64,
+    id: u64,
     database: usize,
     keys: Vec<Vec<u8>>,
 }
 
 impl Ticket {
+    /// Returns the id by which the executor knows the wait.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
     /// Returns the handle through which other clients can interrupt the wait.
     pub fn waiter(&self) -> &Arc<Waiter> {
         &self.waiter
     }
 
-    /// Returns the keys.
-    pub fn keys(&self) -> &[Vec<u8>] {
-        &self.keys
-    }
-
-    /// If it is this client's turn for `key`, returns the number of pops in flight before it.
-    pub fn turn(&self, key: &[u8]) -> Option<u64> {
-        let registry = lock(&self.waiters.registry);
-        let before = registry.lines[self.database].get(key)?.range(..self.number);
-        let mut rivals = before.filter(|(_, other)| other.kind == self.waiter.kind);
-        rivals.try_fold(0, |pops, (_, other)| {
-            other.is_popping.load(Ordering::Relaxed).then_some(pops + 1)
-        })
-    }
-
     /// Is ready once after each wake-up.
     pub fn poll_woken(&self, context: &Context<'_>) -> Poll<()> {
-        let mut signal = lock(&self.waiter.signal);
+        let mut signal = lock(&self.waiter.0);
         if std::mem::take(&mut signal.is_woken) {
             return Poll::Ready(());
         }
@@ -166,46 +162,32 @@ impl Ticket {
         Poll::Pending
     }
 
-    /// Prevents interrupts until [`release`](Self::release).
-    ///
-    /// # Errors
-    ///
-    /// If the wait has already been interrupted.
-    pub fn claim(&self) -> Result<(), Interrupt> {
-        let mut signal = lock(&self.waiter.signal);
-        signal.is_claimed = true;
-        signal.interrupt.map_or(Ok(()), Err)
+    /// Returns whether the reply has arrived.
+    pub fn has_delivery(&self) -> bool {
+        lock(&self.waiter.0).delivery.is_some()
     }
 
-    /// Passes the turn on. Call this when the pop has its place in the order of writes.
-    pub fn begin_pop(&self) {
-        let registry = lock(&self.waiters.registry);
-        self.waiter.is_popping.store(true, Ordering::Relaxed);
-        let lines = &registry.lines[self.database];
-        self.keys.iter().filter_map(|key| lines.get(key)).for_each(wake_next);
+    /// Takes the reply, if it has arrived.
+    pub fn take_delivery(&self) -> Option<Delivery> {
+        lock(&self.waiter.0).delivery.take()
     }
 
-    /// Resumes waiting, in the original place, after nothing was found.
-    pub fn release(&self) {
-        lock(&self.waiter.signal).is_claimed = false;
-        let _registry = lock(&self.waiters.registry);
-        // The clients behind this one were told to leave an element for it, so look again.
-        if self.waiter.is_popping.swap(false, Ordering::Relaxed) && self.waiter.kind != Kind::Stream
-        {
-            self.waiter.wake();
-        }
+    /// Returns the way in which another client has ended the wait, if one has.
+    pub fn interrupt(&self) -> Option<Interrupt> {
+        lock(&self.waiter.0).interrupt
     }
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        let lines = &mut lock(&self.waiters.registry).lines[self.database];
+        let mut registry = lock(&self.waiters.0);
+        registry.all.remove(&self.id);
+        let readers = &mut registry.readers[self.database];
         for key in &self.keys {
-            let Some(line) = lines.get_mut(key) else { continue };
-            line.remove(&self.number);
-            wake_next(line);
+            let Some(line) = readers.get_mut(key) else { continue };
+            line.remove(&self.id);
             if line.is_empty() {
-                lines.remove(key);
+                readers.remove(key);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The state machine's side of sharding: applying steps, and saving and restoring their state.
+//! Executes the steps of sharding, and logs, saves and restores their state.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use crate::encoding::head::Head;
 use crate::encoding::{DATA, ELEMENTS, key};
 use crate::error::{Result, malformed};
 use crate::resp::{Args, Reply};
-use crate::state::apply::{Apply, Effects};
-use crate::state::expiry::Slice;
+use crate::state::apply::{Apply, Effects, State};
+use crate::state::expiry::{Slice, discard_unfinished};
 use crate::state::machine::Shared;
 
 /// The part of the machine state that only a group of a sharded database has.
@@ -49,18 +49,39 @@ impl Shard {
         self.ledger.outgoing().is_some_and(|outgoing| outgoing.slots.contains(slot))
     }
 
-    /// Completes an entry: counts its keys, and cancels all moves if it has flushed the epoch
-    /// `flushed`.
-    pub(crate) fn finish_entry(
-        &mut self,
-        effects: &mut Effects,
-        flushed: Option<u32>,
+    /// Whether this is a clone of `other`.
+    pub(crate) fn is_same(&self, other: &Shard) -> bool {
+        Arc::ptr_eq(&self.ledger, &other.ledger)
+    }
+
+    /// Encodes the slots for the entry of a round that has changed them.
+    pub(crate) fn encode_slots(&self) -> Vec<u8> {
+        let fields = (&*self.ledger, self.clearing.as_deref());
+        postcard::to_stdvec(&fields).expect("the state can always be encoded")
+    }
+
+    /// Decodes the result of [`encode_slots`](Self::encode_slots), and shows it to readers.
+    pub(crate) fn install(
+        before: Option<&Shard>,
+        bytes: &[u8],
         shared: &Shared,
-    ) {
-        count_keys(effects, shared);
-        if let Some(epoch) = flushed {
-            Arc::make_mut(&mut self.ledger).flushed(epoch);
+    ) -> strandline_engine::Result<Shard> {
+        let before = before.ok_or_else(|| malformed("round", "the database is not sharded"))?;
+        let (ledger, clearing) = postcard::from_bytes::<(Ledger, Option<Clearing>)>(bytes)
+            .map_err(|error| malformed("round", format!("its slots: {error}")))?;
+        let after = before.with(ledger, clearing.map(Arc::new));
+        if !Arc::ptr_eq(&before.ownership, &after.ownership) {
+            after.announce(shared);
         }
+        Ok(after)
+    }
+
+    /// Returns the next state. It shares the ownership with this one unless that has changed.
+    fn with(&self, ledger: Ledger, clearing: Option<Arc<Clearing>>) -> Shard {
+        let changed =
+            Some(ledger.ownership(self.ownership.group)).filter(|new| *new != *self.ownership);
+        let ownership = changed.map_or_else(|| self.ownership.clone(), Arc::new);
+        Shard { ledger: Arc::new(ledger), ownership, clearing }
     }
 
     /// Shows the ownership to readers. Call this before the entry that changed it is visible.
@@ -101,30 +122,35 @@ impl Shard {
     }
 }
 
-fn count_keys(effects: &mut Effects, shared: &Shared) {
-    if !effects.usage.is_empty() {
-        let mut table = shared.slots.table();
-        effects.usage.drain(..).for_each(|change| table.change(change));
+/// Completes a request: counts its keys, and cancels all moves if it has flushed the epoch
+/// `flushed`.
+pub(crate) fn finish_request(state: &mut State, effects: &mut Effects, flushed: Option<u32>) {
+    effects.usage.drain(..).for_each(|change| state.usage.change(change));
+    if let Some((shard, epoch)) = state.shard.as_mut().zip(flushed) {
+        let mut ledger = Ledger::clone(&shard.ledger);
+        ledger.flushed(epoch);
+        shard.ledger = Arc::new(ledger);
     }
 }
 
-/// Applies a [`Step`].
-pub(crate) fn step(
-    apply: &mut Apply<'_, '_>,
-    args: Args<'_>,
-    shared: &Shared,
-    reply: &mut Reply<'_>,
-) -> Result {
+/// Executes a [`Step`].
+pub(crate) fn step(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let step = args.get(1).and_then(|step| postcard::from_bytes::<Step>(step).ok());
     let (Some(step), Some(rows), Some(before)) = (step, args.get(2), apply.state.shard.clone())
     else {
-        let reason = "the database is not sharded, or a newer program wrote the entry";
-        return Err(malformed("slot entry", reason).into());
+        let reason = "the database is not sharded, or a newer program sent the request";
+        return Err(malformed("slot step", reason).into());
     };
+    // All other steps must go through on a full disk, or a move could leave its slots closed.
+    if matches!(step, Step::Import { .. }) {
+        apply.grow()?;
+    }
     let (mut ledger, mut clearing) = (Ledger::clone(&before.ledger), before.clearing.clone());
     let epoch = apply.state.databases.get(0).epoch;
     let answer = ledger.apply(&step, epoch);
     match step {
+        // The target must learn which of the rows that it has received are garbage.
+        Step::Seal { .. } => discard_unfinished(apply)?,
         Step::Clear => clearing = clear(apply, &mut ledger, clearing.as_deref())?.map(Arc::new),
         Step::Import { piece, .. } | Step::Open { piece, .. }
             if ledger.has_applied(piece) && !before.ledger.has_applied(piece) =>
@@ -138,15 +164,10 @@ pub(crate) fn step(
     }
 
     // Nothing below can fail, because a rollback would not undo it.
-    let ownership = ledger.ownership(before.ownership.group);
-    count_keys(apply.effects, shared);
-    transfer_counts(apply, &before, &ownership, shared);
-    shared.slots.table().forget(&present(&before.ledger).difference(&present(&ledger)));
-    let mut after = Shard { ledger: Arc::new(ledger), clearing, ..before };
-    if ownership != *after.ownership {
-        after.ownership = Arc::new(ownership);
-        after.announce(shared);
-    }
+    let after = before.with(ledger, clearing);
+    finish_request(apply.state, apply.effects, None);
+    transfer_counts(apply.state, &before.ownership, &after.ownership);
+    apply.state.usage.forget(&present(&before.ledger).difference(&present(&after.ledger)));
     apply.state.shard = Some(after);
     reply.raw(&answer.encode());
     Ok(())
@@ -161,24 +182,18 @@ fn present(ledger: &Ledger) -> SlotSet {
 }
 
 /// Adds the keys of slots that have arrived to the database, and removes those that have left.
-fn transfer_counts(apply: &mut Apply<'_, '_>, before: &Shard, after: &Ownership, shared: &Shared) {
-    let (before, after) = (before.ownership.held(), after.held());
-    if before == after {
-        return;
-    }
-    let (table, left) = (shared.slots.table(), before.difference(&after));
-    let (gained, lost) = (table.sum(&after.difference(&before)), table.sum(&left));
-    let database = apply.state.databases.get_mut(0);
+fn transfer_counts(state: &mut State, before: &Ownership, after: &Ownership) {
+    let (before, after) = (before.held(), after.held());
+    let gained = state.usage.sum(&after.difference(&before));
+    let lost = state.usage.sum(&before.difference(&after));
+    let database = state.databases.get_mut(0);
     database.keys = database.keys + gained.keys - lost.keys;
     database.expires = database.expires + gained.expires - lost.expires;
-    // A watched key may have been deleted while its slot was in another group.
-    apply.state.history.record_deletion_of_any_key(0, apply.index);
-    apply.effects.left_slots = apply.effects.left_slots.union(&left);
 }
 
 fn import(apply: &mut Apply<'_, '_>, epoch: u32, mut rows: &[u8]) -> Result {
     while !rows.is_empty() {
-        match Row::take(&mut rows).ok_or_else(|| malformed("slot entry", "a row is invalid"))? {
+        match Row::take(&mut rows).ok_or_else(|| malformed("slot step", "a row is invalid"))? {
             Row::Head(key, value) => {
                 let data_key = [&key::epoch_prefix(epoch)[..], key].concat();
                 let head = value.map(|value| Head::decode(value.to_vec().into())).transpose()?;

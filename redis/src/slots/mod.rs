@@ -1,7 +1,7 @@
 //! Sharding: the slots that a group owns, and moving them to another group.
 //!
 //! Ownership is part of the machine state, so only the group's log changes it. Every key lookup
-//! checks it, both while an entry is applied and against the view of a read. A request for a slot
+//! checks it, both in the executor and against the view of a read. A request for a slot
 //! that is not open fails with [`Closed`] and has done nothing, so it can be sent elsewhere.
 //!
 //! A move follows the rule "the source seals, the target decides":
@@ -45,4 +45,4 @@ pub use ownership::{Closed, Ownership, keys_in_slot};
 pub use shared::SharedSlots;
 pub use step::{Answer, Piece, Step};
 pub use usage::Usage;
-pub(crate) use usage::UsageChange;
+pub(crate) use usage::{UsageChange, UsageTable};

@@ -56,7 +56,7 @@ impl SharedSlots {
         self.ownership().map(|ownership| ownership.held()).unwrap_or_default()
     }
 
-    pub(super) fn table(&self) -> MutexGuard<'_, UsageTable> {
+    pub(crate) fn table(&self) -> MutexGuard<'_, UsageTable> {
         lock(&self.usage)
     }
 

@@ -1,17 +1,23 @@
-//! The log entries that change ownership, and their replies.
+//! The requests that change ownership, and their replies.
 //!
-//! An entry has two arguments: a [`Step`] in the postcard format, and the rows that it carries.
+//! A request has two arguments: a [`Step`] in the postcard format, and the rows that it carries.
+
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use strandline_engine::{EntryHeader, EntryKind};
+use strandline_engine::{
+    EntryHeader, EntryKind, Error, KeyspaceId, Pair, Range, Read, Result, Value,
+};
 use strandline_replication::cluster::SlotSet;
 
-use crate::state::entry;
+use crate::executor::RedisExecutor;
+use crate::state::machine::Shared;
+use crate::state::request::{self, Envelope};
 
 /// The opcode of all steps.
 pub(crate) const OPCODE: u16 = 1072;
 
-/// One log entry about slots. Every step may be repeated or arrive late.
+/// One request about slots. Every step may be repeated or arrive late.
 ///
 /// A move is named by its id in the cluster map. The moves of one source run one at a time, in the
 /// order of their ids.
@@ -85,17 +91,50 @@ pub struct Piece {
 }
 
 impl Step {
-    /// Encodes the log entry of a step without rows.
+    /// Encodes the request for a step without rows.
     pub fn encode(&self, time_ms: u64) -> Vec<u8> {
         self.encode_with(&[], time_ms)
+    }
+
+    /// Executes a step that reads no rows, such as [`Restart`](Self::Restart), on a store that is
+    /// closed and whose machine had `shared`. Appends the command of its round to `entry`.
+    ///
+    /// # Errors
+    ///
+    /// If the store is not sharded.
+    pub fn run_without_rows(
+        &self,
+        shared: Arc<Shared>,
+        time_ms: u64,
+        entry: &mut Vec<u8>,
+    ) -> Result<()> {
+        RedisExecutor::run_alone(shared, &NoRows, self.encode(time_ms), entry).map(drop)
     }
 
     pub(super) fn encode_with(&self, rows: &[u8], time_ms: u64) -> Vec<u8> {
         let header = EntryHeader { time_ms, ..EntryHeader::of_kind(EntryKind::COMMAND) };
         let step = postcard::to_stdvec(self).expect("a step can always be encoded");
         let mut payload = Vec::new();
-        entry::encode(&mut payload, &header, OPCODE, [&step[..], rows].into_iter());
+        request::encode(
+            &mut payload,
+            &header,
+            Envelope::internal(OPCODE),
+            [&step[..], rows].into_iter(),
+        );
         payload
+    }
+}
+
+/// Fails every read.
+struct NoRows;
+
+impl Read for NoRows {
+    fn get(&self, _: KeyspaceId, _: &[u8]) -> Result<Option<Value>> {
+        Err(Error::Closed)
+    }
+
+    fn range<'a>(&'a self, _: KeyspaceId, _: Range) -> Box<dyn Iterator<Item = Result<Pair>> + 'a> {
+        Box::new(std::iter::once(Err(Error::Closed)))
     }
 }
 

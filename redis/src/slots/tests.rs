@@ -4,36 +4,37 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 
 use strandline_engine::{
-    Changes, Db, DbOptions, Durability, Entry, EntryHeader, EntryKind, GroupId, Index, KeyspaceId,
-    Range, Read, Result, StateMachine,
+    Changes, Db, DbOptions, Durability, Entry, GroupId, Index, KeyspaceId, Range, Read, Result,
+    StateMachine,
 };
 use strandline_replication::cluster::{SlotMove, SlotSet};
-use strandline_replication::group::{Machine, ReplyBuffer};
+use strandline_replication::group::{Machine, ReplyBuffer, Work};
 use strandline_wal::disk::SimulatedDisk;
 
 use super::mover::{Mover, MoverAction};
 use super::{Answer, Step, Usage, keys_in_slot};
 use crate::commands::{Handler, table};
-use crate::encoding::head::Kind;
 use crate::encoding::slot::slot_of;
 use crate::encoding::{DATA, ELEMENTS, EXPIRY};
+use crate::executor::{OPCODE_WATCH, RedisExecutor, Stop};
 use crate::resp::{Protocol, Reply};
-use crate::session::{Guard, Subscriber, Topic, Transaction, Trial};
+use crate::session::{Subscriber, Topic};
 use crate::state::apply::keyspaces_missing;
-use crate::state::entry;
 use crate::state::expiry::ActiveExpiry;
 use crate::state::machine::{RedisMachine, Shared};
 use crate::state::reader::{Reader, Source};
-use crate::tests::fixture::with_args;
+use crate::tests::fixture::{
+    command_request, flatten, request, run_round, transaction_request, with_args,
+};
 
 const NOW_MS: u64 = 1_000_000;
 
-/// Runs the Redis machine in an engine and keeps the last reply.
-struct Adapter(RedisMachine, Arc<Mutex<Vec<u8>>>);
+/// Runs the Redis machine in an engine.
+struct Adapter(RedisMachine);
 
 impl StateMachine for Adapter {
     fn apply(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()> {
-        let bytes = &mut *self.1.lock().unwrap();
+        let bytes = &mut Vec::new();
         self.0.apply(entry, changes, ReplyBuffer { bytes, format: Protocol::Resp2.format() })
     }
 
@@ -54,26 +55,49 @@ struct Group {
     id: GroupId,
     db: Db,
     shared: Arc<Shared>,
-    reply: Arc<Mutex<Vec<u8>>>,
+    executor: Mutex<RedisExecutor>,
 }
 
 impl Group {
     fn new(id: u64, slots: SlotSet) -> Group {
-        let (id, reply) = (GroupId(id), Arc::<Mutex<_>>::default());
+        let id = GroupId(id);
         let shared = Arc::new(Shared::sharded(id));
         shared.cache.set_len_max(1 << 20);
-        let machine = Box::new(Adapter(RedisMachine::new(shared.clone()), reply.clone()));
+        let machine = Box::new(Adapter(RedisMachine::new(shared.clone())));
         let options = DbOptions { background: false, ..DbOptions::default() };
         let db = Db::open_with(SimulatedDisk::new(1), "/node".as_ref(), options, machine).unwrap();
-        let group = Group { id, db, shared, reply };
-        keyspaces_missing(&group.db).iter().for_each(|entry| drop(group.apply(entry)));
+        let executor = Mutex::new(RedisExecutor::new(shared.clone()));
+        let group = Group { id, db, shared, executor };
+        keyspaces_missing(&group.db).iter().for_each(|entry| group.append(entry));
         group.apply(&Step::Grant(slots).encode(NOW_MS));
         group
     }
 
-    fn apply(&self, entry: &[u8]) -> Vec<u8> {
+    fn append(&self, entry: &[u8]) {
         self.db.wait(self.db.append(&[entry], Durability::Disk).unwrap()).unwrap();
-        std::mem::take(&mut self.reply.lock().unwrap())
+    }
+
+    /// Executes a request, installs its round and returns the reply.
+    fn apply(&self, request: &[u8]) -> Vec<u8> {
+        self.apply_at(request, NOW_MS)
+    }
+
+    fn apply_at(&self, request: &[u8], time_ms: u64) -> Vec<u8> {
+        let requests = &[request.to_vec()];
+        let work = Work { requests, origin: None, time_ms, must_wait: true };
+        let (executor, view) = (&mut *self.executor.lock().unwrap(), self.db.view());
+        let (reply, entries) = run_round(executor, (&self.shared, &view), 1, work, Protocol::Resp2);
+        entries.iter().for_each(|entry| self.append(entry));
+        reply
+    }
+
+    /// Like [`apply`](Self::apply), for the request of a client.
+    fn send(&self, request: &[u8]) -> Vec<u8> {
+        let mut reply = self.apply(request);
+        match Stop::take(&mut reply) {
+            Some(Stop::Closed(closed)) => format!("-{closed}").into_bytes(),
+            _ => reply,
+        }
     }
 
     fn read<T>(&self, action: impl FnOnce(&mut Reader<'_>) -> T) -> T {
@@ -87,10 +111,7 @@ impl Group {
     fn run(&self, line: &str) -> String {
         let mut bytes = Vec::new();
         with_args(line, |args| match table::find(args.at(0)).unwrap().handler {
-            Handler::Write { opcode, .. } => {
-                entry::encode(&mut bytes, &header(), opcode, args.from(1));
-                bytes = self.apply(&bytes);
-            }
+            Handler::Write { .. } => bytes = self.send(&command_request(0, line)),
             Handler::Read(handler) => {
                 let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
                 if let Err(error) = self.read(|reader| reader.execute(handler, args, &mut reply)) {
@@ -102,15 +123,12 @@ impl Group {
         flatten(&bytes)
     }
 
-    fn exec(&self, watched: Option<(&str, Index)>, lines: &[&str]) -> String {
-        let (mut transaction, mut entry) = (Transaction::default(), Vec::new());
-        if let Some((key, index)) = watched {
-            let key = Some(key.as_bytes());
-            transaction.guard(Guard { index, time_ms: NOW_MS, database: 0, key });
-        }
-        lines.iter().for_each(|line| with_args(line, |args| transaction.push(0, args)));
-        transaction.encode(&mut entry, &header());
-        flatten(&self.apply(&entry))
+    fn watch(&self, ticket: u64, key: &str) -> String {
+        flatten(&self.send(&request(OPCODE_WATCH, ticket, [&[1], key.as_bytes()])))
+    }
+
+    fn exec(&self, watch: u64, lines: &[&str]) -> String {
+        flatten(&self.send(&transaction_request(watch, lines)))
     }
 
     #[track_caller]
@@ -138,14 +156,6 @@ impl Group {
         let count = |keyspace: KeyspaceId| self.db.view().range(keyspace, Range::all()).count();
         [DATA, EXPIRY, ELEMENTS].map(count)
     }
-}
-
-fn header() -> EntryHeader {
-    EntryHeader { time_ms: NOW_MS, ..EntryHeader::of_kind(EntryKind::COMMAND) }
-}
-
-fn flatten(reply: &[u8]) -> String {
-    String::from_utf8_lossy(reply).trim_end().replace("\r\n", " ")
 }
 
 /// The slot of the keys with the tag `{a}`, which is the one that the tests move.
@@ -219,37 +229,15 @@ fn a_request_for_a_slot_that_is_not_open_changes_nothing() {
         ("dbsize", ":0"),
         (&numbered("incr a"), ":1"),
     ]);
-    assert!(group.exec(None, &["set b 1"]).starts_with("-NOTOWNED"));
-    assert!(group.exec(None, &["incr a", "get b"]).starts_with("-CROSSSLOT"));
-    assert_eq!(group.exec(Some(("b", Index(99))), &["incr a"]), "*-1");
+    assert!(group.exec(0, &["set b 1"]).starts_with("-NOTOWNED"));
+    assert!(group.exec(0, &["incr a", "get b"]).starts_with("-CROSSSLOT"));
+    assert!(group.watch(1, "b").starts_with("-NOTOWNED"));
+    assert_eq!(group.exec(1, &["incr a"]), "*-1");
     group.check(&[("get a", "$1 1")]);
 
     let other = Group::new(4, slot());
     other.run("strandline session open");
     other.check(&[(&numbered("incr a"), "-EXPIRED")]);
-}
-
-#[test]
-fn a_script_for_a_foreign_slot_does_not_fail_the_others_of_its_entry() {
-    let group = Group::new(1, SlotSet::from_iter([slot_of(b"a"), slot_of(b"c")]));
-    let (mut transaction, mut entry) = (Transaction::default(), Vec::new());
-    let mut outcomes = Vec::new();
-    Trial::run(&group.db, &group.shared, NOW_MS, &mut transaction, |trial| {
-        for line in ["incr a", "incr b", "incr c"] {
-            let mut bytes = Vec::new();
-            let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
-            let result = trial.atomically(1, &mut reply, |trial, reply| {
-                with_args(line, |args| {
-                    trial.execute(&mut 0, table::find(b"incr").unwrap(), args, reply)
-                })
-            });
-            outcomes.push(result.is_ok());
-        }
-    })
-    .unwrap();
-    assert_eq!(outcomes, [true, false, true]);
-    transaction.encode(&mut entry, &header());
-    assert_eq!(flatten(&group.apply(&entry)), "*2 :1 :1");
 }
 
 #[test]
@@ -323,7 +311,7 @@ fn a_slot_returns_intact_although_its_old_rows_were_flushed() {
     let (first, second) = pair();
     first.fill_hash("a", 200);
     first.check(&[("set b 1", "+OK"), ("get {a}s", "$-1")]);
-    let watched = first.db.applied();
+    assert_eq!([first.watch(1, "a"), first.watch(2, "{a}absent")], ["+OK"; 2]);
     assert!(Move::new(5, &first, &second, 1).finish());
     first.check(&[("flushdb", "+OK")]);
     second.check(&[("set {a}s 1", "+OK")]);
@@ -332,8 +320,8 @@ fn a_slot_returns_intact_although_its_old_rows_were_flushed() {
     assert!(Move::new(6, &second, &first, 1).finish());
     first.clean_up();
     first.check(&[("hget a field7", "$1 7"), ("get {a}s", "$1 1"), ("dbsize", ":2")]);
-    for key in ["a", "{a}absent"] {
-        assert_eq!(first.exec(Some((key, watched)), &["del a"]), "*-1");
+    for watch in [1, 2] {
+        assert_eq!(first.exec(watch, &["del a"]), "*-1");
     }
 }
 
@@ -381,7 +369,8 @@ fn a_key_does_not_expire_while_it_is_being_imported() {
     target.check(&[("set b 1 px 10", "+OK")]);
     let moving = Move::new(5, &source, &target, 1).steps(2);
     let mut expiry = ActiveExpiry::default();
-    target.apply(&expiry.next_sweep(&target.db, &target.shared, NOW_MS + 50).unwrap().unwrap());
+    let sweep = expiry.next_sweep(&target.db, &target.shared, NOW_MS + 50).unwrap().unwrap();
+    target.apply_at(&sweep, NOW_MS + 50);
     source.check(&[("persist a", ":1")]);
     assert!(moving.finish());
     target.clean_up();
@@ -403,13 +392,15 @@ fn the_first_pass_keeps_to_the_rate() {
 fn blocked_clients_and_shard_subscribers_learn_that_their_slot_has_left() {
     let (source, target) = pair();
     let context = Context::from_waker(Waker::noop());
-    let ticket = source.shared.waiters.register(0, Kind::List, vec![b"a".to_vec()]);
+    let ticket = source.shared.waiters.register(1);
+    source.send(&command_request(1, "blpop a 0"));
     let mut subscriber = Subscriber::new(source.shared.broker.clone(), 1);
     [b"a", b"b"].into_iter().for_each(|name| subscriber.subscribe(Topic::Shard, name));
     let moving = Move::new(5, &source, &target, 1).steps(2);
     assert!(ticket.poll_woken(&context).is_pending());
     assert!(moving.finish());
     assert!(ticket.poll_woken(&context).is_ready() && subscriber.poll_ready(&context).is_ready());
+    assert!(ticket.take_delivery().unwrap().reply.is_empty());
     let mut bytes = Vec::new();
     subscriber.take(&mut Reply::new(&mut bytes, Protocol::Resp2), usize::MAX);
     assert_eq!(flatten(&bytes), "*3 $12 sunsubscribe $1 a :1");

@@ -1,6 +1,6 @@
 //! The number of keys and the approximate size of each slot.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use strandline_replication::cluster::SlotSet;
@@ -55,7 +55,7 @@ impl std::iter::Sum for Usage {
     }
 }
 
-/// A change by an entry that may still be rolled back.
+/// A change by a request that may still be rolled back.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum UsageChange {
     /// A key was written or deleted.
@@ -65,24 +65,49 @@ pub(crate) enum UsageChange {
 }
 
 /// The usage of the slots that have keys, including slots that are being imported.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct UsageTable(BTreeMap<u16, Usage>);
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct UsageTable {
+    slots: BTreeMap<u16, Usage>,
+    /// In the executor, the slots whose usage the current round has changed.
+    #[serde(skip)]
+    changed: BTreeSet<u16>,
+}
 
 impl UsageTable {
     pub(super) fn change(&mut self, change: UsageChange) {
-        let UsageChange::Key { slot, before, after } = change else { return self.0.clear() };
-        let usage = self.0.entry(slot).or_default();
+        let UsageChange::Key { slot, before, after } = change else {
+            return self.changed.extend(std::mem::take(&mut self.slots).into_keys());
+        };
+        let mut usage = self.slots.get(&slot).copied().unwrap_or_default();
         usage.keys = usage.keys + after.keys - before.keys;
         usage.expires = usage.expires + after.expires - before.expires;
         usage.bytes = usage.bytes + after.bytes - before.bytes;
-        if usage.keys == 0 {
-            self.0.remove(&slot);
+        self.set(slot, usage);
+        if before != after {
+            self.changed.insert(slot);
         }
+    }
+
+    pub(crate) fn set(&mut self, slot: u16, usage: Usage) {
+        if usage.keys == 0 {
+            self.slots.remove(&slot);
+        } else {
+            self.slots.insert(slot, usage);
+        }
+    }
+
+    /// Returns the slots that have changed since the last call, with their usage.
+    pub(crate) fn take_changed(&mut self) -> impl Iterator<Item = (u16, Usage)> {
+        let changed = std::mem::take(&mut self.changed).into_iter();
+        changed.map(|slot| (slot, self.slots.get(&slot).copied().unwrap_or_default()))
     }
 
     /// Returns those of `slots` that have keys.
     pub(super) fn within(&self, slots: &SlotSet) -> impl Iterator<Item = (u16, Usage)> {
-        slots.ranges().flat_map(|range| self.0.range(range)).map(|(slot, usage)| (*slot, *usage))
+        slots
+            .ranges()
+            .flat_map(|range| self.slots.range(range))
+            .map(|(slot, usage)| (*slot, *usage))
     }
 
     pub(super) fn sum(&self, slots: &SlotSet) -> Usage {
@@ -90,8 +115,9 @@ impl UsageTable {
     }
 
     pub(super) fn forget(&mut self, slots: &SlotSet) {
-        if !slots.is_empty() {
-            self.0.retain(|slot, _| !slots.contains(*slot));
+        for (slot, _) in self.within(slots).collect::<Vec<_>>() {
+            self.slots.remove(&slot);
+            self.changed.insert(slot);
         }
     }
 }

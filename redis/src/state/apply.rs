@@ -1,44 +1,46 @@
-//! The interface of write commands: the state that a log entry reads and changes.
+//! The interface of write commands: the state that one request reads and changes in the executor.
 //!
-//! The time and the random seed come from the entry, so every replica computes the same result. A
-//! key that has expired at the entry's time counts as absent, and a write to it removes the old
-//! value.
+//! A key that has expired at the request's time counts as absent. The request deletes it, so that
+//! it cannot return if the clock is set back.
 //!
 //! [`Apply::execute`] runs a command under a savepoint. A handler may therefore fail at any point,
 //! even after it has written rows or part of its reply.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use strandline_engine::{
-    Changes, Db, EntryHeader, Error, Index, KeyspaceId, Read, VALUE_LEN_MAX, keyspace_create_entry,
+    Batch, Changes, Db, EntryHeader, Index, KEY_LEN_MAX, KeyspaceId, OpKind, Read, VALUE_LEN_MAX,
+    Value, keyspace_create_entry,
 };
-use strandline_replication::cluster::SlotSet;
+use strandline_replication::Request;
 use strandline_replication::group::ReplyCache;
 use strandline_wal::canary;
 
-use super::budget::{Budget, ENTRY_REPLY_LEN_MAX, ENTRY_WRITE_LEN_MAX, Store};
-use super::cache::{Cache, Found, Write};
+use super::budget::{Budget, ENTRY_REPLY_LEN_MAX, ENTRY_WRITE_LEN_MAX, NEW_ROWS_LEN_MAX, Store};
+use super::cache::{Cache, Found};
 use super::events::{Event, EventClass, Events};
+use super::overlay::{Layered, ROW_OVERHEAD};
 use super::random::Random;
-use super::reader::{Reader, Source};
+use super::reader::{Lookups, Reader, Source};
+use super::round::Change;
+use crate::acl::UserTable;
 use crate::commands::{Command, Handler};
 use crate::encoding::databases::Databases;
 use crate::encoding::head::{self, Head, Kind};
-use crate::encoding::number::ordered;
+use crate::encoding::number::{ordered, split_ordered};
 use crate::encoding::slot::slot_of;
 use crate::encoding::{DATA, ELEMENTS, EXPIRY, REPLIES, key};
-use crate::error::{CommandError, Failure, Result};
+use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
-use crate::session::{self, Broker, ChangeHistory, Message};
-use crate::slots::{Closed, Ownership, RowKey, Shard, Usage, UsageChange};
+use crate::session::{self, Broker, Message, Topic};
+use crate::slots::{Closed, Ownership, Shard, Usage, UsageChange, UsageTable};
 use crate::types::Collection;
 
 /// The keyspaces that the state machine needs besides the default one, in order of creation.
 pub const KEYSPACES: [(&str, KeyspaceId); 3] =
     [("expiry", EXPIRY), ("replies", REPLIES), ("elements", ELEMENTS)];
-
-/// An upper bound on the bytes that the engine's batch adds to the key and value of a write.
-const WRITE_OVERHEAD: usize = 16;
 
 /// Returns the entries that create the missing [`KEYSPACES`]. They start the log of every server.
 pub fn keyspaces_missing(db: &Db) -> Vec<Vec<u8>> {
@@ -46,80 +48,106 @@ pub fn keyspaces_missing(db: &Db) -> Vec<Vec<u8>> {
     missing.map(|(name, _)| keyspace_create_entry(name).expect("the name is valid")).collect()
 }
 
-/// The replicated state that is kept in memory and not in rows.
-#[derive(Clone, Debug)]
+/// The executor's copy of the replicated state that is kept in memory and not in rows.
+#[derive(Debug)]
 pub struct State {
     /// The epochs and counters of the databases.
     pub databases: Databases,
-    /// The sessions of numbered requests.
-    pub replies: ReplyCache,
-    /// The changes that guards of transactions cannot find in the heads.
-    pub history: ChangeHistory,
     /// The slots of the group, if the database is sharded.
     pub shard: Option<Shard>,
-    /// The [behaviour version](super::behaviour) in force.
-    pub behaviour: u32,
+    /// Increases with each use of a session and each change to the users, and dates them.
+    pub(crate) stamp: u64,
+    pub(crate) usage: UsageTable,
+    /// The sessions of numbered requests.
+    pub(crate) replies: ReplyCache,
+    pub(crate) users: UserTable,
 }
 
-impl Default for State {
-    fn default() -> Self {
-        Self {
-            databases: Databases::default(),
-            replies: ReplyCache::new(REPLIES),
-            history: ChangeHistory::default(),
-            shard: None,
-            behaviour: super::behaviour::FIRST_VERSION,
+/// The changes of the current round other than rows and counters.
+#[derive(Debug, Default)]
+pub struct Effects {
+    /// The keyspace events, in order.
+    pub events: Events,
+    /// The published messages, in order, and their size in the entry.
+    messages: Vec<Message>,
+    messages_len: usize,
+    /// The changes to the usage of slots by the current request.
+    pub(crate) usage: Vec<UsageChange>,
+    /// The ids of the collections that the last request has created.
+    pub(crate) new_ids: BTreeSet<u64>,
+    /// Encoded changes that are never rolled back.
+    log: Vec<u8>,
+    /// The size of the users if they have changed, and otherwise 0.
+    users_len: usize,
+    /// Whether a request may have added data.
+    pub(crate) has_growth: bool,
+}
+
+impl Effects {
+    /// Returns an upper bound on their size in the entry.
+    pub(crate) fn len(&self) -> usize {
+        self.events.encoded_len() + self.messages_len + self.log.len() + self.users_len
+    }
+
+    /// Returns whether a row belongs to a collection that the last request has created.
+    pub(crate) fn is_new(&self, keyspace: KeyspaceId, key: &[u8]) -> bool {
+        keyspace == ELEMENTS && split_ordered(key).is_some_and(|(id, _)| self.new_ids.contains(&id))
+    }
+
+    pub(crate) fn log(&mut self, change: Change<'_>) {
+        change.push(&mut self.log);
+    }
+
+    /// Moves them to the entry of a round that has ended in `state`.
+    pub(crate) fn drain_into(&mut self, entry: &mut Vec<u8>, state: &State) {
+        if std::mem::take(&mut self.users_len) > 0 {
+            let mut table = Vec::new();
+            state.users.encode(&mut table);
+            Change::Users(state.stamp, &table).push(entry);
         }
+        entry.append(&mut self.log);
+
+        let (mut events, mut count) = (self.events.iter(), 0);
+        for Message { position, topic, channel, payload, .. } in self.messages.drain(..) {
+            events.by_ref().take(position - count).for_each(|one| Change::Event(one).push(entry));
+            count = position;
+            Change::Message(topic, &channel, &payload).push(entry);
+        }
+        events.for_each(|event| Change::Event(event).push(entry));
+        self.events.truncate(0);
+        self.messages_len = 0;
     }
 }
 
-/// The consequences of applied entries that must wait until the entries are visible to readers.
-#[derive(Debug, Default)]
-pub struct Effects {
-    /// The updates of the head cache, in order.
-    pub(super) cache_writes: Vec<Write>,
-    /// The keyspace events, in order.
-    pub events: Events,
-    /// The published messages, in order.
-    pub messages: Vec<Message>,
-    /// The changes to the usage of slots by the current entry.
-    pub(crate) usage: Vec<UsageChange>,
-    /// The written rows of slots that are being moved away.
-    pub(super) changed_rows: Vec<RowKey>,
-    /// The slots that have left the group.
-    pub(crate) left_slots: SlotSet,
-}
-
-/// The context of one log entry.
+/// The context of one request.
 pub struct Apply<'a, 'c> {
-    /// The rows. Writing to them directly bypasses the budget, the checksum, the cache and the
-    /// key counts.
-    pub changes: &'a mut Changes<'c>,
+    /// The rows, including those that are not committed yet.
+    pub changes: Layered<'c>,
     /// The state in memory. A rollback restores only its `databases`.
     pub state: &'a mut State,
-    /// The events and cache updates so far, including those of earlier entries.
+    /// The events and messages so far, including those of the round's earlier requests.
     pub effects: &'a mut Effects,
     /// The number of the selected database.
     pub database: usize,
-    /// The index of the entry.
-    pub index: Index,
-    /// The time of the entry in Unix milliseconds.
+    /// The time of the request in Unix milliseconds.
     pub time_ms: u64,
-    /// Randomness for write commands.
+    /// Randomness for commands that sample.
     pub random: Random,
     /// The subscribers that `PUBLISH` counts in its reply.
     pub broker: Option<&'a Broker>,
-    /// Randomness for read commands. It is separate so that a sequence of writes has the same
-    /// effect with and without the reads between them.
-    pub(crate) read_random: Random,
+    /// Whether requests that may add data are refused.
+    pub(crate) is_disk_full: bool,
     cache: Option<&'a Cache>,
     /// In a sharded database, the slot of the keys that the current request has used.
     slot: Cell<Option<u16>>,
     budget: Budget,
-    /// The number of bytes written so far.
-    write_len: usize,
-    /// The CRC-32 of the rows written so far.
-    checksum: u32,
+    /// The size that the round may reach during this request, apart from the rows of new
+    /// collections.
+    round_len_max: usize,
+    new_rows_len: usize,
+    /// The databases and keys that were found to have expired.
+    expired: RefCell<Vec<(usize, Vec<u8>)>>,
+    lookups: Lookups,
 }
 
 /// A key that was looked up, with the head that it had at that time.
@@ -164,35 +192,36 @@ impl KeyState {
 }
 
 impl<'a, 'c> Apply<'a, 'c> {
-    /// Creates the context for the entry at `index`. Only the state machine may pass the shared
-    /// `cache`; a trial execution on a copy of the state passes `None`.
-    pub fn new(
-        changes: &'a mut Changes<'c>,
+    /// Creates the context for a request. `cache` may be passed only if every committed change that
+    /// `changes` does not have in its base is still in its overlay.
+    pub(crate) fn new(
+        changes: Layered<'c>,
         state: &'a mut State,
         effects: &'a mut Effects,
         cache: Option<&'a Cache>,
-        index: Index,
         header: &EntryHeader,
     ) -> Self {
+        effects.new_ids.clear();
         Self {
+            new_rows_len: 0,
+            round_len_max: changes.overlay.round_len() + effects.len() + ENTRY_WRITE_LEN_MAX,
             changes,
             state,
             effects,
             database: usize::from(header.database),
-            index,
             time_ms: header.time_ms,
             random: Random::new(header.seed),
-            read_random: Random::new(!header.seed),
             broker: None,
+            is_disk_full: false,
             cache,
             slot: Cell::new(None),
-            budget: Budget::for_entry(),
-            write_len: 0,
-            checksum: 0,
+            budget: Budget::default(),
+            expired: RefCell::default(),
+            lookups: Lookups::default(),
         }
     }
 
-    /// Executes a read or write command of the table as part of this entry.
+    /// Executes a read or write command of the table as part of this request.
     ///
     /// # Errors
     ///
@@ -201,8 +230,11 @@ impl<'a, 'c> Apply<'a, 'c> {
     /// [abort the request](CommandError::aborts_request).
     pub fn execute(&mut self, command: &Command, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
         command.check_shape(args)?;
+        if command.may_grow(args) {
+            self.grow()?;
+        }
         self.atomically(reply, |apply, reply| match command.handler {
-            Handler::Write { check, apply: handler, .. } => {
+            Handler::Write { check, apply: handler } => {
                 check(args)?;
                 handler(apply, args, reply)
             }
@@ -211,46 +243,146 @@ impl<'a, 'c> Apply<'a, 'c> {
         })
     }
 
-    /// Runs `action`, and undoes its writes, events and reply if it fails. Calls may be nested.
+    /// Notes that the request may add data, or aborts it if the disk is full.
+    pub(crate) fn grow(&mut self) -> Result<(), CommandError> {
+        if self.is_disk_full {
+            return Err(CommandError::Aborted(crate::error::DISK_FULL.into()));
+        }
+        self.effects.has_growth = true;
+        Ok(())
+    }
+
+    /// Runs `action`, and undoes its writes, events and reply if it fails or panics. Calls may be
+    /// nested.
     pub fn atomically(
         &mut self,
         reply: &mut Reply<'_>,
         action: impl FnOnce(&mut Self, &mut Reply<'_>) -> Result,
     ) -> Result {
-        let savepoint = self.changes.savepoint();
-        let databases = self.state.databases.clone();
-        let (before, mark) = ((self.random, self.write_len, self.checksum), reply.mark());
-        let (cache_writes, events) =
-            (self.effects.cache_writes.len(), self.effects.events.iter().len());
-        let (messages, usage) = (self.effects.messages.len(), self.effects.usage.len());
+        let savepoint = self.changes.overlay.savepoint();
+        let (databases, mark) = (self.state.databases.clone(), reply.mark());
+        let (events, usage) = (self.effects.events.iter().len(), self.effects.usage.len());
+        let (messages, messages_len) = (self.effects.messages.len(), self.effects.messages_len);
+
+        let new_rows_len = self.new_rows_len;
         reply.set_limit(ENTRY_REPLY_LEN_MAX);
-        let result = action(self, reply).and_then(|()| Ok(reply.check_limit()?));
+        // Everything that a handler can change is restored below, so nothing stays half done.
+        let result = catch_unwind(AssertUnwindSafe(|| action(self, reply))).unwrap_or_else(|_| {
+            let text = "ERR the command hit a bug and was undone; the server's log has the details";
+            Err(CommandError::Aborted(text.into()).into())
+        });
+        let result = result.and_then(|()| Ok(reply.check_limit().and(self.check_round_len())?));
         if result.is_err() {
-            self.changes.rollback(savepoint);
-            self.state.databases = databases;
-            (self.random, self.write_len, self.checksum) = before;
-            self.effects.cache_writes[cache_writes..].iter_mut().for_each(Write::cancel);
-            self.effects.events.truncate(events);
-            self.effects.messages.truncate(messages);
-            self.effects.usage.truncate(usage);
             reply.rewind(mark);
-        } else {
-            self.state.history.record_moves(&databases, &self.state.databases, self.index);
         }
+        if result.is_ok() || canary::is_on(canary::FAILED_REQUEST_NOT_UNDONE) {
+            self.changes.overlay.release(savepoint);
+            return result;
+        }
+
+        self.changes.overlay.rollback(savepoint);
+        self.state.databases = databases;
+        self.effects.events.truncate(events);
+        self.effects.usage.truncate(usage);
+        self.effects.messages.truncate(messages);
+        self.effects.messages_len = messages_len;
+        self.new_rows_len = new_rows_len;
         result
     }
 
-    /// Runs `action` with a reader that sees the writes of this entry.
+    /// Runs `action` with a reader that sees the writes of this request.
     pub fn read<T>(&mut self, action: impl FnOnce(&mut Reader<'_>) -> T) -> T {
         let database = *self.state.databases.get(self.database);
-        let (seed, mut scratch) = (self.read_random.bits(), Vec::new());
-        let source = Source::View(&*self.changes);
+        let (seed, mut scratch) = (self.random.bits(), Vec::new());
+        let source = Source::View(&self.changes);
         let reader = Reader::new(source, database, self.time_ms, seed, &mut scratch);
         let ownership = self.state.shard.as_ref().map(|shard| shard.ownership.clone());
         let mut reader = reader.owning(ownership).in_entry(&self.budget, self.slot.get());
         let result = action(&mut reader);
+
         self.slot.set(reader.slot());
+        self.lookups = reader.lookups;
+        self.expired.borrow_mut().extend(reader.expired.drain(..).map(|key| (self.database, key)));
         result
+    }
+
+    /// Returns the lookups of the last read, once.
+    pub(crate) fn take_lookups(&mut self) -> Lookups {
+        std::mem::take(&mut self.lookups)
+    }
+
+    /// Deletes the expired keys that the request has come across, and returns their number.
+    pub(crate) fn delete_expired(&mut self) -> Result<u64> {
+        let mut count = 0;
+        for (database, name) in self.expired.take() {
+            self.start_request();
+            let key = self.find_in(database, &name)?;
+            if key.is_expired {
+                self.delete(&key)?;
+                count += 1;
+            }
+        }
+        self.expired.get_mut().clear();
+        Ok(count)
+    }
+
+    /// Publishes a message when the round is installed.
+    pub(crate) fn publish(&mut self, topic: Topic, channel: &[u8], payload: &[u8]) {
+        self.effects.messages_len += channel.len() + payload.len() + ROW_OVERHEAD;
+        self.effects.messages.push(Message {
+            index: Index(0),
+            position: self.effects.events.iter().len(),
+            topic,
+            channel: channel.to_vec(),
+            payload: payload.to_vec(),
+        });
+    }
+
+    /// Executes a request that changes the users.
+    pub(crate) fn change_users(
+        &mut self,
+        opcode: u16,
+        args: Args<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result<(), CommandError> {
+        self.state.users.change(self.state.stamp + 1, opcode, args, reply)?;
+        self.state.stamp += 1;
+        let mut table = Vec::new();
+        self.state.users.encode(&mut table);
+        // The size also grows, so that the executor sees each change.
+        self.effects.users_len = table.len().max(self.effects.users_len) + 1;
+        Ok(())
+    }
+
+    /// Dates the opening of a session, or its use by `request`, and logs that for the replicas.
+    pub(crate) fn stamp_session(&mut self, request: Option<Request>) -> Index {
+        self.state.stamp += 1;
+        self.effects.log(Change::Session(self.state.stamp, request));
+        Index(self.state.stamp)
+    }
+
+    /// Lets `action` change the sessions and their rows.
+    ///
+    /// The table of sessions cannot be rolled back, so the request must not fail afterwards. These
+    /// rows are therefore outside its budget, and it leaves expired keys to a later request.
+    pub(crate) fn with_sessions<T>(
+        &mut self,
+        action: impl FnOnce(&mut ReplyCache, &mut Changes<'_>) -> strandline_engine::Result<T>,
+    ) -> Result<T> {
+        let mut batch = Batch::new();
+        let result = action(&mut self.state.replies, &mut Changes::new(&self.changes, &mut batch))?;
+        let before = self.changes.overlay.round_len();
+        for op in batch.ops() {
+            let value = match op.kind {
+                OpKind::Put(value) => Some(value.to_vec().into()),
+                OpKind::Delete => None,
+                OpKind::DeleteRange { .. } => unreachable!("replies are deleted one by one"),
+            };
+            self.changes.overlay.write(op.keyspace, op.key, value);
+        }
+        self.round_len_max += self.changes.overlay.round_len().saturating_sub(before);
+        self.expired.get_mut().clear();
+        Ok(result)
     }
 
     /// Returns the slots of the group, if the database is sharded.
@@ -303,7 +435,9 @@ impl<'a, 'c> Apply<'a, 'c> {
     pub(crate) fn allocate_id(&mut self) -> u64 {
         let slot = self.slot.get();
         assert_eq!(slot.is_some(), self.state.shard.is_some(), "a key is looked up first");
-        self.state.databases.allocate_id(slot.unwrap_or(0))
+        let id = self.state.databases.allocate_id(slot.unwrap_or(0));
+        self.effects.new_ids.insert(id);
+        id
     }
 
     /// Looks up a key in the selected database.
@@ -313,17 +447,34 @@ impl<'a, 'c> Apply<'a, 'c> {
 
     /// Looks up a key in any database.
     pub fn find_in(&self, database: usize, user_key: &[u8]) -> Result<KeyState> {
-        self.budget.count_row(0)?;
         let data_key = key::data_key(self.state.databases.get(database).epoch, user_key);
         self.check_database(database)?;
         self.admit_slot(|| key::slot_in(&data_key))?;
-        // A key is absent from the cache from the time it is written until the write is visible.
-        let stored = match self.cache.map(|cache| cache.find(&data_key)) {
-            Some(Found::Hit(head)) => head,
-            _ => self.changes.get(DATA, &data_key)?.map(Head::decode).transpose()?,
-        };
+        let stored = self.find_head(&data_key)?;
         let is_expired = stored.as_ref().is_some_and(|head| head.is_expired(self.time_ms));
+        if is_expired {
+            self.expired.borrow_mut().push((database, user_key.to_vec()));
+        }
         Ok(KeyState { database, data_key, stored, is_expired })
+    }
+
+    fn find_head(&self, data_key: &[u8]) -> Result<Option<Head>> {
+        if let Some(value) = self.changes.overlay.get(DATA, data_key) {
+            return Ok(value.map(Head::decode).transpose()?);
+        }
+        let ticket = match self.cache.map(|cache| cache.find(data_key)) {
+            Some(Found::Hit(head)) => return Ok(head),
+            Some(Found::Miss(ticket)) => Some(ticket),
+            None => None,
+        };
+
+        // The base is current for a key that is not in the overlay. Absent keys are left out of the
+        // cache, because a bulk load would evict the working set.
+        let head = self.changes.base.get(DATA, data_key)?.map(Head::decode).transpose()?;
+        if let Some(((cache, ticket), head)) = self.cache.zip(ticket).zip(head.as_ref()) {
+            cache.fill(data_key, ticket, Some(head));
+        }
+        Ok(head)
     }
 
     /// Reports a keyspace event. Every handler reports each key that it changes.
@@ -433,16 +584,9 @@ impl<'a, 'c> Apply<'a, 'c> {
         old: Option<&Head>,
         new: Option<&Head>,
     ) -> Result {
-        // Guards compare the index in a head with those of this group's log.
-        let header = new.map(|head| head::header(head.kind(), head.expire_ms(), self.index));
-        match header.as_ref().zip(new) {
-            Some((header, head)) => self.put_row(DATA, data_key, [header, head.payload()])?,
+        match new {
+            Some(head) => self.put_row(DATA, data_key, [head.encoded(), &[]])?,
             None => self.delete_row(DATA, data_key)?,
-        }
-        if let Some(cache) = self.cache {
-            let mut write = cache.begin_write(data_key, None, true);
-            write.cancel();
-            self.effects.cache_writes.push(write);
         }
         if let Some(expire_ms) = old.and_then(Head::expire_ms) {
             self.delete_row(EXPIRY, &key::expiry_key(expire_ms, data_key))?;
@@ -478,13 +622,9 @@ impl<'a, 'c> Apply<'a, 'c> {
             self.remove_head(key)?;
             return self.discard_elements(new_id);
         }
-        let header = head::header(kind, expire_ms, self.index);
-        self.state.history.record_write(key.database, self.index);
+        let header = head::header(kind, expire_ms);
         let (value, is_new) = ([&header[..], payload], key.stored.is_none());
         self.put_row(DATA, &key.data_key, value)?;
-        if let Some(cache) = self.cache {
-            self.effects.cache_writes.push(cache.begin_write(&key.data_key, Some(value), is_new));
-        }
         self.state.databases.get_mut(key.database).keys += u64::from(is_new);
         self.count_usage(&key.data_key, key.stored(), || {
             Usage::of_key(&key.data_key, kind, payload, expire_ms.is_some())
@@ -504,12 +644,8 @@ impl<'a, 'c> Apply<'a, 'c> {
             return Ok(());
         }
         self.delete_row(DATA, &key.data_key)?;
-        if let Some(cache) = self.cache {
-            self.effects.cache_writes.push(cache.begin_write(&key.data_key, None, false));
-        }
         self.state.databases.get_mut(key.database).keys -= 1;
         self.count_usage(&key.data_key, key.stored(), Usage::default);
-        self.state.history.record_deletion(key.database, key.name(), self.index);
         if key.is_expired {
             self.notify(EventClass::Expired, "expired", key);
         }
@@ -547,44 +683,40 @@ impl<'a, 'c> Apply<'a, 'c> {
         key: &[u8],
         value: [&[u8]; 2],
     ) -> Result {
-        self.count_write(keyspace, key, Some(value))?;
-        self.changes.put_parts(keyspace, key, value).map_err(engine_limit)
+        if value[0].len() + value[1].len() > VALUE_LEN_MAX {
+            let (limit, unit) = (VALUE_LEN_MAX, "bytes in one row");
+            return Err(CommandError::OverBudget { limit, unit }.into());
+        }
+        self.write_row(keyspace, key, Some(value.concat().into()))
     }
 
     /// Deletes a row.
     pub(crate) fn delete_row(&mut self, keyspace: KeyspaceId, key: &[u8]) -> Result {
-        self.count_write(keyspace, key, None)?;
-        self.changes.delete(keyspace, key).map_err(engine_limit)
+        self.write_row(keyspace, key, None)
     }
 
-    /// Returns the checksum of the rows that this entry has written, if there are any.
-    pub(super) fn checksum(&self) -> Option<u32> {
-        (self.write_len > 0).then_some(self.checksum)
+    /// A row that the engine refuses would stop every replica, so its limits are checked here.
+    fn write_row(&mut self, keyspace: KeyspaceId, key: &[u8], value: Option<Value>) -> Result {
+        if key.len() > KEY_LEN_MAX {
+            let (limit, unit) = (KEY_LEN_MAX, "bytes in one row key");
+            return Err(CommandError::OverBudget { limit, unit }.into());
+        }
+        let before = self.changes.overlay.round_len();
+        self.changes.overlay.write(keyspace, key, value);
+        if self.effects.is_new(keyspace, key) {
+            self.new_rows_len = self.new_rows_len + self.changes.overlay.round_len() - before;
+        }
+        Ok(self.check_round_len()?)
     }
 
-    /// Adds a write to the checksum and the budget, and notes it for a slot move. `None` is a
-    /// deletion.
-    fn count_write(
-        &mut self,
-        keyspace: KeyspaceId,
-        key: &[u8],
-        value: Option<[&[u8]; 2]>,
-    ) -> Result<(), CommandError> {
-        if let Some(shard) = &self.state.shard
-            && key::slot_of_row(keyspace, key).is_some_and(|slot| shard.is_leaving(slot))
+    fn check_round_len(&self) -> Result<(), CommandError> {
+        if self.new_rows_len > NEW_ROWS_LEN_MAX {
+            let limit = NEW_ROWS_LEN_MAX;
+            return Err(CommandError::OverBudget { limit, unit: "bytes in new collections" });
+        }
+        if self.changes.overlay.round_len() + self.effects.len()
+            > self.round_len_max + self.new_rows_len
         {
-            self.effects.changed_rows.push((keyspace, key.to_vec()));
-        }
-        let [first, second] = value.unwrap_or_default();
-        let value_len = first.len() + second.len();
-        let fields = [keyspace.0, key.len() as u32, value.map_or(u32::MAX, |_| value_len as u32)];
-        let mut hasher = crc32fast::Hasher::new_with_initial(self.checksum);
-        for part in [fields.map(u32::to_le_bytes).as_flattened(), key, first, second] {
-            hasher.update(part);
-        }
-        self.checksum = hasher.finalize();
-        self.write_len += key.len() + value_len + WRITE_OVERHEAD;
-        if self.write_len > ENTRY_WRITE_LEN_MAX {
             let limit = ENTRY_WRITE_LEN_MAX;
             return Err(CommandError::OverBudget { limit, unit: "bytes written" });
         }
@@ -594,22 +726,10 @@ impl<'a, 'c> Apply<'a, 'c> {
 
 impl Store for Apply<'_, '_> {
     fn view(&self) -> &dyn Read {
-        &*self.changes
+        &self.changes
     }
 
     fn budget(&self) -> &Budget {
         &self.budget
     }
-}
-
-/// Turns a size limit of the engine into an error reply. As a store error it would stop every
-/// replica, and stop it again at each restart.
-fn engine_limit(error: Error) -> Failure {
-    let (limit, unit) = match error {
-        Error::KeyLength { .. } => (strandline_engine::KEY_LEN_MAX, "bytes in one row key"),
-        Error::ValueLength { .. } => (VALUE_LEN_MAX, "bytes in one row"),
-        Error::BatchLength { .. } => (ENTRY_WRITE_LEN_MAX, "bytes written"),
-        error => return Failure::Store(error),
-    };
-    CommandError::OverBudget { limit, unit }.into()
 }

@@ -1,8 +1,7 @@
-//! Limits on the work and memory of one command or log entry.
+//! Limits on the memory of one request.
 //!
-//! Every replica must reach the same verdict on an entry, so a budget counts only quantities that
-//! follow from the logical state: live rows and their sizes. It never counts time, tombstones or
-//! cache misses. Changing a limit changes how a log is applied.
+//! Only the leader executes writes, so these limits are its own policy and no part of the log
+//! format.
 
 use std::cell::Cell;
 
@@ -11,53 +10,37 @@ use strandline_engine::{BATCH_LEN_MAX, KeyspaceId, Pair, Range, Read, ScanItem, 
 use crate::encoding::ELEMENTS;
 use crate::error::{CommandError, Result};
 
-/// The maximum number of rows that one log entry reads.
-pub const ENTRY_ROWS_MAX: usize = 1_000_000;
-/// The maximum number of bytes that one log entry writes. The rest of the engine's batch is
-/// reserved for the cached reply of a numbered request.
-pub const ENTRY_WRITE_LEN_MAX: usize = BATCH_LEN_MAX - (64 << 10);
-/// The maximum number of bytes of data in the reply to one log entry.
+/// The maximum number of bytes that one request writes to collections that it has created. They are
+/// held in memory, and logged in several entries.
+pub const NEW_ROWS_LEN_MAX: usize = 2 << 30;
+/// The maximum number of bytes that one request adds to its round. A row counts once, however often
+/// it changes. The rest of the engine's batch is reserved for the earlier requests of the round.
+pub const ENTRY_WRITE_LEN_MAX: usize = BATCH_LEN_MAX - (2 << 20);
+/// The maximum number of bytes of data in the reply to one request.
 pub const ENTRY_REPLY_LEN_MAX: usize = 48 << 20;
 /// The maximum number of bytes of data in the reply to a read command. The server holds the reply
 /// in memory until the client has received it.
 pub const READ_REPLY_LEN_MAX: usize = 256 << 20;
-/// The maximum number of bytes of element rows that one read command or log entry reads. This
+/// The maximum number of bytes of element rows that one read command or request reads. This
 /// bounds the memory of commands such as `SUNION` that collect their input.
 pub const READ_LEN_MAX: usize = 512 << 20;
 
 /// The number of tombstones after which a scan call returns, even if it has found nothing.
 pub const TOMBSTONES_MAX: usize = 2_000;
 
-/// Counts the rows that a command or log entry has read.
-#[derive(Debug)]
+/// Counts the bytes that a command or request has read.
+#[derive(Debug, Default)]
 pub struct Budget {
-    rows_max: usize,
-    rows: Cell<usize>,
     bytes: Cell<usize>,
 }
 
 impl Budget {
-    /// Creates the budget of a log entry.
-    pub fn for_entry() -> Self {
-        Self { rows_max: ENTRY_ROWS_MAX, rows: Cell::new(0), bytes: Cell::new(0) }
-    }
-
-    /// Creates the budget of a read command. Such a command does not delay the log, so only its
-    /// memory is limited.
-    pub fn for_read() -> Self {
-        Self { rows_max: usize::MAX, ..Self::for_entry() }
-    }
-
     /// Counts one row of `len` bytes.
     ///
     /// # Errors
     ///
-    /// [`CommandError::OverBudget`] if a limit is exceeded.
+    /// [`CommandError::OverBudget`] if the limit is exceeded.
     pub fn count_row(&self, len: usize) -> Result<(), CommandError> {
-        self.rows.set(self.rows.get() + 1);
-        if self.rows.get() > self.rows_max {
-            return Err(CommandError::OverBudget { limit: self.rows_max, unit: "rows read" });
-        }
         self.count_bytes(len)
     }
 
@@ -81,8 +64,8 @@ pub type Rows<'a> = Box<dyn Iterator<Item = Result<Pair>> + 'a>;
 /// An iterator over rows that may end with a key without a value, at which the scan must resume.
 pub type BoundedRows<'a> = Box<dyn Iterator<Item = Result<(Vec<u8>, Option<Value>)>> + 'a>;
 
-/// Scans a range, and pauses after [`TOMBSTONES_MAX`] tombstones. Inside a log entry it never
-/// pauses, because replicas have different tombstones.
+/// Scans a range, and pauses after [`TOMBSTONES_MAX`] tombstones. In the executor it never
+/// pauses.
 pub fn range_bounded(view: &dyn Read, keyspace: KeyspaceId, range: Range) -> BoundedRows<'_> {
     Box::new(view.range_bounded(keyspace, range, TOMBSTONES_MAX).map(|item| match item? {
         ScanItem::Pair((key, value)) => Ok((key, Some(value))),
@@ -90,7 +73,7 @@ pub fn range_bounded(view: &dyn Read, keyspace: KeyspaceId, range: Range) -> Bou
     }))
 }
 
-/// Consistent, budgeted read access to the engine, inside or outside a log entry.
+/// Consistent, budgeted read access to the engine, inside or outside a request.
 pub trait Store {
     /// Returns the state that the command reads.
     fn view(&self) -> &dyn Read;

@@ -14,9 +14,9 @@
 //! A reader therefore cannot insert a stale value, and no client sees a value followed by an older
 //! one.
 //!
-//! A write is cached only if its key was already in the cache or in the store. Otherwise a bulk
-//! load would evict the working set on every replica. A new key is cached when it is first read or
-//! rewritten.
+//! A write is cached only if its key was in the cache or is being rewritten. Otherwise a bulk load
+//! would evict the working set on every replica. A key is cached when it is read, or found by the
+//! executor.
 //!
 //! Two generations bound the memory. New and recently used entries are in the young one. When that
 //! reaches half of the limit, it replaces the old one. Large values are left to the engine's block
@@ -75,13 +75,6 @@ pub struct Write {
     hash: u64,
     /// The entry to insert, if the write is to be cached.
     entry: Option<Entry>,
-}
-
-impl Write {
-    /// Records that the write was rolled back. It must still be finished, but then caches nothing.
-    pub fn cancel(&mut self) {
-        self.entry = None;
-    }
 }
 
 /// Builds hashers that reuse the hash stored in a data key.
@@ -279,13 +272,15 @@ impl Cache {
     }
 
     /// Announces a write that is not visible yet. `value` is the encoded head in two parts, or
-    /// `None` for a deletion. `is_new` means that the store has no head for the key.
-    pub fn begin_write(&self, data_key: &[u8], value: Option<[&[u8]; 2]>, is_new: bool) -> Write {
+    /// `None` for a deletion.
+    pub fn begin_write(&self, data_key: &[u8], value: Option<[&[u8]; 2]>) -> Write {
         let hash = hash_in(data_key);
         let mut shard = self.shard(hash);
         shard.writes += 1;
+        let is_rewritten =
+            shard.writing.iter().rev().take(COMPARED_MAX).any(|other| *other == hash);
+        let is_known = shard.remove(data_key) || is_rewritten;
         shard.writing.push_back(hash);
-        let is_known = shard.remove(data_key) || !is_new;
         drop(shard);
         Write { hash, entry: is_known.then(|| Entry::new(data_key, value)).flatten() }
     }

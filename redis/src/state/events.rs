@@ -23,44 +23,88 @@ pub enum EventClass {
     New,
 }
 
+impl EventClass {
+    /// All classes, in the order of their numbers in the log.
+    pub(crate) const ALL: [Self; 9] = [
+        Self::Generic,
+        Self::String,
+        Self::List,
+        Self::Set,
+        Self::Hash,
+        Self::SortedSet,
+        Self::Stream,
+        Self::Expired,
+        Self::New,
+    ];
+}
+
 /// One change to one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Event<'a> {
     /// The class of the event.
     pub class: EventClass,
     /// The name of the event, such as `lpush`.
-    pub name: &'static str,
+    pub name: &'a str,
     /// The number of the key's database.
     pub database: usize,
     /// The user key.
     pub key: &'a [u8],
 }
 
-/// A list of events. The keys share one buffer, so recording an event usually does not allocate.
+/// An upper bound on the bytes that an event adds to an entry besides its name and key.
+const EVENT_OVERHEAD: usize = 8;
+
+/// A list of events. They share their buffers, so recording an event usually does not allocate.
 #[derive(Debug, Default)]
 pub struct Events {
-    /// Each event without its key, and the position of the key in `keys`.
-    list: Vec<(Event<'static>, std::ops::Range<usize>)>,
+    list: Vec<Stored>,
+    names: String,
     keys: Vec<u8>,
+}
+
+/// An event with the positions of its name and its key in the buffers.
+#[derive(Debug)]
+struct Stored {
+    class: EventClass,
+    database: usize,
+    name: std::ops::Range<usize>,
+    key: std::ops::Range<usize>,
 }
 
 impl Events {
     /// Appends an event.
-    pub fn push(&mut self, event: Event<'_>) {
-        let Event { class, name, database, key } = event;
-        let start = self.keys.len();
+    pub fn push(&mut self, Event { class, name, database, key }: Event<'_>) {
+        let (name_start, key_start) = (self.names.len(), self.keys.len());
+        self.names.push_str(name);
         self.keys.extend_from_slice(key);
-        self.list.push((Event { class, name, database, key: &[] }, start..self.keys.len()));
+        let (name, key) = (name_start..self.names.len(), key_start..self.keys.len());
+        self.list.push(Stored { class, database, name, key });
     }
 
     /// Returns the events in the order in which they happened.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = Event<'_>> {
-        self.list.iter().map(|(event, key)| Event { key: &self.keys[key.clone()], ..*event })
+        self.starting_at(0)
+    }
+
+    /// Returns the events after the first `count`.
+    pub(crate) fn starting_at(&self, count: usize) -> impl ExactSizeIterator<Item = Event<'_>> {
+        self.list[count..].iter().map(|stored| Event {
+            class: stored.class,
+            database: stored.database,
+            name: &self.names[stored.name.clone()],
+            key: &self.keys[stored.key.clone()],
+        })
+    }
+
+    /// Returns an upper bound on the size of the events in an entry.
+    pub(crate) fn encoded_len(&self) -> usize {
+        self.list.len() * EVENT_OVERHEAD + self.names.len() + self.keys.len()
     }
 
     /// Keeps only the first `len` events.
     pub fn truncate(&mut self, len: usize) {
         self.list.truncate(len);
-        self.keys.truncate(self.list.last().map_or(0, |(_, key)| key.end));
+        self.names.truncate(self.list.last().map_or(0, |last| last.name.end));
+        self.keys.truncate(self.list.last().map_or(0, |last| last.key.end));
     }
 }

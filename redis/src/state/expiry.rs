@@ -1,10 +1,10 @@
 //! Active expiry: deletes expired keys, the keys of flushed databases and the elements of deleted
 //! collections.
 //!
-//! On the leader, [`ActiveExpiry`] searches for such rows and builds log entries. The caller
-//! supplies the time and proposes them. Each entry deletes one bounded slice, which the state
-//! machine chooses from its state and the entry's time alone. A late, repeated or lost proposal is
-//! therefore harmless. Keys are found in order of expiry and not by sampling, so none remains for
+//! On the leader, [`ActiveExpiry`] searches for such rows and builds requests. The caller supplies
+//! the time and proposes them. Each request deletes one bounded slice, which the executor chooses
+//! from its own state and time. A late, repeated or lost proposal is therefore harmless.
+//! Keys are found in order of expiry and not by sampling, so none remains for
 //! long.
 //!
 //! Each slice starts where the previous one ended. Starting from the beginning would step over the
@@ -15,8 +15,8 @@ use std::ops::Bound;
 use strandline_engine::{Direction, EntryHeader, EntryKind, Range, Read};
 
 use super::apply::Apply;
-use super::entry;
 use super::machine::Shared;
+use super::request::{self, Envelope};
 use crate::encoding::databases::DATABASE_COUNT;
 use crate::encoding::head::Head;
 use crate::encoding::number::split_ordered;
@@ -61,7 +61,7 @@ impl ActiveExpiry {
         self.expired.clear();
     }
 
-    /// Returns an entry that deletes a slice of expired keys, if there are any.
+    /// Returns a request that deletes a slice of expired keys, if there are any.
     ///
     /// # Errors
     ///
@@ -87,7 +87,7 @@ impl ActiveExpiry {
         Ok(Some(encode(OPCODE_SWEEP, &[&self.expired], now_ms)))
     }
 
-    /// Returns an entry that deletes a slice of flushed keys, of slots that have left, or of the
+    /// Returns a request that deletes a slice of flushed keys, of slots that have left, or of the
     /// elements of deleted collections, if there are any.
     ///
     /// # Errors
@@ -113,6 +113,9 @@ impl ActiveExpiry {
             None if shared.directory.garbage() > 0 && !is_sealed => {
                 Some(encode(OPCODE_RECLAIM_ELEMENTS, &[], now_ms))
             }
+            None if db.view().range(ELEMENTS, unfinished()).next().transpose()?.is_some() => {
+                Some(encode(OPCODE_RECLAIM_ELEMENTS, &[], now_ms))
+            }
             None => None,
         })
     }
@@ -133,7 +136,7 @@ impl ActiveExpiry {
 fn encode(opcode: u16, arguments: &[&[u8]], time_ms: u64) -> Vec<u8> {
     let header = EntryHeader { time_ms, ..EntryHeader::of_kind(EntryKind::COMMAND) };
     let mut payload = Vec::new();
-    entry::encode(&mut payload, &header, opcode, arguments.iter().copied());
+    request::encode(&mut payload, &header, Envelope::internal(opcode), arguments.iter().copied());
     payload
 }
 
@@ -197,8 +200,24 @@ fn start_key<'a>(args: Args<'a>, len_min: usize) -> Result<&'a [u8]> {
     Ok(key.ok_or_else(|| malformed("active expiry command", "the start key is missing"))?)
 }
 
+fn unfinished() -> Range {
+    Range::prefix(key::UNFINISHED_PREFIX)
+}
+
+/// Moves the large results whose last entry was never logged to the garbage queue.
+pub(crate) fn discard_unfinished(apply: &mut Apply<'_, '_>) -> Result {
+    let lists = apply.changes.range(ELEMENTS, unfinished());
+    for (key, ids) in lists.collect::<strandline_engine::Result<Vec<_>>>()? {
+        for id in ids.as_chunks().0 {
+            apply.discard_elements(Some(u64::from_le_bytes(*id)))?;
+        }
+        apply.delete_row(ELEMENTS, &key)?;
+    }
+    Ok(())
+}
+
 /// Deletes a slice of expired keys and returns their number.
-pub(super) fn sweep(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result<u64> {
+pub(crate) fn sweep(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result<u64> {
     let range = expired(start_key(args, 0)?, apply.time_ms);
     let rows = apply.changes.range(EXPIRY, range).take(SLICE_KEYS_MAX);
     let rows = rows.collect::<strandline_engine::Result<Vec<_>>>()?;
@@ -234,7 +253,7 @@ pub(super) fn sweep(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result<u64> {
 }
 
 /// Deletes a slice of the keys of one abandoned epoch.
-pub(super) fn reclaim_keys(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result {
+pub(crate) fn reclaim_keys(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result {
     let from = start_key(args, key::EPOCH_LEN)?;
     let epoch = key::epoch_of(from);
     if apply.state.databases.with_epoch(epoch).is_some() {
@@ -258,7 +277,7 @@ pub(super) fn reclaim_keys(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result 
 /// The value of a queue row is the element key at which deletion continues. It starts as the bare
 /// id. If that has the bit [`key::PARTIAL_GARBAGE`], the collection itself says which rows to
 /// delete.
-pub(super) fn reclaim_elements(apply: &mut Apply<'_, '_>) -> Result {
+pub(crate) fn reclaim_elements(apply: &mut Apply<'_, '_>) -> Result {
     let mut slice = Slice::default();
     while !apply.state.databases.garbage.is_empty() && slice.takes(0) {
         let queue_key = key::garbage_key(apply.state.databases.garbage.start);

@@ -1,36 +1,38 @@
-//! The state machine of the server, which executes logged commands and writes their replies.
+//! The state machine of the server, which installs the rounds that the leader's executor has run.
+//!
+//! It executes no commands. It copies rows into the engine and counters into memory, and then
+//! passes on what clients of this node wait for: events, messages and the replies of blocked
+//! commands.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
-use strandline_engine::{Changes, Entry, EntryKind, Error, GroupId, Index, KeyspaceId, Result};
-use strandline_replication::group::{Machine, ReplyBuffer};
+use strandline_engine::{Changes, Db, Entry, EntryKind, Error, GroupId, Index, KeyspaceId};
+use strandline_engine::{Result, View};
+use strandline_replication::cluster::SlotSet;
+use strandline_replication::group::{Executor, Machine, ROUND, ReplyBuffer, ReplyCache};
 
-use super::apply::{Apply, Effects, KEYSPACES, State};
-use super::behaviour::{Behaviour, OPCODE_UPGRADE};
-use super::cache::Cache;
-use super::consistency::{Checksums, Consistency, OPCODE_CHECK};
-use super::{entry, expiry};
-use crate::acl::{self, SharedUsers, UserTable};
-use crate::commands::{Handler, table};
-use crate::encoding::databases::{self, DATABASE_COUNT, Databases, Directory};
-use crate::error::{Failure, malformed};
-use crate::resp::{Args, Protocol, Reply, Span};
-use crate::session::{Broker, ChangeHistory, Outlet, PublishedState, Waiters, transaction};
-use crate::slots::{self, Shard, SharedSlots};
+use super::apply::{KEYSPACES, State};
+use super::cache::{Cache, Write};
+use super::events::Events;
+use super::round::{self, Change};
+use crate::acl::{SharedUsers, UserTable};
+use crate::encoding::databases::{self, Databases, Directory};
+use crate::encoding::head::Head;
+use crate::encoding::{DATA, REPLIES, key};
+use crate::error::malformed;
+use crate::executor::{Host, RedisExecutor};
+use crate::session::{Broker, Delivery, Message, Outlet, Waiters, lock};
+use crate::slots::{Ledger, RowKey, Shard, SharedSlots};
 
-/// The state that the machine shares with readers.
+/// The state that the machine shares with readers and with the executor.
 #[derive(Debug)]
 pub struct Shared {
     /// The epoch and key counts of each database.
     pub directory: Directory,
     /// Recently read and written heads.
     pub cache: Cache,
-    /// The checksums that detect divergence between replicas.
-    pub consistency: Consistency,
-    /// The version of the commands' behaviour.
-    pub behaviour: Behaviour,
-    /// The number of keys that active expiry has deleted since the restart.
+    /// The number of expired keys that this node's executor has deleted since the restart.
     pub swept: AtomicU64,
     /// The users created with `ACL SETUSER`.
     pub users: SharedUsers,
@@ -38,22 +40,38 @@ pub struct Shared {
     pub broker: Arc<Broker>,
     /// Set by the server if the database is sharded.
     pub outlet: OnceLock<Outlet>,
+    /// Set by the server. Until then the executor runs no scripts and keeps no statistics.
+    pub host: OnceLock<Box<dyn Host>>,
     /// The blocked clients on this node.
     pub waiters: Arc<Waiters>,
-    /// The number of times that the state was replaced. A full resynchronization can install another
-    /// history, in which the indexes of the old one mean nothing.
+    /// The number of times that a snapshot has replaced the state.
     pub restores: AtomicU64,
-    /// The state from which trial executions start.
+    /// The counters and slots as of the entries that are visible.
     pub published: PublishedState,
     /// The slots of the group, if the database is sharded.
     pub slots: SharedSlots,
+    /// The sessions of numbered requests.
+    sessions: Mutex<ReplyCache>,
 }
 
 impl Shared {
     /// Creates the state of a group of a sharded database. It has no slots until its log
-    /// [grants](slots::Step::Grant) some or a move brings them.
+    /// [grants](crate::slots::Step::Grant) some or a move brings them.
     pub fn sharded(group: GroupId) -> Self {
         Self { slots: SharedSlots::sharded(group), ..Self::default() }
+    }
+
+    /// Returns the state from which the executor starts. The parts that are not in `counters` are
+    /// current only if no round is being installed, which holds whenever this node may write.
+    pub(crate) fn load(&self, counters: Counters) -> State {
+        State {
+            databases: counters.databases,
+            shard: counters.shard,
+            stamp: counters.stamp,
+            usage: self.slots.table().clone(),
+            replies: lock(&self.sessions).clone(),
+            users: self.users.table(),
+        }
     }
 }
 
@@ -62,32 +80,106 @@ impl Default for Shared {
         Self {
             directory: Directory::new(&Databases::default()),
             cache: Cache::new(),
-            consistency: Consistency::default(),
-            behaviour: Behaviour::default(),
             swept: AtomicU64::new(0),
             users: SharedUsers::default(),
             broker: Arc::default(),
             outlet: OnceLock::new(),
+            host: OnceLock::new(),
             waiters: Arc::default(),
             restores: AtomicU64::new(0),
             published: PublishedState::default(),
             slots: SharedSlots::default(),
+            sessions: Mutex::new(ReplyCache::new(REPLIES)),
         }
     }
 }
 
-/// Executes logged Redis commands and writes their replies in RESP.
+/// The small part of the machine state, which is copied whenever entries become visible.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Counters {
+    /// The number of the last round.
+    pub(crate) round: u64,
+    /// See [`State::stamp`].
+    pub(crate) stamp: u64,
+    /// The number of times that a snapshot had replaced the state. It is not saved.
+    pub(crate) restores: u64,
+    pub(crate) databases: Databases,
+    pub(crate) shard: Option<Shard>,
+}
+
+/// The machine's counters and slots, as of the entries that are visible.
+#[derive(Debug, Default)]
+pub struct PublishedState(Mutex<Published>);
+
+#[derive(Debug, Default)]
+struct Published {
+    counters: Counters,
+    /// The first round that has been installed but is not reflected in `counters`.
+    unpublished: Option<Index>,
+}
+
+impl PublishedState {
+    /// Returns the group's slots and moves. They are empty if the database is not sharded.
+    pub fn ledger(&self) -> Arc<Ledger> {
+        self.slots().1
+    }
+
+    /// Returns the databases and the ledger at the same index.
+    pub(crate) fn slots(&self) -> (Databases, Arc<Ledger>) {
+        let Counters { databases, shard, .. } = self.counters();
+        (databases, shard.map(|shard| shard.ledger).unwrap_or_default())
+    }
+
+    pub(crate) fn counters(&self) -> Counters {
+        lock(&self.0).counters.clone()
+    }
+
+    /// Returns a view and the counters at the same index.
+    pub(crate) fn snapshot(&self, db: &Db) -> Result<(View, Counters)> {
+        let position = |counters: &Counters| (counters.round, counters.restores);
+        loop {
+            let before = position(&lock(&self.0).counters);
+            let view = db.view();
+            let is_restoring = db.is_restoring();
+            let published = lock(&self.0);
+            // The machine publishes just after its entries become visible, so this waits briefly.
+            let is_behind = published.unpublished.is_some_and(|first| first <= view.index());
+            if position(&published.counters) == before && !is_behind && !is_restoring {
+                return Ok((view, published.counters.clone()));
+            }
+            drop(published);
+            db.check_running()?;
+            std::thread::yield_now();
+        }
+    }
+
+    fn publish(&self, counters: &Counters) {
+        *lock(&self.0) = Published { counters: counters.clone(), unpublished: None };
+    }
+}
+
+/// The consequences of installed rounds that must wait until they are visible to readers.
+#[derive(Debug, Default)]
+struct Pending {
+    /// The updates of the head cache, in order.
+    cache_writes: Vec<Write>,
+    events: Events,
+    messages: Vec<Message>,
+    deliveries: Vec<(u64, Delivery)>,
+    /// The written rows of slots that are being moved away.
+    changed_rows: Vec<RowKey>,
+    /// The slots that have left the group.
+    left_slots: SlotSet,
+}
+
+/// Installs the rounds of a [`RedisExecutor`].
 #[derive(Debug)]
 pub struct RedisMachine {
     /// The state as of the last applied entry.
-    state: State,
-    checksums: Checksums,
+    counters: Counters,
     /// Updated whenever applied entries become visible.
     shared: Arc<Shared>,
-    /// The effects of the entries that are applied but not visible yet.
-    effects: Effects,
-    /// A reusable buffer for the positions of a command's arguments.
-    spans: Vec<Span>,
+    pending: Pending,
     /// The numbers of database moves and of restores when waiters were last woken.
     replacements: (u64, u64),
 }
@@ -95,42 +187,69 @@ pub struct RedisMachine {
 impl RedisMachine {
     /// Creates a machine with all databases empty.
     pub fn new(shared: Arc<Shared>) -> Self {
-        let state = State { shard: Shard::new(&shared), ..State::default() };
-        shared.published.publish(&state);
-        Self {
-            state,
-            checksums: Checksums::default(),
-            replacements: (shared.directory.moves(), 0),
-            shared,
-            effects: Effects::default(),
-            spans: Vec::new(),
+        let counters = Counters { shard: Shard::new(&shared), ..Counters::default() };
+        shared.published.publish(&counters);
+        let replacements = (shared.directory.moves(), 0);
+        Self { counters, shared, pending: Pending::default(), replacements }
+    }
+
+    fn install_row(
+        &mut self,
+        (keyspace, key, value): (KeyspaceId, &[u8], Option<&[u8]>),
+        changes: &mut Changes<'_>,
+    ) -> Result<()> {
+        match value {
+            Some(value) => changes.put(keyspace, key, value)?,
+            None => changes.delete(keyspace, key)?,
         }
+        if keyspace == DATA {
+            if key.len() < key::PREFIX_LEN {
+                return Err(malformed("round", "the key of a head is truncated"));
+            }
+            let head = value.map(|value| Head::check(value).map(|_| [value, &[]])).transpose()?;
+            self.pending.cache_writes.push(self.shared.cache.begin_write(key, head));
+        }
+        if let Some(shard) = &self.counters.shard
+            && key::slot_of_row(keyspace, key).is_some_and(|slot| shard.is_leaving(slot))
+        {
+            self.pending.changed_rows.push((keyspace, key.to_vec()));
+        }
+        Ok(())
+    }
+
+    /// Replaces the slots, and notes those that have left.
+    fn replace_shard(&mut self, shard: Option<Shard>) {
+        if let Some((before, after)) = self.counters.shard.as_ref().zip(shard.as_ref()) {
+            let left = before.ownership.held().difference(&after.ownership.held());
+            self.pending.left_slots = self.pending.left_slots.union(&left);
+        }
+        self.counters.shard = shard;
     }
 
     fn finish_cache_writes(&mut self) {
-        for write in self.effects.cache_writes.drain(..) {
+        for write in self.pending.cache_writes.drain(..) {
             self.shared.cache.finish_write(write);
         }
     }
 }
 
-/// Returns the error for an entry that this machine cannot execute.
-fn unsupported(entry: &Entry<'_>, opcode: u16) -> Error {
-    let (index, database) = (entry.index, entry.header.database);
-    match entry.header.kind {
-        EntryKind::MEMBERSHIP => malformed(
+/// Returns the error for an entry that is not a round.
+fn unsupported(entry: &Entry<'_>) -> Error {
+    let index = entry.index;
+    // The third byte of a logged command was its format version.
+    let version = entry.command.get(2).filter(|_| entry.header.kind == EntryKind::COMMAND);
+    match (entry.header.kind, version.map(|byte| databases::check_version((*byte).max(1).into()))) {
+        (_, Some(Err(error))) => error,
+        (EntryKind::MEMBERSHIP, _) => malformed(
             "entry of a standalone store",
             format!(
                 "the entry at index {index} belongs to a cluster node, whose directory must be \
                  opened as a cluster node with its hard-state file"
             ),
         ),
-        _ => malformed(
-            "command",
-            format!(
-                "opcode {opcode} in database {database} at index {index} is not supported; a newer \
-                 program wrote it"
-            ),
+        (EntryKind(kind), _) => malformed(
+            "entry",
+            format!("kind {kind} at index {index} is not supported; another program wrote it"),
         ),
     }
 }
@@ -141,135 +260,147 @@ impl Machine for RedisMachine {
     }
 
     fn growth_check(&self) -> strandline_engine::GrowthCheck {
-        Box::new(super::growth::may_grow)
+        Box::new(|entry| round::may_grow(entry.command))
+    }
+
+    fn executor(&self) -> Option<Box<dyn Executor>> {
+        Some(Box::new(RedisExecutor::new(self.shared.clone())))
     }
 
     fn apply(
         &mut self,
         entry: &Entry<'_>,
         changes: &mut Changes<'_>,
-        reply: ReplyBuffer<'_>,
+        _: ReplyBuffer<'_>,
     ) -> Result<()> {
-        let Entry { index, header, .. } = entry;
-        if header.kind != EntryKind::COMMAND || usize::from(header.database) >= DATABASE_COUNT {
-            return Err(unsupported(entry, 0));
+        if entry.header.kind != ROUND {
+            return Err(unsupported(entry));
         }
-        self.shared.published.begin(*index);
-        let opcode = entry::decode(entry.command, &mut self.spans)?;
-        let args = Args::new(entry.command, &self.spans);
-        let mut reply = Reply::new(reply.bytes, Protocol::from_format(reply.format));
-        let Shared { cache, consistency, swept, directory, users, broker, .. } = &*self.shared;
-        let epoch = self.state.databases.get(0).epoch;
-        let mut apply =
-            Apply::new(changes, &mut self.state, &mut self.effects, Some(cache), *index, header);
-        apply.broker = Some(broker);
-        let result = apply.atomically(&mut reply, |apply, reply| match opcode {
-            transaction::OPCODE => transaction::apply(apply, args, reply),
-            slots::step::OPCODE => slots::apply::step(apply, args, &self.shared, reply),
-            expiry::OPCODE_SWEEP => {
-                swept.fetch_add(expiry::sweep(apply, args)?, Ordering::Relaxed);
-                Ok(())
-            }
-            OPCODE_CHECK => Ok(self.checksums.check(*index, args, consistency)?),
-            OPCODE_UPGRADE => Ok(self.shared.behaviour.apply(apply, args)?),
-            expiry::OPCODE_RECLAIM_KEYS => expiry::reclaim_keys(apply, args),
-            expiry::OPCODE_RECLAIM_ELEMENTS => expiry::reclaim_elements(apply),
-            acl::OPCODE_SET_USER => Ok(users.change(|table| table.set_user(index.0, args, reply))?),
-            acl::OPCODE_DELETE_USERS => {
-                users.change(|table| table.delete_users(args, reply));
-                Ok(())
-            }
-            _ => {
-                let command = table::with_opcode(opcode).filter(|found| found.takes(args.len()));
-                match command.map(|command| command.handler) {
-                    Some(Handler::Write { apply: handler, .. }) => handler(apply, args, reply),
-                    _ => Err(unsupported(entry, opcode).into()),
+        let (index, (number, round)) = (entry.index, round::decode(entry.command)?);
+        // A round holds absolute values that were computed from the round before it.
+        if number != self.counters.round + 1 {
+            let last = self.counters.round;
+            let reason = format!("round {number} at index {index} does not follow round {last}");
+            return Err(malformed("round", reason));
+        }
+        self.counters.round = number;
+        lock(&self.shared.published.0).unpublished.get_or_insert(index);
+
+        let mut databases = None;
+        for change in round {
+            match change? {
+                Change::Row(keyspace, key, value) => {
+                    self.install_row((keyspace, key, value), changes)?;
+                }
+                Change::Counter(position, value) => {
+                    let bytes = databases.get_or_insert_with(|| self.counters.databases.encode());
+                    let word = bytes.as_chunks_mut().0.get_mut(position);
+                    *word.ok_or_else(|| malformed("round", "a counter is unknown"))? =
+                        value.to_le_bytes();
+                }
+                Change::Slots(bytes) => {
+                    let shard = Shard::install(self.counters.shard.as_ref(), bytes, &self.shared)?;
+                    self.replace_shard(Some(shard));
+                }
+                Change::Usage(slot, usage) => self.shared.slots.table().set(slot, usage),
+                Change::Users(stamp, bytes) => {
+                    self.shared.users.replace(UserTable::decode(bytes)?.0);
+                    self.counters.stamp = self.counters.stamp.max(stamp);
+                }
+                Change::Session(stamp, request) => {
+                    lock(&self.shared.sessions).replay(Index(stamp), request);
+                    self.counters.stamp = self.counters.stamp.max(stamp);
+                }
+                Change::Growth => {}
+                Change::Event(event) => self.pending.events.push(event),
+                Change::Message(topic, channel, payload) => self.pending.messages.push(Message {
+                    index,
+                    position: self.pending.events.iter().len(),
+                    topic,
+                    channel: channel.to_vec(),
+                    payload: payload.to_vec(),
+                }),
+                Change::Delivery(ticket, position, reply) => {
+                    if self.shared.waiters.contains(ticket) {
+                        let delivery = Delivery { position, reply: reply.to_vec(), index };
+                        self.pending.deliveries.push((ticket, delivery));
+                    }
                 }
             }
-        });
-        match result {
-            Ok(()) => {}
-            Err(Failure::Refused(error)) => reply.error(&error.to_string()),
-            Err(Failure::Store(error)) => return Err(error),
         }
-        if let Some(checksum) = apply.checksum() {
-            self.checksums.add(checksum);
+        if let Some(bytes) = databases {
+            self.counters.databases = Databases::decode(&bytes)?;
+            self.shared.directory.publish_moves(&self.counters.databases);
         }
-        if let Some(shard) = &mut self.state.shard {
-            let flushed = Some(epoch).filter(|epoch| *epoch != self.state.databases.get(0).epoch);
-            shard.finish_entry(&mut self.effects, flushed, &self.shared);
-        }
-        directory.publish_moves(&self.state.databases);
         Ok(())
     }
 
     fn published(&mut self, _: Index) {
-        self.shared.behaviour.publish(self.state.behaviour);
         // A mover that sees its slots sealed must already have the last changed rows.
-        self.shared.slots.publish_changed(&mut self.effects.changed_rows);
-        self.shared.published.publish(&self.state);
-        self.shared.consistency.publish(self.checksums);
-        self.shared.directory.publish(&self.state.databases);
+        self.shared.slots.publish_changed(&mut self.pending.changed_rows);
+        // The executor drops its rows of these rounds once it sees the counters, and reads the
+        // cache.
         self.finish_cache_writes();
+        self.shared.published.publish(&self.counters);
+        self.shared.directory.publish(&self.counters.databases);
+
         let Shared { broker, waiters, directory, restores, .. } = &*self.shared;
+        let Pending { events, messages, deliveries, left_slots, .. } = &mut self.pending;
         match self.shared.outlet.get() {
-            Some(outlet) => outlet.deliver(broker, &self.effects.events, &self.effects.messages),
-            None => broker.deliver(&self.effects.events, &self.effects.messages),
+            Some(outlet) => outlet.deliver(broker, events, messages),
+            None => broker.deliver(events, messages),
         }
-        if !self.effects.left_slots.is_empty() {
-            broker.evict_slots(&std::mem::take(&mut self.effects.left_slots));
+        if !left_slots.is_empty() {
+            broker.evict_slots(&std::mem::take(left_slots));
         }
-        waiters.wake(&self.effects.events);
+        waiters.deliver(deliveries.drain(..), events);
+
         // A snapshot, a slot move, `SWAPDB` and `FLUSHDB` change keys without reporting events.
         let replacements = (directory.moves(), restores.load(Ordering::Acquire));
         if std::mem::replace(&mut self.replacements, replacements) != replacements {
             waiters.wake_all();
         }
-        self.effects.events.truncate(0);
-        self.effects.messages.clear();
+        events.truncate(0);
+        messages.clear();
     }
 
     fn state(&self) -> Vec<u8> {
-        let mut bytes = self.state.databases.encode();
-        bytes.extend_from_slice(&self.state.behaviour.to_le_bytes());
-        self.checksums.encode(&mut bytes);
-        self.state.replies.encode(&mut bytes);
-        self.state.history.encode(&mut bytes);
-        Shard::encode(self.state.shard.as_ref(), &self.shared, &mut bytes);
+        let mut bytes = self.counters.databases.encode();
+        bytes.extend_from_slice(&self.counters.round.to_le_bytes());
+        bytes.extend_from_slice(&self.counters.stamp.to_le_bytes());
+        lock(&self.shared.sessions).encode(&mut bytes);
+        Shard::encode(self.counters.shard.as_ref(), &self.shared, &mut bytes);
         self.shared.users.table().encode(&mut bytes);
         bytes
     }
 
     fn restore(&mut self, state: &[u8]) -> Result<()> {
         let (databases, rest) = state.split_at(state.len().min(databases::STATE_LEN));
-        self.state.databases = Databases::decode(databases)?;
-        let (behaviour, rest) = self.shared.behaviour.decode(rest)?;
-        self.state.behaviour = behaviour;
-        self.shared.behaviour.publish(behaviour);
-        let (checksums, rest) = Checksums::decode(rest)?;
-        self.checksums = checksums;
-        self.shared.consistency.reset(checksums);
-        let (history, rest) = ChangeHistory::decode(self.state.replies.restore(rest)?)?;
-        self.state.history = history;
+        self.counters.databases = Databases::decode(databases)?;
+        let ([round, stamp, ..], _) = rest.as_chunks::<8>() else {
+            return Err(malformed("machine state", "the number of the round is missing"));
+        };
+        self.counters.round = u64::from_le_bytes(*round);
+        self.counters.stamp = u64::from_le_bytes(*stamp);
+        let rest = lock(&self.shared.sessions).restore(&rest[16..])?;
         let (shard, rest) = Shard::restore(rest, &self.shared)?;
-        if let Some((before, after)) = self.state.shard.as_ref().zip(shard.as_ref()) {
-            self.effects.left_slots = before.ownership.held().difference(&after.ownership.held());
-        }
-        self.state.shard = shard;
-        // The log may have nothing more to apply, so readers need the databases now.
-        self.shared.directory.publish(&self.state.databases);
-        self.shared.published.publish(&self.state);
+        self.replace_shard(shard);
         let (users, rest) = UserTable::decode(rest)?;
         if !rest.is_empty() {
             return Err(malformed("machine state", "unexpected bytes after the user table"));
         }
-        self.shared.users.change(|table| *table = users);
+        self.shared.users.replace(users);
+
         // Cached heads and pending events belong to the state that was replaced.
         self.finish_cache_writes();
         self.shared.cache.clear();
-        self.effects.events.truncate(0);
-        self.effects.messages.clear();
-        self.shared.restores.fetch_add(1, Ordering::AcqRel);
+        self.pending.events.truncate(0);
+        self.pending.messages.clear();
+
+        // The log may have nothing more to apply, so readers need the databases now.
+        self.counters.restores = self.shared.restores.fetch_add(1, Ordering::AcqRel) + 1;
+        self.shared.directory.publish(&self.counters.databases);
+        self.shared.published.publish(&self.counters);
         Ok(())
     }
 }
@@ -277,15 +408,14 @@ impl Machine for RedisMachine {
 #[cfg(test)]
 impl RedisMachine {
     /// Returns the events of the entries that are not visible yet.
-    pub(crate) fn pending_events(&self) -> &super::events::Events {
-        &self.effects.events
+    pub(crate) fn pending_events(&self) -> &Events {
+        &self.pending.events
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::encoding::key;
     use crate::state::cache;
 
     #[test]
@@ -294,7 +424,8 @@ mod tests {
         shared.cache.set_len_max(1 << 20);
         let mut machine = RedisMachine::new(shared.clone());
         let data_key = key::data_key(0, b"k");
-        shared.cache.finish_write(shared.cache.begin_write(&data_key, None, false));
+        let cache::Found::Miss(ticket) = shared.cache.find(&data_key) else { panic!() };
+        shared.cache.fill(&data_key, ticket, None);
         assert!(matches!(shared.cache.find(&data_key), cache::Found::Hit(None)));
         let state = machine.state();
         machine.restore(&state).unwrap();

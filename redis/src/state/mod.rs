@@ -5,14 +5,13 @@
 //! their rows.
 
 pub mod apply;
-pub mod behaviour;
 pub mod budget;
 pub mod cache;
-pub mod consistency;
-pub mod entry;
 pub mod events;
 pub mod expiry;
-mod growth;
 pub mod machine;
+pub mod overlay;
 pub mod random;
 pub mod reader;
+pub mod request;
+pub mod round;

@@ -1,7 +1,6 @@
 //! Seeded random numbers for commands that sample.
 
-/// The SplitMix64 generator. Its output decides which members `SPOP` removes on every replica, so
-/// the algorithm is part of the log format and must not depend on the version of a library.
+/// The SplitMix64 generator. It is seeded from the request, so that simulations are repeatable.
 #[derive(Clone, Copy, Debug)]
 pub struct Random(u64);
 

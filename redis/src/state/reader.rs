@@ -1,6 +1,7 @@
 //! The interface of read commands: one database at one point in time.
 //!
-//! A key that has expired is hidden, even if its deletion has not been logged yet.
+//! A key that has expired is hidden, even if its deletion has not been logged yet. The reader notes
+//! such keys, so that the caller can have them deleted before it replies.
 
 use std::cell::OnceCell;
 use std::ops::Bound;
@@ -54,14 +55,18 @@ pub struct Reader<'a> {
     pub random: Random,
     /// The lookups so far, for statistics.
     pub lookups: Lookups,
+    /// The keys that were found to have expired.
+    pub expired: Vec<Vec<u8>>,
     source: Source<'a>,
     /// The slots of the group, if the database is sharded.
     ownership: Option<Arc<Ownership>>,
     /// In a sharded database, the slot of the keys that were looked up.
     slot: Option<u16>,
+    /// Whether a [`Source::Newest`] may wait for the disk.
+    may_wait: bool,
     /// The view that a [`Source::Newest`] has taken.
     view: OnceCell<View>,
-    /// The budget of the enclosing log entry, if there is one.
+    /// The budget of the enclosing request, if there is one.
     entry_budget: Option<&'a Budget>,
     own_budget: Budget,
     /// A reusable buffer for data keys.
@@ -82,25 +87,34 @@ impl<'a> Reader<'a> {
             now_ms,
             random: Random::new(seed),
             lookups: Lookups::default(),
+            expired: Vec::new(),
             source,
             ownership: None,
             slot: None,
+            may_wait: true,
             view: OnceCell::new(),
             entry_budget: None,
-            own_budget: Budget::for_read(),
+            own_budget: Budget::default(),
             scratch,
         }
     }
 
-    /// Restricts the reader to the slots of its group. `ownership` must be as old as the source; see
-    /// [`SharedSlots::ownership`](crate::slots::SharedSlots::ownership).
+    /// Restricts the reader to the slots of its group. `ownership` must be as old as the source;
+    /// see [`SharedSlots::ownership`](crate::slots::SharedSlots::ownership).
     #[must_use]
     pub fn owning(mut self, ownership: Option<Arc<Ownership>>) -> Self {
         self.ownership = ownership;
         self
     }
 
-    /// Counts all reads against the budget of the enclosing log entry, whose request uses `slot`.
+    /// Makes a [`Source::Newest`] fail with [`NotInMemory`](strandline_engine::Error::NotInMemory)
+    /// instead of waiting for the disk. A view has its own mode.
+    #[must_use]
+    pub fn without_waiting(self) -> Self {
+        Self { may_wait: false, ..self }
+    }
+
+    /// Counts all reads against the budget of the enclosing request, whose request uses `slot`.
     pub(super) fn in_entry(self, budget: &'a Budget, slot: Option<u16>) -> Self {
         Self { entry_budget: Some(budget), slot, ..self }
     }
@@ -127,7 +141,7 @@ impl<'a> Reader<'a> {
         ownership.held().ranges().map(parts).filter_map(intersect).collect()
     }
 
-    /// Executes a read command outside the log.
+    /// Executes a read command outside the executor.
     ///
     /// # Errors
     ///
@@ -152,14 +166,13 @@ impl<'a> Reader<'a> {
     /// A command that reads keys which it does not declare must call [`Store::view`] first, so that
     /// all lookups see the same state.
     pub fn find(&mut self, user_key: &[u8]) -> Result<Option<Head>> {
-        self.budget().count_row(0)?;
         key::write_data_key(self.scratch, self.database.epoch, user_key);
         if let Some(ownership) = &self.ownership {
             ownership.admit(key::slot_in(self.scratch), &mut self.slot)?;
         }
         let head = match self.source {
             Source::Newest { cache, db } if self.view.get().is_none() => {
-                match newest(cache, db, self.scratch)? {
+                match self.newest(cache, db)? {
                     // The head and the element rows must come from the same view.
                     Some(head) if head.elements_id().is_some() => self.find_in_view()?,
                     head => head,
@@ -167,12 +180,31 @@ impl<'a> Reader<'a> {
             }
             _ => self.find_in_view()?,
         };
-        let head = head.filter(|head| !head.is_expired(self.now_ms));
+        let is_expired = head.as_ref().is_some_and(|head| head.is_expired(self.now_ms));
+        if is_expired {
+            self.expired.push(user_key.to_vec());
+        }
+        let head = head.filter(|_| !is_expired);
         match head {
             Some(_) => self.lookups.hits += 1,
             None => self.lookups.misses += 1,
         }
         Ok(head)
+    }
+
+    /// Returns the newest head of the key in `scratch`, from the cache if possible.
+    fn newest(&self, cache: &Cache, db: &Db) -> Result<Option<Head>> {
+        let ticket = match cache.find(self.scratch) {
+            Found::Hit(head) => return Ok(head),
+            Found::Miss(ticket) => ticket,
+        };
+        let head = self.take_view(db).get(DATA, self.scratch)?.map(Head::decode).transpose()?;
+        cache.fill(self.scratch, ticket, head.as_ref());
+        Ok(head)
+    }
+
+    fn take_view(&self, db: &Db) -> View {
+        if self.may_wait { db.view() } else { db.view().without_waiting() }
     }
 
     fn find_in_view(&self) -> Result<Option<Head>> {
@@ -190,22 +222,11 @@ impl Store for Reader<'_> {
     fn view(&self) -> &dyn Read {
         match self.source {
             Source::View(view) => view,
-            Source::Newest { db, .. } => self.view.get_or_init(|| db.view()),
+            Source::Newest { db, .. } => self.view.get_or_init(|| self.take_view(db)),
         }
     }
 
     fn budget(&self) -> &Budget {
         self.entry_budget.unwrap_or(&self.own_budget)
     }
-}
-
-/// Returns the newest head of a key, from the cache if possible.
-fn newest(cache: &Cache, db: &Db, data_key: &[u8]) -> Result<Option<Head>> {
-    let ticket = match cache.find(data_key) {
-        Found::Hit(head) => return Ok(head),
-        Found::Miss(ticket) => ticket,
-    };
-    let head = db.get(DATA, data_key)?.map(Head::decode).transpose()?;
-    cache.fill(data_key, ticket, head.as_ref());
-    Ok(head)
 }

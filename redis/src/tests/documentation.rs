@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::commands::Handler;
 use crate::commands::table::COMMANDS;
 
 /// Checks the text between the markers of a generated section.
@@ -45,13 +44,4 @@ fn the_compatibility_page_lists_every_command() {
     commands.sort_by_key(|command| command.name);
     let entries = commands.iter().map(|command| (command.group, command.name.to_uppercase()));
     check_section("reference/redis-compatibility.md", &list(entries));
-}
-
-#[test]
-fn the_format_page_lists_every_opcode() {
-    let entries = COMMANDS.iter().filter_map(|command| {
-        let Handler::Write { opcode, .. } = command.handler else { return None };
-        Some((command.group, format!("{} {opcode}", command.name.to_uppercase())))
-    });
-    check_section("format/server.md", &list(entries));
 }

@@ -1,4 +1,4 @@
-//! A state machine on top of an in-memory map.
+//! An executor and a state machine on top of an in-memory map.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -9,18 +9,19 @@ use strandline_engine::{
     Batch, Changes, Direction, Entry, EntryHeader, EntryKind, Index, KeyspaceId, OpKind, Pair,
     Range, Read, Result, ScanItem, Value,
 };
-use strandline_replication::group::{Machine, ReplyBuffer};
+use strandline_replication::group::{Executor, Machine, NodeId, ReplyBuffer, Work, round_entry};
 
 use crate::commands::{Handler, table};
 use crate::encoding::databases::DATABASE_COUNT;
 use crate::encoding::{DATA, EXPIRY};
 use crate::error::Failure;
+use crate::executor::{OPCODE_COMMAND, OPCODE_TRANSACTION, RedisExecutor, Transaction};
 use crate::resp::{Args, Limits, Parsed, Parser, Protocol, Reply};
-use crate::state::entry;
 use crate::state::expiry::{OPCODE_RECLAIM_ELEMENTS, OPCODE_RECLAIM_KEYS, first_flushed_key};
 use crate::state::machine::{RedisMachine, Shared};
 use crate::state::random::Random;
 use crate::state::reader::{Reader, Source};
+use crate::state::request::{self as requests, Envelope};
 
 /// The rows of all keyspaces. Like the engine before compaction, it keeps a tombstone for every
 /// deleted row.
@@ -72,6 +73,10 @@ impl Read for Map {
 }
 
 impl Map {
+    pub(crate) fn write(&mut self, keyspace: KeyspaceId, key: &[u8], value: Option<&[u8]>) {
+        self.rows.insert((keyspace, key.to_vec()), value.map(|value| value.to_vec().into()));
+    }
+
     /// Returns the rows and tombstones in a range, and counts them as visited.
     fn visit(
         &self,
@@ -110,6 +115,73 @@ pub(crate) fn encode_request(words: &[impl AsRef<[u8]>]) -> Vec<u8> {
     bytes
 }
 
+/// Returns replies with spaces for line ends.
+pub(crate) fn flatten(replies: &[u8]) -> String {
+    String::from_utf8_lossy(replies).trim_end().replace("\r\n", " ")
+}
+
+/// Encodes a request to the executor for database 0.
+pub(crate) fn request<const N: usize>(opcode: u16, ticket: u64, arguments: [&[u8]; N]) -> Vec<u8> {
+    encode_for_executor(opcode, ticket, arguments.into_iter())
+}
+
+fn encode_for_executor<'a>(
+    opcode: u16,
+    ticket: u64,
+    arguments: impl Iterator<Item = &'a [u8]> + Clone,
+) -> Vec<u8> {
+    let (header, mut bytes) = (EntryHeader::of_kind(EntryKind::COMMAND), Vec::new());
+    requests::encode(
+        &mut bytes,
+        &header,
+        Envelope { ticket, ..Envelope::internal(opcode) },
+        arguments,
+    );
+    bytes
+}
+
+/// Encodes the request for a command, which may block if `ticket` is not 0.
+pub(crate) fn command_request(ticket: u64, line: &str) -> Vec<u8> {
+    with_args(line, |args| {
+        encode_for_executor(OPCODE_COMMAND, ticket, [&[][..]].into_iter().chain(args.from(0)))
+    })
+}
+
+/// Encodes the request for a transaction, which has a watch if `ticket` is not 0.
+pub(crate) fn transaction_request(ticket: u64, lines: &[&str]) -> Vec<u8> {
+    let mut transaction = Transaction::default();
+    lines.iter().for_each(|line| transaction.push(line.split(' ').map(str::as_bytes)));
+    encode_for_executor(
+        OPCODE_TRANSACTION,
+        ticket,
+        [&[][..]].into_iter().chain(transaction.arguments()),
+    )
+}
+
+/// Runs one round on `base`, and returns its replies and its entries.
+pub(crate) fn run_round(
+    executor: &mut RedisExecutor,
+    (shared, base): (&Shared, &dyn Read),
+    serial: u64,
+    work: Work<'_>,
+    protocol: Protocol,
+) -> (Vec<u8>, Vec<Vec<u8>>) {
+    let (mut bytes, mut header) = (Vec::new(), round_entry(work.time_ms));
+    // The group, and not the machine, reads the part between the header and the command.
+    header.truncate(strandline_engine::ENTRY_HEADER_LEN);
+    executor.begin(base, shared.published.counters(), serial, work.time_ms).unwrap();
+    executor
+        .work([base; 2], work, ReplyBuffer { bytes: &mut bytes, format: protocol.format() })
+        .unwrap();
+
+    let (mut entries, mut entry) = (Vec::new(), header.clone());
+    while executor.write_part(&mut entry) {
+        entries.push(std::mem::replace(&mut entry, header.clone()));
+    }
+    entries.extend(executor.end_round(&mut entry).then_some(entry));
+    (bytes, entries)
+}
+
 /// Runs each line and compares its reply, in which line ends are written as spaces.
 #[track_caller]
 pub(crate) fn check(fixture: &mut Fixture, cases: &[(&str, &str)]) {
@@ -119,11 +191,14 @@ pub(crate) fn check(fixture: &mut Fixture, cases: &[(&str, &str)]) {
     }
 }
 
-/// Executes commands the way the server does, and applies each write at once.
+/// Executes commands the way the server does, and installs each round at once.
 pub(crate) struct Fixture {
     pub(crate) map: Map,
     pub(crate) machine: RedisMachine,
+    pub(crate) executor: RedisExecutor,
     pub(crate) shared: Arc<Shared>,
+    /// The node from which the next requests come.
+    pub(crate) origin: Option<NodeId>,
     /// The clock, which moves only when a test changes it.
     pub(crate) now_ms: u64,
     pub(crate) database: usize,
@@ -132,7 +207,9 @@ pub(crate) struct Fixture {
     pub(crate) events: Vec<String>,
     /// The bytes of the keys and values that have been written.
     pub(crate) written: usize,
-    last_index: u64,
+    /// The number of entries so far.
+    pub(crate) last_index: u64,
+    serial: u64,
     random: Random,
 }
 
@@ -147,7 +224,10 @@ impl Fixture {
         Self {
             map: Map::default(),
             machine: RedisMachine::new(shared.clone()),
+            executor: RedisExecutor::new(shared.clone()),
             shared,
+            origin: None,
+            serial: 0,
             now_ms: 1_700_000_000_000,
             database: 0,
             protocol: Protocol::Resp2,
@@ -195,8 +275,10 @@ impl Fixture {
                     .owning(self.shared.slots.ownership())
                     .execute(handler, args, &mut reply)
             }
-            (_, Handler::Write { opcode, check, .. }) => match check(args) {
-                Ok(()) => return self.propose(opcode, args.from(1)),
+            (_, Handler::Write { check, .. }) => match check(args) {
+                Ok(()) => {
+                    return self.propose(OPCODE_COMMAND, [&[][..]].into_iter().chain(args.from(0)));
+                }
                 Err(error) => Err(error.into()),
             },
         };
@@ -208,11 +290,11 @@ impl Fixture {
         out
     }
 
-    /// Applies an entry and returns its reply.
+    /// Executes a request and returns its reply.
     pub(crate) fn propose<'a>(
         &mut self,
         opcode: u16,
-        arguments: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+        arguments: impl Iterator<Item = &'a [u8]> + Clone,
     ) -> Vec<u8> {
         let header = EntryHeader {
             database: u16::try_from(self.database).unwrap(),
@@ -221,39 +303,43 @@ impl Fixture {
             ..EntryHeader::of_kind(EntryKind::COMMAND)
         };
         let mut payload = Vec::new();
-        entry::encode(&mut payload, &header, opcode, arguments);
-        self.apply(&payload).unwrap()
+        requests::encode(&mut payload, &header, Envelope::internal(opcode), arguments);
+        self.submit(&[payload])
     }
 
-    /// Applies an encoded entry and returns its reply.
-    pub(crate) fn apply(&mut self, payload: &[u8]) -> Result<Vec<u8>> {
-        self.last_index += 1;
-        let index = Index(self.last_index);
-        let mut batch = Batch::new();
+    /// Runs a round with these requests, installs it and returns the replies.
+    pub(crate) fn submit(&mut self, requests: &[Vec<u8>]) -> Vec<u8> {
+        let (replies, entries) = self.round(requests);
+        self.events.clear();
+        entries.iter().for_each(|entry| self.install(entry).unwrap());
+        replies
+    }
+
+    /// Runs a round without installing it.
+    pub(crate) fn round(&mut self, requests: &[Vec<u8>]) -> (Vec<u8>, Vec<Vec<u8>>) {
+        self.serial += 1;
+        let work = Work { requests, origin: self.origin, time_ms: self.now_ms, must_wait: true };
+        run_round(&mut self.executor, (&self.shared, &self.map), self.serial, work, self.protocol)
+    }
+
+    /// Installs the entry of a round.
+    pub(crate) fn install(&mut self, payload: &[u8]) -> Result<()> {
+        let (index, mut batch) = (Index(self.last_index + 1), Batch::new());
         let mut changes = Changes::new(&self.map, &mut batch);
-        let mut bytes = Vec::new();
-        let reply = ReplyBuffer { bytes: &mut bytes, format: self.protocol.format() };
+        let reply = ReplyBuffer { bytes: &mut Vec::new(), format: 0 };
         self.machine.apply(&Entry::decode(index, payload)?, &mut changes, reply)?;
+        self.last_index = index.0;
         for op in batch.ops() {
-            self.written += op.key.len();
-            if let OpKind::Put(value) = op.kind {
-                self.written += value.len();
-            }
-            let row = (op.keyspace, op.key.to_vec());
-            match op.kind {
-                OpKind::Put(value) => drop(self.map.rows.insert(row, Some(value.to_vec().into()))),
-                OpKind::Delete => drop(self.map.rows.insert(row, None)),
-                OpKind::DeleteRange { end } => {
-                    let range = Range::half_open(op.key, end);
-                    self.map.rows.retain(|(id, key), _| *id != op.keyspace || !range.contains(key));
-                }
-            }
+            let value = if let OpKind::Put(value) = op.kind { Some(value) } else { None };
+            self.written += op.key.len() + value.map_or(0, <[u8]>::len);
+            self.map.write(op.keyspace, op.key, value);
         }
+
         let events = self.machine.pending_events().iter();
         self.events =
             events.map(|event| format!("{} {}", event.name, event.key.escape_ascii())).collect();
         self.machine.published(index);
-        Ok(bytes)
+        Ok(())
     }
 
     /// Deletes one slice of flushed keys or discarded elements. Returns false if there are none.

@@ -4,26 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use strandline_replication::group::Machine as _;
 
-use super::fixture::{Fixture, check, with_args};
-use crate::commands::table;
+use super::fixture::{Fixture, check};
 use crate::state::expiry::{OPCODE_SWEEP, SLICE_BYTES_MAX, SLICE_KEYS_MAX};
-
-/// The server uses this to limit the number of large replies in flight.
-#[test]
-fn writes_that_return_a_value_are_recognized() {
-    let returns_value =
-        |line: &str| with_args(line, |args| table::find(args.at(0)).unwrap().returns_value(args));
-    let with = ["getset k v", "GETDEL k", "getex k", "set k v px 9 GET"];
-    let without = ["set get v", "set k get", "append k v", "incr get"];
-    for (lines, expected) in [(with, true), (without, false)] {
-        for line in lines {
-            assert_eq!(returns_value(line), expected, "{line}");
-            let numbered = format!("strandline session do 1 1 {line}");
-            assert_eq!(returns_value(&numbered), expected, "{numbered}");
-        }
-    }
-    assert!(!returns_value("strandline session open"));
-}
 
 #[test]
 fn set_has_all_its_options() {

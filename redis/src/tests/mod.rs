@@ -1,6 +1,5 @@
 //! Tests that run commands against the state machine on an in-memory store.
 
-mod behaviour;
 mod collections;
 #[cfg(unix)]
 mod differential;
@@ -14,6 +13,6 @@ mod storage;
 mod streams;
 
 /// Returns the seed in `STRANDLINE_SEED`, or a fixed one, so that `cargo test` is repeatable.
-fn test_seed() -> u64 {
+pub(crate) fn test_seed() -> u64 {
     std::env::var("STRANDLINE_SEED").map_or(1, |seed| seed.parse().unwrap())
 }

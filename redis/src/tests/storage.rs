@@ -1,12 +1,7 @@
 //! The storage of collections: generic commands, reclamation, budgets and rollback.
 
-use strandline_engine::{Batch, Changes, EntryHeader, EntryKind, Index};
-
-use super::fixture::{Fixture, Map, check, with_args};
-use crate::commands::table;
+use super::fixture::{Fixture, check};
 use crate::encoding::ELEMENTS;
-use crate::resp::{Protocol, Reply};
-use crate::state::apply::{Apply, Effects, State};
 use crate::state::expiry::{OPCODE_SWEEP, SLICE_KEYS_MAX};
 
 const WRONG_TYPE: &str = "-WRONGTYPE Operation against a key holding the wrong kind of value";
@@ -89,31 +84,12 @@ fn a_command_over_its_budget_changes_nothing() {
     }
     check(&mut fixture, &[("set target old ex 10", "+OK")]);
     let rows = fixture.rows(ELEMENTS);
-    let reply = fixture.run("copy h target replace");
-    assert!(reply.starts_with("-ERR the command is over the limit"), "{reply}");
+    let reply = fixture.call(&[&b"hset"[..], b"h", b"c", &value, b"d", &value]);
+    assert!(reply.starts_with(b"-ERR the command is over the limit"));
     assert!(fixture.events.is_empty());
     let reply = fixture.call(&[&b"mset"[..], b"target", &value, b"new", &value]);
     assert!(reply.starts_with(b"-ERR the command is over the limit"));
     assert_eq!(fixture.rows(ELEMENTS), rows);
     // APPEND reads through the cache.
     check(&mut fixture, &[("append target !", ":4"), ("ttl target", ":10"), ("dbsize", ":2")]);
-}
-
-#[test]
-fn reads_and_writes_execute_together_in_one_entry() {
-    let (map, mut batch) = (Map::default(), Batch::new());
-    let mut changes = Changes::new(&map, &mut batch);
-    let (mut state, mut effects) = (State::default(), Effects::default());
-    let header = EntryHeader::of_kind(EntryKind::COMMAND);
-    let mut apply = Apply::new(&mut changes, &mut state, &mut effects, None, Index(1), &header);
-    let mut out = Vec::new();
-    let mut reply = Reply::new(&mut out, Protocol::Resp2);
-    for line in ["hset h f v", "getdel h", "hget h f", "dbsize"] {
-        let result = with_args(line, |args| {
-            apply.execute(table::find(args.at(0)).unwrap(), args, &mut reply)
-        });
-        assert_eq!(result.is_ok(), line != "getdel h");
-    }
-    assert_eq!(out, b":1\r\n$1\r\nv\r\n:1\r\n");
-    assert_eq!(effects.events.iter().map(|event| event.name).collect::<Vec<_>>(), ["new", "hset"]);
 }

@@ -9,7 +9,7 @@ use strandline_engine::{
 };
 
 use super::proposals::{Matcher, Registry};
-use super::{LogId, Waiter, hold};
+use super::{Execution, Executor, LogId, ROUND, Waiter, round};
 
 /// The saved state of a [`GroupMachine`] is this magic, followed by the inner machine's state.
 const STATE_MAGIC: [u8; 4] = *b"SLG3";
@@ -67,6 +67,13 @@ pub trait Machine: Send {
     /// Called when the entries up to `index` have become visible to readers, before their replies
     /// are delivered.
     fn published(&mut self, _index: Index) {}
+
+    /// Returns an executor if proposals are to be executed once, on the leader.
+    /// [`apply`](Self::apply) then receives the commands that the executor has written, in entries
+    /// of the kind [`ROUND`]. The group asks once, when it is opened.
+    fn executor(&self) -> Option<Box<dyn Executor>> {
+        None
+    }
 }
 
 /// The destination of a command's reply.
@@ -95,6 +102,7 @@ type Hook = Box<dyn Fn(Option<&Error>) + Send + Sync>;
 #[derive(Default)]
 pub struct Shared {
     pub(super) registry: Arc<Registry>,
+    execution: OnceLock<Arc<Execution>>,
     published: AtomicU64,
     failure: OnceLock<String>,
     hook: OnceLock<Hook>,
@@ -105,6 +113,11 @@ impl Shared {
     /// appends, and before the entries can be applied.
     pub fn register(&self, first: LogId, count: u64, waiter: Waiter) {
         self.registry.register(first, count, waiter);
+    }
+
+    /// The queue of proposals, if the machine has an [`Executor`].
+    pub fn execution(&self) -> Option<&Arc<Execution>> {
+        self.execution.get()
     }
 
     /// The last entry that was applied from this node's log and is visible. Unlike the store's
@@ -137,13 +150,18 @@ pub struct GroupMachine {
     shared: Arc<Shared>,
     matcher: Matcher,
     last_entry: Index,
+    /// The term of the last entry, if it is the first of that term and is not visible yet.
+    new_term: Option<u64>,
 }
 
 impl GroupMachine {
     /// Wraps `inner`. Proposals are registered through `shared`.
     pub fn new(inner: Box<dyn Machine>, shared: Arc<Shared>) -> Self {
         let matcher = Matcher::new(shared.registry.clone());
-        Self { inner, shared, matcher, last_entry: Index(0) }
+        if let Some(executor) = inner.executor() {
+            shared.execution.get_or_init(|| Arc::new(Execution::new(executor)));
+        }
+        Self { inner, shared, matcher, last_entry: Index(0), new_term: None }
     }
 }
 
@@ -156,11 +174,18 @@ impl std::fmt::Debug for GroupMachine {
 impl StateMachine for GroupMachine {
     fn growth_check(&self) -> GrowthCheck {
         let inner = self.inner.growth_check();
-        Box::new(move |entry| !hold::is_marker(entry.header.kind) && inner(entry))
+        Box::new(move |entry| match entry.header.kind {
+            ROUND => round::split(entry.command, drop)
+                .map_or(true, |command| inner(&Entry { command, ..*entry })),
+            _ => inner(entry),
+        })
     }
 
     fn observe(&mut self, entry: &Entry<'_>) {
         self.last_entry = entry.index;
+        if self.matcher.term() != entry.header.term {
+            self.new_term = Some(entry.header.term);
+        }
         self.matcher.begin(entry.index, &entry.header);
         // The engine or the replica executes these kinds, and they have no reply.
         if entry.header.kind < EntryKind::COMMAND {
@@ -169,14 +194,20 @@ impl StateMachine for GroupMachine {
     }
 
     fn apply(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()> {
-        if !hold::is_marker(entry.header.kind) {
-            let before = self.matcher.reply().bytes.len();
-            if let Err(error) = self.inner.apply(entry, changes, self.matcher.reply()) {
-                // The proposer must not receive half a reply.
-                self.matcher.reply().bytes.truncate(before);
-                return Err(error);
-            }
+        let mut entry = *entry;
+        let mut forwarded = Vec::new();
+        if entry.header.kind == ROUND {
+            entry.command = round::split(entry.command, |reply| forwarded.push(reply))?;
         }
+
+        let before = self.matcher.reply().bytes.len();
+        if let Err(error) = self.inner.apply(&entry, changes, self.matcher.reply()) {
+            // The proposer must not receive half a reply.
+            self.matcher.reply().bytes.truncate(before);
+            return Err(error);
+        }
+        self.matcher
+            .answer_forwarded(LogId { index: entry.index, term: entry.header.term }, &forwarded);
         self.matcher.executed();
         Ok(())
     }
@@ -185,6 +216,9 @@ impl StateMachine for GroupMachine {
         self.inner.published(index);
         self.shared.published.fetch_max(self.last_entry.min(index).0, Ordering::Release);
         self.matcher.deliver();
+        if let Some((execution, term)) = self.shared.execution().zip(self.new_term.take()) {
+            execution.installed(term);
+        }
         if let Some(hook) = self.shared.hook.get() {
             hook(None);
         }

@@ -15,6 +15,7 @@ const FORWARD_REPLY: u8 = 3;
 const TIME: u8 = 4;
 const WAIT_REQUEST: u8 = 5;
 const WAIT_REPLY: u8 = 6;
+const BUSY: u8 = 7;
 
 /// The most entries in one forwarded proposal.
 const FORWARD_ENTRIES_MAX: u64 = 1 << 16;
@@ -55,6 +56,8 @@ pub enum PeerMessage {
     },
     /// The leader's wall clock, in milliseconds since the Unix epoch.
     Time(u64),
+    /// The leader's executor is in a long round, so forwarded proposals take longer.
+    Busy,
     /// Asks the leader which nodes have an entry on disk.
     WaitRequest {
         /// Returned in the reply.
@@ -109,7 +112,7 @@ impl PeerMessage {
                     | Body::ReadAnswer { .. }
             ),
             Self::Mode(message) => message.is_urgent(),
-            Self::Time(_) => true,
+            Self::Time(_) | Self::Busy => true,
             _ => false,
         }
     }
@@ -143,6 +146,7 @@ impl PeerMessage {
                 put_bytes(&mut out, replies);
             }
             Self::Time(wall_ms) => begin(TIME, &[*wall_ms]),
+            Self::Busy => begin(BUSY, &[]),
             Self::WaitRequest { id, entry } => {
                 begin(WAIT_REQUEST, &[*id, entry.index.0, entry.term]);
             }
@@ -217,6 +221,8 @@ fn put_failure(out: &mut Vec<u8>, failure: Option<&Failure>) {
             out.push(7);
             put_bytes(out, reason.as_bytes());
         }
+        Some(Failure::Refused(Refusal::Deferred)) => out.push(8),
+        Some(Failure::Refused(Refusal::Busy)) => out.push(9),
         Some(Failure::Refused(Refusal::TooFewInSync { in_sync, min })) => {
             out.extend_from_slice(&[16, *in_sync, *min]);
         }
@@ -263,6 +269,8 @@ impl<'a> Input<'a> {
             5 => Refusal::NoLeader,
             6 => Refusal::LeaderUnreachable(NodeId(self.word()?)),
             7 => Refusal::Invalid(String::from_utf8(self.bytes()?.to_vec()).ok()?),
+            8 => Refusal::Deferred,
+            9 => Refusal::Busy,
             16 => Refusal::TooFewInSync { in_sync: self.byte()?, min: self.byte()? },
             _ => return None,
         };
@@ -287,6 +295,7 @@ impl<'a> Input<'a> {
                 replies: self.bytes()?.to_vec(),
             },
             TIME => PeerMessage::Time(self.word()?),
+            BUSY => PeerMessage::Busy,
             WAIT_REQUEST => PeerMessage::WaitRequest { id: self.word()?, entry: self.log_id()? },
             WAIT_REPLY => {
                 let (id, replicas) = (self.word()?, usize::try_from(self.word()?).ok()?);
@@ -313,6 +322,7 @@ mod tests {
         let mut messages = vec![
             PeerMessage::Forward { id: 1 << 40, term: 3, format: 1, entries },
             PeerMessage::Time(1 << 41),
+            PeerMessage::Busy,
             PeerMessage::WaitRequest { id: 9, entry: last },
         ];
         for copies in [None, Some(Copies::default()), Some(Copies { on_leader: true, replicas: 2 })]
@@ -322,6 +332,8 @@ mod tests {
         let refusals = [
             Refusal::Overwritten,
             Refusal::Overloaded,
+            Refusal::Deferred,
+            Refusal::Busy,
             Refusal::DiskFull,
             Refusal::NoLeader,
             Refusal::LeaderUnreachable(NodeId(4)),

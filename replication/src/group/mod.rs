@@ -17,8 +17,11 @@
 //! The `node` crate drives [`GroupReplica`] with threads and TCP, and the simulator drives the same
 //! code with a virtual clock and network. A group that is not replicated uses only the lower half
 //! of the diagram.
+//!
+//! If the machine has an [`Executor`], the leader executes proposals first and logs their effects.
+//! [`Execution`] describes that.
 
-mod hold;
+mod execution;
 mod ids;
 mod machine;
 mod membership;
@@ -29,10 +32,11 @@ mod proposals;
 mod refusal;
 mod replica;
 mod reply_cache;
+mod round;
 mod sessions;
 mod time;
 
-pub use hold::{HOLD_MAX_US, hold_entry, release_entry};
+pub use execution::{Accepted, Execution, Executor, Load, Progress, Round, Work};
 pub use ids::{ClusterId, GroupId, LogId, NodeId};
 pub use machine::{GroupMachine, Machine, ReplyBuffer, Shared, keyspace_entries};
 pub use membership::AdminCommand;
@@ -45,5 +49,6 @@ pub use proposals::{Completion, CompletionSink, Failure, Proposal, Tag, Waiter};
 pub use refusal::Refusal;
 pub use replica::{Effects, GroupConfig, GroupReplica, Input};
 pub use reply_cache::{CACHED_REPLY_LEN_MAX, ReplyCache, RequestState};
+pub use round::{ROUND, round_entry};
 pub use sessions::{Request, SESSION_WINDOW, SESSIONS_MAX};
 pub use time::Now;

@@ -8,10 +8,11 @@
 //! the log, so once an entry of a later term is applied, the rest of an earlier proposal has been
 //! overwritten and will never be executed.
 //!
-//! A follower does not know at which index the leader appends a forwarded proposal. It puts a random
-//! id into the seed field of the first entry, and the leader accepts the proposal only in the term
-//! that the follower named. The follower can then recognize the entry when it applies it, or
-//! conclude that it was lost, even if the leader dies without answering.
+//! A follower does not know at which index the leader appends a forwarded proposal. It puts a
+//! random id into the seed field of the first entry, and the leader accepts the proposal only in
+//! the term that the follower named. The follower can then recognize the entry when it applies it,
+//! or conclude that it was lost, even if the leader dies without answering. If the leader has an
+//! executor, the entry of its round lists the id together with the replies.
 //!
 //! A proposal must be registered before its entries can be applied.
 
@@ -23,6 +24,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use strandline_engine::{EntryHeader, Index};
 use strandline_wal::canary;
 
+use super::round::ForwardedReply;
 use super::{LogId, NodeId, Refusal, ReplyBuffer};
 
 /// Entries to be appended consecutively, and the proposer that waits for their replies.
@@ -103,8 +105,8 @@ pub enum Failure {
 
 /// Receives completions. Its methods are called on the group's threads and must not block.
 pub trait CompletionSink: Send + Sync {
-    /// Stores a completion and returns whether [`wake`](Self::wake) must be called. The group pushes
-    /// all completions that are ready before it wakes anyone.
+    /// Stores a completion and returns whether [`wake`](Self::wake) must be called. The group
+    /// pushes all completions that are ready before it wakes anyone.
     fn push(&self, completion: Completion) -> bool;
 
     /// Wakes the thread that takes the completions.
@@ -209,6 +211,9 @@ pub(super) struct Matcher {
     pending: VecDeque<Pending>,
     /// Completed once the applied entries are visible.
     finished: Vec<(Pending, Option<Failure>)>,
+    /// The forwarded proposals whose outcome the applied entries have revealed without executing
+    /// them. They too are completed once the entries are visible.
+    decided: Vec<(Waiter, u64, LogId, Option<Failure>)>,
     /// The term of the previous entry.
     term: u64,
     /// Whether the current entry belongs to the first pending proposal.
@@ -223,6 +228,7 @@ impl Matcher {
             registry,
             pending: VecDeque::new(),
             finished: Vec::new(),
+            decided: Vec::new(),
             term: 0,
             is_matched: false,
             discarded: Vec::new(),
@@ -261,7 +267,8 @@ impl Matcher {
         if is_new_term {
             let is_lost = |sent: &Forwarded| sent.is_traceable && sent.term < entry.term;
             for lost in self.registry.take_forwarded(is_lost) {
-                lost.waiter.fail(Failure::Refused(Refusal::Overwritten));
+                let failure = Some(Failure::Refused(Refusal::Overwritten));
+                self.decided.push((lost.waiter, 0, LogId::default(), failure));
             }
         }
         let found = self.registry.with_forwarded(|all| {
@@ -272,6 +279,35 @@ impl Matcher {
             self.registry.unfinished.fetch_add(1, Ordering::Relaxed);
             self.pending.push_front(Pending { first: entry, count, executed: 0, waiter });
         }
+    }
+
+    /// Takes the outcomes of this node's forwarded proposals from the entry of a round.
+    pub(super) fn answer_forwarded(&mut self, entry: LogId, forwarded: &[ForwardedReply<'_>]) {
+        if forwarded.is_empty() || self.registry.forwarded_len.load(Ordering::Acquire) == 0 {
+            return;
+        }
+        self.registry.with_forwarded(|all| {
+            for ForwardedReply { id, executed, replies } in forwarded {
+                let Some(sent) = all.get_mut(id).filter(|sent| sent.term == entry.term) else {
+                    continue;
+                };
+                let Some(replies) = replies else {
+                    // It was executed, but only the leader has its replies.
+                    sent.is_traceable = false;
+                    continue;
+                };
+                let Forwarded { mut waiter, count, .. } =
+                    all.remove(id).expect("it was just found");
+                waiter.replies.extend_from_slice(replies);
+                let rest = (*executed < count).then_some(Failure::Refused(Refusal::Deferred));
+                self.decided.push((waiter, *executed, entry, rest));
+            }
+        });
+    }
+
+    /// The term of the previous entry.
+    pub(super) fn term(&self) -> u64 {
+        self.term
     }
 
     fn take_registered(&mut self) {
@@ -308,17 +344,21 @@ impl Matcher {
         self.registry.unfinished.fetch_sub(self.finished.len(), Ordering::Relaxed);
         let mut sleeping = Vec::new();
         let is_too_few = self.registry.has_too_few_in_sync.load(Ordering::Acquire);
-        for (Pending { first, mut executed, mut waiter, .. }, mut failure) in
-            self.finished.drain(..)
-        {
-            if is_too_few && executed > 0 {
-                (executed, failure) = (0, Some(Failure::Unknown));
-                waiter.replies.clear();
-            }
+        let finished = self.finished.drain(..).map(|(pending, failure)| {
+            let Pending { first, executed, waiter, .. } = pending;
             let last = match executed {
                 0 => LogId::default(),
                 _ => LogId { index: Index(first.index.0 + executed - 1), term: first.term },
             };
+            (waiter, executed, last, failure)
+        });
+        for (mut waiter, mut executed, mut last, mut failure) in
+            finished.chain(self.decided.drain(..))
+        {
+            if is_too_few && executed > 0 {
+                (executed, last, failure) = (0, LogId::default(), Some(Failure::Unknown));
+                waiter.replies.clear();
+            }
             let Waiter { tag, replies, sink, .. } = waiter;
             if sink.push(Completion { tag, replies, executed, last, failure }) {
                 sleeping.push(sink);

@@ -25,6 +25,12 @@ pub enum Refusal {
     /// Too many requests are in progress.
     #[error("too many requests are in progress")]
     Overloaded,
+    /// The executor has run only the earlier requests of the proposal. Propose the rest at once.
+    #[error("the executor stopped before this request")]
+    Deferred,
+    /// The executor has been occupied by one request for several seconds.
+    #[error("the leader is busy with a slow request")]
+    Busy,
     /// The leader's disk is full.
     #[error("the disk is full")]
     DiskFull,

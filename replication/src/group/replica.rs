@@ -1,6 +1,6 @@
 //! [`GroupReplica`]: a replica that accepts requests on any node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
@@ -8,14 +8,14 @@ use strandline_engine::{ENTRY_HEADER_LEN, Entry, EntryHeader};
 use strandline_wal::canary;
 use strandline_wal::disk::Disk;
 
-use super::hold::Hold;
 use super::membership::{self, PlanFollower};
 use super::mode::{ModeLayer, ModeStatus, Timing};
 use super::proposals::{Forwarded, lock};
 use super::time::LeaderClock;
 use super::{
-    AdminCommand, Completion, Copies, Failure, GroupMachine, LogId, Machine, NodeId, NodeList, Now,
-    PeerMessage, Proposal, Refusal, Shared, Tag, Waiter, keyspace_entries,
+    Accepted, AdminCommand, Completion, Copies, Execution, Failure, GroupMachine, LogId, Machine,
+    NodeId, NodeList, Now, PeerMessage, Proposal, Refusal, Round, Shared, Tag, Waiter,
+    keyspace_entries,
 };
 use crate::cluster::{ClusterMap, MapChange};
 use crate::{
@@ -33,6 +33,9 @@ const FORWARD_TIMEOUT_US: u64 = 60_000_000;
 /// After losing the leader, a follower waits this many election timeouts for its own log to reveal
 /// the outcome of forwarded proposals. It waits longer if an election has begun.
 const TRACE_ELECTIONS: u64 = 12;
+
+/// This bit marks the token of a read that confirms a round. The other bits are its serial number.
+const ROUND_TOKEN: u64 = 1 << 62;
 
 /// The settings of a [`GroupReplica`] beyond those of its replica.
 #[derive(Clone, Debug)]
@@ -56,6 +59,8 @@ pub enum Input {
     Flush,
     /// Writes from this node's clients. Each waiter is completed at most once.
     Propose(Vec<Proposal>),
+    /// A round that [`Execution::run`] has emitted.
+    Round(Round),
     /// Asks for a linearizable read. The answer appears in [`Effects::results`].
     Read {
         /// Identifies the request.
@@ -150,10 +155,10 @@ pub struct GroupReplica {
     prepared_term: u64,
     clock: LeaderClock,
     now: Now,
-    /// Proposals that wait for a hold or a membership change to end, or for the log to preallocate
-    /// space.
+    /// Proposals that wait for a membership change to end, or for the log to preallocate space.
     held: Vec<Queued>,
-    hold: Hold,
+    /// The executor's rounds that wait for the same.
+    rounds: VecDeque<Round>,
     /// Reads that wait for the end of the round or for the leader's time.
     reads: Vec<u64>,
     /// Receives the completions of proposals that peers forwarded.
@@ -193,7 +198,7 @@ impl GroupReplica {
         // Only the map can tell whether a majority is enough, and the node may have lost its copy.
         replica.set_commit_gate(needs_map.then(CommitGate::default));
         let status = replica.status();
-        Ok(Self {
+        let group = Self {
             nonce: mix(seed ^ replica.hard_state().open_count),
             replica,
             shared,
@@ -211,13 +216,15 @@ impl GroupReplica {
             clock: LeaderClock::default(),
             now: Now::default(),
             held: Vec::new(),
-            hold: Hold::default(),
+            rounds: VecDeque::new(),
             reads: Vec::new(),
             remote: Arc::default(),
             forwards_sent: 0,
             error: None,
             output: Output::default(),
-        })
+        };
+        group.follow_role();
+        Ok(group)
     }
 
     /// Handles one input and adds its consequences to `effects`.
@@ -239,6 +246,10 @@ impl GroupReplica {
                 let queued = proposals.into_iter().map(|proposal| Queued { proposal, term: None });
                 self.propose(queued, effects);
             }
+            Input::Round(round) => {
+                self.rounds.push_back(round);
+                self.append_rounds(effects);
+            }
             Input::Read { token } => self.reads.push(token),
             Input::Wait { token, entry } => self.wait(token, entry, effects),
             Input::Admin { token, command } => {
@@ -249,6 +260,7 @@ impl GroupReplica {
             Input::Received(from, message) => self.receive(from, message, effects),
             Input::Suspected(nodes) => {
                 self.mode.set_suspected(&nodes, effects);
+                nodes.difference(&self.suspected).for_each(|node| self.forget_clients(*node));
                 self.suspected = nodes;
             }
             Input::Map(map) => {
@@ -261,12 +273,16 @@ impl GroupReplica {
                 }
             }
             Input::Disconnected(peer) => {
+                self.forget_clients(peer);
                 self.hurry_forwarded(|leader| leader == peer);
                 if let Some(leader) = self.replica.leader().filter(|_| self.leader == Some(peer)) {
                     self.step_replica(Event::Lost(leader), effects);
                 }
             }
-            Input::Interrupted(peer) => self.hurry_forwarded(|leader| leader == peer),
+            Input::Interrupted(peer) => {
+                self.forget_clients(peer);
+                self.hurry_forwarded(|leader| leader == peer);
+            }
             Input::Applied(applied) => self.step_replica(Event::Applied(applied), effects),
             Input::Replica(event) => self.step_replica(event, effects),
         }
@@ -286,6 +302,11 @@ impl GroupReplica {
     /// The state shared with the state machine.
     pub fn shared(&self) -> &Arc<Shared> {
         &self.shared
+    }
+
+    /// The queue of proposals, if the machine has an executor. The driver must run its rounds.
+    pub fn execution(&self) -> Option<&Arc<Execution>> {
+        self.shared.execution()
     }
 
     /// The newest known list of nodes.
@@ -314,9 +335,16 @@ impl GroupReplica {
         self.role == Role::Leader
     }
 
-    /// Whether any proposal in this node's log still waits for its outcome.
+    /// Whether any proposal in this node's log or executor still waits for its outcome.
     pub fn has_pending_proposals(&self) -> bool {
-        self.shared.registry.has_unfinished() || !lock(&self.remote).is_empty()
+        self.has_logged_proposals()
+            || !lock(&self.remote).is_empty()
+            || self.execution().is_some_and(|execution| execution.has_unfinished())
+    }
+
+    /// Whether an entry that this node has appended still waits for its outcome.
+    pub fn has_logged_proposals(&self) -> bool {
+        self.shared.registry.has_unfinished()
     }
 
     /// The milliseconds to add to this node's steady clock to get the leader's wall clock, by which
@@ -333,6 +361,10 @@ impl GroupReplica {
 
     /// Completes the proposals that wait outside this node's log, before a shutdown.
     pub fn abandon_requests(&mut self, effects: &mut Effects) {
+        if let Some(execution) = self.shared.execution() {
+            execution.lead(None, &Refusal::Closed);
+            self.rounds.drain(..).for_each(|round| drop(execution.accept(round)));
+        }
         for Queued { proposal, .. } in self.held.drain(..) {
             proposal.waiter.fail(Failure::Refused(Refusal::Closed));
         }
@@ -360,6 +392,7 @@ impl GroupReplica {
             // A refusal is retried in the next round.
             let _ = self.prepare(effects);
         }
+        self.append_rounds(effects);
         if self.knows_time() || self.replica.has_stopped() {
             for token in std::mem::take(&mut self.reads) {
                 self.step_replica(Event::Read { token }, effects);
@@ -367,7 +400,68 @@ impl GroupReplica {
         }
         self.step_replica(event, effects);
         self.mode.flush(effects);
+        self.follow_role();
         self.reply_to_peers(effects);
+    }
+
+    /// Lets the executor run exactly while this replica leads and has data.
+    fn follow_role(&self) {
+        let Some(execution) = self.execution() else { return };
+        if self.replica.has_stopped() {
+            return execution.lead(None, &Refusal::Stopped);
+        }
+        let can_execute = self.is_leader() && !self.nodes.own().is_witness;
+        execution.lead(can_execute.then_some(self.term), &Refusal::NoLeader);
+        execution.wake();
+    }
+
+    fn forget_clients(&self, node: NodeId) {
+        self.execution().inspect(|execution| execution.forget(node));
+    }
+
+    /// Appends the rounds of the executor, or starts to confirm those that have no entry.
+    fn append_rounds(&mut self, effects: &mut Effects) {
+        let Some(execution) = self.execution().filter(|_| !self.rounds.is_empty()).cloned() else {
+            return;
+        };
+        while let Some(round) = self.rounds.front() {
+            let must_wait = round.entry_len().is_some_and(|len| {
+                self.is_leader()
+                    && !self.replica.has_stopped()
+                    && (self.is_changing_members() || !self.replica.db().log().reserve(1, len))
+            });
+            if must_wait {
+                return;
+            }
+
+            let round = self.rounds.pop_front().expect("the front was just examined");
+            match execution.accept(round) {
+                None => {}
+                Some(Accepted::Confirm(serial))
+                    if canary::is_on(canary::REPLY_WITHOUT_CONFIRMATION) =>
+                {
+                    execution.confirm(serial, Ok(()));
+                }
+                Some(Accepted::Confirm(serial)) => {
+                    self.step_replica(Event::Read { token: ROUND_TOKEN | serial }, effects);
+                }
+                Some(Accepted::Append { entry, waiter, .. }) => {
+                    let checked = self.mode.check_in_sync().and_then(|()| self.prepare(effects));
+                    match checked.and_then(|()| self.append(vec![entry], effects)) {
+                        Ok(position) => self.shared.register(position, 1, waiter),
+                        Err(Refusal::Stopped) if self.error.is_some() => {
+                            self.follow_role();
+                            waiter.fail(Failure::Unknown);
+                        }
+                        Err(refusal) => execution.refuse_append(waiter, &refusal),
+                    }
+                }
+            }
+        }
+    }
+
+    fn confirm_round(&self, token: u64, result: std::result::Result<(), Refusal>) {
+        self.execution().inspect(|execution| execution.confirm(token & !ROUND_TOKEN, result));
     }
 
     fn tick(&mut self, effects: &mut Effects) {
@@ -387,6 +481,13 @@ impl GroupReplica {
             let members = self.replica.status().peers.into_iter();
             let times = members.map(|peer| (NodeId::hosting(peer.id), PeerMessage::Time(wall_ms)));
             effects.messages.extend(times);
+        }
+        self.execution().inspect(|it| it.set_quorum_full(self.replica.is_quorum_full()));
+        if self.execution().is_some_and(|execution| execution.check_busy(steady_us)) {
+            let members = self.replica.status().peers.into_iter();
+            effects
+                .messages
+                .extend(members.map(|peer| (NodeId::hosting(peer.id), PeerMessage::Busy)));
         }
         if self.follower.tick() {
             self.follow_map(effects);
@@ -422,6 +523,12 @@ impl GroupReplica {
                 {
                     self.follower.finish(token, !matches!(outcome, Outcome::Refused { .. }));
                 }
+                Outcome::Readable { token, .. } if token & ROUND_TOKEN != 0 => {
+                    self.confirm_round(token, Ok(()));
+                }
+                Outcome::Refused { token, reason } if token & ROUND_TOKEN != 0 => {
+                    self.confirm_round(token, Err(reason.into()));
+                }
                 Outcome::Readable { token, .. } | Outcome::Accepted { token, .. } => {
                     effects.results.push((token, Ok(())));
                 }
@@ -430,7 +537,7 @@ impl GroupReplica {
                 }
                 Outcome::RoleChanged { role, term, leader } => {
                     (self.role, self.term) = (role, term.0);
-                    self.hold = Hold::default();
+                    self.follow_role();
                     self.mode.role_changed(&self.replica);
                     self.leader = leader.map(NodeId::hosting);
                     if let Some(new) = self.leader {
@@ -491,6 +598,9 @@ impl GroupReplica {
                 self.clock.sample(from, wall_ms, self.now.steady_us);
             }
             PeerMessage::Time(_) => {}
+            PeerMessage::Busy => {
+                self.execution().inspect(|execution| execution.note_busy(self.now.steady_us));
+            }
             PeerMessage::WaitRequest { id, entry } => {
                 let copies = Copies::count(&self.replica.status(), entry);
                 effects.messages.push((from, PeerMessage::WaitReply { id, copies }));
@@ -499,13 +609,20 @@ impl GroupReplica {
         }
     }
 
-    /// Appends proposals on the leader, and forwards or refuses them elsewhere.
+    /// Appends proposals or queues them for the executor on the leader, and forwards or refuses
+    /// them elsewhere.
     fn propose(&mut self, proposals: impl Iterator<Item = Queued>, effects: &mut Effects) {
         let mut offer = Offer::default();
         for queued in proposals {
             // A stopped replica keeps its role, so it could otherwise hold proposals for ever.
             if self.replica.has_stopped() {
                 queued.proposal.waiter.fail(Failure::Refused(Refusal::Stopped));
+                continue;
+            }
+            if let Some(execution) = self.execution().filter(|_| self.is_leader()) {
+                let Queued { proposal, term } = queued;
+                let origin = term.map(|_| NodeId(proposal.waiter.tag.client));
+                execution.submit(proposal, origin, term.unwrap_or(self.term));
                 continue;
             }
             if !self.has_log_space(&offer, &queued.proposal) {
@@ -526,12 +643,8 @@ impl GroupReplica {
 
     /// Returns the proposal if it is to be appended now. Otherwise holds, forwards or refuses it.
     fn route(&mut self, queued: Queued, effects: &mut Effects) -> Option<Proposal> {
-        // Later proposals queue behind held ones, to keep their order. Only the owner of a hold
-        // overtakes them.
-        let now_us = self.now.steady_us;
-        let must_queue = (!self.held.is_empty() || self.hold.is_active(now_us))
-            && !self.hold.is_released_by(&queued.proposal.entries, now_us);
-        if must_queue || self.is_changing_members() {
+        // Later proposals queue behind held ones, to keep their order.
+        if !self.held.is_empty() || self.is_changing_members() {
             self.held.push(queued);
             return None;
         }
@@ -557,7 +670,6 @@ impl GroupReplica {
         for entry in &mut proposal.entries {
             EntryHeader::stamp_time(entry, self.now.wall_ms).expect("the header was checked");
         }
-        self.hold.observe(&proposal.entries, now_us);
         Some(proposal)
     }
 
@@ -759,13 +871,11 @@ fn mix(mut value: u64) -> u64 {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use std::collections::VecDeque;
-
     use strandline_engine::{Changes, DbOptions, EntryKind};
     use strandline_wal::disk::SimulatedDisk;
 
     use super::*;
-    use crate::group::{GroupId, HOLD_MAX_US, ReplyBuffer, hold_entry, release_entry};
+    use crate::group::{GroupId, ReplyBuffer};
     use crate::{Body, Member, MemberRole, ReplicaId};
 
     const TICK_US: u64 = 10_000;
@@ -853,13 +963,6 @@ pub(super) mod tests {
             self.submit(node, vec![command(b"hi"); 2]);
         }
 
-        /// Returns the replies of the completed proposals, in log order.
-        fn replies(&self) -> Vec<u8> {
-            let mut completions = lock(&self.completions);
-            completions.sort_by_key(|done| done.last.index);
-            completions.iter().flat_map(|done| done.replies.clone()).collect()
-        }
-
         fn submit(&mut self, node: NodeId, entries: Vec<Vec<u8>>) {
             let sink = self.completions.clone();
             let waiter = Waiter { tag: Tag::default(), format: 0, replies: Vec::new(), sink };
@@ -873,27 +976,6 @@ pub(super) mod tests {
             let Completion { replies, failure, .. } = completions.remove(0);
             (replies, failure)
         }
-    }
-
-    #[test]
-    fn the_owner_of_a_hold_overtakes_the_writes_that_it_holds_back() {
-        let (mut cluster, leader, follower) = Cluster::start();
-        cluster.submit(follower, vec![hold_entry(7)]);
-        cluster.submit(leader, vec![command(b"other "), release_entry(8)]);
-        cluster.run(5);
-        assert_eq!(cluster.replies(), b"");
-        cluster.submit(follower, vec![command(b"owner "), release_entry(7)]);
-        cluster.run(5);
-        assert_eq!(cluster.replies(), b"owner other ");
-    }
-
-    #[test]
-    fn a_hold_that_is_not_released_expires() {
-        let (mut cluster, leader, follower) = Cluster::start();
-        cluster.submit(follower, vec![hold_entry(7)]);
-        cluster.propose(leader);
-        cluster.run(HOLD_MAX_US / TICK_US + 5);
-        assert_eq!(cluster.replies(), b"hihi");
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Exactly-once execution of numbered requests, with the reply cached for retries.
 //!
-//! A table of sessions records which requests have been executed and is part of the state machine's small
-//! state. The replies are stored in a keyspace, in the same atomic batch as the request's writes.
+//! A table of sessions records which requests have been executed and is part of the state machine's
+//! small state. The replies are stored in a keyspace, in the same atomic batch as the request's
+//! writes.
 //!
 //! ```text
 //! key:    | session (8) | number (8) |                                      big-endian
@@ -123,6 +124,16 @@ impl ReplyCache {
         changes: &mut Changes<'_>,
     ) -> Result<()> {
         changes.put(self.keyspace, &key(request), &encode(digest, reply))
+    }
+
+    /// Repeats what [`open_session`](Self::open_session), or [`begin`](Self::begin) with a
+    /// `request`, did to the table on a leader whose rows arrive separately.
+    pub fn replay(&mut self, index: Index, request: Option<Request>) {
+        if let Some(request) = request {
+            self.sessions.execute(index.0, request);
+        } else {
+            self.sessions.open(index.0);
+        }
     }
 
     /// Appends the table of sessions to a state machine's state.

@@ -316,8 +316,12 @@ impl Replica {
 
     /// Whether proposals that may add data are refused for lack of disk space, or soon will be.
     pub(crate) fn is_short_of_space(&self) -> bool {
-        self.db().reserve().is_some_and(|reserve| reserve.is_low())
-            || self.full_disks.lack_quorum(&self.core)
+        self.db().reserve().is_some_and(|reserve| reserve.is_low()) || self.is_quorum_full()
+    }
+
+    /// Whether this leader needs a follower whose disk is full for its quorum.
+    pub(crate) fn is_quorum_full(&self) -> bool {
+        self.full_disks.lack_quorum(&self.core)
     }
 
     /// The replica's current role, indexes, membership and health.
@@ -369,7 +373,7 @@ impl Replica {
             lease_reads: self.lease_reads(),
             receiving: self.receiver.progress(),
             lacks_room: self.receiver.lacks_room(),
-            is_quorum_full: self.full_disks.lack_quorum(&self.core),
+            is_quorum_full: self.is_quorum_full(),
             unusable_snapshot: self.receiver.unusable(applier.applied()),
             membership: membership.clone(),
         }

@@ -120,7 +120,7 @@ fn unblock(connection: &Context<'_>, args: Args<'_>) -> Result<bool> {
         _ => Interrupt::Timeout,
     };
     let id = u64::try_from(numbers::integer(args.at(2))?).ok();
-    let client = connection.server.clients.all().into_iter().find(|client| Some(client.id) == id);
+    let client = id.and_then(|id| connection.server.clients.get(id));
     let waiter = client.and_then(|client| client.activity().waiter.clone());
     Ok(waiter.is_some_and(|waiter| waiter.interrupt(interrupt)))
 }

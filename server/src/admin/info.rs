@@ -251,6 +251,7 @@ fn commandstats(server: &Server, out: &mut String) -> std::fmt::Result {
     for (command, stats) in COMMANDS.iter().zip(&server.stats.commands) {
         let calls = stats.calls.load(Ordering::Relaxed);
         let rejected = stats.rejected.load(Ordering::Relaxed);
+        let failed = stats.failed.load(Ordering::Relaxed);
         if calls + rejected == 0 {
             continue;
         }
@@ -259,7 +260,7 @@ fn commandstats(server: &Server, out: &mut String) -> std::fmt::Result {
         write!(
             out,
             "cmdstat_{}:calls={calls},usec={},usec_per_call={}.{:02},rejected_calls={rejected},\
-             failed_calls=0\r\n",
+             failed_calls={failed}\r\n",
             command.name,
             nanoseconds / 1000,
             each / 1000,
@@ -269,8 +270,9 @@ fn commandstats(server: &Server, out: &mut String) -> std::fmt::Result {
     Ok(())
 }
 
-fn errorstats(_: &Server, _: &mut String) -> std::fmt::Result {
-    Ok(())
+fn errorstats(server: &Server, out: &mut String) -> std::fmt::Result {
+    let codes = server.stats.error_codes();
+    codes.iter().try_for_each(|(code, count)| write!(out, "errorstat_{code}:count={count}\r\n"))
 }
 
 /// Writes the fields that have no Redis equivalent.

@@ -44,8 +44,6 @@ pub enum Next {
     Refresh,
     /// Executes the open transaction.
     Exec,
-    /// Passes a scripting command to the script thread.
-    Script(OwnedArgs),
     /// Executes `CLUSTER`, `DATABASE` or `HANDSHAKE`.
     Cluster(OwnedArgs),
     /// Executes a command that concerns all groups that the node leads, or all nodes.
@@ -86,7 +84,7 @@ pub enum Next {
     Stream(crate::replicaof::replicas::Request),
     /// Changes the replicated users and sends the reply.
     Propose {
-        /// The opcode of the entry.
+        /// The opcode of the request.
         opcode: u16,
         /// Its arguments.
         arguments: Vec<String>,
@@ -121,7 +119,7 @@ fn by_name(name: &str) -> Option<Handler> {
         "multi" => transaction::multi,
         "exec" => transaction::exec,
         "discard" => transaction::discard,
-        "watch" => transaction::watch,
+        "watch" => transaction::watch_in_transaction,
         "unwatch" => transaction::unwatch,
         "subscribe" | "psubscribe" | "ssubscribe" => pubsub::subscribe,
         "unsubscribe" | "punsubscribe" | "sunsubscribe" => pubsub::unsubscribe,
@@ -159,9 +157,9 @@ fn by_name(name: &str) -> Option<Handler> {
         "member" => member::member,
         "wait" => replication::wait,
         "waitaof" => replication::waitaof,
-        "eval" | "evalsha" | "eval_ro" | "evalsha_ro" | "script" => {
-            |_, args, _| Ok(Next::Script(OwnedArgs::new(args.from(0))))
-        }
+        "script" => |context, args, reply| {
+            context.server.scripts.manage(args, reply).map(|()| Next::Continue)
+        },
         "function" => server::function,
         _ => return None,
     })
@@ -174,7 +172,7 @@ mod tests {
     #[test]
     fn exactly_the_server_commands_have_a_handler() {
         for command in COMMANDS {
-            let is_ours = matches!(command.handler, strandline_redis::commands::Handler::Server);
+            let is_ours = !command.has_data();
             assert_eq!(by_name(command.name).is_some(), is_ours, "{}", command.name);
         }
     }

@@ -6,6 +6,7 @@ use super::{Next, numbers};
 use crate::connection::Context;
 use crate::connection::listener::is_public;
 use strandline_node::clock;
+use strandline_redis::commands::table::COMMANDS;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 
@@ -62,20 +63,93 @@ pub(super) fn slowlog(
     Ok(Next::Continue)
 }
 
-/// `LATENCY`: behaves like Redis with its latency monitor disabled.
-pub(super) fn latency(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    match args.at(1).to_ascii_lowercase().as_slice() {
-        b"latest" | b"history" => reply.array(0),
-        b"reset" => reply.integer(0),
-        b"histogram" | b"graph" => {
-            let text = "ERR latency is not sampled: use INFO commandstats and SLOWLOG";
-            return Err(CommandError::other(text).into());
+/// `LATENCY`. Its only events are `command` and `fast-command`.
+pub(super) fn latency(
+    connection: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    let stats = &connection.server.stats;
+    let is_named = |name: &str| args.len() == 2 || (2..args.len()).any(|at| args.is(at, name));
+    match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
+        (b"latest", 2) => {
+            let spikes = stats.spikes();
+            reply.array(spikes.len());
+            for (event, history) in spikes.iter() {
+                let (time_s, duration_ms) = history.samples.back().copied().unwrap_or_default();
+                reply.array(4);
+                reply.bulk(event.as_bytes());
+                [time_s, duration_ms, history.longest_ms]
+                    .into_iter()
+                    .for_each(|number| reply.unsigned(number));
+            }
         }
-        b"doctor" => reply.verbatim("Latency is not sampled; see INFO commandstats and SLOWLOG."),
-        b"help" => help(reply, &["LATENCY <subcommand>", "LATEST", "RESET", "DOCTOR"]),
+        (b"history", 3) => {
+            let spikes = stats.spikes();
+            let history = spikes.iter().filter(|(event, _)| is_named(event));
+            let samples: Vec<_> = history.flat_map(|(_, history)| &history.samples).collect();
+            reply.array(samples.len());
+            for (time_s, duration_ms) in samples {
+                reply.array(2);
+                reply.unsigned(*time_s);
+                reply.unsigned(*duration_ms);
+            }
+        }
+        (b"reset", _) => {
+            let mut spikes = stats.spikes();
+            let before = spikes.len();
+            spikes.retain(|event, _| !is_named(event));
+            reply.count(before - spikes.len());
+        }
+        (b"histogram", _) => {
+            let commands =
+                COMMANDS.iter().zip(&stats.commands).filter(|(command, _)| is_named(command.name));
+            let histograms =
+                commands.map(|(command, stats)| (command.name, stats.histogram.cumulative()));
+            write_histograms(
+                reply,
+                &histograms.filter(|(_, buckets)| !buckets.is_empty()).collect::<Vec<_>>(),
+            );
+        }
+        (b"doctor", 2) => reply
+            .verbatim("There is no analysis; see LATENCY LATEST, LATENCY HISTOGRAM and SLOWLOG."),
+        (b"graph", _) => {
+            return Err(CommandError::other("ERR there are no graphs: use LATENCY HISTORY").into());
+        }
+        (b"help", 2) => help(
+            reply,
+            &[
+                "LATENCY <subcommand>",
+                "LATEST",
+                "HISTORY <event>",
+                "RESET [<event> ...]",
+                "HISTOGRAM [<command> ...]",
+                "DOCTOR",
+            ],
+        ),
+        (b"latest" | b"history" | b"doctor" | b"help", _) => {
+            return Err(subcommand_arity(args).into());
+        }
         _ => return Err(unknown_subcommand(args).into()),
     }
     Ok(Next::Continue)
+}
+
+/// Writes the name of each command with its upper bounds and cumulative counts.
+fn write_histograms(reply: &mut Reply<'_>, histograms: &[(&str, Vec<(u64, u64)>)]) {
+    reply.map(histograms.len());
+    for (name, buckets) in histograms {
+        reply.bulk(name.as_bytes());
+        reply.map(2);
+        reply.bulk(b"calls");
+        reply.unsigned(buckets.last().map_or(0, |(_, total)| *total));
+        reply.bulk(b"histogram_usec");
+        reply.map(buckets.len());
+        for (bound_us, total) in buckets {
+            reply.unsigned(*bound_us);
+            reply.unsigned(*total);
+        }
+    }
 }
 
 /// `DEBUG`: the subcommands that tests and tools use.

@@ -19,6 +19,7 @@ use strandline_node::backup::{
 use strandline_redis::slots::{Ownership, Step};
 use strandline_redis::state::machine::{RedisMachine, Shared};
 use strandline_replication::cluster::{NODE_REPLICAS_MAX, SlotSet};
+use strandline_replication::group::round_entry;
 use strandline_wal::disk::RealDisk;
 
 use super::PROGRAM;
@@ -32,8 +33,8 @@ pub struct Outcome {
     pub layout: Option<Layout>,
 }
 
-/// The groups that were restored to one point, and the slots that each sharded one has.
-type Attempt = (Vec<Restored>, BTreeMap<u64, Arc<Ownership>>);
+/// The groups that were restored to one point, and the final state of each one's machine.
+type Attempt = (Vec<Restored>, BTreeMap<u64, Arc<Shared>>);
 
 /// Restores the archives of one store or cluster into `dir`.
 pub fn run(
@@ -51,15 +52,15 @@ pub fn run(
     let restore = Restore::begin(Arc::new(RealDisk::open(dir, None)?), dir)?;
     let attempt =
         |point: &Point| restore_groups(&restore, &wanted, layout.as_ref(), point, progress);
-    let (mut groups, mut owners) = attempt(point)?;
+    let (mut groups, mut states) = attempt(point)?;
     let Some(mut settled) = layout.clone() else {
         return restore.finish(None).map(|()| Outcome { groups, layout: None });
     };
-    let mut result = settle(&mut settled, &owners);
+    let mut result = settle(&mut settled, &owners(&states));
     if result.is_err() && *point == Point::Latest {
         let common_ms = groups.iter().map(|group| group.time_ms).min().unwrap_or(0);
-        (groups, owners) = attempt(&Point::Time(common_ms))?;
-        result = settle(&mut settled, &owners);
+        (groups, states) = attempt(&Point::Time(common_ms))?;
+        result = settle(&mut settled, &owners(&states));
     }
     result.map_err(|slots| {
         let time = format_time(groups.iter().map(|group| group.time_ms).min().unwrap_or(0));
@@ -70,7 +71,9 @@ pub fn run(
     })?;
     for (group, database) in settled.groups().filter(|(_, database)| database.is_sharded) {
         let time_ms = groups.iter().map(|group| group.time_ms).max().unwrap_or(0);
-        let entry = Step::Restart(database.groups[&group.0].clone()).encode(time_ms);
+        let step = Step::Restart(database.groups[&group.0].clone());
+        let mut entry = round_entry(time_ms);
+        step.run_without_rows(states[&group.0].clone(), time_ms, &mut entry)?;
         let options = DbOptions { group, ..DbOptions::default() };
         restore.append(options, machine(group, true).0, &entry)?;
     }
@@ -113,7 +116,7 @@ fn restore_groups(
     point: &Point,
     progress: &Progress,
 ) -> Result<Attempt> {
-    let (mut groups, mut owners) = Attempt::default();
+    let (mut groups, mut states) = Attempt::default();
     for archive in archives {
         let group = archive.group();
         let mut sharded = layout.into_iter().flat_map(Layout::groups).filter(|it| it.1.is_sharded);
@@ -124,9 +127,14 @@ fn restore_groups(
             _ => Err(backup.of_another_program(PROGRAM)),
         };
         groups.push(restore.group(archive, point, DbOptions::default(), machine, progress)?);
-        owners.extend(shared.slots.ownership().map(|ownership| (group.0, ownership)));
+        states.insert(group.0, shared);
     }
-    Ok((groups, owners))
+    Ok((groups, states))
+}
+
+/// Returns the slots of each sharded group.
+fn owners(states: &BTreeMap<u64, Arc<Shared>>) -> BTreeMap<u64, Arc<Ownership>> {
+    states.iter().filter_map(|(id, shared)| Some((*id, shared.slots.ownership()?))).collect()
 }
 
 /// Gives each slot to the group that has it open, or else to the one that has sealed it. Fails with

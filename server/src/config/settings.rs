@@ -129,6 +129,8 @@ const CONNECTIONS: &[Setting] = &[
     live("slowlog-log-slower-than", ANY, "10000",
         "Slow log threshold in microseconds. A negative value disables it."),
     live("slowlog-max-len", COUNT, "128", "Number of slow log entries kept."),
+    live("latency-monitor-threshold", COUNT, "0",
+        "Milliseconds from which `LATENCY` records a command. 0 disables that."),
     live("notify-keyspace-events", Events, "",
         "Keyspace events published to this node's subscribers, in the letters of Redis."),
 ];
@@ -324,8 +326,6 @@ const UNSUPPORTED: &[Setting] = &[
         "Clients are always given the host in `cluster-announce-ip`, which may be a name."),
     unsupported("cluster-announce-tls-port", PORT, "0", "Put the port in `cluster-announce-port`."),
     unsupported("tls-cluster", Switch, "no", "Use `cluster-tls-cert` for TLS between the nodes."),
-    unsupported("latency-monitor-threshold", COUNT, "0",
-        "There is no latency monitor. Use `SLOWLOG` and `INFO commandstats`."),
     unsupported("proto-max-bulk-len", Bytes, "33554432",
         "An argument is always limited to 32 MiB. Split larger values."),
     unsupported("client-query-buffer-limit", Bytes, "1073741824",

@@ -1,10 +1,9 @@
-//! Checks that run before a command is executed or logged.
+//! Checks that run before a command is executed or proposed.
 //!
 //! They need no data: authentication, the number and length of arguments, and whether the write
 //! fits into a log entry and a write batch. A command refused here was never proposed, so it is
 //! safe to retry.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_engine::BATCH_LEN_MAX;
@@ -59,11 +58,6 @@ pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<
     if state.session.in_transaction() { Ok(()) } else { check(args) }
 }
 
-/// Returns whether [overload control](crate::overload) applies to a command.
-pub(super) fn is_throttled(command: &Command) -> bool {
-    !matches!(command.handler, Handler::Server) || command.name.starts_with("eval")
-}
-
 impl Connection {
     /// Applies the rate limits and load shedding to the current request, which is the command at
     /// `place` in the table. Returns `None` if it may be executed now.
@@ -75,12 +69,9 @@ impl Connection {
         match self.gate.check(account, len, clock::steady_us()) {
             Verdict::Admit => None,
             Verdict::Delay(delay) => Some(Step::Delay(delay)),
-            // Replies keep the order of the requests.
-            Verdict::Reject(_) if self.is_collecting() => Some(Step::CommitFirst),
             Verdict::Reject(text) => {
                 self.gate.count_rejection();
-                self.server.stats.commands[place].rejected.fetch_add(1, Ordering::Relaxed);
-                Some(self.refuse(&text))
+                Some(self.reject(place, &text))
             }
         }
     }
@@ -100,13 +91,20 @@ impl Connection {
 pub(super) const READ_ONLY: &str = "READONLY You can't write against a read only replica.";
 
 /// Returns the error reply if the server's replication state forbids this command.
-pub(crate) fn refused_now(command: &Command, admission_flags: u8) -> Option<&'static str> {
+pub(crate) fn refused_now(command: &Command, flags: u8) -> Option<&'static str> {
     match command.handler {
-        Handler::Write { .. } => write_refused(admission_flags),
-        Handler::Read(_) if admission_flags & admission_flags::STALE != 0 => {
-            Some("MASTERDOWN Link with MASTER is down and replica-serve-stale-data is set to 'no'.")
-        }
-        _ => None,
+        Handler::Server => None,
+        Handler::Read(_) | Handler::Write { .. } => refused(command.is_write(), flags),
+    }
+}
+
+/// Returns the error reply if the node currently accepts no writes, or no reads.
+pub(crate) fn refused(is_write: bool, flags: u8) -> Option<&'static str> {
+    let stale = "MASTERDOWN Link with MASTER is down and replica-serve-stale-data is set to 'no'.";
+    if is_write {
+        write_refused(flags)
+    } else {
+        (flags & admission_flags::STALE != 0).then_some(stale)
     }
 }
 

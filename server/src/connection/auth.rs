@@ -4,7 +4,8 @@
 //!
 //! 1. The node's `aclfile` and `user` settings. Commands cannot change these users, so the file is
 //!    always the truth, and it lets an operator back in after a mistake with `ACL SETUSER`.
-//! 2. The replicated table that `ACL SETUSER` changes. It is part of the state of the first group, or
+//! 2. The replicated table that `ACL SETUSER` changes. It is part of the state of the first group,
+//! or
 //!    of the cluster map if the cluster is sharded.
 //! 3. For `default` only, a built-in user that may do everything.
 //!
@@ -13,7 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use strandline_node::clock;
 use strandline_redis::acl::{self, DEFAULT_USER, Denied, SharedUsers, User, UserTable};
@@ -111,8 +112,8 @@ impl Users {
         from_map.or_else(|| Some(local.machine.as_ref()?.users.table())).unwrap_or_default()
     }
 
-    /// Takes the replicated users from a `version` of the cluster map, or with `None` from the state
-    /// machine again.
+    /// Takes the replicated users from a `version` of the cluster map, or with `None` from the
+    /// state machine again.
     pub(crate) fn follow_map(&self, version: u64, encoded: Option<&Vec<u8>>) {
         let mut local = self.local();
         if version <= local.map_version {
@@ -307,12 +308,20 @@ pub struct Login {
     /// Whether the login outlasts a change of passwords. One that was accepted before the node had
     /// caught up does not, because the node may not have known of any password.
     is_verified: bool,
+    /// The description of `user`, once a script has needed it.
+    description: OnceLock<String>,
 }
 
 impl Login {
     /// Returns the user, if the connection has authenticated.
     pub fn user(&self) -> Option<&Arc<User>> {
         self.user.as_ref()
+    }
+
+    /// Returns the permissions that the leader applies to this connection's scripts.
+    pub(super) fn description(&self) -> &[u8] {
+        let describe = || self.user.as_ref().expect("the client has authenticated").description();
+        self.description.get_or_init(describe).as_bytes()
     }
 
     /// Returns a number that changes whenever the user's permissions may have changed.
@@ -375,6 +384,7 @@ impl Login {
     }
 
     fn set(&mut self, user: Option<Arc<User>>, client: &Client) {
+        self.description.take();
         client.is_known.store(user.is_some(), Ordering::Relaxed);
         client.identity().user.clone_from(&user);
         self.user = user;
@@ -382,8 +392,8 @@ impl Login {
 }
 
 impl Context<'_> {
-    /// Authenticates the connection as the user `name`. `user@database` also selects a named database,
-    /// which is the only way for most clients to choose one. A failure changes nothing.
+    /// Authenticates the connection as the user `name`. `user@database` also selects a named
+    /// database, which is the only way for most clients to choose one. A failure changes nothing.
     pub(crate) fn log_in(&mut self, name: &[u8], password: &[u8]) -> Result<(), CommandError> {
         let users = &self.server.users;
         let login = std::str::from_utf8(name).ok().map(|name| users.split_login(name));

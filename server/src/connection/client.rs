@@ -231,6 +231,11 @@ impl Clients {
         lock(&self.by_id).remove(&id);
     }
 
+    /// Returns the client with this id.
+    pub fn get(&self, id: u64) -> Option<Arc<Client>> {
+        lock(&self.by_id).get(&id).cloned()
+    }
+
     /// Returns the number of connected clients.
     pub fn count(&self) -> usize {
         lock(&self.by_id).len()

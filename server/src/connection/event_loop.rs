@@ -4,10 +4,11 @@
 //! Other threads reach it only through its [`Inbox`]. The group delivers completions there and the
 //! listener delivers connections. One wake-up handles everything delivered so far.
 //!
-//! On a standalone server these threads also drive the log, so a write involves no other thread:
+//! On a standalone server these threads also drive the log, so a brief write involves no other
+//! thread:
 //!
 //! ```text
-//! ready sockets        --> connections append --> flush the log     --> sleep
+//! ready sockets        --> connections submit --> run a round, flush the log --> sleep
 //! completion descriptor --> apply and deliver --> connections reply --> flush --> sleep
 //! ```
 //!
@@ -142,6 +143,7 @@ impl EventLoop {
         inbox: Arc<Inbox>,
         completion_fd: Option<OwnedFd>,
     ) -> std::io::Result<()> {
+        server.standalone().inspect(|store| crate::runtime::host::attach(&server, store.redis()));
         let (parking, mailbox) = (server.clone(), inbox.mailbox.clone());
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()

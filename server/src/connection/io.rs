@@ -12,7 +12,6 @@ use tokio::time::Instant;
 
 use super::{Connection, KEPT_LEN_MAX};
 use crate::runtime::server::Server;
-use crate::runtime::stats::{SlowCommand, SlowLog};
 
 /// The most request bytes buffered for a client that is not reading its replies.
 const UNREAD_LEN_MAX: usize = 256 << 20;
@@ -49,6 +48,7 @@ impl Connection {
 
     /// Sends the replies so far in the middle of a pipeline, and yields to other connections.
     pub(super) async fn send_in_between(&mut self) -> std::io::Result<()> {
+        self.commit_batch().await;
         // A slow client must not keep an old view alive.
         self.view = None;
         self.send().await?;
@@ -241,27 +241,6 @@ impl Connection {
     pub(super) fn count_input(&self, len: usize) {
         let len = u64::try_from(len).unwrap_or(u64::MAX);
         self.server.stats.input_bytes.fetch_add(len, Ordering::Relaxed);
-    }
-
-    /// Records the execution time of the command at this table index.
-    pub(super) fn count(&self, place: usize, elapsed: Duration) {
-        let nanoseconds = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
-        let stats = &self.server.stats;
-        stats.commands[place].nanoseconds.fetch_add(nanoseconds, Ordering::Relaxed);
-        let slower_than_us = self.server.live.slower_than_us.load(Ordering::Relaxed);
-        let microseconds = nanoseconds / 1000;
-        if u64::try_from(slower_than_us).is_ok_and(|limit| microseconds >= limit) {
-            let args = self.parser.args(&self.input[self.taken..]);
-            let command = SlowCommand {
-                id: 0,
-                time_s: self.now_ms / 1000,
-                microseconds,
-                arguments: SlowLog::keep(args.from(0)),
-                address: self.client.address.to_string(),
-                name: self.client.identity().name.clone(),
-            };
-            stats.slow().push(command, self.server.live.slow_len_max.load(Ordering::Relaxed));
-        }
     }
 }
 

@@ -1,8 +1,10 @@
 //! One client connection: executes its requests and sends the replies in order.
 //!
 //! The loop reads the available input, executes every complete request and sends the replies
-//! together. Reads use one view per pipeline. Consecutive writes are proposed as one batch. The
-//! batch completes before any other command runs, so a client always sees its own writes.
+//! together. [`Connection::step`] tells the life of a request. Reads use one view per pipeline.
+//! From the first write onwards, the data commands, transactions and scripts of a pipeline are
+//! collected in a batch for the group's executor, so they share one sync and see each other's
+//! effects.
 //!
 //! Backpressure needs no queue. A connection reads no more while its replies are unsent or its
 //! writes are pending. A batch waits for in-flight permits before it is proposed, and is refused if
@@ -16,6 +18,7 @@
 
 pub(crate) mod admission;
 pub mod auth;
+mod batch;
 pub mod client;
 pub mod descriptors;
 pub mod event_loop;
@@ -34,7 +37,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use strandline_engine::View;
+use strandline_engine::{Error, View};
 
 use crate::admin::{self, Next};
 use crate::connection::client::Client;
@@ -45,17 +48,19 @@ use crate::replicaof::state::admission_flags::READ_ONLY;
 use crate::routing::Route;
 use crate::routing::forming::Challenge;
 use crate::routing::proxy::Proxy;
+use crate::runtime::scripts::NO_SCRIPT;
 use crate::runtime::server::Server;
-use crate::scripting;
+use batch::{Batch, Role};
 use io::yield_to_others;
-use proposal::ProposalBatch;
 use strandline_node::clock::{self, Randomness};
 use strandline_node::{GroupId, LogId};
-use strandline_redis::commands::{Handler, ReadHandler, table};
+use strandline_redis::commands::{Command, Handler, ReadHandler, table};
 use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::resp::{Limits, Parsed, Parser, Protocol, Reply};
-use strandline_redis::session::{BlockingRequest, Ticket};
-use strandline_redis::state::reader::{Reader, Source};
+use strandline_redis::session::{BlockingRequest, OwnedArgs};
+use strandline_redis::slots::Closed;
+use strandline_redis::state::reader::{Lookups, Reader, Source};
 
 /// Replies are sent once they reach this size. The output buffer exceeds it by at most one reply.
 const OUTPUT_LEN_MAX: usize = 256 << 10;
@@ -103,6 +108,50 @@ pub struct State {
     pub(crate) challenge: Option<Challenge>,
 }
 
+impl State {
+    /// Returns whether the reply to the current request must be dropped.
+    fn take_muting(&mut self) -> bool {
+        let is_muted = self.reply_mode != ReplyMode::On;
+        if self.reply_mode == ReplyMode::SkipNext {
+            self.reply_mode = ReplyMode::On;
+        }
+        is_muted
+    }
+}
+
+/// The way in which a connection treats a command outside a transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Lane {
+    /// A write or a script, which joins the batch.
+    Write,
+    /// A read. It joins the batch if there is one, and otherwise uses the committed state.
+    Read,
+    /// `WATCH`, which joins the batch.
+    Watch,
+    /// `EXEC`, which joins the batch unless the connection must merge replies.
+    Exec,
+    /// A command whose reply does not depend on the batch.
+    Immediate,
+    /// A command that must not see messages from before it was sent.
+    Subscribe,
+    /// Any other command. It runs when the batch is complete.
+    Barrier,
+}
+
+impl Lane {
+    fn of(command: &Command) -> Self {
+        match (command.handler, command.name) {
+            (Handler::Read(_), _) => Self::Read,
+            _ if command.has_data() => Self::Write,
+            (_, "watch") => Self::Watch,
+            (_, "exec") => Self::Exec,
+            (_, "multi" | "ping" | "echo") => Self::Immediate,
+            (_, "subscribe" | "psubscribe" | "ssubscribe") => Self::Subscribe,
+            _ => Self::Barrier,
+        }
+    }
+}
+
 /// The state available to a connection or administration command.
 pub struct Context<'a> {
     /// The state shared by all connections.
@@ -130,10 +179,20 @@ enum Step {
     ConfirmFirst,
     /// It must be retried after this delay, which a rate limit imposes.
     Delay(Duration),
-    /// It is the blocking command at this position in the table.
-    Block(usize, BlockingRequest),
+    /// It is the read at this position in the table, and needs the disk.
+    Cold(usize),
+    /// It is a read that may block.
+    Block(BlockingRequest),
     /// It needs a further action. `is_muted` suppresses that action's reply.
     Next { next: Next, is_muted: bool },
+}
+
+/// The result of a read on the committed state.
+struct ReadOutcome {
+    result: Result<(), Failure>,
+    lookups: Lookups,
+    /// Whether it came across an expired key.
+    has_expired: bool,
 }
 
 /// A client connection and its buffers.
@@ -149,13 +208,11 @@ pub struct Connection {
     /// Received bytes. The requests before `taken` have been processed.
     input: Vec<u8>,
     taken: usize,
-    /// Whether more input arrived while replies were being sent.
+    /// Whether more input arrived while replies were being sent or a command was blocked.
     has_more: bool,
     /// Unsent replies.
     output: Vec<u8>,
-    batch: ProposalBatch,
-    /// The pipelined scripts that have not run yet. Either this or `batch` is empty.
-    scripts: Vec<Arc<scripting::Request>>,
+    batch: Batch,
     /// The log position of the last acknowledged write in each group.
     last_writes: BTreeMap<GroupId, LogId>,
     /// The number of the last write batch.
@@ -173,8 +230,6 @@ pub struct Connection {
     since_clock_read: Duration,
     randomness: Randomness,
     scratch: Vec<u8>,
-    /// The place in line of the blocking command in progress.
-    ticket: Option<Rc<Ticket>>,
 }
 
 impl Connection {
@@ -204,8 +259,7 @@ impl Connection {
             taken: 0,
             has_more: false,
             output: Vec::new(),
-            batch: ProposalBatch::default(),
-            scripts: Vec::new(),
+            batch: Batch::default(),
             last_writes: BTreeMap::new(),
             batch_number: 0,
             readable: None,
@@ -215,7 +269,6 @@ impl Connection {
             since_clock_read: Duration::ZERO,
             randomness: Randomness::new(),
             scratch: Vec::new(),
-            ticket: None,
         }
     }
 
@@ -316,19 +369,18 @@ impl Connection {
                     continue;
                 }
                 Step::Done => {}
-                Step::Block(place, request) => {
-                    self.gate.skip_timing();
+                Step::Cold(place) => {
+                    if !Box::pin(self.read_cold(place)).await {
+                        continue;
+                    }
+                }
+                Step::Block(request) => {
                     self.view = None;
-                    stays_open = self.block(&table::COMMANDS[place], request).await;
+                    stays_open = Box::pin(self.read_blocking(request)).await;
                 }
                 Step::DoneThenCommit => self.commit_batch().await,
-                Step::Next { next: Next::Script(args), is_muted: false }
-                    if !args.args().is(0, "script") =>
-                {
-                    self.collect_script(args).await;
-                }
                 Step::Next { next, is_muted } => {
-                    if !matches!(next, Next::Exec | Next::Script(_) | Next::Refresh) {
+                    if !matches!(next, Next::Exec | Next::Refresh) {
                         self.gate.skip_timing();
                     }
                     self.send_what_fits();
@@ -364,129 +416,134 @@ impl Connection {
         self.now_ms = self.state.route.now_ms();
     }
 
-    /// Returns whether earlier writes or scripts wait for a batch, so that no reply may be sent yet.
+    /// Returns whether earlier requests wait in the batch, so that no later reply may be sent yet.
     fn is_collecting(&self) -> bool {
-        !self.batch.ends.is_empty() || !self.scripts.is_empty()
+        !self.batch.is_empty()
     }
 
-    /// Executes the request just parsed, or adds it to the write batch.
+    /// Takes the request just parsed through its life: it is checked, routed and throttled, and
+    /// then queued in a transaction, added to the batch or executed.
     fn step(&mut self) -> Step {
         if self.state.proxy.is_some()
             && let Some(step) = self.step_proxy()
         {
             return step;
         }
-        let args = self.parser.args(&self.input[self.taken..]);
-        let is_collecting = self.is_collecting();
-        let Some(place) = table::index_of(args.at(0)) else {
-            if is_collecting {
-                return Step::CommitFirst;
-            }
-            if admission::is_http(args) {
-                return Step::Next { next: Next::Close, is_muted: true };
-            }
-            if !self.state.login.is_authenticated() {
-                return self.refuse(admission::NO_AUTH);
-            }
-            let text = admission::unknown_command(args);
-            return self.refuse(&text);
+        let place = match self.admit() {
+            Ok(place) => place,
+            Err(step) => return step,
         };
         let command = &table::COMMANDS[place];
-        let joins_batch = match self.scripts.is_empty() {
-            true => command.is_write(),
-            false => command.is_scripting() && command.name != "script",
-        };
-        if is_collecting && !joins_batch {
-            return Step::CommitFirst;
-        }
-        if let Err(refusal) = admission::admit(command, args, &self.state) {
-            if is_collecting {
-                return Step::CommitFirst;
-            }
-            self.server.stats.commands[place].rejected.fetch_add(1, Ordering::Relaxed);
-            return self.refuse(&refusal.to_string());
-        }
-        if let Err(denied) = self.state.login.check(command, args) {
-            if is_collecting {
-                return Step::CommitFirst;
-            }
-            self.server.stats.commands[place].rejected.fetch_add(1, Ordering::Relaxed);
-            let error = self.state.login.deny(denied, &self.server.users, &self.client);
-            return self.refuse(&error.to_string());
-        }
-        if let Some(text) = self.state.refused_while_listening(command) {
-            return self.refuse(&text);
-        }
-        // Catching up keeps older messages from reaching a new subscriber. A node that cannot catch
-        // up continues with the users and the messages that it has.
-        if (self.server.users.needs_catch_up(command, args)
-            || matches!(command.name, "subscribe" | "psubscribe" | "ssubscribe"))
-            && self.state.route.is_direct()
-            && self.readable.is_none()
-            && !self.is_readable()
-        {
-            return Step::ConfirmFirst;
-        }
-        let admission_flags = self.server.admission_flags();
-        if admission_flags != 0
-            && let Some(text) = admission::refused_now(command, admission_flags)
-        {
-            if is_collecting {
-                return Step::CommitFirst;
-            }
-            let is_replica = admission_flags & READ_ONLY != 0;
-            if is_replica && command.group == "pubsub" && !self.state.session.in_transaction() {
-                return self.publish_locally();
-            }
-            self.server.stats.commands[place].rejected.fetch_add(1, Ordering::Relaxed);
-            return self.refuse(text);
+        let lane = Lane::of(command);
+        if let Some(step) = self.wait_for_turn(command, lane) {
+            return step;
         }
         if !self.state.route.is_direct()
             && let Some(step) = self.route_request(place)
         {
             return step;
         }
-        if admission::is_throttled(command)
+        if command.has_data()
             && !self.gate.admit_quickly()
             && let Some(step) = self.throttle(place)
         {
             return step;
         }
-        let args = self.parser.args(&self.input[self.taken..]);
+
         if self.state.session.queues(command) {
             return self.enqueue(place);
         }
-        let writes = command.is_write()
-            || matches!(command.name, "eval" | "evalsha")
-            || self.state.session.commits_writes(command);
+        let writes = command.may_write() || self.state.session.commits_writes(command);
         if self.server.is_paused(writes) && command.name != "client" {
             return Step::Paused;
         }
-        let blocking = BlockingRequest::parse(command, args);
-        if is_collecting && blocking.is_some() {
-            return Step::CommitFirst;
+        let is_collecting = self.is_collecting();
+        if lane == Lane::Read && !is_collecting {
+            return self.read_now(place);
         }
+
         self.count_call(place);
-        if let Some(request) = blocking {
-            return Step::Block(place, request);
+        if lane != Lane::Exec {
+            self.show_to_monitors(self.parser.args(&self.input[self.taken..]));
         }
-        match command.handler {
-            Handler::Write { opcode, .. } => self.collect(opcode, command),
-            Handler::Server if command.name != "watch" => self.execute(place),
-            Handler::Read(_) | Handler::Server => match self.readable.take() {
-                None if self.is_readable() => self.execute(place),
-                None => Step::ConfirmFirst,
-                Some(Ok(())) => {
-                    self.readable = Some(Ok(()));
-                    self.execute(place)
-                }
-                Some(Err(text)) => {
-                    let step = self.refuse(&text);
-                    self.readable = Some(Err(text));
-                    step
-                }
-            },
+        match lane {
+            Lane::Write if command.runs_script() => self.collect_script(command),
+            Lane::Write | Lane::Read => self.collect(command),
+            Lane::Watch if !self.state.session.in_transaction() => self.collect_watch(),
+            Lane::Exec if self.state.session.can_collect_exec(is_collecting) => self.collect_exec(),
+            _ => self.execute(place),
         }
+    }
+
+    /// Looks up the current request, and checks it as far as that is possible without data. Returns
+    /// its position in the command table.
+    fn admit(&mut self) -> Result<usize, Step> {
+        let args = self.parser.args(&self.input[self.taken..]);
+        let Some(place) = table::index_of(args.at(0)) else {
+            return Err(match () {
+                () if self.is_collecting() => Step::CommitFirst,
+                () if admission::is_http(args) => Step::Next { next: Next::Close, is_muted: true },
+                () if !self.state.login.is_authenticated() => self.refuse(admission::NO_AUTH),
+                () => self.refuse(&admission::unknown_command(args)),
+            });
+        };
+        let (command, login) = (&table::COMMANDS[place], &self.state.login);
+        let permitted = admission::admit(command, args, &self.state).and_then(|()| {
+            let deny = |denied| login.deny(denied, &self.server.users, &self.client);
+            login.check(command, args).map_err(deny)
+        });
+        if let Err(refusal) = permitted {
+            return Err(self.reject(place, &refusal.to_string()));
+        }
+        if let Some(text) = self.state.refused_while_listening(command) {
+            return Err(self.refuse(&text));
+        }
+
+        let flags = self.server.admission_flags();
+        let Some(text) = admission::refused_now(command, flags) else { return Ok(place) };
+        let is_local_message = flags & READ_ONLY != 0
+            && command.group == "pubsub"
+            && !self.state.session.in_transaction();
+        Err(if is_local_message { self.publish_locally() } else { self.reject(place, text) })
+    }
+
+    /// Returns a step if the current request must wait for the batch or for this node to catch up.
+    fn wait_for_turn(&self, command: &Command, lane: Lane) -> Option<Step> {
+        let args = self.parser.args(&self.input[self.taken..]);
+        if self.is_collecting() {
+            let session = &self.state.session;
+            let joins = match lane {
+                _ if session.queues(command) && lane != Lane::Barrier => true,
+                Lane::Write | Lane::Watch | Lane::Immediate => true,
+                Lane::Read => BlockingRequest::parse(command, args).is_none(),
+                // A `WATCH` that fails must be able to make its transaction fail.
+                Lane::Exec => {
+                    session.can_collect_exec(true)
+                        && !(session.is_watching()
+                            && self.batch.roles().any(|role| matches!(role, Role::Watch)))
+                }
+                Lane::Subscribe | Lane::Barrier => false,
+            };
+            return (!joins).then_some(Step::CommitFirst);
+        }
+
+        // Catching up keeps older messages from reaching a new subscriber. A node that cannot catch
+        // up continues with the users and the messages that it has.
+        let must_catch_up = lane == Lane::Subscribe
+            || lane == Lane::Barrier && self.server.users.needs_catch_up(command, args);
+        let is_behind = || self.readable.is_none() && !self.is_readable();
+        (must_catch_up && self.state.route.is_direct() && is_behind()).then_some(Step::ConfirmFirst)
+    }
+
+    /// Adds the current script to the batch. The cache that decides `NOSCRIPT` is this node's.
+    fn collect_script(&mut self, command: &Command) -> Step {
+        let script = self.parser.args(&self.input[self.taken..]).at(1);
+        if !command.names_script() {
+            self.server.scripts.remember(script);
+        } else if !self.server.scripts.contains(script) {
+            return self.refuse(NO_SCRIPT);
+        }
+        self.collect(command)
     }
 
     fn count_call(&self, place: usize) {
@@ -502,77 +559,134 @@ impl Connection {
         }
     }
 
-    /// Executes a read, or a connection or administration command.
+    /// Executes a connection or administration command.
     fn execute(&mut self, place: usize) -> Step {
         let command = &table::COMMANDS[place];
+        let (before, mode, started) = (self.output.len(), self.state.reply_mode, Instant::now());
         let args = self.parser.args(&self.input[self.taken..]);
-        // `EXEC` is shown after its commands.
-        if command.name != "exec" {
-            self.show_to_monitors(args);
-        }
-        let before = self.output.len();
-        let started = Instant::now();
-        let mode = self.state.reply_mode;
-        let done = match command.handler {
-            Handler::Read(handler) => {
-                let is_single = command.key_positions(args).count() == 1;
-                self.read(handler, is_single).map(|()| Next::Continue)
-            }
-            Handler::Server => {
-                let handler = admin::handler(place);
-                let server = &*self.server;
-                let state = &mut self.state;
-                let mut reply = Reply::new(&mut self.output, state.protocol);
-                handler(&mut Context { server, client: &self.client, state }, args, &mut reply)
-            }
-            Handler::Write { .. } => unreachable!("writes go to the batch"),
-        };
+        let (server, state) = (&*self.server, &mut self.state);
+        let mut reply = Reply::new(&mut self.output, state.protocol);
+        let mut context = Context { server, client: &self.client, state };
+        let done = admin::handler(place)(&mut context, args, &mut reply);
+
         // Like messages, the confirmations of subscriptions ignore `CLIENT REPLY`.
         let is_push = done.is_ok() && command.group == "pubsub" && command.name != "pubsub";
-        let next = match done {
-            Ok(next) => next,
-            // The slot has left since the read was routed. Routing it again finds out where to.
-            Err(Failure::Refused(CommandError::Closed(_))) => {
-                self.output.truncate(before);
-                return Step::Wait;
-            }
-            Err(failure) => {
-                self.output.truncate(before);
-                let text = match failure {
-                    Failure::Refused(refusal) => refusal.to_string(),
-                    Failure::Store(error) => self.server.read_failed(&error),
-                };
-                self.server.stats.errors.fetch_add(1, Ordering::Relaxed);
-                Reply::new(&mut self.output, self.state.protocol).error(&text);
-                Next::Continue
-            }
-        };
-        let is_muted = self.state.reply_mode != ReplyMode::On;
+        let next = self.finish(place, done, (before, started), Lookups::default());
         // The new mode already applies to the reply of `CLIENT REPLY` itself.
+        let is_muted = self.state.reply_mode != ReplyMode::On;
         if is_muted && !is_push {
             self.output.truncate(before);
         }
-        if mode == ReplyMode::SkipNext && self.state.reply_mode == ReplyMode::SkipNext {
-            self.state.reply_mode = ReplyMode::On;
+        if mode == ReplyMode::SkipNext {
+            self.state.take_muting();
         }
-        let elapsed = started.elapsed();
-        self.count(place, elapsed);
+        match next {
+            None | Some(Next::Continue) => Step::Done,
+            Some(next) => Step::Next { next, is_muted },
+        }
+    }
+
+    /// Executes a read on the committed state, once that is known to be current.
+    fn read_now(&mut self, place: usize) -> Step {
+        let command = &table::COMMANDS[place];
+        let Handler::Read(handler) = command.handler else { unreachable!("it is a read") };
+        let args = self.parser.args(&self.input[self.taken..]);
+        let blocking = BlockingRequest::parse(command, args);
+        let is_single = command.key_positions(args).count() == 1;
+        match &self.readable {
+            _ if blocking.is_some() => {}
+            None if !self.is_readable() => return Step::ConfirmFirst,
+            Some(Err(text)) => return self.refuse(&text.clone()),
+            None | Some(Ok(())) => {}
+        }
+
+        let (before, started) = (self.output.len(), Instant::now());
+        let outcome = blocking.is_none().then(|| self.read(handler, is_single));
+        match outcome.as_ref().map(|outcome| &outcome.result) {
+            // The slot has left since the read was routed. Routing it again finds out where to.
+            Some(Err(Failure::Refused(CommandError::Closed(_)))) => return Step::Wait,
+            Some(Err(Failure::Store(Error::NotInMemory(_)))) => return Step::Cold(place),
+            _ => {}
+        }
+        self.count_call(place);
+        self.show_to_monitors(self.parser.args(&self.input[self.taken..]));
+        let Some(ReadOutcome { result, lookups, has_expired }) = outcome else {
+            return Step::Block(blocking.expect("only a blocking read has not run"));
+        };
+
+        // Only the leader's clock decides that a key has expired, and it deletes the key before
+        // anyone is told. The key then stays absent, whatever happens to the clocks.
+        if has_expired && self.may_delete_expired() {
+            self.output.truncate(before);
+            return self.collect(command);
+        }
+        self.finish(place, result, (before, started), lookups);
+        if self.state.take_muting() {
+            self.output.truncate(before);
+        }
+        Step::Done
+    }
+
+    /// Executes the current request, which is a read that needs the disk. Returns false if it must
+    /// be routed again.
+    async fn read_cold(&mut self, place: usize) -> bool {
+        self.send_what_fits();
+        self.view = None;
+        let command = OwnedArgs::new(self.parser.args(&self.input[self.taken..]).from(0));
+        let reads = self.read_from_disk(&[(self.state.database, command.args())], false).await;
+        self.now_ms = self.state.route.now_ms();
+        if Closed::parse(&reads.replies).is_some() {
+            self.wait_for_route().await;
+            return false;
+        }
+
+        self.count_call(place);
+        self.show_to_monitors(command.args());
+        if reads.has_expired && self.may_delete_expired() {
+            self.collect(&table::COMMANDS[place]);
+        } else {
+            self.respond(|reply| reply.raw(&reads.replies));
+        }
+        true
+    }
+
+    /// Returns whether a read that finds an expired key may go to the executor.
+    fn may_delete_expired(&self) -> bool {
+        !self.state.reads_stale
+            && !self.server.is_paused(true)
+            && self.state.route.store().may_clean_up()
+    }
+
+    /// Records a command that began at a length of the output and at a time, and writes its error.
+    fn finish<T>(
+        &mut self,
+        place: usize,
+        done: Result<T, Failure>,
+        (before, started): (usize, Instant),
+        lookups: Lookups,
+    ) -> Option<T> {
+        let (done, elapsed) =
+            (done.map_err(|it| session::into_error(&self.server, it)), started.elapsed());
+        let (args, error) = (self.parser.args(&self.input[self.taken..]), done.as_ref().err());
+        let sender = Sender::Client(self.client.id);
+        self.server.record(&Executed { place, args, sender, elapsed, lookups, error });
+        if let Some(error) = error {
+            self.output.truncate(before);
+            self.answer_error(&error.to_string());
+        }
+
         self.since_clock_read += elapsed;
         if self.since_clock_read >= CLOCK_REFRESH_INTERVAL {
             (self.now_ms, self.since_clock_read) = (self.state.route.now_ms(), Duration::ZERO);
         }
-        match next {
-            Next::Continue => Step::Done,
-            next => Step::Next { next, is_muted },
-        }
+        done.ok()
     }
 
     /// Executes a read. It is repeated if databases or slots moved meanwhile, because it may have
     /// read the wrong rows.
-    fn read(&mut self, handler: ReadHandler, is_single: bool) -> std::result::Result<(), Failure> {
+    fn read(&mut self, handler: ReadHandler, is_single: bool) -> ReadOutcome {
         let (store, before) = (self.state.route.store(), self.output.len());
         let args = self.parser.args(&self.input[self.taken..]);
-        store.redis().consistency.check_readable()?;
         let directory = &store.redis().directory;
         loop {
             let moves = directory.moves();
@@ -588,27 +702,36 @@ impl Connection {
             let ownership = store.redis().slots.ownership();
             let source = match is_single {
                 true => Source::Newest { cache: &store.redis().cache, db: store.db() },
-                false => Source::View(self.view.get_or_insert_with(|| store.view())),
+                false => {
+                    Source::View(self.view.get_or_insert_with(|| store.view().without_waiting()))
+                }
             };
             if !store.is_unmoved(moves) {
                 continue;
             }
             let seed = self.randomness.draw();
             let mut reader = Reader::new(source, database, self.now_ms, seed, &mut self.scratch)
-                .owning(ownership);
+                .owning(ownership)
+                .without_waiting();
             let mut reply = Reply::new(&mut self.output, self.state.protocol);
-            let done = reader.execute(handler, args, &mut reply);
-            self.server.stats.count_lookups(reader.lookups);
+            let result = reader.execute(handler, args, &mut reply);
             if !is_single || store.is_unmoved(moves) {
-                return done;
+                let has_expired = !reader.expired.is_empty();
+                return ReadOutcome { result, lookups: reader.lookups, has_expired };
             }
             self.output.truncate(before);
         }
     }
 
+    /// Refuses the command at `place` in the table before it is executed.
+    fn reject(&mut self, place: usize, text: &str) -> Step {
+        self.server.stats.commands[place].rejected.fetch_add(1, Ordering::Relaxed);
+        self.refuse(text)
+    }
+
     /// Replies to the current request with an error, and makes an open transaction fail.
     fn refuse(&mut self, text: &str) -> Step {
-        self.server.stats.errors.fetch_add(1, Ordering::Relaxed);
+        self.server.stats.count_error(text);
         self.state.proxy.iter_mut().for_each(|proxy| proxy.abort_transaction());
         let args = self.parser.args(&self.input[self.taken..]);
         let replaced = self.state.session.abort(args, text, &self.client);
@@ -617,10 +740,8 @@ impl Connection {
 
     /// Replies to the current request, unless the client has turned replies off.
     fn respond(&mut self, answer: impl FnOnce(&mut Reply<'_>)) -> Step {
-        if self.state.reply_mode == ReplyMode::On {
+        if !self.state.take_muting() {
             answer(&mut Reply::new(&mut self.output, self.state.protocol));
-        } else if self.state.reply_mode == ReplyMode::SkipNext {
-            self.state.reply_mode = ReplyMode::On;
         }
         Step::Done
     }

@@ -19,7 +19,7 @@ use strandline_node::{AdminCommand, Copies, LogId, Refusal};
 use strandline_redis::resp::Reply;
 
 /// The reply to a read that no majority confirmed in time.
-const UNCONFIRMED: &str =
+pub(super) const UNCONFIRMED: &str =
     "CLUSTERDOWN no majority of the nodes answers in time, so the read was not executed; try again";
 
 /// The reply to `WAIT` when the leader is unknown or does not respond.
@@ -51,11 +51,6 @@ impl Connection {
         match next {
             Next::Continue | Next::Refresh => true,
             Next::Exec => self.execute_transaction().await,
-            Next::Script(args) => {
-                let reply = self.run_scripts(vec![(self.state.database, args)], None).await;
-                self.output.extend_from_slice(&reply);
-                true
-            }
             Next::Close => false,
             Next::Sleep(ms) => {
                 tokio::time::sleep(Duration::from_millis(ms)).await;
@@ -202,7 +197,8 @@ impl Connection {
 
     /// Whether a read needs no confirmation. After `READONLY`, a state of bounded age is enough.
     pub(super) fn is_readable(&self) -> bool {
-        let max_age_us = match self.state.reads_stale {
+        // A value that is older than a watch would defeat it.
+        let max_age_us = match self.state.reads_stale && !self.state.session.is_watching() {
             true => self.server.live.stale_read_max_us.load(Ordering::Relaxed),
             false => 0,
         };
@@ -310,7 +306,8 @@ impl Connection {
         }
     }
 
-    /// Counts the copies of the least replicated of `writes`. Returns `None` if that is not known now.
+    /// Counts the copies of the least replicated of `writes`. Returns `None` if that is not known
+    /// now.
     async fn copies(writes: &[(Arc<Store>, LogId)]) -> Option<Copies> {
         let mut fewest = Copies { on_leader: true, replicas: usize::MAX };
         for (store, write) in writes {

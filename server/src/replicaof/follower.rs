@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use strandline_engine::{Durability, Entry, EntryKind, Error, Index};
+use strandline_replication::group::ROUND;
 
 use super::frame::{self, Frame};
 use super::full_sync::{self, Incoming};
@@ -306,8 +307,7 @@ fn take_frame(
         Frame::Entries { first, payloads } => {
             for (payload, at) in payloads.iter().zip(first.0..) {
                 let entry = Entry::decode(Index(at), payload)?;
-                let known =
-                    [EntryKind::NOOP, EntryKind::BATCH, EntryKind::KEYSPACE, EntryKind::COMMAND];
+                let known = [EntryKind::NOOP, EntryKind::BATCH, EntryKind::KEYSPACE, ROUND];
                 if !known.contains(&entry.header.kind) {
                     return Err(malformed("an entry of a kind that only a cluster has"));
                 }

@@ -1,8 +1,8 @@
 //! The background thread: active expiry, deletion of flushed databases, periodic syncs and log
 //! retention.
 //!
-//! Several times a second it looks for keys to delete and proposes an entry that deletes a bounded
-//! slice of them. The state machine decides which keys when it applies the entry. Clients and the
+//! Several times a second it looks for keys to delete and proposes a request that deletes a bounded
+//! slice of them. The executor decides which keys when it runs the request. Clients and the
 //! thread's other duties get a turn between slices.
 //!
 //! Only a leader or primary proposes deletions. A primary starts after the first client write (see
@@ -15,7 +15,6 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use strandline_engine::{Db, Index, Result};
-use strandline_redis::state::consistency::CheckSchedule;
 use strandline_redis::state::expiry::ActiveExpiry;
 use strandline_wal::Space;
 
@@ -111,7 +110,8 @@ pub fn run(server: &Arc<Server>) {
 struct Duties {
     store: Arc<Store>,
     cleanup: Cleanup,
-    checks: CheckSchedule,
+    /// The term of the group at the last round.
+    term: u64,
     watch: Watch,
     writes: Writes,
     space: Space,
@@ -129,7 +129,7 @@ impl Duties {
         Self {
             store,
             cleanup: Cleanup::default(),
-            checks: CheckSchedule::default(),
+            term: 0,
             watch: Watch::default(),
             writes: Writes { applied: Index(0), since: now, flushed: Index(0), log_bytes: 0 },
             space: Space::default(),
@@ -166,14 +166,9 @@ impl Duties {
             (self.synced, self.asked) = (Instant::now(), db.durable());
             store.group().drive();
         }
-        if let Some(entry) = self.checks.next(&store.redis().consistency, clock::now_ms()) {
-            store.propose_housekeeping(&entry);
-        }
-        // A cluster node must first ask the other members.
-        if store.is_standalone()
-            && let Some(entry) = store.redis().behaviour.upgrade_entry([])
-        {
-            store.propose_housekeeping(&entry);
+        // A new leader knows none of the blocked clients.
+        if std::mem::replace(&mut self.term, store.term()) != self.term {
+            store.redis().waiters.wake_all();
         }
         let begun = Instant::now();
         match self.cleanup.work(server, store) {
@@ -225,38 +220,31 @@ fn retain_log(server: &Server, is_short: &mut bool) {
 #[derive(Default)]
 struct Cleanup {
     expiry: ActiveExpiry,
-    /// The count of expired keys at the last check, and whether this node proposed the deletion.
+    /// The count of expired keys at the last check.
     swept: u64,
-    sweeps: bool,
 }
 
 impl Cleanup {
     /// Deletes one slice of expired keys and one of flushed keys. Returns false if there were none.
     fn work(&mut self, server: &Server, store: &Store) -> Result<bool> {
         let expires = server.live.active_expire.load(Ordering::Relaxed);
-        let swept = expires && self.sweep(server, store)?;
+        let swept = expires && self.sweep(store)?;
+        self.count(server, store);
         Ok(self.reclaim(store)? || swept)
     }
 
     /// Deletes one slice of expired keys. Returns false if there were none or this node does not
     /// lead.
-    fn sweep(&mut self, server: &Server, store: &Store) -> Result<bool> {
-        self.count(server, store);
+    fn sweep(&mut self, store: &Store) -> Result<bool> {
         let entry = self.expiry.next_sweep(store.db(), store.redis(), clock::now_ms())?;
-        let Some(entry) = entry else { return Ok(false) };
-        self.sweeps = store.propose_housekeeping(&entry);
-        self.count(server, store);
-        Ok(self.sweeps)
+        Ok(entry.is_some_and(|entry| store.propose_housekeeping(&entry)))
     }
 
-    /// Adds newly expired keys to the statistics if this node proposed their deletion. In a cluster
-    /// the entry may be applied after the wait for it has ended.
+    /// Adds the expired keys that this node's executor has deleted to the statistics.
     fn count(&mut self, server: &Server, store: &Store) {
         let swept = store.redis().swept.load(Ordering::Relaxed);
         let new = swept - std::mem::replace(&mut self.swept, swept);
-        if self.sweeps {
-            server.stats.expired_keys.fetch_add(new, Ordering::Relaxed);
-        }
+        server.stats.expired_keys.fetch_add(new, Ordering::Relaxed);
     }
 
     /// Deletes one slice of the keys of flushed databases. Returns false like [`Self::sweep`].
@@ -354,9 +342,7 @@ mod tests {
             // An epoch that belongs to no database.
             let mut data_key = key::epoch_prefix(u32::MAX);
             data_key.extend_from_slice(format!("hash, slot: {number:05}").as_bytes());
-            batch
-                .put(DATA, &data_key, &header(Kind::String, None, strandline_engine::Index(1)))
-                .unwrap();
+            batch.put(DATA, &data_key, &header(Kind::String, None)).unwrap();
         }
         store.db().write(&batch, Durability::Disk).unwrap();
         let server = Server::new(store, Config::default());

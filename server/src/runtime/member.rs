@@ -21,8 +21,8 @@ const USERS_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval at which a starting node checks whether it has the current users.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Makes `server` a member of the cluster of `node`, and starts everything that needs the node. This
-/// happens at start-up, or later after `CLUSTER MEET`.
+/// Makes `server` a member of the cluster of `node`, and starts everything that needs the node.
+/// This happens at start-up, or later after `CLUSTER MEET`.
 ///
 /// # Errors
 ///
@@ -49,7 +49,6 @@ pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     node.spawn(follow_map(Arc::downgrade(server), node.clone()));
     relay::listen(server, &node);
     crate::sentinel::attach(server, &node);
-    super::upgrade::attach(server, &node);
     crate::routing::moves::start(server, &node);
     super::planner::start(server)?;
     Ok(())
@@ -129,6 +128,7 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
     if let Some(server) = server.upgrade() {
         redis.broker = server.broker_of(&database);
         redis.users = server.users.new_table();
+        super::host::attach(&server, &redis);
     }
     let (redis, server, disk) = (Arc::new(redis), server.clone(), disk.clone());
     let machine = Box::new(RedisMachine::new(redis.clone()));

@@ -1,15 +1,17 @@
 //! Starts and stops the server, and holds the state that its threads share.
 
+pub(crate) mod host;
 pub mod housekeeping;
+pub mod latency;
 pub mod logging;
 pub(crate) mod member;
 pub mod ownership;
 pub(crate) mod planner;
 pub mod read_failures;
+pub mod scripts;
 pub mod server;
 pub mod shutdown;
 pub mod start;
 pub mod stats;
 pub mod store;
-mod upgrade;
 pub mod watch;

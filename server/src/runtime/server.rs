@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 use strandline_engine::Durability;
 use strandline_node::{GroupId, Node};
+use strandline_redis::commands::table::COMMANDS;
+use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::session::{Broker, NotifyFlags};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use tokio::sync::Semaphore;
@@ -27,10 +29,10 @@ use crate::routing::forming::Forming;
 use crate::routing::moves::Moves;
 use crate::routing::{Routing, Stores};
 use crate::runtime::read_failures::ReadFailures;
+use crate::runtime::scripts::Scripts;
 use crate::runtime::shutdown::Shutdown;
-use crate::runtime::stats::Stats;
+use crate::runtime::stats::{SlowCommand, SlowLog, Stats};
 use crate::runtime::store::Store;
-use crate::scripting::Scripts;
 use strandline_node::clock::{self, Randomness};
 
 /// The bytes that one permit of [`Server::in_flight`] represents.
@@ -58,6 +60,8 @@ pub struct Live {
     pub slower_than_us: AtomicI64,
     /// `slowlog-max-len`
     pub slow_len_max: AtomicUsize,
+    /// `latency-monitor-threshold`, in milliseconds.
+    pub spike_ms: AtomicU64,
     /// `active-expire`
     pub active_expire: AtomicBool,
     /// `min-replicas-to-write`
@@ -110,7 +114,7 @@ pub struct Server {
     pub live: Live,
     /// The users and their permissions.
     pub users: Users,
-    /// The script cache and the thread that runs scripts.
+    /// The script cache.
     pub scripts: Scripts,
     /// The scheduled and requested backups.
     pub backups: crate::backup::Backups,
@@ -209,8 +213,8 @@ impl Server {
         self.serving(DEFAULT_DATABASE).into_iter().next()
     }
 
-    /// Returns the stores whose keys clients consider to be this node's. In a sharded database, those
-    /// are the groups that it leads, or else those of the node that it was told to replicate.
+    /// Returns the stores whose keys clients consider to be this node's. In a sharded database,
+    /// those are the groups that it leads, or else those of the node that it was told to replicate.
     pub fn serving(&self, database: &str) -> Vec<Arc<Store>> {
         let mut stores = self.stores();
         stores.retain(|store| store.database() == database);
@@ -286,7 +290,6 @@ impl Server {
     /// Stops serving from a replica that is about to be closed.
     pub(crate) fn remove_store(&self, id: GroupId) {
         self.stores.remove(id);
-        self.scripts.release(id);
         self.configure_stores(&self.config());
     }
 
@@ -319,7 +322,8 @@ impl Server {
         assert!(self.node.set(node).is_ok(), "a server joins only one cluster");
     }
 
-    /// Returns the commands that `REPLICAOF` replication currently forbids; see [`admission_flags`].
+    /// Returns the commands that `REPLICAOF` replication currently forbids; see
+    /// [`admission_flags`].
     pub fn admission_flags(&self) -> u8 {
         self.standalone().map_or(0, |store| store.replication().admission_flags())
     }
@@ -406,6 +410,7 @@ impl Server {
         live.stall_timeout_ms.store(number("stall-timeout-ms"), Ordering::Relaxed);
         live.slower_than_us.store(config.number("slowlog-log-slower-than"), Ordering::Relaxed);
         live.slow_len_max.store(config.size("slowlog-max-len"), Ordering::Relaxed);
+        live.spike_ms.store(number("latency-monitor-threshold"), Ordering::Relaxed);
         live.active_expire.store(config.is_on("active-expire"), Ordering::Relaxed);
         let replicas_min = config.size("min-replicas-to-write");
         live.replicas_min.store(replicas_min, Ordering::Relaxed);
@@ -454,6 +459,48 @@ impl Server {
     /// Whether clients must authenticate.
     pub fn needs_password(&self) -> bool {
         self.users.anonymous().is_none()
+    }
+
+    /// Adds the time and the outcome of a command to the statistics and to the slow log.
+    pub(crate) fn record(&self, executed: &Executed<'_>) {
+        let Executed { place, args, sender, elapsed, lookups, error } = *executed;
+        self.stats.commands[place].record(elapsed, error.is_some());
+        self.stats.count_lookups(lookups);
+        error.inspect(|error| self.stats.count_error(&error.to_string()));
+
+        // As in Redis, a script is reported as slow, but not the commands that it calls.
+        if sender == Sender::Script {
+            return;
+        }
+        let microseconds = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
+        if (1..=microseconds / 1000).contains(&self.live.spike_ms.load(Ordering::Relaxed)) {
+            let event =
+                if COMMANDS[place].flags.contains(&"fast") { "fast-command" } else { "command" };
+            self.stats
+                .spikes()
+                .entry(event)
+                .or_default()
+                .record(clock::now_ms() / 1000, microseconds / 1000);
+        }
+        let slower_than_us = self.live.slower_than_us.load(Ordering::Relaxed);
+        if !u64::try_from(slower_than_us).is_ok_and(|limit| microseconds >= limit) {
+            return;
+        }
+        let client = match sender {
+            Sender::Client(id) => self.clients.get(id),
+            Sender::Peer | Sender::Script => None,
+        };
+        let command = SlowCommand {
+            id: 0,
+            time_s: clock::now_ms() / 1000,
+            microseconds,
+            arguments: SlowLog::keep(args.from(0)),
+            address: client
+                .as_ref()
+                .map_or_else(|| "?:0".into(), |client| client.address.to_string()),
+            name: client.map(|client| client.identity().name.clone()).unwrap_or_default(),
+        };
+        self.stats.slow().push(command, self.live.slow_len_max.load(Ordering::Relaxed));
     }
 
     /// Logs a read error and returns the error reply for it.

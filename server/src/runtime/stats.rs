@@ -1,11 +1,17 @@
 //! Counters of the server, and the log of slow commands.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use strandline_redis::commands::table::COMMANDS;
 use strandline_redis::state::reader::Lookups;
+
+use super::latency::{Histogram, Spikes};
+
+/// The most error codes that are counted separately, as in Redis. Scripts can invent any number.
+const ERROR_CODES_MAX: usize = 128;
 
 /// Counters of one command.
 #[derive(Debug, Default)]
@@ -16,6 +22,21 @@ pub struct CommandStats {
     pub nanoseconds: AtomicU64,
     /// The number of calls refused before execution.
     pub rejected: AtomicU64,
+    /// The number of calls that were executed and returned an error.
+    pub failed: AtomicU64,
+    /// The execution times.
+    pub histogram: Histogram,
+}
+
+impl CommandStats {
+    pub(crate) fn record(&self, elapsed: Duration, has_failed: bool) {
+        let nanoseconds = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
+        self.nanoseconds.fetch_add(nanoseconds, Ordering::Relaxed);
+        self.histogram.record(nanoseconds / 1000);
+        if has_failed {
+            self.failed.fetch_add(1, Ordering::Relaxed);
+        }
+    }
 }
 
 /// Counters since the start, or since `CONFIG RESETSTAT`.
@@ -45,12 +66,15 @@ pub struct Stats {
     pub expired_keys: AtomicU64,
     /// Error replies.
     pub errors: AtomicU64,
+    /// Error replies, by their code.
+    error_codes: Mutex<BTreeMap<String, u64>>,
     /// Writes whose outcome was not known in time.
     pub unknown_outcomes: AtomicU64,
     /// Counters per command, in command table order.
     pub commands: Vec<CommandStats>,
     /// The slow log.
     pub slow: Mutex<SlowLog>,
+    spikes: Mutex<Spikes>,
 }
 
 impl Default for Stats {
@@ -68,9 +92,11 @@ impl Default for Stats {
             output_bytes: AtomicU64::new(0),
             expired_keys: AtomicU64::new(0),
             errors: AtomicU64::new(0),
+            error_codes: Mutex::default(),
             unknown_outcomes: AtomicU64::new(0),
             commands: COMMANDS.iter().map(|_| CommandStats::default()).collect(),
             slow: Mutex::default(),
+            spikes: Mutex::default(),
         }
     }
 }
@@ -93,10 +119,32 @@ impl Stats {
         let of_commands = self
             .commands
             .iter()
-            .flat_map(|stats| [&stats.calls, &stats.nanoseconds, &stats.rejected]);
+            .flat_map(|stats| [&stats.calls, &stats.nanoseconds, &stats.rejected, &stats.failed]);
         for counter in counters.into_iter().chain(of_commands) {
             counter.store(0, Ordering::Relaxed);
         }
+        self.commands.iter().for_each(|stats| stats.histogram.reset());
+        self.error_codes().clear();
+    }
+
+    /// Counts an error reply, whose text starts with its code.
+    pub fn count_error(&self, text: &str) {
+        self.errors.fetch_add(1, Ordering::Relaxed);
+        let is_code = |word: &&str| {
+            (1..=32).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_alphanumeric())
+        };
+        let code = text.split(' ').next().filter(is_code).unwrap_or("ERR");
+        let mut codes = self.error_codes();
+        if let Some(count) = codes.get_mut(code) {
+            *count += 1;
+        } else if codes.len() < ERROR_CODES_MAX {
+            codes.insert(code.to_owned(), 1);
+        }
+    }
+
+    /// Locks the numbers of error replies by their code.
+    pub fn error_codes(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
+        self.error_codes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the total number of commands called.
@@ -111,6 +159,11 @@ impl Stats {
                 counter.fetch_add(count, Ordering::Relaxed);
             }
         }
+    }
+
+    /// Locks the history of commands that exceeded `latency-monitor-threshold`.
+    pub fn spikes(&self) -> MutexGuard<'_, Spikes> {
+        self.spikes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the slow log.

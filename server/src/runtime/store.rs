@@ -97,6 +97,11 @@ impl Store {
         self.group.status().is_leader
     }
 
+    /// The newest term of the group that this node knows. It is 0 on a standalone server.
+    pub fn term(&self) -> u64 {
+        self.group.status().cluster.map_or(0, |cluster| cluster.replica.term.0)
+    }
+
     /// Whether this replica is a voter of its group and holds the data, unlike a witness.
     pub fn has_data(&self) -> bool {
         self.group.status().cluster.is_none_or(|cluster| {
@@ -193,26 +198,27 @@ impl Store {
         self.db().log().stats().space == strandline_wal::Space::Full
     }
 
-    /// Proposes a housekeeping entry and waits for it. Returns false if it was not applied, or if
-    /// another node is responsible for housekeeping.
-    pub fn propose_housekeeping(&self, entry: &[u8]) -> bool {
-        let proposed = {
-            let _appending = self.replication.appending();
-            // A restarted primary can still become a replica of its successor as long as it has
-            // appended nothing, so it leaves the first entry of its timeline to a client.
-            let newest = self.replication.history().newest();
-            let is_unused = newest.is_some_and(|newest| newest.first.0 > self.db().log().last().0);
-            // On a full disk, clients may be unable to write before housekeeping has freed space.
-            let is_unused = is_unused && !self.is_disk_full();
-            let is_blocked = self.replication.admission_flags()
-                & (admission_flags::READ_ONLY | admission_flags::NO_TIMELINE)
-                != 0;
-            if is_unused || is_blocked || !self.group.status().is_leader {
-                return false;
-            }
-            self.group.propose(entry)
-        };
-        let outcome = proposed.wait(HOUSEKEEPING_TIMEOUT);
+    /// Whether this node may change data that no client has asked it to change.
+    pub fn may_clean_up(&self) -> bool {
+        // A restarted primary can still become a replica of its successor as long as it has
+        // appended nothing, so it leaves the first entry of its timeline to a client.
+        let newest = self.replication.history().newest();
+        let is_unused = newest.is_some_and(|newest| newest.first.0 > self.db().log().last().0);
+        // On a full disk, clients may be unable to write before housekeeping has freed space.
+        let is_unused = is_unused && !self.is_disk_full();
+        let blocking = admission_flags::READ_ONLY | admission_flags::NO_TIMELINE;
+        !is_unused && self.replication.admission_flags() & blocking == 0
+    }
+
+    /// Proposes a housekeeping request and waits for it. Returns false if it was not executed, or
+    /// if another node is responsible for housekeeping.
+    pub fn propose_housekeeping(&self, request: &[u8]) -> bool {
+        // The executor appends later, so a change of role must wait for the outcome.
+        let _appending = self.replication.appending();
+        if !self.may_clean_up() || !self.group.status().is_leader {
+            return false;
+        }
+        let outcome = self.group.propose(request).wait(HOUSEKEEPING_TIMEOUT);
         outcome
             .inspect_err(|failure| tracing::debug!(?failure, "housekeeping is postponed"))
             .is_ok()

@@ -200,13 +200,11 @@ fn unread_replies_are_bounded() {
                    changed, so split it into smaller commands\r\n";
     client.ask(&format!("mget{}", " k".repeat(65)), refused);
     // The replies of one pipeline are limited too.
-    client.send("getex k\r\n".repeat(COUNT).as_bytes());
+    client.send("getex k\r\nincr calls\r\n".repeat(COUNT).as_bytes());
     client.expect(&format!("${}\r\n", value.len()));
     let mut other = Client::new(&node);
-    other.send(b"info commandstats\r\nquit\r\n");
-    let stats = other.rest();
-    let calls = stats.split_once("cmdstat_getex:calls=").and_then(|(_, rest)| rest.split_once(','));
-    let calls: usize = calls.unwrap().0.parse().unwrap();
+    other.send(b"incrby calls 0\r\nquit\r\n");
+    let calls: usize = other.rest().lines().next().unwrap()[1..].parse().unwrap();
     assert!(calls < COUNT / 4, "{calls} were executed while the first was being read");
     drop(client);
     node.finish().unwrap();

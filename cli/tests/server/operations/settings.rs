@@ -79,7 +79,6 @@ fn unimplemented_effects_are_refused() {
         "config set lua-time-limit 10",
         "config set client-output-buffer-limit \"pubsub 1mb 0 0\"",
         "config set proto-max-bulk-len 1mb",
-        "config set latency-monitor-threshold 10",
     ] {
         let reply = client.ask(command);
         assert!(reply.starts_with("-ERR"), "{command}: {reply}");

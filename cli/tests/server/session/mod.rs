@@ -1,6 +1,7 @@
 //! Transactions, pub/sub and blocking commands, on one node and on a follower of three.
 
 mod blocking;
+mod pipelines;
 mod pubsub;
 mod transactions;
 

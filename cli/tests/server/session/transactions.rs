@@ -21,7 +21,7 @@ fn replies_keep_their_positions(ports: Ports) {
     assert_eq!(client.transact(&lines), expected);
     assert_eq!(client.transact(&["get a", "select 0", "echo hi", "get a"]), "2 OK hi 1");
     assert_eq!(client.transact(&[]), "");
-    let large = ["incr a", "select 1", "setrange b 30000000 x", "bitop not c b", "bitop not d b"];
+    let large = ["incr a", "select 1", "setrange b 30000000 x", "get b", "get b"];
     assert!(client.transact(&large).starts_with("-ERR the command is over the limit"));
     client.check(&[("get a", "1")]);
 }

@@ -383,8 +383,10 @@ fn a_full_disk_and_a_failed_log_are_reported_and_the_mode_follows() {
     disk.set_full(false);
     await_event(&node, "has space again");
     await_event(&node, "back in mode normal");
+    // A write whose key is on the disk would fail before it reaches the log.
+    assert_eq!(client.ask("set recent 1"), "+OK");
     disk.kill();
-    while client.ask(&write) == "+OK" {}
+    while client.ask("incr recent").starts_with(':') {}
     await_event(&node, "group 1 has stopped on this server");
     assert!(node.finish().is_err());
 }

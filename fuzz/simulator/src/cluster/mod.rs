@@ -2,6 +2,7 @@
 
 pub(crate) mod apply;
 mod control;
+pub(crate) mod executor;
 pub mod network;
 pub(crate) mod node;
 mod process;

@@ -12,9 +12,11 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use strandline_engine::{DbOptions, Index, Range, Read};
+use strandline_redis::session::Ticket;
 use strandline_redis::state::expiry::ActiveExpiry;
 use strandline_redis::state::machine::Shared;
 use strandline_replication::cluster::{ClusterMap, ControlConfig, Controller};
+use strandline_replication::group::Round;
 use strandline_replication::group::{
     Completion, Effects, GroupConfig, GroupReplica, Input, NodeId, NodeList, Now, PeerMessage,
 };
@@ -23,6 +25,7 @@ use strandline_wal::canary;
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk};
 
 use crate::cluster::apply::ApplyThread;
+use crate::cluster::executor::{ScriptHost, run_rounds};
 use crate::cluster::time::{Clock, Time};
 use crate::faults::membership::NODES_MAX;
 use crate::faults::swarm::{FaultClass, Swarm};
@@ -130,6 +133,12 @@ pub(crate) struct Node {
     pub(crate) expiry_due: Time,
     /// The delayed apply task or its result.
     pub(crate) apply_thread: ApplyThread,
+    /// The rounds that have run and have not reached the replica.
+    pub(crate) rounds: VecDeque<Round>,
+    /// The tickets of the clients that may be blocked on the list of jobs.
+    pub(crate) consumers: VecDeque<Ticket>,
+    /// The transactions of transfers whose balances have been read.
+    pub(crate) prepared: Vec<Vec<u8>>,
     /// True if the process has inputs that wait for the end of the round.
     pub(crate) needs_flush: bool,
     /// The purpose and the command hashes of each unfinished proposal, by request token.
@@ -185,6 +194,9 @@ impl Node {
             expiry: ActiveExpiry::default(),
             expiry_due: Time(0),
             apply_thread: ApplyThread::Idle,
+            rounds: VecDeque::new(),
+            consumers: VecDeque::new(),
+            prepared: Vec::new(),
             needs_flush: false,
             proposals: BTreeMap::new(),
             completions: Arc::default(),
@@ -215,6 +227,7 @@ impl Node {
         options.seed = self.random.next_u64();
         options.replaces_unusable = self.health.is_corrupt && self.random.chance(500);
         self.redis = Arc::default();
+        self.redis.host.get_or_init(|| Box::new(ScriptHost::default()));
         self.redis.cache.set_len_max([0, 1 << 20][self.random.index(2)]);
         let machine = RecordingMachine::new(self.redis.clone(), catalog, self.apply_log.clone());
         let (disk, config) = (self.disk.mount(), group_config(self.id, swarm));
@@ -267,8 +280,10 @@ impl Node {
             // The server ends every round. To save time, skip those with nothing left to do.
             self.needs_flush = match &input {
                 Input::Tick | Input::Flush => false,
-                Input::Received(_, PeerMessage::Raft(_)) | Input::Replica(_) => self.needs_flush,
-                Input::Applied(_) => self.needs_flush || group.has_pending_proposals(),
+                // A message can confirm a round without changes, and release a reply to a peer.
+                Input::Received(_, PeerMessage::Raft(_))
+                | Input::Replica(_)
+                | Input::Applied(_) => self.needs_flush || group.has_pending_proposals(),
                 _ => true,
             };
             let stepped = group.step(input, now, effects);
@@ -285,6 +300,14 @@ impl Node {
                 None if self.needs_flush && self.inbox.is_empty() => Input::Flush,
                 None => return result,
             };
+        }
+    }
+
+    /// Runs all rounds that can run.
+    pub(crate) fn run_executor(&mut self, now: Time) {
+        let now = Now { steady_us: self.now_us(now), wall_ms: self.clock.wall_ms(now) };
+        if let State::Up(group) = &self.state {
+            run_rounds(group, now, &mut self.rounds);
         }
     }
 
@@ -357,6 +380,8 @@ impl Node {
         self.expiry = ActiveExpiry::default();
         self.apply_thread = ApplyThread::Idle;
         self.needs_flush = false;
+        self.rounds.clear();
+        self.consumers.clear();
         self.proposals.clear();
         self.completions = Arc::default();
         self.reads.clear();

@@ -238,7 +238,7 @@ impl Simulation {
         for change in effects.map_changes {
             self.control(id, ControlInput::Suggest(change))?;
         }
-        Ok(())
+        self.run_executor(id)
     }
 
     /// Marks the process as busy for its processing time plus the time of its blocking syncs.

@@ -110,8 +110,14 @@ impl Simulation {
         })
     }
 
-    /// Returns true once every client has completed a write and every member has applied
-    /// everything.
+    /// Returns whether the executor of a node has a request that is not answered yet.
+    fn is_executing(&self, id: ReplicaId) -> bool {
+        let execution = self.nodes[&id].group().and_then(|group| group.execution());
+        execution.is_some_and(|execution| execution.has_unfinished())
+    }
+
+    /// Returns true once every client has completed a write, every member has applied everything,
+    /// and no executor has a request left.
     fn is_settled(&self, until: Time) -> CheckResult<bool> {
         let waiting = self.clients.iter().filter(|client| client.finished == 0).count();
         let last = self.oracle.last();
@@ -126,6 +132,7 @@ impl Simulation {
         let is_quiet =
             !matches!(self.phase, Phase::LastSettling { .. }) || self.is_at_rest(&members);
         let is_served = waiting == 0 && behind.is_empty() && self.follows_plan();
+        let is_served = is_served && !members.iter().any(|id| self.is_executing(*id));
         if is_served && is_quiet && !self.has_unrepaired_state() && !self.has_expired_keys() {
             return Ok(true);
         }
@@ -250,7 +257,10 @@ impl Simulation {
         };
         let (status, leader) = (group.replica().status(), leader.status());
         let is_caught_up = (status.term, status.applied) == (leader.term, leader.last);
-        if is_caught_up && leader.last_term == leader.term && group.has_pending_proposals() {
+        // A request in the executor need not be in the log. If it is stuck, the run never settles.
+        let is_waiting =
+            group.has_logged_proposals() || group.has_pending_proposals() && !self.is_executing(id);
+        if is_caught_up && leader.last_term == leader.term && is_waiting {
             let reason = format!(
                 "replica {id} has applied the leader's log up to index {}, and a proposal still \
                  waits for its outcome",

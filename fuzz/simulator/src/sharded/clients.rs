@@ -1,15 +1,15 @@
 //! Clients that read and write registers, and route by a map that may be old.
 //!
-//! An even register is a string, and an odd one is a field of a hash that is too large for its head.
-//! Two registers share each slot. A compare-and-swap is a transaction that watches its key.
+//! An even register is a string, and an odd one is a field of a hash that is too large for its
+//! head. Two registers share each slot. A compare-and-swap is a transaction that watches its key.
 
-use strandline_engine::{EntryHeader, EntryKind, GroupId, Index};
+use strandline_engine::GroupId;
 use strandline_redis::commands::{Handler, table};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::executor::OPCODE_WATCH;
 use strandline_redis::resp::{Protocol, Reply};
-use strandline_redis::session::{Guard, OwnedArgs, Transaction};
-use strandline_redis::slots::Closed;
+use strandline_redis::session::OwnedArgs;
 use strandline_redis::state::reader::{Reader, Source};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_replication::group::Input;
@@ -20,6 +20,7 @@ use crate::checkers::violation::CheckResult;
 use crate::cluster::time::MILLISECOND;
 use crate::workload::history::{CallId, CallKind, CallResult};
 use crate::workload::operation::Action;
+use crate::workload::redis;
 
 pub(super) const REGISTERS: u16 = 6;
 /// The large hash, which makes a move take several pieces. It is in the slot of register 0.
@@ -35,8 +36,10 @@ pub(super) struct Client {
     map_at: usize,
     /// The call in progress, and its token.
     call: Option<(CallId, u64)>,
-    /// The last read, which a compare-and-swap can watch.
+    /// The last read that has set a watch, for a compare-and-swap.
     watch: Option<Watch>,
+    /// The group of the call in progress.
+    group: Option<GroupId>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -44,7 +47,7 @@ struct Watch {
     key: u16,
     value: u64,
     group: GroupId,
-    index: Index,
+    ticket: u64,
 }
 
 fn register_name(key: u16) -> String {
@@ -59,17 +62,22 @@ fn args(line: &str) -> OwnedArgs {
     OwnedArgs::new(line.split(' ').map(str::as_bytes))
 }
 
-fn encode(guard: Option<Guard<'_>>, lines: &[String], time_ms: u64) -> Vec<u8> {
-    let (mut transaction, mut entry) = (Transaction::default(), Vec::new());
-    guard.into_iter().for_each(|guard| transaction.guard(guard));
-    lines.iter().for_each(|line| transaction.push(0, args(line).args()));
-    let header = EntryHeader { time_ms, ..EntryHeader::of_kind(EntryKind::COMMAND) };
-    transaction.encode(&mut entry, &header);
-    entry
+/// Returns the number that the last line of a reply is or starts with. A null is 0.
+fn last_number(reply: &[u8]) -> u64 {
+    let text = String::from_utf8_lossy(reply);
+    text.lines().last().unwrap_or_default().trim_matches([':', '.']).parse().unwrap_or(0)
+}
+
+fn read_line(key: u16) -> String {
+    match key % 2 {
+        0 => format!("get {}", register_name(key)),
+        _ => format!("hget {} value", register_name(key)),
+    }
 }
 
 impl Process {
-    /// Executes a read command, and returns the number that its reply is or starts with. A null is 0.
+    /// Executes a read command, and returns the number that its reply is or starts with. A null is
+    /// 0.
     pub(super) fn read_number(&self, line: &str) -> Result<u64, Failure> {
         let (args, mut bytes, mut scratch) = (args(line), Vec::new(), Vec::new());
         let Some(Handler::Read(handler)) = table::find(args.args().at(0)).map(|row| row.handler)
@@ -80,16 +88,11 @@ impl Process {
         Reader::new(source, self.redis.directory.get(0), 0, 0, &mut scratch)
             .owning(self.redis.slots.ownership())
             .execute(handler, args.args(), &mut Reply::new(&mut bytes, Protocol::Resp2))?;
-        let text = String::from_utf8_lossy(&bytes);
-        let last = text.lines().last().unwrap_or_default();
-        Ok(last.trim_matches([':', '.']).parse().unwrap_or(0))
+        Ok(last_number(&bytes))
     }
 
     pub(super) fn read_register(&self, key: u16) -> Result<u64, Failure> {
-        self.read_number(&match key % 2 {
-            0 => format!("get {}", register_name(key)),
-            _ => format!("hget {} value", register_name(key)),
-        })
+        self.read_number(&read_line(key))
     }
 }
 
@@ -110,7 +113,7 @@ impl World {
         let fields: Vec<_> = (0..BULK_LEN).map(|number| format!("{number} x")).collect();
         let to = self.route(0, 0);
         let line = format!("hset {BULK_KEY} {}", fields.join(" "));
-        let entry = encode(None, &[line], self.wall_ms(to.1));
+        let entry = redis::line(0, 0, &line);
         let origin = Origin::Client { client: BULK_CLIENT, token: 0 };
         self.queue.after(0, Event::Proposal { to, entry, origin });
     }
@@ -128,7 +131,7 @@ impl World {
         let (token, key) = (self.next_serial(), self.pick_register());
         let watch = self.clients[client].watch.take_if(|_| self.random.chance(300));
         let (kind, place) = match watch {
-            // An index means nothing in another group, so the transaction goes to the same one.
+            // Another group does not know the watch, so the transaction goes to the same one.
             Some(Watch { key, value, group, .. }) => {
                 let action = Action::CompareAndSwap { key, expected: value, value: token };
                 (CallKind::Write(action), self.any_place(group))
@@ -141,6 +144,7 @@ impl World {
         };
         let call = self.history.begin(client as u64, token, kind);
         self.clients[client].call = Some((call, token));
+        self.clients[client].group = Some(place.0);
         self.trace(|| format!("client {client} sends {kind:?} to {place:?}"));
         let origin = Origin::Client { client, token };
         self.queue.after(TIMEOUT, Event::Reply { origin, reply: None });
@@ -154,8 +158,13 @@ impl World {
         };
         match kind {
             CallKind::Write(action) => {
-                let entry = self.write_entry(action, watch, self.wall_ms(place.1));
-                self.propose(place, entry, origin)
+                let entry = self.write_entry(action, watch);
+                self.propose(place, vec![entry], origin)
+            }
+            _ if token.is_multiple_of(2) => {
+                let name = register_name(kind.key());
+                let watch = redis::request(0, OPCODE_WATCH, token, &[&[1], name.as_bytes()]);
+                self.propose(place, vec![watch, redis::line(0, 0, &read_line(kind.key()))], origin)
             }
             _ => {
                 process.reads.insert(token, client);
@@ -164,7 +173,7 @@ impl World {
         }
     }
 
-    fn write_entry(&mut self, action: Action, watch: Option<Watch>, time_ms: u64) -> Vec<u8> {
+    fn write_entry(&mut self, action: Action, watch: Option<Watch>) -> Vec<u8> {
         let (Action::Put { key, value } | Action::CompareAndSwap { key, value, .. }) = action;
         let name = register_name(key);
         let (delete, fill) =
@@ -176,9 +185,7 @@ impl World {
             (_, _, 0) => vec![delete, fill()],
             _ => vec![fill()],
         };
-        let guard =
-            |Watch { index, .. }| Guard { index, time_ms, database: 0, key: Some(name.as_bytes()) };
-        encode(watch.map(guard), &lines, time_ms)
+        redis::transaction(0, watch.map_or(0, |watch| watch.ticket), &lines)
     }
 
     pub(super) fn finish_read(
@@ -197,8 +204,6 @@ impl World {
         let process = self.replicas[&place].process.as_ref().expect("it has just answered");
         let result = match is_confirmed.then(|| process.read_register(key)) {
             Some(Ok(value)) => {
-                let index = process.db().applied();
-                self.clients[client].watch = Some(Watch { key, value, group: place.0, index });
                 self.stats.reads += 1;
                 CallResult::Found(value)
             }
@@ -213,7 +218,15 @@ impl World {
         let result = match reply {
             None => CallResult::Unknown,
             Some(REFUSED | b"*-1\r\n") => CallResult::Rejected,
-            Some(reply) if Closed::parse(reply).is_some() => CallResult::Rejected,
+            Some(reply) if reply.starts_with(b"+OK\r\n$") => {
+                let Client { call, group, watch, .. } = &mut self.clients[client];
+                let value = last_number(reply);
+                if let Some(((call, _), group)) = call.filter(|call| call.1 == token).zip(*group) {
+                    let key = self.history.call(call).kind.key();
+                    *watch = Some(Watch { key, value, group, ticket: token });
+                }
+                CallResult::Found(value)
+            }
             Some(reply) => {
                 assert!(!reply.contains(&b'-'), "a write has failed: {}", reply.escape_ascii());
                 CallResult::Done

@@ -202,7 +202,7 @@ impl World {
                 return self.complete_write(place, life, write);
             }
             Event::Message { from, to, bytes } => return self.receive(from, to, bytes),
-            Event::Proposal { to, entry, origin } => return self.propose(to, entry, origin),
+            Event::Proposal { to, entry, origin } => return self.propose(to, vec![entry], origin),
             Event::Manage { place, token } => return self.manage(place, token),
             Event::ClientActs(client) => return self.act(client),
             Event::Restart(node) => return self.start_node(node),

@@ -1,11 +1,12 @@
 //! Drives the replicas. Each has its own disk, and all replicas of a node crash together.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use strandline_engine::{Db, DbOptions, GroupId, Worked};
+use strandline_redis::executor::Stop;
 use strandline_redis::slots::SlotManager;
 use strandline_redis::state::expiry::ActiveExpiry;
 use strandline_redis::state::machine::{RedisMachine, Shared};
@@ -18,6 +19,7 @@ use strandline_wal::disk::simulated::{Fault, SimulatedDisk};
 
 use super::{Event, Place, TICK, World};
 use crate::checkers::violation::{CheckResult, Checker, Violation};
+use crate::cluster::executor::run_rounds;
 use crate::cluster::network::Delivery;
 use crate::cluster::time::MILLISECOND;
 use crate::faults::swarm::FaultClass;
@@ -202,7 +204,7 @@ impl World {
         self.queue.after(TICK, Event::Tick { place, life });
         self.step(place, Input::Tick)?;
         self.follow_leadership(place);
-        reclaim.map_or(Ok(()), |entry| self.propose(place, entry, Origin::Housekeeping))
+        reclaim.map_or(Ok(()), |entry| self.propose(place, vec![entry], Origin::Housekeeping))
     }
 
     pub(super) fn complete_write(&mut self, place: Place, life: u64, write: u64) -> CheckResult {
@@ -222,7 +224,12 @@ impl World {
         self.step(to, Input::Received(NodeId::hosting(from), message))
     }
 
-    pub(super) fn propose(&mut self, place: Place, entry: Vec<u8>, origin: Origin) -> CheckResult {
+    pub(super) fn propose(
+        &mut self,
+        place: Place,
+        entries: Vec<Vec<u8>>,
+        origin: Origin,
+    ) -> CheckResult {
         let tag = Tag { client: self.next_serial(), ..Tag::default() };
         let Some(process) = self.process(place) else {
             self.send_reply(place.1, origin, Some(REFUSED.to_vec()));
@@ -231,7 +238,7 @@ impl World {
         process.origins.insert(tag.client, origin);
         let waiter =
             Waiter { tag, format: 0, replies: Vec::new(), sink: process.completions.clone() };
-        self.step(place, Input::Propose(vec![Proposal { entries: vec![entry], waiter }]))
+        self.step(place, Input::Propose(vec![Proposal { entries, waiter }]))
     }
 
     /// Schedules an event at another node, unless the network loses it.
@@ -259,7 +266,7 @@ impl World {
         let steady_us = self.clocks[&place.1].steady_us(self.queue.now());
         let now = Now { steady_us, wall_ms: self.wall_ms(place.1) };
         let Some(process) = self.process(place) else { return Ok(()) };
-        let mut effects = Effects::default();
+        let (mut effects, mut rounds) = (Effects::default(), VecDeque::new());
         let restores = process.redis.restores.load(Ordering::Relaxed);
         loop {
             let is_end = matches!(input, Input::Tick | Input::Flush);
@@ -267,8 +274,12 @@ impl World {
                 Ok(()) | Err(Error::Message { .. }) => {}
                 Err(error) => return Err(stopped(place, error)),
             }
+            run_rounds(&process.group, now, &mut rounds);
             input = match effects.apply.take() {
                 Some(task) => Input::Applied(task.run()),
+                None if !rounds.is_empty() => {
+                    Input::Round(rounds.pop_front().expect("there is one"))
+                }
                 None if is_end => break,
                 None => Input::Flush,
             };
@@ -289,9 +300,15 @@ impl World {
         let Some(process) = self.process(place) else { return };
         let done = std::mem::take(&mut *process.completions.lock().expect("nothing has panicked"));
         let with_origin = |one: Completion| Some((process.origins.remove(&one.tag.client)?, one));
-        for (origin, completion) in done.into_iter().filter_map(with_origin).collect::<Vec<_>>() {
+        for (origin, mut completion) in done.into_iter().filter_map(with_origin).collect::<Vec<_>>()
+        {
             self.hash = self.hash.bytes(&completion.replies);
+            let is_client = matches!(origin, Origin::Client { .. });
             let reply = match completion.failure {
+                // The only reason to stop these requests is a slot that is not open.
+                _ if is_client && Stop::take(&mut completion.replies).is_some() => {
+                    Some(REFUSED.to_vec())
+                }
                 None => Some(completion.replies),
                 Some(Failure::Refused(_)) => Some(REFUSED.to_vec()),
                 Some(Failure::Unknown) => None,

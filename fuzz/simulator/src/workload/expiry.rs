@@ -39,7 +39,7 @@ impl Simulation {
             Ok(entries) => {
                 self.stats.sweeps += 1;
                 self.tokens += 1;
-                self.propose(id, self.tokens, Purpose::Expiry, entries)
+                self.propose(id, self.tokens, Purpose::Unwatched, entries)
             }
             Err(_) if self.has_corrupt_state(id) => Ok(()),
             Err(error) => self.stops(id, &error.into()),

@@ -1,7 +1,8 @@
-//! The state machine that every simulated replica runs: the server's [`RedisMachine`], wrapped so
-//! that the checkers can see what it does.
+//! The state machine and the executor that every simulated replica runs: those of the server,
+//! wrapped so that the checkers can see what they do.
 //!
-//! The wrapper reports every command and its reply as an [`ApplyEvent`]. For each operation on a
+//! A round ends after an operation on a register, and its entry starts with that operation and its
+//! replies. The machine reports every entry as an [`ApplyEvent`]. For each operation on a
 //! register it also stores the answer in a keyspace of its own, and extends a hash chain over the
 //! index, term and answer. Two replicas with equal chains have executed the same operations in the
 //! same order.
@@ -9,9 +10,15 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use strandline_engine::{Changes, Entry, Error, Index, KeyspaceId, Result};
+use strandline_client::split_replies;
+use strandline_engine::{
+    Changes, Db, ENTRY_HEADER_LEN, Entry, Error, Index, KeyspaceId, Result, View,
+};
+use strandline_redis::encoding::REPLIES;
+use strandline_redis::encoding::number::{push_sized, take_sized};
 use strandline_redis::state::machine::{RedisMachine, Shared};
-use strandline_replication::group::{Machine, ReplyBuffer};
+use strandline_redis::state::round::{self, Change};
+use strandline_replication::group::{Executor, Machine, NodeId, Progress, ReplyBuffer, Work};
 
 use crate::hash::Hash;
 use crate::workload::operation::{Answer, Operation};
@@ -20,29 +27,15 @@ use crate::workload::redis;
 /// The name of the keyspace that holds the answers to operations.
 pub(crate) const TRACES: &str = "traces";
 
-/// A summary of a command and its reply.
+/// A summary of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommandRecord {
     /// The entry's term.
     pub term: u64,
-    /// The hash of the command.
+    /// The hash of the request of its operation, or else of the whole entry.
     pub command: u64,
-    /// The hash of the reply.
+    /// The hash of the replies to the operation's proposal.
     pub reply: u64,
-    /// The length of the reply in bytes.
-    pub reply_len: usize,
-}
-
-impl CommandRecord {
-    /// Summarizes a command, without its entry header, and its reply.
-    pub fn new(term: u64, command: &[u8], reply: &[u8]) -> Self {
-        Self {
-            term,
-            command: fingerprint(command),
-            reply: fingerprint(reply),
-            reply_len: reply.len(),
-        }
-    }
 }
 
 /// Hashes a command or a reply.
@@ -192,6 +185,11 @@ impl Machine for RecordingMachine {
         &self.keyspaces
     }
 
+    fn executor(&self) -> Option<Box<dyn Executor>> {
+        let (redis, catalog) = (self.redis.executor()?, self.catalog.clone());
+        Some(Box::new(RecordingExecutor { redis, catalog, operation: Vec::new() }))
+    }
+
     fn published(&mut self, index: Index) {
         self.redis.published(index);
     }
@@ -200,21 +198,29 @@ impl Machine for RecordingMachine {
         &mut self,
         entry: &Entry<'_>,
         changes: &mut Changes<'_>,
-        ReplyBuffer { bytes, format }: ReplyBuffer<'_>,
+        reply: ReplyBuffer<'_>,
     ) -> Result<()> {
-        let (reply_start, rows_before) = (bytes.len(), changes.written_rows());
-        self.redis.apply(entry, changes, ReplyBuffer { bytes, format })?;
-        let (index, term, reply) = (entry.index, entry.header.term, &bytes[reply_start..]);
-        let record = CommandRecord::new(term, entry.command, reply);
-        match self.catalog.find(record.command) {
+        let mut command = entry.command;
+        let operation = take_sized(&mut command).expect("the executor has written the entry");
+        if !command.is_empty() {
+            self.redis.apply(&Entry { command, ..*entry }, changes, reply)?;
+        }
+
+        let (index, term) = (entry.index, entry.header.term);
+        let mut record = CommandRecord { term, command: fingerprint(command), reply: 0 };
+        if let Some((request, replies)) = operation.split_first_chunk() {
+            (record.command, record.reply) = (u64::from_le_bytes(*request), fingerprint(replies));
+            let (operation, has_session) = self.catalog.find(record.command).expect("it is listed");
+            let reply = split_replies(replies, 1).expect("the operation has a reply")[0];
             // Executing a numbered request always writes a row, because its reply is cached.
-            Some((operation, true)) if changes.written_rows() == rows_before => {
+            let is_cached = |change| matches!(change, Ok(Change::Row(REPLIES, _, Some(_))));
+            if has_session && !round::decode(command)?.1.any(is_cached) {
                 let is_expired = redis::is_expired(reply);
                 let reason = if is_expired { Skipped::Expired } else { Skipped::Repeated };
                 self.apply_log.add(ApplyEvent::Skipped { index, term, operation, reason });
+            } else {
+                self.record_execution(entry, operation, reply, changes)?;
             }
-            Some((operation, _)) => self.record_execution(entry, operation, reply, changes)?,
-            None => {}
         }
         self.apply_log.add(ApplyEvent::Applied { index, record });
         Ok(())
@@ -233,5 +239,65 @@ impl Machine for RecordingMachine {
         (self.index, self.chain) = (Index(u64::from_le_bytes(*index)), u64::from_le_bytes(*chain));
         self.apply_log.add(ApplyEvent::Restored { index: self.index, chain: self.chain });
         Ok(())
+    }
+}
+
+/// Runs the Redis executor, and logs each operation even if it has changed nothing.
+struct RecordingExecutor {
+    redis: Box<dyn Executor>,
+    catalog: Catalog,
+    /// The hash of the current round's operation, followed by the replies to its proposal.
+    operation: Vec<u8>,
+}
+
+impl Executor for RecordingExecutor {
+    fn restart(&mut self, first_dropped: Option<u64>) {
+        self.redis.restart(first_dropped);
+    }
+
+    fn forget(&mut self, node: NodeId) {
+        self.redis.forget(node);
+    }
+
+    fn set_disk_full(&mut self, is_full: bool) {
+        self.redis.set_disk_full(is_full);
+    }
+
+    fn begin_round(&mut self, db: &Db, serial: u64, time_ms: u64) -> Result<View> {
+        self.operation.clear();
+        self.redis.begin_round(db, serial, time_ms)
+    }
+
+    fn execute(&mut self, view: &View, work: Work<'_>, reply: ReplyBuffer<'_>) -> Result<Progress> {
+        let ReplyBuffer { bytes, format } = reply;
+        let mut progress = self.redis.execute(view, work, ReplyBuffer { bytes, format })?;
+        let request = fingerprint(&work.requests[0][ENTRY_HEADER_LEN..]);
+        if progress.executed > 0 && self.catalog.find(request).is_some() {
+            self.operation = [&request.to_le_bytes(), &bytes[..]].concat();
+            progress.has_written = true;
+        }
+        Ok(progress)
+    }
+
+    fn is_full(&self) -> bool {
+        !self.operation.is_empty() || self.redis.is_full()
+    }
+
+    fn write_part(&mut self, _: &mut Vec<u8>) -> bool {
+        // No workload writes that much.
+        false
+    }
+
+    fn end_round(&mut self, entry: &mut Vec<u8>) -> bool {
+        push_sized(entry, &self.operation);
+        self.redis.end_round(entry) || !self.operation.is_empty()
+    }
+
+    fn has_work(&self) -> bool {
+        self.redis.has_work()
+    }
+
+    fn is_brief(&self, request: &[u8]) -> bool {
+        self.redis.is_brief(request)
     }
 }

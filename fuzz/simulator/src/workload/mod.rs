@@ -4,6 +4,7 @@ mod bank;
 pub(crate) mod client;
 mod expiry;
 pub mod history;
+pub(crate) mod jobs;
 pub mod machine;
 pub mod operation;
 pub(crate) mod redis;

@@ -5,7 +5,7 @@
 //! | put | `SET register value` |
 //! | put of 0 | `DEL register unique`, where the second key only makes the command unique |
 //! | compare-and-swap from 0 | `SET register value NX GET` |
-//! | read | `GET register` |
+//! | read | `GET register`, on the node or in the executor |
 //! | any write in a session | `STRANDLINE SESSION DO session number ...` |
 //!
 //! Registers live in database 0. Keys that expire live in database 1 and have no reference model,
@@ -14,10 +14,11 @@
 use strandline_engine::{Db, EntryHeader, EntryKind, Error, Result, View};
 use strandline_redis::commands::{Handler, table};
 use strandline_redis::error::Failure;
+use strandline_redis::executor::{OPCODE_COMMAND, OPCODE_TRANSACTION, Transaction};
 use strandline_redis::resp::{Args, Protocol, Reply, Span};
-use strandline_redis::state::entry;
 use strandline_redis::state::machine::Shared;
 use strandline_redis::state::reader::{Reader, Source};
+use strandline_redis::state::request::{self as requests, Envelope};
 use strandline_wal::disk::simulated::Random;
 
 use crate::workload::operation::{
@@ -35,16 +36,41 @@ const EXPIRING_KEYS: [&str; 11] = [
 
 const NIL: &[u8] = b"$-1\r\n";
 
-/// Encodes a write command as a log entry. The leader fills in the time.
-fn encode(database: u16, words: &[&[u8]]) -> Vec<u8> {
-    let Some(Handler::Write { opcode, .. }) = table::find(words[0]).map(|found| found.handler)
-    else {
-        unreachable!("the workload proposes only write commands")
-    };
+/// Encodes a request to the executor. The leader fills in the time.
+pub(crate) fn request(database: u16, opcode: u16, ticket: u64, arguments: &[&[u8]]) -> Vec<u8> {
     let header = EntryHeader { database, ..EntryHeader::of_kind(EntryKind::COMMAND) };
-    let mut payload = Vec::new();
-    entry::encode(&mut payload, &header, opcode, words[1..].iter().copied());
+    let (envelope, mut payload) = (Envelope { ticket, ..Envelope::internal(opcode) }, Vec::new());
+    requests::encode(&mut payload, &header, envelope, arguments.iter().copied());
     payload
+}
+
+/// Encodes the request for a command.
+pub(crate) fn encode(database: u16, words: &[&[u8]]) -> Vec<u8> {
+    request(database, OPCODE_COMMAND, 0, &[&[&b""[..]], words].concat())
+}
+
+/// Encodes the request for a command whose words are separated by spaces.
+pub(crate) fn line(database: u16, ticket: u64, line: &str) -> Vec<u8> {
+    let words: Vec<_> = [""].into_iter().chain(line.split(' ')).map(str::as_bytes).collect();
+    request(database, OPCODE_COMMAND, ticket, &words)
+}
+
+/// Encodes the request for a transaction, which has a watch if `ticket` is not 0.
+pub(crate) fn transaction(database: u16, ticket: u64, lines: &[String]) -> Vec<u8> {
+    let mut transaction = Transaction::default();
+    lines.iter().for_each(|line| transaction.push(line.split(' ').map(str::as_bytes)));
+    let arguments: Vec<_> = [&b""[..]].into_iter().chain(transaction.arguments()).collect();
+    request(database, OPCODE_TRANSACTION, ticket, &arguments)
+}
+
+/// Returns the request that reads a register in the executor.
+pub(crate) fn read_entry(key: u16) -> Vec<u8> {
+    encode(REGISTERS, &[b"get", &register_key(key)])
+}
+
+/// Interprets the reply to [`read_entry`].
+pub(crate) fn parse_register(reply: &[u8]) -> Option<u64> {
+    if reply == NIL { Some(0) } else { read_register(parse_bulk(reply)?) }
 }
 
 /// Returns the entry that opens a session.

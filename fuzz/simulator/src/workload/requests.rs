@@ -1,5 +1,6 @@
 //! The request path: clients send requests, nodes serve them, and replies enter the history.
 
+use strandline_client::split_replies;
 use strandline_engine::{ENTRY_HEADER_LEN, Index};
 use strandline_replication::group::{Failure, Input, Proposal, Tag, Waiter};
 use strandline_replication::{Event as ReplicaEvent, ReplicaId};
@@ -10,6 +11,7 @@ use crate::checkers::violation::{CheckResult, Checker, Violation};
 use crate::cluster::time::{MILLISECOND, Time};
 use crate::faults::swarm::FaultClass;
 use crate::simulation::{Event, Phase, Simulation};
+use crate::workload::bank::Transfer;
 use crate::workload::client::{PendingCall, Reply};
 use crate::workload::history::{CallKind, CallResult};
 use crate::workload::machine::{fingerprint, lock};
@@ -36,8 +38,16 @@ pub(crate) enum Purpose {
     Open,
     /// It is a client's operation.
     Write(Operation),
-    /// It belongs to active expiry, and no client waits for it.
-    Expiry,
+    /// It reads a register for a client, as a read does that follows a write in a pipeline.
+    Read,
+    /// It watches and reads the accounts of a transfer.
+    Prepare(Transfer),
+    /// It takes a job, or blocks.
+    Consume,
+    /// It withdraws the consumer with this ticket.
+    Withdraw(u64),
+    /// No client waits for it.
+    Unwatched,
 }
 
 impl Simulation {
@@ -119,6 +129,9 @@ impl Simulation {
             self.clients[client].target = leader;
         }
         match request {
+            Request::Read { key } if token.is_multiple_of(3) => {
+                self.propose(id, token, Purpose::Read, vec![redis::read_entry(key)])
+            }
             Request::Read { key } => {
                 self.node(id).reads.insert(token, key);
                 self.process(id, Input::Read { token })
@@ -132,6 +145,7 @@ impl Simulation {
                 self.catalog.add(command_hash(&entries[0]), operation, session.is_some());
                 self.add_expiring_writes(&mut entries);
                 self.add_transfer(id, &mut entries)?;
+                self.add_job(id, &mut entries)?;
                 self.propose(id, token, Purpose::Write(operation), entries)
             }
         }
@@ -164,6 +178,7 @@ impl Simulation {
 
     /// Checks the node's completed proposals and replies to their clients.
     pub(crate) fn read_completions(&mut self, id: ReplicaId) -> CheckResult {
+        self.read_deliveries(id)?;
         let completions = std::mem::take(&mut *lock(&self.nodes[&id].completions));
         for completion in completions {
             let token = completion.tag.sequence;
@@ -176,12 +191,27 @@ impl Simulation {
             };
             let proposal = self.node(id).proposals.remove(&token);
             let (purpose, commands) = proposal.ok_or_else(|| violation("is completed twice"))?;
-            let replies = replies::check(&self.oracle, &commands, &completion)?;
-            let reply = match (purpose, replies.first(), &completion.failure) {
-                (Purpose::Expiry, ..) => continue,
+            let is_operation = matches!(purpose, Purpose::Write(_));
+            replies::check(is_operation.then_some(&self.oracle), &commands, &completion)?;
+            let first = split_replies(&completion.replies, 1).map(|replies| replies[0]);
+            let reply = match (purpose, first, &completion.failure) {
+                (Purpose::Unwatched, ..) => continue,
+                (Purpose::Prepare(transfer), ..) => {
+                    self.finish_transfer(id, transfer, &completion);
+                    continue;
+                }
+                (Purpose::Consume, ..) => {
+                    self.finish_job_request(None, completion)?;
+                    continue;
+                }
+                (Purpose::Withdraw(ticket), ..) => {
+                    self.finish_job_request(Some(ticket), completion)?;
+                    continue;
+                }
                 (_, None, Some(Failure::Refused(_))) => Some(Reply::Refused),
                 (_, None, _) => Some(Reply::Unknown),
                 (Purpose::Open, Some(reply), _) => redis::parse_session(reply).map(Reply::Opened),
+                (Purpose::Read, Some(reply), _) => redis::parse_register(reply).map(Reply::Found),
                 (Purpose::Write(operation), Some(reply), _) => self.write_reply(&operation, reply),
             };
             self.reply(token, reply.ok_or_else(|| violation("gets a reply that it cannot have"))?);

@@ -1,7 +1,8 @@
-//! The blocking pops, as they are executed in the log: they reply with null instead of waiting.
+//! The blocking pops. Their handlers reply with null instead of waiting.
 //!
-//! This is also their behaviour inside a transaction or script. Outside of those, the connection
-//! waits for an element and then proposes the command; see [`crate::session::Waiters`].
+//! That is their behaviour inside a transaction or script. Outside of those, the
+//! [executor](crate::executor) queues the command and runs its handler again when a key has
+//! changed.
 
 use strandline_engine::Direction::{self, Backward, Forward};
 
@@ -25,18 +26,18 @@ const AFTER_COUNT: Keys = NO_KEYS.and(counted_keys::<2>);
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "blpop" -3 POP BEFORE_LAST "list"
-        checked(260, check_last, |apply, args, reply| pop_list(apply, args, reply, Left));
+        checked(check_last, |apply, args, reply| pop_list(apply, args, reply, Left));
     "brpop" -3 POP BEFORE_LAST "list"
-        checked(261, check_last, |apply, args, reply| pop_list(apply, args, reply, Right));
-    "blmove" 6 MOVE TWO "list" checked(262, check_move, list::lmove);
-    "brpoplpush" 4 MOVE TWO "list" checked(263, check_last, list::rpoplpush);
-    "blmpop" -5 POP AFTER_COUNT "list" checked(264, |args| check_multi(args, ["left", "right"]),
+        checked(check_last, |apply, args, reply| pop_list(apply, args, reply, Right));
+    "blmove" 6 MOVE TWO "list" checked(check_move, list::lmove);
+    "brpoplpush" 4 MOVE TWO "list" checked(check_last, list::rpoplpush);
+    "blmpop" -5 POP AFTER_COUNT "list" checked(|args| check_multi(args, ["left", "right"]),
         |apply, args, reply| list::lmpop(apply, args.rest(1), reply));
     "bzpopmin" -3 POP_FAST BEFORE_LAST "sorted-set"
-        checked(265, check_last, |apply, args, reply| pop_member(apply, args, reply, Forward));
+        checked(check_last, |apply, args, reply| pop_member(apply, args, reply, Forward));
     "bzpopmax" -3 POP_FAST BEFORE_LAST "sorted-set"
-        checked(266, check_last, |apply, args, reply| pop_member(apply, args, reply, Backward));
-    "bzmpop" -5 POP AFTER_COUNT "sorted-set" checked(267, |args| check_multi(args, ["min", "max"]),
+        checked(check_last, |apply, args, reply| pop_member(apply, args, reply, Backward));
+    "bzmpop" -5 POP AFTER_COUNT "sorted-set" checked(|args| check_multi(args, ["min", "max"]),
         |apply, args, reply| sorted_set::zmpop(apply, args.rest(1), reply));
 };
 

@@ -21,12 +21,12 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "hvals" 2 READ ONE "hash" Read(|reader, args, reply| list(reader, args, reply, Item::value));
     "hrandfield" -2 READ ONE "hash" Read(hrandfield);
     "hscan" -3 READ ONE "hash" Read(hscan);
-    "hset" -4 WRITE_FAST ONE "hash" write(64, hset);
-    "hmset" -4 WRITE_FAST ONE "hash" write(65, hmset);
-    "hsetnx" 4 WRITE_FAST ONE "hash" write(66, hsetnx);
-    "hdel" -3 REMOVE_FAST ONE "hash" write(67, hdel);
-    "hincrby" 4 WRITE_FAST ONE "hash" write(68, hincrby);
-    "hincrbyfloat" 4 WRITE_FAST ONE "hash" write(69, hincrbyfloat);
+    "hset" -4 WRITE_FAST ONE "hash" write(hset);
+    "hmset" -4 WRITE_FAST ONE "hash" write(hmset);
+    "hsetnx" 4 WRITE_FAST ONE "hash" write(hsetnx);
+    "hdel" -3 REMOVE_FAST ONE "hash" write(hdel);
+    "hincrby" 4 WRITE_FAST ONE "hash" write(hincrby);
+    "hincrbyfloat" 4 WRITE_FAST ONE "hash" write(hincrbyfloat);
 };
 
 fn read(reader: &mut Reader<'_>, args: Args<'_>) -> Result<Dictionary> {

@@ -21,20 +21,20 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "lindex" 3 READ ONE "list" Read(lindex);
     "lrange" 4 READ ONE "list" Read(lrange);
     "lpos" -3 READ ONE "list" Read(lpos);
-    "lpush" -3 WRITE_FAST ONE "list" write(96, push::<true, true>);
-    "rpush" -3 WRITE_FAST ONE "list" write(97, push::<false, true>);
-    "lpushx" -3 WRITE_FAST ONE "list" write(98, push::<true, false>);
-    "rpushx" -3 WRITE_FAST ONE "list" write(99, push::<false, false>);
-    "lpop" -2 REMOVE_FAST ONE "list" write(100, |apply, args, reply| pop(apply, args, reply, Left));
+    "lpush" -3 WRITE_FAST ONE "list" write(push::<true, true>);
+    "rpush" -3 WRITE_FAST ONE "list" write(push::<false, true>);
+    "lpushx" -3 WRITE_FAST ONE "list" write(push::<true, false>);
+    "rpushx" -3 WRITE_FAST ONE "list" write(push::<false, false>);
+    "lpop" -2 REMOVE_FAST ONE "list" write(|apply, args, reply| pop(apply, args, reply, Left));
     "rpop" -2 REMOVE_FAST ONE "list"
-        write(101, |apply, args, reply| pop(apply, args, reply, Right));
-    "lmpop" -4 REMOVE COUNTED "list" write(102, lmpop);
-    "lmove" 5 WRITE TWO "list" write(103, lmove);
-    "rpoplpush" 3 WRITE TWO "list" write(104, rpoplpush);
-    "lset" 4 WRITE ONE "list" write(105, lset);
-    "linsert" 5 WRITE ONE "list" write(106, linsert);
-    "lrem" 4 REMOVE ONE "list" write(107, lrem);
-    "ltrim" 4 REMOVE ONE "list" write(108, ltrim);
+        write(|apply, args, reply| pop(apply, args, reply, Right));
+    "lmpop" -4 REMOVE COUNTED "list" write(lmpop);
+    "lmove" 5 WRITE TWO "list" write(lmove);
+    "rpoplpush" 3 WRITE TWO "list" write(rpoplpush);
+    "lset" 4 WRITE ONE "list" write(lset);
+    "linsert" 5 WRITE ONE "list" write(linsert);
+    "lrem" 4 REMOVE ONE "list" write(lrem);
+    "ltrim" 4 REMOVE ONE "list" write(ltrim);
 };
 
 /// The bytes of memory that `LREM` needs for each range of matches.

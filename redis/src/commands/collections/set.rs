@@ -27,16 +27,16 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "sdiff" -2 READ ALL "set"
         Read(|reader, args, reply| combine(reader, args, reply, Operation::Difference));
     "sintercard" -3 READ COUNTED "set" Read(sintercard);
-    "sadd" -3 WRITE_FAST ONE "set" write(128, sadd);
-    "srem" -3 REMOVE_FAST ONE "set" write(129, srem);
-    "spop" -2 REMOVE_FAST ONE "set" write(130, spop);
-    "smove" 4 REMOVE_FAST TWO "set" write(131, smove);
+    "sadd" -3 WRITE_FAST ONE "set" write(sadd);
+    "srem" -3 REMOVE_FAST ONE "set" write(srem);
+    "spop" -2 REMOVE_FAST ONE "set" write(spop);
+    "smove" 4 REMOVE_FAST TWO "set" write(smove);
     "sunionstore" -3 WRITE ALL "set"
-        write(132, |apply, args, reply| store(apply, args, reply, Operation::Union));
+        write(|apply, args, reply| store(apply, args, reply, Operation::Union));
     "sinterstore" -3 WRITE ALL "set"
-        write(133, |apply, args, reply| store(apply, args, reply, Operation::Intersection));
+        write(|apply, args, reply| store(apply, args, reply, Operation::Intersection));
     "sdiffstore" -3 WRITE ALL "set"
-        write(134, |apply, args, reply| store(apply, args, reply, Operation::Difference));
+        write(|apply, args, reply| store(apply, args, reply, Operation::Difference));
 };
 
 fn read(reader: &mut Reader<'_>, name: &[u8]) -> Result<Dictionary> {

@@ -27,7 +27,7 @@ use crate::types::{ByteString, Collection, Dictionary, End, List, SortedSet, Str
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "dump" 2 READ ONE "generic" Read(dump);
-    "restore" -4 WRITE ONE "generic" write(52, restore);
+    "restore" -4 WRITE ONE "generic" write(restore);
 };
 
 /// The version of the payloads that are written, which is that of Redis 7.0.

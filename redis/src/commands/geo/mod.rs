@@ -25,13 +25,13 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "geosearch" -7 READ ONE "geo" Read(|r, args, reply| find(r, args, reply, Search));
     "georadius_ro" -6 READ ONE "geo" Read(|r, args, reply| find(r, args, reply, Radius));
     "georadiusbymember_ro" -5 READ ONE "geo" Read(|r, args, reply| find(r, args, reply, ByMember));
-    "geoadd" -5 WRITE ONE "geo" write(232, geoadd);
+    "geoadd" -5 WRITE ONE "geo" write(geoadd);
     "geosearchstore" -8 WRITE TWO "geo"
-        write(233, |a, args, reply| find_and_store(a, args, reply, SearchStore));
+        write(|a, args, reply| find_and_store(a, args, reply, SearchStore));
     "georadius" -6 WRITE RADIUS_KEYS "geo"
-        write(234, |a, args, reply| find_and_store(a, args, reply, Radius));
+        write(|a, args, reply| find_and_store(a, args, reply, Radius));
     "georadiusbymember" -5 WRITE BY_MEMBER_KEYS "geo"
-        write(235, |a, args, reply| find_and_store(a, args, reply, ByMember));
+        write(|a, args, reply| find_and_store(a, args, reply, ByMember));
 };
 
 /// Parses the first two arguments as a longitude and a latitude.

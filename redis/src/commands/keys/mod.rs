@@ -29,20 +29,20 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "pttl" 2 READ_FAST ONE "generic" Read(expire::pttl);
     "expiretime" 2 READ_FAST ONE "generic" Read(expire::expiretime);
     "pexpiretime" 2 READ_FAST ONE "generic" Read(expire::pexpiretime);
-    "del" -2 REMOVE ALL "generic" write(32, del);
-    "unlink" -2 REMOVE_FAST ALL "generic" write(33, del);
-    "rename" 3 REMOVE TWO "generic" write(34, rename);
-    "renamenx" 3 REMOVE_FAST TWO "generic" write(35, renamenx);
-    "copy" -3 WRITE TWO "generic" checked(36, check_copy, copy);
-    "move" 3 REMOVE_FAST ONE "generic" checked(37, check_move, move_key);
-    "expire" -3 REMOVE_FAST ONE "generic" checked(38, expire::check_expire, expire::expire);
-    "pexpire" -3 REMOVE_FAST ONE "generic" checked(39, expire::check_expire, expire::pexpire);
-    "expireat" -3 REMOVE_FAST ONE "generic" checked(40, expire::check_expire, expire::expireat);
-    "pexpireat" -3 REMOVE_FAST ONE "generic" checked(41, expire::check_expire, expire::pexpireat);
-    "persist" 2 REMOVE_FAST ONE "generic" write(42, expire::persist);
-    "flushdb" -1 REMOVE NO_KEYS "server" checked(48, check_flush, flushdb);
-    "flushall" -1 REMOVE NO_KEYS "server" checked(49, check_flush, flushall);
-    "swapdb" 3 REMOVE_FAST NO_KEYS "server" checked(50, check_swapdb, swapdb);
+    "del" -2 REMOVE ALL "generic" write(del);
+    "unlink" -2 REMOVE_FAST ALL "generic" write(del);
+    "rename" 3 REMOVE TWO "generic" write(rename);
+    "renamenx" 3 REMOVE_FAST TWO "generic" write(renamenx);
+    "copy" -3 WRITE TWO "generic" checked(check_copy, copy);
+    "move" 3 REMOVE_FAST ONE "generic" checked(check_move, move_key);
+    "expire" -3 REMOVE_FAST ONE "generic" checked(expire::check_expire, expire::expire);
+    "pexpire" -3 REMOVE_FAST ONE "generic" checked(expire::check_expire, expire::pexpire);
+    "expireat" -3 REMOVE_FAST ONE "generic" checked(expire::check_expire, expire::expireat);
+    "pexpireat" -3 REMOVE_FAST ONE "generic" checked(expire::check_expire, expire::pexpireat);
+    "persist" 2 REMOVE_FAST ONE "generic" write(expire::persist);
+    "flushdb" -1 REMOVE NO_KEYS "server" checked(check_flush, flushdb);
+    "flushall" -1 REMOVE NO_KEYS "server" checked(check_flush, flushall);
+    "swapdb" 3 REMOVE_FAST NO_KEYS "server" checked(check_swapdb, swapdb);
 };
 
 /// `EXISTS key [key ...]` and `TOUCH`. A key that is named twice counts twice.

@@ -22,7 +22,7 @@ const WITH_PATTERNS: Keys = ONE.and(|_| Vec::new());
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "sort_ro" -2 READ WITH_PATTERNS "generic" Read(sort_ro);
-    "sort" -2 WRITE WITH_STORE "generic" write(51, sort);
+    "sort" -2 WRITE WITH_STORE "generic" write(sort);
 };
 
 /// The memory that each collected string counts for in addition to its bytes.

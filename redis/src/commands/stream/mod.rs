@@ -36,15 +36,15 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "xread" -4 READ_BLOCKING STREAMS "stream" Read(read::xread);
     "xpending" -3 READ ONE "stream" Read(info::xpending);
     "xinfo" -2 READ SECOND "stream" Read(info::xinfo);
-    "xadd" -5 WRITE_FAST ONE "stream" write(192, entries::xadd);
-    "xdel" -3 REMOVE_FAST ONE "stream" write(193, entries::xdel);
-    "xtrim" -4 REMOVE ONE "stream" write(194, entries::xtrim);
-    "xsetid" -3 WRITE_FAST ONE "stream" write(195, entries::xsetid);
-    "xgroup" -2 WRITE SECOND "stream" write(196, group::xgroup);
-    "xreadgroup" -7 WRITE_BLOCKING STREAMS "stream" write(197, read::xreadgroup);
-    "xack" -4 REMOVE_FAST ONE "stream" write(198, group::xack);
-    "xclaim" -6 REMOVE_FAST ONE "stream" write(199, claim::xclaim);
-    "xautoclaim" -6 REMOVE_FAST ONE "stream" write(200, claim::xautoclaim);
+    "xadd" -5 WRITE_FAST ONE "stream" write(entries::xadd);
+    "xdel" -3 REMOVE_FAST ONE "stream" write(entries::xdel);
+    "xtrim" -4 REMOVE ONE "stream" write(entries::xtrim);
+    "xsetid" -3 WRITE_FAST ONE "stream" write(entries::xsetid);
+    "xgroup" -2 WRITE SECOND "stream" write(group::xgroup);
+    "xreadgroup" -7 WRITE_BLOCKING STREAMS "stream" write(read::xreadgroup);
+    "xack" -4 REMOVE_FAST ONE "stream" write(group::xack);
+    "xclaim" -6 REMOVE_FAST ONE "stream" write(claim::xclaim);
+    "xautoclaim" -6 REMOVE_FAST ONE "stream" write(claim::xautoclaim);
 };
 
 /// Returns the stream under a key, if the key exists.

@@ -19,9 +19,9 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "bitcount" -2 READ ONE "bitmap" Read(bitcount);
     "bitpos" -3 READ ONE "bitmap" Read(bitpos);
     "bitfield_ro" -2 READ_FAST ONE "bitmap" Read(bitfield::bitfield_ro);
-    "setbit" 4 WRITE ONE "bitmap" checked(17, check_setbit, setbit);
-    "bitop" -4 WRITE FROM_SECOND "bitmap" write(18, bitop);
-    "bitfield" -2 WRITE ONE "bitmap" write(19, bitfield::bitfield);
+    "setbit" 4 WRITE ONE "bitmap" checked(check_setbit, setbit);
+    "bitop" -4 WRITE FROM_SECOND "bitmap" write(bitop);
+    "bitfield" -2 WRITE ONE "bitmap" write(bitfield::bitfield);
 };
 
 /// The number of bytes that `BITOP` computes at a time.

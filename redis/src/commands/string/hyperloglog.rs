@@ -32,9 +32,9 @@ const SELF_TEST: Flags = &["admin"];
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "pfcount" -2 READ ALL "hyperloglog" Read(pfcount);
-    "pfadd" -2 WRITE_FAST ONE "hyperloglog" write(224, pfadd);
-    "pfmerge" -2 WRITE ALL "hyperloglog" write(225, pfmerge);
-    "pfdebug" 3 DEBUG SECOND "hyperloglog" write(226, pfdebug);
+    "pfadd" -2 WRITE_FAST ONE "hyperloglog" write(pfadd);
+    "pfmerge" -2 WRITE ALL "hyperloglog" write(pfmerge);
+    "pfdebug" 3 DEBUG SECOND "hyperloglog" write(pfdebug);
     "pfselftest" 1 SELF_TEST NO_KEYS "hyperloglog" Read(pfselftest);
 };
 

@@ -22,22 +22,22 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "getrange" 4 READ ONE "string" Read(getrange);
     "substr" 4 READ ONE "string" Read(getrange);
     "lcs" -3 READ TWO "string" Read(lcs::lcs);
-    "set" -3 WRITE ONE "string" checked(1, set::check_set, set::set);
-    "setnx" 3 WRITE_FAST ONE "string" write(2, set::setnx);
-    "setex" 4 WRITE ONE "string" checked(3, set::check_setex, set::setex);
-    "psetex" 4 WRITE ONE "string" checked(4, set::check_psetex, set::psetex);
-    "getset" 3 WRITE_FAST ONE "string" write(5, set::getset);
-    "getdel" 2 REMOVE_FAST ONE "string" write(6, set::getdel);
-    "getex" -2 WRITE_FAST ONE "string" checked(7, set::check_getex, set::getex);
-    "mset" -3 WRITE PAIRS "string" checked(8, |args| check_pairs(args, "mset"), mset);
-    "msetnx" -3 WRITE PAIRS "string" checked(9, |args| check_pairs(args, "msetnx"), msetnx);
-    "append" 3 WRITE_FAST ONE "string" write(10, append);
-    "setrange" 4 WRITE ONE "string" checked(11, check_setrange, setrange);
-    "incr" 2 WRITE_FAST ONE "string" write(12, counter::incr);
-    "decr" 2 WRITE_FAST ONE "string" write(13, counter::decr);
-    "incrby" 3 WRITE_FAST ONE "string" checked(14, counter::check_incrby, counter::incrby);
-    "decrby" 3 WRITE_FAST ONE "string" checked(15, counter::check_decrby, counter::decrby);
-    "incrbyfloat" 3 WRITE_FAST ONE "string" write(16, counter::incrbyfloat);
+    "set" -3 WRITE ONE "string" checked(set::check_set, set::set);
+    "setnx" 3 WRITE_FAST ONE "string" write(set::setnx);
+    "setex" 4 WRITE ONE "string" checked(set::check_setex, set::setex);
+    "psetex" 4 WRITE ONE "string" checked(set::check_psetex, set::psetex);
+    "getset" 3 WRITE_FAST ONE "string" write(set::getset);
+    "getdel" 2 REMOVE_FAST ONE "string" write(set::getdel);
+    "getex" -2 WRITE_FAST ONE "string" checked(set::check_getex, set::getex);
+    "mset" -3 WRITE PAIRS "string" checked(|args| check_pairs(args, "mset"), mset);
+    "msetnx" -3 WRITE PAIRS "string" checked(|args| check_pairs(args, "msetnx"), msetnx);
+    "append" 3 WRITE_FAST ONE "string" write(append);
+    "setrange" 4 WRITE ONE "string" checked(check_setrange, setrange);
+    "incr" 2 WRITE_FAST ONE "string" write(counter::incr);
+    "decr" 2 WRITE_FAST ONE "string" write(counter::decr);
+    "incrby" 3 WRITE_FAST ONE "string" checked(counter::check_incrby, counter::incrby);
+    "decrby" 3 WRITE_FAST ONE "string" checked(counter::check_decrby, counter::decrby);
+    "incrbyfloat" 3 WRITE_FAST ONE "string" write(counter::incrbyfloat);
 };
 
 /// `GET key`

@@ -8,15 +8,18 @@ fn stored(text: &str) -> Head {
     Head::decode(encode_string(text.as_bytes(), None).into()).unwrap()
 }
 
-/// Begins a write that replaces the value of an existing key.
+/// Begins a write that replaces the value of a key that has been read.
 fn replace(cache: &Cache, key: &[u8], text: &str) -> Write {
-    cache.begin_write(key, Some([&encode_string(text.as_bytes(), None), &[]]), false)
+    if let Found::Miss(ticket) = cache.find(key) {
+        cache.fill(key, ticket, Some(&stored("old")));
+    }
+    cache.begin_write(key, Some([&encode_string(text.as_bytes(), None), &[]]))
 }
 
 /// Writes a key that did not exist.
 fn create(cache: &Cache, key: &[u8], text: &str) {
     let value = encode_string(text.as_bytes(), None);
-    cache.finish_write(cache.begin_write(key, Some([&value, &[]]), true));
+    cache.finish_write(cache.begin_write(key, Some([&value, &[]])));
 }
 
 fn cache() -> Cache {
@@ -101,11 +104,11 @@ fn a_new_key_is_cached_only_if_it_was_read() {
 #[test]
 fn a_deleted_and_recreated_key_is_not_cached_as_absent() {
     let (cache, key) = (cache(), data_key(0, b"a"));
-    let deleted = cache.begin_write(&key, None, false);
-    let made = cache.begin_write(&key, Some([&encode_string(b"new", None), &[]]), true);
+    let deleted = cache.begin_write(&key, None);
+    let made = cache.begin_write(&key, Some([&encode_string(b"new", None), &[]]));
     cache.finish_write(deleted);
     cache.finish_write(made);
-    assert_eq!(hit(&cache, &key), None);
+    assert_eq!(hit(&cache, &key).as_deref(), Some("new"));
 }
 
 /// Regression test: a client read the later value from the store and then the earlier one from the

@@ -1,323 +1,366 @@
-//! Runs a blocking command: waits until it can succeed, and then executes it without blocking.
+//! Waits for the reply to a blocking command.
 //!
-//! A waiting client has nothing in the log, so a timeout or a disconnect cannot lose an element. A
-//! pop that has been proposed is always awaited, even past the timeout. It is proposed again only if
-//! it is known to have found nothing or to have been refused.
+//! A command that takes something waits in the leader's executor, and its reply arrives in a log
+//! entry. To end such a wait for any other reason, the connection first withdraws it from the
+//! executor and makes sure that no reply is on its way. A timeout therefore never loses an element.
+//!
+//! `XREAD` takes nothing. It reads this node's state again whenever one of its keys has changed.
 
-use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use strandline_client::{Cause, Failure, split_array};
-use strandline_redis::commands::{Command, Handler};
-use strandline_redis::encoding::head::Kind;
-use strandline_redis::encoding::slot::slot_of;
-use strandline_redis::error::Result;
+use strandline_client::split_array;
+use strandline_node::{Failure, LogId};
+use strandline_redis::commands::table;
 use strandline_redis::resp::Reply;
-use strandline_redis::session::{BlockingRequest, Interrupt, OwnedArgs, Ticket};
+use strandline_redis::session::{BlockingRequest, Delivery, Interrupt, OwnedArgs, Ticket};
 use strandline_redis::slots::Closed;
-use strandline_redis::state::entry;
-use strandline_redis::state::reader::{Reader, Source};
-use strandline_redis::types::Collection;
 use tokio::io::AsyncReadExt;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::{error_text, with_view};
+use crate::connection::batch::{Claim, Role};
+use crate::connection::proposal::{ELECTION_PAUSE, UNKNOWN};
 use crate::connection::{Connection, PAUSE_SLICE, admission};
 use crate::replicaof::state::admission_flags;
 
-/// The interval at which a blocked client checks the role of the node.
+/// The interval at which a blocked client checks its permissions and the role of the node.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The pause before a pop is proposed again after a temporary refusal, such as a leader change.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// The number of such retries after which the client gets the error.
-const RETRIES_MAX: u32 = 50;
 /// The most bytes of further requests that are buffered while a client is blocked.
 const INPUT_LEN_MAX: usize = 1 << 20;
 
 const UNBLOCKED: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
-const STREAM_DELETED: &str = "UNBLOCKED the stream key no longer exists";
 const CLOSED: &str = "UNBLOCKED the replica on this node has been closed; repeat the command";
 const DEMOTED: &str =
     "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)";
 
-/// A blocking command in progress.
-struct Blocked {
-    command: &'static Command,
-    args: OwnedArgs,
-    kind: Kind,
-    ticket: Rc<Ticket>,
-    deadline: Option<Instant>,
-    /// The length of the input buffer at which reading stops.
-    input_len_max: usize,
-    has_waited: bool,
+/// The registration under which a command of the batch may block.
+#[derive(Debug)]
+pub(in crate::connection) struct Wait {
+    ticket: Ticket,
+    claim: Claim,
+    /// The number of snapshots that this node had installed. A later one may skip the reply.
+    restores: u64,
 }
 
-impl Blocked {
-    fn is_late(&self) -> bool {
-        self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
+impl Wait {
+    /// Ends a registration under which no command waits.
+    pub(in crate::connection) fn forget(mut self) {
+        self.claim.forget();
     }
+
+    pub(in crate::connection) fn is_served(&self) -> bool {
+        self.ticket.has_delivery()
+    }
+
+    /// Ends the registration of a proposal that has failed, and returns the reply if one has
+    /// arrived.
+    pub(in crate::connection) fn abandon(mut self, failure: &Failure) -> Option<Delivery> {
+        if matches!(failure, Failure::Refused(_)) {
+            self.claim.forget();
+        }
+        self.ticket.take_delivery()
+    }
+}
+
+/// The reason why a wait ends without a reply.
+enum End {
+    Timeout,
+    Error(String),
+    /// The executor may have lost the wait.
+    Lost,
+}
+
+fn deadline_after(timeout_ms: u64) -> Option<Instant> {
+    (timeout_ms > 0).then(|| Instant::now().checked_add(Duration::from_millis(timeout_ms)))?
 }
 
 fn is_null(reply: &[u8]) -> bool {
-    matches!(reply, b"*-1\r\n" | b"$-1\r\n" | b"_\r\n")
-}
-
-/// Returns whether the reply says that the write was not executed, but may be later.
-fn is_temporary_refusal(reply: &[u8]) -> bool {
-    matches!(
-        Failure::of_encoded(reply),
-        Some(Failure::NotExecuted(Cause::Unavailable | Cause::Throttled))
-    )
+    matches!(reply, b"*-1\r\n" | b"_\r\n")
 }
 
 impl Connection {
-    /// Executes the current request, which may block. Returns false if the connection must close.
-    pub(in crate::connection) async fn block(
-        &mut self,
-        command: &'static Command,
-        request: BlockingRequest,
-    ) -> bool {
-        if self.send().await.is_err() {
-            return false;
+    /// Registers a wait for the blocking commands of the batch, before it is proposed.
+    pub(in crate::connection) fn begin_wait(&mut self) -> Wait {
+        let (id, store) = (self.draw_ticket(), self.state.route.store());
+        self.batch.set_ticket(id);
+        Wait {
+            ticket: store.redis().waiters.register(id),
+            claim: Claim::new(store, id),
+            restores: store.redis().restores.load(Ordering::Acquire),
         }
-        let args = self.parser.args(&self.input[self.taken..]);
-        self.show_to_monitors(args);
-        let keys = request.keys.clone().map(|at| args.at(at).to_vec()).collect();
-        let waiters = &self.state.route.store().redis().waiters;
-        let timeout = Some(Duration::from_millis(request.timeout_ms)).filter(|it| !it.is_zero());
-        let mut blocked = Blocked {
-            command,
-            args: OwnedArgs::new(args.from(0)),
-            kind: request.kind,
-            ticket: Rc::new(waiters.register(self.state.database, request.kind, keys)),
-            deadline: timeout.and_then(|timeout| Instant::now().checked_add(timeout)),
-            input_len_max: self.input.len() + INPUT_LEN_MAX,
-            has_waited: false,
+    }
+
+    pub(super) fn draw_ticket(&mut self) -> u64 {
+        self.randomness.draw().max(1)
+    }
+
+    /// Waits for the reply to the first request of the batch, which the executor of `term` has
+    /// queued. The request stays in the batch if it must be proposed again.
+    pub(in crate::connection) async fn await_delivery(&mut self, mut wait: Wait, term: u64) {
+        let Role::Blocking { timeout_ms, deadline } = self.batch.first_role() else {
+            unreachable!("only a blocking command has a ticket")
         };
-        self.ticket = Some(blocked.ticket.clone());
-        let outcome = match self.prepare(&mut blocked, request.keys.end).await {
-            Ok(()) => self.serve(&mut blocked).await,
+        *deadline = deadline.or_else(|| deadline_after(*timeout_ms));
+        let (deadline, command) = (*deadline, self.batch.first_command());
+        let input_len_max = self.begin_blocking(&wait.ticket, &command);
+
+        let mut end = None;
+        while end.is_none() && !wait.is_served() {
+            end = self.reason_to_end(&wait.ticket, &command, deadline);
+            end = end.or_else(|| self.reason_to_withdraw(&wait, term));
+            if end.is_none() && !self.wait_for_change(&wait.ticket, deadline, input_len_max).await {
+                self.close().await;
+            }
+        }
+        let is_settled = wait.is_served() || self.withdraw(&wait).await;
+        self.client.activity().waiter = None;
+        self.state.route.stop_waiting();
+
+        match (wait.ticket.take_delivery(), end) {
+            (Some(delivery), _) => self.accept_delivery(&delivery, term),
+            _ if !is_settled => {
+                self.server.stats.unknown_outcomes.fetch_add(1, Ordering::Relaxed);
+                return self.fail_first(UNKNOWN);
+            }
+            (None, Some(End::Timeout)) => {
+                let reply = self.encode_reply(|reply| reply.null_array());
+                self.batch.answer(1, &reply, &mut self.output);
+            }
+            (None, Some(End::Error(text))) => self.fail_first(&text),
+            // The client may have gone to the new leader long ago, without this node noticing. Only
+            // a client that is still there follows the redirection.
+            (None, _) if self.state.route.is_sharded() => {
+                let slot = self.batch.first_header().slot;
+                let redirection = self.wait_for_slot(slot).await.err();
+                let text =
+                    redirection.unwrap_or_else(|| self.state.route.moved_here(&self.server, slot));
+                self.fail_first(&text);
+            }
+            (None, _) => {}
+        }
+        wait.claim.forget();
+        while !self.batch.is_empty() && self.server.is_paused(true) {
+            sleep(PAUSE_SLICE).await;
+        }
+    }
+
+    /// Answers the first request of the batch, unless the executor has sent it back.
+    pub(in crate::connection) fn accept_delivery(&mut self, delivery: &Delivery, term: u64) {
+        if !delivery.reply.is_empty() {
+            self.note_write(LogId { index: delivery.index, term });
+            self.batch.answer(1, &delivery.reply, &mut self.output);
+        }
+    }
+
+    /// Shows the client as blocked. Returns the length of the input at which reading stops.
+    fn begin_blocking(&mut self, ticket: &Ticket, command: &OwnedArgs) -> usize {
+        let place = table::index_of(command.args().at(0)).expect("the command was found before");
+        self.client.last_command.store(place + 1, Ordering::Relaxed);
+        self.client.activity().waiter = Some(ticket.waiter().clone());
+        self.gate.skip_timing();
+        self.input.len() + INPUT_LEN_MAX
+    }
+
+    /// Returns the reason why any kind of wait must end, if there is one.
+    fn reason_to_end(
+        &mut self,
+        ticket: &Ticket,
+        command: &OwnedArgs,
+        deadline: Option<Instant>,
+    ) -> Option<End> {
+        let (args, login) = (command.args(), &mut self.state.login);
+        login.refresh(&self.server.users, &self.client);
+        if !login.is_authenticated() {
+            return Some(End::Error(admission::NO_AUTH.into()));
+        }
+        if let Err(denied) = login.check(table::find(args.at(0))?, args) {
+            return Some(End::Error(
+                login.deny(denied, &self.server.users, &self.client).to_string(),
+            ));
+        }
+        match ticket.interrupt() {
+            Some(Interrupt::Error) => Some(End::Error(UNBLOCKED.into())),
+            Some(Interrupt::Timeout) => Some(End::Timeout),
+            None => deadline.filter(|deadline| Instant::now() >= *deadline).map(|_| End::Timeout),
+        }
+    }
+
+    /// Returns the reason why a wait in the executor of `term` cannot continue, if there is one.
+    fn reason_to_withdraw(&self, wait: &Wait, term: u64) -> Option<End> {
+        if self.server.admission_flags() & admission_flags::READ_ONLY != 0 {
+            return Some(End::Error(DEMOTED.into()));
+        }
+        let store = self.state.route.store();
+        let is_lost = store.term() > term
+            || store.group().is_closed()
+            || store.group().failure().is_some()
+            || store.redis().restores.load(Ordering::Acquire) != wait.restores
+            || self.state.route.is_sharded() && !store.is_leader();
+        is_lost.then_some(End::Lost)
+    }
+
+    /// Removes a wait from the executor. Returns true if the reply has arrived or never will.
+    async fn withdraw(&self, wait: &Wait) -> bool {
+        let (store, request) = (self.state.route.store(), wait.claim.release_request());
+        let group = store.group();
+        let mut deadline = Instant::now() + self.server.job_timeout();
+        while Instant::now() < deadline && !group.is_closed() && !wait.is_served() {
+            match timeout_at(deadline, group.propose(&request).outcome()).await {
+                Ok(Ok(was_waiting)) if was_waiting == b":1\r\n" => return true,
+                // The reply, if there is one, is in an entry that is committed by now.
+                Ok(Ok(_)) if self.confirm_read().await.is_ok() => {
+                    let restores = store.redis().restores.load(Ordering::Acquire);
+                    return restores == wait.restores && group.failure().is_none();
+                }
+                _ => sleep(ELECTION_PAUSE).await,
+            }
+            if group.since_busy().is_some_and(|elapsed| elapsed < self.server.write_timeout()) {
+                deadline = Instant::now() + self.server.job_timeout();
+            }
+        }
+        false
+    }
+
+    /// Executes the current request, which is an `XREAD` that may block. Returns false if the
+    /// connection must close.
+    pub(in crate::connection) async fn read_blocking(&mut self, request: BlockingRequest) -> bool {
+        let id = self.draw_ticket();
+        let args = self.parser.args(&self.input[self.taken..]);
+        let keys: Vec<_> = request.keys.clone().map(|at| args.at(at).to_vec()).collect();
+        let words: Vec<_> = args.from(0).map(<[u8]>::to_vec).collect();
+        // Registering before the first read makes sure that no change is missed.
+        let waiters = &self.state.route.store().redis().waiters;
+        let ticket = waiters.register_reader(id, self.state.database, keys);
+
+        let outcome = match self.resolve_last_ids(words, &request).await {
+            Ok(command) => self.await_entries(&ticket, &command, &request).await,
             Err(text) => {
                 let closed = Closed::parse(format!("-{text}").as_bytes());
-                let text = closed.map_or(text, |it| Closed { is_sealed: true, ..it }.to_string());
-                Some(self.encode_reply(|reply| reply.error(&text)))
+                Err(closed.map_or(text, |closed| Closed { is_sealed: true, ..closed }.to_string()))
             }
         };
-        self.ticket = None;
         self.client.activity().waiter = None;
         self.forget_state();
+        let outcome =
+            outcome.unwrap_or_else(|text| Some(self.encode_reply(|reply| reply.error(&text))));
         outcome.map(|bytes| self.respond(|reply| reply.raw(&bytes))).is_some()
     }
 
-    /// Makes sure that the command does not start from an outdated state, and fixes the meaning of
-    /// `$` among the stream ids, which start at `ids_at`.
-    async fn prepare(&mut self, blocked: &mut Blocked, ids_at: usize) -> Result<(), String> {
-        // A write that goes to the log at once sees the newest state there.
-        let needs_state = !blocked.command.is_write() || !self.may_succeed(blocked)?;
-        if needs_state && !self.is_readable() {
+    /// Replaces each `$` by the id of the last entry of its stream. Every later entry has a greater
+    /// id.
+    async fn resolve_last_ids(
+        &mut self,
+        mut words: Vec<Vec<u8>>,
+        request: &BlockingRequest,
+    ) -> Result<OwnedArgs, String> {
+        if !self.is_readable() {
             self.confirm_read().await?;
         }
-        if blocked.command.name == "xread" {
-            let args = blocked.args.args();
-            let mut resolved: Vec<Vec<u8>> = args.from(0).map(<[u8]>::to_vec).collect();
-            for (id, key) in resolved[ids_at..].iter_mut().zip(blocked.ticket.keys()) {
-                if id == b"$" {
-                    *id = self.last_stream_id(key)?;
-                }
+        for (key_at, id_at) in request.keys.clone().zip(request.keys.end..) {
+            if words[id_at] != b"$" {
+                continue;
             }
-            blocked.args = OwnedArgs::new(resolved.iter().map(Vec::as_slice));
+            let last =
+                OwnedArgs::new([&b"xrevrange"[..], &words[key_at], b"+", b"-", b"count", b"1"]);
+            let reply =
+                self.read_together(&[(self.state.database, last.args())], false).await.replies;
+            let Some(entries) = split_array(&reply) else {
+                return Err(String::from_utf8_lossy(reply[1..].trim_ascii_end()).into_owned());
+            };
+            let id = entries.first().and_then(|entry| split_array(entry)?.first().copied());
+            let id = id.and_then(|bulk| bulk.split(|byte| *byte == b'\n').nth(1));
+            words[id_at] = id.map_or(&b"0-0"[..], <[u8]>::trim_ascii_end).to_vec();
         }
-        Ok(())
+        Ok(OwnedArgs::new(words.iter().map(Vec::as_slice)))
     }
 
-    /// Returns the id of the last entry of a stream. Every later entry has a greater id.
-    fn last_stream_id(&mut self, key: &[u8]) -> Result<Vec<u8>, String> {
-        let args = OwnedArgs::new([&b"xrevrange"[..], key, b"+", b"-", b"count", b"1"]);
-        let reply = self.read_together(&[(self.state.database, args.args())], false);
-        let Some(entries) = split_array(&reply) else {
-            return Err(String::from_utf8_lossy(reply[1..].trim_ascii_end()).into_owned());
-        };
-        let id = entries.first().and_then(|entry| split_array(entry)?.first().copied());
-        let id = id.and_then(|bulk| bulk.split(|byte| *byte == b'\n').nth(1));
-        Ok(id.map_or(&b"0-0"[..], <[u8]>::trim_ascii_end).to_vec())
-    }
-
-    /// Alternates between trying the command and waiting. Returns the reply, or `None` if the
-    /// connection must close.
-    async fn serve(&mut self, blocked: &mut Blocked) -> Option<Vec<u8>> {
-        let mut retries = 0;
+    /// Alternates between reading and waiting. Returns `None` if the connection must close.
+    async fn await_entries(
+        &mut self,
+        ticket: &Ticket,
+        command: &OwnedArgs,
+        request: &BlockingRequest,
+    ) -> Result<Option<Vec<u8>>, String> {
+        let deadline = deadline_after(request.timeout_ms);
+        let mut input_len_max = None;
         loop {
-            while self.server.is_paused(blocked.command.is_write()) {
+            while self.server.is_paused(false) {
                 sleep(PAUSE_SLICE).await;
             }
-            // The element would be lost if it were popped for a client that has left.
-            if blocked.has_waited && self.has_closed().await {
-                return None;
+            let end = self.reason_to_end(ticket, command, deadline);
+            if let Some(End::Error(text)) = end {
+                return Err(text);
             }
-            match blocked.ticket.claim() {
-                Ok(()) => {}
-                Err(Interrupt::Timeout) => return Some(self.encode_reply(|it| it.null_array())),
-                Err(Interrupt::Error) => return Some(self.encode_reply(|it| it.error(UNBLOCKED))),
+            if self.state.route.store().group().is_closed() && !self.state.route.is_sharded() {
+                return Err(CLOSED.into());
             }
-            let is_last = blocked.is_late();
-            let reply = match self.attempt(blocked).await {
-                Ok(reply) => reply.filter(|reply| !is_null(reply)),
-                Err(text) => Some(self.encode_reply(|reply| reply.error(&text))),
-            };
-            blocked.ticket.release();
-            if let Some(closed) = reply.as_deref().and_then(Closed::parse) {
-                self.state.route.stop_waiting();
-                match self.wait_for_slot(closed.slot).await {
-                    Ok(()) => continue,
-                    Err(text) => return Some(self.encode_reply(|reply| reply.error(&text))),
-                }
+
+            let reply =
+                self.read_together(&[(self.state.database, command.args())], false).await.replies;
+            let slot =
+                || strandline_redis::encoding::slot::slot_of(command.args().at(request.keys.start));
+            if self.state.route.store().group().is_closed() || Closed::parse(&reply).is_some() {
+                self.wait_for_slot(slot()).await?;
+                continue;
             }
-            match reply {
-                Some(reply) if is_temporary_refusal(&reply) => {
-                    retries += 1;
-                    if is_last || retries > RETRIES_MAX {
-                        return Some(reply);
-                    }
-                    sleep(RETRY_PAUSE).await;
-                }
-                Some(reply) => return Some(reply),
-                None if is_last => return Some(self.encode_reply(|reply| reply.null_array())),
-                None => {
-                    blocked.has_waited = true;
-                    self.client.activity().waiter = Some(blocked.ticket.waiter().clone());
-                    if !self.wait_for_change(blocked).await {
-                        return None;
-                    }
-                }
+            self.state.route.stop_waiting();
+            // As in Redis, a value of another type is an error only before the wait begins.
+            let is_replaced = input_len_max.is_some() && reply.starts_with(b"-WRONGTYPE");
+            if !is_null(&reply) && !is_replaced {
+                return Ok(Some(reply));
+            }
+            if end.is_some() {
+                return Ok(Some(self.encode_reply(|reply| reply.null_array())));
+            }
+
+            let len_max = input_len_max.unwrap_or_else(|| self.begin_blocking(ticket, command));
+            input_len_max = Some(len_max);
+            if !self.wait_for_change(ticket, deadline, len_max).await {
+                return Ok(None);
             }
         }
     }
 
-    /// Executes the command without blocking, unless it would evidently find nothing.
-    async fn attempt(&mut self, blocked: &Blocked) -> Result<Option<Vec<u8>>, String> {
-        let (args, login) = (blocked.args.args(), &mut self.state.login);
-        login.refresh(&self.server.users, &self.client);
-        if !login.is_authenticated() {
-            return Err(admission::NO_AUTH.into());
+    /// Waits for a wake-up, the deadline or the next check. Returns false if the connection must
+    /// close.
+    async fn wait_for_change(
+        &mut self,
+        ticket: &Ticket,
+        deadline: Option<Instant>,
+        input_len_max: usize,
+    ) -> bool {
+        if !self.take_messages() || self.send().await.is_err() || self.has_closed().await {
+            return false;
         }
-        if let Err(denied) = login.check(blocked.command, args) {
-            return Err(login.deny(denied, &self.server.users, &self.client).to_string());
+        let check = Instant::now() + CHECK_INTERVAL;
+        // Reading is the only prompt way to notice that the client has disconnected.
+        let reads = self.input.len() < input_len_max;
+        if reads {
+            self.make_room();
         }
-        if self.state.route.store().group().is_closed() {
-            let slot = blocked.ticket.keys().first().filter(|_| self.state.route.is_sharded());
-            let closed = slot.map(|key| Closed { slot: slot_of(key), is_sealed: false });
-            return Err(closed.map_or(CLOSED.into(), |closed| closed.to_string()));
-        }
-        self.state.route.stop_waiting();
-        let Handler::Write { opcode, .. } = blocked.command.handler else {
-            let reply = self.read_together(&[(self.state.database, args)], false);
-            let is_replaced = blocked.has_waited && reply.starts_with(b"-WRONGTYPE");
-            return Ok((!is_replaced).then_some(reply));
+
+        // A shutdown does not wait for a blocked client.
+        self.slot.idle.set(true);
+        let received = tokio::select! {
+            biased;
+            () = std::future::poll_fn(|context| ticket.poll_woken(context)) => None,
+            len = self.stream.read_buf(&mut self.input), if reads => Some(len.unwrap_or(0)),
+            () = self.state.session.message_ready() => None,
+            () = sleep_until(deadline.map_or(check, |deadline| deadline.min(check))) => None,
         };
-        if self.is_demoted(blocked) {
-            return Err(DEMOTED.into());
+        self.slot.idle.set(false);
+        if let Some(len) = received {
+            self.count_input(len);
+            self.has_more = true;
         }
-        if !self.may_succeed(blocked)? {
-            return Ok(None);
-        }
-        if let Some(text) = admission::write_refused(self.server.admission_flags()) {
-            return Err(text.into());
-        }
-        let slot = blocked.ticket.keys().first().map_or(0, |key| slot_of(key));
-        let encode = |into: &mut _, header: &_| entry::encode(into, header, opcode, args.from(1));
-        let reply = self.propose_alone(slot, encode).await;
-        let has_failed = reply.starts_with(b"-NOGROUP") || reply.starts_with(b"-WRONGTYPE");
-        if has_failed && blocked.has_waited && self.has_lost_stream(blocked) {
-            return Err(STREAM_DELETED.into());
-        }
-        Ok(Some(reply))
-    }
-
-    /// Returns whether one of the keys of a blocked `XREADGROUP` no longer holds a stream.
-    fn has_lost_stream(&mut self, blocked: &Blocked) -> bool {
-        blocked.kind == Kind::Stream
-            && blocked.ticket.keys().iter().any(|key| {
-                let args = OwnedArgs::new([&b"type"[..], key]);
-                self.read_together(&[(self.state.database, args.args())], false) != b"+stream\r\n"
-            })
-    }
-
-    fn is_demoted(&self, blocked: &Blocked) -> bool {
-        let flags = self.server.admission_flags();
-        blocked.command.is_write() && flags & admission_flags::READ_ONLY != 0
-    }
-
-    /// Returns whether this node's state suggests that a write would find an element or an error.
-    fn may_succeed(&mut self, blocked: &Blocked) -> Result<bool, String> {
-        if blocked.kind == Kind::Stream {
-            return Ok(true);
-        }
-        let (store, is_late) = (self.state.route.store(), blocked.is_late());
-        let found = with_view(store, |view| -> Result<bool> {
-            store.redis().consistency.check_readable()?;
-            let database = store.redis().directory.get(self.state.database);
-            let mut reader =
-                Reader::new(Source::View(view), database, store.now_ms(), 0, &mut self.scratch)
-                    .owning(store.redis().slots.ownership());
-            for key in blocked.ticket.keys() {
-                let Some(head) = reader.find(key)? else { continue };
-                // As in Redis, a value of another type is an error only before the wait begins.
-                let is_ready = if head.kind() == blocked.kind {
-                    let len = Collection::open(Some(&head), blocked.kind)?.len;
-                    // A client that is out of time must not report a key with elements as empty.
-                    is_late || blocked.ticket.turn(key).is_some_and(|pops| len > pops)
-                } else {
-                    !blocked.has_waited
-                };
-                if is_ready {
-                    return Ok(true);
-                }
-            }
-            Ok(false)
-        });
-        found.map_err(|failure| error_text(&self.server, failure))
-    }
-
-    /// Waits for a wake-up or the deadline. Returns false if the connection must close.
-    async fn wait_for_change(&mut self, blocked: &Blocked) -> bool {
-        let store = self.state.route.store().clone();
-        while !blocked.is_late() && !self.is_demoted(blocked) && !store.group().is_closed() {
-            if !self.take_messages() || self.send().await.is_err() || self.has_closed().await {
-                return false;
-            }
-            let check = Instant::now() + CHECK_INTERVAL;
-            // Reading is the only prompt way to notice that the client has disconnected.
-            let reads = self.input.len() < blocked.input_len_max;
-            if reads {
-                self.make_room();
-            }
-            // A shutdown does not wait for a blocked client.
-            self.slot.idle.set(true);
-            let (mut received, mut is_woken) = (None, false);
-            tokio::select! {
-                biased;
-                len = self.stream.read_buf(&mut self.input), if reads => {
-                    received = Some(len.unwrap_or(0));
-                }
-                () = std::future::poll_fn(|context| blocked.ticket.poll_woken(context)) => {
-                    is_woken = true;
-                }
-                () = self.state.session.message_ready() => {}
-                () = sleep_until(blocked.deadline.map_or(check, |deadline| deadline.min(check))) => {}
-            }
-            self.slot.idle.set(false);
-            match received {
-                Some(0) => return false,
-                Some(len) => self.count_input(len),
-                None if is_woken => break,
-                None => {}
-            }
-        }
-        true
+        received != Some(0)
     }
 
     /// Returns one reply in the client's protocol.
-    pub(super) fn encode_reply(&self, write: impl FnOnce(&mut Reply<'_>)) -> Vec<u8> {
+    pub(in crate::connection) fn encode_reply(
+        &self,
+        write: impl FnOnce(&mut Reply<'_>),
+    ) -> Vec<u8> {
         let mut bytes = Vec::new();
         write(&mut Reply::new(&mut bytes, self.state.protocol));
         bytes

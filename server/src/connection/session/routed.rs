@@ -3,22 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use strandline_client::{split_array, split_replies};
+use strandline_client::split_array;
 use strandline_redis::commands::{Command, Handler, numbered, table};
 use strandline_redis::encoding::key;
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::CommandError;
+use strandline_redis::executor::OPCODE_COMMAND;
 use strandline_redis::resp::{Args, Reply, parse_unsigned};
 use strandline_redis::session::OwnedArgs;
 use strandline_redis::slots::Closed;
 use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
-use strandline_redis::state::entry;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
 use super::error_text;
 use crate::admin::Next;
 use crate::connection::admission::READ_ONLY;
-use crate::connection::{Connection, Context, ReplyMode, Step};
+use crate::connection::{Connection, Context, Step};
 use crate::routing::{self, Miss, NO_REPLICA, Need, relay, slot_of_command};
 use crate::runtime::store::Store;
 
@@ -48,7 +48,8 @@ fn contents(bulk: &[u8]) -> &[u8] {
 }
 
 impl Connection {
-    /// Selects the store for the current request. Returns a step if it cannot be executed there now.
+    /// Selects the store for the current request. Returns a step if it cannot be executed there
+    /// now.
     pub(in crate::connection) fn route_request(&mut self, place: usize) -> Option<Step> {
         let command = &table::COMMANDS[place];
         let args = self.parser.args(&self.input[self.taken..]);
@@ -103,10 +104,9 @@ impl Connection {
 
     fn target(&self, command: &Command, args: Args<'_>) -> Result<Target, Miss> {
         let (route, session) = (&self.state.route, &self.state.session);
-        let is_data = !matches!(command.handler, Handler::Server);
-        let runs_script = command.is_scripting() && command.name != "script";
+        let is_data = command.has_data();
         if !route.is_sharded() {
-            let needs_store = is_data || runs_script || command.name.ends_with("subscribe");
+            let needs_store = is_data || command.name.ends_with("subscribe");
             let slot = slot_of_command(command, args).ok().flatten().unwrap_or(0);
             return Ok(match needs_store || command.name == "watch" {
                 true => Target::Slot(slot, Need::Replica),
@@ -129,10 +129,7 @@ impl Connection {
         }
         let (slot, writes) = match command.name {
             "exec" => (session.slot()?, session.commits_writes(command)),
-            name => (
-                slot_of_command(command, args)?,
-                command.is_write() || runs_script && !name.ends_with("_ro"),
-            ),
+            _ => (slot_of_command(command, args)?, command.may_write()),
         };
         let need = match () {
             () if writes => Need::Write,
@@ -142,9 +139,7 @@ impl Connection {
         let has_data = || writes || !self.server.serving(route.database()).is_empty();
         Ok(match slot {
             Some(slot) => Target::Slot(slot, need),
-            None if is_data || runs_script || command.name == "exec" && has_data() => {
-                Target::Own(need)
-            }
+            None if is_data || command.name == "exec" && has_data() => Target::Own(need),
             None => Target::Current,
         })
     }
@@ -153,9 +148,7 @@ impl Connection {
     fn defer(&mut self, place: usize, next: Next) -> Step {
         self.count_call(place);
         self.show_to_monitors(self.parser.args(&self.input[self.taken..]));
-        let is_muted = self.state.reply_mode != ReplyMode::On;
-        self.respond(|_| {});
-        Step::Next { next, is_muted }
+        Step::Next { next, is_muted: self.state.take_muting() }
     }
 
     /// Makes `store` the current store. The write batch must be empty if that is a change.
@@ -176,12 +169,13 @@ impl Connection {
         self.forget_state();
     }
 
-    /// Waits until the current store serves `slot` again, for a command that cannot change its store.
+    /// Waits until the current store serves `slot` again, for a command that cannot change its
+    /// store.
     ///
     /// # Errors
     ///
     /// The redirection or the error for the client.
-    pub(super) async fn wait_for_slot(&mut self, slot: u16) -> Result<(), String> {
+    pub(in crate::connection) async fn wait_for_slot(&mut self, slot: u16) -> Result<(), String> {
         loop {
             if !self.state.route.may_wait(&self.server) {
                 return Err(Closed { slot, is_sealed: true }.to_string());
@@ -197,38 +191,7 @@ impl Connection {
         }
     }
 
-    /// Proposes the batch. A write whose slot turns out not to be open has not been executed, so it
-    /// is proposed again when the slot reopens, or else redirected.
-    pub(in crate::connection) async fn propose_routed(&mut self) -> Vec<u8> {
-        if !self.state.route.is_sharded() {
-            return self.propose().await;
-        }
-        // A retry after an election removes entries from the batch.
-        let (entries, ends) = (self.batch.entries.clone(), self.batch.ends.clone());
-        let replies = self.propose().await;
-        let parts = replies.contains(&b'-').then(|| split_replies(&replies, ends.len())).flatten();
-        let Some(parts) = parts.filter(|parts| parts.iter().any(|it| Closed::parse(it).is_some()))
-        else {
-            return replies;
-        };
-        let (mut corrected, mut start) = (Vec::new(), 0);
-        for (part, end) in parts.into_iter().zip(ends) {
-            let (entry, mut reply) =
-                (&entries[std::mem::replace(&mut start, end)..end], part.to_vec());
-            while let Some(closed) = Closed::parse(&reply) {
-                if let Err(text) = self.wait_for_slot(closed.slot).await {
-                    reply = self.encode_reply(|reply| reply.error(&text));
-                    break;
-                }
-                (self.batch.entries, self.batch.ends) = (entry.to_vec(), vec![entry.len()]);
-                reply = self.propose().await;
-            }
-            corrected.extend_from_slice(&reply);
-        }
-        corrected
-    }
-
-    /// Changes the replicated users with an entry of `ACL`, and appends the reply.
+    /// Changes the replicated users with a request of `ACL`, and appends the reply.
     pub(in crate::connection) async fn change_users(&mut self, opcode: u16, arguments: &[String]) {
         if self.server.is_sharded(DEFAULT_DATABASE) {
             let args = OwnedArgs::new(
@@ -246,7 +209,9 @@ impl Connection {
         }
         let Some(store) = self.server.main_store() else { return self.answer_error(NO_REPLICA) };
         self.enter(store, None);
-        self.commit_entry(opcode, arguments).await;
+        let arguments: Vec<_> = arguments.iter().map(String::as_bytes).collect();
+        let reply = self.execute_built(opcode, &arguments).await;
+        self.output.extend_from_slice(&reply);
         // The leader can reply before this node has applied the change. Wait for that, so a revoked
         // permission is already gone here. A failure does not undo the change.
         if self.confirm_read().await.is_ok() {
@@ -278,7 +243,7 @@ impl Connection {
                 let count = relay::publish(&self.server, database, args.at(1), args.at(2));
                 Ok(self.encode_reply(|reply| reply.count(count)))
             }
-            (_, Handler::Write { opcode, .. }) => self.flush_stores(stores, opcode, args).await,
+            (_, Handler::Write { .. }) => self.flush_stores(stores, args).await,
             ("inslot", _) => self.execute_in_slot(args).await,
             ("scan", _) => self.scan_stores(stores, args).await,
             (name, _) => self.read_stores(stores, name, args).await,
@@ -299,9 +264,7 @@ impl Connection {
             self.encode_reply(|it| it.error(&Closed { slot, is_sealed: true }.to_string()));
         let Some(before) = before else { return Err(moving) };
         let result = match command.handler {
-            Handler::Write { opcode, .. } => {
-                self.flush_stores(vec![store.clone()], opcode, args.rest(2)).await?
-            }
+            Handler::Write { .. } => self.flush_stores(vec![store.clone()], args.rest(2)).await?,
             _ => self.read_store(store.clone(), args.rest(2)).await?,
         };
         if !slots.ownership().is_some_and(|after| Arc::ptr_eq(&before, &after)) {
@@ -338,7 +301,7 @@ impl Connection {
             let confirmed = self.confirm_read().await;
             confirmed.map_err(|text| self.encode_reply(|reply| reply.error(&text)))?;
         }
-        let reply = self.read_together(&[(0, args)], false);
+        let reply = self.read_together(&[(0, args)], false).await.replies;
         if reply.starts_with(b"-") { Err(reply) } else { Ok(reply) }
     }
 
@@ -415,18 +378,16 @@ impl Connection {
     async fn flush_stores(
         &mut self,
         stores: Vec<Arc<Store>>,
-        opcode: u16,
         args: Args<'_>,
     ) -> Result<Vec<u8>, Vec<u8>> {
+        let arguments: Vec<_> = [&b""[..]].into_iter().chain(args.from(0)).collect();
         if stores.iter().any(|store| !store.is_leader()) {
             return Err(self.encode_reply(|reply| reply.error(READ_ONLY)));
         }
         for store in stores {
             self.enter(store, None);
             loop {
-                self.stage(0, |into, header| entry::encode(into, header, opcode, args.from(1)));
-                let reply = self.propose().await;
-                self.batch = Default::default();
+                let reply = self.execute_built(OPCODE_COMMAND, &arguments).await;
                 if !reply.starts_with(b"-") {
                     break;
                 }

@@ -1,37 +1,37 @@
 //! `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`.
 //!
-//! `EXEC` puts the watches and the data commands into one log entry. A transaction without writes
-//! and watches needs no entry and reads one view instead. Server commands such as `INFO` touch no
-//! data, so they run afterwards, and their replies are merged in at the right positions.
+//! `WATCH` registers its keys with the executor, and `EXEC` sends it the data commands as one
+//! request. A transaction that only reads and has no watch reads one view instead. Server commands
+//! such as `INFO` touch no data, so they run afterwards, and their replies are merged in at the
+//! right positions.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
 
 use strandline_client::split_array;
-use strandline_engine::Index;
-use strandline_redis::commands::{Command, Handler, numbers, table};
+use strandline_redis::commands::{Command, numbers, table};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::{CommandError, Result};
+use strandline_redis::executor::{OPCODE_TRANSACTION, OPCODE_WATCH, Transaction};
 use strandline_redis::resp::{Args, Reply};
-use strandline_redis::session::{Guard, OwnedArgs, TRANSACTION_LEN_MAX, Transaction};
+use strandline_redis::session::OwnedArgs;
 use strandline_redis::slots::Closed;
 use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 
 use super::{Session, error_text};
 use crate::admin::{self, Next};
+use crate::connection::batch::{Claim, Role, append_reply};
 use crate::connection::client::Client;
-use crate::connection::proposal::append_reply;
+use crate::connection::proposal::with_source;
 use crate::connection::{Connection, Context, Step, admission};
 use crate::routing::{CROSS_SLOT, Miss, NO_REPLICA, slot_of_command};
-use crate::runtime::store::Store;
+use crate::runtime::scripts::NO_SCRIPT;
 
 /// The maximum size of the watched keys of one connection in bytes.
 const WATCHES_LEN_MAX: usize = 8 << 20;
 /// The size that a watch counts for in addition to its key.
 const WATCH_OVERHEAD: usize = 64;
 /// The maximum size of the queued commands in bytes.
-const QUEUE_LEN_MAX: usize = TRANSACTION_LEN_MAX - WATCHES_LEN_MAX;
+const QUEUE_LEN_MAX: usize = 40 << 20;
 
 /// The start of the reply to an `EXEC` that was itself refused.
 const DISCARDED: &str = "EXECABORT Transaction discarded because of";
@@ -43,8 +43,9 @@ pub(super) struct Queue {
     commands: Vec<(usize, OwnedArgs)>,
     size: usize,
     has_writes: bool,
-    /// Whether the script thread must execute the transaction.
     has_scripts: bool,
+    /// Whether the connection must do more than pass on the executor's reply.
+    needs_merging: bool,
     /// Whether a command was refused, so that `EXEC` must fail.
     is_aborted: bool,
 }
@@ -54,14 +55,17 @@ impl Queue {
         self.commands.len()
     }
 
+    fn commands(&self) -> impl Iterator<Item = (&'static Command, Args<'_>)> {
+        self.commands.iter().map(|(place, args)| (&table::COMMANDS[*place], args.args()))
+    }
+
     /// Returns the data commands with their databases, if the transaction starts in `database`.
     fn data_commands(&self, mut database: usize) -> Vec<(usize, Args<'_>)> {
         let mut commands = Vec::new();
-        for (place, args) in &self.commands {
-            let (command, args) = (&table::COMMANDS[*place], args.args());
+        for (command, args) in self.commands() {
             if command.name == "select" {
                 database = numbers::database(args.at(1)).unwrap_or(database);
-            } else if is_data_command(command) {
+            } else if command.has_data() {
                 commands.push((database, args));
             }
         }
@@ -69,26 +73,26 @@ impl Queue {
     }
 }
 
-/// Returns whether a command is executed atomically with the others, and not afterwards.
-fn is_data_command(command: &Command) -> bool {
-    !matches!(command.handler, Handler::Server) || command.is_scripting()
+/// Returns whether the executor's reply to a transaction has an element for a command.
+fn is_in_request(command: &Command) -> bool {
+    command.has_data() || command.is_scripting() || command.name == "select"
 }
 
 /// The keys that a connection watches.
 #[derive(Debug, Default)]
 pub(super) struct Watches {
-    /// For each database and key, the applied index and the time of its first `WATCH`.
-    keys: BTreeMap<(usize, Vec<u8>), (Index, u64)>,
+    claim: Option<Claim>,
+    /// The slot of the first key, and whether another key is in a different one.
+    slot: Option<u16>,
+    spans_slots: bool,
     size: usize,
-    /// The number of times that the state had been replaced before the first `WATCH`.
-    restores: u64,
-    /// The store of the first `WATCH`. The indexes mean nothing in any other.
-    store: Weak<Store>,
+    /// Whether a key may not have been registered, so that `EXEC` must fail.
+    is_broken: bool,
 }
 
 impl Watches {
-    fn are_in(&self, store: &Arc<Store>) -> bool {
-        self.store.as_ptr() == Arc::as_ptr(store)
+    pub(super) fn is_empty(&self) -> bool {
+        self.claim.is_none()
     }
 }
 
@@ -98,13 +102,30 @@ impl Session {
         let Some(queue) = self.queue.as_ref().filter(|queue| !queue.is_aborted) else {
             return Ok(None);
         };
-        let watched = self.watches.keys.keys().map(|(_, key)| Ok(slot_of(key)));
+        if self.watches.spans_slots {
+            return Err(Miss::permanent(CROSS_SLOT));
+        }
+        let watched = self.watches.slot.map(Ok);
         let queued = queue.commands.iter().filter_map(|(place, args)| {
             slot_of_command(&table::COMMANDS[*place], args.args()).transpose()
         });
         queued.chain(watched).try_fold(None, |first, slot| match (first, slot?) {
             (Some(first), slot) if first != slot => Err(Miss::permanent(CROSS_SLOT)),
             (_, slot) => Ok(Some(slot)),
+        })
+    }
+
+    /// Makes the next `EXEC` fail, because the executor has not confirmed a `WATCH`.
+    pub(in crate::connection) fn break_watch(&mut self) {
+        self.watches.is_broken = !self.watches.is_empty();
+    }
+
+    /// Returns whether `EXEC` would be one request whose reply goes to the client as it is.
+    pub(in crate::connection) fn can_collect_exec(&self, is_collecting: bool) -> bool {
+        self.queue.as_ref().is_some_and(|queue| {
+            let needs_executor =
+                queue.has_writes || queue.has_scripts || self.is_watching() || is_collecting;
+            needs_executor && !queue.is_aborted && !queue.needs_merging
         })
     }
 
@@ -124,8 +145,9 @@ impl Session {
             && !matches!(command.name, "exec" | "discard" | "multi" | "watch" | "quit" | "reset")
     }
 
-    /// Makes the open transaction fail because the request `args` was refused with the error `text`.
-    /// Returns another error to reply with if the request was `EXEC`, which ends the transaction.
+    /// Makes the open transaction fail because the request `args` was refused with the error
+    /// `text`. Returns another error to reply with if the request was `EXEC`, which ends the
+    /// transaction.
     pub(in crate::connection) fn abort(
         &mut self,
         args: Args<'_>,
@@ -184,37 +206,13 @@ pub(crate) fn exec(context: &mut Context<'_>, _: Args<'_>, _: &mut Reply<'_>) ->
     Err(CommandError::other(text).into())
 }
 
-/// `WATCH key [key ...]`
-pub(crate) fn watch(
-    context: &mut Context<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
+/// `WATCH` after `MULTI`. Any other goes to the executor.
+pub(crate) fn watch_in_transaction(
+    _: &mut Context<'_>,
+    _: Args<'_>,
+    _: &mut Reply<'_>,
 ) -> Result<Next> {
-    if context.state.session.in_transaction() {
-        return Err(CommandError::other("ERR WATCH inside MULTI is not allowed").into());
-    }
-    let (watches, store) = (&mut context.state.session.watches, context.state.route.store());
-    let size = |key: &[u8]| key.len() + WATCH_OVERHEAD;
-    if watches.size + args.from(1).map(size).sum::<usize>() > WATCHES_LEN_MAX {
-        let text = format!("ERR the watched keys are over the limit of {WATCHES_LEN_MAX} bytes");
-        return Err(CommandError::Other(text.into()).into());
-    }
-    if watches.keys.is_empty() {
-        watches.restores = store.redis().restores.load(Ordering::Acquire);
-        watches.store = Arc::downgrade(store);
-    } else if !watches.are_in(store) {
-        watches.store = Weak::new();
-    }
-    let since = (store.db().applied(), store.now_ms());
-    for key in args.from(1) {
-        watches.keys.entry((context.state.database, key.to_vec())).or_insert_with(|| {
-            watches.size += size(key);
-            since
-        });
-    }
-    reply.ok();
-    // Later reads must not use a view or a time from before the watch.
-    Ok(Next::Refresh)
+    Err(CommandError::other("ERR WATCH inside MULTI is not allowed").into())
 }
 
 /// `UNWATCH`
@@ -229,7 +227,8 @@ pub(crate) fn unwatch(
 }
 
 /// Returns whether a command cannot be part of a transaction, because it changes the format of the
-/// replies, the permissions of the other commands or the role of the node, or cannot be rolled back.
+/// replies, the permissions of the other commands or the role of the node, or cannot be rolled
+/// back.
 fn is_forbidden(command: &Command, args: Args<'_>) -> bool {
     match command.name {
         "auth" | "hello" | "monitor" | "save" | "shutdown" => true,
@@ -264,101 +263,208 @@ impl Connection {
                     format!("ERR the transaction is over the limit of {QUEUE_LEN_MAX} bytes");
                 return self.refuse(&text);
             }
-            queue.has_writes |= command.is_write() || matches!(command.name, "eval" | "evalsha");
+            queue.has_writes |= command.may_write();
             queue.has_scripts |= command.is_scripting();
+            queue.needs_merging |= !command.has_data() || command.group == "pubsub";
             queue.commands.push((place, args));
             self.state.session.report(&self.client);
         }
         self.respond(|reply| reply.simple("QUEUED"))
     }
 
-    /// Executes the open transaction. Returns false if the connection must close.
+    /// Adds the current request, which is `WATCH key [key ...]`, to the batch.
+    pub(in crate::connection) fn collect_watch(&mut self) -> Step {
+        let ticket = self.draw_ticket();
+        let args = self.parser.args(&self.input[self.taken..]);
+        let (header, mut envelope) = self.request_start(OPCODE_WATCH, true, slot_of(args.at(1)), 0);
+        let (watches, store) = (&mut self.state.session.watches, self.state.route.store());
+        let size: usize = args.from(1).map(|key| key.len() + WATCH_OVERHEAD).sum();
+        if watches.size + size > WATCHES_LEN_MAX {
+            return self.refuse(&format!(
+                "ERR the watched keys are over the limit of {WATCHES_LEN_MAX} bytes"
+            ));
+        }
+        watches.size += size;
+        let first = *watches.slot.get_or_insert(header.slot);
+        watches.spans_slots |= args.from(1).any(|key| slot_of(key) != first);
+
+        let is_new = [u8::from(watches.claim.is_none())];
+        let claim = watches.claim.get_or_insert_with(|| Claim::new(store, ticket));
+        watches.is_broken |= !claim.is_in(store);
+        envelope.ticket = claim.ticket();
+        let arguments = [&is_new[..]].into_iter().chain(args.from(1));
+        let is_muted = self.state.take_muting();
+        self.batch.push((header, envelope), arguments, Role::Watch, (self.output.len(), is_muted));
+        self.collected()
+    }
+
+    /// Adds the open transaction to the batch.
+    pub(in crate::connection) fn collect_exec(&mut self) -> Step {
+        let (queue, watches) = self.state.session.end_transaction(&self.client);
+        if let Some(reply) = self.check_transaction(&queue, &watches) {
+            return self.respond(|out| out.raw(&reply));
+        }
+        for (place, args) in &queue.commands {
+            self.server.stats.commands[*place].calls.fetch_add(1, Ordering::Relaxed);
+            self.show_to_monitors(args.args());
+        }
+        self.show_to_monitors(self.parser.args(&self.input[self.taken..]));
+        let is_muted = self.state.take_muting();
+        self.push_transaction(&queue, watches, is_muted);
+        self.collected()
+    }
+
+    /// Returns the reply to `EXEC` if it is certain that the transaction cannot run.
+    fn check_transaction(&self, queue: &Queue, watches: &Watches) -> Option<Vec<u8>> {
+        let error = |text: &str| {
+            self.server.stats.count_error(text);
+            Some(self.encode_reply(|reply| reply.error(text)))
+        };
+        // Permissions and the role of the node may have changed since the commands were queued.
+        let (flags, login) = (self.server.admission_flags(), &self.state.login);
+        for (command, args) in queue.commands() {
+            if let Err(denied) = login.check(command, args) {
+                let denied = login.deny(denied, &self.server.users, &self.client);
+                return error(&format!("{DISCARDED}: {denied}"));
+            }
+            if let Some(text) = admission::refused_now(command, flags) {
+                return error(&format!("{DISCARDED}: {text}"));
+            }
+        }
+
+        if !queue.commands().any(|(command, _)| command.has_data() || command.is_scripting())
+            && watches.is_empty()
+        {
+            return None;
+        }
+        let Some(store) = self.state.route.get() else { return error(NO_REPLICA) };
+        let is_elsewhere = watches.claim.as_ref().is_some_and(|claim| !claim.is_in(store));
+        (watches.is_broken || is_elsewhere).then(|| self.encode_reply(|reply| reply.null_array()))
+    }
+
+    /// Adds the request for a transaction to the batch.
+    fn push_transaction(&mut self, queue: &Queue, watches: Watches, is_muted: bool) {
+        // The script cache belongs to this node, so it is consulted here and in order.
+        let commands = queue.commands().filter(|(command, _)| is_in_request(command));
+        let steps: Vec<_> =
+            commands.map(|(command, args)| (args, self.resolve_script(command, args))).collect();
+        let mut transaction = Transaction::default();
+        for (args, resolved) in &steps {
+            match resolved {
+                None => transaction.push(args.from(0)),
+                Some(Ok(command)) => transaction.push(command.args().from(0)),
+                Some(Err(reply)) => transaction.push_reply(reply),
+            }
+        }
+
+        let is_brief = queue.commands().all(|(command, _)| command.is_brief());
+        let seed = self.randomness.draw();
+        let (header, mut envelope) = self.request_start(OPCODE_TRANSACTION, is_brief, 0, seed);
+        envelope.ticket = watches.claim.as_ref().map_or(0, Claim::ticket);
+        let user = if queue.has_scripts { self.state.login.description() } else { &[] };
+        let arguments = [user].into_iter().chain(transaction.arguments());
+        let role = Role::Transaction { has_scripts: queue.has_scripts, watch: watches.claim };
+        self.batch.push((header, envelope), arguments, role, (self.output.len(), is_muted));
+    }
+
+    /// Returns the command that replaces a scripting command of a transaction, or else its reply.
+    fn resolve_script(
+        &self,
+        command: &Command,
+        args: Args<'_>,
+    ) -> Option<Result<OwnedArgs, Vec<u8>>> {
+        let scripts = &self.server.scripts;
+        if command.names_script() {
+            let missing = || self.encode_reply(|reply| reply.error(NO_SCRIPT));
+            return Some(
+                scripts
+                    .source(args.at(1))
+                    .map(|source| with_source(args, &source))
+                    .ok_or_else(missing),
+            );
+        }
+        if command.runs_script() {
+            scripts.remember(args.at(1));
+        } else if command.is_scripting() {
+            return Some(Err(self.encode_reply(|reply| {
+                let managed = scripts.manage(args, reply);
+                managed.unwrap_or_else(|failure| reply.error(&error_text(&self.server, failure)));
+            })));
+        }
+        None
+    }
+
+    /// Executes the open transaction by itself. Returns false if the connection must close.
     pub(in crate::connection) async fn execute_transaction(&mut self) -> bool {
         let (queue, watches) = self.state.session.end_transaction(&self.client);
-        let replies = match self.execute_data_commands(&queue, &watches).await {
-            Ok(replies) => replies,
-            Err(text) => {
-                self.answer_error(&text);
-                return true;
-            }
+        let (replies, is_from_executor) = match self.check_transaction(&queue, &watches) {
+            Some(reply) => (reply, false),
+            None => match self.read_transaction(&queue, &watches).await {
+                Some(replies) => (replies, false),
+                None => {
+                    let push = |this: &mut Self| this.push_transaction(&queue, watches, false);
+                    (self.execute_alone(push).await, true)
+                }
+            },
         };
+
         let mut stays_open = true;
         match split_array(&replies) {
-            Some(elements) => stays_open = self.merge_replies(&queue, elements).await,
+            Some(mut elements) => {
+                // The executor has followed `SELECT` too, but the connection gives its own reply.
+                let mut sent = queue.commands().filter(|(command, _)| is_in_request(command));
+                elements.retain(|_| {
+                    !is_from_executor
+                        || sent.next().is_some_and(|(command, _)| command.name != "select")
+                });
+                stays_open = self.merge_replies(&queue, elements).await;
+            }
             None => self.output.extend_from_slice(&replies),
         }
         self.show_to_monitors(OwnedArgs::new([&b"exec"[..]]).args());
         stays_open
     }
 
-    /// Returns the array of the replies of the data commands, a null array if a watched key has
-    /// changed, or an error.
-    async fn execute_data_commands(
-        &mut self,
-        queue: &Queue,
-        watches: &Watches,
-    ) -> Result<Vec<u8>, String> {
-        // Permissions and the role of the node may have changed since the commands were queued.
-        let flags = self.server.admission_flags();
-        for (place, args) in &queue.commands {
-            let (command, login) = (&table::COMMANDS[*place], &self.state.login);
-            if let Err(denied) = login.check(command, args.args()) {
-                let error = login.deny(denied, &self.server.users, &self.client);
-                return Err(format!("{DISCARDED}: {error}"));
-            }
-            if let Some(text) = admission::refused_now(command, flags) {
-                return Err(format!("{DISCARDED}: {text}"));
-            }
+    /// Returns the array of the replies of the data commands, or an error, unless the transaction
+    /// needs the executor.
+    async fn read_transaction(&mut self, queue: &Queue, watches: &Watches) -> Option<Vec<u8>> {
+        if queue.has_writes || queue.has_scripts || !watches.is_empty() {
+            return None;
         }
         let commands = queue.data_commands(self.state.database);
-        if commands.is_empty() && watches.keys.is_empty() {
-            return Ok(self.encode_reply(|reply| reply.array(0)));
+        if commands.is_empty() {
+            return Some(self.encode_reply(|reply| reply.array(0)));
         }
-        self.state.route.get().ok_or(NO_REPLICA)?;
-        if !queue.has_writes && !queue.has_scripts && watches.keys.is_empty() {
-            if !self.is_readable() {
-                self.confirm_read().await?;
-            }
-            let replies = self.read_together(&commands, true);
-            let parts = self.state.route.is_sharded().then(|| split_array(&replies)).flatten();
-            return match parts.into_iter().flatten().find_map(Closed::parse) {
-                Some(closed) => Err(Closed { is_sealed: true, ..closed }.to_string()),
-                None => Ok(replies),
-            };
+        if !self.is_readable()
+            && let Err(text) = self.confirm_read().await
+        {
+            return Some(self.encode_reply(|reply| reply.error(&text)));
         }
-        if let Some(text) = admission::write_refused(flags).filter(|_| !queue.has_scripts) {
-            return Err(format!("{DISCARDED}: {text}"));
+
+        let reads = self.read_together(&commands, true).await;
+        if reads.has_expired && self.may_delete_expired() {
+            return None;
         }
-        let restores = self.state.route.store().redis().restores.load(Ordering::Acquire);
-        let is_same_history =
-            watches.restores == restores && watches.are_in(self.state.route.store());
-        if !watches.keys.is_empty() && !is_same_history {
-            return Ok(self.encode_reply(|reply| reply.null_array()));
-        }
-        let mut transaction = Transaction::default();
-        for ((database, key), &(index, time_ms)) in &watches.keys {
-            transaction.guard(Guard { index, time_ms, database: *database, key: Some(key) });
-        }
-        if queue.has_scripts {
-            let owned =
-                commands.iter().map(|(database, args)| (*database, OwnedArgs::new(args.from(0))));
-            return Ok(self.run_scripts(owned.collect(), Some(transaction)).await);
-        }
-        commands.into_iter().for_each(|(database, args)| transaction.push(database, args));
-        Ok(self.propose_alone(0, |entry, header| transaction.encode(entry, header)).await)
+        let parts = self.state.route.is_sharded().then(|| split_array(&reads.replies)).flatten();
+        let closed = parts.into_iter().flatten().find_map(Closed::parse);
+        let moving = |closed| Closed { is_sealed: true, ..closed }.to_string();
+        Some(closed.map_or(reads.replies, |closed| {
+            self.encode_reply(|reply| reply.error(&moving(closed)))
+        }))
     }
 
-    /// Writes the reply of `EXEC`, running each server command when its position is reached. Returns
-    /// false if the connection must close.
+    /// Writes the reply of `EXEC`, running each server command when its position is reached.
+    /// Returns false if the connection must close.
     async fn merge_replies(&mut self, queue: &Queue, data_replies: Vec<&[u8]>) -> bool {
         Reply::new(&mut self.output, self.state.protocol).array(queue.len());
         let (mut data_replies, mut stays_open) = (data_replies.into_iter(), true);
         for (place, args) in &queue.commands {
             self.server.stats.commands[*place].calls.fetch_add(1, Ordering::Relaxed);
             self.show_to_monitors(args.args());
-            if is_data_command(&table::COMMANDS[*place]) {
+            let command = &table::COMMANDS[*place];
+            if command.has_data() || command.is_scripting() {
                 let reply = data_replies.next().expect("each has a reply");
-                let receivers = self.local_receivers(&table::COMMANDS[*place], args.args());
+                let receivers = self.local_receivers(command, args.args());
                 append_reply(&mut self.output, reply, receivers);
                 continue;
             }

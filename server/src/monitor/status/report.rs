@@ -179,7 +179,6 @@ impl ReplicaReport {
         let (status, (engine, log)) = (store.group().status(), store.db().stats());
         let finding = store.db().findings().first().map(ToString::to_string);
         let corruption = engine.compaction_error.clone().or(finding);
-        let divergence = store.redis().consistency.check_readable().err();
         let directory = &store.redis().directory;
         let mut report = ReplicaReport {
             group: store.id().0,
@@ -190,7 +189,7 @@ impl ReplicaReport {
             stored_bytes: engine.stored_bytes() + log.live_bytes,
             is_disk_full: log.space == Space::Full,
             failure: store.group().failure().map(str::to_owned),
-            corruption: corruption.or(divergence.map(|error| error.to_string())),
+            corruption,
             repairs: u64::from(store.db().rebuilt().is_some()) + engine.manifest_repairs,
             ..ReplicaReport::default()
         };

@@ -24,7 +24,6 @@ use std::collections::BTreeSet;
 use strandline_client::split_replies;
 use strandline_redis::commands::{Command, Handler};
 use strandline_redis::resp::{Args, Protocol, Reply};
-use strandline_redis::session::TRANSACTION_LEN_MAX;
 
 pub use forward::{Breakers, Cluster};
 use forward::{Forwarder, Request};
@@ -120,7 +119,8 @@ impl Proxy {
             ("exec", None) => Plan::Reply(error("ERR EXEC without MULTI")),
             ("discard", None) => Plan::Reply(error("ERR DISCARD without MULTI")),
             ("exec", Some(Transaction { has_failed: true, .. })) => Plan::Unwatch(error(ABORTED)),
-            // A node would answer `MOVED` for the slot that it does not lead, and so would the next.
+            // A node would answer `MOVED` for the slot that it does not lead, and so would the
+            // next.
             ("exec", Some(transaction))
                 if transaction.slots.union(&self.watched).count() > 1 && cluster.is_sharded() =>
             {
@@ -216,7 +216,7 @@ impl Transaction {
             _ if needs_all_keys && cluster.is_sharded() => {
                 "ERR a transaction runs on one shard, so send this command outside of it"
             }
-            _ if self.commands.len() + bytes.len() > TRANSACTION_LEN_MAX => {
+            _ if self.commands.len() + bytes.len() > strandline_engine::BATCH_LEN_MAX => {
                 "ERR the transaction is too large"
             }
             _ => {

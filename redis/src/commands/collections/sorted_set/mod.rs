@@ -47,27 +47,27 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "zdiff" -3 READ COUNTED "sorted-set"
         Read(|r, args, reply| combine::read(r, args, reply, Difference, "zdiff"));
     "zintercard" -3 READ COUNTED "sorted-set" Read(combine::zintercard);
-    "zadd" -4 WRITE_FAST ONE "sorted-set" write(160, |a, args, reply| add(a, args, reply, false));
-    "zincrby" 4 WRITE_FAST ONE "sorted-set" write(161, |a, args, reply| add(a, args, reply, true));
-    "zrem" -3 REMOVE_FAST ONE "sorted-set" write(162, zrem);
+    "zadd" -4 WRITE_FAST ONE "sorted-set" write(|a, args, reply| add(a, args, reply, false));
+    "zincrby" 4 WRITE_FAST ONE "sorted-set" write(|a, args, reply| add(a, args, reply, true));
+    "zrem" -3 REMOVE_FAST ONE "sorted-set" write(zrem);
     "zpopmin" -2 REMOVE_FAST ONE "sorted-set"
-        write(163, |a, args, reply| pop(a, args, reply, Forward));
+        write(|a, args, reply| pop(a, args, reply, Forward));
     "zpopmax" -2 REMOVE_FAST ONE "sorted-set"
-        write(164, |a, args, reply| pop(a, args, reply, Backward));
-    "zmpop" -4 REMOVE COUNTED "sorted-set" write(165, zmpop);
+        write(|a, args, reply| pop(a, args, reply, Backward));
+    "zmpop" -4 REMOVE COUNTED "sorted-set" write(zmpop);
     "zremrangebyrank" 4 REMOVE ONE "sorted-set"
-        write(166, |a, args, reply| range::remove(a, args, reply, Rank));
+        write(|a, args, reply| range::remove(a, args, reply, Rank));
     "zremrangebyscore" 4 REMOVE ONE "sorted-set"
-        write(167, |a, args, reply| range::remove(a, args, reply, Score));
+        write(|a, args, reply| range::remove(a, args, reply, Score));
     "zremrangebylex" 4 REMOVE ONE "sorted-set"
-        write(168, |a, args, reply| range::remove(a, args, reply, Lex));
-    "zrangestore" -5 WRITE TWO "sorted-set" write(169, range::zrangestore);
+        write(|a, args, reply| range::remove(a, args, reply, Lex));
+    "zrangestore" -5 WRITE TWO "sorted-set" write(range::zrangestore);
     "zunionstore" -4 WRITE ONE_AND_COUNTED "sorted-set"
-        write(170, |a, args, reply| combine::store(a, args, reply, Union, "zunionstore"));
+        write(|a, args, reply| combine::store(a, args, reply, Union, "zunionstore"));
     "zinterstore" -4 WRITE ONE_AND_COUNTED "sorted-set"
-        write(171, |a, args, reply| combine::store(a, args, reply, Intersection, "zinterstore"));
+        write(|a, args, reply| combine::store(a, args, reply, Intersection, "zinterstore"));
     "zdiffstore" -4 WRITE ONE_AND_COUNTED "sorted-set"
-        write(172, |a, args, reply| combine::store(a, args, reply, Difference, "zdiffstore"));
+        write(|a, args, reply| combine::store(a, args, reply, Difference, "zdiffstore"));
 };
 
 fn read(reader: &mut Reader<'_>, name: &[u8]) -> Result<SortedSet> {

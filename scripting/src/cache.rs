@@ -1,11 +1,11 @@
 //! The scripts that `EVALSHA` can run on this node.
 //!
-//! As in Redis, the cache is neither durable nor replicated. Clients send the source again when they
-//! get `NOSCRIPT`.
+//! As in Redis, the cache is neither durable nor replicated. Clients send the source again when
+//! they get `NOSCRIPT`.
 
 use std::collections::{HashMap, VecDeque};
 
-use strandline_scripting::Script;
+use crate::Script;
 
 /// The oldest scripts are evicted when all of them together exceed this many bytes.
 const LEN_MAX: usize = 64 << 20;
@@ -14,7 +14,7 @@ const LEN_MAX: usize = 64 << 20;
 const OVERHEAD: usize = 256;
 
 #[derive(Debug, Default)]
-pub(super) struct Cache {
+pub(crate) struct Cache {
     by_sha: HashMap<String, Script>,
     oldest_first: VecDeque<Script>,
     len: usize,
@@ -22,16 +22,16 @@ pub(super) struct Cache {
 
 impl Cache {
     /// Finds a script by its digest, in upper or lower case.
-    pub(super) fn get(&self, sha: &[u8]) -> Option<Script> {
+    pub(crate) fn get(&self, sha: &[u8]) -> Option<Script> {
         let sha = str::from_utf8(sha).ok().filter(|sha| sha.len() == 40)?;
         self.by_sha.get(&sha.to_ascii_lowercase()).cloned()
     }
 
-    pub(super) fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.by_sha.len()
     }
 
-    pub(super) fn insert(&mut self, script: &Script) {
+    pub(crate) fn insert(&mut self, script: &Script) {
         if self.by_sha.contains_key(script.sha()) {
             return;
         }

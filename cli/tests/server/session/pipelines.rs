@@ -1,0 +1,121 @@
+//! Pipelines that mix reads, writes, transactions and scripts, and their statistics.
+
+use super::{Ports, everywhere};
+use crate::common::process::Client;
+use crate::replicaof::harness::Process;
+
+const INCREMENT: &str = r#"eval "return redis.call('incr', 'n')" 0"#;
+
+/// Sends all requests at once, and compares their replies.
+#[track_caller]
+fn pipeline(client: &mut Client, exchanges: &[(&str, &str)]) {
+    client.send(&exchanges.iter().map(|(line, _)| *line).collect::<Vec<_>>().join("\r\n"));
+    for (line, expected) in exchanges {
+        let reply = client.take().unwrap();
+        assert!(reply.starts_with(expected), "{line}: expected {expected}, got {reply:.80}");
+    }
+}
+
+fn mixed(client: &mut Client) {
+    let exchanges = [
+        ("set n 1", "OK"),
+        ("get n", "1"),
+        ("ping", "PONG"),
+        ("multi", "OK"),
+        ("incr n", "QUEUED"),
+        (INCREMENT, "QUEUED"),
+        ("exec", "2 3"),
+        ("get", "-ERR wrong number"),
+        (INCREMENT, "4"),
+        ("evalsha 0000000000000000000000000000000000000000 0", "-NOSCRIPT"),
+        ("rpush list a b", "2"),
+        ("blpop list 0", "list a"),
+        ("publish channel message", "0"),
+        ("rpop list", "b"),
+        ("lpush n x", "-WRONGTYPE"),
+    ];
+    pipeline(client, &exchanges.repeat(5));
+}
+
+#[test]
+fn pipelines_keep_their_order_on_any_node() {
+    everywhere(&[
+        |ports| mixed(&mut ports.near()),
+        requests_behind_a_blocked_command_wait_for_it,
+        large_replies_split_a_pipeline,
+        the_leader_gets_a_script_that_only_a_follower_has,
+    ]);
+}
+
+fn requests_behind_a_blocked_command_wait_for_it(ports: Ports) {
+    let (mut client, mut other) = (ports.near(), ports.far());
+    client.send("incr n\r\nping\r\nblpop q 0\r\necho later\r\nincr n");
+    client.receives(&["1", "PONG"]);
+    // The waiter is served before the next command of the pipeline that has pushed.
+    pipeline(&mut other, &[("get n", "1"), ("rpush q job", "1"), ("lpop q", "(nil)")]);
+    client.receives(&["q job", "later", "2"]);
+}
+
+fn large_replies_split_a_pipeline(ports: Ports) {
+    let set = format!("setrange large {} x", 400 << 10);
+    let mut exchanges = vec![(&set[..], "409601")];
+    exchanges.extend([("getrange large -400000 -1", ""), ("strlen large", "409601")].repeat(8));
+    pipeline(&mut ports.near(), &exchanges);
+}
+
+fn the_leader_gets_a_script_that_only_a_follower_has(ports: Ports) {
+    let mut client = ports.near();
+    let sha = client.ask(r#"script load "return redis.call('incrby', 'n', 10)""#);
+    pipeline(
+        &mut client,
+        &[("incr n", "1"), (&format!("evalsha {sha} 0"), "11"), ("incr n", "12")],
+    );
+}
+
+#[test]
+fn a_mixed_pipeline_is_a_few_entries_and_one_without_changes_is_none() {
+    let node = Process::start(&[]);
+    let mut client = node.client();
+    let writes = || {
+        let info = node.ask("info everything");
+        let line = info.lines().find_map(|line| line.strip_prefix("applied_index:"));
+        line.unwrap().trim().parse::<u64>().unwrap()
+    };
+    client.check(&[("set n 0", "OK")]);
+    let before = writes();
+    mixed(&mut client);
+    let after = writes();
+    assert!(after - before <= 3, "{} entries", after - before);
+    pipeline(&mut client, &[("rpop list", "(nil)"), ("setnx n 1", "0")].repeat(20));
+    assert_eq!(writes(), after);
+}
+
+#[test]
+fn writes_and_scripts_are_timed_and_their_errors_counted() {
+    let node = Process::start(&[]);
+    let mut client = node.client();
+    client.check(&[("config set slowlog-log-slower-than 0 latency-monitor-threshold 1", "OK")]);
+    client.check(&[("set n x", "OK"), ("lpush n x", "-WRONGTYPE")]);
+    client.check(&[(r#"eval "for i = 1, 5e6 do end return redis.call('del', 'n')" 0"#, "1")]);
+
+    let slow = client.ask("slowlog get 10");
+    assert!(slow.contains("set n x") && slow.contains("eval for"), "{slow}");
+    assert!(client.ask("latency latest").contains("command"));
+    assert!(client.ask("latency histogram set").starts_with("set calls 1 histogram_usec"));
+    let info = client.ask("info everything");
+    for text in ["cmdstat_del:calls=1", "failed_calls=1", "errorstat_WRONGTYPE:count=1"] {
+        assert!(info.contains(text), "{text} is missing in {info}");
+    }
+}
+
+#[test]
+fn a_slow_script_makes_other_writes_wait_and_not_fail() {
+    let node = Process::start(&[]);
+    let (mut slow, mut other) = (node.client(), node.client());
+    slow.send(r#"eval "local s = ('x'):rep(1e4) while true do redis.sha1hex(s) end" 0"#);
+    let error = std::iter::repeat_with(|| other.ask("incr n")).find(|reply| reply.starts_with('-'));
+    assert!(error.as_ref().unwrap().starts_with("-BUSY"), "{error:?}");
+    assert_eq!(node.ask("script kill"), "OK");
+    assert!(slow.take().unwrap().starts_with("-ERR"));
+    assert!(node.ask("incr n").parse::<u64>().is_ok());
+}

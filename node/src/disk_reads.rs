@@ -1,0 +1,40 @@
+//! The threads that read from the disk for callers that must not wait for it.
+//!
+//! All groups of the process share them. A thread is started only when a job finds none idle, so a
+//! process whose data fits in memory has none.
+
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use crossbeam::channel::{self, Receiver, Sender};
+
+/// The most threads, and so the most reads that are in progress at once.
+const THREADS_MAX: usize = 16;
+
+type Job = Box<dyn FnOnce() + Send>;
+
+static QUEUE: LazyLock<(Sender<Job>, Receiver<Job>)> = LazyLock::new(channel::unbounded);
+static THREADS: AtomicUsize = AtomicUsize::new(0);
+static UNFINISHED: AtomicUsize = AtomicUsize::new(0);
+
+/// Runs `job` on another thread, or on this one if the system cannot start any. The queue has no
+/// limit of its own, so each client may have only one job in it.
+pub fn spawn(job: impl FnOnce() + Send + 'static) {
+    let wanted = (UNFINISHED.fetch_add(1, Ordering::Relaxed) + 1).min(THREADS_MAX);
+    QUEUE.0.send(Box::new(job)).expect("the receiver is static");
+
+    let grow = |threads| (threads < wanted).then_some(threads + 1);
+    if THREADS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, grow).is_ok() {
+        let builder = std::thread::Builder::new().name("disk-read".into());
+        if builder.spawn(|| QUEUE.1.iter().for_each(run)).is_err() {
+            THREADS.fetch_sub(1, Ordering::Relaxed);
+            QUEUE.1.try_iter().for_each(run);
+        }
+    }
+}
+
+fn run(job: Job) {
+    // The panic has been reported, and the thread must stay available for other jobs.
+    let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(job));
+    UNFINISHED.fetch_sub(1, Ordering::Relaxed);
+}

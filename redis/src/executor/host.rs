@@ -1,0 +1,199 @@
+//! The interfaces of the executor to the server and to scripts.
+
+use std::time::Duration;
+
+use super::reply_with_error;
+use crate::acl::User;
+use crate::commands::{Command, table};
+use crate::error::{CommandError, Failure, Result};
+use crate::resp::{Args, Reply};
+use crate::state::apply::Apply;
+use crate::state::reader::Lookups;
+
+/// The parts of executing a request that need a clock, an interpreter or the server's settings.
+pub trait Host: Send + Sync {
+    /// Returns the error reply if the server forbids writes, or reads, at present.
+    fn refusal(&self, is_write: bool) -> Option<&'static str>;
+
+    /// Returns the time on a clock that is never set.
+    fn elapsed(&self) -> Duration;
+
+    /// Counts a command that was executed.
+    fn record(&self, executed: &Executed<'_>);
+
+    /// Returns whether `EVALSHA` would find the script with this digest.
+    fn has_script(&self, sha: &[u8]) -> bool;
+
+    /// Executes `EVAL` or one of its variants.
+    ///
+    /// # Errors
+    ///
+    /// The error of a script that keeps its writes, or one that
+    /// [aborts the request](CommandError::aborts_request).
+    fn eval(
+        &self,
+        calls: &mut Calls<'_, '_, '_>,
+        command: &Command,
+        args: Args<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result;
+}
+
+impl std::fmt::Debug for dyn Host {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Host").finish_non_exhaustive()
+    }
+}
+
+/// The host of an executor that runs outside a server.
+pub(super) struct NoHost;
+
+impl Host for NoHost {
+    fn refusal(&self, _: bool) -> Option<&'static str> {
+        None
+    }
+
+    fn elapsed(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    fn record(&self, _: &Executed<'_>) {}
+
+    fn has_script(&self, _: &[u8]) -> bool {
+        true
+    }
+
+    fn eval(
+        &self,
+        _: &mut Calls<'_, '_, '_>,
+        _: &Command,
+        _: Args<'_>,
+        _: &mut Reply<'_>,
+    ) -> Result {
+        Err(CommandError::other("TRYAGAIN the server is starting; the script did not run").into())
+    }
+}
+
+/// The sender of a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sender {
+    /// The client of this node with this id.
+    Client(u64),
+    /// A client of another node.
+    Peer,
+    /// A script.
+    Script,
+}
+
+/// One execution of a command.
+#[derive(Debug)]
+pub struct Executed<'a> {
+    /// The position of the command in the table.
+    pub place: usize,
+    /// Its name and arguments.
+    pub args: Args<'a>,
+    /// Its sender.
+    pub sender: Sender,
+    /// How long it took, excluding the wait for its commit.
+    pub elapsed: Duration,
+    /// The keys that it found and missed, if it is a read.
+    pub lookups: Lookups,
+    /// Its error, if it failed.
+    pub error: Option<&'a CommandError>,
+}
+
+/// Executes the commands of one request, including those that its scripts call.
+pub struct Calls<'r, 'a, 'c> {
+    pub(super) apply: &'r mut Apply<'a, 'c>,
+    pub(super) host: &'r dyn Host,
+    /// The user whose permissions apply to scripts. The connection has checked all other commands.
+    pub(super) user: Option<&'r User>,
+    /// Whether the running script may only read.
+    pub is_read_only: bool,
+}
+
+impl Calls<'_, '_, '_> {
+    /// Executes and times a command or script. An error that does not abort the request becomes the
+    /// reply.
+    pub(super) fn execute(
+        &mut self,
+        place: usize,
+        args: Args<'_>,
+        sender: Sender,
+        reply: &mut Reply<'_>,
+    ) -> Result {
+        let (command, host) = (&table::COMMANDS[place], self.host);
+        let began = host.elapsed();
+        let result = if command.runs_script() {
+            // `SELECT` in a script does not affect its client.
+            let database = self.apply.database;
+            let result = host.eval(self, command, args, reply);
+            (self.apply.database, self.is_read_only) = (database, false);
+            result
+        } else if let Some(text) =
+            command.has_data().then(|| host.refusal(command.is_write())).flatten()
+        {
+            Err(CommandError::other(text).into())
+        } else {
+            self.apply.execute(command, args, reply)
+        };
+
+        let lookups = self.apply.take_lookups();
+        let error = match &result {
+            Ok(()) => None,
+            // These requests are sent again or answered by the connection.
+            Err(Failure::Store(_) | Failure::Refused(CommandError::Closed(_))) => return result,
+            Err(Failure::Refused(error)) => Some(error),
+        };
+        let lookups = if command.is_write() { Lookups::default() } else { lookups };
+        let elapsed = host.elapsed().saturating_sub(began);
+        host.record(&Executed { place, args, sender, elapsed, lookups, error });
+        reply_with_error(result, reply)
+    }
+
+    /// Executes a command for a script, and writes exactly one reply.
+    ///
+    /// # Errors
+    ///
+    /// If the script must be aborted.
+    pub fn call(&mut self, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+        match self.check(args) {
+            Ok(place) => self.execute(place, args, Sender::Script, reply),
+            Err(error) => reply_with_error(Err(error.into()), reply),
+        }
+    }
+
+    fn check(&self, args: Args<'_>) -> Result<usize, CommandError> {
+        let place = table::index_of(args.at(0))
+            .ok_or(CommandError::other("ERR Unknown Redis command called from script"))?;
+        let command = &table::COMMANDS[place];
+        if !command.takes(args.len()) {
+            return Err(CommandError::other(
+                "ERR Wrong number of args calling Redis command from script",
+            ));
+        }
+        if command.flags.contains(&"noscript") {
+            return Err(CommandError::other("ERR This Redis command is not allowed from script"));
+        }
+        if let Some(user) = self.user {
+            user.check(command, args)?;
+        }
+        if self.is_read_only && command.is_write() {
+            return Err(CommandError::other(
+                "ERR Write commands are not allowed from read-only scripts.",
+            ));
+        }
+        Ok(place)
+    }
+
+    /// Returns whether the user may run a command, or `None` if there is no such command.
+    pub fn is_allowed(&self, args: Args<'_>) -> Option<bool> {
+        let command = table::find(args.at(0)).filter(|found| found.takes(args.len()))?;
+        Some(self.user.is_none_or(|user| user.check(command, args).is_ok()))
+    }
+
+    /// Returns the error reply if the server forbids writes at present.
+    pub fn write_refusal(&self) -> Option<&'static str> {
+        self.host.refusal(true)
+    }
+}

@@ -1,0 +1,838 @@
+//! The executor: runs every change of a group once, on its leader, before it is logged.
+//!
+//! Commands, transactions, scripts, blocking commands, expiry, users and slot steps all arrive as
+//! [requests](crate::state::request). The executor runs them in order against an
+//! [overlay](crate::state::overlay) of uncommitted rows, and ends each round with a
+//! [command](crate::state::round) that lists what has changed. The group decides when a round runs
+//! and when its replies may leave; see [`Execution`](strandline_replication::group::Execution).
+//!
+//! A request is atomic. If it exceeds its budget, panics, is killed or needs the disk, it is undone
+//! and the other requests of the round are not affected.
+//!
+//! The executor has no threads and no clock. [`Host`] supplies what it needs from the server.
+
+mod blocked;
+mod host;
+mod protocol;
+#[cfg(test)]
+mod tests;
+mod watches;
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use strandline_engine::{Db, Entry, EntryHeader, EntryKind, Error, Index, Miss, Read, View};
+use strandline_replication::group::{Executor, NodeId, Progress, ReplyBuffer, Work};
+use strandline_wal::canary;
+
+use blocked::{Blocked, Waiter};
+use host::NoHost;
+pub use host::{Calls, Executed, Host, Sender};
+use protocol::Step;
+pub use protocol::{
+    OPCODE_COMMAND, OPCODE_RELEASE, OPCODE_TRANSACTION, OPCODE_WATCH, Stop, Transaction,
+};
+use watches::{WatchedKey, Watches};
+
+use crate::acl::{self, User};
+use crate::commands::{Handler, table};
+use crate::encoding::databases::{DATABASE_COUNT, Databases};
+use crate::encoding::head::{Head, Kind};
+use crate::encoding::slot::slot_of;
+use crate::encoding::{DATA, ELEMENTS, key};
+use crate::error::{CommandError, Failure, Result};
+use crate::resp::{Args, Protocol, Reply, Span};
+use crate::session::{BlockingRequest, OwnedArgs};
+use crate::slots::{self, Closed, Shard};
+use crate::state::apply::{Apply, Effects, State};
+use crate::state::budget::ENTRY_WRITE_LEN_MAX;
+use crate::state::expiry;
+use crate::state::machine::{Counters, Shared};
+use crate::state::overlay::{Layered, Overlay};
+use crate::state::request::{self, Envelope};
+use crate::state::round::{self, Change};
+
+/// A round ends once its entry has this many bytes. One request can still take it to the limit of
+/// an entry.
+const ROUND_LEN_MAX: usize = 1 << 20;
+
+/// One part of a large round ends once it has this many bytes.
+const PART_LEN_MAX: usize = 8 << 20;
+
+/// A proposal stops once its replies have this many bytes.
+const REPLIES_LEN_MAX: usize = 1 << 20;
+
+/// The reply to a waiter is logged. If it is longer, the waiter's node sends the command again.
+const DELIVERY_LEN_MAX: usize = 1 << 20;
+
+/// The most users whose parsed permissions are kept.
+const USERS_MAX: usize = 64;
+
+const STREAM_DELETED: &str = "UNBLOCKED the stream key no longer exists";
+const NOT_LOCAL: &str = "ERR Script attempted to access a non local key in a cluster node";
+
+/// Writes an error as the reply of one command, unless it must undo the whole request.
+fn reply_with_error(result: Result, reply: &mut Reply<'_>) -> Result {
+    match result {
+        Err(Failure::Refused(error)) if !error.aborts_request() => {
+            reply.error(&error.to_string());
+            Ok(())
+        }
+        result => result,
+    }
+}
+
+fn malformed_request() -> Failure {
+    CommandError::other("ERR the leader does not understand the request; check its version").into()
+}
+
+fn is_null(reply: &[u8]) -> bool {
+    matches!(reply, b"*-1\r\n" | b"$-1\r\n" | b"_\r\n")
+}
+
+/// One decoded request.
+#[derive(Clone, Copy)]
+struct Request<'a> {
+    header: EntryHeader,
+    envelope: Envelope,
+    /// The arguments, after an empty name.
+    args: Args<'a>,
+    origin: Option<NodeId>,
+    /// Its position in its proposal.
+    position: usize,
+    protocol: Protocol,
+}
+
+impl Request<'_> {
+    /// Whether it can be undone at any point, to run again when its data is in memory.
+    fn can_be_repeated(&self) -> bool {
+        match self.envelope.opcode {
+            // The table of sessions cannot be rolled back.
+            OPCODE_COMMAND => !self.args.is(2, "strandline"),
+            opcode => matches!(opcode, OPCODE_TRANSACTION | OPCODE_WATCH),
+        }
+    }
+
+    fn sender(&self) -> Sender {
+        self.origin.map_or(Sender::Client(self.envelope.client), |_| Sender::Peer)
+    }
+}
+
+/// The committed state with all uncommitted changes.
+#[derive(Debug)]
+struct Draft {
+    shared: Arc<Shared>,
+    state: State,
+    overlay: Overlay,
+    /// The effects of the current round.
+    effects: Effects,
+    /// The number of requests of the current round that have changed anything.
+    changes: u64,
+    is_disk_full: bool,
+}
+
+impl Draft {
+    fn host(shared: &Shared) -> &dyn Host {
+        shared.host.get().map_or(&NoHost, |host| &**host)
+    }
+
+    /// Runs `action` as one request, which is undone if it fails.
+    fn run(
+        &mut self,
+        base: &dyn Read,
+        header: &EntryHeader,
+        reply: &mut Reply<'_>,
+        action: impl FnOnce(&mut Calls<'_, '_, '_>, &mut Reply<'_>) -> Result,
+    ) -> Result {
+        let Self { shared, state, overlay, effects, .. } = self;
+        let host = Self::host(shared);
+        // On a replica, the cache can be ahead of the view.
+        let may_write = host.refusal(true).is_none();
+        let cache = may_write.then_some(&shared.cache);
+        let mut apply = Apply::new(Layered { overlay, base }, state, effects, cache, header);
+        apply.broker = Some(&shared.broker);
+        apply.is_disk_full = self.is_disk_full;
+
+        let mut expired = 0;
+        apply.atomically(reply, |apply, reply| {
+            action(&mut Calls { apply, host, user: None, is_read_only: false }, reply)?;
+            if may_write {
+                expired = apply.delete_expired()?;
+            }
+            Ok(())
+        })?;
+        if expired > 0 {
+            shared.swept.fetch_add(expired, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// The size of the current round's entry.
+    fn round_len(&self) -> usize {
+        self.overlay.round_len() + self.effects.len()
+    }
+}
+
+/// Executes the requests of one group.
+#[derive(Debug)]
+pub struct RedisExecutor {
+    draft: Draft,
+    /// The state at the end of the last round that has an entry. `None` after a restart.
+    ended: Option<Counters>,
+    /// The serial number of the current round.
+    serial: u64,
+    /// The time of the last request.
+    time_ms: u64,
+    /// If the current round is written in parts, the number of its rows that they have passed.
+    parted_rows: Option<usize>,
+    blocked: Blocked,
+    watches: Watches,
+    /// The users of recent scripts, by their description.
+    users: HashMap<Vec<u8>, Arc<User>>,
+    /// A reusable buffer for the positions of a request's arguments.
+    spans: Vec<Span>,
+}
+
+impl RedisExecutor {
+    /// Creates the executor for the machine that has `shared`.
+    pub fn new(shared: Arc<Shared>) -> Self {
+        let state = shared.load(Counters::default());
+        Self {
+            draft: Draft {
+                shared,
+                state,
+                overlay: Overlay::default(),
+                effects: Effects::default(),
+                changes: 0,
+                is_disk_full: false,
+            },
+            ended: None,
+            serial: 0,
+            time_ms: 0,
+            parted_rows: None,
+            blocked: Blocked::default(),
+            watches: Watches::default(),
+            users: HashMap::new(),
+            spans: Vec::new(),
+        }
+    }
+
+    /// Executes one request as a round of its own while nothing else uses the store, whose rows are
+    /// `base`. Appends the round's command to `entry` and returns the reply, unless nothing
+    /// changed.
+    ///
+    /// # Errors
+    ///
+    /// If `base` cannot be read.
+    pub fn run_alone(
+        shared: Arc<Shared>,
+        base: &dyn Read,
+        request: Vec<u8>,
+        entry: &mut Vec<u8>,
+    ) -> strandline_engine::Result<Option<Vec<u8>>> {
+        let time_ms = Entry::decode(Index(0), &request)?.header.time_ms;
+        let (counters, mut bytes) = (shared.published.counters(), Vec::new());
+        let mut executor = Self::new(shared);
+        executor.begin(base, counters, 1, time_ms)?;
+        let work = Work { requests: &[request], origin: None, time_ms, must_wait: true };
+        executor.work([base; 2], work, ReplyBuffer { bytes: &mut bytes, format: 0 })?;
+        Ok(executor.end_round(entry).then_some(bytes))
+    }
+
+    /// Starts a round on `base`, whose counters are `installed`.
+    pub(crate) fn begin(
+        &mut self,
+        base: &dyn Read,
+        installed: Counters,
+        serial: u64,
+        time_ms: u64,
+    ) -> strandline_engine::Result<()> {
+        (self.serial, self.time_ms) = (serial, time_ms);
+        self.draft.overlay.forget(installed.round);
+        self.blocked.installed(installed.round);
+
+        // On a replica, the rounds of its primary change the state.
+        let is_current = |ended: &Counters| {
+            ended.round >= installed.round && ended.restores == installed.restores
+        };
+        if !self.ended.as_ref().is_some_and(is_current) {
+            self.draft.state = self.draft.shared.load(installed.clone());
+            (self.draft.overlay, self.draft.effects, self.draft.changes) = Default::default();
+            self.watches = Watches::default();
+            self.ended = Some(installed);
+        }
+        self.serve_waiters(base)
+    }
+
+    /// Executes the first requests of a proposal. `in_memory` is `base`, except that it may fail
+    /// instead of waiting for the disk. Returns what the next request has missed in that case.
+    pub(crate) fn work(
+        &mut self,
+        [base, in_memory]: [&dyn Read; 2],
+        work: Work<'_>,
+        ReplyBuffer { bytes, format }: ReplyBuffer<'_>,
+    ) -> strandline_engine::Result<(Progress, Option<Miss>)> {
+        let (mut progress, mut spans) = (Progress::default(), std::mem::take(&mut self.spans));
+        let protocol = Protocol::from_format(format);
+        self.time_ms = work.time_ms;
+        for (position, request) in work.requests.iter().enumerate() {
+            let before = self.draft.changes;
+            let decoded = Entry::decode(Index(0), request).ok().and_then(|entry| {
+                let Entry { header, command, .. } = entry;
+                let envelope = request::decode(command, &mut spans).ok()?;
+                let is_valid = header.kind == EntryKind::COMMAND
+                    && usize::from(header.database) < DATABASE_COUNT;
+                let header = EntryHeader { time_ms: work.time_ms, ..header };
+                let args = Args::new(command, &spans);
+                is_valid.then_some(Request {
+                    header,
+                    envelope,
+                    args,
+                    origin: work.origin,
+                    position,
+                    protocol,
+                })
+            });
+            let result = decoded.ok_or_else(malformed_request).and_then(|request| {
+                let must_wait = work.must_wait && position == 0 || !request.can_be_repeated();
+                self.execute_request(if must_wait { base } else { in_memory }, request, bytes)
+            });
+            let stop = match result {
+                Ok(stop) => stop,
+                Err(Failure::Refused(CommandError::Closed(closed))) => Some(Stop::Closed(closed)),
+                Err(Failure::Refused(error)) => {
+                    Reply::new(bytes, protocol).error(&error.to_string());
+                    None
+                }
+                Err(Failure::Store(Error::NotInMemory(miss))) => return Ok((progress, Some(miss))),
+                Err(Failure::Store(error)) => return Err(error),
+            };
+            progress.executed += 1;
+            progress.has_written |= before != self.draft.changes;
+
+            self.serve_waiters(base)?;
+            if let Some(stop) = stop {
+                stop.push(bytes);
+                break;
+            }
+            if self.is_full() || bytes.len() >= REPLIES_LEN_MAX {
+                break;
+            }
+        }
+        self.spans = spans;
+        Ok((progress, None))
+    }
+
+    /// Executes one request and appends its reply, unless it returns a stop or an error.
+    fn execute_request(
+        &mut self,
+        base: &dyn Read,
+        request: Request<'_>,
+        replies: &mut Vec<u8>,
+    ) -> Result<Option<Stop>> {
+        if request.envelope.opcode == OPCODE_COMMAND {
+            return self.command(base, request, replies);
+        }
+        let (ticket, args) = (request.envelope.ticket, request.args);
+        let reply = &mut Reply::new(replies, request.protocol);
+        match request.envelope.opcode {
+            OPCODE_TRANSACTION => self.transaction(base, request, reply)?,
+            OPCODE_WATCH => self.watch(base, request, reply)?,
+            OPCODE_RELEASE => {
+                self.watches.remove(ticket);
+                reply.integer(self.blocked.cancel(ticket).into());
+            }
+            opcode => {
+                let mut swept = 0;
+                self.change(base, &request.header, reply, |calls, _, reply| {
+                    let apply = &mut *calls.apply;
+                    match opcode {
+                        slots::step::OPCODE => slots::apply::step(apply, args, reply),
+                        expiry::OPCODE_SWEEP => {
+                            expiry::sweep(apply, args).map(|count| swept = count)
+                        }
+                        expiry::OPCODE_RECLAIM_KEYS => expiry::reclaim_keys(apply, args),
+                        expiry::OPCODE_RECLAIM_ELEMENTS => expiry::discard_unfinished(apply)
+                            .and_then(|()| expiry::reclaim_elements(apply)),
+                        acl::OPCODE_SET_USER | acl::OPCODE_DELETE_USERS => {
+                            if let Some(text) = calls.host.refusal(true) {
+                                return Err(CommandError::other(text).into());
+                            }
+                            Ok(apply.change_users(opcode, args, reply)?)
+                        }
+                        _ => Err(malformed_request()),
+                    }
+                })?;
+                self.draft.shared.swept.fetch_add(swept, Ordering::Relaxed);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Runs `action` as one request, and tells the watches and the waiters what it has changed.
+    fn change(
+        &mut self,
+        base: &dyn Read,
+        header: &EntryHeader,
+        reply: &mut Reply<'_>,
+        action: impl FnOnce(&mut Calls<'_, '_, '_>, &Watches, &mut Reply<'_>) -> Result,
+    ) -> Result {
+        let Draft { state, overlay, effects, .. } = &self.draft;
+        let (epochs, shard) = (state.databases.epochs(), state.shard.clone());
+        let (first_event, before) =
+            (effects.events.iter().len(), (overlay.writes(), effects.len()));
+        self.draft.run(base, header, reply, |calls, reply| action(calls, &self.watches, reply))?;
+
+        let Draft { state, overlay, effects, changes, .. } = &mut self.draft;
+        let flushed = Some(epochs[0]).filter(|epoch| *epoch != state.databases.get(0).epoch);
+        slots::apply::finish_request(state, effects, flushed);
+        let has_moved = epochs != state.databases.epochs();
+        let shards = shard.as_ref().zip(state.shard.as_ref());
+        let has_changed = before != (overlay.writes(), effects.len())
+            || has_moved
+            || shards.is_some_and(|(before, after)| !before.is_same(after));
+        *changes += u64::from(has_changed);
+        if self.watches.is_empty() && self.blocked.is_empty() {
+            return Ok(());
+        }
+
+        for event in effects.events.starting_at(first_event) {
+            self.watches.touch(event);
+            self.blocked.touch(event.database, event.key);
+        }
+        if has_moved {
+            self.watches.keep_epochs(state.databases.epochs());
+            self.blocked.touch_all();
+        }
+        if let Some((before, Shard { ownership: after, .. })) = shards
+            && !Arc::ptr_eq(&before.ownership, after)
+        {
+            self.watches.keep_open(after);
+            self.blocked
+                .evict(|waiter| waiter.keys().any(|key| !after.open.contains(slot_of(key))));
+        }
+        Ok(())
+    }
+
+    /// Executes a command or script, and queues a blocking command that finds nothing.
+    fn command(
+        &mut self,
+        base: &dyn Read,
+        request: Request<'_>,
+        replies: &mut Vec<u8>,
+    ) -> Result<Option<Stop>> {
+        let args = request.args.rest(2);
+        let place = args.get(0).and_then(table::index_of).ok_or_else(malformed_request)?;
+        let command = &table::COMMANDS[place];
+        command.check_shape(args)?;
+        if command.names_script() && !Draft::host(&self.draft.shared).has_script(args.at(1)) {
+            return Ok(Some(Stop::NoScript));
+        }
+
+        let (user, start) = (self.user(request.args.at(1))?, replies.len());
+        let reply = &mut Reply::new(replies, request.protocol);
+        let result = self.change(base, &request.header, reply, |calls, _, reply| {
+            let (apply, user) = (&mut *calls.apply, user.as_deref());
+            let mut calls = Calls { apply, user, host: calls.host, is_read_only: false };
+            execute_declared(&mut calls, place, args, request.sender(), reply)
+        });
+        let is_read = matches!(command.handler, Handler::Read(_));
+        if is_read && matches!(result, Err(Failure::Refused(CommandError::OverBudget { .. }))) {
+            return Ok(Some(Stop::LargeRead));
+        }
+        result?;
+
+        let ticket = request.envelope.ticket;
+        let may_block = ticket != 0 && command.is_write() && is_null(&replies[start..]);
+        let Some(blocking) = may_block.then(|| BlockingRequest::parse(command, args)).flatten()
+        else {
+            return Ok(None);
+        };
+        replies.truncate(start);
+        self.blocked.add(Waiter {
+            ticket,
+            origin: request.origin,
+            position: request.position,
+            protocol: request.protocol,
+            database: request.header.database.into(),
+            command,
+            args: OwnedArgs::new(args.from(0)),
+            request: blocking,
+            serial: self.serial,
+        });
+        Ok(Some(Stop::Blocked))
+    }
+
+    /// Executes the commands of a transaction. As in Redis, one that fails does not affect the
+    /// others.
+    fn transaction(
+        &mut self,
+        base: &dyn Read,
+        request: Request<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result {
+        let steps = protocol::steps(request.args.rest(2)).ok_or_else(malformed_request)?;
+        let user = self.user(request.args.get(1).ok_or_else(malformed_request)?)?;
+        let ticket = request.envelope.ticket;
+        let result = self.change(base, &request.header, reply, |calls, watches, reply| {
+            if ticket != 0 && !watches.holds(ticket, calls.apply)? {
+                reply.null_array();
+                return Ok(());
+            }
+            calls.apply.start_request();
+            let (apply, user) = (&mut *calls.apply, user.as_deref());
+            let mut calls = Calls { apply, user, host: calls.host, is_read_only: false };
+
+            reply.array(steps.len());
+            for step in steps {
+                match step {
+                    Step::Reply(bytes) => reply.raw(bytes),
+                    Step::Command(args) => {
+                        let place = table::index_of(args.at(0)).ok_or_else(malformed_request)?;
+                        let writes = calls.apply.changes.overlay.writes();
+                        execute_declared(&mut calls, place, args, request.sender(), reply)?;
+                        if canary::is_on(canary::TRANSACTION_HALF_APPLIED)
+                            && writes == calls.apply.changes.overlay.writes()
+                        {
+                            break;
+                        }
+                    }
+                }
+            }
+            Ok(())
+        });
+
+        // A transaction that needs the disk runs again, and must find its watch then.
+        if !matches!(result, Err(Failure::Store(_))) {
+            self.watches.remove(ticket);
+        }
+        result
+    }
+
+    fn watch(&mut self, base: &dyn Read, request: Request<'_>, reply: &mut Reply<'_>) -> Result {
+        let is_first = request.args.get(1).ok_or_else(malformed_request)? == [1];
+        let mut keys = Vec::new();
+        self.change(base, &request.header, reply, |Calls { apply, .. }, _, reply| {
+            let (database, epoch) =
+                (apply.database, apply.state.databases.get(apply.database).epoch);
+            for key in request.args.from(2) {
+                let is_live = apply.find(key)?.live().is_some();
+                keys.push(WatchedKey { database, key: key.to_vec(), epoch, is_live });
+            }
+            reply.ok();
+            Ok(())
+        })?;
+        // This comes last, because deleting a key that has already expired must not break the
+        // watch.
+        self.watches.add((request.envelope.ticket, request.origin), is_first, keys);
+        Ok(())
+    }
+
+    /// Returns the user with this description, or `None` if it is empty.
+    fn user(&mut self, description: &[u8]) -> Result<Option<Arc<User>>> {
+        if description.is_empty() {
+            return Ok(None);
+        }
+        if let Some(user) = self.users.get(description) {
+            return Ok(Some(user.clone()));
+        }
+        let user = str::from_utf8(description).ok().and_then(User::from_description);
+        let user = Arc::new(user.ok_or_else(malformed_request)?);
+        if self.users.len() >= USERS_MAX {
+            self.users.clear();
+        }
+        self.users.insert(description.to_vec(), user.clone());
+        Ok(Some(user))
+    }
+
+    /// Serves the waiters of the keys that have changed, in order. If the round fills up, the next
+    /// one continues before it takes any request.
+    fn serve_waiters(&mut self, base: &dyn Read) -> strandline_engine::Result<()> {
+        if self.blocked.has_work() && Draft::host(&self.draft.shared).refusal(true).is_some() {
+            // A replica must append nothing. Its blocked clients withdraw by themselves.
+            self.blocked.ignore_changes();
+        }
+        let mut exhausted = BTreeSet::new();
+        while self.blocked.has_work() && !self.is_full() {
+            if let Some(waiter) = self.blocked.next_evicted() {
+                self.deliver(&waiter, &[]);
+                continue;
+            }
+            let Some((database, key)) = self.blocked.next_ready() else { break };
+            let kind = self.kind_of(base, database, &key)?;
+            let Some((class, waiter)) = self.blocked.first_of((database, &key), kind, &exhausted)
+            else {
+                self.blocked.pop_ready();
+                exhausted.clear();
+                continue;
+            };
+
+            // An element that is taken for a client that has left would be lost.
+            if waiter.origin.is_none() && !self.draft.shared.waiters.contains(waiter.ticket) {
+                self.blocked.discard(waiter.ticket);
+                continue;
+            }
+            match self.serve(base, &waiter, kind)? {
+                Some(reply) => self.deliver(&waiter, &reply),
+                None => drop(exhausted.insert(class)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the type of a key, or `None` if it is absent or its slot is closed.
+    fn kind_of(
+        &mut self,
+        base: &dyn Read,
+        database: usize,
+        key: &[u8],
+    ) -> strandline_engine::Result<Option<Kind>> {
+        let (header, mut kind) = (self.header(database), None);
+        let mut unused = Vec::new();
+        let reply = &mut Reply::new(&mut unused, Protocol::Resp2);
+        match self.change(base, &header, reply, |calls, _, _| {
+            kind = calls.apply.find(key)?.live().map(Head::kind);
+            Ok(())
+        }) {
+            Err(Failure::Store(error)) => Err(error),
+            Ok(()) | Err(Failure::Refused(_)) => Ok(kind),
+        }
+    }
+
+    /// Executes the command of a waiter whose key holds `kind`. Returns `None` if it must wait on.
+    fn serve(
+        &mut self,
+        base: &dyn Read,
+        waiter: &Waiter,
+        kind: Option<Kind>,
+    ) -> strandline_engine::Result<Option<Vec<u8>>> {
+        let (header, mut bytes) = (self.header(waiter.database), Vec::new());
+        let reply = &mut Reply::new(&mut bytes, waiter.protocol);
+        let result = self.change(base, &header, reply, |calls, _, reply| {
+            if kind != Some(waiter.request.kind) {
+                return Err(CommandError::other(STREAM_DELETED).into());
+            }
+            let mark = reply.mark();
+            calls.apply.execute(waiter.command, waiter.args.args(), reply)?;
+            if reply.len_since(mark) > DELIVERY_LEN_MAX {
+                return Err(CommandError::Aborted(String::new()).into());
+            }
+            Ok(())
+        });
+        match result {
+            Ok(()) => return Ok(Some(bytes).filter(|bytes| !is_null(bytes))),
+            // The reply stays empty, so the waiter's node sends the command again and learns the
+            // cause.
+            Err(Failure::Refused(error)) if error.aborts_request() => {}
+            Err(Failure::Refused(error)) => reply.error(&error.to_string()),
+            Err(Failure::Store(error)) => return Err(error),
+        }
+        Ok(Some(bytes))
+    }
+
+    fn deliver(&mut self, waiter: &Waiter, reply: &[u8]) {
+        self.draft.effects.log(Change::Delivery(waiter.ticket, waiter.position, reply));
+        self.draft.changes += 1;
+        let round = self.ended.as_ref().expect("a round has begun").round + 1;
+        self.blocked.finish(waiter.ticket, self.serial, round);
+    }
+
+    /// Returns the header for work that belongs to no request.
+    fn header(&self, database: usize) -> EntryHeader {
+        let database = u16::try_from(database).expect("there are 16 databases");
+        EntryHeader { database, time_ms: self.time_ms, ..EntryHeader::of_kind(EntryKind::COMMAND) }
+    }
+}
+
+/// Executes a command that a client has sent, as opposed to one that a script calls.
+fn execute_declared(
+    calls: &mut Calls<'_, '_, '_>,
+    place: usize,
+    args: Args<'_>,
+    sender: Sender,
+    reply: &mut Reply<'_>,
+) -> Result {
+    let command = &table::COMMANDS[place];
+    let Some(ownership) = calls.apply.ownership().filter(|_| command.runs_script()) else {
+        return calls.execute(place, args, sender, reply);
+    };
+    for at in command.key_positions(args) {
+        ownership.check(slot_of(args.at(at))).map_err(CommandError::from)?;
+    }
+    // The script has used a key that it did not declare, so a redirection could loop.
+    match calls.execute(place, args, sender, reply) {
+        Err(Failure::Refused(CommandError::Closed(Closed { is_sealed: false, .. }))) => {
+            Err(CommandError::Aborted(NOT_LOCAL.into()).into())
+        }
+        result => result,
+    }
+}
+
+/// Returns the data keys that the commands among `requests` name.
+fn declared_heads(requests: &[Vec<u8>], databases: &Databases) -> Vec<Vec<u8>> {
+    let mut spans = Vec::new();
+    let heads_of = |request: &Vec<u8>| {
+        let Entry { header, command, .. } = Entry::decode(Index(0), request).ok()?;
+        request::decode(command, &mut spans).ok().filter(|it| it.opcode == OPCODE_COMMAND)?;
+        let args = Args::new(command, &spans).rest(2);
+        let epoch = *databases.epochs().get(usize::from(header.database))?;
+        let keys = table::find(args.get(0)?)?.key_positions(args);
+        Some(keys.map(|at| key::data_key(epoch, args.at(at))).collect::<Vec<_>>())
+    };
+    requests.iter().filter_map(heads_of).flatten().collect()
+}
+
+/// Appends the words in which the encodings of two states differ.
+fn push_counters(entry: &mut Vec<u8>, before: &Databases, after: &Databases) {
+    if before == after {
+        return;
+    }
+    let (before, after) = (before.encode(), after.encode());
+    let words = before.as_chunks::<8>().0.iter().zip(after.as_chunks::<8>().0).enumerate();
+    for (position, (_, word)) in words.filter(|(_, (old, new))| old != new) {
+        Change::Counter(position, u64::from_le_bytes(*word)).push(entry);
+    }
+}
+
+impl Executor for RedisExecutor {
+    fn restart(&mut self, first_dropped: Option<u64>) {
+        (self.ended, self.parted_rows) = (None, None);
+        match first_dropped {
+            Some(serial) => self.blocked.undo(serial),
+            None => self.blocked = Blocked::default(),
+        }
+    }
+
+    fn forget(&mut self, node: NodeId) {
+        self.watches.forget(node);
+        self.blocked.evict(|waiter| waiter.origin == Some(node));
+    }
+
+    fn set_disk_full(&mut self, is_full: bool) {
+        self.draft.is_disk_full = is_full;
+    }
+
+    fn begin_round(
+        &mut self,
+        db: &Db,
+        serial: u64,
+        time_ms: u64,
+    ) -> strandline_engine::Result<View> {
+        let (view, installed) = self.draft.shared.published.snapshot(db)?;
+        self.begin(&view, installed, serial, time_ms)?;
+        Ok(view)
+    }
+
+    fn execute(
+        &mut self,
+        view: &View,
+        work: Work<'_>,
+        reply: ReplyBuffer<'_>,
+    ) -> strandline_engine::Result<Progress> {
+        let (progress, miss) = self.work([view, &view.without_waiting()], work, reply)?;
+        let Some(miss) = miss else { return Ok(progress) };
+
+        // The later commands of a pipeline would otherwise stop it again, one after another.
+        let heads =
+            declared_heads(&work.requests[progress.executed..], &self.draft.state.databases);
+        let load = move |db: &Db| {
+            // The request reports an error when it runs again and waits for the disk itself.
+            let _ = miss.load();
+            let _ = db.view().multi_get(DATA, &heads);
+        };
+        Ok(Progress { load: Some(Box::new(load)), ..progress })
+    }
+
+    fn is_full(&self) -> bool {
+        self.draft.round_len() >= ROUND_LEN_MAX
+    }
+
+    /// The parts hold the rows of new collections, which no head names until the round ends.
+    fn write_part(&mut self, entry: &mut Vec<u8>) -> bool {
+        let is_large = self.draft.round_len() > ENTRY_WRITE_LEN_MAX;
+        let Draft { state, overlay, effects, .. } = &mut self.draft;
+        let passed = self.parted_rows.unwrap_or(0);
+        if !is_large
+            || !overlay.changed(passed).any(|(keyspace, key, _)| effects.is_new(keyspace, key))
+        {
+            return false;
+        }
+        let ended = self.ended.as_mut().expect("a round has begun");
+        ended.round += 1;
+        round::begin(entry, ended.round);
+        Change::Growth.push(entry);
+
+        // If the round never ends, its ids must not be used again and its rows must be reclaimed.
+        if self.parted_rows.is_none() {
+            let key = [key::UNFINISHED_PREFIX, &ended.round.to_le_bytes()].concat();
+            let ids: Vec<u8> = effects.new_ids.iter().flat_map(|id| id.to_le_bytes()).collect();
+            Change::Row(ELEMENTS, &key, Some(&ids)).push(entry);
+            overlay.write(ELEMENTS, &key, None);
+            let before = ended.databases.clone();
+            ended.databases.skip_ids(state.databases.next_id());
+            push_counters(entry, &before, &ended.databases);
+        }
+
+        let mut count = 0;
+        for (keyspace, key, value) in overlay.changed(passed) {
+            if entry.len() >= PART_LEN_MAX {
+                break;
+            }
+            count += 1;
+            if effects.is_new(keyspace, key) {
+                Change::Row(keyspace, key, value).push(entry);
+            }
+        }
+        self.parted_rows = Some(passed + count);
+        true
+    }
+
+    fn end_round(&mut self, entry: &mut Vec<u8>) -> bool {
+        let len = self.draft.round_len();
+        let Draft { state, overlay, effects, changes, .. } = &mut self.draft;
+        let ended = self.ended.as_mut().expect("a round has begun");
+        let has_growth = std::mem::take(&mut effects.has_growth);
+        if std::mem::take(changes) == 0 {
+            assert_eq!(len, 0, "a request that writes counts as a change");
+            return false;
+        }
+        ended.round += 1;
+        let has_parts = self.parted_rows.take().is_some();
+        entry.reserve(len.min(ROUND_LEN_MAX) + 64);
+        round::begin(entry, ended.round);
+        if has_growth {
+            Change::Growth.push(entry);
+        }
+
+        // The rows come first, because a mover needs those of a slot that this round seals.
+        for (keyspace, key, value) in overlay.changed(0) {
+            if !(has_parts && effects.is_new(keyspace, key)) {
+                Change::Row(keyspace, key, value).push(entry);
+            }
+        }
+        overlay.end_round(ended.round);
+        push_counters(entry, &ended.databases, &state.databases);
+        ended.databases.clone_from(&state.databases);
+        if let Some(shard) = &state.shard {
+            if !ended.shard.as_ref().is_some_and(|before| before.is_same(shard)) {
+                Change::Slots(&shard.encode_slots()).push(entry);
+                ended.shard = Some(shard.clone());
+            }
+            state
+                .usage
+                .take_changed()
+                .for_each(|(slot, usage)| Change::Usage(slot, usage).push(entry));
+        }
+        effects.drain_into(entry, state);
+        true
+    }
+
+    fn has_work(&self) -> bool {
+        self.blocked.has_work()
+    }
+
+    fn is_brief(&self, request: &[u8]) -> bool {
+        request::is_brief(request)
+    }
+}

@@ -1,0 +1,120 @@
+//! The keys that clients watch, and whether they have changed.
+//!
+//! A watch lives only in the memory of one executor. `EXEC` fails if the executor does not know its
+//! watch, so a change of leader can never hide a change of a key.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use strandline_replication::group::NodeId;
+use strandline_wal::canary;
+
+use crate::encoding::databases::DATABASE_COUNT;
+use crate::encoding::slot::slot_of;
+use crate::error::Result;
+use crate::slots::Ownership;
+use crate::state::apply::Apply;
+use crate::state::events::Event;
+
+/// One watched key, as it was when the watch began.
+#[derive(Debug)]
+pub(super) struct WatchedKey {
+    pub(super) database: usize,
+    pub(super) key: Vec<u8>,
+    pub(super) epoch: u32,
+    pub(super) is_live: bool,
+}
+
+#[derive(Debug)]
+struct Watch {
+    origin: Option<NodeId>,
+    keys: Vec<WatchedKey>,
+}
+
+/// The watches whose keys have not changed, by ticket. A change removes the watch.
+#[derive(Debug, Default)]
+pub(super) struct Watches {
+    intact: BTreeMap<u64, Watch>,
+    by_key: [HashMap<Vec<u8>, BTreeSet<u64>>; DATABASE_COUNT],
+}
+
+impl Watches {
+    pub(super) fn is_empty(&self) -> bool {
+        self.intact.is_empty()
+    }
+
+    /// Adds keys to a watch. Unless `is_first`, a watch that is missing stays broken.
+    pub(super) fn add(
+        &mut self,
+        (ticket, origin): (u64, Option<NodeId>),
+        is_first: bool,
+        keys: Vec<WatchedKey>,
+    ) {
+        if is_first {
+            self.intact.entry(ticket).or_insert(Watch { origin, keys: Vec::new() });
+        }
+        let Some(watch) = self.intact.get_mut(&ticket) else { return };
+        for key in keys {
+            if self.by_key[key.database].entry(key.key.clone()).or_default().insert(ticket) {
+                watch.keys.push(key);
+            }
+        }
+    }
+
+    pub(super) fn remove(&mut self, ticket: u64) {
+        for WatchedKey { database, key, .. } in
+            self.intact.remove(&ticket).into_iter().flat_map(|watch| watch.keys)
+        {
+            let Some(tickets) = self.by_key[database].get_mut(&key) else { continue };
+            tickets.remove(&ticket);
+            if tickets.is_empty() {
+                self.by_key[database].remove(&key);
+            }
+        }
+    }
+
+    /// Breaks the watches on the key of an event.
+    pub(super) fn touch(&mut self, event: Event<'_>) {
+        if !canary::is_on(canary::WATCH_MISSES_WRITE) {
+            let tickets = self.by_key[event.database].remove(event.key);
+            tickets.into_iter().flatten().for_each(|ticket| self.remove(ticket));
+        }
+    }
+
+    /// Breaks the watches on keys whose slots are not open, since another group may change them.
+    pub(super) fn keep_open(&mut self, ownership: &Ownership) {
+        let is_closed = |key: &WatchedKey| !ownership.open.contains(slot_of(&key.key));
+        self.remove_if(|watch| watch.keys.iter().any(is_closed));
+    }
+
+    /// Breaks the watches on the live keys of databases that were flushed or swapped.
+    pub(super) fn keep_epochs(&mut self, epochs: [u32; DATABASE_COUNT]) {
+        let is_replaced = |key: &WatchedKey| key.is_live && key.epoch != epochs[key.database];
+        self.remove_if(|watch| watch.keys.iter().any(is_replaced));
+    }
+
+    pub(super) fn forget(&mut self, node: NodeId) {
+        self.remove_if(|watch| watch.origin == Some(node));
+    }
+
+    fn remove_if(&mut self, is_broken: impl Fn(&Watch) -> bool) {
+        let broken = self.intact.iter().filter(|(_, watch)| is_broken(watch));
+        let tickets: Vec<u64> = broken.map(|(ticket, _)| *ticket).collect();
+        tickets.into_iter().for_each(|ticket| self.remove(ticket));
+    }
+
+    /// Returns whether none of the keys of a watch has changed.
+    pub(super) fn holds(&self, ticket: u64, apply: &Apply<'_, '_>) -> Result<bool> {
+        let Some(watch) = self.intact.get(&ticket) else {
+            return Ok(canary::is_on(canary::UNKNOWN_WATCH_HOLDS));
+        };
+        // A key can expire, or arrive with a swap, without an event.
+        for WatchedKey { database, key, is_live: was_live, .. } in &watch.keys {
+            apply.start_request();
+            let is_live = apply.find_in(*database, key)?.live().is_some();
+            if is_live != *was_live {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,436 @@
+//! The rows that the executor has changed and that are not installed yet.
+//!
+//! Reads see them on top of the committed state. A row stays until the round of its *last* change
+//! is installed. Each row has a stamp from a counter that increases with every round and savepoint.
+//! The stamp tells whether the row was already changed in this round, so that the entry holds it
+//! once, and whether it was changed since a savepoint, so that the undo list holds it once.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque, btree_map};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use strandline_engine::{Direction, KeyspaceId, Pair, Range, Read, Result, Value};
+use strandline_wal::canary;
+
+/// The number of keyspaces, including the default one.
+const KEYSPACE_COUNT: usize = 4;
+
+/// An upper bound on the bytes that an entry or the engine's batch adds to the key and value of a
+/// row.
+pub(crate) const ROW_OVERHEAD: usize = 16;
+
+/// A scan that steps over this many deleted rows before its first live one remembers that range.
+const DEAD_RUN_MIN: usize = 4;
+/// The most such ranges that are remembered.
+const DEAD_RUNS_MAX: usize = 64;
+
+type Key = Arc<[u8]>;
+
+#[derive(Debug)]
+struct Row {
+    /// `None` for a deletion.
+    value: Option<Value>,
+    stamp: u64,
+}
+
+impl Row {
+    fn value_len(&self) -> usize {
+        self.value.as_ref().map_or(0, |value| value.len())
+    }
+}
+
+/// The state of a row before a write.
+#[derive(Debug)]
+struct Undo {
+    keyspace: KeyspaceId,
+    key: Key,
+    previous: Option<Row>,
+}
+
+/// The rows of a round that has ended.
+#[derive(Debug)]
+struct EndedRound {
+    number: u64,
+    /// Rows with this stamp or a higher one were changed again later.
+    next_stamp: u64,
+    keys: Vec<(KeyspaceId, Key)>,
+}
+
+/// A point that the overlay can return to. It must be released or rolled back, innermost first.
+#[derive(Clone, Copy, Debug)]
+#[must_use]
+pub(crate) struct Savepoint {
+    /// The stamp of the enclosing savepoint, if there is one.
+    outer: Option<u64>,
+    undo_len: usize,
+    changed_len: usize,
+    round_len: usize,
+    writes: u64,
+}
+
+/// The uncommitted rows of all rounds.
+#[derive(Debug, Default)]
+pub struct Overlay {
+    rows: [BTreeMap<Key, Row>; KEYSPACE_COUNT],
+    stamp: u64,
+    /// The stamps at which the current round and the innermost savepoint began.
+    round_stamp: u64,
+    savepoint_stamp: Option<u64>,
+    /// The rows of the current round, and their size in its entry.
+    changed: Vec<(KeyspaceId, Key)>,
+    round_len: usize,
+    /// The number of writes that were not undone.
+    writes: u64,
+    undo: Vec<Undo>,
+    ended: VecDeque<EndedRound>,
+    /// Ranges without a live row. Without them, a script that pops the first row of a range again
+    /// and again would step over all its earlier deletions each time.
+    dead_runs: RefCell<Vec<(KeyspaceId, Range)>>,
+}
+
+impl Overlay {
+    /// Returns the uncommitted state of a row: `Some(None)` if it is deleted.
+    pub(crate) fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<Option<Value>> {
+        self.rows[keyspace.0 as usize].get(key).map(|row| row.value.clone())
+    }
+
+    /// Puts a row, or deletes it if `value` is `None`.
+    pub(crate) fn write(&mut self, keyspace: KeyspaceId, key: &[u8], value: Option<Value>) {
+        if value.is_some() {
+            self.split_dead_runs(keyspace, key);
+        }
+        let row = Row { value, stamp: self.stamp };
+        self.round_len += row.value_len();
+        self.writes += 1;
+        let (key, previous) = match self.rows[keyspace.0 as usize].entry(key.into()) {
+            btree_map::Entry::Occupied(mut entry) => (entry.key().clone(), Some(entry.insert(row))),
+            btree_map::Entry::Vacant(entry) => {
+                let key = entry.key().clone();
+                entry.insert(row);
+                (key, None)
+            }
+        };
+
+        match previous.as_ref().filter(|row| row.stamp >= self.round_stamp) {
+            Some(replaced) => self.round_len -= replaced.value_len(),
+            None => {
+                self.round_len += key.len() + ROW_OVERHEAD;
+                self.changed.push((keyspace, key.clone()));
+            }
+        }
+        if self.savepoint_stamp.is_some_and(|since| is_older(previous.as_ref(), since)) {
+            self.undo.push(Undo { keyspace, key, previous });
+        }
+    }
+
+    /// The size of the current round's rows in bytes. A row counts once, however often it changed.
+    pub(crate) fn round_len(&self) -> usize {
+        self.round_len
+    }
+
+    pub(crate) fn writes(&self) -> u64 {
+        self.writes
+    }
+
+    pub(crate) fn savepoint(&mut self) -> Savepoint {
+        self.stamp += 1;
+        Savepoint {
+            outer: self.savepoint_stamp.replace(self.stamp),
+            undo_len: self.undo.len(),
+            changed_len: self.changed.len(),
+            round_len: self.round_len,
+            writes: self.writes,
+        }
+    }
+
+    /// Keeps the writes since `savepoint`. An enclosing savepoint can still undo them.
+    pub(crate) fn release(&mut self, savepoint: Savepoint) {
+        self.savepoint_stamp = savepoint.outer;
+        let is_needed = |undo: &Undo| {
+            savepoint.outer.is_some_and(|since| is_older(undo.previous.as_ref(), since))
+        };
+        self.undo.extract_if(savepoint.undo_len.., |undo| !is_needed(undo)).for_each(drop);
+    }
+
+    /// Undoes the writes since `savepoint`, including those of savepoints that a panic left open.
+    pub(crate) fn rollback(&mut self, savepoint: Savepoint) {
+        self.savepoint_stamp = savepoint.outer;
+        if self.undo.len() > savepoint.undo_len {
+            self.dead_runs.get_mut().clear();
+        }
+        for Undo { keyspace, key, previous } in self.undo.drain(savepoint.undo_len..).rev() {
+            let rows = &mut self.rows[keyspace.0 as usize];
+            match previous {
+                Some(row) => rows.insert(key, row),
+                None => rows.remove(&key),
+            };
+        }
+        self.changed.truncate(savepoint.changed_len);
+        (self.round_len, self.writes) = (savepoint.round_len, savepoint.writes);
+    }
+
+    /// Returns the last value of each row that the current round has changed, after the first
+    /// `skip`.
+    pub(crate) fn changed(
+        &self,
+        skip: usize,
+    ) -> impl Iterator<Item = (KeyspaceId, &[u8], Option<&[u8]>)> {
+        self.changed[skip..].iter().map(|(keyspace, key)| {
+            (*keyspace, &key[..], self.rows[keyspace.0 as usize][key].value.as_deref())
+        })
+    }
+
+    /// Ends the current round, whose entry has this number.
+    pub(crate) fn end_round(&mut self, number: u64) {
+        assert!(self.savepoint_stamp.is_none(), "a request is never split between rounds");
+        self.stamp += 1;
+        (self.round_stamp, self.round_len) = (self.stamp, 0);
+        let keys = std::mem::take(&mut self.changed);
+        self.ended.push_back(EndedRound { number, next_stamp: self.stamp, keys });
+        self.dead_runs.get_mut().clear();
+    }
+
+    /// Drops the rows whose last change is in a round up to `installed`.
+    pub(crate) fn forget(&mut self, installed: u64) {
+        if self.changed.is_empty() && self.ended.back().is_some_and(|last| last.number <= installed)
+        {
+            self.ended.clear();
+            return self.rows.iter_mut().for_each(BTreeMap::clear);
+        }
+        let count = self.ended.iter().take_while(|round| round.number <= installed).count();
+        for EndedRound { next_stamp, keys, .. } in self.ended.drain(..count) {
+            for (keyspace, key) in keys {
+                if let btree_map::Entry::Occupied(entry) = self.rows[keyspace.0 as usize].entry(key)
+                    && (entry.get().stamp < next_stamp
+                        || canary::is_on(canary::OVERLAY_DROPS_ROW_EARLY))
+                {
+                    entry.remove();
+                }
+            }
+        }
+    }
+
+    fn split_dead_runs(&mut self, keyspace: KeyspaceId, key: &[u8]) {
+        let runs = self.dead_runs.get_mut();
+        let split: Vec<_> =
+            runs.extract_if(.., |(own, run)| *own == keyspace && run.contains(key)).collect();
+        for (_, run) in split {
+            let cut = || Bound::Excluded(key.to_vec());
+            push_run(runs, keyspace, Range { end: cut(), ..run.clone() });
+            push_run(runs, keyspace, Range { start: cut(), ..run });
+        }
+    }
+
+    /// Moves the leading bound of a scan past the dead runs that contain it.
+    fn skip_dead_runs(&self, keyspace: KeyspaceId, mut range: Range) -> Range {
+        for (_, run) in self.dead_runs.borrow().iter().filter(|(own, _)| *own == keyspace) {
+            let (leading, near, far) = match range.direction {
+                Direction::Forward => (&mut range.start, &run.start, &run.end),
+                Direction::Backward => (&mut range.end, &run.end, &run.start),
+            };
+            let is_inside = leading == near || key_of(leading).is_some_and(|key| run.contains(key));
+            match far {
+                Bound::Excluded(key) if is_inside => *leading = Bound::Included(key.clone()),
+                Bound::Included(key) if is_inside => *leading = Bound::Excluded(key.clone()),
+                _ => {}
+            }
+        }
+        range
+    }
+
+    /// Records that a scan of `run` found nothing before `first`, or nothing at all.
+    fn add_dead_run(&self, keyspace: KeyspaceId, mut run: Range, first: Option<&[u8]>) {
+        match (first, run.direction) {
+            (Some(key), Direction::Forward) => run.end = Bound::Excluded(key.to_vec()),
+            (Some(key), Direction::Backward) => run.start = Bound::Excluded(key.to_vec()),
+            (None, _) => {}
+        }
+        let mut runs = self.dead_runs.borrow_mut();
+        runs.retain(|(own, old)| {
+            let is_extended = match run.direction {
+                Direction::Forward => old.start == run.start,
+                Direction::Backward => old.end == run.end,
+            };
+            *own != keyspace || !is_extended
+        });
+        push_run(&mut runs, keyspace, run);
+    }
+}
+
+fn is_older(row: Option<&Row>, stamp: u64) -> bool {
+    row.is_none_or(|row| row.stamp < stamp)
+}
+
+fn key_of(bound: &Bound<Vec<u8>>) -> Option<&[u8]> {
+    match bound {
+        Bound::Included(key) | Bound::Excluded(key) => Some(key),
+        Bound::Unbounded => None,
+    }
+}
+
+/// Whether the bounds of a range leave no room for a key. A map refuses to scan some such ranges.
+fn is_void(range: &Range) -> bool {
+    let bounds = key_of(&range.start).zip(key_of(&range.end));
+    bounds.is_some_and(|(start, end)| start > end || start == end && !range.contains(start))
+}
+
+fn push_run(runs: &mut Vec<(KeyspaceId, Range)>, keyspace: KeyspaceId, run: Range) {
+    if !is_void(&run) {
+        if runs.len() == DEAD_RUNS_MAX {
+            runs.remove(0);
+        }
+        runs.push((keyspace, run));
+    }
+}
+
+/// The state that a request reads and changes: the overlay on top of the committed rows.
+pub struct Layered<'a> {
+    pub(crate) overlay: &'a mut Overlay,
+    pub(crate) base: &'a dyn Read,
+}
+
+impl Read for Layered<'_> {
+    fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
+        self.overlay.get(keyspace, key).map_or_else(|| self.base.get(keyspace, key), Ok)
+    }
+
+    fn range<'a>(
+        &'a self,
+        keyspace: KeyspaceId,
+        range: Range,
+    ) -> Box<dyn Iterator<Item = Result<Pair>> + 'a> {
+        let (overlay, direction) = (&*self.overlay, range.direction);
+        let rest = overlay.skip_dead_runs(keyspace, range.clone());
+        if is_void(&rest) {
+            return Box::new(std::iter::empty());
+        }
+        let bounds = (rest.start.as_ref().map(Vec::as_slice), rest.end.as_ref().map(Vec::as_slice));
+        let mut rows = overlay.rows[keyspace.0 as usize].range::<[u8], _>(bounds);
+        let step = move || match direction {
+            Direction::Forward => rows.next(),
+            Direction::Backward => rows.next_back(),
+        };
+        let mut writes = std::iter::from_fn(step).peekable();
+        if writes.peek().is_none() {
+            return self.base.range(keyspace, rest);
+        }
+
+        let mut base = self.base.range(keyspace, rest).peekable();
+        let mut has_failed = false;
+        let mut next_pair = move |deleted: &mut usize| {
+            while !has_failed {
+                let is_base_next = match (base.peek(), writes.peek()) {
+                    (None, None) => break,
+                    (Some(Err(_)), _) | (Some(_), None) => true,
+                    (None, Some(_)) => false,
+                    (Some(Ok((key, _))), Some((written, _))) => match direction {
+                        Direction::Forward => key[..] < written[..],
+                        Direction::Backward => key[..] > written[..],
+                    },
+                };
+                if is_base_next {
+                    return base.next().inspect(|pair| has_failed = pair.is_err());
+                }
+                let (key, row) = writes.next()?;
+                base.next_if(|pair| matches!(pair, Ok((hidden, _)) if hidden[..] == key[..]));
+                if let Some(value) = &row.value {
+                    return Some(Ok((key.to_vec(), value.clone())));
+                }
+                *deleted += 1;
+            }
+            None
+        };
+
+        let mut unstarted = Some(range);
+        Box::new(std::iter::from_fn(move || {
+            let mut deleted = 0;
+            let pair = next_pair(&mut deleted).transpose();
+            if let (Some(range), Ok(first)) = (unstarted.take(), &pair)
+                && deleted >= DEAD_RUN_MIN
+            {
+                overlay.add_dead_run(keyspace, range, first.as_ref().map(|(key, _)| &key[..]));
+            }
+            pair.transpose()
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::encoding::ELEMENTS;
+    use crate::state::random::Random;
+    use crate::tests::fixture::Map;
+
+    type Model = BTreeMap<Vec<u8>, Vec<u8>>;
+
+    fn random_range(random: &mut Random) -> Range {
+        let mut bound = || match (random.below(3), vec![random.below(24) as u8]) {
+            (0, _) => Bound::Unbounded,
+            (1, key) => Bound::Included(key),
+            (_, key) => Bound::Excluded(key),
+        };
+        let (start, end) = (bound(), bound());
+        let direction = [Direction::Forward, Direction::Backward][random.below(2) as usize];
+        Range { start, end, direction }
+    }
+
+    #[test]
+    fn reads_match_a_model_through_savepoints_rounds_and_installs() {
+        let seed = crate::tests::test_seed();
+        let mut random = Random::new(seed);
+        let (mut overlay, mut base, mut model) = (Overlay::default(), Map::default(), Model::new());
+        let (mut savepoints, mut entries, mut number) = (Vec::new(), VecDeque::new(), 0);
+        for step in 0..50_000_u32 {
+            let key = vec![random.below(24) as u8];
+            match random.below(20) {
+                0..2 => {
+                    let value = step.to_le_bytes().to_vec();
+                    overlay.write(ELEMENTS, &key, Some(value.clone().into()));
+                    model.insert(key, value);
+                }
+                2..8 => {
+                    overlay.write(ELEMENTS, &key, None);
+                    model.remove(&key);
+                }
+                8 if savepoints.len() < 3 => savepoints.push((overlay.savepoint(), model.clone())),
+                9 => savepoints.pop().into_iter().for_each(|(point, _)| overlay.release(point)),
+                10 if !savepoints.is_empty() => {
+                    let savepoint;
+                    (savepoint, model) = savepoints.pop().unwrap();
+                    overlay.rollback(savepoint);
+                }
+                11 if savepoints.is_empty() && random.below(4) == 0 => {
+                    let owned = |(_, key, value): (_, &[u8], Option<&[u8]>)| {
+                        (key.to_vec(), value.map(<[u8]>::to_vec))
+                    };
+                    let rows: Vec<_> = overlay.changed(0).map(owned).collect();
+                    let values = rows.iter().filter(|(_, value)| value.is_some()).count();
+                    assert_eq!(overlay.round_len(), rows.len() * (1 + ROW_OVERHEAD) + 4 * values);
+                    number += 1;
+                    entries.push_back((number, rows));
+                    overlay.end_round(number);
+                }
+                12 if savepoints.is_empty() && random.below(4) == 0 && !entries.is_empty() => {
+                    let (installed, rows) = entries.pop_front().unwrap();
+                    rows.iter()
+                        .for_each(|(key, value)| base.write(ELEMENTS, key, value.as_deref()));
+                    overlay.forget(installed);
+                }
+                _ => {
+                    let range = random_range(&mut random);
+                    let mut expected: Vec<_> = model.clone().into_iter().collect();
+                    expected.retain(|(key, _)| range.contains(key));
+                    if range.direction == Direction::Backward {
+                        expected.reverse();
+                    }
+                    let layered = Layered { overlay: &mut overlay, base: &base };
+                    let found = layered.range(ELEMENTS, range).map(Result::unwrap);
+                    let found: Vec<_> = found.map(|(key, value)| (key, value.to_vec())).collect();
+                    assert_eq!(found, expected, "step {step} of seed {seed}");
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! The encoding of a request to the executor, after the engine's entry header.
+//!
+//! ```text
+//! 0        2         3       4       8        16       24
+//! +--------+---------+-------+-------+--------+--------+--------+----------+
+//! | opcode | version | brief | count | client | ticket | length | argument |   repeated
+//! +--------+---------+-------+-------+--------+--------+--------+----------+
+//! ```
+//!
+//! Requests travel from a connection to the leader of its group. They are never logged.
+
+use strandline_engine::{ENTRY_HEADER_LEN, EntryHeader, Error, Result};
+
+use crate::encoding::databases::{FORMAT_VERSION, check_version};
+use crate::resp::Span;
+
+const BRIEF_AT: usize = 3;
+const CLIENT_AT: usize = 8;
+const TICKET_AT: usize = 16;
+const HEADER_LEN: usize = 24;
+const LENGTH_LEN: usize = 4;
+
+/// The fixed part of a request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Envelope {
+    /// The kind of request.
+    pub opcode: u16,
+    /// Whether it takes so little time that an event loop may execute it.
+    pub is_brief: bool,
+    /// The id of the client on its node, or 0.
+    pub client: u64,
+    /// The random id of the wait or the watch that the request concerns, or 0.
+    pub ticket: u64,
+}
+
+impl Envelope {
+    /// Returns the envelope of a request that no client has sent.
+    pub fn internal(opcode: u16) -> Self {
+        Self { opcode, ..Self::default() }
+    }
+}
+
+/// Appends a request to `into`.
+pub fn encode<'a>(
+    into: &mut Vec<u8>,
+    header: &EntryHeader,
+    envelope: Envelope,
+    arguments: impl Iterator<Item = &'a [u8]> + Clone,
+) {
+    let sizes = |(count, len), argument: &[u8]| (count + 1, len + LENGTH_LEN + argument.len());
+    let (count, body_len) = arguments.clone().fold((0_u32, 0), sizes);
+    into.reserve(ENTRY_HEADER_LEN + HEADER_LEN + body_len);
+
+    into.extend_from_slice(&header.encode());
+    into.extend_from_slice(&envelope.opcode.to_le_bytes());
+    into.extend_from_slice(&[FORMAT_VERSION, envelope.is_brief.into()]);
+    into.extend_from_slice(&count.to_le_bytes());
+    into.extend_from_slice(&envelope.client.to_le_bytes());
+    into.extend_from_slice(&envelope.ticket.to_le_bytes());
+    for argument in arguments {
+        let len = u32::try_from(argument.len()).expect("the protocol bounds the length");
+        into.extend_from_slice(&len.to_le_bytes());
+        into.extend_from_slice(argument);
+    }
+}
+
+/// Replaces the ticket of a request that [`encode`] has written.
+pub fn set_ticket(request: &mut [u8], ticket: u64) {
+    request[ENTRY_HEADER_LEN + TICKET_AT..][..8].copy_from_slice(&ticket.to_le_bytes());
+}
+
+/// Returns [`Envelope::is_brief`] of a request that [`encode`] has written.
+pub(crate) fn is_brief(request: &[u8]) -> bool {
+    request.get(ENTRY_HEADER_LEN + BRIEF_AT) == Some(&1)
+}
+
+/// Decodes the bytes after the entry header. `spans` receives an empty span, which stands for a
+/// name, and then the span of each argument.
+///
+/// # Errors
+///
+/// [`Error::Malformed`] if the request is malformed or has another format version.
+pub fn decode(request: &[u8], spans: &mut Vec<Span>) -> Result<Envelope> {
+    let malformed =
+        |offset, reason: &str| Error::Malformed { what: "request", offset, reason: reason.into() };
+    let Some((header, _)) = request.split_first_chunk::<HEADER_LEN>() else {
+        return Err(malformed(0, "the header is truncated"));
+    };
+    check_version(header[2].into())?;
+    if header[BRIEF_AT] > 1 {
+        return Err(malformed(BRIEF_AT, "a flag is unknown"));
+    }
+    let word = |at: usize| u64::from_le_bytes(*header[at..].first_chunk().expect("it is in range"));
+    let envelope = Envelope {
+        opcode: u16::from_le_bytes([header[0], header[1]]),
+        is_brief: header[BRIEF_AT] == 1,
+        client: word(CLIENT_AT),
+        ticket: word(TICKET_AT),
+    };
+
+    let count = u32::from_le_bytes([header[4], header[5], header[6], header[7]]);
+    spans.clear();
+    spans.push(Span::default());
+    let mut at = HEADER_LEN;
+    for _ in 0..count {
+        let Some(length) = request[at..].first_chunk::<LENGTH_LEN>() else {
+            return Err(malformed(at, "the length of an argument is truncated"));
+        };
+        let start = at + LENGTH_LEN;
+        let len = usize::try_from(u32::from_le_bytes(*length)).unwrap_or(usize::MAX);
+        let end = start.checked_add(len).filter(|end| *end <= request.len());
+        let Some(end) = end else { return Err(malformed(start, "an argument is truncated")) };
+        spans.push(Span { start, end });
+        at = end;
+    }
+    if at != request.len() {
+        return Err(malformed(at, "unexpected bytes after the last argument"));
+    }
+    Ok(envelope)
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_engine::EntryKind;
+
+    use super::*;
+    use crate::resp::Args;
+
+    #[test]
+    fn a_request_round_trips_and_truncated_ones_are_rejected() {
+        let mut bytes = Vec::new();
+        let header = EntryHeader::of_kind(EntryKind::COMMAND);
+        let envelope = Envelope { opcode: 7, is_brief: true, client: 8, ticket: 0 };
+        encode(&mut bytes, &header, envelope, [&b"key"[..], b"", b"value"].into_iter());
+        set_ticket(&mut bytes, 9);
+        assert!(is_brief(&bytes));
+
+        let (request, mut spans) = (&bytes[ENTRY_HEADER_LEN..], Vec::new());
+        assert_eq!(decode(request, &mut spans).unwrap(), Envelope { ticket: 9, ..envelope });
+        let arguments: Vec<_> = Args::new(request, &spans).from(0).collect();
+        assert_eq!(arguments, [&b""[..], b"key", b"", b"value"]);
+        for end in 0..request.len() {
+            assert!(decode(&request[..end], &mut spans).is_err(), "cut at {end}");
+        }
+        assert!(decode(&[request, b"x"].concat(), &mut spans).is_err());
+    }
+}

@@ -1,0 +1,846 @@
+//! Executes requests once, on the leader, and logs their effects.
+//!
+//! A group whose [`Machine`](super::Machine) has an [`Executor`] does not log proposals. It queues
+//! them, and the executor works through the queue in *rounds*. A round becomes one log entry, which
+//! the machine installs on every replica once it is committed. The next round starts while earlier
+//! ones are still being replicated, and sees their changes.
+//!
+//! ```text
+//! submit --> queue --run--> Round --accept--> held --+-- its entry is installed ----+--> replies
+//!              ^              |                      +-- or: leadership is confirmed +
+//!              +---- Load ----+  a request that needs the disk
+//! ```
+//!
+//! These rules make the uncommitted state safe:
+//!
+//! - The executor runs only while this node leads, once an entry of its term is installed. Its
+//!   rounds are appended only in that term.
+//! - If a round is not appended, all later ones are dropped too. The executor waits until the earlier
+//!   ones are settled, and then starts again from the committed state.
+//! - Replies are released in the order of their rounds. A round without changes has no entry, so it
+//!   needs a confirmation that this node still led after the round had run.
+//!
+//! A proposal is never split between rounds. If the executor stops early, the remaining requests
+//! are refused as [`Refusal::Deferred`], and the proposer submits them again.
+//!
+//! A round that is too large for one entry writes *parts* first. Each is handed on like a round
+//! without replies, so it obeys the same limits.
+//!
+//! This module has no threads and reads no clock. A driver calls [`Execution::run`], on any thread.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use strandline_engine::{Db, Index, Result, View};
+use strandline_wal::canary;
+
+use super::proposals::lock;
+use super::round::{self, ForwardedReply};
+use super::{
+    Completion, CompletionSink, Failure, LogId, NodeId, Now, Proposal, Refusal, ReplyBuffer, Tag,
+    Waiter,
+};
+
+/// A round takes no further proposal after this many microseconds.
+const ROUND_US_MAX: u64 = 1_000;
+
+/// No round starts while entries and replies of this many bytes wait for their commit.
+const HELD_LEN_MAX: usize = 64 << 20;
+
+/// The executor counts as busy once a round has run for this many microseconds.
+const BUSY_AFTER_US: u64 = 100_000;
+
+/// Queued proposals are refused once a round has run for this many microseconds. It is the default
+/// of `busy-reply-threshold` in Redis.
+const REFUSE_AFTER_US: u64 = 5_000_000;
+
+/// A proposal that was parked this often waits for the disk in the executor, so it cannot starve.
+const PARKINGS_MAX: u32 = 3;
+
+/// Executes requests against the committed state plus its own uncommitted changes.
+///
+/// Unlike a [`Machine`](super::Machine), it need not be deterministic.
+pub trait Executor: Send {
+    /// Forgets all uncommitted changes. Every round that was appended has been settled.
+    ///
+    /// Within one term, `first_dropped` is the serial number of the first round whose replies were
+    /// refused. It is `None` in a new term.
+    fn restart(&mut self, first_dropped: Option<u64>);
+
+    /// Forgets what it keeps for the clients of a node that has probably failed.
+    fn forget(&mut self, node: NodeId);
+
+    /// Tells it before each round whether requests that add data must be refused. A round that adds
+    /// data would be refused as a whole, with the deletions in it.
+    fn set_disk_full(&mut self, is_full: bool);
+
+    /// Starts the round with this serial number, and returns the committed state that it reads.
+    ///
+    /// # Errors
+    ///
+    /// A storage error. It drops the round, as does an error of [`execute`](Self::execute).
+    fn begin_round(&mut self, db: &Db, serial: u64, time_ms: u64) -> Result<View>;
+
+    /// Executes the first requests of a proposal, and appends their replies. It must execute at
+    /// least one, unless it returns a [`load`](Progress::load).
+    ///
+    /// # Errors
+    ///
+    /// A storage error.
+    fn execute(&mut self, view: &View, work: Work<'_>, reply: ReplyBuffer<'_>) -> Result<Progress>;
+
+    /// Whether the round is so large that it must end.
+    fn is_full(&self) -> bool;
+
+    /// If the round is too large for one entry, appends a command with some changes that readers
+    /// cannot see yet, and returns true. It is called until it returns false, before the round
+    /// ends.
+    fn write_part(&mut self, entry: &mut Vec<u8>) -> bool;
+
+    /// Ends the round. If it has changes, appends the command that installs them to `entry` and
+    /// returns true.
+    fn end_round(&mut self, entry: &mut Vec<u8>) -> bool;
+
+    /// Whether it needs a round even without proposals.
+    fn has_work(&self) -> bool;
+
+    /// Whether a request takes so little time that an event loop may execute it.
+    fn is_brief(&self, request: &[u8]) -> bool;
+}
+
+/// The proposal that an [`Executor`] is to execute.
+#[derive(Clone, Copy, Debug)]
+pub struct Work<'a> {
+    /// The requests. Each starts with an entry header.
+    pub requests: &'a [Vec<u8>],
+    /// The node that forwarded them, or `None` for this one.
+    pub origin: Option<NodeId>,
+    /// The leader's time in Unix milliseconds.
+    pub time_ms: u64,
+    /// Whether the first request must wait for the disk instead of asking for a load.
+    pub must_wait: bool,
+}
+
+/// How far an [`Executor`] got with a proposal.
+#[derive(Default)]
+pub struct Progress {
+    /// The number of requests that it executed.
+    pub executed: usize,
+    /// Whether they changed anything.
+    pub has_written: bool,
+    /// Reads the data that the next request needs into memory. It may block.
+    pub load: Option<LoadJob>,
+}
+
+type LoadJob = Box<dyn FnOnce(&Db) + Send>;
+
+/// A proposal that waits for the executor.
+#[derive(Debug)]
+struct Queued {
+    proposal: Proposal,
+    origin: Option<NodeId>,
+    parkings: u32,
+}
+
+/// A proposal whose replies are written but not released.
+#[derive(Debug)]
+struct Answered {
+    waiter: Waiter,
+    executed: u64,
+    is_complete: bool,
+    has_written: bool,
+    is_forwarded: bool,
+}
+
+impl Answered {
+    /// A proposal that receives the error which has ended its round.
+    fn failed(waiter: Waiter) -> Self {
+        Self { waiter, executed: 0, is_complete: false, has_written: true, is_forwarded: false }
+    }
+
+    fn complete(mut self, outcome: &Outcome) {
+        let failure = match outcome {
+            Ok(last) => {
+                let rest = (!self.is_complete).then_some(Failure::Refused(Refusal::Deferred));
+                return self.waiter.complete(self.executed, *last, rest);
+            }
+            // The reason, such as a full disk, concerns only the proposals that wrote.
+            Err(Failure::Refused(_)) if !self.has_written => Failure::Refused(Refusal::Overwritten),
+            Err(failure) => failure.clone(),
+        };
+        self.waiter.replies.clear();
+        self.waiter.fail(failure);
+    }
+}
+
+type Outcome = std::result::Result<LogId, Failure>;
+
+/// A round that has run. The driver must pass rounds to [`Execution::accept`] in order.
+#[derive(Debug)]
+pub struct Round {
+    serial: u64,
+    /// The serial number under which its requests ran. It is lower if parts came in between.
+    first_serial: u64,
+    generation: u64,
+    base: Index,
+    /// The entry, or the error that ended the round.
+    entry: Result<Option<Vec<u8>>>,
+    answers: Vec<Answered>,
+    /// The bytes of the entry and of the replies.
+    len: usize,
+}
+
+impl Round {
+    /// The length of the round's entry, if it has one.
+    pub fn entry_len(&self) -> Option<usize> {
+        self.entry.as_ref().ok()?.as_ref().map(Vec::len)
+    }
+}
+
+/// The driver's next step for a round that was accepted.
+#[derive(Debug)]
+pub enum Accepted {
+    /// Append `entry` and register `waiter` for it, or else fail `waiter`.
+    Append {
+        /// The entry.
+        entry: Vec<u8>,
+        /// The last entry that the round has read from the committed state.
+        base: Index,
+        /// Releases the replies of the round.
+        waiter: Waiter,
+    },
+    /// Confirm that this node leads, and call [`Execution::confirm`] with this serial number.
+    Confirm(u64),
+}
+
+/// A read from the disk that a request needs. The driver runs it on a thread that may block.
+pub struct Load {
+    job: LoadJob,
+    db: Db,
+    /// The proposal that waits for it, and its term.
+    parked: Option<(Queued, u64)>,
+    execution: Arc<Execution>,
+}
+
+impl Load {
+    /// Reads the data, and queues the parked proposal again.
+    pub fn run(self) {
+        (self.job)(&self.db);
+        if let Some((queued, term)) = self.parked {
+            self.execution.enqueue(queued, term);
+            self.execution.wake();
+        }
+    }
+}
+
+impl std::fmt::Debug for Load {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Load").field("parked", &self.parked).finish_non_exhaustive()
+    }
+}
+
+/// An accepted round whose replies are not released yet.
+#[derive(Debug)]
+struct Held {
+    serial: u64,
+    /// The first round whose replies this one holds.
+    first_serial: u64,
+    has_entry: bool,
+    outcome: Option<Outcome>,
+    answers: Vec<Answered>,
+    len: usize,
+}
+
+impl Held {
+    fn is_unconfirmed(&self) -> bool {
+        !self.has_entry && self.outcome.is_none()
+    }
+}
+
+/// The replies that can be sent, once the lock is released.
+type Released = Vec<(Vec<Answered>, Outcome)>;
+
+#[derive(Debug, Default)]
+struct Pipeline {
+    /// The term in which this node leads.
+    term: Option<u64>,
+    /// The term of the last entry that is installed.
+    installed_term: u64,
+    /// Increases whenever the executor's uncommitted state becomes invalid.
+    generation: u64,
+    /// The reason for the last increase.
+    refusal: Option<Refusal>,
+    /// The first round that was dropped since the executor was restarted.
+    first_dropped: Option<u64>,
+    /// The term and generation of the executor's state.
+    started: Option<(u64, u64)>,
+    queue: VecDeque<Queued>,
+    /// The round whose parts are being written.
+    open: Option<Round>,
+    lost_nodes: Vec<NodeId>,
+    executor_has_work: bool,
+    last_serial: u64,
+    /// The start of the running round on the steady clock.
+    running_since_us: Option<u64>,
+    held: VecDeque<Held>,
+    /// The bytes of all rounds that have run and are not released.
+    held_len: usize,
+}
+
+impl Pipeline {
+    /// Returns the term if a round can start and has something to do.
+    fn runnable_term(&self) -> Option<u64> {
+        let term = self.term?;
+        let has_work = !self.queue.is_empty()
+            || !self.lost_nodes.is_empty()
+            || self.executor_has_work
+            || self.open.is_some();
+        // The committed state is complete only when no earlier entry can still be installed.
+        let is_settled = self.installed_term >= term && self.held_len == 0;
+        let can_start = self.started == Some((term, self.generation))
+            || is_settled
+            || canary::is_on(canary::EXECUTOR_STARTS_EARLY);
+        (has_work && can_start && self.held_len < HELD_LEN_MAX).then_some(term)
+    }
+
+    /// Drops the round `serial` and all later ones. None of them may have been appended.
+    fn drop_from(&mut self, serial: u64, refusal: &Refusal) {
+        if !canary::is_on(canary::ROUND_KEPT_AFTER_REFUSAL) {
+            self.generation += 1;
+        }
+        self.refusal = Some(refusal.clone());
+        self.note_dropped(serial);
+        for held in self.held.iter_mut().filter(|held| held.serial >= serial) {
+            held.outcome = Some(Err(Failure::Refused(refusal.clone())));
+        }
+    }
+
+    fn note_dropped(&mut self, serial: u64) {
+        self.first_dropped = Some(self.first_dropped.map_or(serial, |first| first.min(serial)));
+    }
+
+    /// Drops the open round if it has become invalid.
+    fn drop_stale_round(&mut self) -> Released {
+        let generation = self.generation;
+        let Some(open) = self.open.take_if(|open| open.generation != generation) else {
+            return Released::new();
+        };
+        self.note_dropped(open.first_serial);
+        vec![(
+            open.answers,
+            Err(Failure::Refused(self.refusal.clone().unwrap_or(Refusal::Overwritten))),
+        )]
+    }
+
+    /// Removes the settled rounds at the front.
+    fn release(&mut self) -> Released {
+        let mut released = self.drop_stale_round();
+        while self.held.front().is_some_and(|held| held.outcome.is_some()) {
+            let held = self.held.pop_front().expect("the front was just examined");
+            let outcome = held.outcome.expect("the round is settled");
+            self.held_len -= held.len;
+
+            // The next round has seen these changes. If it has an entry, the log decides its fate.
+            if let Err(failure) = &outcome
+                && let Some(next) = self.held.front_mut().filter(|next| !next.has_entry)
+            {
+                next.outcome = Some(Err(failure.clone()));
+            }
+            released.push((held.answers, outcome));
+        }
+        released
+    }
+}
+
+/// The queue, the executor and the held replies of one group.
+pub struct Execution {
+    /// Locked while a round runs and is handed on, which keeps the rounds in order.
+    executor: Mutex<Box<dyn Executor>>,
+    pipeline: Mutex<Pipeline>,
+    wake: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    /// When the leader's executor was last known to be busy, on the steady clock.
+    busy_us: AtomicU64,
+    is_quorum_full: AtomicBool,
+}
+
+impl Execution {
+    pub(super) fn new(executor: Box<dyn Executor>) -> Self {
+        Self {
+            executor: Mutex::new(executor),
+            pipeline: Mutex::default(),
+            wake: OnceLock::new(),
+            busy_us: AtomicU64::new(0),
+            is_quorum_full: AtomicBool::new(false),
+        }
+    }
+
+    /// Sets the function that makes the driver call [`run`](Self::run). It must not block.
+    pub fn set_waker(&self, wake: impl Fn() + Send + Sync + 'static) {
+        let _ = self.wake.set(Box::new(wake));
+    }
+
+    /// Whether [`run`](Self::run) would start a round.
+    pub fn is_runnable(&self) -> bool {
+        lock(&self.pipeline).runnable_term().is_some()
+    }
+
+    /// Calls the waker if a round can start.
+    pub fn wake(&self) {
+        if let Some(wake) = self.wake.get().filter(|_| self.is_runnable()) {
+            wake();
+        }
+    }
+
+    /// Sets the term in which this node leads, or `None` if it does not. On a change, the proposals
+    /// that are not in the log are refused for `reason`.
+    pub fn lead(&self, term: Option<u64>, reason: &Refusal) {
+        let mut pipeline = lock(&self.pipeline);
+        if pipeline.term == term {
+            return;
+        }
+        (pipeline.term, pipeline.executor_has_work) = (term, false);
+        pipeline.lost_nodes.clear();
+        if !canary::is_on(canary::ROUND_APPENDED_IN_LATER_TERM) {
+            pipeline.generation += 1;
+        }
+        pipeline.refusal = Some(reason.clone());
+
+        // A confirmation that arrives from now on would be that of another leader.
+        for held in pipeline.held.iter_mut().filter(|held| !held.has_entry) {
+            held.outcome.get_or_insert(Err(Failure::Refused(reason.clone())));
+        }
+        let queue = std::mem::take(&mut pipeline.queue);
+        let released = pipeline.release();
+        drop(pipeline);
+
+        refuse(queue, reason);
+        complete(released);
+    }
+
+    /// Notes that an entry of `term` is installed.
+    pub(super) fn installed(&self, term: u64) {
+        lock(&self.pipeline).installed_term = term;
+        self.wake();
+    }
+
+    /// Queues a proposal, or refuses it unless this node leads in `term`. `origin` is the node that
+    /// forwarded it. The caller must then call [`run`](Self::run) or [`wake`](Self::wake).
+    pub fn submit(&self, proposal: Proposal, origin: Option<NodeId>, term: u64) {
+        self.enqueue(Queued { proposal, origin, parkings: 0 }, term);
+    }
+
+    fn enqueue(&self, queued: Queued, term: u64) {
+        let mut pipeline = lock(&self.pipeline);
+        if pipeline.term == Some(term) {
+            return pipeline.queue.push_back(queued);
+        }
+        let reason = pipeline.refusal.clone().unwrap_or(Refusal::NoLeader);
+        drop(pipeline);
+        refuse([queued], &reason);
+    }
+
+    /// Tells the executor that the clients of `node` are probably gone.
+    pub(super) fn forget(&self, node: NodeId) {
+        let mut pipeline = lock(&self.pipeline);
+        if pipeline.term.is_some() && !pipeline.lost_nodes.contains(&node) {
+            pipeline.lost_nodes.push(node);
+        }
+    }
+
+    /// Notes whether too many followers have a full disk for the data to grow.
+    pub(super) fn set_quorum_full(&self, is_full: bool) {
+        self.is_quorum_full.store(is_full, Ordering::Relaxed);
+    }
+
+    /// Whether a proposal is queued, running or held.
+    pub fn has_unfinished(&self) -> bool {
+        let pipeline = lock(&self.pipeline);
+        !pipeline.queue.is_empty()
+            || pipeline.running_since_us.is_some()
+            || pipeline.open.is_some()
+            || pipeline.held_len > 0
+    }
+
+    /// Checks how long the current round has run, and returns whether the executor is busy. Queued
+    /// proposals are refused if it has been for too long.
+    pub fn check_busy(&self, now_us: u64) -> bool {
+        let mut pipeline = lock(&self.pipeline);
+        let elapsed_us = pipeline.running_since_us.map_or(0, |since| now_us.saturating_sub(since));
+        if elapsed_us < BUSY_AFTER_US {
+            // Each part counts as a sign of life, so a proposer does not wait for a hung disk.
+            return pipeline.open.is_some()
+                && now_us.saturating_sub(self.busy_us()) < BUSY_AFTER_US;
+        }
+        self.note_busy(now_us);
+        if elapsed_us >= REFUSE_AFTER_US {
+            let queue = std::mem::take(&mut pipeline.queue);
+            drop(pipeline);
+            refuse(queue, &Refusal::Busy);
+        }
+        true
+    }
+
+    pub(super) fn note_busy(&self, now_us: u64) {
+        self.busy_us.fetch_max(now_us, Ordering::Relaxed);
+    }
+
+    /// The last time on the steady clock at which the leader's executor was known to be in a long
+    /// round, or 0. A proposer should not give up while that is recent.
+    pub fn busy_us(&self) -> u64 {
+        self.busy_us.load(Ordering::Relaxed)
+    }
+
+    /// Runs one round if there is work, and returns whether it did. `emit` receives the round and
+    /// its loads before another round can start.
+    ///
+    /// With `is_brief`, the call neither waits for another thread's round nor takes a request that
+    /// could be slow. It wakes the driver for those.
+    pub fn run(
+        self: &Arc<Self>,
+        db: &Db,
+        clock: &dyn Fn() -> Now,
+        is_brief: bool,
+        emit: impl FnOnce(Round, Vec<Load>),
+    ) -> bool {
+        let executor =
+            if is_brief { self.executor.try_lock().ok() } else { Some(lock(&self.executor)) };
+        let started = executor.and_then(|mut executor| {
+            let now = clock();
+            let start = self.start_round(&mut **executor, now, is_brief)?;
+            Some((executor, now, start))
+        });
+        let Some((mut executor, now, (mut round, term))) = started else {
+            self.wake();
+            return false;
+        };
+
+        let mut running = Running {
+            execution: self,
+            db,
+            executor: &mut **executor,
+            round: &mut round,
+            term,
+            loads: Vec::new(),
+        };
+        let is_open = running.round.serial != running.round.first_serial;
+        let executed = if is_open { Ok(()) } else { running.run(clock, now, is_brief) };
+        let (loads, mut open) = (running.loads, None);
+        let time_ms = clock().wall_ms;
+        let mut part = round::round_entry(time_ms);
+        if executed.is_ok() && executor.write_part(&mut part) {
+            self.note_busy(clock().steady_us);
+            let part = Round {
+                entry: Ok(Some(part)),
+                answers: Vec::new(),
+                first_serial: round.serial,
+                ..round
+            };
+            open = Some(std::mem::replace(&mut round, part));
+        } else {
+            round.entry = executed.map(|()| end_round(&mut **executor, &round.answers, time_ms));
+        }
+        let replies = round.answers.iter().map(|answer| answer.waiter.replies.len());
+        round.len = size_of::<Held>() + round.entry_len().unwrap_or(0) + replies.sum::<usize>();
+
+        let mut pipeline = lock(&self.pipeline);
+        pipeline.running_since_us = None;
+        pipeline.held_len += round.len;
+        pipeline.open = open;
+        let stale = pipeline.drop_stale_round();
+        pipeline.executor_has_work = round.entry.is_ok() && executor.has_work();
+        if round.entry.is_err() {
+            // The executor's state is unusable, even before the driver has accepted this round.
+            pipeline.started = Some((term, u64::MAX));
+        }
+        drop(pipeline);
+
+        complete(stale);
+        emit(round, loads);
+        drop(executor);
+        if is_brief {
+            self.wake();
+        }
+        true
+    }
+
+    /// Returns an empty round and its term, if one can start. Restarts the executor if necessary.
+    fn start_round(
+        &self,
+        executor: &mut dyn Executor,
+        now: Now,
+        is_brief: bool,
+    ) -> Option<(Round, u64)> {
+        let mut pipeline = lock(&self.pipeline);
+        let term = pipeline.runnable_term()?;
+        let generation = pipeline.generation;
+        let next = pipeline.queue.front().filter(|_| pipeline.open.is_none());
+        if is_brief && !next.is_some_and(|next| next.is_brief(executor)) {
+            return None;
+        }
+
+        pipeline.last_serial += 1;
+        pipeline.running_since_us = Some(now.steady_us);
+        let serial = pipeline.last_serial;
+        if let Some(open) = pipeline.open.take() {
+            return Some((Round { serial, ..open }, term));
+        }
+        let before = pipeline.started.replace((term, generation));
+        let first_dropped = pipeline.first_dropped.take();
+        let lost_nodes = std::mem::take(&mut pipeline.lost_nodes);
+        drop(pipeline);
+
+        if before != Some((term, generation)) {
+            executor.restart(first_dropped.filter(|_| before.is_some_and(|old| old.0 == term)));
+        }
+        lost_nodes.into_iter().for_each(|node| executor.forget(node));
+        let round = Round {
+            serial,
+            first_serial: serial,
+            generation,
+            base: Index(0),
+            entry: Ok(None),
+            answers: Vec::new(),
+            len: 0,
+        };
+        Some((round, term))
+    }
+
+    /// Takes the next round. Returns `None` if it was dropped, and its proposals were refused.
+    pub fn accept(self: &Arc<Self>, round: Round) -> Option<Accepted> {
+        let Round { serial, mut first_serial, generation, base, entry, mut answers, mut len } =
+            round;
+        let mut pipeline = lock(&self.pipeline);
+        if generation == pipeline.generation
+            && let Err(error) = &entry
+        {
+            let reason = format!("stored data cannot be read: {error}; nothing was written");
+            pipeline.drop_from(serial, &Refusal::Storage(reason));
+        }
+        let Some(entry) = entry.ok().filter(|_| generation == pipeline.generation) else {
+            pipeline.held_len -= len;
+            pipeline.note_dropped(first_serial);
+            let refusal = pipeline.refusal.clone().unwrap_or(Refusal::Overwritten);
+            drop(pipeline);
+            complete(vec![(answers, Err(Failure::Refused(refusal)))]);
+            self.wake();
+            return None;
+        };
+
+        // The entry may depend on what unconfirmed rounds left in the executor's memory, so they
+        // can no longer be refused alone. Its commit confirms them instead.
+        while entry.is_some() && pipeline.held.back().is_some_and(Held::is_unconfirmed) {
+            let earlier = pipeline.held.pop_back().expect("the back was just examined");
+            answers.extend(earlier.answers);
+            (first_serial, len) = (first_serial.min(earlier.serial), len + earlier.len);
+        }
+        let has_entry = entry.is_some();
+        pipeline.held.push_back(Held {
+            serial,
+            first_serial,
+            has_entry,
+            outcome: None,
+            answers,
+            len,
+        });
+        drop(pipeline);
+
+        let Some(entry) = entry else { return Some(Accepted::Confirm(serial)) };
+        let tag = Tag { sequence: serial, ..Tag::default() };
+        let waiter = Waiter { tag, format: 0, replies: Vec::new(), sink: self.clone() };
+        Some(Accepted::Append { entry, base, waiter })
+    }
+
+    /// Takes the result of the confirmation that [`Accepted::Confirm`] asked for.
+    pub fn confirm(&self, serial: u64, result: std::result::Result<(), Refusal>) {
+        let mut pipeline = lock(&self.pipeline);
+        let last = LogId { index: Index(0), term: pipeline.term.unwrap_or(0) };
+        if !pipeline.held.iter().any(|held| held.serial == serial && held.is_unconfirmed()) {
+            return;
+        }
+        match result {
+            // The confirmation holds for the earlier rounds too.
+            Ok(()) => (pipeline.held.iter_mut())
+                .filter(|held| held.serial <= serial && held.is_unconfirmed())
+                .for_each(|held| held.outcome = Some(Ok(last))),
+            Err(refusal) => pipeline.drop_from(serial, &refusal),
+        }
+
+        let mut released = pipeline.release();
+        if canary::is_on(canary::REPLY_BEFORE_EARLIER_COMMIT)
+            && let Some(held) = pipeline.held.iter_mut().find(|held| held.serial == serial)
+        {
+            released.extend(held.outcome.clone().map(|it| (std::mem::take(&mut held.answers), it)));
+        }
+        drop(pipeline);
+        complete(released);
+        self.wake();
+    }
+
+    /// Records that the entry which `waiter` belongs to was not appended.
+    pub fn refuse_append(&self, waiter: Waiter, refusal: &Refusal) {
+        let mut pipeline = lock(&self.pipeline);
+        let held = pipeline.held.iter().find(|held| held.serial == waiter.tag.sequence);
+        let first_serial = held.expect("an accepted round is held").first_serial;
+        pipeline.note_dropped(first_serial);
+        pipeline.drop_from(waiter.tag.sequence, refusal);
+        let released = pipeline.release();
+        drop(pipeline);
+        complete(released);
+        self.wake();
+    }
+}
+
+/// Receives the outcome of an entry that was appended.
+impl CompletionSink for Execution {
+    fn push(&self, completion: Completion) -> bool {
+        let mut pipeline = lock(&self.pipeline);
+        let held = pipeline.held.iter_mut().find(|held| held.serial == completion.tag.sequence);
+        let held = held.expect("an appended round is held");
+        let has_failed = completion.failure.is_some();
+        held.outcome = Some(completion.failure.map_or(Ok(completion.last), Err));
+        if has_failed {
+            // The executor still has changes that may never be installed.
+            let unaccepted = pipeline.held.back().map_or(0, |last| last.serial + 1);
+            pipeline.drop_from(unaccepted, &Refusal::Overwritten);
+        }
+        let released = pipeline.release();
+        drop(pipeline);
+        complete(released);
+        true
+    }
+
+    fn wake(&self) {
+        Execution::wake(self);
+    }
+}
+
+impl std::fmt::Debug for Execution {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Execution").finish_non_exhaustive()
+    }
+}
+
+impl Queued {
+    fn is_brief(&self, executor: &dyn Executor) -> bool {
+        self.parkings < PARKINGS_MAX
+            && self.proposal.entries.iter().all(|request| executor.is_brief(request))
+    }
+}
+
+/// A round in progress.
+struct Running<'a> {
+    execution: &'a Arc<Execution>,
+    db: &'a Db,
+    executor: &'a mut dyn Executor,
+    round: &'a mut Round,
+    term: u64,
+    loads: Vec<Load>,
+}
+
+impl Running<'_> {
+    /// Executes queued proposals until the round is full.
+    fn run(&mut self, clock: &dyn Fn() -> Now, began: Now, is_brief: bool) -> Result<()> {
+        let is_quorum_full = self.execution.is_quorum_full.load(Ordering::Relaxed);
+        // An entry that cannot be decoded counts as growth. The check also starts to free space.
+        self.executor.set_disk_full(self.db.check_space(&[[]]).is_err() || is_quorum_full);
+        let view = self.executor.begin_round(self.db, self.round.serial, began.wall_ms);
+        let view = view.inspect_err(|_| self.blame_next())?;
+        self.round.base = view.index();
+
+        let mut now = began;
+        while !self.executor.is_full()
+            && let Some(queued) = self.next(is_brief)
+        {
+            self.execute(&view, queued, now.wall_ms)?;
+            now = clock();
+            if now.steady_us.saturating_sub(began.steady_us) >= ROUND_US_MAX {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn next(&self, is_brief: bool) -> Option<Queued> {
+        let mut pipeline = lock(&self.execution.pipeline);
+        let is_current = pipeline.generation == self.round.generation;
+        let next = pipeline.queue.front()?;
+        let may_run = is_current && (!is_brief || next.is_brief(self.executor));
+        may_run.then(|| pipeline.queue.pop_front())?
+    }
+
+    /// Adds the next proposal to a round that has failed. It receives the error, so that the queue
+    /// empties even if every round fails.
+    fn blame_next(&mut self) {
+        if let Some(Queued { proposal: Proposal { waiter, .. }, .. }) = self.next(false) {
+            self.round.answers.push(Answered::failed(waiter));
+        }
+    }
+
+    /// Executes or parks a proposal.
+    fn execute(&mut self, view: &View, mut queued: Queued, time_ms: u64) -> Result<()> {
+        let Proposal { entries, waiter } = &mut queued.proposal;
+        let must_wait = queued.parkings >= PARKINGS_MAX;
+        let work = Work { requests: entries, origin: queued.origin, time_ms, must_wait };
+        let reply = ReplyBuffer { bytes: &mut waiter.replies, format: waiter.format };
+        let Progress { executed, has_written, load } =
+            match self.executor.execute(view, work, reply) {
+                Ok(progress) => progress,
+                Err(error) => {
+                    // Only this proposal gets the error. The others of the round are proposed
+                    // again.
+                    self.round.answers.iter_mut().for_each(|answer| answer.has_written = false);
+                    self.round.answers.push(Answered::failed(queued.proposal.waiter));
+                    return Err(error);
+                }
+            };
+        assert!(executed > 0 || load.is_some(), "the executor makes progress");
+
+        let mut parked = None;
+        if executed == 0 {
+            queued.parkings += 1;
+            parked = Some((queued, self.term));
+        } else {
+            self.round.answers.push(Answered {
+                is_complete: executed == queued.proposal.entries.len(),
+                waiter: queued.proposal.waiter,
+                executed: executed as u64,
+                has_written,
+                is_forwarded: queued.origin.is_some(),
+            });
+        }
+        if let Some(job) = load {
+            self.loads.push(Load {
+                job,
+                db: self.db.clone(),
+                parked,
+                execution: self.execution.clone(),
+            });
+        }
+        Ok(())
+    }
+}
+
+/// Ends a round, and returns its entry if it has one.
+fn end_round(executor: &mut dyn Executor, answers: &[Answered], time_ms: u64) -> Option<Vec<u8>> {
+    let forwarded = answers.iter().filter(|answer| answer.is_forwarded && answer.has_written);
+    let replies = forwarded.map(|Answered { waiter, executed, .. }| ForwardedReply {
+        id: waiter.tag.sequence,
+        executed: *executed,
+        replies: Some(&waiter.replies),
+    });
+    let mut entry = round::begin_entry(time_ms, replies.collect::<Vec<_>>().into_iter());
+    executor.end_round(&mut entry).then_some(entry)
+}
+
+fn refuse(queue: impl IntoIterator<Item = Queued>, reason: &Refusal) {
+    for queued in queue {
+        queued.proposal.waiter.fail(Failure::Refused(reason.clone()));
+    }
+}
+
+fn complete(released: Released) {
+    for (answers, outcome) in released {
+        answers.into_iter().for_each(|answer| answer.complete(&outcome));
+    }
+}

@@ -1,0 +1,217 @@
+//! `EVAL`, its variants and `SCRIPT`: the script cache, and the link to the executor.
+//!
+//! A script runs once, in the executor of its group's leader. Each thread that runs or compiles
+//! scripts has an interpreter of its own.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread::ThreadId;
+
+use strandline_redis::commands::Command;
+use strandline_redis::error::{CommandError, Failure, Result};
+use strandline_redis::executor::Calls;
+use strandline_redis::resp::{Args, Reply, parse_integer};
+use strandline_redis::session::OwnedArgs;
+
+use crate::cache::Cache;
+use crate::{Error, Host, Interpreter, KillSwitch, Script};
+
+/// The reply to `EVALSHA` with a digest that is not in the cache.
+pub const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
+
+const SCRIPT_HELP: [&str; 5] = [
+    "SCRIPT <subcommand> [<arg> ...]. Subcommands are:",
+    "EXISTS <sha1> [<sha1> ...]: say which scripts are in this node's cache.",
+    "FLUSH [ASYNC|SYNC]: empty this node's cache.",
+    "KILL: stop the scripts that are running on this node, and discard their writes.",
+    "LOAD <script>: compile a script and add it to this node's cache.",
+];
+
+thread_local! {
+    static INTERPRETER: RefCell<Option<Interpreter>> = const { RefCell::new(None) };
+}
+
+fn error(text: impl Into<String>) -> Failure {
+    CommandError::Other(text.into().into()).into()
+}
+
+/// Runs `action` with this thread's interpreter. After a panic, the next call gets a new one.
+fn with_interpreter<T>(action: impl FnOnce(&mut Interpreter) -> Result<T>) -> Result<T> {
+    let existing = INTERPRETER.take().map_or_else(Interpreter::new, Ok);
+    let mut interpreter = existing.map_err(|failed| error(failed.to_string()))?;
+    let result = action(&mut interpreter);
+    INTERPRETER.set(Some(interpreter));
+    result
+}
+
+/// The scripts of one node.
+#[derive(Debug, Default)]
+pub struct Scripts {
+    cache: Mutex<Cache>,
+    /// The scripts that are running, by thread.
+    running: Mutex<HashMap<ThreadId, KillSwitch>>,
+}
+
+impl Scripts {
+    /// Returns the number of scripts in the cache.
+    pub fn cached_count(&self) -> usize {
+        lock(&self.cache).count()
+    }
+
+    /// Returns whether the script with this digest is in the cache.
+    pub fn contains(&self, sha: &[u8]) -> bool {
+        lock(&self.cache).get(sha).is_some()
+    }
+
+    /// Returns the source of the script with this digest.
+    pub fn source(&self, sha: &[u8]) -> Option<Vec<u8>> {
+        lock(&self.cache).get(sha).map(|script| script.source().to_vec())
+    }
+
+    /// Adds a script to the cache, unless it is invalid.
+    pub fn remember(&self, source: &[u8]) {
+        // Running the script reports the error.
+        let _ = self.load(source);
+    }
+
+    fn load(&self, source: &[u8]) -> Result<Script> {
+        let invalid = |reason: Error| error(reason.to_string());
+        let script = Script::parse(source).map_err(invalid)?;
+        if !self.contains(script.sha().as_bytes()) {
+            with_interpreter(|interpreter| interpreter.check(&script).map_err(invalid))?;
+            lock(&self.cache).insert(&script);
+        }
+        Ok(script)
+    }
+
+    /// `EVAL script numkeys [key ...] [argument ...]` and its variants.
+    ///
+    /// # Errors
+    ///
+    /// The error that the script has raised, or [`CommandError::Aborted`] if it was stopped.
+    pub fn eval(
+        &self,
+        calls: &mut Calls<'_, '_, '_>,
+        command: &Command,
+        args: Args<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result {
+        let key_count = count_keys(args)?;
+        let script = if command.names_script() {
+            lock(&self.cache).get(args.at(1)).ok_or_else(|| error(NO_SCRIPT))?
+        } else {
+            self.load(args.at(1))?
+        };
+        if let Some(text) = calls.write_refusal().filter(|_| script.declares_writes()) {
+            return Err(error(text));
+        }
+        calls.is_read_only = !command.may_write() || script.is_read_only();
+
+        let values: Vec<&[u8]> = args.from(3).collect();
+        let (keys, arguments) = values.split_at(key_count);
+        let mut host = Commands { calls, failure: None };
+        with_interpreter(|interpreter| {
+            let _running = Running::new(self, interpreter.kill_switch());
+            interpreter.run(&script, keys, arguments, &mut host, reply).map_err(|failed| {
+                match failed {
+                    Error::Aborted(text) => {
+                        host.failure.take().unwrap_or(CommandError::Aborted(text).into())
+                    }
+                    other => error(other.to_string()),
+                }
+            })
+        })
+    }
+
+    /// `SCRIPT subcommand ...`
+    ///
+    /// # Errors
+    ///
+    /// The reply for the client.
+    pub fn manage(&self, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+        let name = args.at(1);
+        let name = String::from_utf8_lossy(&name[..name.len().min(128)]).to_lowercase();
+        match (name.as_str(), args.len()) {
+            ("load", 3) => reply.bulk(self.load(args.at(2))?.sha().as_bytes()),
+            ("exists", 3..) => {
+                reply.array(args.len() - 2);
+                args.from(2).for_each(|sha| reply.integer(self.contains(sha).into()));
+            }
+            ("flush", len) => {
+                if len > 3 || len == 3 && !args.is(2, "sync") && !args.is(2, "async") {
+                    return Err(error("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
+                }
+                *lock(&self.cache) = Cache::default();
+                reply.ok();
+            }
+            ("kill", 2) => {
+                if lock(&self.running).values().map(KillSwitch::kill).count() == 0 {
+                    return Err(error("NOTBUSY No scripts in execution right now."));
+                }
+                reply.ok();
+            }
+            ("help", 2) => {
+                reply.array(SCRIPT_HELP.len());
+                SCRIPT_HELP.iter().for_each(|line| reply.simple(line));
+            }
+            ("load" | "exists" | "kill" | "help", _) => {
+                return Err(CommandError::Arity(format!("script|{name}")).into());
+            }
+            ("debug", _) => return Err(error("ERR the Lua debugger is not supported")),
+            _ => return Err(error(format!("ERR unknown subcommand '{name}'. Try SCRIPT HELP."))),
+        }
+        Ok(())
+    }
+}
+
+/// Ignores poisoning, because no panic can leave the guarded data inconsistent.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn count_keys(args: Args<'_>) -> Result<usize> {
+    let count = parse_integer(args.at(2)).ok_or(CommandError::NotInteger)?;
+    match usize::try_from(count) {
+        Ok(count) if count <= args.len() - 3 => Ok(count),
+        Ok(_) => Err(error("ERR Number of keys can't be greater than number of args")),
+        Err(_) => Err(error("ERR Number of keys can't be negative")),
+    }
+}
+
+/// Lets `SCRIPT KILL` reach this thread's script until it is dropped.
+struct Running<'a>(&'a Scripts);
+
+impl<'a> Running<'a> {
+    fn new(scripts: &'a Scripts, switch: KillSwitch) -> Self {
+        lock(&scripts.running).insert(std::thread::current().id(), switch);
+        Self(scripts)
+    }
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.running).remove(&std::thread::current().id());
+    }
+}
+
+/// Passes the commands of a script to the executor.
+struct Commands<'s, 'r, 'a, 'c> {
+    calls: &'s mut Calls<'r, 'a, 'c>,
+    /// The reason why a command aborted the script.
+    failure: Option<Failure>,
+}
+
+impl Host for Commands<'_, '_, '_, '_> {
+    fn call(&mut self, command: &[Vec<u8>], reply: &mut Reply<'_>) -> Result<(), String> {
+        let args = OwnedArgs::new(command.iter().map(Vec::as_slice));
+        self.calls.call(args.args(), reply).map_err(|failure| {
+            self.failure = Some(failure);
+            "ERR a command aborted the script".to_owned()
+        })
+    }
+
+    fn is_allowed(&self, command: &[Vec<u8>]) -> Option<bool> {
+        self.calls.is_allowed(OwnedArgs::new(command.iter().map(Vec::as_slice)).args())
+    }
+}

@@ -1,0 +1,253 @@
+//! The requests that a connection has collected for the executor.
+//!
+//! A pipeline joins one batch from its first write onwards. The connection answers some requests
+//! itself meanwhile, such as `MULTI` or a syntax error. The batch remembers where its own replies
+//! belong among those, so that the client receives all of them in order.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
+
+use strandline_client::split_replies;
+use strandline_engine::{ENTRY_HEADER_LEN, EntryHeader, EntryKind};
+use strandline_redis::executor::OPCODE_RELEASE;
+use strandline_redis::resp::{Args, Protocol, Reply};
+use strandline_redis::session::OwnedArgs;
+use strandline_redis::state::request::{self, Envelope};
+use tokio::time::Instant;
+
+use super::KEPT_LEN_MAX;
+use crate::runtime::store::Store;
+
+/// A batch is full when it has this many requests or [`LEN_MAX`] bytes.
+const REQUESTS_MAX: usize = 1024;
+const LEN_MAX: usize = 1 << 20;
+
+/// Something that the executor keeps for a client: a wait or a watch. Dropping this ends it there.
+#[derive(Debug)]
+pub(super) struct Claim {
+    store: Weak<Store>,
+    ticket: u64,
+}
+
+impl Claim {
+    pub(super) fn new(store: &Arc<Store>, ticket: u64) -> Self {
+        Self { store: Arc::downgrade(store), ticket }
+    }
+
+    pub(super) fn ticket(&self) -> u64 {
+        self.ticket
+    }
+
+    pub(super) fn is_in(&self, store: &Arc<Store>) -> bool {
+        self.store.as_ptr() == Arc::as_ptr(store)
+    }
+
+    /// Returns the request that ends it.
+    pub(super) fn release_request(&self) -> Vec<u8> {
+        let envelope = Envelope { ticket: self.ticket, ..Envelope::internal(OPCODE_RELEASE) };
+        let (header, mut bytes) = (EntryHeader::of_kind(EntryKind::COMMAND), Vec::new());
+        request::encode(&mut bytes, &header, envelope, std::iter::empty());
+        bytes
+    }
+
+    /// Records that the executor no longer has it.
+    pub(super) fn forget(&mut self) {
+        self.store = Weak::new();
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        if let Some(store) = self.store.upgrade() {
+            drop(store.group().propose(&self.release_request()));
+        }
+    }
+}
+
+/// The kind of a request, which decides how the connection treats its outcome.
+#[derive(Debug)]
+pub(super) enum Role {
+    /// A write that needs no special care.
+    Write,
+    /// A read, which the connection can execute itself if the executor does not.
+    Read,
+    /// A script. Job queues treat any error as a failed job, so it has a long timeout.
+    Script,
+    /// A command that may block for `timeout_ms`, which ends at `deadline` once it has begun.
+    Blocking { timeout_ms: u64, deadline: Option<Instant> },
+    /// A `PUBLISH`, and the number of this node's subscribers, which replaces that of the leader.
+    Publish(usize),
+    /// A `WATCH`.
+    Watch,
+    /// A transaction, with its watch.
+    Transaction { has_scripts: bool, watch: Option<Claim> },
+    /// A request whose caller deals with a slot that is not open.
+    Unrouted,
+}
+
+#[derive(Debug)]
+struct Item {
+    /// Its position in `requests`.
+    bytes: std::ops::Range<usize>,
+    /// The length of the connection's output when it was added.
+    output_len: usize,
+    header: EntryHeader,
+    role: Role,
+    is_muted: bool,
+}
+
+/// The requests that have no reply yet, in order.
+#[derive(Debug, Default)]
+pub(super) struct Batch {
+    requests: Vec<u8>,
+    items: VecDeque<Item>,
+    /// The connection's own replies to requests after the first, and their offset in its output.
+    later_replies: Vec<u8>,
+    later_start: usize,
+    /// A reusable buffer for the executor's replies.
+    spare_replies: Vec<u8>,
+}
+
+impl Batch {
+    pub(super) fn is_empty(&self) -> bool {
+        self.items.is_empty()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.items.len() >= REQUESTS_MAX || self.requests.len() >= LEN_MAX
+    }
+
+    /// Adds a request whose reply belongs after the first `output_len` bytes of the output.
+    pub(super) fn push<'a>(
+        &mut self,
+        (header, envelope): (EntryHeader, Envelope),
+        arguments: impl Iterator<Item = &'a [u8]> + Clone,
+        role: Role,
+        (output_len, is_muted): (usize, bool),
+    ) {
+        let start = self.requests.len();
+        request::encode(&mut self.requests, &header, envelope, arguments);
+        let bytes = start..self.requests.len();
+        self.items.push_back(Item { bytes, output_len, header, role, is_muted });
+    }
+
+    pub(super) fn roles(&self) -> impl Iterator<Item = &Role> {
+        self.items.iter().map(|item| &item.role)
+    }
+
+    /// Returns the encoded requests.
+    pub(super) fn requests(&self) -> Vec<&[u8]> {
+        self.items.iter().map(|item| &self.requests[item.bytes.clone()]).collect()
+    }
+
+    /// Makes the blocking commands wait under `ticket`. The executor stops at the first that does.
+    pub(super) fn set_ticket(&mut self, ticket: u64) {
+        for item in self.items.iter().filter(|item| matches!(item.role, Role::Blocking { .. })) {
+            request::set_ticket(&mut self.requests[item.bytes.clone()], ticket);
+        }
+    }
+
+    pub(super) fn first_role(&mut self) -> &mut Role {
+        &mut self.items[0].role
+    }
+
+    pub(super) fn first_header(&self) -> EntryHeader {
+        self.items[0].header
+    }
+
+    /// Returns the name and the arguments of the first request, which must be a command.
+    pub(super) fn first_command(&self) -> OwnedArgs {
+        self.with_first(|_, args| OwnedArgs::new(args.from(2)))
+    }
+
+    /// Replaces the command in the first request.
+    pub(super) fn replace_first_command(&mut self, command: Args<'_>) {
+        let (envelope, user) = self.with_first(|envelope, args| (envelope, args.at(1).to_vec()));
+        let (start, header) = (self.requests.len(), self.first_header());
+        let arguments = [&user[..]].into_iter().chain(command.from(0));
+        request::encode(&mut self.requests, &header, envelope, arguments);
+        self.items[0].bytes = start..self.requests.len();
+    }
+
+    fn with_first<T>(&self, read: impl FnOnce(Envelope, Args<'_>) -> T) -> T {
+        let bytes = &self.requests[self.items[0].bytes.clone()][ENTRY_HEADER_LEN..];
+        let mut spans = Vec::new();
+        let envelope = request::decode(bytes, &mut spans).expect("this batch has encoded it");
+        read(envelope, Args::new(bytes, &spans))
+    }
+
+    /// Takes the replies that follow the first request out of `output`, so that the rest can be
+    /// sent.
+    pub(super) fn hold_back(&mut self, output: &mut Vec<u8>) {
+        self.later_start = self.items[0].output_len;
+        self.later_replies.clear();
+        self.later_replies.extend(output.drain(self.later_start..));
+    }
+
+    /// Removes the first `count` requests, and appends their `replies` to `output` together with
+    /// the replies that were held back for them.
+    pub(super) fn answer(&mut self, count: usize, replies: &[u8], output: &mut Vec<u8>) {
+        let Some(first) = self.items.front().filter(|_| count > 0) else { return };
+        let is_plain = |item: &Item| {
+            item.output_len == first.output_len
+                && !item.is_muted
+                && !matches!(item.role, Role::Publish(_) | Role::Transaction { .. })
+        };
+        if self.items.range(..count).all(is_plain) {
+            output.extend_from_slice(replies);
+            self.items.drain(..count - 1);
+            return self.remove_first(output);
+        }
+
+        let parts = if count == 1 { Some(vec![replies]) } else { split_replies(replies, count) };
+        for reply in parts.expect("the executor writes one reply for each request") {
+            let Item { role, is_muted, .. } = &mut self.items[0];
+            match role {
+                _ if *is_muted => {}
+                Role::Publish(receivers) => append_reply(output, reply, Some(*receivers)),
+                _ => output.extend_from_slice(reply),
+            }
+            if let Role::Transaction { watch: Some(watch), .. } = role
+                && !reply.starts_with(b"-")
+            {
+                watch.forget();
+            }
+            self.remove_first(output);
+        }
+    }
+
+    fn remove_first(&mut self, output: &mut Vec<u8>) {
+        let first = self.items.pop_front().expect("the batch has a request");
+        let start = first.output_len - self.later_start;
+        let end = self.items.front().map(|next| next.output_len - self.later_start);
+        output
+            .extend_from_slice(&self.later_replies[start..end.unwrap_or(self.later_replies.len())]);
+
+        if self.items.is_empty() {
+            for buffer in [&mut self.requests, &mut self.later_replies] {
+                buffer.clear();
+                buffer.shrink_to(KEPT_LEN_MAX);
+            }
+        }
+    }
+
+    /// Returns an empty buffer for the executor's replies.
+    pub(super) fn take_buffer(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.spare_replies)
+    }
+
+    pub(super) fn return_buffer(&mut self, mut buffer: Vec<u8>) {
+        if buffer.capacity() <= KEPT_LEN_MAX {
+            buffer.clear();
+            self.spare_replies = buffer;
+        }
+    }
+}
+
+/// Appends the reply of a write. For a successful `PUBLISH`, `receivers` replaces its count.
+pub(super) fn append_reply(output: &mut Vec<u8>, reply: &[u8], receivers: Option<usize>) {
+    match receivers.filter(|_| reply.starts_with(b":")) {
+        Some(count) => Reply::new(output, Protocol::Resp2).count(count),
+        None => output.extend_from_slice(reply),
+    }
+}

@@ -1,0 +1,64 @@
+//! Gives the executors of a server its clock, its scripts, its statistics and its restrictions.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use strandline_redis::commands::Command;
+use strandline_redis::error::{CommandError, Result};
+use strandline_redis::executor::{Calls, Executed, Host, Sender};
+use strandline_redis::resp::{Args, Reply};
+use strandline_redis::state::machine::Shared;
+
+use super::server::Server;
+use crate::connection::admission;
+
+const SHUTTING_DOWN: &str = "TRYAGAIN this node is shutting down; the command was not executed";
+
+struct ServerHost {
+    server: Weak<Server>,
+    started: Instant,
+}
+
+/// Makes `server` the host of the executor of a store.
+pub(crate) fn attach(server: &Arc<Server>, redis: &Shared) {
+    let host = ServerHost { server: Arc::downgrade(server), started: server.started };
+    redis.host.get_or_init(|| Box::new(host));
+}
+
+impl Host for ServerHost {
+    fn refusal(&self, is_write: bool) -> Option<&'static str> {
+        let server = self.server.upgrade();
+        server.map_or(Some(SHUTTING_DOWN), |server| {
+            admission::refused(is_write, server.admission_flags())
+        })
+    }
+
+    fn elapsed(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    fn record(&self, executed: &Executed<'_>) {
+        let Some(server) = self.server.upgrade() else { return };
+        // The connection of a local client has counted the call.
+        if !matches!(executed.sender, Sender::Client(_)) {
+            server.stats.commands[executed.place].calls.fetch_add(1, Ordering::Relaxed);
+        }
+        server.record(executed);
+    }
+
+    fn has_script(&self, sha: &[u8]) -> bool {
+        self.server.upgrade().is_some_and(|server| server.scripts.contains(sha))
+    }
+
+    fn eval(
+        &self,
+        calls: &mut Calls<'_, '_, '_>,
+        command: &Command,
+        args: Args<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result {
+        let server = self.server.upgrade().ok_or(CommandError::other(SHUTTING_DOWN))?;
+        server.scripts.eval(calls, command, args, reply)
+    }
+}

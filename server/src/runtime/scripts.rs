@@ -1,0 +1,52 @@
+//! The script cache and the interpreter, or their absence in a server that is built without Lua.
+
+#[cfg(feature = "lua")]
+pub use strandline_scripting::{NO_SCRIPT, Scripts};
+#[cfg(not(feature = "lua"))]
+pub use without_lua::{NO_SCRIPT, Scripts};
+
+#[cfg(not(feature = "lua"))]
+mod without_lua {
+    use strandline_redis::commands::Command;
+    use strandline_redis::error::{CommandError, Result};
+    use strandline_redis::executor::Calls;
+    use strandline_redis::resp::{Args, Reply};
+
+    /// The reply to every scripting command.
+    pub const NO_SCRIPT: &str =
+        "ERR scripts are not available: this server was built without the feature 'lua'";
+
+    /// Has no scripts, and refuses to run any.
+    #[derive(Debug, Default)]
+    pub struct Scripts {}
+
+    impl Scripts {
+        pub(crate) fn cached_count(&self) -> usize {
+            0
+        }
+
+        pub(crate) fn contains(&self, _: &[u8]) -> bool {
+            false
+        }
+
+        pub(crate) fn source(&self, _: &[u8]) -> Option<Vec<u8>> {
+            None
+        }
+
+        pub(crate) fn remember(&self, _: &[u8]) {}
+
+        pub(crate) fn eval(
+            &self,
+            _: &mut Calls<'_, '_, '_>,
+            _: &Command,
+            args: Args<'_>,
+            reply: &mut Reply<'_>,
+        ) -> Result {
+            self.manage(args, reply)
+        }
+
+        pub(crate) fn manage(&self, _: Args<'_>, _: &mut Reply<'_>) -> Result {
+            Err(CommandError::other(NO_SCRIPT).into())
+        }
+    }
+}
