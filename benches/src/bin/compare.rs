@@ -15,7 +15,7 @@ use strandline_benches::{Error, Result};
 const COULD_NOT_RUN: u8 = 3;
 
 /// Measures Strandline and other stores on this machine, at equal durability. Each comparison takes
-/// about three minutes by default.
+/// about three minutes by default, and `engine` ends with ten minutes of overwrites for each store.
 #[derive(Debug, Parser)]
 #[command(name = "compare")]
 struct Cli {
@@ -60,7 +60,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Compare the embedded store with fjall, redb, LMDB, RocksDB and sled.
+    /// Compare the embedded store with fjall, redb, LMDB and RocksDB.
     Engine,
     /// Compare one server with Redis.
     Server,

@@ -2,7 +2,7 @@
 //!
 //! Each adapter configures its store for the best speed at which an acknowledged write is still
 //! durable. `docs/decisions/0010-benchmark-peers.md` lists the settings and the system calls
-//! observed with them. sled has no such configuration, so its rows are marked as not comparable.
+//! observed with them.
 
 pub mod logs;
 pub mod servers;
@@ -18,21 +18,19 @@ use crate::workloads::writes::Opener;
 pub struct Peer<O = Opener> {
     /// The name in the report.
     pub name: &'static str,
-    /// True if the writes that it acknowledges survive a power cut.
-    pub durable: bool,
     /// The way to open it, or the reason why it is unavailable.
     pub opener: Result<O, &'static str>,
 }
 
 impl Peer {
-    const fn durable(opener: Opener) -> Peer {
-        Peer { name: opener.name, durable: true, opener: Ok(opener) }
+    const fn of(opener: Opener) -> Peer {
+        Peer { name: opener.name, opener: Ok(opener) }
     }
 
     /// Returns a peer that needs an installed program of the same name.
     fn program(opener: Opener, if_missing: &'static str) -> Peer {
         let available = if is_installed(opener.name) { Ok(opener) } else { Err(if_missing) };
-        Peer { opener: available, ..Peer::durable(opener) }
+        Peer { opener: available, ..Peer::of(opener) }
     }
 }
 

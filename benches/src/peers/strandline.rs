@@ -1,16 +1,15 @@
 //! Adapters for Strandline's WAL and embedded store, with default settings.
 
-use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use strandline_engine::{Batch, Db, DbOptions, Durability, KeyspaceId, Range, Read};
+use ::strandline::{Db, Durability, MemoryBudget};
 use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 use strandline_wal::{Lsn, Options, Wal};
 
-use crate::workloads::embedded::{CACHE_SIZE, Change, MapOpener, OrderedMap, Visitor};
+use crate::workloads::embedded::{Change, Key, MapOpener, OrderedMap, Visitor};
 use crate::workloads::writes::{KEY_LEN, Opener, Store, Writer};
 use crate::{Error, Result, StoreError};
 
@@ -63,13 +62,9 @@ fn open_log(dir: &Path, sync_method: Option<SyncMethod>) -> Result<Box<dyn Store
 pub const ENGINE: Opener = Opener { name: NAME, open: open_engine };
 
 fn open_engine(dir: &Path) -> Result<Box<dyn Store>> {
-    // Probe here and pass the result on, so that the report can name the sync method.
-    let disk = RealDisk::open(dir, None).map_err(Error::store(NAME, "open the disk"))?;
-    let sync_method = disk.profile().sync_method;
-    drop(disk);
-    let options = DbOptions { sync_method: Some(sync_method), ..DbOptions::default() };
-    let db = Db::open(dir, options).map_err(Error::store(NAME, "open"))?;
-    Ok(Box::new(Engine { db, sync_method }))
+    let durable_by = durable_by(dir)?;
+    let db = Db::open(dir).map_err(Error::store(NAME, "open"))?;
+    Ok(Box::new(Engine { db, durable_by }))
 }
 
 /// Returns the system call that a sync method uses.
@@ -84,8 +79,8 @@ fn system_call(sync_method: SyncMethod) -> &'static str {
     }
 }
 
-/// Probes `dir` and returns the system call that a server is likely to use there. If two sync
-/// methods are about equally fast, the server may choose the other one.
+/// Probes `dir` and returns the system call that a store is likely to use there. If two sync
+/// methods are about equally fast, the store may choose the other one.
 ///
 /// # Errors
 ///
@@ -150,12 +145,12 @@ impl Writer for &Log {
 
 struct Engine {
     db: Db,
-    sync_method: SyncMethod,
+    durable_by: String,
 }
 
 impl Store for Engine {
     fn durable_by(&self) -> String {
-        system_call(self.sync_method).into()
+        self.durable_by.clone()
     }
 
     fn writer(&self, _: usize) -> Result<Box<dyn Writer + '_>> {
@@ -165,8 +160,7 @@ impl Store for Engine {
 
 impl Writer for &Db {
     fn write(&mut self, key: &[u8; KEY_LEN], value: &[u8]) -> Result<()> {
-        self.put(KeyspaceId::DEFAULT, key, value).map_err(Error::store(NAME, "put"))?;
-        Ok(())
+        self.put(key, value).map_err(Error::store(NAME, "put"))
     }
 }
 
@@ -175,32 +169,36 @@ pub const MAP: MapOpener = MapOpener { name: NAME, open: open_map };
 
 struct Map(Db);
 
-fn open_map(dir: &Path) -> Result<Box<dyn OrderedMap>, StoreError> {
-    let mut options = DbOptions::default();
-    options.engine.block_cache_size = CACHE_SIZE;
-    Ok(Box::new(Map(Db::open(dir, options)?)))
+fn open_map(dir: &Path, cache_size: usize) -> Result<Box<dyn OrderedMap>, StoreError> {
+    // Half of the budget is for memtables, which the other stores do not count as cache either.
+    let options = Db::options().memory_budget(MemoryBudget::new(2 * cache_size));
+    Ok(Box::new(Map(options.open(dir)?)))
 }
 
 impl OrderedMap for Map {
     fn write(&self, changes: &[Change<'_>], sync: bool) -> Result<(), StoreError> {
-        let mut batch = Batch::new();
+        let mut batch = self.0.batch();
         for &(key, value) in changes {
             match value {
-                Some(value) => batch.put(KeyspaceId::DEFAULT, key, value)?,
-                None => batch.delete(KeyspaceId::DEFAULT, key)?,
+                Some(value) => batch.put(&self.0, key, value)?,
+                None => batch.delete(&self.0, key)?,
             }
         }
-        self.0.write(&batch, if sync { Durability::Disk } else { Durability::Memory })?;
+        batch.set_durability(if sync { Durability::Disk } else { Durability::Memory });
+        batch.commit()?;
         Ok(())
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<usize>, StoreError> {
-        Ok(self.0.get(KeyspaceId::DEFAULT, key)?.map(|value| value.len()))
+        Ok(self.0.get(key)?.map(|value| value.len()))
+    }
+
+    fn multi_get(&self, keys: &[Key]) -> Result<usize, StoreError> {
+        Ok(self.0.multi_get(keys)?.iter().flatten().count())
     }
 
     fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<(), StoreError> {
-        let range = Range { start: Bound::Included(from.to_vec()), ..Range::all() };
-        for pair in self.0.view().range(KeyspaceId::DEFAULT, range).take(limit) {
+        for pair in self.0.range(from..).take(limit) {
             let (key, value) = pair?;
             visit(&key, &value);
         }

@@ -1,8 +1,7 @@
 //! Draws results as an SVG image, with one small bar chart for each workload.
 //!
 //! The input is the JSON output of `compare`, so the results of several suites can be combined.
-//! Each panel has its own linear scale that starts at zero. Skipped rows and peers that are not
-//! durable are left out.
+//! Each panel has its own linear scale that starts at zero. Skipped rows are left out.
 
 use plotters::coord::Shift;
 use plotters::prelude::*;
@@ -45,7 +44,6 @@ struct SavedRow {
     #[serde(alias = "peer_count")]
     peer_ops_per_s: Option<f64>,
     unit: Option<String>,
-    equal_durability: Option<bool>,
 }
 
 /// One bar chart. The first bar is Strandline's.
@@ -71,8 +69,7 @@ fn panels(json_lines: &str, filter: &Filter) -> Result<Vec<Panel>, StoreError> {
         let row =
             row.map_err(|error| format!("expected the output of `compare --json`: {error}"))?;
         let (Some(ours), Some(theirs)) = (row.ours_ops_per_s, row.peer_ops_per_s) else { continue };
-        if row.equal_durability == Some(false)
-            || !filter.selects(&row.workload, &row.peer, row.concurrency)
+        if !filter.selects(&row.workload, &row.peer, row.concurrency)
         {
             continue;
         }
@@ -197,8 +194,6 @@ mod tests {
         {"workload":"put","concurrency":8,"peer":"fjall","ours_ops_per_s":2000,"peer_ops_per_s":1}
         {"workload":"put","concurrency":8,"peer":"redb","ours_ops_per_s":2000,"peer_ops_per_s":3}
         {"workload":"put","concurrency":8,"peer":"rocksdb","skipped":"not built"}
-        {"workload":"put","concurrency":8,"peer":"sled","ours_ops_per_s":2000,"peer_ops_per_s":4,
-         "equal_durability":false}
         {"workload":"load-space","concurrency":1,"peer":"redb","ours_count":5,"peer_count":6,
          "unit":"MiB"}
     "#;
@@ -214,7 +209,7 @@ mod tests {
 
     #[test]
     fn unusable_input_is_an_error() {
-        let nothing = Filter { peers: vec!["sled".into()], ..Filter::default() };
+        let nothing = Filter { peers: vec!["rocksdb".into()], ..Filter::default() };
         assert!(draw(ROWS, &nothing).unwrap_err().to_string().contains("no selected row"));
         assert!(draw("put 8", &Filter::default()).unwrap_err().to_string().contains("--json"));
     }

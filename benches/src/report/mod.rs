@@ -62,8 +62,6 @@ struct Timed {
     ours_durable_by: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     peer_durable_by: String,
-    /// False if the peer acknowledges writes that a power cut can lose.
-    equal_durability: bool,
     rounds: usize,
     /// The rounds dropped because the raw disk was unusually slow or fast.
     rounds_dropped: usize,
@@ -141,7 +139,7 @@ impl Row {
     }
 
     /// Creates a row of throughput and latency.
-    pub fn timed(subject: Subject, rounds: &Rounds, peer: &Score, equal_durability: bool) -> Row {
+    pub fn timed(subject: Subject, rounds: &Rounds, peer: &Score) -> Row {
         Row::compare(subject, rounds, peer, |ours, theirs| {
             Outcome::Timed(Box::new(Timed {
                 ours_ops_per_s: median_of(ours, |turn| turn.ops_per_s),
@@ -151,7 +149,6 @@ impl Row {
                 peer_p99_us: median_of(theirs, |turn| turn.p99_us),
                 ours_durable_by: ours[0].durable_by.clone(),
                 peer_durable_by: theirs[0].durable_by.clone(),
-                equal_durability,
                 rounds: rounds.kept,
                 rounds_dropped: rounds.dropped,
                 probe_us: rounds.probe.as_secs_f64() * 1e6,
@@ -209,7 +206,7 @@ impl Row {
             Some(depth) if depth > 1 => format!("{concurrency}x{depth}"),
             _ => concurrency.to_string(),
         };
-        let label = format!("{workload:<14} {clients:>7} {:<18}", self.peer);
+        let label = format!("{workload:<29} {clients:>7} {:<18}", self.peer);
         match &self.outcome {
             Outcome::Skipped { skipped } => format!("{label} skipped: {skipped}"),
             Outcome::Counted(row) => format!(
@@ -220,20 +217,19 @@ impl Row {
                 row.unit,
             ),
             Outcome::Timed(row) => format!(
-                "{label} {:>10} {:>10} {} {:>11.3} {:>11.3}{}",
+                "{label} {:>10} {:>10} {} {:>11.3} {:>11.3}",
                 abbreviate(row.ours_ops_per_s) + "/s",
                 abbreviate(row.peer_ops_per_s) + "/s",
                 row.ratios.columns(),
                 row.ours_p99_us / 1e3,
                 row.peer_p99_us / 1e3,
-                if row.equal_durability { "" } else { "  not comparable: the peer is not durable" },
             ),
         }
     }
 }
 
 /// The heading of the table.
-pub const HEADING: &str = "workload       clients peer               strandline       peer   \
+pub const HEADING: &str = "workload                      clients peer               strandline       peer   \
                            ratio       min-max  our p99 ms peer p99 ms";
 
 fn median_of(turns: &[Turn], figure: fn(&Turn) -> f64) -> f64 {
@@ -284,7 +280,7 @@ mod tests {
         // The machine was half as fast for both stores in the second round.
         let scores = vec![score("us", &[100.0, 50.0, 90.0]), score("them", &[50.0, 25.0, 30.0])];
         let rounds = rounds(scores, 3);
-        let row = Row::timed(SUBJECT, &rounds, &rounds.scores[1], true);
+        let row = Row::timed(SUBJECT, &rounds, &rounds.scores[1]);
         let value = json(&row);
         for (field, expected) in [
             ("workload", Value::from("put")),
@@ -307,7 +303,7 @@ mod tests {
     fn a_failed_peer_is_reported_with_its_error() {
         let failed = Score { name: "them", turns: Err("the disk is full".into()) };
         let rounds = rounds(vec![score("us", &[1.0]), failed], 1);
-        let value = json(&Row::timed(SUBJECT, &rounds, &rounds.scores[1], true));
+        let value = json(&Row::timed(SUBJECT, &rounds, &rounds.scores[1]));
         assert_eq!(value["skipped"], "the disk is full");
         assert!(value.get("ratio_median").is_none());
     }
@@ -323,7 +319,7 @@ mod tests {
     #[test]
     fn a_row_without_rounds_is_skipped() {
         let rounds = rounds(vec![score("us", &[]), score("them", &[])], 0);
-        assert!(Row::timed(SUBJECT, &rounds, &rounds.scores[1], true).line().contains("unsteady"));
+        assert!(Row::timed(SUBJECT, &rounds, &rounds.scores[1]).line().contains("unsteady"));
     }
 
     #[test]

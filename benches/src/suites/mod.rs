@@ -27,7 +27,7 @@ pub enum Suite {
     Wal,
     /// The WAL's automatic choice of sync method, against each fixed method.
     SyncMethods,
-    /// The embedded store, against fjall, redb, LMDB, RocksDB and sled.
+    /// The embedded store, against fjall, redb, LMDB and RocksDB.
     Engine,
     /// One server, against Redis.
     Server,
@@ -141,8 +141,7 @@ impl Plan {
         let mut contestants: Vec<_> = openers.into_iter().map(contestant).collect();
         let rounds = self.interleave(&mut contestants)?;
         for score in &rounds.scores[1..] {
-            let is_durable = peers.iter().any(|peer| peer.name == score.name && peer.durable);
-            output(Row::timed(subject, &rounds, score, is_durable));
+            output(Row::timed(subject, &rounds, score));
         }
         Ok(())
     }

@@ -45,7 +45,7 @@ pub(super) fn single_node(plan: &Plan, output: Output<'_>) -> Result<()> {
         match program.clone().and_then(|path| start(path).map_err(|error| error.to_string())) {
             Ok(mut servers) => {
                 let rounds = plan.interleave(&mut servers)?;
-                output(Row::timed(subject, &rounds, &rounds.scores[1], true));
+                output(Row::timed(subject, &rounds, &rounds.scores[1]));
             }
             Err(reason) => output(Row::skipped(subject, REDIS, reason)),
         }

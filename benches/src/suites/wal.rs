@@ -58,7 +58,7 @@ fn reopen(plan: &Plan, output: Output<'_>) -> Result<()> {
     let rounds = longer.interleave(&mut logs)?;
     let subject = |workload| Subject::new(workload, 1, REOPEN_RECORD_LEN);
     if is_selected("reopen") {
-        output(Row::timed(subject("reopen"), &rounds, &rounds.scores[1], true));
+        output(Row::timed(subject("reopen"), &rounds, &rounds.scores[1]));
     }
     if is_selected("reopen-bytes") {
         output(Row::counted(subject("reopen-bytes"), &rounds, &rounds.scores[1], "bytes read"));

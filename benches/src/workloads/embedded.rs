@@ -1,5 +1,5 @@
-//! Single-threaded workloads for embedded ordered maps: loading, reading, and the access patterns
-//! that are known to be hard for log-structured stores.
+//! Workloads for embedded ordered maps. Those in this file use one thread, for loading, reading, and
+//! the access patterns that are known to be hard for log-structured stores.
 //!
 //! Every workload starts with an empty store and checks the results of its reads. Keys have 24
 //! bytes, values have 150 incompressible bytes, and every store gets a 256 MiB cache.
@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::writes::{self, Load, f64_of, histogram, record};
-use super::{store_dir, sync_file_system};
+use super::{disk_bound, store_dir, sync_file_system, ycsb};
 use crate::measure::rounds::{Contestant, Score, Turn};
 use crate::measure::tally::Tally;
 use crate::random::Random;
@@ -20,7 +20,7 @@ pub const CACHE_SIZE: usize = 256 << 20;
 /// The length of a value in bytes.
 pub const VALUE_LEN: usize = 150;
 
-const KEY_LEN: usize = 24;
+pub(super) const KEY_LEN: usize = 24;
 const LOAD_BATCH: u64 = 10_000;
 const WRITES_AFTER_LOAD: u64 = 1_000;
 const RANGE_LEN: usize = 10;
@@ -35,18 +35,25 @@ const LARGE_VALUE_LEN: usize = 512 << 10;
 const RECLAIM_WAIT_FACTOR: u32 = 20;
 const RECLAIM_WAIT_MAX: Duration = Duration::from_secs(20);
 
+/// A key of the workloads.
+pub type Key = [u8; KEY_LEN];
 /// A key and its new value, or `None` to delete the key.
 pub type Change<'a> = (&'a [u8], Option<&'a [u8]>);
 /// A callback that receives a key and its value.
 pub type Visitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]);
 
 /// The operations that the workloads need from a store. All of them return the store's own errors.
-pub trait OrderedMap {
+pub trait OrderedMap: Sync {
     /// Applies the changes atomically. If `sync` is set, waits until they are durable.
     fn write(&self, changes: &[Change<'_>], sync: bool) -> Result<(), StoreError>;
 
     /// Reads a value and returns its length.
     fn get(&self, key: &[u8]) -> Result<Option<usize>, StoreError>;
+
+    /// Reads several values and returns how many exist. The default reads one after another.
+    fn multi_get(&self, keys: &[Key]) -> Result<usize, StoreError> {
+        keys.iter().map(|key| Ok(usize::from(self.get(key)?.is_some()))).sum()
+    }
 
     /// Visits up to `limit` pairs in key order, starting at `from`.
     fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<(), StoreError>;
@@ -62,8 +69,8 @@ pub trait OrderedMap {
 pub struct MapOpener {
     /// The name in the report.
     pub name: &'static str,
-    /// Creates the store in an empty directory.
-    pub open: fn(&Path) -> Result<Box<dyn OrderedMap>, StoreError>,
+    /// Creates the store in an empty directory, with a cache of this many bytes.
+    pub open: fn(&Path, usize) -> Result<Box<dyn OrderedMap>, StoreError>,
 }
 
 /// The size of the workloads.
@@ -80,19 +87,53 @@ pub struct Settings {
 pub struct Scenario {
     /// The names of the rows, in the order in which they are measured.
     pub workloads: &'static [&'static str],
-    run: fn(MapOpener, &Path, Settings) -> Result<Vec<Turn>, StoreError>,
+    /// The number of threads.
+    pub threads: usize,
+    /// The length of a value in bytes.
+    pub value_len: usize,
+    run: Run,
+}
+
+/// Runs a scenario on a store in a directory, and returns one result for each of its workloads.
+type Run = fn(MapOpener, &Path, Settings) -> Result<Vec<Turn>, StoreError>;
+
+impl Scenario {
+    const fn new(workloads: &'static [&'static str], run: Run) -> Self {
+        Self { workloads, threads: 1, value_len: VALUE_LEN, run }
+    }
+}
+
+/// Returns the unit of a workload that counts something, or `None` if it measures a rate.
+pub fn unit(workload: &str) -> Option<&'static str> {
+    match workload.rsplit('-').next()? {
+        "space" => Some("MiB"),
+        "bytes" => Some("KiB per read"),
+        "p999" => Some("ms"),
+        "amplification" => Some("times"),
+        _ => None,
+    }
 }
 
 /// The scenarios that run in interleaved rounds. [`reclaim_space`] runs separately.
-pub const SCENARIOS: [Scenario; 4] = [
+pub const SCENARIOS: [Scenario; 6] = [
+    Scenario::new(&["load", "put-after-load", "read", "range", "load-space"], load_and_read),
+    Scenario::new(&["create", "create-space"], create),
+    Scenario::new(&["overwrite-scan"], overwrite_and_scan),
+    Scenario::new(&["queue"], queue),
     Scenario {
-        workloads: &["load", "put-after-load", "read", "range", "load-space"],
-        run: load_and_read,
+        threads: ycsb::THREADS,
+        value_len: ycsb::RECORD_LEN,
+        ..Scenario::new(ycsb::WORKLOADS, ycsb::run)
     },
-    Scenario { workloads: &["create", "create-space"], run: create },
-    Scenario { workloads: &["overwrite-scan"], run: overwrite_and_scan },
-    Scenario { workloads: &["queue"], run: queue },
+    Scenario {
+        value_len: disk_bound::COLD_VALUE_LEN,
+        ..Scenario::new(disk_bound::COLD_WORKLOADS, disk_bound::cold_reads)
+    },
 ];
+
+/// The long run of overwrites, which gets a single round.
+pub const OVERWRITE_SCENARIO: Scenario =
+    Scenario::new(disk_bound::OVERWRITE_WORKLOADS, disk_bound::overwrites);
 
 /// One store's part in a scenario. Each turn uses a new directory.
 #[derive(Debug)]
@@ -127,8 +168,8 @@ fn load_and_read(
     settings: Settings,
 ) -> Result<Vec<Turn>, StoreError> {
     let Settings { pairs, duration } = settings;
-    let map = (opener.open)(dir)?;
-    let load = load_pairs(&*map, pairs)?;
+    let map = (opener.open)(dir, CACHE_SIZE)?;
+    let load = load_pairs(&*map, pairs, VALUE_LEN)?;
     let mut values = Load::new(2, VALUE_LEN);
     let put = measure(WRITES_AFTER_LOAD, Duration::MAX, |number| {
         map.write(&[(&random_key(pairs + number), Some(values.next_pair().1))], true)
@@ -150,7 +191,7 @@ fn load_and_read(
 /// Creates a store, writes one key and closes it.
 fn create(opener: MapOpener, dir: &Path, _: Settings) -> Result<Vec<Turn>, StoreError> {
     let time = measure(1, Duration::MAX, |_| {
-        let map = (opener.open)(dir)?;
+        let map = (opener.open)(dir, CACHE_SIZE)?;
         map.write(&[(&random_key(0), Some(&[1; VALUE_LEN]))], true)?;
         map.close()
     })?;
@@ -163,7 +204,7 @@ fn overwrite_and_scan(
     dir: &Path,
     settings: Settings,
 ) -> Result<Vec<Turn>, StoreError> {
-    let map = (opener.open)(dir)?;
+    let map = (opener.open)(dir, CACHE_SIZE)?;
     let keys: Vec<_> = (0..HOT_KEYS).map(ordered_key).collect();
     let mut values = Load::new(1, VALUE_LEN);
     for round in 1..=OVERWRITES {
@@ -183,7 +224,7 @@ fn overwrite_and_scan(
 /// A store that scans its tombstones slows down with every round, so the number of rounds is fixed.
 /// A time limit stops the slowest stores early, which overstates their rate.
 fn queue(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>, StoreError> {
-    let map = (opener.open)(dir)?;
+    let map = (opener.open)(dir, CACHE_SIZE)?;
     let mut values = Load::new(1, VALUE_LEN);
     let mut append =
         |number| map.write(&[(&ordered_key(number), Some(values.next_pair().1))], false);
@@ -207,8 +248,8 @@ fn queue(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>,
 pub fn reclaim_space(openers: &[MapOpener], parent: &Path, settings: Settings) -> Vec<Score> {
     let fill = |opener: &MapOpener| -> Result<_, StoreError> {
         let dir = store_dir(opener.name, parent)?;
-        let map = (opener.open)(dir.path())?;
-        load_pairs(&*map, settings.pairs / 4)?;
+        let map = (opener.open)(dir.path(), CACHE_SIZE)?;
+        load_pairs(&*map, settings.pairs / 4, VALUE_LEN)?;
         let keys: Vec<_> = (0..settings.pairs / 1000).map(|n| random_key(u64::MAX - n)).collect();
         let mut values = Load::new(2, LARGE_VALUE_LEN);
         for key in &keys {
@@ -237,14 +278,14 @@ pub fn reclaim_space(openers: &[MapOpener], parent: &Path, settings: Settings) -
 
 /// Writes pairs in random key order, in synced batches. The rate counts pairs, and the latency is
 /// that of a batch.
-fn load_pairs(map: &dyn OrderedMap, pairs: u64) -> Result<Turn, StoreError> {
+pub(super) fn load_pairs(map: &dyn OrderedMap, pairs: u64, value_len: usize) -> Result<Turn, StoreError> {
     let batches = pairs.div_ceil(LOAD_BATCH);
     let mut random = Random::new(1);
     let mut turn = measure(batches, Duration::MAX, |batch| {
         let numbers = batch * LOAD_BATCH..pairs.min((batch + 1) * LOAD_BATCH);
         let keys: Vec<_> = numbers.map(random_key).collect();
-        let bytes = random.bytes(keys.len() * VALUE_LEN);
-        let pairs = keys.iter().zip(bytes.chunks(VALUE_LEN));
+        let bytes = random.bytes(keys.len() * value_len);
+        let pairs = keys.iter().zip(bytes.chunks(value_len));
         let changes: Vec<Change<'_>> = pairs.map(|(key, value)| (&key[..], Some(value))).collect();
         map.write(&changes, true)
     })?;
@@ -253,7 +294,7 @@ fn load_pairs(map: &dyn OrderedMap, pairs: u64) -> Result<Turn, StoreError> {
 }
 
 /// Calls `operation` with 0, 1, 2, ... until it has run `count` times or `duration` has passed.
-fn measure(
+pub(super) fn measure(
     count: u64,
     duration: Duration,
     mut operation: impl FnMut(u64) -> Result<(), StoreError>,
@@ -280,12 +321,12 @@ fn count_pairs(map: &dyn OrderedMap, from: &[u8], limit: usize) -> Result<usize,
     Ok(count)
 }
 
-fn check(condition: bool, message: &str) -> Result<(), StoreError> {
+pub(super) fn check(condition: bool, message: &str) -> Result<(), StoreError> {
     if condition { Ok(()) } else { Err(message.into()) }
 }
 
 /// Returns a key whose position in the key order is unrelated to `number`.
-fn random_key(number: u64) -> [u8; KEY_LEN] {
+pub(super) fn random_key(number: u64) -> Key {
     let mut key = [0; KEY_LEN];
     key[..writes::KEY_LEN].copy_from_slice(&writes::key(number));
     key
@@ -293,7 +334,7 @@ fn random_key(number: u64) -> [u8; KEY_LEN] {
 
 /// Returns a key that sorts by `number`.
 #[allow(clippy::big_endian_bytes, reason = "big-endian integers sort numerically")]
-fn ordered_key(number: u64) -> [u8; KEY_LEN] {
+fn ordered_key(number: u64) -> Key {
     let mut key = [0; KEY_LEN];
     key[KEY_LEN - 8..].copy_from_slice(&number.to_be_bytes());
     key
@@ -301,11 +342,15 @@ fn ordered_key(number: u64) -> [u8; KEY_LEN] {
 
 /// Measures the space allocated to the files under `dir`, in MiB.
 fn disk_usage(dir: &Path) -> Result<Turn, StoreError> {
-    let mebibytes = f64_of(allocated_bytes(dir)?) / f64::from(1 << 20);
-    Ok(Turn { counted: Some(mebibytes), ..Turn::default() })
+    Ok(counted(f64_of(allocated_bytes(dir)?) / f64::from(1 << 20)))
 }
 
-fn allocated_bytes(dir: &Path) -> std::io::Result<u64> {
+/// Returns the result of a workload that has a [`unit()`].
+pub(super) fn counted(amount: f64) -> Turn {
+    Turn { counted: Some(amount), ..Turn::default() }
+}
+
+pub(super) fn allocated_bytes(dir: &Path) -> std::io::Result<u64> {
     let mut total = 0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
@@ -322,21 +367,21 @@ fn allocated_bytes(dir: &Path) -> std::io::Result<u64> {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::RefCell;
     use std::collections::BTreeMap;
+    use std::sync::Mutex;
 
     use super::*;
 
     /// An in-memory map that can be made to ignore deletions.
     #[derive(Default)]
     struct Memory {
-        pairs: RefCell<BTreeMap<Vec<u8>, Vec<u8>>>,
+        pairs: Mutex<BTreeMap<Vec<u8>, Vec<u8>>>,
         ignores_deletes: bool,
     }
 
     impl OrderedMap for Memory {
         fn write(&self, changes: &[Change<'_>], _: bool) -> Result<(), StoreError> {
-            let mut pairs = self.pairs.borrow_mut();
+            let mut pairs = self.pairs.lock().unwrap();
             for (key, value) in changes {
                 match value {
                     Some(value) => pairs.insert(key.to_vec(), value.to_vec()),
@@ -348,11 +393,11 @@ mod tests {
         }
 
         fn get(&self, key: &[u8]) -> Result<Option<usize>, StoreError> {
-            Ok(self.pairs.borrow().get(key).map(Vec::len))
+            Ok(self.pairs.lock().unwrap().get(key).map(Vec::len))
         }
 
         fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<(), StoreError> {
-            let pairs = self.pairs.borrow();
+            let pairs = self.pairs.lock().unwrap();
             pairs.range(from.to_vec()..).take(limit).for_each(|(key, value)| visit(key, value));
             Ok(())
         }
@@ -362,13 +407,13 @@ mod tests {
 
     #[test]
     fn each_scenario_returns_one_result_per_workload() {
-        let opener = MapOpener { name: "memory", open: |_| Ok(Box::new(Memory::default())) };
+        let opener = MapOpener { name: "memory", open: |_, _| Ok(Box::new(Memory::default())) };
         let dir = tempfile::tempdir().unwrap();
-        for scenario in SCENARIOS {
+        for scenario in SCENARIOS.into_iter().chain([OVERWRITE_SCENARIO]) {
             let turns = (scenario.run)(opener, dir.path(), SETTINGS).unwrap();
             assert_eq!(turns.len(), scenario.workloads.len());
             for (turn, workload) in turns.iter().zip(scenario.workloads) {
-                assert_eq!(turn.counted.is_some(), workload.ends_with("-space"), "{workload}");
+                assert_eq!(turn.counted.is_some(), unit(workload).is_some(), "{workload}");
             }
         }
     }
@@ -377,7 +422,7 @@ mod tests {
     fn a_wrong_answer_fails_the_workload() {
         let opener = MapOpener {
             name: "broken",
-            open: |_| Ok(Box::new(Memory { ignores_deletes: true, ..Memory::default() })),
+            open: |_, _| Ok(Box::new(Memory { ignores_deletes: true, ..Memory::default() })),
         };
         let settings = Settings { duration: Duration::from_secs(60), ..SETTINGS };
         let error = queue(opener, Path::new("."), settings).unwrap_err();

@@ -1,10 +1,12 @@
 //! The operations that are measured, and the helpers that they share.
 
+mod disk_bound;
 pub mod embedded;
 pub mod log_process;
 pub(crate) mod network;
 pub mod reopen;
 pub mod writes;
+mod ycsb;
 
 use std::path::Path;
 

@@ -9,15 +9,15 @@ use super::{Peer, strandline};
 
 /// Returns the peers for small appends.
 pub fn append_peers() -> [Peer; 2] {
-    [Peer::durable(raft_engine::OPENER), Peer::durable(disk::OPENER)]
+    [Peer::of(raft_engine::OPENER), Peer::of(disk::OPENER)]
 }
 
 /// Returns the raw disk, written by this program and by fio.
 pub fn raw_disks() -> [Peer; 2] {
-    [Peer::durable(disk::OPENER), Peer::program(fio::OPENER, "fio is not installed")]
+    [Peer::of(disk::OPENER), Peer::program(fio::OPENER, "fio is not installed")]
 }
 
 /// Returns Strandline's WAL with each fixed sync method.
 pub fn sync_methods() -> [Peer; 4] {
-    strandline::LOG_BY_SYNC_METHOD.map(Peer::durable)
+    strandline::LOG_BY_SYNC_METHOD.map(Peer::of)
 }

@@ -38,7 +38,7 @@ pub static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
 pub fn peers() -> [Peer; 2] {
     [
         Peer::program(Opener { name: "etcd", open: open_etcd }, "etcd is not installed"),
-        Peer::durable(Opener { name: "strandline-alone", open: |dir| open_strandline(dir, 1) }),
+        Peer::of(Opener { name: "strandline-alone", open: |dir| open_strandline(dir, 1) }),
     ]
 }
 

@@ -14,16 +14,16 @@ use crate::{Error, Result, StoreError};
 const NAME: &str = "fjall";
 
 pub(super) const OPENER: Opener =
-    Opener { name: NAME, open: |dir| Ok(Box::new(open(dir).map_err(Error::store(NAME, "open"))?)) };
-pub(super) const MAP: MapOpener = MapOpener { name: NAME, open: |dir| Ok(Box::new(open(dir)?)) };
+    Opener { name: NAME, open: |dir| Ok(Box::new(open(dir, CACHE_SIZE).map_err(Error::store(NAME, "open"))?)) };
+pub(super) const MAP: MapOpener = MapOpener { name: NAME, open: |dir, cache_size| Ok(Box::new(open(dir, cache_size)?)) };
 
 struct Fjall {
     database: Database,
     keyspace: Keyspace,
 }
 
-fn open(dir: &Path) -> Result<Fjall, StoreError> {
-    let database = Database::builder(dir).cache_size(u64::try_from(CACHE_SIZE)?).open()?;
+fn open(dir: &Path, cache_size: usize) -> Result<Fjall, StoreError> {
+    let database = Database::builder(dir).cache_size(u64::try_from(cache_size)?).open()?;
     let keyspace = database.keyspace("default", KeyspaceCreateOptions::default)?;
     Ok(Fjall { database, keyspace })
 }

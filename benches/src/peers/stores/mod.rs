@@ -5,7 +5,6 @@ mod lmdb;
 mod redb;
 #[cfg(feature = "rocksdb")]
 mod rocksdb;
-mod sled;
 
 use super::Peer;
 use crate::workloads::embedded::MapOpener;
@@ -15,24 +14,23 @@ use crate::workloads::writes::Opener;
 const ROCKSDB: Result<(Opener, MapOpener), &str> = Ok((rocksdb::OPENER, rocksdb::MAP));
 #[cfg(not(feature = "rocksdb"))]
 const ROCKSDB: Result<(Opener, MapOpener), &str> =
-    Err("build with `--features rocksdb` (needs libclang and a C++ compiler)");
+    Err("build with `--features rocksdb` (see docs/benchmarks/README.md)");
 
 /// Returns the peers for concurrent durable puts.
-pub fn put_peers() -> [Peer; 5] {
+pub fn put_peers() -> [Peer; 4] {
     [
-        Peer::durable(fjall::OPENER),
-        Peer::durable(redb::OPENER),
-        Peer::durable(lmdb::OPENER),
-        Peer { name: "rocksdb", durable: true, opener: ROCKSDB.map(|(opener, _)| opener) },
-        Peer { durable: false, ..Peer::durable(sled::OPENER) },
+        Peer::of(fjall::OPENER),
+        Peer::of(redb::OPENER),
+        Peer::of(lmdb::OPENER),
+        Peer { name: "rocksdb", opener: ROCKSDB.map(|(opener, _)| opener) },
     ]
 }
 
-/// Returns the peers for the single-threaded workloads, which choose a durability for each write.
+/// Returns the peers for the workloads that choose a durability for each write.
 pub fn map_peers() -> [Peer<MapOpener>; 3] {
     [
-        Peer { name: fjall::MAP.name, durable: true, opener: Ok(fjall::MAP) },
-        Peer { name: redb::MAP.name, durable: true, opener: Ok(redb::MAP) },
-        Peer { name: "rocksdb", durable: true, opener: ROCKSDB.map(|(_, opener)| opener) },
+        Peer { name: fjall::MAP.name, opener: Ok(fjall::MAP) },
+        Peer { name: redb::MAP.name, opener: Ok(redb::MAP) },
+        Peer { name: "rocksdb", opener: ROCKSDB.map(|(_, opener)| opener) },
     ]
 }

@@ -13,13 +13,13 @@ const NAME: &str = "redb";
 const TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("default");
 
 pub(super) const OPENER: Opener =
-    Opener { name: NAME, open: |dir| Ok(Box::new(open(dir).map_err(Error::store(NAME, "open"))?)) };
-pub(super) const MAP: MapOpener = MapOpener { name: NAME, open: |dir| Ok(Box::new(open(dir)?)) };
+    Opener { name: NAME, open: |dir| Ok(Box::new(open(dir, CACHE_SIZE).map_err(Error::store(NAME, "open"))?)) };
+pub(super) const MAP: MapOpener = MapOpener { name: NAME, open: |dir, cache_size| Ok(Box::new(open(dir, cache_size)?)) };
 
 struct Redb(Database);
 
-fn open(dir: &Path) -> Result<Redb, StoreError> {
-    Ok(Redb(Database::builder().set_cache_size(CACHE_SIZE).create(dir.join("redb"))?))
+fn open(dir: &Path, cache_size: usize) -> Result<Redb, StoreError> {
+    Ok(Redb(Database::builder().set_cache_size(cache_size).create(dir.join("redb"))?))
 }
 
 impl OrderedMap for Redb {

@@ -10,7 +10,7 @@ use ::rocksdb::{
     BlockBasedOptions, Cache, DB, DBCompressionType, Options, WriteBatch, WriteOptions,
 };
 
-use crate::workloads::embedded::{CACHE_SIZE, Change, MapOpener, OrderedMap, Visitor};
+use crate::workloads::embedded::{CACHE_SIZE, Change, Key, MapOpener, OrderedMap, Visitor};
 use crate::workloads::writes::{KEY_LEN, Opener, Store, Writer};
 use crate::{Error, Result, StoreError};
 
@@ -19,14 +19,14 @@ const RECYCLED_LOGS: usize = 4;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 
 pub(super) const OPENER: Opener =
-    Opener { name: NAME, open: |dir| Ok(Box::new(open(dir).map_err(Error::store(NAME, "open"))?)) };
-pub(super) const MAP: MapOpener = MapOpener { name: NAME, open: |dir| Ok(Box::new(open(dir)?)) };
+    Opener { name: NAME, open: |dir| Ok(Box::new(open(dir, CACHE_SIZE).map_err(Error::store(NAME, "open"))?)) };
+pub(super) const MAP: MapOpener = MapOpener { name: NAME, open: |dir, cache_size| Ok(Box::new(open(dir, cache_size)?)) };
 
 struct RocksDb(DB);
 
-fn open(dir: &Path) -> Result<RocksDb, StoreError> {
+fn open(dir: &Path, cache_size: usize) -> Result<RocksDb, StoreError> {
     let mut tables = BlockBasedOptions::default();
-    tables.set_block_cache(&Cache::new_lru_cache(CACHE_SIZE));
+    tables.set_block_cache(&Cache::new_lru_cache(cache_size));
     tables.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
     let mut options = Options::default();
     options.create_if_missing(true);
@@ -57,6 +57,11 @@ impl OrderedMap for RocksDb {
 
     fn get(&self, key: &[u8]) -> Result<Option<usize>, StoreError> {
         Ok(self.0.get_pinned(key)?.map(|value| value.len()))
+    }
+
+    fn multi_get(&self, keys: &[Key]) -> Result<usize, StoreError> {
+        let values = self.0.multi_get(keys).into_iter().collect::<Result<Vec<_>, _>>()?;
+        Ok(values.iter().flatten().count())
     }
 
     fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<(), StoreError> {
