@@ -69,8 +69,7 @@ fn panels(json_lines: &str, filter: &Filter) -> Result<Vec<Panel>, StoreError> {
         let row =
             row.map_err(|error| format!("expected the output of `compare --json`: {error}"))?;
         let (Some(ours), Some(theirs)) = (row.ours_ops_per_s, row.peer_ops_per_s) else { continue };
-        if !filter.selects(&row.workload, &row.peer, row.concurrency)
-        {
+        if !filter.selects(&row.workload, &row.peer, row.concurrency) {
             continue;
         }
         let (title, subtitle) = describe(&row);

@@ -7,7 +7,9 @@ use crate::Result;
 use crate::measure::rounds::Rounds;
 use crate::peers::{stores, strandline};
 use crate::report::{Row, Subject};
-use crate::workloads::embedded::{self, MapOpener, OVERWRITE_SCENARIO, SCENARIOS, Scenario, ScenarioRun, Settings};
+use crate::workloads::embedded::{
+    self, MapOpener, OVERWRITE_SCENARIO, SCENARIOS, Scenario, ScenarioRun, Settings,
+};
 
 const RECLAIM_SPACE: &str = "reclaim-space";
 
@@ -32,8 +34,14 @@ pub(super) fn run(plan: &Plan, output: Output<'_>) -> Result<()> {
     run_scenario(&Plan { rounds: 1, ..plan.clone() }, OVERWRITE_SCENARIO, settings, output)
 }
 
-fn run_scenario(plan: &Plan, scenario: Scenario, settings: Settings, output: Output<'_>) -> Result<()> {
-    let subject = |workload: &&'static str| Subject::new(workload, scenario.threads, scenario.value_len);
+fn run_scenario(
+    plan: &Plan,
+    scenario: Scenario,
+    settings: Settings,
+    output: Output<'_>,
+) -> Result<()> {
+    let subject =
+        |workload: &&'static str| Subject::new(workload, scenario.threads, scenario.value_len);
     let subjects: Vec<_> = scenario.workloads.iter().map(subject).collect();
     let Some(openers) = select_stores(plan, &subjects, output) else { return Ok(()) };
 

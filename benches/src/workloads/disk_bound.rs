@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::embedded::{
-    CACHE_SIZE, Change, MapOpener, Settings, VALUE_LEN, KEY_LEN, allocated_bytes, check, counted,
+    CACHE_SIZE, Change, KEY_LEN, MapOpener, Settings, VALUE_LEN, allocated_bytes, check, counted,
     load_pairs, measure, random_key,
 };
 use super::writes::{f64_of, record};
@@ -44,7 +44,11 @@ const OVERWRITE_BATCH: usize = 100;
 const SPACE_SAMPLE_EVERY: u32 = 250;
 
 /// Loads ten times as much as fits in the cache, and reads random keys with an empty page cache.
-pub(super) fn cold_reads(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>, StoreError> {
+pub(super) fn cold_reads(
+    opener: MapOpener,
+    dir: &Path,
+    settings: Settings,
+) -> Result<Vec<Turn>, StoreError> {
     let Settings { pairs, duration } = settings;
     let cache_size = usize::try_from(pairs / DATA_PER_CACHE)? * (KEY_LEN + COLD_VALUE_LEN);
     let map = (opener.open)(dir, cache_size)?;
@@ -75,7 +79,11 @@ pub(super) fn cold_reads(opener: MapOpener, dir: &Path, settings: Settings) -> R
 }
 
 /// Overwrites random keys in synced batches at a fixed rate, for ten minutes by default.
-pub(super) fn overwrites(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>, StoreError> {
+pub(super) fn overwrites(
+    opener: MapOpener,
+    dir: &Path,
+    settings: Settings,
+) -> Result<Vec<Turn>, StoreError> {
     let map = (opener.open)(dir, CACHE_SIZE)?;
     load_pairs(&*map, settings.pairs, VALUE_LEN)?;
     settle(settings.duration)?;

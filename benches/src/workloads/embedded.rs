@@ -278,7 +278,11 @@ pub fn reclaim_space(openers: &[MapOpener], parent: &Path, settings: Settings) -
 
 /// Writes pairs in random key order, in synced batches. The rate counts pairs, and the latency is
 /// that of a batch.
-pub(super) fn load_pairs(map: &dyn OrderedMap, pairs: u64, value_len: usize) -> Result<Turn, StoreError> {
+pub(super) fn load_pairs(
+    map: &dyn OrderedMap,
+    pairs: u64,
+    value_len: usize,
+) -> Result<Turn, StoreError> {
     let batches = pairs.div_ceil(LOAD_BATCH);
     let mut random = Random::new(1);
     let mut turn = measure(batches, Duration::MAX, |batch| {

@@ -69,7 +69,12 @@ struct Client {
 
 impl Client {
     /// Runs `mix` for `duration`. Returns the measurements of all operations, and of the updates.
-    fn run(&mut self, map: &dyn OrderedMap, mix: Mix, duration: Duration) -> Result<[Tally; 2], StoreError> {
+    fn run(
+        &mut self,
+        map: &dyn OrderedMap,
+        mix: Mix,
+        duration: Duration,
+    ) -> Result<[Tally; 2], StoreError> {
         let (usual, percent, other) = mix;
         let mut all = Tally { device: None, syncs: None, ..Tally::default() };
         let mut updates = Tally { device: None, syncs: None, ..Tally::default() };
@@ -116,7 +121,11 @@ impl Client {
 }
 
 /// Loads the records and runs each workload on them.
-pub(super) fn run(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>, StoreError> {
+pub(super) fn run(
+    opener: MapOpener,
+    dir: &Path,
+    settings: Settings,
+) -> Result<Vec<Turn>, StoreError> {
     let map = (opener.open)(dir, CACHE_SIZE)?;
     let loaded = settings.pairs / PAIRS_PER_RECORD;
     load_pairs(&*map, loaded, RECORD_LEN)?;
@@ -138,7 +147,8 @@ pub(super) fn run(opener: MapOpener, dir: &Path, settings: Settings) -> Result<V
             let threads: Vec<_> = (clients.iter_mut())
                 .map(|client| scope.spawn(move || client.run(map, mix, settings.duration)))
                 .collect();
-            let results = threads.into_iter().map(|thread| thread.join().expect("a client panicked"));
+            let results =
+                threads.into_iter().map(|thread| thread.join().expect("a client panicked"));
             results.collect::<Result<Vec<_>, _>>()
         })?;
 

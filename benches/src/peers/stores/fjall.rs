@@ -13,9 +13,12 @@ use crate::{Error, Result, StoreError};
 
 const NAME: &str = "fjall";
 
-pub(super) const OPENER: Opener =
-    Opener { name: NAME, open: |dir| Ok(Box::new(open(dir, CACHE_SIZE).map_err(Error::store(NAME, "open"))?)) };
-pub(super) const MAP: MapOpener = MapOpener { name: NAME, open: |dir, cache_size| Ok(Box::new(open(dir, cache_size)?)) };
+pub(super) const OPENER: Opener = Opener {
+    name: NAME,
+    open: |dir| Ok(Box::new(open(dir, CACHE_SIZE).map_err(Error::store(NAME, "open"))?)),
+};
+pub(super) const MAP: MapOpener =
+    MapOpener { name: NAME, open: |dir, cache_size| Ok(Box::new(open(dir, cache_size)?)) };
 
 struct Fjall {
     database: Database,

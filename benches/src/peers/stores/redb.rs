@@ -12,9 +12,12 @@ use crate::{Error, Result, StoreError};
 const NAME: &str = "redb";
 const TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("default");
 
-pub(super) const OPENER: Opener =
-    Opener { name: NAME, open: |dir| Ok(Box::new(open(dir, CACHE_SIZE).map_err(Error::store(NAME, "open"))?)) };
-pub(super) const MAP: MapOpener = MapOpener { name: NAME, open: |dir, cache_size| Ok(Box::new(open(dir, cache_size)?)) };
+pub(super) const OPENER: Opener = Opener {
+    name: NAME,
+    open: |dir| Ok(Box::new(open(dir, CACHE_SIZE).map_err(Error::store(NAME, "open"))?)),
+};
+pub(super) const MAP: MapOpener =
+    MapOpener { name: NAME, open: |dir, cache_size| Ok(Box::new(open(dir, cache_size)?)) };
 
 struct Redb(Database);
 

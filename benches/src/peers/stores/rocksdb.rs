@@ -18,9 +18,12 @@ const NAME: &str = "rocksdb";
 const RECYCLED_LOGS: usize = 4;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 
-pub(super) const OPENER: Opener =
-    Opener { name: NAME, open: |dir| Ok(Box::new(open(dir, CACHE_SIZE).map_err(Error::store(NAME, "open"))?)) };
-pub(super) const MAP: MapOpener = MapOpener { name: NAME, open: |dir, cache_size| Ok(Box::new(open(dir, cache_size)?)) };
+pub(super) const OPENER: Opener = Opener {
+    name: NAME,
+    open: |dir| Ok(Box::new(open(dir, CACHE_SIZE).map_err(Error::store(NAME, "open"))?)),
+};
+pub(super) const MAP: MapOpener =
+    MapOpener { name: NAME, open: |dir, cache_size| Ok(Box::new(open(dir, cache_size)?)) };
 
 struct RocksDb(DB);
 
