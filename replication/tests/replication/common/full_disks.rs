@@ -76,7 +76,7 @@ fn write(cluster: &mut Cluster, batch: &Batch) -> bool {
 fn put(cluster: &mut Cluster, key: u64) -> bool {
     let (mut batch, mut value) = (Batch::new(), vec![0; VALUE_LEN]);
     cluster.random.fill(&mut value);
-    batch.put(KeyspaceId::DEFAULT, &key.to_be_bytes(), &value).unwrap();
+    batch.put(KeyspaceId::DEFAULT, format!("{key:08}").as_bytes(), &value).unwrap();
     write(cluster, &batch)
 }
 
@@ -91,7 +91,7 @@ pub fn fill_and_empty(small: &[u64], seed: u64) -> bool {
     }
     let mut batch = Batch::new();
     for key in 0..KEY_COUNT {
-        batch.delete(KeyspaceId::DEFAULT, &key.to_be_bytes()).unwrap();
+        batch.delete(KeyspaceId::DEFAULT, format!("{key:08}").as_bytes()).unwrap();
     }
     assert!(write(&mut cluster, &batch), "a deletion is refused");
 
