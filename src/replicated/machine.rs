@@ -126,7 +126,7 @@ impl<'a, 'b> Command<'a, 'b> {
         &self,
         keyspace: &str,
         range: impl KeyRange,
-    ) -> Result<Box<dyn Iterator<Item = Result<(Vec<u8>, Value)>> + '_>> {
+    ) -> Result<Box<dyn Iterator<Item = Result<strandline_engine::Pair>> + '_>> {
         let pairs = self.changes.range(self.find(keyspace)?, Bounds::of(&range).to_range());
         Ok(Box::new(pairs.map(|pair| self.checked(pair))))
     }

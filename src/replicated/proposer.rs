@@ -249,9 +249,10 @@ impl Round<'_> {
             match failure {
                 // A full disk still accepts deletions, which must not fail with the other writes.
                 Some(Failure::Refused(Refusal::DiskFull)) if !self.may_be_executed => {
-                    if std::mem::replace(&mut count_max, 1) == 1 {
+                    if count_max == 1 {
                         self.outcomes.push(Err(node::Error::from(Refusal::DiskFull).into()));
                     }
+                    count_max = 1;
                 }
                 Some(failure) => self.pause(failure)?,
                 None => {}

@@ -70,8 +70,11 @@ pub struct MapOpener {
     /// The name in the report.
     pub name: &'static str,
     /// Creates the store in an empty directory, with a cache of this many bytes.
-    pub open: fn(&Path, usize) -> Result<Box<dyn OrderedMap>, StoreError>,
+    pub open: Open,
 }
+
+/// The function of a [`MapOpener`].
+pub type Open = fn(&Path, usize) -> Result<Box<dyn OrderedMap>, StoreError>;
 
 /// The size of the workloads.
 #[derive(Clone, Copy, Debug)]

@@ -152,7 +152,7 @@ pub(crate) fn run(seed: u64, kind: &str) -> Outcome {
     let mut has_failed = read(&store.db, &store.pairs)?;
     has_failed |= store.read_log()?;
     has_failed |= read_checkpoint(&store.db)?;
-    has_failed |= !store.db.verify().unwrap().is_clean();
+    has_failed |= !store.db.verify().is_ok_and(|report| report.is_clean());
 
     // Compaction must not give wrong bytes a valid checksum.
     store.write(&mut random, 30);

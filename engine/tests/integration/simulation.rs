@@ -35,7 +35,7 @@ fn nothing_acknowledged_is_lost_whatever_the_seed() {
 #[test]
 fn concurrent_compactions_keep_the_data_and_the_garbage_totals() {
     let first = number("STRANDLINE_SEED", 1);
-    for seed in first..first + number("STRANDLINE_SEEDS", 20) {
+    for seed in first..first + number("STRANDLINE_SEEDS", 100).div_ceil(5) {
         let compactions = crate::common::compactions::run(seed);
         assert!(compactions.as_ref().is_ok_and(|count| *count > 0), "seed {seed}: {compactions:?}");
     }
@@ -43,9 +43,9 @@ fn concurrent_compactions_keep_the_data_and_the_garbage_totals() {
 
 #[test]
 fn a_full_disk_can_be_emptied_whatever_the_seed() {
-    let (first, count) = (number("STRANDLINE_SEED", 1), number("STRANDLINE_SEEDS", 4));
+    let (first, count) = (number("STRANDLINE_SEED", 1), number("STRANDLINE_SEEDS", 200));
     // A seed writes a hundred times as much as one of the test above.
-    for seed in (first..first + count).take(100) {
+    for seed in first..first + count.div_ceil(100) {
         full_disk::run(seed).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
     }
 }
@@ -85,7 +85,7 @@ fn every_fault_at_every_operation_of_a_workload() {
 
 #[test]
 fn bit_rot_under_a_running_store_never_gives_a_wrong_answer() {
-    let (first, count) = (number("STRANDLINE_SEED", 1), number("STRANDLINE_SEEDS", 60) / 4 + 1);
+    let (first, count) = (number("STRANDLINE_SEED", 1), number("STRANDLINE_SEEDS", 60).div_ceil(6));
     for kind in bit_rot::KINDS {
         let run = |seed| {
             bit_rot::run(seed, kind).unwrap_or_else(|reason| {

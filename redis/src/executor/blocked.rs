@@ -56,6 +56,9 @@ struct Served {
     waiter: Arc<Waiter>,
 }
 
+/// The arrival numbers of the waiters of one key, by what they wait for.
+type Line = BTreeMap<Class, BTreeSet<u64>>;
+
 /// All waiters of a group.
 #[derive(Debug, Default)]
 pub(super) struct Blocked {
@@ -64,7 +67,7 @@ pub(super) struct Blocked {
     arrivals: HashMap<u64, u64>,
     last_arrival: u64,
     /// The arrival numbers of the waiters of each key.
-    lines: [HashMap<Vec<u8>, BTreeMap<Class, BTreeSet<u64>>>; DATABASE_COUNT],
+    lines: [HashMap<Vec<u8>, Line>; DATABASE_COUNT],
     /// The keys that have changed since their waiters last looked, oldest first.
     ready: VecDeque<(usize, Vec<u8>)>,
     /// The arrival numbers of the waiters that must be sent back to their nodes.

@@ -16,7 +16,7 @@ use strandline_replication::group::{GroupReplica, Input, Load, Now, Round};
 use strandline_scripting::Scripts;
 
 use crate::checkers::violation::CheckResult;
-use crate::simulation::Simulation;
+use crate::simulation::{Phase, Simulation};
 
 /// Runs real scripts, forbids nothing and counts nothing.
 #[derive(Debug, Default)]
@@ -75,6 +75,12 @@ impl Simulation {
             }
         }
         if self.nodes[&id].rounds.is_empty() || self.delays_apply() {
+            return Ok(());
+        }
+
+        // The worst time for a late round is when its node leads again, and could append it.
+        let is_deposed = self.nodes[&id].group().is_some_and(|group| !group.is_leader());
+        if is_deposed && self.phase == Phase::Faults {
             return Ok(());
         }
         let round = self.node(id).rounds.pop_front().expect("there is a round");
