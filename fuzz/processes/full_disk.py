@@ -79,6 +79,11 @@ class Run:
             wait_for_slots(self.servers)
         self.clients = {server.port: server.connect() for server in self.servers}
 
+    def leader_port(self):
+        """Returns the port of the leader of an unsharded cluster, or any port during an election."""
+        leaders = (port for port, client in self.clients.items() if b"role:master" in client.ask("INFO", "replication"))
+        return next(leaders, self.servers[0].port)
+
     def ask_all(self, commands, port=None):
         """Sends commands for one slot. Follows redirections and outlasts elections."""
         port, replies = port or self.servers[0].port, [None] * len(commands)
@@ -86,6 +91,9 @@ class Run:
 
         def attempt():
             nonlocal port, left
+            # The disks fill at different times. A follower that the others leave behind refuses reads.
+            if not self.is_sharded:
+                port = self.leader_port()
             for at, reply in zip(left, self.clients[port].ask_all([commands[at] for at in left])):
                 replies[at] = reply
                 if is_error(reply, "MOVED"):

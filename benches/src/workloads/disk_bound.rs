@@ -53,6 +53,10 @@ pub(super) fn cold_reads(
     let cache_size = usize::try_from(pairs / DATA_PER_CACHE)? * (KEY_LEN + COLD_VALUE_LEN);
     let map = (opener.open)(dir, cache_size)?;
     load_pairs(&*map, pairs, COLD_VALUE_LEN)?;
+
+    // Reopening makes RocksDB write its large memtable to a table.
+    map.close()?;
+    let map = (opener.open)(dir, cache_size)?;
     settle(duration)?;
 
     let mut random = Random::new(4);

@@ -4,6 +4,7 @@ use std::fmt::Write;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_replication::{PeerStatus, RecoveryStatus, Role, Status};
 
 use super::{Next, member, numbers, replicaof};
@@ -26,8 +27,13 @@ pub(super) fn role(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<
         return Ok(Next::Continue);
     }
     let Some(status) = connection.state.route.get().map(|store| store.group().status()) else {
-        // A node without data is a master without slots.
-        reply.raw(b"*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n");
+        // A sharded node without data is a master without slots. Any other node is waiting for its
+        // replica, and must not attract the clients that look for the leader.
+        reply.raw(if connection.state.route.is_sharded() {
+            b"*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n"
+        } else {
+            b"*5\r\n$5\r\nslave\r\n$0\r\n\r\n:0\r\n$7\r\nconnect\r\n:0\r\n"
+        });
         return Ok(Next::Continue);
     };
     let Some(cluster) = status.cluster else { return replicaof::role(connection.server, reply) };
@@ -282,7 +288,13 @@ fn map_info(node: &Node, out: &mut String) -> std::fmt::Result {
 
 fn group_info(server: &Server, out: &mut String) -> std::fmt::Result {
     let Some(store) = server.main_store() else {
-        return write!(out, "role:master\r\nconnected_slaves:0\r\n");
+        // As in `role`, only a sharded node is a master before it has a replica.
+        let role = if server.is_sharded(DEFAULT_DATABASE) {
+            "role:master"
+        } else {
+            "role:slave\r\nmaster_host:\r\nmaster_port:0\r\nmaster_link_status:down"
+        };
+        return write!(out, "{role}\r\nconnected_slaves:0\r\n");
     };
     let group = store.group();
     let Some(cluster) = group.status().cluster else { return replicaof::info(server, out) };

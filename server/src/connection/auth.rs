@@ -5,8 +5,7 @@
 //! 1. The node's `aclfile` and `user` settings. Commands cannot change these users, so the file is
 //!    always the truth, and it lets an operator back in after a mistake with `ACL SETUSER`.
 //! 2. The replicated table that `ACL SETUSER` changes. It is part of the state of the first group,
-//! or
-//!    of the cluster map if the cluster is sharded.
+//!    or of the cluster map if the cluster is sharded.
 //! 3. For `default` only, a built-in user that may do everything.
 //!
 //! `requirepass` adds a password to `default`, unless `ACL SETUSER` has set that user's passwords.

@@ -477,6 +477,7 @@ impl Connection {
 
     /// Looks up the current request, and checks it as far as that is possible without data. Returns
     /// its position in the command table.
+    #[expect(clippy::result_large_err, reason = "the caller returns the step as it is")]
     fn admit(&mut self) -> Result<usize, Step> {
         let args = self.parser.args(&self.input[self.taken..]);
         let Some(place) = table::index_of(args.at(0)) else {

@@ -26,6 +26,10 @@ use crate::runtime::server::PERMIT_LEN;
 const WAIT_PARTS: u32 = 16;
 const WAIT_PARTS_MIN: u32 = 6;
 
+/// How often a batch is proposed again after its whole round was refused for lack of disk space. A
+/// round that is simply too large for the remaining space would be refused for ever.
+const FULL_RETRIES_MAX: u32 = 3;
+
 /// The pause before a request that was refused during an election is made again.
 pub(super) const ELECTION_PAUSE: Duration = Duration::from_millis(5);
 
@@ -247,11 +251,23 @@ impl Connection {
         let timeout = if is_job { self.server.job_timeout() } else { self.server.write_timeout() };
 
         let began = Instant::now();
+        let mut full_refusals = 0;
         loop {
             let wait = may_block.then(|| self.begin_wait());
             let completion = self.propose_once(began, timeout).await;
+            let is_transient = match &completion.failure {
+                // The disk filled up while the round ran, so its deletions were refused too. The
+                // next round refuses only the requests that add data.
+                Some(Failure::Refused(Refusal::DiskFull)) => {
+                    full_refusals += 1;
+                    full_refusals <= FULL_RETRIES_MAX
+                }
+                Some(Failure::Refused(refusal)) => refusal.is_due_to_election(),
+                _ => false,
+            };
+
             // The last attempt needs enough time, or a certain refusal would turn into `UNKNOWN`.
-            let is_repeated = matches!(&completion.failure, Some(Failure::Refused(refusal)) if refusal.is_due_to_election())
+            let is_repeated = is_transient
                 && began.elapsed() < timeout * 2 / 3
                 && !wait.as_ref().is_some_and(Wait::is_served);
             if !is_repeated {

@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use super::harness::{Cluster, node_list, strandline};
 use crate::common::directory::Directory;
-use crate::common::process::{await_answer, clean_command};
+use crate::common::process::{Client, await_answer, clean_command, serve};
 
 #[test]
 fn initialized_directories_run_only_in_their_own_cluster() {
@@ -79,6 +79,24 @@ fn refused(args: &[&str]) -> String {
         .unwrap();
     assert_eq!(out.status.code(), Some(3), "{out:?}");
     String::from_utf8_lossy(&out.stderr).into_owned()
+}
+
+#[test]
+fn a_node_that_waits_for_its_cluster_does_not_claim_to_be_the_master() {
+    let dir = Directory::new();
+    let (ports, list) = node_list(3);
+    let made = strandline(&["cluster", "init", &list, "--dir", dir.0.to_str().unwrap()]);
+    assert!(made.status.success(), "{made:?}");
+
+    let mut alone = serve(|command| {
+        command.arg("--config").arg(dir.0.join("node-1.toml"));
+    });
+    let mut client = Client::connect(ports[0]).unwrap();
+    let (info, role) = (client.ask("info replication"), client.ask("role"));
+    alone.kill().unwrap();
+    alone.wait().unwrap();
+
+    assert!(info.contains("role:slave") && role.starts_with("slave"), "{info} {role}");
 }
 
 #[test]

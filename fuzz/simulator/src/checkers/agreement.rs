@@ -356,11 +356,11 @@ mod tests {
     fn a_different_reply_to_any_command_is_detected() {
         let applied = |reply| ApplyEvent::Applied {
             index: Index(3),
-            record: CommandRecord::new(1, b"incr", reply),
+            record: CommandRecord { term: 1, command: 7, reply },
         };
         let mut oracle = Oracle::default();
-        all(&mut oracle, "1", &[applied(b":1"), applied(b":1")]).unwrap();
-        assert_eq!(oracle.note("2", &applied(b":2")).unwrap_err().checker, Checker::Agreement);
+        all(&mut oracle, "1", &[applied(1), applied(1)]).unwrap();
+        assert_eq!(oracle.note("2", &applied(2)).unwrap_err().checker, Checker::Agreement);
     }
 
     #[test]

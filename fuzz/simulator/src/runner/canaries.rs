@@ -342,7 +342,7 @@ pub const CANARIES: &[Canary] = &[
         number: 114,
         name: "a round without changes replies without confirming the leader",
         seeds: 500,
-        profile: "stale-leader",
+        profile: "reads",
         by: &[Linearizability],
     },
     Canary {
