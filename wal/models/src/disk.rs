@@ -18,8 +18,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use strandline_wal::disk::{
-    Buffer, Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, Submitted,
-    SyncMethod, WriteQueue,
+    Buffer, Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, Submitted, SyncMethod,
+    WriteQueue,
 };
 use strandline_wal::frame::{GROUP_HEADER_LEN, GroupHeader};
 use strandline_wal::{Error, Lsn, Result, SegmentHeader, record};
