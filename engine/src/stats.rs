@@ -17,7 +17,7 @@ pub(crate) struct Counters {
     pub tables_removed: AtomicU64,
     pub scrubbed_bytes: AtomicU64,
     pub scrub_passes: AtomicU64,
-    pub manifest_repairs: AtomicU64,
+    pub scrub_repairs: AtomicU64,
 }
 
 impl Counters {
@@ -121,8 +121,9 @@ pub struct Stats {
     pub tables_removed: u64,
     /// Bytes of tables, value files and the WAL that scrubbing has verified.
     pub scrubbed_bytes: u64,
-    /// How often scrubbing found the manifest corrupt or missing, and wrote it again.
-    pub manifest_repairs: u64,
+    /// How often scrubbing found the manifest or a WAL segment corrupt or missing, and replaced it
+    /// from memory.
+    pub scrub_repairs: u64,
     /// The number of the current manifest file.
     pub manifest: u64,
     /// The corruption that stopped compaction, if any.

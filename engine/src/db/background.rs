@@ -20,6 +20,7 @@ use strandline_wal::{Lsn, Wal};
 use super::commit::Committer;
 use super::scrub::{ScrubRate, Scrubber};
 use crate::db::log_hold::LogHolds;
+use crate::stats::Counters;
 use crate::tree::engine::Engine;
 use crate::tree::work::SLICE_LEN;
 use crate::{Error, Index, Result, Worked};
@@ -113,13 +114,41 @@ impl Background {
 
     /// Trims the flushed part of the WAL, unless a replica manages it.
     pub(crate) fn trim(&self) {
-        if !self.trims {
-            return;
+        if self.trims {
+            self.trim_through(Lsn(self.wal.durable().0.saturating_sub(self.retained_entries)));
         }
+    }
+
+    /// Trims the WAL through `last`, except for entries that are not flushed or that a reader holds.
+    fn trim_through(&self, last: Lsn) {
         let kept = self.kept.load(Ordering::Acquire);
-        let old = self.wal.durable().0.saturating_sub(self.retained_entries);
-        let last = Index(self.engine.trimmable().0.min(kept.saturating_sub(1)).min(old));
+        let last = Index(self.engine.trimmable().0.min(kept.saturating_sub(1)).min(last.0));
         self.wal.trim(Lsn(self.holds.limit(last, &self.wal).0));
+    }
+
+    /// Gets rid of the WAL segments that scrubbing has found corrupt. The memtables hold the only
+    /// good copy of their entries, which a restart would lose.
+    fn replace_corrupt_segments(&self) -> Result<()> {
+        // A replica fetches the entries from a peer instead.
+        if !self.trims {
+            return Ok(());
+        }
+        let Some(last) = self.wal.retire_corrupt_segments()? else { return Ok(()) };
+
+        // If the entries are not all applied yet, a later step of the scrub gets here again.
+        if self.engine.state().last_sealed().0 < last.0 && self.engine.applied().0 >= last.0 {
+            self.committer.seal()?;
+            self.wal.sync()?;
+        }
+        while self.engine.flushed().0 < last.0 && self.flush()? == Worked::Done {}
+        self.engine.confirm()?;
+
+        self.trim_through(last);
+        if self.wal.first() > last {
+            Counters::add(&self.engine.counters.scrub_repairs, 1);
+            self.wal.seal()?;
+        }
+        Ok(())
     }
 
     /// Hands the work to the pool.
@@ -134,7 +163,10 @@ impl Background {
 
         let scrub = ScrubRate::new(scrub_bytes_per_second).map(|mut rate| {
             self.job(Lane::Compaction, move |this, pacer| {
-                rate.turn(pacer, |len| this.scrubber.step(&this.engine, &this.wal, len))
+                let next = rate.turn(pacer, |len| this.scrubber.step(&this.engine, &this.wal, len));
+                // After a failure the corruption is still reported, and the next turn tries again.
+                let _ = this.replace_corrupt_segments();
+                next
             })
         });
         let scrub = scrub.transpose()?;

@@ -7,7 +7,7 @@
 //! | finding | consequence |
 //! |---|---|
 //! | table or value file | reported; a replica replaces its state from a peer |
-//! | WAL segment | reported until it is trimmed; a replica fetches the entries from a peer |
+//! | WAL segment | flushed from memory and trimmed; a replica fetches the entries from a peer |
 //! | manifest | written again from memory, and counted; reported only if that fails |
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -92,7 +92,7 @@ impl Engine {
         if self.install(Edit::default(), &[], |_| ()).is_err() {
             return Some(corruption);
         }
-        Counters::add(&self.counters.manifest_repairs, 1);
+        Counters::add(&self.counters.scrub_repairs, 1);
         None
     }
 

@@ -46,7 +46,7 @@ impl Engine {
             moves: Counters::read(&counters.moves),
             tables_removed: Counters::read(&counters.tables_removed),
             scrubbed_bytes: Counters::read(&counters.scrubbed_bytes),
-            manifest_repairs: Counters::read(&counters.manifest_repairs),
+            scrub_repairs: Counters::read(&counters.scrub_repairs),
             manifest: self.manifest_number.load(Ordering::Relaxed),
             compaction_error: self.compaction_corruption.read().expect(ERROR_LOCK).clone(),
         }

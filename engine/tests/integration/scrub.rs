@@ -74,7 +74,7 @@ fn a_corrupt_or_missing_manifest_is_written_again() {
 
             disk.set_full(false);
             scrub_once(&db);
-            assert_eq!((db.findings().len(), db.stats().0.manifest_repairs), (0, 1));
+            assert_eq!((db.findings().len(), db.stats().0.scrub_repairs), (0, 1));
 
             let digest = db.digest().unwrap();
             disk.power_cut();
@@ -95,5 +95,47 @@ fn a_store_scrubs_in_the_background() {
     while db.findings().is_empty() {
         assert!(Instant::now() < deadline, "the corruption was not found");
         std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// The WAL is the only durable copy of these writes, and the memtable the only good one.
+#[test]
+fn writes_in_a_corrupt_or_missing_segment_are_saved_from_memory() {
+    for (count, is_removed) in [(3, false), (12, false), (12, true)] {
+        let disk = SimulatedDisk::new(4);
+        let mut options = DbOptions { background: true, ..options() };
+        options.engine.memtable_size = 1 << 20;
+        options.wal.segment_size = 64 << 10;
+        options.scrub_bytes_per_second = 100 << 20;
+        let open = || Db::open_on_disk(disk.mount(), Path::new(DIR), options.clone()).unwrap();
+        let put = |db: &Db, key| db.put(KeyspaceId::DEFAULT, &[key], &[key; 8000]).unwrap();
+
+        let db = open();
+        (0..count).for_each(|key| _ = put(&db, key));
+        let path = &files(&disk, ".segment")[0];
+        damage(&disk, path, 9000, is_removed);
+
+        let deadline = Instant::now() + Duration::from_secs(120);
+        let wait_until = |is_done: &dyn Fn() -> bool| {
+            while !is_done() {
+                assert!(Instant::now() < deadline, "{count}, {is_removed}: {:?}", db.findings());
+                std::thread::sleep(Duration::from_millis(20));
+            }
+        };
+        wait_until(&|| db.stats().0.scrub_repairs > 0);
+        let passes = db.scrub_passes();
+        wait_until(&|| db.scrub_passes() > passes);
+        assert!(db.findings().is_empty());
+
+        // These would go to the damaged file if it were recycled.
+        (count..60).for_each(|key| _ = put(&db, key));
+        disk.power_cut();
+        drop(db);
+
+        let db = open();
+        for key in 0..60 {
+            let value = db.get(KeyspaceId::DEFAULT, &[key]).unwrap();
+            assert_eq!(value.as_deref(), Some(&[key; 8000][..]), "{count}, {is_removed}");
+        }
     }
 }

@@ -9,6 +9,7 @@
 //! only the [`REUSED_EARLY_MAX`] oldest segments are recycled early.
 
 use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::{FooterQueue, FooterWrite, LiveSegment, SegmentPool};
@@ -48,6 +49,8 @@ pub(crate) struct SegmentSet {
     dropped: Vec<Arc<LiveSegment>>,
     /// Segments that are no longer needed but have not been recycled or removed yet.
     released: Vec<Arc<LiveSegment>>,
+    /// The files that are corrupt or missing, and must not be recycled.
+    unusable: Vec<PathBuf>,
     /// The last trimmed LSN.
     trimmed: Lsn,
     /// The header written most recently, which may still be in flight.
@@ -72,6 +75,7 @@ impl SegmentSet {
             has_failed: false,
             dropped: Vec::new(),
             released: Vec::new(),
+            unusable: Vec::new(),
             trimmed: header.trimmed,
             newest_header: header,
             durable_header: header,
@@ -253,19 +257,31 @@ impl SegmentSet {
         self.footers.pop(&self.sealed, &self.active.header)
     }
 
+    /// Keeps the file of a sealed segment from being recycled. Returns the segment's last LSN, or
+    /// `None` if no sealed segment has that file.
+    pub(crate) fn mark_unusable(&mut self, path: &Path) -> Option<Lsn> {
+        let live = self.sealed.iter().find(|live| live.segment.path == path)?;
+        if !self.unusable.contains(&live.segment.path) {
+            self.unusable.push(path.to_path_buf());
+        }
+        Some(Lsn(live.sealed_end().0 - 1))
+    }
+
     /// Moves released segments without readers into `pool`, and returns the files that are no
     /// longer wanted and can be removed safely.
     pub(crate) fn recycle_into(&mut self, pool: &mut SegmentPool) -> Vec<Segment> {
         let mut removable = pool.take_retired(self.durable_header.sequence);
         for live in std::mem::take(&mut self.released) {
             let is_forgotten = self.is_forgotten_on_disk(&live);
+            let is_usable = !self.unusable.contains(&live.segment.path);
             if LiveSegment::has_readers(&live) {
                 self.released.push(live);
-            } else if pool.has_room_for(&live.segment) && !self.awaits_header(&live) {
+            } else if is_usable && pool.has_room_for(&live.segment) && !self.awaits_header(&live) {
                 // Only a header that has not been encoded yet is certain to record the trim.
                 let needed_until = if is_forgotten { 0 } else { self.active.header.sequence };
                 pool.recycle(live.segment.clone(), needed_until);
             } else if is_forgotten {
+                self.unusable.retain(|path| *path != live.segment.path);
                 removable.push(live.segment.clone());
             } else {
                 self.released.push(live);

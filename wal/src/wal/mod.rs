@@ -404,6 +404,37 @@ impl Wal {
         self.shared.scrub_state().corruptions_from(first)
     }
 
+    /// Stops writing to the segments with [corruption](Wal::corruptions), and keeps their files
+    /// from being recycled. Returns the LSN through which the log must be trimmed to get rid of
+    /// them, or `None` if there are none.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`seal`](Wal::seal).
+    pub fn retire_corrupt_segments(&self) -> Result<Option<Lsn>> {
+        let corruptions = self.corruptions();
+        if corruptions.is_empty() {
+            return Ok(None);
+        }
+
+        self.shared.seal_while(|core| {
+            corruptions.iter().any(|found| found.path == core.segments().active().segment.path)
+        })?;
+
+        let core = &mut self.shared.lock().core;
+        Ok(corruptions.iter().filter_map(|found| core.mark_unusable(&found.path)).max())
+    }
+
+    /// Starts a new segment, whose header makes every earlier [`trim`](Wal::trim) durable.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Full`] if no segment is available, [`Error::Poisoned`] or [`Error::Closed`].
+    pub fn seal(&self) -> Result<()> {
+        let sequence = self.shared.lock().core.segments().active().header.sequence;
+        self.shared.seal_while(|core| core.segments().active().header.sequence == sequence)
+    }
+
     /// The LSN after the last durable record of the segment that contains `lsn`, if there is one.
     pub fn segment_end(&self, lsn: Lsn) -> Option<Lsn> {
         repair::scrub::ScrubRange::at(&self.shared.lock().core, lsn).map(|range| range.end)

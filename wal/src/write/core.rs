@@ -713,6 +713,11 @@ impl Core {
         self.segments.trim(lsn.min(self.lsns.durable));
     }
 
+    /// See [`SegmentSet::mark_unusable`].
+    pub(crate) fn mark_unusable(&mut self, path: &std::path::Path) -> Option<Lsn> {
+        self.segments.mark_unusable(path)
+    }
+
     /// Switches to the file that a repair has written in place of a sealed segment.
     pub(crate) fn replace_segment(&mut self, segment: &Segment, index: &[(Lsn, u64)]) {
         // If the active segment accepts no more groups, its header may have failed or may predate a

@@ -190,7 +190,7 @@ impl ReplicaReport {
             is_disk_full: log.space == Space::Full,
             failure: store.group().failure().map(str::to_owned),
             corruption,
-            repairs: u64::from(store.db().rebuilt().is_some()) + engine.manifest_repairs,
+            repairs: u64::from(store.db().rebuilt().is_some()) + engine.scrub_repairs,
             ..ReplicaReport::default()
         };
         if let Some(cluster) = status.cluster {

@@ -6,6 +6,9 @@
 //! the benefit of operators. Nothing reads it, so failing to write it on a full disk is not an
 //! error.
 //!
+//! An operator may still remove a file named `LOCK`, taking it for stale, so its directory is
+//! locked as well where the file system allows that.
+//!
 //! Writes submitted through io_uring can outlive their process, so taking the lock also waits for
 //! [`orphaned_writes`].
 //!
@@ -25,6 +28,7 @@ use crate::{Error, Result};
 #[derive(Debug)]
 struct LockFile {
     file: fs::File,
+    directory: Option<fs::File>,
     path: PathBuf,
     /// The ID of the process that took the lock.
     holder: u32,
@@ -38,7 +42,9 @@ impl Drop for LockFile {
         // Closing the descriptor is not enough, because a child process shares it between `fork`
         // and `exec`. A forked child that drops this guard must not release its parent's lock.
         if std::process::id() == self.holder {
-            let _ = rustix::fs::flock(&self.file, FlockOperation::Unlock);
+            for locked in self.directory.iter().chain([&self.file]) {
+                let _ = rustix::fs::flock(locked, FlockOperation::Unlock);
+            }
         }
     }
 }
@@ -67,12 +73,26 @@ fn take(path: &Path) -> Result<LockFile> {
             Err(error) => return Err(io_error("lock", path, 0, error.into())),
         }
     }
+    let directory = lock_directory(path)?;
+
     // The process ID is only informational, so errors are ignored.
     let holder = std::process::id();
     let text = format!("{holder}\n");
     let _ = file.set_len(0).and_then(|()| file.write_all_at(text.as_bytes(), 0));
     orphaned_writes::wait(path)?;
-    Ok(LockFile { file, path: path.to_path_buf(), holder })
+    Ok(LockFile { file, directory, path: path.to_path_buf(), holder })
+}
+
+/// Locks the directory of a file named `LOCK`. Other lock files may share a directory with one.
+fn lock_directory(path: &Path) -> Result<Option<fs::File>> {
+    let parent = path.parent().filter(|_| path.ends_with("LOCK"));
+    let Some(directory) = parent.and_then(|it| fs::File::open(it).ok()) else { return Ok(None) };
+
+    match rustix::fs::flock(&directory, FlockOperation::NonBlockingLockExclusive) {
+        Err(rustix::io::Errno::WOULDBLOCK) => Err(Error::Locked { path: path.to_path_buf() }),
+        // NFS can lock only files that are open for writing.
+        locked => Ok(locked.ok().map(|()| directory)),
+    }
 }
 
 #[cfg(test)]
@@ -91,6 +111,19 @@ mod tests {
         drop(held);
         take(&path).unwrap();
         drop(childs);
+    }
+
+    #[test]
+    fn removing_the_file_does_not_release_the_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("LOCK");
+        let held = take(&path).unwrap();
+
+        fs::remove_file(&path).unwrap();
+        assert!(matches!(take(&path), Err(Error::Locked { .. })));
+
+        drop(held);
+        take(&path).unwrap();
     }
 
     /// Simulates a forked child that drops the guard.
