@@ -11,6 +11,8 @@ const sentinels = ports.map((port) => ({ host: "127.0.0.1", port: Number(port) }
 // With the failover detector, the client also follows +switch-master after a planned failover.
 const master = new Redis({ sentinels, name: "mymaster", failoverDetector: true });
 master.on("error", () => {});
+// ioredis gives up for good if +switch-master arrives while it is already reconnecting.
+master.on("end", () => master.connect().catch(() => {}));
 
 async function main() {
   const acknowledged = [];

@@ -297,7 +297,7 @@ impl User {
 }
 
 impl User {
-    /// Returns one line from which [`from_description`](Self::from_description) rebuilds the user.
+    /// Returns one line from which `from_description` rebuilds the user.
     pub fn description(&self) -> String {
         format!("{} {} {self}", self.created(), self.name())
     }

@@ -226,7 +226,7 @@ impl<'a, 'c> Apply<'a, 'c> {
     /// # Errors
     ///
     /// The error of the command, which has then changed nothing and written no reply. A caller that
-    /// executes several commands must pass on [`Failure::Store`] and the errors that
+    /// executes several commands must pass on `Failure::Store` and the errors that
     /// [abort the request](CommandError::aborts_request).
     pub fn execute(&mut self, command: &Command, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
         command.check_shape(args)?;

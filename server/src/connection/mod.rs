@@ -1,7 +1,7 @@
 //! One client connection: executes its requests and sends the replies in order.
 //!
 //! The loop reads the available input, executes every complete request and sends the replies
-//! together. [`Connection::step`] tells the life of a request. Reads use one view per pipeline.
+//! together. `Connection::step` tells the life of a request. Reads use one view per pipeline.
 //! From the first write onwards, the data commands, transactions and scripts of a pipeline are
 //! collected in a batch for the group's executor, so they share one sync and see each other's
 //! effects.
