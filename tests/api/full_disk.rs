@@ -172,7 +172,7 @@ fn a_full_disk_is_emptied_five_times() {
 }
 
 #[test]
-#[ignore = "known defect: a merge of level 0 can need more space than the reserve has"]
+#[ignore = "suspected defect: a merge of level 0 may need more space than the reserve has"]
 fn a_full_disk_is_emptied_by_scattered_deletions() {
     let volume = tempfile::tempdir().unwrap();
     let Some(_mount) = Mount::new(volume.path()) else {
