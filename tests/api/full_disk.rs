@@ -58,7 +58,6 @@ fn load(db: &Db, keyspace: &Keyspace, keys: Range<u64>) -> u64 {
 }
 
 /// Writes the keys, and waits for space whenever the disk is full.
-#[track_caller]
 fn load_patiently(db: &Db, keyspace: &Keyspace, mut keys: Range<u64>) {
     let began = Instant::now();
     while !keys.is_empty() {
@@ -97,7 +96,6 @@ fn delete(db: &Db, keyspace: &Keyspace, keys: impl Iterator<Item = u64>) {
 }
 
 /// Waits until 3 MiB can be written, and removes them again.
-#[track_caller]
 fn resume(db: &Db) {
     load_patiently(db, db, 0..2000);
     db.delete_range(..).unwrap();
@@ -134,14 +132,14 @@ fn a_full_disk_is_emptied_five_times() {
     };
     let dir = volume.path().join("store");
 
-    // The process is killed, and the next one deletes the oldest third of the keys.
+    // The process is killed, and the next one deletes a third of the keys.
     let count = fill_and_kill(&dir);
     let db = Db::open(&dir).unwrap();
     let data = db.keyspace("data").unwrap();
     check(&data, 0..count);
-    delete(&db, &data, 0..count / 3);
+    delete(&db, &data, (0..count).step_by(3));
     resume(&db);
-    check(&data, count / 3..count);
+    check(&data, (0..count).filter(|number| !number.is_multiple_of(3)));
 
     // A keyspace is dropped.
     let other = db.keyspace("other").unwrap();
@@ -169,22 +167,4 @@ fn a_full_disk_is_emptied_five_times() {
     delete(&db, &other, 1000..6000);
     resume(&db);
     check(&other, 0..1000);
-}
-
-#[test]
-#[ignore = "suspected defect: a merge of level 0 may need more space than the reserve has"]
-fn a_full_disk_is_emptied_by_scattered_deletions() {
-    let volume = tempfile::tempdir().unwrap();
-    let Some(_mount) = Mount::new(volume.path()) else {
-        return eprintln!("skipped: a full disk, because mounting is not allowed");
-    };
-    let dir = volume.path().join("store");
-
-    let count = fill_and_kill(&dir);
-    let db = Db::open(&dir).unwrap();
-    let data = db.keyspace("data").unwrap();
-    delete(&db, &data, (0..count).step_by(3));
-
-    resume(&db);
-    check(&data, (0..count).filter(|number| !number.is_multiple_of(3)));
 }

@@ -206,7 +206,9 @@ impl Reserve {
         let held = ballast.as_ref().ok().and_then(|file| file.len().ok()).unwrap_or(0);
         let spare = volume.available.saturating_add(held);
         let new_len = state.new_len(now, held, target, spare);
-        let resized = ballast.and_then(|file| new_len.map_or(Ok(()), |len| file.allocate(len)));
+        let resized = ballast.and_then(|file| {
+            new_len.map_or(Ok(()), |len| self.resize_ballast(&*file, held, len, volume))
+        });
         // A quota shows only here. Other errors also reach the stores, which report them better.
         let is_refused = resized.is_err_and(|error| error.is_full());
 
@@ -253,6 +255,25 @@ impl Reserve {
         self.expires_us.store(micros(self.disk.now() + MEASURE_INTERVAL), Ordering::Relaxed);
         self.is_full.store(true, Ordering::Relaxed);
         Ok(true)
+    }
+
+    /// Changes the ballast from `held` to `len` bytes. `before` is the volume before that change.
+    fn resize_ballast(&self, file: &dyn File, held: u64, len: u64, before: Volume) -> Result<()> {
+        static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
+
+        file.allocate(len)?;
+        let available = self.disk.volume(&self.dir).map_or(0, |volume| volume.available);
+        if before.available.saturating_sub(available) >= len.saturating_sub(held) / 2 {
+            return Ok(());
+        }
+
+        // Without `fallocate` the new part is a hole, which reserves nothing until it is written.
+        // Appending keeps the length true if the disk fills up meanwhile.
+        file.allocate(held)?;
+        (held..len).step_by(ZEROS.len()).try_for_each(|offset| {
+            let rest = usize::try_from(len - offset).unwrap_or(usize::MAX);
+            file.write_at(&ZEROS[..rest.min(ZEROS.len())], offset)
+        })
     }
 
     fn open_ballast(&self) -> Result<Arc<dyn File>> {
