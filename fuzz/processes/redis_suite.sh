@@ -18,7 +18,7 @@ work=$root/target/redis-suite
 binary=${BINARY:-$root/target/release/strandline}
 units_all="type/string type/incr bitops expire keyspace scan protocol quit info-command other
     introspection slowlog multi pubsub pubsubshard type/hash type/set type/list type/list-3 type/zset
-    type/stream type/stream-cgroups scripting sort bitfield hyperloglog geo dump"
+    type/stream type/stream-cgroups scripting sort bitfield hyperloglog geo dump functions"
 # Skip the tests that do not apply to an external server.
 tags="-needs:repl -needs:debug -needs:save -needs:config-maxmemory -slow -cluster:only"
 # Longer than any unit takes on a busy machine.
@@ -83,9 +83,7 @@ if [ ! -x "$work/redis/runtest" ]; then
     fetch
 fi
 
-# The unit `scripting` runs each test with FUNCTION, which Strandline lacks, and then with EVAL. The
-# first part of `pubsubshard` is tagged as needing a server of its own, although it does not.
-sed -i '1s/is_eval {0 1}/is_eval {1}/' "$work/redis/tests/unit/scripting.tcl"
+# The first part of `pubsubshard` is tagged as needing a server of its own, although it does not.
 sed -i '1s/ external:skip//' "$work/redis/tests/unit/pubsubshard.tcl"
 
 server= scratch=

@@ -1,7 +1,7 @@
 //! Converts the result of a script to RESP by the rules of Redis's Lua API.
 //!
-//! RESP types that Lua lacks are tables with one field: `ok`, `err`, `double`, `map`, `set` and
-//! `verbatim_string`. All table accesses are raw, so a conversion never runs a script's code.
+//! RESP types that Lua lacks are tables with one field: `ok`, `err`, `double`, `map`, `set`,
+//! `big_number` and `verbatim_string`. All table accesses are raw, so a conversion never runs a script's code.
 
 use mlua::{Error, Lua, LuaString, Result, Table, Value};
 use strandline_redis::resp::Reply;
@@ -14,9 +14,12 @@ pub(crate) struct Converter {
     err: LuaString,
     ok: LuaString,
     double: LuaString,
+    big_number: LuaString,
     verbatim_string: LuaString,
     map: LuaString,
     set: LuaString,
+    /// Whether the script has called `redis.setresp(3)`, so that it can return booleans.
+    has_booleans: bool,
 }
 
 impl Converter {
@@ -28,11 +31,19 @@ impl Converter {
             verbatim_string: lua.create_string("verbatim_string")?,
             map: lua.create_string("map")?,
             set: lua.create_string("set")?,
+            big_number: lua.create_string("big_number")?,
+            has_booleans: false,
         })
     }
 
     /// Writes the value that a script returned. After an error, `reply` may hold a part of it.
-    pub(crate) fn write_reply(&self, value: &Value, reply: &mut Reply<'_>) -> Result<()> {
+    pub(crate) fn write_reply(
+        &mut self,
+        value: &Value,
+        uses_resp3: bool,
+        reply: &mut Reply<'_>,
+    ) -> Result<()> {
+        self.has_booleans = uses_resp3;
         reply.set_limit(OUTPUT_LEN_MAX);
         self.write_value(value, reply, 0)
     }
@@ -45,6 +56,7 @@ impl Converter {
             Value::String(text) => reply.bulk(&text.as_bytes()),
             Value::Integer(number) => reply.integer(*number),
             Value::Number(number) => reply.integer(*number as i64),
+            Value::Boolean(flag) if self.has_booleans => reply.boolean(*flag),
             Value::Boolean(true) => reply.integer(1),
             Value::Table(_) if depth == DEPTH_MAX => reply.error("ERR reached lua stack limit"),
             Value::Table(table) => self.write_table(table, reply, depth + 1)?,
@@ -64,6 +76,8 @@ impl Converter {
             reply.simple(&one_line(text));
         } else if let Some(number) = crate::libraries::number(&table.raw_get(&self.double)?) {
             reply.double(number);
+        } else if let Value::String(digits) = table.raw_get(&self.big_number)? {
+            reply.big_number(&one_line(digits));
         } else if let Value::Table(verbatim) = table.raw_get(&self.verbatim_string)? {
             reply.verbatim(&verbatim.raw_get::<LuaString>("string")?.to_string_lossy());
         } else if let Value::Table(map) = table.raw_get(&self.map)? {

@@ -1,4 +1,4 @@
-//! `EVAL`, its variants and `SCRIPT`: the script cache, and the link to the executor.
+//! `EVAL`, `FCALL`, `SCRIPT` and `FUNCTION`: the script cache, and the link to the executor.
 //!
 //! A script runs once, in the executor of its group's leader. Each thread that runs or compiles
 //! scripts has an interpreter of its own.
@@ -7,8 +7,11 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::ThreadId;
+use std::time::Instant;
 
-use strandline_redis::commands::Command;
+use strandline_engine::Read;
+use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
+use strandline_redis::commands::{Command, functions};
 use strandline_redis::error::{CommandError, Failure, Result};
 use strandline_redis::executor::Calls;
 use strandline_redis::resp::{Args, Reply, parse_integer};
@@ -27,6 +30,20 @@ const SCRIPT_HELP: [&str; 5] = [
     "KILL: stop the scripts that are running on this node, and discard their writes.",
     "LOAD <script>: compile a script and add it to this node's cache.",
 ];
+
+const FUNCTION_HELP: [&str; 9] = [
+    "FUNCTION <subcommand> [<arg> ...]. Subcommands are:",
+    "DELETE <library>: delete a library with its functions.",
+    "DUMP: return a payload with all libraries.",
+    "FLUSH [ASYNC|SYNC]: delete all libraries.",
+    "KILL: stop the functions that are running on this node, and discard their writes.",
+    "LIST [LIBRARYNAME <pattern>] [WITHCODE]: describe the libraries.",
+    "LOAD [REPLACE] <code>: add a library, whose code starts with '#!lua name=<library>'.",
+    "RESTORE <payload> [APPEND|FLUSH|REPLACE]: add the libraries of a payload of DUMP.",
+    "STATS: show the function that is running on this node, and count the libraries.",
+];
+
+const WRITE_FLAG: &str = "ERR Can not execute a script with write flag using *_ro command.";
 
 thread_local! {
     static INTERPRETER: RefCell<Option<Interpreter>> = const { RefCell::new(None) };
@@ -50,7 +67,15 @@ fn with_interpreter<T>(action: impl FnOnce(&mut Interpreter) -> Result<T>) -> Re
 pub struct Scripts {
     cache: Mutex<Cache>,
     /// The scripts that are running, by thread.
-    running: Mutex<HashMap<ThreadId, KillSwitch>>,
+    running: Mutex<HashMap<ThreadId, Progress>>,
+}
+
+/// A script or function that is running.
+#[derive(Debug)]
+struct Progress {
+    switch: KillSwitch,
+    /// For a function, its `FCALL` and the time at which it began.
+    call: Option<(OwnedArgs, Instant)>,
 }
 
 impl Scripts {
@@ -85,7 +110,7 @@ impl Scripts {
         Ok(script)
     }
 
-    /// `EVAL script numkeys [key ...] [argument ...]` and its variants.
+    /// `EVAL script numkeys [key ...] [argument ...]`, `FCALL`, their variants, and `FUNCTION`.
     ///
     /// # Errors
     ///
@@ -97,6 +122,11 @@ impl Scripts {
         args: Args<'_>,
         reply: &mut Reply<'_>,
     ) -> Result {
+        match command.name {
+            "function" => return self.change_functions(calls, args, reply),
+            "fcall" | "fcall_ro" => return self.call_function(calls, command, args, reply),
+            _ => {}
+        }
         let key_count = count_keys(args)?;
         let script = if command.names_script() {
             lock(&self.cache).get(args.at(1)).ok_or_else(|| error(NO_SCRIPT))?
@@ -112,16 +142,121 @@ impl Scripts {
         let (keys, arguments) = values.split_at(key_count);
         let mut host = Commands { calls, failure: None };
         with_interpreter(|interpreter| {
-            let _running = Running::new(self, interpreter.kill_switch());
-            interpreter.run(&script, keys, arguments, &mut host, reply).map_err(|failed| {
-                match failed {
-                    Error::Aborted(text) => {
-                        host.failure.take().unwrap_or(CommandError::Aborted(text).into())
-                    }
-                    other => error(other.to_string()),
-                }
-            })
+            let _running = Running::new(self, interpreter.kill_switch(), None);
+            let outcome = interpreter.run(&script, keys, arguments, &mut host, reply);
+            outcome.map_err(|failed| host.explain(failed))
         })
+    }
+
+    /// `FCALL function numkeys [key ...] [argument ...]` and `FCALL_RO`
+    fn call_function(
+        &self,
+        calls: &mut Calls<'_, '_, '_>,
+        command: &Command,
+        args: Args<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result {
+        let function = functions::find(calls.rows(), args.at(1))?;
+        let function = function.ok_or_else(|| error("ERR Function not found"))?;
+        parse_integer(args.at(2)).ok_or_else(|| error("ERR Bad number of keys provided"))?;
+        let key_count = count_keys(args)?;
+
+        calls.is_read_only = function.flags.iter().any(|flag| flag == "no-writes");
+        let refusal = if command.may_write() { calls.write_refusal() } else { Some(WRITE_FLAG) };
+        if let Some(text) = refusal.filter(|_| !calls.is_read_only) {
+            return Err(error(text));
+        }
+
+        let values: Vec<&[u8]> = args.from(3).collect();
+        let lists = values.split_at(key_count).into();
+        let mut host = Commands { calls, failure: None };
+        with_interpreter(|interpreter| {
+            let call = Some((OwnedArgs::new(args.from(0)), Instant::now()));
+            let _running = Running::new(self, interpreter.kill_switch(), call);
+            if !interpreter.has_function(&function) {
+                let code = functions::code(host.calls.rows(), &function.library)?;
+                interpreter.load_library(&code).map_err(|failed| host.explain(failed))?;
+            }
+            let outcome = interpreter.call_function(&function, lists, &mut host, reply);
+            outcome.map_err(|failed| host.explain(failed))
+        })
+    }
+
+    /// `FUNCTION subcommand ...` in the executor.
+    fn change_functions(
+        &self,
+        calls: &mut Calls<'_, '_, '_>,
+        args: Args<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result {
+        if !functions::needs_executor(args) {
+            return self.manage_functions(Some(calls.rows()), args, reply);
+        }
+        with_interpreter(|interpreter| {
+            let _running = Running::new(self, interpreter.kill_switch(), None);
+            let mut compile = |code: &[u8]| {
+                interpreter.load_library(code).map_err(|failed| error(failed.to_string()))
+            };
+            calls.manage_functions(args, &mut compile, reply)
+        })
+    }
+
+    /// The subcommands of `FUNCTION` that do not need the executor. `rows` has the libraries.
+    ///
+    /// # Errors
+    ///
+    /// The reply for the client.
+    pub fn manage_functions(
+        &self,
+        rows: Option<&dyn Read>,
+        args: Args<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result {
+        match (&args.at(1).to_ascii_lowercase()[..], args.len()) {
+            (b"kill", 2) => self.kill().map(|()| reply.ok())?,
+            (b"stats", 2) => self.write_stats(rows, reply)?,
+            (b"help", 2) => help(reply, &FUNCTION_HELP),
+            (b"kill" | b"stats" | b"help", _) => return Err(subcommand_arity(args).into()),
+            _ => return Err(unknown_subcommand(args).into()),
+        }
+        Ok(())
+    }
+
+    fn write_stats(&self, rows: Option<&dyn Read>, reply: &mut Reply<'_>) -> Result {
+        let libraries = rows.map(functions::libraries).transpose()?.unwrap_or_default();
+        reply.map(2);
+        reply.bulk(b"running_script");
+        match lock(&self.running).values().find_map(|progress| progress.call.as_ref()) {
+            Some((call, began)) => {
+                let call = call.args();
+                reply.map(3);
+                [&b"name"[..], call.at(1), b"command"].iter().for_each(|word| reply.bulk(word));
+                reply.array(call.len());
+                call.from(0).for_each(|word| reply.bulk(word));
+                reply.bulk(b"duration_ms");
+                reply.integer(began.elapsed().as_millis().try_into().unwrap_or(i64::MAX));
+            }
+            None => reply.null(),
+        }
+
+        reply.bulk(b"engines");
+        reply.map(1);
+        reply.bulk(b"LUA");
+        reply.map(2);
+        reply.bulk(b"libraries_count");
+        reply.count(libraries.len());
+        reply.bulk(b"functions_count");
+        reply.count(libraries.values().map(Vec::len).sum());
+        Ok(())
+    }
+
+    fn kill(&self) -> Result {
+        let running = lock(&self.running);
+        running.values().for_each(|progress| progress.switch.kill());
+        match running.is_empty() {
+            true => Err(error("NOTBUSY No scripts in execution right now.")),
+            false => Ok(()),
+        }
     }
 
     /// `SCRIPT subcommand ...`
@@ -145,12 +280,7 @@ impl Scripts {
                 *lock(&self.cache) = Cache::default();
                 reply.ok();
             }
-            ("kill", 2) => {
-                if lock(&self.running).values().map(KillSwitch::kill).count() == 0 {
-                    return Err(error("NOTBUSY No scripts in execution right now."));
-                }
-                reply.ok();
-            }
+            ("kill", 2) => self.kill().map(|()| reply.ok())?,
             ("help", 2) => {
                 reply.array(SCRIPT_HELP.len());
                 SCRIPT_HELP.iter().for_each(|line| reply.simple(line));
@@ -179,12 +309,12 @@ fn count_keys(args: Args<'_>) -> Result<usize> {
     }
 }
 
-/// Lets `SCRIPT KILL` reach this thread's script until it is dropped.
+/// Lets `SCRIPT KILL` and `FUNCTION KILL` reach this thread's script until it is dropped.
 struct Running<'a>(&'a Scripts);
 
 impl<'a> Running<'a> {
-    fn new(scripts: &'a Scripts, switch: KillSwitch) -> Self {
-        lock(&scripts.running).insert(std::thread::current().id(), switch);
+    fn new(scripts: &'a Scripts, switch: KillSwitch, call: Option<(OwnedArgs, Instant)>) -> Self {
+        lock(&scripts.running).insert(std::thread::current().id(), Progress { switch, call });
         Self(scripts)
     }
 }
@@ -200,6 +330,18 @@ struct Commands<'s, 'r, 'a, 'c> {
     calls: &'s mut Calls<'r, 'a, 'c>,
     /// The reason why a command aborted the script.
     failure: Option<Failure>,
+}
+
+impl Commands<'_, '_, '_, '_> {
+    /// Returns the failure of a run that has ended with `failed`.
+    fn explain(&mut self, failed: Error) -> Failure {
+        match failed {
+            Error::Aborted(text) => {
+                self.failure.take().unwrap_or(CommandError::Aborted(text).into())
+            }
+            other => error(other.to_string()),
+        }
+    }
 }
 
 impl Host for Commands<'_, '_, '_, '_> {

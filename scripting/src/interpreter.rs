@@ -5,10 +5,12 @@ use std::rc::Rc;
 
 use mlua::chunk::ChunkMode;
 use mlua::{Function, Lua, LuaOptions, StdLib, Table, Value};
+use strandline_redis::commands::functions;
 use strandline_redis::resp::Reply;
 
 use crate::convert::Converter;
 use crate::libraries::{self, JsonSettings};
+use crate::library::Library;
 use crate::run::Run;
 use crate::stack::{self, Buffers};
 use crate::{Error, KillSwitch, Script};
@@ -20,11 +22,17 @@ pub const INSTRUCTIONS_MAX: u64 = 500_000_000;
 /// The most memory that the interpreter may use, in bytes. It includes the compiled scripts.
 pub const MEMORY_MAX: usize = 128 << 20;
 
-/// Compiled scripts are discarded when their sources add up to this many bytes.
-const COMPILED_LEN_MAX: usize = 8 << 20;
+/// Compiled scripts and libraries are discarded when their sources add up to this many bytes.
+const COMPILED_LEN_MAX: usize = 16 << 20;
 
 /// The name of a script in error messages.
 const CHUNK_NAME: &str = "@user_script";
+/// The name of a library in error messages.
+const LIBRARY_CHUNK_NAME: &str = "@user_function";
+
+/// The most instructions that loading a library may execute. This takes about as long as Redis's
+/// limit of half a second.
+const LOAD_INSTRUCTIONS_MAX: u64 = 50_000_000;
 
 /// Executes the commands that a script calls.
 pub trait Host {
@@ -41,6 +49,29 @@ pub trait Host {
     fn is_allowed(&self, command: &[Vec<u8>]) -> Option<bool>;
 }
 
+/// The host of a library that is being loaded, whose code has no way to call it.
+struct NoCommands;
+
+impl Host for NoCommands {
+    fn call(&mut self, _: &[Vec<u8>], _: &mut Reply<'_>) -> Result<(), String> {
+        Err("ERR a library cannot call commands while it is loaded".into())
+    }
+
+    fn is_allowed(&self, _: &[Vec<u8>]) -> Option<bool> {
+        None
+    }
+}
+
+/// The results of `functions.lua`, and the libraries that have been loaded with them.
+#[derive(Debug)]
+struct Libraries {
+    environment: Table,
+    loader: Function,
+    runner: Function,
+    /// The registered functions of each library, by the digest of its code.
+    loaded: HashMap<String, Table>,
+}
+
 /// A Lua state that runs one script at a time. It stays on the thread that created it.
 #[derive(Debug)]
 pub struct Interpreter {
@@ -49,6 +80,8 @@ pub struct Interpreter {
     /// The function of `sandbox.lua` that sets `KEYS` and `ARGV` and calls a script.
     runner: Function,
     compiled: HashMap<String, Function>,
+    libraries: Libraries,
+    /// The size of the sources of the compiled scripts and of the loaded libraries.
     compiled_len: usize,
     run: Rc<Run>,
     buffers: Buffers,
@@ -73,8 +106,15 @@ impl Interpreter {
         let native = libraries::load(&lua, &run, &json_settings)?;
         stack::install(&lua, &native.get("redis")?)?;
         add_error_handling(&lua, &native, &run)?;
-        let (environment, runner) =
+        let note_error_line: Function = native.get("note_error_line")?;
+        let (environment, runner, globals, read_only): (Table, Function, Table, Function) =
             lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(native)?;
+        let libraries = {
+            let chunk = lua.load(include_str!("functions.lua")).set_name("=functions");
+            let (environment, loader, runner) =
+                chunk.call((globals, read_only, note_error_line))?;
+            Libraries { environment, loader, runner, loaded: HashMap::new() }
+        };
         lua.set_memory_limit(MEMORY_MAX)?;
 
         Ok(Self {
@@ -83,6 +123,7 @@ impl Interpreter {
             environment,
             runner,
             compiled: HashMap::new(),
+            libraries,
             compiled_len: 0,
             run,
             buffers: Buffers::default(),
@@ -109,23 +150,92 @@ impl Interpreter {
         if let Some(function) = self.compiled.get(script.sha()) {
             return Ok(function.clone());
         }
+        let environment = self.environment.clone();
+        let function =
+            self.compile_chunk(script.code(), CHUNK_NAME, environment).map_err(|it| {
+                Error::Invalid(format!("Error compiling script (new function): {}", message(&it)))
+            })?;
+        self.compiled.insert(script.sha().to_owned(), function.clone());
+        Ok(function)
+    }
+
+    /// Compiles code that the caller will keep, and makes room for it.
+    fn compile_chunk(&mut self, code: &[u8], name: &str, globals: Table) -> mlua::Result<Function> {
         // The fixed part bounds the number of tiny scripts, since each holds a slot in Lua's stack.
-        let len = script.source().len() + 4096;
+        let len = code.len() + 4096;
         if self.compiled_len + len > COMPILED_LEN_MAX {
-            self.compiled.clear();
-            self.compiled_len = 0;
+            self.discard_compiled();
         }
+        self.compiled_len += len;
+
         // Lua 5.1's parser does not protect the chunk's name from the collector (CVE-2025-49844).
         self.lua.gc_stop();
-        let chunk = self.lua.load(script.code()).set_name(CHUNK_NAME).set_mode(ChunkMode::Text);
-        let function = chunk.set_environment(self.environment.clone()).into_function();
+        let chunk = self.lua.load(code).set_name(name).set_mode(ChunkMode::Text);
+        let function = chunk.set_environment(globals).into_function();
         self.lua.gc_restart();
-        let function = function.map_err(|error| {
-            Error::Invalid(format!("Error compiling script (new function): {}", message(&error)))
+        function
+    }
+
+    fn discard_compiled(&mut self) {
+        self.compiled.clear();
+        self.libraries.loaded.clear();
+        self.compiled_len = 0;
+    }
+
+    /// Runs the code of a library, keeps its callbacks and returns its functions.
+    pub(crate) fn load_library(
+        &mut self,
+        source: &[u8],
+    ) -> Result<Vec<functions::Function>, Error> {
+        let (library, environment) = (Library::parse(source)?, self.libraries.environment.clone());
+        let chunk = self.compile_chunk(library.code, LIBRARY_CHUNK_NAME, environment);
+        let chunk = chunk
+            .map_err(|it| Error::Invalid(format!("Error compiling function: {}", message(&it))))?;
+
+        self.run.start(self.instructions_max.min(LOAD_INSTRUCTIONS_MAX));
+        let (callees, host) = ([&self.libraries.loader, &chunk], &mut NoCommands);
+        let results =
+            stack::call_script(&self.lua, callees, [&[]; 2], &self.run, host, &mut self.buffers);
+        let registered = match (results, self.run.finish()) {
+            (_, Some(_)) => Err("ERR FUNCTION LOAD timeout".to_owned()),
+            (Ok((true, Value::Table(table))), None) => {
+                library.functions(&table).map(|it| (it, table)).map_err(|it| message(&it))
+            }
+            (Ok((_, problem)), None) => Err(error_text(&problem).unwrap_or_default()),
+            (Err(error), None) => Err(message(&error)),
+        };
+        self.free_memory();
+
+        let (functions, table) = registered
+            .map_err(|text| Error::Invalid(format!("Error registering functions: {text}")))?;
+        if functions.is_empty() {
+            return Err(Error::Invalid("No functions registered".into()));
+        }
+        self.libraries.loaded.insert(library.digest, table);
+        Ok(functions)
+    }
+
+    /// Returns whether the library of a function has been loaded.
+    pub(crate) fn has_function(&self, function: &functions::Function) -> bool {
+        self.libraries.loaded.contains_key(&function.digest)
+    }
+
+    /// Like [`run`](Self::run), for a function whose library has been loaded.
+    pub(crate) fn call_function(
+        &mut self,
+        function: &functions::Function,
+        lists: [&[&[u8]]; 2],
+        host: &mut dyn Host,
+        reply: &mut Reply<'_>,
+    ) -> Result<(), Error> {
+        let registered = self.libraries.loaded.get(&function.digest);
+        let fields = registered.and_then(|all| all.raw_get::<Table>(&*function.name).ok());
+        let callback = fields.and_then(|fields| fields.raw_get::<Function>("callback").ok());
+        let callback = callback.ok_or_else(|| {
+            Error::Invalid("the library has not registered the function again".into())
         })?;
-        self.compiled.insert(script.sha().to_owned(), function.clone());
-        self.compiled_len += len;
-        Ok(function)
+        let runner = self.libraries.runner.clone();
+        self.call([&runner, &callback], lists, [&function.name, LIBRARY_CHUNK_NAME], host, reply)
     }
 
     /// Runs a script with the given `KEYS` and `ARGV`, and writes its result to `reply`.
@@ -141,22 +251,33 @@ impl Interpreter {
         host: &mut dyn Host,
         reply: &mut Reply<'_>,
     ) -> Result<(), Error> {
-        let function = self.compile(script)?;
+        let (function, runner) = (self.compile(script)?, self.runner.clone());
+        self.call([&runner, &function], [keys, arguments], [script.sha(), CHUNK_NAME], host, reply)
+    }
+
+    /// Passes a script or callback to its runner. `names` are its own and that of its chunk.
+    fn call(
+        &mut self,
+        functions: [&Function; 2],
+        lists: [&[&[u8]]; 2],
+        names: [&str; 2],
+        host: &mut dyn Host,
+        reply: &mut Reply<'_>,
+    ) -> Result<(), Error> {
         self.run.start(self.instructions_max);
         self.json_settings.reset();
 
-        let (functions, lists) = ([&self.runner, &function], [keys, arguments]);
         let results =
             stack::call_script(&self.lua, functions, lists, &self.run, host, &mut self.buffers);
         let mark = reply.mark();
         let outcome = match results {
             Ok((true, value)) => self
                 .converter
-                .write_reply(&value, reply)
+                .write_reply(&value, self.run.uses_resp3.get(), reply)
                 .map_err(|error| Error::Aborted(format!("ERR {}", message(&error)))),
             Ok((false, problem)) => {
                 must_stop(&self.run, &problem);
-                Err(Error::Raised(self.describe(&problem, script)))
+                Err(Error::Raised(self.describe(&problem, names)))
             }
             Err(mlua::Error::MemoryError(_)) => Err(Error::Aborted(out_of_memory())),
             Err(error) => Err(Error::Aborted(format!("ERR {}", message(&error)))),
@@ -169,20 +290,28 @@ impl Interpreter {
             std::panic::resume_unwind(panic);
         }
 
-        // Lua 5.1 does not collect when an allocation fails, so garbage could fail the next script.
-        if self.lua.used_memory() > MEMORY_MAX / 4 {
-            let _ = self.lua.gc_collect();
-        }
+        self.free_memory();
         outcome
     }
 
+    /// Lua 5.1 does not collect when an allocation fails, so garbage could fail the next script. So
+    /// could the data that libraries keep in their local variables.
+    fn free_memory(&mut self) {
+        if self.lua.used_memory() > MEMORY_MAX / 4 {
+            let _ = self.lua.gc_collect();
+        }
+        if self.lua.used_memory() > MEMORY_MAX / 2 {
+            self.discard_compiled();
+            let _ = self.lua.gc_collect();
+        }
+    }
+
     /// Returns the error reply for an error that a script did not catch, in Redis's format.
-    fn describe(&self, problem: &Value, script: &Script) -> String {
+    fn describe(&self, problem: &Value, [name, chunk]: [&str; 2]) -> String {
         let code = if problem.is_table() { "" } else { "ERR " };
         let text = error_text(problem)
             .unwrap_or_else(|| if problem.is_table() { "ERR unknown error" } else { "nil" }.into());
-        let (sha, line) = (script.sha(), self.run.error_line.get());
-        format!("{code}{text} script: {sha}, on {CHUNK_NAME}:{line}.")
+        format!("{code}{text} script: {name}, on {chunk}:{}.", self.run.error_line.get())
     }
 }
 
@@ -209,7 +338,8 @@ fn add_error_handling(lua: &Lua, native: &Table, run: &Rc<Run>) -> mlua::Result<
     let note_error_line = lua.create_function(move |lua, problem: Value| {
         let frames = (0..DEPTH_SEARCHED).map_while(|level| {
             lua.inspect_stack(level, |frame| {
-                let is_script = frame.source().source.as_deref() == Some(CHUNK_NAME);
+                let source = frame.source().source;
+                let is_script = matches!(source.as_deref(), Some(CHUNK_NAME | LIBRARY_CHUNK_NAME));
                 frame.current_line().filter(|_| is_script)
             })
         });

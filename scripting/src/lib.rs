@@ -6,7 +6,7 @@
 //! separate crate because the interpreter is written in C, and the library crates must not need a C
 //! compiler.
 //!
-//! A script cannot load code, reach files, change globals or keep state between runs. It is stopped
+//! A script cannot load binary code, reach files, change globals or keep state between runs. It is stopped
 //! when it exceeds [`INSTRUCTIONS_MAX`] or [`MEMORY_MAX`], or when its host asks for that.
 //!
 //! ```
@@ -39,6 +39,7 @@ mod convert;
 mod eval;
 mod interpreter;
 mod libraries;
+mod library;
 mod run;
 mod script;
 mod stack;

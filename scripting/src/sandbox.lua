@@ -1,4 +1,5 @@
--- Builds the environment that scripts see. Returns it, and the function that runs a script.
+-- Builds the environment that scripts see. Returns it, the function that runs a script, and the
+-- parts that functions.lua builds on.
 --
 -- Stock Lua has no read-only tables. Scripts therefore get empty proxy tables, whose metatables
 -- forward reads and reject writes.
@@ -24,9 +25,10 @@ local function reject_write()
 end
 
 local function read_only(contents)
-    local proxy = setmetatable({}, { __index = contents, __newindex = reject_write, __metatable = false })
+    local lookup = { __index = contents, __newindex = reject_write, __metatable = false }
+    local proxy = setmetatable({}, lookup)
     proxies[proxy] = true
-    return proxy
+    return proxy, lookup
 end
 
 local function pack(...)
@@ -203,19 +205,40 @@ function redis.replicate_commands()
     return true
 end
 
-function redis.set_repl(mode)
-    if mode ~= redis.REPL_ALL then
-        error({ err = "ERR every write of a script is logged and replicated; only redis.REPL_ALL is supported" })
+-- Scripts use this to save the cost of replicating temporary keys. Every write is replicated anyway,
+-- because replicas must not differ.
+function redis.set_repl(...)
+    if select("#", ...) ~= 1 then
+        error({ err = "ERR redis.set_repl() requires two arguments." })
+    end
+    local mode = tonumber((...)) or 0
+    if mode < redis.REPL_NONE or mode > redis.REPL_ALL then
+        error({ err = "ERR Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE." })
     end
 end
 
+function native.cjson.new()
+    local copy = {}
+    for name, value in pairs(native.cjson) do
+        copy[name] = value
+    end
+    return copy
+end
+
+-- A coroutine inherits the hook that checks the limits, but must not hide the error that it raises.
+local resume = coroutine.resume
+function coroutine.resume(...)
+    return after_pcall(resume(...))
+end
+
 local globals = {
-    _VERSION = _VERSION, assert = assert, error = error, getmetatable = getmetatable, ipairs = ipairs,
+    assert = assert, error = error, getmetatable = getmetatable, ipairs = ipairs,
     next = next, pairs = pairs, rawequal = rawequal, rawget = rawget, select = select,
     tonumber = tonumber, tostring = tostring, type = type, unpack = checked_unpack,
     math = read_only(math), string = read_only(string), table = read_only(table),
     redis = read_only(redis), bit = read_only(native.bit), cjson = read_only(native.cjson),
-    cmsgpack = read_only(native.cmsgpack), struct = read_only(native.struct),
+    cmsgpack = read_only(native.cmsgpack), struct = read_only(native.struct), os = read_only(native.os),
+    coroutine = read_only(coroutine), gcinfo = gcinfo, _VERSION = _VERSION,
 }
 
 -- This is Valkey's name for it.
@@ -227,6 +250,40 @@ end
 
 function globals.xpcall(action, handler)
     return after_xpcall(handler, after_pcall(pcall(action)))
+end
+
+-- The settings of the collector would outlast the script, so they are ignored.
+function globals.collectgarbage(option, ...)
+    if option == "stop" or option == "restart" or option == "setpause" or option == "setstepmul" then
+        return 0
+    end
+    return collectgarbage(option, ...)
+end
+
+function globals.loadstring(text, name)
+    text, name = concat({ text }), name and concat({ name })
+    if sub(text, 1, 1) == "\27" then
+        return nil, "attempt to load a binary chunk"
+    end
+    -- Lua 5.1's parser does not protect the chunk's name from the collector (CVE-2025-49844).
+    collectgarbage("stop")
+    local chunk, problem = loadstring(text, name)
+    collectgarbage("restart")
+    if not chunk then
+        return nil, problem
+    end
+    return setfenv(chunk, globals._G)
+end
+
+function globals.load(read, name)
+    local parts = {}
+    for part in read do
+        if part == "" then
+            break
+        end
+        parts[#parts + 1] = part
+    end
+    return globals.loadstring(concat(parts), name or "=(load)")
 end
 
 for name, original in pairs({ rawset = rawset, setmetatable = setmetatable }) do
@@ -245,9 +302,11 @@ setmetatable(globals, {
 })
 globals._G = read_only(globals)
 
-return globals._G, function(script, keys, arguments)
+local function run_script(script, keys, arguments)
     globals.KEYS, globals.ARGV = keys, arguments
     local ok, result = xpcall(script, native.note_error_line)
     globals.KEYS, globals.ARGV = nil, nil
     return ok, result
 end
+
+return globals._G, run_script, globals, read_only

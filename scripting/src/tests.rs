@@ -102,6 +102,22 @@ fn libraries_match_redis() {
 }
 
 #[test]
+fn scripts_can_use_the_rarer_parts_of_the_api() {
+    check_replies(&[
+        ("return loadstring('return ARGV[1]')()", "$8 argument"),
+        ("local s = 'return 7' return load(function() local t = s s = nil return t end)()", ":7"),
+        (
+            "local f = coroutine.wrap(function() coroutine.yield(redis.call('ECHO', 1)) end) return f()",
+            "*1 $1 1",
+        ),
+        ("collectgarbage() collectgarbage('stop') return collectgarbage('count') > 0", ":1"),
+        ("redis.set_repl(redis.REPL_NONE) return os.clock() >= 0", ":1"),
+        ("return cjson.new().encode({1})", "$3 [1]"),
+        ("redis.setresp(3) return {true, false, {big_number = '12'}}", "*3 #t #f (12"),
+    ]);
+}
+
+#[test]
 fn errors_name_the_script_and_the_line() {
     let source = "local a = 1\nredis.call('BAD')";
     let sha = Script::parse(source.as_bytes()).unwrap().sha().to_owned();
@@ -122,8 +138,11 @@ fn scripts_cannot_leave_the_sandbox() {
         ("setmetatable(_G, {})", "readonly table"),
         ("table.insert(string, 1)", "readonly table"),
         ("getmetatable('').__index = nil", "attempt to index"),
-        ("return loadstring", "nonexistent global variable 'loadstring'"),
-        ("return os", "nonexistent global variable 'os'"),
+        ("return loadfile", "nonexistent global variable 'loadfile'"),
+        ("return loadstring('return loadfile')()", "nonexistent global variable 'loadfile'"),
+        ("return assert(loadstring('\\27Lua'))", "binary chunk"),
+        ("loadstring('x = 1')()", "readonly table"),
+        ("return os.execute('true')", "attempt to call field 'execute'"),
         ("return unpack({}, 0, 2147483647)", "too many results"),
         ("return unpack({1, 2, 3}, 2^31, 2^31 - 1)", "too many results"),
         ("return unpack({}, 0, -2^31 - 1)", "too many results"),
@@ -151,6 +170,10 @@ fn scripts_over_a_limit_are_aborted_and_the_interpreter_stays_usable() {
         ("while true do end", "instructions"),
         ("while true do pcall(function() while true do end end) end", "instructions"),
         ("local function f() while true do end end xpcall(f, f)", "instructions"),
+        (
+            "while true do coroutine.resume(coroutine.create(loadstring('while 1 do end'))) end",
+            "instr",
+        ),
         ("local s = 'x' while true do s = s .. s end", "memory limit"),
         ("pcall(function() local s = 'x' while true do s = s .. s end end)", "memory limit"),
         ("local t = ('x'):rep(1e6) for i = 1, 60 do t = {t, t} end return t", "too large"),

@@ -136,8 +136,17 @@ impl Follower<'_> {
                 return Ok(());
             }
             // These change no keys. A transaction is replicated only once it has succeeded.
-            "ping" | "replconf" | "multi" | "exec" | "publish" | "spublish" | "script"
-            | "function" => return Ok(()),
+            "ping" | "replconf" | "multi" | "exec" | "publish" | "spublish" | "script" => {
+                return Ok(());
+            }
+            "function" if self.args.merge && flushes_functions(&command) => {
+                return Err(refused(
+                    "the source has flushed its function libraries, which would also affect those \
+                     that were merged with them; the import has stopped"
+                        .into(),
+                ));
+            }
+            "function" => self.destination.write_everywhere(&command)?,
             name @ ("flushall" | "flushdb" | "swapdb") if self.args.merge => {
                 return Err(refused(format!(
                     "the source has run {}, which would also affect the keys that were merged with \
@@ -161,6 +170,11 @@ impl Follower<'_> {
         self.changes += 1;
         Ok(())
     }
+}
+
+/// Returns whether a command is `FUNCTION FLUSH` or `FUNCTION RESTORE payload FLUSH`.
+fn flushes_functions(command: &Command) -> bool {
+    [1, 3].iter().any(|at| command.get(*at).is_some_and(|it| it.eq_ignore_ascii_case(b"flush")))
 }
 
 /// Restores the real expiry times, and compares the destination with the source.

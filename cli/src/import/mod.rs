@@ -28,6 +28,7 @@ use clap::Args;
 use memmap2::Mmap;
 use serde::Serialize;
 use strandline_node::clock;
+use strandline_redis::commands::functions;
 use strandline_redis::error::CommandError;
 use strandline_redis::rdb::{File, FileError, Record};
 
@@ -36,7 +37,7 @@ use super::error::{self, Error, Result};
 use super::harness::{interrupt, progress_bar, temp_dir};
 use super::output::print_error;
 use compare::Comparison;
-use destination::{Destination, quote};
+use destination::{Destination, command, quote};
 use source::Source;
 
 /// An error names at most this many unsupported keys.
@@ -77,7 +78,7 @@ struct Report {
     expired: u64,
     /// The keys that were left out because of `--skip-unsupported`.
     unsupported: u64,
-    /// The function libraries that were skipped.
+    /// The function libraries copied from the snapshot.
     functions: usize,
     /// The commands applied after the snapshot.
     changes: u64,
@@ -151,9 +152,14 @@ fn load(
     snapshot: &Snapshot,
     destination: &mut Destination,
 ) -> Result<(Report, u64)> {
-    check(args, snapshot, destination)?;
+    let libraries = check(args, snapshot, destination)?;
 
-    let mut report = Report::default();
+    // These come first, so that no key has been written if the destination refuses one.
+    let mut report = Report { functions: libraries.len(), ..Report::default() };
+    if !libraries.is_empty() {
+        let payload = functions::payload(&libraries);
+        destination.write_everywhere(&command(&[b"FUNCTION", b"RESTORE", &payload, b"REPLACE"]))?;
+    }
     let file = snapshot.read("importing", args, |mut record| {
         if args.follow {
             record.expire_ms = record.expire_ms.map(expiry::postpone);
@@ -171,14 +177,17 @@ fn load(
         keys::write(&record, destination)
     })?;
     destination.flush()?;
-    report.functions = file.functions();
     Ok((report, file.stream_database()))
 }
 
-/// Checks that the destination can hold every key of a snapshot.
-fn check(args: &ImportArgs, snapshot: &Snapshot, destination: &Destination) -> Result<()> {
+/// Checks that the destination can hold every key of a snapshot. Returns its function libraries.
+fn check(
+    args: &ImportArgs,
+    snapshot: &Snapshot,
+    destination: &Destination,
+) -> Result<Vec<Vec<u8>>> {
     let (mut count, mut named) = (0, Vec::new());
-    snapshot.read("checking", args, |record| {
+    let file = snapshot.read("checking", args, |record| {
         let Some(feature) = record.unsupported else { return destination.check_record(&record) };
         count += 1;
         if named.len() < NAMED_KEYS_MAX {
@@ -187,7 +196,7 @@ fn check(args: &ImportArgs, snapshot: &Snapshot, destination: &Destination) -> R
         Ok(())
     })?;
     if count == 0 || args.skip_unsupported {
-        return Ok(());
+        return Ok(file.libraries().to_vec());
     }
 
     let more = if count > named.len() { ", and others" } else { "" };
@@ -268,7 +277,7 @@ fn print(report: &Report, is_json: bool) -> bool {
         outln!("skipped {unsupported} keys that use unsupported features");
     }
     if *functions > 0 {
-        outln!("skipped {functions} function libraries, because FUNCTION is not supported");
+        outln!("imported {functions} function libraries");
     }
     comparison.iter().for_each(|comparison| outln!("{comparison}"));
     is_equal

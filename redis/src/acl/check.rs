@@ -105,6 +105,7 @@ impl User {
 
     fn check_command(&self, command: &Command, args: Args<'_>) -> Result<(), Denied> {
         let matches = |target: &str| match (target.strip_prefix('@'), target.split_once('|')) {
+            (Some("write"), _) if command.changes_functions(args) => true,
             (Some(category), _) => is_in_category(command, args.get(1), category),
             (None, Some((name, first))) => name == command.name && args.is(1, first),
             (None, None) => target == command.name,

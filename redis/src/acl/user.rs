@@ -15,7 +15,7 @@ const WORD_LEN_MAX: usize = 1024;
 /// a rule matches nothing. Any other unknown name is refused, as it is probably a typing error.
 #[rustfmt::skip]
 const ABSENT_COMMANDS: &[&str] = &[
-    "clusterscan", "commandlog", "delex", "delifeq", "digest", "fcall", "fcall_ro", "function",
+    "clusterscan", "commandlog", "delex", "delifeq", "digest",
     "hexpire", "hexpireat", "hexpiretime", "hgetdel", "hgetex", "hotkeys", "hpersist", "hpexpire",
     "hpexpireat", "hpexpiretime", "hpttl", "hsetex", "httl", "increx", "migrate", "module", "msetex",
     "pfdebug", "pfselftest", "psync", "replconf", "restore-asking", "sync", "trimslots", "xackdel",

@@ -12,6 +12,7 @@ pub mod table;
 
 pub(crate) mod collections;
 mod dump;
+pub mod functions;
 mod geo;
 mod keys;
 pub mod numbered;
@@ -159,9 +160,19 @@ impl Command {
         }
     }
 
-    /// Returns whether this is `EVAL` or one of its variants.
+    /// Returns whether this is `EVAL`, `FCALL` or one of their variants.
     pub fn runs_script(&self) -> bool {
-        self.name.starts_with("eval")
+        self.name.starts_with("eval") || self.name.starts_with("fcall")
+    }
+
+    /// Returns whether the first argument is the source of a script.
+    pub fn carries_script(&self) -> bool {
+        matches!(self.name, "eval" | "eval_ro")
+    }
+
+    /// Returns whether this is a `FUNCTION` command that changes the libraries.
+    pub fn changes_functions(&self, args: Args<'_>) -> bool {
+        self.name == "function" && functions::is_change(args)
     }
 
     /// Returns whether the first argument is the digest of a script.
@@ -185,9 +196,9 @@ impl Command {
             || matches!(self.name, "set" | "setex" | "psetex" | "mset" | "del" | "blpop" | "brpop")
     }
 
-    /// Returns whether this is `EVAL`, one of its variants, or `SCRIPT`.
+    /// Returns whether this is `SCRIPT`, `FUNCTION` or a command that runs a script.
     pub fn is_scripting(&self) -> bool {
-        self.group == "scripting" && self.name != "function"
+        self.group == "scripting"
     }
 
     /// Returns whether the command is refused while the disk is full. These are the commands that

@@ -59,5 +59,7 @@ pub(super) const COMMANDS: &[Command] = commands! {
     "eval_ro" -3 EVAL_RO SCRIPT_KEYS "scripting" Server;
     "evalsha_ro" -3 EVAL_RO SCRIPT_KEYS "scripting" Server;
     "script" -2 SCRIPT NO_KEYS "scripting" Server;
-    "function" -2 ADMIN NO_KEYS "scripting" Server;
+    "fcall" -3 EVAL SCRIPT_KEYS "scripting" Server;
+    "fcall_ro" -3 EVAL_RO SCRIPT_KEYS "scripting" Server;
+    "function" -2 SCRIPT NO_KEYS "scripting" Server;
 };

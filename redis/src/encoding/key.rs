@@ -100,6 +100,9 @@ pub fn garbage_key(position: u64) -> Vec<u8> {
 /// The prefix of the rows that list the ids of a large result while it is being logged.
 pub const UNFINISHED_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0unfinished";
 
+/// The prefix of the rows of the function libraries.
+pub const FUNCTIONS_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0functions";
+
 /// Returns the id of a collection.
 ///
 /// # Panics

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use strandline_engine::Read;
+
 use super::reply_with_error;
 use crate::acl::User;
-use crate::commands::{Command, table};
+use crate::commands::{Command, functions, table};
 use crate::error::{CommandError, Failure, Result};
 use crate::resp::{Args, Reply};
 use crate::state::apply::Apply;
@@ -24,7 +26,7 @@ pub trait Host: Send + Sync {
     /// Returns whether `EVALSHA` would find the script with this digest.
     fn has_script(&self, sha: &[u8]) -> bool;
 
-    /// Executes `EVAL` or one of its variants.
+    /// Executes `EVAL`, `FCALL`, one of their variants, or `FUNCTION`.
     ///
     /// # Errors
     ///
@@ -124,7 +126,7 @@ impl Calls<'_, '_, '_> {
     ) -> Result {
         let (command, host) = (&table::COMMANDS[place], self.host);
         let began = host.elapsed();
-        let result = if command.runs_script() {
+        let result = if command.runs_script() || command.name == "function" {
             // `SELECT` in a script does not affect its client.
             let database = self.apply.database;
             let result = host.eval(self, command, args, reply);
@@ -190,6 +192,28 @@ impl Calls<'_, '_, '_> {
     pub fn is_allowed(&self, args: Args<'_>) -> Option<bool> {
         let command = table::find(args.at(0)).filter(|found| found.takes(args.len()))?;
         Some(self.user.is_none_or(|user| user.check(command, args).is_ok()))
+    }
+
+    /// Returns the rows that the request sees, for [`functions::find`].
+    pub fn rows(&self) -> &dyn Read {
+        &self.apply.changes
+    }
+
+    /// Executes a `FUNCTION` command for which [`functions::needs_executor`] is true.
+    ///
+    /// # Errors
+    ///
+    /// The reply for the client. The libraries have not changed then.
+    pub fn manage_functions(
+        &mut self,
+        args: Args<'_>,
+        compile: functions::Compile<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result {
+        match self.host.refusal(functions::is_change(args)) {
+            Some(text) => Err(CommandError::other(text).into()),
+            None => functions::execute(self.apply, args, compile, reply),
+        }
     }
 
     /// Returns the error reply if the server forbids writes at present.

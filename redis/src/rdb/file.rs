@@ -11,7 +11,7 @@ use std::borrow::Cow;
 use super::input::Input;
 use super::unsupported::{self, Unsupported};
 use super::value::{self, Element, METADATA, VALKEY_EXPIRING_HASH, Value};
-use super::{CHECKSUM, VALKEY_VERSION, VERSION_MAX, require};
+use super::{CHECKSUM, FUNCTION, VALKEY_VERSION, VERSION_MAX, require};
 use crate::error::CommandError;
 use crate::resp::parse_integer;
 
@@ -19,7 +19,6 @@ use crate::resp::parse_integer;
 const OLD_MODULE: u8 = 6;
 const VALKEY_SLOT_IMPORT: u8 = 0xf3;
 const SLOT_SIZES: u8 = 0xf4;
-const FUNCTION: u8 = 0xf5;
 const MODULE_AUX: u8 = 0xf7;
 const IDLE: u8 = 0xf8;
 const FREQUENCY: u8 = 0xf9;
@@ -94,7 +93,7 @@ pub struct File<'a> {
     version: u16,
     database: u64,
     stream_database: u64,
-    functions: usize,
+    libraries: Vec<Vec<u8>>,
 }
 
 enum Step<'a> {
@@ -123,7 +122,7 @@ impl<'a> File<'a> {
             return Err(FileError::Version(version));
         }
         let input = Input::new(rest);
-        Ok(Self { bytes, input, version, database: 0, stream_database: 0, functions: 0 })
+        Ok(Self { bytes, input, version, database: 0, stream_database: 0, libraries: Vec::new() })
     }
 
     /// The number of bytes that have been read.
@@ -136,9 +135,9 @@ impl<'a> File<'a> {
         self.stream_database
     }
 
-    /// The number of function libraries that have been skipped.
-    pub fn functions(&self) -> usize {
-        self.functions
+    /// The code of the function libraries that have been read.
+    pub fn libraries(&self) -> &[Vec<u8>] {
+        &self.libraries
     }
 
     /// Returns the next key, or `None` once the end and the checksum have been checked. It must not
@@ -173,7 +172,7 @@ impl<'a> File<'a> {
                 RESIZE_DATABASE => _ = (input.number()?, input.number()?),
                 IDLE => _ = input.number()?,
                 FREQUENCY => _ = input.byte()?,
-                FUNCTION => self.functions += input.string().map(|_| 1)?,
+                FUNCTION => self.libraries.push(input.string()?.into_owned()),
                 MODULE_AUX => _ = unsupported::skip_module(input)?,
                 SLOT_SIZES => _ = (input.number()?, input.number()?, input.number()?),
                 VALKEY_SLOT_IMPORT if is_valkey => {

@@ -30,6 +30,9 @@ const VERSION_MAX: u16 = 14;
 /// The only version of Valkey that Redis does not have.
 const VALKEY_VERSION: u16 = 80;
 
+/// The opcode that precedes the code of a function library.
+pub(crate) const FUNCTION: u8 = 0xf5;
+
 static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
 const MALFORMED: CommandError = CommandError::other("ERR Bad data format");

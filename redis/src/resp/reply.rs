@@ -275,6 +275,17 @@ impl<'a> Reply<'a> {
         }
     }
 
+    /// Writes an integer of any size, as a string in RESP2. `digits` must not contain a line break.
+    pub fn big_number(&mut self, digits: &str) {
+        if self.protocol == Protocol::Resp2 {
+            self.bulk(digits.as_bytes());
+        } else if self.admit(digits.len()) {
+            self.out.push(b'(');
+            self.out.extend_from_slice(digits.as_bytes());
+            self.line_end();
+        }
+    }
+
     /// Writes a boolean.
     pub fn boolean(&mut self, value: bool) {
         match (self.protocol, value) {

@@ -10,6 +10,7 @@ use strandline_replication::cluster::SlotSet;
 use super::rows::Row;
 use super::usage::UsageTable;
 use super::{Ledger, Ownership, Stage, Step};
+use crate::commands::functions::Catalog;
 use crate::encoding::head::Head;
 use crate::encoding::{DATA, ELEMENTS, key};
 use crate::error::{Result, malformed};
@@ -155,9 +156,13 @@ pub(crate) fn step(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<
         Step::Import { piece, .. } | Step::Open { piece, .. }
             if ledger.has_applied(piece) && !before.ledger.has_applied(piece) =>
         {
-            import(apply, epoch, rows)?;
+            let libraries = import(apply, epoch, rows)?;
             if let Step::Open { next_id, .. } = step {
                 apply.state.databases.skip_ids(next_id);
+                // No client has sent `FUNCTION` to a group without slots.
+                if before.ownership.held().is_empty() {
+                    libraries.write(apply)?;
+                }
             }
         }
         _ => {}
@@ -191,7 +196,9 @@ fn transfer_counts(state: &mut State, before: &Ownership, after: &Ownership) {
     database.expires = database.expires + gained.expires - lost.expires;
 }
 
-fn import(apply: &mut Apply<'_, '_>, epoch: u32, mut rows: &[u8]) -> Result {
+/// Writes the rows of a piece, except for the source's function libraries, which it returns.
+fn import(apply: &mut Apply<'_, '_>, epoch: u32, mut rows: &[u8]) -> Result<Catalog> {
+    let mut libraries = Catalog::default();
     while !rows.is_empty() {
         match Row::take(&mut rows).ok_or_else(|| malformed("slot step", "a row is invalid"))? {
             Row::Head(key, value) => {
@@ -199,12 +206,15 @@ fn import(apply: &mut Apply<'_, '_>, epoch: u32, mut rows: &[u8]) -> Result {
                 let head = value.map(|value| Head::decode(value.to_vec().into())).transpose()?;
                 apply.import_head(&data_key, head.as_ref())?;
             }
+            Row::Element(key, Some(value)) if key.starts_with(key::FUNCTIONS_PREFIX) => {
+                libraries.insert_row(key, value);
+            }
             Row::Element(key, Some(value)) => apply.put_row(ELEMENTS, key, [value, &[]])?,
             Row::Element(key, None) => apply.delete_row(ELEMENTS, key)?,
             Row::Garbage(id) => apply.discard_elements(Some(id))?,
         }
     }
-    Ok(())
+    Ok(libraries)
 }
 
 /// Deletes a slice of the rows of stale slots. Returns the position in an unfinished slot.

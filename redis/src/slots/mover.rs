@@ -20,6 +20,7 @@ use strandline_wal::canary;
 use super::capture::Capture;
 use super::rows::{PIECE_ROWS_MAX, Rows};
 use super::{Answer, Piece, Stage, Step};
+use crate::commands::functions::Catalog;
 use crate::encoding::databases::Databases;
 use crate::encoding::number::split_ordered;
 use crate::encoding::{DATA, ELEMENTS, key};
@@ -312,6 +313,10 @@ impl Mover {
         };
         // The garbage comes last, because the target may start to delete its rows at once.
         let is_last = changed == 0 && self.read_garbage(db, databases, &mut rows)?;
+        if is_last {
+            let libraries = Catalog::read(&db.view())?;
+            libraries.rows().for_each(|(key, value)| rows.push(ELEMENTS, key, Some(value)));
+        }
         Ok(Some(self.send(&rows, is_last.then(|| databases.next_id()), now_ms)))
     }
 

@@ -1,5 +1,5 @@
-//! The native libraries that Redis offers to scripts: `bit`, `cjson`, `cmsgpack`, `struct`, string
-//! patterns, and the part of `redis` that does not need the host.
+//! The native libraries that Redis offers to scripts: `bit`, `cjson`, `cmsgpack`, `struct`, `os`,
+//! string patterns, and the part of `redis` that does not need the host.
 //!
 //! Functions with any number of arguments or results exchange them as a table whose field `n` is
 //! their count. `sandbox.lua` wraps those functions.
@@ -11,6 +11,7 @@ mod pattern;
 mod structure;
 
 use std::rc::Rc;
+use std::time::Instant;
 
 use mlua::{Error, Lua, Result, Table, Value, Variadic};
 
@@ -21,7 +22,10 @@ pub(crate) use json::JsonSettings;
 
 /// Returns a table that holds each library under its name.
 pub(crate) fn load(lua: &Lua, run: &Rc<Run>, settings: &Rc<JsonSettings>) -> Result<Table> {
+    let started = Instant::now();
+    let clock = lua.create_function(move |_, ()| Ok(started.elapsed().as_secs_f64()))?;
     lua.create_table_from([
+        ("os", lua.create_table_from([("clock", clock)])?),
         ("bit", bit::load(lua)?),
         ("cjson", json::load(lua, settings)?),
         ("cmsgpack", msgpack::load(lua)?),

@@ -6,9 +6,11 @@ use super::{Next, numbers};
 use crate::connection::Context;
 use crate::connection::listener::is_public;
 use strandline_node::clock;
+use strandline_redis::commands::functions;
 use strandline_redis::commands::table::COMMANDS;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
+use strandline_redis::session::OwnedArgs;
 
 type Result<T = Next> = std::result::Result<T, Failure>;
 
@@ -264,12 +266,12 @@ pub(super) fn lolwut(_: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) ->
     Ok(Next::Continue)
 }
 
-/// `FUNCTION`: functions cannot be loaded, so `LIST` is empty and `FLUSH` has nothing to do.
-pub(super) fn function(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    match args.at(1).to_ascii_lowercase().as_slice() {
-        b"flush" => reply.ok(),
-        b"list" => reply.array(0),
-        _ => return Err(unknown_subcommand(args).into()),
+/// `FUNCTION subcommand ...`
+pub(super) fn function(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    if functions::needs_executor(args) {
+        return Ok(Next::Everywhere(OwnedArgs::new(args.from(0))));
     }
-    Ok(Next::Continue)
+    let view = context.state.route.get().map(|store| store.view());
+    let rows = view.as_ref().map(|view| view as &dyn strandline_engine::Read);
+    context.server.scripts.manage_functions(rows, args, reply).map(|()| Next::Continue)
 }

@@ -453,7 +453,9 @@ impl Connection {
         if self.state.session.queues(command) {
             return self.enqueue(place);
         }
-        let writes = command.may_write() || self.state.session.commits_writes(command);
+        let writes = command.may_write()
+            || self.state.session.commits_writes(command)
+            || command.changes_functions(self.parser.args(&self.input[self.taken..]));
         if self.server.is_paused(writes) && command.name != "client" {
             return Step::Paused;
         }
@@ -539,9 +541,9 @@ impl Connection {
     /// Adds the current script to the batch. The cache that decides `NOSCRIPT` is this node's.
     fn collect_script(&mut self, command: &Command) -> Step {
         let script = self.parser.args(&self.input[self.taken..]).at(1);
-        if !command.names_script() {
+        if command.carries_script() {
             self.server.scripts.remember(script);
-        } else if !self.server.scripts.contains(script) {
+        } else if command.names_script() && !self.server.scripts.contains(script) {
             return self.refuse(NO_SCRIPT);
         }
         self.collect(command)

@@ -45,6 +45,15 @@ mod without_lua {
             self.manage(args, reply)
         }
 
+        pub(crate) fn manage_functions(
+            &self,
+            _: Option<&dyn strandline_engine::Read>,
+            args: Args<'_>,
+            reply: &mut Reply<'_>,
+        ) -> Result {
+            self.manage(args, reply)
+        }
+
         pub(crate) fn manage(&self, _: Args<'_>, _: &mut Reply<'_>) -> Result {
             Err(CommandError::other(NO_SCRIPT).into())
         }

@@ -9,7 +9,7 @@ const INCREMENT: &str =
     r#"eval "return redis.call('set', 'n', (redis.call('get', 'n') or 0) + 1)" 0"#;
 
 #[track_caller]
-fn check(client: &mut Client, cases: &[(&str, &str)]) {
+pub(super) fn check(client: &mut Client, cases: &[(&str, &str)]) {
     for (line, expected) in cases {
         let reply = client.ask(line);
         assert!(reply.starts_with(expected), "{line}: {reply}");

@@ -202,3 +202,26 @@ fn the_proxy_follows_a_failover_and_loses_a_watch_with_its_node() {
     );
     assert_has(client.ask("keys *"), "a");
 }
+
+#[cfg(feature = "lua")]
+#[test]
+fn functions_reach_every_shard_and_follow_slots_to_a_new_node() {
+    let cluster = Proxied::start();
+    let mut client = cluster.client();
+    assert_eq!(client.ask(crate::client::functions::LOAD), "counter");
+    assert_has(client.ask("function list"), "library_name counter");
+    for key in ["a", "b", "c"] {
+        assert_eq!(client.ask(&format!("fcall add 1 {key} 2")), "2");
+    }
+
+    let (slot, target) = (slot_of(b"b"), cluster.proxy.name());
+    assert_eq!(cluster.proxy.ask("function list"), "");
+    cluster.nodes[0].client().await_answer(&format!("cluster setslot {slot} node {target}"), "OK");
+    cluster.proxy.client().await_answer("fcall_ro peek 1 b", "2");
+
+    // A deletion that has reached only one shard can be completed.
+    cluster.nodes[1].run("function delete counter");
+    assert_eq!(client.ask("function delete counter"), "OK");
+    assert_eq!(client.ask("function delete counter"), "-ERR Library not found");
+    assert_eq!(client.ask("fcall add 1 b 2"), "-ERR Function not found");
+}

@@ -5,6 +5,7 @@
 
 pub(super) mod blocking;
 mod forwarding;
+pub(crate) mod functions;
 pub(crate) mod pubsub;
 mod routed;
 pub(crate) mod transaction;

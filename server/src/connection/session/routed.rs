@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_client::split_array;
-use strandline_redis::commands::{Command, Handler, numbered, table};
+use strandline_redis::commands::{Command, Handler, functions, numbered, table};
 use strandline_redis::encoding::key;
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::CommandError;
@@ -122,7 +122,9 @@ impl Connection {
                 "ERR a numbered request cannot span the slots of a sharded database",
             ));
         }
-        if spans_slots(command) && self.server.serving(route.database()).len() > 1 {
+        let is_wide =
+            spans_slots(command) || session.queues(command) && command.changes_functions(args);
+        if is_wide && self.server.serving(route.database()).len() > 1 {
             return Err(Miss::permanent(
                 "ERR this node leads several groups, which one transaction cannot span",
             ));
@@ -233,7 +235,8 @@ impl Connection {
         self.state.route.begin(&self.server);
     }
 
-    /// Executes `PUBLISH`, or a command on all keys that this node serves, in a sharded database.
+    /// Executes `FUNCTION`, or in a sharded database `PUBLISH` or a command on all keys that this node
+    /// serves.
     pub(in crate::connection) async fn execute_everywhere(&mut self, args: Args<'_>) {
         let command = table::find(args.at(0)).expect("the command was found before");
         let database = self.state.route.database();
@@ -244,6 +247,7 @@ impl Connection {
                 Ok(self.encode_reply(|reply| reply.count(count)))
             }
             (_, Handler::Write { .. }) => self.flush_stores(stores, args).await,
+            ("function", _) => Ok(self.manage_functions(stores, args).await),
             ("inslot", _) => self.execute_in_slot(args).await,
             ("scan", _) => self.scan_stores(stores, args).await,
             (name, _) => self.read_stores(stores, name, args).await,
@@ -264,6 +268,13 @@ impl Connection {
             self.encode_reply(|it| it.error(&Closed { slot, is_sealed: true }.to_string()));
         let Some(before) = before else { return Err(moving) };
         let result = match command.handler {
+            Handler::Server => match self.execute_unsealed(store.clone(), args.rest(2)).await {
+                // The proxy must also visit the other groups after an error of the command itself.
+                reply if reply.starts_with(b"-") && !reply.starts_with(b"-ERR") => {
+                    return Err(reply);
+                }
+                reply => reply,
+            },
             Handler::Write { .. } => self.flush_stores(vec![store.clone()], args.rest(2)).await?,
             _ => self.read_store(store.clone(), args.rest(2)).await?,
         };
@@ -282,7 +293,9 @@ impl Connection {
     /// Every user may send `INSLOT`, so the permissions of its inner command are checked here.
     fn check_in_slot(&self, args: Args<'_>) -> Result<(&'static Command, u16, Arc<Store>), String> {
         let (route, inner) = (&self.state.route, args.rest(2));
-        let command = table::find(inner.at(0)).filter(|it| spans_slots(it) && route.is_sharded());
+        let is_function = inner.is(0, "function") && functions::needs_executor(inner);
+        let command = table::find(inner.at(0));
+        let command = command.filter(|it| (spans_slots(it) || is_function) && route.is_sharded());
         let slot = parse_unsigned(args.at(1)).and_then(|slot| u16::try_from(slot).ok());
         let (command, slot) = command.zip(slot).ok_or(
             "ERR INSLOT needs a sharded database, a slot, and a command such as SCAN that has no keys",
@@ -290,7 +303,8 @@ impl Connection {
         crate::connection::admission::admit(command, inner, &self.state)
             .map_err(|it| it.to_string())?;
         self.state.login.check(command, inner).map_err(|it| CommandError::from(it).to_string())?;
-        let need = if command.is_write() { Need::Write } else { Need::Leader };
+        let writes = command.is_write() || command.changes_functions(inner);
+        let need = if writes { Need::Write } else { Need::Leader };
         Ok((command, slot, route.find(&self.server, slot, need).map_err(|miss| miss.text)?))
     }
 
@@ -380,24 +394,28 @@ impl Connection {
         stores: Vec<Arc<Store>>,
         args: Args<'_>,
     ) -> Result<Vec<u8>, Vec<u8>> {
-        let arguments: Vec<_> = [&b""[..]].into_iter().chain(args.from(0)).collect();
         if stores.iter().any(|store| !store.is_leader()) {
             return Err(self.encode_reply(|reply| reply.error(READ_ONLY)));
         }
         for store in stores {
-            self.enter(store, None);
-            loop {
-                let reply = self.execute_built(OPCODE_COMMAND, &arguments).await;
-                if !reply.starts_with(b"-") {
-                    break;
-                }
-                // A group refuses to flush while it hands over a slot.
-                if Closed::parse(&reply).is_none() || !self.state.route.may_wait(&self.server) {
-                    return Err(reply);
-                }
-                tokio::time::sleep(WAIT_SLICE).await;
+            let reply = self.execute_unsealed(store, args).await;
+            if reply.starts_with(b"-") {
+                return Err(reply);
             }
         }
         Ok(self.encode_reply(|reply| reply.ok()))
+    }
+
+    /// Executes a command that concerns a whole group, which refuses it while it hands over a slot.
+    pub(super) async fn execute_unsealed(&mut self, store: Arc<Store>, args: Args<'_>) -> Vec<u8> {
+        let arguments: Vec<_> = [&b""[..]].into_iter().chain(args.from(0)).collect();
+        self.enter(store, None);
+        loop {
+            let reply = self.execute_built(OPCODE_COMMAND, &arguments).await;
+            if Closed::parse(&reply).is_none() || !self.state.route.may_wait(&self.server) {
+                return reply;
+            }
+            tokio::time::sleep(WAIT_SLICE).await;
+        }
     }
 }

@@ -263,7 +263,7 @@ impl Connection {
                     format!("ERR the transaction is over the limit of {QUEUE_LEN_MAX} bytes");
                 return self.refuse(&text);
             }
-            queue.has_writes |= command.may_write();
+            queue.has_writes |= command.may_write() || command.changes_functions(args.args());
             queue.has_scripts |= command.is_scripting();
             queue.needs_merging |= !command.has_data() || command.group == "pubsub";
             queue.commands.push((place, args));
@@ -383,9 +383,9 @@ impl Connection {
                     .ok_or_else(missing),
             );
         }
-        if command.runs_script() {
+        if command.carries_script() {
             scripts.remember(args.at(1));
-        } else if command.is_scripting() {
+        } else if command.name == "script" {
             return Some(Err(self.encode_reply(|reply| {
                 let managed = scripts.manage(args, reply);
                 managed.unwrap_or_else(|failure| reply.error(&error_text(&self.server, failure)));

@@ -6,7 +6,7 @@
 
 use strandline_client::split_array;
 use strandline_node::clock::Randomness;
-use strandline_redis::commands::Command;
+use strandline_redis::commands::{Command, functions};
 use strandline_redis::encoding::key::{CURSOR_MAX, cursor_of_slot, slot_of_cursor};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::resp::{Args, Protocol, Reply};
@@ -15,6 +15,7 @@ use strandline_replication::cluster::SlotSet;
 use super::OK;
 use super::forward::{Cluster, Forwarder, Request};
 use super::plan::{encode, error, integer};
+use crate::connection::session::functions::combine;
 
 /// The number of times that moving slots may force a command to start again.
 const RESTARTS_MAX: usize = 100;
@@ -37,6 +38,8 @@ pub(super) enum Gather {
     RandomKey,
     /// `FLUSHDB` and `FLUSHALL`
     Flush,
+    /// `FUNCTION` changes the libraries of every group, and reads those of one.
+    Functions,
     /// `SCRIPT`, `WAIT` and `WAITAOF` go to every leader, and return the lowest numbers.
     Broadcast,
 }
@@ -49,6 +52,7 @@ impl Gather {
             "keys" => Self::Keys,
             "randomkey" => Self::RandomKey,
             "flushdb" | "flushall" => Self::Flush,
+            "function" => Self::Functions,
             "script" | "wait" | "waitaof" => Self::Broadcast,
             _ => return None,
         })
@@ -65,10 +69,15 @@ impl Gather {
         cluster: &Cluster<'_>,
         args: Args<'_>,
     ) -> Vec<u8> {
-        let mut visitor = Visitor { forwarder, cluster, args, is_read: self != Self::Flush };
+        let is_write = self == Self::Flush || self == Self::Functions && functions::is_change(args);
+        let mut visitor = Visitor { forwarder, cluster, args, is_read: !is_write };
         let result = match self {
             Self::Scan => visitor.scan().await,
-            Self::Broadcast => visitor.broadcast().await,
+            Self::Functions if is_write => visitor.visit_all().await.map(combine),
+            Self::Functions if functions::needs_executor(args) => {
+                visitor.visit(0).await.map(|(reply, _)| reply)
+            }
+            Self::Functions | Self::Broadcast => visitor.broadcast().await,
             _ => visitor.visit_all().await.map(|replies| self.combine(&replies)),
         };
         result.unwrap_or_else(|error| error)
@@ -121,7 +130,9 @@ impl Visitor<'_> {
         while let Some(slot) = covered.complement().iter().next() {
             let (reply, slots) = self.visit(slot).await.map_err(|refusal| {
                 let is_partial = !self.is_read && !covered.is_empty();
-                if is_partial { error("UNKNOWN only some shards were flushed") } else { refusal }
+                let change = if self.args.is(0, "function") { "changed" } else { "flushed" };
+                let partial = || error(&format!("UNKNOWN only some shards were {change}"));
+                if is_partial { partial() } else { refusal }
             })?;
             if self.is_read && !slots.is_disjoint(&covered) {
                 (replies, covered, restarts) = (Vec::new(), SlotSet::default(), restarts + 1);
@@ -157,7 +168,8 @@ impl Visitor<'_> {
     async fn broadcast(&mut self) -> Result<Vec<u8>> {
         let routing = self.cluster.routing();
         let leaders = routing.leaders(self.cluster.database);
-        let is_blocking = !self.args.is(0, "script");
+        let is_function = self.args.is(0, "function");
+        let is_blocking = !self.args.is(0, "script") && !is_function;
         let request =
             Request { is_read: true, is_blocking, ..Request::write(0, encode(self.args.from(0))) };
         let replies = self.forwarder.broadcast(self.cluster, &leaders, &request).await;
@@ -169,8 +181,12 @@ impl Visitor<'_> {
         if let Some(first) = errors.into_iter().next().filter(|_| needs_all || replies.is_empty()) {
             return Err(first);
         }
-        let lowest = replies.into_iter().reduce(|left, right| lowest(&left, &right));
-        lowest.ok_or_else(|| error("CLUSTERDOWN no group of the database has a leader"))
+        let chosen = match is_function {
+            // `FUNCTION STATS` has the longest reply on a node that is running a function.
+            true => replies.into_iter().max_by_key(Vec::len),
+            false => replies.into_iter().reduce(|left, right| lowest(&left, &right)),
+        };
+        chosen.ok_or_else(|| error("CLUSTERDOWN no group of the database has a leader"))
     }
 }
 

@@ -1,0 +1,351 @@
+//! The libraries of `FUNCTION`: their rows, and the subcommands that read and change them.
+//!
+//! A group stores one row with the code of each library, and one that describes each function. The
+//! rows belong to no database and no slot. They are therefore replicated and backed up like any
+//! other, and `FLUSHALL` leaves them alone. This module knows no Lua: the caller passes a function
+//! that runs the code of a library and reports what it registers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use strandline_engine::{Range, Read};
+
+use super::object::{subcommand_arity, unknown_subcommand};
+use super::pattern_matches;
+use crate::encoding::{ELEMENTS, key};
+use crate::error::{CommandError, Failure, Result, malformed};
+use crate::rdb::input::{Input, push_string};
+use crate::rdb::{self, FUNCTION};
+use crate::resp::{Args, Reply};
+use crate::slots::Closed;
+use crate::state::apply::Apply;
+
+/// The most bytes in the rows of all libraries. They must fit in the last piece of a slot move.
+pub const LEN_MAX: usize = 8 << 20;
+
+/// The reply to `FUNCTION DELETE` for a library that does not exist.
+pub const LIBRARY_NOT_FOUND: &str = "ERR Library not found";
+
+/// The bytes that follow [`key::FUNCTIONS_PREFIX`] in the two kinds of row.
+const FUNCTION_ROW: u8 = b'f';
+const LIBRARY_ROW: u8 = b'l';
+
+/// The RDB version of the payloads of `FUNCTION DUMP`, which is that of Redis 7.0.
+const PAYLOAD_VERSION: u16 = 10;
+
+/// A function that a library has registered.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Function {
+    /// Its name, which callers may write in any case.
+    pub name: String,
+    /// The name of its library.
+    pub library: String,
+    /// A digest of the library's code.
+    pub digest: String,
+    /// The text that the library has given for it.
+    pub description: Option<Vec<u8>>,
+    /// Its flags, such as `no-writes`.
+    pub flags: Vec<String>,
+}
+
+/// Runs the code of a library, and returns its functions. There is at least one.
+pub type Compile<'a> = &'a mut dyn FnMut(&[u8]) -> Result<Vec<Function>>;
+
+fn error(text: String) -> Failure {
+    CommandError::Other(format!("ERR {text}").into()).into()
+}
+
+fn row_key(kind: u8, name: &[u8]) -> Vec<u8> {
+    [key::FUNCTIONS_PREFIX, &[kind], name].concat()
+}
+
+fn decode(value: &[u8]) -> Result<Function> {
+    Ok(postcard::from_bytes(value).map_err(|error| malformed("function", error.to_string()))?)
+}
+
+/// Returns whether a `FUNCTION` command changes the libraries.
+pub fn is_change(args: Args<'_>) -> bool {
+    ["load", "delete", "flush", "restore"].iter().any(|name| args.is(1, name))
+}
+
+/// Returns whether a `FUNCTION` command is for the executor. The others must work while it is busy.
+pub fn needs_executor(args: Args<'_>) -> bool {
+    is_change(args) || args.is(1, "list") || args.is(1, "dump")
+}
+
+/// Returns the function with this name.
+///
+/// # Errors
+///
+/// If the rows cannot be read.
+pub fn find(rows: &dyn Read, name: &[u8]) -> Result<Option<Function>> {
+    let key = row_key(FUNCTION_ROW, &name.to_ascii_lowercase());
+    if key.len() > strandline_engine::KEY_LEN_MAX {
+        return Ok(None);
+    }
+    rows.get(ELEMENTS, &key)?.map(|value| decode(&value)).transpose()
+}
+
+/// Returns the code of a library that a function names.
+///
+/// # Errors
+///
+/// If the row is missing or cannot be read.
+pub fn code(rows: &dyn Read, library: &str) -> Result<Vec<u8>> {
+    let value = rows.get(ELEMENTS, &row_key(LIBRARY_ROW, library.as_bytes()))?;
+    Ok(value.ok_or_else(|| malformed("function", "its library is missing"))?.to_vec())
+}
+
+/// Returns the functions of each library.
+///
+/// # Errors
+///
+/// If the rows cannot be read.
+pub fn libraries(rows: &dyn Read) -> Result<BTreeMap<String, Vec<Function>>> {
+    let mut libraries = BTreeMap::<_, Vec<_>>::new();
+    for row in rows.range(ELEMENTS, Range::prefix(&row_key(FUNCTION_ROW, &[]))) {
+        let function = decode(&row?.1)?;
+        libraries.entry(function.library.clone()).or_default().push(function);
+    }
+    Ok(libraries)
+}
+
+/// Executes a subcommand for which [`needs_executor`] is true. An error leaves the libraries as they
+/// were.
+pub(crate) fn execute(
+    apply: &mut Apply<'_, '_>,
+    args: Args<'_>,
+    compile: Compile<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    if !is_change(args) {
+        return inspect(Some(&apply.changes), args, reply);
+    }
+    // The mover reads the libraries after the seal, and the target must not miss a change.
+    if let Some(slot) = apply.ownership().and_then(|ownership| ownership.sealed.iter().next()) {
+        return Err(CommandError::from(Closed { slot, is_sealed: true }).into());
+    }
+
+    let (mut catalog, mut loaded) = (Catalog::read(&apply.changes)?, None);
+    match (&args.at(1).to_ascii_lowercase()[..], args.len()) {
+        (b"load", 3..) => loaded = Some(catalog.load(args, compile)?),
+        (b"restore", 3 | 4) => catalog.restore(args, compile)?,
+        (b"delete", 3) if catalog.remove(args.at(2))? => {}
+        (b"delete", 3) => return Err(CommandError::other(LIBRARY_NOT_FOUND).into()),
+        (b"flush", 3) if !args.is(2, "sync") && !args.is(2, "async") => {
+            return Err(error("FUNCTION FLUSH only supports SYNC|ASYNC option".into()));
+        }
+        (b"flush", 2 | 3) => catalog = Catalog::default(),
+        (b"flush" | b"restore", 4..) => {
+            let name = String::from_utf8_lossy(args.at(1));
+            return Err(error(format!(
+                "unknown subcommand or wrong number of arguments for '{name}'. Try FUNCTION HELP."
+            )));
+        }
+        _ => return Err(subcommand_arity(args).into()),
+    }
+    if args.is(1, "load") || args.is(1, "restore") {
+        apply.grow()?;
+    }
+    catalog.write(apply)?;
+
+    match loaded {
+        Some(name) => reply.bulk(name.as_bytes()),
+        None => reply.ok(),
+    }
+    Ok(())
+}
+
+/// `FUNCTION LIST` and `FUNCTION DUMP`. Without `rows` there are no libraries.
+///
+/// # Errors
+///
+/// The reply for the client.
+pub fn inspect(rows: Option<&dyn Read>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let libraries = rows.map(libraries).transpose()?.unwrap_or_default();
+    let code_of = |name: &str| rows.map_or(Ok(Vec::new()), |rows| code(rows, name));
+    if args.is(1, "list") {
+        return list(libraries, code_of, args, reply);
+    }
+    match (args.is(1, "dump"), args.len()) {
+        (true, 2) => {}
+        (true, _) => return Err(subcommand_arity(args).into()),
+        (false, _) => return Err(unknown_subcommand(args).into()),
+    }
+    let codes: Vec<_> = libraries.keys().map(|name| code_of(name)).collect::<Result<_>>()?;
+    reply.bulk(&payload(&codes));
+    Ok(())
+}
+
+/// Returns the payload that `FUNCTION RESTORE` needs to load libraries with these codes.
+pub fn payload(codes: &[Vec<u8>]) -> Vec<u8> {
+    let mut payload = Vec::new();
+    for code in codes {
+        payload.push(FUNCTION);
+        push_string(&mut payload, code);
+    }
+    rdb::seal(payload, PAYLOAD_VERSION)
+}
+
+/// `FUNCTION LIST [LIBRARYNAME pattern] [WITHCODE]`
+fn list(
+    mut libraries: BTreeMap<String, Vec<Function>>,
+    code_of: impl Fn(&str) -> Result<Vec<u8>>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    let (mut has_code, mut pattern, mut at) = (false, None, 2);
+    while let Some(word) = args.get(at) {
+        if !has_code && args.is(at, "withcode") {
+            has_code = true;
+        } else if pattern.is_none() && args.is(at, "libraryname") {
+            at += 1;
+            let missing = || error("library name argument was not given".into());
+            pattern = Some(args.get(at).ok_or_else(missing)?);
+        } else {
+            return Err(error(format!("Unknown argument {}", shown(word))));
+        }
+        at += 1;
+    }
+    libraries.retain(|name, _| pattern.is_none_or(|it| pattern_matches(it, name.as_bytes(), true)));
+    let codes = libraries.keys().map(|name| has_code.then(|| code_of(name)).transpose());
+    let codes: Vec<_> = codes.collect::<Result<_>>()?;
+
+    reply.array(libraries.len());
+    for ((name, functions), code) in libraries.iter().zip(codes) {
+        reply.map(3 + usize::from(has_code));
+        for word in ["library_name", name, "engine", "LUA", "functions"] {
+            reply.bulk(word.as_bytes());
+        }
+        reply.array(functions.len());
+        for Function { name, description, flags, .. } in functions {
+            reply.map(3);
+            ["name", name, "description"].iter().for_each(|word| reply.bulk(word.as_bytes()));
+            reply.bulk_or_null(description.as_deref());
+            reply.bulk(b"flags");
+            reply.set(flags.len());
+            flags.iter().for_each(|flag| reply.simple(flag));
+        }
+        if let Some(code) = code {
+            reply.bulk(b"library_code");
+            reply.bulk(&code);
+        }
+    }
+    Ok(())
+}
+
+fn shown(word: &[u8]) -> impl std::fmt::Display {
+    word[..word.len().min(128)].escape_ascii()
+}
+
+/// A copy of all rows of the libraries. A command changes the copy, and writes it only if all of
+/// its checks have passed.
+#[derive(Debug, Default)]
+pub(crate) struct Catalog {
+    rows: BTreeMap<Vec<u8>, Vec<u8>>,
+}
+
+impl Catalog {
+    pub(crate) fn read(view: &dyn Read) -> strandline_engine::Result<Self> {
+        let rows = view.range(ELEMENTS, Range::prefix(key::FUNCTIONS_PREFIX));
+        let rows = rows.map(|row| row.map(|(key, value)| (key, value.to_vec())));
+        Ok(Self { rows: rows.collect::<strandline_engine::Result<_>>()? })
+    }
+
+    pub(crate) fn rows(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.rows.iter().map(|(key, value)| (&key[..], &value[..]))
+    }
+
+    pub(crate) fn insert_row(&mut self, key: &[u8], value: &[u8]) {
+        self.rows.insert(key.to_vec(), value.to_vec());
+    }
+
+    /// Makes the group's rows equal to these.
+    pub(crate) fn write(&self, apply: &mut Apply<'_, '_>) -> Result {
+        if self.rows().map(|(key, value)| key.len() + value.len()).sum::<usize>() > LEN_MAX {
+            let unit = "bytes in all function libraries";
+            return Err(CommandError::OverBudget { limit: LEN_MAX, unit }.into());
+        }
+        let mut before = Self::read(&apply.changes)?.rows;
+        for (key, value) in &self.rows {
+            if before.remove(key).as_ref() != Some(value) {
+                apply.put_row(ELEMENTS, key, [value, &[]])?;
+            }
+        }
+        before.keys().try_for_each(|key| apply.delete_row(ELEMENTS, key))
+    }
+
+    /// Removes a library, and returns whether it existed.
+    fn remove(&mut self, name: &[u8]) -> Result<bool> {
+        if self.rows.remove(&row_key(LIBRARY_ROW, name)).is_none() {
+            return Ok(false);
+        }
+        let (prefix, mut removed) = (row_key(FUNCTION_ROW, &[]), BTreeSet::new());
+        for (key, value) in self.rows.iter().filter(|(key, _)| key.starts_with(&prefix)) {
+            if decode(value)?.library.as_bytes() == name {
+                removed.insert(key.clone());
+            }
+        }
+        self.rows.retain(|key, _| !removed.contains(key));
+        Ok(true)
+    }
+
+    /// Adds a library whose name is free.
+    fn add(&mut self, code: &[u8], functions: &[Function]) -> Result {
+        let library = &functions[0].library;
+        if self.rows.insert(row_key(LIBRARY_ROW, library.as_bytes()), code.to_vec()).is_some() {
+            return Err(error(format!("Library {library} already exists")));
+        }
+        for function in functions {
+            let key = row_key(FUNCTION_ROW, function.name.to_ascii_lowercase().as_bytes());
+            let value = postcard::to_stdvec(function).expect("a function can always be encoded");
+            if self.rows.insert(key, value).is_some() {
+                return Err(error(format!("Function {} already exists", function.name)));
+            }
+        }
+        Ok(())
+    }
+
+    /// `FUNCTION LOAD [REPLACE] code`. Returns the name of the library.
+    fn load(&mut self, args: Args<'_>, compile: Compile<'_>) -> Result<String> {
+        let last = args.len() - 1;
+        if let Some(at) = (2..last).find(|at| !args.is(*at, "replace")) {
+            return Err(error(format!("Unknown option given: {}", shown(args.at(at)))));
+        }
+        let functions = compile(args.at(last))?;
+        let name = functions[0].library.clone();
+        if self.remove(name.as_bytes())? && last == 2 {
+            return Err(error(format!("Library '{name}' already exists")));
+        }
+        self.add(args.at(last), &functions).map(|()| name)
+    }
+
+    /// `FUNCTION RESTORE payload [FLUSH | APPEND | REPLACE]`
+    fn restore(&mut self, args: Args<'_>, compile: Compile<'_>) -> Result {
+        if args.len() == 4 && !["flush", "append", "replace"].iter().any(|it| args.is(3, it)) {
+            let text =
+                "Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.";
+            return Err(error(text.into()));
+        }
+        let wrong = || error("DUMP payload version or checksum are wrong".into());
+        let mut input = Input::for_entry(rdb::unseal(args.at(2)).ok_or_else(wrong)?);
+        let mut libraries = Vec::new();
+        while !input.is_empty() {
+            if input.byte()? != FUNCTION {
+                return Err(error("given type is not a function".into()));
+            }
+            let code = input.string()?;
+            libraries.push((compile(&code)?, code));
+        }
+
+        // All go first, because a function may have moved from one library to another.
+        if args.is(3, "flush") {
+            self.rows.clear();
+        } else if args.is(3, "replace") {
+            for (functions, _) in &libraries {
+                self.remove(functions[0].library.as_bytes())?;
+            }
+        }
+        libraries.iter().try_for_each(|(functions, code)| self.add(code, functions))
+    }
+}

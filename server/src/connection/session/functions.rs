@@ -1,0 +1,71 @@
+//! Sends `FUNCTION` to the executors of the groups that this node serves.
+//!
+//! Each group has its own copy of the libraries. As in Redis Cluster, a client sends a change to
+//! every node that has slots, and the node passes it to all groups that it leads. A group receives
+//! the libraries of another when its first slots move to it from there.
+
+use std::sync::Arc;
+
+use strandline_redis::commands::functions::{self, LIBRARY_NOT_FOUND};
+use strandline_redis::resp::Args;
+
+use super::error_text;
+use crate::connection::Connection;
+use crate::connection::admission::READ_ONLY;
+use crate::routing::NO_REPLICA;
+use crate::runtime::store::Store;
+
+const NO_SLOTS: &str =
+    "ERR this node has no slots; it will receive the libraries together with its first slots";
+
+impl Connection {
+    /// Executes a subcommand that needs the executor in `stores`, and returns the reply.
+    pub(super) async fn manage_functions(
+        &mut self,
+        mut stores: Vec<Arc<Store>>,
+        args: Args<'_>,
+    ) -> Vec<u8> {
+        let (is_change, route) = (functions::is_change(args), &self.state.route);
+        let refusal = match route.is_sharded() {
+            true if is_change && stores.iter().any(|it| !it.is_leader()) => Some(READ_ONLY.into()),
+            true => route.check_all(&self.server, is_change).err().map(|miss| miss.text),
+            false => stores.is_empty().then(|| NO_REPLICA.into()),
+        };
+        if let Some(text) = refusal {
+            return self.encode_reply(|reply| reply.error(&text));
+        }
+        if stores.is_empty() {
+            return self.manage_without_slots(args);
+        }
+
+        if !is_change {
+            stores.truncate(1);
+        }
+        let mut replies = Vec::new();
+        for store in stores {
+            replies.push(self.execute_unsealed(store, args).await);
+        }
+        combine(replies)
+    }
+
+    fn manage_without_slots(&self, args: Args<'_>) -> Vec<u8> {
+        self.encode_reply(|reply| match functions::is_change(args) {
+            // `redis-cli --cluster add-node` restores the libraries of the cluster on a new node.
+            true if args.is(1, "flush") || args.is(1, "restore") => reply.ok(),
+            true => reply.error(NO_SLOTS),
+            false => functions::inspect(None, args, reply)
+                .unwrap_or_else(|failure| reply.error(&error_text(&self.server, failure))),
+        })
+    }
+}
+
+/// Returns the reply to a change that several groups have answered, which is the first error if
+/// there is one. A deletion also succeeds if an earlier attempt has already reached some groups.
+pub(crate) fn combine(replies: Vec<Vec<u8>>) -> Vec<u8> {
+    let rank = |reply: &Vec<u8>| match reply.strip_prefix(b"-") {
+        Some(text) if text.starts_with(LIBRARY_NOT_FOUND.as_bytes()) => 2,
+        Some(_) => 0,
+        None => 1,
+    };
+    replies.into_iter().min_by_key(rank).expect("at least one group has answered")
+}
