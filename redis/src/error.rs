@@ -4,9 +4,10 @@
 //! [`Failure::Store`] is a fault of the node.
 
 use std::borrow::Cow;
+use std::fmt;
 
 use crate::encoding::key::USER_KEY_LEN_MAX;
-use crate::slots::Closed;
+pub use crate::encoding::malformed;
 
 /// The reply to a write when too many writes are in flight. The client may retry after a pause.
 pub const THROTTLED: &str =
@@ -119,7 +120,43 @@ pub enum Failure {
     Store(#[from] strandline_engine::Error),
 }
 
-/// Returns the error for stored data that cannot be decoded.
-pub fn malformed(what: &'static str, reason: impl Into<String>) -> strandline_engine::Error {
-    strandline_engine::Error::Malformed { what, offset: 0, reason: reason.into() }
+/// The error for a request whose slot is not open in this group. The request was not executed.
+///
+/// ```
+/// use strandline_redis::slots::Closed;
+///
+/// let closed = Closed { slot: 7, is_sealed: true };
+/// assert_eq!(Closed::parse(format!("-{closed}\r\n").as_bytes()), Some(closed));
+/// assert_eq!(Closed::parse(b"+OK\r\n"), None);
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Closed {
+    /// The slot of the request.
+    pub slot: u16,
+    /// Whether the slot is being handed over, so that the request should be repeated shortly.
+    /// Otherwise it belongs to another group or to none.
+    pub is_sealed: bool,
 }
+
+impl Closed {
+    /// Recognises this error at the start of the reply to a log entry. Do not pass the reply of a
+    /// script, which can return any text after it has written.
+    pub fn parse(reply: &[u8]) -> Option<Closed> {
+        let sealed = reply.strip_prefix(b"-TRYAGAIN slot ");
+        let rest = sealed.or_else(|| reply.strip_prefix(b"-NOTOWNED slot "))?;
+        let slot = str::from_utf8(rest.split(|byte| *byte == b' ').next()?).ok()?.parse().ok()?;
+        Some(Closed { slot, is_sealed: sealed.is_some() })
+    }
+}
+
+impl fmt::Display for Closed {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (code, reason) = match self.is_sealed {
+            true => ("TRYAGAIN", "is being moved"),
+            false => ("NOTOWNED", "does not belong to this group"),
+        };
+        write!(out, "{code} slot {} {reason}; the command was not executed", self.slot)
+    }
+}
+
+impl std::error::Error for Closed {}

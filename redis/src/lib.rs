@@ -1,15 +1,20 @@
 //! The Redis data model: the wire protocol, the data commands, their executor and the state
 //! machine. This crate uses no sockets, threads or clocks, so the simulator can run it unchanged.
 //!
-//! - [`resp`] parses requests and writes replies.
-//! - [`commands`] has the command table and one handler for each command.
-//! - [`types`] builds hashes, lists, sets and sorted sets from rows.
-//! - [`executor`] runs commands, transactions and blocking commands on the leader.
-//! - [`state`] has the interfaces through which handlers read and write, and installs their changes.
-//! - [`session`] has the subscribers and the blocked clients of one node.
-//! - [`slots`] has the ownership of hash slots, and moves them between groups.
+//! Each module imports only those below it:
+//!
+//! - [`moves`] moves hash slots between groups.
+//! - [`executor`] runs requests on the leader, and installs their changes on every replica.
 //! - [`acl`] defines users and checks their permissions.
+//! - [`commands`] has the command table and one handler for each command.
 //! - [`rdb`] reads the files and `DUMP` payloads of Redis.
+//! - [`types`] builds hashes, lists, sets and sorted sets from rows.
+//! - [`state`] has the interfaces through which handlers read and write.
+//! - [`slots`] has the ownership of hash slots.
+//! - [`session`] has the subscribers and the blocked clients of one node.
+//! - [`request`] encodes the requests to the executor, and `parse` reads numbers and patterns.
+//! - [`resp`] parses the requests of clients and writes replies.
+//! - [`error`] has the errors of commands.
 //! - [`encoding`] defines the stored formats.
 
 pub mod acl;
@@ -17,7 +22,10 @@ pub mod commands;
 pub mod encoding;
 pub mod error;
 pub mod executor;
+pub mod moves;
+mod parse;
 pub mod rdb;
+pub mod request;
 pub mod resp;
 pub mod session;
 pub mod slots;

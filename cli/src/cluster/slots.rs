@@ -6,7 +6,7 @@ use clap::Args;
 use indicatif::{HumanBytes, ProgressBar};
 use serde::Deserialize;
 use strandline_client::Reply;
-use strandline_redis::slots::Progress;
+use strandline_redis::moves::Progress;
 use strandline_replication::cluster::{DEFAULT_DATABASE, SlotSet};
 use strandline_server::routing::moves::parse_slots;
 

@@ -6,8 +6,8 @@
 use std::sync::{Arc, OnceLock};
 
 use strandline_engine::{Batch, ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Index, Result};
+use strandline_redis::request::{self as command, Envelope};
 use strandline_redis::resp::Args;
-use strandline_redis::state::request::{self as command, Envelope};
 use strandline_redis::state::round;
 use strandline_wal::disk::SimulatedDisk;
 

@@ -16,23 +16,24 @@ pub mod functions;
 mod geo;
 mod keys;
 pub mod numbered;
-mod parse;
 mod server;
+mod session;
 mod stream;
 mod string;
+mod traits;
 
 pub use keys::object;
-pub use parse::pattern::matches as pattern_matches;
-pub use parse::{numbers, pattern};
+pub use session::BlockingRequest;
+pub use traits::Trait;
 
 use crate::encoding::key::USER_KEY_LEN_MAX;
 use crate::error::{CommandError, Result};
+pub use crate::parse::pattern::matches as pattern_matches;
+pub use crate::parse::{numbers, pattern};
 use crate::resp::{Args, Reply, parse_integer};
 use crate::state::apply::Apply;
-use crate::state::reader::Reader;
+pub use crate::state::reader::ReadHandler;
 
-/// Executes a read command.
-pub type ReadHandler = fn(&mut Reader<'_>, Args<'_>, &mut Reply<'_>) -> Result;
 /// Rejects a write command whose arguments are invalid.
 pub type CheckHandler = fn(Args<'_>) -> Result<(), CommandError>;
 /// Executes a write command. If it fails, the caller rolls back its writes and its reply.
@@ -123,6 +124,8 @@ pub struct Command {
     pub group: &'static str,
     /// How the command is executed.
     pub handler: Handler,
+    /// The special treatments that it needs.
+    pub traits: &'static [Trait],
 }
 
 impl Command {
@@ -160,24 +163,64 @@ impl Command {
         }
     }
 
+    /// Executes the command as part of the request of `apply`.
+    ///
+    /// # Errors
+    ///
+    /// The error of the command, which has then changed nothing and written no reply. A caller that
+    /// executes several commands must pass on `Failure::Store` and the errors that
+    /// [abort the request](CommandError::aborts_request).
+    pub fn execute(
+        &self,
+        apply: &mut Apply<'_, '_>,
+        args: Args<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result {
+        self.check_shape(args)?;
+        if self.may_grow(args) {
+            apply.grow()?;
+        }
+        apply.atomically(reply, |apply, reply| match self.handler {
+            Handler::Write { check, apply: handler } => {
+                check(args)?;
+                handler(apply, args, reply)
+            }
+            Handler::Read(handler) => apply.read(|reader| handler(reader, args, reply)),
+            Handler::Server => session::execute_in_entry(apply, self, args, reply),
+        })
+    }
+
+    /// Returns whether the command needs this special treatment.
+    pub fn has(&self, wanted: Trait) -> bool {
+        self.traits.contains(&wanted)
+    }
+
+    /// Returns whether the command may follow `MULTI` with these arguments.
+    pub fn fits_transaction(&self, args: Args<'_>) -> bool {
+        !self.traits.iter().any(|one| match one {
+            Trait::NoMultiFor(subcommands) => subcommands.iter().any(|name| args.is(1, name)),
+            one => matches!(one, Trait::NoMulti | Trait::Subscribes | Trait::Unsubscribes),
+        })
+    }
+
     /// Returns whether this is `EVAL`, `FCALL` or one of their variants.
     pub fn runs_script(&self) -> bool {
-        self.name.starts_with("eval") || self.name.starts_with("fcall")
+        self.has(Trait::RunsScript)
     }
 
     /// Returns whether the first argument is the source of a script.
     pub fn carries_script(&self) -> bool {
-        matches!(self.name, "eval" | "eval_ro")
+        self.has(Trait::CarriesScript)
     }
 
     /// Returns whether this is a `FUNCTION` command that changes the libraries.
     pub fn changes_functions(&self, args: Args<'_>) -> bool {
-        self.name == "function" && functions::is_change(args)
+        self.has(Trait::ManagesFunctions) && functions::is_change(args)
     }
 
     /// Returns whether the first argument is the digest of a script.
     pub fn names_script(&self) -> bool {
-        self.name.starts_with("evalsha")
+        self.has(Trait::NamesScript)
     }
 
     /// Returns whether this is a read, a write or a script, and so needs the data of a group.
@@ -192,8 +235,7 @@ impl Command {
 
     /// Returns whether the time of the command follows from the size of its arguments.
     pub fn is_brief(&self) -> bool {
-        self.flags.contains(&"fast")
-            || matches!(self.name, "set" | "setex" | "psetex" | "mset" | "del" | "blpop" | "brpop")
+        self.flags.contains(&"fast") || self.has(Trait::Brief)
     }
 
     /// Returns whether this is `SCRIPT`, `FUNCTION` or a command that runs a script.

@@ -16,7 +16,7 @@ use strandline_engine::BATCH_LEN_MAX;
 use strandline_replication::group::RequestState;
 use strandline_replication::{Request, SESSION_WINDOW};
 
-use super::{Command, Handler, Keys, table};
+use super::{Command, Handler, Keys, Trait, table};
 use crate::commands::numbers::integer;
 use crate::error::{CommandError, Failure, Result};
 use crate::resp::{Args, Protocol, Reply};
@@ -37,12 +37,12 @@ const SESSION_INDEX_BITS: u32 = 44;
 const FLAGS: &[&str] = &["write", "denyoom", "noscript"];
 
 pub(super) const COMMANDS: &[Command] = commands! {
-    "strandline" -3 FLAGS NUMBERED_KEYS "generic" checked(check, apply);
+    "strandline" -3 FLAGS NUMBERED_KEYS "generic" checked(check, apply), Numbered, NoMulti;
 };
 
 /// Returns the command that a valid `STRANDLINE SESSION DO` encloses, with its arguments.
 pub fn inner_command<'a>(outer: &Command, args: Args<'a>) -> Option<(&'static Command, Args<'a>)> {
-    match (outer.name == "strandline").then(|| parse(args)) {
+    match outer.has(Trait::Numbered).then(|| parse(args)) {
         Some(Ok(Subcommand::Do { command, args, .. })) => Some((command, args)),
         _ => None,
     }
@@ -81,10 +81,10 @@ fn parse(args: Args<'_>) -> Result<Subcommand<'_>, CommandError> {
     };
     let request = Request { session: number(3)?, number: number(4)? };
     let inner = args.rest(COMMAND_AT);
-    let command = table::find(inner.at(0)).filter(|command| command.name != "strandline");
+    let command = table::find(inner.at(0)).filter(|command| !command.has(Trait::Numbered));
     match command {
         // The reply of `PUBLISH` differs between replicas, so it cannot be stored.
-        Some(command) if command.is_write() && command.group != "pubsub" => {
+        Some(command) if command.is_write() && !command.has(Trait::Publishes) => {
             command.check_shape(inner)?;
             Ok(Subcommand::Do { request, command, args: inner })
         }
@@ -172,7 +172,7 @@ fn execute(
 ) -> Result<Vec<u8>, strandline_engine::Error> {
     let mut bytes = Vec::new();
     let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
-    match apply.execute(command, args, &mut reply) {
+    match command.execute(apply, args, &mut reply) {
         Ok(()) => {}
         // Only a flush gets here. A stored `TRYAGAIN` would be repeated for ever.
         Err(Failure::Refused(CommandError::Closed(_))) => {

@@ -4,13 +4,13 @@ use std::sync::LazyLock;
 
 use super::{
     ApplyHandler, CheckHandler, Command, Handler, Keys, collections, dump, geo, keys, numbered,
-    server, stream, string,
+    server, session, stream, string,
 };
 
-/// Defines part of the table. Each row has a name, an arity, flags, keys, a group and a handler.
-/// The flags, the keys and the handler can use the names in [`row`].
+/// Defines part of the table. Each row has a name, an arity, flags, keys, a group and a handler,
+/// and then its traits, each after a comma. All of them can use the names in [`row`].
 macro_rules! commands {
-    ($($name:literal $arity:literal $flags:ident $keys:ident $group:literal $handler:expr;)*) => {{
+    ($($name:literal $arity:literal $flags:ident $keys:ident $group:literal $handler:expr $(, $trait:expr)*;)*) => {{
         #[allow(unused_imports, reason = "a family may define all of its flags and keys itself")]
         use $crate::commands::table::row::*;
         &[$($crate::commands::Command {
@@ -20,15 +20,16 @@ macro_rules! commands {
             keys: $keys,
             group: $group,
             handler: $handler,
+            traits: &[$($trait),*],
         },)*]
     }};
 }
-pub(crate) use commands;
 
 /// The common flags, key positions and handlers for rows of the table.
 pub(crate) mod row {
     use super::{ApplyHandler, CheckHandler, Handler, Keys};
     pub(crate) use crate::commands::Handler::{Read, Server};
+    pub(crate) use crate::commands::Trait::*;
     use crate::commands::counted_keys;
 
     pub(crate) type Flags = &'static [&'static str];
@@ -75,7 +76,7 @@ const FAMILIES: &[&[Command]] = &[
     collections::set::COMMANDS,
     collections::sorted_set::COMMANDS,
     collections::blocking::COMMANDS,
-    crate::session::commands::COMMANDS,
+    session::COMMANDS,
     stream::COMMANDS,
     numbered::COMMANDS,
     server::COMMANDS,

@@ -2,7 +2,7 @@
 //!
 //! Every data key starts with the *epoch* of its database. Flushing a database does not touch its
 //! keys: it assigns an unused epoch, which hides all of them in constant time. Keys of abandoned
-//! epochs are deleted later by [active expiry](crate::state::expiry). Swapping two databases swaps
+//! epochs are deleted later by [active expiry](crate::executor::expiry). Swapping two databases swaps
 //! their epochs.
 //!
 //! [`Databases`] is part of the machine state, so only log entries change it. [`Directory`] is a
@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use strandline_engine::Result;
 
-use crate::error::malformed;
+use super::malformed;
 
 /// The number of databases, which is the default of Redis.
 pub const DATABASE_COUNT: usize = 16;

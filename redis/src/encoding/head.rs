@@ -15,12 +15,15 @@ use std::sync::Arc;
 
 use strandline_engine::{Result, VALUE_LEN_MAX, Value};
 
-use crate::error::malformed;
+use super::malformed;
 
 /// The number of bytes before the payload.
 pub const HEADER_LEN: usize = 10;
 /// The maximum length of a payload in bytes.
 pub const PAYLOAD_LEN_MAX: usize = VALUE_LEN_MAX - HEADER_LEN;
+/// The length of a chunk of a string in bytes. It is below the 1 KiB from which the engine moves a
+/// value to a value file, where each overwritten chunk would leave garbage.
+pub const CHUNK_LEN: usize = 1000;
 
 /// The data type of a key. The numbers are part of the stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

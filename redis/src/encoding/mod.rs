@@ -18,3 +18,8 @@ pub const EXPIRY: KeyspaceId = KeyspaceId(1);
 pub const REPLIES: KeyspaceId = KeyspaceId(2);
 /// The keyspace of the element rows of large collections, and of the garbage queue.
 pub const ELEMENTS: KeyspaceId = KeyspaceId(3);
+
+/// Returns the error for stored data that cannot be decoded.
+pub fn malformed(what: &'static str, reason: impl Into<String>) -> strandline_engine::Error {
+    strandline_engine::Error::Malformed { what, offset: 0, reason: reason.into() }
+}

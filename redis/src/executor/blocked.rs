@@ -10,11 +10,11 @@ use std::sync::Arc;
 use strandline_replication::group::NodeId;
 use strandline_wal::canary;
 
-use crate::commands::Command;
+use crate::commands::{BlockingRequest, Command};
 use crate::encoding::databases::DATABASE_COUNT;
 use crate::encoding::head::Kind;
 use crate::resp::Protocol;
-use crate::session::{BlockingRequest, OwnedArgs};
+use crate::session::OwnedArgs;
 
 /// A blocking command that has found nothing.
 #[derive(Debug)]

@@ -6,7 +6,7 @@ use strandline_engine::Read;
 
 use super::reply_with_error;
 use crate::acl::User;
-use crate::commands::{Command, functions, table};
+use crate::commands::{Command, Trait, functions, table};
 use crate::error::{CommandError, Failure, Result};
 use crate::resp::{Args, Reply};
 use crate::state::apply::Apply;
@@ -126,7 +126,7 @@ impl Calls<'_, '_, '_> {
     ) -> Result {
         let (command, host) = (&table::COMMANDS[place], self.host);
         let began = host.elapsed();
-        let result = if command.runs_script() || command.name == "function" {
+        let result = if command.runs_script() || command.has(Trait::ManagesFunctions) {
             // `SELECT` in a script does not affect its client.
             let database = self.apply.database;
             let result = host.eval(self, command, args, reply);
@@ -137,7 +137,7 @@ impl Calls<'_, '_, '_> {
         {
             Err(CommandError::other(text).into())
         } else {
-            self.apply.execute(command, args, reply)
+            command.execute(self.apply, args, reply)
         };
 
         let lookups = self.apply.take_lookups();

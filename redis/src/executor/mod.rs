@@ -1,7 +1,7 @@
 //! The executor: runs every change of a group once, on its leader, before it is logged.
 //!
 //! Commands, transactions, scripts, blocking commands, expiry, users and slot steps all arrive as
-//! [requests](crate::state::request). The executor runs them in order against an
+//! [requests](crate::request). The executor runs them in order against an
 //! [overlay](crate::state::overlay) of uncommitted rows, and ends each round with a
 //! [command](crate::state::round) that lists what has changed. The group decides when a round runs
 //! and when its replies may leave; see [`Execution`](strandline_replication::group::Execution).
@@ -12,8 +12,11 @@
 //! The executor has no threads and no clock. [`Host`] supplies what it needs from the server.
 
 mod blocked;
+pub mod expiry;
 mod host;
+pub mod machine;
 mod protocol;
+mod slots;
 #[cfg(test)]
 mod tests;
 mod watches;
@@ -29,28 +32,28 @@ use strandline_wal::canary;
 use blocked::{Blocked, Waiter};
 use host::NoHost;
 pub use host::{Calls, Executed, Host, Sender};
+use machine::{Counters, Shared};
 use protocol::Step;
 pub use protocol::{
     OPCODE_COMMAND, OPCODE_RELEASE, OPCODE_TRANSACTION, OPCODE_WATCH, Stop, Transaction,
 };
+pub use slots::run_without_rows;
 use watches::{WatchedKey, Watches};
 
-use crate::acl::{self, User};
-use crate::commands::{Handler, table};
+use crate::acl::{self, User, UserTable};
+use crate::commands::{BlockingRequest, Handler, Trait, table};
 use crate::encoding::databases::{DATABASE_COUNT, Databases};
 use crate::encoding::head::{Head, Kind};
 use crate::encoding::slot::slot_of;
 use crate::encoding::{DATA, ELEMENTS, key};
 use crate::error::{CommandError, Failure, Result};
+use crate::request::{self, Envelope};
 use crate::resp::{Args, Protocol, Reply, Span};
-use crate::session::{BlockingRequest, OwnedArgs};
-use crate::slots::{self, Closed, Shard};
+use crate::session::OwnedArgs;
+use crate::slots::{Closed, Shard};
 use crate::state::apply::{Apply, Effects, State};
 use crate::state::budget::ENTRY_WRITE_LEN_MAX;
-use crate::state::expiry;
-use crate::state::machine::{Counters, Shared};
 use crate::state::overlay::{Layered, Overlay};
-use crate::state::request::{self, Envelope};
 use crate::state::round::{self, Change};
 
 /// A round ends once its entry has this many bytes. One request can still take it to the limit of
@@ -109,7 +112,10 @@ impl Request<'_> {
     fn can_be_repeated(&self) -> bool {
         match self.envelope.opcode {
             // The table of sessions cannot be rolled back.
-            OPCODE_COMMAND => !self.args.is(2, "strandline"),
+            OPCODE_COMMAND => {
+                let command = self.args.get(2).and_then(table::find);
+                command.is_none_or(|command| !command.has(Trait::Numbered))
+            }
             opcode => matches!(opcode, OPCODE_TRANSACTION | OPCODE_WATCH),
         }
     }
@@ -348,7 +354,7 @@ impl RedisExecutor {
                 self.change(base, &request.header, reply, |calls, _, reply| {
                     let apply = &mut *calls.apply;
                     match opcode {
-                        slots::step::OPCODE => slots::apply::step(apply, args, reply),
+                        crate::slots::step::OPCODE => slots::step(apply, args, reply),
                         expiry::OPCODE_SWEEP => {
                             expiry::sweep(apply, args).map(|count| swept = count)
                         }
@@ -359,7 +365,7 @@ impl RedisExecutor {
                             if let Some(text) = calls.host.refusal(true) {
                                 return Err(CommandError::other(text).into());
                             }
-                            Ok(apply.change_users(opcode, args, reply)?)
+                            change_users(apply, opcode, args, reply)
                         }
                         _ => Err(malformed_request()),
                     }
@@ -386,7 +392,7 @@ impl RedisExecutor {
 
         let Draft { state, overlay, effects, changes, .. } = &mut self.draft;
         let flushed = Some(epochs[0]).filter(|epoch| *epoch != state.databases.get(0).epoch);
-        slots::apply::finish_request(state, effects, flushed);
+        slots::finish_request(state, effects, flushed);
         let has_moved = epochs != state.databases.epochs();
         let shards = shard.as_ref().zip(state.shard.as_ref());
         let has_changed = before != (overlay.writes(), effects.len())
@@ -614,7 +620,7 @@ impl RedisExecutor {
                 return Err(CommandError::other(STREAM_DELETED).into());
             }
             let mark = reply.mark();
-            calls.apply.execute(waiter.command, waiter.args.args(), reply)?;
+            waiter.command.execute(calls.apply, waiter.args.args(), reply)?;
             if reply.len_since(mark) > DELIVERY_LEN_MAX {
                 return Err(CommandError::Aborted(String::new()).into());
             }
@@ -667,6 +673,22 @@ fn execute_declared(
         }
         result => result,
     }
+}
+
+/// Executes a request that changes the users.
+fn change_users(
+    apply: &mut Apply<'_, '_>,
+    opcode: u16,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    let (mut users, _) = UserTable::decode(&apply.state.users)?;
+    users.change(apply.state.stamp + 1, opcode, args, reply)?;
+
+    let mut table = Vec::new();
+    users.encode(&mut table);
+    apply.set_users(table);
+    Ok(())
 }
 
 /// Returns the data keys that the commands among `requests` name.

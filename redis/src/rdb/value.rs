@@ -8,9 +8,9 @@ use super::unsupported::{self, Unsupported};
 use super::{
     MALFORMED, VALKEY_VERSION, VERSION_MAX, decimal, legacy, require, seal, stream, unseal,
 };
-use crate::commands::numbers;
 use crate::encoding::head::Kind;
 use crate::error::CommandError;
+use crate::parse::numbers;
 use crate::types::StreamId;
 
 // The type bytes.

@@ -13,12 +13,12 @@ use std::task::{Context, Poll, Waker};
 use strandline_engine::Index;
 use strandline_replication::cluster::SlotSet;
 
+use super::events::{Event, Events};
 use super::{NotifyFlags, lock};
-use crate::commands::pattern_matches;
 use crate::encoding::slot::slot_of;
 use crate::error::CommandError;
+use crate::parse::pattern::matches as pattern_matches;
 use crate::resp::{Protocol, Reply};
-use crate::state::events::{Event, Events};
 
 /// The maximum length of a channel name or pattern in bytes. Patterns are matched while entries are
 /// applied, so this bounds the delay that one of them can cause.
@@ -30,6 +30,19 @@ const QUEUE_LEN_MAX: usize = 32 << 20;
 const SUBSCRIPTIONS_LEN_MAX: usize = 64 << 20;
 /// The memory that a queued message or a subscription takes in addition to its bytes.
 const OVERHEAD: usize = 64;
+
+/// Checks the length of a channel name or pattern.
+///
+/// # Errors
+///
+/// If it exceeds [`CHANNEL_LEN_MAX`].
+pub fn check_channel(name: &[u8]) -> Result<(), CommandError> {
+    if name.len() <= CHANNEL_LEN_MAX {
+        return Ok(());
+    }
+    let text = format!("ERR a channel name is over the limit of {CHANNEL_LEN_MAX} bytes");
+    Err(CommandError::Other(text.into()))
+}
 
 /// The kind of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -321,7 +334,7 @@ impl Subscriber {
     ) -> Result<(), CommandError> {
         let mut len = self.names_len;
         for name in names {
-            super::check_channel(name)?;
+            check_channel(name)?;
             len += name.len() + OVERHEAD;
         }
         if len > SUBSCRIPTIONS_LEN_MAX {

@@ -5,15 +5,14 @@
 //! in the same way, through its node's [`Waiters`].
 
 mod broker;
-pub(crate) mod commands;
+pub mod events;
 mod notifications;
 mod owned;
 #[cfg(test)]
 mod tests;
 mod waiters;
 
-pub use broker::{Broker, CHANNEL_LEN_MAX, Message, Outlet, Subscriber, Topic};
-pub use commands::{BlockingRequest, check_channel};
+pub use broker::{Broker, CHANNEL_LEN_MAX, Message, Outlet, Subscriber, Topic, check_channel};
 pub use notifications::NotifyFlags;
 pub use owned::OwnedArgs;
 pub use waiters::{Delivery, Interrupt, Ticket, Waiter, Waiters};

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::state::events::EventClass;
+use super::events::EventClass;
 
 /// The letters in the order in which Redis prints them. The position of a letter is its bit. The
 /// classes `e` (eviction) and `d` (modules) are accepted, but such events never happen.

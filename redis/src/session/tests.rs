@@ -6,7 +6,7 @@ use strandline_engine::Index;
 use strandline_replication::group::Machine;
 
 use super::*;
-use crate::commands::table;
+use crate::commands::{BlockingRequest, table};
 use crate::resp::{Protocol, Reply};
 use crate::tests::fixture::{Fixture, check, flatten, transaction_request, with_args};
 

@@ -13,9 +13,9 @@ use std::task::{Context, Poll, Waker};
 
 use strandline_engine::Index;
 
+use super::events::Events;
 use super::lock;
 use crate::encoding::databases::DATABASE_COUNT;
-use crate::state::events::Events;
 
 /// The way in which `CLIENT UNBLOCK` ends a wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

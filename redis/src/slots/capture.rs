@@ -23,7 +23,7 @@ pub(crate) type RowKey = (KeyspaceId, Vec<u8>);
 
 /// The changed rows of the slots of one move, on the replica that runs its mover.
 #[derive(Debug)]
-pub(super) struct Capture {
+pub(crate) struct Capture {
     slots: SlotSet,
     /// `None` once a change has been missed.
     changed: Mutex<Option<Changed>>,
@@ -36,12 +36,12 @@ struct Changed {
 }
 
 impl Capture {
-    pub(super) fn new(slots: SlotSet) -> Capture {
+    pub(crate) fn new(slots: SlotSet) -> Capture {
         Capture { slots, changed: Mutex::new(Some(Changed::default())) }
     }
 
     /// Adds those of `keys` that are in the slots of the move.
-    pub(super) fn add(&self, keys: impl Iterator<Item = RowKey>) {
+    pub(crate) fn add(&self, keys: impl Iterator<Item = RowKey>) {
         let mut guard = lock(&self.changed);
         let Some(changed) = &mut *guard else { return };
         for (keyspace, key) in keys {
@@ -58,7 +58,7 @@ impl Capture {
     }
 
     /// Removes up to `count` keys.
-    pub(super) fn take(&self, count: usize) -> Vec<RowKey> {
+    pub(crate) fn take(&self, count: usize) -> Vec<RowKey> {
         let mut guard = lock(&self.changed);
         let Some(changed) = &mut *guard else { return Vec::new() };
         let keys: Vec<_> = std::iter::from_fn(|| changed.keys.pop_first()).take(count).collect();
@@ -67,12 +67,12 @@ impl Capture {
     }
 
     /// Returns the number of keys, or `None` if a change has been missed.
-    pub(super) fn count(&self) -> Option<usize> {
+    pub(crate) fn count(&self) -> Option<usize> {
         lock(&self.changed).as_ref().map(|changed| changed.keys.len())
     }
 
     /// Records that rows have changed without their keys being added.
-    pub(super) fn invalidate(&self) {
+    pub(crate) fn invalidate(&self) {
         *lock(&self.changed) = None;
     }
 }

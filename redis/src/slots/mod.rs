@@ -19,30 +19,27 @@
 //! `Refuse` in the target's log decides, and `Finish` carries that decision back. No timeout ever
 //! reopens a slot. A slot is therefore open in at most one group, whichever party crashes.
 //!
-//! The [`Ledger`] holds these rules, the leader's [`SlotManager`] proposes the [`Step`]s, and
+//! The [`Ledger`] holds these rules, the leader [proposes](crate::moves) the [`Step`]s, and
 //! [`SharedSlots`] is what the machine shows to other threads. An unsharded database uses none of
 //! this.
 
-pub(crate) mod apply;
 mod capture;
 mod ledger;
-mod manager;
-mod mover;
 mod ownership;
-mod rows;
+pub(crate) mod rows;
+mod shard;
 mod shared;
 pub(crate) mod step;
-#[cfg(test)]
-mod tests;
 mod usage;
 
-pub use apply::Shard;
-pub(crate) use capture::RowKey;
+pub(crate) use capture::{Capture, RowKey};
 pub use ledger::{Incoming, Ledger, Outgoing, Stage};
-pub use manager::{Action, SlotManager};
-pub use mover::Progress;
-pub use ownership::{Closed, Ownership, keys_in_slot};
+pub use ownership::Ownership;
+pub(crate) use shard::Clearing;
+pub use shard::Shard;
 pub use shared::SharedSlots;
 pub use step::{Answer, Piece, Step};
 pub use usage::Usage;
 pub(crate) use usage::{UsageChange, UsageTable};
+
+pub use crate::error::Closed;

@@ -1,15 +1,9 @@
 //! The slots that a group serves, and the check that every key lookup makes.
 
-use std::fmt;
-
 use strandline_engine::GroupId;
 use strandline_replication::cluster::SlotSet;
 
-use crate::encoding::head::Head;
-use crate::encoding::{DATA, key};
-use crate::error::{CommandError, Result};
-use crate::state::budget::Store;
-use crate::state::reader::Reader;
+use crate::error::{Closed, CommandError};
 
 /// The slots of one group of a sharded database.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,68 +44,4 @@ impl Ownership {
         *used = Some(slot);
         Ok(())
     }
-}
-
-/// The error for a request whose slot is not open in this group. The request was not executed.
-///
-/// ```
-/// use strandline_redis::slots::Closed;
-///
-/// let closed = Closed { slot: 7, is_sealed: true };
-/// assert_eq!(Closed::parse(format!("-{closed}\r\n").as_bytes()), Some(closed));
-/// assert_eq!(Closed::parse(b"+OK\r\n"), None);
-/// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Closed {
-    /// The slot of the request.
-    pub slot: u16,
-    /// Whether the slot is being handed over, so that the request should be repeated shortly.
-    /// Otherwise it belongs to another group or to none.
-    pub is_sealed: bool,
-}
-
-impl Closed {
-    /// Recognises this error at the start of the reply to a log entry. Do not pass the reply of a
-    /// script, which can return any text after it has written.
-    pub fn parse(reply: &[u8]) -> Option<Closed> {
-        let sealed = reply.strip_prefix(b"-TRYAGAIN slot ");
-        let rest = sealed.or_else(|| reply.strip_prefix(b"-NOTOWNED slot "))?;
-        let slot = str::from_utf8(rest.split(|byte| *byte == b' ').next()?).ok()?.parse().ok()?;
-        Some(Closed { slot, is_sealed: sealed.is_some() })
-    }
-}
-
-impl fmt::Display for Closed {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (code, reason) = match self.is_sealed {
-            true => ("TRYAGAIN", "is being moved"),
-            false => ("NOTOWNED", "does not belong to this group"),
-        };
-        write!(out, "{code} slot {} {reason}; the command was not executed", self.slot)
-    }
-}
-
-impl std::error::Error for Closed {}
-
-/// Returns up to `count` keys of a slot, as for `CLUSTER GETKEYSINSLOT`. A slot that the group does
-/// not hold has none.
-///
-/// # Errors
-///
-/// If the store cannot be read, or the keys exceed the budget of a read.
-pub fn keys_in_slot(reader: &Reader<'_>, slot: u16, count: usize) -> Result<Vec<Vec<u8>>> {
-    let mut keys = Vec::new();
-    for range in reader.held_ranges(key::head_range(reader.database.epoch, slot..=slot)) {
-        for row in reader.view().range(DATA, range) {
-            if keys.len() == count {
-                break;
-            }
-            let (data_key, value) = row?;
-            reader.budget().count_row(data_key.len())?;
-            if !Head::decode(value)?.is_expired(reader.now_ms) {
-                keys.push(key::user_key(&data_key).to_vec());
-            }
-        }
-    }
-    Ok(keys)
 }

@@ -16,12 +16,12 @@ const GARBAGE: u8 = 4;
 
 /// A piece ends after this many rows. Clients of the target wait while it is applied, which takes a
 /// few milliseconds.
-pub(super) const PIECE_ROWS_MAX: usize = 1024;
+pub(crate) const PIECE_ROWS_MAX: usize = 1024;
 /// A piece ends after this many bytes. A single row can be larger.
 const PIECE_LEN_MAX: usize = 256 << 10;
 
 /// A decoded row. A missing value is a deletion.
-pub(super) enum Row<'a> {
+pub(crate) enum Row<'a> {
     /// A head, by its data key without the epoch.
     Head(&'a [u8], Option<&'a [u8]>),
     /// A row of a large collection.
@@ -32,7 +32,7 @@ pub(super) enum Row<'a> {
 
 impl<'a> Row<'a> {
     /// Removes a row from the start of `bytes`. Returns `None` if it is malformed.
-    pub(super) fn take(bytes: &mut &'a [u8]) -> Option<Row<'a>> {
+    pub(crate) fn take(bytes: &mut &'a [u8]) -> Option<Row<'a>> {
         let (kind, key) = (*bytes.split_off_first()?, take_sized(bytes)?);
         let value = if kind & DELETION == 0 { Some(take_sized(bytes)?) } else { None };
         match kind & !DELETION {
@@ -46,25 +46,25 @@ impl<'a> Row<'a> {
 
 /// The rows of a piece that is being built.
 #[derive(Debug, Default)]
-pub(super) struct Rows {
-    pub(super) bytes: Vec<u8>,
+pub(crate) struct Rows {
+    pub(crate) bytes: Vec<u8>,
     count: usize,
 }
 
 impl Rows {
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.count >= PIECE_ROWS_MAX || self.bytes.len() >= PIECE_LEN_MAX
     }
 
     /// Adds a head or an element row, by its key in the source's engine.
-    pub(super) fn push(&mut self, keyspace: KeyspaceId, key: &[u8], value: Option<&[u8]>) {
+    pub(crate) fn push(&mut self, keyspace: KeyspaceId, key: &[u8], value: Option<&[u8]>) {
         match keyspace {
             DATA => self.push_kind(HEAD, &key[key::EPOCH_LEN..], value),
             _ => self.push_kind(ELEMENT, key, value),
         }
     }
 
-    pub(super) fn push_garbage(&mut self, id: u64) {
+    pub(crate) fn push_garbage(&mut self, id: u64) {
         self.push_kind(GARBAGE, &ordered(id), None);
     }
 

@@ -66,7 +66,7 @@ impl SharedSlots {
     }
 
     /// Starts to note the changed rows of `slots`, until the result is dropped.
-    pub(super) fn start_capture(&self, slots: SlotSet) -> Arc<Capture> {
+    pub(crate) fn start_capture(&self, slots: SlotSet) -> Arc<Capture> {
         let capture = Arc::new(Capture::new(slots));
         let earlier = std::mem::replace(&mut *lock(&self.capture), Arc::downgrade(&capture));
         earlier.upgrade().inspect(|earlier| earlier.invalidate());

@@ -2,17 +2,11 @@
 //!
 //! A request has two arguments: a [`Step`] in the postcard format, and the rows that it carries.
 
-use std::sync::Arc;
-
 use serde::{Deserialize, Serialize};
-use strandline_engine::{
-    EntryHeader, EntryKind, Error, KeyspaceId, Pair, Range, Read, Result, Value,
-};
+use strandline_engine::{EntryHeader, EntryKind};
 use strandline_replication::cluster::SlotSet;
 
-use crate::executor::RedisExecutor;
-use crate::state::machine::Shared;
-use crate::state::request::{self, Envelope};
+use crate::request::{self, Envelope};
 
 /// The opcode of all steps.
 pub(crate) const OPCODE: u16 = 1072;
@@ -96,22 +90,7 @@ impl Step {
         self.encode_with(&[], time_ms)
     }
 
-    /// Executes a step that reads no rows, such as [`Restart`](Self::Restart), on a store that is
-    /// closed and whose machine had `shared`. Appends the command of its round to `entry`.
-    ///
-    /// # Errors
-    ///
-    /// If the store is not sharded.
-    pub fn run_without_rows(
-        &self,
-        shared: Arc<Shared>,
-        time_ms: u64,
-        entry: &mut Vec<u8>,
-    ) -> Result<()> {
-        RedisExecutor::run_alone(shared, &NoRows, self.encode(time_ms), entry).map(drop)
-    }
-
-    pub(super) fn encode_with(&self, rows: &[u8], time_ms: u64) -> Vec<u8> {
+    pub(crate) fn encode_with(&self, rows: &[u8], time_ms: u64) -> Vec<u8> {
         let header = EntryHeader { time_ms, ..EntryHeader::of_kind(EntryKind::COMMAND) };
         let step = postcard::to_stdvec(self).expect("a step can always be encoded");
         let mut payload = Vec::new();
@@ -122,19 +101,6 @@ impl Step {
             [&step[..], rows].into_iter(),
         );
         payload
-    }
-}
-
-/// Fails every read.
-struct NoRows;
-
-impl Read for NoRows {
-    fn get(&self, _: KeyspaceId, _: &[u8]) -> Result<Option<Value>> {
-        Err(Error::Closed)
-    }
-
-    fn range<'a>(&'a self, _: KeyspaceId, _: Range) -> Box<dyn Iterator<Item = Result<Pair>> + 'a> {
-        Box::new(std::iter::once(Err(Error::Closed)))
     }
 }
 
@@ -167,7 +133,7 @@ impl Answer {
         postcard::from_bytes(reply).ok()
     }
 
-    pub(super) fn encode(self) -> Vec<u8> {
+    pub(crate) fn encode(self) -> Vec<u8> {
         postcard::to_stdvec(&self).expect("an answer can always be encoded")
     }
 }

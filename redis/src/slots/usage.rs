@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use strandline_replication::cluster::SlotSet;
 
-use crate::encoding::head::{self, HEADER_LEN, Head, Kind};
+use crate::encoding::head::{self, CHUNK_LEN, HEADER_LEN, Head, Kind};
 use crate::encoding::key;
 use crate::encoding::number::take_varint;
-use crate::types::CHUNK_LEN;
 
 /// The assumed size of one element of a large collection. The true size would cost a read for each
 /// row that is overwritten or deleted.
@@ -74,7 +73,7 @@ pub(crate) struct UsageTable {
 }
 
 impl UsageTable {
-    pub(super) fn change(&mut self, change: UsageChange) {
+    pub(crate) fn change(&mut self, change: UsageChange) {
         let UsageChange::Key { slot, before, after } = change else {
             return self.changed.extend(std::mem::take(&mut self.slots).into_keys());
         };
@@ -103,18 +102,18 @@ impl UsageTable {
     }
 
     /// Returns those of `slots` that have keys.
-    pub(super) fn within(&self, slots: &SlotSet) -> impl Iterator<Item = (u16, Usage)> {
+    pub(crate) fn within(&self, slots: &SlotSet) -> impl Iterator<Item = (u16, Usage)> {
         slots
             .ranges()
             .flat_map(|range| self.slots.range(range))
             .map(|(slot, usage)| (*slot, *usage))
     }
 
-    pub(super) fn sum(&self, slots: &SlotSet) -> Usage {
+    pub(crate) fn sum(&self, slots: &SlotSet) -> Usage {
         self.within(slots).map(|(_, usage)| usage).sum()
     }
 
-    pub(super) fn forget(&mut self, slots: &SlotSet) {
+    pub(crate) fn forget(&mut self, slots: &SlotSet) {
         for (slot, _) in self.within(slots).collect::<Vec<_>>() {
             self.slots.remove(&slot);
             self.changed.insert(slot);

@@ -3,7 +3,7 @@
 //! A key that has expired at the request's time counts as absent. The request deletes it, so that
 //! it cannot return if the clock is set back.
 //!
-//! [`Apply::execute`] runs a command under a savepoint. A handler may therefore fail at any point,
+//! [`Apply::atomically`] runs a command under a savepoint. A handler may therefore fail at any point,
 //! even after it has written rows or part of its reply.
 
 use std::cell::{Cell, RefCell};
@@ -20,23 +20,21 @@ use strandline_wal::canary;
 
 use super::budget::{Budget, ENTRY_REPLY_LEN_MAX, ENTRY_WRITE_LEN_MAX, NEW_ROWS_LEN_MAX, Store};
 use super::cache::{Cache, Found};
+use super::collection::Collection;
 use super::events::{Event, EventClass, Events};
 use super::overlay::{Layered, ROW_OVERHEAD};
 use super::random::Random;
 use super::reader::{Lookups, Reader, Source};
 use super::round::Change;
-use crate::acl::UserTable;
-use crate::commands::{Command, Handler};
 use crate::encoding::databases::Databases;
 use crate::encoding::head::{self, Head, Kind};
 use crate::encoding::number::{ordered, split_ordered};
 use crate::encoding::slot::slot_of;
 use crate::encoding::{DATA, ELEMENTS, EXPIRY, REPLIES, key};
 use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
-use crate::session::{self, Broker, Message, Topic};
+use crate::resp::Reply;
+use crate::session::{Broker, Message, Topic};
 use crate::slots::{Closed, Ownership, Shard, Usage, UsageChange, UsageTable};
-use crate::types::Collection;
 
 /// The keyspaces that the state machine needs besides the default one, in order of creation.
 pub const KEYSPACES: [(&str, KeyspaceId); 3] =
@@ -60,7 +58,8 @@ pub struct State {
     pub(crate) usage: UsageTable,
     /// The sessions of numbered requests.
     pub(crate) replies: ReplyCache,
-    pub(crate) users: UserTable,
+    /// The encoded table of users.
+    pub(crate) users: Vec<u8>,
 }
 
 /// The changes of the current round other than rows and counters.
@@ -101,9 +100,7 @@ impl Effects {
     /// Moves them to the entry of a round that has ended in `state`.
     pub(crate) fn drain_into(&mut self, entry: &mut Vec<u8>, state: &State) {
         if std::mem::take(&mut self.users_len) > 0 {
-            let mut table = Vec::new();
-            state.users.encode(&mut table);
-            Change::Users(state.stamp, &table).push(entry);
+            Change::Users(state.stamp, &state.users).push(entry);
         }
         entry.append(&mut self.log);
 
@@ -221,28 +218,6 @@ impl<'a, 'c> Apply<'a, 'c> {
         }
     }
 
-    /// Executes a read or write command of the table as part of this request.
-    ///
-    /// # Errors
-    ///
-    /// The error of the command, which has then changed nothing and written no reply. A caller that
-    /// executes several commands must pass on `Failure::Store` and the errors that
-    /// [abort the request](CommandError::aborts_request).
-    pub fn execute(&mut self, command: &Command, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-        command.check_shape(args)?;
-        if command.may_grow(args) {
-            self.grow()?;
-        }
-        self.atomically(reply, |apply, reply| match command.handler {
-            Handler::Write { check, apply: handler } => {
-                check(args)?;
-                handler(apply, args, reply)
-            }
-            Handler::Read(handler) => apply.read(|reader| handler(reader, args, reply)),
-            Handler::Server => session::commands::execute_in_entry(apply, command, args, reply),
-        })
-    }
-
     /// Notes that the request may add data, or aborts it if the disk is full.
     pub(crate) fn grow(&mut self) -> Result<(), CommandError> {
         if self.is_disk_full {
@@ -338,20 +313,12 @@ impl<'a, 'c> Apply<'a, 'c> {
         });
     }
 
-    /// Executes a request that changes the users.
-    pub(crate) fn change_users(
-        &mut self,
-        opcode: u16,
-        args: Args<'_>,
-        reply: &mut Reply<'_>,
-    ) -> Result<(), CommandError> {
-        self.state.users.change(self.state.stamp + 1, opcode, args, reply)?;
-        self.state.stamp += 1;
-        let mut table = Vec::new();
-        self.state.users.encode(&mut table);
+    /// Replaces the encoded table of users. A rollback does not undo this.
+    pub(crate) fn set_users(&mut self, table: Vec<u8>) {
         // The size also grows, so that the executor sees each change.
         self.effects.users_len = table.len().max(self.effects.users_len) + 1;
-        Ok(())
+        self.state.users = table;
+        self.state.stamp += 1;
     }
 
     /// Dates the opening of a session, or its use by `request`, and logs that for the replicas.
@@ -556,7 +523,7 @@ impl<'a, 'c> Apply<'a, 'c> {
     }
 
     /// Deletes a key of an abandoned epoch. It is in no count, and no reader can reach it.
-    pub(super) fn delete_flushed(&mut self, data_key: &[u8], head: &Head) -> Result {
+    pub(crate) fn delete_flushed(&mut self, data_key: &[u8], head: &Head) -> Result {
         self.delete_row(DATA, data_key)?;
         if let Some(expire_ms) = head.expire_ms() {
             self.delete_row(EXPIRY, &key::expiry_key(expire_ms, data_key))?;

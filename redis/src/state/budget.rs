@@ -98,3 +98,28 @@ pub trait Store {
         }))
     }
 }
+
+/// The maximum number of rows in one slice of background deletion. Client commands wait for a
+/// slice, which takes about a millisecond.
+pub const SLICE_KEYS_MAX: usize = 512;
+/// A slice ends after it has read this many bytes, because deleting a key reads its whole value.
+/// With a smaller limit, clients could write faster than active expiry deletes.
+pub const SLICE_BYTES_MAX: usize = 16 << 20;
+
+/// The work done in one slice.
+#[derive(Default)]
+pub(crate) struct Slice {
+    rows: usize,
+    bytes: usize,
+}
+
+impl Slice {
+    /// Counts a row of `len` bytes and returns whether it belongs to the slice. The first row
+    /// always does, however large it is.
+    pub(crate) fn takes(&mut self, len: usize) -> bool {
+        let has_room = self.rows < SLICE_KEYS_MAX && self.bytes < SLICE_BYTES_MAX;
+        self.rows += 1;
+        self.bytes += len;
+        has_room
+    }
+}

@@ -1,4 +1,4 @@
-//! The Redis state machine, and the interfaces through which commands read and write.
+//! The interfaces through which commands read and write, and the format of their changes.
 //!
 //! A read handler gets a [`Reader`](reader::Reader) and a write handler gets an
 //! [`Apply`](apply::Apply). Both implement [`Store`](budget::Store), through which collections read
@@ -7,11 +7,10 @@
 pub mod apply;
 pub mod budget;
 pub mod cache;
-pub mod events;
-pub mod expiry;
-pub mod machine;
+pub mod collection;
 pub mod overlay;
 pub mod random;
 pub mod reader;
-pub mod request;
 pub mod round;
+
+pub use crate::session::events;

@@ -11,15 +11,17 @@ use strandline_engine::{Db, Range, Read, View};
 
 use super::budget::{Budget, READ_REPLY_LEN_MAX, Store};
 use super::cache::{Cache, Found};
+use super::collection::Collection;
 use super::random::Random;
-use crate::commands::ReadHandler;
 use crate::encoding::databases::Database;
 use crate::encoding::head::{Head, Kind};
 use crate::encoding::{DATA, key};
 use crate::error::Result;
 use crate::resp::{Args, Reply};
 use crate::slots::Ownership;
-use crate::types::Collection;
+
+/// Executes a read command.
+pub type ReadHandler = fn(&mut Reader<'_>, Args<'_>, &mut Reply<'_>) -> Result;
 
 /// The state that a command reads.
 #[derive(Clone, Copy)]
@@ -229,4 +231,27 @@ impl Store for Reader<'_> {
     fn budget(&self) -> &Budget {
         self.entry_budget.unwrap_or(&self.own_budget)
     }
+}
+
+/// Returns up to `count` keys of a slot, as for `CLUSTER GETKEYSINSLOT`. A slot that the group does
+/// not hold has none.
+///
+/// # Errors
+///
+/// If the store cannot be read, or the keys exceed the budget of a read.
+pub fn keys_in_slot(reader: &Reader<'_>, slot: u16, count: usize) -> Result<Vec<Vec<u8>>> {
+    let mut keys = Vec::new();
+    for range in reader.held_ranges(key::head_range(reader.database.epoch, slot..=slot)) {
+        for row in reader.view().range(DATA, range) {
+            if keys.len() == count {
+                break;
+            }
+            let (data_key, value) = row?;
+            reader.budget().count_row(data_key.len())?;
+            if !Head::decode(value)?.is_expired(reader.now_ms) {
+                keys.push(key::user_key(&data_key).to_vec());
+            }
+        }
+    }
+    Ok(keys)
 }

@@ -15,13 +15,13 @@ use crate::commands::{Handler, table};
 use crate::encoding::databases::DATABASE_COUNT;
 use crate::encoding::{DATA, EXPIRY};
 use crate::error::Failure;
+use crate::executor::expiry::{OPCODE_RECLAIM_ELEMENTS, OPCODE_RECLAIM_KEYS, first_flushed_key};
+use crate::executor::machine::{RedisMachine, Shared};
 use crate::executor::{OPCODE_COMMAND, OPCODE_TRANSACTION, RedisExecutor, Transaction};
+use crate::request::{self as requests, Envelope};
 use crate::resp::{Args, Limits, Parsed, Parser, Protocol, Reply};
-use crate::state::expiry::{OPCODE_RECLAIM_ELEMENTS, OPCODE_RECLAIM_KEYS, first_flushed_key};
-use crate::state::machine::{RedisMachine, Shared};
 use crate::state::random::Random;
 use crate::state::reader::{Reader, Source};
-use crate::state::request::{self as requests, Envelope};
 
 /// The rows of all keyspaces. Like the engine before compaction, it keeps a tombstone for every
 /// deleted row.

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use strandline_replication::group::Machine as _;
 
 use super::fixture::{Fixture, check};
-use crate::state::expiry::{OPCODE_SWEEP, SLICE_BYTES_MAX, SLICE_KEYS_MAX};
+use crate::executor::expiry::OPCODE_SWEEP;
+use crate::state::budget::{SLICE_BYTES_MAX, SLICE_KEYS_MAX};
 
 #[test]
 fn set_has_all_its_options() {

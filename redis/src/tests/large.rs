@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::fixture::{Fixture, check};
 use crate::encoding::ELEMENTS;
-use crate::state::expiry::SLICE_KEYS_MAX;
+use crate::state::budget::SLICE_KEYS_MAX;
 use crate::state::random::Random;
 
 /// Runs `start` with the words that `words` returns for each number, in a few commands.

@@ -2,7 +2,8 @@
 
 use super::fixture::{Fixture, check};
 use crate::encoding::ELEMENTS;
-use crate::state::expiry::{OPCODE_SWEEP, SLICE_KEYS_MAX};
+use crate::executor::expiry::OPCODE_SWEEP;
+use crate::state::budget::SLICE_KEYS_MAX;
 
 const WRONG_TYPE: &str = "-WRONGTYPE Operation against a key holding the wrong kind of value";
 

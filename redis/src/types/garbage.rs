@@ -24,8 +24,8 @@ use crate::encoding::number::{
 };
 use crate::error::Result;
 use crate::state::apply::Apply;
+use crate::state::budget::Slice;
 use crate::state::budget::Store;
-use crate::state::expiry::Slice;
 
 /// A removal deletes up to this many elements itself. That costs less than deferring them, and
 /// takes about as long as one slice.

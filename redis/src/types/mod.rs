@@ -7,7 +7,6 @@
 //! compaction removes them. These types therefore find elements by point lookups, or by scanning
 //! dense positions, so their cost does not depend on how many elements were deleted before.
 
-mod collection;
 mod dictionary;
 mod garbage;
 mod list;
@@ -16,19 +15,19 @@ mod stream;
 mod string;
 mod tree;
 
-pub use collection::{Collection, Unmetered};
 pub use dictionary::{Dictionary, Item};
 pub(crate) use garbage::{DIRECT_ROWS_MAX, reclaim};
 pub use list::{End, List};
 pub use sorted_set::{Member, SortedSet};
 pub use stream::{Consumer, Group, Pending, Stream, StreamEntry, StreamId};
-pub use string::{ByteString, CHUNK_LEN, STRING_LEN_MAX};
+pub use string::{ByteString, STRING_LEN_MAX};
 
 use strandline_engine::Range;
 
 use crate::encoding::head::Kind;
 use crate::error::Result;
 use crate::state::apply::Apply;
+pub use crate::state::collection::{Collection, Unmetered};
 
 /// Returns a copy of a collection with rows of its own. It leaves out the elements that have been
 /// removed but not yet deleted, since they can be far more than the others.

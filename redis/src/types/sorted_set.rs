@@ -28,8 +28,8 @@ use crate::encoding::key::hash_of;
 use crate::encoding::number::{ordered, push_varint, split_ordered, take_varint};
 use crate::error::Result;
 use crate::state::apply::Apply;
+use crate::state::budget::Slice;
 use crate::state::budget::Store;
-use crate::state::expiry::Slice;
 
 const SIGN_BIT: u64 = 1 << 63;
 /// The length of the tag and the hash in the key of a member row.

@@ -14,6 +14,7 @@ use std::ops::{ControlFlow, Range};
 use strandline_engine::Direction;
 
 use super::{Collection, Unmetered};
+use crate::encoding::head::CHUNK_LEN;
 use crate::encoding::head::{Head, Kind};
 use crate::encoding::number::{ordered, push_varint, take_varint};
 use crate::error::{CommandError, Result};
@@ -22,9 +23,6 @@ use crate::state::budget::{READ_REPLY_LEN_MAX, Store};
 
 /// The maximum length of a string in bytes, which is 2^32 bits, as in Redis.
 pub const STRING_LEN_MAX: usize = 512 << 20;
-/// The length of a chunk in bytes. It is below the 1 KiB from which the engine moves a value to a
-/// value file, where each overwritten chunk would leave garbage.
-pub const CHUNK_LEN: usize = 1000;
 /// A string of up to this many bytes stays in its head when a part of it changes.
 const WHOLE_LEN_MAX: usize = 4096;
 

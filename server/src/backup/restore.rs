@@ -16,8 +16,8 @@ use strandline_engine::{DbOptions, GroupId, StateMachine};
 use strandline_node::backup::{
     Archive, Backup, Error, Layout, Point, Progress, Restored, Result, replaying,
 };
+use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_redis::slots::{Ownership, Step};
-use strandline_redis::state::machine::{RedisMachine, Shared};
 use strandline_replication::cluster::{NODE_REPLICAS_MAX, SlotSet};
 use strandline_replication::group::round_entry;
 use strandline_wal::disk::RealDisk;
@@ -73,7 +73,12 @@ pub fn run(
         let time_ms = groups.iter().map(|group| group.time_ms).max().unwrap_or(0);
         let step = Step::Restart(database.groups[&group.0].clone());
         let mut entry = round_entry(time_ms);
-        step.run_without_rows(states[&group.0].clone(), time_ms, &mut entry)?;
+        strandline_redis::executor::run_without_rows(
+            &step,
+            states[&group.0].clone(),
+            time_ms,
+            &mut entry,
+        )?;
         let options = DbOptions { group, ..DbOptions::default() };
         restore.append(options, machine(group, true).0, &entry)?;
     }

@@ -14,7 +14,7 @@ use super::{Connection, State, Step};
 use crate::config;
 use crate::overload::{Account, Verdict};
 use crate::replicaof::state::admission_flags;
-use strandline_redis::commands::{Command, Handler};
+use strandline_redis::commands::{Command, Handler, Trait};
 use strandline_redis::encoding::head::PAYLOAD_LEN_MAX;
 use strandline_redis::error::{CommandError, DISK_FULL};
 use strandline_redis::resp::Args;
@@ -34,7 +34,7 @@ pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<
     if state.is_sentinel && !crate::sentinel::COMMANDS_OF_THE_PORT.contains(&command.name) {
         return Err(CommandError::other("ERR this is the Sentinel port; use the client port"));
     }
-    if state.proxy.is_some() && command.name == "handshake" {
+    if state.proxy.is_some() && command.has(Trait::ClientPortOnly) {
         return Err(CommandError::other(
             "ERR this is the forward port; nodes meet on the client port",
         ));

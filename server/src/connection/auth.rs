@@ -19,8 +19,8 @@ use strandline_node::clock;
 use strandline_redis::acl::{self, DEFAULT_USER, Denied, SharedUsers, User, UserTable};
 use strandline_redis::commands::Command;
 use strandline_redis::error::CommandError;
+use strandline_redis::executor::machine::Shared;
 use strandline_redis::resp::Args;
-use strandline_redis::state::machine::Shared;
 
 use super::Context;
 use super::client::{Client, Clients};

@@ -10,9 +10,9 @@ use std::sync::{Arc, Weak};
 use strandline_client::split_replies;
 use strandline_engine::{ENTRY_HEADER_LEN, EntryHeader, EntryKind};
 use strandline_redis::executor::OPCODE_RELEASE;
+use strandline_redis::request::{self, Envelope};
 use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_redis::session::OwnedArgs;
-use strandline_redis::state::request::{self, Envelope};
 use tokio::time::Instant;
 
 use super::KEPT_LEN_MAX;

@@ -54,11 +54,11 @@ use batch::{Batch, Role};
 use io::yield_to_others;
 use strandline_node::clock::{self, Randomness};
 use strandline_node::{GroupId, LogId};
-use strandline_redis::commands::{Command, Handler, ReadHandler, table};
+use strandline_redis::commands::{BlockingRequest, Command, Handler, ReadHandler, Trait, table};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::resp::{Limits, Parsed, Parser, Protocol, Reply};
-use strandline_redis::session::{BlockingRequest, OwnedArgs};
+use strandline_redis::session::OwnedArgs;
 use strandline_redis::slots::Closed;
 use strandline_redis::state::reader::{Lookups, Reader, Source};
 
@@ -140,13 +140,13 @@ enum Lane {
 
 impl Lane {
     fn of(command: &Command) -> Self {
-        match (command.handler, command.name) {
-            (Handler::Read(_), _) => Self::Read,
+        match command.handler {
+            Handler::Read(_) => Self::Read,
             _ if command.has_data() => Self::Write,
-            (_, "watch") => Self::Watch,
-            (_, "exec") => Self::Exec,
-            (_, "multi" | "ping" | "echo") => Self::Immediate,
-            (_, "subscribe" | "psubscribe" | "ssubscribe") => Self::Subscribe,
+            _ if command.has(Trait::Watches) => Self::Watch,
+            _ if command.has(Trait::Commits) => Self::Exec,
+            _ if command.has(Trait::Immediate) => Self::Immediate,
+            _ if command.has(Trait::Subscribes) => Self::Subscribe,
             _ => Self::Barrier,
         }
     }
@@ -185,6 +185,24 @@ enum Step {
     Block(BlockingRequest),
     /// It needs a further action. `is_muted` suppresses that action's reply.
     Next { next: Next, is_muted: bool },
+}
+
+/// What the connection does after a [`Step`] is complete.
+enum Outcome {
+    /// It goes on to the next request.
+    Done,
+    /// It takes the same request through its life again.
+    Again,
+    /// It sends the replies and closes.
+    DoneThenClose,
+    /// It closes without executing the request, because the client has left.
+    Abandoned,
+}
+
+impl Outcome {
+    fn after(stays_open: bool) -> Self {
+        if stays_open { Self::Done } else { Self::DoneThenClose }
+    }
 }
 
 /// The result of a read on the committed state.
@@ -309,6 +327,7 @@ impl Connection {
         self.state.route.begin(&self.server);
         self.now_ms = self.state.route.now_ms();
         self.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
+
         let (mut stays_open, mut requests) = (self.take_messages(), 0);
         while stays_open {
             if self.output.len() > OUTPUT_LEN_MAX && self.send_in_between().await.is_err() {
@@ -334,64 +353,13 @@ impl Connection {
                     break;
                 }
             };
+
             let step = self.step();
-            match step {
-                Step::CommitFirst => {
-                    self.commit_batch().await;
-                    continue;
-                }
-                Step::Delay(delay) => {
-                    self.wait_for_rate_limit(delay).await;
-                    continue;
-                }
-                Step::Paused => {
-                    self.gate.skip_timing();
-                    self.commit_batch().await;
-                    // A client that has left may have written again elsewhere. Do not overwrite
-                    // that.
-                    if self.send().await.is_err() || self.has_closed().await {
-                        return false;
-                    }
-                    tokio::time::sleep(PAUSE_SLICE).await;
-                    self.forget_state();
-                    continue;
-                }
-                Step::Wait => {
-                    self.wait_for_route().await;
-                    continue;
-                }
-                Step::ConfirmFirst => {
-                    self.send_what_fits();
-                    // A view from before the confirmation may be stale.
-                    self.view = None;
-                    self.readable = Some(self.confirm_read().await);
-                    self.now_ms = self.state.route.now_ms();
-                    continue;
-                }
-                Step::Done => {}
-                Step::Cold(place) => {
-                    if !Box::pin(self.read_cold(place)).await {
-                        continue;
-                    }
-                }
-                Step::Block(request) => {
-                    self.view = None;
-                    stays_open = Box::pin(self.read_blocking(request)).await;
-                }
-                Step::DoneThenCommit => self.commit_batch().await,
-                Step::Next { next, is_muted } => {
-                    if !matches!(next, Next::Exec | Next::Refresh) {
-                        self.gate.skip_timing();
-                    }
-                    self.send_what_fits();
-                    let before = self.output.len();
-                    self.view = None;
-                    stays_open = self.perform(next).await;
-                    if is_muted {
-                        self.output.truncate(before);
-                    }
-                    self.forget_state();
-                }
+            match self.complete(step).await {
+                Outcome::Done => {}
+                Outcome::Again => continue,
+                Outcome::DoneThenClose => stays_open = false,
+                Outcome::Abandoned => return false,
             }
             self.taken += len;
             self.gate.finish_request(len);
@@ -402,6 +370,68 @@ impl Connection {
         self.forget_state();
         self.state.route.end();
         self.drop_taken(requests);
+        stays_open
+    }
+
+    /// Does what [`step`](Self::step) has left to do, which is everything that may wait.
+    async fn complete(&mut self, step: Step) -> Outcome {
+        match step {
+            Step::Done => return Outcome::Done,
+            Step::DoneThenCommit => {
+                self.commit_batch().await;
+                return Outcome::Done;
+            }
+            Step::Cold(place) => {
+                if Box::pin(self.read_cold(place)).await {
+                    return Outcome::Done;
+                }
+            }
+            Step::Block(request) => {
+                self.view = None;
+                return Outcome::after(Box::pin(self.read_blocking(request)).await);
+            }
+            Step::Next { next, is_muted } => {
+                return Outcome::after(self.perform_alone(next, is_muted).await);
+            }
+
+            Step::CommitFirst => self.commit_batch().await,
+            Step::ConfirmFirst => {
+                self.send_what_fits();
+                // A view from before the confirmation may be stale.
+                self.view = None;
+                self.readable = Some(self.confirm_read().await);
+                self.now_ms = self.state.route.now_ms();
+            }
+            Step::Delay(delay) => self.wait_for_rate_limit(delay).await,
+            Step::Wait => self.wait_for_route().await,
+            Step::Paused => {
+                self.gate.skip_timing();
+                self.commit_batch().await;
+                // A client that has left may have written again elsewhere. Do not overwrite that.
+                if self.send().await.is_err() || self.has_closed().await {
+                    return Outcome::Abandoned;
+                }
+                tokio::time::sleep(PAUSE_SLICE).await;
+                self.forget_state();
+            }
+        }
+        Outcome::Again
+    }
+
+    /// Performs the action of the current request. Returns false if the connection must close.
+    async fn perform_alone(&mut self, next: Next, is_muted: bool) -> bool {
+        if !matches!(next, Next::Exec | Next::Refresh) {
+            self.gate.skip_timing();
+        }
+        self.send_what_fits();
+        self.view = None;
+
+        let before = self.output.len();
+        let stays_open = self.perform(next).await;
+        if is_muted {
+            self.output.truncate(before);
+        }
+        self.forget_state();
         stays_open
     }
 
@@ -422,19 +452,28 @@ impl Connection {
     }
 
     /// Takes the request just parsed through its life: it is checked, routed and throttled, and
-    /// then queued in a transaction, added to the batch or executed.
+    /// then queued in a transaction, added to the batch or executed. The row of the command in the
+    /// table decides each branch.
+    ///
+    /// This never waits. It returns what to wait for instead, and is then called again, because
+    /// permissions, routes and the role of the node may have changed meanwhile.
     fn step(&mut self) -> Step {
+        // On `forward-port`, other nodes execute the data commands.
         if self.state.proxy.is_some()
             && let Some(step) = self.step_proxy()
         {
             return step;
         }
+
+        // Check the arguments, the permissions and the role of the node.
         let place = match self.admit() {
             Ok(place) => place,
             Err(step) => return step,
         };
         let command = &table::COMMANDS[place];
         let lane = Lane::of(command);
+
+        // Keep the order of the pipeline, choose the store and apply the rate limits.
         if let Some(step) = self.wait_for_turn(command, lane) {
             return step;
         }
@@ -450,20 +489,24 @@ impl Connection {
             return step;
         }
 
+        // `CLIENT PAUSE` holds a transaction at its `EXEC`, so it does not delay queuing.
         if self.state.session.queues(command) {
             return self.enqueue(place);
         }
         let writes = command.may_write()
             || self.state.session.commits_writes(command)
             || command.changes_functions(self.parser.args(&self.input[self.taken..]));
-        if self.server.is_paused(writes) && command.name != "client" {
+        if self.server.is_paused(writes) && !command.has(Trait::IgnoresPause) {
             return Step::Paused;
         }
+
+        // A read that follows no write needs no executor.
         let is_collecting = self.is_collecting();
         if lane == Lane::Read && !is_collecting {
             return self.read_now(place);
         }
 
+        // Everything else that touches data joins the batch, and `commit_batch` gets its reply.
         self.count_call(place);
         if lane != Lane::Exec {
             self.show_to_monitors(self.parser.args(&self.input[self.taken..]));
@@ -505,7 +548,7 @@ impl Connection {
         let flags = self.server.admission_flags();
         let Some(text) = admission::refused_now(command, flags) else { return Ok(place) };
         let is_local_message = flags & READ_ONLY != 0
-            && command.group == "pubsub"
+            && command.has(Trait::Publishes)
             && !self.state.session.in_transaction();
         Err(if is_local_message { self.publish_locally() } else { self.reject(place, text) })
     }
@@ -573,7 +616,8 @@ impl Connection {
         let done = admin::handler(place)(&mut context, args, &mut reply);
 
         // Like messages, the confirmations of subscriptions ignore `CLIENT REPLY`.
-        let is_push = done.is_ok() && command.group == "pubsub" && command.name != "pubsub";
+        let is_push =
+            done.is_ok() && (command.has(Trait::Subscribes) || command.has(Trait::Unsubscribes));
         let next = self.finish(place, done, (before, started), Lookups::default());
         // The new mode already applies to the reply of `CLIENT REPLY` itself.
         let is_muted = self.state.reply_mode != ReplyMode::On;

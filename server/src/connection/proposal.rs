@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use strandline_engine::{EntryHeader, EntryKind};
 use strandline_node::{Completion, Failure, LogId, Refusal, Tag, Waiter};
-use strandline_redis::commands::{Command, Handler};
+use strandline_redis::commands::{BlockingRequest, Command, Handler};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::{DISK_FULL, THROTTLED};
 use strandline_redis::executor::{OPCODE_COMMAND, Stop};
+use strandline_redis::request::Envelope;
 use strandline_redis::resp::Args;
-use strandline_redis::session::{BlockingRequest, OwnedArgs};
-use strandline_redis::state::request::Envelope;
+use strandline_redis::session::OwnedArgs;
 use tokio::time::Instant;
 
 use super::batch::Role;

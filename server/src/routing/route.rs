@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use strandline_node::{GroupId, clock};
-use strandline_redis::commands::Command;
+use strandline_redis::commands::{Command, Trait};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::Args;
@@ -70,10 +70,10 @@ impl Miss {
 ///
 /// If they are in different slots.
 pub fn slot_of_command(command: &Command, args: Args<'_>) -> Result<Option<u16>, Miss> {
-    let channels = match command.name {
-        "spublish" => 1..2,
-        "ssubscribe" => 1..args.len(),
-        _ => 0..0,
+    let channels = match (command.has(Trait::ShardChannels), command.has(Trait::Publishes)) {
+        (true, true) => 1..2,
+        (true, false) => 1..args.len(),
+        (false, _) => 0..0,
     };
     let mut slots = command.key_positions(args).chain(channels).map(|at| slot_of(args.at(at)));
     match slots.next() {

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use strandline_redis::commands::Command;
 use strandline_redis::error::{CommandError, Result};
+use strandline_redis::executor::machine::Shared;
 use strandline_redis::executor::{Calls, Executed, Host, Sender};
 use strandline_redis::resp::{Args, Reply};
-use strandline_redis::state::machine::Shared;
 
 use super::server::Server;
 use crate::connection::admission;

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use strandline_engine::{Db, Index, Result};
-use strandline_redis::state::expiry::ActiveExpiry;
+use strandline_redis::executor::expiry::ActiveExpiry;
 use strandline_wal::Space;
 
 use crate::replicaof::replicas::LogEnd;
@@ -287,7 +287,7 @@ mod tests {
     use strandline_redis::encoding::DATA;
     use strandline_redis::encoding::head::{Kind, header};
     use strandline_redis::encoding::key;
-    use strandline_redis::state::expiry::SLICE_KEYS_MAX;
+    use strandline_redis::state::budget::SLICE_KEYS_MAX;
 
     /// Log retained for a disconnected replica must not block writes on a full disk. Releasing it
     /// must not affect a connected replica that is catching up.

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use strandline_node::{Group, GroupId, Hosted, Node, NodeId};
-use strandline_redis::state::machine::{RedisMachine, Shared};
+use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange};
 use strandline_wal::disk::{Disk, RealDisk};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use strandline_engine::{Db, DbOptions, Result, View};
 use strandline_node::{Group, GroupId, MemberRole};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
-use strandline_redis::state::machine::{RedisMachine, Shared};
+use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 

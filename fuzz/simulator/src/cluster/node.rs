@@ -12,9 +12,9 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use strandline_engine::{DbOptions, Index, Range, Read};
+use strandline_redis::executor::expiry::ActiveExpiry;
+use strandline_redis::executor::machine::Shared;
 use strandline_redis::session::Ticket;
-use strandline_redis::state::expiry::ActiveExpiry;
-use strandline_redis::state::machine::Shared;
 use strandline_replication::cluster::{ClusterMap, ControlConfig, Controller};
 use strandline_replication::group::Round;
 use strandline_replication::group::{

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use strandline_redis::slots::{Action, SlotManager};
+use strandline_redis::moves::{Action, SlotManager};
 use strandline_replication::ReplicaId;
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange, SlotSet};
 use strandline_replication::group::NodeList;

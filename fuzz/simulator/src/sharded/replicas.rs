@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex};
 
 use strandline_engine::{Db, DbOptions, GroupId, Worked};
 use strandline_redis::executor::Stop;
-use strandline_redis::slots::SlotManager;
-use strandline_redis::state::expiry::ActiveExpiry;
-use strandline_redis::state::machine::{RedisMachine, Shared};
+use strandline_redis::executor::expiry::ActiveExpiry;
+use strandline_redis::executor::machine::{RedisMachine, Shared};
+use strandline_redis::moves::SlotManager;
 use strandline_replication::group::{
     Completion, Effects, Failure, GroupConfig, GroupReplica, Input, NodeId, NodeList, Now,
     PeerMessage, Proposal, Tag, Waiter,

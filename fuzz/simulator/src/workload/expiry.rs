@@ -1,6 +1,6 @@
 //! Active expiry, which the leader runs periodically as the server does.
 
-use strandline_redis::state::expiry::ActiveExpiry;
+use strandline_redis::executor::expiry::ActiveExpiry;
 use strandline_replication::ReplicaId;
 
 use crate::checkers::violation::CheckResult;

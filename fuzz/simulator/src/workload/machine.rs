@@ -16,7 +16,7 @@ use strandline_engine::{
 };
 use strandline_redis::encoding::REPLIES;
 use strandline_redis::encoding::number::{push_sized, take_sized};
-use strandline_redis::state::machine::{RedisMachine, Shared};
+use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_redis::state::round::{self, Change};
 use strandline_replication::group::{Executor, Machine, NodeId, Progress, ReplyBuffer, Work};
 

@@ -14,11 +14,11 @@
 use strandline_engine::{Db, EntryHeader, EntryKind, Error, Result, View};
 use strandline_redis::commands::{Handler, table};
 use strandline_redis::error::Failure;
+use strandline_redis::executor::machine::Shared;
 use strandline_redis::executor::{OPCODE_COMMAND, OPCODE_TRANSACTION, Transaction};
+use strandline_redis::request::{self as requests, Envelope};
 use strandline_redis::resp::{Args, Protocol, Reply, Span};
-use strandline_redis::state::machine::Shared;
 use strandline_redis::state::reader::{Reader, Source};
-use strandline_redis::state::request::{self as requests, Envelope};
 use strandline_wal::disk::simulated::Random;
 
 use crate::workload::operation::{

@@ -26,9 +26,9 @@ const AFTER_COUNT: Keys = NO_KEYS.and(counted_keys::<2>);
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "blpop" -3 POP BEFORE_LAST "list"
-        checked(check_last, |apply, args, reply| pop_list(apply, args, reply, Left));
+        checked(check_last, |apply, args, reply| pop_list(apply, args, reply, Left)), Brief;
     "brpop" -3 POP BEFORE_LAST "list"
-        checked(check_last, |apply, args, reply| pop_list(apply, args, reply, Right));
+        checked(check_last, |apply, args, reply| pop_list(apply, args, reply, Right)), Brief;
     "blmove" 6 MOVE TWO "list" checked(check_move, list::lmove);
     "brpoplpush" 4 MOVE TWO "list" checked(check_last, list::rpoplpush);
     "blmpop" -5 POP AFTER_COUNT "list" checked(|args| check_multi(args, ["left", "right"]),

@@ -1,10 +1,10 @@
 //! Hash commands.
 
 use super::{Sample, scan_dictionary};
-use crate::commands::parse::float::Float;
 use crate::commands::{Command, numbers};
 use crate::encoding::head::Kind;
 use crate::error::{CommandError, Result};
+use crate::parse::float::Float;
 use crate::resp::{Args, Reply, parse_integer};
 use crate::state::apply::{Apply, KeyState};
 use crate::state::reader::Reader;

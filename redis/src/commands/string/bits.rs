@@ -4,13 +4,14 @@ use std::ops::{ControlFlow, Range};
 
 use super::{bitfield, inclusive_range};
 use crate::commands::{Command, Keys, numbers};
+use crate::encoding::head::CHUNK_LEN;
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
 use crate::state::apply::Apply;
 use crate::state::budget::Store;
 use crate::state::events::EventClass;
 use crate::state::reader::Reader;
-use crate::types::{ByteString, CHUNK_LEN, STRING_LEN_MAX};
+use crate::types::{ByteString, STRING_LEN_MAX};
 
 const FROM_SECOND: Keys = Keys::range(2, -1, 1);
 

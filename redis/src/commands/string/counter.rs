@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 
 use crate::commands::numbers::integer;
-use crate::commands::parse::float::Float;
 use crate::error::{CommandError, Result};
+use crate::parse::float::Float;
 use crate::resp::{Args, Reply, push_decimal};
 use crate::state::apply::{Apply, KeyState};
 use crate::state::events::EventClass;

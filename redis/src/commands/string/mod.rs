@@ -22,14 +22,14 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "getrange" 4 READ ONE "string" Read(getrange);
     "substr" 4 READ ONE "string" Read(getrange);
     "lcs" -3 READ TWO "string" Read(lcs::lcs);
-    "set" -3 WRITE ONE "string" checked(set::check_set, set::set);
+    "set" -3 WRITE ONE "string" checked(set::check_set, set::set), Brief;
     "setnx" 3 WRITE_FAST ONE "string" write(set::setnx);
-    "setex" 4 WRITE ONE "string" checked(set::check_setex, set::setex);
-    "psetex" 4 WRITE ONE "string" checked(set::check_psetex, set::psetex);
+    "setex" 4 WRITE ONE "string" checked(set::check_setex, set::setex), Brief;
+    "psetex" 4 WRITE ONE "string" checked(set::check_psetex, set::psetex), Brief;
     "getset" 3 WRITE_FAST ONE "string" write(set::getset);
     "getdel" 2 REMOVE_FAST ONE "string" write(set::getdel);
     "getex" -2 WRITE_FAST ONE "string" checked(set::check_getex, set::getex);
-    "mset" -3 WRITE PAIRS "string" checked(|args| check_pairs(args, "mset"), mset);
+    "mset" -3 WRITE PAIRS "string" checked(|args| check_pairs(args, "mset"), mset), Brief;
     "msetnx" -3 WRITE PAIRS "string" checked(|args| check_pairs(args, "msetnx"), msetnx);
     "append" 3 WRITE_FAST ONE "string" write(append);
     "setrange" 4 WRITE ONE "string" checked(check_setrange, setrange);

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use strandline_client::split_array;
 use strandline_node::{Failure, LogId};
-use strandline_redis::commands::table;
+use strandline_redis::commands::{BlockingRequest, table};
 use strandline_redis::resp::Reply;
-use strandline_redis::session::{BlockingRequest, Delivery, Interrupt, OwnedArgs, Ticket};
+use strandline_redis::session::{Delivery, Interrupt, OwnedArgs, Ticket};
 use strandline_redis::slots::Closed;
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};

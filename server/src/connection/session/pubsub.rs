@@ -6,7 +6,7 @@ use std::task::Poll;
 
 use strandline_node::clock;
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
-use strandline_redis::commands::{Command, pattern_matches, table};
+use strandline_redis::commands::{Command, Trait, pattern_matches, table};
 use strandline_redis::error::Result;
 use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_redis::session::{OwnedArgs, Subscriber, Topic};
@@ -162,8 +162,8 @@ impl State {
         command: &Command,
     ) -> Option<String> {
         let name = command.name;
-        let is_allowed =
-            || name.ends_with("subscribe") || matches!(name, "ping" | "quit" | "reset");
+        let allowed = [Trait::Subscribes, Trait::Unsubscribes, Trait::WhileSubscribed];
+        let is_allowed = || allowed.into_iter().any(|one| command.has(one));
         (self.is_listening() && !is_allowed()).then(|| {
             format!(
                 "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
@@ -243,8 +243,7 @@ impl Connection {
         args: Args<'_>,
     ) -> Option<usize> {
         let broker = self.state.route.broker(&self.server);
-        (command.is_write() && command.group == "pubsub")
-            .then(|| broker.reach(topic_of(args).0, args.at(1)))
+        command.has(Trait::Publishes).then(|| broker.reach(topic_of(args).0, args.at(1)))
     }
 
     /// Executes the current `PUBLISH` or `SPUBLISH` on a `REPLICAOF` replica. As in Redis, the

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_client::split_array;
-use strandline_redis::commands::{Command, Handler, functions, numbered, table};
+use strandline_redis::commands::{Command, Handler, Trait, functions, numbered, table};
 use strandline_redis::encoding::key;
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::CommandError;
@@ -38,7 +38,7 @@ enum Target {
 
 /// Returns whether a command concerns all keys of the node in a sharded database.
 fn spans_slots(command: &Command) -> bool {
-    matches!(command.name, "dbsize" | "keys" | "scan" | "randomkey" | "flushdb" | "flushall")
+    command.has(Trait::SpansSlots)
 }
 
 /// Returns the contents of a bulk string.
@@ -55,7 +55,8 @@ impl Connection {
         let args = self.parser.args(&self.input[self.taken..]);
         let is_collecting = self.is_collecting();
         let (route, in_transaction) = (&self.state.route, self.state.session.in_transaction());
-        let is_wide = route.is_sharded() && (spans_slots(command) || command.name == "publish");
+        let is_broadcast = command.has(Trait::Publishes) && !command.has(Trait::ShardChannels);
+        let is_wide = route.is_sharded() && (spans_slots(command) || is_broadcast);
         let complete = match is_wide && spans_slots(command) {
             true => route.check_all(&self.server, command.is_write()),
             false => Ok(()),
@@ -94,7 +95,7 @@ impl Connection {
             }
             Err(Miss { text, .. }) => {
                 // A redirected `EXEC` ends its transaction, and the client needs the plain error.
-                if command.name == "exec" {
+                if command.has(Trait::Commits) {
                     self.state.session.discard(&self.client);
                 }
                 Some(self.refuse(&text))
@@ -106,14 +107,15 @@ impl Connection {
         let (route, session) = (&self.state.route, &self.state.session);
         let is_data = command.has_data();
         if !route.is_sharded() {
-            let needs_store = is_data || command.name.ends_with("subscribe");
+            let needs_store =
+                is_data || command.has(Trait::Subscribes) || command.has(Trait::Unsubscribes);
             let slot = slot_of_command(command, args).ok().flatten().unwrap_or(0);
-            return Ok(match needs_store || command.name == "watch" {
+            return Ok(match needs_store || command.has(Trait::Watches) {
                 true => Target::Slot(slot, Need::Replica),
                 false => Target::Current,
             });
         }
-        if matches!(command.name, "move" | "swapdb") {
+        if command.has(Trait::UnshardedOnly) {
             let name = command.name.to_uppercase();
             return Err(Miss::permanent(format!("ERR {name} is not allowed in cluster mode")));
         }
@@ -129,19 +131,20 @@ impl Connection {
                 "ERR this node leads several groups, which one transaction cannot span",
             ));
         }
-        let (slot, writes) = match command.name {
-            "exec" => (session.slot()?, session.commits_writes(command)),
-            _ => (slot_of_command(command, args)?, command.may_write()),
+        let (slot, writes) = if command.has(Trait::Commits) {
+            (session.slot()?, session.commits_writes(command))
+        } else {
+            (slot_of_command(command, args)?, command.may_write())
         };
         let need = match () {
             () if writes => Need::Write,
-            () if self.state.reads_stale || command.name == "ssubscribe" => Need::Replica,
+            () if self.state.reads_stale || command.has(Trait::Subscribes) => Need::Replica,
             () => Need::Leader,
         };
         let has_data = || writes || !self.server.serving(route.database()).is_empty();
         Ok(match slot {
             Some(slot) => Target::Slot(slot, need),
-            None if is_data || command.name == "exec" && has_data() => Target::Own(need),
+            None if is_data || command.has(Trait::Commits) && has_data() => Target::Own(need),
             None => Target::Current,
         })
     }

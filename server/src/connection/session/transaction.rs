@@ -8,7 +8,7 @@
 use std::sync::atomic::Ordering;
 
 use strandline_client::split_array;
-use strandline_redis::commands::{Command, numbers, table};
+use strandline_redis::commands::{Command, Trait, numbers, table};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::{CommandError, Result};
 use strandline_redis::executor::{OPCODE_TRANSACTION, OPCODE_WATCH, Transaction};
@@ -63,7 +63,7 @@ impl Queue {
     fn data_commands(&self, mut database: usize) -> Vec<(usize, Args<'_>)> {
         let mut commands = Vec::new();
         for (command, args) in self.commands() {
-            if command.name == "select" {
+            if command.has(Trait::Selects) {
                 database = numbers::database(args.at(1)).unwrap_or(database);
             } else if command.has_data() {
                 commands.push((database, args));
@@ -75,7 +75,7 @@ impl Queue {
 
 /// Returns whether the executor's reply to a transaction has an element for a command.
 fn is_in_request(command: &Command) -> bool {
-    command.has_data() || command.is_scripting() || command.name == "select"
+    command.has_data() || command.is_scripting() || command.has(Trait::Selects)
 }
 
 /// The keys that a connection watches.
@@ -136,13 +136,12 @@ impl Session {
 
     /// Returns whether `command` is an `EXEC` that would write.
     pub(in crate::connection) fn commits_writes(&self, command: &Command) -> bool {
-        self.queue.as_ref().is_some_and(|queue| queue.has_writes && command.name == "exec")
+        self.queue.as_ref().is_some_and(|queue| queue.has_writes && command.has(Trait::Commits))
     }
 
     /// Returns whether `command` must be queued and not executed.
     pub(in crate::connection) fn queues(&self, command: &Command) -> bool {
-        self.in_transaction()
-            && !matches!(command.name, "exec" | "discard" | "multi" | "watch" | "quit" | "reset")
+        self.in_transaction() && !command.has(Trait::NotQueued)
     }
 
     /// Makes the open transaction fail because the request `args` was refused with the error
@@ -155,7 +154,7 @@ impl Session {
         client: &Client,
     ) -> Option<String> {
         *self.queue.as_mut()? = Queue { is_aborted: true, ..Queue::default() };
-        if !args.is(0, "exec") {
+        if table::find(args.at(0)).is_none_or(|command| !command.has(Trait::Commits)) {
             return None;
         }
         self.end_transaction(client);
@@ -226,33 +225,18 @@ pub(crate) fn unwatch(
     Ok(Next::Continue)
 }
 
-/// Returns whether a command cannot be part of a transaction, because it changes the format of the
-/// replies, the permissions of the other commands or the role of the node, or cannot be rolled
-/// back.
-fn is_forbidden(command: &Command, args: Args<'_>) -> bool {
-    match command.name {
-        "auth" | "hello" | "monitor" | "save" | "shutdown" => true,
-        "inslot" | "sentinel" | "strandline" => true,
-        "replicaof" | "slaveof" | "follow" | "failover" | "member" | "status" => true,
-        "handshake" => true,
-        "client" => args.is(1, "reply"),
-        "acl" => args.is(1, "setuser") || args.is(1, "deluser"),
-        name => name.ends_with("subscribe"),
-    }
-}
-
 impl Connection {
     /// Adds the current request to the open transaction.
     pub(in crate::connection) fn enqueue(&mut self, place: usize) -> Step {
         let (command, args) =
             (&table::COMMANDS[place], self.parser.args(&self.input[self.taken..]));
         // The commands after `SELECT` would run in a database that the connection cannot enter.
-        let leaves_group = command.name == "select"
+        let leaves_group = command.has(Trait::Selects)
             && match numbers::database(args.at(1)) {
                 Ok(number) => number > 0 && self.state.route.is_sharded(),
                 Err(_) => admin::named_database(&self.server, args.at(1)).is_some(),
             };
-        if leaves_group || is_forbidden(command, args) {
+        if leaves_group || !command.fits_transaction(args) {
             return self.refuse("ERR Command not allowed inside a transaction");
         }
         if let Some(queue) = self.state.session.queue.as_mut().filter(|queue| !queue.is_aborted) {
@@ -265,7 +249,7 @@ impl Connection {
             }
             queue.has_writes |= command.may_write() || command.changes_functions(args.args());
             queue.has_scripts |= command.is_scripting();
-            queue.needs_merging |= !command.has_data() || command.group == "pubsub";
+            queue.needs_merging |= !command.has_data() || command.has(Trait::Publishes);
             queue.commands.push((place, args));
             self.state.session.report(&self.client);
         }
@@ -385,7 +369,7 @@ impl Connection {
         }
         if command.carries_script() {
             scripts.remember(args.at(1));
-        } else if command.name == "script" {
+        } else if command.has(Trait::ManagesScripts) {
             return Some(Err(self.encode_reply(|reply| {
                 let managed = scripts.manage(args, reply);
                 managed.unwrap_or_else(|failure| reply.error(&error_text(&self.server, failure)));
@@ -415,7 +399,7 @@ impl Connection {
                 let mut sent = queue.commands().filter(|(command, _)| is_in_request(command));
                 elements.retain(|_| {
                     !is_from_executor
-                        || sent.next().is_some_and(|(command, _)| command.name != "select")
+                        || sent.next().is_some_and(|(command, _)| !command.has(Trait::Selects))
                 });
                 stays_open = self.merge_replies(&queue, elements).await;
             }
@@ -482,7 +466,7 @@ impl Connection {
         let mut reply = Reply::new(&mut self.output, self.state.protocol);
         // `SELECT` runs even when the reply is too large. The data commands queued after it have
         // already run in the new database, so the connection must switch to it too.
-        if is_over_limit && table::COMMANDS[place].name != "select" {
+        if is_over_limit && !table::COMMANDS[place].has(Trait::Selects) {
             let (limit, unit) = (READ_REPLY_LEN_MAX, "bytes in one reply");
             reply.error(&CommandError::OverBudget { limit, unit }.to_string());
             return Next::Continue;

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use strandline_node::{GroupId, NodeId, clock};
-use strandline_redis::slots::Progress;
+use strandline_redis::moves::Progress;
 use strandline_replication::cluster::{ClusterMap, CommitRule, GroupPlan, Route, SlotSet};
 
 pub use problems::Problem;

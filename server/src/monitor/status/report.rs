@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use strandline_node::{MemberRole, NodeId, PeerStatus, Status, TICK};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
-use strandline_redis::slots::Progress;
+use strandline_redis::moves::Progress;
 use strandline_wal::Space;
 
 use crate::admin;

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use strandline_node::NodeId;
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply, parse_integer};
-use strandline_redis::slots::keys_in_slot;
+use strandline_redis::state::reader::keys_in_slot;
 use strandline_redis::state::reader::{Reader, Source};
 use strandline_replication::cluster::{Health, NodeEntry, SLOT_COUNT, SlotSet};
 

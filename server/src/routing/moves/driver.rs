@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use strandline_node::clock::Randomness;
 use strandline_node::{GroupId, Node};
-use strandline_redis::slots::{Action, SlotManager};
+use strandline_redis::moves::{Action, SlotManager};
 use strandline_replication::cluster::MapChange;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};

@@ -1,7 +1,7 @@
 //! Moves slots between the groups of a sharded database.
 //!
 //! The cluster map lists the moves, whether the planner or an operator has asked for them. The
-//! `driver` runs a [`SlotManager`](strandline_redis::slots::SlotManager) for each group that this
+//! `driver` runs a [`SlotManager`](strandline_redis::moves::SlotManager) for each group that this
 //! node leads, which carries them out.
 
 pub(crate) mod command;
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use strandline_node::{GroupId, Node};
-use strandline_redis::slots::Progress;
+use strandline_redis::moves::Progress;
 use strandline_replication::cluster::{ClusterMap, Database, MapChange, SlotSet};
 
 pub use command::parse_slots;

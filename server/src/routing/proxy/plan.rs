@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use strandline_client::split_array;
-use strandline_redis::commands::Command;
+use strandline_redis::commands::{BlockingRequest, Command, Trait};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::resp::{Args, Protocol, Reply, parse_integer};
-use strandline_redis::session::{BlockingRequest, OwnedArgs};
+use strandline_redis::session::OwnedArgs;
 
 use super::forward::{Cluster, Request};
 use super::gather::Gather;
@@ -82,7 +82,11 @@ impl Plan {
                 request.waits_for_new_entries = request.is_blocking
                     && command.name == "xread"
                     && args.from(1).any(|it| it == b"$");
-                if command.name == "watch" { Self::Watch(request) } else { Self::Single(request) }
+                if command.has(Trait::Watches) {
+                    Self::Watch(request)
+                } else {
+                    Self::Single(request)
+                }
             }
         }
     }
@@ -157,7 +161,8 @@ impl Merge {
 
 /// Returns the slot of a command's first key or shard channel.
 pub(super) fn slot_of_command(command: &Command, args: Args<'_>) -> Option<u16> {
-    let first = command.key_positions(args).next().or((command.name == "spublish").then_some(1));
+    let first =
+        command.key_positions(args).next().or(command.has(Trait::ShardChannels).then_some(1));
     first.map(|at| slot_of(args.at(at)))
 }
 

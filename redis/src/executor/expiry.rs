@@ -14,16 +14,17 @@ use std::ops::Bound;
 
 use strandline_engine::{Direction, EntryHeader, EntryKind, Range, Read};
 
-use super::apply::Apply;
 use super::machine::Shared;
-use super::request::{self, Envelope};
 use crate::encoding::databases::DATABASE_COUNT;
 use crate::encoding::head::Head;
 use crate::encoding::number::split_ordered;
 use crate::encoding::{DATA, ELEMENTS, EXPIRY, key};
 use crate::error::{Result, malformed};
+use crate::request::{self, Envelope};
 use crate::resp::Args;
 use crate::slots::{Ownership, Step};
+use crate::state::apply::Apply;
+use crate::state::budget::{SLICE_KEYS_MAX, Slice};
 
 /// The opcode that deletes expired keys. Its argument is the expiry key to start at.
 pub const OPCODE_SWEEP: u16 = 1024;
@@ -31,13 +32,6 @@ pub const OPCODE_SWEEP: u16 = 1024;
 pub const OPCODE_RECLAIM_KEYS: u16 = 1025;
 /// The opcode that deletes element rows of the collections in the garbage queue.
 pub const OPCODE_RECLAIM_ELEMENTS: u16 = 1027;
-
-/// The maximum number of rows in one slice. Client commands wait for a slice, which takes about a
-/// millisecond.
-pub const SLICE_KEYS_MAX: usize = 512;
-/// A slice ends after it has read this many bytes, because deleting a key reads its whole value.
-/// With a smaller limit, clients could write faster than active expiry deletes.
-pub const SLICE_BYTES_MAX: usize = 16 << 20;
 
 /// When nothing has expired, the next search starts this far in the past, because a delayed write
 /// can create a key that has already expired.
@@ -173,24 +167,6 @@ pub(crate) fn first_flushed_key(
         }
         let Some(next) = epoch.checked_add(1) else { return Ok(None) };
         start = key::epoch_prefix(next);
-    }
-}
-
-/// The work done in one slice.
-#[derive(Default)]
-pub(crate) struct Slice {
-    rows: usize,
-    bytes: usize,
-}
-
-impl Slice {
-    /// Counts a row of `len` bytes and returns whether it belongs to the slice. The first row
-    /// always does, however large it is.
-    pub(crate) fn takes(&mut self, len: usize) -> bool {
-        let has_room = self.rows < SLICE_KEYS_MAX && self.bytes < SLICE_BYTES_MAX;
-        self.rows += 1;
-        self.bytes += len;
-        has_room
     }
 }
 

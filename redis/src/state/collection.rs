@@ -58,7 +58,7 @@ impl Collection {
     }
 
     /// Gives access to the rows under `id`, without their length, metadata or data type.
-    pub(super) fn without_head(id: u64) -> Self {
+    pub(crate) fn without_head(id: u64) -> Self {
         Self { storage: Storage::Elements(id), ..Self::new(Kind::List) }
     }
 
@@ -175,7 +175,7 @@ impl Collection {
     }
 
     /// Returns the rows whose keys are a range of [`ordered`] numbers, with those numbers.
-    pub(super) fn numbered<'a>(
+    pub(crate) fn numbered<'a>(
         &'a self,
         store: &'a dyn Store,
         mut numbers: std::ops::Range<u64>,
@@ -232,7 +232,7 @@ impl Collection {
     }
 
     /// Moves the rows out of the head if they are still there, and returns their id.
-    pub(super) fn unpack(&mut self, apply: &mut Apply<'_, '_>) -> Result<u64> {
+    pub(crate) fn unpack(&mut self, apply: &mut Apply<'_, '_>) -> Result<u64> {
         let packed = match &self.storage {
             Storage::Packed(packed) => packed,
             Storage::Elements(id) => return Ok(*id),
@@ -257,7 +257,7 @@ impl Collection {
     }
 
     /// Returns a copy that has the rows in some ranges of row keys.
-    pub(super) fn copy(
+    pub(crate) fn copy(
         &self,
         apply: &mut Apply<'_, '_>,
         ranges: impl IntoIterator<Item = Range>,

@@ -1,14 +1,13 @@
 //! The table rows of transactions and pub/sub, and the commands that touch no key but can be part
 //! of a transaction or script.
 
-use super::{CHANNEL_LEN_MAX, Topic};
 use crate::commands::collections::blocking;
-use crate::commands::table::commands;
 use crate::commands::table::row::Flags;
 use crate::commands::{Command, numbers};
 use crate::encoding::head::Kind;
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply, parse_integer};
+use crate::session::{Topic, check_channel};
 use crate::state::apply::Apply;
 
 const CONTROL: Flags = &["noscript", "loading", "stale", "fast", "allow_busy"];
@@ -19,37 +18,24 @@ const INSPECT: Flags = &["pubsub", "loading", "stale"];
 const MONITOR: Flags = &["admin", "noscript", "loading", "stale"];
 
 pub(crate) const COMMANDS: &[Command] = commands! {
-    "multi" 1 CONTROL NO_KEYS "transactions" Server;
-    "exec" 1 EXEC NO_KEYS "transactions" Server;
-    "discard" 1 CONTROL NO_KEYS "transactions" Server;
-    "watch" -2 CONTROL ALL "transactions" Server;
+    "multi" 1 CONTROL NO_KEYS "transactions" Server, Immediate, NotQueued;
+    "exec" 1 EXEC NO_KEYS "transactions" Server, Commits, NotQueued;
+    "discard" 1 CONTROL NO_KEYS "transactions" Server, NotQueued;
+    "watch" -2 CONTROL ALL "transactions" Server, Watches, NotQueued;
     "unwatch" 1 CONTROL NO_KEYS "transactions" Server;
-    "subscribe" -2 SUBSCRIBE NO_KEYS "pubsub" Server;
-    "psubscribe" -2 SUBSCRIBE NO_KEYS "pubsub" Server;
-    "ssubscribe" -2 SUBSCRIBE NO_KEYS "pubsub" Server;
-    "unsubscribe" -1 SUBSCRIBE NO_KEYS "pubsub" Server;
-    "punsubscribe" -1 SUBSCRIBE NO_KEYS "pubsub" Server;
-    "sunsubscribe" -1 SUBSCRIBE NO_KEYS "pubsub" Server;
+    "subscribe" -2 SUBSCRIBE NO_KEYS "pubsub" Server, Subscribes;
+    "psubscribe" -2 SUBSCRIBE NO_KEYS "pubsub" Server, Subscribes;
+    "ssubscribe" -2 SUBSCRIBE NO_KEYS "pubsub" Server, Subscribes, ShardChannels;
+    "unsubscribe" -1 SUBSCRIBE NO_KEYS "pubsub" Server, Unsubscribes;
+    "punsubscribe" -1 SUBSCRIBE NO_KEYS "pubsub" Server, Unsubscribes;
+    "sunsubscribe" -1 SUBSCRIBE NO_KEYS "pubsub" Server, Unsubscribes;
     "pubsub" -2 INSPECT NO_KEYS "pubsub" Server;
     "publish" 3 PUBLISH NO_KEYS "pubsub" checked(|args| check_channel(args.at(1)),
-        |apply, args, reply| publish(apply, args, reply, Topic::Channel));
+        |apply, args, reply| publish(apply, args, reply, Topic::Channel)), Publishes;
     "spublish" 3 PUBLISH NO_KEYS "pubsub" checked(|args| check_channel(args.at(1)),
-        |apply, args, reply| publish(apply, args, reply, Topic::Shard));
-    "monitor" 1 MONITOR NO_KEYS "server" Server;
+        |apply, args, reply| publish(apply, args, reply, Topic::Shard)), Publishes, ShardChannels;
+    "monitor" 1 MONITOR NO_KEYS "server" Server, NoMulti;
 };
-
-/// Checks the length of a channel name or pattern.
-///
-/// # Errors
-///
-/// If it exceeds [`CHANNEL_LEN_MAX`].
-pub fn check_channel(name: &[u8]) -> Result<(), CommandError> {
-    if name.len() <= CHANNEL_LEN_MAX {
-        return Ok(());
-    }
-    let text = format!("ERR a channel name is over the limit of {CHANNEL_LEN_MAX} bytes");
-    Err(CommandError::Other(text.into()))
-}
 
 /// `PUBLISH channel message` and `SPUBLISH`. The reply counts the subscribers of the
 /// leader.

@@ -1,127 +1,23 @@
-//! Executes the steps of sharding, and logs, saves and restores their state.
+//! Executes the steps of sharding.
 
 use std::ops::Bound;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-use strandline_engine::{GroupId, Read};
+use strandline_engine::{Error, KeyspaceId, Pair, Range, Read, Value};
 use strandline_replication::cluster::SlotSet;
 
-use super::rows::Row;
-use super::usage::UsageTable;
-use super::{Ledger, Ownership, Stage, Step};
+use super::RedisExecutor;
+use super::expiry::discard_unfinished;
+use super::machine::Shared;
 use crate::commands::functions::Catalog;
 use crate::encoding::head::Head;
 use crate::encoding::{DATA, ELEMENTS, key};
 use crate::error::{Result, malformed};
 use crate::resp::{Args, Reply};
+use crate::slots::rows::Row;
+use crate::slots::{Clearing, Ledger, Ownership, Stage, Step};
 use crate::state::apply::{Apply, Effects, State};
-use crate::state::expiry::{Slice, discard_unfinished};
-use crate::state::machine::Shared;
-
-/// The part of the machine state that only a group of a sharded database has.
-#[derive(Clone, Debug)]
-pub struct Shard {
-    pub(crate) ledger: Arc<Ledger>,
-    /// Derived from the ledger.
-    pub(crate) ownership: Arc<Ownership>,
-    clearing: Option<Arc<Clearing>>,
-}
-
-/// The row at which the deletion of a stale slot continues, so that it rescans no tombstones.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-struct Clearing {
-    epoch: u32,
-    slot: u16,
-    is_element: bool,
-    key: Vec<u8>,
-}
-
-impl Shard {
-    /// Returns the state of a new group, or `None` if its database is not sharded.
-    pub(crate) fn new(shared: &Shared) -> Option<Shard> {
-        let ledger = Ledger::default();
-        let ownership = Arc::new(ledger.ownership(shared.slots.ownership()?.group));
-        Some(Shard { ledger: Arc::new(ledger), ownership, clearing: None })
-    }
-
-    /// Whether a write to `slot` must be passed to the mover.
-    pub(crate) fn is_leaving(&self, slot: u16) -> bool {
-        self.ledger.outgoing().is_some_and(|outgoing| outgoing.slots.contains(slot))
-    }
-
-    /// Whether this is a clone of `other`.
-    pub(crate) fn is_same(&self, other: &Shard) -> bool {
-        Arc::ptr_eq(&self.ledger, &other.ledger)
-    }
-
-    /// Encodes the slots for the entry of a round that has changed them.
-    pub(crate) fn encode_slots(&self) -> Vec<u8> {
-        let fields = (&*self.ledger, self.clearing.as_deref());
-        postcard::to_stdvec(&fields).expect("the state can always be encoded")
-    }
-
-    /// Decodes the result of [`encode_slots`](Self::encode_slots), and shows it to readers.
-    pub(crate) fn install(
-        before: Option<&Shard>,
-        bytes: &[u8],
-        shared: &Shared,
-    ) -> strandline_engine::Result<Shard> {
-        let before = before.ok_or_else(|| malformed("round", "the database is not sharded"))?;
-        let (ledger, clearing) = postcard::from_bytes::<(Ledger, Option<Clearing>)>(bytes)
-            .map_err(|error| malformed("round", format!("its slots: {error}")))?;
-        let after = before.with(ledger, clearing.map(Arc::new));
-        if !Arc::ptr_eq(&before.ownership, &after.ownership) {
-            after.announce(shared);
-        }
-        Ok(after)
-    }
-
-    /// Returns the next state. It shares the ownership with this one unless that has changed.
-    fn with(&self, ledger: Ledger, clearing: Option<Arc<Clearing>>) -> Shard {
-        let changed =
-            Some(ledger.ownership(self.ownership.group)).filter(|new| *new != *self.ownership);
-        let ownership = changed.map_or_else(|| self.ownership.clone(), Arc::new);
-        Shard { ledger: Arc::new(ledger), ownership, clearing }
-    }
-
-    /// Shows the ownership to readers. Call this before the entry that changed it is visible.
-    fn announce(&self, shared: &Shared) {
-        shared.directory.move_with(|| shared.slots.set_ownership(self.ownership.clone()));
-    }
-
-    /// Appends the state. An unsharded database has a single zero byte.
-    pub(crate) fn encode(shard: Option<&Shard>, shared: &Shared, out: &mut Vec<u8>) {
-        let usage = shared.slots.table();
-        let fields = shard.map(|shard| {
-            (shard.ownership.group.0, &*shard.ledger, shard.clearing.as_deref(), &*usage)
-        });
-        out.extend(postcard::to_stdvec(&fields).expect("the state can always be encoded"));
-    }
-
-    /// Restores the state at the start of `bytes`, and returns it with the remaining bytes. A
-    /// sharded state makes any machine sharded, so offline tools need not know the kind of a store.
-    pub(crate) fn restore<'a>(
-        bytes: &'a [u8],
-        shared: &Shared,
-    ) -> strandline_engine::Result<(Option<Shard>, &'a [u8])> {
-        type Fields = Option<(u64, Ledger, Option<Clearing>, UsageTable)>;
-        let (fields, rest) = postcard::take_from_bytes::<Fields>(bytes)
-            .map_err(|error| malformed("machine state", format!("its slots: {error}")))?;
-        let Some((group, ledger, clearing, usage)) = fields else {
-            return match shared.slots.ownership() {
-                None => Ok((None, rest)),
-                Some(_) => Err(malformed("machine state", "it belongs to an unsharded database")),
-            };
-        };
-        shared.slots.capture().inspect(|capture| capture.invalidate());
-        *shared.slots.table() = usage;
-        let ownership = Arc::new(ledger.ownership(GroupId(group)));
-        let shard = Shard { ledger: Arc::new(ledger), ownership, clearing: clearing.map(Arc::new) };
-        shard.announce(shared);
-        Ok((Some(shard), rest))
-    }
-}
+use crate::state::budget::Slice;
 
 /// Completes a request: counts its keys, and cancels all moves if it has flushed the epoch
 /// `flushed`.
@@ -281,4 +177,36 @@ fn clear_slot(
         }
     }
     Ok(None)
+}
+
+/// Executes a step that reads no rows, such as [`Step::Restart`], on a store that is closed and
+/// whose machine had `shared`. Appends the command of its round to `entry`.
+///
+/// # Errors
+///
+/// If the store is not sharded.
+pub fn run_without_rows(
+    step: &Step,
+    shared: Arc<Shared>,
+    time_ms: u64,
+    entry: &mut Vec<u8>,
+) -> Result<(), Error> {
+    RedisExecutor::run_alone(shared, &NoRows, step.encode(time_ms), entry).map(drop)
+}
+
+/// Fails every read.
+struct NoRows;
+
+impl Read for NoRows {
+    fn get(&self, _: KeyspaceId, _: &[u8]) -> Result<Option<Value>, Error> {
+        Err(Error::Closed)
+    }
+
+    fn range<'a>(
+        &'a self,
+        _: KeyspaceId,
+        _: Range,
+    ) -> Box<dyn Iterator<Item = Result<Pair, Error>> + 'a> {
+        Box::new(std::iter::once(Err(Error::Closed)))
+    }
 }

@@ -12,17 +12,17 @@ use strandline_replication::group::{Machine, ReplyBuffer, Work};
 use strandline_wal::disk::SimulatedDisk;
 
 use super::mover::{Mover, MoverAction};
-use super::{Answer, Step, Usage, keys_in_slot};
 use crate::commands::{Handler, table};
 use crate::encoding::slot::slot_of;
 use crate::encoding::{DATA, ELEMENTS, EXPIRY};
+use crate::executor::expiry::ActiveExpiry;
+use crate::executor::machine::{RedisMachine, Shared};
 use crate::executor::{OPCODE_WATCH, RedisExecutor, Stop};
 use crate::resp::{Protocol, Reply};
 use crate::session::{Subscriber, Topic};
+use crate::slots::{Answer, Step, Usage};
 use crate::state::apply::keyspaces_missing;
-use crate::state::expiry::ActiveExpiry;
-use crate::state::machine::{RedisMachine, Shared};
-use crate::state::reader::{Reader, Source};
+use crate::state::reader::{Reader, Source, keys_in_slot};
 use crate::tests::fixture::{
     command_request, flatten, request, run_round, transaction_request, with_args,
 };

@@ -12,18 +12,18 @@ use strandline_engine::{Result, View};
 use strandline_replication::cluster::SlotSet;
 use strandline_replication::group::{Executor, Machine, ROUND, ReplyBuffer, ReplyCache};
 
-use super::apply::{KEYSPACES, State};
-use super::cache::{Cache, Write};
-use super::events::Events;
-use super::round::{self, Change};
+use super::{Host, RedisExecutor};
 use crate::acl::{SharedUsers, UserTable};
 use crate::encoding::databases::{self, Databases, Directory};
 use crate::encoding::head::Head;
 use crate::encoding::{DATA, REPLIES, key};
 use crate::error::malformed;
-use crate::executor::{Host, RedisExecutor};
 use crate::session::{Broker, Delivery, Message, Outlet, Waiters, lock};
 use crate::slots::{Ledger, RowKey, Shard, SharedSlots};
+use crate::state::apply::{KEYSPACES, State};
+use crate::state::cache::{Cache, Write};
+use crate::state::events::Events;
+use crate::state::round::{self, Change};
 
 /// The state that the machine shares with readers and with the executor.
 #[derive(Debug)]
@@ -64,13 +64,15 @@ impl Shared {
     /// Returns the state from which the executor starts. The parts that are not in `counters` are
     /// current only if no round is being installed, which holds whenever this node may write.
     pub(crate) fn load(&self, counters: Counters) -> State {
+        let mut users = Vec::new();
+        self.users.table().encode(&mut users);
         State {
             databases: counters.databases,
             shard: counters.shard,
             stamp: counters.stamp,
             usage: self.slots.table().clone(),
             replies: lock(&self.sessions).clone(),
-            users: self.users.table(),
+            users,
         }
     }
 }
@@ -187,7 +189,7 @@ pub struct RedisMachine {
 impl RedisMachine {
     /// Creates a machine with all databases empty.
     pub fn new(shared: Arc<Shared>) -> Self {
-        let counters = Counters { shard: Shard::new(&shared), ..Counters::default() };
+        let counters = Counters { shard: Shard::new(&shared.slots), ..Counters::default() };
         shared.published.publish(&counters);
         let replacements = (shared.directory.moves(), 0);
         Self { counters, shared, pending: Pending::default(), replacements }
@@ -299,7 +301,9 @@ impl Machine for RedisMachine {
                         value.to_le_bytes();
                 }
                 Change::Slots(bytes) => {
-                    let shard = Shard::install(self.counters.shard.as_ref(), bytes, &self.shared)?;
+                    let Shared { slots, directory, .. } = &*self.shared;
+                    let shard =
+                        Shard::install(self.counters.shard.as_ref(), bytes, slots, directory)?;
                     self.replace_shard(Some(shard));
                 }
                 Change::Usage(slot, usage) => self.shared.slots.table().set(slot, usage),
@@ -369,7 +373,7 @@ impl Machine for RedisMachine {
         bytes.extend_from_slice(&self.counters.round.to_le_bytes());
         bytes.extend_from_slice(&self.counters.stamp.to_le_bytes());
         lock(&self.shared.sessions).encode(&mut bytes);
-        Shard::encode(self.counters.shard.as_ref(), &self.shared, &mut bytes);
+        Shard::encode(self.counters.shard.as_ref(), &self.shared.slots, &mut bytes);
         self.shared.users.table().encode(&mut bytes);
         bytes
     }
@@ -383,7 +387,7 @@ impl Machine for RedisMachine {
         self.counters.round = u64::from_le_bytes(*round);
         self.counters.stamp = u64::from_le_bytes(*stamp);
         let rest = lock(&self.shared.sessions).restore(&rest[16..])?;
-        let (shard, rest) = Shard::restore(rest, &self.shared)?;
+        let (shard, rest) = Shard::restore(rest, &self.shared.slots, &self.shared.directory)?;
         self.replace_shard(shard);
         let (users, rest) = UserTable::decode(rest)?;
         if !rest.is_empty() {

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use strandline_engine::{Db, GroupId, Result};
 use strandline_replication::cluster::{ClusterMap, MapChange};
 
+use super::Progress;
 use super::mover::{Mover, MoverAction, RETRY_MS};
-use super::{Progress, Stage, Step};
-use crate::state::machine::Shared;
+use crate::executor::machine::Shared;
+use crate::slots::{Stage, Step};
 
 /// The next thing that the driver of a [`SlotManager`] must do.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -17,15 +17,14 @@ use strandline_engine::{Db, GroupId, KeyspaceId, Range, Read, Result};
 use strandline_replication::cluster::{SlotMove, SlotSet};
 use strandline_wal::canary;
 
-use super::capture::Capture;
-use super::rows::{PIECE_ROWS_MAX, Rows};
-use super::{Answer, Piece, Stage, Step};
 use crate::commands::functions::Catalog;
 use crate::encoding::databases::Databases;
 use crate::encoding::number::split_ordered;
 use crate::encoding::{DATA, ELEMENTS, key};
 use crate::error::malformed;
-use crate::state::machine::Shared;
+use crate::executor::machine::Shared;
+use crate::slots::rows::{PIECE_ROWS_MAX, Rows};
+use crate::slots::{Answer, Capture, Piece, Stage, Step};
 
 /// The slots are sealed when no more than this many rows have changed since the last piece.
 const SEAL_ROWS_MAX: usize = 256;

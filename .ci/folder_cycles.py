@@ -1,0 +1,69 @@
+#!/usr/bin/env python3
+"""Rejects an import cycle between the top-level modules of a crate.
+
+Usage: folder_cycles.py SOURCE_DIRECTORY...
+
+A top-level module is a folder or a file directly in the source directory. Comments and tests do not
+count, because a link or a test may refer to a higher layer.
+"""
+
+import graphlib
+import re
+import sys
+from pathlib import Path
+
+COMMENT = re.compile(r"//.*")
+TEST_MODULE = re.compile(r"^#\[cfg\((?:all\()?test\b[^\n]*\n(?:pub\S* )?mod \w+ \{.*?^\}", re.M | re.S)
+ROOT_PATH = re.compile(r"\b(crate::|(?:super::)+)(\w+|\{[^;]*)")
+
+
+def is_test(path):
+    return any(part.removesuffix(".rs").split("_")[-1] in ("test", "tests") for part in path.parts)
+
+
+def first_names(text):
+    """Returns the names with which a path, or each path in a pair of braces, begins."""
+    if not text.startswith("{"):
+        return [text]
+    text = text[1:]
+    while (flatter := re.sub(r"\{[^{}]*\}", "", text)) != text:
+        text = flatter
+    return re.findall(r"(?:^|,)\s*(\w+)", text.split("}")[0])
+
+
+def imports(source):
+    """Returns for each module the modules that it uses, each with a file that does so."""
+    files = [path.relative_to(source) for path in sorted(source.rglob("*.rs"))]
+    files = [path for path in files if not is_test(path) and str(path) not in ("lib.rs", "main.rs")]
+    graph = {path.parts[0].removesuffix(".rs"): {} for path in files}
+    for path in files:
+        module = path.parts[0].removesuffix(".rs")
+        depth = len(path.parts) - (path.name == "mod.rs")
+        code = TEST_MODULE.sub("", COMMENT.sub("", (source / path).read_text()))
+        for start, rest in ROOT_PATH.findall(code):
+            if start == "crate::" or start.count("super") == depth:
+                for name in first_names(rest):
+                    if name in graph and name != module:
+                        graph[module].setdefault(name, source / path)
+    return graph
+
+
+def main():
+    status = 0
+    for source in map(Path, sys.argv[1:]):
+        graph = imports(source)
+        if not graph:
+            sys.exit(f"{source} has no modules")
+        try:
+            graphlib.TopologicalSorter(graph).prepare()
+        except graphlib.CycleError as error:
+            cycle = error.args[1][::-1]
+            print(f"the modules of {source} must import one way, but they form a cycle:")
+            for user, used in zip(cycle, cycle[1:]):
+                print(f"  {graph[user][used]} uses {used}")
+            status = 1
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main())
