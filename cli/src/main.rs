@@ -19,6 +19,7 @@ mod cluster;
 mod config;
 mod demo;
 mod error;
+mod export;
 mod harness;
 mod import;
 mod notify;
@@ -61,6 +62,8 @@ enum Command {
     Restore(backup::RestoreArgs),
     /// Copy data from an RDB file or from a running Redis or Valkey.
     Import(import::ImportArgs),
+    /// Copy data to an RDB file or to a running Redis or Valkey.
+    Export(export::ExportArgs),
     /// Check or show the settings.
     #[command(subcommand)]
     Config(config::Command),
@@ -105,6 +108,7 @@ fn main() -> ExitCode {
         Command::Backup(command) => backup::run(&command),
         Command::Restore(arguments) => backup::restore(&arguments),
         Command::Import(arguments) => import::run(&arguments),
+        Command::Export(arguments) => export::run(&arguments),
         Command::Config(command) => error::exit("config", config::run(&command).map(|()| true)),
         Command::Notify(command) => error::exit("notify test", notify::run(&command)),
         Command::Demo(arguments) => demo::run(arguments),

@@ -35,6 +35,7 @@ pub struct Target {
 pub const TARGETS: &[Target] = &[
     Target { name: "record", run: targets::record::run, pace: 1000 },
     Target { name: "request", run: targets::request::run, pace: 300 },
+    Target { name: "dump", run: targets::dump::run, pace: 500 },
     Target { name: "entry", run: targets::entry::run, pace: 100 },
     Target { name: "segment", run: targets::segment::run, pace: 250 },
     Target { name: "table", run: targets::table::run, pace: 100 },

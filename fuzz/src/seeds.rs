@@ -17,6 +17,7 @@ pub fn seeds(target: &str) -> Vec<Vec<u8>> {
     match target {
         "record" => records(),
         "request" => requests(),
+        "dump" => dumps(),
         "entry" => entries(),
         "segment" => segments(),
         "table" => tables(),
@@ -24,6 +25,19 @@ pub fn seeds(target: &str) -> Vec<Vec<u8>> {
         "log_model" | "store_model" => programs(24, 400),
         other => panic!("no target {other}"),
     }
+}
+
+/// Returns a manifest, append-only files and RDB files.
+fn dumps() -> Vec<Vec<u8>> {
+    let files: [&[u8]; _] = [
+        b"file \"a b.rdb\" seq 1 type b\nfile h seq 1 type h\nfile i.aof seq 2 type i\n",
+        b"#TS:1\r\n*1\r\n$5\r\nMULTI\r\n*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n*1\r\n$4\r\nEXEC\r\n",
+        b"REDIS0004\xfe\x03\xfd\x02\0\0\0\0\x01k\x01v\x01\x01l\x02\x01a\xc0\x05\xff*2\r\n$3\r\nDEL\r\n$1\r\nk\r\n",
+        b"REDIS0011\xf5\x01f\x14\x01k\n\n\0\0\0\x01\0\x81a\x02\xff\xff\0\0\0\0\0\0\0\0",
+        b"REDIS0014\x18\x01k\0@\x94R\xa3\x03\0\0\x02\x01\x01b\xc0\x02\0\x01a\xc0\x01\x1c\x01a\x01\x01\0\0\0\x01a\xff\0\0\0\0\0\0\0\0",
+        b"VALKEY080\x16\x01k\x01\x01a\xc0\x01\0@\x94R\xa3\x03\0\0\x15\x01s\0\0\x01\x01\0\0\0\0\x01\0\xff\0\0\0\0\0\0\0\0",
+    ];
+    files.map(Vec::from).into()
 }
 
 /// Returns random inputs of increasing length, for targets that read an input as choices.

@@ -106,4 +106,4 @@ macro_rules! tests {
     };
 }
 
-tests! { record request entry segment table manifest log_model store_model }
+tests! { record request dump entry segment table manifest log_model store_model }

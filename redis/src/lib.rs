@@ -3,11 +3,12 @@
 //!
 //! Each module imports only those below it:
 //!
+//! - [`feed`] sends the data and its changes to a Redis replica or an export.
 //! - [`moves`] moves hash slots between groups.
 //! - [`executor`] runs requests on the leader, and installs their changes on every replica.
 //! - [`acl`] defines users and checks their permissions.
 //! - [`commands`] has the command table and one handler for each command.
-//! - [`rdb`] reads the files and `DUMP` payloads of Redis.
+//! - [`rdb`] reads and writes the files and `DUMP` payloads of Redis.
 //! - [`types`] builds hashes, lists, sets and sorted sets from rows.
 //! - [`state`] has the interfaces through which handlers read and write.
 //! - [`slots`] has the ownership of hash slots.
@@ -22,6 +23,7 @@ pub mod commands;
 pub mod encoding;
 pub mod error;
 pub mod executor;
+pub mod feed;
 pub mod moves;
 mod parse;
 pub mod rdb;

@@ -71,7 +71,7 @@ pub(super) fn exit_code(error: &backup::Error) -> u8 {
 }
 
 /// Runs an operation on another thread, shows its progress, and cancels it on a signal.
-fn with_progress<T: Send>(
+pub(crate) fn with_progress<T: Send>(
     activity: &'static str,
     is_json: bool,
     operation: impl FnOnce(&Progress) -> backup::Result<T> + Send,

@@ -33,6 +33,9 @@ pub(crate) enum Error {
     /// The operation is not possible in the current state.
     #[error("{reason}")]
     Refused { reason: String },
+    /// The stream from a Strandline source has ended, and only a new snapshot can replace it.
+    #[error("{reason}")]
+    Resync { reason: String },
     #[error("cannot {operation} {}: {source}", path.display())]
     Path { operation: &'static str, path: PathBuf, source: io::Error },
     #[error("cannot start {}: {source}", program.display())]

@@ -3,19 +3,18 @@
 //! Both sides serialize a key with `DUMP`. Their encodings and the order of unordered elements
 //! differ, so the payloads are decoded and compared by a digest of their elements.
 
+use std::cell::Cell;
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use serde::Serialize;
-use strandline_client::{Connection, Reply};
+use strandline_client::Reply;
 use strandline_redis::error::CommandError;
-use strandline_redis::rdb::{Element, Value};
+use strandline_redis::rdb::{Element, Record, Value};
 
-use super::destination::{
-    Destination, SCAN_COUNT, broken, databases_in, quote, scanned, successful,
-};
-use super::source::Source;
-use super::{ImportArgs, Snapshot, now_ms, refused};
+use super::destination::{Destination, quote, successful};
+use super::source::Endpoint;
+use super::{Options, Snapshot, now_ms, refused};
 use crate::error::Result;
 use crate::harness::progress_bar;
 
@@ -108,14 +107,14 @@ impl Comparison {
 }
 
 pub(super) fn with_snapshot(
-    args: &ImportArgs,
-    snapshot: &Snapshot,
+    args: &Options,
+    snapshots: &[Snapshot],
     destination: &mut Destination,
 ) -> Result<Comparison> {
     let (mut comparison, mut batch, mut len, mut database) =
         (Comparison::default(), Vec::new(), 0, 0);
     destination.select(database)?;
-    snapshot.read("comparing", args, |record| {
+    let mut compare = |record: Record<'_>| {
         if record.database != database || batch.len() >= BATCH_KEYS || len >= BATCH_LEN {
             comparison.check(&mut batch, destination)?;
             (database, len) = (record.database, 0);
@@ -128,31 +127,25 @@ pub(super) fn with_snapshot(
             len += record.len;
         }
         Ok(())
-    })?;
+    };
+    snapshots.iter().try_for_each(|it| it.read("comparing", args, &mut compare).map(drop))?;
     comparison.check(&mut batch, destination)?;
     Ok(comparison)
 }
 
-/// A client connection to the source.
-pub(super) struct Client(Connection, String);
+/// A running source, which is read like a client does.
+pub(super) struct Client(pub(super) Destination);
 
 impl Client {
-    pub(super) fn connect(source: &Source) -> Result<Client> {
-        Ok(Client(source.connect()?, source.to_string()))
+    pub(super) fn connect(source: &Endpoint) -> Result<Client> {
+        Destination::of_source(source).map(Client)
     }
 
     /// Whether the source is older than Redis 7.0, which added `PEXPIRETIME`.
     pub(super) fn is_old(&mut self) -> bool {
-        self.ask(&[b"PEXPIRETIME", b"key"]).is_err_and(|it| it.to_string().contains("unknown"))
-    }
-
-    /// Selects a database. They must be selected in increasing order.
-    pub(super) fn select(&mut self, database: u64) -> Result<()> {
-        // The connection starts in database 0, and a node of a Redis Cluster has no other.
-        if database > 0 {
-            self.ask(&[b"SELECT", database.to_string().as_bytes()])?;
-        }
-        Ok(())
+        self.0
+            .check_allowed(&["PEXPIRETIME k"], "")
+            .is_err_and(|it| it.to_string().contains("unknown"))
     }
 
     /// Returns the expiry time of each key that has one, from its remaining time.
@@ -163,29 +156,33 @@ impl Client {
         })
     }
 
-    fn ask(&mut self, arguments: &[&[u8]]) -> Result<Reply> {
-        let reply = self.0.ask(arguments).map_err(broken(&self.1))?;
-        successful(&String::from_utf8_lossy(arguments[0]), reply)
-    }
-
-    /// Sends `name KEY` for each key, and converts each reply as it arrives.
+    /// Sends `name KEY` for each key, and converts the replies.
     fn read<T>(
         &mut self,
         name: &[u8],
         keys: &[Vec<u8>],
         convert: impl Fn(Reply) -> Result<T>,
     ) -> Result<Vec<T>> {
-        keys.iter().for_each(|key| self.0.queue(&[name, key]));
-        self.0.send().map_err(broken(&self.1))?;
-        keys.iter().map(|_| convert(self.0.reply().map_err(broken(&self.1))?)).collect()
+        self.0.read(name, keys)?.into_iter().map(convert).collect()
     }
 
     /// Reads the keys that still exist. Before Redis 7.0, only their remaining time can be read.
-    fn expect(&mut self, keys: Vec<Vec<u8>>, is_old: bool) -> Result<Vec<(Vec<u8>, Expected)>> {
+    fn expect(
+        &mut self,
+        keys: Vec<Vec<u8>>,
+        is_old: bool,
+        too_large: &Cell<u64>,
+    ) -> Result<Vec<(Vec<u8>, Expected)>> {
         let started_ms = now_ms();
         let times = self.read(if is_old { b"PTTL" } else { b"PEXPIRETIME" }, &keys, integer)?;
         let uncertainty_ms = (now_ms() - started_ms + CLOCK_SKEW_MS).unsigned_abs();
-        let digests = self.read(b"DUMP", &keys, |reply| digest_of(&reply))?;
+        let digests = self.read(b"DUMP", &keys, |reply| match reply {
+            Reply::Error(text) if text.contains("over the limit") => {
+                too_large.set(too_large.get() + 1);
+                Ok(None)
+            }
+            reply => digest_of(&reply),
+        })?;
         let expected = |((key, time), digest): ((_, i64), Option<u64>)| {
             let (expire_ms, tolerance_ms) = match time {
                 ABSENT => return None,
@@ -199,27 +196,28 @@ impl Client {
 }
 
 pub(super) fn with_source(
-    args: &ImportArgs,
-    source: &Source,
+    args: &Options,
+    source: &Endpoint,
     destination: &mut Destination,
 ) -> Result<Comparison> {
-    let (mut comparison, bar) = (Comparison::default(), progress_bar(args.target.json));
+    let (mut comparison, bar) = (Comparison::default(), progress_bar(args.json));
     bar.set_message("comparing");
     let mut client = Client::connect(source)?;
-    let is_old = client.is_old();
+    // One connection lists the keys, and the other reads them.
+    let (is_old, mut lister, too_large) =
+        (client.is_old(), Client::connect(source)?.0, Cell::new(0));
     let mut databases = destination.databases()?;
-    databases.extend(databases_in(&client.ask(&[b"INFO", b"keyspace"])?));
+    databases.extend(lister.databases()?);
     for database in databases {
-        client.select(database)?;
+        client.0.select(database)?;
+        lister.select(database)?;
         destination.select(database)?;
-        bar.set_length(comparison.compared + integer(client.ask(&[b"DBSIZE"])?)?.unsigned_abs());
-        let mut next = Some(b"0".to_vec());
-        while let Some(cursor) = next {
-            let keys;
-            (next, keys) = scanned(&client.ask(&[b"SCAN", &cursor, b"COUNT", SCAN_COUNT])?)?;
-            comparison.check(&mut client.expect(keys, is_old)?, destination)?;
-            bar.set_position(comparison.compared);
-        }
+        lister.scan(|_, keys| {
+            comparison
+                .check(&mut client.expect(keys.to_vec(), is_old, &too_large)?, destination)?;
+            bar.set_message(format!("compared {} keys", comparison.compared));
+            Ok(())
+        })?;
         if !args.merge {
             destination.scan(|destination, keys| {
                 let exists = keys.iter().zip(client.read(b"EXISTS", keys, integer)?);
@@ -235,6 +233,7 @@ pub(super) fn with_source(
         }
     }
     bar.finish_and_clear();
+    comparison.too_large += too_large.get();
     Ok(comparison)
 }
 

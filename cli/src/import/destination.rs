@@ -1,4 +1,5 @@
-//! Writes to and reads from the server that receives the import, which may be sharded.
+//! Writes to and reads from the server that receives the import, which may be sharded. The
+//! comparison reads a running source in the same way.
 //!
 //! Writes are collected into *waves*. Within a wave, all commands for one hash slot, or all
 //! commands if the server is not sharded, form one transaction. A refused or redirected transaction
@@ -14,13 +15,14 @@ use strandline_engine::VALUE_LEN_MAX;
 use strandline_redis::commands::table;
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::encoding::key::USER_KEY_LEN_MAX;
-use strandline_redis::encoding::slot::slot_of;
+use strandline_redis::encoding::slot::{SLOT_COUNT, slot_of};
 use strandline_redis::rdb::Record;
 use strandline_redis::session::OwnedArgs;
 use strandline_redis::types::STRING_LEN_MAX;
+use strandline_replication::cluster::SlotSet;
 
 use super::refused;
-use crate::cluster::Target;
+use super::source::{Endpoint, Part};
 use crate::error::{Error, Result};
 
 /// A wave is sent when its commands write about this many bytes.
@@ -46,8 +48,10 @@ struct Request {
     commands: Vec<Command>,
 }
 
-pub(super) struct Destination {
-    target: Target,
+pub(crate) struct Destination {
+    seed: Endpoint,
+    /// The text of `INFO`, or nothing if the server refuses that.
+    info: String,
     is_sharded: bool,
     /// The address for each slot, as far as it has been learned from redirections.
     routes: BTreeMap<u16, String>,
@@ -59,9 +63,10 @@ pub(super) struct Destination {
 }
 
 impl Destination {
-    pub(super) fn connect(target: &Target) -> Result<Destination> {
+    pub(super) fn connect(seed: &Endpoint) -> Result<Destination> {
         let mut destination = Destination {
-            target: target.clone(),
+            seed: seed.clone(),
+            info: String::new(),
             is_sharded: false,
             routes: BTreeMap::new(),
             connections: BTreeMap::new(),
@@ -69,14 +74,61 @@ impl Destination {
             wave: BTreeMap::new(),
             wave_len: 0,
         };
-        let info = destination.ask_node(&target.node, &[b"INFO", b"cluster"])?;
-        destination.is_sharded = text_of(&info).contains("cluster_enabled:1");
+        let address = seed.to_string();
+        let info = destination.connection(&address)?.ask(&[b"INFO"]).map_err(broken(&address))?;
+        destination.info = text_of(&info);
+        destination.is_sharded = destination.info.contains("cluster_enabled:1");
         Ok(destination)
+    }
+
+    /// Connects to a source. Each primary of a Redis Cluster is a source of its own.
+    pub(super) fn of_source(seed: &Endpoint) -> Result<Destination> {
+        let mut source = Destination::connect(seed)?;
+        source.is_sharded &= source.is_strandline();
+        Ok(source)
+    }
+
+    pub(super) fn is_strandline(&self) -> bool {
+        self.info.contains("strandline_version:")
+    }
+
+    /// Returns the nodes that together send all keys of a source.
+    pub(super) fn parts(&mut self) -> Result<Vec<Part>> {
+        let (nodes, is_strandline) = (self.nodes()?, self.is_strandline());
+        if self.is_sharded && self.routes.len() != usize::from(SLOT_COUNT) {
+            let reason = format!("{} does not know a node for every slot", self.seed);
+            return Err(Error::Resync { reason });
+        }
+
+        let part = |address: &String| {
+            let slots = self.routes.iter().filter(|route| route.1 == address);
+            let slots: SlotSet = slots.map(|(slot, _)| *slot).collect();
+            let slots = slots.ranges().flat_map(|range| [*range.start(), *range.end()]).collect();
+            Part { node: self.seed.at(address), slots, is_strandline }
+        };
+        Ok(nodes.iter().map(part).collect())
+    }
+
+    /// Checks that the user may run `probes`. An error about a key, such as `MOVED`, is ignored.
+    pub(super) fn check_allowed(&mut self, probes: &[&str], advice: &str) -> Result<()> {
+        let address = self.seed.to_string();
+        for probe in probes {
+            let words: Vec<&[u8]> = probe.split(' ').map(str::as_bytes).collect();
+            let reply = self.connection(&address)?.ask(&words).map_err(broken(&address))?;
+            if let Reply::Error(text) = reply
+                && (text.contains("to run") || text.contains("unknown"))
+            {
+                return Err(refused(format!(
+                    "{address} replies to {probe} with: {text}; allow that command{advice}"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the addresses that together have all keys, and refreshes the routes.
     fn nodes(&mut self) -> Result<BTreeSet<String>> {
-        let node = self.target.node.clone();
+        let node = self.seed.to_string();
         if !self.is_sharded {
             return Ok([node].into());
         }
@@ -105,16 +157,46 @@ impl Destination {
     /// Checks that the destination can hold a key of the snapshot.
     pub(super) fn check_record(&self, record: &Record<'_>) -> Result<()> {
         self.check_database(record.database)?;
+        if !self.is_strandline() {
+            return Ok(());
+        }
+
         let len_max = if record.value.is_string() { STRING_LEN_MAX } else { VALUE_LEN_MAX };
         let problem = if record.key.len() > USER_KEY_LEN_MAX {
             format!("its name is longer than {USER_KEY_LEN_MAX} bytes")
-        } else if record.elements == 1 && record.len > len_max {
-            format!("its value is longer than {len_max} bytes")
+        } else if record.len > len_max && record.longest_element() > len_max {
+            format!("its value or one of its elements is longer than {len_max} bytes")
         } else {
             return Ok(());
         };
         let key = quote(&record.key);
         Err(refused(format!("cannot import key {key}: {problem}; change it in the source")))
+    }
+
+    /// Checks that the destination can execute a command, as far as that depends on its keys.
+    pub(super) fn check_command(&self, database: u64, command: &Command) -> Result<()> {
+        let keys = keys_of(command);
+        let Some(first) = keys.first() else { return Ok(()) };
+        self.check_database(database)?;
+
+        let problem = if keys.iter().any(|key| key.len() > USER_KEY_LEN_MAX) {
+            format!("a name is longer than {USER_KEY_LEN_MAX} bytes")
+        } else if command.iter().any(|argument| argument.len() > VALUE_LEN_MAX) {
+            format!("an argument is longer than {VALUE_LEN_MAX} bytes")
+        } else if self.is_sharded
+            && stride_of(command).is_none()
+            && keys.iter().any(|key| slot_of(key) != slot_of(first))
+        {
+            "its keys are in different slots".to_owned()
+        } else {
+            return Ok(());
+        };
+        Err(refused(format!(
+            "nothing was written, because {} on key {} cannot be executed: {problem}; run \
+             BGREWRITEAOF in the source, and import the new files",
+            command[0].escape_ascii(),
+            quote(first)
+        )))
     }
 
     fn check_database(&self, database: u64) -> Result<()> {
@@ -145,12 +227,7 @@ impl Destination {
             self.flush()?;
         }
         self.wave_len += len + extra_len;
-        let name = command[0].to_ascii_lowercase();
-        let stride = match &name[..] {
-            b"del" | b"unlink" => 1,
-            b"mset" | b"msetnx" => 2,
-            _ => usize::MAX,
-        };
+        let stride = stride_of(&command).unwrap_or(usize::MAX);
         if self.is_sharded && command.len() - 1 > stride {
             // The keys may be in different slots.
             for part in command[1..].chunks(stride) {
@@ -175,9 +252,7 @@ impl Destination {
         if !self.is_sharded {
             return 0;
         }
-        let owned = OwnedArgs::new(command.iter().map(Vec::as_slice));
-        let first = table::find(&command[0]).and_then(|it| it.key_positions(owned.args()).next());
-        first.and_then(|at| command.get(at)).map_or(0, |key| slot_of(key))
+        keys_of(command).first().map_or(0, |key| slot_of(key))
     }
 
     /// Sends the queued writes and waits until all are acknowledged.
@@ -233,10 +308,11 @@ impl Destination {
         let mut replies = vec![Vec::new(); requests.len()];
         let (mut waiting, started): (Vec<usize>, _) =
             ((0..requests.len()).collect(), Instant::now());
+        let seed = self.seed.to_string();
         while !waiting.is_empty() {
             let mut by_address: BTreeMap<String, Vec<usize>> = BTreeMap::new();
             for at in waiting.drain(..) {
-                let address = self.routes.get(&requests[at].slot).unwrap_or(&self.target.node);
+                let address = self.routes.get(&requests[at].slot).unwrap_or(&seed);
                 by_address.entry(address.clone()).or_default().push(at);
             }
             for (address, positions) in &by_address {
@@ -274,7 +350,7 @@ impl Destination {
 
     fn connection(&mut self, address: &str) -> Result<&mut Connection> {
         if !self.connections.contains_key(address) {
-            let connection = self.target.access.connect(address)?;
+            let connection = self.seed.at(address).connect()?;
             self.connections.insert(address.to_owned(), (connection, 0));
         }
         let (connection, database) = self.connections.get_mut(address).expect("it was inserted");
@@ -298,6 +374,25 @@ impl Destination {
                 reply => return successful(&String::from_utf8_lossy(arguments[0]), reply),
             }
         }
+    }
+}
+
+/// Returns the keys of a command. That of an unknown command is assumed to be its first argument.
+pub(super) fn keys_of(command: &Command) -> Vec<&[u8]> {
+    let owned = OwnedArgs::new(command.iter().map(Vec::as_slice));
+    let positions = match table::find(&command[0]).filter(|found| found.takes(command.len())) {
+        Some(found) => found.key_positions(owned.args()).collect(),
+        None => vec![1],
+    };
+    positions.into_iter().filter_map(|at| command.get(at)).map(Vec::as_slice).collect()
+}
+
+/// Returns the number of arguments for each key, if a command can be split by its keys.
+fn stride_of(command: &Command) -> Option<usize> {
+    match &command[0].to_ascii_lowercase()[..] {
+        b"del" | b"unlink" => Some(1),
+        b"mset" | b"msetnx" => Some(2),
+        _ => None,
     }
 }
 
@@ -350,7 +445,7 @@ pub(super) fn text_of(reply: &Reply) -> String {
 }
 
 /// Returns the databases that a reply to `INFO keyspace` lists.
-pub(super) fn databases_in(info: &Reply) -> Vec<u64> {
+fn databases_in(info: &Reply) -> Vec<u64> {
     let number = |line: &str| line.strip_prefix("db")?.split_once(':')?.0.parse().ok();
     text_of(info).lines().filter_map(number).collect()
 }

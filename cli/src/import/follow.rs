@@ -1,17 +1,19 @@
 //! Applies the source's commands after the snapshot, and switches over.
 
 use std::io::IsTerminal;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use strandline_client::{REPLY_LEN_MAX, Reply, Scanner};
+use strandline_redis::rdb::Record;
 use strandline_redis::resp::parse_integer;
 
-use super::compare::{self, Client, Comparison};
+use super::compare::Client;
 use super::destination::{Command, Destination, broken, command, text_of};
-use super::source::Source;
+use super::source::Endpoint;
 use super::spool::Spool;
 use super::translate::translate;
-use super::{ImportArgs, expiry, refused};
+use super::{Options, Report, expiry, keys, refused};
 use crate::error::Result;
 use crate::harness::{interrupt, progress_bar};
 use crate::output::print_error;
@@ -36,42 +38,82 @@ const COPYING: [&str; 12] = [
     "geosearchstore",
 ];
 
-/// Applies commands until a signal arrives and everything that the source had then is applied.
-/// Returns their number.
-pub(super) fn run(
-    args: &ImportArgs,
-    source: &Source,
-    spool: &Spool,
-    database: u64,
-    destination: &mut Destination,
-) -> Result<u64> {
-    let (bar, mut reported) = (progress_bar(args.target.json), Instant::now());
-    let mut follower = Follower { args, destination, database, changes: 0 };
-    let (mut buffer, mut last_offset) = (Vec::new(), None);
-    let (mut scanner, address) = (Scanner::new(REPLY_LEN_MAX), source.to_string());
-    loop {
-        let offset = spool.read(&mut buffer, POLL_INTERVAL)?;
-        let mut used = 0;
-        while let Some(len) = scanner.scan(&buffer[used..]).map_err(broken(&address))? {
-            let reply = Reply::decode(&buffer[used..used + len]).map_err(broken(&address))?;
-            follower
-                .apply(reply.items().iter().filter_map(Reply::bytes).map(Vec::from).collect())?;
+/// The commands that one node of the source sends after its snapshot.
+pub(super) struct Stream<'a> {
+    spool: Arc<Spool>,
+    follower: Follower<'a>,
+    scanner: Scanner,
+    /// The start of a command that has not been read completely.
+    buffer: Vec<u8>,
+    /// Whether a Strandline source has answered [`Spool::request_mark`].
+    is_marked: bool,
+}
+
+impl<'a> Stream<'a> {
+    pub(super) fn new(spool: Arc<Spool>, follower: Follower<'a>) -> Self {
+        let scanner = Scanner::new(REPLY_LEN_MAX);
+        Stream { spool, follower, scanner, buffer: Vec::new(), is_marked: false }
+    }
+
+    /// Applies the next commands, after waiting up to `timeout` for some.
+    fn advance(
+        &mut self,
+        timeout: Duration,
+        destination: &mut Destination,
+        report: &mut Report,
+    ) -> Result<()> {
+        let (offset, mut used) = (self.spool.read(&mut self.buffer, timeout)?, 0);
+        while let Some(len) =
+            self.scanner.scan(&self.buffer[used..]).map_err(broken("the source"))?
+        {
+            let reply =
+                Reply::decode(&self.buffer[used..used + len]).map_err(broken("the source"))?;
+            let command: Command =
+                reply.items().iter().filter_map(Reply::bytes).map(Vec::from).collect();
+            self.is_marked |= command.starts_with(&[b"REPLCONF".to_vec(), b"ACK".to_vec()]);
+            self.follower.apply(command, destination, report)?;
             used += len;
         }
-        buffer.drain(..used);
-        follower.destination.flush()?;
-        let applied = offset - buffer.len() as u64;
-        spool.set_applied(applied);
+        self.buffer.drain(..used);
 
-        if last_offset.is_none() && interrupt::check().is_err() {
-            last_offset = Some(replication_offset(source)?);
+        destination.flush()?;
+        self.spool.set_applied(offset - self.buffer.len() as u64);
+        Ok(())
+    }
+}
+
+/// Applies commands until a signal arrives and everything that the source had then is applied.
+pub(super) fn run(
+    args: &Options,
+    source: &Endpoint,
+    is_strandline: bool,
+    streams: &mut [Stream<'_>],
+    destination: &mut Destination,
+    report: &mut Report,
+) -> Result<()> {
+    let (bar, mut reported) = (progress_bar(args.json), Instant::now());
+    let (mut is_switching, mut last_offset) = (false, u64::MAX);
+    let mut timeout = Duration::ZERO;
+    loop {
+        streams.iter_mut().try_for_each(|stream| stream.advance(timeout, destination, report))?;
+
+        if !is_switching && interrupt::check().is_err() {
+            is_switching = true;
+            match is_strandline {
+                true => streams.iter().for_each(|stream| stream.spool.request_mark()),
+                false => last_offset = replication_offset(source)?,
+            }
         }
-        if last_offset.is_some_and(|last| applied >= last) {
+        if streams.iter().all(|stream| stream.is_marked || stream.spool.applied() >= last_offset) {
             bar.finish_and_clear();
-            return Ok(follower.changes);
+            return Ok(());
         }
-        let (changes, lag) = (follower.changes, spool.received() - applied);
-        let status = format!("applied {changes} changes, {lag} bytes behind");
+
+        let applied: u64 = streams.iter().map(|stream| stream.spool.applied()).sum();
+        let lag = streams.iter().map(|stream| stream.spool.received()).sum::<u64>() - applied;
+        let is_idle = lag == streams.iter().map(|stream| stream.buffer.len() as u64).sum::<u64>();
+        timeout = if is_idle { POLL_INTERVAL / streams.len() as u32 } else { Duration::ZERO };
+        let status = format!("applied {} changes, {lag} bytes behind", report.changes);
         if !std::io::stderr().is_terminal() && reported.elapsed() >= REPORT_INTERVAL {
             reported = Instant::now();
             print_error(format_args!("{status}"));
@@ -84,31 +126,21 @@ pub(super) fn run(
 
 /// Checks that the source allows the commands of the switch, before the application is stopped for
 /// it.
-pub(super) fn check_source(args: &ImportArgs, source: &Source) -> Result<()> {
-    replication_offset(source)?;
+pub(super) fn check_source(args: &Options, source: &Endpoint) -> Result<()> {
+    let mut client = Client::connect(source)?;
+    if !client.0.is_strandline() {
+        replication_offset(source)?;
+    }
     if args.no_compare {
         return Ok(());
     }
 
-    let mut connection = source.connect()?;
-    for probe in ["DBSIZE", "SCAN 0 COUNT 1", "EXISTS k", "DUMP k", "PTTL k", "PEXPIRETIME k"] {
-        let words: Vec<&[u8]> = probe.split(' ').map(str::as_bytes).collect();
-        let reply = connection.ask(&words).map_err(broken(&source.to_string()))?;
-        // An error about the key, such as MOVED, says nothing about the keys that exist. A source
-        // without PEXPIRETIME is old, and is asked with PTTL.
-        if let Reply::Error(text) = reply
-            && (text.contains("to run") || text.contains("unknown") && probe != "PEXPIRETIME k")
-        {
-            return Err(refused(format!(
-                "{source} cannot be compared at the end, because it replies: {text}; allow that \
-                 command, or add --no-compare"
-            )));
-        }
-    }
-    Ok(())
+    let time = if client.is_old() { "PTTL k" } else { "PEXPIRETIME k" };
+    let advice = ", or add --no-compare, because the source cannot be compared at the end";
+    client.0.check_allowed(&["DBSIZE", "SCAN 0 COUNT 1", "EXISTS k", "DUMP k", time], advice)
 }
 
-fn replication_offset(source: &Source) -> Result<u64> {
+fn replication_offset(source: &Endpoint) -> Result<u64> {
     let info = source.connect()?.ask(&[b"INFO", b"replication"]);
     let info = text_of(&info.map_err(broken(&source.to_string()))?);
     let offset = info.lines().find_map(|line| line.strip_prefix("master_repl_offset:"));
@@ -119,15 +151,41 @@ fn replication_offset(source: &Source) -> Result<u64> {
     })
 }
 
-struct Follower<'a> {
-    args: &'a ImportArgs,
-    destination: &'a mut Destination,
-    database: u64,
-    changes: u64,
+/// Refuses a command that would also affect the keys that the destination has from elsewhere.
+pub(super) fn check_merge(args: &Options, command: &Command) -> Result<()> {
+    let name = command.first().map(|name| name.to_ascii_uppercase()).unwrap_or_default();
+    if args.merge && name == b"FUNCTION" && flushes_functions(command) {
+        return Err(refused(
+            "the source has flushed its function libraries, which would also affect those that \
+             were merged with them; the import has stopped"
+                .into(),
+        ));
+    }
+    if !args.merge || !matches!(&name[..], b"FLUSHALL" | b"FLUSHDB" | b"SWAPDB") {
+        return Ok(());
+    }
+    Err(refused(format!(
+        "the source has run {}, which would also affect the keys that were merged with it; the \
+         import has stopped",
+        name.escape_ascii()
+    )))
+}
+
+/// Applies the commands of one stream or one series of append-only files.
+pub(super) struct Follower<'a> {
+    pub(super) args: &'a Options,
+    /// The database that the source has selected.
+    pub(super) database: u64,
 }
 
 impl Follower<'_> {
-    fn apply(&mut self, command: Command) -> Result<()> {
+    pub(super) fn apply(
+        &mut self,
+        command: Command,
+        destination: &mut Destination,
+        report: &mut Report,
+    ) -> Result<()> {
+        check_merge(self.args, &command)?;
         let name = command.first().map(|name| String::from_utf8_lossy(name).to_ascii_lowercase());
         match name.as_deref().unwrap_or("ping") {
             "select" => {
@@ -139,35 +197,27 @@ impl Follower<'_> {
             "ping" | "replconf" | "multi" | "exec" | "publish" | "spublish" | "script" => {
                 return Ok(());
             }
-            "function" if self.args.merge && flushes_functions(&command) => {
-                return Err(refused(
-                    "the source has flushed its function libraries, which would also affect those \
-                     that were merged with them; the import has stopped"
-                        .into(),
-                ));
-            }
-            "function" => self.destination.write_everywhere(&command)?,
-            name @ ("flushall" | "flushdb" | "swapdb") if self.args.merge => {
-                return Err(refused(format!(
-                    "the source has run {}, which would also affect the keys that were merged with \
-                     it; the import has stopped",
-                    name.to_ascii_uppercase()
-                )));
-            }
+            "function" => destination.write_everywhere(&command)?,
             "flushall" | "flushdb" | "swapdb" => {
-                self.destination.select(self.database)?;
-                self.destination.write_everywhere(&command)?;
+                destination.select(self.database)?;
+                destination.write_everywhere(&command)?;
             }
             name => {
                 let extra_len = if COPYING.contains(&name) { usize::MAX / 4 } else { 0 };
-                self.destination.select(self.database)?;
+                destination.select(self.database)?;
                 for mut command in translate(command)? {
-                    expiry::postpone_in(&mut command);
-                    self.destination.write(command, extra_len)?;
+                    if self.args.postpones {
+                        expiry::postpone_in(&mut command);
+                    }
+                    if let Some(record) = restored(self.database, &command) {
+                        keys::write(&record, destination)?;
+                        continue;
+                    }
+                    destination.write(command, extra_len)?;
                 }
             }
         }
-        self.changes += 1;
+        report.changes += 1;
         Ok(())
     }
 }
@@ -177,21 +227,36 @@ fn flushes_functions(command: &Command) -> bool {
     [1, 3].iter().any(|at| command.get(*at).is_some_and(|it| it.eq_ignore_ascii_case(b"flush")))
 }
 
-/// Restores the real expiry times, and compares the destination with the source.
-pub(super) fn finish(
-    args: &ImportArgs,
-    source: &Source,
+/// Returns the key that a `RESTORE` with an absolute time creates. It may be too large for one
+/// command.
+fn restored(database: u64, command: &Command) -> Option<Record<'_>> {
+    let [name, key, time, payload, options @ ..] = &command[..] else { return None };
+    let time = parse_integer(time).filter(|_| name.eq_ignore_ascii_case(b"restore"))?;
+    if time != 0 && !options.iter().any(|option| option.eq_ignore_ascii_case(b"absttl")) {
+        return None;
+    }
+    Record::of_payload(database, key, Some(time).filter(|time| *time != 0), payload)
+}
+
+/// Restores the real expiry times. `source` is the server that was followed, if there is one.
+pub(super) fn restore_times(
+    args: &Options,
+    source: Option<&Endpoint>,
     destination: &mut Destination,
-) -> Result<Option<Comparison>> {
-    let bar = progress_bar(args.target.json).with_message("restoring the expiry times");
-    let mut client = Client::connect(source)?;
-    // Such a source replicates relative times, which the lag has made late, so it is asked again.
-    let is_old = client.is_old();
+    _report: &Report,
+) -> Result<()> {
+    let bar = progress_bar(args.json).with_message("restoring the expiry times");
+    // An old source replicates relative times, which the lag has made late, so it is asked again.
+    let mut old = source.map(Client::connect).transpose()?;
+    old.take_if(|client| !client.is_old());
     for database in destination.databases()? {
-        client.select(database)?;
+        old.iter_mut().try_for_each(|client| client.0.select(database))?;
         destination.select(database)?;
         destination.scan(|destination, keys| {
-            let asked = if is_old { client.expiry_times(keys)? } else { vec![None; keys.len()] };
+            let asked = match &mut old {
+                Some(client) => client.expiry_times(keys)?,
+                None => vec![None; keys.len()],
+            };
             let times = destination.read(b"PEXPIRETIME", keys)?;
             for ((key, time), asked) in keys.iter().zip(times).zip(asked) {
                 let Reply::Integer(time) = time else {
@@ -207,5 +272,5 @@ pub(super) fn finish(
         })?;
     }
     bar.finish_and_clear();
-    (!args.no_compare).then(|| compare::with_source(args, source, destination)).transpose()
+    Ok(())
 }

@@ -1,13 +1,15 @@
-//! `strandline import`: copies the data of Redis or Valkey from an RDB file or a running server.
+//! `strandline import`: copies the data of Redis, Valkey or Strandline from files or a running server.
 //!
-//! The import is an ordinary client of both servers.
+//! The import is an ordinary client of both servers, so `strandline export` uses it too.
 //!
 //! ```text
-//!   RDB file ----------+
+//!   RDB or AOF file ---+
 //!                      +--> snapshot --RESTORE, or commands for a large key--> destination
 //!   Redis --PSYNC------+
 //!                      +--> spool file --the source's commands (--follow)----> destination
 //! ```
+//!
+//! A sharded Strandline sends one snapshot and one stream from each node.
 //!
 //! The whole snapshot is checked before anything is written, and the result is compared with the
 //! source at the end.
@@ -15,6 +17,7 @@
 mod compare;
 mod destination;
 mod expiry;
+mod files;
 mod follow;
 mod keys;
 mod source;
@@ -23,6 +26,8 @@ mod translate;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Args;
 use memmap2::Mmap;
@@ -38,15 +43,19 @@ use super::harness::{interrupt, progress_bar, temp_dir};
 use super::output::print_error;
 use compare::Comparison;
 use destination::{Destination, command, quote};
-use source::Source;
+use follow::{Follower, Stream};
+pub(crate) use source::Endpoint;
+use spool::Spool;
 
 /// An error names at most this many unsupported keys.
 const NAMED_KEYS_MAX: usize = 10;
+/// A Strandline source is asked for its snapshots this many times, once a second.
+const DOWNLOADS_MAX: u32 = 60;
 
 /// Copy data from an RDB file or from a running Redis or Valkey.
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
-    /// An RDB file, or redis://[[USER]:PASSWORD@]HOST[:PORT]. With rediss:// the source is reached
+    /// An RDB file, an append-only file or its directory, or redis://[[USER]:PASSWORD@]HOST[:PORT]. With rediss:// the source is reached
     /// with TLS, using --cacert, --cert and --key unless the URL ends with
     /// ?cacert=FILE&cert=FILE&key=FILE.
     source: String,
@@ -70,8 +79,21 @@ pub(crate) struct ImportArgs {
     temp_dir: Option<PathBuf>,
 }
 
+/// The choices that an import and an export share.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Options {
+    pub(crate) json: bool,
+    pub(crate) follow: bool,
+    pub(crate) merge: bool,
+    pub(crate) skip_unsupported: bool,
+    pub(crate) no_compare: bool,
+    pub(crate) temp_dir: Option<PathBuf>,
+    /// Whether expiry times are [postponed](expiry) until the end.
+    pub(crate) postpones: bool,
+}
+
 #[derive(Debug, Default, Serialize)]
-struct Report {
+pub(crate) struct Report {
     /// The keys copied from the snapshot.
     keys: u64,
     /// The keys of the snapshot that had expired.
@@ -87,81 +109,190 @@ struct Report {
 
 /// Runs the subcommand. Exits with 1 if the result differs from the source.
 pub(crate) fn run(args: &ImportArgs) -> ExitCode {
-    error::exit("import", import(args).map(|report| print(&report, args.target.json)))
+    error::exit("import", import(args).map(|report| print(&report, "imported", args.target.json)))
 }
 
 fn import(args: &ImportArgs) -> Result<Report> {
-    let source = Source::parse(&args.source, &args.target.access.certificates)?;
+    let source = Endpoint::parse(&args.source, &args.target.access.certificates)?;
     if args.follow && source.is_none() {
         let reason = "--follow needs a running source, such as redis://127.0.0.1:6379".into();
         return Err(Error::Usage { reason });
     }
-    let mut target = args.target.clone();
-    if !target.access.tls && source.as_ref().is_some_and(Source::has_tls) {
-        // The files were meant for the source.
-        target.access.certificates = Default::default();
+    let options = Options {
+        json: args.target.json,
+        follow: args.follow,
+        merge: args.merge,
+        skip_unsupported: args.skip_unsupported,
+        no_compare: args.no_compare,
+        temp_dir: args.temp_dir.clone(),
+        postpones: false,
+    };
+
+    let mut destination = prepare(&options, &Endpoint::of_node(&args.target, source.as_ref())?)?;
+    interrupt::watch()?;
+    match source {
+        Some(source) => copy_server(&options, &source, &mut destination),
+        None => files::import(&options, Path::new(&args.source), &mut destination),
     }
-    let mut destination = Destination::connect(&target)?;
+}
+
+/// Connects to a destination, and checks that it is empty and allows the commands of the last steps.
+pub(crate) fn prepare(args: &Options, node: &Endpoint) -> Result<Destination> {
+    let mut destination = Destination::connect(node)?;
+    // Without `INFO`, a sharded destination would go unnoticed.
+    destination.check_allowed(&["INFO cluster", "DBSIZE"], "")?;
     if !args.merge && !destination.databases()?.is_empty() {
-        let node = &args.target.node;
         return Err(refused(format!(
             "{node} already has keys; run FLUSHALL there, or add --merge"
         )));
     }
-    interrupt::watch()?;
-    let Some(source) = source else {
-        return import_snapshot(args, &Snapshot::open(Path::new(&args.source))?, &mut destination);
-    };
-    if args.follow {
-        follow::check_source(args, &source)?;
-    }
-    let dir = temp_dir(args.temp_dir.as_deref(), "import")?;
-    let path = dir.path().join("snapshot.rdb");
-    let link = source.download(&path, &progress_bar(args.target.json))?;
-    // The source drops a replica that does not read, so its changes are spooled from now on.
-    let changes = args.follow.then(|| link.spool(&dir.path().join("changes"))).transpose()?;
-    let snapshot = Snapshot::open(&path)?;
-    let Some(changes) = changes else { return import_snapshot(args, &snapshot, &mut destination) };
 
-    let (mut report, database) = load(args, &snapshot, &mut destination)?;
-    drop((snapshot, std::fs::remove_file(&path)));
-    print_error(format_args!(
-        "following {source}; to switch over, stop writing to it and press Ctrl-C"
-    ));
-    report.changes = follow::run(args, &source, &changes, database, &mut destination)?;
-    drop(changes);
-    report.comparison = follow::finish(args, &source, &mut destination)?;
-    Ok(report)
+    if args.follow {
+        destination.check_allowed(&["SCAN 0 COUNT 1", "PEXPIRETIME k"], "")?;
+    }
+    if !args.no_compare {
+        destination.check_allowed(&["DUMP k", "PEXPIRETIME k"], ", or add --no-compare")?;
+    }
+    Ok(destination)
 }
 
-fn import_snapshot(
-    args: &ImportArgs,
-    snapshot: &Snapshot,
+/// Copies a running server or cluster, and follows it if that is wanted.
+pub(crate) fn copy_server(
+    args: &Options,
+    source: &Endpoint,
     destination: &mut Destination,
 ) -> Result<Report> {
-    let (mut report, _) = load(args, snapshot, destination)?;
+    if !args.follow {
+        return copy(args, &fetch(args, source)?, destination);
+    }
+    follow::check_source(args, source)?;
+    // Strandline sends a whole key for each change, which repairs an early expiry.
+    let is_strandline = Destination::of_source(source)?.is_strandline();
+    let args = &Options { postpones: !is_strandline, ..args.clone() };
+
+    let mut is_stale = false;
+    loop {
+        let (snapshots, spools) = download(args, source)?;
+        // The old copy may be the last one, so it is deleted only when there is a new one.
+        if is_stale {
+            destination.write_everywhere(&command(&[b"FLUSHALL"]))?;
+            destination.write_everywhere(&command(&[b"FUNCTION", b"FLUSH"]))?;
+        }
+
+        let (mut report, mut streams) = (begin(args, &snapshots, destination)?, Vec::new());
+        for (snapshot, spool) in snapshots.into_iter().zip(spools) {
+            let database = load(args, &snapshot, destination, &mut report, |_| true)?;
+            streams.push(Stream::new(spool, Follower { args, database }));
+        }
+
+        print_error(format_args!(
+            "following {source}; to switch over, stop writing to it and press Ctrl-C"
+        ));
+        match follow::run(args, source, is_strandline, &mut streams, destination, &mut report) {
+            Err(Error::Resync { reason }) if !args.merge && interrupt::check().is_ok() => {
+                print_error(format_args!("{reason}; copying all keys again"));
+                is_stale = true;
+                continue;
+            }
+            result => result?,
+        }
+        drop(streams);
+
+        if args.postpones {
+            follow::restore_times(args, Some(source), destination, &report)?;
+        }
+        if !args.no_compare {
+            report.comparison = Some(compare::with_source(args, source, destination)?);
+        }
+        return Ok(report);
+    }
+}
+
+/// Returns snapshots that together have all keys of a running server or cluster.
+pub(crate) fn fetch(args: &Options, source: &Endpoint) -> Result<Vec<Snapshot>> {
+    download(args, source).map(|(snapshots, _)| snapshots)
+}
+
+/// Returns the snapshots of a source, and with `--follow` the changes after each.
+fn download(args: &Options, source: &Endpoint) -> Result<(Vec<Snapshot>, Vec<Arc<Spool>>)> {
+    let attempt = || {
+        // The files stay open after the directory has been removed.
+        let dir = temp_dir(args.temp_dir.as_deref(), "import")?;
+        let (mut snapshots, mut spools) = (Vec::new(), Vec::new());
+        for (number, part) in Destination::of_source(source)?.parts()?.iter().enumerate() {
+            let path = dir.path().join(format!("{number}.rdb"));
+            let link =
+                part.download(&path, &progress_bar(args.json)).map_err(|error| match error {
+                    // Another node takes over the slots of one that has failed.
+                    Error::Connection { .. } if !part.slots.is_empty() => {
+                        Error::Resync { reason: error.to_string() }
+                    }
+                    error => error,
+                })?;
+            // The source drops a replica that does not read, so its changes are spooled from now on.
+            if args.follow {
+                spools.push(link.spool(&path.with_extension("changes"))?);
+            }
+            snapshots.push(Snapshot::open(&path, "the snapshot")?);
+        }
+        Ok((snapshots, spools))
+    };
+
+    for _ in 1..DOWNLOADS_MAX {
+        match attempt() {
+            Err(Error::Resync { .. }) => std::thread::sleep(Duration::from_secs(1)),
+            result => return result,
+        }
+        interrupt::check()?;
+    }
+    attempt()
+}
+
+/// Checks, copies and compares snapshots.
+pub(crate) fn copy(
+    args: &Options,
+    snapshots: &[Snapshot],
+    destination: &mut Destination,
+) -> Result<Report> {
+    let mut report = begin(args, snapshots, destination)?;
+    for snapshot in snapshots {
+        load(args, snapshot, destination, &mut report, |_| true)?;
+    }
     if !args.no_compare {
-        report.comparison = Some(compare::with_snapshot(args, snapshot, destination)?);
+        report.comparison = Some(compare::with_snapshot(args, snapshots, destination)?);
     }
     Ok(report)
 }
 
-/// Copies a snapshot. Also returns the database in which the replication stream starts.
-fn load(
-    args: &ImportArgs,
-    snapshot: &Snapshot,
-    destination: &mut Destination,
-) -> Result<(Report, u64)> {
-    let libraries = check(args, snapshot, destination)?;
+/// Checks snapshots, and copies their function libraries.
+fn begin(args: &Options, snapshots: &[Snapshot], destination: &mut Destination) -> Result<Report> {
+    let libraries = snapshots.iter().map(|snapshot| check(args, snapshot, destination));
+    load_libraries(&libraries.collect::<Result<Vec<_>>>()?.concat(), destination)
+}
 
-    // These come first, so that no key has been written if the destination refuses one.
-    let mut report = Report { functions: libraries.len(), ..Report::default() };
+/// The libraries come first, so that no key has been written if the destination refuses one.
+fn load_libraries(libraries: &[Vec<u8>], destination: &mut Destination) -> Result<Report> {
     if !libraries.is_empty() {
-        let payload = functions::payload(&libraries);
+        let payload = functions::payload(libraries);
         destination.write_everywhere(&command(&[b"FUNCTION", b"RESTORE", &payload, b"REPLACE"]))?;
     }
-    let file = snapshot.read("importing", args, |mut record| {
-        if args.follow {
+    Ok(Report { functions: libraries.len(), ..Report::default() })
+}
+
+/// Copies the wanted keys of a snapshot that has been checked. Returns the database in which the
+/// replication stream starts.
+fn load(
+    args: &Options,
+    snapshot: &Snapshot,
+    destination: &mut Destination,
+    report: &mut Report,
+    is_wanted: impl Fn(&Record<'_>) -> bool,
+) -> Result<u64> {
+    let file = snapshot.read("copying", args, |mut record| {
+        if !is_wanted(&record) {
+            return Ok(());
+        }
+        if args.postpones {
             record.expire_ms = record.expire_ms.map(expiry::postpone);
         }
         if record.expire_ms.is_some_and(expiry::has_passed) {
@@ -177,15 +308,11 @@ fn load(
         keys::write(&record, destination)
     })?;
     destination.flush()?;
-    Ok((report, file.stream_database()))
+    Ok(file.stream_database())
 }
 
 /// Checks that the destination can hold every key of a snapshot. Returns its function libraries.
-fn check(
-    args: &ImportArgs,
-    snapshot: &Snapshot,
-    destination: &Destination,
-) -> Result<Vec<Vec<u8>>> {
+fn check(args: &Options, snapshot: &Snapshot, destination: &Destination) -> Result<Vec<Vec<u8>>> {
     let (mut count, mut named) = (0, Vec::new());
     let file = snapshot.read("checking", args, |record| {
         let Some(feature) = record.unsupported else { return destination.check_record(&record) };
@@ -198,49 +325,64 @@ fn check(
     if count == 0 || args.skip_unsupported {
         return Ok(file.libraries().to_vec());
     }
+    Err(refuse_unsupported(args, count, named.into_iter()))
+}
 
+/// Returns the error for `count` unsupported keys, of which `named` describes the first.
+fn refuse_unsupported(args: &Options, count: usize, named: impl Iterator<Item = String>) -> Error {
+    let named: Vec<_> = named.take(NAMED_KEYS_MAX).collect();
     let more = if count > named.len() { ", and others" } else { "" };
     let advice = if args.follow { "" } else { ", or add --skip-unsupported" };
-    Err(refused(format!(
+    refused(format!(
         "nothing was written, because unsupported features are used by {count} of the keys: \
          {}{more}; change them in the source{advice}",
         named.join(", ")
-    )))
+    ))
 }
 
-/// An RDB file that is mapped into memory.
-struct Snapshot {
+/// An RDB file or an append-only file that is mapped into memory.
+pub(crate) struct Snapshot {
+    /// Its name in messages.
+    name: String,
     bytes: Mmap,
 }
 
 impl Snapshot {
-    fn open(path: &Path) -> Result<Snapshot> {
+    pub(crate) fn open(path: &Path, name: &str) -> Result<Snapshot> {
         let failed = |source| Error::Path { operation: "read", path: path.into(), source };
         let file = std::fs::File::open(path).map_err(failed)?;
 
         // SAFETY: the bytes must not change while they are mapped. The file is either this
         // program's own copy of a snapshot, which is complete, or a dump. Redis writes a new dump
-        // under another name and renames it, which does not affect the mapping.
+        // under another name and renames it, which does not affect the mapping. It
+        // only adds to an append-only file, beyond the end of the mapping.
         #[allow(unsafe_code)]
         let bytes = unsafe { Mmap::map(&file) }.map_err(failed)?;
-        Ok(Snapshot { bytes })
+        Ok(Snapshot { name: name.into(), bytes })
+    }
+
+    fn is_rdb(&self) -> bool {
+        !matches!(File::open(&self.bytes), Err(FileError::NotRdb))
     }
 
     /// Passes every key to `each`, with a progress bar.
-    fn read(
+    pub(crate) fn read(
         &self,
         activity: &'static str,
-        args: &ImportArgs,
+        args: &Options,
         mut each: impl FnMut(Record<'_>) -> Result<()>,
     ) -> Result<File<'_>> {
-        let invalid = |error: FileError| {
-            let name = if args.source.contains("://") { "the snapshot" } else { &args.source };
-            refused(format!("cannot import {name}: {error}"))
-        };
-        let bar = progress_bar(args.target.json).with_message(activity);
+        let invalid = |error: FileError| refused(format!("cannot import {}: {error}", self.name));
+        let bar = progress_bar(args.json).with_message(activity);
         bar.set_length(self.bytes.len() as u64);
         let mut file = File::open(&self.bytes).map_err(invalid)?;
-        while let Some(record) = file.next_record().map_err(invalid)? {
+        loop {
+            let record = match file.next_record() {
+                // In an append-only file, commands follow.
+                Ok(None) | Err(FileError::Trailing) => break,
+                Ok(Some(record)) => record,
+                Err(error) => return Err(invalid(error)),
+            };
             interrupt::check()?;
             each(record)?;
             bar.set_position(file.offset() as u64);
@@ -265,19 +407,19 @@ fn now_ms() -> i64 {
 }
 
 /// Prints the report, and returns whether no difference was found.
-fn print(report: &Report, is_json: bool) -> bool {
+pub(crate) fn print(report: &Report, verb: &str, is_json: bool) -> bool {
     let is_equal = report.comparison.as_ref().is_none_or(|comparison| comparison.different == 0);
     if is_json {
         outln!("{}", serde_json::json!(report));
         return is_equal;
     }
     let Report { keys, expired, unsupported, functions, changes, comparison } = report;
-    outln!("imported {keys} keys and {changes} later changes; skipped {expired} expired keys");
+    outln!("{verb} {keys} keys and {changes} later changes; skipped {expired} expired keys");
     if *unsupported > 0 {
         outln!("skipped {unsupported} keys that use unsupported features");
     }
     if *functions > 0 {
-        outln!("imported {functions} function libraries");
+        outln!("{verb} {functions} function libraries");
     }
     comparison.iter().for_each(|comparison| outln!("{comparison}"));
     is_equal

@@ -1,8 +1,9 @@
-//! A running Redis, to which the import connects as a replica.
+//! A running Redis, Valkey or Strandline, to which the import connects as a replica.
 //!
 //! After `PSYNC` the source sends a snapshot and then every write command. A thread copies those
 //! commands to the [`Spool`], acknowledges the applied offset once a second, and continues with a
-//! partial resynchronization if the connection breaks.
+//! partial resynchronization if the connection breaks. Strandline has no partial
+//! resynchronization, and its stream ends with [`Error::Resync`] instead.
 
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
@@ -12,12 +13,13 @@ use std::{fmt, fs};
 
 use indicatif::ProgressBar;
 use percent_encoding::percent_decode_str;
-use strandline_client::{Connection, Login, Options};
+use strandline_client::{Connection, Failure, Login, Options};
 use url::Url;
 
 use super::destination::broken;
 use super::refused;
 use super::spool::Spool;
+use crate::cluster::Target;
 use crate::error::{Error, Result};
 use crate::harness::access::{self, Certificates};
 use crate::harness::interrupt;
@@ -31,31 +33,39 @@ const LINE_LEN_MAX: usize = 4096;
 /// The length of the random marker that ends a snapshot of unknown size.
 const MARKER_LEN: usize = 40;
 
+/// The address of a server, and the way to connect to it.
 #[derive(Clone, Debug)]
-pub(super) struct Source {
+pub(crate) struct Endpoint {
     address: String,
     options: Options,
 }
 
-impl fmt::Display for Source {
+/// A node that sends some or all of the source's keys.
+pub(super) struct Part {
+    pub(super) node: Endpoint,
+    /// The first and last slot of each of its ranges, if the source is a sharded Strandline.
+    pub(super) slots: Vec<u16>,
+    pub(super) is_strandline: bool,
+}
+
+impl fmt::Display for Endpoint {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(&self.address)
     }
 }
 
-impl Source {
+impl Endpoint {
     /// Parses a URL. Returns `None` for the path of a file. TLS uses `certificates`, unless the URL
     /// names its own.
-    pub(super) fn parse(text: &str, certificates: &Certificates) -> Result<Option<Source>> {
+    pub(crate) fn parse(text: &str, certificates: &Certificates) -> Result<Option<Endpoint>> {
         if !text.contains("://") {
             return Ok(None);
         }
         // The message does not repeat the URL, which may contain a password.
         let invalid = || Error::Usage {
-            reason:
-                "the source must be a file or redis[s]://[[USER]:PASSWORD@]HOST[:PORT], without \
+            reason: "name a file or redis[s]://[[USER]:PASSWORD@]HOST[:PORT], without \
                      a database; percent-encode any /, ? or # in the password"
-                    .into(),
+                .into(),
         };
         let url = Url::parse(text).map_err(|_| invalid())?;
         let has_tls = match url.scheme() {
@@ -87,11 +97,22 @@ impl Source {
 
         let tls = has_tls.then(|| files.load()).transpose()?;
         let address = format!("{host}:{}", url.port().unwrap_or(6379));
-        Ok(Some(Source { address, options: Options { tls, login, ..Options::default() } }))
+        Ok(Some(Endpoint { address, options: Options { tls, login, ..Options::default() } }))
     }
 
-    pub(super) fn has_tls(&self) -> bool {
-        self.options.tls.is_some()
+    /// Returns the node that the flags name. `other` is the server at the other end of the copy.
+    pub(crate) fn of_node(target: &Target, other: Option<&Endpoint>) -> Result<Endpoint> {
+        let mut access = target.access.clone();
+        if !access.tls && other.is_some_and(|other| other.options.tls.is_some()) {
+            // The files were meant for the other server.
+            access.certificates = Default::default();
+        }
+        Ok(Endpoint { address: target.node.clone(), options: access.options()? })
+    }
+
+    /// Returns another node of the same cluster.
+    pub(super) fn at(&self, address: &str) -> Endpoint {
+        Endpoint { address: address.into(), options: self.options.clone() }
     }
 
     /// Opens an ordinary client connection.
@@ -100,14 +121,17 @@ impl Source {
     }
 
     /// Sends `PSYNC`, and returns the connection and the first line of the reply.
-    fn synchronize(&self, id: &str, offset: &str) -> Result<(Connection, String)> {
+    fn synchronize(&self, id: &str, offset: &str, slots: &[u16]) -> Result<(Connection, String)> {
         let mut connection = self.connect()?;
         let mut handshake = || {
             // An old source replies with an error, and then sends the length of its snapshot.
             connection.ask(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"])?;
             // Valkey sends its current RDB format only to a replica that names a version.
             connection.ask(&[b"REPLCONF", b"version", b"9.0.0"])?;
-            connection.queue(&[b"PSYNC", id.as_bytes(), offset.as_bytes()]);
+            let mut words = vec!["PSYNC".to_owned(), id.to_owned(), offset.to_owned()];
+            words.extend(slots.first().map(|_| "SLOTS".to_owned()));
+            words.extend(slots.iter().map(u16::to_string));
+            connection.queue(&words.iter().map(String::as_bytes).collect::<Vec<_>>());
             connection.send()
         };
         handshake().map_err(broken(&self.address))?;
@@ -135,22 +159,29 @@ impl Source {
             interrupt::check()?;
         }
     }
+}
 
+impl Part {
     /// Becomes a replica and saves the source's snapshot at `path`.
     pub(super) fn download(&self, path: &Path, bar: &ProgressBar) -> Result<Link> {
         bar.set_message("waiting for the snapshot");
-        let (mut stream, line) = self.synchronize("?", "-1")?;
+        let Part { node, slots, is_strandline } = self;
+        let (mut stream, line) = node.synchronize("?", "-1", slots)?;
         let unexpected = |line: &str| {
-            refused(format!(
-                "{self} replied to PSYNC with '{line}'; if it does not accept replicas, import \
-                 one of its RDB files"
-            ))
+            let reason = format!("{node} replied to PSYNC with '{line}'");
+            match Failure::of(line.trim_start_matches('-')) {
+                Failure::NotExecuted(_) if *is_strandline => Error::Resync { reason },
+                _ if *is_strandline => refused(reason),
+                _ => refused(format!(
+                    "{reason}; if it does not accept replicas, import one of its RDB files"
+                )),
+            }
         };
         let ["+FULLRESYNC", id, offset] = line.split(' ').collect::<Vec<_>>()[..] else {
             return Err(unexpected(&line));
         };
         let (id, offset) = (id.to_owned(), offset.parse().map_err(|_| unexpected(&line))?);
-        let header = self.read_line(&mut stream)?;
+        let header = node.read_line(&mut stream)?;
         let marker = header.strip_prefix("$EOF:").filter(|marker| marker.len() == MARKER_LEN);
         let len = header.strip_prefix('$').and_then(|len| len.parse::<u64>().ok());
         let len = len.or(marker.map(|_| u64::MAX)).ok_or_else(|| unexpected(&header))?;
@@ -161,7 +192,7 @@ impl Source {
         while received < len && marker.is_none_or(|marker| tail != marker.as_bytes()) {
             interrupt::check()?;
             if stream.received().is_empty() {
-                stream.fill().map_err(broken(&self.address))?;
+                stream.fill().map_err(broken(&node.address))?;
             }
             let bytes = stream.received();
             let count = bytes.len().min(usize::try_from(len - received).unwrap_or(usize::MAX));
@@ -175,13 +206,14 @@ impl Source {
         }
         file.set_len(received - marker.map_or(0, str::len) as u64).map_err(failed)?;
         bar.finish_and_clear();
-        Ok(Link { source: self.clone(), stream, id, offset })
+        Ok(Link { source: node.clone(), is_strandline: *is_strandline, stream, id, offset })
     }
 }
 
 /// The replication stream after the snapshot.
 pub(super) struct Link {
-    source: Source,
+    source: Endpoint,
+    is_strandline: bool,
     stream: Connection,
     /// The source's replication id.
     id: String,
@@ -209,6 +241,9 @@ impl Link {
             if is_due {
                 acknowledged = Some(Instant::now());
                 // A broken connection also fails the next read.
+                if spool.take_mark_request() {
+                    self.stream.queue(&[b"REPLCONF", b"GETACK", b"*"]);
+                }
                 let _ = self.acknowledge(spool.applied());
             }
             // The first bytes may have arrived together with the snapshot or the reply to PSYNC.
@@ -223,6 +258,14 @@ impl Link {
                 }
                 Err(error)
                     if error.kind() == ErrorKind::TimedOut && heard.elapsed() < SILENCE_MAX => {}
+                Err(error) if self.is_strandline => {
+                    let reason = format!(
+                        "the stream from {} has ended ({error}), for example because slots have \
+                         moved; the log of that node has the reason",
+                        self.source
+                    );
+                    return Err(Error::Resync { reason });
+                }
                 _ => {
                     self.reconnect()?;
                     (heard, acknowledged) = (Instant::now(), None);
@@ -240,13 +283,13 @@ impl Link {
 
     fn reconnect(&mut self) -> Result<()> {
         let next = (self.offset + 1).to_string();
-        let mut attempt = self.source.synchronize(&self.id, &next);
+        let mut attempt = self.source.synchronize(&self.id, &next, &[]);
         for _ in 0..RECONNECTS_MAX {
             if attempt.is_ok() {
                 break;
             }
             std::thread::sleep(Duration::from_secs(1));
-            attempt = self.source.synchronize(&self.id, &next);
+            attempt = self.source.synchronize(&self.id, &next, &[]);
         }
         let (stream, line) = attempt?;
         let Some(id) = line.strip_prefix("+CONTINUE").map(str::trim) else {
@@ -270,7 +313,7 @@ mod tests {
 
     #[test]
     fn a_url_gives_an_address_and_credentials() {
-        let parse = |text| Source::parse(text, &Certificates::default());
+        let parse = |text| Endpoint::parse(text, &Certificates::default());
         assert!(parse("dump.rdb").unwrap().is_none());
         for (url, address, user, password) in [
             ("redis://db", "db:6379", None, None),

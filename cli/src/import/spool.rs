@@ -31,6 +31,8 @@ struct State {
     received: u64,
     /// The replication offset up to which the destination has everything, or 0 during the snapshot.
     applied: u64,
+    /// Whether a Strandline source must be asked to mark its present position in the stream.
+    wants_mark: bool,
     /// The reason why nothing more will be appended.
     failure: Option<Error>,
 }
@@ -75,6 +77,14 @@ impl Spool {
             (state.start, state.end) = (0, 0);
         }
         Ok(state.received - (state.end - state.start))
+    }
+
+    pub(super) fn request_mark(&self) {
+        self.lock().wants_mark = true;
+    }
+
+    pub(super) fn take_mark_request(&self) -> bool {
+        std::mem::take(&mut self.lock().wants_mark)
     }
 
     pub(super) fn received(&self) -> u64 {

@@ -1,5 +1,6 @@
 //! One module per fuzz target. Each has a `run` function that takes the input.
 
+pub(crate) mod dump;
 pub(crate) mod entry;
 pub(crate) mod log_model;
 pub(crate) mod manifest;

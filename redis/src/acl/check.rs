@@ -85,6 +85,22 @@ impl User {
     ///
     /// Returns the first permission that is missing.
     pub fn check(&self, command: &Command, args: Args<'_>) -> Result<(), Denied> {
+        for (command, args) in
+            [(command, args)].into_iter().chain(numbered::inner_command(command, args))
+        {
+            if table::new_name(command).is_some_and(|name| !args.is(0, name)) {
+                return Err(Denied::Command(command.name.to_owned()));
+            }
+        }
+
+        // One set of rules must allow the whole command.
+        self.check_rules(command, args).or_else(|denied| {
+            let allows = |selector: &User| selector.check_rules(command, args).is_ok();
+            if self.selectors.iter().any(allows) { Ok(()) } else { Err(denied) }
+        })
+    }
+
+    fn check_rules(&self, command: &Command, args: Args<'_>) -> Result<(), Denied> {
         let has_all_keys = self.keys.iter().any(|key| key.read && key.write && key.pattern == "*");
         if has_all_keys && self.allows_all && self.commands.is_empty() && self.channels == ["*"] {
             return Ok(());
@@ -95,7 +111,7 @@ impl User {
         }
         self.check_command(command, args)?;
         if let Some((inner, args)) = numbered::inner_command(command, args) {
-            return self.check(inner, args);
+            return self.check_rules(inner, args);
         }
         if !has_all_keys {
             self.check_keys(command, args)?;
@@ -146,7 +162,7 @@ impl User {
             "psubscribe" => (usize::MAX, true),
             _ => return Ok(()),
         };
-        match args.from(1).take(count).find(|channel| !self.may_use_channel(channel, is_pattern)) {
+        match args.from(1).take(count).find(|channel| !self.has_channel(channel, is_pattern)) {
             Some(channel) => Err(Denied::Channel(channel.to_vec())),
             None => Ok(()),
         }
@@ -155,6 +171,10 @@ impl User {
     /// Returns whether this user may use a channel. A pattern of `PSUBSCRIBE` must equal one of the
     /// user's patterns, because matching one pattern against another could widen the access.
     pub fn may_use_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
+        [self].into_iter().chain(&self.selectors).any(|it| it.has_channel(channel, is_pattern))
+    }
+
+    fn has_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
         self.channels.iter().any(|grant| match is_pattern {
             true => grant == "*" || grant.as_bytes() == channel,
             false => grant == "*" || pattern_matches(grant.as_bytes(), channel, false),

@@ -77,7 +77,8 @@ fn passwords_are_added_removed_and_never_kept_in_clear() {
 
 #[test]
 fn invalid_rules_are_rejected() {
-    for rule in ["bogus", "+nosuch", "+@nosuch", "+get|", "#abc", "%X~a", "%R", "(+get)", "é", ""]
+    for rule in
+        ["bogus", "+nosuch", "+@nosuch", "+get|", "#abc", "%X~a", "%R", "(+get", "(on)", "é", ""]
     {
         assert!(user(rule).is_err(), "{rule}");
     }

@@ -18,7 +18,7 @@ const ABSENT_COMMANDS: &[&str] = &[
     "clusterscan", "commandlog", "delex", "delifeq", "digest",
     "hexpire", "hexpireat", "hexpiretime", "hgetdel", "hgetex", "hotkeys", "hpersist", "hpexpire",
     "hpexpireat", "hpexpiretime", "hpttl", "hsetex", "httl", "increx", "migrate", "module", "msetex",
-    "pfdebug", "pfselftest", "psync", "replconf", "restore-asking", "sync", "trimslots", "xackdel",
+    "pfdebug", "pfselftest", "restore-asking", "trimslots", "xackdel",
     "xcfgset", "xdelex", "xidmprecord", "xnack",
 ];
 
@@ -81,7 +81,19 @@ pub fn normalize_rule(rule: &[u8]) -> Result<String, RuleError> {
     match rule {
         [b'>', password @ ..] => return Ok(format!("#{}", hash_password(password))),
         [b'<', password @ ..] => return Ok(format!("!{}", hash_password(password))),
-        [b'(', ..] => return Err(invalid("(", "Selectors are not supported; create another user")),
+        [b'(', inner @ .., b')'] => {
+            let words = inner.split(|byte| *byte == b' ').filter(|word| !word.is_empty());
+            // This also keeps a password out of the error message.
+            let permission = |word: &[u8]| match word {
+                [b'(' | b'>' | b'<', ..] | [.., b')'] => Err(invalid("(...)", "Syntax error")),
+                word => normalize_rule(word),
+            };
+            return Ok(format!(
+                "({})",
+                words.map(permission).collect::<Result<Vec<_>, _>>()?.join(" ")
+            ));
+        }
+        [b'(', ..] => return Err(invalid("(...", "Unmatched parenthesis in acl selector")),
         _ => {}
     }
     let word = as_word(rule).ok_or_else(|| invalid("...", "Syntax error"))?;
@@ -100,6 +112,29 @@ pub fn normalize_rule(rule: &[u8]) -> Result<String, RuleError> {
         }
     }
     Ok(word.to_owned())
+}
+
+/// Like [`normalize_rule`] for a list of words, in which a selector may span several.
+///
+/// # Errors
+///
+/// As for [`normalize_rule`].
+pub fn normalize_rules<'a>(
+    words: impl Iterator<Item = &'a [u8]>,
+) -> Result<Vec<String>, RuleError> {
+    join_selectors(words).iter().map(|rule| normalize_rule(rule)).collect()
+}
+
+/// Joins the words from an opening to a closing parenthesis.
+fn join_selectors<'a>(words: impl Iterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
+    let mut rules: Vec<Vec<u8>> = Vec::new();
+    for word in words {
+        match rules.last_mut().filter(|last| last.starts_with(b"(") && !last.ends_with(b")")) {
+            Some(selector) => selector.extend([b" ", word].concat()),
+            None => rules.push(word.to_vec()),
+        }
+    }
+    rules
 }
 
 /// A rule that allows or denies commands.
@@ -134,6 +169,8 @@ pub struct User {
     pub(super) commands: Vec<CommandRule>,
     pub(super) keys: Vec<KeyPattern>,
     pub(super) channels: Vec<String>,
+    /// Further sets of permissions. Only their commands, keys and channels are used.
+    pub(super) selectors: Vec<User>,
 }
 
 impl fmt::Debug for User {
@@ -155,6 +192,7 @@ impl User {
             commands: Vec::new(),
             keys: Vec::new(),
             channels: Vec::new(),
+            selectors: Vec::new(),
         }
     }
 
@@ -193,6 +231,16 @@ impl User {
         self.is_enabled && self.passwords().is_none_or(|all| all.contains(&hash_password(password)))
     }
 
+    /// Applies a rule that denies a command, also to each selector.
+    ///
+    /// # Errors
+    ///
+    /// As for [`apply`](Self::apply).
+    pub fn deny_everywhere(&mut self, rule: &str) -> Result<(), RuleError> {
+        self.selectors.iter_mut().try_for_each(|selector| selector.apply(rule))?;
+        self.apply(rule)
+    }
+
     /// Applies one rule from [`normalize_rule`].
     ///
     /// # Errors
@@ -211,8 +259,9 @@ impl User {
             "allcommands" | "+@all" => (self.allows_all, self.commands) = (true, Vec::new()),
             "nocommands" | "-@all" => (self.allows_all, self.commands) = (false, Vec::new()),
             "reset" => *self = Self::new(&self.name, self.created),
+            "clearselectors" => self.selectors.clear(),
             // Redis and Valkey write these into their files. The features do not exist here.
-            "sanitize-payload" | "skip-sanitize-payload" | "clearselectors" | "alldbs" => {}
+            "sanitize-payload" | "skip-sanitize-payload" | "alldbs" => {}
             _ => self.apply_prefixed(rule).map_err(|reason| invalid(rule, reason))?,
         }
         Ok(())
@@ -225,6 +274,17 @@ impl User {
                 let target = target.to_ascii_lowercase();
                 self.commands.retain(|earlier| earlier.target != target);
                 self.commands.push(CommandRule { allows: sign == "+", target });
+            }
+            ("(", rest) => {
+                let mut selector = Self::new("", 0);
+                for rule in rest.strip_suffix(')').ok_or(SYNTAX)?.split_whitespace() {
+                    let lower = rule.to_ascii_lowercase();
+                    let is_permission = rule.starts_with(['+', '-', '~', '%', '&'])
+                        || lower.starts_with("all")
+                        || matches!(&lower[..], "nocommands" | "resetkeys" | "resetchannels");
+                    is_permission.then(|| selector.apply(rule).ok()).flatten().ok_or(SYNTAX)?;
+                }
+                self.selectors.push(selector);
             }
             ("~", pattern) => self.add_keys(pattern, true, true),
             ("%", rest) => {
@@ -271,6 +331,20 @@ impl User {
         }
     }
 
+    /// Returns the selectors. Only their rules for commands, keys and channels have a meaning.
+    pub fn selectors(&self) -> &[User] {
+        &self.selectors
+    }
+
+    /// Returns the rules for keys, channels and commands.
+    fn permissions(&self) -> String {
+        let mut rules = vec![self.key_rules()];
+        rules.extend((self.channels != ["*"]).then(|| "resetchannels".into()));
+        rules.extend([self.channel_rules(), self.command_rules()]);
+        rules.retain(|rule| !rule.is_empty());
+        rules.join(" ")
+    }
+
     /// Returns the command rules, such as `-@all +get`.
     pub fn command_rules(&self) -> String {
         let sign = |allows| if allows { '+' } else { '-' };
@@ -307,7 +381,9 @@ impl User {
         let mut words = line.split(' ');
         let (created, name) = (words.next()?.parse().ok()?, words.next()?);
         let mut user = User::new(name, created);
-        words.try_for_each(|rule| user.apply(rule)).ok()?;
+        for rule in join_selectors(words.map(str::as_bytes)) {
+            user.apply(str::from_utf8(&rule).ok()?).ok()?;
+        }
         Some(user)
     }
 }
@@ -319,10 +395,8 @@ impl fmt::Display for User {
             None => rules.push("nopass".into()),
             Some(hashes) => rules.extend(hashes.iter().map(|hash| format!("#{hash}"))),
         }
-        rules.push(self.key_rules());
-        rules.extend((self.channels != ["*"]).then(|| "resetchannels".into()));
-        rules.extend([self.channel_rules(), self.command_rules()]);
-        rules.retain(|rule| !rule.is_empty());
+        rules.push(self.permissions());
+        rules.extend(self.selectors.iter().map(|selector| format!("({})", selector.permissions())));
         out.write_str(&rules.join(" "))
     }
 }

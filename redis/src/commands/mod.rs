@@ -11,7 +11,7 @@
 pub mod table;
 
 pub(crate) mod collections;
-mod dump;
+pub(crate) mod dump;
 pub mod functions;
 mod geo;
 mod keys;

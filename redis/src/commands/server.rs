@@ -48,6 +48,9 @@ pub(super) const COMMANDS: &[Command] = commands! {
     "replicaof" -3 ADMIN NO_KEYS "server" Server, NoMulti;
     "slaveof" -3 ADMIN NO_KEYS "server" Server, NoMulti;
     "follow" -3 ADMIN NO_KEYS "server" Server, NoMulti;
+    "sync" 1 ADMIN NO_KEYS "server" Server, NoMulti;
+    "psync" -3 ADMIN NO_KEYS "server" Server, NoMulti;
+    "replconf" -1 ADMIN NO_KEYS "server" Server;
     "failover" -1 ADMIN NO_KEYS "server" Server, NoMulti;
     "member" -2 ADMIN NO_KEYS "server" Server, NoMulti;
     "sentinel" -2 ADMIN NO_KEYS "server" Server, NoMulti;

@@ -1,6 +1,6 @@
 //! The table of all commands, and the vocabulary in which each family writes its part.
 
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
 use super::{
     ApplyHandler, CheckHandler, Command, Handler, Keys, collections, dump, geo, keys, numbered,
@@ -139,7 +139,31 @@ pub fn index_of(name: &[u8]) -> Option<usize> {
         }
         slot = (slot + 1) % SLOTS;
     }
-    None
+    let mut renamed = RENAMED.get()?.iter();
+    let (old, _) = renamed.find(|(_, new)| new.as_bytes().eq_ignore_ascii_case(name))?;
+    COMMANDS.iter().position(|command| command.name == *old)
+}
+
+/// The name in the table and the new name of each command that `rename-command` has renamed. A
+/// request keeps its new name all the way to the executor, so these belong to the whole process.
+static RENAMED: OnceLock<Vec<(&'static str, String)>> = OnceLock::new();
+
+/// Gives commands new names. Only the first call with any has an effect. [`index_of`] then finds a
+/// command by both names, and [`User::check`](crate::acl::User::check) refuses the old one.
+pub fn rename(names: &[(&'static str, String)]) {
+    if !names.is_empty() {
+        RENAMED.get_or_init(|| names.to_vec());
+    }
+}
+
+/// Returns the name that clients must use for a command, if it has been renamed.
+pub fn new_name(command: &Command) -> Option<&'static str> {
+    RENAMED.get()?.iter().find(|(old, _)| *old == command.name).map(|(_, new)| &new[..])
+}
+
+/// Returns the name in the table for the name in a request, or nothing if there is no such command.
+pub fn own_name(name: &[u8]) -> &'static str {
+    find(name).map_or("", |command| command.name)
 }
 
 /// Returns the command with this name, ignoring case.

@@ -22,6 +22,7 @@ use crate::session::{Broker, Delivery, Message, Outlet, Waiters, lock};
 use crate::slots::{Ledger, RowKey, Shard, SharedSlots};
 use crate::state::apply::{KEYSPACES, State};
 use crate::state::cache::{Cache, Write};
+use crate::state::changed::{LIBRARIES, Listeners};
 use crate::state::events::Events;
 use crate::state::round::{self, Change};
 
@@ -50,6 +51,8 @@ pub struct Shared {
     pub published: PublishedState,
     /// The slots of the group, if the database is sharded.
     pub slots: SharedSlots,
+    /// The feeds that want to know which keys change.
+    pub(crate) listeners: Listeners,
     /// The sessions of numbered requests.
     sessions: Mutex<ReplyCache>,
 }
@@ -91,6 +94,7 @@ impl Default for Shared {
             restores: AtomicU64::new(0),
             published: PublishedState::default(),
             slots: SharedSlots::default(),
+            listeners: Listeners::default(),
             sessions: Mutex::new(ReplyCache::new(REPLIES)),
         }
     }
@@ -288,11 +292,17 @@ impl Machine for RedisMachine {
         self.counters.round = number;
         lock(&self.shared.published.0).unpublished.get_or_insert(index);
 
-        let mut databases = None;
+        let (mut databases, listeners) = (None, self.shared.listeners.begin_round(index));
         for change in round {
             match change? {
                 Change::Row(keyspace, key, value) => {
                     self.install_row((keyspace, key, value), changes)?;
+                    // Every change to a value also writes its head.
+                    if keyspace == DATA {
+                        listeners.iter().for_each(|keys| keys.note(key, index));
+                    } else if !listeners.is_empty() && key.starts_with(key::FUNCTIONS_PREFIX) {
+                        listeners.iter().for_each(|keys| keys.note(LIBRARIES, index));
+                    }
                 }
                 Change::Counter(position, value) => {
                     let bytes = databases.get_or_insert_with(|| self.counters.databases.encode());

@@ -24,10 +24,10 @@ const IDLE: u8 = 0xf8;
 const FREQUENCY: u8 = 0xf9;
 const AUX: u8 = 0xfa;
 const RESIZE_DATABASE: u8 = 0xfb;
-const EXPIRY_MS: u8 = 0xfc;
+pub(super) const EXPIRY_MS: u8 = 0xfc;
 const EXPIRY_S: u8 = 0xfd;
-const SELECT_DATABASE: u8 = 0xfe;
-const END: u8 = 0xff;
+pub(super) const SELECT_DATABASE: u8 = 0xfe;
+pub(super) const END: u8 = 0xff;
 
 /// Files have a checksum from this version on.
 const CHECKSUM_VERSION: u16 = 5;
@@ -53,8 +53,9 @@ pub enum FileError {
     /// The checksum at the end is wrong.
     #[error("its checksum does not match, so it is corrupt; copy the file again")]
     Checksum,
-    /// Other data follows, as in an append-only file with an RDB preamble.
-    #[error("more data follows its end; if it is an append-only file, import from Redis instead")]
+    /// Other data follows, as in an append-only file with an RDB preamble. The RDB file itself is
+    /// intact, and ends at [`File::offset`].
+    #[error("more data follows its end")]
     Trailing,
     /// An unsupported value cannot even be skipped.
     #[error("key '{key}' has {feature}, which is not supported; delete such keys in the source")]
@@ -83,6 +84,36 @@ pub struct Record<'a> {
     pub elements: usize,
     /// An upper estimate of the bytes in the value, both encoded and decoded.
     pub len: usize,
+}
+
+impl<'a> Record<'a> {
+    /// Returns the key that `RESTORE` creates from `payload`, or `None` if that is invalid.
+    pub fn of_payload(
+        database: u64,
+        key: &'a [u8],
+        expire_ms: Option<i64>,
+        payload: &'a [u8],
+    ) -> Option<Self> {
+        let (value, mut elements, mut len) = (Value::from_payload(payload)?, 0, 0);
+        let count = |element: Element<'_>| {
+            (elements, len) = (elements + 1, len + data_len(element));
+            Ok::<(), CommandError>(())
+        };
+        value.decode(count).ok()?;
+        let len = len.max(value.bytes.len());
+        Some(Self { database, key: key.into(), expire_ms, value, unsupported: None, elements, len })
+    }
+
+    /// Returns the number of bytes in the longest element of a supported value.
+    pub fn longest_element(&self) -> usize {
+        let mut longest = 0;
+        // The value has been checked.
+        _ = self.value.decode(|element| {
+            longest = longest.max(data_len(element));
+            Ok::<(), CommandError>(())
+        });
+        longest
+    }
 }
 
 /// The unread part of an RDB file.

@@ -7,6 +7,7 @@
 //! type 22 and opcode 243, so the version also says whose file it is. A value that needs a feature
 //! which this server lacks is read to its end and reported as [`Unsupported`].
 
+pub mod aof;
 mod file;
 pub(crate) mod input;
 mod legacy;
@@ -14,6 +15,7 @@ pub(crate) mod listpack;
 pub(crate) mod stream;
 mod unsupported;
 pub(crate) mod value;
+mod writer;
 
 use std::borrow::Cow;
 
@@ -22,6 +24,7 @@ use crc::{CRC_64_REDIS, Crc};
 pub use file::{File, FileError, Record};
 pub use unsupported::Unsupported;
 pub use value::{Element, Value};
+pub use writer::{Format, Writer};
 
 use crate::error::CommandError;
 

@@ -114,10 +114,15 @@ impl<'a> Value<'a> {
         self.type_byte == STRING
     }
 
-    /// Returns the value as a payload for `RESTORE`.
+    /// Returns the value as a payload for `RESTORE`. Redis 7.0 accepts it if it has the encoding.
     pub fn to_payload(&self) -> Vec<u8> {
-        let version =
-            if self.type_byte == VALKEY_EXPIRING_HASH { VALKEY_VERSION } else { VERSION_MAX };
+        let version = match self.type_byte {
+            ..=STREAM_2 => 10,
+            PACKED_SET | STREAM_3 => 11,
+            VALKEY_EXPIRING_HASH => VALKEY_VERSION,
+            STREAM_4.. => VERSION_MAX,
+            _ => 12,
+        };
         seal([&[self.type_byte], self.bytes].concat(), version)
     }
 

@@ -7,6 +7,7 @@
 pub mod apply;
 pub mod budget;
 pub mod cache;
+pub(crate) mod changed;
 pub mod collection;
 pub mod overlay;
 pub mod random;

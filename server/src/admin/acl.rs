@@ -124,8 +124,7 @@ fn changeable<'a>(users: &Users, name: &'a [u8]) -> Result<&'a str> {
 
 fn set_user(users: &Users, args: Args<'_>) -> Result {
     let name = changeable(users, args.at(2))?;
-    let mut rules =
-        args.from(3).map(acl::normalize_rule).collect::<std::result::Result<Vec<_>, _>>()?;
+    let mut rules = acl::normalize_rules(args.from(3))?;
     if let Some(requirepass) = users.requirepass_rule().filter(|_| name == DEFAULT_USER) {
         if rules.iter().any(|rule| rule.eq_ignore_ascii_case("nopass")) {
             return Err(error("requirepass would still apply: clear that setting first"));
@@ -157,13 +156,21 @@ fn describe(user: &User, reply: &mut Reply<'_>) {
     flags.iter().for_each(|flag| reply.bulk(flag.as_bytes()));
     reply.bulk(b"passwords");
     strings(reply, user.passwords().unwrap_or_default().iter());
+    describe_permissions(user, reply);
+    reply.bulk(b"selectors");
+    reply.array(user.selectors().len());
+    for selector in user.selectors() {
+        reply.map(3);
+        describe_permissions(selector, reply);
+    }
+}
+
+fn describe_permissions(user: &User, reply: &mut Reply<'_>) {
     let rules = [user.command_rules(), user.key_rules(), user.channel_rules()];
     for (name, rules) in ["commands", "keys", "channels"].into_iter().zip(rules) {
         reply.bulk(name.as_bytes());
         reply.bulk(rules.as_bytes());
     }
-    reply.bulk(b"selectors");
-    reply.array(0);
 }
 
 fn generate_password(args: Args<'_>) -> Result<String> {

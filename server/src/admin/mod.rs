@@ -153,6 +153,8 @@ fn by_name(name: &str) -> Option<Handler> {
         "replicaof" => replication::replicaof,
         "slaveof" => replication::replicaof,
         "follow" => replicaof::follow,
+        "sync" | "psync" => replicaof::sync,
+        "replconf" => replicaof::replconf,
         "failover" => replication::failover,
         "member" => member::member,
         "wait" => replication::wait,

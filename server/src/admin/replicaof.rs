@@ -4,6 +4,7 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use strandline_engine::Index;
+use strandline_replication::cluster::{SLOT_COUNT, SlotSet};
 
 use super::Next;
 use crate::config::is_in_host;
@@ -99,6 +100,36 @@ pub(super) fn follow(
         "ERR FOLLOW is an internal command; run REPLICAOF host port on the replica",
     )
     .into())
+}
+
+/// `SYNC` and `PSYNC id offset [SLOTS first last ...]`. Both always start with a snapshot.
+pub(super) fn sync(_: &mut Context<'_>, args: Args<'_>, _: &mut Reply<'_>) -> Result {
+    let slot = |at| text(args, at).parse().ok().filter(|slot: &u16| *slot < SLOT_COUNT);
+    let range = |at| Some(slot(at)?..=slot(at + 1)?).filter(|range| !range.is_empty());
+    let slots = match args.len() {
+        ..=3 => None,
+        6.. if args.is(3, "slots") => {
+            let ranges: Option<Vec<_>> = (4..args.len()).step_by(2).map(range).collect();
+            Some(SlotSet::from_ranges(ranges.ok_or(CommandError::other("ERR Invalid slot range"))?))
+        }
+        _ => return Err(CommandError::Syntax.into()),
+    };
+    Ok(Next::Stream(Request::Rdb { is_psync: args.len() > 1, slots }))
+}
+
+/// `REPLCONF option value ...`. The accepted options only describe the receiver.
+pub(super) fn replconf(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    if args.len().is_multiple_of(2) {
+        return Err(CommandError::Syntax.into());
+    }
+    let known = ["capa", "ip-address", "listening-port", "rdb-only", "version"];
+    if let Some(at) = (1..args.len()).step_by(2).find(|at| !known.iter().any(|it| args.is(*at, it)))
+    {
+        let text = format!("ERR Unrecognized REPLCONF option: {}", args.at(at).escape_ascii());
+        return Err(CommandError::Other(text.into()).into());
+    }
+    reply.ok();
+    Ok(Next::Continue)
 }
 
 /// Cycles are detected in chains of up to this many replicas.

@@ -12,11 +12,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_backup::{EMBEDDED, Restore, format_time};
-use strandline_engine::{DbOptions, GroupId, StateMachine};
+use strandline_engine::{Db, DbOptions, GroupId, StateMachine};
 use strandline_node::backup::{
-    Archive, Backup, Error, Layout, Point, Progress, Restored, Result, replaying,
+    Archive, Backup, DatabaseLayout, Error, Layout, Point, Progress, Restored, Result, replaying,
 };
 use strandline_redis::executor::machine::{RedisMachine, Shared};
+use strandline_redis::feed::{Feed, FeedError};
 use strandline_redis::slots::{Ownership, Step};
 use strandline_replication::cluster::{NODE_REPLICAS_MAX, SlotSet};
 use strandline_replication::group::round_entry;
@@ -84,6 +85,22 @@ pub fn run(
     }
     restore.finish(Some(&settled.encode()))?;
     Ok(Outcome { groups, layout: Some(settled) })
+}
+
+/// Opens the groups of a database that has been restored into `dir`, to read their keys.
+pub fn open_feeds(
+    dir: &Path,
+    database: &DatabaseLayout,
+) -> std::result::Result<Vec<Feed>, FeedError> {
+    let disk = Arc::new(RealDisk::open(dir, None).map_err(strandline_engine::Error::from)?);
+    let open = |(id, slots): (&u64, &SlotSet)| {
+        let group = GroupId(*id);
+        let (machine, shared) = machine(group, database.is_sharded);
+        let options = DbOptions { group, ..DbOptions::default() };
+        let slots = if database.is_sharded { slots.clone() } else { SlotSet::all() };
+        Feed::open(Db::open_with(disk.clone(), dir, options, machine)?, shared, slots)
+    };
+    database.groups.iter().map(open).collect()
 }
 
 /// Returns the archives of the layout's groups. The archives of removed groups are left out.

@@ -275,7 +275,7 @@ impl Config {
         match (setting.name, value.as_str()) {
             ("include" | "listen" | "user" | "rename-command", "") => return Ok(()),
             ("user", text) => return self.definitions.add_user(text).map_err(invalid),
-            ("rename-command", text) => return self.definitions.add_denial(text).map_err(invalid),
+            ("rename-command", text) => return self.definitions.add_rename(text).map_err(invalid),
             ("client-output-buffer-limit", text) => {
                 value::check_output_limits(text).map_err(invalid)?
             }

@@ -141,7 +141,7 @@ const SECURITY: &[Setting] = &[
     startup("aclfile", Path, "", "File that defines users. `ACL LOAD` reads it again."),
     startup("user", Text, "", "Defines a user, like a line of `aclfile`. Can be repeated."),
     startup("rename-command", Text, "",
-        "`NAME \"\"` denies a command to all users. Other new names are refused. Can be repeated."),
+        "`NAME NEW` renames a command, and `NAME \"\"` denies it to all users. Can be repeated."),
     live("acllog-max-len", Number(0, 10_000), "128", "Number of `ACL LOG` entries kept."),
     startup("insecure", Switch, "no", "Allows a non-loopback address without a password."),
     live("protected-mode", Switch, "yes", "`no` has the same effect as `insecure yes`."),

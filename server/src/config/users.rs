@@ -1,4 +1,4 @@
-//! The settings that define users and deny commands: `user`, `rename-command` and `aclfile`.
+//! The settings that define users and rename commands: `user`, `rename-command` and `aclfile`.
 
 use std::collections::BTreeMap;
 
@@ -13,6 +13,7 @@ use super::{Config, ConfigError, Result};
 pub(super) struct Definitions {
     users: BTreeMap<String, User>,
     denials: Vec<String>,
+    new_names: Vec<(&'static str, String)>,
 }
 
 impl Definitions {
@@ -28,32 +29,50 @@ impl Definitions {
     }
 
     /// Adds the value of `rename-command`. An error is its description.
-    pub(super) fn add_denial(&mut self, text: &str) -> std::result::Result<(), String> {
-        // In a flag or in TOML, the quotes are still there.
-        let ([name] | [name, "\"\"" | "''"]) = text.split_whitespace().collect::<Vec<_>>()[..]
-        else {
-            return Err(
-                "a command can only be disabled, with the new name \"\"; to restrict it to \
-                        some users, use ACL rules"
-                    .into(),
-            );
+    pub(super) fn add_rename(&mut self, text: &str) -> std::result::Result<(), String> {
+        let (name, new_name) = match text.split_whitespace().collect::<Vec<_>>()[..] {
+            // In a flag or in TOML, the quotes are still there.
+            [name] | [name, "\"\"" | "''"] => (name, None),
+            [name, new_name] => (name, Some(new_name.to_ascii_lowercase())),
+            _ => return Err("a command and one word as its new name, or \"\" to disable it".into()),
         };
-        if table::find(name.as_bytes()).is_some_and(|command| command.flags.contains(&"no_auth")) {
-            return Err("this command cannot be disabled".into());
+        let command = table::find(name.as_bytes());
+        if command.is_some_and(|command| command.flags.contains(&"no_auth")) {
+            return Err("this command cannot be disabled or renamed".into());
         }
-
         let rule = acl::normalize_rule(format!("-{name}").as_bytes());
-        self.denials.push(rule.map_err(|_| "there is no such command")?);
+        let rule = rule.map_err(|_| "there is no such command")?;
+        let Some(new_name) = new_name else {
+            self.denials.push(rule);
+            return Ok(());
+        };
+
+        if name.contains(['@', '|']) {
+            return Err("only a whole command can be renamed".into());
+        }
+        // A command that only Redis has needs no new name here.
+        let Some(command) = command else { return Ok(()) };
+        if matches!(command.name, "select" | "multi" | "exec") {
+            return Err(
+                "this command cannot be renamed, because nodes send it to each other".into()
+            );
+        }
+        let is_taken = table::COMMANDS.iter().any(|other| other.name == new_name)
+            || self.new_names.iter().any(|(old, new)| *old == command.name || *new == new_name);
+        if is_taken {
+            return Err("the new name is in use, or the command has already been renamed".into());
+        }
+        self.new_names.push((command.name, new_name));
         Ok(())
     }
 }
 
 fn parse_user<'a>(
     name: &str,
-    mut rules: impl Iterator<Item = &'a str>,
+    rules: impl Iterator<Item = &'a str>,
 ) -> std::result::Result<User, RuleError> {
     let mut user = User::new(acl::normalize_name(name.as_bytes())?, 0);
-    rules.try_for_each(|rule| user.apply(&acl::normalize_rule(rule.as_bytes())?))?;
+    acl::normalize_rules(rules.map(str::as_bytes))?.iter().try_for_each(|rule| user.apply(rule))?;
     Ok(user)
 }
 
@@ -74,6 +93,11 @@ impl Config {
             added.map_err(|reason| ConfigError::Malformed { path: path.into(), line, reason })
         }))?;
         Ok(definitions.users)
+    }
+
+    /// Returns the commands that `rename-command` has renamed, and their new names.
+    pub(crate) fn new_names(&self) -> &[(&'static str, String)] {
+        &self.definitions.new_names
     }
 
     /// Returns the ACL rules that `rename-command` adds to every user.

@@ -9,7 +9,7 @@
 //! 3. For `default` only, a built-in user that may do everything.
 //!
 //! `requirepass` adds a password to `default`, unless `ACL SETUSER` has set that user's passwords.
-//! `rename-command` adds a rule to every user.
+//! `rename-command` with an empty name adds a rule to every user.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -155,6 +155,7 @@ impl Users {
     /// Applies `requirepass`, `rename-command` and `acllog-max-len`.
     pub(crate) fn configure(&self, config: &Config) {
         let password = Some(config.get("requirepass")).filter(|password| !password.is_empty());
+        strandline_redis::commands::table::rename(config.new_names());
         self.change_local(|local| {
             local.password_rule =
                 password.map(|it| format!("#{}", acl::hash_password(it.as_bytes())));
@@ -180,7 +181,9 @@ impl Users {
     pub(crate) fn get(&self, name: &str) -> Option<Arc<User>> {
         let mut user = self.defined(name)?;
         for rule in &self.local().denials {
-            Arc::make_mut(&mut user).apply(rule).expect("the settings have checked the rule");
+            Arc::make_mut(&mut user)
+                .deny_everywhere(rule)
+                .expect("the settings have checked the rule");
         }
         Some(user)
     }

@@ -26,6 +26,7 @@ mod io;
 pub mod listener;
 mod mailbox;
 pub(crate) mod proposal;
+mod rdb_stream;
 mod replica_stream;
 pub mod session;
 pub mod socket;

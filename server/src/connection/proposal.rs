@@ -48,7 +48,11 @@ fn failed(failure: Failure) -> Completion {
 
 /// Returns an `EVALSHA` or `EVALSHA_RO` with the `source` of its script in place of the digest.
 pub(super) fn with_source(args: Args<'_>, source: &[u8]) -> OwnedArgs {
-    let name: &[u8] = if args.is(0, "evalsha") { b"eval" } else { b"eval_ro" };
+    let name: &[u8] = if strandline_redis::commands::table::own_name(args.at(0)) == "evalsha" {
+        b"eval"
+    } else {
+        b"eval_ro"
+    };
     OwnedArgs::new([name, source].into_iter().chain(args.from(2)))
 }
 

@@ -55,6 +55,7 @@ impl Connection {
                 self.stream_entries(node, host, port, from, timeline).await
             }
             Request::FullSync { node } => self.stream_checkpoint(node).await,
+            Request::Rdb { is_psync, slots } => self.stream_rdb(is_psync, slots).await,
         };
         if let Err(reason) = ended {
             tracing::info!(client = %self.client.address, %reason, "stopped streaming to a replica");

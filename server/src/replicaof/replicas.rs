@@ -9,6 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use strandline_engine::{Db, Index};
+use strandline_replication::cluster::SlotSet;
 
 /// The most replicas that are remembered. A new one displaces the one that has been disconnected
 /// longest.
@@ -102,6 +103,13 @@ pub enum Request {
     FullSync {
         /// The replica's node id.
         node: u128,
+    },
+    /// Asks for the data in the formats of Redis.
+    Rdb {
+        /// Whether the command is `PSYNC` and not `SYNC`.
+        is_psync: bool,
+        /// The slots of a sharded database.
+        slots: Option<SlotSet>,
     },
 }
 

@@ -48,3 +48,72 @@ fn an_rdb_file_is_imported_whole_or_not_at_all() {
     assert!(code == 0 && output.contains("compared 2 keys"), "{output}");
     assert_eq!([client.ask("lrange l 0 -1"), client.ask("expiretime l")], ["a b", "2147483647"]);
 }
+
+/// Encodes commands, which are separated by semicolons.
+fn resp(lines: &str) -> String {
+    let command = |line: &str| {
+        let words: Vec<_> =
+            line.split(' ').map(|it| format!("${}\r\n{it}\r\n", it.len())).collect();
+        format!("*{}\r\n{}", words.len(), words.concat())
+    };
+    lines.split(';').map(command).collect()
+}
+
+#[test]
+fn append_only_files_are_checked_first_and_lose_only_an_incomplete_tail() {
+    let server = Server::start("");
+    let write = |name: &str, bytes: &[u8]| std::fs::write(server.dir.sibling(name), bytes).unwrap();
+    let import = |flags: &str| {
+        strandline(&server.dir, &format!("import {flags} --node 127.0.0.1:{}", server.port))
+    };
+    write("a.manifest", b"file b seq 1 type b\nfile \"i 1\" seq 1 type i\nfile j seq 2 type i\n");
+    // The base has a key that has long expired, but that a later command has saved.
+    write("b", b"REDIS0004\xfd\x01\0\0\0\0\x01k\x01v\xff");
+    let first = resp("PERSIST k;SELECT 2;SET gone 1 PXAT 5;SET doc 1;JSON.SET doc $ 1;INCR n");
+    write("j", format!("#TS:1\r\n{}", resp("MULTI;INCR m;EXEC;MULTI;INCR m")).as_bytes());
+
+    let mut client = server.client();
+    for (len, message) in
+        [(first.len() - 1, "truncated"), (first.len(), "'doc' is written by JSON.SET")]
+    {
+        write("i 1", &first.as_bytes()[..len]);
+        let (code, output) = import("a.manifest");
+        assert!(code == 3 && output.contains(message), "{output}");
+        assert_eq!(client.ask("dbsize"), "0");
+    }
+    let (code, output) = import("a.manifest --skip-unsupported");
+    assert!(code == 0 && output.contains("incomplete write"), "{output}");
+    assert_eq!([client.ask("mget k m"), client.ask("ttl k")], ["v 1", "-1"]);
+    assert_eq!([client.ask("select 2"), client.ask("keys *")], ["OK", "n"]);
+
+    write("one.aof", &[b"REDIS0004\0\x01x\x011\xff", resp("INCR x").as_bytes()].concat());
+    assert_eq!(import("one.aof --merge").0, 0);
+    assert_eq!([client.ask("select 0"), client.ask("get x")], ["OK", "2"]);
+}
+
+#[test]
+fn a_server_and_its_backup_are_exported_to_the_same_keys() {
+    let (source, copy) = (Server::start(""), Server::start(""));
+    let (mut writer, mut reader) = (source.client(), copy.client());
+    for line in ["set k v pxat 4102444800000", "select 3", "rpush l a b", "setbit bits 99999 1"] {
+        assert!(!writer.ask(line).starts_with('-'), "{line}");
+    }
+    let run = |line: &str| {
+        let (code, output) = strandline(&source.dir, line);
+        assert_eq!(code, 0, "{line}: {output}");
+    };
+    let (node, backups) =
+        (format!("--node 127.0.0.1:{}", source.port), source.dir.sibling("backups"));
+    run(&format!("backup create {node} --to {}", backups.display()));
+
+    for from in [node, format!("--backup {}", backups.display())] {
+        assert_eq!(reader.ask("flushall"), "OK");
+        run(&format!("export out.rdb {from}"));
+        run(&format!("import out.rdb --node 127.0.0.1:{}", copy.port));
+        let lines = ["select 0", "pexpiretime k", "select 3", "lrange l 0 -1", "bitpos bits 1"];
+        assert_eq!(
+            lines.map(|line| reader.ask(line)),
+            ["OK", "4102444800000", "OK", "a b", "99999"]
+        );
+    }
+}

@@ -172,3 +172,41 @@ fn a_redis_conf_defines_users_and_disables_commands() {
     }
     assert_eq!(client.ask("get a"), "1");
 }
+
+#[test]
+fn a_renamed_command_has_only_its_new_name() {
+    let dir = Directory::new();
+    let text = "rename-command CONFIG Tide\nrename-command SET put\nrename-command MIGRATE m\n";
+    std::fs::write(dir.sibling("redis.conf"), text).unwrap();
+    let server = Server::start_in(dir, "--include redis.conf", |_| {});
+    let mut client = server.client();
+    for line in ["config get port", "set a 1", "eval \"redis.call('set', 'a', 1)\" 0"] {
+        assert!(client.ask(line).starts_with('-'), "{line}");
+    }
+    assert!(client.ask("strandline session do 1 1 set a 1").starts_with("-NOPERM"));
+    assert!(client.ask("TIDE get port").starts_with("port"));
+    assert_eq!(client.ask("put a 1"), "OK");
+    assert_eq!(client.ask("eval \"return redis.call('put', 'a', 2, 'get')\" 0"), "1");
+
+    assert_eq!(client.ask("acl setuser bob on nopass ~* +@all -set"), "OK");
+    assert_eq!(client.ask("auth bob any"), "OK");
+    assert!(client.ask("put a 3").starts_with("-NOPERM"));
+}
+
+#[test]
+fn a_selector_is_a_separate_set_of_permissions() {
+    let server = Server::start("--rename-command KEYS");
+    let mut client = server.client();
+    let rules = "on nopass +get +eval ~a (+set +keys ~b) \"(+get ~c)\"";
+    assert_eq!(client.ask(&format!("acl setuser bob {rules}")), "OK");
+    assert!(client.ask("acl list").contains("(~c resetchannels -@all +get"));
+    assert!(client.ask("acl setuser bob (+get").contains("Unmatched parenthesis"));
+
+    assert_eq!(client.ask("auth bob any"), "OK");
+    for line in ["get a", "set b 1", "get c", "eval \"redis.call('set', 'b', 2)\" 0"] {
+        assert!(!client.ask(line).starts_with('-'), "{line}");
+    }
+    for line in ["set a 1", "get b", "keys *", "eval \"redis.call('set', 'c', 2)\" 0"] {
+        assert!(client.ask(line).starts_with('-'), "{line}");
+    }
+}

@@ -12,6 +12,8 @@
 
 mod stream;
 
+use std::ops::ControlFlow;
+
 use super::{Command, numbers};
 use crate::encoding::head::{Head, Kind, PAYLOAD_LEN_MAX};
 use crate::error::{CommandError, Result};
@@ -20,10 +22,10 @@ use crate::rdb::value::{self, HASH, LIST, SET, SORTED_SET, STREAM_2, STRING};
 use crate::rdb::{self, Element, require};
 use crate::resp::{Args, Reply};
 use crate::state::apply::Apply;
-use crate::state::budget::Store;
+use crate::state::budget::{Budget, Store};
 use crate::state::events::EventClass;
 use crate::state::reader::Reader;
-use crate::types::{ByteString, Collection, Dictionary, End, List, SortedSet, Stream};
+use crate::types::{ByteString, Collection, Dictionary, End, List, SortedSet, Stream, Unmetered};
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "dump" 2 READ ONE "generic" Read(dump);
@@ -41,6 +43,42 @@ fn dump(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resul
     };
     reply.bulk(&rdb::seal(encode(reader, &head)?, VERSION));
     Ok(())
+}
+
+/// Returns the payload of `DUMP` for a value of any size, or `None` if nothing is left of it.
+pub(crate) fn export(
+    view: &dyn strandline_engine::Read,
+    head: &Head,
+    _now_ms: u64,
+) -> Result<Option<Vec<u8>>> {
+    let store = Unmetered(&Standalone(view, Budget::default()));
+    if head.kind() != Kind::ChunkedString {
+        return Ok(Some(rdb::seal(encode(&store, head)?, VERSION)));
+    }
+
+    // This can be longer than a reply may be.
+    let (string, mut out) = (ByteString::open(Some(head))?, vec![STRING]);
+    push_len(&mut out, string.len() as u64);
+    let start = out.len();
+    out.resize(start + string.len(), 0);
+    string.visit(&store, 0..string.len(), |at, part| {
+        out[start + at..][..part.len()].copy_from_slice(part);
+        ControlFlow::Continue(())
+    })?;
+    Ok(Some(rdb::seal(out, VERSION)))
+}
+
+/// A view that belongs to no command.
+struct Standalone<'a>(&'a dyn strandline_engine::Read, Budget);
+
+impl Store for Standalone<'_> {
+    fn view(&self) -> &dyn strandline_engine::Read {
+        self.0
+    }
+
+    fn budget(&self) -> &Budget {
+        &self.1
+    }
 }
 
 /// Returns the type byte and the value.

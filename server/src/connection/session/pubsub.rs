@@ -28,7 +28,7 @@ impl Context<'_> {
 
 /// Returns the kind of subscription that a command changes, and the command's name in lower case.
 fn topic_of(args: Args<'_>) -> (Topic, Vec<u8>) {
-    let name = args.at(0).to_ascii_lowercase();
+    let name = table::own_name(args.at(0)).as_bytes().to_vec();
     let topic = match &name[..] {
         b"psubscribe" | b"punsubscribe" => Topic::Pattern,
         b"ssubscribe" | b"sunsubscribe" | b"spublish" => Topic::Shard,
@@ -220,7 +220,7 @@ impl Connection {
                 return false;
             }
             let monitor = table::find(b"monitor").expect("MONITOR is in the table");
-            let args = OwnedArgs::new([&b"monitor"[..]]);
+            let args = OwnedArgs::new([table::new_name(monitor).unwrap_or("monitor").as_bytes()]);
             if session.is_monitor && login.check(monitor, args.args()).is_err() {
                 return false;
             }

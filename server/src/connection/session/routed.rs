@@ -296,7 +296,8 @@ impl Connection {
     /// Every user may send `INSLOT`, so the permissions of its inner command are checked here.
     fn check_in_slot(&self, args: Args<'_>) -> Result<(&'static Command, u16, Arc<Store>), String> {
         let (route, inner) = (&self.state.route, args.rest(2));
-        let is_function = inner.is(0, "function") && functions::needs_executor(inner);
+        let is_function =
+            table::own_name(inner.at(0)) == "function" && functions::needs_executor(inner);
         let command = table::find(inner.at(0));
         let command = command.filter(|it| (spans_slots(it) || is_function) && route.is_sharded());
         let slot = parse_unsigned(args.at(1)).and_then(|slot| u16::try_from(slot).ok());

@@ -125,7 +125,7 @@ pub(crate) async fn execute(
     if args.is(0, "handshake") {
         return forming::handshake(server, context, args, reply).await.map_err(error);
     }
-    if args.is(0, "database") {
+    if strandline_redis::commands::table::own_name(args.at(0)) == "database" {
         return database::execute(context, args, reply).await;
     }
     if !context.state.route.is_sharded() {

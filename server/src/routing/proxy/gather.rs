@@ -6,7 +6,7 @@
 
 use strandline_client::split_array;
 use strandline_node::clock::Randomness;
-use strandline_redis::commands::{Command, functions};
+use strandline_redis::commands::{Command, functions, table};
 use strandline_redis::encoding::key::{CURSOR_MAX, cursor_of_slot, slot_of_cursor};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::resp::{Args, Protocol, Reply};
@@ -130,7 +130,8 @@ impl Visitor<'_> {
         while let Some(slot) = covered.complement().iter().next() {
             let (reply, slots) = self.visit(slot).await.map_err(|refusal| {
                 let is_partial = !self.is_read && !covered.is_empty();
-                let change = if self.args.is(0, "function") { "changed" } else { "flushed" };
+                let name = table::own_name(self.args.at(0));
+                let change = if name == "function" { "changed" } else { "flushed" };
                 let partial = || error(&format!("UNKNOWN only some shards were {change}"));
                 if is_partial { partial() } else { refusal }
             })?;
@@ -168,8 +169,9 @@ impl Visitor<'_> {
     async fn broadcast(&mut self) -> Result<Vec<u8>> {
         let routing = self.cluster.routing();
         let leaders = routing.leaders(self.cluster.database);
-        let is_function = self.args.is(0, "function");
-        let is_blocking = !self.args.is(0, "script") && !is_function;
+        let name = table::own_name(self.args.at(0));
+        let is_function = name == "function";
+        let is_blocking = name != "script" && !is_function;
         let request =
             Request { is_read: true, is_blocking, ..Request::write(0, encode(self.args.from(0))) };
         let replies = self.forwarder.broadcast(self.cluster, &leaders, &request).await;

@@ -1,0 +1,147 @@
+//! `strandline export`: copies the data of a server, a cluster or a backup to an RDB file or to a
+//! running Redis or Valkey.
+//!
+//! Every node can answer `PSYNC`, so an export to a server is an [`import`] with the roles
+//! exchanged. A backup is restored into a temporary directory, and then yields the same snapshot.
+
+use std::io::{BufWriter, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Args;
+use strandline_node::backup::{self, Point};
+use strandline_redis::feed::Feed;
+use strandline_redis::rdb::{Format, Writer};
+use strandline_replication::cluster::DEFAULT_DATABASE;
+use strandline_server::backup::restore;
+
+use crate::backup::with_progress;
+use crate::cluster::Target;
+use crate::error::{self, Error, Result};
+use crate::harness::{interrupt, temp_dir};
+use crate::import::{self, Endpoint, Options, Snapshot};
+
+/// Copy data to an RDB file or to a running Redis or Valkey.
+#[derive(Debug, Args)]
+pub(crate) struct ExportArgs {
+    /// An RDB file, or a URL like those of `strandline import`.
+    #[arg(value_name = "TARGET")]
+    to: String,
+    #[command(flatten)]
+    from: Target,
+    /// Keep the target server up to date. To switch over, stop writing to Strandline and press
+    /// Ctrl-C, or send SIGTERM.
+    #[arg(long)]
+    follow: bool,
+    /// Allow a target server that already has keys. Keys with the same name are replaced.
+    #[arg(long)]
+    merge: bool,
+    /// Do not compare the target server with the source.
+    #[arg(long)]
+    no_compare: bool,
+    /// Export the backup in this directory or at s3://BUCKET/PREFIX, instead of --node.
+    #[arg(long, value_name = "URL", conflicts_with_all = ["follow", "node"])]
+    backup: Option<String>,
+    /// The state of the backup, as for `strandline restore`. The default is the latest.
+    #[arg(long, value_name = "TIME|INDEX|BACKUP", requires = "backup")]
+    at: Option<Point>,
+    /// The named database in the backup. On a running cluster, use --user USER@DATABASE.
+    #[arg(long, value_name = "NAME", requires = "backup")]
+    database: Option<String>,
+    /// The directory for the snapshots, the changes and a restored backup. The default is TMPDIR.
+    #[arg(long, value_name = "DIR")]
+    temp_dir: Option<PathBuf>,
+}
+
+/// Runs the subcommand. Exits with 1 if a target server differs from the source.
+pub(crate) fn run(args: &ExportArgs) -> ExitCode {
+    error::exit("export", export(args))
+}
+
+fn export(args: &ExportArgs) -> Result<bool> {
+    let server = Endpoint::parse(&args.to, &args.from.access.certificates)?;
+    if server.is_none() && (args.follow || args.merge) {
+        let reason = "--follow and --merge need a server, such as redis://127.0.0.1:6379".into();
+        return Err(Error::Usage { reason });
+    }
+    let node = Endpoint::of_node(&args.from, server.as_ref())?;
+    let options = Options {
+        json: args.from.json,
+        follow: args.follow,
+        merge: args.merge,
+        no_compare: args.no_compare,
+        temp_dir: args.temp_dir.clone(),
+        ..Options::default()
+    };
+    interrupt::watch()?;
+
+    let Some(server) = server else { return export_file(args, &options, &node).map(|()| true) };
+    let mut destination = import::prepare(&options, &server)?;
+    let report = match &args.backup {
+        Some(url) => import::copy(&options, &[read_backup(args, url)?], &mut destination)?,
+        None => import::copy_server(&options, &node, &mut destination)?,
+    };
+    Ok(import::print(&report, "exported", options.json))
+}
+
+fn export_file(args: &ExportArgs, options: &Options, node: &Endpoint) -> Result<()> {
+    let path = Path::new(&args.to);
+    let failed = |source| Error::Path { operation: "write", path: path.into(), source };
+    // The file gets its name only when it is complete and durable.
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let file = tempfile::Builder::new().prefix(".strandline-export-").tempfile_in(dir);
+    let file = file.map_err(failed)?;
+
+    let snapshots = match &args.backup {
+        Some(url) => vec![read_backup(args, url)?],
+        None => import::fetch(options, node)?,
+    };
+
+    let (mut out, mut keys) = (BufWriter::new(file.as_file()), 0_u64);
+    let mut writer = Writer::new(&mut out, Format::Redis7).map_err(failed)?;
+    for snapshot in &snapshots {
+        let read = snapshot.read("writing", options, |record| {
+            keys += 1;
+            writer.key(record.database, &record.key, record.expire_ms, record.value).map_err(failed)
+        })?;
+        read.libraries().iter().try_for_each(|code| writer.library(code)).map_err(failed)?;
+    }
+    writer.finish().and_then(|()| out.flush()).map_err(failed)?;
+    drop(out);
+
+    file.as_file().sync_all().map_err(failed)?;
+    file.persist(path).map_err(|error| failed(error.error))?;
+    std::fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
+    match options.json {
+        true => outln!("{}", serde_json::json!({ "keys": keys })),
+        false => outln!("exported {keys} keys to {}", path.display()),
+    }
+    Ok(())
+}
+
+/// Restores a backup into a temporary directory, and returns a snapshot of one of its databases.
+fn read_backup(args: &ExportArgs, url: &str) -> Result<Snapshot> {
+    let dir = temp_dir(args.temp_dir.as_deref(), "export")?;
+    let (store, path) = (dir.path().join("store"), dir.path().join("snapshot.rdb"));
+    let failed = |source| Error::Path { operation: "write", path: path.clone(), source };
+    std::fs::create_dir(&store).map_err(failed)?;
+    let point = args.at.as_ref().unwrap_or(&Point::Latest);
+    let outcome = with_progress("restoring", args.from.json, |progress| {
+        restore::run(&backup::Target::open(url)?.only_store()?, &store, point, progress)
+    })?;
+
+    let name = args.database.as_deref().unwrap_or(DEFAULT_DATABASE);
+    let database = outcome.layout.as_ref().and_then(|layout| layout.databases.get(name));
+    let database = database.ok_or_else(|| Error::Refused {
+        reason: format!("{url} is not the backup of a server that has the database {name}"),
+    })?;
+    let unreadable = |error| Error::Refused { reason: format!("cannot export {url}: {error}") };
+    let feeds = restore::open_feeds(&store, database).map_err(unreadable)?;
+
+    // Keys expire as of the backup's time. Whoever loads the result drops the others.
+    let time_ms = outcome.groups.iter().map(|group| group.time_ms).min().unwrap_or(0);
+    let mut out = BufWriter::new(std::fs::File::create(&path).map_err(failed)?);
+    Feed::write_snapshot(&feeds, time_ms, &mut out).map_err(unreadable)?;
+    out.flush().map_err(failed)?;
+    Snapshot::open(&path, "the backup")
+}

@@ -1,0 +1,83 @@
+//! Writes an RDB file.
+
+use std::fmt;
+use std::io::{self, Write};
+
+use crc::Digest;
+
+use super::file::{END, EXPIRY_MS, SELECT_DATABASE};
+use super::input::{push_len, push_string};
+use super::{CHECKSUM, FUNCTION, Value};
+
+/// The oldest server that can load a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    /// Redis 7.0 and every version of Valkey.
+    Redis7,
+}
+
+/// An RDB file that is being written. It is incomplete until [`finish`](Self::finish) has returned.
+pub struct Writer<'a> {
+    out: &'a mut dyn Write,
+    checksum: Digest<'static, u64>,
+    database: Option<u64>,
+}
+
+impl fmt::Debug for Writer<'_> {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Writer").finish_non_exhaustive()
+    }
+}
+
+impl<'a> Writer<'a> {
+    /// Writes the header. Like all methods, it fails only if `out` does.
+    pub fn new(out: &'a mut dyn Write, format: Format) -> io::Result<Self> {
+        let mut writer = Self { out, checksum: CHECKSUM.digest(), database: None };
+        writer.write(match format {
+            Format::Redis7 => b"REDIS0010",
+        })?;
+        Ok(writer)
+    }
+
+    /// Writes a key. `expire_ms` is a Unix time in milliseconds.
+    pub fn key(
+        &mut self,
+        database: u64,
+        name: &[u8],
+        expire_ms: Option<i64>,
+        value: Value<'_>,
+    ) -> io::Result<()> {
+        let mut start = Vec::new();
+        if self.database.replace(database) != Some(database) {
+            start.push(SELECT_DATABASE);
+            push_len(&mut start, database);
+        }
+        if let Some(expire_ms) = expire_ms {
+            start.push(EXPIRY_MS);
+            start.extend(expire_ms.to_le_bytes());
+        }
+        start.push(value.type_byte);
+        push_string(&mut start, name);
+
+        self.write(&start)?;
+        self.write(value.bytes)
+    }
+
+    /// Writes the code of a function library.
+    pub fn library(&mut self, code: &[u8]) -> io::Result<()> {
+        let mut bytes = vec![FUNCTION];
+        push_string(&mut bytes, code);
+        self.write(&bytes)
+    }
+
+    /// Writes the end and the checksum.
+    pub fn finish(mut self) -> io::Result<()> {
+        self.write(&[END])?;
+        self.out.write_all(&self.checksum.finalize().to_le_bytes())
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.checksum.update(bytes);
+        self.out.write_all(bytes)
+    }
+}
