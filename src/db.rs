@@ -212,8 +212,8 @@ impl Db {
     /// # Errors
     ///
     /// [`Error::InvalidArgument`] if `path` exists and is not empty, or an error of the disk. After
-    /// an error or a crash, remove the directory. An incomplete copy is refused by
-    /// [`open`](Db::open), or is empty if nothing had been written yet.
+    /// an error or a crash, remove the directory. Its first file marks it as incomplete, so
+    /// [`open`](Db::open) refuses it.
     pub fn checkpoint(&self, path: impl AsRef<Path>) -> Result<Position> {
         let (path, engine) = (path.as_ref(), self.store().current()?);
         self.store().writer()?.check_writable()?;

@@ -106,7 +106,8 @@ pub enum Error {
     },
     /// A restore into the directory is running or was interrupted.
     #[error(
-        "{} holds an unfinished restore; wait for it to finish, or run the restore again",
+        "{} holds an unfinished restore or checkpoint; wait for it to finish, or run the restore \
+         again, or remove the checkpoint",
         dir.display()
     )]
     IncompleteRestore {

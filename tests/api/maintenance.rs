@@ -1,6 +1,9 @@
 //! Large range deletions, compaction, size estimates and checkpoints on a real disk.
 
 use strandline::{BATCH_LEN_MAX, Db, Durability, Error};
+use strandline_engine as engine;
+use strandline_wal::disk::simulated::Fault;
+use strandline_wal::disk::{Disk, SimulatedDisk};
 
 use crate::{keys, open};
 
@@ -65,4 +68,31 @@ fn a_checkpoint_taken_during_writes_is_an_independent_store() {
         }
     });
     assert_eq!(db.iter().count(), 201);
+}
+
+#[test]
+fn an_interrupted_checkpoint_is_refused_unless_it_is_complete_or_has_left_nothing() {
+    let dir = std::path::Path::new("/db");
+    let options = engine::DbOptions { background: false, ..Default::default() };
+    let source = engine::Db::open_on_disk(SimulatedDisk::new(0), dir, options.clone()).unwrap();
+    source.create_keyspace("moons").unwrap();
+
+    for operation in 1.. {
+        let disk = SimulatedDisk::new(operation);
+        disk.fail_at(operation, Fault::PowerCut);
+        let is_complete = source.checkpoint_to(disk.mount(), dir, Default::default()).is_ok();
+        let was_cut = disk.restart().is_some();
+        disk.clear_faults();
+
+        let disk = disk.mount();
+        let is_refused = engine::Db::refuse_incomplete_restore(&*disk, dir).is_err();
+        assert!(!(is_complete && is_refused));
+        if !is_refused && disk.list(dir).is_ok_and(|names| !names.is_empty()) {
+            let copy = engine::Db::open_on_disk(disk, dir, options.clone()).unwrap();
+            assert!(copy.keyspace("moons").is_some(), "power cut at operation {operation}");
+        }
+        if !was_cut {
+            return assert!(is_complete);
+        }
+    }
 }

@@ -4,21 +4,20 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use strandline_wal::disk::{Disk, Pacer};
+use strandline_wal::disk::{Disk, OpenMode, Pacer};
 use strandline_wal::{Lsn, Wal};
 
 use crate::compaction::picker::ManualCompaction;
 use crate::table::TableId;
 use crate::types::key::FullRange;
-use crate::{Db, Error, Index, KeyspaceId, Range, Result, log_dir, state_dir};
+use crate::{Db, Error, Index, KeyspaceId, RESTORING_FILE, Range, Result, log_dir, state_dir};
 
 impl Db {
     /// Flushes the store and writes a copy of it to `dir` on `disk`, with a new, empty WAL that is
     /// created with `wal_options`. Returns the index of the last entry in the copy.
     ///
-    /// Tables are hard-linked if possible and copied otherwise. The WAL is completed last, and a
-    /// store whose WAL does not continue its tables is refused. An interrupted copy therefore never
-    /// opens with a part of the data.
+    /// Tables are hard-linked if possible and copied otherwise. Until the copy is complete, it is
+    /// marked like an unfinished restore, and [is refused](Db::refuse_incomplete_restore).
     ///
     /// # Errors
     ///
@@ -33,13 +32,21 @@ impl Db {
             let reason = format!("the checkpoint directory {} is not empty", dir.display());
             return Err(Error::InvalidOption { reason });
         }
+        let mark = dir.join(RESTORING_FILE);
+        disk.create_dir_all(dir)?;
+        disk.open(&mark, OpenMode::Create)?;
+        disk.sync_dir(dir)?;
+
         self.flush()?;
         let checkpoint = self.checkpoint();
         checkpoint.write_state(&*disk, &state_dir(dir))?;
         let wal_options = strandline_wal::Options { background: false, ..wal_options };
-        let (wal, _) = Wal::open(disk, &log_dir(dir), wal_options)?;
+        let (wal, _) = Wal::open(Arc::clone(&disk), &log_dir(dir), wal_options)?;
         wal.reset(Lsn(checkpoint.index().0 + 1))?;
         wal.close()?;
+
+        disk.remove(&mark)?;
+        disk.sync_dir(dir)?;
         Ok(checkpoint.index())
     }
 

@@ -16,7 +16,8 @@ use crate::{
     Changes, Engine, Entry, Error, GroupId, Index, MemoryBudget, Result, StateMachine, Worked,
 };
 
-/// The file that marks a store directory as incomplete while a backup is restored into it.
+/// The file that marks a store directory as incomplete while a backup is restored or a checkpoint is
+/// written into it.
 pub const RESTORING_FILE: &str = "RESTORING";
 
 /// The state machine of a store that holds only batches.
