@@ -134,9 +134,15 @@ impl Node {
         let group_options = self.0.options.of_group(options);
         let timeout = group_options.request_timeout;
         let group = match name {
-            DEFAULT_DATABASE => node.group_with(group_options, applier)?,
-            _ => node.named_group_with(name, group_options, applier)?,
+            DEFAULT_DATABASE => node.group_with(group_options, applier),
+            _ => node.named_group_with(name, group_options, applier),
         };
+        // Opening replays the log, whose commands may need another machine.
+        let explain = |error: node::Error| match mismatch.get() {
+            Some(reason) => Error::MachineMismatch(reason.clone()),
+            None => error.into(),
+        };
+        let group = group.map_err(explain)?;
         let (id, engine) = (group.id(), group.db().clone());
         let proposer = Proposer::new(group, machine.clone(), mismatch, timeout);
         let replica = Replica::start(proposer, node.clone(), owns_node)?;

@@ -230,6 +230,44 @@ fn a_replica_with_another_version_stops_instead_of_diverging() {
     assert!(groups[2].status().unwrap().failure.unwrap().contains("counter version 1"));
 }
 
+/// Has the versions of `Counter(1, 1)`, but another name.
+struct Stranger;
+
+impl Machine for Stranger {
+    fn name(&self) -> &str {
+        "stranger"
+    }
+
+    fn version(&self) -> u32 {
+        1
+    }
+
+    fn apply(&self, _: &mut Command<'_, '_>) -> Result<Vec<u8>> {
+        unreachable!("the commands are for another machine")
+    }
+}
+
+#[test]
+fn a_machine_with_another_name_and_the_same_version_is_refused_on_every_start() {
+    let cluster = Cluster::new(3);
+    let open_stranger = |id| cluster.node(id).store_with("default", &Db::options(), Stranger);
+    let [first, second] = [1, 2].map(|id| open_counter(&cluster, id, Counter(1, 1)).unwrap());
+    let third = open_stranger(3).unwrap();
+    wait_for(|| {
+        (leader(&first) != 3 || third.group().unwrap().transfer_leadership(1).is_ok()).then_some(())
+    });
+
+    assert_eq!(add(&first).unwrap(), 1);
+    assert!(matches!(third.get("sum"), Err(Error::MachineMismatch(_))));
+    drop(third);
+    let read = open_stranger(3).and_then(|db| db.get("sum"));
+    assert!(matches!(read, Err(Error::MachineMismatch(_))), "{read:?}");
+
+    assert_eq!(number(second.get("sum").unwrap()), 1);
+    drop(second);
+    assert!(matches!(open_stranger(2), Err(Error::MachineMismatch(_))));
+}
+
 #[test]
 fn membership_calls_change_only_their_own_store() {
     let cluster = Cluster::new(3);
