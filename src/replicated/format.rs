@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use sha2::{Digest, Sha256};
 use strandline_engine::{self as engine, EntryHeader, EntryKind, Index, KeyspaceId, Read};
 use strandline_replication::Request;
+use strandline_wal::canary;
 
 use crate::read::range::Bounds;
 use crate::write::history::ReadSet;
@@ -154,9 +155,10 @@ pub(super) fn decode_request(command: &[u8]) -> engine::Result<(Request, u32, Bo
 
 /// How a request ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub enum Outcome {
     /// The detail is the reply to a command.
     Done = 0,
+    /// The proof of a transaction no longer holds.
     Conflict = 1,
     /// The detail is the number of a keyspace that does not exist.
     NoKeyspace = 2,
@@ -174,10 +176,12 @@ pub(super) enum Outcome {
 
 /// The answer to a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Reply {
+pub struct Reply {
+    /// How the request ended.
     pub outcome: Outcome,
     /// The entry that decided the outcome. After a retry, that is the first attempt.
     pub index: Index,
+    /// More information, whose meaning depends on the outcome.
     pub detail: Vec<u8>,
 }
 
@@ -257,7 +261,7 @@ pub(crate) fn prove(reads: &ReadSet, snapshot: &dyn Read) -> engine::Result<Vec<
 
 /// Returns whether `state` has the pairs from which `proof` was made. An empty proof always holds.
 pub(super) fn holds(proof: &[u8], state: &dyn Read) -> engine::Result<bool> {
-    if proof.is_empty() {
+    if proof.is_empty() || canary::is_on(canary::PROOF_NOT_CHECKED) {
         return Ok(true);
     }
     let mut input = Input(proof);
@@ -289,6 +293,9 @@ fn hash_ranges(ranges: &[u8], state: &dyn Read) -> engine::Result<[u8; 32]> {
         // A point lookup can use the Bloom filters, which a scan cannot.
         if end.strip_prefix(start) == Some(&[0]) {
             state.get(keyspace, start)?.inspect(|value| add(start, value));
+            continue;
+        }
+        if canary::is_on(canary::PROOF_OMITS_SCANS) {
             continue;
         }
         let range = engine::Range::half_open(start, Some(end).filter(|end| !end.is_empty()));

@@ -32,7 +32,10 @@ mod machine;
 mod node;
 mod options;
 mod proposer;
+#[doc(hidden)]
+pub mod protocol;
 mod replica;
+mod session;
 
 pub(crate) use format::{Body, prove};
 pub use group::{Group, Status};

@@ -1,12 +1,8 @@
 //! Proposes one process's writes to its group, in order and exactly once.
 //!
-//! A thread takes the waiting writes as a *round*, numbers them within its session, and proposes
-//! them together. It repeats the proposal through elections until each write has an outcome, and
-//! only then starts the next round. A write therefore never overtakes an earlier one, and the
-//! [applier](super::applier) recognizes a repeated number.
-//!
-//! If the request timeout passes, the proposal may still be on its way. The thread then skips a
-//! whole window of numbers, so that the first later write to be executed makes the old ones expire.
+//! A thread takes the waiting writes as a *round*, numbers them within its [`Session`], and
+//! proposes them together. It repeats the proposal through elections until each write has an
+//! outcome or the request timeout passes, and only then starts the next round.
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
@@ -14,15 +10,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
-use strandline_engine::{self as engine, EntryHeader, Index, KeyspaceId};
+use strandline_engine::{self as engine, Index, KeyspaceId};
 use strandline_node::{self as node, Completion, CompletionSink, Failure, Refusal, Tag, Waiter};
-use strandline_replication::Request;
 use strandline_replication::group::SESSION_WINDOW;
 
 use super::applier::describe_mismatch;
-use super::format::{
-    Body, INTERNAL, LEASE_KEY, MachineId, OPEN_SESSION, Outcome, Reply, request_prefix,
-};
+use super::format::{Body, INTERNAL, LEASE_KEY, MachineId, Outcome, Reply};
+use super::session::{Interruption, Session};
 use crate::store::lock;
 use crate::write::waiting::block_on;
 use crate::write::{Action, Done, Write};
@@ -124,18 +118,18 @@ impl Proposer {
 
     /// The body of the thread.
     pub(super) fn run(&self) {
-        let mut session = Session { next: None, owner: random() as u32 };
+        let mut session = Session::new(random() as u32);
         while let Some(jobs) = self.next_round() {
+            session.begin_round();
             let mut round = Round {
                 proposer: self,
                 session: &mut session,
                 jobs: &jobs,
                 outcomes: Vec::new(),
                 deadline: Instant::now() + self.timeout,
-                may_be_executed: false,
             };
-            let error = round.commit().err().map(|error| round.give_up(error));
-            let mut outcomes = round.outcomes;
+            let (error, mut outcomes) = (round.commit().err(), round.outcomes);
+            let error = error.map(|error| if session.give_up() { Error::Unknown } else { error });
             outcomes.extend(jobs[outcomes.len()..].iter().filter_map(|_| error.clone().map(Err)));
             self.settle(jobs.into_iter().zip(outcomes).collect(), error);
         }
@@ -215,13 +209,6 @@ impl Proposer {
     }
 }
 
-/// The numbering of a proposer's requests.
-struct Session {
-    /// The next unused number, or `None` until a session has been opened.
-    next: Option<Request>,
-    owner: u32,
-}
-
 /// One round, of which the first `outcomes.len()` jobs are finished.
 struct Round<'a> {
     proposer: &'a Proposer,
@@ -229,8 +216,6 @@ struct Round<'a> {
     jobs: &'a [Job],
     outcomes: Vec<Result<Done>>,
     deadline: Instant,
-    /// Whether an attempt has ended without a known outcome.
-    may_be_executed: bool,
 }
 
 impl Round<'_> {
@@ -241,14 +226,14 @@ impl Round<'_> {
                 let group = &self.proposer.group;
                 return Err(self.proposer.explain(group.explain(Refusal::NoQuorum)));
             }
-            let failure = match self.session.next {
-                Some(next) => self.attempt(next, count_max)?,
-                None => self.open_session(),
+            let failure = match self.session.opening_entry() {
+                Some(entry) => self.open_session(entry),
+                None => self.attempt(count_max)?,
             };
 
             match failure {
                 // A full disk still accepts deletions, which must not fail with the other writes.
-                Some(Failure::Refused(Refusal::DiskFull)) if !self.may_be_executed => {
+                Some(Failure::Refused(Refusal::DiskFull)) if !self.session.may_be_executed() => {
                     if count_max == 1 {
                         self.outcomes.push(Err(node::Error::from(Refusal::DiskFull).into()));
                     }
@@ -261,31 +246,17 @@ impl Round<'_> {
         Ok(())
     }
 
-    fn give_up(&mut self, error: Error) -> Error {
-        if !self.may_be_executed {
-            return error;
-        }
-        if let Some(next) = &mut self.session.next {
-            next.number += 2 * SESSION_WINDOW;
-        }
-        Error::Unknown
-    }
-
-    fn open_session(&mut self) -> Option<Failure> {
-        let done = self.propose(&[EntryHeader::of_kind(OPEN_SESSION).encode().to_vec()]);
-        if done.failure.is_none() {
-            self.session.next = Some(Request { session: done.last.index.0, number: 1 });
-        }
+    fn open_session(&mut self, entry: Vec<u8>) -> Option<Failure> {
+        let done = self.propose(&[entry]);
+        self.session.finish_opening(&done);
         done.failure
     }
 
-    /// Proposes up to `count_max` unfinished jobs, numbered from `next` on, and takes the replies.
-    fn attempt(&mut self, next: Request, count_max: usize) -> Result<Option<Failure>> {
+    /// Proposes up to `count_max` unfinished jobs, and takes the replies.
+    fn attempt(&mut self, count_max: usize) -> Result<Option<Failure>> {
         let jobs = &self.jobs[self.outcomes.len()..];
-        let encode =
-            |(number, job): (u64, &Job)| self.encode(Request { number, ..next }, &job.write);
-        let entries =
-            (next.number..).zip(jobs).take(count_max).map(encode).collect::<Result<Vec<_>>>()?;
+        let encode = |(position, job): (u64, &Job)| self.encode(position, &job.write);
+        let entries = (0..).zip(jobs).take(count_max).map(encode).collect::<Result<Vec<_>>>()?;
         let done = self.propose(&entries);
 
         // The leader's answer can arrive before this node has applied the entries. Waiting lets the
@@ -296,27 +267,19 @@ impl Round<'_> {
         if !jobs[0].is_numbered() && done.executed > 0 {
             self.outcomes.push(Ok(Done::at(index.0)));
         }
-        let was_uncertain = self.may_be_executed;
-        self.may_be_executed |= done.failure == Some(Failure::Unknown);
-        for reply in Reply::decode_all(&done.replies)? {
-            match reply.outcome {
-                Outcome::Busy => return self.wait_for_lease(&reply).map(|()| None),
-                Outcome::Expired => {
-                    // The session was evicted. Only what it certainly never executed can be sent
-                    // again in a new one.
-                    self.session.next = None;
-                    return if was_uncertain { Err(Error::Unknown) } else { Ok(done.failure) };
-                }
-                _ => self.outcomes.push(self.outcome(reply)),
-            }
-            self.session.next.as_mut().expect("the session is open").number += 1;
+        let (replies, interruption) = self.session.finish_attempt(&done)?;
+        for reply in replies {
+            self.outcomes.push(self.outcome(reply));
         }
-        Ok(done.failure)
+        match interruption {
+            Some(Interruption::Busy(reply)) => self.wait_for_lease(&reply).map(|()| None),
+            Some(Interruption::Forgotten) => Err(Error::Unknown),
+            None => Ok(done.failure),
+        }
     }
 
-    fn encode(&self, request: Request, write: &Write) -> Result<Vec<u8>> {
-        let header = EntryHeader { seed: random(), ..EntryHeader::of_kind(OPEN_SESSION) };
-        let mut entry = request_prefix(header, request, self.session.owner);
+    fn encode(&self, position: u64, write: &Write) -> Result<Vec<u8>> {
+        let mut entry = self.session.entry_prefix(position, random());
         match &write.action {
             Action::Batch(batch) => {
                 let proof = write.reads.as_ref().map_or(&[][..], |reads| &reads.proof);

@@ -161,6 +161,14 @@ pub const UNINFORMED_CANDIDATE_GETS_VOTE: u8 = 58;
 pub const OLD_MEMBER_NOT_FENCED: u8 = 56;
 /// A survivor keeps its data although the group is rebuilt from an older log.
 pub const NEWER_SURVIVOR_KEEPS_DATA: u8 = 57;
+/// The replicas of an embedded store apply a transaction without validating its reads.
+pub const PROOF_NOT_CHECKED: u8 = 140;
+/// The proof of a transaction covers the keys that it has looked up, but not its scans.
+pub const PROOF_OMITS_SCANS: u8 = 141;
+/// An embedded store repeats a request with an unknown outcome under a new number.
+pub const RETRY_GETS_NEW_NUMBER: u8 = 142;
+/// A request that an embedded store has abandoned can still be executed after a later one.
+pub const ABANDONED_REQUEST_STAYS_VALID: u8 = 143;
 /// A Paxos acceptor accepts a proposal although it has promised a higher ballot.
 pub const PROMISE_BROKEN: u8 = 73;
 /// A Paxos proposer proposes its own value although an acceptor has reported another.

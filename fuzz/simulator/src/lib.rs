@@ -13,6 +13,7 @@
 //! | [`faults`] | the choice and injection of faults, and scripted scenarios |
 //! | [`checkers`] | the safety and liveness properties |
 //! | [`sharded`] | a separate simulation of several groups that move slots |
+//! | [`library`] | a separate simulation of transactions in the library's replicated store |
 //! | [`runner`] | running many seeds, minimizing failures, and canaries |
 //!
 //! ```text
@@ -28,6 +29,7 @@ pub mod checkers;
 pub mod cluster;
 pub mod faults;
 pub mod hash;
+pub mod library;
 pub mod runner;
 pub mod sharded;
 pub mod simulation;

@@ -49,6 +49,13 @@ fn slots_move_between_groups_without_loss() {
 }
 
 #[test]
+fn the_librarys_transfers_keep_their_total_while_leaders_are_killed() {
+    let stats = run("library", 1..4);
+    assert!(stats.kills > 0 && stats.acknowledged > 0 && stats.refused > 0, "{stats:?}");
+    assert!(stats.retries > 0 && stats.unknown > 0, "{stats:?}");
+}
+
+#[test]
 fn a_run_is_determined_by_its_seed() {
     let hash = |seed| {
         let swarm = Swarm::generate(seed, profiles::named("votes").unwrap());

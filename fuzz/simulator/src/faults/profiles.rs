@@ -96,6 +96,22 @@ pub const ALL: &[Profile] = &[
         shape: unchanged,
     },
     Profile {
+        name: crate::library::PROFILE,
+        about: "the library's replicated store runs transactions while its leaders are killed",
+        others: Bias::Off,
+        biases: &[
+            (FaultClass::Loss, Bias::Free),
+            (FaultClass::Duplicates, Bias::Free),
+            (FaultClass::Delay, Bias::Free),
+            (FaultClass::Reordering, Bias::Free),
+            (FaultClass::Partitions, Bias::Free),
+            (FaultClass::Kills, Bias::On),
+            (FaultClass::PowerCuts, Bias::Free),
+            (FaultClass::SmallLogs, Bias::Free),
+        ],
+        shape: unchanged,
+    },
+    Profile {
         name: "network",
         about: "only the network and the processes fail",
         others: Bias::Off,

@@ -366,6 +366,34 @@ pub const CANARIES: &[Canary] = &[
         profile: "default",
         by: &[Checker::Transactions],
     },
+    Canary {
+        number: 140,
+        name: "a transaction of the library is applied without validation",
+        seeds: 40,
+        profile: "library",
+        by: &[Checker::Transactions],
+    },
+    Canary {
+        number: 141,
+        name: "the proof of a transaction omits its scans",
+        seeds: 40,
+        profile: "library",
+        by: &[Checker::Transactions],
+    },
+    Canary {
+        number: 142,
+        name: "the library repeats a request under a new number",
+        seeds: 40,
+        profile: "library",
+        by: &[Checker::ExactlyOnce, Checker::Rejection],
+    },
+    Canary {
+        number: 143,
+        name: "a request that the library has abandoned stays valid",
+        seeds: 40,
+        profile: "library",
+        by: &[Linearizability],
+    },
 ];
 
 /// The result of searching for one canary.

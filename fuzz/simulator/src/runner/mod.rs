@@ -55,6 +55,7 @@ pub fn catch_panics() {
 pub fn run(swarm: &Swarm, is_traced: bool) -> RunResult {
     let ended = catch_unwind(AssertUnwindSafe(|| match swarm.profile {
         crate::sharded::PROFILE => crate::sharded::run(swarm, is_traced),
+        crate::library::PROFILE => crate::library::run(swarm, is_traced),
         _ => simulation::run(swarm.clone(), is_traced),
     }));
     ended.unwrap_or_else(|panic| {

@@ -1,0 +1,178 @@
+//! The properties of the library's replicated store.
+//!
+//! After every entry, on every replica, the balances add up to 0, no write has been applied twice
+//! or after a later one of its client, and the reply and the balances are those of all other
+//! replicas. At the end, each acknowledged write is present and each rejected one is absent.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+
+use strandline_engine::{
+    Changes, Entry, GrowthCheck, Index, KeyspaceId, Range, Read, Result, Value, View,
+};
+use strandline_replication::group::{Machine, ReplyBuffer};
+
+use crate::checkers::violation::{CheckResult, Checker, Violation};
+use crate::hash::Hash;
+use crate::workload::machine::lock;
+
+pub(super) const ACCOUNT_PREFIX: &[u8] = b"account/";
+pub(super) const ACCOUNTS: [&[u8]; 4] = [b"account/a", b"account/b", b"account/c", b"account/d"];
+
+/// Returns the key that exists once the write `serial` has been applied.
+pub(super) fn receipt_key(serial: u64) -> Vec<u8> {
+    format!("receipt/{serial}").into()
+}
+
+/// Returns the key that holds the serial number of a client's last applied write.
+pub(super) fn client_key(client: u64) -> Vec<u8> {
+    format!("client/{client}").into()
+}
+
+fn word(value: &Value) -> [u8; 8] {
+    *value.first_chunk().expect("the clients write numbers")
+}
+
+pub(super) fn balance(state: &dyn Read, account: &[u8]) -> Result<i64> {
+    Ok(state.get(KeyspaceId::DEFAULT, account)?.map_or(0, |value| i64::from_le_bytes(word(&value))))
+}
+
+/// Returns the last applied write of each client.
+fn last_writes(state: &dyn Read) -> Result<BTreeMap<Vec<u8>, u64>> {
+    let pairs = state.range(KeyspaceId::DEFAULT, Range::half_open(b"client/", Some(b"client0")));
+    pairs.map(|pair| pair.map(|(key, value)| (key, u64::from_le_bytes(word(&value))))).collect()
+}
+
+/// What the replicas have applied, and what the clients were told.
+#[derive(Debug, Default)]
+pub(super) struct Audit {
+    /// A hash of the reply and the state after each entry, from the first replica to apply it.
+    entries: BTreeMap<Index, u64>,
+    /// The index at which each write was applied.
+    applied: BTreeMap<u64, Index>,
+    /// The index with which each write was acknowledged.
+    acknowledged: BTreeMap<u64, Index>,
+    rejected: BTreeSet<u64>,
+    violation: Option<Violation>,
+}
+
+impl Audit {
+    pub(super) fn acknowledge(&mut self, serial: u64, index: Index) {
+        self.acknowledged.insert(serial, index);
+        let applied = self.applied.get(&serial).copied();
+        if applied != Some(index) {
+            let reason =
+                format!("write {serial} is acknowledged at {index}, but applied at {applied:?}");
+            self.report(Checker::ExactlyOnce, reason);
+        }
+    }
+
+    pub(super) fn reject(&mut self, serial: u64) {
+        self.rejected.insert(serial);
+    }
+
+    pub(super) fn last_acknowledged(&self) -> Index {
+        self.acknowledged.values().copied().max().unwrap_or(Index(0))
+    }
+
+    /// Returns the first violation that was found.
+    pub(super) fn verdict(&mut self) -> CheckResult {
+        self.violation.take().map_or(Ok(()), Err)
+    }
+
+    /// Checks the state of a replica that has applied every acknowledged write.
+    pub(super) fn check_outcomes(&self, view: &View) -> CheckResult {
+        let is_present = |serial: u64| {
+            let receipt = view.get(KeyspaceId::DEFAULT, &receipt_key(serial));
+            receipt.expect("the disks are intact").is_some()
+        };
+        if let Some(serial) = self.acknowledged.keys().find(|serial| !is_present(**serial)) {
+            let reason = format!("the acknowledged write {serial} is missing");
+            return Err(Violation::new(Checker::Durability, reason));
+        }
+        if let Some(serial) = self.rejected.iter().find(|serial| is_present(**serial)) {
+            let reason = format!("the rejected write {serial} has taken effect");
+            return Err(Violation::new(Checker::Rejection, reason));
+        }
+        Ok(())
+    }
+
+    fn record_write(&mut self, index: Index, serial: u64, previous: u64) {
+        let first = *self.applied.entry(serial).or_insert(index);
+        if first != index {
+            let reason = format!("write {serial} is applied at {first} and at {index}");
+            self.report(Checker::ExactlyOnce, reason);
+        } else if serial < previous {
+            let reason = format!("write {serial} is applied after its client's write {previous}");
+            self.report(Checker::Linearizability, reason);
+        }
+    }
+
+    fn record_entry(&mut self, index: Index, balances: &[i64], reply: &[u8]) {
+        if balances.iter().sum::<i64>() != 0 {
+            let reason = format!("the balances {balances:?} at {index} do not add up to 0");
+            self.report(Checker::Transactions, reason);
+        }
+
+        let add = |hash: Hash, balance: &i64| hash.bytes(&balance.to_le_bytes());
+        let hash = balances.iter().fold(Hash::default().bytes(reply), add).get();
+        if *self.entries.entry(index).or_insert(hash) != hash {
+            self.report(Checker::Agreement, format!("two replicas differ at {index}"));
+        }
+    }
+
+    fn report(&mut self, checker: Checker, reason: String) {
+        self.violation.get_or_insert_with(|| Violation::new(checker, reason));
+    }
+}
+
+/// Runs the library's state machine, and audits the result of each entry.
+pub(super) struct AuditedMachine {
+    applier: Box<dyn Machine>,
+    audit: Arc<Mutex<Audit>>,
+}
+
+impl AuditedMachine {
+    pub(super) fn new(audit: Arc<Mutex<Audit>>) -> Self {
+        Self { applier: strandline::replicated::protocol::applier(), audit }
+    }
+}
+
+impl Machine for AuditedMachine {
+    fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
+        self.applier.keyspaces()
+    }
+
+    fn growth_check(&self) -> GrowthCheck {
+        self.applier.growth_check()
+    }
+
+    fn apply(
+        &mut self,
+        entry: &Entry<'_>,
+        changes: &mut Changes<'_>,
+        ReplyBuffer { bytes, format }: ReplyBuffer<'_>,
+    ) -> Result<()> {
+        let (before, start) = (last_writes(changes)?, bytes.len());
+        self.applier.apply(entry, changes, ReplyBuffer { bytes, format })?;
+
+        let mut audit = lock(&self.audit);
+        for (client, serial) in last_writes(changes)? {
+            let previous = before.get(&client).copied().unwrap_or(0);
+            if serial != previous {
+                audit.record_write(entry.index, serial, previous);
+            }
+        }
+        let balances = ACCOUNTS.iter().map(|account| balance(changes, account));
+        audit.record_entry(entry.index, &balances.collect::<Result<Vec<_>>>()?, &bytes[start..]);
+        Ok(())
+    }
+
+    fn state(&self) -> Vec<u8> {
+        self.applier.state()
+    }
+
+    fn restore(&mut self, state: &[u8]) -> Result<()> {
+        self.applier.restore(state)
+    }
+}

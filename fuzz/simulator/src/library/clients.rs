@@ -1,0 +1,211 @@
+//! The program in each process. It does what the library's proposer thread does, in virtual time.
+//!
+//! A round has up to three requests: transfers that read two accounts or scan all of them, writes
+//! that read nothing, and requests for the lease. Transfers read the local replica however far it
+//! lags, so only the validation on the replicas keeps the total. An account with the balance 0 is
+//! deleted, so absent keys are validated too.
+
+use std::collections::VecDeque;
+
+use strandline::replicated::protocol::{self, Interruption, Outcome, Reply, Session};
+use strandline_engine::{self as engine, Batch, KeyspaceId, View};
+use strandline_replication::ReplicaId;
+use strandline_replication::group::{Completion, Failure, Tag};
+
+use super::audit::{ACCOUNT_PREFIX, ACCOUNTS, balance, client_key, receipt_key};
+use super::{ProcessEvent, World, stopped};
+use crate::checkers::violation::{CheckResult, Checker, Violation};
+use crate::cluster::time::{MILLISECOND, Time};
+use crate::workload::machine::lock;
+
+const ATTEMPT_TIMEOUT: u64 = 100 * MILLISECOND;
+
+pub(super) struct Client {
+    id: u64,
+    session: Session,
+    /// The unfinished requests of the round.
+    round: VecDeque<Request>,
+    /// The time at which the round is given up.
+    deadline: Time,
+    /// The token of the attempt that the client is waiting for.
+    awaited: Option<u64>,
+    /// Whether a transfer has been committed after the end of the faults.
+    has_settled: bool,
+}
+
+struct Request {
+    /// The serial number of a write, or `None` for a request for the lease.
+    serial: Option<u64>,
+    is_transfer: bool,
+    body: Vec<u8>,
+}
+
+impl Client {
+    pub(super) fn new(id: u64) -> Self {
+        let session = Session::new(u32::try_from(id).expect("a run is short"));
+        let round = VecDeque::new();
+        Self { id, session, round, deadline: Time(0), awaited: None, has_settled: false }
+    }
+
+    pub(super) fn has_finished(&self) -> bool {
+        self.has_settled && self.round.is_empty()
+    }
+}
+
+impl World {
+    /// Proposes the unfinished requests of the round, or of a new one.
+    pub(super) fn act(&mut self, node: ReplicaId) -> CheckResult {
+        if self.queue.now() >= self.process(node).client.deadline {
+            self.give_up(node);
+        }
+        if self.process(node).client.has_finished() {
+            return Ok(());
+        }
+        if self.process(node).client.round.is_empty() {
+            self.begin_round(node).map_err(|error| stopped(node, error))?;
+        }
+
+        let token = self.next_serial();
+        let client = &mut self.process(node).client;
+        client.awaited = Some(token);
+        let encode = |(position, request): (u64, &Request)| {
+            [&client.session.entry_prefix(position, 0)[..], &request.body].concat()
+        };
+        let entries = match client.session.opening_entry() {
+            Some(entry) => vec![entry],
+            None => (0..).zip(&client.round).map(encode).collect(),
+        };
+
+        // Some proposals are held up on their way, and arrive after later ones.
+        let is_late = self.has_faults() && self.random.chance(30);
+        let delay = if is_late { self.random.below(3 * ATTEMPT_TIMEOUT) } else { 50 };
+        self.schedule(node, delay, ProcessEvent::Propose { token, entries });
+        self.schedule(node, ATTEMPT_TIMEOUT, ProcessEvent::TimeOut { token });
+        Ok(())
+    }
+
+    fn begin_round(&mut self, node: ReplicaId) -> engine::Result<()> {
+        let (view, id) = (self.process(node).db().view(), self.process(node).client.id);
+        let count = 1 + self.random.below(3);
+        let round = (0..count).map(|_| self.choose(id, &view)).collect::<engine::Result<_>>()?;
+        let deadline = self.queue.now().after(self.random.below(4 * ATTEMPT_TIMEOUT));
+
+        let client = &mut self.process(node).client;
+        client.session.begin_round();
+        (client.round, client.deadline) = (round, deadline);
+        Ok(())
+    }
+
+    fn choose(&mut self, client: u64, view: &View) -> engine::Result<Request> {
+        let kind = self.random.below(100);
+        if kind < 4 {
+            let body = protocol::lease([0, 30][self.random.index(2)]);
+            return Ok(Request { serial: None, is_transfer: false, body });
+        }
+
+        // Every write leaves a receipt, and records that it is its client's latest.
+        let (serial, mut batch) = (self.next_serial(), Batch::new());
+        batch.put(KeyspaceId::DEFAULT, &receipt_key(serial), b"")?;
+        batch.put(KeyspaceId::DEFAULT, &client_key(client), &serial.to_le_bytes())?;
+        if kind < 30 {
+            let body = protocol::write(view, &[], &[], &batch)?;
+            return Ok(Request { serial: Some(serial), is_transfer: false, body });
+        }
+
+        let from = self.random.index(ACCOUNTS.len());
+        let to = (from + 1 + self.random.index(ACCOUNTS.len() - 1)) % ACCOUNTS.len();
+        let amount = [1, 2][self.random.index(2)];
+        for (account, change) in [(ACCOUNTS[from], -amount), (ACCOUNTS[to], amount)] {
+            match balance(view, account)? + change {
+                0 => batch.delete(KeyspaceId::DEFAULT, account)?,
+                balance => batch.put(KeyspaceId::DEFAULT, account, &balance.to_le_bytes())?,
+            }
+        }
+
+        self.stats.transactions += 1;
+        let body = match kind {
+            ..50 => protocol::write(view, &[], &[ACCOUNT_PREFIX], &batch)?,
+            _ => protocol::write(view, &[ACCOUNTS[from], ACCOUNTS[to]], &[], &batch)?,
+        };
+        Ok(Request { serial: Some(serial), is_transfer: true, body })
+    }
+
+    fn give_up(&mut self, node: ReplicaId) {
+        let client = &mut self.process(node).client;
+        if client.round.is_empty() {
+            return;
+        }
+        let (round, is_unknown) = (std::mem::take(&mut client.round), client.session.give_up());
+
+        for serial in round.iter().filter_map(|request| request.serial) {
+            self.trace(|| format!("node {node} abandons write {serial}; unknown: {is_unknown}"));
+            if is_unknown {
+                self.stats.unknown += 1;
+            } else {
+                self.stats.refused += 1;
+                lock(&self.audit).reject(serial);
+            }
+        }
+    }
+
+    pub(super) fn time_out(&mut self, node: ReplicaId, token: u64) -> CheckResult {
+        let unknown = Completion {
+            tag: Tag { sequence: token, ..Tag::default() },
+            replies: Vec::new(),
+            executed: 0,
+            last: Default::default(),
+            failure: Some(Failure::Unknown),
+        };
+        self.complete(node, &unknown)
+    }
+
+    /// Ends an attempt, unless it has ended before.
+    pub(super) fn complete(&mut self, node: ReplicaId, done: &Completion) -> CheckResult {
+        let client = &mut self.process(node).client;
+        if client.awaited.take_if(|token| *token == done.tag.sequence).is_none() {
+            return Ok(());
+        }
+
+        if client.session.opening_entry().is_some() {
+            client.session.finish_opening(done);
+        } else {
+            let finished = client.session.finish_attempt(done);
+            let (replies, interruption) = finished.map_err(|error| stopped(node, error))?;
+            replies.iter().try_for_each(|reply| self.finish_request(node, reply))?;
+            if matches!(interruption, Some(Interruption::Forgotten)) {
+                self.give_up(node);
+            }
+            self.stats.retries += u64::from(!self.process(node).client.round.is_empty());
+        }
+
+        self.hash = self.hash.bytes(&done.replies);
+        let pause = self.random.below(20 * MILLISECOND);
+        self.schedule(node, pause, ProcessEvent::Act);
+        Ok(())
+    }
+
+    fn finish_request(&mut self, node: ReplicaId, reply: &Reply) -> CheckResult {
+        let is_settling = !self.has_faults();
+        let client = &mut self.process(node).client;
+        let request = client.round.pop_front().expect("each reply has a request");
+        client.has_settled |= is_settling && request.is_transfer && reply.outcome == Outcome::Done;
+        self.trace(|| format!("node {node} gets {reply:?} for write {:?}", request.serial));
+
+        match (reply.outcome, request.serial) {
+            (Outcome::Done, None) => {}
+            (Outcome::Done, Some(serial)) => {
+                self.stats.acknowledged += 1;
+                lock(&self.audit).acknowledge(serial, reply.index);
+            }
+            (Outcome::Conflict, Some(serial)) if request.is_transfer => {
+                self.stats.refused += 1;
+                lock(&self.audit).reject(serial);
+            }
+            _ => {
+                let reason = format!("node {node} gets the impossible reply {reply:?}");
+                return Err(Violation::new(Checker::Replies, reason));
+            }
+        }
+        Ok(())
+    }
+}

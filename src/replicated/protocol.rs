@@ -1,0 +1,36 @@
+//! The parts of a replicated store that do no I/O, for the simulator. They are not a stable API.
+
+use strandline_engine::{self as engine, KeyspaceId, Read};
+use strandline_replication::group;
+
+use super::applier::Applier;
+use super::format::{Body, prove};
+pub use super::format::{Outcome, Reply};
+pub use super::session::{Interruption, Session};
+use crate::read::range::Bounds;
+use crate::write::history::ReadSet;
+
+/// Returns the state machine that every replica runs.
+pub fn applier() -> Box<dyn group::Machine> {
+    Box::new(Applier::new(None).expect("there is no machine that could be invalid"))
+}
+
+/// Returns the body of a request that applies `batch`, if these keys and prefixes of the default
+/// keyspace are still as in `snapshot`.
+pub fn write(
+    snapshot: &dyn Read,
+    keys: &[&[u8]],
+    prefixes: &[&[u8]],
+    batch: &engine::Batch,
+) -> engine::Result<Vec<u8>> {
+    let keys = keys.iter().map(|key| Bounds::of_key(key));
+    let bounds = keys.chain(prefixes.iter().map(|prefix| Bounds::of_prefix(prefix)));
+    let reads = ReadSet::new(bounds.map(|bounds| (KeyspaceId::DEFAULT, bounds)));
+    let proof = if reads.ranges().is_empty() { Vec::new() } else { prove(&reads, snapshot)? };
+    Ok(Body::Write { proof: &proof, batch: batch.encoded() }.encode())
+}
+
+/// Returns the body of a request that takes the lease, or gives it up if `length_ms` is 0.
+pub fn lease(length_ms: u32) -> Vec<u8> {
+    Body::Lease(length_ms).encode()
+}
