@@ -1,5 +1,5 @@
-//! Runs a bank in three processes, kills the leader with SIGKILL during concurrent transfers, and
-//! checks that the total is intact and that every acknowledged transfer was applied exactly once.
+//! Runs a bank in three processes, and kills three leaders with SIGKILL during concurrent transfers.
+//! The total must stay intact, and every acknowledged transfer must be applied exactly once.
 //!
 //! ```text
 //! cargo run --release --features replicated --example replicated
@@ -19,7 +19,8 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 const ACCOUNTS: u64 = 5;
 const TOTAL: u64 = 1000;
 /// The command `transfer` makes this many transfers on each of four threads.
-const TRANSFERS: u64 = 25;
+const TRANSFERS: u64 = 10;
+const FAILOVERS: u64 = 3;
 
 fn number(value: Option<Value>) -> u64 {
     value.and_then(|value| value.first_chunk().copied()).map_or(0, u64::from_le_bytes)
@@ -126,29 +127,36 @@ fn main() -> Result<()> {
     println!("started three nodes: {peers}");
 
     nodes[0].ask("deposit")?;
-    let leader = loop {
-        match nodes[0].ask("leader")?.parse()? {
-            0 => std::thread::yield_now(),
-            leader => break leader,
-        }
-    };
+    for round in 0..FAILOVERS {
+        let leader = loop {
+            match nodes[0].ask("leader")?.parse()? {
+                0 => std::thread::yield_now(),
+                leader => break leader,
+            }
+        };
 
-    // Both followers transfer at once. The leader dies as soon as it has seen them start.
-    let mut old_leader =
-        nodes.remove(nodes.iter().position(|node| node.id == leader).ok_or("lost")?);
-    nodes.iter_mut().try_for_each(|node| node.send("transfer"))?;
-    while old_leader.ask("audit")?.ends_with(" 0 transfers") {}
-    println!("killing the leader, node {leader}");
-    drop(old_leader);
-    nodes.iter_mut().try_for_each(|node| node.reply().map(drop))?;
+        // Both followers transfer at once. The leader dies as soon as it has seen them start.
+        let mut old_leader =
+            nodes.remove(nodes.iter().position(|node| node.id == leader).ok_or("lost")?);
+        nodes.iter_mut().try_for_each(|node| node.send("transfer"))?;
+        while old_leader.ask("audit")? == expected_audit(round) {}
+        println!("killing the leader, node {leader}");
+        drop(old_leader);
+        nodes.iter_mut().try_for_each(|node| node.reply().map(drop))?;
 
-    nodes.push(Process::start(leader, &peers, dir.path())?);
-    for node in &mut nodes {
-        let audit = node.ask("audit")?;
-        println!("node {} has {audit}", node.id);
-        if audit != format!("{TOTAL} after {} transfers", 2 * 4 * TRANSFERS) {
-            return Err("a transfer was lost or repeated".into());
+        nodes.push(Process::start(leader, &peers, dir.path())?);
+        for node in &mut nodes {
+            let audit = node.ask("audit")?;
+            println!("node {} has {audit}", node.id);
+            if audit != expected_audit(round + 1) {
+                return Err("a transfer was lost or repeated".into());
+            }
         }
     }
     Ok(())
+}
+
+/// In each round, two nodes transfer on four threads.
+fn expected_audit(rounds: u64) -> String {
+    format!("{TOTAL} after {} transfers", rounds * 2 * 4 * TRANSFERS)
 }

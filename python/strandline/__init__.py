@@ -274,7 +274,8 @@ def open(
 ) -> Db:
     """Opens the store in the directory `path`, creating it if necessary.
 
-    With `sync=False`, writes return at once, and a crash may lose those of the last second.
+    With `sync=False`, writes return at once, and survive the death of the process. A power cut
+    may lose those of the last second.
     `memory_budget` limits caches and buffers to about that many bytes.
     """
     if replicated is not None and not isinstance(replicated, Node):
