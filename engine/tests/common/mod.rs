@@ -18,6 +18,9 @@ pub(crate) mod full_disk;
 
 pub(crate) const DIR: &str = "/store";
 
+/// How [`compare`] starts the report of a read that returned an error instead of a result.
+const READ_FAILED: &str = "reading";
+
 /// Returns small memtables and segments, so that a short workload flushes and compacts.
 pub(crate) fn options() -> DbOptions {
     DbOptions {
@@ -91,9 +94,14 @@ pub(crate) fn work(
             1 => tolerate(db.flush()).map(|_| ())?,
             2 | 3 => while tolerate(db.work())? == Some(Worked::Done) {},
             4 => disk.set_full(random.below(4) == 0),
-            5 => {
-                compare(&db, &model.present()).map_err(|reason| Error::InvalidOption { reason })?
-            }
+            5 => match compare(&db, &model.present()) {
+                Ok(()) => {}
+                // The injected crash can hit a read like any other operation.
+                Err(reason) if reason.starts_with(READ_FAILED) && disk.is_down() => {
+                    return Err(Error::Closed);
+                }
+                Err(reason) => return Err(Error::InvalidOption { reason }),
+            },
             _ => write(&db, random, model)?,
         }
     }
@@ -156,7 +164,7 @@ fn pairs(db: &Db, range: Range) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
 
 /// Compares the store with `expected`, by scans in both directions and key by key.
 fn compare(db: &Db, expected: &Pairs) -> std::result::Result<(), String> {
-    let text = |error: Error| format!("reading: {error}");
+    let text = |error: Error| format!("{READ_FAILED}: {error}");
     let wanted: Vec<_> = expected.iter().map(|(k, v)| (k.clone(), v.clone())).collect();
     if pairs(db, Range::all()).map_err(text)? != wanted {
         return Err("a scan shows another state".into());
