@@ -166,7 +166,7 @@ pub enum Outcome {
     Rejected = 3,
     /// The detail is the [`MachineId`] that is in force.
     WrongMachine = 4,
-    /// The detail is another session's [`Lease`]. The request's number is still unused.
+    /// The detail is another session's lease. The request's number is still unused.
     Busy = 5,
     /// The request was not executed now, and it is not known whether it was earlier.
     Expired = 6,
