@@ -25,11 +25,21 @@ first_seed() {
     echo "${STRANDLINE_SEED:-$((16#${hash:0:7}))}"
 }
 
-# The simulator and the protocol models share one release build of the crates that they check.
-# Canaries are off unless they are named, so that build also serves for ordinary seeds.
+# The server, the simulator and the protocol models share one release build. It contains the
+# canaries, which are off unless they are named. The command line's own code is not worth optimising.
+release=(
+    --locked --release -p strandline-cli -p strandline-simulator -p strandline-models
+    --features strandline-cli/canary,strandline-simulator/canary
+    --config 'profile.release.package.strandline-cli.opt-level=1'
+)
+
+# Naming a test makes cargo choose the same features as for `test_simulators`.
+build_release() {
+    cargo build "${release[@]}" --bins --test seeds
+}
+
 test_simulators() {
-    cargo test --locked --release -p strandline-simulator -p strandline-models \
-        --features strandline-simulator/canary "$@"
+    cargo test "${release[@]}" --lib --bin strandline-simulator --test seeds "$@"
 }
 
 # Naming the default members makes cargo reuse what `cargo test` has built.

@@ -9,8 +9,8 @@
 //! The command line and the tests start a server with [`runtime::start::start`].
 
 const _: () = assert!(
-    cfg!(debug_assertions) || !strandline_wal::canary::COMPILED,
-    "a release build of the server has no canaries"
+    cfg!(any(debug_assertions, feature = "canary")) || !strandline_wal::canary::COMPILED,
+    "a release build of the server has no canaries unless its feature `canary` asks for them"
 );
 
 pub mod admin;
