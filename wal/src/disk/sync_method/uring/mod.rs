@@ -76,6 +76,8 @@ pub(crate) struct UringQueue {
     state: Mutex<State>,
     /// Held by the thread that takes completions. Lock it before `state`.
     waiter: Mutex<()>,
+    /// The process that set up the ring. A forked child shares the ring, and must not change it.
+    owner: u32,
 }
 
 impl fmt::Debug for UringQueue {
@@ -93,7 +95,7 @@ impl UringQueue {
         let files = Slots::for_files(|count| ring.submitter().register_files_sparse(count));
         let buffers = Slots::for_buffers(|count| ring.submitter().register_buffers_sparse(count));
         let state = Mutex::new(State { slots, refused: false, files, buffers });
-        Ok(Self { event_fd: None, ring, state, waiter: Mutex::new(()) })
+        Ok(Self { event_fd: None, ring, state, waiter: Mutex::new(()), owner: std::process::id() })
     }
 
     /// Like [`UringQueue::new`], but the kernel signals `event_fd` at every completion.
@@ -387,6 +389,12 @@ impl Drop for UringQueue {
             // There is no caller left to receive the results.
             self.complete();
         }
+
+        // The kernel destroys a closed ring in the background. Until then, its registered files
+        // would stay open for writing, and their file system could not be unmounted.
+        if self.owner == std::process::id() {
+            let _ = self.ring.submitter().unregister_files();
+        }
     }
 }
 
@@ -421,6 +429,25 @@ mod tests {
             Submitted::Queued => panic!("submitted to a ring that must not be used"),
         }
         assert!(queue.complete().is_empty());
+    }
+
+    #[test]
+    fn a_dropped_queue_closes_its_files_even_if_its_ring_lives_on() {
+        let dir = tempfile::tempdir().unwrap();
+        let queue = match UringQueue::new(dir.path()) {
+            Ok(queue) => queue,
+            Err(error) => return eprintln!("skipped: {error}"),
+        };
+        queue.submit(PendingWrite::of_8192_bytes(dir.path()).write);
+        // SAFETY: The queue keeps the descriptor open until after this statement.
+        let ring = rustix::io::dup(unsafe { BorrowedFd::borrow_raw(queue.ring.as_raw_fd()) });
+        let ring = ring.unwrap();
+
+        drop(queue);
+
+        let info = format!("/proc/self/fdinfo/{}", ring.as_raw_fd());
+        let info = std::fs::read_to_string(info).unwrap();
+        assert!(!info.contains(dir.path().to_str().unwrap()), "{info}");
     }
 
     #[test]
