@@ -164,7 +164,7 @@ pub enum Outcome {
     NoKeyspace = 2,
     /// The detail is the message of the machine's error.
     Rejected = 3,
-    /// The detail is the [`MachineId`] that is in force.
+    /// The detail is the name and version of the machine that is in force.
     WrongMachine = 4,
     /// The detail is another session's lease. The request's number is still unused.
     Busy = 5,

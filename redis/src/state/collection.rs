@@ -9,7 +9,7 @@
 //!
 //! The id is little-endian and `len` is a varint. Each byte string is preceded by its length as a
 //! varint. A collection starts with id 0 and its rows packed, in key order. When they outgrow
-//! [`PACKED_LEN_MAX`], it gets an id that was never used, and the rows move under that id for good.
+//! `PACKED_LEN_MAX`, it gets an id that was never used, and the rows move under that id for good.
 
 use std::ops::Bound;
 
