@@ -69,11 +69,19 @@ pub(crate) struct Claims {
     /// The claims of more urgent tasks that have to wait. If other tasks could start there, the
     /// urgent ones might never find their part of the tree free.
     waiting: Vec<Claim>,
+    /// The tables that no merge may read, because they are corrupt.
+    corrupt: Vec<TableId>,
 }
 
 impl Claims {
     pub(crate) fn new(running: Vec<Claim>) -> Self {
-        Self { running, waiting: Vec::new() }
+        Self { running, ..Self::default() }
+    }
+
+    /// Also refuses the merges that would read one of the `corrupt` tables. They can still be moved
+    /// and removed.
+    pub(crate) fn avoiding(self, corrupt: Vec<TableId>) -> Self {
+        Self { corrupt, ..self }
     }
 
     /// Returns whether a running compaction reads this table.
@@ -90,6 +98,12 @@ impl Claims {
     ) -> Option<Task> {
         let mut first = None;
         for task in alternatives {
+            if let Task::Merge(merge) = &task
+                && merge.tables.iter().any(|(_, id)| self.corrupt.contains(id))
+            {
+                continue;
+            }
+
             let claim = Claim::of(&task, shape);
             if !self.running.iter().chain(&self.waiting).any(|other| claim.overlaps(other)) {
                 return Some(task);

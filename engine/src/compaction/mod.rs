@@ -22,7 +22,7 @@ use crate::manifest::VALUES;
 use crate::manifest::edit::Edit;
 use crate::manifest::level_cursor::LevelCursor;
 use crate::manifest::version::Version;
-use crate::table::Table;
+use crate::table::{Table, TableId};
 use crate::types::cursor::Cursor;
 use crate::types::key::Cell;
 use crate::value::file::ValueFiles;
@@ -103,14 +103,22 @@ impl Compaction {
             let level = version.tables_of(usize::from(position));
             let tables: Vec<Arc<Table>> = level.filter(is_input).map(Arc::clone).collect();
             input_bytes += tables.iter().map(|table| table.meta().size).sum::<u64>();
-            if position == 0 || position == VALUES {
+            let purging = |tables| {
+                Box::new(LevelCursor::purging(Arc::new(tables), version.range_tombstones.clone()))
+            };
+            if position == VALUES {
                 for table in tables {
                     cursors.push(Box::new(table.uncached_cursor()));
                 }
+            } else if position == 0 {
+                for table in tables {
+                    cursors.push(purging(vec![table]));
+                }
             } else if !tables.is_empty() {
-                cursors.push(Box::new(LevelCursor::uncached(Arc::new(tables))));
+                cursors.push(purging(tables));
             }
         }
+
         let visible = |older| {
             let retention = Retention::new(version.range_tombstones.clone(), older);
             Keep::Visible(retention, GarbageMeter::new(version.values.clone()))
@@ -207,6 +215,16 @@ impl Compaction {
     /// Returns whether this compaction rewrites value files.
     pub(crate) fn is_rewrite(&self) -> bool {
         self.inputs.to == VALUES
+    }
+
+    /// Iterates over the input tables.
+    pub(crate) fn inputs(&self) -> impl Iterator<Item = TableId> {
+        self.inputs.tables.iter().map(|(_, id)| *id)
+    }
+
+    /// Returns the index up to which the compaction knows all range deletions.
+    pub(crate) fn purged(&self) -> Index {
+        self.purged
     }
 
     /// Returns the total size of the inputs, in bytes.

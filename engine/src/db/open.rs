@@ -182,7 +182,7 @@ impl Db {
                     break;
                 }
                 // On a full disk, replay continues in memory. The store then serves reads and
-                // rejects writes. Corruption stops only compaction.
+                // rejects writes. Corruption holds up only compaction.
                 can_flush =
                     flushed.is_ok() && (compacted.is_ok() || engine.is_compaction_corrupt());
             }

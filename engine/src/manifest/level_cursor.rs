@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::table::{ReadMode, Table, TableCursor};
 use crate::types::cursor::Cursor;
 use crate::types::key::Cell;
-use crate::types::range_tombstones::RangeTombstone;
+use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::{Direction, Index, Result, Value};
 
 /// A cursor over sorted tables that do not overlap.
@@ -16,14 +16,17 @@ pub(crate) struct LevelCursor {
     /// Invariant: the tables ascend by key, and no key is in two of them.
     tables: Arc<Vec<Arc<Table>>>,
     mode: ReadMode,
+    /// The tombstones whose hidden blocks are [passed over](TableCursor::pass_over).
+    purged: Option<RangeTombstones>,
     /// The current table and the cursor in it, or `None` if this cursor is invalid.
     current: Option<(usize, TableCursor)>,
 }
 
 impl LevelCursor {
-    /// Creates an invalid cursor over `tables` that does not fill the block cache.
-    pub(crate) fn uncached(tables: Arc<Vec<Arc<Table>>>) -> Self {
-        Self::new(tables, ReadMode::Uncached)
+    /// Creates an invalid cursor over `tables` for a compaction. It does not fill the block cache,
+    /// and may omit cells that `tombstones` hide.
+    pub(crate) fn purging(tables: Arc<Vec<Arc<Table>>>, tombstones: RangeTombstones) -> Self {
+        Self { purged: Some(tombstones), ..Self::new(tables, ReadMode::Uncached) }
     }
 
     /// Creates an invalid cursor over `tables`.
@@ -32,7 +35,7 @@ impl LevelCursor {
             tables.windows(2).all(|pair| pair[0].meta().largest < pair[1].meta().smallest),
             "tables of a level are sorted and do not overlap"
         );
-        Self { tables, mode, current: None }
+        Self { tables, mode, purged: None, current: None }
     }
 
     /// Opens a cursor on the table at `position`, if there is one, and positions it.
@@ -47,6 +50,11 @@ impl LevelCursor {
         };
         let table = &self.tables[position];
         let mut cursor = table.cursor_with(self.mode);
+        // A compaction must see every pointer, to count its value as garbage.
+        if let Some(tombstones) = self.purged.as_ref().filter(|_| table.meta().pointed == 0) {
+            cursor.pass_over(table.hidden_blocks(tombstones)?);
+        }
+
         place(&mut cursor)?;
         self.current = Some((position, cursor));
         Ok(())

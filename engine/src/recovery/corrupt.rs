@@ -32,7 +32,7 @@ use crate::manifest::replay::{corruption, replay};
 use crate::manifest::version::Version;
 use crate::manifest::{CURRENT, Manifest, manifest_name, read_current, read_file, table_of_name};
 use crate::table::file_name;
-use crate::tree::engine::{ERROR_LOCK, LIST_LOCK, remove_orphans};
+use crate::tree::engine::{LIST_LOCK, remove_orphans};
 use crate::{Engine, Error, Index, Options, Result};
 
 /// The maximum number of corrupt files that are kept.
@@ -159,7 +159,7 @@ impl Engine {
 
     /// Forgets the corruption and removes the old files, after a checkpoint has replaced the state.
     pub(crate) fn clear_corruption(&self, was_without_tables: bool) {
-        *self.compaction_corruption.write().expect(ERROR_LOCK) = None;
+        self.forget_corrupt_inputs();
         self.reusable_files.lock().expect(LIST_LOCK).clear();
         // Tables that were open may still have readers, so they are removed like other obsolete
         // tables.

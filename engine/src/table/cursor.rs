@@ -25,6 +25,8 @@ pub(crate) struct TableCursor {
     at: Option<Position>,
     /// The key of the current cell.
     key: Vec<u8>,
+    /// Ascending ranges of blocks that the cursor does not enter when it moves forward.
+    passed_over: Vec<Range<usize>>,
 }
 
 /// A cell in a block.
@@ -65,7 +67,13 @@ impl From<EncodedCell<'_>> for CellFields {
 impl TableCursor {
     /// Creates an invalid cursor.
     pub(super) fn new(table: Arc<Table>, mode: ReadMode) -> Self {
-        Self { table, mode, read_ahead: ReadAhead::default(), at: None, key: Vec::new() }
+        let read_ahead = ReadAhead::default();
+        Self { table, mode, read_ahead, at: None, key: Vec::new(), passed_over: Vec::new() }
+    }
+
+    /// Makes `first` and `next` omit these ascending ranges of blocks, without reading them.
+    pub(crate) fn pass_over(&mut self, blocks: Vec<Range<usize>>) {
+        self.passed_over = blocks;
     }
 
     fn load(&self, number: usize) -> Result<Arc<Vec<u8>>> {
@@ -81,8 +89,16 @@ impl TableCursor {
     }
 
     /// Moves to the first cell of block `number`, or becomes invalid if there is no such block.
-    pub(crate) fn enter_first_of(&mut self, number: usize) -> Result<()> {
+    pub(crate) fn enter_first_of(&mut self, mut number: usize) -> Result<()> {
         self.at = None;
+        for blocks in &self.passed_over[self.passed_over.partition_point(|run| run.end <= number)..]
+        {
+            if !blocks.contains(&number) {
+                break;
+            }
+            number = blocks.end;
+        }
+
         if number >= self.table.block_count() {
             return Ok(());
         }

@@ -27,6 +27,7 @@ use super::read_ahead::ReadAhead;
 use super::{BlockCache, MemoryReservation, TableId, TableMeta, file_name};
 use crate::tree::engine::or_missing;
 use crate::types::key::{Found, compare};
+use crate::types::range_tombstones::RangeTombstones;
 use crate::{Error, Index, Result, Value};
 
 /// An open table.
@@ -224,6 +225,37 @@ impl Table {
         let first = find(&range.start)?.unwrap_or(count);
         let end = find(&range.end)?.map_or(count, |last| last + 1);
         Ok(self.meta.weight() / count.max(1) as u64 * end.saturating_sub(first) as u64)
+    }
+
+    /// Returns the ascending ranges of blocks in which `tombstones` hide every cell.
+    ///
+    /// # Errors
+    ///
+    /// If the block index is corrupt.
+    pub(crate) fn hidden_blocks(&self, tombstones: &RangeTombstones) -> Result<Vec<Range<usize>>> {
+        let meta = &self.meta;
+        let find = |key| self.find_block(key, Index(u64::MAX), ReadMode::Cached);
+
+        // Adjacent tombstones form one range, because a block can span several of them.
+        let mut ranges: Vec<(&[u8], &[u8])> = Vec::new();
+        let overlapping = tombstones.overlapping(&meta.smallest, &meta.largest);
+        for tombstone in overlapping.filter(|tombstone| tombstone.index > meta.index_max) {
+            let (start, end) = (&tombstone.range.start[..], &tombstone.range.end[..]);
+            match ranges.last_mut() {
+                Some((_, last_end)) if *last_end == start => *last_end = end,
+                _ => ranges.push((start, end)),
+            }
+        }
+
+        // The blocks in which a range starts and ends may also hold keys outside it.
+        let mut hidden = Vec::new();
+        for (start, end) in ranges {
+            let Some(partly_hidden) = find(start)? else { continue };
+            let first = partly_hidden + usize::from(start > &meta.smallest[..]);
+            hidden.push(first..find(end)?.unwrap_or(self.block_count()));
+        }
+        hidden.retain(|blocks| !blocks.is_empty());
+        Ok(hidden)
     }
 
     /// Returns the first block that can hold a cell at or after the position, or `None` if all

@@ -78,7 +78,7 @@ pub struct Engine {
     /// Counts the calls that take the slots in turn.
     pub(crate) next_slot: AtomicUsize,
     pub(crate) compacting: Mutex<Compacting>,
-    /// The corruption that stopped compaction. Cleared when the state is replaced.
+    /// The corruption on which a compaction last failed. Cleared when no corrupt table is left.
     pub(crate) compaction_corruption: RwLock<Option<String>>,
     /// The corruption that caused the state to be rebuilt from the WAL.
     pub(crate) rebuilt: OnceLock<strandline_wal::Error>,
@@ -339,7 +339,7 @@ impl Engine {
             sealed: state.sealed.len(),
             ..Backlog::default()
         };
-        // If compaction has stopped, writers that waited for it would wait forever.
+        // A corrupt table can block a compaction, and writers that waited for it would wait forever.
         if !self.is_compaction_corrupt() {
             backlog.level_0 = state.version.levels[0].len();
             backlog.debt = picker::debt(&state.version.bytes, &self.options);
@@ -435,7 +435,7 @@ impl Engine {
         self.view().digest()
     }
 
-    /// Returns whether corruption has stopped compaction.
+    /// Returns whether compaction has failed on a corrupt table that is still in use.
     pub(crate) fn is_compaction_corrupt(&self) -> bool {
         self.compaction_corruption.read().expect(ERROR_LOCK).is_some()
     }

@@ -66,12 +66,27 @@ pub(crate) struct Compacting {
     idle_at: Option<u64>,
     /// The number of manual compactions in progress.
     manual: usize,
+    /// The tables on which a compaction has failed, each with the index up to which that compaction
+    /// knew the range deletions. Compaction works around them.
+    corrupt: BTreeMap<TableId, Index>,
     scheduler: Scheduler,
 }
 
 impl Compacting {
     fn claims(&self) -> Claims {
         Claims::new(self.claims.values().cloned().collect())
+    }
+
+    /// Forgets the corrupt tables that are gone. It also gives another chance to those in which
+    /// a range has been deleted since, because compaction does not read blocks that are hidden.
+    fn review_corrupt(&mut self, version: &Version) {
+        self.corrupt.retain(|id, failed_at| {
+            version.tables().map(|table| table.meta()).any(|table| {
+                let mut tombstones =
+                    version.range_tombstones.overlapping(&table.smallest, &table.largest);
+                table.id == *id && tombstones.all(|tombstone| tombstone.index <= *failed_at)
+            })
+        });
     }
 
     /// Ends the claim of a slot, which may let another task start.
@@ -90,8 +105,8 @@ impl Engine {
     ///
     /// If the disk fails or a table is corrupt. After [`is_full`](strandline_wal::Error::is_full)
     /// nothing has changed and the call can be retried. Corruption found by a compaction is
-    /// returned once; compaction then stops until the engine is reopened, while reads and flushes
-    /// continue. [`Error::ReadOnly`] means that the manifest can no longer be written.
+    /// returned once for each table. Compaction then avoids that table until some of its keys are
+    /// deleted as a range. [`Error::ReadOnly`] means that the manifest can no longer be written.
     pub fn work(&self, synced: Index) -> Result<Worked> {
         if self.flush_work(synced)? == Worked::Done {
             return Ok(Worked::Done);
@@ -241,11 +256,6 @@ impl Engine {
             Err(TryLockError::Poisoned(_)) => panic!("an earlier compaction panicked"),
         };
         let worked = match &*job {
-            // Other slots would find the same corruption and report it again.
-            Some(_) if self.is_compaction_corrupt() && self.compacting().manual == 0 => {
-                self.abandon(slot, &mut job);
-                Ok(Worked::Done)
-            }
             Some(_) => self.continue_compaction(slot, &mut job),
             None => self.start_next(slot, &mut job, manual),
         };
@@ -254,20 +264,44 @@ impl Engine {
             self.compacting().scheduler.is_disk_full |= error.is_full();
             // If the job is already gone, the error came from installing its output, not from its
             // inputs.
-            let was_reading = job.is_some();
-            let is_input_corrupt = match error {
-                Error::Wal(strandline_wal::Error::Corruption { .. }) => was_reading,
-                // Only an unreadable input counts. An unreadable output is simply written again.
-                Error::Wal(error) => error.is_unreadable() && self.corruption().is_some(),
-                _ => false,
-            };
-            if is_input_corrupt {
-                // Report the corruption once and stop compacting.
-                *self.compaction_corruption.write().expect(ERROR_LOCK) = Some(error.to_string());
+            if let Some(job) = &*job {
+                self.note_corrupt_input(job, error);
             }
             self.abandon(slot, &mut job);
         }
         worked
+    }
+
+    /// If `job` has failed on a corrupt input, reports that and keeps later jobs away from it.
+    fn note_corrupt_input(&self, job: &Compaction, error: &Error) {
+        let is_input_corrupt = match error {
+            Error::Wal(strandline_wal::Error::Corruption { .. }) => true,
+            // Only an unreadable input counts. An unreadable output is simply written again.
+            Error::Wal(error) => error.is_unreadable() && self.corruption().is_some(),
+            _ => false,
+        };
+        if !is_input_corrupt {
+            return;
+        }
+
+        // A rewrite of value files also reads the tables that point to them. If one of those is
+        // corrupt, avoiding the inputs still keeps the job from being repeated.
+        let is_known =
+            |id: &TableId| self.cache.corruption_log.find(|known| known == *id).is_some();
+        let mut corrupt: Vec<_> = job.inputs().filter(is_known).collect();
+        if corrupt.is_empty() {
+            corrupt.extend(job.inputs());
+        }
+
+        let mut compacting = self.compacting();
+        compacting.corrupt.extend(corrupt.into_iter().map(|id| (id, job.purged())));
+        *self.compaction_corruption.write().expect(ERROR_LOCK) = Some(error.to_string());
+    }
+
+    /// Lets compaction read every table again, after the state has been replaced.
+    pub(crate) fn forget_corrupt_inputs(&self) {
+        self.compacting().corrupt.clear();
+        *self.compaction_corruption.write().expect(ERROR_LOCK) = None;
     }
 
     fn compacting(&self) -> MutexGuard<'_, Compacting> {
@@ -326,13 +360,19 @@ impl Engine {
         // The reserve of disk space has room for the output of only one compaction.
         let has_room = !is_short || compacting.claims.is_empty();
 
+        if self.is_compaction_corrupt() && compacting.idle_at != Some(version.number) {
+            compacting.review_corrupt(version);
+            if compacting.corrupt.is_empty() && self.corruption().is_none() {
+                *self.compaction_corruption.write().expect(ERROR_LOCK) = None;
+            }
+        }
+
         // Regular compactions could keep a manual one waiting for ever. They go first only if
         // stalled writers are waiting for them.
-        let is_regular_turn =
-            !self.is_compaction_corrupt() && (compacting.manual == 0 || self.stalled());
+        let is_regular_turn = compacting.manual == 0 || self.stalled();
         let mut task = None;
         if is_regular_turn && has_room && compacting.idle_at != Some(version.number) {
-            let claims = compacting.claims();
+            let claims = compacting.claims().avoiding(compacting.corrupt.keys().copied().collect());
             task = compacting.scheduler.pick(version, &self.options, claims);
             if task.is_none() {
                 let is_alone = compacting.claims.is_empty();

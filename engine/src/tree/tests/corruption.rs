@@ -72,7 +72,7 @@ fn a_file_that_is_missing_is_named() {
 }
 
 #[test]
-fn a_corrupt_table_ends_compaction_but_not_reads_and_flushes() {
+fn corrupt_tables_stop_neither_reads_nor_flushes() {
     let (disk, _) = filled(23);
     let engine = open(&disk).unwrap();
     let mut random = Random::new(23);
@@ -93,13 +93,65 @@ fn a_corrupt_table_ends_compaction_but_not_reads_and_flushes() {
         }
         errors += u32::from(engine.work(Index(number)).is_err());
     }
-    assert_eq!(errors, 1, "corruption is returned once");
+    assert!(errors > 0, "corruption is returned");
     assert!(engine.stats().compaction_error.is_some());
     let flushed = engine.flushed();
-    while engine.work(Index(300)).unwrap() == crate::Worked::Done {}
+    let last_errors = work_despite_corruption(&engine);
+    assert!(last_errors <= self::tables(&disk).len(), "at most one error for each table");
     assert!(engine.flushed() >= flushed && engine.flushed() == Index(300));
-    assert!(!engine.stalled(), "writers do not wait for a stopped compaction");
+    assert!(!engine.stalled(), "writers do not wait for a blocked compaction");
     assert!(!engine.verify().unwrap().is_clean());
+}
+
+/// Runs all background work, and returns the number of errors.
+fn work_despite_corruption(engine: &Engine) -> usize {
+    let results = std::iter::repeat_with(|| engine.work(engine.applied()));
+    let results = results.take_while(|result| !matches!(result, Ok(crate::Worked::Idle)));
+    results.filter(Result::is_err).take(1000).count()
+}
+
+/// Regression: one corrupt table stopped all compaction for good, even after its keys were deleted.
+#[test]
+fn compaction_works_around_a_corrupt_table_until_its_corrupt_block_is_deleted() {
+    let key = |number: u32| format!("key{number:04}").into_bytes();
+    for deleted_end in [150, 200] {
+        let disk = SimulatedDisk::new(25);
+        let options = Options {
+            memtable_size: 1 << 20,
+            table_size: 1 << 20,
+            level_1_size: 1 << 20,
+            ..tiny()
+        };
+        let engine = Engine::open(disk.mount(), Path::new(DIR), options).unwrap();
+        let flush = |batch: &Batch| {
+            engine.apply(Index(engine.applied().0 + 1), batch).unwrap();
+            engine.seal(machine_state(engine.applied()));
+            work_despite_corruption(&engine)
+        };
+        let write = |numbers: std::ops::Range<u32>| {
+            let mut batch = Batch::new();
+            numbers.for_each(|number| batch.put(KeyspaceId::DEFAULT, &key(number), b"v").unwrap());
+            flush(&batch)
+        };
+
+        // The error is returned once, and level 0 is blocked by the table below it.
+        assert_eq!(write(0..200), 0);
+        let corrupt = tables(&disk).remove(0);
+        disk.flip_bit(&corrupt, 8 * 40);
+        let errors: usize = (0..4).map(|_| write(190..200)).sum();
+        assert_eq!(errors, 1);
+        assert!(engine.stats().compaction_error.is_some());
+
+        let mut batch = Batch::new();
+        let range = Range::half_open(b"", Some(&key(deleted_end)));
+        batch.delete_range(KeyspaceId::DEFAULT, &range).unwrap();
+        assert_eq!(flush(&batch), 0);
+
+        assert!(!tables(&disk).contains(&corrupt));
+        assert!(engine.corruption().is_none() && engine.stats().compaction_error.is_none());
+        let left = collect(&engine.view(), KeyspaceId::DEFAULT, Range::all());
+        assert!(left.into_iter().map(|(key, _)| key).eq((deleted_end..200).map(key)));
+    }
 }
 
 /// Regression: the old tables stayed until the engine was reopened.
