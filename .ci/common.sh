@@ -51,3 +51,9 @@ have cargo || . "$HOME/.cargo/env"
 
 # The step `install` puts the Python clients here.
 PATH=$PWD/target/ci/venv/bin:$PATH
+
+# It also puts Redis 8 and Valkey here, if it can.
+[ ! -x target/ci/redis/bin/redis-server ] ||
+    export STRANDLINE_TEST_REDIS_8=$PWD/target/ci/redis/bin/redis-server
+[ ! -x target/ci/valkey/bin/valkey-server ] ||
+    export STRANDLINE_TEST_VALKEY=$PWD/target/ci/valkey/bin/valkey-server
