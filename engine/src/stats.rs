@@ -126,7 +126,7 @@ pub struct Stats {
     pub scrub_repairs: u64,
     /// The number of the current manifest file.
     pub manifest: u64,
-    /// The corruption that stopped compaction, if any.
+    /// The corruption on which a compaction last failed, while a corrupt table is in use.
     pub compaction_error: Option<String>,
 }
 

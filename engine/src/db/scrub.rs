@@ -61,6 +61,11 @@ impl Db {
     pub fn scrub_passes(&self) -> u64 {
         Counters::read(&self.inner.engine.counters.scrub_passes)
     }
+
+    /// Counts the repair of a file that the store's owner keeps beside it and scrubs by itself.
+    pub fn count_scrub_repair(&self) {
+        Counters::add(&self.inner.engine.counters.scrub_repairs, 1);
+    }
 }
 
 /// The progress of a store's scrub.

@@ -65,6 +65,10 @@ pub struct Replica {
     tail_repair: TailRepair,
     log_repair: LogRepair,
     state_repair: StateRepair,
+    disk: Arc<dyn Disk>,
+    /// The store's number of scrub passes when the hard state was last scrubbed, and that time in
+    /// microseconds.
+    hard_state_scrubbed: (u64, u64),
     invalid_messages: u64,
     /// The hard state that the canary `VOTE_ANSWERED_BEFORE_SYNC` saves one step too late.
     unsaved: Option<HardState>,
@@ -99,11 +103,13 @@ impl Replica {
             reads: Reads::new(&core.options, run_id),
             monitor: Monitor::default(),
             sender: Sender::default(),
-            receiver: Receiver::new(disk, &core.options.db.group.dir(dir)),
+            receiver: Receiver::new(Arc::clone(&disk), &core.options.db.group.dir(dir)),
             rejoin: Rejoin::new(run_id),
             tail_repair: TailRepair::default(),
             log_repair,
             state_repair: StateRepair::default(),
+            disk,
+            hard_state_scrubbed: (0, 0),
             invalid_messages: 0,
             unsaved: None,
             failure: None,
@@ -451,8 +457,28 @@ impl Replica {
             self.tick_snapshots(output)?;
             self.tick_state_repair(output);
         }
+        self.scrub_hard_state()?;
+
         let next = self.log_repair.tick(&mut self.core, &self.tail_repair, output)?;
         self.continue_with(next)
+    }
+
+    /// Scrubs the hard state whenever the store has scrubbed its own files.
+    fn scrub_hard_state(&mut self) -> Result<()> {
+        /// The file is read on the replica's thread, so a high scrub rate must not apply to it.
+        const INTERVAL_MIN_US: u64 = 1_000_000;
+
+        let (passes, now_us) = (self.db().scrub_passes(), self.core.now_us());
+        let (known_passes, scrubbed_at_us) = self.hard_state_scrubbed;
+        if passes == known_passes || now_us < scrubbed_at_us + INTERVAL_MIN_US {
+            return Ok(());
+        }
+
+        self.hard_state_scrubbed = (passes, now_us);
+        if self.core.hard_state.scrub(&*self.disk)? {
+            self.db().count_scrub_repair();
+        }
+        Ok(())
     }
 
     fn tick_raft(&mut self) {

@@ -291,6 +291,34 @@ impl HardStateFile {
         Ok(())
     }
 
+    /// Reads the file again, and restores it from memory if it is missing or a slot is corrupt.
+    /// Returns whether it did. After an error the replica must stop.
+    pub(crate) fn scrub(&mut self, disk: &dyn Disk) -> Result<bool> {
+        let opened = disk.open(&self.path, OpenMode::Write);
+        if opened.as_ref().is_err_and(strandline_wal::Error::is_not_found) {
+            let dir = self.path.parent().expect("the file is in a directory");
+            *self = Self::create(disk, dir, self.state)?;
+            return Ok(true);
+        }
+
+        // Other errors, such as a lack of descriptors, say nothing about the file.
+        let Ok(file) = opened else { return Ok(false) };
+        let Ok(slots) = read_slots(&*file) else { return Ok(false) };
+        if slots.iter().all(|slot| slot.is_ok())
+            && newest(&slots) == Some((self.state, self.sequence))
+        {
+            return Ok(false);
+        }
+
+        // A crash must not tear the only valid slot, so the save has to start with the other one.
+        if slots[usize::from(self.sequence.is_multiple_of(2))].is_ok() {
+            self.sequence += 1;
+        }
+        self.file = file;
+        self.save(self.state)?;
+        Ok(true)
+    }
+
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -442,6 +470,33 @@ mod tests {
         let refused = HardStateFile::open(&*disk, Path::new(DIR)).unwrap_err();
         assert!(matches!(refused, Error::Corruption { .. }));
         assert!(inspect_hard_state(&*disk, &path).unwrap().contains("not valid"));
+    }
+
+    #[test]
+    fn a_crash_while_a_scrub_restores_one_slot_loses_nothing() {
+        let path = Path::new(DIR).join(HARD_STATE_FILE);
+        for (slot, at) in [0, 1].into_iter().flat_map(|slot| (1..10).map(move |at| (slot, at))) {
+            let disk = SimulatedDisk::new(at);
+            work(&disk, &mut 0).unwrap();
+            let mut file = HardStateFile::open(&*disk, Path::new(DIR)).unwrap().unwrap();
+            assert!(!file.scrub(&*disk).unwrap());
+
+            disk.flip_bit(&path, 8 * (SLOT_LEN * slot + 33));
+            let intact = |disk: &SimulatedDisk| {
+                let other = usize::try_from(SLOT_LEN * (1 - slot)).unwrap();
+                disk.visible_content(&path).unwrap()[other..other + LEN].to_vec()
+            };
+            let before = intact(&disk);
+            disk.fail_at(disk.operations() + at, Fault::PowerCut);
+            let _ = file.scrub(&*disk);
+            disk.clear_faults();
+            disk.restart();
+
+            let is_restored = !inspect_hard_state(&*disk, &path).unwrap().contains("not valid");
+            assert!(is_restored || intact(&disk) == before, "the valid slot was written first");
+            assert!(is_restored || at < 9);
+            check(&disk, 6, &format!("slot {slot}, power cut at {at}"));
+        }
     }
 
     #[test]

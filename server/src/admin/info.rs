@@ -151,8 +151,10 @@ fn scrubbing(server: &Server, out: &mut String) -> std::fmt::Result {
     let passes = dbs().map(|db| db.scrub_passes()).min().unwrap_or(0);
     write!(out, "scrubbed_bytes:{bytes}\r\nscrub_passes:{passes}\r\n")?;
 
+    // Clients split a value that contains commas into fields.
+    let as_value = |text: String| text.replace(['\r', '\n'], " ").replace(',', ";");
     let first = dbs().flat_map(|db| db.findings()).next();
-    let first = first.map_or("none".into(), |error| error.to_string().replace(['\r', '\n'], " "));
+    let first = first.map_or("none".into(), |error| as_value(error.to_string()));
     write!(out, "corruption:{first}\r\n")
 }
 

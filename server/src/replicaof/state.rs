@@ -217,6 +217,18 @@ impl ReplicationState {
         self.lock().file.as_ref().is_none_or(StateFile::is_saved)
     }
 
+    /// Restores the file from memory if it is missing or corrupt. Returns whether it did.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails.
+    pub fn scrub(&self) -> Result<bool> {
+        let mut inner = self.lock();
+        let damaged = inner.file.as_ref().filter(|file| file.is_saved() && file.is_damaged());
+        let Some(content) = damaged.map(|file| file.get().clone()) else { return Ok(false) };
+        inner.save(content).map(|()| true)
+    }
+
     /// Rewrites the file after a failed save, which may have left the rejected content in it.
     ///
     /// # Errors

@@ -182,6 +182,16 @@ impl StateFile {
         read(&*self.disk, &self.path).is_ok_and(|found| found == self.content)
     }
 
+    /// Returns whether the file is missing or corrupt, although it was saved.
+    pub fn is_damaged(&self) -> bool {
+        match read(&*self.disk, &self.path) {
+            Ok(found) => found != self.content,
+            // Other errors, such as a lack of descriptors, say nothing about the file.
+            Err(Refused::Wal(error)) => error.is_not_found() || error.is_unreadable(),
+            Err(_) => true,
+        }
+    }
+
     /// Durably replaces the content.
     ///
     /// # Errors

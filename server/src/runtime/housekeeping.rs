@@ -121,6 +121,8 @@ struct Duties {
     /// The time of the last periodic sync, and the durable index at that time.
     synced: Instant,
     asked: Index,
+    /// The store's number of scrub passes when the replication state was last scrubbed.
+    scrub_passes: u64,
 }
 
 impl Duties {
@@ -137,15 +139,31 @@ impl Duties {
             full: now,
             synced: now,
             asked: Index(u64::MAX),
+            scrub_passes: 0,
         }
+    }
+
+    /// Completes a failed save of the replication state, and scrubs its file whenever the store has
+    /// scrubbed its own.
+    fn check_replication_state(&mut self) -> Result<()> {
+        let (replication, db) = (self.store.replication(), self.store.db());
+        replication.settle()?;
+
+        let passes = db.scrub_passes();
+        if std::mem::replace(&mut self.scrub_passes, passes) != passes && replication.scrub()? {
+            tracing::warn!("the file replication-state was missing or corrupt, and was restored");
+            db.count_scrub_repair();
+        }
+        Ok(())
     }
 
     /// Performs one round, and returns the time to wait before the next.
     fn perform(&mut self, server: &Server) -> Duration {
-        let store = &*self.store;
-        if let Err(error) = store.replication().settle() {
+        if let Err(error) = self.check_replication_state() {
             tracing::debug!(%error, "cannot save the replication state");
         }
+
+        let store = &*self.store;
         match store.group().status().cluster {
             Some(cluster) => self.watch.check(server, &cluster),
             None => retain_log(server, &mut self.is_log_short),

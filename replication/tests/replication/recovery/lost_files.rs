@@ -143,3 +143,26 @@ fn both_hard_state_slots_record_a_membership_change() {
         cluster.converge();
     }
 }
+
+#[test]
+fn a_running_replica_restores_its_hard_state() {
+    let mut cluster = Cluster::new(3, 64);
+    let leader = cluster.elect();
+    let path = files_of(&cluster, leader, "hard-state").remove(0);
+    cluster.nodes.get_mut(&leader).unwrap().scrub_len = 1 << 20;
+
+    remove(&cluster, leader, "hard-state");
+    let repairs = |cluster: &mut Cluster| cluster.replica(leader).db().stats().0.scrub_repairs;
+    while repairs(&mut cluster) == 0 {
+        cluster.rounds(1);
+        assert!(cluster.replica(leader).db().scrub_passes() < 10_000, "the loss goes unnoticed");
+    }
+    assert!(cluster.nodes[&leader].disk.durable_content(&path).is_some());
+
+    let before = cluster.replica(leader).hard_state();
+    cluster.crash(leader, true);
+    cluster.open(leader).unwrap();
+    let after = cluster.replica(leader).hard_state();
+    assert_eq!((after.term, after.vote), (before.term, before.vote));
+    assert_eq!(after.directory, before.directory);
+}

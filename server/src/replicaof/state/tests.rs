@@ -92,3 +92,22 @@ fn a_failover_demotes_the_primary_before_promoting_the_replica() {
     assert_eq!((replication.follows(), replication.admission_flags()), (None, 0));
     assert_eq!(replication.history(), history);
 }
+
+#[test]
+fn a_scrub_restores_a_corrupt_or_missing_file() {
+    let path = Path::new("/node/groups/1/replication-state");
+    let damages: [fn(&SimulatedDisk, &Path); 2] = [
+        |disk, path| disk.flip_bit(path, 100),
+        |disk, path| strandline_wal::disk::Disk::remove(disk, path).unwrap(),
+    ];
+    for damage in damages {
+        let disk = SimulatedDisk::new(1);
+        let replication = open(&disk, 0, "");
+        let saved = disk.durable_content(path).unwrap();
+        assert!(!replication.scrub().unwrap());
+
+        damage(&disk, path);
+        assert!(replication.scrub().unwrap());
+        assert_eq!(disk.durable_content(path).unwrap(), saved);
+    }
+}
