@@ -149,6 +149,12 @@ pub const OVERLAY_DROPS_ROW_EARLY: u8 = 115;
 pub const FAILED_REQUEST_NOT_UNDONE: u8 = 116;
 /// A waiter is served although its client has cancelled the wait.
 pub const CANCELLED_WAITER_SERVED: u8 = 117;
+/// A round without changes publishes its messages before earlier rounds are committed.
+pub const BROADCAST_BEFORE_COMMIT: u8 = 118;
+/// A waiter gets an element whose removal is in no round.
+pub const WAITER_SERVED_OUTSIDE_ROUND: u8 = 119;
+/// The parts of a large round include the head of the new collection.
+pub const HEAD_IN_PART: u8 = 120;
 /// The vote of a replica that may have lost acknowledged entries counts like any other.
 pub const CONDITIONAL_VOTE_COUNTED: u8 = 53;
 /// A save of the hard state writes only one slot, so a corrupt slot can lose a vote.

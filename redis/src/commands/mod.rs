@@ -23,7 +23,7 @@ mod string;
 mod traits;
 
 pub use keys::object;
-pub use session::BlockingRequest;
+pub use session::{BlockingRequest, describe_subscribers};
 pub use traits::Trait;
 
 use crate::encoding::key::USER_KEY_LEN_MAX;

@@ -30,7 +30,7 @@ pub(super) const COMMANDS: &[Command] = commands! {
     "handshake" -3 HANDSHAKE NO_KEYS "cluster" Server, NoMulti, ClientPortOnly;
     "command" -1 ANY NO_KEYS "server" Server;
     "config" -2 ADMIN NO_KEYS "server" Server;
-    "info" -1 ANY NO_KEYS "server" Server;
+    "info" -1 ANY NO_KEYS "server" Server, DescribesServer;
     "status" 1 ADMIN NO_KEYS "server" Server, NoMulti;
     "time" 1 ANY_FAST NO_KEYS "server" Server;
     "slowlog" -2 ADMIN NO_KEYS "server" Server;

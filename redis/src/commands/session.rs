@@ -2,12 +2,13 @@
 //! of a transaction or script.
 
 use crate::commands::collections::blocking;
+use crate::commands::object::{help, subcommand_arity, unknown_subcommand};
 use crate::commands::table::row::Flags;
-use crate::commands::{Command, numbers};
+use crate::commands::{Command, numbers, pattern_matches};
 use crate::encoding::head::Kind;
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply, parse_integer};
-use crate::session::{Topic, check_channel};
+use crate::session::{Broker, Topic, check_channel};
 use crate::state::apply::Apply;
 
 const CONTROL: Flags = &["noscript", "loading", "stale", "fast", "allow_busy"];
@@ -53,6 +54,54 @@ fn publish(
     Ok(())
 }
 
+/// `PUBSUB subcommand ...`, which describes the subscribers of `broker`.
+///
+/// # Errors
+///
+/// If the subcommand or the number of its arguments is invalid.
+pub fn describe_subscribers(broker: &Broker, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let subcommand = args.at(1).to_ascii_lowercase();
+    let topic = if subcommand.starts_with(b"shard") { Topic::Shard } else { Topic::Channel };
+    match (&subcommand[..], args.len()) {
+        (b"channels" | b"shardchannels", 2 | 3) => {
+            let mut names = broker.names(topic);
+            names.retain(|name| args.get(2).is_none_or(|glob| pattern_matches(glob, name, false)));
+            reply.array(names.len());
+            names.iter().for_each(|name| reply.bulk(name));
+        }
+        (b"numsub" | b"shardnumsub", len) => {
+            reply.array(2 * (len - 2));
+            for name in args.from(2) {
+                reply.bulk(name);
+                reply.count(broker.subscribers(topic, name));
+            }
+        }
+        (b"numpat", 2) => reply.count(broker.name_count(Topic::Pattern)),
+        (b"help", 2) => help(reply, HELP),
+        (b"channels" | b"shardchannels" | b"numpat" | b"help", _) => {
+            return Err(subcommand_arity(args).into());
+        }
+        _ => return Err(unknown_subcommand(args).into()),
+    }
+    Ok(())
+}
+
+const HELP: &[&str] = &[
+    "PUBSUB <subcommand> [<arg> ...]. Only this node's clients are counted. Subcommands are:",
+    "CHANNELS [<pattern>]",
+    "    List the channels that have a subscriber.",
+    "NUMPAT",
+    "    Count the patterns that have a subscriber.",
+    "NUMSUB [<channel> ...]",
+    "    Count the subscribers of each channel, without patterns.",
+    "SHARDCHANNELS [<pattern>]",
+    "    List the shard channels that have a subscriber.",
+    "SHARDNUMSUB [<channel> ...]",
+    "    Count the subscribers of each shard channel.",
+    "HELP",
+    "    Print this help.",
+];
+
 /// Executes a server command in the executor. Only those that need no connection can be.
 pub(crate) fn execute_in_entry(
     apply: &mut Apply<'_, '_>,
@@ -69,6 +118,9 @@ pub(crate) fn execute_in_entry(
             apply.check_database(number)?;
             apply.database = number;
             reply.ok();
+        }
+        ("pubsub", _) => {
+            describe_subscribers(apply.broker.unwrap_or(&Broker::default()), args, reply)?
         }
         ("time", _) => {
             reply.array(2);

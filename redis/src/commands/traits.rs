@@ -14,6 +14,8 @@ pub enum Trait {
     Selects,
     /// It encloses a numbered request, whose session cannot be rolled back.
     Numbered,
+    /// It describes the server, so the executor asks its host for the reply.
+    DescribesServer,
     /// It runs a script.
     RunsScript,
     /// Its first argument is the digest of a script.

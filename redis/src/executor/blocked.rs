@@ -21,6 +21,8 @@ use crate::session::OwnedArgs;
 pub(super) struct Waiter {
     pub(super) ticket: u64,
     pub(super) origin: Option<NodeId>,
+    /// The id of the client on its node.
+    pub(super) client: u64,
     /// The position of the command in its proposal.
     pub(super) position: usize,
     pub(super) protocol: Protocol,

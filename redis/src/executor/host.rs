@@ -13,18 +13,35 @@ use crate::state::apply::Apply;
 use crate::state::reader::Lookups;
 
 /// The parts of executing a request that need a clock, an interpreter or the server's settings.
+///
+/// By default a host forbids nothing, counts nothing and runs no scripts.
 pub trait Host: Send + Sync {
     /// Returns the error reply if the server forbids writes, or reads, at present.
-    fn refusal(&self, is_write: bool) -> Option<&'static str>;
+    fn refusal(&self, _is_write: bool) -> Option<&'static str> {
+        None
+    }
 
     /// Returns the time on a clock that is never set.
-    fn elapsed(&self) -> Duration;
+    fn elapsed(&self) -> Duration {
+        Duration::ZERO
+    }
 
     /// Counts a command that was executed.
-    fn record(&self, executed: &Executed<'_>);
+    fn record(&self, _executed: &Executed<'_>) {}
 
     /// Returns whether `EVALSHA` would find the script with this digest.
-    fn has_script(&self, sha: &[u8]) -> bool;
+    fn has_script(&self, _sha: &[u8]) -> bool {
+        true
+    }
+
+    /// Executes `INFO` for a script.
+    ///
+    /// # Errors
+    ///
+    /// If there is no server to describe.
+    fn info(&self, _args: Args<'_>, _reply: &mut Reply<'_>) -> Result {
+        Err(CommandError::other("TRYAGAIN the server is starting").into())
+    }
 
     /// Executes `EVAL`, `FCALL`, one of their variants, or `FUNCTION`.
     ///
@@ -34,11 +51,13 @@ pub trait Host: Send + Sync {
     /// [aborts the request](CommandError::aborts_request).
     fn eval(
         &self,
-        calls: &mut Calls<'_, '_, '_>,
-        command: &Command,
-        args: Args<'_>,
-        reply: &mut Reply<'_>,
-    ) -> Result;
+        _calls: &mut Calls<'_, '_, '_>,
+        _command: &Command,
+        _args: Args<'_>,
+        _reply: &mut Reply<'_>,
+    ) -> Result {
+        Err(CommandError::other("TRYAGAIN the server is starting; the script did not run").into())
+    }
 }
 
 impl std::fmt::Debug for dyn Host {
@@ -50,31 +69,7 @@ impl std::fmt::Debug for dyn Host {
 /// The host of an executor that runs outside a server.
 pub(super) struct NoHost;
 
-impl Host for NoHost {
-    fn refusal(&self, _: bool) -> Option<&'static str> {
-        None
-    }
-
-    fn elapsed(&self) -> Duration {
-        Duration::ZERO
-    }
-
-    fn record(&self, _: &Executed<'_>) {}
-
-    fn has_script(&self, _: &[u8]) -> bool {
-        true
-    }
-
-    fn eval(
-        &self,
-        _: &mut Calls<'_, '_, '_>,
-        _: &Command,
-        _: Args<'_>,
-        _: &mut Reply<'_>,
-    ) -> Result {
-        Err(CommandError::other("TRYAGAIN the server is starting; the script did not run").into())
-    }
-}
+impl Host for NoHost {}
 
 /// The sender of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,6 +80,9 @@ pub enum Sender {
     Peer,
     /// A script.
     Script,
+    /// A blocked client that is served, with its id if it is a client of this node. Its call was
+    /// counted when it blocked.
+    Waiter(Option<u64>),
 }
 
 /// One execution of a command.
@@ -132,6 +130,8 @@ impl Calls<'_, '_, '_> {
             let result = host.eval(self, command, args, reply);
             (self.apply.database, self.is_read_only) = (database, false);
             result
+        } else if command.has(Trait::DescribesServer) {
+            host.info(args, reply)
         } else if let Some(text) =
             command.has_data().then(|| host.refusal(command.is_write())).flatten()
         {

@@ -12,7 +12,9 @@ use strandline_engine::{Result, View};
 use strandline_replication::cluster::SlotSet;
 use strandline_replication::group::{Executor, Machine, ROUND, ReplyBuffer, ReplyCache};
 
-use super::{Host, RedisExecutor};
+use super::broadcasts::Broadcasts;
+use super::watches::ReplicaWatches;
+use super::{Host, RedisExecutor, RoundLimits};
 use crate::acl::{SharedUsers, UserTable};
 use crate::encoding::databases::{self, Databases, Directory};
 use crate::encoding::head::Head;
@@ -53,8 +55,13 @@ pub struct Shared {
     pub slots: SharedSlots,
     /// The feeds that want to know which keys change.
     pub(crate) listeners: Listeners,
+    /// The sizes at which the executor ends and divides rounds.
+    pub limits: RoundLimits,
     /// The sessions of numbered requests.
     sessions: Mutex<ReplyCache>,
+    /// Locked while messages are delivered, which keeps them in order.
+    broadcasts: Mutex<Broadcasts>,
+    pub(super) replica_watches: Mutex<ReplicaWatches>,
 }
 
 impl Shared {
@@ -62,6 +69,25 @@ impl Shared {
     /// [grants](crate::slots::Step::Grant) some or a move brings them.
     pub fn sharded(group: GroupId) -> Self {
         Self { slots: SharedSlots::sharded(group), ..Self::default() }
+    }
+
+    /// Takes a broadcast of the leader or the primary. Its messages are delivered once the round
+    /// before it is installed. A malformed one is ignored.
+    pub fn receive_broadcast(&self, bytes: &[u8]) {
+        let mut broadcasts = lock(&self.broadcasts);
+        self.broker.send_to_replicas(bytes);
+        broadcasts.push(bytes);
+
+        let (last, mut messages) = (broadcasts.delivered, Vec::new());
+        broadcasts.take(last, 0, &mut messages);
+        self.deliver(&Events::default(), &messages);
+    }
+
+    fn deliver(&self, events: &Events, messages: &[Message]) {
+        match self.outlet.get() {
+            Some(outlet) => outlet.deliver(&self.broker, events, messages),
+            None => self.broker.deliver(events, messages),
+        }
     }
 
     /// Returns the state from which the executor starts. The parts that are not in `counters` are
@@ -95,7 +121,10 @@ impl Default for Shared {
             published: PublishedState::default(),
             slots: SharedSlots::default(),
             listeners: Listeners::default(),
+            limits: RoundLimits::default(),
             sessions: Mutex::new(ReplyCache::new(REPLIES)),
+            broadcasts: Mutex::default(),
+            replica_watches: Mutex::default(),
         }
     }
 }
@@ -292,6 +321,9 @@ impl Machine for RedisMachine {
         self.counters.round = number;
         lock(&self.shared.published.0).unpublished.get_or_insert(index);
 
+        let Pending { events, messages, .. } = &mut self.pending;
+        lock(&self.shared.broadcasts).take(number - 1, events.iter().len(), messages);
+
         let (mut databases, listeners) = (None, self.shared.listeners.begin_round(index));
         for change in round {
             match change? {
@@ -350,6 +382,9 @@ impl Machine for RedisMachine {
     }
 
     fn published(&mut self, _: Index) {
+        // An executor that sees these rounds must also find the watches that they break.
+        let shared = self.shared.clone();
+        let mut replica_watches = lock(&shared.replica_watches);
         // A mover that sees its slots sealed must already have the last changed rows.
         self.shared.slots.publish_changed(&mut self.pending.changed_rows);
         // The executor drops its rows of these rounds once it sees the counters, and reads the
@@ -360,10 +395,12 @@ impl Machine for RedisMachine {
 
         let Shared { broker, waiters, directory, restores, .. } = &*self.shared;
         let Pending { events, messages, deliveries, left_slots, .. } = &mut self.pending;
-        match self.shared.outlet.get() {
-            Some(outlet) => outlet.deliver(broker, events, messages),
-            None => broker.deliver(events, messages),
-        }
+        let mut broadcasts = lock(&self.shared.broadcasts);
+        broadcasts.delivered = self.counters.round;
+        broadcasts.take(self.counters.round, events.iter().len(), messages);
+        self.shared.deliver(events, messages);
+        drop(broadcasts);
+
         if !left_slots.is_empty() {
             broker.evict_slots(&std::mem::take(left_slots));
         }
@@ -374,7 +411,7 @@ impl Machine for RedisMachine {
         if std::mem::replace(&mut self.replacements, replacements) != replacements {
             waiters.wake_all();
         }
-        events.truncate(0);
+        replica_watches.installed(self.counters.round, events);
         messages.clear();
     }
 
@@ -410,6 +447,8 @@ impl Machine for RedisMachine {
         self.shared.cache.clear();
         self.pending.events.truncate(0);
         self.pending.messages.clear();
+        lock(&self.shared.replica_watches).restored(self.counters.round);
+        lock(&self.shared.broadcasts).delivered = self.counters.round;
 
         // The log may have nothing more to apply, so readers need the databases now.
         self.counters.restores = self.shared.restores.fetch_add(1, Ordering::AcqRel) + 1;

@@ -6,12 +6,15 @@
 //! [command](crate::state::round) that lists what has changed. The group decides when a round runs
 //! and when its replies may leave; see [`Execution`](strandline_replication::group::Execution).
 //!
+//! A round that has only published messages is not logged. They travel as a broadcast instead.
+//!
 //! A request is atomic. If it exceeds its budget, panics, is killed or needs the disk, it is undone
 //! and the other requests of the round are not affected.
 //!
 //! The executor has no threads and no clock. [`Host`] supplies what it needs from the server.
 
 mod blocked;
+mod broadcasts;
 pub mod expiry;
 mod host;
 pub mod machine;
@@ -26,7 +29,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use strandline_engine::{Db, Entry, EntryHeader, EntryKind, Error, Index, Miss, Read, View};
-use strandline_replication::group::{Executor, NodeId, Progress, ReplyBuffer, Work};
+use strandline_replication::group::{Executor, Listener, NodeId, Progress, ReplyBuffer, Work};
 use strandline_wal::canary;
 
 use blocked::{Blocked, Waiter};
@@ -49,19 +52,13 @@ use crate::encoding::{DATA, ELEMENTS, key};
 use crate::error::{CommandError, Failure, Result};
 use crate::request::{self, Envelope};
 use crate::resp::{Args, Protocol, Reply, Span};
-use crate::session::OwnedArgs;
+use crate::session::{OwnedArgs, lock};
 use crate::slots::{Closed, Shard};
 use crate::state::apply::{Apply, Effects, State};
 use crate::state::budget::ENTRY_WRITE_LEN_MAX;
 use crate::state::overlay::{Layered, Overlay};
 use crate::state::round::{self, Change};
-
-/// A round ends once its entry has this many bytes. One request can still take it to the limit of
-/// an entry.
-const ROUND_LEN_MAX: usize = 1 << 20;
-
-/// One part of a large round ends once it has this many bytes.
-const PART_LEN_MAX: usize = 8 << 20;
+use crate::types::ByteString;
 
 /// A proposal stops once its replies have this many bytes.
 const REPLIES_LEN_MAX: usize = 1 << 20;
@@ -74,6 +71,23 @@ const USERS_MAX: usize = 64;
 
 const STREAM_DELETED: &str = "UNBLOCKED the stream key no longer exists";
 const NOT_LOCAL: &str = "ERR Script attempted to access a non local key in a cluster node";
+
+/// The sizes of rounds in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct RoundLimits {
+    /// A round takes no further request once its entry is this long.
+    pub round_len: usize,
+    /// A longer round is written in parts. This must not be below `round_len`.
+    pub entry_len: usize,
+    /// A part takes no further row once it is this long.
+    pub part_len: usize,
+}
+
+impl Default for RoundLimits {
+    fn default() -> Self {
+        Self { round_len: 1 << 20, entry_len: ENTRY_WRITE_LEN_MAX, part_len: 8 << 20 }
+    }
+}
 
 /// Writes an error as the reply of one command, unless it must undo the whole request.
 fn reply_with_error(result: Result, reply: &mut Reply<'_>) -> Result {
@@ -135,6 +149,8 @@ struct Draft {
     effects: Effects,
     /// The number of requests of the current round that have changed anything.
     changes: u64,
+    /// The number of those that have only published messages.
+    publications: u64,
     is_disk_full: bool,
 }
 
@@ -165,6 +181,11 @@ impl Draft {
             action(&mut Calls { apply, host, user: None, is_read_only: false }, reply)?;
             if may_write {
                 expired = apply.delete_expired()?;
+                for (database, name) in apply.take_long_strings() {
+                    apply.start_request();
+                    let key = apply.find_in(database, &name)?;
+                    ByteString::divide(apply, &key)?;
+                }
             }
             Ok(())
         })?;
@@ -211,6 +232,7 @@ impl RedisExecutor {
                 overlay: Overlay::default(),
                 effects: Effects::default(),
                 changes: 0,
+                publications: 0,
                 is_disk_full: false,
             },
             ended: None,
@@ -265,6 +287,7 @@ impl RedisExecutor {
         if !self.ended.as_ref().is_some_and(is_current) {
             self.draft.state = self.draft.shared.load(installed.clone());
             (self.draft.overlay, self.draft.effects, self.draft.changes) = Default::default();
+            self.draft.publications = 0;
             self.watches = Watches::default();
             self.ended = Some(installed);
         }
@@ -346,7 +369,7 @@ impl RedisExecutor {
             OPCODE_TRANSACTION => self.transaction(base, request, reply)?,
             OPCODE_WATCH => self.watch(base, request, reply)?,
             OPCODE_RELEASE => {
-                self.watches.remove(ticket);
+                self.end_watch(ticket);
                 reply.integer(self.blocked.cancel(ticket).into());
             }
             opcode => {
@@ -387,18 +410,21 @@ impl RedisExecutor {
         let Draft { state, overlay, effects, .. } = &self.draft;
         let (epochs, shard) = (state.databases.epochs(), state.shard.clone());
         let (first_event, before) =
-            (effects.events.iter().len(), (overlay.writes(), effects.len()));
+            (effects.events.iter().len(), (overlay.writes(), effects.durable_len()));
+        let effects_len = effects.len();
         self.draft.run(base, header, reply, |calls, reply| action(calls, &self.watches, reply))?;
 
-        let Draft { state, overlay, effects, changes, .. } = &mut self.draft;
+        let Draft { state, overlay, effects, changes, publications, .. } = &mut self.draft;
         let flushed = Some(epochs[0]).filter(|epoch| *epoch != state.databases.get(0).epoch);
         slots::finish_request(state, effects, flushed);
         let has_moved = epochs != state.databases.epochs();
         let shards = shard.as_ref().zip(state.shard.as_ref());
-        let has_changed = before != (overlay.writes(), effects.len())
+        let has_changed = before != (overlay.writes(), effects.durable_len())
             || has_moved
             || shards.is_some_and(|(before, after)| !before.is_same(after));
-        *changes += u64::from(has_changed);
+        let has_only_published = !has_changed && effects.len() != effects_len;
+        *changes += u64::from(has_changed || has_only_published);
+        *publications += u64::from(has_only_published);
         if self.watches.is_empty() && self.blocked.is_empty() {
             return Ok(());
         }
@@ -459,6 +485,7 @@ impl RedisExecutor {
         self.blocked.add(Waiter {
             ticket,
             origin: request.origin,
+            client: request.envelope.client,
             position: request.position,
             protocol: request.protocol,
             database: request.header.database.into(),
@@ -481,6 +508,9 @@ impl RedisExecutor {
         let steps = protocol::steps(request.args.rest(2)).ok_or_else(malformed_request)?;
         let user = self.user(request.args.get(1).ok_or_else(malformed_request)?)?;
         let ticket = request.envelope.ticket;
+        if ticket != 0 {
+            self.adopt_replica_watch(ticket);
+        }
         let result = self.change(base, &request.header, reply, |calls, watches, reply| {
             if ticket != 0 && !watches.holds(ticket, calls.apply)? {
                 reply.null_array();
@@ -510,10 +540,30 @@ impl RedisExecutor {
         });
 
         // A transaction that needs the disk runs again, and must find its watch then.
-        if !matches!(result, Err(Failure::Store(_))) {
-            self.watches.remove(ticket);
+        if ticket != 0 && !matches!(result, Err(Failure::Store(_))) {
+            self.end_watch(ticket);
         }
         result
+    }
+
+    /// Takes over a watch that the rounds of a primary have left intact.
+    fn adopt_replica_watch(&mut self, ticket: u64) {
+        let mut replica = lock(&self.draft.shared.replica_watches);
+        // The machine has not seen the changes that are not installed yet.
+        if self.last_round() <= replica.round && self.draft.changes == 0 {
+            replica.watches.keep_epochs(self.draft.state.databases.epochs());
+            replica.watches.copy_to(ticket, &mut self.watches);
+        }
+    }
+
+    fn end_watch(&mut self, ticket: u64) {
+        self.watches.remove(ticket);
+        lock(&self.draft.shared.replica_watches).watches.remove(ticket);
+    }
+
+    /// Returns the number of the last round that has an entry.
+    fn last_round(&self) -> u64 {
+        self.ended.as_ref().expect("a round has begun").round
     }
 
     fn watch(&mut self, base: &dyn Read, request: Request<'_>, reply: &mut Reply<'_>) -> Result {
@@ -531,7 +581,15 @@ impl RedisExecutor {
         })?;
         // This comes last, because deleting a key that has already expired must not break the
         // watch.
-        self.watches.add((request.envelope.ticket, request.origin), is_first, keys);
+        let (shared, ticket) = (&self.draft.shared, request.envelope.ticket);
+        let is_replica = Draft::host(shared).refusal(true).is_some();
+        if is_replica && request.origin.is_none() && self.draft.state.shard.is_none() {
+            lock(&shared.replica_watches).add(self.last_round(), ticket, is_first, keys.clone());
+        } else if !is_first {
+            // The replica's copy would lack these keys.
+            lock(&shared.replica_watches).watches.remove(ticket);
+        }
+        self.watches.add((ticket, request.origin), is_first, keys);
         Ok(())
     }
 
@@ -614,10 +672,16 @@ impl RedisExecutor {
         kind: Option<Kind>,
     ) -> strandline_engine::Result<Option<Vec<u8>>> {
         let (header, mut bytes) = (self.header(waiter.database), Vec::new());
+        let (began, mut unlogged) = (Draft::host(&self.draft.shared).elapsed(), Vec::new());
         let reply = &mut Reply::new(&mut bytes, waiter.protocol);
         let result = self.change(base, &header, reply, |calls, _, reply| {
             if kind != Some(waiter.request.kind) {
                 return Err(CommandError::other(STREAM_DELETED).into());
+            }
+            if canary::is_on(canary::WAITER_SERVED_OUTSIDE_ROUND) {
+                let reply = &mut Reply::new(&mut unlogged, waiter.protocol);
+                waiter.command.execute(calls.apply, waiter.args.args(), reply)?;
+                return Err(CommandError::Aborted(String::new()).into());
             }
             let mark = reply.mark();
             waiter.command.execute(calls.apply, waiter.args.args(), reply)?;
@@ -626,22 +690,36 @@ impl RedisExecutor {
             }
             Ok(())
         });
-        match result {
-            Ok(()) => return Ok(Some(bytes).filter(|bytes| !is_null(bytes))),
-            // The reply stays empty, so the waiter's node sends the command again and learns the
-            // cause.
-            Err(Failure::Refused(error)) if error.aborts_request() => {}
-            Err(Failure::Refused(error)) => reply.error(&error.to_string()),
+        let error = match result {
+            Ok(()) => None,
+            // The reply is empty, so the waiter's node sends the command again and learns the cause.
+            Err(Failure::Refused(error)) if error.aborts_request() => return Ok(Some(unlogged)),
+            Err(Failure::Refused(error)) => Some(error),
             Err(Failure::Store(error)) => return Err(error),
+        };
+        if let Some(error) = &error {
+            reply.error(&error.to_string());
         }
+        if is_null(&bytes) {
+            return Ok(None);
+        }
+
+        let (host, args) = (Draft::host(&self.draft.shared), waiter.args.args());
+        host.record(&Executed {
+            place: table::index_of(args.at(0)).expect("the command was found before"),
+            args,
+            sender: Sender::Waiter(waiter.origin.is_none().then_some(waiter.client)),
+            elapsed: host.elapsed().saturating_sub(began),
+            lookups: Default::default(),
+            error: error.as_ref(),
+        });
         Ok(Some(bytes))
     }
 
     fn deliver(&mut self, waiter: &Waiter, reply: &[u8]) {
         self.draft.effects.log(Change::Delivery(waiter.ticket, waiter.position, reply));
         self.draft.changes += 1;
-        let round = self.ended.as_ref().expect("a round has begun").round + 1;
-        self.blocked.finish(waiter.ticket, self.serial, round);
+        self.blocked.finish(waiter.ticket, self.serial, self.last_round() + 1);
     }
 
     /// Returns the header for work that belongs to no request.
@@ -767,12 +845,13 @@ impl Executor for RedisExecutor {
     }
 
     fn is_full(&self) -> bool {
-        self.draft.round_len() >= ROUND_LEN_MAX
+        self.draft.round_len() >= self.draft.shared.limits.round_len
     }
 
     /// The parts hold the rows of new collections, which no head names until the round ends.
     fn write_part(&mut self, entry: &mut Vec<u8>) -> bool {
-        let is_large = self.draft.round_len() > ENTRY_WRITE_LEN_MAX;
+        let limits = self.draft.shared.limits;
+        let is_large = self.draft.round_len() > limits.entry_len;
         let Draft { state, overlay, effects, .. } = &mut self.draft;
         let passed = self.parted_rows.unwrap_or(0);
         if !is_large
@@ -798,11 +877,11 @@ impl Executor for RedisExecutor {
 
         let mut count = 0;
         for (keyspace, key, value) in overlay.changed(passed) {
-            if entry.len() >= PART_LEN_MAX {
+            if entry.len() >= limits.part_len && count > 0 {
                 break;
             }
             count += 1;
-            if effects.is_new(keyspace, key) {
+            if effects.is_new(keyspace, key) || canary::is_on(canary::HEAD_IN_PART) {
                 Change::Row(keyspace, key, value).push(entry);
             }
         }
@@ -810,8 +889,25 @@ impl Executor for RedisExecutor {
         true
     }
 
+    fn take_broadcast(&mut self) -> Option<Vec<u8>> {
+        if self.draft.changes == 0 || self.draft.changes != self.draft.publications {
+            return None;
+        }
+        (self.draft.changes, self.draft.publications) = (0, 0);
+        let mut bytes = Vec::new();
+        round::begin(&mut bytes, self.last_round());
+        self.draft.effects.drain_into(&mut bytes, &self.draft.state);
+        Some(bytes)
+    }
+
+    fn listener(&self) -> Listener {
+        let shared = self.draft.shared.clone();
+        Box::new(move |bytes| shared.receive_broadcast(bytes))
+    }
+
     fn end_round(&mut self, entry: &mut Vec<u8>) -> bool {
-        let len = self.draft.round_len();
+        let (len, limits) = (self.draft.round_len(), self.draft.shared.limits);
+        self.draft.publications = 0;
         let Draft { state, overlay, effects, changes, .. } = &mut self.draft;
         let ended = self.ended.as_mut().expect("a round has begun");
         let has_growth = std::mem::take(&mut effects.has_growth);
@@ -821,7 +917,7 @@ impl Executor for RedisExecutor {
         }
         ended.round += 1;
         let has_parts = self.parted_rows.take().is_some();
-        entry.reserve(len.min(ROUND_LEN_MAX) + 64);
+        entry.reserve(len.min(limits.round_len) + 64);
         round::begin(entry, ended.round);
         if has_growth {
             Change::Growth.push(entry);

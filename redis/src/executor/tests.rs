@@ -1,7 +1,5 @@
 //! Tests of transactions, watches and blocked clients, and of the order of rounds.
 
-use std::time::Duration;
-
 use strandline_replication::group::Machine;
 
 use super::*;
@@ -61,10 +59,10 @@ fn a_watch_does_not_outlive_its_executor_or_its_transaction() {
 
 #[test]
 fn a_failed_command_does_not_affect_the_others() {
-    let lines = ["set k v", "incr k", "get k", "ping", "echo hi", "time", "blpop list 0", "info"];
+    let lines = ["set k v", "incr k", "get k", "ping", "echo hi", "time", "blpop list 0", "role"];
     let reply = flatten(&Fixture::new().submit(&[transaction_request(0, &lines)]));
     let expected = "*8 +OK -ERR value is not an integer or out of range $1 v +PONG $2 hi \
-                    *2 $10 1700000000 $1 0 *-1 -ERR 'info' cannot be executed as part of a write";
+                    *2 $10 1700000000 $1 0 *-1 -ERR 'role' cannot be executed as part of a write";
     assert_eq!(reply, expected);
 }
 
@@ -142,16 +140,6 @@ fn a_large_result_appears_with_its_last_entry_or_is_reclaimed() {
 struct Panicking;
 
 impl Host for Panicking {
-    fn refusal(&self, _: bool) -> Option<&'static str> {
-        None
-    }
-
-    fn elapsed(&self) -> Duration {
-        Duration::ZERO
-    }
-
-    fn record(&self, _: &Executed<'_>) {}
-
     fn has_script(&self, _: &[u8]) -> bool {
         false
     }
@@ -285,4 +273,16 @@ fn a_full_disk_refuses_only_the_requests_that_add_data() {
 
     fixture.executor.set_disk_full(false);
     assert!(grows(&fixture.round(&[transaction_request(0, &["set b 1"])]).1[0]));
+}
+
+#[test]
+fn a_key_that_a_listing_has_hidden_stays_absent_when_the_clock_is_set_back() {
+    for line in ["keys *", "scan 0", "randomkey"] {
+        let mut fixture = Fixture::new();
+        fixture.run("set k v px 50");
+        fixture.now_ms += 100;
+        fixture.submit(&[command_request(0, line)]);
+        fixture.now_ms -= 100;
+        assert_eq!(fixture.run("exists k"), ":0\r\n", "{line}");
+    }
 }

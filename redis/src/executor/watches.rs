@@ -13,10 +13,10 @@ use crate::encoding::slot::slot_of;
 use crate::error::Result;
 use crate::slots::Ownership;
 use crate::state::apply::Apply;
-use crate::state::events::Event;
+use crate::state::events::{Event, Events};
 
 /// One watched key, as it was when the watch began.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct WatchedKey {
     pub(super) database: usize,
     pub(super) key: Vec<u8>,
@@ -72,6 +72,13 @@ impl Watches {
         }
     }
 
+    /// Adds a watch to `other`, unless it is broken.
+    pub(super) fn copy_to(&self, ticket: u64, other: &mut Self) {
+        if let Some(Watch { origin, keys }) = self.intact.get(&ticket) {
+            other.add((ticket, *origin), true, keys.clone());
+        }
+    }
+
     /// Breaks the watches on the key of an event.
     pub(super) fn touch(&mut self, event: Event<'_>) {
         if !canary::is_on(canary::WATCH_MISSES_WRITE) {
@@ -116,5 +123,48 @@ impl Watches {
             }
         }
         Ok(true)
+    }
+}
+
+/// The watches on a `REPLICAOF` replica. The executor does not see the changes of the primary, so the
+/// machine breaks these watches when it installs them.
+#[derive(Debug, Default)]
+pub(super) struct ReplicaWatches {
+    pub(super) watches: Watches,
+    /// The last round whose events have broken watches.
+    pub(super) round: u64,
+    /// The events of the last rounds, and the round before them.
+    recent: Events,
+    recent_after: u64,
+}
+
+impl ReplicaWatches {
+    /// Adds keys that were looked up after the round `seen`. See [`Watches::add`].
+    pub(super) fn add(&mut self, seen: u64, ticket: u64, is_first: bool, keys: Vec<WatchedKey>) {
+        let is_watched = |event: Event<'_>| {
+            keys.iter().any(|one| one.database == event.database && one.key == event.key)
+        };
+        // The machine may have moved on since the executor took its view.
+        if seen < self.round && (seen < self.recent_after || self.recent.iter().any(is_watched)) {
+            return self.watches.remove(ticket);
+        }
+        self.watches.add((ticket, None), is_first, keys);
+    }
+
+    /// Takes the events of the rounds up to `round`, and leaves `events` empty.
+    pub(super) fn installed(&mut self, round: u64, events: &mut Events) {
+        if round != self.round {
+            if !self.watches.is_empty() {
+                events.iter().for_each(|event| self.watches.touch(event));
+            }
+            std::mem::swap(&mut self.recent, events);
+            self.recent_after = std::mem::replace(&mut self.round, round);
+        }
+        events.truncate(0);
+    }
+
+    /// Breaks all watches, because a snapshot has replaced the state with that of `round`.
+    pub(super) fn restored(&mut self, round: u64) {
+        *self = Self { round, recent_after: round, ..Self::default() };
     }
 }

@@ -63,7 +63,7 @@ impl Topic {
 /// A published message whose entry is not visible yet.
 #[derive(Debug)]
 pub struct Message {
-    /// The entry that published it.
+    /// The entry that published it, or 0 if it is not logged.
     pub(crate) index: Index,
     /// The number of keyspace events that happened before it.
     pub(crate) position: usize,
@@ -175,6 +175,8 @@ pub struct Broker {
     monitors: Mutex<Recipients>,
     /// The length of `monitors`, which every command checks.
     monitor_count: AtomicUsize,
+    /// The streams to `REPLICAOF` replicas.
+    replicas: Mutex<Recipients>,
 }
 
 impl Broker {
@@ -218,6 +220,14 @@ impl Broker {
         send(&lock(&self.monitors), &format!("+{line}\r\n").into_bytes().into());
     }
 
+    /// Queues a broadcast for the streams to `REPLICAOF` replicas.
+    pub(crate) fn send_to_replicas(&self, broadcast: &[u8]) {
+        let replicas = lock(&self.replicas);
+        if !replicas.is_empty() {
+            send(&replicas, &broadcast.into());
+        }
+    }
+
     /// Cancels the subscriptions to the shard channels of `slots`, which have moved. As in Redis,
     /// each client receives `sunsubscribe` and can then subscribe at the new owner.
     pub fn evict_slots(&self, slots: &SlotSet) {
@@ -259,7 +269,8 @@ pub struct Outlet {
     pub publish: Box<Publish>,
 }
 
-/// Takes an entry's index, the number of the message in that entry, its channel and its payload.
+/// Takes an entry's index, the number of the message in that entry, its channel and its payload. The
+/// index is 0 for a message that is not logged.
 type Publish = dyn Fn(Index, u64, &[u8], &[u8]) + Send + Sync;
 
 impl Outlet {
@@ -285,6 +296,38 @@ impl Outlet {
 impl std::fmt::Debug for Outlet {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("Outlet").finish_non_exhaustive()
+    }
+}
+
+/// The broadcasts that wait for the stream to one `REPLICAOF` replica.
+#[derive(Debug)]
+pub struct ReplicaFeed(Subscriber);
+
+impl ReplicaFeed {
+    /// Starts to queue broadcasts. `id` must be unique within the broker.
+    pub fn new(broker: Arc<Broker>, id: u64) -> Self {
+        let subscriber = Subscriber::new(broker, id);
+        lock(&subscriber.broker.replicas).insert(id, subscriber.queue.clone());
+        Self(subscriber)
+    }
+
+    /// Is ready when a broadcast is queued or the queue has overflowed.
+    pub fn poll_ready(&self, context: &Context<'_>) -> Poll<()> {
+        self.0.poll_ready(context)
+    }
+
+    /// Removes the queued broadcasts. Returns `None` if some were dropped because the replica is too
+    /// slow.
+    pub fn take(&self) -> Option<VecDeque<Arc<[u8]>>> {
+        let mut queue = lock(&self.0.queue);
+        queue.len = 0;
+        (!queue.has_overflowed).then(|| std::mem::take(&mut queue.frames))
+    }
+}
+
+impl Drop for ReplicaFeed {
+    fn drop(&mut self) {
+        lock(&self.0.broker.replicas).remove(&self.0.id);
     }
 }
 

@@ -1,8 +1,8 @@
 //! The subscribers and the blocked clients of one node, apart from their sockets and timers.
 //!
-//! No connection state is replicated. A published message is part of a log entry, and each node
-//! hands it to its own subscribers through its [`Broker`]. The reply to a blocked client reaches it
-//! in the same way, through its node's [`Waiters`].
+//! No connection state is replicated. A published message reaches each node in a log entry or a
+//! broadcast, and the node hands it to its own subscribers through its [`Broker`]. The reply to a
+//! blocked client is in a log entry, and reaches it through its node's [`Waiters`].
 
 mod broker;
 pub mod events;
@@ -12,7 +12,9 @@ mod owned;
 mod tests;
 mod waiters;
 
-pub use broker::{Broker, CHANNEL_LEN_MAX, Message, Outlet, Subscriber, Topic, check_channel};
+pub use broker::{
+    Broker, CHANNEL_LEN_MAX, Message, Outlet, ReplicaFeed, Subscriber, Topic, check_channel,
+};
 pub use notifications::NotifyFlags;
 pub use owned::OwnedArgs;
 pub use waiters::{Delivery, Interrupt, Ticket, Waiter, Waiters};

@@ -88,6 +88,11 @@ impl Effects {
         self.events.encoded_len() + self.messages_len + self.log.len() + self.users_len
     }
 
+    /// Returns the part of [`len`](Self::len) that must be logged even if nothing else changes.
+    pub(crate) fn durable_len(&self) -> usize {
+        self.len() - self.messages_len
+    }
+
     /// Returns whether a row belongs to a collection that the last request has created.
     pub(crate) fn is_new(&self, keyspace: KeyspaceId, key: &[u8]) -> bool {
         keyspace == ELEMENTS && split_ordered(key).is_some_and(|(id, _)| self.new_ids.contains(&id))
@@ -144,6 +149,8 @@ pub struct Apply<'a, 'c> {
     new_rows_len: usize,
     /// The databases and keys that were found to have expired.
     expired: RefCell<Vec<(usize, Vec<u8>)>>,
+    /// The databases and keys of long strings that were read in part.
+    long_strings: Vec<(usize, Vec<u8>)>,
     lookups: Lookups,
 }
 
@@ -214,6 +221,7 @@ impl<'a, 'c> Apply<'a, 'c> {
             slot: Cell::new(None),
             budget: Budget::default(),
             expired: RefCell::default(),
+            long_strings: Vec::new(),
             lookups: Lookups::default(),
         }
     }
@@ -277,13 +285,21 @@ impl<'a, 'c> Apply<'a, 'c> {
 
         self.slot.set(reader.slot());
         self.lookups = reader.lookups;
-        self.expired.borrow_mut().extend(reader.expired.drain(..).map(|key| (self.database, key)));
+        self.expired
+            .borrow_mut()
+            .extend(reader.expired.take().into_iter().map(|key| (self.database, key)));
+        self.long_strings.extend(reader.long_string.take().map(|key| (self.database, key)));
         result
     }
 
     /// Returns the lookups of the last read, once.
     pub(crate) fn take_lookups(&mut self) -> Lookups {
         std::mem::take(&mut self.lookups)
+    }
+
+    /// Returns the databases and keys of the long strings that the request has read in part, once.
+    pub(crate) fn take_long_strings(&mut self) -> Vec<(usize, Vec<u8>)> {
+        std::mem::take(&mut self.long_strings)
     }
 
     /// Deletes the expired keys that the request has come across, and returns their number.
@@ -301,7 +317,7 @@ impl<'a, 'c> Apply<'a, 'c> {
         Ok(count)
     }
 
-    /// Publishes a message when the round is installed.
+    /// Publishes a message when the replies of the round are released.
     pub(crate) fn publish(&mut self, topic: Topic, channel: &[u8], payload: &[u8]) {
         self.effects.messages_len += channel.len() + payload.len() + ROW_OVERHEAD;
         self.effects.messages.push(Message {

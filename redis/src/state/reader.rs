@@ -3,7 +3,7 @@
 //! A key that has expired is hidden, even if its deletion has not been logged yet. The reader notes
 //! such keys, so that the caller can have them deleted before it replies.
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -19,6 +19,9 @@ use crate::encoding::{DATA, key};
 use crate::error::Result;
 use crate::resp::{Args, Reply};
 use crate::slots::Ownership;
+
+/// The most expired keys that one command deletes. Active expiry deletes the others.
+const EXPIRED_KEYS_MAX: usize = 10_000;
 
 /// Executes a read command.
 pub type ReadHandler = fn(&mut Reader<'_>, Args<'_>, &mut Reply<'_>) -> Result;
@@ -58,7 +61,9 @@ pub struct Reader<'a> {
     /// The lookups so far, for statistics.
     pub lookups: Lookups,
     /// The keys that were found to have expired.
-    pub expired: Vec<Vec<u8>>,
+    pub(super) expired: RefCell<Vec<Vec<u8>>>,
+    /// The key of a long string that is stored whole and was read in part.
+    pub(crate) long_string: Option<Vec<u8>>,
     source: Source<'a>,
     /// The slots of the group, if the database is sharded.
     ownership: Option<Arc<Ownership>>,
@@ -89,7 +94,8 @@ impl<'a> Reader<'a> {
             now_ms,
             random: Random::new(seed),
             lookups: Lookups::default(),
-            expired: Vec::new(),
+            expired: RefCell::default(),
+            long_string: None,
             source,
             ownership: None,
             slot: None,
@@ -182,16 +188,27 @@ impl<'a> Reader<'a> {
             }
             _ => self.find_in_view()?,
         };
-        let is_expired = head.as_ref().is_some_and(|head| head.is_expired(self.now_ms));
-        if is_expired {
-            self.expired.push(user_key.to_vec());
-        }
-        let head = head.filter(|_| !is_expired);
+        let head = head.filter(|head| self.is_live(user_key, head));
         match head {
             Some(_) => self.lookups.hits += 1,
             None => self.lookups.misses += 1,
         }
         Ok(head)
+    }
+
+    /// Returns whether a stored key has not expired, and notes it otherwise.
+    pub(crate) fn is_live(&self, user_key: &[u8], head: &Head) -> bool {
+        let is_expired = head.is_expired(self.now_ms);
+        if is_expired && self.expired.borrow().len() < EXPIRED_KEYS_MAX {
+            self.expired.borrow_mut().push(user_key.to_vec());
+        }
+        !is_expired
+    }
+
+    /// Returns whether the command should run in the executor, which then deletes the expired keys
+    /// that it has come across, or divides a long string into chunks.
+    pub fn needs_upkeep(&self) -> bool {
+        !self.expired.borrow().is_empty() || self.long_string.is_some()
     }
 
     /// Returns the newest head of the key in `scratch`, from the cache if possible.

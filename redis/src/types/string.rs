@@ -1,9 +1,11 @@
 //! The storage of strings: whole in the head, or in chunks.
 //!
 //! A string that is written as a whole stays in its head, where one lookup reads it. The first
-//! change to a part of a long string divides it into chunks, and later changes write only the
-//! chunks that they touch. Each chunk is one row of a collection, whose key is the chunk's number
-//! (8 bytes). Trailing zeros are left out, and so is a chunk that has only zeros.
+//! change to a part of a long string divides it into chunks, as does the first read of a small part
+//! of a very long one. Later commands use only the chunks that they touch.
+//!
+//! Each chunk is one row of a collection, whose key is the chunk's number (8 bytes).
+//! Trailing zeros are left out, and so is a chunk that has only zeros.
 //!
 //! The collection's length is the number of stored chunks. Its metadata is the length of the string
 //! as a varint.
@@ -20,11 +22,15 @@ use crate::encoding::number::{ordered, push_varint, take_varint};
 use crate::error::{CommandError, Result};
 use crate::state::apply::{Apply, KeyState};
 use crate::state::budget::{READ_REPLY_LEN_MAX, Store};
+use crate::state::reader::Reader;
 
 /// The maximum length of a string in bytes, which is 2^32 bits, as in Redis.
 pub const STRING_LEN_MAX: usize = 512 << 20;
 /// A string of up to this many bytes stays in its head when a part of it changes.
 const WHOLE_LEN_MAX: usize = 4096;
+/// A string stays in its head when a part of it is read, unless this many bytes are not wanted.
+/// Dividing it costs a write, so it must save much more than for a change.
+const UNWANTED_LEN_MAX: usize = 1 << 20;
 
 /// A string, bitmap or HyperLogLog. Call [`save`](Self::save) after changing it.
 #[derive(Debug)]
@@ -107,6 +113,33 @@ impl<'a> ByteString<'a> {
             ControlFlow::Continue(())
         })?;
         Ok(bytes.into())
+    }
+
+    /// Like [`read`](Self::read), for a read command on `key`. If that loads far more than it needs,
+    /// it asks for the string to be [divided](Self::divide).
+    pub fn read_part(
+        &self,
+        reader: &mut Reader<'_>,
+        key: &[u8],
+        range: Range<usize>,
+    ) -> Result<Cow<'_, [u8]>> {
+        if matches!(self.0, Storage::Whole(_)) && self.len() > range.len() + UNWANTED_LEN_MAX {
+            reader.long_string = Some(key.to_vec());
+        }
+        self.read(reader, range)
+    }
+
+    /// Divides a long string into chunks without reporting an event, unless the disk is full.
+    pub(crate) fn divide(apply: &mut Apply<'_, '_>, key: &KeyState) -> Result {
+        let Some(head) = key.live().filter(|head| head.kind() == Kind::String) else {
+            return Ok(());
+        };
+        if apply.grow().is_err() {
+            return Ok(());
+        }
+        let mut string = ByteString::open(Some(head))?;
+        string.grow(apply, 0)?;
+        string.save(apply, key, key.expire_ms())
     }
 
     /// Calls `visit` with the offset and the bytes of each stored part of a range, in order. All

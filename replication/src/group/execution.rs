@@ -26,6 +26,9 @@
 //! A round that is too large for one entry writes *parts* first. Each is handed on like a round
 //! without replies, so it obeys the same limits.
 //!
+//! A round without changes can have a *broadcast*: bytes for every replica that are not logged. It
+//! leaves with the round's replies. No round starts until then, so no later entry overtakes it.
+//!
 //! This module has no threads and reads no clock. A driver calls [`Execution::run`], on any thread.
 
 use std::collections::VecDeque;
@@ -57,6 +60,14 @@ const REFUSE_AFTER_US: u64 = 5_000_000;
 
 /// A proposal that was parked this often waits for the disk in the executor, so it cannot starve.
 const PARKINGS_MAX: u32 = 3;
+
+/// An entry of this many bytes makes the executor count as busy while it is installed, but for no
+/// longer than [`INSTALL_US_MAX`], so that proposers still notice a hung disk.
+const SLOW_ENTRY_LEN: usize = 1 << 20;
+const INSTALL_US_MAX: u64 = 60_000_000;
+
+/// Receives the broadcasts of a group on one of its replicas. It must not block.
+pub type Listener = Box<dyn Fn(&[u8]) + Send + Sync>;
 
 /// Executes requests against the committed state plus its own uncommitted changes.
 ///
@@ -97,6 +108,14 @@ pub trait Executor: Send {
     /// cannot see yet, and returns true. It is called until it returns false, before the round
     /// ends.
     fn write_part(&mut self, entry: &mut Vec<u8>) -> bool;
+
+    /// If the effects of the round need not be logged, removes and returns them. The round then
+    /// ends without changes, and each replica's [`listener`](Self::listener) gets the bytes at most
+    /// once.
+    fn take_broadcast(&mut self) -> Option<Vec<u8>>;
+
+    /// Returns the function that receives broadcasts on this replica. It is called once.
+    fn listener(&self) -> Listener;
 
     /// Ends the round. If it has changes, appends the command that installs them to `entry` and
     /// returns true.
@@ -286,6 +305,13 @@ struct Pipeline {
     held: VecDeque<Held>,
     /// The bytes of all rounds that have run and are not released.
     held_len: usize,
+    /// Whether a round has a broadcast that was neither sent nor dropped.
+    has_broadcast: bool,
+    /// The broadcasts that the driver has yet to send to the followers.
+    outbox: Vec<Vec<u8>>,
+    /// Whether a slow entry is being installed, and when that was first noticed.
+    is_installing: bool,
+    installing_since_us: Option<u64>,
 }
 
 impl Pipeline {
@@ -301,7 +327,8 @@ impl Pipeline {
         let can_start = self.started == Some((term, self.generation))
             || is_settled
             || canary::is_on(canary::EXECUTOR_STARTS_EARLY);
-        (has_work && can_start && self.held_len < HELD_LEN_MAX).then_some(term)
+        let has_room = self.held_len < HELD_LEN_MAX && !self.has_broadcast;
+        (has_work && can_start && has_room).then_some(term)
     }
 
     /// Drops the round `serial` and all later ones. None of them may have been appended.
@@ -358,6 +385,7 @@ pub struct Execution {
     /// Locked while a round runs and is handed on, which keeps the rounds in order.
     executor: Mutex<Box<dyn Executor>>,
     pipeline: Mutex<Pipeline>,
+    listener: Listener,
     wake: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// When the leader's executor was last known to be busy, on the steady clock.
     busy_us: AtomicU64,
@@ -367,6 +395,7 @@ pub struct Execution {
 impl Execution {
     pub(super) fn new(executor: Box<dyn Executor>) -> Self {
         Self {
+            listener: executor.listener(),
             executor: Mutex::new(executor),
             pipeline: Mutex::default(),
             wake: OnceLock::new(),
@@ -424,6 +453,29 @@ impl Execution {
         self.wake();
     }
 
+    /// Notes that an entry of `len` bytes is being installed.
+    pub(super) fn begin_install(&self, len: usize) {
+        if len >= SLOW_ENTRY_LEN {
+            lock(&self.pipeline).is_installing = true;
+        }
+    }
+
+    /// Notes that no entry is being installed.
+    pub(super) fn end_install(&self) {
+        let mut pipeline = lock(&self.pipeline);
+        (pipeline.is_installing, pipeline.installing_since_us) = (false, None);
+    }
+
+    /// Passes a broadcast of the leader to this replica.
+    pub(super) fn receive(&self, broadcast: &[u8]) {
+        (self.listener)(broadcast);
+    }
+
+    /// Removes the broadcasts that must be sent to the followers, before any later entry.
+    pub(super) fn take_outbox(&self) -> Vec<Vec<u8>> {
+        std::mem::take(&mut lock(&self.pipeline).outbox)
+    }
+
     /// Queues a proposal, or refuses it unless this node leads in `term`. `origin` is the node that
     /// forwarded it. The caller must then call [`run`](Self::run) or [`wake`](Self::wake).
     pub fn submit(&self, proposal: Proposal, origin: Option<NodeId>, term: u64) {
@@ -468,6 +520,13 @@ impl Execution {
         let mut pipeline = lock(&self.pipeline);
         let elapsed_us = pipeline.running_since_us.map_or(0, |since| now_us.saturating_sub(since));
         if elapsed_us < BUSY_AFTER_US {
+            if pipeline.is_installing {
+                let since_us = *pipeline.installing_since_us.get_or_insert(now_us);
+                if now_us.saturating_sub(since_us) < INSTALL_US_MAX {
+                    self.note_busy(now_us);
+                    return true;
+                }
+            }
             // Each part counts as a sign of life, so a proposer does not wait for a hung disk.
             return pipeline.open.is_some()
                 && now_us.saturating_sub(self.busy_us()) < BUSY_AFTER_US;
@@ -486,7 +545,8 @@ impl Execution {
     }
 
     /// The last time on the steady clock at which the leader's executor was known to be in a long
-    /// round, or 0. A proposer should not give up while that is recent.
+    /// round or a slow entry was being installed, or 0. A proposer should not give up while that is
+    /// recent.
     pub fn busy_us(&self) -> u64 {
         self.busy_us.load(Ordering::Relaxed)
     }
@@ -525,7 +585,7 @@ impl Execution {
         };
         let is_open = running.round.serial != running.round.first_serial;
         let executed = if is_open { Ok(()) } else { running.run(clock, now, is_brief) };
-        let (loads, mut open) = (running.loads, None);
+        let (loads, mut open, mut has_broadcast) = (running.loads, None, false);
         let time_ms = clock().wall_ms;
         let mut part = round::round_entry(time_ms);
         if executed.is_ok() && executor.write_part(&mut part) {
@@ -538,6 +598,10 @@ impl Execution {
             };
             open = Some(std::mem::replace(&mut round, part));
         } else {
+            if let Some(bytes) = executed.is_ok().then(|| executor.take_broadcast()).flatten() {
+                has_broadcast = true;
+                round.answers.insert(0, self.broadcast(bytes));
+            }
             round.entry = executed.map(|()| end_round(&mut **executor, &round.answers, time_ms));
         }
         let replies = round.answers.iter().map(|answer| answer.waiter.replies.len());
@@ -547,6 +611,7 @@ impl Execution {
         pipeline.running_since_us = None;
         pipeline.held_len += round.len;
         pipeline.open = open;
+        pipeline.has_broadcast = has_broadcast;
         let stale = pipeline.drop_stale_round();
         pipeline.executor_has_work = round.entry.is_ok() && executor.has_work();
         if round.entry.is_err() {
@@ -562,6 +627,16 @@ impl Execution {
             self.wake();
         }
         true
+    }
+
+    /// Wraps a broadcast as a reply, so that it shares the fate of the other replies of its round.
+    fn broadcast(self: &Arc<Self>, mut bytes: Vec<u8>) -> Answered {
+        if canary::is_on(canary::BROADCAST_BEFORE_COMMIT) {
+            self.receive(&std::mem::take(&mut bytes));
+        }
+        let sink = Arc::new(BroadcastSink(self.clone()));
+        let waiter = Waiter { tag: Tag::default(), format: 0, replies: bytes, sink };
+        Answered { waiter, executed: 0, is_complete: true, has_written: false, is_forwarded: false }
     }
 
     /// Returns an empty round and its term, if one can start. Restarts the executor if necessary.
@@ -712,6 +787,28 @@ impl CompletionSink for Execution {
 
     fn wake(&self) {
         Execution::wake(self);
+    }
+}
+
+/// Sends a broadcast when its round is released, and lets the next round start.
+struct BroadcastSink(Arc<Execution>);
+
+impl CompletionSink for BroadcastSink {
+    fn push(&self, Completion { replies, last, failure, .. }: Completion) -> bool {
+        if failure.is_none() {
+            self.0.receive(&replies);
+        }
+        let mut pipeline = lock(&self.0.pipeline);
+        // Only a group that is not replicated has the term 0.
+        if failure.is_none() && last.term > 0 {
+            pipeline.outbox.push(replies);
+        }
+        pipeline.has_broadcast = false;
+        true
+    }
+
+    fn wake(&self) {
+        Execution::wake(&self.0);
     }
 }
 

@@ -16,13 +16,15 @@ const TIME: u8 = 4;
 const WAIT_REQUEST: u8 = 5;
 const WAIT_REPLY: u8 = 6;
 const BUSY: u8 = 7;
+const BROADCAST: u8 = 8;
 
 /// The most entries in one forwarded proposal.
 const FORWARD_ENTRIES_MAX: u64 = 1 << 16;
 
 /// A message between two members of a group.
 ///
-/// The transport may drop or reorder messages, but it must not duplicate a `Forward`.
+/// The transport may drop or reorder messages, but it must not duplicate a `Forward` or a
+/// `Broadcast`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerMessage {
     /// A message between the replicas.
@@ -58,6 +60,8 @@ pub enum PeerMessage {
     Time(u64),
     /// The leader's executor is in a long round, so forwarded proposals take longer.
     Busy,
+    /// The effects of a round that has no entry, for the listener of each executor.
+    Broadcast(Vec<u8>),
     /// Asks the leader which nodes have an entry on disk.
     WaitRequest {
         /// Returned in the reply.
@@ -147,6 +151,10 @@ impl PeerMessage {
             }
             Self::Time(wall_ms) => begin(TIME, &[*wall_ms]),
             Self::Busy => begin(BUSY, &[]),
+            Self::Broadcast(bytes) => {
+                begin(BROADCAST, &[]);
+                put_bytes(&mut out, bytes);
+            }
             Self::WaitRequest { id, entry } => {
                 begin(WAIT_REQUEST, &[*id, entry.index.0, entry.term]);
             }
@@ -296,6 +304,7 @@ impl<'a> Input<'a> {
             },
             TIME => PeerMessage::Time(self.word()?),
             BUSY => PeerMessage::Busy,
+            BROADCAST => PeerMessage::Broadcast(self.bytes()?.to_vec()),
             WAIT_REQUEST => PeerMessage::WaitRequest { id: self.word()?, entry: self.log_id()? },
             WAIT_REPLY => {
                 let (id, replicas) = (self.word()?, usize::try_from(self.word()?).ok()?);
@@ -323,6 +332,7 @@ mod tests {
             PeerMessage::Forward { id: 1 << 40, term: 3, format: 1, entries },
             PeerMessage::Time(1 << 41),
             PeerMessage::Busy,
+            PeerMessage::Broadcast(b"news".to_vec()),
             PeerMessage::WaitRequest { id: 9, entry: last },
         ];
         for copies in [None, Some(Copies::default()), Some(Copies { on_leader: true, replicas: 2 })]

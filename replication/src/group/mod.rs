@@ -36,7 +36,7 @@ mod round;
 mod sessions;
 mod time;
 
-pub use execution::{Accepted, Execution, Executor, Load, Progress, Round, Work};
+pub use execution::{Accepted, Execution, Executor, Listener, Load, Progress, Round, Work};
 pub use ids::{ClusterId, GroupId, LogId, NodeId};
 pub use machine::{GroupMachine, Machine, ReplyBuffer, Shared, keyspace_entries};
 pub use membership::AdminCommand;

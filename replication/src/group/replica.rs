@@ -236,6 +236,7 @@ impl GroupReplica {
     pub fn step(&mut self, input: Input, now: Now, effects: &mut Effects) -> Result<()> {
         self.now = now;
         self.replica.set_time(now.steady_us);
+        self.send_broadcasts(effects);
         match input {
             Input::Tick => {
                 self.end_round(Event::Tick, effects);
@@ -601,6 +602,9 @@ impl GroupReplica {
             PeerMessage::Busy => {
                 self.execution().inspect(|execution| execution.note_busy(self.now.steady_us));
             }
+            PeerMessage::Broadcast(bytes) => {
+                self.execution().inspect(|execution| execution.receive(&bytes));
+            }
             PeerMessage::WaitRequest { id, entry } => {
                 let copies = Copies::count(&self.replica.status(), entry);
                 effects.messages.push((from, PeerMessage::WaitReply { id, copies }));
@@ -797,8 +801,23 @@ impl GroupReplica {
         }
     }
 
+    /// Sends the released broadcasts to the members that have data.
+    fn send_broadcasts(&self, effects: &mut Effects) {
+        for bytes in self.execution().map(|execution| execution.take_outbox()).unwrap_or_default() {
+            let status = self.replica.status();
+            let peers = status.peers.iter().filter(|peer| peer.role != crate::MemberRole::Witness);
+            let nodes = peers.map(|peer| NodeId::hosting(peer.id));
+            effects
+                .messages
+                .extend(nodes.map(|node| (node, PeerMessage::Broadcast(bytes.clone()))));
+        }
+    }
+
     fn reply_to_peers(&self, effects: &mut Effects) {
-        for Completion { tag, replies, executed, last, failure } in lock(&self.remote).drain(..) {
+        // A broadcast is released before the replies of its round, and must be sent before them.
+        let completions = std::mem::take(&mut *lock(&self.remote));
+        self.send_broadcasts(effects);
+        for Completion { tag, replies, executed, last, failure } in completions {
             let id = tag.sequence;
             let reply = PeerMessage::ForwardReply { id, executed, last, failure, replies };
             effects.messages.push((NodeId(tag.client), reply));

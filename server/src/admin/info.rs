@@ -52,6 +52,12 @@ pub(super) fn info(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<Next, Failure> {
+    reply.verbatim(&info_text(connection.server, connection.state.route.database(), args));
+    Ok(Next::Continue)
+}
+
+/// Returns the reply to `INFO` for a client of the named `database`.
+pub(crate) fn info_text(server: &Server, database: &str, args: Args<'_>) -> String {
     let asked = |word: &str| (1..args.len()).any(|at| args.is(at, word));
     let everything = asked("all") || asked("everything");
     let defaults = args.len() == 1 || asked("default");
@@ -66,15 +72,12 @@ pub(super) fn info(
             // Writing to a string cannot fail.
             let _ = write!(text, "# {title}\r\n");
             let _ = match section {
-                OfServer(write) => write(connection.server, &mut text),
-                OfDatabase(write) => {
-                    write(connection.server, connection.state.route.database(), &mut text)
-                }
+                OfServer(write) => write(server, &mut text),
+                OfDatabase(write) => write(server, database, &mut text),
             };
         }
     }
-    reply.verbatim(&text);
-    Ok(Next::Continue)
+    text
 }
 
 fn server(server: &Server, out: &mut String) -> std::fmt::Result {

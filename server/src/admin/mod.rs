@@ -29,7 +29,7 @@ pub(crate) use self::connection::named_database;
 use crate::connection::Context;
 use crate::connection::session::{pubsub, transaction};
 
-pub(crate) use info::resident_bytes;
+pub(crate) use info::{info_text, resident_bytes};
 pub(crate) use member::state as peer_state;
 
 /// Executes a connection or administration command.

@@ -143,7 +143,9 @@ impl EventLoop {
         inbox: Arc<Inbox>,
         completion_fd: Option<OwnedFd>,
     ) -> std::io::Result<()> {
-        server.standalone().inspect(|store| crate::runtime::host::attach(&server, store.redis()));
+        server.standalone().inspect(|store| {
+            crate::runtime::host::attach(&server, store.redis(), store.database())
+        });
         let (parking, mailbox) = (server.clone(), inbox.mailbox.clone());
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()

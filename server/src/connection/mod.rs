@@ -210,8 +210,8 @@ impl Outcome {
 struct ReadOutcome {
     result: Result<(), Failure>,
     lookups: Lookups,
-    /// Whether it came across an expired key.
-    has_expired: bool,
+    /// See [`Reader::needs_upkeep`].
+    needs_upkeep: bool,
 }
 
 /// A client connection and its buffers.
@@ -658,13 +658,13 @@ impl Connection {
         }
         self.count_call(place);
         self.show_to_monitors(self.parser.args(&self.input[self.taken..]));
-        let Some(ReadOutcome { result, lookups, has_expired }) = outcome else {
+        let Some(ReadOutcome { result, lookups, needs_upkeep }) = outcome else {
             return Step::Block(blocking.expect("only a blocking read has not run"));
         };
 
         // Only the leader's clock decides that a key has expired, and it deletes the key before
         // anyone is told. The key then stays absent, whatever happens to the clocks.
-        if has_expired && self.may_delete_expired() {
+        if needs_upkeep && self.may_do_upkeep() {
             self.output.truncate(before);
             return self.collect(command);
         }
@@ -690,7 +690,7 @@ impl Connection {
 
         self.count_call(place);
         self.show_to_monitors(command.args());
-        if reads.has_expired && self.may_delete_expired() {
+        if reads.needs_upkeep && self.may_do_upkeep() {
             self.collect(&table::COMMANDS[place]);
         } else {
             self.respond(|reply| reply.raw(&reads.replies));
@@ -698,8 +698,8 @@ impl Connection {
         true
     }
 
-    /// Returns whether a read that finds an expired key may go to the executor.
-    fn may_delete_expired(&self) -> bool {
+    /// Returns whether a read that needs upkeep may go to the executor.
+    fn may_do_upkeep(&self) -> bool {
         !self.state.reads_stale
             && !self.server.is_paused(true)
             && self.state.route.store().may_clean_up()
@@ -764,8 +764,8 @@ impl Connection {
             let mut reply = Reply::new(&mut self.output, self.state.protocol);
             let result = reader.execute(handler, args, &mut reply);
             if !is_single || store.is_unmoved(moves) {
-                let has_expired = !reader.expired.is_empty();
-                return ReadOutcome { result, lookups: reader.lookups, has_expired };
+                let needs_upkeep = reader.needs_upkeep();
+                return ReadOutcome { result, lookups: reader.lookups, needs_upkeep };
             }
             self.output.truncate(before);
         }

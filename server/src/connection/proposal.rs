@@ -223,9 +223,12 @@ impl Connection {
         // A blocked command can be served even if the replies of its proposal are lost.
         let delivery = wait.and_then(|wait| wait.abandon(failure));
         let count = delivery.as_ref().map_or(usize::MAX, |delivery| delivery.position);
-        // Reads continue while a disk is full or has failed.
+        // Reads continue while a disk is full or has failed, or too few replicas are in sync.
         let can_read = self.state.route.store().is_standalone()
-            || *failure == Failure::Refused(Refusal::DiskFull);
+            || matches!(
+                failure,
+                Failure::Refused(Refusal::DiskFull | Refusal::TooFewInSync { .. })
+            );
 
         for _ in 0..count.min(self.batch.roles().count()) {
             match (self.batch.first_role(), failure) {

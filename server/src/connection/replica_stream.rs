@@ -19,6 +19,7 @@ use crate::runtime::server::Server;
 use crate::runtime::store::Store;
 use strandline_node::clock;
 use strandline_redis::resp::Reply;
+use strandline_redis::session::ReplicaFeed;
 use strandline_replication::FileOffer;
 
 /// The longest interval between frames.
@@ -85,6 +86,7 @@ impl Connection {
             self.send().await?;
             return Ok(());
         }
+        let feed = ReplicaFeed::new(store.redis().broker.clone(), self.client.id);
         self.accept("STREAM").await?;
         let replicas = store.replicas();
         let host = host.unwrap_or_else(|| self.client.address.ip().to_canonical().to_string());
@@ -99,7 +101,7 @@ impl Connection {
         };
         let (input, output) = tokio::io::split(&mut self.stream);
         tokio::select! {
-            ended = send_entries(&server, output, from) => ended,
+            ended = send_entries(&server, output, from, &feed) => ended,
             ended = receive(input, heard) => ended,
         }
     }
@@ -176,11 +178,12 @@ fn checkpoint_for(store: &Store, node: u128) -> Checkpoint {
     }
 }
 
-/// Sends entries as they become durable.
+/// Sends entries as they become durable, and the broadcasts between them.
 async fn send_entries(
     server: &Server,
     mut output: impl tokio::io::AsyncWrite + Unpin,
     from: Index,
+    feed: &ReplicaFeed,
 ) -> Result<(), Ended> {
     let (store, stalled) = (server.sole_store(), server.stall_timeout());
     let db = store.db();
@@ -198,7 +201,16 @@ async fn send_entries(
             encode_records(server, &records, &mut bytes)?;
         }
         let has_more = bytes.len() >= PIECE_LEN;
-        if bytes.is_empty() {
+
+        // This has every broadcast that precedes one of the entries. The replica keeps those that
+        // follow one until it has installed it.
+        let mut broadcasts = Vec::new();
+        for broadcast in feed.take().ok_or("the replica is too slow for the published messages")? {
+            Frame::Broadcast(&broadcast).encode(&mut broadcasts);
+        }
+        if !broadcasts.is_empty() {
+            write_all(&mut output, &broadcasts, stalled).await?;
+        } else if bytes.is_empty() {
             Frame::Heartbeat { durable: db.durable() }.encode(&mut bytes);
         }
         write_all(&mut output, &bytes, stalled).await?;
@@ -207,7 +219,10 @@ async fn send_entries(
             continue;
         }
         // If nothing new arrives in time, the next round sends a heartbeat.
-        let _ = tokio::time::timeout(pause(db), moved).await;
+        tokio::select! {
+            _ = tokio::time::timeout(pause(db), moved) => {}
+            () = std::future::poll_fn(|context| feed.poll_ready(context)) => {}
+        }
     }
 }
 

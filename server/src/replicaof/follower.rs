@@ -325,6 +325,7 @@ fn take_frame(
             server.sole_store().group().drive();
             replication.heard(assignment.epoch, last);
         }
+        Frame::Broadcast(bytes) => server.sole_store().redis().receive_broadcast(bytes),
         _ => return Err(malformed("an unexpected frame")),
     }
     if !more {

@@ -64,7 +64,9 @@ pub(crate) fn outlet(server: Weak<Server>, store: &Arc<Store>) -> Outlet {
         let server = server.upgrade();
         if let Some(node) = server.as_ref().and_then(|server| server.node()) {
             let parts = [database.as_bytes(), channel, payload];
-            send(node, &encode([group.0, index.0, number], parts), true);
+            // Only one leader sends a message that is not logged.
+            let position = if index == Index(0) { [0; 3] } else { [group.0, index.0, number] };
+            send(node, &encode(position, parts), true);
         }
     };
     Outlet {

@@ -18,11 +18,17 @@ const SHUTTING_DOWN: &str = "TRYAGAIN this node is shutting down; the command wa
 struct ServerHost {
     server: Weak<Server>,
     started: Instant,
+    /// The name of the database of the store.
+    database: String,
 }
 
 /// Makes `server` the host of the executor of a store.
-pub(crate) fn attach(server: &Arc<Server>, redis: &Shared) {
-    let host = ServerHost { server: Arc::downgrade(server), started: server.started };
+pub(crate) fn attach(server: &Arc<Server>, redis: &Shared, database: &str) {
+    let host = ServerHost {
+        server: Arc::downgrade(server),
+        started: server.started,
+        database: database.to_owned(),
+    };
     redis.host.get_or_init(|| Box::new(host));
 }
 
@@ -41,7 +47,7 @@ impl Host for ServerHost {
     fn record(&self, executed: &Executed<'_>) {
         let Some(server) = self.server.upgrade() else { return };
         // The connection of a local client has counted the call.
-        if !matches!(executed.sender, Sender::Client(_)) {
+        if matches!(executed.sender, Sender::Peer | Sender::Script) {
             server.stats.commands[executed.place].calls.fetch_add(1, Ordering::Relaxed);
         }
         server.record(executed);
@@ -49,6 +55,12 @@ impl Host for ServerHost {
 
     fn has_script(&self, sha: &[u8]) -> bool {
         self.server.upgrade().is_some_and(|server| server.scripts.contains(sha))
+    }
+
+    fn info(&self, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+        let server = self.server.upgrade().ok_or(CommandError::other(SHUTTING_DOWN))?;
+        reply.verbatim(&crate::admin::info_text(&server, &self.database, args));
+        Ok(())
     }
 
     fn eval(

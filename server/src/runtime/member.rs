@@ -128,7 +128,7 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
     if let Some(server) = server.upgrade() {
         redis.broker = server.broker_of(&database);
         redis.users = server.users.new_table();
-        super::host::attach(&server, &redis);
+        super::host::attach(&server, &redis, &database);
     }
     let (redis, server, disk) = (Arc::new(redis), server.clone(), disk.clone());
     let machine = Box::new(RedisMachine::new(redis.clone()));

@@ -487,8 +487,8 @@ impl Server {
             return;
         }
         let client = match sender {
-            Sender::Client(id) => self.clients.get(id),
-            Sender::Peer | Sender::Script => None,
+            Sender::Client(id) | Sender::Waiter(Some(id)) => self.clients.get(id),
+            Sender::Peer | Sender::Script | Sender::Waiter(None) => None,
         };
         let command = SlowCommand {
             id: 0,

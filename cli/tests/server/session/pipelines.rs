@@ -1,6 +1,6 @@
 //! Pipelines that mix reads, writes, transactions and scripts, and their statistics.
 
-use super::{Ports, everywhere};
+use super::{Ports, everywhere, primary_and_replica};
 use crate::common::process::Client;
 use crate::replicaof::harness::Process;
 
@@ -118,4 +118,49 @@ fn a_slow_script_makes_other_writes_wait_and_not_fail() {
     assert_eq!(node.ask("script kill"), "OK");
     assert!(slow.take().unwrap().starts_with("-ERR"));
     assert!(node.ask("incr n").parse::<u64>().is_ok());
+}
+
+#[test]
+fn a_blocked_command_is_timed_when_it_is_served() {
+    let node = Process::start(&[]);
+    let (mut waiter, mut other) = (node.client(), node.client());
+    waiter.send("blpop q 0");
+    node.await_answer("info clients", "blocked_clients:1");
+    other.check(&[("config set slowlog-log-slower-than 0", "OK"), ("rpush q job", "1")]);
+    waiter.receives(&["q job"]);
+    assert!(other.ask("slowlog get 10").contains("blpop q 0"));
+    assert!(other.ask("info commandstats").contains("cmdstat_blpop:calls=1,"));
+}
+
+#[test]
+fn a_watch_on_a_replica_fails_only_if_the_primary_changes_its_key() {
+    let (primary, replica) = primary_and_replica();
+    let mut client = replica.client();
+    let cases = [("other", "first", "1"), ("watched", "second", "(nil)"), ("other", "third", "1")];
+    for (key, value, expected) in cases {
+        client.check(&[("watch watched", "OK")]);
+        primary.ask(&format!("set {key} {value}"));
+        replica.await_answer(&format!("get {key}"), value);
+        assert_eq!(client.transact(&["exists other"]), expected, "{key}");
+    }
+}
+
+#[test]
+fn reading_a_part_of_a_long_string_divides_it_once() {
+    let node = Process::start(&[]);
+    let mut client = node.client();
+    let applied = || {
+        let info = node.ask("info everything");
+        info.lines().find(|line| line.starts_with("applied_index:")).unwrap().to_owned()
+    };
+    let set = r#"eval "return redis.call('set', 's', ('ab'):rep(1e6), 'ex', 1000)" 0"#;
+    client.check(&[(set, "OK"), ("watch s", "OK")]);
+    let whole = applied();
+    client.check(&[("getrange s 1001 1003", "bab")]);
+    let divided = applied();
+    assert_ne!(divided, whole);
+
+    client.check(&[("getbit s 7", "1"), ("getrange s -2 -1", "ab"), ("strlen s", "2000000")]);
+    assert_eq!(applied(), divided);
+    assert_eq!(client.transact(&["persist s"]), "1");
 }

@@ -1,6 +1,7 @@
 //! Subscriptions, keyspace notifications and `MONITOR`.
 
 use super::{Ports, everywhere, primary_and_replica};
+use crate::common::process::Client;
 use crate::replicaof::harness::Process;
 
 #[test]
@@ -112,4 +113,55 @@ fn a_replica_delivers_the_messages_of_its_primary_and_its_own() {
     client.receives(&["message c far"]);
     assert_eq!(replica.ask("publish c near"), "1");
     client.receives(&["message c near"]);
+}
+
+/// Alternates between messages that are logged and messages that are not.
+fn messages_keep_their_order(mut publisher: Client, mut subscriber: Client) {
+    subscriber.check(&[("subscribe c", "subscribe c 1")]);
+    for number in 0..20 {
+        publisher.transact(&["incr n", &format!("publish c logged{number}")]);
+        publisher.ask(&format!("publish c plain{number}"));
+    }
+    for number in 0..20 {
+        subscriber.receives(&[&format!("message c logged{number}")]);
+        subscriber.receives(&[&format!("message c plain{number}")]);
+    }
+}
+
+/// Returns the index of the last entry that the client's node has applied.
+fn applied(client: &mut Client) -> String {
+    client.ask("get n");
+    let info = client.ask("info everything");
+    info.lines().find(|line| line.starts_with("applied_index:")).unwrap().to_owned()
+}
+
+fn publishing_alone_logs_nothing(mut publisher: Client, mut subscriber: Client) {
+    subscriber.check(&[("subscribe c", "subscribe c 1")]);
+    publisher.check(&[("set n 1", "OK")]);
+    let before = applied(&mut publisher);
+    publisher.ask("publish c one");
+    publisher.transact(&["get n", "publish c two"]);
+    publisher.ask(r#"eval "return redis.call('publish', 'c', 'three')" 0"#);
+    subscriber.receives(&["message c one", "message c two", "message c three"]);
+    assert_eq!(applied(&mut publisher), before);
+}
+
+#[test]
+fn messages_need_no_entry_and_keep_their_order() {
+    everywhere(&[
+        |ports| publishing_alone_logs_nothing(ports.far(), ports.near()),
+        |ports| messages_keep_their_order(ports.far(), ports.near()),
+    ]);
+    let (primary, replica) = primary_and_replica();
+    publishing_alone_logs_nothing(primary.client(), replica.client());
+    messages_keep_their_order(primary.client(), replica.client());
+}
+
+#[test]
+fn a_script_can_ask_about_the_server_and_its_subscribers() {
+    let node = Process::start(&[]);
+    let mut subscriber = node.client();
+    subscriber.check(&[("subscribe c", "subscribe c 1")]);
+    assert_eq!(node.ask(r#"eval "return redis.call('pubsub', 'numsub', 'c')" 0"#), "c 1");
+    assert!(node.ask(r#"eval "return redis.call('info')" 0"#).contains("redis_version:"));
 }

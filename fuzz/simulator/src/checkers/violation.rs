@@ -29,6 +29,8 @@ pub enum Checker {
     Replies,
     /// Transactions are atomic and isolated.
     Transactions,
+    /// Published messages arrive in order, at most once, and after the state that they describe.
+    Messages,
     /// A slot is open in at most one group, and only that group keeps and counts its rows.
     Ownership,
     /// Every member of the in-sync set has every committed entry on disk.
@@ -61,6 +63,7 @@ impl Checker {
             Checker::ExactlyOnce => "exactly-once",
             Checker::Replies => "replies",
             Checker::Transactions => "transactions",
+            Checker::Messages => "messages",
             Checker::Ownership => "ownership",
             Checker::InSync => "in-sync",
             Checker::Liveness => "liveness",

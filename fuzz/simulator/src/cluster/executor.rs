@@ -5,11 +5,10 @@
 //! a later event, so proposals pile up and rounds arrive after their term has ended.
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use strandline_redis::commands::Command;
 use strandline_redis::error::Result;
-use strandline_redis::executor::{Calls, Executed, Host};
+use strandline_redis::executor::{Calls, Host};
 use strandline_redis::resp::{Args, Reply};
 use strandline_replication::ReplicaId;
 use strandline_replication::group::{GroupReplica, Input, Load, Now, Round};
@@ -23,16 +22,6 @@ use crate::simulation::{Phase, Simulation};
 pub(crate) struct ScriptHost(Scripts);
 
 impl Host for ScriptHost {
-    fn refusal(&self, _: bool) -> Option<&'static str> {
-        None
-    }
-
-    fn elapsed(&self) -> Duration {
-        Duration::ZERO
-    }
-
-    fn record(&self, _: &Executed<'_>) {}
-
     fn has_script(&self, sha: &[u8]) -> bool {
         self.0.contains(sha)
     }

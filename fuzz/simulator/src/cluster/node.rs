@@ -32,6 +32,7 @@ use crate::faults::swarm::{FaultClass, Swarm};
 use crate::hash::Digest;
 use crate::simulation::Event;
 use crate::workload::machine::{ApplyEvent, ApplyLog, Catalog, RecordingMachine, TRACES};
+use crate::workload::news::{self, Audience};
 use crate::workload::operation::{read_register, register_key};
 use crate::workload::redis;
 use crate::workload::requests::Purpose;
@@ -137,6 +138,8 @@ pub(crate) struct Node {
     pub(crate) rounds: VecDeque<Round>,
     /// The tickets of the clients that may be blocked on the list of jobs.
     pub(crate) consumers: VecDeque<Ticket>,
+    /// The subscriber of the current process.
+    pub(crate) audience: Option<Audience>,
     /// The transactions of transfers whose balances have been read.
     pub(crate) prepared: Vec<Vec<u8>>,
     /// True if the process has inputs that wait for the end of the round.
@@ -196,6 +199,7 @@ impl Node {
             apply_thread: ApplyThread::Idle,
             rounds: VecDeque::new(),
             consumers: VecDeque::new(),
+            audience: None,
             prepared: Vec::new(),
             needs_flush: false,
             proposals: BTreeMap::new(),
@@ -226,7 +230,10 @@ impl Node {
         let mut options = options(self.id, swarm);
         options.seed = self.random.next_u64();
         options.replaces_unusable = self.health.is_corrupt && self.random.chance(500);
-        self.redis = Arc::default();
+        let mut redis = Shared::default();
+        redis.limits = news::LIMITS;
+        self.audience = Some(Audience::new(&redis));
+        self.redis = Arc::new(redis);
         self.redis.host.get_or_init(|| Box::new(ScriptHost::default()));
         self.redis.cache.set_len_max([0, 1 << 20][self.random.index(2)]);
         let machine = RecordingMachine::new(self.redis.clone(), catalog, self.apply_log.clone());
@@ -382,6 +389,7 @@ impl Node {
         self.needs_flush = false;
         self.rounds.clear();
         self.consumers.clear();
+        self.audience = None;
         self.proposals.clear();
         self.completions = Arc::default();
         self.reads.clear();

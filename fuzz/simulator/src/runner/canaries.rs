@@ -367,6 +367,27 @@ pub const CANARIES: &[Canary] = &[
         by: &[Checker::Transactions],
     },
     Canary {
+        number: 118,
+        name: "a round without changes publishes before earlier rounds are committed",
+        seeds: 200,
+        profile: "default",
+        by: &[Checker::Messages],
+    },
+    Canary {
+        number: 119,
+        name: "a waiter gets an element whose removal is in no round",
+        seeds: 100,
+        profile: "default",
+        by: &[Checker::Transactions],
+    },
+    Canary {
+        number: 120,
+        name: "the parts of a large round include the head of the new collection",
+        seeds: 500,
+        profile: "default",
+        by: &[Checker::Transactions],
+    },
+    Canary {
         number: 140,
         name: "a transaction of the library is applied without validation",
         seeds: 40,

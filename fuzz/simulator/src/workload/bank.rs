@@ -137,6 +137,7 @@ impl Simulation {
         let kind = random.below(100);
 
         self.audit(id)?;
+        self.check_long_list(id)?;
         self.stats.transactions += 1;
         match kind {
             0..25 => requests.push(transfer.blind()),

@@ -18,7 +18,9 @@ use strandline_redis::encoding::REPLIES;
 use strandline_redis::encoding::number::{push_sized, take_sized};
 use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_redis::state::round::{self, Change};
-use strandline_replication::group::{Executor, Machine, NodeId, Progress, ReplyBuffer, Work};
+use strandline_replication::group::{
+    Executor, Listener, Machine, NodeId, Progress, ReplyBuffer, Work,
+};
 
 use crate::hash::Hash;
 use crate::workload::operation::{Answer, Operation};
@@ -283,9 +285,18 @@ impl Executor for RecordingExecutor {
         !self.operation.is_empty() || self.redis.is_full()
     }
 
-    fn write_part(&mut self, _: &mut Vec<u8>) -> bool {
-        // No workload writes that much.
-        false
+    fn write_part(&mut self, entry: &mut Vec<u8>) -> bool {
+        // The operation belongs to the last entry of its round.
+        push_sized(entry, &[]);
+        self.redis.write_part(entry)
+    }
+
+    fn take_broadcast(&mut self) -> Option<Vec<u8>> {
+        self.operation.is_empty().then(|| self.redis.take_broadcast())?
+    }
+
+    fn listener(&self) -> Listener {
+        self.redis.listener()
     }
 
     fn end_round(&mut self, entry: &mut Vec<u8>) -> bool {

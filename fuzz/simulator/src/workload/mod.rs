@@ -6,6 +6,7 @@ mod expiry;
 pub mod history;
 pub(crate) mod jobs;
 pub mod machine;
+pub(crate) mod news;
 pub mod operation;
 pub(crate) mod redis;
 pub(crate) mod requests;

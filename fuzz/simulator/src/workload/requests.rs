@@ -146,7 +146,8 @@ impl Simulation {
                 self.add_expiring_writes(&mut entries);
                 self.add_transfer(id, &mut entries)?;
                 self.add_job(id, &mut entries)?;
-                self.propose(id, token, Purpose::Write(operation), entries)
+                self.propose(id, token, Purpose::Write(operation), entries)?;
+                if self.nodes[&id].is_up() { self.add_news(id) } else { Ok(()) }
             }
         }
     }
@@ -179,6 +180,7 @@ impl Simulation {
     /// Checks the node's completed proposals and replies to their clients.
     pub(crate) fn read_completions(&mut self, id: ReplicaId) -> CheckResult {
         self.read_deliveries(id)?;
+        self.check_news(id)?;
         let completions = std::mem::take(&mut *lock(&self.nodes[&id].completions));
         for completion in completions {
             let token = completion.tag.sequence;

@@ -24,7 +24,7 @@ use crate::transport::secret::{self, MAC_LEN, Secret};
 use strandline_replication::group::nodes::NodeList;
 
 /// The newest version of the handshake, the frames and the group messages.
-pub(crate) const VERSION: u16 = 3;
+pub(crate) const VERSION: u16 = 4;
 /// The number of versions before [`VERSION`] that this release also speaks. Two nodes connect if they
 /// share a version, which lets a cluster run two releases during a rolling upgrade.
 const OLDER_VERSIONS: u8 = 0;

@@ -98,9 +98,9 @@ pub(super) fn scan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
         (examined, len, last) = (examined + 1, len + data_key.len() + value.len(), here);
         let head = Head::decode(value)?;
         let type_name = head.kind().name().as_bytes();
-        if !head.is_expired(reader.now_ms)
-            && options.type_name.is_none_or(|wanted| wanted.eq_ignore_ascii_case(type_name))
+        if options.type_name.is_none_or(|wanted| wanted.eq_ignore_ascii_case(type_name))
             && options.matches(key::user_key(&data_key))
+            && reader.is_live(key::user_key(&data_key), &head)
         {
             found.push(data_key);
         }
@@ -113,12 +113,12 @@ fn live_keys<'a>(
     reader: &'a Reader<'_>,
     range: Range,
 ) -> impl Iterator<Item = Result<Vec<u8>>> + 'a {
-    let (now_ms, budget) = (reader.now_ms, reader.budget());
+    let budget = reader.budget();
     let ranges = reader.held_ranges(range).into_iter();
     let rows = ranges.flat_map(|range| reader.view().range(DATA, range)).map(move |row| {
         let (data_key, value) = row?;
         budget.count_row(0)?;
-        Ok((!Head::decode(value)?.is_expired(now_ms)).then_some(data_key))
+        Ok(reader.is_live(key::user_key(&data_key), &Head::decode(value)?).then_some(data_key))
     });
     rows.filter_map(Result::transpose)
 }

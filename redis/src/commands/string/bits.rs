@@ -45,7 +45,9 @@ fn parse_offset(argument: &[u8]) -> Result<(usize, u8), CommandError> {
 fn getbit(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (byte, mask) = parse_offset(args.at(2))?;
     let head = reader.find(args.at(1))?;
-    let bit = ByteString::open(head.as_ref())?.read(reader, byte..byte + 1)?[0] & mask != 0;
+    let bit = ByteString::open(head.as_ref())?.read_part(reader, args.at(1), byte..byte + 1)?[0]
+        & mask
+        != 0;
     reply.integer(i64::from(bit));
     Ok(())
 }

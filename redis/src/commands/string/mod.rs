@@ -69,7 +69,7 @@ fn getrange(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
     let (start, end) = (numbers::integer(args.at(2))?, numbers::integer(args.at(3))?);
     let head = reader.find(args.at(1))?;
     let string = ByteString::open(head.as_ref())?;
-    reply.bulk(&string.read(reader, inclusive_range(string.len(), start, end))?);
+    reply.bulk(&string.read_part(reader, args.at(1), inclusive_range(string.len(), start, end))?);
     Ok(())
 }
 

@@ -112,8 +112,8 @@ pub(crate) fn with_view<T>(store: &Store, mut action: impl FnMut(&View) -> T) ->
 pub(super) struct Reads {
     /// The concatenated replies.
     pub(super) replies: Vec<u8>,
-    /// Whether a command came across an expired key.
-    pub(super) has_expired: bool,
+    /// Whether [`Reader::needs_upkeep`] holds for a command.
+    pub(super) needs_upkeep: bool,
 }
 
 /// Read commands and everything that they need, so that any thread can execute them.
@@ -156,7 +156,7 @@ impl ReadJob {
                 let (elapsed, lookups) = (started.elapsed(), reader.lookups);
                 self.server.record(&Executed { place, args, sender, elapsed, lookups, error });
                 error.inspect(|error| reply.error(&error.to_string()));
-                reads.has_expired |= !reader.expired.is_empty();
+                reads.needs_upkeep |= reader.needs_upkeep();
             }
             Some(reads)
         })

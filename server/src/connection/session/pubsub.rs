@@ -5,8 +5,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 
 use strandline_node::clock;
-use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
-use strandline_redis::commands::{Command, Trait, pattern_matches, table};
+use strandline_redis::commands::{Command, Trait, describe_subscribers, table};
 use strandline_redis::error::Result;
 use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_redis::session::{OwnedArgs, Subscriber, Topic};
@@ -95,47 +94,8 @@ pub(crate) fn pubsub(
     reply: &mut Reply<'_>,
 ) -> Result<Next> {
     let broker = context.state.route.broker(context.server);
-    let subcommand = args.at(1).to_ascii_lowercase();
-    let topic = if subcommand.starts_with(b"shard") { Topic::Shard } else { Topic::Channel };
-    match (&subcommand[..], args.len()) {
-        (b"channels" | b"shardchannels", 2 | 3) => {
-            let mut names = broker.names(topic);
-            names.retain(|name| args.get(2).is_none_or(|glob| pattern_matches(glob, name, false)));
-            reply.array(names.len());
-            names.iter().for_each(|name| reply.bulk(name));
-        }
-        (b"numsub" | b"shardnumsub", len) => {
-            reply.array(2 * (len - 2));
-            for name in args.from(2) {
-                reply.bulk(name);
-                reply.count(broker.subscribers(topic, name));
-            }
-        }
-        (b"numpat", 2) => reply.count(broker.name_count(Topic::Pattern)),
-        (b"help", 2) => help(reply, HELP),
-        (b"channels" | b"shardchannels" | b"numpat" | b"help", _) => {
-            return Err(subcommand_arity(args).into());
-        }
-        _ => return Err(unknown_subcommand(args).into()),
-    }
-    Ok(Next::Continue)
+    describe_subscribers(broker, args, reply).map(|()| Next::Continue)
 }
-
-const HELP: &[&str] = &[
-    "PUBSUB <subcommand> [<arg> ...]. Only this node's clients are counted. Subcommands are:",
-    "CHANNELS [<pattern>]",
-    "    List the channels that have a subscriber.",
-    "NUMPAT",
-    "    Count the patterns that have a subscriber.",
-    "NUMSUB [<channel> ...]",
-    "    Count the subscribers of each channel, without patterns.",
-    "SHARDCHANNELS [<pattern>]",
-    "    List the shard channels that have a subscriber.",
-    "SHARDNUMSUB [<channel> ...]",
-    "    Count the subscribers of each shard channel.",
-    "HELP",
-    "    Print this help.",
-];
 
 /// `MONITOR`
 pub(crate) fn monitor(

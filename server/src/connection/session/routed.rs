@@ -319,7 +319,16 @@ impl Connection {
             let confirmed = self.confirm_read().await;
             confirmed.map_err(|text| self.encode_reply(|reply| reply.error(&text)))?;
         }
-        let reply = self.read_together(&[(0, args)], false).await.replies;
+        let reads = self.read_together(&[(0, args)], false).await;
+        let mut reply = reads.replies;
+        if reads.needs_upkeep && self.may_do_upkeep() {
+            let arguments: Vec<_> = [&b""[..]].into_iter().chain(args.from(0)).collect();
+            let executed = self.execute_built(OPCODE_COMMAND, &arguments).await;
+            // A group that cannot write still serves reads.
+            if !executed.starts_with(b"-") {
+                reply = executed;
+            }
+        }
         if reply.starts_with(b"-") { Err(reply) } else { Ok(reply) }
     }
 

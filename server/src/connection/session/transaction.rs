@@ -426,7 +426,7 @@ impl Connection {
         }
 
         let reads = self.read_together(&commands, true).await;
-        if reads.has_expired && self.may_delete_expired() {
+        if reads.needs_upkeep && self.may_do_upkeep() {
             return None;
         }
         let parts = self.state.route.is_sharded().then(|| split_array(&reads.replies)).flatten();

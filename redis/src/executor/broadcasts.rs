@@ -1,0 +1,55 @@
+//! Delivers the messages of rounds that have no entry, in order with those in the log.
+//!
+//! A broadcast has the format of a [round](crate::state::round) with only messages. Its number is
+//! that of the round before it. A replica that has not installed that round yet keeps the broadcast,
+//! so a subscriber never hears of a state that its node does not have.
+
+use std::collections::VecDeque;
+
+use strandline_engine::Index;
+
+use crate::session::Message;
+use crate::state::round::{self, Change};
+
+/// A replica that lags by this many bytes of broadcasts misses further ones.
+const QUEUE_LEN_MAX: usize = 64 << 20;
+/// The memory that a queued broadcast takes in addition to its bytes.
+const OVERHEAD: usize = 64;
+
+/// The broadcasts that wait for a round, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Broadcasts {
+    /// The last round whose messages were delivered.
+    pub(super) delivered: u64,
+    queue: VecDeque<(u64, Vec<u8>)>,
+    len: usize,
+}
+
+impl Broadcasts {
+    /// Queues a broadcast, unless it is malformed or the queue is full.
+    pub(super) fn push(&mut self, bytes: &[u8]) {
+        if let Ok((after, _)) = round::decode(bytes)
+            && self.len < QUEUE_LEN_MAX
+        {
+            self.len += bytes.len() + OVERHEAD;
+            self.queue.push_back((after, bytes.to_vec()));
+        }
+    }
+
+    /// Moves the messages that follow the rounds up to `last` to `messages`, where they come after
+    /// `position` keyspace events.
+    pub(super) fn take(&mut self, last: u64, position: usize, messages: &mut Vec<Message>) {
+        while self.queue.front().is_some_and(|(after, _)| *after <= last) {
+            let (_, bytes) = self.queue.pop_front().expect("the front was just examined");
+            self.len -= bytes.len() + OVERHEAD;
+
+            let (_, changes) = round::decode(&bytes).expect("it was decoded when it was queued");
+            for change in changes {
+                if let Ok(Change::Message(topic, channel, payload)) = change {
+                    let (channel, payload) = (channel.to_vec(), payload.to_vec());
+                    messages.push(Message { index: Index(0), position, topic, channel, payload });
+                }
+            }
+        }
+    }
+}
