@@ -1,7 +1,7 @@
 // Runs a BullMQ producer and worker on each node while run.py kills leaders, and checks that
 // every job whose enqueue was acknowledged completes.
 //
-// Usage: node bullmq_failover.js JOBS URL...
+// Usage: node bullmq_failover.js JOBS PATIENT URL...
 // Prints "kill" when a quarter, a half and three quarters of the jobs have been acknowledged, and
 // continues to the next quarter only when a line on standard input confirms the previous kill.
 
@@ -13,7 +13,8 @@ const { Queue, Worker } = require("bullmq");
 const STALL_MAX_MS = 120_000;
 const PRODUCERS_PER_NODE = 4;
 const jobs = Number(process.argv[2]);
-const urls = process.argv.slice(3);
+const isPatient = process.argv[3] === "1";
+const urls = process.argv.slice(4);
 
 const acknowledged = new Map(); // job id -> job number
 const errors = {};
@@ -60,7 +61,7 @@ async function main() {
   const queues = urls.map((url) => new Queue("jobs", { connection: { url } }));
   // If the reply that hands a job to a worker is lost, BullMQ runs the job when its lock expires.
   // That can happen to the same job at every kill.
-  const recovery = { lockDuration: 10_000, stalledInterval: 2_000, maxStalledCount: 10 };
+  const recovery = isPatient ? { lockDuration: 10_000, stalledInterval: 2_000, maxStalledCount: 10 } : {};
   const workers = urls.map(
     (url) => new Worker("jobs", processJob, { connection: { url }, concurrency: 8, ...recovery }),
   );

@@ -6,7 +6,8 @@ its checks pass. Applications that are not installed are skipped. `.ci/steps/app
 them and passes its arguments to this program.
 
 --only takes a comma-separated list of applications. --failover-jobs N runs a different test: BullMQ
-and Celery each process N jobs on three nodes while the leader is killed three times.
+and Celery each process N jobs on three nodes while the leader is killed three times. All settings
+are the defaults, unless --patient 1 raises timeouts and retries for an overloaded machine.
 """
 
 import contextlib
@@ -158,14 +159,14 @@ def run_failover(parsed, directory):
     if "bullmq" in names:
         with three_nodes(parsed.binary, os.path.join(directory, "bullmq")) as cluster:
             urls = [url_of(server) for server in cluster.servers.values()]
-            results["bullmq"] = kill_leaders(cluster, ["node", "bullmq_failover.js", jobs, *urls])
+            results["bullmq"] = kill_leaders(cluster, ["node", "bullmq_failover.js", jobs, str(parsed.patient), *urls])
     if "celery" in names:
-        # docs/guides/cluster.md recommends this timeout for Celery.
-        with three_nodes(parsed.binary, os.path.join(directory, "celery"), ["--write-timeout-ms", "10000"]) as cluster:
+        flags = ["--write-timeout-ms", "10000"] if parsed.patient else []
+        with three_nodes(parsed.binary, os.path.join(directory, "celery"), flags) as cluster:
             results["celery"] = kill_leaders(cluster, [PYTHON, "celery_failover.py", jobs], spared=1)
     return {"good": all(result["good"] for result in results.values()), **results}
 
 
 if __name__ == "__main__":
-    options = harness.arguments(__doc__, only=",".join(APPLICATIONS), failover_jobs=0)
+    options = harness.arguments(__doc__, only=",".join(APPLICATIONS), failover_jobs=0, patient=0)
     harness.main(run_failover if options.failover_jobs else run_applications, options)

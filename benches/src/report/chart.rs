@@ -123,6 +123,8 @@ fn describe(row: &SavedRow) -> (String, String) {
 fn display_name(peer: &str) -> &str {
     match peer {
         "redis-server" => "Redis",
+        "valkey-server" => "Valkey",
+        "kvrocks" => "Kvrocks",
         "rocksdb" => "RocksDB",
         "lmdb" => "LMDB",
         "disk" => "raw disk",

@@ -29,14 +29,15 @@ pub enum Suite {
     SyncMethods,
     /// The embedded store, against fjall, redb, LMDB and RocksDB.
     Engine,
-    /// One server, against Redis.
+    /// One server, against Redis, Valkey and Kvrocks.
     Server,
     /// Three nodes, against etcd and against one node.
     Cluster,
 }
 
 impl Suite {
-    /// Returns the number of rounds and the length of a turn that take about three minutes.
+    /// Returns the number of rounds and the length of a turn that take about three minutes. The
+    /// `server` suite takes about twenty with all its peers.
     pub fn default_length(self) -> (usize, Duration) {
         match self {
             Suite::Wal | Suite::SyncMethods | Suite::Engine => (3, Duration::from_secs(1)),

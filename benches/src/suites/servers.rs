@@ -5,52 +5,106 @@ use std::path::PathBuf;
 use super::{Output, Plan, VALUE_LEN};
 use crate::Result;
 use crate::peers::is_installed;
-use crate::peers::servers::redis::{self, Benchmark, Request};
+use crate::peers::servers::redis::Request::{self, Jobs, Mixed, Pop, Read, Write};
+use crate::peers::servers::redis::{self, PEERS};
 use crate::peers::servers::{cluster, strandline_binary};
 use crate::report::{Row, Subject};
 
-const REDIS: &str = "redis-server";
+const SET: &str = "set key:# *";
+const LPUSH: &str = "lpush list *";
+const MIXED: &[&str] = &[
+    SET,
+    "get key:#",
+    "multi",
+    "incr counter",
+    "hset hash field:# *",
+    "exec",
+    "eval return(redis.call('incr',KEYS[1])) 1 counter",
+    LPUSH,
+    "brpop list 1",
+];
 
-/// The command, the number of connections and the pipeline depth of each `server` row.
-const SERVER_ROWS: [(Request, usize, usize); 5] = [
-    (Request::Set, 1, 1),
-    (Request::Set, 64, 1),
-    (Request::Set, 64, 16),
-    (Request::Get, 64, 1),
-    (Request::Get, 64, 16),
+/// Numbers of connections, each with a pipeline depth.
+type Loads = &'static [(usize, usize)];
+const MANY: Loads = &[(64, 1), (64, 16)];
+
+/// The workloads of the `server` suite.
+const SERVER_ROWS: [(&str, Request, Loads); 11] = [
+    ("set", Write(SET), &[(1, 1), (64, 1), (64, 16)]),
+    ("get", Read("get key:#", SET), MANY),
+    ("lpush", Write(LPUSH), MANY),
+    ("rpop", Pop("rpop list", LPUSH), MANY),
+    ("hset", Write("hset hash field:# *"), MANY),
+    ("sadd", Write("sadd set member:#"), MANY),
+    ("zadd", Write("zadd zset # member:#"), MANY),
+    ("xadd", Write("xadd stream * field *"), MANY),
+    ("set-get", Mixed(&[SET, "get key:#"]), &[(1, 100)]),
+    ("mixed", Mixed(MIXED), &[(1, 99)]),
+    ("bullmq", Jobs, &[(32, 1)]),
 ];
 
 pub(super) fn single_node(plan: &Plan, output: Output<'_>) -> Result<()> {
-    let program = match [REDIS, "redis-benchmark"].into_iter().find(|name| !is_installed(name)) {
-        Some(missing) => Err(format!("{missing} is not installed")),
-        None => binary(plan),
-    };
-    for (request, connections, pipeline) in SERVER_ROWS {
-        let workload = if request == Request::Set { "set" } else { "get" };
-        if !plan.filter.selects(workload, REDIS, connections) {
-            continue;
-        }
-        let subject =
-            Subject { pipeline: Some(pipeline), ..Subject::new(workload, connections, VALUE_LEN) };
-        let shape = redis::Shape {
-            request,
-            connections: u64::try_from(connections).expect("a usize fits in a u64"),
-            pipeline: u64::try_from(pipeline).expect("a usize fits in a u64"),
-            value_len: VALUE_LEN,
-            duration: plan.duration,
-        };
-        let start = |program: PathBuf| -> Result<[Benchmark; 2]> {
-            Ok([redis::strandline(&program, &plan.dir, shape)?, redis::redis(&plan.dir, shape)?])
-        };
-        match program.clone().and_then(|path| start(path).map_err(|error| error.to_string())) {
-            Ok(mut servers) => {
-                let rounds = plan.interleave(&mut servers)?;
-                output(Row::timed(subject, &rounds, &rounds.scores[1]));
-            }
-            Err(reason) => output(Row::skipped(subject, REDIS, reason)),
+    let program = binary(plan);
+    for (workload, request, loads) in SERVER_ROWS {
+        for &(connections, pipeline) in loads {
+            let subject = Subject {
+                pipeline: Some(pipeline),
+                ..Subject::new(workload, connections, VALUE_LEN)
+            };
+            let shape = redis::Shape {
+                request,
+                connections: u64::try_from(connections).expect("a usize fits in a u64"),
+                pipeline: u64::try_from(pipeline).expect("a usize fits in a u64"),
+                value_len: VALUE_LEN,
+                duration: plan.duration,
+            };
+            compare(plan, &program, subject, shape, output)?;
         }
     }
     Ok(())
+}
+
+/// Measures one load against each selected peer.
+fn compare(
+    plan: &Plan,
+    program: &Result<PathBuf, String>,
+    subject: Subject,
+    shape: redis::Shape,
+    output: Output<'_>,
+) -> Result<()> {
+    let is_selected =
+        |peer: &&str| plan.filter.selects(subject.workload, peer, subject.concurrency);
+    let mut servers = Vec::new();
+    for peer in PEERS.into_iter().filter(is_selected) {
+        let started = match (missing_program(peer, shape.request), program) {
+            (Some(name), _) => Err(format!("{name} is not installed")),
+            (None, Err(reason)) => Err(reason.clone()),
+            (None, Ok(_)) => redis::peer(peer, &plan.dir, shape).map_err(|error| error.to_string()),
+        };
+        match started {
+            Ok(server) => servers.push(server),
+            Err(reason) => output(Row::skipped(subject, peer, reason)),
+        }
+    }
+    let Some(program) = program.as_ref().ok().filter(|_| !servers.is_empty()) else {
+        return Ok(());
+    };
+
+    servers.insert(0, redis::strandline(program, &plan.dir, shape)?);
+    let rounds = plan.interleave(&mut servers)?;
+    for score in &rounds.scores[1..] {
+        output(Row::timed(subject, &rounds, score));
+    }
+    Ok(())
+}
+
+fn missing_program(peer: &'static str, request: Request) -> Option<&'static str> {
+    match request {
+        _ if !is_installed(peer) => Some(peer),
+        Mixed(_) => None,
+        Jobs => (!redis::has_bullmq()).then_some("BullMQ"),
+        _ => Some("redis-benchmark").filter(|name| !is_installed(name)),
+    }
 }
 
 pub(super) fn cluster(plan: &Plan, output: Output<'_>) -> Result<()> {

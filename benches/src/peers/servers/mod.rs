@@ -1,4 +1,4 @@
-//! Stores that run as separate processes: Strandline's server, Redis and etcd.
+//! Stores that run as separate processes: Strandline's server, Redis and its relatives, and etcd.
 
 pub mod cluster;
 mod etcd;

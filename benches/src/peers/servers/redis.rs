@@ -1,11 +1,13 @@
-//! Drives Strandline and redis-server (with `appendfsync always`) using redis-benchmark.
+//! Drives Strandline, Redis, Valkey and Kvrocks, each set to sync every write before it replies.
 //!
-//! redis-benchmark takes a number of requests instead of a duration, so a warm-up first estimates
-//! how many requests fill a turn.
+//! Single commands use redis-benchmark. It takes a number of requests instead of a duration, so a
+//! warm-up first estimates how many requests fill a turn.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::process::Server;
 use crate::measure::rounds::{Contestant, Turn};
@@ -19,13 +21,27 @@ const WARM_UP_REQUESTS: u64 = 200;
 /// The limit on requests per turn.
 const REQUESTS_MAX: u64 = 50_000_000;
 
-/// The command to measure.
+/// The number of BullMQ jobs in one turn.
+const JOBS: u64 = 5_000;
+/// The longest wait for the replies to one pipeline.
+const REPLY_WITHIN: Duration = Duration::from_secs(60);
+
+/// The programs to compare with.
+pub const PEERS: [&str; 3] = ["redis-server", "valkey-server", "kvrocks"];
+
+/// The work to measure. In a command, `#` stands for a random number and `*` for a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// SET of a new value.
-    Set,
-    /// GET of a key that usually exists.
-    Get,
+    /// A write.
+    Write(&'static str),
+    /// A read of what the second command has usually written.
+    Read(&'static str, &'static str),
+    /// A removal of what the second command has added before the turn.
+    Pop(&'static str, &'static str),
+    /// These commands, repeated to fill the pipeline of one connection.
+    Mixed(&'static [&'static str]),
+    /// BullMQ jobs, which are added while a worker processes them.
+    Jobs,
 }
 
 /// The parameters of the load.
@@ -54,20 +70,29 @@ pub struct Benchmark {
     requests: u64,
 }
 
-/// Starts redis-server.
+/// Starts one of the [`PEERS`].
 ///
 /// # Errors
 ///
 /// Fails if it is not installed or does not become ready.
-pub fn redis(parent: &Path, shape: Shape) -> Result<Benchmark> {
-    let server = Server::start("redis-server", parent, |dir, port| {
-        let mut command = Command::new("redis-server");
+pub fn peer(name: &'static str, parent: &Path, shape: Shape) -> Result<Benchmark> {
+    let server = Server::start(name, parent, |dir, port| {
+        let mut command = Command::new(name);
         command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--dir"]).arg(dir);
-        command.args(["--appendonly", "yes", "--appendfsync", "always", "--save", ""]);
+        if name == "kvrocks" {
+            command.args(["--rocksdb.write_options.sync", "yes"]);
+        } else {
+            command.args(["--appendonly", "yes", "--appendfsync", "always", "--save", ""]);
+        }
         command
     })?;
-    let durable_by = "fdatasync".into();
-    Ok(Benchmark { name: "redis-server", server, shape, durable_by, requests: 0 })
+    Ok(Benchmark { name, server, shape, durable_by: "fdatasync".into(), requests: 0 })
+}
+
+/// Returns whether Node.js finds BullMQ, for example through `NODE_PATH`.
+pub fn has_bullmq() -> bool {
+    let output = Command::new("node").args(["-e", "require.resolve('bullmq')"]).output();
+    output.is_ok_and(|output| output.status.success())
 }
 
 /// Starts the Strandline server at `program`.
@@ -89,14 +114,14 @@ pub fn strandline(program: &Path, parent: &Path, shape: Shape) -> Result<Benchma
 impl Benchmark {
     /// Runs redis-benchmark once. Returns requests per second and the 99th percentile in
     /// microseconds.
-    fn benchmark(&self, request: Request, requests: u64, pipeline: u64) -> Result<(f64, f64)> {
+    fn benchmark(&self, line: &str, requests: u64, pipeline: u64) -> Result<(f64, f64)> {
         let address = self.server.address();
         let mut command = Command::new("redis-benchmark");
         command.args(["-h", "127.0.0.1", "-p", &address.port().to_string(), "--csv"]);
-        command.args(["-t", if request == Request::Set { "set" } else { "get" }]);
-        command.args(["-d", &self.shape.value_len.to_string(), "-r", &KEYS.to_string()]);
+        command.args(["-r", &KEYS.to_string()]);
         command.args(["-c", &self.shape.connections.to_string(), "-P", &pipeline.to_string()]);
         command.args(["-n", &requests.to_string()]);
+        command.args(self.fill(line, "__rand_int__").split(' '));
         let output = command.output().map_err(Error::io("run", "redis-benchmark"))?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         parse(&text).ok_or_else(|| {
@@ -105,24 +130,97 @@ impl Benchmark {
         })
     }
 
-    /// Loads the keys for GET and calibrates the number of requests per turn.
-    fn warm_up(&mut self) -> Result<()> {
-        if self.shape.request == Request::Get {
+    fn fill(&self, line: &str, number: &str) -> String {
+        // The id of a stream entry is also `*`, so only the last word can be a value.
+        let value =
+            line.strip_suffix('*').map(|rest| rest.to_owned() + &"x".repeat(self.shape.value_len));
+        value.as_deref().unwrap_or(line).replace('#', number)
+    }
+
+    /// Measures `requests` commands, after adding what they remove.
+    fn measure(&self, line: &str, requests: u64) -> Result<(f64, f64)> {
+        if let Request::Pop(_, add) = self.shape.request {
+            self.benchmark(add, requests, 16)?;
+        }
+        self.benchmark(line, requests, self.shape.pipeline)
+    }
+
+    /// Loads the keys for reads and calibrates the number of requests per turn.
+    fn warm_up(&mut self, line: &str) -> Result<()> {
+        if let Request::Read(_, write) = self.shape.request {
             // Keys are random, so twice their number covers 86% of them.
-            self.benchmark(Request::Set, 2 * KEYS, 16)?;
+            self.benchmark(write, 2 * KEYS, 16)?;
         }
         let shape = self.shape;
         let batch = shape.connections * shape.pipeline;
         let mut requests = WARM_UP_REQUESTS * batch;
         // The first estimate includes startup costs, so refine it once.
         for _ in 0..2 {
-            let (per_second, _) = self.benchmark(shape.request, requests, shape.pipeline)?;
+            let (per_second, _) = self.measure(line, requests)?;
             let seconds = shape.duration.as_secs_f64();
             requests = requests_for(per_second * seconds, batch);
         }
         self.requests = requests;
         Ok(())
     }
+
+    /// Sends pipelines on one connection. Returns commands per second, and the 99th percentile of a
+    /// whole pipeline in microseconds.
+    fn mixed(&self, lines: &[&str]) -> std::io::Result<(f64, f64)> {
+        let mut stream = TcpStream::connect(self.server.address())?;
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(REPLY_WITHIN))?;
+        let (started, mut latencies, mut count) = (Instant::now(), Vec::new(), 0);
+        while latencies.is_empty() || started.elapsed() < self.shape.duration {
+            let (mut pipeline, end) = (String::new(), count + self.shape.pipeline);
+            while count < end {
+                let number = (count % KEYS).to_string();
+                for line in lines {
+                    let line = self.fill(line, &number);
+                    pipeline += &format!("*{}\r\n", line.split(' ').count());
+                    for word in line.split(' ') {
+                        pipeline += &format!("${}\r\n{word}\r\n", word.len());
+                    }
+                    count += 1;
+                }
+            }
+
+            let sent = Instant::now();
+            stream.write_all((pipeline + "PING\r\n").as_bytes())?;
+            read_until_pong(&mut stream)?;
+            latencies.push(sent.elapsed());
+        }
+        latencies.sort();
+        let p99 = latencies[latencies.len() * 99 / 100];
+        Ok((f64_of(count) / started.elapsed().as_secs_f64(), p99.as_secs_f64() * 1e6))
+    }
+
+    /// Returns BullMQ's jobs per second.
+    fn jobs(&self) -> Result<f64> {
+        let mut command = Command::new("node");
+        // A script that is given with `-e` has no name among its arguments.
+        command.args(["-e", include_str!("../../../scripts/jobs.js"), "jobs.js"]);
+        command.args([JOBS.to_string(), format!("redis://{}", self.server.address())]);
+        let output = command.output().map_err(Error::io("run", "node"))?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        text.lines().last().and_then(|line| line.parse().ok()).ok_or_else(|| {
+            let errors = String::from_utf8_lossy(&output.stderr);
+            Error::Unreadable { output: format!("{text}{errors}") }
+        })
+    }
+}
+
+/// Reads the replies to a pipeline that ends with `PING`, and fails if one is an error.
+fn read_until_pong(stream: &mut TcpStream) -> std::io::Result<()> {
+    let (mut replies, mut buffer) = (String::new(), [0; 16 << 10]);
+    while !replies.ends_with("+PONG\r\n") {
+        match stream.read(&mut buffer)? {
+            0 => return Err(std::io::ErrorKind::UnexpectedEof.into()),
+            len => replies += &String::from_utf8_lossy(&buffer[..len]),
+        }
+    }
+    let error = replies.lines().find(|line| line.starts_with('-'));
+    error.map_or(Ok(()), |line| Err(std::io::Error::other(line.to_owned())))
 }
 
 /// Rounds `wanted` up to a multiple of `batch`, within the limit.
@@ -140,14 +238,19 @@ impl Contestant for Benchmark {
     }
 
     fn turn(&mut self) -> Result<Turn> {
-        if self.requests == 0 {
-            self.warm_up()?;
-        }
-        let shape = self.shape;
-        let (ops_per_s, p99_us) = self.benchmark(shape.request, self.requests, shape.pipeline)?;
-        let durable_by = match shape.request {
-            Request::Set => self.durable_by.clone(),
-            Request::Get => "read only".into(),
+        let (ops_per_s, p99_us) = match self.shape.request {
+            Request::Write(line) | Request::Read(line, _) | Request::Pop(line, _) => {
+                if self.requests == 0 {
+                    self.warm_up(line)?;
+                }
+                self.measure(line, self.requests)?
+            }
+            Request::Mixed(lines) => self.mixed(lines).map_err(Error::io("query", self.name))?,
+            Request::Jobs => (self.jobs()?, 0.0),
+        };
+        let durable_by = match self.shape.request {
+            Request::Read(..) => "read only".into(),
+            _ => self.durable_by.clone(),
         };
         Ok(Turn { ops_per_s, p99_us, durable_by, ..Turn::default() })
     }
