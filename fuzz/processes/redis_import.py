@@ -2,7 +2,8 @@
 """Imports keys of all types from a redis-server that is taking writes, and from its RDB file.
 
 The contents are compared twice: by the import itself, and here with ordinary read commands.
---source names another program, such as valkey-server. With --nodes 3, the destination is sharded.
+--source names another program, such as valkey-server. If that has hash field expiry, the later
+commands are used too. With --nodes 3, the destination is sharded.
 """
 
 import json
@@ -38,6 +39,10 @@ for n = tonumber(ARGV[1]), tonumber(ARGV[2]) - 1 do
 end"""
 
 
+def has(client, command):
+    return client.ask("COMMAND", "INFO", command) != [None]
+
+
 def populate(source, parsed):
     for start in range(0, parsed.keys, 5000):
         reply = source.ask("EVAL", POPULATE, 0, start, min(start + 5000, parsed.keys))
@@ -56,10 +61,29 @@ def populate(source, parsed):
                  # These entries stay pending.
                  ("XDEL", "large:stream", "3-0"), ("XTRIM", "large:stream", "MINID", "2-0"),
                  ("PEXPIREAT", "large:list", 4102444800000)]
+    if has(source, "HSETEX"):
+        commands += [("HPEXPIREAT", "large:hash", 4102444800000 + n, "FIELDS", 1, n) for n in range(0, 1000, 3)]
+        commands += [("HSETEX", "timed", "PXAT", 4102444800000, "FIELDS", 1, "a", 1), ("HSET", "timed", "b", 2)]
     if parsed.nodes == 1:
         commands += [("SELECT", 3), ("SET", "other", "database"), ("SELECT", 0)]
     for command in commands:
         assert not isinstance(source.ask(*command), ServerError), command[:2]
+
+
+def later_commands(source, n):
+    """Returns writes that Redis 7.0 lacks. Redis and Valkey each refuse some of them."""
+    return [
+        ("HSETEX", "fields", "PX", 30, "FIELDS", 1, f"brief:{n}", n), ("HSETEX", "fields", "FNX", "FIELDS", 1, n % 9, n),
+        ("HEXPIRE", "fields", 100000 + n % 7, "GT" if n % 2 else "LT", "FIELDS", 2, n % 9, n % 5),
+        ("HINCRBYFLOAT", "fields", n % 4, "0.5"), ("HGETEX", "fields", "EX", 200000, "FIELDS", 1, n % 11),
+        ("HSETEX", "fields", "PX", 200, "FIELDS", 1, "saved", n), ("HPERSIST", "fields", "FIELDS", 1, "saved"),
+        ("HGETDEL", "fields", "FIELDS", 1, n % 13), ("SET", "a:0", n, "IFEQ", n - 1), ("DELIFEQ", "a:1", n),
+        ("MSETEX", 2, "c:1", n, "d:1", n, "EX", 100000), ("DELEX", "a:2", "IFEQ", n),
+        ("RESTORE", "restored", 0, source.ask("DUMP", "timed"), "REPLACE"),
+        ("XADD", "jobs", f"{n + 1}-1", "n", n), ("XGROUP", "CREATE", "jobs", "g", 0),
+        ("XREADGROUP", "GROUP", "g", "c", "STREAMS", "jobs", ">"), ("XDELEX", "jobs", "DELREF", "IDS", 1, f"{n // 3}-1"),
+        ("XACKDEL", "jobs", "g", "ACKED", "IDS", 1, f"{n // 2}-1"),
+    ]
 
 
 def write(source, choices, keys, n):
@@ -75,6 +99,8 @@ def write(source, choices, keys, n):
         ("MULTI",), ("HINCRBYFLOAT", "totals", "sum", "0.1"), ("ZINCRBY", "ranks", 1, n % 9), ("EXEC",),
         choices.choice([("DEL", key, f"a:{n % 49}"), ("EXPIRE", key, 100000), ("PERSIST", key), ("SET", key, n)]),
     ])
+    if has(source, "HSETEX"):
+        source.ask_all(later_commands(source, n))
     time.sleep(0.01)
 
 
@@ -94,6 +120,10 @@ def compare(source, server, run):
     keys += [f"key:{run.random.randrange(run.parsed.keys)}" for _ in range(300)]
     for key in keys:
         assert contents(source, key) == contents(destination, key), key
+        if has(source, "HSETEX") and source.ask("TYPE", key) == "hash":
+            fields = source.ask("HKEYS", key)
+            query = "HPEXPIRETIME", key, "FIELDS", len(fields), *fields
+            assert source.ask(*query) == destination.ask(*query), key
         remaining = source.ask("TTL", key), destination.ask("TTL", key)
         assert remaining[0] == remaining[1] or min(remaining) > 0 and abs(remaining[0] - remaining[1]) < 60, key
 

@@ -13,6 +13,7 @@ use strandline_redis::error::CommandError;
 use strandline_redis::rdb::{Element, Record, Value};
 
 use super::destination::{Destination, quote, successful};
+use super::expiry::FIELDS_POSTPONED_BY_MS;
 use super::source::Endpoint;
 use super::{Options, Snapshot, now_ms, refused};
 use crate::error::Result;
@@ -55,9 +56,27 @@ impl fmt::Display for Comparison {
     }
 }
 
+/// The hashes of the elements of a value.
+#[derive(Default)]
+struct Digest {
+    /// The sum for the elements that do not expire by themselves.
+    sum: u64,
+    /// The time and the hash of each expiring hash field.
+    expiring: Vec<(u64, u64)>,
+}
+
+impl Digest {
+    /// Returns the sum for the elements that neither server can have expired at `now_ms`. It is 0
+    /// if there are none.
+    fn at(&self, now_ms: i64) -> u64 {
+        let lasting = self.expiring.iter().filter(|it| it.0.cast_signed() > now_ms + CLOCK_SKEW_MS);
+        lasting.fold(self.sum, |sum, (_, hash)| sum.wrapping_add(*hash))
+    }
+}
+
 /// A key as the source has it.
 struct Expected {
-    digest: u64,
+    digest: Digest,
     expire_ms: i64,
     /// The uncertainty of `expire_ms`.
     tolerance_ms: u64,
@@ -84,15 +103,17 @@ impl Comparison {
         let (keys, expected): (Vec<Vec<u8>>, Vec<Expected>) = batch.drain(..).unzip();
         let (times, values) =
             (destination.read(b"PEXPIRETIME", &keys)?, destination.read(b"DUMP", &keys)?);
+        let now_ms = now_ms();
         for (((key, expected), time), value) in keys.iter().zip(expected).zip(times).zip(values) {
+            let sum = expected.digest.at(now_ms);
             match value {
-                Reply::Null if is_expiring(expected.expire_ms) => continue,
+                Reply::Null if is_expiring(expected.expire_ms) || sum == 0 => continue,
                 Reply::Null => self.differs(key, "is missing"),
                 Reply::Error(text) if text.contains("over the limit") => {
                     self.too_large += 1;
                     continue;
                 }
-                ref value if digest_of(value)? != Some(expected.digest) => {
+                ref value if digest_of(value)?.map(|digest| digest.at(now_ms)) != Some(sum) => {
                     self.differs(key, "has another value");
                 }
                 _ if integer(time)?.abs_diff(expected.expire_ms) > expected.tolerance_ms => {
@@ -183,7 +204,7 @@ impl Client {
             }
             reply => digest_of(&reply),
         })?;
-        let expected = |((key, time), digest): ((_, i64), Option<u64>)| {
+        let expected = |((key, time), digest): ((_, i64), Option<Digest>)| {
             let (expire_ms, tolerance_ms) = match time {
                 ABSENT => return None,
                 0.. if is_old => (started_ms + time, uncertainty_ms),
@@ -223,8 +244,11 @@ pub(super) fn with_source(
                 let exists = keys.iter().zip(client.read(b"EXISTS", keys, integer)?);
                 let extra: Vec<_> =
                     exists.filter(|(_, count)| *count == 0).map(|it| it.0.clone()).collect();
-                for (key, time) in extra.iter().zip(destination.read(b"PEXPIRETIME", &extra)?) {
-                    if !is_expiring(integer(time)?) {
+                let times = extra.iter().zip(destination.read(b"PEXPIRETIME", &extra)?);
+                for ((key, time), value) in times.zip(destination.read(b"DUMP", &extra)?) {
+                    let has_only_expiring_fields = digest_of(&value)
+                        .is_ok_and(|digest| digest.is_none_or(|digest| digest.at(now_ms()) == 0));
+                    if !is_expiring(integer(time)?) && !has_only_expiring_fields {
                         comparison.differs(key, "is not in the source");
                     }
                 }
@@ -245,7 +269,7 @@ fn integer(reply: Reply) -> Result<i64> {
 }
 
 /// Returns the digest of a reply to `DUMP`, or `None` if the key does not exist.
-fn digest_of(reply: &Reply) -> Result<Option<u64>> {
+fn digest_of(reply: &Reply) -> Result<Option<Digest>> {
     let Some(payload) = reply.bytes() else {
         return successful("DUMP", reply.clone()).map(|_| None);
     };
@@ -255,8 +279,8 @@ fn digest_of(reply: &Reply) -> Result<Option<u64>> {
 
 /// Adds up the hashes of the elements, so that their order matters only in a list. The times and
 /// counters of consumers are left out, because Redis does not replicate all of them exactly.
-fn digest(value: Value<'_>) -> Result<u64> {
-    let (mut sum, mut position) = (0_u64, 0_u64);
+fn digest(value: Value<'_>) -> Result<Digest> {
+    let (mut digest, mut position) = (Digest::default(), 0_u64);
     let (mut group, mut consumer) = (Vec::new(), Vec::new());
     value.decode(|element| {
         let mut hasher = DefaultHasher::new();
@@ -269,7 +293,13 @@ fn digest(value: Value<'_>) -> Result<u64> {
             }
             Element::String(bytes) | Element::SetMember(bytes) => bytes.hash(out),
             Element::ListElement(bytes) => (position, bytes).hash(out),
-            Element::HashField(field, value) => (field, value).hash(out),
+            Element::HashField(field, value, None) => (field, value).hash(out),
+            Element::HashField(field, value, Some(time)) => {
+                // Later times do not survive being postponed.
+                (field, value, time.min(FIELDS_POSTPONED_BY_MS)).hash(out);
+                digest.expiring.push((time, hasher.finish()));
+                return Ok(());
+            }
             // Adding zero turns -0 into 0.
             Element::SortedSetMember(name, score) => (name, (score + 0.0).to_bits()).hash(out),
             Element::StreamEntry(id, strings) => (id.ms, id.seq, strings).hash(out),
@@ -284,8 +314,8 @@ fn digest(value: Value<'_>) -> Result<u64> {
             }
             Element::Pending { id, .. } => (&group, &consumer, id.ms, id.seq).hash(out),
         }
-        (sum, position) = (sum.wrapping_add(hasher.finish()), position + 1);
+        (digest.sum, position) = (digest.sum.wrapping_add(hasher.finish()), position + 1);
         Ok::<(), CommandError>(())
     })?;
-    Ok(sum)
+    Ok(digest)
 }

@@ -277,12 +277,17 @@ impl Destination {
 
     /// Sends the command `name KEY` for each key, and returns the replies.
     pub(super) fn read(&mut self, name: &[u8], keys: &[Vec<u8>]) -> Result<Vec<Reply>> {
+        self.read_all(keys.iter().map(|key| command(&[name, key])).collect())
+    }
+
+    /// Sends commands whose first argument is their key, and returns the replies.
+    pub(super) fn read_all(&mut self, commands: Vec<Command>) -> Result<Vec<Reply>> {
         self.flush()?;
-        let request = |key: &Vec<u8>| {
-            let slot = if self.is_sharded { slot_of(key) } else { 0 };
-            Request { slot, commands: vec![command(&[name, key])] }
+        let request = |command: Command| {
+            let slot = if self.is_sharded { slot_of(&command[1]) } else { 0 };
+            Request { slot, commands: vec![command] }
         };
-        let requests: Vec<Request> = keys.iter().map(request).collect();
+        let requests: Vec<Request> = commands.into_iter().map(request).collect();
         Ok(self.execute(&requests)?.into_iter().flatten().collect())
     }
 

@@ -1,17 +1,23 @@
-//! Keeps keys from expiring in the destination while it follows the source.
+//! Keeps keys and hash fields from expiring in the destination while it follows the source.
 //!
 //! The destination lags. A key could expire there just before the `PERSIST` or `EXPIRE` arrives
 //! that has saved it in the source, and it would be lost. Every expiry time is therefore postponed
 //! by the same large amount. The source replicates a `DEL` when a key expires, and the real times
 //! are restored at the switch.
 
+use strandline_client::Reply;
+use strandline_redis::encoding::head::FIELD_EXPIRE_MS_MAX;
+use strandline_redis::rdb::{Family, Value};
 use strandline_redis::resp::parse_integer;
 
-use super::destination::Command;
+use super::destination::{Command, Destination, SCAN_COUNT, command, scanned, successful};
 use super::now_ms;
+use crate::error::Result;
 
 /// About 3,170 years. A whole number of seconds, because some commands count in seconds.
 const POSTPONED_BY_MS: i64 = 100_000_000_000_000;
+/// About 1,100 years. The times of hash fields have a smaller range.
+pub(super) const FIELDS_POSTPONED_BY_MS: u64 = FIELD_EXPIRE_MS_MAX / 2;
 
 pub(super) fn has_passed(expire_ms: i64) -> bool {
     expire_ms <= now_ms()
@@ -51,6 +57,85 @@ pub(super) fn postpone_in(command: &mut Command) {
     }
 }
 
+fn postpone_field(expire_ms: u64) -> u64 {
+    expire_ms.saturating_add(FIELDS_POSTPONED_BY_MS).min(FIELD_EXPIRE_MS_MAX)
+}
+
+/// Returns a payload with postponed times, if the value is a hash with expiring fields.
+pub(super) fn postpone_fields(value: Value<'_>) -> Result<Option<Vec<u8>>> {
+    let postponed = || value.with_field_times(Family::Redis, postpone_field);
+    Ok(value.has_field_times().then(postponed).transpose()?)
+}
+
+/// Postpones the times of hash fields in a replicated command, and returns whether it has any. Both
+/// servers replicate only absolute times in milliseconds.
+pub(super) fn postpone_fields_in(command: &mut Command) -> Result<bool> {
+    let is = |at: usize, word: &str| {
+        command.get(at).is_some_and(|argument| argument.eq_ignore_ascii_case(word.as_bytes()))
+    };
+    let number = |at: usize| u64::try_from(parse_integer(command.get(at)?)?).ok();
+
+    let mut at = 2;
+    if is(0, "restore") {
+        let value = command.get(3).and_then(|payload| Value::from_payload(payload));
+        let Some(payload) = value.map(postpone_fields).transpose()?.flatten() else {
+            return Ok(false);
+        };
+        command[3] = payload;
+        return Ok(true);
+    } else if is(0, "hsetex") {
+        // The option can come before or after the fields.
+        while at < command.len() && !is(at, "pxat") {
+            let count = number(at + 1).filter(|_| is(at, "fields"));
+            at += count.map_or(1, |count| 2 + 2 * command.len().min(count as usize));
+        }
+        at += 1;
+    } else if !is(0, "hpexpireat") {
+        return Ok(false);
+    }
+
+    let Some(expire_ms) = number(at) else { return Ok(false) };
+    command[at] = postpone_field(expire_ms).to_string().into_bytes();
+    Ok(true)
+}
+
+/// Restores the real expiry times of the fields of those `keys` that are hashes.
+pub(super) fn restore_fields(destination: &mut Destination, keys: &[Vec<u8>]) -> Result<()> {
+    let types = keys.iter().zip(destination.read(b"TYPE", keys)?);
+    let hashes = types.filter(|(_, kind)| matches!(kind, Reply::Status(name) if name == "hash"));
+    let mut cursors: Vec<_> = hashes.map(|(key, _)| (key, b"0".to_vec())).collect();
+
+    while !cursors.is_empty() {
+        let scans = cursors.iter().map(|(key, cursor)| {
+            command(&[b"HSCAN", key, cursor, b"COUNT", SCAN_COUNT, b"NOVALUES"])
+        });
+        let (pages, mut queries) = (destination.read_all(scans.collect())?, Vec::new());
+        for ((key, _), page) in std::mem::take(&mut cursors).into_iter().zip(pages) {
+            let (next, fields) = scanned(&successful("HSCAN", page)?)?;
+            cursors.extend(next.map(|next| (key, next)));
+            if !fields.is_empty() {
+                let count = fields.len().to_string();
+                let start = command(&[b"HPEXPIRETIME", key, b"FIELDS", count.as_bytes()]);
+                queries.push([start, fields].concat());
+            }
+        }
+
+        for (query, times) in queries.iter().zip(destination.read_all(queries.clone())?) {
+            for (field, time) in query[4..].iter().zip(successful("HPEXPIRETIME", times)?.items()) {
+                if let Reply::Integer(time) = time
+                    && let original @ 0.. = time - FIELDS_POSTPONED_BY_MS.cast_signed()
+                {
+                    let time = original.to_string().into_bytes();
+                    let restore =
+                        command(&[b"HPEXPIREAT", &query[1], &time, b"FIELDS", b"1", field]);
+                    destination.write(restore, 0)?;
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -65,10 +150,15 @@ mod tests {
             ("set k v ex 5", "set k v ex 100000000005"),
             ("RESTORE k 5 x ABSTTL", "RESTORE k 100000000000005 x ABSTTL"),
             ("RESTORE k 0 x", "RESTORE k 0 x"),
+            ("HPEXPIREAT k 1 GT FIELDS 1 f", "HPEXPIREAT k 35184372088832 GT FIELDS 1 f"),
+            ("HSETEX k PXAT 1 FIELDS 1 f v", "HSETEX k PXAT 35184372088832 FIELDS 1 f v"),
+            ("HSETEX k FIELDS 1 pxat 1 PXAT 1", "HSETEX k FIELDS 1 pxat 1 PXAT 35184372088832"),
+            ("HSETEX k KEEPTTL FIELDS 1 pxat 1", "HSETEX k KEEPTTL FIELDS 1 pxat 1"),
             ("HSET k f px 5 v", "HSET k f px 5 v"),
         ] {
             let mut command = words(line);
             postpone_in(&mut command);
+            postpone_fields_in(&mut command).unwrap();
             assert_eq!(command, words(expected));
         }
     }

@@ -208,6 +208,7 @@ impl Follower<'_> {
                 for mut command in translate(command)? {
                     if self.args.postpones {
                         expiry::postpone_in(&mut command);
+                        report.has_postponed_fields |= expiry::postpone_fields_in(&mut command)?;
                     }
                     if let Some(record) = restored(self.database, &command) {
                         keys::write(&record, destination)?;
@@ -243,7 +244,7 @@ pub(super) fn restore_times(
     args: &Options,
     source: Option<&Endpoint>,
     destination: &mut Destination,
-    _report: &Report,
+    report: &Report,
 ) -> Result<()> {
     let bar = progress_bar(args.json).with_message("restoring the expiry times");
     // An old source replicates relative times, which the lag has made late, so it is asked again.
@@ -266,6 +267,9 @@ pub(super) fn restore_times(
                     let time = asked.unwrap_or(time).to_string();
                     destination.write(command(&[b"PEXPIREAT", key, time.as_bytes()]), 0)?;
                 }
+            }
+            if report.has_postponed_fields {
+                expiry::restore_fields(destination, keys)?;
             }
             bar.tick();
             Ok(())

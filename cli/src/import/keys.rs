@@ -85,7 +85,10 @@ impl Writer<'_> {
             Element::String(value) => self.set(value),
             Element::ListElement(element) => self.extend(b"RPUSH", &[element]),
             Element::SetMember(member) => self.extend(b"SADD", &[member]),
-            Element::HashField(field, value) => self.extend(b"HSET", &[field, value]),
+            Element::HashField(field, value, None) => self.extend(b"HSET", &[field, value]),
+            Element::HashField(field, value, Some(time)) => {
+                self.send(&[b"HSETEX", key, b"PXAT", &text(time), b"FIELDS", b"1", field, value])
+            }
             Element::SortedSetMember(member, score) => {
                 self.extend(b"ZADD", &[format!("{score:e}").as_bytes(), member])
             }

@@ -35,7 +35,7 @@ use serde::Serialize;
 use strandline_node::clock;
 use strandline_redis::commands::functions;
 use strandline_redis::error::CommandError;
-use strandline_redis::rdb::{File, FileError, Record};
+use strandline_redis::rdb::{File, FileError, Record, Value};
 
 use super::cluster::Target;
 use super::error::{self, Error, Result};
@@ -68,7 +68,7 @@ pub(crate) struct ImportArgs {
     /// Allow a destination that already has keys. Keys with the same name are replaced.
     #[arg(long)]
     merge: bool,
-    /// Leave out the keys that need an unsupported feature, such as a module or hash field expiry.
+    /// Leave out the keys that need an unsupported feature, such as a module.
     #[arg(long, conflicts_with = "follow")]
     skip_unsupported: bool,
     /// Do not compare the result with the source.
@@ -105,6 +105,9 @@ pub(crate) struct Report {
     /// The commands applied after the snapshot.
     changes: u64,
     comparison: Option<Comparison>,
+    /// Whether the switch must restore the expiry times of hash fields.
+    #[serde(skip)]
+    has_postponed_fields: bool,
 }
 
 /// Runs the subcommand. Exits with 1 if the result differs from the source.
@@ -305,7 +308,11 @@ fn load(
             return Ok(());
         }
         report.keys += 1;
-        keys::write(&record, destination)
+
+        let payload = if args.postpones { expiry::postpone_fields(record.value)? } else { None };
+        report.has_postponed_fields |= payload.is_some();
+        let value = payload.as_deref().and_then(Value::from_payload).unwrap_or(record.value);
+        keys::write(&Record { value, ..record }, destination)
     })?;
     destination.flush()?;
     Ok(file.stream_database())
@@ -413,7 +420,7 @@ pub(crate) fn print(report: &Report, verb: &str, is_json: bool) -> bool {
         outln!("{}", serde_json::json!(report));
         return is_equal;
     }
-    let Report { keys, expired, unsupported, functions, changes, comparison } = report;
+    let Report { keys, expired, unsupported, functions, changes, comparison, .. } = report;
     outln!("{verb} {keys} keys and {changes} later changes; skipped {expired} expired keys");
     if *unsupported > 0 {
         outln!("skipped {unsupported} keys that use unsupported features");

@@ -1,7 +1,7 @@
 //! Rewrites the commands that newer versions of Redis and Valkey replicate.
 //!
 //! A source replicates a conditional command only if its condition held, so the condition can be
-//! dropped. The rest of the command usually has an older equivalent.
+//! dropped. It could fail here, where expiry times are postponed.
 
 use strandline_redis::commands::table;
 use strandline_redis::resp::parse_integer;
@@ -24,12 +24,9 @@ pub(super) fn translate(command: Command) -> Result<Vec<Command>> {
             Some(if is_duplicate { Vec::new() } else { vec![command] })
         }
         b"MSETEX" => split_msetex(&command),
-        b"HSETEX" => from_list("HSET", &command, &["NX", "XX", "FNX", "FXX", "KEEPTTL"], "FIELDS"),
-        b"HGETDEL" => from_list("HDEL", &command, &[], "FIELDS"),
-        b"XDELEX" => from_list("XDEL", &command, &["KEEPREF"], "IDS"),
-        // No field has an expiry time, or the import would have stopped. The others concern only
-        // `XADD IDMP`.
-        b"HPERSIST" | b"XCFGSET" | b"XIDMPRECORD" => Some(Vec::new()),
+        b"HSETEX" => Some(vec![without_options(command, 2, HSETEX_OPTIONS).0]),
+        // These concern only `XADD IDMP`.
+        b"XCFGSET" | b"XIDMPRECORD" => Some(Vec::new()),
         _ => table::find(&name).map(|_| vec![command]),
     };
 
@@ -50,6 +47,12 @@ const SET_OPTIONS: &[Rule] = &[
     ("IFEQ", 1, false), ("IFNE", 1, false), ("IFDEQ", 1, false), ("IFDNE", 1, false),
     ("NX", 0, true), ("XX", 0, true), ("GET", 0, true), ("KEEPTTL", 0, true),
     ("EX", 1, true), ("PX", 1, true), ("EXAT", 1, true), ("PXAT", 1, true),
+];
+
+#[rustfmt::skip]
+const HSETEX_OPTIONS: &[Rule] = &[
+    ("NX", 0, false), ("XX", 0, false), ("FNX", 0, false), ("FXX", 0, false),
+    ("KEEPTTL", 0, true), ("PXAT", 1, true),
 ];
 
 /// The source has made an approximate trim exact, so its `LIMIT` no longer applies. The destination
@@ -92,26 +95,6 @@ fn split_msetex(command: &Command) -> Option<Vec<Command>> {
     Some(pairs.chunks(2).map(|pair| [&[b"SET".to_vec()], pair, &options].concat()).collect())
 }
 
-/// Turns `NAME key option ... MARKER count item ...` into `name key item ...`, if it has no other
-/// options than the `harmless` ones.
-fn from_list(
-    name: &str,
-    command: &Command,
-    harmless: &[&str],
-    marker: &str,
-) -> Option<Vec<Command>> {
-    let is_harmless = |word: &Vec<u8>| harmless.iter().any(|option| is(word, option));
-    let at = (2..command.len()).find(|at| !is_harmless(&command[*at]))?;
-    let [word, count, rest @ ..] = &command[at..] else { return None };
-    let width = if name == "HSET" { 2 } else { 1 };
-    let len = usize::try_from(parse_integer(count)?).ok()?.checked_mul(width)?;
-
-    // Redis also accepts options after the list.
-    let (items, options) = rest.split_at_checked(len)?;
-    (is(word, marker) && options.iter().all(is_harmless))
-        .then(|| vec![[&[name.into(), command[1].clone()], items].concat()])
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -128,15 +111,13 @@ mod tests {
             ("set ifeq ifeq ifeq ex keepttl", "set ifeq ifeq keepttl"),
             ("SET k v PXAT 5 IFDNE 00", "SET k v PXAT 5"),
             ("msetex 2 a nx a 2 nx PXAT 5", "SET a nx PXAT 5;SET a 2 PXAT 5"),
-            ("HSETEX h KEEPTTL FIELDS 1 px 1.5", "HSET h px 1.5"),
-            ("hsetex h fields 1 f v fnx", "HSET h f v"),
-            ("hgetdel h fields 2 a b", "HDEL h a b"),
-            ("xdelex s keepref ids 1 2-1", "XDEL s 2-1"),
+            ("HSETEX h FXX KEEPTTL FIELDS 1 fnx 1.5", "HSETEX h KEEPTTL FIELDS 1 fnx 1.5"),
+            ("hsetex h pxat 5 nx fields 1 f v", "hsetex h pxat 5 fields 1 f v"),
             ("xadd s maxlen = 5 keepref idmp p m 1-0 idmp v", "xadd s maxlen = 5 1-0 idmp v"),
             ("xtrim s minid 5 keepref", "xtrim s minid 5"),
             ("xadd s idmp p m * f v", ""),
             ("xadd s maxlen = 5 limit 5 1-0 f v", "xadd s maxlen = 5 1-0 f v"),
-            ("hpersist h fields 1 f", ""),
+            ("xcfgset s idmp-maxsize 5", ""),
             ("incr k", "incr k"),
         ] {
             assert_eq!(translated(line).unwrap(), expected);
@@ -145,14 +126,7 @@ mod tests {
 
     #[test]
     fn a_command_without_an_equivalent_is_named_with_its_key() {
-        for line in [
-            "HPEXPIREAT k 5 FIELDS 1 f",
-            "HSETEX k PXAT 5 FIELDS 1 f v",
-            "HSETEX k FIELDS 1 f v PXAT 5",
-            "HSETEX k FIELDS 9 f v",
-            "XDELEX k DELREF IDS 1 1-1",
-            "ARSET k 0 a",
-        ] {
+        for line in ["XNACK k g FAIL IDS 1 1-1", "ARSET k 0 a"] {
             let (error, name) = (translated(line).unwrap_err(), line.split(' ').next().unwrap());
             assert!(error.to_string().contains(&format!("{name} on key 'k'")), "{error}");
         }

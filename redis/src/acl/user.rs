@@ -15,11 +15,8 @@ const WORD_LEN_MAX: usize = 1024;
 /// a rule matches nothing. Any other unknown name is refused, as it is probably a typing error.
 #[rustfmt::skip]
 const ABSENT_COMMANDS: &[&str] = &[
-    "clusterscan", "commandlog", "delex", "delifeq", "digest",
-    "hexpire", "hexpireat", "hexpiretime", "hgetdel", "hgetex", "hotkeys", "hpersist", "hpexpire",
-    "hpexpireat", "hpexpiretime", "hpttl", "hsetex", "httl", "increx", "migrate", "module", "msetex",
-    "pfdebug", "pfselftest", "restore-asking", "trimslots", "xackdel",
-    "xcfgset", "xdelex", "xidmprecord", "xnack",
+    "clusterscan", "commandlog", "hotkeys", "increx", "migrate", "module", "pfdebug", "pfselftest",
+    "restore-asking", "trimslots", "xcfgset", "xidmprecord", "xnack",
 ];
 
 /// An invalid user name or rule. It never contains a password.

@@ -191,6 +191,8 @@ mod tests {
         let cases: &[(&str, &[usize])] = &[
             ("get a", &[1]),
             ("mset a 1 b 2", &[1, 3]),
+            ("msetex 2 a 1 b 2 ex 5", &[2, 4]),
+            ("msetex 2 a 1 b", &[]),
             ("del a b c", &[1, 2, 3]),
             ("copy a b", &[1, 2]),
             ("zunionstore d 2 a b weights 1 2", &[1, 3, 4]),

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use strandline_engine::{Result, VALUE_LEN_MAX, Value};
 
 use super::malformed;
+use super::number::{push_varint, take_sized, take_varint};
 
 /// The number of bytes before the payload.
 pub const HEADER_LEN: usize = 10;
@@ -24,6 +25,8 @@ pub const PAYLOAD_LEN_MAX: usize = VALUE_LEN_MAX - HEADER_LEN;
 /// The length of a chunk of a string in bytes. It is below the 1 KiB from which the engine moves a
 /// value to a value file, where each overwritten chunk would leave garbage.
 pub const CHUNK_LEN: usize = 1000;
+/// The latest expiry time of a hash field, as in Redis. It is in the year 4199.
+pub const FIELD_EXPIRE_MS_MAX: u64 = (1 << 46) - 1;
 
 /// The data type of a key. The numbers are part of the stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -155,10 +158,72 @@ impl Head {
         (self.expire_ms != 0).then_some(self.expire_ms)
     }
 
-    /// Returns whether the key has expired at `now_ms`.
+    /// Returns whether the key has expired at `now_ms`, or is a hash whose fields all have.
     pub fn is_expired(&self, now_ms: u64) -> bool {
         self.expire_ms != 0 && self.expire_ms <= now_ms
+            || field_times(self.kind, self.payload())
+                .is_some_and(|(len, times)| times.count == len && times.last_ms <= now_ms)
     }
+
+    /// Returns whether this is a hash that stores fields which have expired at `now_ms`.
+    pub fn has_expired_fields(&self, now_ms: u64) -> bool {
+        field_times(self.kind, self.payload())
+            .is_some_and(|(_, times)| times.first_ms <= now_ms.max(times.passed_ms))
+    }
+
+    /// Returns the time of the key's row in the expiry keyspace, if it has one.
+    pub fn sweep_ms(&self) -> Option<u64> {
+        sweep_ms(self.kind, self.payload(), self.expire_ms())
+    }
+}
+
+/// The metadata of a hash with expiring fields, as varints. Any other hash has no metadata.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct FieldTimes {
+    /// The number of stored fields that have an expiry time.
+    pub(crate) count: u64,
+    /// The earliest of those times.
+    pub(crate) first_ms: u64,
+    /// The latest of those times.
+    pub(crate) last_ms: u64,
+    /// The fields up to this time have expired, whatever the clock says. It is 0 unless some of
+    /// them are still stored.
+    pub(crate) passed_ms: u64,
+    /// The highest node id in the tree that orders the times.
+    pub(crate) last_node_id: u64,
+}
+
+impl FieldTimes {
+    pub(crate) fn decode(mut meta: &[u8]) -> Option<Self> {
+        let mut next = || take_varint(&mut meta);
+        Some(Self {
+            count: next()?,
+            first_ms: next()?,
+            last_ms: next()?,
+            passed_ms: next()?,
+            last_node_id: next()?,
+        })
+    }
+
+    pub(crate) fn push(self, meta: &mut Vec<u8>) {
+        for number in [self.count, self.first_ms, self.last_ms, self.passed_ms, self.last_node_id] {
+            push_varint(meta, number);
+        }
+    }
+}
+
+/// Returns the length and the metadata of a hash with expiring fields.
+fn field_times(kind: Kind, payload: &[u8]) -> Option<(u64, FieldTimes)> {
+    if kind != Kind::Hash {
+        return None;
+    }
+    let mut rest = payload.get(size_of::<u64>()..)?;
+    Some((take_varint(&mut rest)?, FieldTimes::decode(take_sized(&mut rest)?)?))
+}
+
+/// Returns the time at which a key, or the first of its fields, expires.
+pub(crate) fn sweep_ms(kind: Kind, payload: &[u8], expire_ms: Option<u64>) -> Option<u64> {
+    field_times(kind, payload).map(|(_, times)| times.first_ms).into_iter().chain(expire_ms).min()
 }
 
 /// Returns the id of the element rows that a payload refers to, if any.

@@ -1,5 +1,5 @@
-//! Active expiry: deletes expired keys, the keys of flushed databases and the elements of deleted
-//! collections.
+//! Active expiry: deletes expired keys and hash fields, the keys of flushed databases and the
+//! elements of deleted collections.
 //!
 //! On the leader, [`ActiveExpiry`] searches for such rows and builds requests. The caller supplies
 //! the time and proposes them. Each request deletes one bounded slice, which the executor chooses
@@ -25,6 +25,7 @@ use crate::resp::Args;
 use crate::slots::{Ownership, Step};
 use crate::state::apply::Apply;
 use crate::state::budget::{SLICE_KEYS_MAX, Slice};
+use crate::types::Hash;
 
 /// The opcode that deletes expired keys. Its argument is the expiry key to start at.
 pub const OPCODE_SWEEP: u16 = 1024;
@@ -66,9 +67,6 @@ impl ActiveExpiry {
         shared: &Shared,
         now_ms: u64,
     ) -> strandline_engine::Result<Option<Vec<u8>>> {
-        if (0..DATABASE_COUNT).all(|number| shared.directory.get(number).expires == 0) {
-            return Ok(None);
-        }
         let (view, ownership) = (db.view(), shared.slots.ownership());
         let mut rows = view.range(EXPIRY, expired(&self.expired, now_ms));
         let is_open = |key: &[u8]| may_expire(ownership.as_deref(), key);
@@ -192,7 +190,7 @@ pub(crate) fn discard_unfinished(apply: &mut Apply<'_, '_>) -> Result {
     Ok(())
 }
 
-/// Deletes a slice of expired keys and returns their number.
+/// Deletes a slice of expired keys and hash fields, and returns the number of those keys.
 pub(crate) fn sweep(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result<u64> {
     let range = expired(start_key(args, 0)?, apply.time_ms);
     let rows = apply.changes.range(EXPIRY, range).take(SLICE_KEYS_MAX);
@@ -210,7 +208,11 @@ pub(crate) fn sweep(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result<u64> {
         let head = match apply.state.databases.with_epoch(key::epoch_of(data_key)) {
             Some(database) => {
                 let key = apply.find_in(database, key::user_key(data_key))?;
-                apply.delete(&key)?;
+                if key.live().is_some_and(|head| head.has_expired_fields(apply.time_ms)) {
+                    Hash::delete_expired(apply, &key, &mut slice)?;
+                } else if key.live().is_none() {
+                    apply.delete(&key)?;
+                }
                 key.stored().cloned()
             }
             None => {
@@ -219,11 +221,11 @@ pub(crate) fn sweep(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result<u64> {
                 head
             }
         };
-        let Some(head) = head.filter(|head| head.expire_ms() == Some(expire_ms)) else {
+        let Some(head) = head.filter(|head| head.sweep_ms() == Some(expire_ms)) else {
             return Err(malformed("expiry row", "its key does not expire at that time").into());
         };
         previous_len = head.payload().len();
-        count += 1;
+        count += u64::from(head.is_expired(apply.time_ms));
     }
     Ok(count)
 }

@@ -58,7 +58,7 @@ use crate::state::apply::{Apply, Effects, State};
 use crate::state::budget::ENTRY_WRITE_LEN_MAX;
 use crate::state::overlay::{Layered, Overlay};
 use crate::state::round::{self, Change};
-use crate::types::ByteString;
+use crate::types::{ByteString, Hash};
 
 /// A proposal stops once its replies have this many bytes.
 const REPLIES_LEN_MAX: usize = 1 << 20;
@@ -69,7 +69,6 @@ const DELIVERY_LEN_MAX: usize = 1 << 20;
 /// The most users whose parsed permissions are kept.
 const USERS_MAX: usize = 64;
 
-const STREAM_DELETED: &str = "UNBLOCKED the stream key no longer exists";
 const NOT_LOCAL: &str = "ERR Script attempted to access a non local key in a cluster node";
 
 /// The sizes of rounds in bytes.
@@ -180,7 +179,7 @@ impl Draft {
         apply.atomically(reply, |apply, reply| {
             action(&mut Calls { apply, host, user: None, is_read_only: false }, reply)?;
             if may_write {
-                expired = apply.delete_expired()?;
+                expired = apply.delete_expired(Hash::delete_expired_in_passing)?;
                 for (database, name) in apply.take_long_strings() {
                     apply.start_request();
                     let key = apply.find_in(database, &name)?;
@@ -637,7 +636,7 @@ impl RedisExecutor {
                 self.blocked.discard(waiter.ticket);
                 continue;
             }
-            match self.serve(base, &waiter, kind)? {
+            match self.serve(base, &waiter)? {
                 Some(reply) => self.deliver(&waiter, &reply),
                 None => drop(exhausted.insert(class)),
             }
@@ -664,20 +663,16 @@ impl RedisExecutor {
         }
     }
 
-    /// Executes the command of a waiter whose key holds `kind`. Returns `None` if it must wait on.
+    /// Executes the command of a waiter. Returns `None` if it must wait on.
     fn serve(
         &mut self,
         base: &dyn Read,
         waiter: &Waiter,
-        kind: Option<Kind>,
     ) -> strandline_engine::Result<Option<Vec<u8>>> {
         let (header, mut bytes) = (self.header(waiter.database), Vec::new());
         let (began, mut unlogged) = (Draft::host(&self.draft.shared).elapsed(), Vec::new());
         let reply = &mut Reply::new(&mut bytes, waiter.protocol);
         let result = self.change(base, &header, reply, |calls, _, reply| {
-            if kind != Some(waiter.request.kind) {
-                return Err(CommandError::other(STREAM_DELETED).into());
-            }
             if canary::is_on(canary::WAITER_SERVED_OUTSIDE_ROUND) {
                 let reply = &mut Reply::new(&mut unlogged, waiter.protocol);
                 waiter.command.execute(calls.apply, waiter.args.args(), reply)?;

@@ -228,6 +228,7 @@ fn a_stream_entry_costs_the_same_however_many_consumers_wait() {
     let cost = |consumers: u64| {
         let mut fixture = Fixture::new();
         fixture.run("xgroup create s g $ mkstream");
+        (1..=200).for_each(|id| drop(fixture.run(&format!("xgroup createconsumer s g c{id}"))));
         let line = |id| format!("xreadgroup group g c{id} block 0 streams s >");
         let tickets: Vec<_> =
             (1..=consumers).map(|id| block(&mut fixture, id, &line(id))).collect();
@@ -237,7 +238,7 @@ fn a_stream_entry_costs_the_same_however_many_consumers_wait() {
         let visited = fixture.map.visited.get();
 
         fixture.run("del s");
-        assert!(delivered(&tickets[1]).unwrap().starts_with("-UNBLOCKED"));
+        assert!(delivered(&tickets[1]).unwrap().starts_with("-NOGROUP"));
         visited
     };
     assert_eq!(cost(2), cost(200));

@@ -362,6 +362,22 @@ fn a_flush_of_either_group_cancels_a_move() {
 }
 
 #[test]
+fn the_fields_of_a_moved_hash_expire_in_the_target() {
+    let (source, target) = pair();
+    source.fill_hash("a", 200);
+    source.check(&[("hpexpire a 20 fields 1 field7", "*1 :1")]);
+    let moving = Move::new(5, &source, &target, 1).steps(2);
+    source.check(&[("hpexpire a 10 fields 1 field8", "*1 :1")]);
+    assert!(moving.finish());
+    target.check(&[("hpttl a fields 2 field7 field8", "*2 :20 :10")]);
+
+    let sweep = ActiveExpiry::default().next_sweep(&target.db, &target.shared, NOW_MS + 50);
+    target.apply_at(&sweep.unwrap().unwrap(), NOW_MS + 50);
+    [&source, &target].into_iter().for_each(Group::clean_up);
+    assert_eq!((source.rows(), target.rows()), ([0; 3], [1, 0, 2 * 198]));
+}
+
+#[test]
 fn a_key_does_not_expire_while_it_is_being_imported() {
     let (source, target) = (Group::new(1, slot()), Group::new(2, slot().complement()));
     source.fill_hash("a", 200);

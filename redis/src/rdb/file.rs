@@ -270,7 +270,7 @@ fn data_len(element: Element<'_>) -> usize {
     match element {
         String(name) | ListElement(name) | SetMember(name) | SortedSetMember(name, _) => name.len(),
         Group { name, .. } | Consumer { name, .. } => name.len(),
-        HashField(field, value) => field.len() + value.len(),
+        HashField(field, value, _) => field.len() + value.len(),
         StreamEntry(_, strings) => strings.iter().map(|string| string.len() + 4).sum(),
         StreamState { .. } | Pending { .. } => 0,
     }
@@ -303,8 +303,9 @@ mod tests {
                     Element::String(a) | Element::ListElement(a) | Element::SetMember(a) => {
                         format!(" {}", a.escape_ascii())
                     }
-                    Element::HashField(a, b) => {
-                        format!(" {}={}", a.escape_ascii(), b.escape_ascii())
+                    Element::HashField(a, b, time) => {
+                        let time = time.map_or(String::new(), |time| format!("@{time}"));
+                        format!(" {}={}{time}", a.escape_ascii(), b.escape_ascii())
                     }
                     Element::SortedSetMember(a, score) => format!(" {}:{score}", a.escape_ascii()),
                     other => format!(" {other:?}"),
@@ -383,12 +384,12 @@ mod tests {
             (
                 redis,
                 &[b"\x18\x01k", time, b"\x02\x01\x01b\xc0\x02\0\x01a\xc0\x01"],
-                "k has hash fields",
+                "b=2@4000000000000 a=1",
             ),
             (redis, &[b"\x19\x01k", time, &packed(0)], "None a=1"),
-            (redis, &[b"\x19\x01k", time, &packed(9)], "k has hash fields"),
+            (redis, &[b"\x19\x01k", time, &packed(9)], "a=1@9"),
             (valkey, &[b"\x16\x01k\x01\x01a\xc0\x01", &[0xff; 8]], "None a=1"),
-            (valkey, &[b"\x16\x01k\x01\x01a\xc0\x01", time], "k has hash fields"),
+            (valkey, &[b"\x16\x01k\x01\x01a\xc0\x01", time], "a=1@4000000000000"),
             ("REDIS0013", &[b"\x1a\x01k", stream, &group, &owned, producers], "Pending"),
             (redis, &[b"\x1b\x01k", stream, &group, &owned, b"\0", producers], "Pending"),
             (

@@ -9,6 +9,7 @@
 
 pub mod aof;
 mod file;
+pub(crate) mod hash;
 pub(crate) mod input;
 mod legacy;
 pub(crate) mod listpack;
@@ -22,6 +23,7 @@ use std::borrow::Cow;
 use crc::{CRC_64_REDIS, Crc};
 
 pub use file::{File, FileError, Record};
+pub use hash::{Family, payload_for};
 pub use unsupported::Unsupported;
 pub use value::{Element, Value};
 pub use writer::{Format, Writer};

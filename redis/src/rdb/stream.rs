@@ -149,10 +149,12 @@ fn decode_consumers<E: From<CommandError>>(
         require(unowned.insert(id, (read_time(input)?, input.number()?)).is_none())?;
     }
     for _ in 0..input.number()? {
-        visit(Element::Consumer { name: &input.string()?, seen_ms: read_time(input)? })?;
-        if type_byte >= STREAM_3 {
-            read_time(input)?;
-        }
+        let (name, seen_ms) = (input.string()?, read_time(input)?);
+        let active_ms = match type_byte {
+            STREAM_3.. => u64::try_from(input.signed(8)?).ok(),
+            _ => Some(seen_ms),
+        };
+        visit(Element::Consumer { name: &name, seen_ms, active_ms })?;
         for _ in 0..input.number()? {
             let id = raw_id(input.bytes(16)?)?;
             let (delivered_ms, deliveries) = unowned.remove(&id).ok_or(MALFORMED)?;

@@ -16,9 +16,6 @@ pub enum Unsupported {
     /// An array of Redis 8.8.
     #[error("the type array")]
     Array,
-    /// A hash in which at least one field expires.
-    #[error("hash fields with an expiry time")]
-    FieldExpiry,
     /// A stream with a pending entry that has no consumer.
     #[error("pending entries that XNACK has released")]
     ReleasedEntries,

@@ -6,7 +6,7 @@ use super::input::Input;
 use super::listpack::Listpack;
 use super::unsupported::{self, Unsupported};
 use super::{
-    MALFORMED, VALKEY_VERSION, VERSION_MAX, decimal, legacy, require, seal, stream, unseal,
+    MALFORMED, VALKEY_VERSION, VERSION_MAX, decimal, hash, legacy, require, seal, stream, unseal,
 };
 use crate::encoding::head::Kind;
 use crate::error::CommandError;
@@ -38,8 +38,8 @@ const PACKED_SET: u8 = 20;
 pub(super) const STREAM_3: u8 = 21;
 /// Release candidates of Redis 7.4 used this number differently. Their files are refused.
 pub(super) const VALKEY_EXPIRING_HASH: u8 = 22;
-const EXPIRING_HASH: u8 = 24;
-const PACKED_EXPIRING_HASH: u8 = 25;
+pub(super) const EXPIRING_HASH: u8 = 24;
+pub(super) const PACKED_EXPIRING_HASH: u8 = 25;
 /// Adds the message ids with which `XADD IDMP` detects duplicates.
 pub(super) const STREAM_4: u8 = 26;
 /// Adds the pending entries that have no consumer.
@@ -63,8 +63,8 @@ pub enum Element<'a> {
     ListElement(&'a [u8]),
     /// A member of a set.
     SetMember(&'a [u8]),
-    /// A field of a hash and its value.
-    HashField(&'a [u8], &'a [u8]),
+    /// A field of a hash, its value, and its expiry time if it has one.
+    HashField(&'a [u8], &'a [u8], Option<u64>),
     /// A member of a sorted set and its score, which is not NaN.
     SortedSetMember(&'a [u8], f64),
     /// An entry of a stream, with its fields and values alternating. IDs increase.
@@ -74,7 +74,7 @@ pub enum Element<'a> {
     /// A consumer group.
     Group { name: &'a [u8], last_delivered: StreamId, entries_read: Option<u64> },
     /// A consumer of the last group.
-    Consumer { name: &'a [u8], seen_ms: u64 },
+    Consumer { name: &'a [u8], seen_ms: u64, active_ms: Option<u64> },
     /// A pending entry of the last consumer.
     Pending { id: StreamId, delivered_ms: u64, deliveries: u64 },
 }
@@ -181,9 +181,7 @@ pub(super) fn read<E: From<CommandError>>(
     match type_byte {
         MODULE => Ok(Some(Unsupported::Module(unsupported::skip_module(input)?))),
         ARRAY => Ok(unsupported::skip_array(input).map(|()| Some(Unsupported::Array))?),
-        VALKEY_EXPIRING_HASH | EXPIRING_HASH | PACKED_EXPIRING_HASH => {
-            Ok(decode_expiring_hash(type_byte, input, visit)?.then_some(Unsupported::FieldExpiry))
-        }
+        _ if hash::has_times(type_byte) => hash::decode(type_byte, input, visit).map(|()| None),
         _ => match kind_of(type_byte)? {
             Kind::Stream => stream::decode(type_byte, input, visit),
             kind => decode_simple(type_byte, kind, input, visit).map(|()| None),
@@ -221,45 +219,12 @@ fn decode_simple<E: From<CommandError>>(
             let mut pairs = legacy::zipmap(&bytes)?;
             while !pairs.is_empty() {
                 let (field, value) = legacy::zipmap_pair(&mut pairs)?;
-                visit(Element::HashField(field, value))?;
+                visit(Element::HashField(field, value, None))?;
             }
             Ok(())
         }
         _ => Err(MALFORMED.into()),
     }
-}
-
-/// Decodes a hash whose fields can expire, and returns whether any does. Redis keeps such an
-/// encoding after the last expiry time has been removed.
-fn decode_expiring_hash<E: From<CommandError>>(
-    type_byte: u8,
-    input: &mut Input<'_>,
-    visit: Visit<'_, E>,
-) -> Result<bool, E> {
-    let is_valkey = type_byte == VALKEY_EXPIRING_HASH;
-    if !is_valkey {
-        // The earliest expiry time, which is not updated when that time is removed.
-        input.signed(8)?;
-    }
-
-    let mut expires = false;
-    if type_byte == PACKED_EXPIRING_HASH {
-        let bytes = input.string()?;
-        let mut triples = Listpack::open(&bytes)?;
-        while !triples.is_empty() {
-            visit(Element::HashField(&triples.string()?, &triples.string()?))?;
-            expires |= triples.integer()? != 0;
-        }
-        return Ok(expires);
-    }
-
-    // Redis puts the time before the field, and Valkey after the value.
-    for _ in 0..input.number()? {
-        expires |= !is_valkey && input.number()? != 0;
-        visit(Element::HashField(&input.string()?, &input.string()?))?;
-        expires |= is_valkey && input.signed(8)? != -1;
-    }
-    Ok(expires)
 }
 
 /// Decodes a count and that many elements.
@@ -273,7 +238,7 @@ fn decode_plain<E: From<CommandError>>(
         match type_byte {
             LIST => visit(Element::ListElement(&name)),
             SET => visit(Element::SetMember(&name)),
-            HASH => visit(Element::HashField(&name, &input.string()?)),
+            HASH => visit(Element::HashField(&name, &input.string()?, None)),
             SORTED_SET => visit(scored(&name, f64::from_le_bytes(input.array()?))?),
             _ => visit(scored(&name, text_score(input)?)?),
         }?;
@@ -325,7 +290,7 @@ fn decode_strings<'a, E: From<CommandError>>(
         match kind {
             Kind::List => visit(Element::ListElement(&name)),
             Kind::Set => visit(Element::SetMember(&name)),
-            Kind::Hash => visit(Element::HashField(&name, &second()?)),
+            Kind::Hash => visit(Element::HashField(&name, &second()?, None)),
             _ => visit(scored(&name, numbers::double(&second()?).map_err(|_| MALFORMED)?)?),
         }?;
     }

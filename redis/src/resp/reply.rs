@@ -255,7 +255,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// Writes a floating-point number with up to 17 significant digits.
+    /// Writes a floating-point number in its shortest form.
     pub fn double(&mut self, value: f64) {
         self.double_text(&format_double(value));
     }
@@ -310,22 +310,27 @@ impl<'a> Reply<'a> {
     }
 }
 
-/// Formats a double like `%.17g` in C, as Redis 7.0 does.
+/// Formats a double with the fewest digits that identify it. The choice between decimal and
+/// scientific notation is that of Redis 7.2 and later.
 pub fn format_double(value: f64) -> String {
-    const DIGITS: i32 = 17;
-    if !value.is_finite() || value.fract() == 0.0 && value.abs() < 1e15 {
+    /// Whole numbers up to this size are written with all their digits.
+    const INTEGER_MAX: f64 = (1_u64 << 62) as f64;
+    if !value.is_finite() || value == 0.0 {
         return value.to_string().to_lowercase();
     }
-    let trim = |text: &str| match text.contains('.') {
-        true => text.trim_end_matches('0').trim_end_matches('.').to_owned(),
-        false => text.to_owned(),
-    };
-    let scientific = format!("{value:.16e}");
+    if value.fract() == 0.0 && value.abs() <= INTEGER_MAX {
+        return (value as i64).to_string();
+    }
+
+    let scientific = format!("{value:e}");
     let (mantissa, exponent) = scientific.split_once('e').expect("the format has an exponent");
     let exponent: i32 = exponent.parse().expect("the exponent is an integer");
-    match usize::try_from(DIGITS - 1 - exponent) {
-        Ok(decimals) if exponent >= -4 => trim(&format!("{value:.decimals$}")),
-        _ => format!("{}e{exponent:+03}", trim(mantissa)),
+    let digits = mantissa.bytes().filter(u8::is_ascii_digit).count() as i32;
+    // The value is its digits, as an integer, times ten to this power.
+    let scale = exponent + 1 - digits;
+    match (-6..8).contains(&scale) || scale < 0 && exponent.abs() < 4 {
+        true => value.to_string(),
+        false => format!("{mantissa}e{exponent:+}"),
     }
 }
 
@@ -375,6 +380,15 @@ mod tests {
         for (write, resp2, resp3) in cases {
             assert_eq!(written(Protocol::Resp2, write), resp2);
             assert_eq!(written(Protocol::Resp3, write), resp3);
+        }
+    }
+
+    #[test]
+    fn doubles_are_written_as_by_redis() {
+        let texts = "0.1 -0 inf -inf 0.00001 1.234e-6 1.5e-7 1234567.125 1.2345678901234e-4 \
+                     123456789012345680 4.7e+18 12345678901234567000 1e+20 -1.2345e+25";
+        for text in texts.split(' ') {
+            assert_eq!(format_double(text.parse().unwrap()), text);
         }
     }
 

@@ -18,7 +18,9 @@ use strandline_replication::Request;
 use strandline_replication::group::ReplyCache;
 use strandline_wal::canary;
 
-use super::budget::{Budget, ENTRY_REPLY_LEN_MAX, ENTRY_WRITE_LEN_MAX, NEW_ROWS_LEN_MAX, Store};
+use super::budget::{
+    Budget, ENTRY_REPLY_LEN_MAX, ENTRY_WRITE_LEN_MAX, NEW_ROWS_LEN_MAX, Slice, Store,
+};
 use super::cache::{Cache, Found};
 use super::collection::Collection;
 use super::events::{Event, EventClass, Events};
@@ -147,10 +149,12 @@ pub struct Apply<'a, 'c> {
     /// collections.
     round_len_max: usize,
     new_rows_len: usize,
-    /// The databases and keys that were found to have expired.
+    /// The databases and keys that were found to have expired, or to have expired fields.
     expired: RefCell<Vec<(usize, Vec<u8>)>>,
     /// The databases and keys of long strings that were read in part.
     long_strings: Vec<(usize, Vec<u8>)>,
+    /// Limits the expired hash fields that the request deletes in passing.
+    pub(crate) field_slice: Slice,
     lookups: Lookups,
 }
 
@@ -222,6 +226,7 @@ impl<'a, 'c> Apply<'a, 'c> {
             budget: Budget::default(),
             expired: RefCell::default(),
             long_strings: Vec::new(),
+            field_slice: Slice::default(),
             lookups: Lookups::default(),
         }
     }
@@ -302,8 +307,12 @@ impl<'a, 'c> Apply<'a, 'c> {
         std::mem::take(&mut self.long_strings)
     }
 
-    /// Deletes the expired keys that the request has come across, and returns their number.
-    pub(crate) fn delete_expired(&mut self) -> Result<u64> {
+    /// Deletes the expired keys that the request has come across, and returns their number. Those
+    /// that only have expired fields are passed to `delete_fields`.
+    pub(crate) fn delete_expired(
+        &mut self,
+        delete_fields: impl Fn(&mut Self, &KeyState) -> Result<bool>,
+    ) -> Result<u64> {
         let mut count = 0;
         for (database, name) in self.expired.take() {
             self.start_request();
@@ -311,6 +320,8 @@ impl<'a, 'c> Apply<'a, 'c> {
             if key.is_expired {
                 self.delete(&key)?;
                 count += 1;
+            } else {
+                delete_fields(self, &key)?;
             }
         }
         self.expired.get_mut().clear();
@@ -541,8 +552,8 @@ impl<'a, 'c> Apply<'a, 'c> {
     /// Deletes a key of an abandoned epoch. It is in no count, and no reader can reach it.
     pub(crate) fn delete_flushed(&mut self, data_key: &[u8], head: &Head) -> Result {
         self.delete_row(DATA, data_key)?;
-        if let Some(expire_ms) = head.expire_ms() {
-            self.delete_row(EXPIRY, &key::expiry_key(expire_ms, data_key))?;
+        if let Some(sweep_ms) = head.sweep_ms() {
+            self.delete_row(EXPIRY, &key::expiry_key(sweep_ms, data_key))?;
         }
         // The collection of a slot that has left is alive in another group and may return.
         let (epoch, slot) = (key::epoch_of(data_key), key::slot_in(data_key));
@@ -571,15 +582,7 @@ impl<'a, 'c> Apply<'a, 'c> {
             Some(head) => self.put_row(DATA, data_key, [head.encoded(), &[]])?,
             None => self.delete_row(DATA, data_key)?,
         }
-        if let Some(expire_ms) = old.and_then(Head::expire_ms) {
-            self.delete_row(EXPIRY, &key::expiry_key(expire_ms, data_key))?;
-        }
-        match new.and_then(Head::expire_ms) {
-            Some(expire_ms) => {
-                self.put_row(EXPIRY, &key::expiry_key(expire_ms, data_key), [&[]; 2])
-            }
-            None => Ok(()),
-        }
+        self.move_expiry_row(data_key, old.and_then(Head::sweep_ms), new.and_then(Head::sweep_ms))
     }
 
     fn count_usage(&mut self, data_key: &[u8], old: Option<&Head>, after: impl FnOnce() -> Usage) {
@@ -612,41 +615,63 @@ impl<'a, 'c> Apply<'a, 'c> {
         self.count_usage(&key.data_key, key.stored(), || {
             Usage::of_key(&key.data_key, kind, payload, expire_ms.is_some())
         });
-        if key.is_expired {
-            self.notify(EventClass::Expired, "expired", key);
-        }
+        self.notify_if_expired(key);
         if key.live().is_none() {
             self.notify(EventClass::New, "new", key);
         }
-        self.update_expiry_index(key, expire_ms)
+        self.update_expiry(key, expire_ms, head::sweep_ms(kind, payload, expire_ms))
     }
 
     /// Deletes the head of a key and leaves its element rows alone.
-    fn remove_head(&mut self, key: &KeyState) -> Result {
+    pub(crate) fn remove_head(&mut self, key: &KeyState) -> Result {
         if key.stored.is_none() {
             return Ok(());
         }
         self.delete_row(DATA, &key.data_key)?;
         self.state.databases.get_mut(key.database).keys -= 1;
         self.count_usage(&key.data_key, key.stored(), Usage::default);
-        if key.is_expired {
-            self.notify(EventClass::Expired, "expired", key);
-        }
-        self.update_expiry_index(key, None)
+        self.notify_if_expired(key);
+        self.update_expiry(key, None, None)
     }
 
-    fn update_expiry_index(&mut self, key: &KeyState, after: Option<u64>) -> Result {
-        let before = key.stored().and_then(Head::expire_ms);
+    fn notify_if_expired(&mut self, key: &KeyState) {
+        let Some(head) = key.stored().filter(|_| key.is_expired) else { return };
+        if head.expire_ms().is_some_and(|expire_ms| expire_ms <= self.time_ms) {
+            self.notify(EventClass::Expired, "expired", key);
+        } else {
+            // The last field of a hash has expired.
+            self.notify(EventClass::Hash, "hexpired", key);
+            self.notify(EventClass::Generic, "del", key);
+        }
+    }
+
+    /// Maintains the count of expiring keys and the key's row in the expiry keyspace.
+    fn update_expiry(
+        &mut self,
+        key: &KeyState,
+        expire_ms: Option<u64>,
+        sweep_ms: Option<u64>,
+    ) -> Result {
+        let expires = &mut self.state.databases.get_mut(key.database).expires;
+        *expires += u64::from(expire_ms.is_some());
+        *expires -= u64::from(key.stored().and_then(Head::expire_ms).is_some());
+        self.move_expiry_row(&key.data_key, key.stored().and_then(Head::sweep_ms), sweep_ms)
+    }
+
+    fn move_expiry_row(
+        &mut self,
+        data_key: &[u8],
+        before: Option<u64>,
+        after: Option<u64>,
+    ) -> Result {
         if before == after {
             return Ok(());
         }
         if let Some(before) = before {
-            self.delete_row(EXPIRY, &key::expiry_key(before, &key.data_key))?;
-            self.state.databases.get_mut(key.database).expires -= 1;
+            self.delete_row(EXPIRY, &key::expiry_key(before, data_key))?;
         }
         if let Some(after) = after {
-            self.put_row(EXPIRY, &key::expiry_key(after, &key.data_key), [&[], &[]])?;
-            self.state.databases.get_mut(key.database).expires += 1;
+            self.put_row(EXPIRY, &key::expiry_key(after, data_key), [&[], &[]])?;
         }
         Ok(())
     }

@@ -60,7 +60,7 @@ pub struct Reader<'a> {
     pub random: Random,
     /// The lookups so far, for statistics.
     pub lookups: Lookups,
-    /// The keys that were found to have expired.
+    /// The keys that were found to have expired, or to have expired fields.
     pub(super) expired: RefCell<Vec<Vec<u8>>>,
     /// The key of a long string that is stored whole and was read in part.
     pub(crate) long_string: Option<Vec<u8>>,

@@ -1,8 +1,12 @@
 //! Sends seeded random commands to the state machine and to `redis-server`, and compares the
 //! replies, the keyspace events and the final contents.
 //!
+//! The commands of Redis 7.0 are compared with the `redis-server` on the path. The later ones are
+//! compared with the programs that `STRANDLINE_TEST_REDIS_8` and `STRANDLINE_TEST_VALKEY` name.
+//!
 //! `STRANDLINE_DIFF_COMMANDS` sets the number of commands and `STRANDLINE_SEED` the seed.
 
+use std::ffi::OsString;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
@@ -10,6 +14,7 @@ use std::time::Duration;
 
 use super::fixture::{Fixture, encode_request};
 use crate::encoding::ELEMENTS;
+use crate::rdb::{Family, payload_for};
 use crate::resp::Protocol;
 use crate::state::random::Random;
 
@@ -164,6 +169,108 @@ const TEMPLATES: &str = "
     =georadiusbymember/georadiusbymember_ro $G $m $D mi asc, count $c?, withcoord?
 ";
 
+/// What Redis 8.8 and Valkey 9.1 both have and Redis 7.0 lacks, and commands that prepare for it.
+const CURRENT_TEMPLATES: &str = "
+    set $s v/$v, get?
+    set $s v/$v ifeq v/v/$v, get?, keepttl?
+    =set $s v ifeq v pxat $t
+    msetex 2 $s v $s $v, nx/xx?, keepttl?
+    =msetex 1 $s v, nx/xx?, pxat $t
+    get/pexpiretime $s
+    hset $h, $m $v+
+    hset $h, $m $v*
+    hdel $h, $m*
+    hincrby $h $m $i
+    hsetnx $h $m $v
+    hlen/hgetall $h
+    =hscan $h 0 novalues count 9999
+    hpexpireat $h $t, nx/xx/gt/lt?, fields 3 $m $m $m
+    hpexpireat $h $t fields 8 $m $m $m $m $m $m $m $m
+    hexpireat $h 9000000000/9000000001, nx/xx/gt/lt?, fields 1 $m
+    hpexpiretime/hpersist/hgetdel $h fields 3 $m $m $m
+    hgetex $h, persist?, fields 2 $m $m
+    hgetex $h pxat $t fields 2 $m $m
+    hsetex $h, fnx/fxx?, keepttl?, fields 2 $m $v $m $v
+    hsetex $h, fnx/fxx?, pxat $t fields 2 $m $v $m $v
+    =rename $h $h
+    =copy $h $h replace
+    =del $a
+    zadd $z, $f $m+
+    zrank/zrevrank $z $m, withscore?
+    zrange $z 0 -1 withscores
+    =xadd $r $n $m $v
+    =xadd $r $n $m $v
+    =xgroup create $r $g 0 mkstream
+    =xreadgroup group $g $u count 1/2, noack?, streams $r >/>/0/+
+    =xread, count $c?, streams $r $r + +/0
+    =xclaim $r $g $u 0/99999999 $d
+    =xautoclaim $r $g $u 0/99999999 0
+    =xinfo consumers $r $g
+    =xpending $r $g
+";
+
+/// What only Redis 8.8 has, or where Valkey's replies or events differ from it.
+const REDIS_TEMPLATES: &str = "
+    set $s v/$v ifne v/$v, get?
+    =set $s v/$v ifdeq/ifdne f7042be43fb80714/F7042BE43FB80714/0000000000000000/x
+    digest $s
+    delex $s, ifeq/ifne v/$v?
+    delex $s ifdeq/ifdne f7042be43fb80714/0000000000000000
+    hpexpireat $h $t/0/1 fields 2 $m $m, nx/xx/gt/lt?, nx/lt?
+    hexpiretime $h fields 2 $m $m
+    hgetex $h fields 2 $m $m, pxat $t/1?, persist?
+    hsetex $h fields 1 $m $v, pxat $t/1?, keepttl/fnx/fxx?
+    xdelex $r, keepref/delref/acked?, ids 2 $d $d
+    xackdel $r $g, keepref/delref/acked?, ids 3 $d $d $d
+";
+
+/// What only Valkey 9.1 has.
+const VALKEY_TEMPLATES: &str = "
+    delifeq $s v/$v
+    hsetex $h nx/xx, pxat $t?, fields 1 $m $v
+";
+
+/// The server that gives the expected replies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Oracle {
+    Redis7,
+    Redis8,
+    Valkey9,
+}
+
+impl Oracle {
+    /// Returns the program, if it is installed.
+    fn program(self) -> Option<OsString> {
+        match self {
+            Self::Redis7 => {
+                let version = Command::new("redis-server").arg("--version").output().ok()?;
+                String::from_utf8_lossy(&version.stdout).find("v=7.0.")?;
+                Some("redis-server".into())
+            }
+            Self::Redis8 => std::env::var_os("STRANDLINE_TEST_REDIS_8"),
+            Self::Valkey9 => std::env::var_os("STRANDLINE_TEST_VALKEY"),
+        }
+    }
+
+    /// Returns whether a field of `XINFO` is left out, because Redis 7.4 differs from this server.
+    fn ignores_field(self, name: &str) -> bool {
+        let prefixes: &[&str] = match self {
+            Self::Redis7 => &["inactive", "active-time"],
+            _ => &["idmp-", "pids-", "iids-", "nacked-count", "entries-read", "lag"],
+        };
+        prefixes.iter().any(|prefix| name.starts_with(prefix))
+    }
+
+    /// Returns whether this server is too old to give our reply to a command, which has then
+    /// changed nothing.
+    fn predates(self, words: &[&str], ours: &Frame) -> bool {
+        let errors = ["Unbalanced", "current max_deleted_entry_id"];
+        self == Self::Redis7
+            && (matches!(words, ["zrank" | "zrevrank", _, _, _])
+                || matches!(ours, Frame::Line(line) if errors.iter().any(|it| line.contains(it))))
+    }
+}
+
 /// Arguments that replace or follow valid ones.
 const JUNK: [&str; 12] = [
     "",
@@ -313,15 +420,21 @@ impl Frame {
     }
 
     /// Hides the times and the storage statistics in one level of a description of a stream.
-    fn hide_stream_details(frames: &mut [Frame]) {
+    fn hide_stream_details(frames: &mut Vec<Frame>, oracle: Oracle) {
+        let is_ignored = |it: &Self| matches!(it, Self::Bulk(name) if oracle.ignores_field(name));
+        while let Some(at) = frames.iter().position(is_ignored) {
+            frames.drain(at..at + 2);
+        }
+
         let hidden = Self::Line(String::new());
         // A pending entry starts with an ID, and ends with a time and a delivery count.
-        if let [Self::Bulk(id), .., time @ Self::Line(_), Self::Line(_)] = frames
+        if let [Self::Bulk(id), .., time @ Self::Line(_), Self::Line(_)] = &mut frames[..]
             && id.starts_with(|first: char| first.is_ascii_digit())
         {
             *time = hidden.clone();
         }
-        let names = ["idle", "seen-time", "radix-tree-keys", "radix-tree-nodes"];
+        let names =
+            ["idle", "inactive", "seen-time", "active-time", "radix-tree-keys", "radix-tree-nodes"];
         for [name, value] in frames.as_chunks_mut().0 {
             if matches!(name, Self::Bulk(name) if names.contains(&name.as_str())) {
                 *value = hidden.clone();
@@ -330,7 +443,7 @@ impl Frame {
     }
 
     /// Removes the parts of a reply to the command `name` that Redis leaves unspecified.
-    fn normalize(self, name: &str) -> Self {
+    fn normalize(self, name: &str, oracle: Oracle) -> Self {
         let is_random = name.contains("rand") || name == "spop";
         match self {
             Self::Bulk(_) if is_random => Self::Bulk(String::new()),
@@ -342,14 +455,26 @@ impl Frame {
             // Redis keeps the sign of a zero score only in large sorted sets.
             Self::Bulk(text) if name.starts_with('z') && text == "-0" => Self::Bulk("0".into()),
             Self::Line(line) if line == ",-0" => Self::Line(",0".into()),
+            // Redis 7.0 writes scores with 17 digits.
+            Self::Bulk(text) if name.starts_with('z') && oracle == Oracle::Redis7 => {
+                Self::Bulk(text.parse().map_or(text, |score: f64| score.to_string()))
+            }
+            Self::Line(line) if line.starts_with(',') && oracle == Oracle::Redis7 => {
+                Self::Line(format!(",{}", line[1..].parse::<f64>().unwrap()))
+            }
+            // Valkey words many errors differently.
+            Self::Line(line) if line.starts_with("-ERR") && oracle == Oracle::Valkey9 => {
+                Self::Line("-ERR".into())
+            }
             Self::Aggregate(kind, mut frames) => {
                 if matches!(name, "xinfo" | "xpending") {
-                    Self::hide_stream_details(&mut frames);
+                    Self::hide_stream_details(&mut frames, oracle);
                 }
                 let mut frames: Vec<_> =
-                    frames.into_iter().map(|one| one.normalize(name)).collect();
+                    frames.into_iter().map(|one| one.normalize(name, oracle)).collect();
                 match name {
                     "hgetall" => frames.as_chunks_mut::<2>().0.sort(),
+                    "hscan" => frames.sort(),
                     "keys" | "hkeys" | "hvals" | "smembers" | "sunion" | "sinter" | "sdiff" => {
                         frames.sort()
                     }
@@ -385,11 +510,13 @@ impl Connection {
 struct Server(Child, tempfile::TempDir);
 
 impl Server {
-    fn start() -> Option<Self> {
-        let version = Command::new("redis-server").arg("--version").output().ok()?;
-        String::from_utf8_lossy(&version.stdout).find("v=7.0.")?;
+    fn start(oracle: Oracle) -> Option<Self> {
+        let Some(program) = oracle.program() else {
+            println!("skipped: {oracle:?} is not installed");
+            return None;
+        };
         let dir = tempfile::tempdir().unwrap();
-        let mut command = Command::new("redis-server");
+        let mut command = Command::new(program);
         command.args([
             "--port",
             "0",
@@ -426,6 +553,8 @@ impl Drop for Server {
 }
 
 struct Comparison {
+    oracle: Oracle,
+    _server: Server,
     fixture: Fixture,
     redis: Connection,
     subscriber: Connection,
@@ -434,6 +563,14 @@ struct Comparison {
 }
 
 impl Comparison {
+    fn start(oracle: Oracle) -> Option<Self> {
+        let mut server = Server::start(oracle)?;
+        let (redis, mut subscriber) = (server.connect(), server.connect());
+        subscriber.call(&["psubscribe", "*"]);
+        let (fixture, differences) = (Fixture::new(), Vec::new());
+        Some(Self { oracle, _server: server, fixture, redis, subscriber, differences })
+    }
+
     /// Returns the events that Redis has published since the last call.
     fn redis_events(&mut self) -> Vec<String> {
         let mut events = Vec::new();
@@ -449,6 +586,9 @@ impl Comparison {
     fn compare(&mut self, words: &[impl AsRef<str>]) -> Frame {
         let words: Vec<_> = words.iter().map(AsRef::as_ref).collect();
         let ours = Frame::read(&mut &self.fixture.call(&words)[..]);
+        if self.oracle.predates(&words, &ours) {
+            return ours;
+        }
         let mut our_events = std::mem::take(&mut self.fixture.events);
         our_events.retain(|event| !event.starts_with("new "));
         let is_spop = words[0] == "spop" && !our_events.is_empty();
@@ -464,9 +604,23 @@ impl Comparison {
             self.redis.call(&["del", "copy"]);
             self.redis.call(&[vec!["srem".into(), words[1].to_owned()], ours.strings()].concat());
         }
-        let their_events = self.redis_events();
-        let ours = ours.normalize(words[0]);
-        let theirs = theirs.normalize(words[0]);
+        // Redis 7.0 creates a consumer only when it gets an entry.
+        let creates_late = self.oracle == Oracle::Redis7
+            && matches!(words[0], "xreadgroup" | "xclaim" | "xautoclaim");
+        for event in our_events.iter().filter(|_| creates_late) {
+            if let Some(key) = event.strip_prefix("xgroup-createconsumer ") {
+                self.redis.call(&["xgroup", "createconsumer", key, words[2], words[3]]);
+            }
+        }
+
+        let mut their_events = self.redis_events();
+        // Redis reports the expiry time of each key in MSETEX first, and Valkey its value.
+        if creates_late || words[0] == "msetex" {
+            our_events.sort();
+            their_events.sort();
+        }
+        let ours = ours.normalize(words[0], self.oracle);
+        let theirs = theirs.normalize(words[0], self.oracle);
         if ours != theirs {
             self.differences.push(format!("{words:?}: ours {ours:?}, Redis {theirs:?}"));
         } else if !is_spop && our_events != their_events {
@@ -485,6 +639,8 @@ impl Comparison {
     /// Replaces the value of a key on each side with the `DUMP` payload of the other side.
     fn exchange(&mut self, key: &str) {
         let ours = read_bulk(&mut &self.fixture.call(&["dump", key])[..]);
+        let family = if self.oracle == Oracle::Valkey9 { Family::Valkey } else { Family::Redis };
+        let ours = payload_for(&ours, family).unwrap().into_owned();
         self.redis.0.get_mut().write_all(&encode_request(&["dump", key])).unwrap();
         let theirs = read_bulk(&mut self.redis.0);
         let restore = |payload| [b"restore", key.as_bytes(), b"0", payload, b"replace"];
@@ -496,6 +652,12 @@ impl Comparison {
     fn compare_value(&mut self, key: &str) {
         for name in ["type", "pexpiretime", "get", "hgetall", "smembers"] {
             self.compare(&[name, key]);
+        }
+        let fields = self.compare(&["hkeys", key]).strings();
+        if self.oracle != Oracle::Redis7 && !fields.is_empty() {
+            let start =
+                ["hpexpiretime", key, "fields", &fields.len().to_string()].map(String::from);
+            self.compare(&[start.to_vec(), fields].concat());
         }
         self.compare(&["xinfo", "stream", key, "full", "count", "0"]);
         self.compare(&["lrange", key, "0", "-1"]);
@@ -521,23 +683,34 @@ impl Comparison {
 
 #[test]
 fn random_commands_behave_as_in_redis() {
+    compare_random_commands(Oracle::Redis7, &[TEMPLATES]);
+}
+
+#[test]
+fn later_commands_behave_as_in_redis_8() {
+    compare_random_commands(Oracle::Redis8, &[CURRENT_TEMPLATES, REDIS_TEMPLATES]);
+}
+
+#[test]
+fn later_commands_behave_as_in_valkey_9() {
+    compare_random_commands(Oracle::Valkey9, &[CURRENT_TEMPLATES, VALKEY_TEMPLATES]);
+}
+
+fn compare_random_commands(oracle: Oracle, templates: &[&str]) {
     /// The number of commands after which the contents are compared and flushed.
     const ROUND: u64 = 2_000;
     /// A long run continues after a difference, so that it can show several.
     const DIFFERENCES_MAX: usize = 20;
-    let Some(mut server) = Server::start() else {
-        println!("skipped: redis-server 7.0 is not installed");
-        return;
-    };
+    let Some(mut comparison) = Comparison::start(oracle) else { return };
     let setting = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
     let seed = super::test_seed();
     println!("seed {seed}");
     let mut generator = Generator(Random::new(seed));
-    let templates: Vec<_> = TEMPLATES.trim().lines().map(str::trim).collect();
-    let (redis, mut subscriber) = (server.connect(), server.connect());
-    subscriber.call(&["psubscribe", "*"]);
-    let mut comparison =
-        Comparison { fixture: Fixture::new(), redis, subscriber, differences: Vec::new() };
+    // Invalid arguments get the errors of Redis, so Valkey is sent only valid ones.
+    let prefix = if oracle == Oracle::Valkey9 { "=" } else { "" };
+    let lines = templates.iter().flat_map(|text| text.trim().lines());
+    let lines: Vec<_> = lines.map(|line| [prefix, line.trim()].concat()).collect();
+    let templates: Vec<_> = lines.iter().map(String::as_str).collect();
     for round in 0..setting("STRANDLINE_DIFF_COMMANDS").unwrap_or(4 * ROUND).div_ceil(ROUND) {
         comparison.select(0, if round % 2 == 0 { Protocol::Resp2 } else { Protocol::Resp3 });
         for _ in 0..ROUND {
@@ -553,14 +726,7 @@ fn random_commands_behave_as_in_redis() {
 
 #[test]
 fn large_and_compactly_encoded_values_can_be_exchanged_with_redis() {
-    let Some(mut server) = Server::start() else {
-        println!("skipped: redis-server 7.0 is not installed");
-        return;
-    };
-    let (redis, mut subscriber) = (server.connect(), server.connect());
-    subscriber.call(&["psubscribe", "*"]);
-    let mut comparison =
-        Comparison { fixture: Fixture::new(), redis, subscriber, differences: Vec::new() };
+    let Some(mut comparison) = Comparison::start(Oracle::Redis7) else { return };
     let integers = [0, 127, 128, -1, -4096, 4096, -40_000, 9_000_000, 3_000_000_000, i64::MIN];
     let strings = [0, 63, 64, 125, 126, 4095, 4096, 16_377, 16_378, 70_000].map(|n| "ab".repeat(n));
     let halves = strings.iter().map(|text| text[..text.len() / 2].to_owned());
@@ -621,18 +787,11 @@ const LARGE_TEMPLATES: &str = "
 
 #[test]
 fn large_removals_behave_as_in_redis() {
-    let Some(mut server) = Server::start() else {
-        println!("skipped: redis-server 7.0 is not installed");
-        return;
-    };
+    let Some(mut comparison) = Comparison::start(Oracle::Redis7) else { return };
     let seed = super::test_seed();
     println!("seed {seed}");
     let mut generator = Generator(Random::new(seed));
     let templates: Vec<_> = LARGE_TEMPLATES.trim().lines().map(str::trim).collect();
-    let (redis, mut subscriber) = (server.connect(), server.connect());
-    subscriber.call(&["psubscribe", "*"]);
-    let mut comparison =
-        Comparison { fixture: Fixture::new(), redis, subscriber, differences: Vec::new() };
 
     for id in 1..3_000 {
         comparison.compare(&["xadd", "r", &id.to_string(), "f", "v"]);

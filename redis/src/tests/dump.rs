@@ -66,6 +66,8 @@ fn a_mutated_payload_is_restored_whole_or_changes_nothing() {
     for line in [
         &format!("rpush list {} b c", "a".repeat(1100)),
         "hset hash a 1 b 2",
+        "hset timed a 1 b 2",
+        "hexpire timed 100 fields 1 a",
         "zadd zset 1 a 2 b",
         "xadd stream 1 a 1",
         "xadd stream 2 b 2 c 3",
@@ -74,7 +76,8 @@ fn a_mutated_payload_is_restored_whole_or_changes_nothing() {
     ] {
         fixture.run(line);
     }
-    let mut bodies = ["list", "hash", "zset", "stream"].map(|key| dump(&mut fixture, key)).to_vec();
+    let mut bodies =
+        ["list", "hash", "timed", "zset", "stream"].map(|key| dump(&mut fixture, key)).to_vec();
     // An integer set, a quicklist and a compressed string.
     bodies.push(b"\x0b\x0c\x02\x00\x00\x00\x02\x00\x00\x00\x01\x00\x02\x00".to_vec());
     bodies.push(b"\x12\x01\x02\x0c\x0c\x00\x00\x00\x02\x00\x81a\x02\x0c\x01\xff".to_vec());

@@ -5,6 +5,7 @@ mod collections;
 mod differential;
 mod documentation;
 mod dump;
+mod field_expiry;
 pub(crate) mod fixture;
 mod keys;
 mod large;

@@ -45,6 +45,25 @@ fn only_idle_entries_are_claimed() {
 }
 
 #[test]
+fn a_consumer_that_polls_is_seen_but_not_active() {
+    let mut fixture = Fixture::new();
+    fixture.run("xgroup create s g 0 mkstream");
+    let mut poll = |elapsed_ms, idle, inactive| {
+        fixture.now_ms += elapsed_ms;
+        fixture.run("xreadgroup group g c streams s >");
+        let reply = fixture.run("xinfo consumers s g").replace("\r\n", " ");
+        assert!(reply.ends_with(&format!("idle :{idle} $8 inactive :{inactive} ")), "{reply}");
+        if elapsed_ms == 1 {
+            fixture.run("xadd s * f v");
+        }
+    };
+    poll(0, 0, -1);
+    poll(1, 1, -1);
+    poll(5, 0, 0);
+    poll(2000, 0, 2000);
+}
+
+#[test]
 fn approximate_trimming_respects_its_limit() {
     let mut fixture = Fixture::new();
     (0..10).for_each(|_| drop(fixture.run("xadd s 1-* a 1")));

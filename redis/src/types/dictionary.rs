@@ -24,7 +24,7 @@ use crate::state::budget::Store;
 /// Longer names are replaced by their digest in row keys, which the engine limits in size.
 pub(super) const INLINE_NAME_LEN_MAX: usize = 256;
 
-/// A hash, or a set with empty values.
+/// The fields of a [hash](super::Hash), or a set with empty values.
 #[derive(Debug)]
 pub struct Dictionary {
     /// The underlying rows.
@@ -148,7 +148,7 @@ impl Dictionary {
         Ok(true)
     }
 
-    fn position(&self, store: &dyn Store, name: &[u8]) -> Result<Option<u64>> {
+    pub(super) fn position(&self, store: &dyn Store, name: &[u8]) -> Result<Option<u64>> {
         let Some(row) = self.rows.get(store, &name_key(name))? else { return Ok(None) };
         let position = take_varint(&mut &row[..]).filter(|position| *position < self.len());
         position.map(Some).ok_or_else(|| self.rows.corrupt())

@@ -9,6 +9,7 @@
 
 mod dictionary;
 mod garbage;
+mod hash;
 mod list;
 mod sorted_set;
 mod stream;
@@ -17,6 +18,7 @@ mod tree;
 
 pub use dictionary::{Dictionary, Item};
 pub(crate) use garbage::{DIRECT_ROWS_MAX, reclaim};
+pub use hash::Hash;
 pub use list::{End, List};
 pub use sorted_set::{Member, SortedSet};
 pub use stream::{Consumer, Group, Pending, Stream, StreamEntry, StreamId};

@@ -46,9 +46,9 @@ fn load_redis(lua: &Lua, run: Rc<Run>) -> Result<Table> {
         ("REPL_SLAVE", 2),
         ("REPL_REPLICA", 2),
         ("REPL_ALL", 3),
-        ("REDIS_VERSION_NUM", 0x0007_000f),
+        ("REDIS_VERSION_NUM", 0x0007_0400),
     ])?;
-    redis.set("REDIS_VERSION", "7.0.15")?;
+    redis.set("REDIS_VERSION", "7.4.0")?;
 
     // As in Redis, a value that is neither a string nor a number counts as an empty string.
     let sha1hex = |lua: &Lua, arguments: Variadic<Value>| {

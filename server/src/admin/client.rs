@@ -84,7 +84,7 @@ const HELP: &[&str] = &[
     "INFO",
     "    Return information about the current client connection.",
     "KILL <ip:port> | <option> <value> [<option> <value> ...]",
-    "    Kill connections: ADDR, LADDR, ID, TYPE, USER, SKIPME.",
+    "    Kill connections: ADDR, LADDR, ID, TYPE, USER, SKIPME, MAXAGE.",
     "LIST [TYPE type] [ID id ...]",
     "    Return information about client connections.",
     "PAUSE <timeout> [WRITE|ALL]",
@@ -200,6 +200,8 @@ struct Filter {
     user: Option<String>,
     has_type: TypeFilter,
     skips_me: bool,
+    /// Selects the clients that have been connected for at least this many seconds.
+    age_s: u64,
 }
 
 impl Filter {
@@ -211,6 +213,7 @@ impl Filter {
             user: None,
             has_type: |_| true,
             skips_me: true,
+            age_s: 0,
         };
         if args.len() % 2 == 1 {
             return Err(CommandError::Syntax);
@@ -230,6 +233,11 @@ impl Filter {
                 filter.has_type = parse_type(value)?;
             } else if args.is(at, "user") {
                 filter.user = Some(text);
+            } else if args.is(at, "maxage") {
+                let not_integer =
+                    CommandError::other("ERR maxage is not an integer or out of range");
+                numbers::integer(value).map_err(|_| not_integer)?;
+                filter.age_s = numbers::at_least(value, 1, "ERR maxage should be greater than 0")?;
             } else if args.is(at, "skipme") {
                 filter.skips_me = match text.to_ascii_lowercase().as_str() {
                     "yes" => true,
@@ -252,6 +260,8 @@ impl Filter {
             && same(&self.address, &client.address)
             && same(&self.local_address, &client.local_address)
             && self.user.as_ref().is_none_or(|user| user == client.identity().user_name())
+            && strandline_node::clock::now_ms().saturating_sub(client.connected_ms) / 1000
+                >= self.age_s
             && !(self.skips_me && client.id == own_id)
     }
 }
@@ -268,6 +278,7 @@ fn kill(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
             user: None,
             has_type: |_| true,
             skips_me: false,
+            age_s: 0,
         }
     } else {
         Filter::parse(args)?

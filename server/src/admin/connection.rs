@@ -10,7 +10,7 @@ use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
 /// The Redis version whose commands and replies this server implements.
-pub(super) const REDIS_VERSION: &str = "7.0.15";
+pub(super) const REDIS_VERSION: &str = "7.4.0";
 
 type Result = std::result::Result<Next, Failure>;
 

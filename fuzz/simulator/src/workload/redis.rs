@@ -120,6 +120,7 @@ pub(crate) fn expiring_entry(random: &mut Random) -> Vec<u8> {
         (_, b'b') => &[b"bitfield", key, b"incrby", b"u5", milliseconds, b"7"],
         (_, b'c') => &[b"pfadd", key, milliseconds],
         (_, b'g') => &[b"geoadd", key, &milliseconds[..1], &milliseconds[..1], &element],
+        (35..65, b'h') => &[b"hpexpire", key, milliseconds, b"fields", b"1", &element],
         (_, b'h') => &[b"hincrby", key, &element, b"1"],
         (_, b'l') => &[b"rpush", key, &element],
         (_, b's') => &[b"sadd", key, &element],

@@ -24,17 +24,18 @@ const SCAN_AT_ONCE_MAX: u64 = 128;
 
 /// Implements `HSCAN` and `SSCAN`. The cursor is the position below which the scan continues.
 fn scan_dictionary(
-    reader: &mut Reader<'_>,
+    reader: &Reader<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
-    kind: Kind,
+    cursor: u64,
+    dictionary: &Dictionary,
+    is_hidden: impl Fn(&[u8]) -> Result<bool>,
 ) -> Result {
-    let cursor = ScanOptions::cursor(args.at(2))?;
-    let dictionary = Dictionary::from(reader.collection(args.at(1), kind)?);
     if dictionary.is_empty() {
         return write_page(reply, 0, &[]);
     }
-    let options = ScanOptions::parse(args.rest(3), false)?;
+    let kind = dictionary.rows.kind();
+    let options = ScanOptions::parse(args.rest(3), Some(kind))?;
     let end = if cursor == 0 { dictionary.len() } else { cursor.min(dictionary.len()) };
     let count = if dictionary.len() <= SCAN_AT_ONCE_MAX { end } else { options.count as u64 };
     // Read downwards, so that the page can end early if the items are large.
@@ -43,9 +44,11 @@ fn scan_dictionary(
         next -= 1;
         let item = dictionary.at(reader, next)?;
         len += item.name().len() + item.value().len();
-        items.extend(options.matches(item.name()).then_some(item));
+        if options.matches(item.name()) && !is_hidden(item.name())? {
+            items.push(item);
+        }
     }
-    let width = if kind == Kind::Hash { 2 } else { 1 };
+    let width = if kind == Kind::Hash && !options.omits_values { 2 } else { 1 };
     let strings =
         items.iter().rev().flat_map(|item| [item.name(), item.value()].into_iter().take(width));
     write_page(reply, next, &strings.collect::<Vec<_>>())

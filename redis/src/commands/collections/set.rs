@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use super::{Operation, Sample, parse_cardinality_limit, scan_dictionary};
+use crate::commands::keys::scan::ScanOptions;
 use crate::commands::{Command, numbers};
 use crate::encoding::head::Kind;
 use crate::error::{CommandError, Result};
@@ -99,7 +100,9 @@ fn srandmember(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -
 
 /// `SSCAN key cursor [MATCH pattern] [COUNT count]`
 fn sscan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    scan_dictionary(reader, args, reply, Kind::Set)
+    let cursor = ScanOptions::cursor(args.at(2))?;
+    let set = read(reader, args.at(1))?;
+    scan_dictionary(reader, args, reply, cursor, &set, |_| Ok(false))
 }
 
 /// Calls `visit` for each member of the result of an operation on the sets under `keys`.

@@ -6,8 +6,9 @@
 //! +----------+-------+-----------------+------------+
 //! ```
 //!
-//! `DUMP` writes the plain, uncompressed encoding of each type. `RESTORE` reads all encodings up to
-//! Redis 7.2. It never trusts a length in the payload, and it writes elements as it decodes them,
+//! `DUMP` writes the plain, uncompressed encoding of each type. Only a hash with expiring fields
+//! needs Redis 7.4. `RESTORE` reads all encodings that [`crate::rdb`] knows.
+//! It never trusts a length in the payload, and it writes elements as it decodes them,
 //! so the budget of the log entry bounds its work and an error rolls everything back.
 
 mod stream;
@@ -19,13 +20,15 @@ use crate::encoding::head::{Head, Kind, PAYLOAD_LEN_MAX};
 use crate::error::{CommandError, Result};
 use crate::rdb::input::{Input, push_len, push_string};
 use crate::rdb::value::{self, HASH, LIST, SET, SORTED_SET, STREAM_2, STRING};
-use crate::rdb::{self, Element, require};
+use crate::rdb::{self, Element, Family, require};
 use crate::resp::{Args, Reply};
 use crate::state::apply::Apply;
 use crate::state::budget::{Budget, Store};
 use crate::state::events::EventClass;
 use crate::state::reader::Reader;
-use crate::types::{ByteString, Collection, Dictionary, End, List, SortedSet, Stream, Unmetered};
+use crate::types::{
+    ByteString, Collection, Dictionary, End, Hash, List, SortedSet, Stream, Unmetered,
+};
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "dump" 2 READ ONE "generic" Read(dump);
@@ -41,7 +44,13 @@ fn dump(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resul
         reply.null();
         return Ok(());
     };
-    reply.bulk(&rdb::seal(encode(reader, &head)?, VERSION));
+    let payload = if head.kind() == Kind::Hash {
+        let hash = Hash::read(reader, args.at(1), Some(&head))?;
+        hash_payload(reader, &hash)?
+    } else {
+        rdb::seal(encode(reader, &head)?, VERSION)
+    };
+    reply.bulk(&payload);
     Ok(())
 }
 
@@ -49,9 +58,13 @@ fn dump(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resul
 pub(crate) fn export(
     view: &dyn strandline_engine::Read,
     head: &Head,
-    _now_ms: u64,
+    now_ms: u64,
 ) -> Result<Option<Vec<u8>>> {
     let store = Unmetered(&Standalone(view, Budget::default()));
+    if head.kind() == Kind::Hash {
+        let hash = Hash::open(&store, Collection::open(Some(head), Kind::Hash)?, now_ms)?;
+        return (!hash.is_empty()).then(|| hash_payload(&store, &hash)).transpose();
+    }
     if head.kind() != Kind::ChunkedString {
         return Ok(Some(rdb::seal(encode(&store, head)?, VERSION)));
     }
@@ -81,6 +94,26 @@ impl Store for Standalone<'_> {
     }
 }
 
+fn hash_payload(store: &dyn Store, hash: &Hash) -> Result<Vec<u8>> {
+    if let Some(earliest_ms) = hash.first_expiry_ms() {
+        let mut encoder = rdb::hash::Encoder::new(Family::Redis, hash.len(), earliest_ms);
+        for item in hash.iter(store) {
+            let item = item?;
+            encoder.push(item.name(), item.value(), hash.expire_ms(store, item.name())?);
+        }
+        return Ok(encoder.finish());
+    }
+
+    let mut out = vec![HASH];
+    push_len(&mut out, hash.len());
+    for item in hash.iter(store) {
+        let item = item?;
+        push_string(&mut out, item.name());
+        push_string(&mut out, item.value());
+    }
+    Ok(rdb::seal(out, VERSION))
+}
+
 /// Returns the type byte and the value.
 fn encode(store: &dyn Store, head: &Head) -> Result<Vec<u8>> {
     let mut out = Vec::new();
@@ -105,13 +138,7 @@ fn encode(store: &dyn Store, head: &Head) -> Result<Vec<u8>> {
                 push_string(&mut out, item?.name());
             }
         }
-        Kind::Hash => {
-            for item in Dictionary::from(begin(HASH)?).iter(store) {
-                let item = item?;
-                push_string(&mut out, item.name());
-                push_string(&mut out, item.value());
-            }
-        }
+        Kind::Hash => unreachable!("the version of a hash's payload depends on its fields"),
         Kind::SortedSet => {
             for member in SortedSet::from(begin(SORTED_SET)?).iter(store) {
                 let member = member?;
@@ -161,7 +188,7 @@ fn restore(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
     if key.live().is_some() && !replaces {
         return Err(CommandError::other("BUSYKEY Target key name already exists.").into());
     }
-    let expire_ms = match numbers::integer(args.at(2))? {
+    let mut expire_ms = match numbers::integer(args.at(2))? {
         ..0 => return Err(CommandError::other("ERR Invalid TTL value, must be >= 0").into()),
         0 => None,
         time if is_absolute => Some(time.unsigned_abs()),
@@ -184,7 +211,10 @@ fn restore(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
         },
         [type_byte] => {
             let rows = restore_collection(apply, type_byte, &mut input)?;
-            require(rows.len > 0 || rows.kind() == Kind::Stream)?;
+            if rows.len == 0 && rows.kind() == Kind::Hash {
+                // All fields have expired, and so has the key.
+                expire_ms = Some(apply.time_ms);
+            }
             apply.put_collection(&key, &rows, expire_ms)?;
         }
     }
@@ -207,6 +237,10 @@ fn restore_collection(
     if kind == Kind::Stream {
         return stream::restore(apply, type_byte, input);
     }
+    if kind == Kind::Hash {
+        return restore_hash(apply, type_byte, input);
+    }
+
     // Only the one that matches `kind` gets any elements.
     let (mut list, mut sorted_set) = (List::default(), SortedSet::default());
     let mut dictionary = Dictionary::from(Collection::new(kind));
@@ -216,17 +250,41 @@ fn restore_collection(
                 list.push(apply, End::Right, element).map(|()| true)?
             }
             Element::SetMember(member) => dictionary.insert(apply, member, &[])?,
-            Element::HashField(field, value) => dictionary.insert(apply, field, value)?,
             Element::SortedSetMember(name, score) => {
                 sorted_set.insert(apply, name, score)?.is_none()
             }
-            _ => unreachable!("strings and streams are restored elsewhere"),
+            _ => unreachable!("strings, hashes and streams are restored elsewhere"),
         };
         Ok(require(is_new)?)
     })?;
-    match kind {
-        Kind::List => list.finish(apply),
-        Kind::SortedSet => sorted_set.finish(apply),
-        _ => Ok(dictionary.rows),
-    }
+    let rows = match kind {
+        Kind::List => list.finish(apply)?,
+        Kind::SortedSet => sorted_set.finish(apply)?,
+        _ => dictionary.rows,
+    };
+    require(rows.len > 0)?;
+    Ok(rows)
+}
+
+/// Builds a hash without the fields that have expired.
+fn restore_hash(
+    apply: &mut Apply<'_, '_>,
+    type_byte: u8,
+    input: &mut Input<'_>,
+) -> Result<Collection> {
+    let mut hash = Hash::open(apply, Collection::new(Kind::Hash), apply.time_ms)?;
+    let mut has_fields = false;
+    value::decode(type_byte, input, &mut |element| -> Result {
+        let Element::HashField(field, value, expire_ms) = element else {
+            unreachable!("a hash has only fields")
+        };
+        has_fields = true;
+        if expire_ms.is_some_and(|expire_ms| expire_ms <= apply.time_ms) {
+            return Ok(());
+        }
+        require(hash.insert(apply, field, value)?)?;
+        expire_ms.map_or(Ok(()), |expire_ms| hash.expire(apply, field, expire_ms))
+    })?;
+    require(has_fields)?;
+    hash.finish(apply)
 }

@@ -115,8 +115,9 @@ pub(super) fn restore(
                 require(stream.group(apply, name)?.is_none())?;
                 group = Some(stream.create_group(apply, name, last_delivered, entries_read)?);
             }
-            (Element::Consumer { name, seen_ms }, Some(group), _) => {
-                let (touched, is_new) = stream.touch_consumer(apply, group, name, seen_ms)?;
+            (Element::Consumer { name, seen_ms, active_ms }, Some(group), _) => {
+                let (touched, is_new) =
+                    stream.touch_consumer(apply, group, name, seen_ms, active_ms)?;
                 require(is_new)?;
                 consumer = Some(touched);
             }

@@ -144,8 +144,9 @@ fn elements_len(reader: &Reader<'_>, head: &Head) -> Result<u64> {
         return Ok(list.len().saturating_mul((list.get(reader, 0)?.len() + OVERHEAD_LEN) as u64));
     }
 
-    // The last row of a hash has a value. The first row of a sorted set belongs to one member.
-    let range = if head.kind() == Kind::Hash { Range::all().backward() } else { Range::all() };
+    // The last item of a hash has a value. The first row of a sorted set belongs to one member.
+    let range =
+        if head.kind() == Kind::Hash { Range::prefix(b"p").backward() } else { Range::all() };
     let row = collection.range_bounded(reader, range).next().transpose()?;
     let row_len = row.map_or(0, |(key, value)| key.len() + value.map_or(0, |value| value.len()))
         + OVERHEAD_LEN;

@@ -5,7 +5,7 @@ use std::ops::Bound;
 use strandline_engine::{Direction, Range};
 
 use crate::commands::{numbers, pattern};
-use crate::encoding::head::Head;
+use crate::encoding::head::{Head, Kind};
 use crate::encoding::{DATA, key};
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply, parse_unsigned};
@@ -24,6 +24,8 @@ const KEY_OVERHEAD: usize = 40;
 /// The options of `SCAN` and its variants for collections.
 pub(crate) struct ScanOptions<'a> {
     pub(crate) count: usize,
+    /// `NOVALUES`
+    pub(crate) omits_values: bool,
     pattern: Option<&'a [u8]>,
     type_name: Option<&'a [u8]>,
 }
@@ -35,17 +37,29 @@ impl<'a> ScanOptions<'a> {
         cursor.ok_or(CommandError::other("ERR invalid cursor"))
     }
 
-    /// Parses the arguments after the cursor. Only `SCAN` itself allows the option `TYPE`.
-    pub(crate) fn parse(args: Args<'a>, allows_type: bool) -> Result<Self, CommandError> {
-        let mut options = Self { count: SCAN_COUNT, pattern: None, type_name: None };
-        for at in (0..args.len()).step_by(2) {
-            let value = args.get(at + 1).ok_or(CommandError::Syntax)?;
+    /// Parses the arguments after the cursor, for a collection of `kind` or for `SCAN` itself.
+    pub(crate) fn parse(args: Args<'a>, kind: Option<Kind>) -> Result<Self, CommandError> {
+        let mut options =
+            Self { count: SCAN_COUNT, omits_values: false, pattern: None, type_name: None };
+        let mut positions = 0..args.len();
+        while let Some(at) = positions.next() {
+            if args.is(at, "novalues") {
+                if kind != Some(Kind::Hash) {
+                    return Err(CommandError::other(
+                        "ERR NOVALUES option can only be used in HSCAN",
+                    ));
+                }
+                options.omits_values = true;
+                continue;
+            }
+
+            let value = args.at(positions.next().ok_or(CommandError::Syntax)?);
             if args.is(at, "match") {
                 options.pattern = (value != b"*").then_some(value);
             } else if args.is(at, "count") {
                 let count = usize::try_from(numbers::integer(value)?).ok().filter(|n| *n > 0);
                 options.count = count.ok_or(CommandError::Syntax)?.min(SCAN_COUNT_MAX);
-            } else if args.is(at, "type") && allows_type {
+            } else if args.is(at, "type") && kind.is_none() {
                 options.type_name = Some(value);
             } else {
                 return Err(CommandError::Syntax);
@@ -77,7 +91,7 @@ pub(crate) fn write_page(reply: &mut Reply<'_>, cursor: u64, strings: &[&[u8]]) 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
 pub(super) fn scan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let cursor = ScanOptions::cursor(args.at(1))?;
-    let options = ScanOptions::parse(args.rest(2), true)?;
+    let options = ScanOptions::parse(args.rest(2), None)?;
     let epoch = reader.database.epoch;
     let mut range = Range::prefix(&key::epoch_prefix(epoch));
     range.start = Bound::Included(key::cursor_start(epoch, cursor));

@@ -14,7 +14,7 @@ use crate::resp::{Args, Reply};
 use crate::state::apply::Apply;
 use crate::state::budget::Store;
 use crate::state::reader::Reader;
-use crate::types::{ByteString, Collection, Dictionary, End, List, SortedSet};
+use crate::types::{ByteString, Collection, Dictionary, End, Hash, List, SortedSet};
 
 const WITH_STORE: Keys = ONE.and(store_position);
 /// `SORT_RO` has no further keys, but Redis marks it as a command with movable keys.
@@ -190,7 +190,7 @@ fn look_up(reader: &mut Reader<'_>, pattern: &[u8], element: &[u8]) -> Result<Op
             ByteString::load(reader, Some(&head))?.map(|string| string.into_owned())
         }
         (Some(head), Some(field)) if head.kind() == Kind::Hash => {
-            let hash = Dictionary::from(Collection::open(Some(&head), Kind::Hash)?);
+            let hash = Hash::read(reader, &name, Some(&head))?;
             hash.get(reader, field)?.map(|item| item.value().to_vec())
         }
         _ => None,

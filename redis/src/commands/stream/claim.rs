@@ -1,8 +1,8 @@
 //! `XCLAIM` and `XAUTOCLAIM`, which transfer pending entries to another consumer.
 
 use super::{
-    after, open, parse_id, parse_range, quoted, require_group, save, touch_consumer, write_entry,
-    write_id,
+    after, note_attempt, open, parse_id, parse_range, quoted, require_group, save, touch_consumer,
+    write_entry, write_id,
 };
 use crate::commands::numbers;
 use crate::error::{CommandError, Result};
@@ -33,7 +33,7 @@ struct Claim<'a> {
     stream: Stream,
     group: Group,
     consumer_name: &'a [u8],
-    /// The consumer, which is only created when it gets an entry.
+    /// The consumer, once it has got an entry.
     consumer: Option<Consumer>,
     claimed: Vec<StreamEntry>,
     /// The pending IDs that were removed because their entries no longer exist.
@@ -66,7 +66,7 @@ impl<'a> Claim<'a> {
         };
         let consumer = match self.consumer.take() {
             Some(consumer) => consumer,
-            None => touch_consumer(apply, key, stream, group, self.consumer_name)?,
+            None => touch_consumer(apply, key, stream, group, self.consumer_name, true)?,
         };
         let deliveries = deliveries.saturating_add((!options.just_id).into());
         let pending = Pending::new(
@@ -81,6 +81,18 @@ impl<'a> Claim<'a> {
 
     fn handled(&self) -> u64 {
         (self.claimed.len() + self.deleted.len()) as u64
+    }
+
+    /// Saves the stream if the claim, or else the caller, has changed it.
+    fn finish(mut self, apply: &mut Apply<'_, '_>, mut is_changed: bool) -> Result {
+        if self.consumer.is_none() {
+            let Self { key, stream, group, consumer_name, .. } = &mut self;
+            is_changed |= note_attempt(apply, key, stream, group, consumer_name)?;
+        }
+        if is_changed || self.handled() > 0 {
+            save(apply, &self.key, self.stream, None)?;
+        }
+        Ok(())
     }
 
     fn write_claimed(&self, reply: &mut Reply<'_>, options: &Options) {
@@ -141,11 +153,7 @@ pub(super) fn xclaim(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Repl
     }
     ids.into_iter().try_for_each(|id| claim.attempt(apply, id, &options))?;
     claim.write_claimed(reply, &options);
-    if advances || claim.handled() > 0 {
-        save(apply, &claim.key, claim.stream, None)
-    } else {
-        Ok(())
-    }
+    claim.finish(apply, advances)
 }
 
 /// `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`
@@ -187,5 +195,5 @@ pub(super) fn xautoclaim(
     claim.write_claimed(reply, &options);
     reply.array(claim.deleted.len());
     claim.deleted.iter().for_each(|id| write_id(reply, *id));
-    if claim.handled() > 0 { save(apply, &claim.key, claim.stream, None) } else { Ok(()) }
+    claim.finish(apply, false)
 }

@@ -246,6 +246,11 @@ pub(super) fn xsetid(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Repl
     }
     let (key, mut stream) = open(apply, args.at(1))?;
     key.live().ok_or(CommandError::NoSuchKey)?;
+    if id < stream.max_deleted_id {
+        return refuse(
+            "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id",
+        );
+    }
     if stream.end(apply, Direction::Backward)?.is_some_and(|last| id < last.id) {
         return refuse("ERR The ID specified in XSETID is smaller than the target stream top item");
     }

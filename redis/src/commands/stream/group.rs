@@ -100,7 +100,7 @@ pub(super) fn xgroup(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Repl
             if !is_new {
                 return Ok(());
             }
-            touch_consumer(apply, &key, &mut stream, &group, args.at(4))?;
+            touch_consumer(apply, &key, &mut stream, &group, args.at(4), false)?;
             None
         }
         ("delconsumer", Some(group)) => {

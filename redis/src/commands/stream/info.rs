@@ -155,10 +155,12 @@ impl Info<'_, '_> {
         reply.array(consumers.len());
         for consumer in &consumers {
             let pending = self.stream.pending_count(self.reader, group, Some(consumer))?;
-            reply.map(3);
+            reply.map(4);
             field(reply, "name").bulk(&consumer.name);
             field(reply, "pending").unsigned(pending);
             field(reply, "idle").unsigned(self.reader.now_ms.saturating_sub(consumer.seen_ms));
+            let inactive_ms = consumer.active_ms.map(|ms| self.reader.now_ms.saturating_sub(ms));
+            field(reply, "inactive").integer(inactive_ms.map_or(-1, u64::cast_signed));
         }
         Ok(())
     }
@@ -216,9 +218,11 @@ impl Info<'_, '_> {
             let consumers = self.stream.consumers(self.reader, group)?;
             field(reply, "consumers").array(consumers.len());
             for consumer in &consumers {
-                reply.map(4);
+                reply.map(5);
                 field(reply, "name").bulk(&consumer.name);
                 field(reply, "seen-time").unsigned(consumer.seen_ms);
+                field(reply, "active-time")
+                    .integer(consumer.active_ms.map_or(-1, u64::cast_signed));
                 self.pending(reply, group, Some(consumer), count)?;
             }
         }

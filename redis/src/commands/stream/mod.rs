@@ -4,6 +4,7 @@
 //! them again.
 
 mod claim;
+mod delete;
 mod entries;
 mod group;
 mod info;
@@ -38,6 +39,10 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "xinfo" -2 READ SECOND "stream" Read(info::xinfo);
     "xadd" -5 WRITE_FAST ONE "stream" write(entries::xadd);
     "xdel" -3 REMOVE_FAST ONE "stream" write(entries::xdel);
+    "xdelex" -5 REMOVE_FAST ONE "stream"
+        write(|apply, args, reply| delete::delete(apply, args, reply, false));
+    "xackdel" -6 REMOVE_FAST ONE "stream"
+        write(|apply, args, reply| delete::delete(apply, args, reply, true));
     "xtrim" -4 REMOVE ONE "stream" write(entries::xtrim);
     "xsetid" -3 WRITE_FAST ONE "stream" write(entries::xsetid);
     "xgroup" -2 WRITE SECOND "stream" write(group::xgroup);
@@ -75,19 +80,38 @@ fn save(
     Ok(())
 }
 
-/// Marks a consumer as seen now, and creates it if necessary.
+/// Marks a consumer as seen now, and also as active if it gets entries. Creates it if necessary.
 fn touch_consumer(
     apply: &mut Apply<'_, '_>,
     key: &KeyState,
     stream: &mut Stream,
     group: &Group,
     name: &[u8],
+    is_active: bool,
 ) -> Result<Consumer> {
-    let (consumer, is_new) = stream.touch_consumer(apply, group, name, apply.time_ms)?;
+    let active_ms = is_active.then_some(apply.time_ms);
+    let (consumer, is_new) = stream.touch_consumer(apply, group, name, apply.time_ms, active_ms)?;
     if is_new {
         apply.notify(EventClass::Stream, "xgroup-createconsumer", key);
     }
     Ok(consumer)
+}
+
+/// Marks a consumer that has got nothing as seen, and returns whether that changed the stream.
+fn note_attempt(
+    apply: &mut Apply<'_, '_>,
+    key: &KeyState,
+    stream: &mut Stream,
+    group: &Group,
+    name: &[u8],
+) -> Result<bool> {
+    /// Every change needs a sync, so a consumer that polls is recorded only this often.
+    const RESOLUTION_MS: u64 = 1000;
+    let known = stream.consumer(apply, group, name)?;
+    if known.is_some_and(|known| apply.time_ms.abs_diff(known.seen_ms) < RESOLUTION_MS) {
+        return Ok(false);
+    }
+    touch_consumer(apply, key, stream, group, name, false).map(|_| true)
 }
 
 /// Returns the group of a command that starts with `name key group`.

@@ -1,10 +1,10 @@
 //! `XREAD` and `XREADGROUP`, without waiting.
 
-use strandline_engine::Direction::Forward;
+use strandline_engine::Direction::{Backward, Forward};
 
 use super::{
-    after, collect, find, no_key_or_group, open, parse_count, parse_id, save, touch_consumer,
-    write_entries, write_entry, write_id,
+    after, collect, find, no_key_or_group, note_attempt, open, parse_count, parse_id, save,
+    touch_consumer, write_entries, write_entry, write_id,
 };
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Protocol, Reply, parse_integer};
@@ -62,10 +62,13 @@ impl<'a> Request<'a> {
         }
         let rest = args.rest(at + 1);
         if !rest.len().is_multiple_of(2) {
-            return Err(CommandError::other(
-                "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be \
-                 specified.",
-            ));
+            return Err(CommandError::other(if is_group_read {
+                "ERR Unbalanced 'xreadgroup' list of streams: for each stream key an ID or '>' \
+                 must be specified."
+            } else {
+                "ERR Unbalanced 'xread' list of streams: for each stream key an ID, '+', or '$' \
+                 must be specified."
+            }));
         }
         if is_group_read && names.is_none() {
             return Err(CommandError::other("ERR Missing GROUP option for XREADGROUP"));
@@ -120,6 +123,11 @@ pub(super) fn xread(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'
         let stream = find(reader, key)?;
         let id = match id {
             b"$" => continue,
+            b"+" => {
+                let last = stream.map(|stream| stream.end(reader, Backward)).transpose()?;
+                found.extend(last.flatten().map(|entry| (key, vec![entry])));
+                continue;
+            }
             b">" => Err(CommandError::other(
                 "ERR The > ID can be specified only when calling XREADGROUP using the GROUP \
                  <group> <consumer> option.",
@@ -152,11 +160,7 @@ pub(super) fn xreadgroup(
         let mut group = request.open_group(apply, &stream, name)?;
         let id = match id {
             b">" => Ok(StreamId::MAX),
-            b"$" => Err(CommandError::other(
-                "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the \
-                 history of this consumer by specifying a proper ID, or use the > ID to get new \
-                 messages. The $ ID would just return an empty result set.",
-            )),
+            [sign @ (b'$' | b'+')] => Err(meaningless_id(char::from(*sign))),
             id => parse_id(id),
         }?;
         let mut entries = Vec::new();
@@ -164,10 +168,15 @@ pub(super) fn xreadgroup(
             let unread = stream.range(apply, after(group.last_delivered), Forward);
             entries = collect(unread, request.count)?;
             if entries.is_empty() {
+                if note_attempt(apply, &key, &mut stream, &group, request.consumer)? {
+                    save(apply, &key, stream, None)?;
+                }
                 continue;
             }
         }
-        let consumer = touch_consumer(apply, &key, &mut stream, &group, request.consumer)?;
+        let is_active = !entries.is_empty() && !request.no_ack;
+        let consumer =
+            touch_consumer(apply, &key, &mut stream, &group, request.consumer, is_active)?;
         let deliveries = if entries.is_empty() {
             redeliver(apply, &mut stream, &group, &consumer, id, request.count)?
         } else {
@@ -186,6 +195,15 @@ pub(super) fn xreadgroup(
     }
     write_streams(reply, &found, write_deliveries);
     Ok(())
+}
+
+fn meaningless_id(sign: char) -> CommandError {
+    let text = format!(
+        "ERR The {sign} ID is meaningless in the context of XREADGROUP: you want to read the \
+         history of this consumer by specifying a proper ID, or use the > ID to get new messages. \
+         The {sign} ID would just return an empty result set."
+    );
+    CommandError::Other(text.into())
 }
 
 /// Delivers up to `count` of a consumer's pending entries after `id` again.

@@ -2,18 +2,23 @@
 
 mod bitfield;
 pub(super) mod bits;
+mod compare;
 mod counter;
 pub(super) mod hyperloglog;
 mod lcs;
 mod set;
 
-use super::{Command, numbers};
+use super::table::row::NO_KEYS;
+use super::{Command, Keys, numbers};
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
 use crate::state::apply::Apply;
 use crate::state::events::EventClass;
 use crate::state::reader::Reader;
 use crate::types::ByteString;
+
+/// `numkeys key value [key value ...]`
+const COUNTED_PAIRS: Keys = NO_KEYS.and(set::msetex_keys);
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "get" 2 READ_FAST ONE "string" Read(get);
@@ -31,6 +36,10 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "getex" -2 WRITE_FAST ONE "string" checked(set::check_getex, set::getex);
     "mset" -3 WRITE PAIRS "string" checked(|args| check_pairs(args, "mset"), mset), Brief;
     "msetnx" -3 WRITE PAIRS "string" checked(|args| check_pairs(args, "msetnx"), msetnx);
+    "msetex" -4 WRITE COUNTED_PAIRS "string" checked(set::check_msetex, set::msetex);
+    "digest" 2 READ_FAST ONE "string" Read(compare::digest);
+    "delex" -2 REMOVE_FAST ONE "string" write(compare::delex);
+    "delifeq" 3 REMOVE_FAST ONE "string" write(compare::delifeq);
     "append" 3 WRITE_FAST ONE "string" write(append);
     "setrange" 4 WRITE ONE "string" checked(check_setrange, setrange);
     "incr" 2 WRITE_FAST ONE "string" write(counter::incr);

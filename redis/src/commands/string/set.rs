@@ -1,25 +1,30 @@
 //! `SET` with its options, and the other commands that replace or delete a whole string.
 
+use super::compare::Comparison;
 use crate::commands::keys::expire::{Expiry, ExpiryOption, TimeUnit, set_expiry};
 use crate::error::{CommandError, Result};
-use crate::resp::{Args, Reply};
+use crate::resp::{Args, Reply, parse_integer};
 use crate::state::apply::{Apply, KeyState};
 use crate::state::events::EventClass;
 use crate::types::ByteString;
 
-/// A condition on the existence of the key.
+/// A condition on the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Condition {
     /// `NX`
     Absent,
     /// `XX`
     Present,
+    /// `IFEQ` and its variants
+    Compare(Comparison),
 }
 
-/// The options of `SET`.
+/// The options of `SET` and `MSETEX`.
 #[derive(Clone, Copy, Debug, Default)]
-struct SetOptions {
+struct SetOptions<'a> {
     condition: Option<Condition>,
+    /// The value or digest of a comparison.
+    operand: &'a [u8],
     /// `GET`: reply with the previous value.
     get: bool,
     /// `KEEPTTL`
@@ -27,29 +32,66 @@ struct SetOptions {
     expiry: Option<Expiry>,
 }
 
-fn parse_set(args: Args<'_>) -> Result<SetOptions, CommandError> {
-    let mut options = SetOptions::default();
-    let mut expiry = None;
-    let mut at = 3;
-    while at < args.len() {
-        if args.is(at, "nx") && options.condition != Some(Condition::Present) {
-            options.condition = Some(Condition::Absent);
-        } else if args.is(at, "xx") && options.condition != Some(Condition::Absent) {
-            options.condition = Some(Condition::Present);
-        } else if args.is(at, "get") {
-            options.get = true;
-        } else if args.is(at, "keepttl") && expiry.is_none() {
-            options.keeps_expiry = true;
-        } else if !options.keeps_expiry && expiry.is_none() {
-            expiry = Some(ExpiryOption::find(args, at)?);
+impl<'a> SetOptions<'a> {
+    /// Parses the options of the command `name`. Only `SET` has `GET` and comparisons.
+    fn parse(args: Args<'a>, name: &'static str) -> Result<Self, CommandError> {
+        let (mut options, mut expiry, mut at) = (Self::default(), None, 0);
+        while at < args.len() {
+            let condition = if args.is(at, "nx") {
+                Some(Condition::Absent)
+            } else if args.is(at, "xx") {
+                Some(Condition::Present)
+            } else {
+                Comparison::find(args, at).filter(|_| name == "set").map(Condition::Compare)
+            };
+
+            if let Some(condition) = condition {
+                if *options.condition.get_or_insert(condition) != condition {
+                    return Err(CommandError::Syntax);
+                }
+                if let Condition::Compare(_) = condition {
+                    at += 1;
+                    options.operand = args.get(at).ok_or(CommandError::Syntax)?;
+                }
+            } else if args.is(at, "get") && name == "set" {
+                options.get = true;
+            } else if args.is(at, "keepttl") && expiry.is_none() {
+                options.keeps_expiry = true;
+            } else if !options.keeps_expiry && expiry.is_none() {
+                expiry = Some(ExpiryOption::find(args, at)?);
+                at += 1;
+            } else {
+                return Err(CommandError::Syntax);
+            }
             at += 1;
-        } else {
-            return Err(CommandError::Syntax);
         }
-        at += 1;
+        options.expiry = expiry.map(|expiry| expiry.parse(name)).transpose()?;
+        Ok(options)
     }
-    options.expiry = expiry.map(|expiry| expiry.parse("set")).transpose()?;
-    Ok(options)
+
+    fn is_met(&self, apply: &Apply<'_, '_>, key: &KeyState) -> Result<bool> {
+        match self.condition {
+            None => Ok(true),
+            Some(Condition::Absent) => Ok(key.live().is_none()),
+            Some(Condition::Present) => Ok(key.live().is_some()),
+            Some(Condition::Compare(comparison)) => comparison.holds(apply, key, self.operand),
+        }
+    }
+
+    fn write(
+        &self,
+        apply: &mut Apply<'_, '_>,
+        key: &KeyState,
+        string: &[u8],
+        expire_ms: Option<u64>,
+    ) -> Result {
+        if !self.keeps_expiry {
+            return replace(apply, key, string, expire_ms);
+        }
+        apply.put(key, string, key.expire_ms())?;
+        apply.notify(EventClass::String, "set", key);
+        Ok(())
+    }
 }
 
 /// Rejects conflicting options and invalid expiry times.
@@ -57,33 +99,66 @@ pub(super) fn check_set(args: Args<'_>) -> Result<(), CommandError> {
     if args.len() == 3 {
         return Ok(());
     }
-    parse_set(args).map(drop)
+    SetOptions::parse(args.rest(3), "set").map(drop)
 }
 
-/// `SET key value [NX | XX] [GET] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
+/// `SET key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [GET]
+/// [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
 pub(super) fn set(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let options = parse_set(args)?;
+    let options = SetOptions::parse(args.rest(3), "set")?;
     let expire_ms = options.expiry.map(|expiry| expiry.at_ms(apply.time_ms, "set")).transpose()?;
     let key = apply.find(args.at(1))?;
     let before = if options.get { ByteString::load(apply, key.live())? } else { None };
-    let is_met = match options.condition {
-        None => true,
-        Some(Condition::Absent) => key.live().is_none(),
-        Some(Condition::Present) => key.live().is_some(),
-    };
+
+    let is_met = options.is_met(apply, &key)?;
     if is_met {
-        if options.keeps_expiry {
-            apply.put(&key, args.at(2), key.expire_ms())?;
-            apply.notify(EventClass::String, "set", &key);
-        } else {
-            replace(apply, &key, args.at(2), expire_ms)?;
-        }
+        options.write(apply, &key, args.at(2), expire_ms)?;
     }
     if is_met && !options.get {
         reply.ok();
     } else {
         reply.bulk_or_null(before.as_deref());
     }
+    Ok(())
+}
+
+/// Returns the keys of `MSETEX`, each followed by its value.
+fn msetex_pairs(args: Args<'_>) -> Result<Args<'_>, CommandError> {
+    let count = parse_integer(args.at(1)).filter(|count| (1..=i32::MAX.into()).contains(count));
+    let count = count.ok_or(CommandError::other("ERR invalid numkeys value"))? as usize;
+    args.rest(2).first(2 * count).ok_or(CommandError::other("ERR wrong number of key-value pairs"))
+}
+
+/// Returns the positions of the keys of `MSETEX`.
+pub(super) fn msetex_keys(args: Args<'_>) -> Vec<usize> {
+    (2..2 + msetex_pairs(args).map_or(0, |pairs| pairs.len())).step_by(2).collect()
+}
+
+fn parse_msetex(args: Args<'_>) -> Result<(Args<'_>, SetOptions<'_>), CommandError> {
+    let pairs = msetex_pairs(args)?;
+    Ok((pairs, SetOptions::parse(args.rest(2 + pairs.len()), "msetex")?))
+}
+
+pub(super) fn check_msetex(args: Args<'_>) -> Result<(), CommandError> {
+    parse_msetex(args).map(drop)
+}
+
+/// `MSETEX numkeys key value [key value ...] [NX | XX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
+pub(super) fn msetex(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let (pairs, options) = parse_msetex(args)?;
+    let expire_ms = options.expiry.map(|time| time.at_ms(apply.time_ms, "msetex")).transpose()?;
+    for name in pairs.from(0).step_by(2).filter(|_| options.condition.is_some()) {
+        if !options.is_met(apply, &apply.find(name)?)? {
+            reply.integer(0);
+            return Ok(());
+        }
+    }
+
+    for at in (0..pairs.len()).step_by(2) {
+        let key = apply.find(pairs.at(at))?;
+        options.write(apply, &key, pairs.at(at + 1), expire_ms)?;
+    }
+    reply.integer(1);
     Ok(())
 }
 

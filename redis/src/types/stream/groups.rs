@@ -39,8 +39,10 @@ pub struct Group {
 pub struct Consumer {
     /// The name.
     pub name: Vec<u8>,
-    /// The time at which it last read or claimed entries, in Unix milliseconds.
+    /// The time at which it last tried to read or claim entries, in Unix milliseconds.
     pub seen_ms: u64,
+    /// The time at which it last got any, if it ever has.
+    pub active_ms: Option<u64>,
     number: u64,
 }
 
@@ -146,9 +148,10 @@ impl Stream {
         name: &[u8],
     ) -> Result<Option<Consumer>> {
         let key = named(&prefix(b'c', group.number), name);
-        self.record(store, &key, |[number, seen_ms], _| Consumer {
+        self.record(store, &key, |[number, seen_ms, active], _| Consumer {
             name: name.to_vec(),
             seen_ms,
+            active_ms: active.checked_sub(1),
             number,
         })
     }
@@ -163,24 +166,28 @@ impl Stream {
         self.list(store, &prefix(b'c', group.number), |name| self.consumer(store, group, name))
     }
 
-    /// Sets the time at which a consumer was last seen, and creates it if necessary. Returns the
-    /// consumer and whether it is new.
+    /// Sets the time at which a consumer was last seen and, if given, last active. Creates it if
+    /// necessary. Returns the consumer and whether it is new.
     pub fn touch_consumer(
         &mut self,
         apply: &mut Apply<'_, '_>,
         group: &Group,
         name: &[u8],
         seen_ms: u64,
+        active_ms: Option<u64>,
     ) -> Result<(Consumer, bool)> {
         let prefix = prefix(b'c', group.number);
-        let known = self.consumer(apply, group, name)?.map(|consumer| consumer.number);
+        let known = self.consumer(apply, group, name)?;
         if known.is_none() {
             self.last_number += 1;
             self.tree.insert(apply, &[&prefix, name].concat())?;
         }
-        let number = known.unwrap_or(self.last_number);
-        self.tree.rows.put(apply, &named(&prefix, name), &encode([number, seen_ms]))?;
-        Ok((Consumer { name: name.to_vec(), seen_ms, number }, known.is_none()))
+
+        let number = known.as_ref().map_or(self.last_number, |known| known.number);
+        let active_ms = active_ms.or(known.as_ref().and_then(|known| known.active_ms));
+        let row = encode([number, seen_ms, active_ms.map_or(0, |active_ms| active_ms + 1)]);
+        self.tree.rows.put(apply, &named(&prefix, name), &row)?;
+        Ok((Consumer { name: name.to_vec(), seen_ms, active_ms, number }, known.is_none()))
     }
 
     /// Removes a consumer with its pending entries, and returns their number.

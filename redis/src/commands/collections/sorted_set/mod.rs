@@ -21,8 +21,9 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "zcard" 2 READ_FAST ONE "sorted-set" Read(zcard);
     "zscore" 3 READ_FAST ONE "sorted-set" Read(write_scores);
     "zmscore" -3 READ_FAST ONE "sorted-set" Read(zmscore);
-    "zrank" 3 READ_FAST ONE "sorted-set" Read(|r, args, reply| rank(r, args, reply, Forward));
-    "zrevrank" 3 READ_FAST ONE "sorted-set" Read(|r, args, reply| rank(r, args, reply, Backward));
+    "zrank" -3 READ_FAST ONE "sorted-set" Read(|r, args, reply| rank(r, args, reply, Forward));
+    "zrevrank" -3 READ_FAST ONE "sorted-set"
+        Read(|r, args, reply| rank(r, args, reply, Backward));
     "zrandmember" -2 READ ONE "sorted-set" Read(zrandmember);
     "zscan" -3 READ ONE "sorted-set" Read(zscan);
     "zcount" 4 READ_FAST ONE "sorted-set"
@@ -143,19 +144,40 @@ fn zmscore(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Re
     write_scores(reader, args, reply)
 }
 
-/// `ZRANK key member` and `ZREVRANK key member`
+/// `ZRANK key member [WITHSCORE]` and `ZREVRANK key member [WITHSCORE]`
 fn rank(
     reader: &mut Reader<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
     direction: Direction,
 ) -> Result {
+    let with_score = match args.len() {
+        3 => false,
+        4 if args.is(3, "withscore") => true,
+        4 => return Err(CommandError::Syntax.into()),
+        _ => {
+            let name = if direction == Forward { "zrank" } else { "zrevrank" };
+            return Err(CommandError::Arity(name.into()).into());
+        }
+    };
     let set = read(reader, args.at(1))?;
-    let score = set.score(reader, args.at(2))?;
-    match score.map(|score| set.rank(reader, score, args.at(2))).transpose()? {
-        Some(rank) if direction == Forward => reply.unsigned(rank),
-        Some(rank) => reply.unsigned(set.len() - 1 - rank),
-        None => reply.null(),
+    let Some(score) = set.score(reader, args.at(2))? else {
+        if with_score {
+            reply.null_array();
+        } else {
+            reply.null();
+        }
+        return Ok(());
+    };
+
+    let rank = set.rank(reader, score, args.at(2))?;
+    let rank = if direction == Forward { rank } else { set.len() - 1 - rank };
+    if with_score {
+        reply.array(2);
+        reply.unsigned(rank);
+        reply.double(score);
+    } else {
+        reply.unsigned(rank);
     }
     Ok(())
 }
@@ -182,7 +204,7 @@ fn zscan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
     if set.is_empty() {
         return write_page(reply, 0, &[]);
     }
-    let options = ScanOptions::parse(args.rest(3), false)?;
+    let options = ScanOptions::parse(args.rest(3), Some(Kind::SortedSet))?;
     let (mut members, mut next) = (Vec::new(), 0);
     if set.len() <= SCAN_AT_ONCE_MAX {
         members = set.iter(reader).collect::<Result<_>>()?;

@@ -1,6 +1,11 @@
 //! Hash commands.
 
+mod expiry;
+
+use expiry::{EX, EXAT, PX, PXAT, hexpire, httl};
+
 use super::{Sample, scan_dictionary};
+use crate::commands::keys::scan::ScanOptions;
 use crate::commands::{Command, numbers};
 use crate::encoding::head::Kind;
 use crate::error::{CommandError, Result};
@@ -8,7 +13,7 @@ use crate::parse::float::Float;
 use crate::resp::{Args, Reply, parse_integer};
 use crate::state::apply::{Apply, KeyState};
 use crate::state::reader::Reader;
-use crate::types::{Dictionary, Item};
+use crate::types::{Hash, Item};
 
 pub(crate) const COMMANDS: &[Command] = commands! {
     "hget" 3 READ_FAST ONE "hash" Read(hget);
@@ -27,15 +32,35 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "hdel" -3 REMOVE_FAST ONE "hash" write(hdel);
     "hincrby" 4 WRITE_FAST ONE "hash" write(hincrby);
     "hincrbyfloat" 4 WRITE_FAST ONE "hash" write(hincrbyfloat);
+    "httl" -5 READ_FAST ONE "hash" Read(|reader, args, reply| httl(reader, args, reply, EX));
+    "hpttl" -5 READ_FAST ONE "hash" Read(|reader, args, reply| httl(reader, args, reply, PX));
+    "hexpiretime" -5 READ_FAST ONE "hash" Read(|r, args, reply| httl(r, args, reply, EXAT));
+    "hpexpiretime" -5 READ_FAST ONE "hash" Read(|r, args, reply| httl(r, args, reply, PXAT));
+    "hexpire" -6 REMOVE_FAST ONE "hash"
+        write(|apply, args, reply| hexpire(apply, args, reply, EX, "hexpire"));
+    "hpexpire" -6 REMOVE_FAST ONE "hash"
+        write(|apply, args, reply| hexpire(apply, args, reply, PX, "hpexpire"));
+    "hexpireat" -6 REMOVE_FAST ONE "hash"
+        write(|apply, args, reply| hexpire(apply, args, reply, EXAT, "hexpireat"));
+    "hpexpireat" -6 REMOVE_FAST ONE "hash"
+        write(|apply, args, reply| hexpire(apply, args, reply, PXAT, "hpexpireat"));
+    "hpersist" -5 REMOVE_FAST ONE "hash" write(expiry::hpersist);
+    "hgetdel" -5 REMOVE_FAST ONE "hash" write(expiry::hgetdel);
+    "hgetex" -5 REMOVE_FAST ONE "hash" write(expiry::hgetex);
+    "hsetex" -6 WRITE_FAST ONE "hash" write(expiry::hsetex);
 };
 
-fn read(reader: &mut Reader<'_>, args: Args<'_>) -> Result<Dictionary> {
-    Ok(reader.collection(args.at(1), Kind::Hash)?.into())
+fn read(reader: &mut Reader<'_>, args: Args<'_>) -> Result<Hash> {
+    let head = reader.find(args.at(1))?;
+    Hash::read(reader, args.at(1), head.as_ref())
 }
 
-fn open(apply: &Apply<'_, '_>, args: Args<'_>) -> Result<(KeyState, Dictionary)> {
-    let key = apply.find(args.at(1))?;
-    let hash = key.collection(Kind::Hash)?.into();
+fn open(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result<(KeyState, Hash)> {
+    let mut key = apply.find(args.at(1))?;
+    if Hash::delete_expired_in_passing(apply, &key)? {
+        key = apply.find(args.at(1))?;
+    }
+    let hash = Hash::open(apply, key.collection(Kind::Hash)?, apply.time_ms)?;
     Ok((key, hash))
 }
 
@@ -107,11 +132,12 @@ fn hrandfield(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) ->
     let is_single = args.len() == 2;
     let (count, with_values) =
         if is_single { (1, false) } else { Sample::parse(args, "withvalues")? };
-    let hash = read(reader, args)?;
+    let mut hash = read(reader, args)?;
+    let position_of = hash.live_positions(reader)?;
     let sample = Sample::new(reader.random, hash.len(), count);
     sample.begin_reply(reply, is_single, with_values)?;
-    for position in sample {
-        let item = hash.at(reader, position)?;
+    for drawn in sample {
+        let item = hash.stored().at(reader, position_of(drawn))?;
         if with_values {
             reply.pair();
         }
@@ -124,9 +150,13 @@ fn hrandfield(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) ->
     Ok(())
 }
 
-/// `HSCAN key cursor [MATCH pattern] [COUNT count]`
+/// `HSCAN key cursor [MATCH pattern] [COUNT count] [NOVALUES]`
 fn hscan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    scan_dictionary(reader, args, reply, Kind::Hash)
+    let cursor = ScanOptions::cursor(args.at(2))?;
+    let hash = read(reader, args)?;
+    scan_dictionary(reader, args, reply, cursor, hash.stored(), |name| {
+        hash.is_expired(reader, name)
+    })
 }
 
 /// `HSET key field value [field value ...]`
@@ -152,7 +182,7 @@ fn set_fields(apply: &mut Apply<'_, '_>, args: Args<'_>, name: &str) -> Result<u
     for at in (2..args.len()).step_by(2) {
         added += usize::from(hash.insert(apply, args.at(at), args.at(at + 1))?);
     }
-    apply.save(&key, &hash.rows, "hset")?;
+    hash.save(apply, &key, &["hset"])?;
     Ok(added)
 }
 
@@ -162,7 +192,7 @@ fn hsetnx(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
     let is_new = !hash.contains(apply, args.at(2))?;
     if is_new {
         hash.insert(apply, args.at(2), args.at(3))?;
-        apply.save(&key, &hash.rows, "hset")?;
+        hash.save(apply, &key, &["hset"])?;
     }
     reply.integer(is_new.into());
     Ok(())
@@ -176,7 +206,7 @@ fn hdel(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
         removed += usize::from(hash.remove(apply, field)?);
     }
     if removed > 0 {
-        apply.save(&key, &hash.rows, "hdel")?;
+        hash.save(apply, &key, &["hdel"])?;
     }
     reply.count(removed);
     Ok(())
@@ -189,8 +219,8 @@ fn hincrby(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
     let before = hash.get(apply, args.at(2))?.map_or(Some(0), |item| parse_integer(item.value()));
     let before = before.ok_or(CommandError::other("ERR hash value is not an integer"))?;
     let after = before.checked_add(increment).ok_or(CommandError::Overflow)?;
-    hash.insert(apply, args.at(2), after.to_string().as_bytes())?;
-    apply.save(&key, &hash.rows, "hincrby")?;
+    hash.update(apply, args.at(2), after.to_string().as_bytes())?;
+    hash.save(apply, &key, &["hincrby"])?;
     reply.integer(after);
     Ok(())
 }
@@ -206,8 +236,8 @@ fn hincrbyfloat(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>
     let before = item.map_or(Some(Float::ZERO), |item| Float::parse(item.value()));
     let before = before.ok_or(CommandError::other("ERR hash value is not a float"))?;
     let after = before.add(increment).ok_or(CommandError::NanOrInfinity)?.to_string();
-    hash.insert(apply, args.at(2), after.as_bytes())?;
-    apply.save(&key, &hash.rows, "hincrbyfloat")?;
+    hash.update(apply, args.at(2), after.as_bytes())?;
+    hash.save(apply, &key, &["hincrbyfloat"])?;
     reply.bulk(after.as_bytes());
     Ok(())
 }

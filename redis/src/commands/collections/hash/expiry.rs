@@ -1,0 +1,340 @@
+//! The hash commands that take `FIELDS count field ...`, most of which concern expiry times.
+//!
+//! Redis has three parsers for these arguments, each with its own error messages. All commands but
+//! `HSETEX` check the type of the key before their arguments.
+
+use super::{open, read};
+use crate::commands::numbers;
+use crate::encoding::head::FIELD_EXPIRE_MS_MAX;
+use crate::error::{CommandError, Result};
+use crate::resp::{Args, Reply, parse_integer};
+use crate::state::apply::Apply;
+use crate::state::reader::Reader;
+use crate::types::Item;
+
+// The replies for one field.
+const NO_FIELD: i64 = -2;
+const NO_EXPIRY: i64 = -1;
+const CONDITION_FAILED: i64 = 0;
+const CHANGED: i64 = 1;
+const DELETED: i64 = 2;
+
+const FIELDS_TWICE: CommandError =
+    CommandError::other("ERR FIELDS keyword specified multiple times");
+const FIELDS_MISSING: CommandError = CommandError::other("ERR missing FIELDS argument");
+
+/// The form of a time in an argument or a reply.
+#[derive(Clone, Copy)]
+pub(super) struct TimeForm {
+    unit_ms: u64,
+    is_relative: bool,
+}
+
+pub(super) const EX: TimeForm = TimeForm { unit_ms: 1000, is_relative: true };
+pub(super) const PX: TimeForm = TimeForm { unit_ms: 1, is_relative: true };
+pub(super) const EXAT: TimeForm = TimeForm { unit_ms: 1000, is_relative: false };
+pub(super) const PXAT: TimeForm = TimeForm { unit_ms: 1, is_relative: false };
+
+impl TimeForm {
+    fn base_ms(self, now_ms: u64) -> u64 {
+        if self.is_relative { now_ms } else { 0 }
+    }
+
+    /// Returns the Unix time in milliseconds. `name` is the command's name for error messages.
+    fn parse(self, argument: &[u8], now_ms: u64, name: &'static str) -> Result<u64, CommandError> {
+        let time = u64::try_from(numbers::integer(argument)?)
+            .map_err(|_| CommandError::other("ERR invalid expire time, must be >= 0"))?;
+        let time_ms = time.saturating_mul(self.unit_ms).saturating_add(self.base_ms(now_ms));
+        if time_ms > FIELD_EXPIRE_MS_MAX {
+            return Err(CommandError::InvalidExpire(name));
+        }
+        Ok(time_ms)
+    }
+}
+
+fn unknown_argument(argument: &[u8]) -> CommandError {
+    let text = String::from_utf8_lossy(&argument[..argument.len().min(1024)]);
+    CommandError::Other(format!("ERR unknown argument: {text}").into())
+}
+
+/// Parses `count item ...` and whatever follows, and returns the items. Each has `width` arguments.
+fn counted<'a>(
+    args: Args<'a>,
+    width: usize,
+    bad_count: &'static str,
+) -> Result<Args<'a>, CommandError> {
+    let count = parse_integer(args.at(0)).filter(|count| (1..=i32::MAX.into()).contains(count));
+    let count = count.ok_or(CommandError::other(bad_count))? as usize;
+    let items = args.rest(1).first(count.saturating_mul(width));
+    items.ok_or(CommandError::other("ERR wrong number of arguments"))
+}
+
+/// Returns the fields of a command of the form `name key FIELDS count field ...`.
+fn only_fields(args: Args<'_>) -> Result<Args<'_>, CommandError> {
+    if !args.is(2, "fields") {
+        let text = "ERR Mandatory argument FIELDS is missing or not at the right position";
+        return Err(CommandError::other(text));
+    }
+    let count =
+        numbers::at_least(args.at(3), 1, "ERR Number of fields must be a positive integer")?;
+    if count != args.rest(4).len() as u64 {
+        let text = "ERR The `numfields` parameter must match the number of arguments";
+        return Err(CommandError::other(text));
+    }
+    Ok(args.rest(4))
+}
+
+/// `HTTL`, `HPTTL`, `HEXPIRETIME` and `HPEXPIRETIME key FIELDS count field ...`
+pub(super) fn httl(
+    reader: &mut Reader<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+    form: TimeForm,
+) -> Result {
+    let hash = read(reader, args)?;
+    let fields = only_fields(args)?;
+
+    reply.array(fields.len());
+    for field in fields.from(0) {
+        if !hash.contains(reader, field)? {
+            reply.integer(NO_FIELD);
+        } else if let Some(expire_ms) = hash.expire_ms(reader, field)? {
+            reply.unsigned((expire_ms - form.base_ms(reader.now_ms)).div_ceil(form.unit_ms));
+        } else {
+            reply.integer(NO_EXPIRY);
+        }
+    }
+    Ok(())
+}
+
+/// `HPERSIST key FIELDS count field ...`
+pub(super) fn hpersist(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let (key, mut hash) = open(apply, args)?;
+    let fields = only_fields(args)?;
+
+    let mut is_changed = false;
+    reply.array(fields.len());
+    for field in fields.from(0) {
+        if !hash.contains(apply, field)? {
+            reply.integer(NO_FIELD);
+        } else if hash.persist(apply, field)?.is_some() {
+            is_changed = true;
+            reply.integer(CHANGED);
+        } else {
+            reply.integer(NO_EXPIRY);
+        }
+    }
+    if is_changed { hash.save(apply, &key, &["hpersist"]) } else { Ok(()) }
+}
+
+/// `HGETDEL key FIELDS count field ...`
+pub(super) fn hgetdel(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let (key, mut hash) = open(apply, args)?;
+    let fields = only_fields(args)?;
+
+    let mut is_changed = false;
+    reply.array(fields.len());
+    for field in fields.from(0) {
+        reply.bulk_or_null(hash.get(apply, field)?.as_ref().map(Item::value));
+        is_changed |= hash.remove(apply, field)?;
+    }
+    if is_changed { hash.save(apply, &key, &["hdel"]) } else { Ok(()) }
+}
+
+/// Parses the arguments after the time of `HEXPIRE`, and returns the condition and the fields.
+fn parse_hexpire(args: Args<'_>) -> Result<(Option<&'static str>, Args<'_>), CommandError> {
+    let (mut condition, mut has_conflict, mut fields, mut at) = (None, false, None, 3);
+    while at < args.len() {
+        if let Some(word) = ["nx", "xx", "gt", "lt"].into_iter().find(|word| args.is(at, word)) {
+            has_conflict |= *condition.get_or_insert(word) != word;
+        } else if !args.is(at, "fields") {
+            return Err(unknown_argument(args.at(at)));
+        } else if fields.is_some() {
+            return Err(FIELDS_TWICE);
+        } else if at + 2 >= args.len() {
+            let text = "ERR FIELDS requires at least numfields and one field argument";
+            return Err(CommandError::other(text));
+        } else {
+            let bad_count = "ERR Parameter `numFields` should be greater than 0";
+            at += 1 + fields.insert(counted(args.rest(at + 1), 1, bad_count)?).len();
+        }
+        at += 1;
+    }
+
+    let fields = fields.ok_or(FIELDS_MISSING)?;
+    if has_conflict {
+        return Err(CommandError::other("ERR Multiple condition flags specified"));
+    }
+    Ok((condition, fields))
+}
+
+/// Returns the event for setting an expiry time.
+fn expiry_event(apply: &Apply<'_, '_>, expire_ms: u64) -> &'static str {
+    if expire_ms <= apply.time_ms { "hdel" } else { "hexpire" }
+}
+
+/// `HEXPIRE`, `HPEXPIRE`, `HEXPIREAT` and `HPEXPIREAT key time [NX | XX | GT | LT] FIELDS count
+/// field ...`
+pub(super) fn hexpire(
+    apply: &mut Apply<'_, '_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+    form: TimeForm,
+    name: &'static str,
+) -> Result {
+    let (key, mut hash) = open(apply, args)?;
+    let after = form.parse(args.at(2), apply.time_ms, name)?;
+    let (condition, fields) = parse_hexpire(args)?;
+
+    let mut is_changed = false;
+    reply.array(fields.len());
+    for field in fields.from(0) {
+        if !hash.contains(apply, field)? {
+            reply.integer(NO_FIELD);
+            continue;
+        }
+        // A missing expiry time counts as infinitely late.
+        let is_allowed = match (condition, hash.expire_ms(apply, field)?) {
+            (Some("nx"), Some(_)) | (Some("xx" | "gt"), None) => false,
+            (Some("gt"), Some(before)) => after > before,
+            (Some("lt"), Some(before)) => after < before,
+            _ => true,
+        };
+        if is_allowed {
+            hash.expire(apply, field, after)?;
+            is_changed = true;
+            reply.integer(if after <= apply.time_ms { DELETED } else { CHANGED });
+        } else {
+            reply.integer(CONDITION_FAILED);
+        }
+    }
+
+    let event = expiry_event(apply, after);
+    if is_changed { hash.save(apply, &key, &[event]) } else { Ok(()) }
+}
+
+/// The change that `HGETEX` or `HSETEX` makes to the expiry time of a field.
+#[derive(Clone, Copy)]
+enum NewExpiry {
+    Keep,
+    Remove,
+    Set(u64),
+}
+
+/// The arguments of `HGETEX` and `HSETEX`.
+struct Options<'a> {
+    expiry: Option<NewExpiry>,
+    /// Whether the fields must exist (`FXX`) or must not (`FNX`).
+    fields_exist: Option<bool>,
+    /// Whether the key must exist (`XX`) or must not (`NX`). Only Valkey has these.
+    key_exists: Option<bool>,
+    /// The fields, each followed by its value in `HSETEX`.
+    items: Args<'a>,
+}
+
+impl<'a> Options<'a> {
+    fn parse(args: Args<'a>, now_ms: u64, is_set: bool) -> Result<Self, CommandError> {
+        let (name, width, word, other) = match is_set {
+            true => ("hsetex", 2, "KEEPTTL", NewExpiry::Keep),
+            false => ("hgetex", 1, "PERSIST", NewExpiry::Remove),
+        };
+        let only_one = |words: &str| {
+            CommandError::Other(
+                format!("ERR Only one of {words} arguments can be specified").into(),
+            )
+        };
+        let (mut expiry, mut fields_exist, mut key_exists, mut items) = (None, None, None, None);
+
+        let mut at = 2;
+        while at < args.len() {
+            let forms = [("ex", EX), ("px", PX), ("exat", EXAT), ("pxat", PXAT)];
+            let form = forms.into_iter().find(|(word, _)| args.is(at, word));
+            if expiry.is_some() && (form.is_some() || args.is(at, word)) {
+                return Err(only_one(&format!("EX, PX, EXAT, PXAT or {word}")));
+            } else if let Some((_, form)) = form {
+                at += 1;
+                let time = args.get(at).ok_or(CommandError::other("ERR missing expire time"))?;
+                expiry = Some(NewExpiry::Set(form.parse(time, now_ms, name)?));
+            } else if args.is(at, word) {
+                expiry = Some(other);
+            } else if is_set && (args.is(at, "fnx") || args.is(at, "fxx")) {
+                if fields_exist.replace(args.is(at, "fxx")).is_some() {
+                    return Err(only_one("FXX or FNX"));
+                }
+            } else if is_set && (args.is(at, "nx") || args.is(at, "xx")) {
+                if key_exists.replace(args.is(at, "xx")).is_some() {
+                    return Err(CommandError::Syntax);
+                }
+            } else if !args.is(at, "fields") {
+                return Err(unknown_argument(args.at(at)));
+            } else if items.is_some() {
+                return Err(FIELDS_TWICE);
+            } else if at + 1 == args.len() {
+                return Err(CommandError::Arity(name.into()));
+            } else {
+                let list = counted(args.rest(at + 1), width, "ERR invalid number of fields")?;
+                at += 1 + items.insert(list).len();
+            }
+            at += 1;
+        }
+        Ok(Self { expiry, fields_exist, key_exists, items: items.ok_or(FIELDS_MISSING)? })
+    }
+}
+
+/// `HGETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST] FIELDS count field ...`
+pub(super) fn hgetex(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let (key, mut hash) = open(apply, args)?;
+    let Options { expiry, items, .. } = Options::parse(args, apply.time_ms, false)?;
+
+    let mut event = None;
+    reply.array(items.len());
+    for field in items.from(0) {
+        let item = hash.get(apply, field)?;
+        reply.bulk_or_null(item.as_ref().map(Item::value));
+        match item.and(expiry).unwrap_or(NewExpiry::Keep) {
+            NewExpiry::Keep => {}
+            NewExpiry::Remove => event = hash.persist(apply, field)?.map(|_| "hpersist").or(event),
+            NewExpiry::Set(expire_ms) => {
+                hash.expire(apply, field, expire_ms)?;
+                event = Some(expiry_event(apply, expire_ms));
+            }
+        }
+    }
+    event.map_or(Ok(()), |event| hash.save(apply, &key, &[event]))
+}
+
+/// `HSETEX key [NX | XX] [FNX | FXX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL] FIELDS count field
+/// value ...`
+pub(super) fn hsetex(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let Options { expiry, fields_exist, key_exists, items } =
+        Options::parse(args, apply.time_ms, true)?;
+    let (key, mut hash) = open(apply, args)?;
+    let pairs = items.from(0).step_by(2).zip(items.from(1).step_by(2));
+
+    let mut is_met = key_exists.is_none_or(|exists| exists == key.live().is_some());
+    if let Some(exists) = fields_exist {
+        for (field, _) in pairs.clone() {
+            is_met = is_met && hash.contains(apply, field)? == exists;
+        }
+    }
+    reply.integer(is_met.into());
+    if !is_met {
+        return Ok(());
+    }
+
+    let mut events = vec!["hset"];
+    for (field, value) in pairs {
+        match expiry.unwrap_or(NewExpiry::Remove) {
+            NewExpiry::Keep => hash.update(apply, field, value)?,
+            NewExpiry::Remove => _ = hash.insert(apply, field, value)?,
+            NewExpiry::Set(expire_ms) => {
+                hash.insert(apply, field, value)?;
+                hash.expire(apply, field, expire_ms)?;
+            }
+        }
+    }
+    if let Some(NewExpiry::Set(expire_ms)) = expiry {
+        events.push(expiry_event(apply, expire_ms));
+    }
+    hash.save(apply, &key, &events)
+}

@@ -1,0 +1,158 @@
+//! Hashes whose fields can expire. Redis and Valkey encode them differently, and neither reads the
+//! other's encoding.
+//!
+//! | type       | value                                                                           |
+//! |------------|---------------------------------------------------------------------------------|
+//! | 22, Valkey | count; for each: field, value, time or -1                                       |
+//! | 24, Redis  | earliest time, count; for each: 0 or (time - earliest + 1), field, value        |
+//! | 25, Redis  | earliest time, a listpack; for each: field, value, time or 0                    |
+//!
+//! A time outside a listpack is a Unix time in milliseconds, in 8 little-endian bytes.
+
+use std::borrow::Cow;
+
+use super::input::{Input, push_len, push_string};
+use super::listpack::Listpack;
+use super::value::{EXPIRING_HASH, PACKED_EXPIRING_HASH, VALKEY_EXPIRING_HASH, Visit};
+use super::{Element, MALFORMED, VALKEY_VERSION, Value, seal};
+use crate::encoding::head::FIELD_EXPIRE_MS_MAX;
+use crate::error::CommandError;
+
+/// The version of Redis 7.4, which added hash field expiry.
+const REDIS_VERSION: u16 = 12;
+
+/// The project whose encodings a server reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Family {
+    /// Redis reads expiring fields from version 7.4 on, in RDB version 12.
+    Redis,
+    /// Valkey reads them from version 9 on, in RDB version 80.
+    Valkey,
+}
+
+/// Returns a payload of `DUMP` in a form that `family` can restore. Only a hash with expiring fields
+/// changes.
+///
+/// # Errors
+///
+/// If the payload is malformed.
+pub fn payload_for(payload: &[u8], family: Family) -> Result<Cow<'_, [u8]>, CommandError> {
+    if !payload.first().copied().is_some_and(has_times) {
+        return Ok(payload.into());
+    }
+    let value = Value::from_payload(payload).ok_or(MALFORMED)?;
+    Ok(value.with_field_times(family, |time_ms| time_ms)?.into())
+}
+
+pub(super) fn has_times(type_byte: u8) -> bool {
+    matches!(type_byte, VALKEY_EXPIRING_HASH | EXPIRING_HASH | PACKED_EXPIRING_HASH)
+}
+
+impl Value<'_> {
+    /// Returns whether this is a hash in an encoding that has expiry times.
+    pub fn has_field_times(&self) -> bool {
+        has_times(self.type_byte)
+    }
+
+    /// Returns a hash as a payload for `family`, after passing each expiry time through `change`.
+    ///
+    /// # Errors
+    ///
+    /// If the value is malformed or is no hash.
+    pub fn with_field_times(
+        &self,
+        family: Family,
+        change: impl Fn(u64) -> u64,
+    ) -> Result<Vec<u8>, CommandError> {
+        let (mut len, mut earliest_ms) = (0, FIELD_EXPIRE_MS_MAX);
+        self.decode(|element| -> Result<(), CommandError> {
+            let Element::HashField(_, _, expire_ms) = element else { return Err(MALFORMED) };
+            len += 1;
+            earliest_ms = earliest_ms.min(expire_ms.map_or(u64::MAX, &change));
+            Ok(())
+        })?;
+
+        let mut encoder = Encoder::new(family, len, earliest_ms);
+        self.decode(|element| -> Result<(), CommandError> {
+            if let Element::HashField(field, value, expire_ms) = element {
+                encoder.push(field, value, expire_ms.map(&change));
+            }
+            Ok(())
+        })?;
+        Ok(encoder.finish())
+    }
+}
+
+/// Builds the payload of a hash with expiring fields.
+pub(crate) struct Encoder {
+    family: Family,
+    earliest_ms: u64,
+    out: Vec<u8>,
+}
+
+impl Encoder {
+    /// Starts a hash of `len` fields, of which none expires before `earliest_ms`.
+    pub(crate) fn new(family: Family, len: u64, earliest_ms: u64) -> Self {
+        let mut out = match family {
+            Family::Redis => [&[EXPIRING_HASH][..], &earliest_ms.to_le_bytes()].concat(),
+            Family::Valkey => vec![VALKEY_EXPIRING_HASH],
+        };
+        push_len(&mut out, len);
+        Self { family, earliest_ms, out }
+    }
+
+    pub(crate) fn push(&mut self, field: &[u8], value: &[u8], expire_ms: Option<u64>) {
+        if self.family == Family::Redis {
+            push_len(&mut self.out, expire_ms.map_or(0, |time_ms| time_ms - self.earliest_ms + 1));
+        }
+        push_string(&mut self.out, field);
+        push_string(&mut self.out, value);
+        if self.family == Family::Valkey {
+            self.out.extend(expire_ms.unwrap_or(u64::MAX).to_le_bytes());
+        }
+    }
+
+    pub(crate) fn finish(self) -> Vec<u8> {
+        seal(self.out, if self.family == Family::Redis { REDIS_VERSION } else { VALKEY_VERSION })
+    }
+}
+
+/// Converts a stored time. Valkey allows times after the year 4199, and Redis does not.
+fn time(stored: i64) -> Result<u64, CommandError> {
+    u64::try_from(stored).map(|time_ms| time_ms.min(FIELD_EXPIRE_MS_MAX)).map_err(|_| MALFORMED)
+}
+
+pub(super) fn decode<E: From<CommandError>>(
+    type_byte: u8,
+    input: &mut Input<'_>,
+    visit: Visit<'_, E>,
+) -> Result<(), E> {
+    if type_byte == VALKEY_EXPIRING_HASH {
+        for _ in 0..input.number()? {
+            let (field, value, stored) = (input.string()?, input.string()?, input.signed(8)?);
+            let expire_ms = (stored != -1).then(|| time(stored)).transpose()?;
+            visit(Element::HashField(&field, &value, expire_ms))?;
+        }
+        return Ok(());
+    }
+
+    let earliest_ms = input.signed(8)?;
+    if type_byte == EXPIRING_HASH {
+        for _ in 0..input.number()? {
+            let offset = input.number()?.checked_sub(1);
+            let expire_ms = offset.map(|offset| time(earliest_ms.saturating_add_unsigned(offset)));
+            let expire_ms = expire_ms.transpose()?;
+            visit(Element::HashField(&input.string()?, &input.string()?, expire_ms))?;
+        }
+        return Ok(());
+    }
+
+    let bytes = input.string()?;
+    let mut triples = Listpack::open(&bytes)?;
+    while !triples.is_empty() {
+        let (field, value, stored) = (triples.string()?, triples.string()?, triples.integer()?);
+        let expire_ms = (stored != 0).then(|| time(stored)).transpose()?;
+        visit(Element::HashField(&field, &value, expire_ms))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,191 @@
+//! Tests of hash field expiry that the comparison with Redis cannot cover: time and cost.
+
+use std::collections::BTreeMap;
+
+use super::fixture::{Fixture, check};
+use crate::encoding::ELEMENTS;
+use crate::executor::expiry::OPCODE_SWEEP;
+use crate::state::budget::SLICE_KEYS_MAX;
+use crate::state::random::Random;
+
+fn sweep(fixture: &mut Fixture) {
+    fixture.propose(OPCODE_SWEEP, [&[][..]].into_iter());
+}
+
+/// Returns a fixture with a hash `h` of the field `stays`, and `len` fields that expire in 10 ms.
+fn with_expiring_fields(len: usize) -> Fixture {
+    let mut fixture = Fixture::new();
+    let pairs: String = (0..len).map(|number| format!(" f{number} 1")).collect();
+    let line = format!("hsetex h px 10 fields {len}{pairs}");
+    assert_eq!(fixture.call(&line.split(' ').collect::<Vec<_>>()), b":1\r\n");
+    fixture.run("hset h stays 7");
+    fixture
+}
+
+#[test]
+fn times_count_from_the_present() {
+    let mut fixture = Fixture::new();
+    check(
+        &mut fixture,
+        &[
+            ("hset h a 1 b 2 c 3", ":3"),
+            ("hexpire h 10 fields 2 a x", "*2 :1 :-2"),
+            ("hgetex h px 1500 fields 1 b", "*1 $1 2"),
+            ("hincrby h a 1", ":2"),
+            ("httl h fields 4 a b c x", "*4 :10 :2 :-1 :-2"),
+            ("hpttl h fields 1 b", "*1 :1500"),
+            ("hexpiretime h fields 1 b", "*1 :1700000002"),
+            ("ttl h", ":-1"),
+            ("hset h a 1", ":0"),
+            ("httl h fields 1 a", "*1 :-1"),
+            ("hexpire h 70368744177 fields 1 a", "-ERR invalid expire time in 'hexpire' command"),
+        ],
+    );
+    assert_eq!(fixture.shared.directory.get(0).expires, 0);
+}
+
+#[test]
+fn no_command_sees_an_expired_field() {
+    for len in [2, 4 * SLICE_KEYS_MAX] {
+        let mut original = with_expiring_fields(len);
+        original.run("rpush l h");
+        original.run("hset plain stays 7");
+        let dump = original.run("dump plain").trim_end().replace("\r\n", " ");
+        for case in [
+            ("hget h f1", "$-1"),
+            ("hexists h f1", ":0"),
+            ("hstrlen h f1", ":0"),
+            ("hlen h", ":1"),
+            ("hgetall h", "*2 $5 stays $1 7"),
+            ("hkeys h", "*1 $5 stays"),
+            ("hrandfield h -2", "*2 $5 stays $5 stays"),
+            ("hscan h 0 count 9999 novalues", "*2 $1 0 *1 $5 stays"),
+            ("httl h fields 1 f1", "*1 :-2"),
+            ("sort_ro l by nosort get *->f1", "*1 $-1"),
+            ("dump h", &dump),
+            ("hset h f999 1", ":1"),
+            ("hsetnx h f999 1", ":1"),
+            ("hincrby h f999 5", ":5"),
+            ("hdel h f1 f999", ":0"),
+            ("hpersist h fields 2 f1 f999", "*2 :-2 :-2"),
+            ("hexpire h 5 fields 2 f1 f999", "*2 :-2 :-2"),
+            ("hsetex h fxx fields 1 f999 1", ":0"),
+            ("hgetdel h fields 2 f999 stays", "*2 $-1 $1 7"),
+        ] {
+            let mut fixture = original.duplicate();
+            fixture.now_ms += 10;
+            check(&mut fixture, &[case]);
+        }
+    }
+}
+
+#[test]
+fn active_expiry_deletes_fields_in_slices_and_follows_the_key() {
+    let mut fixture = with_expiring_fields(2 * SLICE_KEYS_MAX);
+    check(&mut fixture, &[("copy h c", ":1"), ("rename h r", "+OK"), ("move c 1", ":1")]);
+    fixture.now_ms += 10;
+
+    let mut events = Vec::new();
+    while fixture.stored().1 > 0 {
+        let before = fixture.rows(ELEMENTS);
+        sweep(&mut fixture);
+        assert!((1..=4 * SLICE_KEYS_MAX).contains(&(before - fixture.rows(ELEMENTS))));
+        events.append(&mut fixture.events);
+    }
+    events.sort();
+    assert_eq!(events, ["hexpired c", "hexpired r"]);
+    assert_eq!(fixture.rows(ELEMENTS), 4, "each hash has the two rows of one field");
+}
+
+#[test]
+fn the_key_goes_with_its_last_field() {
+    for (expires_first, events) in [(false, ["hexpired h", "del h"]), (true, ["hdel h", "del h"])] {
+        let mut fixture = with_expiring_fields(4 * SLICE_KEYS_MAX);
+        if expires_first {
+            fixture.now_ms += 10;
+            fixture.run("hdel h stays");
+        } else {
+            fixture.run("hdel h stays");
+            fixture.now_ms += 10;
+            check(&mut fixture, &[("exists h", ":0"), ("keys *", "*0")]);
+            sweep(&mut fixture);
+        }
+        assert!(fixture.events.ends_with(&events.map(String::from)), "{:?}", fixture.events);
+        while fixture.reclaim() {}
+        assert_eq!((fixture.stored(), fixture.rows(ELEMENTS)), ((0, 0), 0));
+    }
+}
+
+#[test]
+fn expired_fields_do_not_return_when_the_clock_is_set_back() {
+    let mut fixture = with_expiring_fields(4 * SLICE_KEYS_MAX);
+    fixture.now_ms += 100;
+    sweep(&mut fixture);
+    fixture.now_ms -= 100;
+    check(
+        &mut fixture,
+        &[
+            ("hlen h", ":1"),
+            ("hget h f999", "$-1"),
+            ("hpexpire h 5 fields 1 stays", "*1 :1"),
+            ("hgetall h", "*2 $5 stays $1 7"),
+        ],
+    );
+}
+
+#[test]
+fn changing_one_time_in_a_large_hash_touches_few_rows() {
+    let mut fixture = with_expiring_fields(20_000);
+    (fixture.written, _) = (0, fixture.map.visited.take());
+    check(&mut fixture, &[("hpexpire h 5 fields 1 f777", "*1 :1")]);
+    assert!(fixture.written < 16 << 10 && fixture.map.visited.get() < 40);
+}
+
+#[test]
+fn random_commands_agree_with_a_model_while_time_passes() {
+    let seed = super::test_seed();
+    println!("seed {seed}");
+    let (mut random, mut fixture) = (Random::new(seed), Fixture::new());
+    let mut model = BTreeMap::<String, u64>::new();
+    for _ in 0..3_000 {
+        let (field, ttl) = (format!("field{}", random.below(60)), 1 + random.below(300));
+        let expire_ms = fixture.now_ms + ttl;
+        match random.below(8) {
+            0 => _ = (fixture.run(&format!("hset h {field} v")), model.insert(field, u64::MAX)),
+            1 => _ = (fixture.run(&format!("hdel h {field}")), model.remove(&field)),
+            2 | 3 => {
+                fixture.run(&format!("hsetex h px {ttl} fields 1 {field} v"));
+                model.insert(field, expire_ms);
+            }
+            4 | 5 => {
+                fixture.run(&format!("hpexpire h {ttl} lt fields 1 {field}"));
+                model.entry(field).and_modify(|time| *time = expire_ms.min(*time));
+            }
+            6 => sweep(&mut fixture),
+            _ => fixture.now_ms += ttl / 10,
+        }
+
+        model.retain(|_, time| *time > fixture.now_ms);
+        for line in ["hkeys h", "hrandfield h 99"] {
+            let reply = fixture.run(line);
+            let mut fields: Vec<_> = reply.lines().filter(|line| line.starts_with('f')).collect();
+            fields.sort_unstable();
+            assert!(fields.into_iter().eq(model.keys()), "{line}");
+        }
+    }
+}
+
+#[test]
+fn restore_leaves_out_the_fields_that_have_expired() {
+    let mut fixture = with_expiring_fields(2);
+    fixture.run("hpexpire h 20 fields 1 stays");
+    let reply = fixture.call(&["dump", "h"]);
+    let payload =
+        &reply[reply.iter().position(|byte| *byte == b'\n').unwrap() + 1..reply.len() - 2];
+    for expected in ["*2 :-2 :10", "*2 :-2 :-2"] {
+        fixture.now_ms += 10;
+        assert_eq!(fixture.call(&[b"restore", &b"h"[..], b"0", payload, b"replace"]), b"+OK\r\n");
+        check(&mut fixture, &[("hpttl h fields 2 f0 stays", expected)]);
+    }
+    assert_eq!(fixture.stored(), (0, 0));
+}
