@@ -18,7 +18,8 @@ work=$root/target/redis-suite
 binary=${BINARY:-$root/target/release/strandline}
 units_all="type/string type/incr bitops expire keyspace scan protocol quit info-command other
     introspection slowlog multi pubsub pubsubshard type/hash type/set type/list type/list-3 type/zset
-    type/stream type/stream-cgroups scripting sort bitfield hyperloglog geo dump functions"
+    type/stream type/stream-cgroups scripting sort bitfield hyperloglog geo dump functions
+    tracking"
 # Skip the tests that do not apply to an external server.
 tags="-needs:repl -needs:debug -needs:save -needs:config-maxmemory -slow -cluster:only"
 # Longer than any unit takes on a busy machine.

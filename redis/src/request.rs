@@ -1,10 +1,10 @@
 //! The encoding of a request to the executor, after the engine's entry header.
 //!
 //! ```text
-//! 0        2         3       4       8        16       24
-//! +--------+---------+-------+-------+--------+--------+--------+----------+
-//! | opcode | version | brief | count | client | ticket | length | argument |   repeated
-//! +--------+---------+-------+-------+--------+--------+--------+----------+
+//! 0        2         3       4       8        16       24        32
+//! +--------+---------+-------+-------+--------+--------+---------+--------+----------+
+//! | opcode | version | brief | count | client | ticket | tracker | length | argument |   repeated
+//! +--------+---------+-------+-------+--------+--------+---------+--------+----------+
 //! ```
 //!
 //! Requests travel from a connection to the leader of its group. They are never logged.
@@ -17,7 +17,8 @@ use crate::resp::Span;
 const BRIEF_AT: usize = 3;
 const CLIENT_AT: usize = 8;
 const TICKET_AT: usize = 16;
-const HEADER_LEN: usize = 24;
+const TRACKER_AT: usize = 24;
+const HEADER_LEN: usize = 32;
 const LENGTH_LEN: usize = 4;
 
 /// The fixed part of a request.
@@ -31,6 +32,8 @@ pub struct Envelope {
     pub client: u64,
     /// The random id of the wait or the watch that the request concerns, or 0.
     pub ticket: u64,
+    /// The token of the client in its node's tracking table, or 0.
+    pub tracker: u64,
 }
 
 impl Envelope {
@@ -57,6 +60,7 @@ pub fn encode<'a>(
     into.extend_from_slice(&count.to_le_bytes());
     into.extend_from_slice(&envelope.client.to_le_bytes());
     into.extend_from_slice(&envelope.ticket.to_le_bytes());
+    into.extend_from_slice(&envelope.tracker.to_le_bytes());
     for argument in arguments {
         let len = u32::try_from(argument.len()).expect("the protocol bounds the length");
         into.extend_from_slice(&len.to_le_bytes());
@@ -96,6 +100,7 @@ pub fn decode(request: &[u8], spans: &mut Vec<Span>) -> Result<Envelope> {
         is_brief: header[BRIEF_AT] == 1,
         client: word(CLIENT_AT),
         ticket: word(TICKET_AT),
+        tracker: word(TRACKER_AT),
     };
 
     let count = u32::from_le_bytes([header[4], header[5], header[6], header[7]]);
@@ -130,7 +135,7 @@ mod tests {
     fn a_request_round_trips_and_truncated_ones_are_rejected() {
         let mut bytes = Vec::new();
         let header = EntryHeader::of_kind(EntryKind::COMMAND);
-        let envelope = Envelope { opcode: 7, is_brief: true, client: 8, ticket: 0 };
+        let envelope = Envelope { opcode: 7, is_brief: true, client: 8, ticket: 0, tracker: 6 };
         encode(&mut bytes, &header, envelope, [&b"key"[..], b"", b"value"].into_iter());
         set_ticket(&mut bytes, 9);
         assert!(is_brief(&bytes));

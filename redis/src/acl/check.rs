@@ -25,6 +25,7 @@ const ORDINARY_SUBCOMMANDS: [(&str, &[&str]); 3] = [
     (
         "client",
         &[
+            "caching",
             "getname",
             "getredir",
             "help",
@@ -33,6 +34,7 @@ const ORDINARY_SUBCOMMANDS: [(&str, &[&str]); 3] = [
             "reply",
             "setinfo",
             "setname",
+            "tracking",
             "trackinginfo",
         ],
     ),
@@ -166,6 +168,11 @@ impl User {
             Some(channel) => Err(Denied::Channel(channel.to_vec())),
             None => Ok(()),
         }
+    }
+
+    /// Returns whether this user has read access to a key.
+    pub fn may_read_key(&self, key: &[u8]) -> bool {
+        self.keys.iter().any(|it| it.read && pattern_matches(it.pattern.as_bytes(), key, false))
     }
 
     /// Returns whether this user may use a channel. A pattern of `PSUBSCRIBE` must equal one of the

@@ -21,7 +21,7 @@ pub(super) const COMMANDS: &[Command] = commands! {
     "hello" -1 HANDSHAKE NO_KEYS "connection" Server, NoMulti;
     "auth" -2 HANDSHAKE NO_KEYS "connection" Server, NoMulti;
     "select" 2 ANY_FAST NO_KEYS "connection" Server, Selects;
-    "client" -2 ADMIN NO_KEYS "connection" Server, IgnoresPause, NoMultiFor(&["reply"]);
+    "client" -2 ADMIN NO_KEYS "connection" Server, IgnoresPause, NoMultiFor(&["reply", "tracking", "caching"]);
     "readonly" 1 ANY_FAST NO_KEYS "cluster" Server;
     "readwrite" 1 ANY_FAST NO_KEYS "cluster" Server;
     "asking" 1 ANY_FAST NO_KEYS "cluster" Server;

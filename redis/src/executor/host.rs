@@ -5,6 +5,7 @@ use std::time::Duration;
 use strandline_engine::Read;
 
 use super::reply_with_error;
+use super::tracked::UndeclaredReads;
 use crate::acl::User;
 use crate::commands::{Command, Trait, functions, table};
 use crate::error::{CommandError, Failure, Result};
@@ -108,11 +109,19 @@ pub struct Calls<'r, 'a, 'c> {
     pub(super) host: &'r dyn Host,
     /// The user whose permissions apply to scripts. The connection has checked all other commands.
     pub(super) user: Option<&'r User>,
+    /// Set if the client has turned tracking on.
+    pub(super) reads: Option<&'r mut UndeclaredReads>,
     /// Whether the running script may only read.
     pub is_read_only: bool,
 }
 
-impl Calls<'_, '_, '_> {
+impl<'a, 'c> Calls<'_, 'a, 'c> {
+    /// Returns the same context with the user whose permissions apply to scripts.
+    pub(super) fn with_user<'u>(&'u mut self, user: Option<&'u User>) -> Calls<'u, 'a, 'c> {
+        let (apply, reads) = (&mut *self.apply, self.reads.as_deref_mut());
+        Calls { apply, host: self.host, user, reads, is_read_only: false }
+    }
+
     /// Executes and times a command or script. An error that does not abort the request becomes the
     /// reply.
     pub(super) fn execute(
@@ -123,6 +132,15 @@ impl Calls<'_, '_, '_> {
         reply: &mut Reply<'_>,
     ) -> Result {
         let (command, host) = (&table::COMMANDS[place], self.host);
+        if let Some(reads) = &mut self.reads {
+            let keys = command.key_positions(args).map(|at| args.at(at));
+            if command.runs_script() {
+                reads.declared = keys.map(<[u8]>::to_vec).collect();
+            } else if sender == Sender::Script && !command.is_write() {
+                keys.for_each(|key| reads.note(key));
+            }
+        }
+
         let began = host.elapsed();
         let result = if command.runs_script() || command.has(Trait::ManagesFunctions) {
             // `SELECT` in a script does not affect its client.

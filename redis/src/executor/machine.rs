@@ -20,7 +20,7 @@ use crate::encoding::databases::{self, Databases, Directory};
 use crate::encoding::head::Head;
 use crate::encoding::{DATA, REPLIES, key};
 use crate::error::malformed;
-use crate::session::{Broker, Delivery, Message, Outlet, Waiters, lock};
+use crate::session::{Broker, Delivery, Message, Outlet, Tracking, Waiters, lock};
 use crate::slots::{Ledger, RowKey, Shard, SharedSlots};
 use crate::state::apply::{KEYSPACES, State};
 use crate::state::cache::{Cache, Write};
@@ -45,6 +45,8 @@ pub struct Shared {
     pub outlet: OnceLock<Outlet>,
     /// Set by the server. Until then the executor runs no scripts and keeps no statistics.
     pub host: OnceLock<Box<dyn Host>>,
+    /// The other nodes that follow this group's changes for their tracking clients.
+    pub feeds: Tracking,
     /// The blocked clients on this node.
     pub waiters: Arc<Waiters>,
     /// The number of times that a snapshot has replaced the state.
@@ -69,6 +71,12 @@ impl Shared {
     /// [grants](crate::slots::Step::Grant) some or a move brings them.
     pub fn sharded(group: GroupId) -> Self {
         Self { slots: SharedSlots::sharded(group), ..Self::default() }
+    }
+
+    /// Tells the tracking clients that any key of this group may have changed.
+    pub fn flush_caches(&self) {
+        self.broker.tracking().flush();
+        self.feeds.flush();
     }
 
     /// Takes a broadcast of the leader or the primary. Its messages are delivered once the round
@@ -116,6 +124,7 @@ impl Default for Shared {
             broker: Arc::default(),
             outlet: OnceLock::new(),
             host: OnceLock::new(),
+            feeds: Tracking::default(),
             waiters: Arc::default(),
             restores: AtomicU64::new(0),
             published: PublishedState::default(),
@@ -199,6 +208,8 @@ struct Pending {
     /// The updates of the head cache, in order.
     cache_writes: Vec<Write>,
     events: Events,
+    /// The tracking clients that have caused events, with the positions of those.
+    writers: Vec<(u64, std::ops::Range<usize>)>,
     messages: Vec<Message>,
     deliveries: Vec<(u64, Delivery)>,
     /// The written rows of slots that are being moved away.
@@ -324,7 +335,8 @@ impl Machine for RedisMachine {
         let Pending { events, messages, .. } = &mut self.pending;
         lock(&self.shared.broadcasts).take(number - 1, events.iter().len(), messages);
 
-        let (mut databases, listeners) = (None, self.shared.listeners.begin_round(index));
+        let listeners = self.shared.listeners.begin_round(index);
+        let (mut databases, first_event) = (None, self.pending.events.iter().len());
         for change in round {
             match change? {
                 Change::Row(keyspace, key, value) => {
@@ -358,6 +370,14 @@ impl Machine for RedisMachine {
                     self.counters.stamp = self.counters.stamp.max(stamp);
                 }
                 Change::Growth => {}
+                Change::Writer(token, start, end) => {
+                    self.pending.writers.push((token, first_event + start..first_event + end));
+                }
+                // The server's housekeeping applies the limit on the number of keys.
+                Change::Read(token, Some(key)) => {
+                    self.shared.broker.tracking().track(token, [key].into_iter(), 0);
+                }
+                Change::Read(token, None) => self.shared.broker.tracking().flush_client(token),
                 Change::Event(event) => self.pending.events.push(event),
                 Change::Message(topic, channel, payload) => self.pending.messages.push(Message {
                     index,
@@ -394,7 +414,11 @@ impl Machine for RedisMachine {
         self.shared.directory.publish(&self.counters.databases);
 
         let Shared { broker, waiters, directory, restores, .. } = &*self.shared;
-        let Pending { events, messages, deliveries, left_slots, .. } = &mut self.pending;
+        let Pending { events, writers, messages, deliveries, left_slots, .. } = &mut self.pending;
+        broker.tracking().report(events, writers);
+        self.shared.feeds.report(events, &[]);
+        writers.clear();
+
         let mut broadcasts = lock(&self.shared.broadcasts);
         broadcasts.delivered = self.counters.round;
         broadcasts.take(self.counters.round, events.iter().len(), messages);
@@ -410,6 +434,7 @@ impl Machine for RedisMachine {
         let replacements = (directory.moves(), restores.load(Ordering::Acquire));
         if std::mem::replace(&mut self.replacements, replacements) != replacements {
             waiters.wake_all();
+            self.shared.flush_caches();
         }
         replica_watches.installed(self.counters.round, events);
         messages.clear();
@@ -446,6 +471,7 @@ impl Machine for RedisMachine {
         self.finish_cache_writes();
         self.shared.cache.clear();
         self.pending.events.truncate(0);
+        self.pending.writers.clear();
         self.pending.messages.clear();
         lock(&self.shared.replica_watches).restored(self.counters.round);
         lock(&self.shared.broadcasts).delivered = self.counters.round;

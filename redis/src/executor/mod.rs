@@ -22,6 +22,7 @@ mod protocol;
 mod slots;
 #[cfg(test)]
 mod tests;
+mod tracked;
 mod watches;
 
 use std::collections::{BTreeSet, HashMap};
@@ -41,6 +42,7 @@ pub use protocol::{
     OPCODE_COMMAND, OPCODE_RELEASE, OPCODE_TRANSACTION, OPCODE_WATCH, Stop, Transaction,
 };
 pub use slots::run_without_rows;
+use tracked::UndeclaredReads;
 use watches::{WatchedKey, Watches};
 
 use crate::acl::{self, User, UserTable};
@@ -151,6 +153,8 @@ struct Draft {
     /// The number of those that have only published messages.
     publications: u64,
     is_disk_full: bool,
+    /// The [tracker](Envelope::tracker) of the request that is being executed.
+    tracker: u64,
 }
 
 impl Draft {
@@ -175,9 +179,11 @@ impl Draft {
         apply.broker = Some(&shared.broker);
         apply.is_disk_full = self.is_disk_full;
 
-        let mut expired = 0;
+        let (mut expired, first_event) = (0, apply.effects.events.iter().len());
+        let mut reads = (self.tracker != 0).then(UndeclaredReads::default);
         apply.atomically(reply, |apply, reply| {
-            action(&mut Calls { apply, host, user: None, is_read_only: false }, reply)?;
+            let reads = reads.as_mut();
+            action(&mut Calls { apply, host, user: None, reads, is_read_only: false }, reply)?;
             if may_write {
                 expired = apply.delete_expired(Hash::delete_expired_in_passing)?;
                 for (database, name) in apply.take_long_strings() {
@@ -188,6 +194,14 @@ impl Draft {
             }
             Ok(())
         })?;
+        match reads {
+            Some(reads) if may_write => {
+                let events = first_event..effects.events.iter().len();
+                reads.log(self.tracker, events, effects);
+            }
+            Some(reads) => reads.give_up(self.tracker, shared.broker.tracking()),
+            None => {}
+        }
         if expired > 0 {
             shared.swept.fetch_add(expired, Ordering::Relaxed);
         }
@@ -233,6 +247,7 @@ impl RedisExecutor {
                 changes: 0,
                 publications: 0,
                 is_disk_full: false,
+                tracker: 0,
             },
             ended: None,
             serial: 0,
@@ -324,8 +339,10 @@ impl RedisExecutor {
             });
             let result = decoded.ok_or_else(malformed_request).and_then(|request| {
                 let must_wait = work.must_wait && position == 0 || !request.can_be_repeated();
+                self.draft.tracker = request.envelope.tracker;
                 self.execute_request(if must_wait { base } else { in_memory }, request, bytes)
             });
+            self.draft.tracker = 0;
             let stop = match result {
                 Ok(stop) => stop,
                 Err(Failure::Refused(CommandError::Closed(closed))) => Some(Stop::Closed(closed)),
@@ -464,8 +481,7 @@ impl RedisExecutor {
         let (user, start) = (self.user(request.args.at(1))?, replies.len());
         let reply = &mut Reply::new(replies, request.protocol);
         let result = self.change(base, &request.header, reply, |calls, _, reply| {
-            let (apply, user) = (&mut *calls.apply, user.as_deref());
-            let mut calls = Calls { apply, user, host: calls.host, is_read_only: false };
+            let mut calls = calls.with_user(user.as_deref());
             execute_declared(&mut calls, place, args, request.sender(), reply)
         });
         let is_read = matches!(command.handler, Handler::Read(_));
@@ -516,8 +532,7 @@ impl RedisExecutor {
                 return Ok(());
             }
             calls.apply.start_request();
-            let (apply, user) = (&mut *calls.apply, user.as_deref());
-            let mut calls = Calls { apply, user, host: calls.host, is_read_only: false };
+            let mut calls = calls.with_user(user.as_deref());
 
             reply.array(steps.len());
             for step in steps {

@@ -175,11 +175,17 @@ pub struct Broker {
     monitors: Mutex<Recipients>,
     /// The length of `monitors`, which every command checks.
     monitor_count: AtomicUsize,
+    tracking: super::Tracking,
     /// The streams to `REPLICAOF` replicas.
     replicas: Mutex<Recipients>,
 }
 
 impl Broker {
+    /// Returns the keys that the clients may have cached.
+    pub fn tracking(&self) -> &super::Tracking {
+        &self.tracking
+    }
+
     /// Selects the keyspace events that are published.
     pub fn set_flags(&self, flags: NotifyFlags) {
         lock(&self.registry).flags = flags;

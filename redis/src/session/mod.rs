@@ -1,4 +1,4 @@
-//! The subscribers and the blocked clients of one node, apart from their sockets and timers.
+//! The subscribers, tracking clients and blocked clients of one node, apart from their sockets and timers.
 //!
 //! No connection state is replicated. A published message reaches each node in a log entry or a
 //! broadcast, and the node hands it to its own subscribers through its [`Broker`]. The reply to a
@@ -10,6 +10,7 @@ mod notifications;
 mod owned;
 #[cfg(test)]
 mod tests;
+mod tracking;
 mod waiters;
 
 pub use broker::{
@@ -17,6 +18,7 @@ pub use broker::{
 };
 pub use notifications::NotifyFlags;
 pub use owned::OwnedArgs;
+pub use tracking::{Inbox, Invalidation, Tracking, TrackingCounts};
 pub use waiters::{Delivery, Interrupt, Ticket, Waiter, Waiters};
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -31,6 +31,9 @@ const EVENT: u8 = 9;
 const MESSAGE: u8 = 10;
 const DELIVERY: u8 = 11;
 const GROWTH: u8 = 12;
+const WRITER: u8 = 13;
+const READ_KEY: u8 = 14;
+const READ_MANY: u8 = 15;
 
 /// One change of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +59,12 @@ pub enum Change<'a> {
     Delivery(u64, usize, &'a [u8]),
     /// Marks a round that may add data. It is the first change.
     Growth,
+    /// The token of a tracking client, and the positions among the round's events at which those of
+    /// one of its requests start and end.
+    Writer(u64, usize, usize),
+    /// The token of a tracking client, and a key that its script has read without declaring it.
+    /// `None` stands for too many keys to list.
+    Read(u64, Option<&'a [u8]>),
 }
 
 impl<'a> Change<'a> {
@@ -89,6 +98,9 @@ impl<'a> Change<'a> {
                 push(DELIVERY, &[ticket, position as u64], &[reply]);
             }
             Self::Growth => push(GROWTH, &[], &[]),
+            Self::Writer(token, start, end) => push(WRITER, &[token, start as u64, end as u64], &[]),
+            Self::Read(token, Some(key)) => push(READ_KEY, &[token], &[key]),
+            Self::Read(token, None) => push(READ_MANY, &[token], &[]),
         }
     }
 
@@ -135,6 +147,11 @@ impl<'a> Change<'a> {
                 Self::Delivery(take_varint(bytes)?, below(bytes, usize::MAX)?, take_sized(bytes)?)
             }
             GROWTH => Self::Growth,
+            WRITER => {
+                Self::Writer(take_varint(bytes)?, below(bytes, 1 << 31)?, below(bytes, 1 << 31)?)
+            }
+            READ_KEY => Self::Read(take_varint(bytes)?, Some(take_sized(bytes)?)),
+            READ_MANY => Self::Read(take_varint(bytes)?, None),
             _ => return None,
         })
     }
@@ -179,7 +196,7 @@ mod tests {
     #[test]
     fn changes_have_the_documented_layout() {
         let event = Event { class: EventClass::List, database: 1, name: "lpop", key: b"k" };
-        let cases: [(Change<'_>, &[u8]); 12] = [
+        let cases: [(Change<'_>, &[u8]); 15] = [
             (Change::Row(DATA, b"k", Some(b"v")), b"\x01\0\x01k\x01v"),
             (Change::Row(ELEMENTS, b"k", None), b"\x02\x03\x01k"),
             (Change::Counter(4, 300), b"\x03\x04\xac\x02"),
@@ -192,6 +209,9 @@ mod tests {
             (Change::Message(Topic::Shard, b"c", b"m"), b"\x0a\x01\x01c\x01m"),
             (Change::Delivery(5, 6, b"r"), b"\x0b\x05\x06\x01r"),
             (Change::Growth, b"\x0c"),
+            (Change::Writer(5, 6, 7), b"\x0d\x05\x06\x07"),
+            (Change::Read(5, Some(b"k")), b"\x0e\x05\x01k"),
+            (Change::Read(5, None), b"\x0f\x05"),
         ];
         for (change, expected) in cases {
             let mut command = Vec::new();

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use super::object::{help, subcommand_arity, unknown_subcommand};
 use super::{Next, numbers};
 use crate::connection::client::Client;
+use crate::connection::session::tracking;
 use crate::connection::socket::Address;
 use crate::connection::{Context, ReplyMode};
 use strandline_node::clock;
@@ -62,12 +63,15 @@ pub(super) fn client(
         }
         ("reply", 3) => set_reply_mode(connection, args, reply)?,
         ("unblock", 3 | 4) => reply.integer(i64::from(unblock(connection, args)?)),
-        ("trackinginfo", 2) => tracking_info(reply),
-        ("getredir", 2) => reply.integer(-1),
+        ("tracking", 3..) => return tracking::tracking(connection, args, reply),
+        ("caching", 3) => tracking::caching(connection, args).map(|()| reply.ok())?,
+        ("trackinginfo", 2) => tracking::describe(connection, reply),
+        ("getredir", 2) => reply.integer(tracking::redirection(connection.client.activity().tracking)),
         ("help", 2) => help(reply, HELP),
         (
             "id" | "info" | "setname" | "getname" | "setinfo" | "kill" | "pause" | "unpause"
-            | "no-evict" | "no-touch" | "reply" | "unblock" | "trackinginfo" | "getredir" | "help",
+            | "no-evict" | "no-touch" | "reply" | "unblock" | "tracking" | "caching"
+            | "trackinginfo" | "getredir" | "help",
             _,
         ) => return Err(subcommand_arity(args).into()),
         _ => return Err(unknown_subcommand(args).into()),
@@ -77,8 +81,12 @@ pub(super) fn client(
 
 const HELP: &[&str] = &[
     "CLIENT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+    "CACHING (YES|NO)",
+    "    Decide whether the next command is tracked, in the modes OPTIN and OPTOUT.",
     "GETNAME",
     "    Return the name of the current connection.",
+    "GETREDIR",
+    "    Return the ID of the client that receives this connection's invalidations.",
     "ID",
     "    Return the ID of the current connection.",
     "INFO",
@@ -93,6 +101,10 @@ const HELP: &[&str] = &[
     "    Control the replies sent to the current connection.",
     "SETNAME <name>",
     "    Assign the name <name> to the current connection.",
+    "TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> ...] [OPTIN] [OPTOUT] [NOLOOP]",
+    "    Report changes to the keys that the client has cached.",
+    "TRACKINGINFO",
+    "    Return the tracking options of the current connection.",
     "UNBLOCK <id> [TIMEOUT|ERROR]",
     "    End the wait of a blocked client.",
     "UNPAUSE",
@@ -339,15 +351,4 @@ fn set_reply_mode(
     };
     reply.ok();
     Ok(())
-}
-
-fn tracking_info(reply: &mut Reply<'_>) {
-    reply.map(3);
-    reply.bulk(b"flags");
-    reply.set(1);
-    reply.bulk(b"off");
-    reply.bulk(b"redirect");
-    reply.integer(-1);
-    reply.bulk(b"prefixes");
-    reply.array(0);
 }

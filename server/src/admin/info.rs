@@ -105,7 +105,8 @@ fn clients(server: &Server, out: &mut String) -> std::fmt::Result {
     let clients = server.clients.all();
     let blocked = clients.iter().filter(|client| client.activity().waiter.is_some()).count();
     write!(out, "client_recent_max_output_buffer:0\r\nblocked_clients:{blocked}\r\n")?;
-    write!(out, "tracking_clients:0\r\nclients_in_timeout_table:0\r\n")
+    let tracking = clients.iter().filter(|client| client.activity().tracking.is_some()).count();
+    write!(out, "tracking_clients:{tracking}\r\nclients_in_timeout_table:0\r\n")
 }
 
 /// Returns the resident memory of the process, or 0 if the system does not report it.
@@ -227,6 +228,9 @@ fn stats(server: &Server, out: &mut String) -> std::fmt::Result {
         write!(out, "{name}:{}\r\n", counter.load(Ordering::Relaxed))?;
     }
     write!(out, "evicted_keys:0\r\n")?;
+    let tracked = server.broker.tracking().counts();
+    write!(out, "tracking_total_keys:{}\r\ntracking_total_items:{}\r\n", tracked.keys, tracked.items)?;
+    write!(out, "tracking_total_prefixes:{}\r\n", tracked.prefixes)?;
     write!(out, "sync_full:0\r\nsync_partial_ok:0\r\nsync_partial_err:0\r\n")?;
     write!(out, "expired_stale_perc:0.00\r\nexpire_cycle_cpu_milliseconds:0\r\n")?;
     let [channels, patterns, shards] = Topic::ALL.map(|topic| server.broker.name_count(topic));

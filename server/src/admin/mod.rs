@@ -42,6 +42,8 @@ pub enum Next {
     Continue,
     /// Executes the next request with a new view and the current time.
     Refresh,
+    /// Replies to `CLIENT TRACKING ON` once the node learns of all changes.
+    StartTracking,
     /// Executes the open transaction.
     Exec,
     /// Executes `CLUSTER`, `DATABASE` or `HANDSHAKE`.

@@ -131,6 +131,8 @@ const CONNECTIONS: &[Setting] = &[
     live("slowlog-max-len", COUNT, "128", "Number of slow log entries kept."),
     live("latency-monitor-threshold", COUNT, "0",
         "Milliseconds from which `LATENCY` records a command. 0 disables that."),
+    live("tracking-table-max-keys", COUNT, "1000000",
+        "Keys that client tracking remembers before it invalidates some. 0 leaves only the limit of 256 MiB."),
     live("notify-keyspace-events", Events, "",
         "Keyspace events published to this node's subscribers, in the letters of Redis."),
 ];
@@ -484,7 +486,6 @@ const NO_EFFECT: &[Setting] = &[
     no_effect("tls-session-cache-size", COUNT, "20480"),
     no_effect("tls-session-cache-timeout", COUNT, "300"),
     no_effect("tls-session-caching", Switch, "yes"),
-    no_effect("tracking-table-max-keys", COUNT, "1000000"),
     no_effect("vset-force-single-threaded-execution", Switch, "no"),
     no_effect("zset-max-listpack-entries", COUNT, "128"),
     no_effect("zset-max-listpack-value", COUNT, "64"),

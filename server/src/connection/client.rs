@@ -6,11 +6,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::task::AbortHandle;
 
+use super::session::tracking;
 use super::socket::Address;
 use strandline_node::clock;
 use strandline_redis::acl::{DEFAULT_USER, User};
 use strandline_redis::resp::Args;
-use strandline_redis::session::Waiter;
+use strandline_redis::session::{Inbox, Waiter};
 
 /// The names that a client has set for itself.
 #[derive(Clone, Debug, Default)]
@@ -41,6 +42,8 @@ pub struct Activity {
     pub queued: Option<usize>,
     /// Whether it has run `MONITOR`.
     pub is_monitor: bool,
+    /// Set while it has tracking turned on.
+    pub tracking: Option<tracking::Options>,
     /// Set while it is blocked.
     pub waiter: Option<Arc<Waiter>>,
 }
@@ -80,6 +83,8 @@ pub struct Client {
     pub no_evict: AtomicBool,
     /// Whether the client has authenticated or needs no password.
     pub is_known: AtomicBool,
+    /// The invalidations that its connection has yet to send.
+    pub inbox: Arc<Inbox>,
     identity: Mutex<Identity>,
     activity: Mutex<Activity>,
     /// Aborts the connection's task.
@@ -113,6 +118,9 @@ impl Client {
             (activity.is_subscribed(), 'P'),
             (activity.queued.is_some(), 'x'),
             (activity.waiter.is_some(), 'b'),
+            (activity.tracking.is_some(), 't'),
+            (activity.tracking.is_some_and(|it| it.is_broken), 'R'),
+            (activity.tracking.is_some_and(|it| it.is_broadcast), 'B'),
             (self.no_evict.load(Ordering::Relaxed), 'e'),
         ];
         let flags: String = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, it)| it).collect();
@@ -152,12 +160,14 @@ impl Client {
         let (user, activity) = (identity.user_name(), self.activity());
         let [channels, patterns, shards] = activity.subscriptions;
         let queued = activity.queued.map_or("-1".into(), |count| count.to_string());
+        let redirect = tracking::redirection(activity.tracking);
         let seconds = |since_ms: u64| now_ms.saturating_sub(since_ms) / 1000;
         format!(
             "id={} addr={} laddr={} fd=0 name={} age={} idle={} flags={} db={} sub={channels} \
              psub={patterns} ssub={shards} multi={queued} \
              qbuf={query_len} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 \
-             tot-mem=0 events=r cmd={command} user={user} redir=-1 resp={} lib-name={} lib-ver={}",
+             tot-mem=0 events=r cmd={command} user={user} redir={redirect} resp={} \
+             lib-name={} lib-ver={}",
             self.id,
             self.address,
             self.local_address,
@@ -217,6 +227,7 @@ impl Clients {
             protocol: AtomicUsize::new(2),
             last_command: AtomicUsize::new(0),
             no_evict: AtomicBool::new(false),
+            inbox: Arc::default(),
             identity: Mutex::default(),
             activity: Mutex::default(),
             abort: Mutex::default(),

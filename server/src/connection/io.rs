@@ -49,6 +49,7 @@ impl Connection {
     /// Sends the replies so far in the middle of a pipeline, and yields to other connections.
     pub(super) async fn send_in_between(&mut self) -> std::io::Result<()> {
         self.commit_batch().await;
+        self.take_invalidations();
         // A slow client must not keep an old view alive.
         self.view = None;
         self.send().await?;

@@ -355,19 +355,24 @@ impl Connection {
                 }
             };
 
-            let step = self.step();
+            let step = self.track_request().unwrap_or_else(|| self.step());
             match self.complete(step).await {
                 Outcome::Done => {}
                 Outcome::Again => continue,
                 Outcome::DoneThenClose => stays_open = false,
                 Outcome::Abandoned => return false,
             }
+            self.end_tracked_request();
             self.taken += len;
             self.gate.finish_request(len);
             requests += 1;
             self.parser.reset();
         }
         self.commit_batch().await;
+        match stays_open {
+            true => self.take_invalidations(),
+            false => self.client.inbox.close(),
+        }
         self.forget_state();
         self.state.route.end();
         self.drop_taken(requests);
@@ -408,6 +413,7 @@ impl Connection {
             Step::Paused => {
                 self.gate.skip_timing();
                 self.commit_batch().await;
+                self.take_invalidations();
                 // A client that has left may have written again elsewhere. Do not overwrite that.
                 if self.send().await.is_err() || self.has_closed().await {
                     return Outcome::Abandoned;

@@ -97,7 +97,8 @@ impl Connection {
         let database = u16::try_from(self.state.database).expect("there are 16 databases");
         let header =
             EntryHeader { database, slot, seed, ..EntryHeader::of_kind(EntryKind::COMMAND) };
-        (header, Envelope { opcode, is_brief, client: self.client.id, ticket: 0 })
+        let (client, tracker) = (self.client.id, self.tracking_token());
+        (header, Envelope { opcode, is_brief, client, ticket: 0, tracker })
     }
 
     /// Executes the collected requests, and appends their replies to the output.

@@ -52,6 +52,10 @@ impl Connection {
             Next::Continue | Next::Refresh => true,
             Next::Exec => self.execute_transaction().await,
             Next::Close => false,
+            Next::StartTracking => {
+                self.start_tracking().await;
+                true
+            }
             Next::Sleep(ms) => {
                 tokio::time::sleep(Duration::from_millis(ms)).await;
                 self.now_ms = self.state.route.now_ms();

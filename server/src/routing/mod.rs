@@ -14,6 +14,7 @@
 //! no leader, the command waits briefly before it gets `TRYAGAIN` or `CLUSTERDOWN`.
 
 pub(crate) mod commands;
+pub mod feeds;
 pub(crate) mod forming;
 pub mod moves;
 pub mod proxy;

@@ -19,6 +19,7 @@ use strandline_redis::executor::expiry::ActiveExpiry;
 use strandline_wal::Space;
 
 use crate::replicaof::replicas::LogEnd;
+use crate::runtime::caches::CacheWatch;
 use crate::runtime::server::Server;
 use crate::runtime::store::Store;
 use crate::runtime::watch::Watch;
@@ -113,6 +114,7 @@ struct Duties {
     /// The term of the group at the last round.
     term: u64,
     watch: Watch,
+    caches: CacheWatch,
     writes: Writes,
     space: Space,
     is_log_short: bool,
@@ -133,6 +135,7 @@ impl Duties {
             cleanup: Cleanup::default(),
             term: 0,
             watch: Watch::default(),
+            caches: CacheWatch::default(),
             writes: Writes { applied: Index(0), since: now, flushed: Index(0), log_bytes: 0 },
             space: Space::default(),
             is_log_short: false,
@@ -188,6 +191,7 @@ impl Duties {
         if std::mem::replace(&mut self.term, store.term()) != self.term {
             store.redis().waiters.wake_all();
         }
+        self.caches.check(server, store);
         let begun = Instant::now();
         match self.cleanup.work(server, store) {
             // Leave clients as much time as the slice took.

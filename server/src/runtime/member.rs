@@ -48,6 +48,7 @@ pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     node.spawn(await_users(Arc::downgrade(server), node.clone()));
     node.spawn(follow_map(Arc::downgrade(server), node.clone()));
     relay::listen(server, &node);
+    crate::routing::feeds::serve(server, &node);
     crate::sentinel::attach(server, &node);
     crate::routing::moves::start(server, &node);
     super::planner::start(server)?;
@@ -136,6 +137,7 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
         let Some(server) = server.upgrade() else { return };
         let Some(group) = group else {
             server.remove_store(id);
+            redis.flush_caches();
             redis.slots.ownership().inspect(|slots| redis.broker.evict_slots(&slots.held()));
             return;
         };

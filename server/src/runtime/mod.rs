@@ -1,5 +1,6 @@
 //! Starts and stops the server, and holds the state that its threads share.
 
+mod caches;
 pub(crate) mod host;
 pub mod housekeeping;
 pub mod latency;

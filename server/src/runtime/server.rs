@@ -76,6 +76,8 @@ pub struct Live {
     pub needs_all_slots: AtomicBool,
     /// `forward-split-mset`
     pub splits_mset: AtomicBool,
+    /// `tracking-table-max-keys`
+    pub tracked_keys_max: AtomicUsize,
     /// `stale-read-max-ms`, in microseconds.
     pub stale_read_max_us: AtomicU64,
 }
@@ -120,6 +122,8 @@ pub struct Server {
     pub backups: crate::backup::Backups,
     /// The circuit breakers of the proxy.
     pub proxy_breakers: crate::routing::proxy::Breakers,
+    /// The changes that this node follows for its tracking clients.
+    pub feeds: crate::routing::feeds::FeedRegistry,
     /// The connected clients.
     pub clients: Clients,
     /// Counters for `INFO`.
@@ -178,6 +182,7 @@ impl Server {
             scripts: Scripts::default(),
             backups: crate::backup::Backups::default(),
             proxy_breakers: Default::default(),
+            feeds: Default::default(),
             clients: Clients::default(),
             stats: Stats::default(),
             events: Events::default(),
@@ -418,6 +423,8 @@ impl Server {
         let needs_all_slots = config.is_on("cluster-require-full-coverage");
         live.needs_all_slots.store(needs_all_slots, Ordering::Relaxed);
         live.serves_stale.store(config.is_on("replica-serve-stale-data"), Ordering::Relaxed);
+        let tracked_keys_max = usize::try_from(config.number("tracking-table-max-keys"));
+        live.tracked_keys_max.store(tracked_keys_max.unwrap_or(usize::MAX), Ordering::Relaxed);
         live.splits_mset.store(config.is_on("forward-split-mset"), Ordering::Relaxed);
         live.stale_read_max_us.store(number("stale-read-max-ms") * 1000, Ordering::Relaxed);
         self.users.configure(config);

@@ -3,6 +3,7 @@
 mod blocking;
 mod pipelines;
 mod pubsub;
+mod tracking;
 mod transactions;
 
 use crate::cluster::harness::Cluster;

@@ -225,3 +225,25 @@ fn functions_reach_every_shard_and_follow_slots_to_a_new_node() {
     assert_eq!(client.ask("function delete counter"), "-ERR Library not found");
     assert_eq!(client.ask("fcall add 1 b 2"), "-ERR Function not found");
 }
+
+#[test]
+fn tracking_on_a_proxy_without_data_survives_a_slot_move_and_a_dead_leader() {
+    let mut cluster = Proxied::start();
+    let (mut client, mut all) = (cluster.client().tracking(""), cluster.client().tracking("bcast"));
+    // A loaded machine can add invalidations of everything at any time.
+    let mut read_and_change = |key: &str, change: &mut dyn FnMut()| {
+        client.read_tracked(key);
+        change();
+        client.await_invalidation(key);
+    };
+    for (node, key) in cluster.nodes.iter().zip(["b", "c", "a"]) {
+        read_and_change(key, &mut || node.run(&format!("set {key} 1")));
+        all.await_invalidation(key);
+    }
+
+    let order = format!("cluster setslot {} node {}", slot_of(b"b"), cluster.nodes[1].name());
+    read_and_change("b", &mut || cluster.nodes[0].client().await_answer(&order, "OK"));
+    read_and_change("b", &mut || cluster.nodes[1].client().await_answer("set b 2", "OK"));
+    read_and_change("b", &mut || cluster.nodes[1].kill());
+    assert_has(cluster.client().ask("client tracking on noloop"), "not supported");
+}

@@ -52,21 +52,37 @@ impl Connection {
         }
     }
 
-    async fn forward_until_closed(&self, proxy: &mut Proxy) -> Vec<Vec<u8>> {
-        let closed = async {
-            while self.stream.ready(Interest::READABLE).await.is_ok_and(|it| !it.is_read_closed()) {
-                tokio::time::sleep(CHECK_INTERVAL).await;
+    async fn forward_until_closed(&mut self, proxy: &mut Proxy) -> Vec<Vec<u8>> {
+        if !proxy.is_blocking() {
+            return proxy.forward(&self.cluster()).await;
+        }
+        // A blocked client receives invalidations, so the command must not borrow the connection.
+        let (server, database) = (self.server.clone(), self.state.route.database().to_owned());
+        let Cluster { number, protocol, .. } = self.cluster();
+        let cluster = Cluster { server: &server, database: &database, number, protocol };
+        let mut forwarding = Box::pin(proxy.forward(&cluster));
+        loop {
+            tokio::select! {
+                biased;
+                replies = &mut forwarding => return replies,
+                () = self.await_close() => break,
+                () = self.invalidation_ready() => {}
             }
-        };
-        let (cluster, is_blocking) = (self.cluster(), proxy.is_blocking());
-        tokio::select! {
-            biased;
-            replies = proxy.forward(&cluster) => replies,
-            // The node would otherwise pop an element for a client that has left.
-            () = closed, if is_blocking => {
-                proxy.disconnect();
-                vec![self.encode_reply(|reply| reply.error(UNKNOWN))]
+            self.take_invalidations();
+            if self.send().await.is_err() {
+                break;
             }
+        }
+
+        // The node would otherwise pop an element for a client that has left.
+        drop(forwarding);
+        proxy.disconnect();
+        vec![self.encode_reply(|reply| reply.error(UNKNOWN))]
+    }
+
+    async fn await_close(&self) {
+        while self.stream.ready(Interest::READABLE).await.is_ok_and(|it| !it.is_read_closed()) {
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 

@@ -8,6 +8,7 @@ mod forwarding;
 pub(crate) mod functions;
 pub(crate) mod pubsub;
 mod routed;
+pub(crate) mod tracking;
 pub(crate) mod transaction;
 
 use std::sync::Arc;
@@ -37,6 +38,8 @@ pub struct Session {
     /// `None` until the first subscription or `MONITOR`.
     subscriber: Option<Subscriber>,
     is_monitor: bool,
+    /// Set by `CLIENT TRACKING ON`.
+    tracker: Option<Box<tracking::Tracker>>,
     /// The version of the users against which the subscriptions were last checked.
     checked_version: u64,
 }
@@ -62,7 +65,7 @@ impl Session {
         self.subscriber.as_ref().is_some_and(Subscriber::has_overflowed)
     }
 
-    /// Ends the transaction, the watches, the subscriptions and `MONITOR`.
+    /// Ends the transaction, the watches, the subscriptions, the tracking and `MONITOR`.
     pub fn reset(&mut self, client: &Client) {
         *self = Self::default();
         self.report(client);
@@ -73,6 +76,7 @@ impl Session {
         let mut activity = client.activity();
         activity.queued = self.queue.as_ref().map(transaction::Queue::len);
         activity.is_monitor = self.is_monitor;
+        activity.tracking = self.tracker.as_ref().map(|tracker| tracker.options());
         activity.subscriptions = Topic::ALL
             .map(|topic| self.subscriber.as_ref().map_or(0, |one| one.names(topic).len()));
     }
@@ -87,6 +91,10 @@ impl Context<'_> {
         }
         if state.session.is_subscribed() || state.session.is_monitor {
             return Err(CommandError::other("ERR a subscriber cannot change its named database"));
+        }
+        if state.session.tracker.is_some() {
+            let text = "ERR turn client tracking off before changing the named database";
+            return Err(CommandError::other(text));
         }
         state.route.select(self.server, name)?;
         (state.session.subscriber, state.database) = (None, 0);

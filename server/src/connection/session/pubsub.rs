@@ -146,14 +146,20 @@ impl Session {
 impl Connection {
     /// Waits for input or for a message. Returns false if the client has closed the connection.
     pub(in crate::connection) async fn receive_or_message(&mut self) -> std::io::Result<bool> {
+        let invalidated = self.invalidation_ready();
         if self.state.session.subscriber.is_none() {
-            return Ok(self.receive().await? > 0);
+            return tokio::select! {
+                biased;
+                len = self.receive() => Ok(len? > 0),
+                () = invalidated => Ok(true),
+            };
         }
         self.make_room();
         let len = tokio::select! {
             biased;
             len = self.stream.read_buf(&mut self.input) => len?,
             () = self.state.session.message_ready() => return Ok(true),
+            () = invalidated => return Ok(true),
         };
         self.count_input(len);
         Ok(len > 0)
@@ -162,6 +168,7 @@ impl Connection {
     /// Moves queued messages to the output. Returns false if the connection must close, because it
     /// has missed messages or has lost the permission for a channel or for `MONITOR`.
     pub(in crate::connection) fn take_messages(&mut self) -> bool {
+        self.take_invalidations();
         let State { session, login, protocol, .. } = &mut self.state;
         let Some(subscriber) = &mut session.subscriber else { return true };
         if subscriber.has_overflowed() {

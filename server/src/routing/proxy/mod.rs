@@ -81,6 +81,11 @@ impl Proxy {
         }
     }
 
+    /// Returns whether the client is between `MULTI` and `EXEC`.
+    pub fn in_transaction(&self) -> bool {
+        self.transaction.is_some()
+    }
+
     /// Makes an open transaction fail, because one of its commands was refused.
     pub fn abort_transaction(&mut self) {
         self.transaction.iter_mut().for_each(|transaction| transaction.has_failed = true);
@@ -213,6 +218,7 @@ impl Transaction {
             "watch" => return error("ERR WATCH inside MULTI is not allowed"),
             // It would change only one of the connections that stand for the client.
             "select" => "ERR SELECT is not allowed inside a transaction on the forward port",
+            _ if !command.fits_transaction(args) => "ERR Command not allowed inside a transaction",
             _ if needs_all_keys && cluster.is_sharded() => {
                 "ERR a transaction runs on one shard, so send this command outside of it"
             }

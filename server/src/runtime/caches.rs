@@ -1,0 +1,59 @@
+//! Empties the caches of tracking clients while a replica cannot tell them what has changed.
+//!
+//! Invalidations come from the entries that a replica installs. None come while it is cut off from
+//! its leader, or while nobody deletes the keys that have expired.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use strandline_redis::executor::expiry::ActiveExpiry;
+
+use super::server::Server;
+use super::store::Store;
+
+/// A replica counts as behind when its state may be this old, or a key has been expired for this
+/// long. The caches are emptied whenever it has been behind for as long again.
+const LAG_MAX: Duration = Duration::from_secs(1);
+
+/// The state that is kept between the checks of one store.
+#[derive(Debug, Default)]
+pub(super) struct CacheWatch {
+    behind_since: Option<Instant>,
+    overdue: ActiveExpiry,
+    restores: u64,
+}
+
+impl CacheWatch {
+    pub(super) fn check(&mut self, server: &Server, store: &Store) {
+        let redis = store.redis();
+        // No entry need follow a snapshot, and readers can use the old state until it is complete.
+        let restores = redis.restores.load(Ordering::Acquire);
+        if !store.db().is_restoring() && std::mem::replace(&mut self.restores, restores) != restores
+        {
+            redis.flush_caches();
+        }
+
+        let tracking = redis.broker.tracking();
+        tracking.evict(server.live.tracked_keys_max.load(Ordering::Relaxed));
+        let is_tracked = tracking.counts().clients + redis.feeds.counts().clients > 0;
+        if !is_tracked || !self.is_behind(server, store) {
+            self.behind_since = None;
+        } else if self.behind_since.get_or_insert_with(Instant::now).elapsed() >= LAG_MAX {
+            self.behind_since = Some(Instant::now());
+            redis.flush_caches();
+        }
+    }
+
+    fn is_behind(&mut self, server: &Server, store: &Store) -> bool {
+        // A witness has no keys to report.
+        if !store.has_data() && store.key_count() == 0 {
+            return false;
+        }
+        if !store.group().is_readable(LAG_MAX) {
+            return true;
+        }
+        let then_ms = store.now_ms().saturating_sub(LAG_MAX.as_secs() * 1000);
+        server.live.active_expire.load(Ordering::Relaxed)
+            && !matches!(self.overdue.next_sweep(store.db(), store.redis(), then_ms), Ok(None))
+    }
+}
