@@ -199,10 +199,18 @@ impl<'a> Reader<'a> {
     /// Returns whether a stored key has not expired, and notes it otherwise.
     pub(crate) fn is_live(&self, user_key: &[u8], head: &Head) -> bool {
         let is_expired = head.is_expired(self.now_ms);
-        if is_expired && self.expired.borrow().len() < EXPIRED_KEYS_MAX {
-            self.expired.borrow_mut().push(user_key.to_vec());
+        if is_expired {
+            self.note_expired(user_key);
         }
         !is_expired
+    }
+
+    /// Notes a key that has expired or has expired fields, so that the executor deletes them.
+    pub(crate) fn note_expired(&self, user_key: &[u8]) {
+        let mut expired = self.expired.borrow_mut();
+        if expired.len() < EXPIRED_KEYS_MAX && expired.last().is_none_or(|last| last != user_key) {
+            expired.push(user_key.to_vec());
+        }
     }
 
     /// Returns whether the command should run in the executor, which then deletes the expired keys

@@ -64,8 +64,8 @@ impl Hash {
     /// reader notes the key.
     pub fn read(reader: &mut Reader<'_>, key: &[u8], head: Option<&Head>) -> Result<Self> {
         let hash = Self::open(reader, Collection::open(head, Kind::Hash)?, reader.now_ms)?;
-        if hash.expired > 0 && reader.expired.last().is_none_or(|last| last != key) {
-            reader.expired.push(key.to_vec());
+        if hash.expired > 0 {
+            reader.note_expired(key);
         }
         Ok(hash)
     }
