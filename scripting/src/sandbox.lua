@@ -123,6 +123,8 @@ function string.gsub(subject, pattern, replacement, limit)
     return concat(parts), count
 end
 
+math.random, math.randomseed = native.random.random, native.random.randomseed
+
 local rep = string.rep
 string.rep = function(text, count)
     -- Repeating an empty string would loop in C without ever reaching the memory limit.

@@ -56,6 +56,7 @@ fn values_are_converted_as_in_redis() {
     check_replies(&[
         ("return {KEYS[1], ARGV[1], 3.9, true, false, nil, 1}", "*5 $3 key $8 argument :3 :1 _"),
         ("return {map = {a = {double = 1.5}}}", "%1 $1 a ,1.5"),
+        ("math.randomseed(1) return {math.random(1000), math.random(7, 7)}", "*2 :42 :7"),
         ("return redis.status_reply('FINE')", "+FINE"),
         ("return redis.error_reply('MINE bad')", "-MINE bad"),
         ("return redis.call('ECHO', 1, 0.5, 2^53)", "*3 $1 1 $3 0.5 $16 9007199254740992"),

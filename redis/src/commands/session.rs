@@ -6,6 +6,7 @@ use crate::commands::object::{help, subcommand_arity, unknown_subcommand};
 use crate::commands::table::row::Flags;
 use crate::commands::{Command, numbers, pattern_matches};
 use crate::encoding::head::Kind;
+use crate::encoding::slot::slot_of;
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply, parse_integer};
 use crate::session::{Broker, Topic, check_channel};
@@ -126,6 +127,13 @@ pub(crate) fn execute_in_entry(
             reply.array(2);
             reply.bulk((apply.time_ms / 1000).to_string().as_bytes());
             reply.bulk((apply.time_ms % 1000 * 1000).to_string().as_bytes());
+        }
+        ("cluster", 3) if args.is(1, "keyslot") => reply.integer(slot_of(args.at(2)).into()),
+        // As in Redis, these do not wait. The writes of the script are not even in the log yet.
+        ("wait", _) => reply.integer(0),
+        ("waitaof", _) => {
+            reply.array(2);
+            (0..2).for_each(|_| reply.integer(0));
         }
         (name, _) => {
             let text = format!("ERR '{name}' cannot be executed as part of a write");

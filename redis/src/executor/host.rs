@@ -192,7 +192,8 @@ impl<'a, 'c> Calls<'_, 'a, 'c> {
                 "ERR Wrong number of args calling Redis command from script",
             ));
         }
-        if command.flags.contains(&"noscript") {
+        let computes_slot = command.name == "cluster" && args.is(1, "keyslot");
+        if command.flags.contains(&"noscript") && !computes_slot {
             return Err(CommandError::other("ERR This Redis command is not allowed from script"));
         }
         if let Some(user) = self.user {

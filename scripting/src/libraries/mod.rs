@@ -1,5 +1,5 @@
 //! The native libraries that Redis offers to scripts: `bit`, `cjson`, `cmsgpack`, `struct`, `os`,
-//! string patterns, and the part of `redis` that does not need the host.
+//! string patterns, random numbers, and the part of `redis` that does not need the host.
 //!
 //! Functions with any number of arguments or results exchange them as a table whose field `n` is
 //! their count. `sandbox.lua` wraps those functions.
@@ -8,6 +8,7 @@ mod bit;
 mod json;
 mod msgpack;
 mod pattern;
+mod random;
 mod structure;
 
 use std::rc::Rc;
@@ -31,6 +32,7 @@ pub(crate) fn load(lua: &Lua, run: &Rc<Run>, settings: &Rc<JsonSettings>) -> Res
         ("cmsgpack", msgpack::load(lua)?),
         ("struct", structure::load(lua)?),
         ("pattern", pattern::load(lua, run)?),
+        ("random", random::load(lua)?),
         ("redis", load_redis(lua, run.clone())?),
     ])
 }

@@ -29,6 +29,8 @@ fn scripts_are_cached_and_their_writes_survive_a_crash() {
             ("exists other", "0"),
             (r#"eval "redis.call('set', 'kept', 1) redis.call('incr', 'list')" 0"#, "-WRONGTYPE"),
             (r#"eval "return redis.call('multi')" 0"#, "-ERR This Redis command is not allowed"),
+            (r#"eval "return redis.call('cluster', 'keyslot', 'a')" 0"#, "15495"),
+            (r#"eval "return redis.call('wait', 1, 0)" 0"#, "0"),
             ("eval ( 0", "-ERR Error compiling script"),
             ("eval return 1", "-ERR Number of keys can't be greater"),
         ],
