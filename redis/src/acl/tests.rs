@@ -47,6 +47,7 @@ fn commands_and_keys_are_checked() {
         ("+@all ~a", "zunion 2 a b", false),
         ("+@all %W~*", "lpop a", false),
         ("+@hash ~*", "hset a f v", true),
+        ("+@all ~* -@array -@json -VADD -arset", "hset a f v", true),
         ("+@all %R~a ~b", "rename a b", false),
         ("+@all ~a", "strandline session do 1 1 incr a", true),
         ("+@all ~a", "strandline session do 1 1 incr b", false),

@@ -17,7 +17,17 @@ const WORD_LEN_MAX: usize = 1024;
 const ABSENT_COMMANDS: &[&str] = &[
     "clusterscan", "commandlog", "hotkeys", "increx", "migrate", "module", "pfdebug", "pfselftest",
     "restore-asking", "trimslots", "xcfgset", "xidmprecord", "xnack",
+    // Arrays.
+    "arcount", "ardel", "ardelrange", "arget", "argetrange", "argrep", "arinfo", "arinsert",
+    "arlastitems", "arlen", "armget", "armset", "arnext", "arop", "arring", "arscan", "arseek",
+    "arset",
+    // Vector sets.
+    "vadd", "vcard", "vdim", "vemb", "vgetattr", "vinfo", "vismember", "vlinks", "vrandmember",
+    "vrange", "vrem", "vsetattr", "vsim",
 ];
+/// The same for categories, including those of the modules that come with Redis 8.
+const ABSENT_CATEGORIES: &[&str] =
+    &["array", "bloom", "cms", "cuckoo", "json", "search", "tdigest", "timeseries", "topk"];
 
 /// An invalid user name or rule. It never contains a password.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -98,7 +108,9 @@ pub fn normalize_rule(rule: &[u8]) -> Result<String, RuleError> {
         let exists =
             |name: &str| table::find(name.as_bytes()).is_some() || ABSENT_COMMANDS.contains(&name);
         let is_known = match (target.strip_prefix('@'), target.split_once('|')) {
-            (Some(category), _) => category == "all" || CATEGORIES.contains(&category),
+            (Some(category), _) => {
+                [&["all"], &CATEGORIES[..], ABSENT_CATEGORIES].concat().contains(&category)
+            }
             (None, Some((name, first))) => {
                 !first.is_empty() && !first.contains('|') && exists(name)
             }

@@ -144,7 +144,11 @@ impl ConfigError {
 pub type Result<T> = std::result::Result<T, ConfigError>;
 
 /// Old names that Redis still accepts and Valkey's new ones, with the name that each has here.
-pub const OLD_NAMES: [(&str, &str); 17] = [
+pub const OLD_NAMES: [(&str, &str); 21] = [
+    ("aof_rewrite_cpulist", "aof-rewrite-cpulist"),
+    ("bgsave_cpulist", "bgsave-cpulist"),
+    ("bio_cpulist", "bio-cpulist"),
+    ("server_cpulist", "server-cpulist"),
     ("commandlog-execution-slower-than", "slowlog-log-slower-than"),
     ("commandlog-slow-execution-max-len", "slowlog-max-len"),
     ("primaryauth", "masterauth"),
