@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use clap::Args;
 use strandline_node::backup::{self, Point};
 use strandline_redis::feed::Feed;
-use strandline_redis::rdb::{Format, Writer};
+use strandline_redis::rdb::{Family, Format, Writer};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_server::backup::restore;
 
@@ -39,6 +39,10 @@ pub(crate) struct ExportArgs {
     /// Do not compare the target server with the source.
     #[arg(long)]
     no_compare: bool,
+    /// Write the expiry times of hash fields for Valkey 9, and not for Redis 7.4 or later. A target
+    /// server is recognized without this.
+    #[arg(long)]
+    valkey: bool,
     /// Export the backup in this directory or at s3://BUCKET/PREFIX, instead of --node.
     #[arg(long, value_name = "URL", conflicts_with_all = ["follow", "node"])]
     backup: Option<String>,
@@ -77,6 +81,10 @@ fn export(args: &ExportArgs) -> Result<bool> {
 
     let Some(server) = server else { return export_file(args, &options, &node).map(|()| true) };
     let mut destination = import::prepare(&options, &server)?;
+    if args.valkey && destination.family() != Family::Valkey {
+        let reason = format!("{server} is not Valkey; leave out --valkey");
+        return Err(Error::Usage { reason });
+    }
     let report = match &args.backup {
         Some(url) => import::copy(&options, &[read_backup(args, url)?], &mut destination)?,
         None => import::copy_server(&options, &node, &mut destination)?,
@@ -97,8 +105,9 @@ fn export_file(args: &ExportArgs, options: &Options, node: &Endpoint) -> Result<
         None => import::fetch(options, node)?,
     };
 
+    let format = choose_format(args, options, &snapshots)?;
     let (mut out, mut keys) = (BufWriter::new(file.as_file()), 0_u64);
-    let mut writer = Writer::new(&mut out, Format::Redis7).map_err(failed)?;
+    let mut writer = Writer::new(&mut out, format).map_err(failed)?;
     for snapshot in &snapshots {
         let read = snapshot.read("writing", options, |record| {
             keys += 1;
@@ -112,11 +121,34 @@ fn export_file(args: &ExportArgs, options: &Options, node: &Endpoint) -> Result<
     file.as_file().sync_all().map_err(failed)?;
     file.persist(path).map_err(|error| failed(error.error))?;
     std::fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
-    match options.json {
-        true => outln!("{}", serde_json::json!({ "keys": keys })),
-        false => outln!("exported {keys} keys to {}", path.display()),
+
+    if options.json {
+        outln!("{}", serde_json::json!({ "keys": keys }));
+        return Ok(());
+    }
+    outln!("exported {keys} keys to {}", path.display());
+    if let Format::FieldExpiry(family) = format {
+        let servers = match family {
+            Family::Redis => "Redis 7.4 or later; for Valkey 9, export with --valkey",
+            Family::Valkey => "Valkey 9 or later",
+        };
+        outln!("some hash fields have an expiry time, so the file needs {servers}");
     }
     Ok(())
+}
+
+/// Returns the oldest format that can hold the keys.
+fn choose_format(args: &ExportArgs, options: &Options, snapshots: &[Snapshot]) -> Result<Format> {
+    let mut has_field_times = false;
+    for snapshot in snapshots {
+        snapshot.read("checking", options, |record| {
+            has_field_times |= record.value.has_field_times();
+            Ok(())
+        })?;
+    }
+
+    let family = if args.valkey { Family::Valkey } else { Family::Redis };
+    Ok(if has_field_times { Format::FieldExpiry(family) } else { Format::Redis7 })
 }
 
 /// Restores a backup into a temporary directory, and returns a snapshot of one of its databases.

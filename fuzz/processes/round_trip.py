@@ -85,9 +85,16 @@ def await_following(process):
     raise AssertionError("".join(lines))
 
 
-def write_to_cluster(router, choices, keys, n):
+def write_to_cluster(router, choices, keys, n, has_field_expiry):
     key = f"key:{choices.randrange(keys)}"
+    with_fields = [
+        ("HEXPIRE", "large:hash", 100000, "FIELDS", 1, n), ("HSETEX", "timed", "EX", 100000, "FIELDS", 1, n % 9, n),
+        # These can expire on their way.
+        ("HSETEX", "brief:whole", "PX", 15, "FIELDS", 1, n, n), ("HSET", "brief:part", "stays", n),
+        ("HSETEX", "brief:part", "PX", 15, "FIELDS", 1, n, n),
+    ]
     for command in [
+        *(with_fields if has_field_expiry else []),
         ("INCR", "counter"), ("RPUSH", "queue", n, n), ("LPOP", "queue"), ("SET", f"brief:{n}", n, "PX", 30),
         ("XADD", "events", "MAXLEN", 50, "*", "n", n), ("XREADGROUP", "GROUP", "g", "c", "STREAMS", "events", ">"),
         ("HSET", "large:hash", 8, n), ("LSET", "large:list", 5, n), ("SETBIT", "large:string", n, n % 2),
@@ -99,8 +106,9 @@ def write_to_cluster(router, choices, keys, n):
 
 
 def delete_unstable(server, writes):
-    """Deletes the keys of `write` that are about to expire, and the HyperLogLog in which only Redis caches a count."""
+    """Deletes the keys and fields of `write` that are about to expire, and the HyperLogLog in which only Redis caches a count."""
     server.ask("DEL", "key:counted", *(f"saved:{n}" for n in range(50)), *(f"brief:{n}" for n in range(writes + 1)))
+    server.ask("HDEL", "fields", *(f"brief:{n}" for n in range(writes + 1)))
 
 
 def round_trip(run, program):
@@ -108,7 +116,8 @@ def round_trip(run, program):
     populate(source, parsed)
     source.ask("XGROUP", "CREATE", "events", "g", "$", "MKSTREAM")
     assert source.ask("FUNCTION", "LOAD", LIBRARY % ("early", "one")) == b"early"
-    if source.ask("HPEXPIREAT", "large:hash", 4102444800000, "FIELDS", 1, 7) == [1]:
+    has_field_expiry = source.ask("HPEXPIREAT", "large:hash", 4102444800000, "FIELDS", 1, 7) == [1]
+    if has_field_expiry:
         for start in range(0, parsed.keys, 50000):
             assert source.ask("EVAL", EXPIRE_FIELDS, 0, start, min(start + 50000, parsed.keys)) is None
     flags = ["--valkey"] if b"valkey_version" in source.ask("INFO", "server") else []
@@ -167,10 +176,13 @@ def round_trip(run, program):
         wait_for(lambda: clients[0].ask("FUNCTION", "LOAD", "REPLACE", LIBRARY % ("last", "three")) == b"last", "a load")
 
     target, router = Redis(run, program, "target"), Router(nodes[0])
-    load = Load(lambda n: write_to_cluster(router, choices, parsed.keys, n))
+    load = Load(lambda n: write_to_cluster(router, choices, parsed.keys, n, has_field_expiry))
     exported = timed("back", lambda: follow(run, ["export", target.url, *node], load, move_a_slot))
     for key in target.ask("KEYS", "[^kb]*") + [f"key:{choices.randrange(parsed.keys)}" for _ in range(300)]:
         assert contents(target, key) == contents(router, key), key
+    for key in ["large:hash", "timed"] if has_field_expiry else []:
+        query = "HPEXPIRETIME", key, "FIELDS", 20, *range(20)
+        assert target.ask(*query) == router.ask(*query), key
     assert len(target.ask("FUNCTION", "LIST")) == 3
     return {"imported": imported, "exported": exported, "seconds": seconds}
 

@@ -16,7 +16,7 @@ use strandline_redis::commands::table;
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::encoding::key::USER_KEY_LEN_MAX;
 use strandline_redis::encoding::slot::{SLOT_COUNT, slot_of};
-use strandline_redis::rdb::Record;
+use strandline_redis::rdb::{Family, Record};
 use strandline_redis::session::OwnedArgs;
 use strandline_redis::types::STRING_LEN_MAX;
 use strandline_replication::cluster::SlotSet;
@@ -92,6 +92,35 @@ impl Destination {
         self.info.contains("strandline_version:")
     }
 
+    /// Returns the major and minor number in a field of `INFO`.
+    fn version(&self, field: &str) -> Option<(u32, u32)> {
+        let text =
+            self.info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
+        let mut numbers = text.split('.').map(|number| number.parse().ok());
+        numbers.next()?.zip(numbers.next()?)
+    }
+
+    /// Returns the family whose encodings the server restores.
+    pub(crate) fn family(&self) -> Family {
+        if self.version("valkey_version").is_some() { Family::Valkey } else { Family::Redis }
+    }
+
+    pub(super) fn has_field_expiry(&self) -> bool {
+        self.version("valkey_version") >= Some((9, 0))
+            || self.family() == Family::Redis && self.version("redis_version") >= Some((7, 4))
+    }
+
+    /// Checks that the server can restore the payloads of Redis 7.0, which are the oldest ones here.
+    pub(super) fn check_version(&self) -> Result<()> {
+        match self.version("redis_version") {
+            Some((major @ ..7, minor)) => Err(refused(format!(
+                "{} runs Redis {major}.{minor}, but the target must run Redis 7.0 or later",
+                self.seed
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the nodes that together send all keys of a source.
     pub(super) fn parts(&mut self) -> Result<Vec<Part>> {
         let (nodes, is_strandline) = (self.nodes()?, self.is_strandline());
@@ -157,6 +186,14 @@ impl Destination {
     /// Checks that the destination can hold a key of the snapshot.
     pub(super) fn check_record(&self, record: &Record<'_>) -> Result<()> {
         self.check_database(record.database)?;
+        if record.value.has_field_times() && !self.has_field_expiry() {
+            return Err(refused(format!(
+                "cannot copy key {}: it has fields with an expiry time, and {} is too old for \
+                 those; use Redis 7.4, Valkey 9 or later, or run HPERSIST in the source",
+                quote(&record.key),
+                self.seed
+            )));
+        }
         if !self.is_strandline() {
             return Ok(());
         }
@@ -246,6 +283,17 @@ impl Destination {
         self.flush()?;
         let arguments: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
         self.nodes()?.iter().try_for_each(|node| self.ask_node(node, &arguments).map(drop))
+    }
+
+    /// Deletes all keys. Many servers have `FLUSHALL` disabled.
+    pub(super) fn delete_all(&mut self) -> Result<()> {
+        for database in self.databases()? {
+            self.select(database)?;
+            self.scan(|destination, keys| {
+                keys.iter().try_for_each(|key| destination.write(command(&[b"DEL", key]), 0))
+            })?;
+        }
+        Ok(())
     }
 
     fn slot_for(&self, command: &Command) -> u16 {

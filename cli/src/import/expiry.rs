@@ -19,6 +19,10 @@ const POSTPONED_BY_MS: i64 = 100_000_000_000_000;
 /// About 1,100 years. The times of hash fields have a smaller range.
 pub(super) const FIELDS_POSTPONED_BY_MS: u64 = FIELD_EXPIRE_MS_MAX / 2;
 
+/// The commands of [`restore_fields`], in a form that changes nothing.
+pub(super) const RESTORE_FIELDS_PROBES: [&str; 4] =
+    ["TYPE k", "HSCAN k 0 COUNT 1", "HPEXPIRETIME k FIELDS 1 f", "HPEXPIREAT k invalid FIELDS 1 f"];
+
 pub(super) fn has_passed(expire_ms: i64) -> bool {
     expire_ms <= now_ms()
 }

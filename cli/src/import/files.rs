@@ -163,7 +163,8 @@ fn check(
 ) -> Result<()> {
     let dropped = log.read("checking", args, |database, command| {
         follow::check_merge(args, &command)?;
-        let (name, key) = (command[0].to_ascii_uppercase(), command.get(1).cloned());
+        let name = command[0].to_ascii_uppercase();
+        let key = keys_of(&command).first().map(|key| key.to_vec());
         match (translate(command), key) {
             (Ok(all), _) => {
                 all.iter().try_for_each(|it| destination.check_command(database, it))?

@@ -137,7 +137,11 @@ pub(super) fn check_source(args: &Options, source: &Endpoint) -> Result<()> {
 
     let time = if client.is_old() { "PTTL k" } else { "PEXPIRETIME k" };
     let advice = ", or add --no-compare, because the source cannot be compared at the end";
-    client.0.check_allowed(&["DBSIZE", "SCAN 0 COUNT 1", "EXISTS k", "DUMP k", time], advice)
+    client.0.check_allowed(&["DBSIZE", "SCAN 0 COUNT 1", "EXISTS k", "DUMP k", time], advice)?;
+    match client.0.databases()?.last() {
+        Some(1..) => client.0.check_allowed(&["SELECT 0"], advice),
+        _ => Ok(()),
+    }
 }
 
 fn replication_offset(source: &Endpoint) -> Result<u64> {
@@ -211,6 +215,7 @@ impl Follower<'_> {
                         report.has_postponed_fields |= expiry::postpone_fields_in(&mut command)?;
                     }
                     if let Some(record) = restored(self.database, &command) {
+                        destination.check_record(&record)?;
                         keys::write(&record, destination)?;
                         continue;
                     }

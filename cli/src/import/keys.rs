@@ -27,7 +27,8 @@ pub(super) fn write(record: &Record<'_>, destination: &mut Destination) -> Resul
         return Ok(());
     }
     if record.elements <= ELEMENTS_MAX && record.len <= LEN_MAX {
-        let payload = record.value.to_payload();
+        let converted = record.value.converted_for(destination.family())?;
+        let payload = converted.unwrap_or_else(|| record.value.to_payload());
         let restore = [b"RESTORE", key, expire_ms.as_bytes(), &payload, b"REPLACE", b"ABSTTL"];
         return destination.write(command(&restore), record.len + 64 * record.elements);
     }
@@ -38,7 +39,8 @@ pub(super) fn write(record: &Record<'_>, destination: &mut Destination) -> Resul
         }
         Ok(())
     })?;
-    let mut writer = Writer { key, destination, slice: Vec::new(), slice_len: 0, stream };
+    let (slice, field_times) = (Vec::new(), Vec::new());
+    let mut writer = Writer { key, destination, slice, slice_len: 0, field_times, stream };
     writer.send(&[b"DEL", key])?;
     record.value.decode(|element| writer.add(element))?;
     writer.end_slice()?;
@@ -55,6 +57,8 @@ struct Writer<'a> {
     /// The command that is being filled with elements.
     slice: Command,
     slice_len: usize,
+    /// The commands that set the expiry times of the hash fields in `slice`.
+    field_times: Vec<Command>,
     stream: Stream,
 }
 
@@ -87,7 +91,11 @@ impl Writer<'_> {
             Element::SetMember(member) => self.extend(b"SADD", &[member]),
             Element::HashField(field, value, None) => self.extend(b"HSET", &[field, value]),
             Element::HashField(field, value, Some(time)) => {
-                self.send(&[b"HSETEX", key, b"PXAT", &text(time), b"FIELDS", b"1", field, value])
+                // Redis 7.4 has no `HSETEX`.
+                self.extend(b"HSET", &[field, value])?;
+                let expire = [b"HPEXPIREAT", key, &text(time), b"FIELDS", b"1", field];
+                self.field_times.push(command(&expire));
+                Ok(())
             }
             Element::SortedSetMember(member, score) => {
                 self.extend(b"ZADD", &[format!("{score:e}").as_bytes(), member])
@@ -183,10 +191,9 @@ impl Writer<'_> {
 
     fn end_slice(&mut self) -> Result<()> {
         self.slice_len = 0;
-        match std::mem::take(&mut self.slice) {
-            slice if slice.is_empty() => Ok(()),
-            slice => self.destination.write(slice, 0),
-        }
+        let slice = Some(std::mem::take(&mut self.slice)).filter(|slice| !slice.is_empty());
+        let mut commands = slice.into_iter().chain(self.field_times.drain(..));
+        commands.try_for_each(|command| self.destination.write(command, 0))
     }
 
     fn send(&mut self, arguments: &[&[u8]]) -> Result<()> {

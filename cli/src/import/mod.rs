@@ -144,14 +144,22 @@ pub(crate) fn prepare(args: &Options, node: &Endpoint) -> Result<Destination> {
     let mut destination = Destination::connect(node)?;
     // Without `INFO`, a sharded destination would go unnoticed.
     destination.check_allowed(&["INFO cluster", "DBSIZE"], "")?;
+    destination.check_version()?;
     if !args.merge && !destination.databases()?.is_empty() {
         return Err(refused(format!(
             "{node} already has keys; run FLUSHALL there, or add --merge"
         )));
     }
 
+    // A probe for a write has an invalid time, so it changes nothing.
+    destination.check_allowed(&["RESTORE k invalid x", "PEXPIREAT k invalid"], "")?;
     if args.follow {
         destination.check_allowed(&["SCAN 0 COUNT 1", "PEXPIRETIME k"], "")?;
+    }
+    if args.follow && !destination.has_field_expiry() {
+        print_error(format_args!(
+            "{node} has no hash field expiry, so the copy stops if the application begins to use it"
+        ));
     }
     if !args.no_compare {
         destination.check_allowed(&["DUMP k", "PEXPIRETIME k"], ", or add --no-compare")?;
@@ -172,13 +180,16 @@ pub(crate) fn copy_server(
     // Strandline sends a whole key for each change, which repairs an early expiry.
     let is_strandline = Destination::of_source(source)?.is_strandline();
     let args = &Options { postpones: !is_strandline, ..args.clone() };
+    if args.postpones && Destination::of_source(source)?.has_field_expiry() {
+        destination.check_allowed(&expiry::RESTORE_FIELDS_PROBES, "")?;
+    }
 
     let mut is_stale = false;
     loop {
         let (snapshots, spools) = download(args, source)?;
         // The old copy may be the last one, so it is deleted only when there is a new one.
         if is_stale {
-            destination.write_everywhere(&command(&[b"FLUSHALL"]))?;
+            destination.delete_all()?;
             destination.write_everywhere(&command(&[b"FUNCTION", b"FLUSH"]))?;
         }
 

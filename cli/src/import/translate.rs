@@ -6,22 +6,26 @@
 use strandline_redis::commands::table;
 use strandline_redis::resp::parse_integer;
 
-use super::destination::{Command, quote};
+use super::destination::{Command, keys_of, quote};
 use super::refused;
 use crate::error::Result;
 
 /// Returns the commands that have the same effect here. Fails if there are none.
 pub(super) fn translate(command: Command) -> Result<Vec<Command>> {
     let name = command[0].to_ascii_uppercase();
-    let key = quote(command.get(1).map_or(&[], |key| key));
+    let key = quote(keys_of(&command).first().map_or(&[], |key| key));
     let translated = match &name[..] {
+        _ if has_later_operator(&name, &command) => None,
         b"SET" => Some(vec![without_options(command, 3, SET_OPTIONS).0]),
         b"XADD" | b"XTRIM" => {
             let (command, at) = without_options(command, 2, STREAM_OPTIONS);
             // Redis replicates the ID that it has chosen. It leaves the `*` only if `IDMP` has
             // found a duplicate, and then nothing was added.
-            let is_duplicate = command.get(at).is_some_and(|id| id == b"*");
-            Some(if is_duplicate { Vec::new() } else { vec![command] })
+            match command.get(at) {
+                Some(id) if id == b"*" => Some(Vec::new()),
+                Some(word) if is(word, "DELREF") || is(word, "ACKED") => None,
+                _ => Some(vec![command]),
+            }
         }
         b"MSETEX" => split_msetex(&command),
         b"HSETEX" => Some(vec![without_options(command, 2, HSETEX_OPTIONS).0]),
@@ -37,6 +41,22 @@ pub(super) fn translate(command: Command) -> Result<Vec<Command>> {
             name.escape_ascii()
         ))
     })
+}
+
+/// Returns whether a command combines keys in a way that Redis has added since 7.4.
+fn has_later_operator(name: &[u8], command: &Command) -> bool {
+    match name {
+        b"BITOP" => {
+            let is_known =
+                |word: &Vec<u8>| ["AND", "OR", "XOR", "NOT"].iter().any(|it| is(word, it));
+            !command.get(1).is_none_or(is_known)
+        }
+        b"ZUNIONSTORE" | b"ZINTERSTORE" => {
+            let options = command.get(keys_of(command).len() + 2..).unwrap_or_default();
+            options.iter().any(|word| is(word, "COUNT"))
+        }
+        _ => false,
+    }
 }
 
 /// The name of an option, the number of its arguments, and whether it is kept.
@@ -55,8 +75,8 @@ const HSETEX_OPTIONS: &[Rule] = &[
     ("KEEPTTL", 0, true), ("PXAT", 1, true),
 ];
 
-/// The source has made an approximate trim exact, so its `LIMIT` no longer applies. The destination
-/// refuses `DELREF` and `ACKED`, which have no equivalent.
+/// The source has made an approximate trim exact, so its `LIMIT` no longer applies. `DELREF` and
+/// `ACKED` have no equivalent.
 #[rustfmt::skip]
 const STREAM_OPTIONS: &[Rule] = &[
     ("KEEPREF", 0, false), ("IDMP", 2, false), ("IDMPAUTO", 1, false), ("LIMIT", 1, false),
@@ -119,6 +139,7 @@ mod tests {
             ("xadd s maxlen = 5 limit 5 1-0 f v", "xadd s maxlen = 5 1-0 f v"),
             ("xcfgset s idmp-maxsize 5", ""),
             ("incr k", "incr k"),
+            ("zunionstore k 1 count", "zunionstore k 1 count"),
         ] {
             assert_eq!(translated(line).unwrap(), expected);
         }
@@ -126,7 +147,13 @@ mod tests {
 
     #[test]
     fn a_command_without_an_equivalent_is_named_with_its_key() {
-        for line in ["XNACK k g FAIL IDS 1 1-1", "ARSET k 0 a"] {
+        for line in [
+            "XNACK k g FAIL IDS 1 1-1",
+            "ARSET k 0 a",
+            "XTRIM k MAXLEN = 1 ACKED",
+            "BITOP DIFF k a b",
+            "ZUNIONSTORE k 1 a AGGREGATE COUNT",
+        ] {
             let (error, name) = (translated(line).unwrap_err(), line.split(' ').next().unwrap());
             assert!(error.to_string().contains(&format!("{name} on key 'k'")), "{error}");
         }

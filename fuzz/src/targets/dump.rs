@@ -4,7 +4,7 @@
 //! an append-only file that is cut anywhere must yield a prefix of its commands.
 
 use strandline_redis::rdb::aof::{self, AofError, Arguments, Commands};
-use strandline_redis::rdb::{File, Format, Writer};
+use strandline_redis::rdb::{Family, File, Format, Writer};
 
 /// Runs the `dump` target on one input.
 pub(crate) fn run(input: &[u8]) {
@@ -12,8 +12,10 @@ pub(crate) fn run(input: &[u8]) {
         assert!(!name.contains(&b'/'), "a manifest names a file in another directory");
     }
 
-    let (written, preamble_len) = rewrite(input);
-    assert_eq!(rewrite(&written), (written.clone(), written.len()));
+    let (written, preamble_len) = rewrite(input, Family::Redis);
+    assert_eq!(rewrite(&written, Family::Redis), (written.clone(), written.len()));
+    let (for_valkey, _) = rewrite(input, Family::Valkey);
+    assert_eq!(rewrite(&for_valkey, Family::Valkey), (for_valkey.clone(), for_valkey.len()));
 
     let rest = &input[preamble_len..];
     let (whole, error) = commands(rest);
@@ -26,13 +28,13 @@ pub(crate) fn run(input: &[u8]) {
 }
 
 /// Returns a file with the supported keys up to the first error, and the number of bytes read.
-fn rewrite(input: &[u8]) -> (Vec<u8>, usize) {
+fn rewrite(input: &[u8], family: Family) -> (Vec<u8>, usize) {
     let mut out = Vec::new();
-    let mut writer = Writer::new(&mut out, Format::Redis7).expect("a vector can be written");
+    let mut writer =
+        Writer::new(&mut out, Format::FieldExpiry(family)).expect("a vector can be written");
     let mut file = File::open(input).ok();
     while let Some(Ok(Some(record))) = file.as_mut().map(File::next_record) {
-        // Only a file of Valkey can have its type 22.
-        if record.unsupported.is_none() && record.value.to_payload()[0] != 22 {
+        if record.unsupported.is_none() {
             let written = writer.key(record.database, &record.key, record.expire_ms, record.value);
             written.expect("a vector can be written");
         }

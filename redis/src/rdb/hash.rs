@@ -9,8 +9,6 @@
 //!
 //! A time outside a listpack is a Unix time in milliseconds, in 8 little-endian bytes.
 
-use std::borrow::Cow;
-
 use super::input::{Input, push_len, push_string};
 use super::listpack::Listpack;
 use super::value::{EXPIRING_HASH, PACKED_EXPIRING_HASH, VALKEY_EXPIRING_HASH, Visit};
@@ -30,20 +28,6 @@ pub enum Family {
     Valkey,
 }
 
-/// Returns a payload of `DUMP` in a form that `family` can restore. Only a hash with expiring fields
-/// changes.
-///
-/// # Errors
-///
-/// If the payload is malformed.
-pub fn payload_for(payload: &[u8], family: Family) -> Result<Cow<'_, [u8]>, CommandError> {
-    if !payload.first().copied().is_some_and(has_times) {
-        return Ok(payload.into());
-    }
-    let value = Value::from_payload(payload).ok_or(MALFORMED)?;
-    Ok(value.with_field_times(family, |time_ms| time_ms)?.into())
-}
-
 pub(super) fn has_times(type_byte: u8) -> bool {
     matches!(type_byte, VALKEY_EXPIRING_HASH | EXPIRING_HASH | PACKED_EXPIRING_HASH)
 }
@@ -52,6 +36,18 @@ impl Value<'_> {
     /// Returns whether this is a hash in an encoding that has expiry times.
     pub fn has_field_times(&self) -> bool {
         has_times(self.type_byte)
+    }
+
+    /// Returns the value as a payload that `family` can restore, if it is in the other's encoding.
+    ///
+    /// # Errors
+    ///
+    /// If the value is malformed.
+    pub fn converted_for(&self, family: Family) -> Result<Option<Vec<u8>>, CommandError> {
+        let own =
+            if self.type_byte == VALKEY_EXPIRING_HASH { Family::Valkey } else { Family::Redis };
+        let converted = || self.with_field_times(family, |time_ms| time_ms);
+        (self.has_field_times() && own != family).then(converted).transpose()
     }
 
     /// Returns a hash as a payload for `family`, after passing each expiry time through `change`.

@@ -23,7 +23,7 @@ use std::borrow::Cow;
 use crc::{CRC_64_REDIS, Crc};
 
 pub use file::{File, FileError, Record};
-pub use hash::{Family, payload_for};
+pub use hash::Family;
 pub use unsupported::Unsupported;
 pub use value::{Element, Value};
 pub use writer::{Format, Writer};

@@ -7,13 +7,16 @@ use crc::Digest;
 
 use super::file::{END, EXPIRY_MS, SELECT_DATABASE};
 use super::input::{push_len, push_string};
-use super::{CHECKSUM, FUNCTION, Value};
+use super::{CHECKSUM, FUNCTION, Family, Value};
 
 /// The oldest server that can load a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// Redis 7.0 and every version of Valkey.
+    /// Redis 7.0 and every version of Valkey, unless a hash has expiring fields. Redis 7.4 and later
+    /// load those under this version too, so it serves where the keys are not known in advance.
     Redis7,
+    /// The first version of this family that has hash field expiry.
+    FieldExpiry(Family),
 }
 
 /// An RDB file that is being written. It is incomplete until [`finish`](Self::finish) has returned.
@@ -21,6 +24,7 @@ pub struct Writer<'a> {
     out: &'a mut dyn Write,
     checksum: Digest<'static, u64>,
     database: Option<u64>,
+    family: Family,
 }
 
 impl fmt::Debug for Writer<'_> {
@@ -30,12 +34,15 @@ impl fmt::Debug for Writer<'_> {
 }
 
 impl<'a> Writer<'a> {
-    /// Writes the header. Like all methods, it fails only if `out` does.
+    /// Writes the header. Like all methods, it fails only if `out` does or a value is malformed.
     pub fn new(out: &'a mut dyn Write, format: Format) -> io::Result<Self> {
-        let mut writer = Self { out, checksum: CHECKSUM.digest(), database: None };
-        writer.write(match format {
-            Format::Redis7 => b"REDIS0010",
-        })?;
+        let (header, family) = match format {
+            Format::Redis7 => (b"REDIS0010", Family::Redis),
+            Format::FieldExpiry(Family::Redis) => (b"REDIS0012", Family::Redis),
+            Format::FieldExpiry(Family::Valkey) => (b"VALKEY080", Family::Valkey),
+        };
+        let mut writer = Self { out, checksum: CHECKSUM.digest(), database: None, family };
+        writer.write(header)?;
         Ok(writer)
     }
 
@@ -47,6 +54,9 @@ impl<'a> Writer<'a> {
         expire_ms: Option<i64>,
         value: Value<'_>,
     ) -> io::Result<()> {
+        let converted = value.converted_for(self.family).map_err(io::Error::other)?;
+        let value = converted.as_deref().and_then(Value::from_payload).unwrap_or(value);
+
         let mut start = Vec::new();
         if self.database.replace(database) != Some(database) {
             start.push(SELECT_DATABASE);

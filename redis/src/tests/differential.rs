@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use super::fixture::{Fixture, encode_request};
 use crate::encoding::ELEMENTS;
-use crate::rdb::{Family, payload_for};
+use crate::rdb::{self, Family};
 use crate::resp::Protocol;
 use crate::state::random::Random;
 
@@ -640,7 +640,8 @@ impl Comparison {
     fn exchange(&mut self, key: &str) {
         let ours = read_bulk(&mut &self.fixture.call(&["dump", key])[..]);
         let family = if self.oracle == Oracle::Valkey9 { Family::Valkey } else { Family::Redis };
-        let ours = payload_for(&ours, family).unwrap().into_owned();
+        let converted = rdb::Value::from_payload(&ours).unwrap().converted_for(family).unwrap();
+        let ours = converted.unwrap_or(ours);
         self.redis.0.get_mut().write_all(&encode_request(&["dump", key])).unwrap();
         let theirs = read_bulk(&mut self.redis.0);
         let restore = |payload| [b"restore", key.as_bytes(), b"0", payload, b"replace"];

@@ -117,3 +117,26 @@ fn a_server_and_its_backup_are_exported_to_the_same_keys() {
         );
     }
 }
+
+#[test]
+fn expiring_fields_are_exported_in_the_encoding_of_the_target() {
+    let server = Server::start("");
+    let mut client = server.client();
+    for (write, flag, header) in [
+        ("hset h stays 1", "--valkey", "REDIS0010"),
+        ("hsetex h pxat 4102444800000 fields 1 f v", "--valkey", "VALKEY080"),
+        ("hset h other 1", "", "REDIS0012"),
+    ] {
+        assert_eq!(client.ask(write), "1");
+        let times = client.ask("hpexpiretime h fields 2 stays f");
+        for line in [&format!("export out.rdb {flag}"), "import out.rdb --merge"] {
+            let line = format!("{} --node 127.0.0.1:{}", line.trim(), server.port);
+            let (code, output) = strandline(&server.dir, &line);
+            assert_eq!(code, 0, "{line}: {output}");
+        }
+
+        let file = std::fs::read(server.dir.sibling("out.rdb")).unwrap();
+        assert!(file.starts_with(header.as_bytes()), "{header}");
+        assert_eq!(client.ask("hpexpiretime h fields 2 stays f"), times);
+    }
+}
