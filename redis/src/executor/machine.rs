@@ -20,7 +20,7 @@ use crate::encoding::databases::{self, Databases, Directory};
 use crate::encoding::head::Head;
 use crate::encoding::{DATA, REPLIES, key};
 use crate::error::malformed;
-use crate::session::{Broker, Delivery, Message, Outlet, Tracking, Waiters, lock};
+use crate::session::{Broker, Delivery, Message, Outlet, Relays, Waiters, key_changes, lock};
 use crate::slots::{Ledger, RowKey, Shard, SharedSlots};
 use crate::state::apply::{KEYSPACES, State};
 use crate::state::cache::{Cache, Write};
@@ -46,7 +46,7 @@ pub struct Shared {
     /// Set by the server. Until then the executor runs no scripts and keeps no statistics.
     pub host: OnceLock<Box<dyn Host>>,
     /// The other nodes that follow this group's changes for their tracking clients.
-    pub feeds: Tracking,
+    pub relays: Relays,
     /// The blocked clients on this node.
     pub waiters: Arc<Waiters>,
     /// The number of times that a snapshot has replaced the state.
@@ -76,7 +76,7 @@ impl Shared {
     /// Tells the tracking clients that any key of this group may have changed.
     pub fn flush_caches(&self) {
         self.broker.tracking().flush();
-        self.feeds.flush();
+        self.relays.flush();
     }
 
     /// Takes a broadcast of the leader or the primary. Its messages are delivered once the round
@@ -124,7 +124,7 @@ impl Default for Shared {
             broker: Arc::default(),
             outlet: OnceLock::new(),
             host: OnceLock::new(),
-            feeds: Tracking::default(),
+            relays: Relays::default(),
             waiters: Arc::default(),
             restores: AtomicU64::new(0),
             published: PublishedState::default(),
@@ -373,11 +373,10 @@ impl Machine for RedisMachine {
                 Change::Writer(token, start, end) => {
                     self.pending.writers.push((token, first_event + start..first_event + end));
                 }
-                // The server's housekeeping applies the limit on the number of keys.
-                Change::Read(token, Some(key)) => {
-                    self.shared.broker.tracking().track(token, [key].into_iter(), 0);
+                Change::Read(token, key) => {
+                    self.shared.broker.tracking().note_read(token, key);
+                    self.shared.relays.note_read(token, key);
                 }
-                Change::Read(token, None) => self.shared.broker.tracking().flush_client(token),
                 Change::Event(event) => self.pending.events.push(event),
                 Change::Message(topic, channel, payload) => self.pending.messages.push(Message {
                     index,
@@ -415,8 +414,11 @@ impl Machine for RedisMachine {
 
         let Shared { broker, waiters, directory, restores, .. } = &*self.shared;
         let Pending { events, writers, messages, deliveries, left_slots, .. } = &mut self.pending;
-        broker.tracking().report(events, writers);
-        self.shared.feeds.report(events, &[]);
+        if broker.tracking().counts().clients > 0 || !self.shared.relays.is_empty() {
+            let changes = key_changes(events, writers);
+            broker.tracking().report(&changes);
+            self.shared.relays.report(&changes);
+        }
         writers.clear();
 
         let mut broadcasts = lock(&self.shared.broadcasts);

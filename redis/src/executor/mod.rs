@@ -587,8 +587,11 @@ impl RedisExecutor {
             let (database, epoch) =
                 (apply.database, apply.state.databases.get(apply.database).epoch);
             for key in request.args.from(2) {
-                let is_live = apply.find(key)?.live().is_some();
-                keys.push(WatchedKey { database, key: key.to_vec(), epoch, is_live });
+                let (found, key) = (apply.find(key)?, key.to_vec());
+                let is_live = found.live().is_some();
+                let has_expired_fields =
+                    found.live().is_some_and(|head| head.has_expired_fields(apply.time_ms));
+                keys.push(WatchedKey { database, key, epoch, is_live, has_expired_fields });
             }
             reply.ok();
             Ok(())

@@ -13,7 +13,8 @@ use crate::tests::fixture::{
 fn survives(key: &str, lines: &[&str]) -> bool {
     let mut fixture = Fixture::new();
     let setup = ["set k v", "rpush list a", "set soon v px 50", "set stale v px 1"];
-    setup.iter().for_each(|line| drop(fixture.run(line)));
+    let fields = ["hset hash a 1 b 1", "hset brief a 1 b 1", "hpexpire brief 50 fields 1 a"];
+    setup.iter().chain(&fields).for_each(|line| drop(fixture.run(line)));
     fixture.now_ms += 10;
     fixture.submit(&[request(OPCODE_WATCH, 7, [&[1], key.as_bytes()])]);
     lines.iter().for_each(|line| drop(fixture.run(line)));
@@ -39,6 +40,9 @@ fn a_watch_fails_exactly_when_its_key_has_changed() {
         ("absent", &["del k", "del absent", "flushdb"], true),
         ("absent", &["set absent v", "del absent"], false),
         ("soon", &[], false),
+        ("hash", &["hpersist hash fields 1 a", "hexpire hash 9 xx fields 1 a"], true),
+        ("hash", &["hexpire hash 9 fields 1 a"], false),
+        ("brief", &[], false),
         ("stale", &["flushdb"], true),
     ];
     for (key, lines, expected) in cases {

@@ -27,7 +27,8 @@ pub(super) struct UndeclaredReads {
 
 impl UndeclaredReads {
     pub(super) fn note(&mut self, key: &[u8]) {
-        if self.len <= KEYS_LEN_MAX && !self.declared.contains(key) && self.keys.insert(key.into()) {
+        if self.len <= KEYS_LEN_MAX && !self.declared.contains(key) && self.keys.insert(key.into())
+        {
             self.len += key.len() + KEY_OVERHEAD;
         }
     }
@@ -46,7 +47,7 @@ impl UndeclaredReads {
     /// Keeps the client from caching the reply, on a replica that cannot log the keys.
     pub(super) fn give_up(self, token: u64, tracking: &Tracking) {
         if !self.keys.is_empty() {
-            tracking.flush_client(token);
+            tracking.note_read(token, None);
         }
     }
 }

@@ -22,6 +22,7 @@ pub(super) struct WatchedKey {
     pub(super) key: Vec<u8>,
     pub(super) epoch: u32,
     pub(super) is_live: bool,
+    pub(super) has_expired_fields: bool,
 }
 
 #[derive(Debug)]
@@ -114,11 +115,13 @@ impl Watches {
         let Some(watch) = self.intact.get(&ticket) else {
             return Ok(canary::is_on(canary::UNKNOWN_WATCH_HOLDS));
         };
-        // A key can expire, or arrive with a swap, without an event.
-        for WatchedKey { database, key, is_live: was_live, .. } in &watch.keys {
+        // A key or a field can expire, and a key can arrive with a swap, without an event.
+        for watched in &watch.keys {
             apply.start_request();
-            let is_live = apply.find_in(*database, key)?.live().is_some();
-            if is_live != *was_live {
+            let key = apply.find_in(watched.database, &watched.key)?;
+            let has_expired = key.live().is_some_and(|head| head.has_expired_fields(apply.time_ms));
+            if key.live().is_some() != watched.is_live || has_expired && !watched.has_expired_fields
+            {
                 return Ok(false);
             }
         }

@@ -8,6 +8,7 @@ mod broker;
 pub mod events;
 mod notifications;
 mod owned;
+mod relay;
 #[cfg(test)]
 mod tests;
 mod tracking;
@@ -18,6 +19,8 @@ pub use broker::{
 };
 pub use notifications::NotifyFlags;
 pub use owned::OwnedArgs;
+pub use relay::{Relay, Relays};
+pub(crate) use tracking::key_changes;
 pub use tracking::{Inbox, Invalidation, Tracking, TrackingCounts};
 pub use waiters::{Delivery, Interrupt, Ticket, Waiter, Waiters};
 

@@ -19,11 +19,14 @@ use super::lock;
 /// The most bytes in the table, whatever the limit on its keys is.
 const TABLE_LEN_MAX: usize = 256 << 20;
 /// The most bytes in one queue of an inbox. A longer queue is replaced by [`Invalidation::All`].
-const QUEUE_LEN_MAX: usize = 8 << 20;
+pub(super) const QUEUE_LEN_MAX: usize = 8 << 20;
 /// The memory that a key of one client takes in addition to its bytes.
 const OVERHEAD: usize = 96;
 
 type Key = Arc<[u8]>;
+
+/// A key that has changed, and the token of its writer if that is a tracking client.
+pub(crate) type KeyChange<'a> = (&'a [u8], Option<u64>);
 
 /// A message that tells a client to remove entries from its cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -163,8 +166,7 @@ impl Table {
         }
     }
 
-    /// Invalidates keys that have changed. Each comes with the token of its writer, if that tracks.
-    fn report(&mut self, changes: &[(&[u8], Option<u64>)]) {
+    fn report(&mut self, changes: &[KeyChange<'_>]) {
         let is_told = |writer, token, member: &Member| writer != Some(token) || !member.ignores_own;
 
         // A reader that ignores its own write stays in the table, because the same pipeline may have
@@ -179,7 +181,9 @@ impl Table {
                 let told = matching.iter().filter(|(_, writer)| is_told(*writer, *token, member));
                 let keys: BTreeSet<&[u8]> = told.map(|(key, _)| *key).collect();
                 if !keys.is_empty() {
-                    member.inbox.push(Invalidation::Keys(keys.into_iter().map(Key::from).collect()));
+                    member
+                        .inbox
+                        .push(Invalidation::Keys(keys.into_iter().map(Key::from).collect()));
                 }
             }
         }
@@ -264,15 +268,24 @@ impl Tracking {
         lock(&self.0).evict(keys_max);
     }
 
-    /// Tells one client to empty its cache.
-    pub(crate) fn flush_client(&self, token: u64) {
-        lock(&self.0).members.get(&token).inspect(|member| member.inbox.push(Invalidation::All));
+    /// Enters a key that a client's script has read without declaring it. `None` stands for keys that
+    /// are unknown, and empties the client's cache.
+    pub(crate) fn note_read(&self, token: u64, key: Option<&[u8]>) {
+        let mut table = lock(&self.0);
+        match (key, table.members.get(&token)) {
+            (_, None) => {}
+            (None, Some(member)) => member.inbox.push(Invalidation::All),
+            (Some(key), Some(_)) => {
+                table.insert(token, key);
+                // The server's housekeeping applies the limit on the number of keys.
+                table.evict(0);
+            }
+        }
     }
 
-    /// Invalidates keys that have changed on another node.
-    pub fn invalidate(&self, keys: Vec<&[u8]>) {
-        let changes: Vec<_> = keys.into_iter().map(|key| (key, None)).collect();
-        lock(&self.0).report(&changes);
+    /// Invalidates keys whose changes have become visible.
+    pub(crate) fn report(&self, changes: &[KeyChange<'_>]) {
+        lock(&self.0).report(changes);
     }
 
     /// Tells all clients to empty their caches.
@@ -292,23 +305,22 @@ impl Tracking {
         let (clients, keys, prefixes) = (members.len(), readers.len(), listeners.len());
         TrackingCounts { clients, keys, items: *items, prefixes }
     }
+}
 
-    /// Invalidates the keys of events that have become visible. `writers` has the token of each
-    /// tracking client that has caused some of them, with their positions, in ascending order.
-    pub(crate) fn report(&self, events: &Events, writers: &[(u64, Range<usize>)]) {
-        let table = &mut *lock(&self.0);
-        if table.members.is_empty() {
-            return;
-        }
-        let changes = events.iter().enumerate().map(|(position, event)| {
-            let next = writers.get(writers.partition_point(|(_, range)| range.end <= position));
-            let writer = next.filter(|(_, range)| range.contains(&position));
-            // A client does not know that its command has come across an expired key.
-            let is_expiry = event.class == EventClass::Expired || event.name == "hexpired";
-            (event.key, writer.filter(|_| !is_expiry).map(|(token, _)| *token))
-        });
-        table.report(&changes.collect::<Vec<_>>());
-    }
+/// Returns the keys of events. `writers` has the token of each tracking client that has caused some
+/// of them, with their positions, in ascending order.
+pub(crate) fn key_changes<'a>(
+    events: &'a Events,
+    writers: &[(u64, Range<usize>)],
+) -> Vec<KeyChange<'a>> {
+    let changes = events.iter().enumerate().map(|(position, event)| {
+        let next = writers.get(writers.partition_point(|(_, range)| range.end <= position));
+        let writer = next.filter(|(_, range)| range.contains(&position));
+        // A client does not know that its command has come across an expired key.
+        let is_expiry = event.class == EventClass::Expired || event.name == "hexpired";
+        (event.key, writer.filter(|_| !is_expiry).map(|(token, _)| *token))
+    });
+    changes.collect()
 }
 
 #[cfg(test)]

@@ -371,7 +371,7 @@ impl Connection {
         self.commit_batch().await;
         match stays_open {
             true => self.take_invalidations(),
-            false => self.client.inbox.close(),
+            false => self.end_tracking(),
         }
         self.forget_state();
         self.state.route.end();

@@ -2,7 +2,7 @@
 //!
 //! A replica invalidates keys when it installs a change. The proxy also serves groups that have no
 //! replica on its node. While it has tracking clients, it polls the leader of each such group, which
-//! treats it like a client that tracks every key and answers as soon as any has changed.
+//! keeps a [`Relay`] for it and answers as soon as that has a notice.
 //!
 //! A feed is named by a random token and starts by invalidating everything. After any failure the
 //! node invalidates everything too, and takes a new token. A lost response therefore needs no
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use strandline_node::clock::Randomness;
 use strandline_node::{GroupId, Node, service};
 use strandline_redis::executor::machine::Shared;
-use strandline_redis::session::{Broker, Inbox, Invalidation};
+use strandline_redis::session::{Broker, Relay};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
@@ -127,7 +127,8 @@ async fn supervise(weak: Weak<Server>, feeds: Weak<Feeds>) {
 }
 
 async fn follow(weak: Weak<Server>, group: GroupId, broker: Arc<Broker>, is_open: Arc<AtomicBool>) {
-    let source = |server: Arc<Server>| Some((server.node()?.clone(), server.routing().leader(group)));
+    let source =
+        |server: Arc<Server>| Some((server.node()?.clone(), server.routing().leader(group)));
     while let Some((node, leader)) = weak.upgrade().and_then(source) {
         let request = [group.0, Randomness::new().draw()].map(u64::to_le_bytes).concat();
         // A leader that is replaced remains a replica, and so remains a good source.
@@ -135,10 +136,7 @@ async fn follow(weak: Weak<Server>, group: GroupId, broker: Arc<Broker>, is_open
             && let poll = node.request(leader, service::INVALIDATIONS, request.clone())
             && let Ok(Ok(response)) = timeout(POLL_TIMEOUT, poll).await
         {
-            match decode(&response) {
-                Some(keys) => broker.tracking().invalidate(keys),
-                None => broker.tracking().flush(),
-            }
+            Relay::apply(&response, broker.tracking());
             is_open.store(true, Ordering::Release);
         }
         broker.tracking().flush();
@@ -147,18 +145,11 @@ async fn follow(weak: Weak<Server>, group: GroupId, broker: Arc<Broker>, is_open
     }
 }
 
-/// A feed at its source. Dropping it removes it from the group's table.
+/// A feed at its source.
 struct Outlet {
     redis: Arc<Shared>,
-    token: u64,
-    inbox: Arc<Inbox>,
+    relay: Arc<Relay>,
     polled: Instant,
-}
-
-impl Drop for Outlet {
-    fn drop(&mut self) {
-        self.redis.feeds.leave(self.token);
-    }
 }
 
 /// Starts to answer the polls of other nodes.
@@ -167,11 +158,11 @@ pub(crate) fn serve(server: &Arc<Server>, node: &Node) {
     let (server, outlets) = (Arc::downgrade(server), Arc::new(Mutex::new(BTreeMap::new())));
     let all = outlets.clone();
     node.serve(service::INVALIDATIONS, move |_, request| {
-        let inbox = server.upgrade().and_then(|server| open(&server, &mut lock(&all), &request));
+        let relay = server.upgrade().and_then(|server| open(&server, &mut lock(&all), &request));
         async move {
-            let inbox = inbox.ok_or("this node has no data of the group")?;
-            let _ = timeout(POLL_WAIT, poll_fn(|context| inbox.poll_ready(context))).await;
-            Ok(encode(&inbox.take_own()))
+            let relay = relay.ok_or("this node has no data of the group")?;
+            let _ = timeout(POLL_WAIT, poll_fn(|context| relay.poll_ready(context))).await;
+            Ok(relay.take())
         }
     });
     node.spawn(async move {
@@ -182,8 +173,8 @@ pub(crate) fn serve(server: &Arc<Server>, node: &Node) {
     });
 }
 
-/// Returns the inbox of the feed that a poll names, and opens that feed if it is new.
-fn open(server: &Server, outlets: &mut BTreeMap<u64, Outlet>, poll: &[u8]) -> Option<Arc<Inbox>> {
+/// Returns the relay of the feed that a poll names, and opens that feed if it is new.
+fn open(server: &Server, outlets: &mut BTreeMap<u64, Outlet>, poll: &[u8]) -> Option<Arc<Relay>> {
     let ([group, token], []) = poll.as_chunks::<8>() else { return None };
     let (group, token) = (GroupId(u64::from_le_bytes(*group)), u64::from_le_bytes(*token));
     let redis = server.store(group).filter(|store| store.has_data())?.redis().clone();
@@ -191,50 +182,8 @@ fn open(server: &Server, outlets: &mut BTreeMap<u64, Outlet>, poll: &[u8]) -> Op
         outlets.remove(&token);
     }
 
-    let outlet = outlets.entry(token).or_insert_with(|| {
-        let inbox = Arc::<Inbox>::default();
-        redis.feeds.join(token, &inbox, false, &[Vec::new()]);
-        inbox.push(Invalidation::All);
-        Outlet { redis, token, inbox, polled: Instant::now() }
-    });
+    let new = || Outlet { relay: redis.relays.open(), redis, polled: Instant::now() };
+    let outlet = outlets.entry(token).or_insert_with(new);
     outlet.polled = Instant::now();
-    Some(outlet.inbox.clone())
-}
-
-fn encode(messages: &[Invalidation]) -> Vec<u8> {
-    let mut response = vec![0];
-    for message in messages {
-        let Invalidation::Keys(keys) = message else { return vec![1] };
-        for key in keys {
-            let len = u32::try_from(key.len()).expect("the engine bounds the length of a key");
-            response.extend_from_slice(&len.to_le_bytes());
-            response.extend_from_slice(key);
-        }
-    }
-    response
-}
-
-/// Returns the keys in a response, or `None` if it invalidates everything or is malformed.
-fn decode(response: &[u8]) -> Option<Vec<&[u8]>> {
-    let (mut rest, mut keys) = (response.strip_prefix(&[0])?, Vec::new());
-    while !rest.is_empty() {
-        let len = u32::from_le_bytes(rest.split_off(..4)?.try_into().ok()?);
-        keys.push(rest.split_off(..len as usize)?);
-    }
-    Some(keys)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_response_has_its_keys_unless_it_invalidates_everything() {
-        let keys = Invalidation::Keys(vec![b"a"[..].into(), b""[..].into()]);
-        let response = encode(std::slice::from_ref(&keys));
-        assert_eq!(response, b"\0\x01\0\0\0a\0\0\0\0");
-        assert_eq!(decode(&response), Some(vec![&b"a"[..], b""]));
-        assert_eq!(decode(&response[..5]), None);
-        assert_eq!(decode(&encode(&[keys, Invalidation::All])), None);
-    }
+    Some(outlet.relay.clone())
 }

@@ -35,7 +35,7 @@ impl CacheWatch {
 
         let tracking = redis.broker.tracking();
         tracking.evict(server.live.tracked_keys_max.load(Ordering::Relaxed));
-        let is_tracked = tracking.counts().clients + redis.feeds.counts().clients > 0;
+        let is_tracked = tracking.counts().clients > 0 || !redis.relays.is_empty();
         if !is_tracked || !self.is_behind(server, store) {
             self.behind_since = None;
         } else if self.behind_since.get_or_insert_with(Instant::now).elapsed() >= LAG_MAX {

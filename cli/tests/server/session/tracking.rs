@@ -1,5 +1,7 @@
 //! Client tracking: its modes, and the order of invalidations and replies.
 
+use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
+
 use super::{Ports, everywhere, primary_and_replica};
 use crate::cluster::harness::Cluster;
 use crate::common::process::Client;
@@ -120,6 +122,20 @@ fn the_undeclared_keys_that_a_script_reads_are_tracked(ports: Ports) {
     }
 }
 
+fn a_field_that_expires_invalidates_its_hash(ports: Ports) {
+    let mut other = ports.far();
+    other.check(&[("hset h stays 1 goes 2", "2")]);
+    let (mut listener, mut client) = (ports.near(), tracking(ports, "noloop"));
+    listener.check(&[("config set notify-keyspace-events Eh", "OK")]);
+    listener.ask("subscribe __keyevent@0__:hexpired");
+
+    // `NOLOOP` hides the command, but not the expiry that follows it.
+    client.check(&[("hlen h", "2"), ("hpexpire h 50 fields 1 goes", "1")]);
+    client.hears(&["invalidate h"]);
+    listener.receives(&["message __keyevent@0__:hexpired h"]);
+    other.check(&[("hkeys h", "stays")]);
+}
+
 #[test]
 fn tracking_works_on_one_node_and_on_a_follower() {
     everywhere(&[
@@ -129,6 +145,7 @@ fn tracking_works_on_one_node_and_on_a_follower() {
         a_broadcast_is_redirected_without_own_writes,
         a_broadcast_omits_keys_that_the_user_may_not_read,
         the_undeclared_keys_that_a_script_reads_are_tracked,
+        a_field_that_expires_invalidates_its_hash,
     ]);
 }
 
@@ -144,7 +161,12 @@ fn a_replica_invalidates_after_a_write_of_its_primary_and_after_a_full_sync() {
     other.ask("set b 1");
     client.read_tracked("b");
     replica.ask(&format!("replicaof {} discard", other.address()));
-    client.await_invalidation("b");
+    // A full sync can also close the connection, after which a client empties its cache.
+    let mut words = std::iter::repeat_with(|| client.take());
+    let end = words.find(|word| word.as_ref().map_or(true, |word| word == "b" || word == "_"));
+    if let Some(Err(error)) = end {
+        assert!(matches!(error.kind(), UnexpectedEof | ConnectionReset), "{error}");
+    }
 }
 
 #[test]

@@ -241,9 +241,23 @@ fn tracking_on_a_proxy_without_data_survives_a_slot_move_and_a_dead_leader() {
         all.await_invalidation(key);
     }
 
+    let mut quiet = cluster.client().tracking("bcast prefix {a} noloop");
+    quiet.send("set {a}own 1");
+    while quiet.take_any() != "OK" {}
+    cluster.nodes[2].run("set {a}other 1");
+    let heard = quiet.take_any();
+    assert!(["invalidate {a}other", "invalidate _"].contains(&heard.as_str()), "{heard}");
+
+    if cfg!(feature = "lua") {
+        let mut client = cluster.client().tracking("");
+        client.send(r#"eval "return redis.call('get', '{a}other')" 1 a"#);
+        while client.take_any() != "1" {}
+        cluster.nodes[2].run("set {a}other 2");
+        client.await_invalidation("{a}other");
+    }
+
     let order = format!("cluster setslot {} node {}", slot_of(b"b"), cluster.nodes[1].name());
     read_and_change("b", &mut || cluster.nodes[0].client().await_answer(&order, "OK"));
     read_and_change("b", &mut || cluster.nodes[1].client().await_answer("set b 2", "OK"));
     read_and_change("b", &mut || cluster.nodes[1].kill());
-    assert_has(cluster.client().ask("client tracking on noloop"), "not supported");
 }

@@ -40,6 +40,8 @@ pub struct Session {
     is_monitor: bool,
     /// Set by `CLIENT TRACKING ON`.
     tracker: Option<Box<tracking::Tracker>>,
+    /// The tracking token of the client for which a proxy has opened this connection, or 0.
+    proxied_token: u64,
     /// The version of the users against which the subscriptions were last checked.
     checked_version: u64,
 }

@@ -4,17 +4,20 @@
 //! before it executes or forwards the read. It takes invalidations from its inbox only where every
 //! such read has been answered, so none overtakes its reply. Redirected invalidations take the same
 //! way, and go on to the other connection from there.
+//!
+//! Only a leader knows which keys a script reads, and which client has caused a change. A proxy
+//! therefore sends `CLIENT TRACKING AS token` on the connections that it opens for a tracking client.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
-use std::task::Poll;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::Poll;
 
 use strandline_node::clock::Randomness;
 use strandline_redis::commands::{BlockingRequest, Command, Handler, numbers, table};
 use strandline_redis::error::{CommandError, Result};
-use strandline_redis::resp::{Args, Protocol, Reply};
+use strandline_redis::resp::{Args, Protocol, Reply, parse_unsigned};
 use strandline_redis::session::{Broker, Invalidation};
 
 use crate::admin::Next;
@@ -93,8 +96,16 @@ pub(crate) fn tracking(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<Next> {
+    if args.is(2, "as") && args.len() == 4 {
+        let token = parse_unsigned(args.at(3)).ok_or(CommandError::Syntax)?;
+        context.state.session.proxied_token = token;
+        reply.ok();
+        return Ok(Next::Continue);
+    }
+
     let (options, prefixes) = parse(context, args)?;
     if args.is(2, "off") {
+        context.state.proxy.iter_mut().for_each(|proxy| proxy.set_tracking(args.at(0), None));
         context.state.session.tracker = None;
         context.state.session.report(context.client);
         reply.ok();
@@ -105,12 +116,9 @@ pub(crate) fn tracking(
     }
     let (server, state) = (context.server, &mut *context.state);
     let prefixes = check(options, prefixes, state.session.tracker.as_deref())?;
-    // The proxy writes through connections of its own, which the leader cannot tell from others.
-    if options.ignores_own && state.proxy.is_some() {
-        return Err(error("NOLOOP is not supported on the forward port").into());
-    }
     let needs_feeds = state.proxy.is_some() || !state.route.is_sharded();
-    if needs_feeds && server.node().is_none() && state.route.get().is_none_or(|it| it.is_sharded()) {
+    if needs_feeds && server.node().is_none() && state.route.get().is_none_or(|it| it.is_sharded())
+    {
         return Err(CommandError::other(NO_REPLICA).into());
     }
 
@@ -125,12 +133,21 @@ pub(crate) fn tracking(
             queued: Vec::new(),
             queued_len: 0,
             has_sent: false,
-            feeds: needs_feeds.then(|| server.feeds.subscribe(server, state.route.database())).flatten(),
+            feeds: needs_feeds
+                .then(|| server.feeds.subscribe(server, state.route.database()))
+                .flatten(),
         })
     });
     tracker.options = options;
-    tracker.broker.tracking().join(tracker.token, &context.client.inbox, options.ignores_own, &prefixes);
+    tracker.broker.tracking().join(
+        tracker.token,
+        &context.client.inbox,
+        options.ignores_own,
+        &prefixes,
+    );
     tracker.prefixes.extend(prefixes);
+    let token = (options.ignores_own || !options.is_broadcast).then_some(tracker.token);
+    state.proxy.iter_mut().for_each(|proxy| proxy.set_tracking(args.at(0), token));
     state.session.report(context.client);
 
     if is_new {
@@ -301,8 +318,16 @@ impl Connection {
 
     /// Returns the token under which the executor reports this client's requests, or 0.
     pub(in crate::connection) fn tracking_token(&self) -> u64 {
-        let tracker = self.state.session.tracker.as_ref();
-        tracker.filter(|it| it.caches() || it.options.ignores_own).map_or(0, |it| it.token)
+        let session = &self.state.session;
+        let tracker = session.tracker.as_ref().filter(|it| it.caches() || it.options.ignores_own);
+        tracker.map_or(session.proxied_token, |it| it.token)
+    }
+
+    /// Leaves the table, because the connection is about to close. It can linger for some time.
+    pub(in crate::connection) fn end_tracking(&mut self) {
+        self.client.inbox.close();
+        self.state.session.tracker = None;
+        self.state.session.report(&self.client);
     }
 
     fn is_in_transaction(&self) -> bool {
@@ -329,7 +354,9 @@ impl Connection {
         match command.handler {
             // The leader can reply before this node has installed the write, and the client must
             // not find the old value in its cache then.
-            Handler::Write { .. } if self.server.node().is_some() && !tracker.options.ignores_own => {
+            Handler::Write { .. }
+                if self.server.node().is_some() && !tracker.options.ignores_own =>
+            {
                 table.revoke(token, keys_of(command, args));
             }
             Handler::Write { .. } => {}
@@ -398,9 +425,11 @@ impl Connection {
         if !self.expects_invalidations() {
             return;
         }
-        let (mut own, redirected) = (self.client.inbox.take_own(), self.client.inbox.take_redirected());
+        let (mut own, redirected) =
+            (self.client.inbox.take_own(), self.client.inbox.take_redirected());
         let (is_listening, protocol) = (self.state.is_listening(), self.state.protocol);
-        let (reply, is_resp3) = (&mut Reply::new(&mut self.output, protocol), protocol == Protocol::Resp3);
+        let (reply, is_resp3) =
+            (&mut Reply::new(&mut self.output, protocol), protocol == Protocol::Resp3);
         if is_resp3 || is_listening {
             redirected.iter().for_each(|message| write_invalidation(reply, message));
         }

@@ -55,6 +55,8 @@ pub struct Proxy {
     forwarder: Forwarder,
     /// The user name and password with which the client has authenticated.
     credentials: Option<(Vec<u8>, Vec<u8>)>,
+    /// The command that tells the nodes under which token to report the client's requests.
+    tracking: Option<Vec<u8>>,
     /// The commands that will be forwarded together, and their size in bytes.
     batch: Vec<Plan>,
     batch_len: usize,
@@ -67,6 +69,13 @@ impl Proxy {
     /// Remembers the client's credentials, to present them to the other nodes.
     pub fn log_in(&mut self, user: &[u8], password: &[u8]) {
         self.credentials = Some((user.to_vec(), password.to_vec()));
+    }
+
+    /// Has the nodes report the client's requests under its tracking token, or stops that. `name` is
+    /// the name of `CLIENT`, which may have been changed.
+    pub fn set_tracking(&mut self, name: &[u8], token: Option<u64>) {
+        let command = |token: u64| encode([name, b"tracking", b"as", token.to_string().as_bytes()]);
+        self.tracking = token.map(command);
     }
 
     /// Returns whether the proxy executes this command, and not the client's own node.
@@ -204,6 +213,7 @@ impl Proxy {
         for name in cluster.selections(user) {
             commands.push(encode([&b"select"[..], name.as_bytes()]));
         }
+        commands.extend(self.tracking.clone());
         commands
     }
 }
