@@ -5,12 +5,13 @@ kind: Service
 metadata:
   name: strandline
 spec:
-  # Every node accepts reads and writes, so clients can connect to any of them.
+  # The forward port of every node looks like the same standalone master.
   selector:
     app: strandline
   ports:
     - name: redis
       port: 6379
+      targetPort: forward
 ---
 apiVersion: v1
 kind: Service
@@ -81,6 +82,7 @@ spec:
             - --cluster=1=strandline-1.strandline-peers:6379@16379,2=strandline-2.strandline-peers:6379@16379,3=strandline-3.strandline-peers:6379@16379
             - --cluster-secret-file=/run/secrets/cluster-secret
             - --election-ms=1000
+            - --forward-port=6380
             - --http=0.0.0.0:9121
             - --log-format=json
           env:
@@ -96,6 +98,8 @@ spec:
           ports:
             - name: redis
               containerPort: 6379
+            - name: forward
+              containerPort: 6380
             - name: peer
               containerPort: 16379
             - name: http

@@ -42,6 +42,11 @@ tests:
       - {series: 'strandline_raft_term{job="strandline", instance="a", group="1"}', values: 1+1x40}
       - {series: 'strandline_replica_lag_bytes{job="strandline", instance="a", group="1", node="2"}', values: 1e9x40}
       - {series: 'strandline_replicaof_link_up{job="strandline", instance="a", role="primary"}', values: 0x40}
+      - {series: 'strandline_group_copies{job="strandline", instance="a", group="1"}', values: 2x40}
+      - {series: 'strandline_group_copies_wanted{job="strandline", instance="a", group="1"}', values: 3x40}
+      - {series: 'strandline_disk_free_bytes{job="strandline", instance="a"}', values: 1x40}
+      - {series: 'strandline_disk_size_bytes{job="strandline", instance="a"}', values: 100x40}
+      - {series: 'strandline_slow_commands_total{job="strandline", instance="a"}', values: 0+90x40}
       - {series: 'strandline_disk_full{job="strandline", instance="a", group="1"}', values: 1x40}
       - {series: 'strandline_storage_failed{job="strandline", instance="a", group="1"}', values: 1x40}
       - {series: 'strandline_repairs_total{job="strandline", instance="a", group="1"}', values: 0x9 1x30}
@@ -58,4 +63,4 @@ tests:
     promql_expr_test:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 15m
-        exp_samples: [{labels: "{}", value: 16}]
+        exp_samples: [{labels: "{}", value: 19}]

@@ -37,6 +37,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.node }} lags in group {{ $labels.group }}. Check its disk and network."
+      - alert: StrandlineCopiesMissing
+        expr: min by (job, group) (strandline_group_copies - strandline_group_copies_wanted) < 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Group {{ $labels.group }} has fewer copies than it should. Add a node."
       - alert: StrandlinePrimaryUnreachable
         expr: strandline_replicaof_link_up{role="primary"} == 0
         for: 5m
@@ -46,6 +52,12 @@ groups:
 
   - name: strandline-storage
     rules:
+      - alert: StrandlineDiskLow
+        expr: strandline_disk_free_bytes < 0.1 * strandline_disk_size_bytes
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Less than a tenth of the disk of {{ $labels.instance }} is free."
       - alert: StrandlineDiskFull
         expr: max by (job, instance) (strandline_disk_full) == 1
         labels: {severity: critical}
@@ -91,6 +103,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is shedding load. Reduce the load, set rate limits, or add nodes."
+      - alert: StrandlineSlowCommands
+        expr: rate(strandline_slow_commands_total[5m]) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} executes many slow commands. SLOWLOG GET lists them."
       - alert: StrandlineNearConnectionLimit
         expr: strandline_connections > 0.9 * strandline_connections_max
         for: 5m

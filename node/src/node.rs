@@ -426,6 +426,29 @@ impl Node {
         self.inner.network.services().spawn(task);
     }
 
+    /// Prepares a planned stop: passes on the leadership of all groups while the node keeps serving.
+    /// It blocks until other nodes lead every group that has a successor, or `timeout` has passed.
+    /// The preferred leaders stay as they are, so the groups return after a restart.
+    ///
+    /// Returns whether there was a group to pass on.
+    pub fn hand_over(&self, timeout: std::time::Duration) -> bool {
+        let groups = self.groups();
+        groups.values().for_each(Group::resign);
+
+        let began = std::time::Instant::now();
+        let mut pending: Vec<&Group> = groups.values().collect();
+        pending.retain(|group| {
+            let status = group.status();
+            status.is_leader && status.cluster.is_some_and(|one| one.replica.successor().is_some())
+        });
+        let has_led = !pending.is_empty();
+        while !pending.is_empty() && began.elapsed() < timeout {
+            std::thread::sleep(TICK);
+            pending.retain(|group| group.status().leader.is_none_or(|leader| leader == self.id()));
+        }
+        has_led
+    }
+
     /// Transfers leadership where this node has it, stops all groups and threads, and releases the
     /// directory and the port.
     ///

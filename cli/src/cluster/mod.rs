@@ -73,7 +73,8 @@ pub(crate) struct StatusArgs {
 pub(crate) struct TransferArgs {
     #[command(flatten)]
     target: Target,
-    /// The client address of the new leader. The default is the most up-to-date follower.
+    /// The client address of the new leader. The default is the most up-to-date follower. In a
+    /// sharded cluster, it gets the groups that --node leads.
     #[arg(long, value_name = "HOST:PORT")]
     to: Option<String>,
 }
@@ -127,6 +128,9 @@ fn status(args: &StatusArgs) -> Result<bool> {
             outln!("{health:<11} {nodes}");
         }
     }
+    if !layout.summary.starts_with("All is well") {
+        outln!("attention   {}", layout.summary);
+    }
     for member in &members {
         outln!("{member}");
     }
@@ -155,6 +159,10 @@ fn print_snapshot(target: &Target) -> Result<bool> {
 }
 
 fn transfer(args: &TransferArgs) -> Result<bool> {
+    if slots::Layout::of(&args.target)?.is_sharded() {
+        return transfer_groups(args);
+    }
+
     let before = fields(&args.target.node, &args.target.access)?;
     let address = leader_address(&before).unwrap_or_else(|| args.target.node.clone());
     let mut connection = args.target.access.connect(&address)?;
@@ -187,4 +195,26 @@ fn transfer(args: &TransferArgs) -> Result<bool> {
     }
     outln!("leadership did not move within {} s", TRANSFER_MAX.as_secs());
     Ok(false)
+}
+
+/// Makes the target node of a sharded cluster hand over all groups that it leads.
+fn transfer_groups(args: &TransferArgs) -> Result<bool> {
+    let words: Vec<&str> = ["MEMBER", "TRANSFER"].into_iter().chain(args.to.as_deref()).collect();
+    let reply = rebalance::ask(&args.target, &args.target.node, &words)?;
+    let Reply::Array(groups) = reply else {
+        outln!("{}", rebalance::refusal(reply)?);
+        return Ok(false);
+    };
+
+    let leaders = groups.iter().filter_map(|pair| match pair.items() {
+        [Reply::Integer(group), Reply::Integer(node)] => Some((group, node)),
+        _ => None,
+    });
+    if args.target.json {
+        let groups = leaders.map(|(id, node)| serde_json::json!({ "id": id, "leader_id": node }));
+        outln!("{}", serde_json::json!({ "groups": groups.collect::<Vec<_>>() }));
+    } else {
+        leaders.for_each(|(group, node)| outln!("node {node} leads group {group}"));
+    }
+    Ok(true)
 }

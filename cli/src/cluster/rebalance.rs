@@ -62,12 +62,15 @@ impl Outline {
     }
 
     /// The addresses to ask about node `id`. That node itself is left out, because it has no map
-    /// before it joins and does not learn of its removal.
-    fn addresses(&self, target: &Target, id: u64) -> Vec<String> {
+    /// before it joins and does not learn of its removal. A member that changes its address can be
+    /// asked, and may be the only one whose address is known.
+    fn addresses(&self, target: &Target, change: &Change<'_>) -> Vec<String> {
+        let id = change.id;
+        let is_moving = change.request[0] == "ADD" && self.0["map_version"].is_u64();
         let others = self.list("nodes").filter(|node| node["id"] != id);
         let others = others.filter_map(|node| node["address"].as_str()).filter(|it| !it.is_empty());
         let mut addresses: Vec<String> = others.map(str::to_owned).collect();
-        if self.0["node_id"] != id || addresses.is_empty() {
+        if self.0["node_id"] != id || addresses.is_empty() || is_moving {
             addresses.insert(0, target.node.clone());
         }
         addresses
@@ -77,7 +80,7 @@ impl Outline {
 /// Requests the change and waits until its data has moved. Returns false on timeout.
 pub(super) fn run(target: &Target, outline: &Outline, change: &Change<'_>) -> Result<bool> {
     let (began, mut printed) = (Instant::now(), (Instant::now(), String::new()));
-    let mut addresses = outline.addresses(target, change.id);
+    let mut addresses = outline.addresses(target, change);
     let (mut is_requested, mut left) = (false, String::new());
     while began.elapsed() < change.timeout {
         match poll(target, &addresses[0], change, &mut is_requested) {
@@ -132,7 +135,7 @@ fn poll(
 }
 
 /// Returns the text of an error that justifies a retry, and fails for any other reply.
-fn refusal(reply: Reply) -> Result<String> {
+pub(super) fn refusal(reply: Reply) -> Result<String> {
     match reply {
         Reply::Error(text) if Failure::of(&text) != Failure::Final => Ok(text),
         Reply::Error(text) if text.starts_with("ERR ") => {
@@ -142,7 +145,7 @@ fn refusal(reply: Reply) -> Result<String> {
     }
 }
 
-fn ask(target: &Target, address: &str, words: &[&str]) -> Result<Reply> {
+pub(super) fn ask(target: &Target, address: &str, words: &[&str]) -> Result<Reply> {
     let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
     let reply = target.access.connect(address)?.ask(&words);
     reply.map_err(|source| Error::Connection { address: address.to_owned(), source })

@@ -36,7 +36,7 @@ pub(crate) struct MoveArgs {
 /// The parts of the reply to `STATUS` that concern slots.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Layout {
-    summary: String,
+    pub(super) summary: String,
     has_leader: bool,
     nodes: Vec<Node>,
     pub(crate) groups: Vec<Group>,

@@ -94,8 +94,12 @@ pub(super) fn leader_fields(target: &Target) -> Result<Fields> {
     }
 }
 
-/// Returns the leader's address from a follower's `INFO replication`.
+/// Returns the leader's address from the `INFO replication` of a follower or a forward port.
 pub(super) fn leader_address(fields: &Fields) -> Option<String> {
+    if let Some(address) = fields.get("leader_address") {
+        return Some(address.clone());
+    }
+
     let (host, port) = (fields.get("master_host")?, fields.get("master_port")?);
     (!host.is_empty()).then(|| format!("{host}:{port}"))
 }

@@ -83,7 +83,7 @@ impl SignalHandler {
         match self.server() {
             // The store is still opening. Recovery is crash-safe, so there is no need to wait.
             None => std::process::exit(0),
-            Some(server) => server.upgrade().iter().for_each(|server| server.shutdown.ask()),
+            Some(server) => server.upgrade().iter().for_each(|server| server.stop()),
         }
     }
 

@@ -61,6 +61,11 @@ impl Tls {
         Ok(Tls(Arc::new(config)))
     }
 
+    /// Returns the settings of rustls, for a caller that drives the connection itself.
+    pub fn config(&self) -> Arc<ClientConfig> {
+        self.0.clone()
+    }
+
     /// Performs the handshake with the server named `host`.
     pub(crate) fn connect(&self, host: &str, mut socket: TcpStream) -> io::Result<Box<dyn Stream>> {
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;

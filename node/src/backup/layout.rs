@@ -40,7 +40,8 @@ pub struct DatabaseLayout {
 }
 
 impl Layout {
-    pub(super) fn standalone() -> Layout {
+    /// Returns the layout of a standalone store.
+    pub fn standalone() -> Layout {
         let groups = [(GroupId::FIRST.0, SlotSet::all())].into();
         let database = DatabaseLayout { copies: 1, groups, ..DatabaseLayout::default() };
         let databases = [(DEFAULT_DATABASE.to_owned(), database)].into();

@@ -58,6 +58,10 @@ pub(super) struct Driver {
     requests: Receiver<Request>,
     tasks: Sender<ApplyTask>,
     health: Health,
+    /// Whether the node is about to stop.
+    has_resigned: bool,
+    /// Whether it has therefore started a transfer since it became the leader.
+    is_handing_over: bool,
     next_tick: Instant,
     last_token: u64,
     /// The reads of this round. They share one confirmation.
@@ -87,6 +91,8 @@ impl Driver {
             requests,
             tasks,
             health,
+            has_resigned: false,
+            is_handing_over: false,
             next_tick: Instant::now() + TICK,
             last_token: 0,
             new_reads: Vec::new(),
@@ -156,7 +162,11 @@ impl Driver {
             if let Some(reason) = self.health.reason_to_step_down(now, &status, &log) {
                 tracing::warn!(%reason, "this node is transferring leadership");
                 self.step_down();
+            } else if self.has_resigned && !std::mem::replace(&mut self.is_handing_over, true) {
+                self.step_down();
             }
+        } else {
+            self.is_handing_over = false;
         }
         self.publish_mode();
         *lock(&self.mailbox.status) = (Arc::new(status), self.replica.nodes().clone());
@@ -201,6 +211,7 @@ impl Driver {
                 self.mailbox.queries.fetch_sub(1, Ordering::Relaxed);
                 self.query(query);
             }
+            Request::Resign => self.has_resigned = true,
             // The end of the round checks the log.
             Request::LogMoved | Request::Stop => {}
         }
@@ -282,7 +293,12 @@ impl Driver {
         for outcome in effects.outcomes.drain(..) {
             if let Outcome::RoleChanged { role, term, leader } = outcome {
                 let (group, leader) = (self.site.group.0, leader.map(|id| NodeId::hosting(id).0));
-                tracing::info!(?role, term = term.0, leader, group, "new role");
+                // One line for each election is enough. The other replicas would add several each.
+                if role == Role::Leader {
+                    tracing::info!(?role, term = term.0, leader, group, "new role");
+                } else {
+                    tracing::debug!(?role, term = term.0, leader, group, "new role");
+                }
                 lock(&self.mailbox.status).0 = Arc::new(self.replica.replica().status());
                 self.announce_leadership((role == Role::Leader).then_some(term));
             }

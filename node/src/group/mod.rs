@@ -360,6 +360,13 @@ impl Group {
         self.inner.close()
     }
 
+    /// Makes this replica pass on the leadership whenever it has it, until it is closed.
+    pub(crate) fn resign(&self) {
+        if let Some(replicated) = self.replicated() {
+            replicated.resign();
+        }
+    }
+
     /// Makes a replicated group start its shutdown, for which [`close`](Self::close) then waits.
     pub(crate) fn begin_close(&self) {
         if let Some(replicated) = self.replicated() {

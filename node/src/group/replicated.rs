@@ -58,6 +58,8 @@ pub(super) enum Request {
     Query(Query),
     /// The log's durable position has moved.
     LogMoved,
+    /// The node is about to stop, so the replica should not lead.
+    Resign,
     Stop,
 }
 
@@ -324,6 +326,10 @@ impl Replicated {
 
     pub(super) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Acquire)
+    }
+
+    pub(super) fn resign(&self) {
+        self.mailbox.send(Request::Resign);
     }
 
     pub(super) fn begin_close(&self) {

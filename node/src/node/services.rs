@@ -43,6 +43,8 @@ pub mod service {
     pub const RECOVERY: u8 = 7;
     /// Asks a group's leader to hand over, for `SENTINEL FAILOVER`.
     pub const FAILOVER: u8 = 8;
+    /// Reports a server's ports, subscriptions, clients and numbers of keys.
+    pub const CLIENTS: u8 = 9;
     /// Polls for the keys of a group that have changed, for client tracking.
     pub const INVALIDATIONS: u8 = 16;
 }

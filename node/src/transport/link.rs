@@ -45,7 +45,7 @@ pub(crate) use handshake::{Identity, VERSION};
 use stream::Stream;
 
 use crate::transport::peers::Outgoing;
-use crate::transport::secret::MAC_LEN;
+use crate::transport::secret::{MAC_LEN, Secret};
 
 /// How often an idle end sends a keepalive.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -104,7 +104,7 @@ impl Link {
         let (status, proof) = handshake::decode_answer(&answer)?;
         status.check(identity.own)?;
         transcript.verify(secret, Role::Acceptor, &proof)?;
-        Ok(Link::new(stream, identity, called, Role::Dialer, &transcript))
+        Ok(Link::new(stream, secret, called, Role::Dialer, &transcript))
     }
 
     /// Performs the acceptor's handshake. `caller` is set to the node that the dialer claims to be,
@@ -138,8 +138,13 @@ impl Link {
         write(&mut stream, &acceptor, "send a hello").await?;
         let peer = checked?;
         let transcript = Transcript { dialer, acceptor };
-        let secret = identity.secret.as_ref();
         let proof: [u8; PROOF_LEN] = read(&mut stream, "read a proof").await?;
+
+        // The rest of the connection uses the secret that the dialer has proved.
+        let is_proved =
+            |secret: &&Secret| transcript.verify(Some(secret), Role::Dialer, &proof).is_ok();
+        let secret =
+            identity.secret.as_ref().map(|own| own.accepted().find(is_proved).unwrap_or(own));
         let verified = transcript.verify(secret, Role::Dialer, &proof);
         let answer = match &verified {
             Ok(()) => {
@@ -150,12 +155,12 @@ impl Link {
         };
         write(&mut stream, &answer, "answer a proof").await?;
         verified?;
-        Ok(Link::new(stream, identity, peer, Role::Acceptor, &transcript))
+        Ok(Link::new(stream, secret, peer, Role::Acceptor, &transcript))
     }
 
     fn new(
         stream: Stream,
-        identity: &Identity,
+        secret: Option<&Secret>,
         peer: NodeId,
         role: Role,
         transcript: &Transcript,
@@ -164,11 +169,11 @@ impl Link {
             Role::Dialer => Role::Acceptor,
             Role::Acceptor => Role::Dialer,
         };
+        let datagram_key = transcript.datagram_key(secret);
         // TLS authenticates the data itself.
-        let secret = identity.secret.as_ref().filter(|_| matches!(stream, Stream::Plain(_)));
+        let secret = secret.filter(|_| matches!(stream, Stream::Plain(_)));
         let sealer = Sealer::new(transcript.key(secret, role));
         let opener = Opener::new(transcript.key(secret, other));
-        let datagram_key = transcript.datagram_key(identity.secret.as_ref());
         Link { stream, peer, datagram_key, role, sealer, opener }
     }
 

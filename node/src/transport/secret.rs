@@ -26,6 +26,8 @@ pub const MAC_LEN: usize = 32;
 pub struct Secret {
     /// Invariant: `SECRET_LEN_MIN` to `SECRET_LEN_MAX` bytes.
     bytes: Vec<u8>,
+    /// A second secret that peers may prove instead, while the secret is being replaced.
+    alternative: Option<Box<Secret>>,
 }
 
 impl fmt::Debug for Secret {
@@ -124,7 +126,21 @@ impl Secret {
         if !(SECRET_LEN_MIN..=SECRET_LEN_MAX).contains(&bytes.len()) {
             return Err(Error::Length { found: bytes.len() });
         }
-        Ok(Secret { bytes: bytes.to_vec() })
+        Ok(Secret { bytes: bytes.to_vec(), alternative: None })
+    }
+
+    /// Also accepts peers that present `other`. This node still presents only this secret.
+    ///
+    /// A cluster replaces its secret in three rounds of restarts: every node accepts the new one,
+    /// then presents it and accepts the old one, and finally forgets the old one.
+    #[must_use]
+    pub fn also_accepting(self, other: Secret) -> Secret {
+        Secret { alternative: Some(Box::new(other)), ..self }
+    }
+
+    /// Returns the secrets that a peer may present.
+    pub(super) fn accepted(&self) -> impl Iterator<Item = &Secret> {
+        [self].into_iter().chain(self.alternative.as_deref())
     }
 
     /// Returns the HMAC-SHA256 of a message that is exchanged outside a peer link. The first part
@@ -135,7 +151,7 @@ impl Secret {
 
     /// Checks a result of [`sign`](Self::sign) in constant time.
     pub fn verify(&self, parts: &[&[u8]], tag: &[u8]) -> bool {
-        self.mac_of(parts).verify_slice(tag).is_ok()
+        self.accepted().any(|secret| secret.mac_of(parts).verify_slice(tag).is_ok())
     }
 
     /// The prefix differs from that of every input in a link's handshake.

@@ -1,6 +1,8 @@
 //! The table rows of transactions and pub/sub, and the commands that touch no key but can be part
 //! of a transaction or script.
 
+use std::collections::BTreeSet;
+
 use crate::commands::collections::blocking;
 use crate::commands::object::{help, subcommand_arity, unknown_subcommand};
 use crate::commands::table::row::Flags;
@@ -39,8 +41,8 @@ pub(crate) const COMMANDS: &[Command] = commands! {
     "monitor" 1 MONITOR NO_KEYS "server" Server, NoMulti;
 };
 
-/// `PUBLISH channel message` and `SPUBLISH`. The reply counts the subscribers of the
-/// leader.
+/// `PUBLISH channel message` and `SPUBLISH`. In a sharded database, the reply counts only the
+/// subscribers of the leader.
 fn publish(
     apply: &mut Apply<'_, '_>,
     args: Args<'_>,
@@ -50,22 +52,36 @@ fn publish(
     if topic == Topic::Shard {
         apply.admit(args.at(1))?;
     }
-    reply.count(apply.broker.map_or(0, |broker| broker.reach(topic, args.at(1))));
+    let remote = apply.broker.filter(|_| apply.ownership().is_none());
+    let remote = remote.map_or(0, |broker| broker.remote_reach(topic, args.at(1)));
+    reply.count(apply.broker.map_or(0, |broker| broker.reach(topic, args.at(1))) + remote);
     apply.publish(topic, args.at(1), args.at(2));
     Ok(())
 }
 
-/// `PUBSUB subcommand ...`, which describes the subscribers of `broker`.
+/// `PUBSUB subcommand ...`, which describes the subscribers of `broker`, and with
+/// `covers_all_nodes` also those that the other nodes have reported to it.
 ///
 /// # Errors
 ///
 /// If the subcommand or the number of its arguments is invalid.
-pub fn describe_subscribers(broker: &Broker, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub fn describe_subscribers(
+    broker: &Broker,
+    covers_all_nodes: bool,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
     let subcommand = args.at(1).to_ascii_lowercase();
     let topic = if subcommand.starts_with(b"shard") { Topic::Shard } else { Topic::Channel };
+    let remote = covers_all_nodes.then_some(broker);
+    let names = |topic| -> BTreeSet<Vec<u8>> {
+        let remote = remote.into_iter().flat_map(|broker| broker.remote_names(topic));
+        broker.names(topic).into_iter().chain(remote).collect()
+    };
+
     match (&subcommand[..], args.len()) {
         (b"channels" | b"shardchannels", 2 | 3) => {
-            let mut names = broker.names(topic);
+            let mut names = names(topic);
             names.retain(|name| args.get(2).is_none_or(|glob| pattern_matches(glob, name, false)));
             reply.array(names.len());
             names.iter().for_each(|name| reply.bulk(name));
@@ -74,10 +90,11 @@ pub fn describe_subscribers(broker: &Broker, args: Args<'_>, reply: &mut Reply<'
             reply.array(2 * (len - 2));
             for name in args.from(2) {
                 reply.bulk(name);
-                reply.count(broker.subscribers(topic, name));
+                let remote = remote.map_or(0, |broker| broker.remote_subscribers(topic, name));
+                reply.count(broker.subscribers(topic, name) + remote);
             }
         }
-        (b"numpat", 2) => reply.count(broker.name_count(Topic::Pattern)),
+        (b"numpat", 2) => reply.count(names(Topic::Pattern).len()),
         (b"help", 2) => help(reply, HELP),
         (b"channels" | b"shardchannels" | b"numpat" | b"help", _) => {
             return Err(subcommand_arity(args).into());
@@ -88,7 +105,7 @@ pub fn describe_subscribers(broker: &Broker, args: Args<'_>, reply: &mut Reply<'
 }
 
 const HELP: &[&str] = &[
-    "PUBSUB <subcommand> [<arg> ...]. Only this node's clients are counted. Subcommands are:",
+    "PUBSUB <subcommand> [<arg> ...]. Subcommands are:",
     "CHANNELS [<pattern>]",
     "    List the channels that have a subscriber.",
     "NUMPAT",
@@ -121,7 +138,9 @@ pub(crate) fn execute_in_entry(
             reply.ok();
         }
         ("pubsub", _) => {
-            describe_subscribers(apply.broker.unwrap_or(&Broker::default()), args, reply)?
+            let covers_all_nodes = apply.ownership().is_none();
+            let unused = Broker::default();
+            describe_subscribers(apply.broker.unwrap_or(&unused), covers_all_nodes, args, reply)?
         }
         ("time", _) => {
             reply.array(2);

@@ -23,8 +23,8 @@ use crate::resp::{Protocol, Reply};
 /// The maximum length of a channel name or pattern in bytes. Patterns are matched while entries are
 /// applied, so this bounds the delay that one of them can cause.
 pub const CHANNEL_LEN_MAX: usize = 4 << 10;
-/// The maximum number of bytes queued for one subscriber, which is the default of Redis. An empty
-/// queue accepts a message of any size.
+/// The default for the number of bytes queued for one subscriber, which is that of Redis. It is also
+/// the most that is queued for a replica.
 const QUEUE_LEN_MAX: usize = 32 << 20;
 /// The maximum number of bytes that the subscriptions of one client take.
 const SUBSCRIPTIONS_LEN_MAX: usize = 64 << 20;
@@ -87,10 +87,15 @@ struct Queue {
 /// The queues of some clients, by client id.
 type Recipients = BTreeMap<u64, Arc<Mutex<Queue>>>;
 
-fn send(recipients: &Recipients, frame: &Arc<[u8]>) {
+/// For each [`Topic`], the number of subscribers of each name.
+pub type Counts = [BTreeMap<Vec<u8>, usize>; 3];
+
+/// Queues a message. An empty queue accepts one of any size.
+fn send(recipients: &Recipients, frame: &Arc<[u8]>, queue_len_max: Option<usize>) {
+    let len_max = queue_len_max.unwrap_or(QUEUE_LEN_MAX);
     for queue in recipients.values() {
         let mut queue = lock(queue);
-        queue.has_overflowed |= queue.len > 0 && queue.len + frame.len() > QUEUE_LEN_MAX;
+        queue.has_overflowed |= queue.len > 0 && queue.len + frame.len() > len_max;
         if queue.has_overflowed {
             queue.frames = VecDeque::new();
         } else {
@@ -116,6 +121,17 @@ struct Registry {
     /// For each [`Topic`], the subscribers of each name. No name has an empty list.
     topics: [BTreeMap<Vec<u8>, Recipients>; 3],
     flags: NotifyFlags,
+    queue_len_max: Option<usize>,
+    replica_queue_len_max: Option<usize>,
+}
+
+/// Is called after each change of the subscriptions.
+struct Observer(Box<dyn Fn() + Send + Sync>);
+
+impl std::fmt::Debug for Observer {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Observer").finish_non_exhaustive()
+    }
 }
 
 impl Registry {
@@ -148,7 +164,7 @@ impl Registry {
                 (None, Topic::Shard) => encode(&[b"smessage", channel, payload]),
                 (None, _) => encode(&[b"message", channel, payload]),
             };
-            send(recipients, &frame);
+            send(recipients, &frame, self.queue_len_max);
         })
     }
 
@@ -178,6 +194,9 @@ pub struct Broker {
     tracking: super::Tracking,
     /// The streams to `REPLICAOF` replicas.
     replicas: Mutex<Recipients>,
+    observer: std::sync::OnceLock<Observer>,
+    /// The subscriptions that the other nodes have reported, by node.
+    remote: Mutex<BTreeMap<u64, Counts>>,
 }
 
 impl Broker {
@@ -216,6 +235,63 @@ impl Broker {
         lock(&self.registry).topics[topic as usize].keys().cloned().collect()
     }
 
+    /// Sets the most bytes of messages that are queued for one subscriber, and for one replica.
+    pub fn limit_queues(&self, subscriber_len_max: usize, replica_len_max: usize) {
+        let mut registry = lock(&self.registry);
+        registry.queue_len_max = Some(subscriber_len_max);
+        registry.replica_queue_len_max = Some(replica_len_max.min(QUEUE_LEN_MAX));
+    }
+
+    /// Calls `observer` after each change of the subscriptions. Only the first observer is kept.
+    pub fn on_change(&self, observer: impl Fn() + Send + Sync + 'static) {
+        self.observer.get_or_init(|| Observer(Box::new(observer)));
+    }
+
+    fn report_change(&self) {
+        self.observer.get().inspect(|observer| (observer.0)());
+    }
+
+    /// Returns the subscriptions of this node's clients.
+    pub fn counts(&self) -> Counts {
+        let registry = lock(&self.registry);
+        registry.topics.each_ref().map(|names| {
+            names.iter().map(|(name, recipients)| (name.clone(), recipients.len())).collect()
+        })
+    }
+
+    /// Records the [`counts`](Self::counts) of another node, or forgets them.
+    pub fn set_remote(&self, node: u64, counts: Option<Counts>) {
+        let mut remote = lock(&self.remote);
+        match counts {
+            Some(counts) => remote.insert(node, counts),
+            None => remote.remove(&node),
+        };
+    }
+
+    /// Like [`subscribers`](Self::subscribers), for the other nodes.
+    pub fn remote_subscribers(&self, topic: Topic, name: &[u8]) -> usize {
+        lock(&self.remote).values().filter_map(|counts| counts[topic as usize].get(name)).sum()
+    }
+
+    /// Like [`reach`](Self::reach), for the other nodes.
+    pub fn remote_reach(&self, topic: Topic, channel: &[u8]) -> usize {
+        let direct = self.remote_subscribers(topic, channel);
+        if topic != Topic::Channel {
+            return direct;
+        }
+
+        let remote = lock(&self.remote);
+        let patterns = remote.values().flat_map(|counts| &counts[Topic::Pattern as usize]);
+        let matching = patterns.filter(|(pattern, _)| pattern_matches(pattern, channel, false));
+        direct + matching.map(|(_, count)| count).sum::<usize>()
+    }
+
+    /// Like [`names`](Self::names), for the other nodes. A name can occur once for each.
+    pub fn remote_names(&self, topic: Topic) -> Vec<Vec<u8>> {
+        let remote = lock(&self.remote);
+        remote.values().flat_map(|counts| counts[topic as usize].keys().cloned()).collect()
+    }
+
     /// Returns whether any client has run `MONITOR`.
     pub fn has_monitors(&self) -> bool {
         self.monitor_count.load(Ordering::Relaxed) > 0
@@ -223,14 +299,16 @@ impl Broker {
 
     /// Sends a line of text to the clients that have run `MONITOR`.
     pub fn send_to_monitors(&self, line: &str) {
-        send(&lock(&self.monitors), &format!("+{line}\r\n").into_bytes().into());
+        let len_max = lock(&self.registry).queue_len_max;
+        send(&lock(&self.monitors), &format!("+{line}\r\n").into_bytes().into(), len_max);
     }
 
     /// Queues a broadcast for the streams to `REPLICAOF` replicas.
     pub(crate) fn send_to_replicas(&self, broadcast: &[u8]) {
+        let len_max = lock(&self.registry).replica_queue_len_max;
         let replicas = lock(&self.replicas);
         if !replicas.is_empty() {
-            send(&replicas, &broadcast.into());
+            send(&replicas, &broadcast.into(), len_max);
         }
     }
 
@@ -398,6 +476,7 @@ impl Subscriber {
             self.names_len += name.len() + OVERHEAD;
             let names = &mut lock(&self.broker.registry).topics[topic as usize];
             names.entry(name.to_vec()).or_default().insert(self.id, self.queue.clone());
+            self.broker.report_change();
         }
     }
 
@@ -414,6 +493,7 @@ impl Subscriber {
                 names.remove(name);
             }
         }
+        self.broker.report_change();
     }
 
     /// Starts or stops receiving the lines of `MONITOR`.
@@ -424,6 +504,11 @@ impl Subscriber {
             false => monitors.remove(&self.id),
         };
         self.broker.monitor_count.store(monitors.len(), Ordering::Relaxed);
+    }
+
+    /// Returns the number of bytes that wait in the queue.
+    pub fn queued_len(&self) -> usize {
+        lock(&self.queue).len
     }
 
     /// Returns whether messages were dropped because the client was too slow.

@@ -15,7 +15,7 @@ mod tracking;
 mod waiters;
 
 pub use broker::{
-    Broker, CHANNEL_LEN_MAX, Message, Outlet, ReplicaFeed, Subscriber, Topic, check_channel,
+    Broker, CHANNEL_LEN_MAX, Counts, Message, Outlet, ReplicaFeed, Subscriber, Topic, check_channel,
 };
 pub use notifications::NotifyFlags;
 pub use owned::OwnedArgs;

@@ -98,7 +98,9 @@ impl<'a> Change<'a> {
                 push(DELIVERY, &[ticket, position as u64], &[reply]);
             }
             Self::Growth => push(GROWTH, &[], &[]),
-            Self::Writer(token, start, end) => push(WRITER, &[token, start as u64, end as u64], &[]),
+            Self::Writer(token, start, end) => {
+                push(WRITER, &[token, start as u64, end as u64], &[])
+            }
             Self::Read(token, Some(key)) => push(READ_KEY, &[token], &[key]),
             Self::Read(token, None) => push(READ_MANY, &[token], &[]),
         }

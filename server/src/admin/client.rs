@@ -37,7 +37,11 @@ pub(super) fn client(
     match (subcommand.as_str(), count) {
         ("id", 2) => reply.integer(i64::try_from(connection.client.id).unwrap_or(i64::MAX)),
         ("info", 2) => reply.verbatim(&format!("{}\n", connection.client.line(Some(args)))),
-        ("list", _) => list(connection, args, reply)?,
+        // An id names a client of this node, so only the other forms ask the other nodes.
+        ("list", _) if connection.covers_all_nodes() && (count == 2 || args.is(2, "type")) => {
+            return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
+        }
+        ("list", _) => list(connection, args, &[], reply)?,
         ("setname", 3) => {
             connection.client.identity().name = checked_name(args.at(2))?;
             reply.ok();
@@ -66,7 +70,9 @@ pub(super) fn client(
         ("tracking", 3..) => return tracking::tracking(connection, args, reply),
         ("caching", 3) => tracking::caching(connection, args).map(|()| reply.ok())?,
         ("trackinginfo", 2) => tracking::describe(connection, reply),
-        ("getredir", 2) => reply.integer(tracking::redirection(connection.client.activity().tracking)),
+        ("getredir", 2) => {
+            reply.integer(tracking::redirection(connection.client.activity().tracking))
+        }
         ("help", 2) => help(reply, HELP),
         (
             "id" | "info" | "setname" | "getname" | "setinfo" | "kill" | "pause" | "unpause"
@@ -153,7 +159,13 @@ fn parse_type(argument: &[u8]) -> std::result::Result<TypeFilter, CommandError> 
     }
 }
 
-fn list(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
+/// `CLIENT LIST`. `others` has the lines of other nodes, each with whether it is a subscriber's.
+pub(crate) fn list(
+    connection: &Context<'_>,
+    args: Args<'_>,
+    others: &[(String, bool)],
+    reply: &mut Reply<'_>,
+) -> Result<()> {
     let mut clients = connection.server.clients.all();
     if args.len() == 4 && args.is(2, "type") {
         let has_type = parse_type(args.at(3))?;
@@ -174,7 +186,11 @@ fn list(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
     let line = |client: &Arc<Client>| {
         client.line((client.id == connection.client.id).then_some(args)) + "\n"
     };
-    let lines: String = clients.iter().map(line).collect();
+    let others = others.iter().filter(|(_, is_subscribed)| {
+        args.len() == 2 || args.is(3, if *is_subscribed { "pubsub" } else { "normal" })
+    });
+    let others = others.map(|(line, _)| format!("{line}\n"));
+    let lines: String = clients.iter().map(line).chain(others).collect();
     reply.verbatim(&lines);
     Ok(())
 }

@@ -92,18 +92,6 @@ fn set(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resul
             return Err(failed(name, "duplicate parameter"));
         }
     }
-    // Stock configuration files set this, so it is accepted there and listed as having no effect.
-    const OUTPUT_LIMIT: &str = "client-output-buffer-limit";
-    let current = connection.server.config().get(OUTPUT_LIMIT).to_owned();
-    if changes
-        .iter()
-        .any(|(name, value)| name.eq_ignore_ascii_case(OUTPUT_LIMIT) && *value != current)
-    {
-        return Err(failed(
-            OUTPUT_LIMIT,
-            "the limits of output buffers are fixed; see maxmemory-clients",
-        ));
-    }
     match connection.server.change_config(&changes) {
         Ok(()) => {
             reply.ok();

@@ -188,7 +188,7 @@ fn greet(connection: &Context<'_>, reply: &mut Reply<'_>) {
     reply.integer(i64::try_from(connection.client.id).unwrap_or(i64::MAX));
     let is_replica = connection.server.primary().is_some();
     let role = if is_replica { "replica" } else { "master" };
-    let mode = if connection.state.route.is_sharded() { "cluster" } else { "standalone" };
+    let mode = if connection.shows_shards() { "cluster" } else { "standalone" };
     for (name, value) in [("mode", mode), ("role", role)] {
         reply.bulk(name.as_bytes());
         reply.bulk(value.as_bytes());

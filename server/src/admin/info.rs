@@ -17,33 +17,56 @@ use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::Topic;
-use strandline_replication::cluster::DEFAULT_DATABASE;
 
-use Section::{OfDatabase, OfServer};
+use Section::{Keyspace, OfClient, OfServer};
+
+/// The client that asks, as far as the description of the server depends on it.
+#[derive(Clone, Copy)]
+pub(crate) struct Audience<'a> {
+    pub(crate) server: &'a Server,
+    /// The name of its database.
+    pub(crate) database: &'a str,
+    pub(crate) is_tls: bool,
+    /// Whether it is connected to `forward-port`, which looks like one standalone master.
+    pub(crate) is_forwarded: bool,
+}
+
+impl<'a> Audience<'a> {
+    pub(crate) fn of(connection: &'a Context<'_>) -> Self {
+        let (server, route) = (connection.server, &connection.state.route);
+        let is_forwarded = connection.state.proxy.is_some();
+        Self { server, database: route.database(), is_tls: route.is_tls(), is_forwarded }
+    }
+
+    fn sees_shards(&self) -> bool {
+        self.server.is_sharded(self.database) && !self.is_forwarded
+    }
+}
 
 /// Writes one section.
 enum Section {
     OfServer(fn(&Server, &mut String) -> std::fmt::Result),
-    /// This also takes the name of the connection's database.
-    OfDatabase(fn(&Server, &str, &mut String) -> std::fmt::Result),
+    /// This depends on the port or the database of the connection.
+    OfClient(fn(Audience<'_>, &mut String) -> std::fmt::Result),
+    Keyspace,
 }
 
 /// The sections in output order. The flag marks the sections shown by default.
 const SECTIONS: &[(&str, bool, Section)] = &[
-    ("server", true, OfServer(server)),
+    ("server", true, OfClient(server)),
     ("clients", true, OfServer(clients)),
     ("memory", true, OfServer(memory)),
     ("persistence", true, OfServer(persistence)),
     ("stats", true, OfServer(stats)),
-    ("replication", true, OfServer(replication::info)),
+    ("replication", true, OfClient(replication::info)),
     ("cpu", true, OfServer(cpu)),
     ("modules", true, OfServer(modules)),
     ("commandstats", false, OfServer(commandstats)),
     ("errorstats", true, OfServer(errorstats)),
     ("strandline", true, OfServer(strandline)),
-    ("cluster", true, OfDatabase(cluster)),
+    ("cluster", true, OfClient(cluster)),
     ("sentinel", false, OfServer(crate::sentinel::info)),
-    ("keyspace", true, OfDatabase(keyspace)),
+    ("keyspace", true, Keyspace),
 ];
 
 /// `INFO [section ...]`
@@ -52,18 +75,28 @@ pub(super) fn info(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<Next, Failure> {
-    reply.verbatim(&info_text(connection.server, connection.state.route.database(), args));
+    if connection.state.proxy.is_some() && is_asked(args, "keyspace", true) {
+        return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
+    }
+    reply.verbatim(&info_text(Audience::of(connection), args, None));
     Ok(Next::Continue)
 }
 
-/// Returns the reply to `INFO` for a client of the named `database`.
-pub(crate) fn info_text(server: &Server, database: &str, args: Args<'_>) -> String {
+fn is_asked(args: Args<'_>, section: &str, is_default: bool) -> bool {
     let asked = |word: &str| (1..args.len()).any(|at| args.is(at, word));
-    let everything = asked("all") || asked("everything");
     let defaults = args.len() == 1 || asked("default");
+    asked("all") || asked("everything") || asked(section) || defaults && is_default
+}
+
+/// Returns the reply to `INFO`. `keys` replaces this node's numbers by those of the whole database.
+pub(crate) fn info_text(
+    audience: Audience<'_>,
+    args: Args<'_>,
+    keys: Option<&[(u64, u64)]>,
+) -> String {
     let mut text = String::new();
     for (name, is_default, section) in SECTIONS {
-        if everything || asked(name) || defaults && *is_default {
+        if is_asked(args, name, *is_default) {
             if !text.is_empty() {
                 text.push_str("\r\n");
             }
@@ -72,20 +105,26 @@ pub(crate) fn info_text(server: &Server, database: &str, args: Args<'_>) -> Stri
             // Writing to a string cannot fail.
             let _ = write!(text, "# {title}\r\n");
             let _ = match section {
-                OfServer(write) => write(server, &mut text),
-                OfDatabase(write) => write(server, database, &mut text),
+                OfServer(write) => write(audience.server, &mut text),
+                OfClient(write) => write(audience, &mut text),
+                Keyspace => keyspace(audience, keys, &mut text),
             };
         }
     }
     text
 }
 
-fn server(server: &Server, out: &mut String) -> std::fmt::Result {
+fn server(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    let server = audience.server;
     let uptime_s = server.started.elapsed().as_secs();
-    let port = server.addresses().first().map_or(0, |address| address.port());
+    let port = if audience.is_forwarded {
+        server.config().number("forward-port")
+    } else {
+        server.addresses().first().map_or(0, |address| address.port().into())
+    };
     write!(out, "redis_version:{REDIS_VERSION}\r\n")?;
     write!(out, "redis_git_sha1:00000000\r\nredis_git_dirty:0\r\nredis_build_id:0\r\n")?;
-    let mode = if server.is_sharded(DEFAULT_DATABASE) { "cluster" } else { "standalone" };
+    let mode = if audience.sees_shards() { "cluster" } else { "standalone" };
     write!(out, "redis_mode:{mode}\r\n")?;
     write!(out, "strandline_version:{}\r\n", env!("CARGO_PKG_VERSION"))?;
     write!(out, "os:{} {}\r\n", std::env::consts::OS, std::env::consts::ARCH)?;
@@ -229,7 +268,11 @@ fn stats(server: &Server, out: &mut String) -> std::fmt::Result {
     }
     write!(out, "evicted_keys:0\r\n")?;
     let tracked = server.broker.tracking().counts();
-    write!(out, "tracking_total_keys:{}\r\ntracking_total_items:{}\r\n", tracked.keys, tracked.items)?;
+    write!(
+        out,
+        "tracking_total_keys:{}\r\ntracking_total_items:{}\r\n",
+        tracked.keys, tracked.items
+    )?;
     write!(out, "tracking_total_prefixes:{}\r\n", tracked.prefixes)?;
     write!(out, "sync_full:0\r\nsync_partial_ok:0\r\nsync_partial_err:0\r\n")?;
     write!(out, "expired_stale_perc:0.00\r\nexpire_cycle_cpu_milliseconds:0\r\n")?;
@@ -294,8 +337,13 @@ fn strandline(server: &Server, out: &mut String) -> std::fmt::Result {
         write!(out, "{name}_commands:{}\r\n", counter.load(Ordering::Relaxed))?;
     }
     let Some(store) = server.main_store() else { return Ok(()) };
-    let (engine, wal) = store.db().stats();
-    let stopped = store.group().failure().unwrap_or("").replace(['\r', '\n'], " ");
+    let (engine, stores) = (store.db().stats().0, server.stores());
+    let stopped = stores.iter().find_map(|store| store.group().failure());
+    let stopped = stopped.unwrap_or("").replace(['\r', '\n'], " ");
+    let all: Vec<_> = stores.iter().map(|store| store.db().stats()).collect();
+    let stored_bytes: u64 = all.iter().map(|(engine, _)| engine.stored_bytes()).sum();
+    let is_full = all.iter().any(|(_, wal)| wal.space == Space::Full);
+
     write!(out, "durability:{:?}\r\n", store.group().durability())?;
     write!(
         out,
@@ -304,25 +352,30 @@ fn strandline(server: &Server, out: &mut String) -> std::fmt::Result {
         store.db().durable()
     )?;
     let values = engine.values;
-    write!(out, "stored_bytes:{}\r\n", engine.stored_bytes())?;
+    write!(out, "stored_bytes:{stored_bytes}\r\n")?;
     write!(out, "value_files:{}\r\nvalue_file_bytes:{}\r\n", values.files, values.bytes)?;
     write!(out, "value_live_bytes:{}\r\n", values.live_bytes)?;
     write!(out, "value_garbage_bytes:{}\r\n", values.garbage_bytes)?;
     write!(out, "value_file_rewrites:{}\r\n", engine.rewrites)?;
     let (hits, misses) = store.redis().cache.hits_and_misses();
     write!(out, "cache_hits:{hits}\r\ncache_misses:{misses}\r\n")?;
-    write!(out, "log_full:{}\r\nstopped:{stopped}\r\n", u8::from(wal.space == Space::Full))
+    write!(out, "log_full:{}\r\nstopped:{stopped}\r\n", u8::from(is_full))
 }
 
-fn cluster(server: &Server, database: &str, out: &mut String) -> std::fmt::Result {
-    write!(out, "cluster_enabled:{}\r\n", u8::from(server.is_sharded(database)))
+fn cluster(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    write!(out, "cluster_enabled:{}\r\n", u8::from(audience.sees_shards()))
 }
 
-fn keyspace(server: &Server, database: &str, out: &mut String) -> std::fmt::Result {
-    let stores = server.serving(database);
+fn keyspace(
+    audience: Audience<'_>,
+    whole: Option<&[(u64, u64)]>,
+    out: &mut String,
+) -> std::fmt::Result {
+    let stores = audience.server.serving(audience.database);
     for number in 0..DATABASE_COUNT {
         let parts = stores.iter().map(|store| store.redis().directory.get(number));
-        let (keys, expires) = parts.fold((0, 0), |sum, it| (sum.0 + it.keys, sum.1 + it.expires));
+        let own = parts.fold((0, 0), |sum, it| (sum.0 + it.keys, sum.1 + it.expires));
+        let (keys, expires) = whole.map_or(own, |whole| whole[number]);
         if keys > 0 {
             write!(out, "db{number}:keys={keys},expires={expires},avg_ttl=0\r\n")?;
         }

@@ -5,6 +5,7 @@
 //! MEMBER ADD ID=HOST:PORT@PEERPORT[+witness] [PROXY]
 //! MEMBER REMOVE ID                         repeat it until the node is no longer listed
 //! MEMBER MOVE ... and MEMBER CANCEL ID     see the module `moves`
+//! MEMBER TRANSFER [HOST:PORT]              hands over the groups that this node leads
 //! MEMBER MODE ...                          see the module `mode`
 //! MEMBER PROGRESS ID                       the data that has yet to move; empty at the end
 //! ```
@@ -33,6 +34,9 @@ pub(super) fn member(
     if (args.is(1, "move") || args.is(1, "cancel")) && connection.server.node().is_some() {
         return Ok(Next::ChangeMap(crate::routing::moves::command::parse(args)?));
     }
+    if args.is(1, "transfer") && args.len() <= 3 {
+        return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
+    }
     if args.is(1, "recover") {
         return super::recover::parse(args);
     }
@@ -55,7 +59,7 @@ pub(super) fn member(
         3 if args.is(1, "progress") => return Ok(Next::Progress(id(args.at(2))?)),
         3 if args.is(1, "remove") => MapChange::RemoveMember(id(args.at(2))?),
         _ => {
-            let text = "ERR MEMBER LIST | ADD ID=HOST:PORT@PEERPORT[+witness] [PROXY] | REMOVE ID | PROGRESS ID | MODE";
+            let text = "ERR MEMBER LIST | ADD ID=HOST:PORT@PEERPORT[+witness] [PROXY] | REMOVE ID | PROGRESS ID | TRANSFER [HOST:PORT] | MODE";
             return Err(CommandError::other(text).into());
         }
     };

@@ -4,8 +4,9 @@
 //! need the connection or the server. [`handler`] supplies it.
 
 mod acl;
+pub(crate) mod audit;
 mod backup;
-mod client;
+pub(crate) mod client;
 mod command;
 mod config;
 mod connection;
@@ -29,7 +30,7 @@ pub(crate) use self::connection::named_database;
 use crate::connection::Context;
 use crate::connection::session::{pubsub, transaction};
 
-pub(crate) use info::{info_text, resident_bytes};
+pub(crate) use info::{Audience, info_text, resident_bytes};
 pub(crate) use member::state as peer_state;
 
 /// Executes a connection or administration command.
@@ -46,7 +47,7 @@ pub enum Next {
     StartTracking,
     /// Executes the open transaction.
     Exec,
-    /// Executes `CLUSTER`, `DATABASE` or `HANDSHAKE`.
+    /// Executes a command that may wait for other nodes, such as `CLUSTER` or `DATABASE`.
     Cluster(OwnedArgs),
     /// Executes a command that concerns all groups that the node leads, or all nodes.
     Everywhere(OwnedArgs),

@@ -7,11 +7,10 @@ use std::time::Duration;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_replication::{PeerStatus, RecoveryStatus, Role, Status};
 
-use super::{Next, member, numbers, replicaof};
+use super::{Audience, Next, member, numbers, replicaof};
 use crate::connection::Context;
 use crate::replicaof::role_change::RoleChange;
 use crate::replicaof::state_file::Target;
-use crate::runtime::server::Server;
 use strandline_node::cluster::Health;
 use strandline_node::{AdminCommand, Node};
 use strandline_node::{ClusterStatus, NodeId, NodeInfo, NodeList};
@@ -20,17 +19,24 @@ use strandline_redis::resp::{Args, Reply};
 
 type Result = std::result::Result<Next, Failure>;
 
+/// The reply of `ROLE` for a master without replicas.
+const LONE_MASTER: &[u8] = b"*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n";
+
 /// `ROLE`
 pub(super) fn role(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
     if connection.state.is_sentinel {
         crate::sentinel::role(connection.server, reply);
         return Ok(Next::Continue);
     }
+    if connection.state.proxy.is_some() {
+        reply.raw(LONE_MASTER);
+        return Ok(Next::Continue);
+    }
     let Some(status) = connection.state.route.get().map(|store| store.group().status()) else {
         // A sharded node without data is a master without slots. Any other node is waiting for its
         // replica, and must not attract the clients that look for the leader.
         reply.raw(if connection.state.route.is_sharded() {
-            b"*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n"
+            LONE_MASTER
         } else {
             b"*5\r\n$5\r\nslave\r\n$0\r\n\r\n:0\r\n$7\r\nconnect\r\n:0\r\n"
         });
@@ -40,7 +46,7 @@ pub(super) fn role(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<
     let applied = integer_of(status.applied.0);
     if cluster.replica.role != Role::Leader {
         let leader = leader(&cluster);
-        let (host, port) = leader.map_or(("", 0), host_and_port);
+        let (host, port) = leader.map_or(("", 0), |node| endpoint(Audience::of(connection), node));
         reply.array(5);
         reply.bulk(b"slave");
         reply.bulk(host.as_bytes());
@@ -55,7 +61,7 @@ pub(super) fn role(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<
     let replicas = data(&cluster.nodes, &cluster.replica);
     reply.array(replicas.len());
     for (node, peer) in replicas {
-        let (host, port) = host_and_port(node);
+        let (host, port) = endpoint(Audience::of(connection), node);
         reply.array(3);
         reply.bulk(host.as_bytes());
         reply.bulk(port.to_string().as_bytes());
@@ -160,7 +166,11 @@ pub(super) fn failover(
         return Ok(Next::Follow(RoleChange::TransferLeadership { to, timeout }));
     };
     let Some(to) = to else { return Ok(Next::Command(AdminCommand::StepDown)) };
-    let node = cluster.nodes.all().find(|node| is_at(node, &to) && !node.is_witness);
+    let is_target = |node: &NodeInfo| {
+        let address = connection.state.route.address(connection.server, node.id, &node.address);
+        is_at(node, &to) || is_at(&NodeInfo { address, ..node.clone() }, &to)
+    };
+    let node = cluster.nodes.all().find(|node| is_target(node) && !node.is_witness);
     let node =
         node.ok_or(CommandError::other("ERR FAILOVER target HOST and PORT is not a replica."))?;
     Ok(Next::Command(AdminCommand::Transfer(node.id)))
@@ -248,6 +258,12 @@ fn host_and_port(node: &NodeInfo) -> (&str, u16) {
     (host, port.parse().unwrap_or(0))
 }
 
+/// Returns the host and the port at which this client reaches a node.
+fn endpoint<'a>(audience: Audience<'_>, node: &'a NodeInfo) -> (&'a str, u16) {
+    let address = audience.server.peers.address(node.id, &node.address, audience.is_tls);
+    (host_and_port(node).0, crate::config::split_address(&address).map_or(0, |(_, port)| port))
+}
+
 /// Returns the followers that hold data, with the leader's view of each.
 fn data<'a>(nodes: &'a NodeList, status: &Status) -> Vec<(&'a NodeInfo, PeerStatus)> {
     let peers = status.peers.iter();
@@ -256,9 +272,21 @@ fn data<'a>(nodes: &'a NodeList, status: &Status) -> Vec<(&'a NodeInfo, PeerStat
 }
 
 /// Writes the replication section of `INFO`.
-pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
-    group_info(server, out)?;
-    server.node().map_or(Ok(()), |node| map_info(node, out))
+pub(super) fn info(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    // The forward port accepts every command, whichever nodes lead.
+    if audience.is_forwarded {
+        write!(out, "role:master\r\nconnected_slaves:0\r\nmaster_repl_offset:0\r\n")?;
+
+        // The `cluster` subcommands continue there.
+        let cluster = audience.server.main_store().and_then(|store| store.group().status().cluster);
+        if let Some(node) = cluster.as_ref().and_then(leader) {
+            let address = audience.server.peers.address(node.id, &node.address, audience.is_tls);
+            write!(out, "leader_address:{address}\r\n")?;
+        }
+    } else {
+        group_info(audience, out)?;
+    }
+    audience.server.node().map_or(Ok(()), |node| map_info(node, out))
 }
 
 /// Writes the fields about the cluster map and the failure detector.
@@ -286,7 +314,8 @@ fn map_info(node: &Node, out: &mut String) -> std::fmt::Result {
     Ok(())
 }
 
-fn group_info(server: &Server, out: &mut String) -> std::fmt::Result {
+fn group_info(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    let server = audience.server;
     let Some(store) = server.main_store() else {
         // As in `role`, only a sharded node is a master before it has a replica.
         let role = if server.is_sharded(DEFAULT_DATABASE) {
@@ -303,7 +332,7 @@ fn group_info(server: &Server, out: &mut String) -> std::fmt::Result {
         write!(out, "role:master\r\n")?;
     } else {
         let leader = leader(&cluster);
-        let (host, port) = leader.map_or(("", 0), host_and_port);
+        let (host, port) = leader.map_or(("", 0), |node| endpoint(audience, node));
         let link = if leader.is_some() { "up" } else { "down" };
         write!(out, "role:slave\r\nmaster_host:{host}\r\nmaster_port:{port}\r\n")?;
         write!(out, "master_link_status:{link}\r\nmaster_last_io_seconds_ago:0\r\n")?;
@@ -324,7 +353,7 @@ fn group_info(server: &Server, out: &mut String) -> std::fmt::Result {
     let replicas = data(&cluster.nodes, status);
     write!(out, "connected_slaves:{}\r\n", replicas.iter().filter(|(_, p)| p.is_active).count())?;
     for (number, (node, peer)) in replicas.iter().enumerate() {
-        let (host, port) = host_and_port(node);
+        let (host, port) = endpoint(audience, node);
         let state = match member::state(peer) {
             "snapshot" => "send_bulk",
             state => state,

@@ -6,6 +6,7 @@
 //! silently select a default.
 
 mod file;
+mod output_limits;
 mod settings;
 mod shell;
 #[cfg(test)]
@@ -18,7 +19,9 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use strandline_client::{Tls, TlsError, TlsFiles};
+use strandline_node::Secret;
 
+pub use output_limits::{OutputLimit, OutputLimits};
 pub use settings::{Effect, SECTIONS, Section, Setting, settings};
 pub use shell::quoted;
 pub(crate) use value::is_in_host;
@@ -281,7 +284,11 @@ impl Config {
             ("user", text) => return self.definitions.add_user(text).map_err(invalid),
             ("rename-command", text) => return self.definitions.add_rename(text).map_err(invalid),
             ("client-output-buffer-limit", text) => {
-                value::check_output_limits(text).map_err(invalid)?
+                let expected = "it must be normal, replica or pubsub, two sizes and seconds";
+                let limits =
+                    self.output_limits().with(text).ok_or_else(|| invalid(expected.into()))?;
+                self.values.insert(setting.name, (limits.to_string(), origin));
+                return Ok(());
             }
             ("replica-announce-ip", host) if host.len() > 253 || !host.chars().all(is_in_host) => {
                 return Err(invalid("it must be a host name or an IP address".into()));
@@ -392,6 +399,9 @@ impl Config {
                 "it applies only with cluster-enabled yes, and without the setting cluster";
             return Err(self.invalid(name, reason));
         }
+        if is_changed(&&"cluster-other-secret-file") && !is_changed(&&"cluster-secret-file") {
+            return Err(self.invalid("cluster-other-secret-file", "set cluster-secret-file too"));
+        }
         // A restarted node does not vote for one minimal election timeout. That must cover the
         // lease of any leader.
         if self.is_on("leases") && is_changed(&&"election-ms") {
@@ -427,6 +437,15 @@ impl Config {
             authorities: self.path("tls-ca-cert-file"),
             certificate: self.path("tls-cert-file"),
             key: self.path("tls-key-file"),
+        })
+    }
+
+    /// Reads the secret with which the nodes authenticate each other, if there is one.
+    pub(crate) fn cluster_secret(&self) -> strandline_node::Result<Option<Secret>> {
+        let load = |name| self.path(name).map(Secret::load).transpose();
+        Ok(match (load("cluster-secret-file")?, load("cluster-other-secret-file")?) {
+            (Some(secret), Some(other)) => Some(secret.also_accepting(other)),
+            (secret, _) => secret,
         })
     }
 
@@ -483,6 +502,13 @@ impl Config {
             commit: self.get("commit").parse().unwrap_or_default(),
             min_in_sync: u8::try_from(self.number("min-in-sync")).unwrap_or(u8::MAX),
         }
+    }
+
+    /// Returns the setting `client-output-buffer-limit`.
+    pub fn output_limits(&self) -> OutputLimits {
+        OutputLimits::default()
+            .with(self.get("client-output-buffer-limit"))
+            .expect("it is normalized")
     }
 
     /// Returns a setting that is an interval.

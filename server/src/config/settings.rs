@@ -184,8 +184,11 @@ const MEMORY: &[Setting] = &[
     live("cache-bytes", BytesOrPercent, "12%",
         "Cache for recently used values, in bytes or percent of the budget."),
     live("maxmemory-clients", BytesOrPercent, "25%",
-        "Buffers of slow clients. Above it, those holding over 1 MiB are disconnected. 0 is \
+        "Buffers of clients. Above it, stalled clients that hold over 1 MiB are disconnected. 0 is \
          unlimited."),
+    live("client-output-buffer-limit", Text,
+        "normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60",
+        "For each class of client: a hard limit, a soft limit and its seconds."),
     startup("in-flight-bytes-max", BytesOrPercent, "6%",
         "Limit on pending writes. A write that finds no room in time gets `THROTTLED`."),
 ];
@@ -263,6 +266,8 @@ const CLUSTER: &[Setting] = &[
         "Address to listen on for peers. The default is the host in `bind` with the advertised \
          peer port."),
     startup("cluster-secret-file", Path, "", "File with the secret that authenticates peers."),
+    startup("cluster-other-secret-file", Path, "",
+        "File with a second secret that peers may present, while the secret is replaced."),
     startup("cluster-tls-cert", Path, "", "Certificate presented to peers, in PEM."),
     startup("cluster-tls-key", Path, "", "Private key of that certificate, in PEM."),
     startup("cluster-tls-ca", Path, "", "Authorities that sign the nodes' certificates, in PEM."),
@@ -395,7 +400,6 @@ const NO_EFFECT: &[Setting] = &[
     no_effect("availability-zone", Text, ""),
     no_effect("bgsave-cpulist", Text, ""),
     no_effect("bio-cpulist", Text, ""),
-    no_effect("client-output-buffer-limit", Text, "normal 0 0 0"),
     no_effect("cluster-allow-pubsubshard-when-down", Switch, "yes"),
     no_effect("cluster-allow-replica-migration", Switch, "yes"),
     no_effect("cluster-announce-human-nodename", Text, ""),

@@ -47,7 +47,7 @@ fn errors_name_the_line_and_the_alternative() {
         ("rename-command FLUSHALL GET", "the new name is in use"),
         ("rename-command FLUSHAL \"\"", "no such command"),
         ("rename-command AUTH \"\"", "cannot be disabled"),
-        ("client-output-buffer-limit pubsub 1gb 0 0", "fixed"),
+        ("client-output-buffer-limit pubsub 1gb 0", "two sizes and seconds"),
         ("tls-key-file-pass hunter2", "'(redacted)': not supported"),
         ("user alice on \">a nopass\"", "cannot contain a space"),
         (

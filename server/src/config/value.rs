@@ -108,23 +108,6 @@ pub(crate) fn is_in_host(character: char) -> bool {
     character.is_ascii_alphanumeric() || "-_.:".contains(character)
 }
 
-/// Checks that `client-output-buffer-limit` asks for nothing but the fixed limits, which are the
-/// hard limits of a stock Redis. A replica has no output buffer, so any limit holds for it.
-pub(super) fn check_output_limits(value: &str) -> Result<(), String> {
-    let value = value.to_ascii_lowercase();
-    let words: Vec<&str> = value.split_whitespace().collect();
-    let is_fixed = |limit: &[&str]| match *limit {
-        ["replica" | "slave", _, _, _] => true,
-        ["normal", hard, soft, _] => (parse_bytes(hard), parse_bytes(soft)) == (Some(0), Some(0)),
-        ["pubsub", hard, _, _] => parse_bytes(hard) == Some(32 << 20),
-        _ => false,
-    };
-    if words.chunks(4).all(is_fixed) {
-        return Ok(());
-    }
-    Err("the limits are fixed at normal 0 0 0 and pubsub 32mb; see maxmemory-clients".into())
-}
-
 /// Parses a time between a second and a year. A number without a unit counts seconds.
 pub(super) fn parse_interval(value: &str) -> Option<std::time::Duration> {
     let seconds = value.parse().map(std::time::Duration::from_secs).ok();
@@ -132,7 +115,7 @@ pub(super) fn parse_interval(value: &str) -> Option<std::time::Duration> {
     (1..=366 * 24 * 3600).contains(&interval.as_secs()).then_some(interval)
 }
 
-fn parse_bytes(value: &str) -> Option<i64> {
+pub(super) fn parse_bytes(value: &str) -> Option<i64> {
     let value = value.to_ascii_lowercase();
     let digits = value.trim_end_matches(|character: char| character.is_ascii_alphabetic());
     let factor: i64 = match &value[digits.len()..] {

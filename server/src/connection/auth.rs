@@ -410,6 +410,10 @@ impl Context<'_> {
         }
         self.state.login.set(Some(user), self.client);
         self.state.proxy.iter_mut().for_each(|proxy| proxy.log_in(name, password));
+        if self.server.is_sharded(strandline_replication::cluster::DEFAULT_DATABASE) {
+            let (user, password) = (Some(name.to_vec()), password.to_vec());
+            self.state.credentials = Some(strandline_client::Login { user, password });
+        }
         Ok(())
     }
 
@@ -417,5 +421,6 @@ impl Context<'_> {
     pub(crate) fn log_out(&mut self) {
         self.state.login.set(self.server.users.anonymous(), self.client);
         self.state.proxy.iter_mut().for_each(|proxy| **proxy = Default::default());
+        self.state.credentials = None;
     }
 }

@@ -81,6 +81,8 @@ pub struct Client {
     pub last_command: AtomicUsize,
     /// Whether `CLIENT NO-EVICT` exempts it from `maxmemory-clients`.
     pub no_evict: AtomicBool,
+    /// The bytes of replies and messages that wait because the client does not read them.
+    pub unsent_len: AtomicUsize,
     /// Whether the client has authenticated or needs no password.
     pub is_known: AtomicBool,
     /// The invalidations that its connection has yet to send.
@@ -160,13 +162,14 @@ impl Client {
         let (user, activity) = (identity.user_name(), self.activity());
         let [channels, patterns, shards] = activity.subscriptions;
         let queued = activity.queued.map_or("-1".into(), |count| count.to_string());
+        let unsent = self.unsent_len.load(Ordering::Relaxed);
         let redirect = tracking::redirection(activity.tracking);
         let seconds = |since_ms: u64| now_ms.saturating_sub(since_ms) / 1000;
         format!(
             "id={} addr={} laddr={} fd=0 name={} age={} idle={} flags={} db={} sub={channels} \
              psub={patterns} ssub={shards} multi={queued} \
-             qbuf={query_len} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 \
-             tot-mem=0 events=r cmd={command} user={user} redir={redirect} resp={} \
+             qbuf={query_len} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 \
+             omem={unsent} tot-mem={unsent} events=r cmd={command} user={user} redir={redirect} resp={} \
              lib-name={} lib-ver={}",
             self.id,
             self.address,
@@ -227,6 +230,7 @@ impl Clients {
             protocol: AtomicUsize::new(2),
             last_command: AtomicUsize::new(0),
             no_evict: AtomicBool::new(false),
+            unsent_len: AtomicUsize::new(0),
             inbox: Arc::default(),
             identity: Mutex::default(),
             activity: Mutex::default(),

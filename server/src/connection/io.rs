@@ -1,8 +1,7 @@
-//! Socket I/O for a connection, and accounting of the memory that slow clients hold.
+//! Socket I/O for a connection, and the limits on the output that slow clients hold.
 
 use std::io::{self, ErrorKind};
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
@@ -11,12 +10,18 @@ use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
 use super::{Connection, KEPT_LEN_MAX};
-use crate::runtime::server::Server;
+use crate::config::OutputLimit;
+use crate::overload::SMALL_LEN;
 
 /// The most request bytes buffered for a client that is not reading its replies.
 const UNREAD_LEN_MAX: usize = 256 << 20;
 /// The interval between checks of the memory that all clients hold.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A client counts as reading while it takes at least [`PROGRESS_LEN`] bytes in this time.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+const PROGRESS_LEN: usize = 256 << 10;
+/// A client counts as sending a request until it has been silent for this long.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// The time that a client may keep sending after the last reply.
 const LINGER_MAX: Duration = Duration::from_secs(5);
 
@@ -29,6 +34,11 @@ enum Transfer {
 impl Connection {
     /// Sends all replies.
     pub(super) async fn send(&mut self) -> std::io::Result<()> {
+        // As in Redis, the limit applies to a reply even if the socket could take all of it.
+        if self.output.len() > READ_LEN {
+            self.check_output_limit(self.output.len()).inspect_err(|_| self.output.clear())?;
+        }
+
         // Most replies fit into the socket buffer, so try that before setting a timer.
         self.send_what_fits();
         if !self.output.is_empty() || self.stream.needs_flush() {
@@ -38,12 +48,41 @@ impl Connection {
             let sent = self.send_while_reading().await;
             // Clear it even after an error, so that no reply is sent twice.
             self.output.clear();
+            self.client.unsent_len.store(0, Ordering::Relaxed);
             sent?;
         }
         if self.output.capacity() > KEPT_LEN_MAX {
             self.output = Vec::new();
         }
+        if self.over_soft_limit_since.is_some() {
+            self.check_output_limit(0)?;
+        }
         Ok(())
+    }
+
+    /// Fails if `unsent` bytes and the queued messages violate `client-output-buffer-limit`.
+    fn check_output_limit(&mut self, unsent: usize) -> io::Result<()> {
+        let limits = self.server.output_limits();
+        let (limit, len) = match self.state.session.queued_len() {
+            // The broker enforces the hard limit, and lets a single message of any size pass.
+            Some(queued) => (OutputLimit { hard: 0, ..limits.pubsub }, unsent + queued),
+            None => (limits.normal, unsent),
+        };
+
+        let is_over = |limit| limit != 0 && len >= limit;
+        let since = self.over_soft_limit_since.unwrap_or_else(std::time::Instant::now);
+        self.over_soft_limit_since = is_over(limit.soft).then_some(since);
+        if is_over(limit.hard) || is_over(limit.soft) && since.elapsed() > limit.soft_time {
+            return Err(self.evict("client-output-buffer-limit"));
+        }
+        Ok(())
+    }
+
+    /// Reports that the client is being disconnected because of this setting.
+    fn evict(&self, setting: &str) -> io::Error {
+        self.server.stats.evicted_clients.fetch_add(1, Ordering::Relaxed);
+        tracing::warn!(client = self.client.id, "disconnected a client that exceeds {setting}");
+        ErrorKind::OutOfMemory.into()
     }
 
     /// Sends the replies so far in the middle of a pipeline, and yields to other connections.
@@ -70,11 +109,21 @@ impl Connection {
         let (mut sent, mut has_ended) = (0, !self.state.login.is_authenticated());
         // A client that sends occasionally but never reads also counts as stalled.
         let (mut moved, mut deadline) = (0, Instant::now() + stalled);
-        let mut held = HeldMemory::new(&self.server);
+        let mut share = self.server.client_memory.share();
+        let mut progress = (0, Instant::now());
         while sent < self.output.len() || self.stream.needs_flush() {
-            if !self.client.no_evict.load(Ordering::Relaxed) {
-                held.set(self.output.capacity() + self.input.capacity())?;
+            if sent >= progress.0 + PROGRESS_LEN {
+                progress = (sent, Instant::now());
             }
+            let queued = self.state.session.queued_len().unwrap_or(0);
+            self.client.unsent_len.store(self.output.len() - sent + queued, Ordering::Relaxed);
+            if !self.client.no_evict.load(Ordering::Relaxed) {
+                share.set(self.output.len() + self.input.capacity() + queued);
+            }
+            if share.must_leave(progress.1.elapsed() < PROGRESS_INTERVAL) {
+                return Err(self.evict("maxmemory-clients"));
+            }
+            self.check_output_limit(self.output.len() - sent)?;
             if self.state.session.has_overflowed() {
                 self.evict_subscriber();
                 return Err(ErrorKind::OutOfMemory.into());
@@ -200,6 +249,24 @@ pub(super) const READ_LEN: usize = 16 << 10;
 const REQUESTS_AT_ONCE: usize = 16;
 
 impl Connection {
+    /// Waits for input or for a message. Meanwhile, a large part of a request counts against
+    /// `maxmemory-clients`. Returns false if the client has closed the connection.
+    pub(super) async fn receive_within_budget(&mut self) -> io::Result<bool> {
+        if self.input.len() <= SMALL_LEN || self.client.no_evict.load(Ordering::Relaxed) {
+            return self.receive_or_message().await;
+        }
+
+        let (mut share, began) = (self.server.client_memory.share(), Instant::now());
+        share.set(self.input.len());
+        while !share.must_leave(began.elapsed() < SILENCE_MAX) {
+            let received = tokio::time::timeout(POLL_INTERVAL, self.receive_or_message());
+            if let Ok(result) = Box::pin(received).await {
+                return result;
+            }
+        }
+        Err(self.evict("maxmemory-clients"))
+    }
+
     /// Waits for more input. Returns the number of bytes read, or 0 if the client has closed.
     pub(super) async fn receive(&mut self) -> std::io::Result<usize> {
         self.make_room();
@@ -242,58 +309,6 @@ impl Connection {
     pub(super) fn count_input(&self, len: usize) {
         let len = u64::try_from(len).unwrap_or(u64::MAX);
         self.server.stats.input_bytes.fetch_add(len, Ordering::Relaxed);
-    }
-}
-
-/// A client whose buffers hold at most this many bytes is exempt from `maxmemory-clients`.
-const SMALL_LEN: u64 = 1 << 20;
-
-/// One client's share of the memory held by slow clients.
-pub(super) struct HeldMemory {
-    server: Arc<Server>,
-    len: u64,
-}
-
-impl HeldMemory {
-    pub(super) fn new(server: &Arc<Server>) -> Self {
-        server.stats.holders.fetch_add(1, Ordering::Relaxed);
-        Self { server: server.clone(), len: 0 }
-    }
-
-    /// Sets the share to `len` bytes.
-    ///
-    /// # Errors
-    ///
-    /// If the total exceeds `maxmemory-clients` and this client holds at least the average. The
-    /// caller must disconnect it.
-    pub(super) fn set(&mut self, len: usize) -> io::Result<()> {
-        let len = u64::try_from(len).unwrap_or(u64::MAX);
-        let stats = &self.server.stats;
-        if len != self.len {
-            stats.held_bytes.fetch_add(len, Ordering::Relaxed);
-            stats.held_bytes.fetch_sub(self.len, Ordering::Relaxed);
-            self.len = len;
-        }
-        let total = stats.held_bytes.load(Ordering::Relaxed);
-        let total_max = self.server.live.held_bytes_max.load(Ordering::Relaxed);
-        let is_average = len.saturating_mul(stats.holders.load(Ordering::Relaxed)) >= total;
-        if total_max == 0 || total <= total_max || len <= SMALL_LEN || !is_average {
-            return Ok(());
-        }
-        stats.evicted_clients.fetch_add(1, Ordering::Relaxed);
-        tracing::warn!(
-            held = len,
-            total,
-            "disconnected a slow client: slow clients hold more than maxmemory-clients"
-        );
-        Err(io::ErrorKind::OutOfMemory.into())
-    }
-}
-
-impl Drop for HeldMemory {
-    fn drop(&mut self) {
-        self.server.stats.held_bytes.fetch_sub(self.len, Ordering::Relaxed);
-        self.server.stats.holders.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

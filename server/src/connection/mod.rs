@@ -72,6 +72,9 @@ const CLOCK_REFRESH_INTERVAL: Duration = Duration::from_millis(1);
 /// The interval at which a paused command checks whether the pause has ended.
 const PAUSE_SLICE: Duration = Duration::from_millis(5);
 
+/// The interval at which a large read is tried again while other replies hold too much memory.
+const MEMORY_PAUSE: Duration = Duration::from_millis(250);
+
 /// Whether a client wants replies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReplyMode {
@@ -105,11 +108,17 @@ pub struct State {
     pub proxy: Option<Box<Proxy>>,
     /// Whether the client is connected to `sentinel-port`.
     pub is_sentinel: bool,
+    /// The arguments of `AUTH` on a sharded node, which `CLUSTER MEET` presents to the other node.
+    pub(crate) credentials: Option<strandline_client::Login>,
     /// Set between the two `HANDSHAKE` commands of another node.
     pub(crate) challenge: Option<Challenge>,
 }
 
 impl State {
+    fn shows_shards(&self) -> bool {
+        self.route.is_sharded() && self.proxy.is_none()
+    }
+
     /// Returns whether the reply to the current request must be dropped.
     fn take_muting(&mut self) -> bool {
         let is_muted = self.reply_mode != ReplyMode::On;
@@ -161,6 +170,18 @@ pub struct Context<'a> {
     pub client: &'a Client,
     /// The connection's settings.
     pub state: &'a mut State,
+}
+
+impl Context<'_> {
+    /// Returns whether the client sees a Redis Cluster, and not what looks like a single server.
+    pub fn shows_shards(&self) -> bool {
+        self.state.shows_shards()
+    }
+
+    /// Returns whether the client sees a single server that consists of several nodes.
+    pub fn covers_all_nodes(&self) -> bool {
+        self.server.node().is_some() && !self.shows_shards()
+    }
 }
 
 /// The result of processing one request.
@@ -231,6 +252,8 @@ pub struct Connection {
     has_more: bool,
     /// Unsent replies.
     output: Vec<u8>,
+    /// Since when they have exceeded the soft limit of `client-output-buffer-limit`.
+    over_soft_limit_since: Option<Instant>,
     batch: Batch,
     /// The log position of the last acknowledged write in each group.
     last_writes: BTreeMap<GroupId, LogId>,
@@ -263,6 +286,7 @@ impl Connection {
         let mut state = State::default();
         state.login.refresh(&server.users, &client);
         let is_on = |port| client.local_address.has_port(server.config().number(port));
+        state.route = Route::new(stream.is_tls());
         state.proxy = is_on("forward-port").then(Box::default);
         state.is_sentinel = is_on("sentinel-port");
         Self {
@@ -278,6 +302,7 @@ impl Connection {
             taken: 0,
             has_more: false,
             output: Vec::new(),
+            over_soft_limit_since: None,
             batch: Batch::default(),
             last_writes: BTreeMap::new(),
             batch_number: 0,
@@ -296,7 +321,7 @@ impl Connection {
         loop {
             if !std::mem::take(&mut self.has_more) {
                 self.slot.idle.set(true);
-                match self.receive_or_message().await {
+                match self.receive_within_budget().await {
                     Ok(false) => return,
                     Ok(true) => {}
                     Err(error) => {
@@ -498,6 +523,7 @@ impl Connection {
 
         // `CLIENT PAUSE` holds a transaction at its `EXEC`, so it does not delay queuing.
         if self.state.session.queues(command) {
+            self.audit(place);
             return self.enqueue(place);
         }
         let writes = command.may_write()
@@ -602,6 +628,17 @@ impl Connection {
     fn count_call(&self, place: usize) {
         self.client.last_command.store(place + 1, Ordering::Relaxed);
         self.server.stats.commands[place].calls.fetch_add(1, Ordering::Relaxed);
+        self.audit(place);
+    }
+
+    /// Logs the current request if it is destructive or administrative.
+    fn audit(&self, place: usize) {
+        let command = &table::COMMANDS[place];
+        if admin::audit::may_log(command) {
+            let sender = Some((&*self.client, self.state.route.database()));
+            let args = self.parser.args(&self.input[self.taken..]);
+            admin::audit::log(&self.server, sender, command, args);
+        }
     }
 
     /// Remembers the position of a write that the current store has acknowledged, for `WAIT`.
@@ -662,6 +699,11 @@ impl Connection {
             Some(Err(Failure::Store(Error::NotInMemory(_)))) => return Step::Cold(place),
             _ => {}
         }
+        if self.server.client_memory.must_wait(self.output.len() - before) {
+            self.output.truncate(before);
+            self.output.shrink_to(KEPT_LEN_MAX);
+            return Step::Delay(MEMORY_PAUSE);
+        }
         self.count_call(place);
         self.show_to_monitors(self.parser.args(&self.input[self.taken..]));
         let Some(ReadOutcome { result, lookups, needs_upkeep }) = outcome else {
@@ -691,6 +733,11 @@ impl Connection {
         self.now_ms = self.state.route.now_ms();
         if Closed::parse(&reads.replies).is_some() {
             self.wait_for_route().await;
+            return false;
+        }
+        if self.server.client_memory.must_wait(reads.replies.len()) {
+            drop(reads);
+            self.wait_for_rate_limit(MEMORY_PAUSE).await;
             return false;
         }
 

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 
+use strandline_client::Tls;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf, Ready};
 use tokio::net::{TcpStream, UnixStream};
 
@@ -49,7 +50,7 @@ impl fmt::Display for Address {
 /// A new connection on its way from a listener to a connection thread.
 #[derive(Debug)]
 pub enum Accepted {
-    /// A TCP connection, which still needs a handshake if it arrived on the TLS port.
+    /// A TCP connection, which still needs a handshake if it arrived on a port with TLS.
     Tcp(std::net::TcpStream, Option<ClientTls>),
     /// A connection on the Unix socket.
     Unix(std::os::unix::net::UnixStream),
@@ -75,10 +76,44 @@ pub enum Stream {
     Unix(UnixStream),
     /// TLS over TCP.
     #[cfg(feature = "tls")]
-    Tls(Box<tokio_rustls::server::TlsStream<TcpStream>>),
+    Tls(Box<tokio_rustls::TlsStream<TcpStream>>),
 }
 
 impl Stream {
+    /// Connects to the client port of another node.
+    pub(crate) async fn connect(address: &str, tls: Option<Tls>) -> io::Result<Self> {
+        let stream = TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
+        let Some(tls) = tls else { return Ok(Stream::Tcp(stream)) };
+
+        #[cfg(feature = "tls")]
+        {
+            let host = crate::config::split_address(address).map_or(address, |(host, _)| host);
+            let name = tokio_rustls::rustls::pki_types::ServerName::try_from(host.to_owned());
+            let name = name.map_err(io::Error::other)?;
+            let connector = tokio_rustls::TlsConnector::from(tls.config());
+            Ok(Stream::Tls(Box::new(connector.connect(name, stream).await?.into())))
+        }
+        #[cfg(not(feature = "tls"))]
+        match tls {}
+    }
+
+    /// Returns whether the connection is encrypted.
+    pub(crate) fn is_tls(&self) -> bool {
+        !matches!(self, Stream::Tcp(_) | Stream::Unix(_))
+    }
+
+    /// Reads what has arrived, or fails with [`ErrorKind::WouldBlock`].
+    pub(crate) fn try_read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        if let Stream::Tcp(stream) = self {
+            return stream.try_read(bytes);
+        }
+        match pin!(self.read(bytes)).poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(result) => result,
+            Poll::Pending => Err(ErrorKind::WouldBlock.into()),
+        }
+    }
+
     /// Writes as much as possible without waiting, or fails with [`ErrorKind::WouldBlock`].
     pub(super) fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if let Stream::Tcp(stream) = self {
@@ -95,7 +130,7 @@ impl Stream {
     /// read reports an error or the end of the stream.
     pub(super) fn read_more_records(&mut self, input: &mut Vec<u8>) -> usize {
         let (before, context) = (input.len(), &mut Context::from_waker(Waker::noop()));
-        while !matches!(self, Stream::Tcp(_) | Stream::Unix(_))
+        while self.is_tls()
             && input.len() < input.capacity()
             && matches!(pin!(self.read_buf(input)).poll(context), Poll::Ready(Ok(1..)))
         {}

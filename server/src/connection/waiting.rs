@@ -145,12 +145,18 @@ impl Connection {
                 true
             }
             Next::Status => {
-                let status = Snapshot::gather(&self.server).await.json();
+                let mut status = Snapshot::gather(&self.server).await;
+                for node in &mut status.nodes {
+                    let id = strandline_node::NodeId(node.id);
+                    node.address = self.state.route.address(&self.server, id, &node.address);
+                }
+                let status = status.json();
                 Reply::new(&mut self.output, self.state.protocol).bulk(status.as_bytes());
                 true
             }
             Next::Shutdown => {
-                self.server.shutdown.ask();
+                let server = self.server.clone();
+                let _ = tokio::task::spawn_blocking(move || server.stop()).await;
                 false
             }
         }

@@ -29,6 +29,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::MissedTickBehavior;
 
 use crate::config::Config;
+use crate::connection::listener::tls::ClientTls;
 use crate::runtime::server::Server;
 use crate::runtime::start;
 use alerts::Channel;
@@ -87,6 +88,7 @@ impl Monitor {
 #[derive(Debug)]
 pub struct Setup {
     listener: Option<TcpListener>,
+    tls: Option<ClientTls>,
     channels: Vec<Channel>,
 }
 
@@ -97,7 +99,9 @@ impl Setup {
     ///
     /// If a setting is invalid or the port is in use.
     pub fn new(config: &Config) -> start::Result<Setup> {
-        Ok(Setup { channels: Channel::all(config)?, listener: http::bind(config)? })
+        // Browsers and probes have no client certificates. The pages ask for a password instead.
+        let tls = ClientTls::with_client_auth(config, "no")?;
+        Ok(Setup { channels: Channel::all(config)?, listener: http::bind(config)?, tls })
     }
 
     /// Checks the settings without binding the port.
@@ -120,7 +124,7 @@ impl Setup {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             let _entered = runtime.enter();
             if let Some(listener) = self.listener {
-                runtime.spawn(http::serve(server.clone(), listener.try_into()?));
+                runtime.spawn(http::serve(server.clone(), listener.try_into()?, self.tls));
             }
             for (channel, queue) in channels {
                 let server = server.clone();

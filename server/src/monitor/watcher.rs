@@ -3,7 +3,7 @@
 //! | condition | begun by | ended by |
 //! |---|---|---|
 //! | a dead node, a lost quorum | the *reporter* | the same node, or the reporter if it is down |
-//! | a lagging replica | the group's leader | the group's leader |
+//! | a lagging or missing replica | the group's leader | the group's leader |
 //! | anything about one node | that node | that node, or the reporter if it was removed |
 //!
 //! The reporter is the leader of the first group that has one, and otherwise the reachable node
@@ -86,6 +86,9 @@ impl Watcher {
             Event::QuorumLost { .. } => self.hold_quorum,
             Event::ReplicaLagging { .. }
             | Event::ReplicaCaughtUp { .. }
+            | Event::CopiesMissing { .. }
+            | Event::DiskLow { .. }
+            | Event::DiskNoLongerLow { .. }
             | Event::DiskSlow { .. }
             | Event::DiskRecovered { .. } => HOLD_TREND,
             Event::QuorumRestored { .. } | Event::DiskSpaceAvailable { .. } => HOLD_NODE,
@@ -97,6 +100,7 @@ impl Watcher {
         let has_started = match event {
             Event::NodeDown { node, .. } => self.seen.contains(node),
             Event::QuorumLost { .. } => !self.seen.is_empty(),
+            Event::CopiesMissing { group, .. } => return leads(snapshot, *group) == Some(true),
             // A local snapshot has no other problem that another node should report.
             _ => return true,
         };
@@ -125,6 +129,12 @@ impl Watcher {
     }
 }
 
+/// Returns whether this node leads a group, or `None` if the group does not exist.
+fn leads(snapshot: &Snapshot, group: u64) -> Option<bool> {
+    let status = snapshot.groups.iter().find(|status| status.id == group)?;
+    Some(status.leadership.leader_id == Some(snapshot.node_id))
+}
+
 fn is_reporter(snapshot: &Snapshot) -> bool {
     let leader = snapshot.groups.iter().find_map(|group| group.leadership.leader_id);
     // A node loses its replicas before it is removed, but may never hear of the removal. It would
@@ -144,11 +154,10 @@ fn may_end(record: &Record, snapshot: &Snapshot) -> bool {
             let is_orphan = is_down(record.reporter) || is_removed(record.reporter);
             record.reporter == own || is_orphan && is_reporter(snapshot)
         }
-        Event::ReplicaLagging { group, node, .. } => {
-            match snapshot.groups.iter().find(|status| status.id == group) {
-                Some(status) => status.leadership.leader_id == Some(own) && !is_down(node),
-                None => is_reporter(snapshot),
-            }
+        Event::ReplicaLagging { group, node, .. } => leads(snapshot, group)
+            .map_or_else(|| is_reporter(snapshot), |leads| leads && !is_down(node)),
+        Event::CopiesMissing { group, .. } => {
+            leads(snapshot, group).unwrap_or_else(|| is_reporter(snapshot))
         }
         _ => record.reporter == own || is_removed(record.reporter) && is_reporter(snapshot),
     }
@@ -241,7 +250,8 @@ mod tests {
     #[test]
     fn each_lasting_problem_of_a_node_begins_and_ends_once() {
         type Fault = fn(&mut NodeReport, &mut Member);
-        let faults: [(Fault, _); 7] = [
+        let faults: [(Fault, _); 8] = [
+            (|own, _| own.disk_bytes = 1 << 30, "disk-low disk-no-longer-low"),
             (|own, _| own.slow_sync_ms = Some(900), "disk-slow disk-recovered"),
             (|own, _| own.replicas[0].is_disk_full = true, "disk-full disk-space-available"),
             (

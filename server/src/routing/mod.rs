@@ -17,6 +17,7 @@ pub(crate) mod commands;
 pub mod feeds;
 pub(crate) mod forming;
 pub mod moves;
+pub(crate) mod peers;
 pub mod proxy;
 pub(crate) mod relay;
 mod route;

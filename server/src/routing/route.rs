@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use strandline_node::{GroupId, clock};
+use strandline_node::{GroupId, NodeId, clock};
 use strandline_redis::commands::{Command, Trait};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::CommandError;
@@ -96,6 +96,8 @@ struct Named {
 pub struct Route {
     named: Option<Named>,
     is_sharded: bool,
+    /// Whether the client uses TLS, and must be sent to ports with TLS.
+    is_tls: bool,
     store: Option<Arc<Store>>,
     /// The slots of `store`, and the need that it was found to meet. Later commands of the pipeline
     /// skip the search.
@@ -105,6 +107,21 @@ pub struct Route {
 }
 
 impl Route {
+    /// Creates the route of a new connection.
+    pub fn new(is_tls: bool) -> Self {
+        Self { is_tls, ..Self::default() }
+    }
+
+    /// Returns whether the client uses TLS.
+    pub fn is_tls(&self) -> bool {
+        self.is_tls
+    }
+
+    /// Returns the address at which this client reaches a node that announces `address`.
+    pub fn address(&self, server: &Server, node: NodeId, address: &str) -> String {
+        server.peers.address(node, address, self.is_tls)
+    }
+
     /// Selects the store for commands without keys, at the start of a pipeline.
     pub fn begin(&mut self, server: &Server) {
         if self.store.as_ref().is_some_and(|store| store.is_standalone()) {
@@ -247,7 +264,7 @@ impl Route {
                 Err(Miss::transient(TOO_FEW_COPIES))
             }
             Some(store) => Ok(store),
-            None => Err(redirect(server, &routing, database, slot, owner)),
+            None => Err(redirect(self, server, &routing, database, slot, owner)),
         }
     }
 
@@ -291,8 +308,8 @@ impl Route {
     /// command that cannot change its store, so that node may be this one.
     pub fn moved_here(&self, server: &Server, slot: u16) -> String {
         let routing = server.routing();
-        let own = server.node().and_then(|node| routing.address(node.id()));
-        own.map_or(NO_REPLICA.to_owned(), |address| moved(slot, address))
+        let own = server.node().and_then(|node| Some((node.id(), routing.address(node.id())?)));
+        own.map_or(NO_REPLICA.to_owned(), |(id, own)| moved(slot, &self.address(server, id, own)))
     }
 }
 
@@ -321,6 +338,7 @@ fn local_owner(
 
 /// Returns the miss for a slot that is not open on this node, and that the map gives to `owner`.
 fn redirect(
+    route: &Route,
     server: &Server,
     routing: &Routing,
     database: &Database,
@@ -347,7 +365,9 @@ fn redirect(
     let is_opening = !database.is_sharded
         && server.store(owner).is_none()
         && placement.is_some_and(|placement| !placement.is_witness);
-    Miss { text: moved(slot, address), is_transient: is_suspected || is_opening }
+    let lacks_port = route.is_tls && !server.peers.knows(leader);
+    let text = moved(slot, &route.address(server, leader, address));
+    Miss { text, is_transient: is_suspected || is_opening || lacks_port }
 }
 
 /// Clients expect an IPv6 address without brackets.

@@ -76,13 +76,6 @@ impl Routing {
         Some(&self.map.as_ref()?.nodes.get(&node)?.address)
     }
 
-    /// Returns the node with this client address. `MOVED` omits the brackets of an IPv6 address.
-    pub fn node_at(&self, address: &str) -> Option<NodeId> {
-        let mut nodes = self.map.as_ref()?.nodes.iter();
-        let is_at = |own: &str| own == address || own.replace(['[', ']'], "") == address;
-        nodes.find(|(_, entry)| is_at(&entry.address)).map(|(node, _)| *node)
-    }
-
     /// Returns the client address of the node that leads the group of `slot`, if one is known.
     pub fn address_of(&self, database: &str, slot: u16) -> Option<&str> {
         self.address(self.leader(self.database(database)?.slots.owner(slot)?)?)

@@ -11,6 +11,7 @@ use strandline_redis::executor::{Calls, Executed, Host, Sender};
 use strandline_redis::resp::{Args, Reply};
 
 use super::server::Server;
+use crate::admin::{Audience, info_text};
 use crate::connection::admission;
 
 const SHUTTING_DOWN: &str = "TRYAGAIN this node is shutting down; the command was not executed";
@@ -59,7 +60,9 @@ impl Host for ServerHost {
 
     fn info(&self, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
         let server = self.server.upgrade().ok_or(CommandError::other(SHUTTING_DOWN))?;
-        reply.verbatim(&crate::admin::info_text(&server, &self.database, args));
+        let (server, database) = (&*server, &self.database[..]);
+        let audience = Audience { server, database, is_tls: false, is_forwarded: false };
+        reply.verbatim(&info_text(audience, args, None));
         Ok(())
     }
 

@@ -31,6 +31,15 @@ pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     server.set_node(node.clone());
     crate::backup::serve(server, &node);
     let config = server.config().clone();
+    let has_credentials =
+        ["cluster-secret-file", "cluster-tls-cert"].iter().any(|name| config.path(name).is_some());
+    if server.needs_password() && !has_credentials {
+        tracing::warn!(
+            "passwords do not protect the peer port from other users of this machine; set \
+             cluster-secret-file"
+        );
+    }
+
     let options = start::group_options(&config);
     if config.is_on("cluster-enabled") && !server.is_sharded(DEFAULT_DATABASE) {
         let reason = "this cluster was created without sharding; create a new cluster and copy the \
@@ -49,6 +58,7 @@ pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     node.spawn(follow_map(Arc::downgrade(server), node.clone()));
     relay::listen(server, &node);
     crate::routing::feeds::serve(server, &node);
+    crate::routing::peers::attach(server, &node);
     crate::sentinel::attach(server, &node);
     crate::routing::moves::start(server, &node);
     super::planner::start(server)?;

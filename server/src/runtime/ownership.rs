@@ -1,12 +1,14 @@
-//! Prevents opening a standalone directory as a cluster node, and the reverse.
+//! Keeps the directories of standalone servers and of cluster nodes apart, and converts the former.
 
 use std::path::Path;
 
-use strandline_engine::{Db, Error, Result, group_dir, log_dir};
+use strandline_backup::RESTORED_FILE;
+use strandline_engine::{Db, Error, Index, Result, group_dir, log_dir};
 use strandline_node::backup::Layout;
 use strandline_replication::cluster::MAP_FILE;
-use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
+use strandline_wal::disk::{Disk, RealDisk, SyncMethod, replace_file};
 
+use super::store::Store;
 use crate::replicaof::state_file::STATE_FILE;
 
 /// Refuses to open a cluster node's directory as standalone. The other nodes would never see its
@@ -60,6 +62,39 @@ fn must_found_cluster() -> Error {
     Error::Malformed { what: "directory", offset: 0, reason: reason.into() }
 }
 
+/// Returns whether a standalone server has written to the directory. It changes nothing.
+///
+/// # Errors
+///
+/// If the directory cannot be read.
+pub fn is_standalone_with_data(dir: &Path) -> Result<bool> {
+    if !group_dir(dir).join(STATE_FILE).exists() {
+        return Ok(false);
+    }
+
+    let disk = RealDisk::open(dir, Some(SyncMethod::PortableFsync))?;
+    let is_empty = || strandline_wal::verify(&disk, &log_dir(dir)).is_ok_and(|log| log.last.0 == 0);
+    Ok(matches!(strandline_replication::identity(&disk, dir), Ok(None)) && !is_empty())
+}
+
+/// Closes a standalone store, and leaves its directory as a restore would, ready to found a cluster.
+/// After a crash at any step, the directory opens with all its data in either role.
+pub(super) fn convert_to_founder(store: &Store, dir: &Path) -> super::start::Result<()> {
+    // A group is founded from tables alone, because these entries have no terms.
+    let db = store.db();
+    db.flush()?;
+    db.reset_log(Index(db.applied().0 + 1))?;
+    store.close()?;
+
+    let mark = || -> Result<()> {
+        let disk = RealDisk::open(dir, Some(SyncMethod::PortableFsync))?;
+        replace_file(&disk, &dir.join(RESTORED_FILE), &Layout::standalone().encode())?;
+        disk.remove(&group_dir(dir).join(STATE_FILE))?;
+        Ok(disk.sync_dir(&group_dir(dir))?)
+    };
+    Ok(mark()?)
+}
+
 /// Refuses to open a standalone directory with data as a cluster node. The other nodes would not
 /// have that data. A standalone directory with an empty log is accepted.
 ///
@@ -82,8 +117,8 @@ pub fn refuse_standalone_directory(
         return Ok(());
     }
     let reason = format!(
-        "{} marks this store as standalone: start it without --cluster and --node-id; to move it \
-         to a cluster, run `strandline backup create` and then `strandline restore`",
+        "{} marks this store as standalone: start it without --cluster and --node-id; to make it \
+         the first node of a cluster, list only this node",
         path.display()
     );
     Err(strandline_replication::Error::Identity { reason })
@@ -91,7 +126,7 @@ pub fn refuse_standalone_directory(
 
 #[cfg(test)]
 mod tests {
-    use strandline_wal::disk::{SimulatedDisk, replace_file};
+    use strandline_wal::disk::SimulatedDisk;
     use strandline_wal::{Options, Wal};
 
     use super::*;

@@ -14,19 +14,20 @@ use strandline_redis::session::{Broker, NotifyFlags};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use tokio::sync::Semaphore;
 
-use crate::config::{Config, ConfigError, Origin};
+use crate::config::{Config, ConfigError, Origin, OutputLimits};
 use crate::connection::auth::{self, Users};
 use crate::connection::client::Clients;
 use crate::connection::listener;
 use crate::monitor::Monitor;
 use crate::monitor::events::Events;
-use crate::overload::Overload;
+use crate::overload::{ClientMemory, Overload};
 use crate::replicaof::link_state::LinkState;
 use crate::replicaof::state::admission_flags;
 use crate::replicaof::state_file::Target;
 use crate::routing::commands::Hints;
 use crate::routing::forming::Forming;
 use crate::routing::moves::Moves;
+use crate::routing::peers::Peers;
 use crate::routing::{Routing, Stores};
 use crate::runtime::read_failures::ReadFailures;
 use crate::runtime::scripts::Scripts;
@@ -40,6 +41,13 @@ pub const PERMIT_LEN: usize = 1024;
 
 /// [`Server::job_timeout`] as a multiple of `write-timeout-ms`.
 const JOB_TIMEOUT_FACTOR: u32 = 10;
+
+/// A stopping node waits this long, or two election timeouts, for other nodes to take over.
+const HAND_OVER_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
+/// After that, it keeps redirecting clients for this long. The other nodes hear of the new leaders
+/// with the next heartbeat, and a blocked client notices them within half a second.
+const REDIRECT_TIME: Duration = Duration::from_millis(750);
 
 /// Atomic copies of the settings that are read on hot paths.
 #[derive(Debug, Default)]
@@ -70,8 +78,8 @@ pub struct Live {
     pub replica_lag_s: AtomicU64,
     /// `replica-serve-stale-data`
     pub serves_stale: AtomicBool,
-    /// `maxmemory-clients`, in bytes, or 0 for no limit.
-    pub held_bytes_max: AtomicU64,
+    /// `client-output-buffer-limit`
+    pub output_limits: RwLock<OutputLimits>,
     /// `cluster-require-full-coverage`
     pub needs_all_slots: AtomicBool,
     /// `forward-split-mset`
@@ -126,6 +134,10 @@ pub struct Server {
     pub feeds: crate::routing::feeds::FeedRegistry,
     /// The connected clients.
     pub clients: Clients,
+    /// The memory that their unsent replies hold.
+    pub client_memory: Arc<ClientMemory>,
+    /// The ports and the clients of the other nodes.
+    pub(crate) peers: Peers,
     /// Counters for `INFO`.
     pub stats: Stats,
     /// Events for the log, the dashboard and the alert channels.
@@ -184,6 +196,8 @@ impl Server {
             proxy_breakers: Default::default(),
             feeds: Default::default(),
             clients: Clients::default(),
+            client_memory: Arc::default(),
+            peers: Peers::default(),
             stats: Stats::default(),
             events: Events::default(),
             monitor: Monitor::default(),
@@ -198,6 +212,7 @@ impl Server {
             run_id: digits[..40].to_owned(),
             addresses: Mutex::default(),
         };
+        server.peers.watch(&server.broker);
         server.take_effect(&server.config());
         server
     }
@@ -306,10 +321,31 @@ impl Server {
         let mut brokers = self.brokers.lock().unwrap_or_else(PoisonError::into_inner);
         brokers.retain(|_, broker| broker.strong_count() > 0);
         brokers.get(database).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let broker = Arc::default();
+            let broker = Arc::<Broker>::default();
+            self.peers.watch(&broker);
+            self.limit_queues(&broker);
             brokers.insert(database.to_owned(), Arc::downgrade(&broker));
             broker
         })
+    }
+
+    /// Returns the subscriptions in each database that this node uses.
+    pub(crate) fn brokers(&self) -> Vec<(String, Arc<Broker>)> {
+        let named = self.brokers.lock().unwrap_or_else(PoisonError::into_inner);
+        let named =
+            named.iter().filter_map(|(name, broker)| Some((name.clone(), broker.upgrade()?)));
+        named.chain([(DEFAULT_DATABASE.to_owned(), self.broker.clone())]).collect()
+    }
+
+    /// Returns the current `client-output-buffer-limit`.
+    pub(crate) fn output_limits(&self) -> OutputLimits {
+        *self.live.output_limits.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn limit_queues(&self, broker: &Broker) {
+        let OutputLimits { pubsub, replica, .. } = self.output_limits();
+        let len_max = |hard| if hard == 0 { usize::MAX } else { hard };
+        broker.limit_queues(len_max(pubsub.hard), len_max(replica.hard));
     }
 
     /// Passes the submitted proposals of every store on to its log.
@@ -320,6 +356,17 @@ impl Server {
     /// Returns the cluster node, or `None` if this server is not a member of a cluster.
     pub fn node(&self) -> Option<&Node> {
         self.node.get()
+    }
+
+    /// Hands the groups that this node leads to other nodes, and then requests the shutdown. It
+    /// blocks meanwhile. Clients are served until then, so no slot waits for them to leave.
+    pub fn stop(&self) {
+        let election_ms = u64::try_from(self.config().number("election-ms")).unwrap_or(0);
+        let timeout = Duration::from_millis(2 * election_ms).max(HAND_OVER_TIMEOUT_MIN);
+        if self.node().is_some_and(|node| node.hand_over(timeout)) {
+            std::thread::sleep(REDIRECT_TIME);
+        }
+        self.shutdown.ask();
     }
 
     /// Makes this server a member of a cluster.
@@ -409,7 +456,10 @@ impl Server {
         live.clients_max.store(config.size("maxclients"), Ordering::Relaxed);
         live.retention_bytes_max.store(number("retention-bytes-max"), Ordering::Relaxed);
         live.timeout_s.store(number("timeout"), Ordering::Relaxed);
-        live.held_bytes_max.store(config.bytes("maxmemory-clients"), Ordering::Relaxed);
+        *live.output_limits.write().unwrap_or_else(PoisonError::into_inner) =
+            config.output_limits();
+        self.client_memory.set_budget(config.size("maxmemory-clients"));
+        self.brokers().iter().for_each(|(_, broker)| self.limit_queues(broker));
         live.keepalive_s.store(number("tcp-keepalive"), Ordering::Relaxed);
         live.write_timeout_ms.store(number("write-timeout-ms"), Ordering::Relaxed);
         live.stall_timeout_ms.store(number("stall-timeout-ms"), Ordering::Relaxed);
@@ -477,6 +527,7 @@ impl Server {
 
         // As in Redis, a script is reported as slow, but not the commands that it calls.
         if sender == Sender::Script {
+            crate::admin::audit::log(self, None, &COMMANDS[place], args);
             return;
         }
         let microseconds = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
@@ -507,6 +558,7 @@ impl Server {
                 .map_or_else(|| "?:0".into(), |client| client.address.to_string()),
             name: client.map(|client| client.identity().name.clone()).unwrap_or_default(),
         };
+        self.stats.slow_commands.fetch_add(1, Ordering::Relaxed);
         self.stats.slow().push(command, self.live.slow_len_max.load(Ordering::Relaxed));
     }
 

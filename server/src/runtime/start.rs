@@ -10,8 +10,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use strandline_engine::{DbOptions, Index, MemoryBudget};
+use strandline_node::backup::Layout;
 use strandline_node::{GroupOptions, NodeList, NodeOptions};
-use strandline_replication::cluster::ClusterMap;
+use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE};
 use strandline_wal::disk::SyncMethod;
 
 use crate::config::{Config, ConfigError};
@@ -23,7 +24,7 @@ use crate::routing::Stores;
 use crate::routing::forming::{self, Forming};
 use crate::runtime::server::Server;
 use crate::runtime::store::Store;
-use crate::runtime::{housekeeping, member};
+use crate::runtime::{housekeeping, member, ownership};
 
 /// Why the server cannot start, or did not stop cleanly.
 #[derive(Debug, thiserror::Error)]
@@ -137,7 +138,7 @@ fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
     monitor::Setup::check(&config)?;
     let Some(member) = node_options(&config)? else {
         if config.is_meeting() {
-            super::ownership::refuse_restored_directory(Path::new(config.get("dir")))?;
+            ownership::refuse_restored_directory(Path::new(config.get("dir")))?;
             let (listeners, state) = (bind(&config, listeners)?, Forming::open(&config)?);
             let server = Server::with_stores(Stores::default(), config);
             server.set_forming(state);
@@ -147,11 +148,56 @@ fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
         return start_standalone(config, listeners, |dir| Ok(Store::open(dir, options)?));
     };
     let address = listener::peer_address(&config, member.peer_address())?;
-    let member =
-        strandline_node::Node::open(config.get("dir"), member.listen(address.to_string()))?;
+    let member = member.listen(address.to_string());
+
+    // Opening the node writes to the directory, so whatever can refuse the start comes first.
+    member.validate()?;
+    super::planner::options(&config).validate()?;
     let listeners = bind(&config, listeners)?;
+    drop(monitor::Setup::new(&config)?);
+    prepare_directory(&config, address)?;
+
+    let member = strandline_node::Node::open(config.get("dir"), member)?;
     let server = Server::with_stores(Stores::default(), config);
     serve(server, listeners, |server| member::attach(server, member))
+}
+
+/// Checks that a listed node can use its directory, and converts that of a standalone server.
+fn prepare_directory(config: &Config, peer_address: SocketAddr) -> Result<()> {
+    let dir = Path::new(config.get("dir"));
+    let is_standalone = ownership::is_standalone_with_data(dir)?;
+    let is_unsharded = is_standalone
+        || Layout::of_restored(dir)?.is_some_and(|layout| {
+            layout.databases.get(DEFAULT_DATABASE).is_some_and(|database| !database.is_sharded)
+        });
+    if is_unsharded && config.is_on("cluster-enabled") {
+        let reason = "the data in this directory is not sharded; create a sharded cluster in empty \
+             directories, and copy the keys with `strandline import`";
+        return Err(config.invalid("cluster-enabled", reason).into());
+    }
+    if !is_standalone {
+        return Ok(());
+    }
+
+    let nodes = config.get("cluster");
+    if config.is_on("join") || nodes.contains(',') || nodes.contains("+witness") {
+        let reason = "the directory holds the data of a standalone server, which the other nodes \
+             would not have; list only this node, without join, and add the others once it runs";
+        return Err(config.invalid("cluster", reason).into());
+    }
+    std::net::TcpListener::bind(peer_address).map_err(|source| strandline_node::Error::Listen {
+        address: peer_address.to_string(),
+        source,
+    })?;
+
+    let store = Store::open(dir, db_options(config))?;
+    if store.replication().follows().is_some() {
+        store.close()?;
+        let reason = "this server is a replica; run REPLICAOF NO ONE on it first";
+        return Err(config.invalid("cluster", reason).into());
+    }
+    tracing::info!("the standalone store becomes the first node of a cluster");
+    ownership::convert_to_founder(&store, dir)
 }
 
 fn db_options(config: &Config) -> DbOptions {
@@ -187,8 +233,8 @@ fn node_options(config: &Config) -> Result<Option<NodeOptions>> {
     if config.is_on("cluster-enabled") {
         options = options.founding(sharded);
     }
-    if !config.get("cluster-secret-file").is_empty() {
-        options = options.secret_file(config.get("cluster-secret-file"));
+    if let Some(secret) = config.cluster_secret()? {
+        options = options.secret(secret);
     }
     with_tls(options, config).map(Some)
 }

@@ -48,12 +48,10 @@ pub struct Stats {
     pub rejected_connections: AtomicU64,
     /// Clients disconnected because slow ones held too much memory.
     pub evicted_clients: AtomicU64,
+    /// Commands that have exceeded `slowlog-log-slower-than`.
+    pub slow_commands: AtomicU64,
     /// Commands called within the last second.
     pub calls_per_second: AtomicU64,
-    /// Bytes currently held for slow clients.
-    pub held_bytes: AtomicU64,
-    /// The number of those clients.
-    pub holders: AtomicU64,
     /// Lookups that found their key.
     pub hits: AtomicU64,
     /// Lookups that did not find their key.
@@ -83,9 +81,8 @@ impl Default for Stats {
             connections: AtomicU64::new(0),
             rejected_connections: AtomicU64::new(0),
             evicted_clients: AtomicU64::new(0),
+            slow_commands: AtomicU64::new(0),
             calls_per_second: AtomicU64::new(0),
-            held_bytes: AtomicU64::new(0),
-            holders: AtomicU64::new(0),
             hits: AtomicU64::new(0),
             misses: AtomicU64::new(0),
             input_bytes: AtomicU64::new(0),

@@ -64,9 +64,13 @@ pub(crate) fn sentinel(
         HELP.iter().for_each(|line| reply.simple(line));
         return Ok(Next::Continue);
     }
-    let view = View::of(connection.server).ok_or_else(|| {
+    let mut view = View::of(connection.server).ok_or_else(|| {
         error("ERR this node is not part of a running cluster; see 'strandline cluster init'")
     })?;
+    for (id, entry) in &mut std::sync::Arc::make_mut(&mut view.map).nodes {
+        entry.address = connection.state.route.address(connection.server, *id, &entry.address);
+    }
+
     let master = view.masters.iter().find(|master| args.get(2) == Some(master.name.as_bytes()));
     let named = || master.ok_or_else(|| error("ERR No such master with that name"));
     match (subcommand.as_str(), args.len()) {

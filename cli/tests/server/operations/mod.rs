@@ -1,6 +1,8 @@
 //! Running the real binary as a service: settings, sockets, signals, secrets, TLS and users.
 
+mod audit;
 mod backups;
+mod buffers;
 mod harness;
 mod listening;
 mod monitoring;

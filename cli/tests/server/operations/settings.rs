@@ -77,7 +77,7 @@ fn unimplemented_effects_are_refused() {
         "config set maxmemory 1kb",
         "config set replica-priority 0",
         "config set lua-time-limit 10",
-        "config set client-output-buffer-limit \"pubsub 1mb 0 0\"",
+        "config set client-output-buffer-limit \"master 1mb 0 0\"",
         "config set proto-max-bulk-len 1mb",
     ] {
         let reply = client.ask(command);

@@ -2,14 +2,16 @@
 //! and no user `default`.
 
 use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::process::Stdio;
 
 use rustix::process::Signal;
 use strandline_client::{Connection, Login, Options, Reply, Tls, TlsFiles};
 
-use super::harness::{Server, await_file, is_available, strandline};
+use super::harness::{Server, await_file, is_available, run, strandline};
 use crate::common::directory::Directory;
-use crate::common::process::{await_answer, clean_command, own_port};
+use crate::common::process::{Client, await_answer, clean_command, own_port};
 
 const FILES: &str = "--cacert tls/authority.pem --cert tls/node-1.pem --key tls/node-1.key";
 const LOGIN: &str = "--user admin --password tide";
@@ -145,6 +147,44 @@ fn nodes_without_a_plain_port_meet_with_tls() {
         assert_eq!(site.ask(from.port, &format!("cluster meet 127.0.0.1 {}", to.port)), "OK");
     }
     site.await_word(second.port, "cluster nodes", &format!("127.0.0.1:{}@", third.port));
+}
+
+#[test]
+fn every_port_has_tls_and_redirections_fit_the_connection() {
+    let site = Site::new();
+    let [plain, forward, sentinel, http] = [(); 4].map(|()| own_port());
+    let node = |flags: String| {
+        let common = "--cluster-enabled yes --election-ms 1000 --stall-max-ms 0";
+        site.start(&format!("{common} --cluster-port {} {flags}", own_port()))
+    };
+    // The first node announces its plain port. The second has none.
+    let owner = node(format!("--port {plain}"));
+    let front = node(format!(
+        "--forward-port {forward} --sentinel-port {sentinel} --http 127.0.0.1:{http}"
+    ));
+    assert_eq!(site.ask(owner.port, "cluster addslotsrange 0 16383"), "OK");
+    assert_eq!(site.ask(front.port, &format!("cluster meet 127.0.0.1 {}", owner.port)), "OK");
+
+    site.await_word(front.port, "get a", &format!("MOVED 15495 127.0.0.1:{}", owner.port));
+    site.await_word(front.port, "cluster nodes", &format!("127.0.0.1:{}@", owner.port));
+    let mut client = Client::connect(plain).unwrap();
+    client.await_answer("auth admin tide", "OK");
+    client.await_word("cluster nodes", &format!("127.0.0.1:{plain}@"));
+
+    site.await_word(forward, "set a 1", "OK");
+    site.await_word(forward, "get a", "1");
+    assert_eq!(site.ask(sentinel, "ping"), "PONG");
+    for port in [forward, sentinel] {
+        let (mut socket, mut reply) =
+            (TcpStream::connect(("127.0.0.1", port)).unwrap(), Vec::new());
+        socket.write_all(b"ping\r\n").unwrap();
+        let _ = socket.read_to_end(&mut reply);
+        assert!(!reply.starts_with(b"-"), "port {port} answers without TLS");
+    }
+    if is_available("curl --version") {
+        let arguments = format!("-sk --noproxy * https://127.0.0.1:{http}/livez");
+        assert_eq!(run("curl", &site.0.sibling(""), &arguments).1, "ok");
+    }
 }
 
 #[test]

@@ -29,6 +29,9 @@ fn messages_reach_matching_subscriptions(ports: Ports) {
     ]);
     near.check(&[("pubsub channels", "news"), ("pubsub numsub news x", "news 1 x 0")]);
     assert!(near.ask("client list type pubsub").contains("flags=P db=0 sub=1 psub=1 ssub=1"));
+    far.await_answer("pubsub shardnumsub news", "news 1");
+    far.await_answer("pubsub numpat", "1");
+    far.await_word("client list type pubsub", "sub=1 psub=1 ssub=1");
     near.check(&[("publish news 1", "2")]);
     assert_eq!(near.transact(&["publish near 0", "publish unheard 0"]), "1 0");
     far.transact(&["spublish news 2", "publish other 3", "publish now 4"]);

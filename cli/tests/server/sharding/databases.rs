@@ -60,6 +60,9 @@ fn a_database_without_a_majority_does_not_affect_another() {
 
     cluster.restart(1);
     assert_eq!(orders.take().unwrap(), "1");
+    assert_has(admin.ask("database nodes orders 3"), "cannot keep the 2 copies");
+    assert_eq!(admin.ask("database nodes orders 1 3"), "OK");
+    elsewhere.await_answer("get b", "1");
     assert_eq!(admin.ask("database drop orders"), "OK");
     orders.await_word("get b", "has been dropped");
     assert_has(admin.ask("database drop default"), "cannot be dropped");

@@ -116,3 +116,19 @@ fn only_a_node_with_the_cluster_secret_can_join() {
     assert_eq!(second.meet(&first), "OK");
     assert_has(second.ask("cluster info"), "cluster_known_nodes:2");
 }
+
+#[test]
+fn without_a_secret_a_node_joins_only_with_the_login_of_an_administrator() {
+    let [owner, other] = ["--requirepass word"; 2].map(Node::start);
+    let stranger = Node::start("");
+    assert_has(stranger.meet(&owner), "requires a password");
+
+    let mut admin = owner.client();
+    assert_eq!(admin.ask("auth word"), "OK");
+    assert_eq!(admin.ask(&format!("cluster meet 127.0.0.1 {}", other.port)), "OK");
+    assert_has(stranger.meet(&other), "requires a password");
+    assert_has(admin.ask("cluster info"), "cluster_known_nodes:2");
+    admin.await_word("status", "No slots are assigned");
+    assert_eq!(admin.ask("cluster addslots 7"), "OK");
+    admin.await_word("status", "Only 1 of 16384 slots");
+}

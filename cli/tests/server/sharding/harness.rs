@@ -2,6 +2,7 @@
 
 use std::process::Child;
 
+use rustix::process::{Pid, Signal, kill_process};
 use strandline_redis::encoding::slot::slot_of;
 
 use crate::common::directory::Directory;
@@ -48,6 +49,22 @@ impl Node {
             let _ = child.kill();
             let _ = child.wait();
         }
+    }
+
+    /// Sends SIGTERM, without waiting for the node to stop.
+    pub(super) fn terminate(&self) {
+        kill_process(Pid::from_child(self.child.as_ref().unwrap()), Signal::TERM).unwrap();
+    }
+
+    pub(super) fn has_stopped(&mut self) -> bool {
+        self.child.as_mut().is_none_or(|child| child.try_wait().unwrap().is_some())
+    }
+
+    /// Kills the node, and starts it with other arguments.
+    pub(super) fn restart_with(&mut self, arguments: &str) {
+        self.kill();
+        self.arguments = arguments.split_whitespace().map(str::to_owned).collect();
+        self.restart();
     }
 
     pub(super) fn client(&self) -> Client {

@@ -2,6 +2,7 @@
 
 mod databases;
 mod forming;
+mod growth;
 mod harness;
 mod moves;
 mod protocol;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use strandline_redis::encoding::slot::slot_of;
 
 use super::harness::{Node, assert_has, three_nodes};
-use crate::common::process::{Client, own_port};
+use crate::common::process::{Client, await_answer, own_port};
 
 /// Three nodes with data, and a fourth that owns no slots and runs the proxy.
 struct Proxied {
@@ -145,13 +145,33 @@ fn waiting_clients_delay_nobody_else(cluster: &Proxied) {
     assert_eq!(waiter.take().unwrap(), "OK");
 }
 
-fn a_stream_reader_is_told_if_it_may_have_missed_entries(cluster: &Proxied) {
+fn a_stream_reader_follows_its_slot_and_misses_no_entry(cluster: &Proxied) {
     let [target, _, owner] = &cluster.nodes;
     let mut reader = cluster.client();
     reader.send("xread block 0 streams {a}stream $");
     owner.client().await_word("info clients", "blocked_clients:1");
     owner.run(&format!("cluster setslot {} node {}", slot_of(b"a"), target.name()));
-    assert_has(reader.take().unwrap(), "-TRYAGAIN");
+    target.client().await_answer("xadd {a}stream 1-1 field value", "1-1");
+    assert_eq!(reader.take().unwrap(), "{a}stream 1-1 field value");
+}
+
+fn the_port_describes_one_standalone_master(cluster: &Proxied) {
+    let (mut client, mut elsewhere) = (cluster.client(), cluster.nodes[0].client());
+    let keys = client.ask("dbsize");
+    client.await_word("info", &format!("db0:keys={keys},"));
+    for field in ["redis_mode:standalone", "role:master", "cluster_enabled:0"] {
+        assert_has(client.ask("info"), field);
+    }
+    assert_has(client.ask("hello 2"), "mode standalone role master");
+    assert_has(client.ask("cluster slots"), "cluster support disabled");
+
+    elsewhere.ask("client setname elsewhere");
+    elsewhere.ask("subscribe peers");
+    client.await_answer("pubsub numsub peers", "peers 1");
+    client.await_answer("publish peers hello", "1");
+    client.await_word("client list", "name=elsewhere");
+    // A Redis Cluster counts the subscribers of one node.
+    assert_eq!(cluster.proxy.ask("pubsub numsub peers"), "peers 0");
 }
 
 fn select_leaves_the_database_of_the_login(cluster: &Proxied) {
@@ -183,9 +203,10 @@ fn a_plain_client_uses_all_shards() {
     commands_are_routed_split_and_gathered(&cluster);
     transactions_and_scripts_run_on_one_shard(&cluster);
     waiting_clients_delay_nobody_else(&cluster);
+    the_port_describes_one_standalone_master(&cluster);
     permissions_apply_on_every_node(&cluster);
     select_leaves_the_database_of_the_login(&cluster);
-    a_stream_reader_is_told_if_it_may_have_missed_entries(&cluster);
+    a_stream_reader_follows_its_slot_and_misses_no_entry(&cluster);
 }
 
 #[test]
@@ -201,6 +222,34 @@ fn the_proxy_follows_a_failover_and_loses_a_watch_with_its_node() {
         &[("multi", "OK"), ("incr a", "QUEUED"), ("exec", "(nil)"), ("incr a", "2")],
     );
     assert_has(client.ask("keys *"), "a");
+}
+
+#[test]
+fn clients_of_the_proxy_do_not_notice_planned_changes_of_leader() {
+    let mut cluster = Proxied::start();
+    let (mut writer, mut waiter) = (cluster.client(), cluster.client());
+    // A group with few entries would return to its preferred leader at once.
+    for count in 1..=40 {
+        assert_eq!(writer.ask("incr a"), count.to_string());
+    }
+
+    let leaving = &mut cluster.nodes[2];
+    waiter.send("blpop {a}list 0");
+    leaving.client().await_word("info clients", "blocked_clients:1");
+    leaving.terminate();
+    let mut count = 40;
+    while !leaving.has_stopped() {
+        count += 1;
+        assert_eq!(writer.ask("incr a"), count.to_string());
+    }
+    assert_eq!(writer.ask("rpush {a}list job"), "1");
+    assert_eq!(waiter.take().unwrap(), "{a}list job");
+
+    // A transfer moves all groups of a node, also while another node is down.
+    let [giver, taker, _] = &cluster.nodes;
+    let transfer = format!("member transfer 127.0.0.1:{}", taker.port);
+    await_answer(&transfer, || Some(giver.ask(&transfer)), |reply| !reply.starts_with("-TRYAGAIN"));
+    taker.client().await_answer("mget b", "(nil)");
 }
 
 #[cfg(feature = "lua")]

@@ -45,6 +45,13 @@ pub enum DatabaseChange {
         /// The new value.
         is_balanced: bool,
     },
+    /// Sets [`Database::nodes`]. The planner then moves the replicas.
+    SetNodes {
+        /// The name.
+        name: String,
+        /// The nodes that may hold it. An empty set allows all nodes.
+        nodes: BTreeSet<NodeId>,
+    },
 }
 
 pub(super) fn edit(map: &mut ClusterMap, change: &DatabaseChange) -> Result<(), MapError> {
@@ -65,9 +72,59 @@ pub(super) fn edit(map: &mut ClusterMap, change: &DatabaseChange) -> Result<(), 
             }
             Ok(())
         }
+        DatabaseChange::SetNodes { name, nodes } => set_nodes(map, name, nodes),
         DatabaseChange::SetBalanced { name, is_balanced } => {
             database_mut(map, name).map(|database| database.is_balanced = *is_balanced)
         }
+    }
+}
+
+fn set_nodes(map: &mut ClusterMap, name: &str, nodes: &BTreeSet<NodeId>) -> Result<(), MapError> {
+    if name == DEFAULT_DATABASE {
+        let reason = "the default database is on all nodes; add or remove nodes instead";
+        return Err(MapError::Invalid(reason.into()));
+    }
+    if let Some(unknown) = nodes.iter().find(|id| !map.nodes.contains_key(id)) {
+        return Err(MapError::UnknownNode(*unknown));
+    }
+    database_mut(map, name)?.nodes.clone_from(nodes);
+
+    let database = &map.databases[name];
+    let usable: Vec<NodeId> = map.nodes_for(database).collect();
+    let can_lead = |id: &NodeId| !map.nodes[id].is_witness && map.nodes[id].replicates.is_none();
+    if usable.len() < usize::from(database.copies) || !usable.iter().any(can_lead) {
+        return Err(MapError::Invalid(format!(
+            "these nodes cannot keep the {} copies of database {name}",
+            database.copies
+        )));
+    }
+
+    // The planner never moves an owner's replica, so such a group needs another owner first.
+    for plan in map.groups.values_mut().filter(|plan| plan.database == name) {
+        plan.preferred_leader.take_if(|owner| !usable.contains(owner));
+    }
+    Ok(())
+}
+
+/// Allows other nodes for each database that has lost so many of its own that it cannot keep its
+/// copies. It prefers nodes that are running, and then those with the fewest replicas.
+pub(super) fn replace_missing_nodes(map: &mut ClusterMap, suspected: &BTreeSet<NodeId>) {
+    let loads = loads(map);
+    let names: Vec<String> = map.databases.keys().cloned().collect();
+    for name in names {
+        let database = &map.databases[&name];
+        let usable = map.nodes_for(database).count();
+        // A database without any node left is not moved to nodes that nobody has chosen for it.
+        if database.nodes.is_empty() || usable == 0 {
+            continue;
+        }
+
+        let anywhere = Database::default();
+        let others = map.nodes_for(&anywhere).filter(|id| !database.nodes.contains(id));
+        let mut others: Vec<NodeId> = others.filter(|id| !map.nodes[id].is_witness).collect();
+        others.sort_by_key(|id| (suspected.contains(id), loads[id]));
+        others.truncate(usize::from(database.copies).saturating_sub(usable));
+        map.databases.entry(name).and_modify(|database| database.nodes.extend(others));
     }
 }
 

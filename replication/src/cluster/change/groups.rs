@@ -21,6 +21,8 @@ pub(super) fn drain(
     if was_draining || !is_draining {
         return Ok(());
     }
+
+    databases::replace_missing_nodes(map, suspected);
     for (name, database) in &map.databases {
         let is_ordinary = name == DEFAULT_DATABASE && !database.is_sharded;
         // The group of an ordinary cluster gets no replica in place of one that leaves.
@@ -95,7 +97,10 @@ pub(super) fn perform(map: &mut ClusterMap, step: &Step) -> Result<(), MapError>
             let slots = map.databases[&plan.database].slots.slots_of(*group);
             assert!(slots.is_empty(), "only an empty group is deleted");
         }
-        Step::PreferLeader(group, node) => replicas::prefer_leader(map, *group, *node, None)?,
+        Step::PreferLeader(group, node) => {
+            replicas::add(map, *group, *node)?;
+            map.plan_mut(*group)?.preferred_leader = Some(*node);
+        }
         Step::Promote { node, primary } => {
             roles::edit(map, &RoleChange::Failover { node: *node, primary: *primary })?;
         }

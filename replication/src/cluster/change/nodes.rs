@@ -38,6 +38,7 @@ pub(super) fn add(map: &mut ClusterMap, id: NodeId, entry: &NodeEntry) -> Result
             }
             map.nodes.insert(id, entry);
             map.last_node = id.0;
+            super::databases::replace_missing_nodes(map, &BTreeSet::new());
         }
     }
     // The rules of a configured list also apply here: valid ids and addresses, and no duplicates.

@@ -58,6 +58,31 @@ fn promote_follower(scope: &Scope<'_>, plan: &GroupPlan, primary: NodeId) -> Opt
     scope.has_followers().then_some(Step::Promote { node, primary })
 }
 
+/// Passes on one of the groups that a node has founded alone, as the first node of a restored
+/// cluster founds all of them. The owners of other groups were chosen, by the planner or by an
+/// operator, and are left as they are.
+pub(super) fn spread(scope: &Scope<'_>) -> Option<Step> {
+    let cluster = scope.cluster;
+    let wanted = scope.owners.len() * cluster.groups_per_node;
+    if !scope.is_balanced() || !scope.surplus.is_empty() || scope.groups.len() < wanted {
+        return None;
+    }
+
+    let running = scope.owners.iter().filter(|(node, _)| cluster.is_running(**node));
+    let (&poorest, &fewest) = running.clone().min_by_key(|(_, owned)| **owned)?;
+    let has_room = Placer::new(scope).has_room(poorest);
+
+    running.filter(|(_, owned)| **owned >= fewest + 2).find_map(|(owner, _)| {
+        let founded_alone = scope.groups.iter().filter(|(_, plan)| {
+            plan.preferred_leader == Some(*owner)
+                && plan.founders.iter().map(|founder| NodeId::hosting(*founder)).eq([*owner])
+        });
+        let mut movable = founded_alone.skip(1).filter(|(id, _)| scope.is_idle(**id));
+        let (id, _) = movable.find(|(_, plan)| has_room || plan.placement_on(poorest).is_some())?;
+        Some(Step::PreferLeader(*id, poorest))
+    })
+}
+
 /// Creates a group for a node that owns too few. The total decides whether one is missing, so an
 /// operator can give a node's group to another node without causing any data to move.
 pub(super) fn create(scope: &Scope<'_>) -> Option<Step> {

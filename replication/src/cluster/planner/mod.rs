@@ -12,7 +12,7 @@
 //! | 1 | record zones, and remove the nodes that have been drained | this one |
 //! | 2 | give each group an owner, and delete the empty groups that are not needed | `groups` |
 //! | 3 | give each group its copies, on nodes that are alive and are staying | `replicas` |
-//! | 4 | create groups for new nodes | `groups` |
+//! | 4 | create groups for new nodes, or give them those of a restored node | `groups` |
 //! | 5 | empty the groups that are not needed, and even out the others | `slots` |
 //! | 6 | spread the replicas over zones and nodes | `replicas` |
 //!
@@ -75,7 +75,7 @@ pub enum Step {
     },
     /// Deletes a group that has no slots.
     RemoveGroup(GroupId),
-    /// Gives a group an owner.
+    /// Gives a group an owner, and the owner a replica if it has none.
     PreferLeader(GroupId, NodeId),
     /// Lets a node take over the groups of the lost node that it replicates.
     Promote {
@@ -123,8 +123,14 @@ pub fn next_step(map: &ClusterMap, seen: &Observations, groups_per_node: usize) 
     let cluster = Cluster::new(map, seen, groups_per_node);
     let scopes: Vec<Scope<'_>> =
         map.databases.iter().map(|(name, database)| Scope::new(&cluster, name, database)).collect();
-    let goals: [fn(&Scope<'_>) -> Option<Step>; 5] =
-        [groups::tidy, replicas::repair, groups::create, slots::balance, replicas::balance];
+    let goals: [fn(&Scope<'_>) -> Option<Step>; 6] = [
+        groups::tidy,
+        replicas::repair,
+        groups::create,
+        groups::spread,
+        slots::balance,
+        replicas::balance,
+    ];
     cluster.update_nodes().or_else(|| goals.iter().find_map(|goal| scopes.iter().find_map(goal)))
 }
 

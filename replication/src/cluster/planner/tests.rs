@@ -320,6 +320,39 @@ fn a_database_stays_on_its_nodes_and_keeps_its_last_copy() {
 }
 
 #[test]
+fn a_database_with_its_own_nodes_regains_a_copy_when_one_is_replaced() {
+    for adds_first in [true, false] {
+        let mut model = Model::sharded(3);
+        let (name, nodes) = ("orders".to_owned(), [1, 2, 3].map(NodeId).into());
+        let avoid = BTreeSet::new();
+        let create = DatabaseChange::Create { name, is_sharded: false, copies: 3, nodes, avoid };
+        model.change(MapChange::Database(create));
+        model.lose(3);
+        for adds in [adds_first, !adds_first] {
+            if adds {
+                model.add(NodeEntry::default());
+            } else {
+                model.drain(3).unwrap();
+            }
+            model.settle();
+        }
+        assert_eq!(model.holders(4), [1, 2, 4]);
+    }
+}
+
+#[test]
+fn the_groups_of_a_restored_node_spread_over_the_nodes_that_join() {
+    let mut model = Model { groups_per_node: 3, ..Model::sharded(1).fill(MIB / 16) };
+    model.settle();
+    model.groups_per_node = 1;
+    for _ in 0..2 {
+        model.add(NodeEntry::default());
+        model.settle();
+    }
+    assert!(model.imbalance() < 1.05 && model.map.groups.len() == 3);
+}
+
+#[test]
 fn slots_that_an_operator_assigns_move_only_to_drain_a_node() {
     let mut model = Model::sharded(3).fill(MIB / 16);
     let name = DEFAULT_DATABASE.to_owned();

@@ -8,7 +8,8 @@ use crate::config::{Config, Result, split_address};
 #[derive(Debug)]
 pub(super) struct Endpoint {
     pub(super) address: SocketAddr,
-    pub(super) is_tls: bool,
+    pub(super) has_plain: bool,
+    pub(super) has_tls: bool,
     /// Whether the server may start without this address, as marked by a leading `-` in `bind`.
     pub(super) is_optional: bool,
 }
@@ -51,23 +52,25 @@ pub(super) fn endpoints(config: &Config) -> Result<Vec<Endpoint>> {
     // would bypass that restriction.
     let has_plain = plain != 0 || (tls == 0 && config.path("unixsocket").is_none());
     let mut endpoints = Vec::new();
-    let mut ports = vec![(plain, false, has_plain), (tls, true, tls != 0)];
+    let mut ports = vec![(plain, has_plain, false), (tls, false, tls != 0)];
     for name in ["forward-port", "sentinel-port"].into_iter().filter(|name| port(name) != 0) {
         if config.get("cluster").is_empty() && !config.is_on("cluster-enabled") {
             return Err(
                 config.invalid(name, "only a cluster node has it; set cluster or cluster-enabled")
             );
         }
-        if !has_plain && name == "forward-port" {
+        if !has_plain && tls == 0 && name == "forward-port" {
             return Err(
-                config.invalid(name, "the proxy needs the nodes' ports without TLS; set port")
+                config.invalid(name, "the proxy needs the nodes' ports; set port or tls-port")
             );
         }
-        ports.push((port(name), false, true));
+        // These ports accept the kinds of connection that the client ports accept.
+        ports.push((port(name), !config.is_tls_only(), tls != 0));
     }
-    for (port, is_tls, is_enabled) in ports {
+    for (port, has_plain, has_tls) in ports {
         for (address, is_optional) in bound_hosts(config, port)? {
-            endpoints.extend(is_enabled.then_some(Endpoint { address, is_tls, is_optional }));
+            let endpoint = Endpoint { address, has_plain, has_tls, is_optional };
+            endpoints.extend((has_plain || has_tls).then_some(endpoint));
         }
     }
     Ok(endpoints)

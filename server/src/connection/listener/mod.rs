@@ -71,6 +71,7 @@ pub(crate) fn allows_open_access(config: &Config) -> bool {
 /// Returns whether other machines can connect to `address` without a client certificate.
 fn is_reachable(config: &Config, address: SocketAddr) -> bool {
     let is_tls = address.port() != 0 && i64::from(address.port()) == config.number("tls-port");
+    let is_tls = is_tls || config.is_tls_only();
     is_public(address.ip()) && !(is_tls && config.get("tls-auth-clients") == "yes")
 }
 
@@ -105,7 +106,9 @@ pub(crate) fn listen(config: &Config) -> Result<Vec<Listener>> {
         let address = endpoint.address;
         match bind_tcp(address, backlog) {
             Ok(socket) => {
-                listeners.push(Listener { socket, tls: tls.clone().filter(|_| endpoint.is_tls) });
+                let mut tls = tls.clone().filter(|_| endpoint.has_tls);
+                tls.iter_mut().for_each(|tls| tls.is_optional = endpoint.has_plain);
+                listeners.push(Listener { socket, tls });
             }
             Err(error) if is_skipped(&error, endpoint.is_optional) => {
                 tracing::warn!(%error, "not listening on {address}");

@@ -8,11 +8,16 @@ use crate::config::Config;
 use crate::connection::socket::Stream;
 use crate::runtime::start::{Error, Result};
 
-/// The server side of TLS on `tls-port`.
+/// The first byte that a TLS client sends. No request in RESP or HTTP starts with it.
+const HANDSHAKE_RECORD: u8 = 0x16;
+
+/// The server side of TLS on one port.
 #[derive(Clone, Debug)]
 pub struct ClientTls {
     #[cfg(feature = "tls")]
     acceptor: strandline_node::transport::tls::ClientAcceptor,
+    /// Whether the port also serves clients without TLS.
+    pub(crate) is_optional: bool,
 }
 
 impl ClientTls {
@@ -23,7 +28,24 @@ impl ClientTls {
             config.outgoing_tls().map_err(|error| Error::Tls(error.to_string()))?;
         }
 
-        if config.number("tls-port") == 0 { Ok(None) } else { Self::open(config).map(Some) }
+        Self::with_client_auth(config, config.get("tls-auth-clients"))
+    }
+
+    /// Like [`load`](Self::load), with `client_auth` in place of `tls-auth-clients`.
+    pub(crate) fn with_client_auth(config: &Config, client_auth: &str) -> Result<Option<Self>> {
+        (config.number("tls-port") != 0).then(|| Self::open(config, client_auth)).transpose()
+    }
+
+    /// Performs the handshake, unless it is optional and the client does not begin one.
+    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
+        if self.is_optional {
+            let mut first = [0];
+            stream.peek(&mut first).await?;
+            if first != [HANDSHAKE_RECORD] {
+                return Ok(Stream::Tcp(stream));
+            }
+        }
+        self.handshake(stream).await
     }
 }
 
@@ -32,7 +54,7 @@ impl ClientTls {
     /// The time that a client has to complete its handshake.
     const HANDSHAKE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
-    fn open(config: &Config) -> Result<Self> {
+    fn open(config: &Config, client_auth: &str) -> Result<Self> {
         use strandline_node::transport::tls::{ClientAcceptor, ClientAuth};
         let required = |name: &str, advice: &str| {
             config.path(name).ok_or_else(|| Error::Tls(format!("tls-port needs {name}{advice}")))
@@ -40,29 +62,29 @@ impl ClientTls {
         let (certificate, key) = (required("tls-cert-file", "")?, required("tls-key-file", "")?);
         let authority =
             || required("tls-ca-cert-file", " to verify clients, or tls-auth-clients no");
-        let client_auth = match config.get("tls-auth-clients") {
+        let client_auth = match client_auth {
             "no" => ClientAuth::None,
             "optional" => ClientAuth::Optional(authority()?.into()),
             _ => ClientAuth::Required(authority()?.into()),
         };
         let acceptor = ClientAcceptor::load(certificate, key, client_auth);
-        Ok(Self { acceptor: acceptor.map_err(|error| Error::Tls(error.to_string()))? })
+        let acceptor = acceptor.map_err(|error| Error::Tls(error.to_string()))?;
+        Ok(Self { acceptor, is_optional: false })
     }
 
-    /// Performs the handshake.
-    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
+    async fn handshake(&self, stream: TcpStream) -> io::Result<Stream> {
         let handshake = tokio::time::timeout(Self::HANDSHAKE_TIMEOUT, self.acceptor.accept(stream));
-        Ok(Stream::Tls(Box::new(handshake.await??)))
+        Ok(Stream::Tls(Box::new(handshake.await??.into())))
     }
 }
 
 #[cfg(not(feature = "tls"))]
 impl ClientTls {
-    fn open(_: &Config) -> Result<Self> {
+    fn open(_: &Config, _: &str) -> Result<Self> {
         Err(Error::Tls("this program was built without TLS: remove tls-port".into()))
     }
 
-    pub(crate) async fn accept(&self, _: TcpStream) -> io::Result<Stream> {
+    async fn handshake(&self, _: TcpStream) -> io::Result<Stream> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }

@@ -64,7 +64,12 @@ impl Connection {
         loop {
             tokio::select! {
                 biased;
-                replies = &mut forwarding => return replies,
+                replies = &mut forwarding => {
+                    self.slot.idle.set(false);
+                    return replies;
+                }
+                // A shutdown closes idle connections, and must not wait for a blocked client.
+                () = server.shutdown.asked(), if !self.slot.idle.get() => self.slot.idle.set(true),
                 () = self.await_close() => break,
                 () = self.invalidation_ready() => {}
             }

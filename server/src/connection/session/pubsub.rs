@@ -87,14 +87,14 @@ pub(crate) fn unsubscribe(
     Ok(Next::Continue)
 }
 
-/// `PUBSUB subcommand ...`, which describes the subscribers of this node.
+/// `PUBSUB subcommand ...`, which covers all nodes unless the client sees a Redis Cluster.
 pub(crate) fn pubsub(
     context: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<Next> {
     let broker = context.state.route.broker(context.server);
-    describe_subscribers(broker, args, reply).map(|()| Next::Continue)
+    describe_subscribers(broker, context.covers_all_nodes(), args, reply).map(|()| Next::Continue)
 }
 
 /// `MONITOR`
@@ -134,6 +134,12 @@ impl State {
 }
 
 impl Session {
+    /// Returns the bytes of the messages that wait, or `None` if the client expects none.
+    pub(in crate::connection) fn queued_len(&self) -> Option<usize> {
+        let subscriber = self.subscriber.as_ref();
+        subscriber.filter(|one| one.is_subscribed() || self.is_monitor).map(Subscriber::queued_len)
+    }
+
     /// Waits until a message is queued for the client.
     pub(super) async fn message_ready(&self) {
         std::future::poll_fn(|context| {
@@ -202,15 +208,25 @@ impl Connection {
         tracing::warn!(client = self.client.id, "disconnected a subscriber that reads too slowly");
     }
 
-    /// For `PUBLISH` and `SPUBLISH`, returns the number of this node's subscribers that the message
-    /// reaches. It replaces the count in the reply, which may come from the leader and count its own.
+    /// For `PUBLISH` and `SPUBLISH`, returns the number of subscribers to report. It replaces the
+    /// count in the reply, which may come from the leader and count its own.
     pub(in crate::connection) fn local_receivers(
         &self,
         command: &Command,
         args: Args<'_>,
     ) -> Option<usize> {
         let broker = self.state.route.broker(&self.server);
-        command.has(Trait::Publishes).then(|| broker.reach(topic_of(args).0, args.at(1)))
+        command
+            .has(Trait::Publishes)
+            .then(|| broker.reach(topic_of(args).0, args.at(1)) + self.remote_receivers(args))
+    }
+
+    /// Returns the subscribers on other nodes that the reply of `PUBLISH` or `SPUBLISH` counts.
+    pub(in crate::connection) fn remote_receivers(&self, args: Args<'_>) -> usize {
+        if self.state.shows_shards() {
+            return 0;
+        }
+        self.state.route.broker(&self.server).remote_reach(topic_of(args).0, args.at(1))
     }
 
     /// Executes the current `PUBLISH` or `SPUBLISH` on a `REPLICAOF` replica. As in Redis, the

@@ -247,7 +247,7 @@ impl Connection {
         let result = match (command.name, command.handler) {
             ("publish", _) => {
                 let count = relay::publish(&self.server, database, args.at(1), args.at(2));
-                Ok(self.encode_reply(|reply| reply.count(count)))
+                Ok(self.encode_reply(|reply| reply.count(count + self.remote_receivers(args))))
             }
             (_, Handler::Write { .. }) => self.flush_stores(stores, args).await,
             ("function", _) => Ok(self.manage_functions(stores, args).await),

@@ -23,10 +23,18 @@ pub enum Event {
     ReplicaLagging { group: u64, node: u64, lag_bytes: u64 },
     /// A replica no longer lags.
     ReplicaCaughtUp { group: u64, node: u64 },
+    /// A group has fewer replicas than it should, although the cluster has enough nodes.
+    CopiesMissing { group: u64, copies: usize, wanted: usize },
+    /// It has all its replicas again.
+    CopiesRestored { group: u64 },
     /// Syncs of a node's log are slow.
     DiskSlow { node: u64, sync_ms: u64 },
     /// They are fast again.
     DiskRecovered { node: u64 },
+    /// A node's disk will soon be full.
+    DiskLow { node: u64, free_bytes: u64 },
+    /// It has enough room again.
+    DiskNoLongerLow { node: u64 },
     /// A node's log cannot get more space.
     DiskFull { node: u64 },
     /// It has space again.
@@ -129,7 +137,9 @@ impl Event {
             | Event::CorruptionFound { .. } => Severity::Critical,
             Event::NodeDown { .. }
             | Event::ReplicaLagging { .. }
+            | Event::CopiesMissing { .. }
             | Event::DiskSlow { .. }
+            | Event::DiskLow { .. }
             | Event::BackupFailed { .. }
             | Event::BackupOverdue { .. }
             | Event::CertificateExpiring { .. } => Severity::Warning,
@@ -151,7 +161,11 @@ impl Event {
             ReplicaLagging { group, node, .. } | ReplicaCaughtUp { group, node } => {
                 format!("lag/group-{group}/node-{node}")
             }
+            CopiesMissing { group, .. } | CopiesRestored { group } => {
+                format!("copies/group-{group}")
+            }
             DiskSlow { node, .. } | DiskRecovered { node } => format!("disk-slow/node-{node}"),
+            DiskLow { node, .. } | DiskNoLongerLow { node } => format!("disk-low/node-{node}"),
             DiskFull { node } | DiskSpaceAvailable { node } => format!("disk-full/node-{node}"),
             StorageFailed { group, node, .. } | StorageRecovered { group, node } => {
                 format!("storage/group-{group}/node-{node}")
@@ -179,7 +193,9 @@ impl Event {
             NodeDown { node, address } => NodeUp { node, address },
             QuorumLost { group } => QuorumRestored { group },
             ReplicaLagging { group, node, .. } => ReplicaCaughtUp { group, node },
+            CopiesMissing { group, .. } => CopiesRestored { group },
             DiskSlow { node, .. } => DiskRecovered { node },
+            DiskLow { node, .. } => DiskNoLongerLow { node },
             DiskFull { node } => DiskSpaceAvailable { node },
             StorageFailed { group, node, .. } => StorageRecovered { group, node },
             CorruptionFound { group, node, .. } => CorruptionRepaired { group, node },
@@ -197,7 +213,11 @@ impl Event {
             Event::NodeDown { .. } => "Restart it, or replace it with `strandline cluster add`.",
             Event::QuorumLost { .. } => "Start a majority of its nodes, or restore their network.",
             Event::ReplicaLagging { .. } => "Check that node's disk and network.",
+            Event::CopiesMissing { .. } => {
+                "Wait while a replica is copied. Otherwise add a node, or see `DATABASE NODES`."
+            }
             Event::DiskSlow { .. } => "Check the disk with `strandline doctor`.",
+            Event::DiskLow { .. } => "Enlarge the disk, delete keys or free other space.",
             Event::DiskFull { .. } => "Delete keys or free space. Writes resume without a restart.",
             Event::StorageFailed { .. } => "Check the node's log and disk, then restart it.",
             Event::CorruptionFound { .. } => {
@@ -239,10 +259,18 @@ impl fmt::Display for Event {
             ReplicaCaughtUp { group, node } => {
                 write!(out, "node {node} no longer lags in group {group}")
             }
+            CopiesMissing { group, copies, wanted } => {
+                write!(out, "group {group} has only {copies} of its {wanted} copies")
+            }
+            CopiesRestored { group } => write!(out, "group {group} no longer lacks copies"),
             DiskSlow { node, sync_ms } => {
                 write!(out, "the disk of {} is slow: a sync takes {sync_ms} ms", name(node))
             }
             DiskRecovered { node } => write!(out, "the disk of {} is no longer slow", name(node)),
+            DiskLow { node, free_bytes } => {
+                write!(out, "the disk of {} has only {} MiB left", name(node), free_bytes >> 20)
+            }
+            DiskNoLongerLow { node } => write!(out, "the disk of {} has enough room", name(node)),
             DiskFull { node } => write!(out, "the disk of {} is full", name(node)),
             DiskSpaceAvailable { node } => {
                 write!(out, "the disk of {} has space again", name(node))

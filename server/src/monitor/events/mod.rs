@@ -21,6 +21,8 @@ pub use event::{Event, Mode, Severity};
 
 /// The number of events in the history.
 const RECENT_MAX: usize = 50;
+/// The most changes of leader among them. A restart causes two for every group.
+const LEADER_CHANGES_MAX: usize = 10;
 /// The number of conditions remembered. Ended ones are forgotten first.
 const CONDITIONS_MAX: usize = 1024;
 /// A subscriber that is more than this many events behind loses the oldest ones.
@@ -200,6 +202,12 @@ impl State {
             let position = self.recent.partition_point(|known| known.time_ms <= record.time_ms);
             self.recent.insert(position, record);
         }
+
+        let is_routine = |record: &Record| matches!(record.event, Event::LeaderChanged { .. });
+        if self.recent.iter().filter(|record| is_routine(record)).count() > LEADER_CHANGES_MAX {
+            let oldest = self.recent.iter().position(is_routine).expect("there are many");
+            self.recent.remove(oldest);
+        }
         if self.recent.len() > RECENT_MAX {
             self.recent.pop_front();
         }
@@ -235,6 +243,14 @@ mod tests {
         (0..2 * RECENT_MAX).for_each(|_| events.emit(Event::Test));
         assert_eq!(events.recent().len(), RECENT_MAX);
         assert_eq!(events.known()[0].event, down());
+    }
+
+    #[test]
+    fn changes_of_leader_do_not_displace_other_events() {
+        let events = Events::default();
+        events.emit(down());
+        (0..100).for_each(|term| events.emit(Event::LeaderChanged { group: 1, node: 1, term }));
+        assert_eq!(events.recent().len(), LEADER_CHANGES_MAX + 1);
     }
 
     #[test]

@@ -95,6 +95,9 @@ impl Metrics {
         self.gauge("ready", is_ready, "Whether /readyz succeeds.");
         self.gauge("memory_resident_bytes", own.memory_bytes, "Resident memory of the process.");
         self.gauge("memory_budget_bytes", server.config().memory_budget(), "The memory budget.");
+        self.gauge("disk_size_bytes", own.disk_bytes, "Size of the file system of the data.");
+        self.gauge("disk_free_bytes", own.disk_free_bytes, "Free space in that file system.");
+        self.counter("slow_commands", own.slow_commands, "Commands over slowlog-log-slower-than.");
         self.gauge("connections", own.clients, "Open client connections.");
         self.gauge("connections_max", server.live.clients_max.load(Relaxed), "maxclients.");
         if let Some(backup) = &snapshot.backup {
@@ -177,6 +180,8 @@ impl Metrics {
             self.with(&[("group", &group.id)]);
             self.gauge("group_has_leader", group.leadership.leader_id.is_some(),
                 "Whether this node knows a leader of the group.");
+            self.gauge("group_copies", group.copies(), "Replicas of the group that vote.");
+            self.gauge("group_copies_wanted", group.copies_wanted, "Replicas that it should have.");
             let is_reported = |member: &&Member| member.upstream.is_some();
             for member in group.members.iter().filter(is_reported) {
                 self.with(&[("group", &group.id), ("node", &member.node)]);

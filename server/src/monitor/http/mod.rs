@@ -26,7 +26,8 @@ use tokio::task::JoinHandle;
 use super::history::Sample;
 use super::status::{Snapshot, exchange};
 use crate::config::Config;
-use crate::connection::listener;
+use crate::connection::listener::{self, tls::ClientTls};
+use crate::connection::socket::Stream;
 use crate::runtime::server::Server;
 use crate::runtime::start::{Error, Result};
 
@@ -88,7 +89,10 @@ pub(super) fn bind(config: &Config) -> Result<Option<std::net::TcpListener>> {
 }
 
 /// Accepts connections until the task is dropped.
-pub(super) async fn serve(server: Arc<Server>, listener: TcpListener) {
+///
+/// With `tls`, the port serves HTTPS too. If clients must use TLS, only this machine may do without.
+pub(super) async fn serve(server: Arc<Server>, listener: TcpListener, tls: Option<ClientTls>) {
+    let is_tls_only = server.config().is_tls_only();
     let address = listener.local_addr().ok();
     if let Some(address) = address {
         tracing::info!("the dashboard is at http://{address}/");
@@ -97,7 +101,7 @@ pub(super) async fn serve(server: Arc<Server>, listener: TcpListener) {
     let router = router(Arc::new(Site { server, is_public, gathers: Semaphore::new(GATHERS_MAX) }));
     let mut connections: VecDeque<JoinHandle<()>> = VecDeque::new();
     loop {
-        let Ok((stream, _)) = listener.accept().await else {
+        let Ok((stream, remote)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_RETRY).await;
             continue;
         };
@@ -106,11 +110,21 @@ pub(super) async fn serve(server: Arc<Server>, listener: TcpListener) {
             connections.pop_front().inspect(|oldest| oldest.abort());
         }
         let service = TowerToHyperService::new(router.clone());
-        let connection = http1::Builder::new()
-            .keep_alive(false)
-            .half_close(true)
-            .max_buf_size(HEAD_LEN_MAX)
-            .serve_connection(TokioIo::new(stream), service);
+        let mut tls = tls.clone();
+        let allows_plain = !is_tls_only || !listener::is_public(remote.ip());
+        tls.iter_mut().for_each(|tls| tls.is_optional = allows_plain);
+        let connection = async move {
+            let stream = match tls {
+                Some(tls) => tls.accept(stream).await.ok()?,
+                None => Stream::Tcp(stream),
+            };
+            let serving = http1::Builder::new()
+                .keep_alive(false)
+                .half_close(true)
+                .max_buf_size(HEAD_LEN_MAX)
+                .serve_connection(TokioIo::new(stream), service);
+            serving.await.ok()
+        };
         connections.push_back(tokio::spawn(async move {
             // A client that is slow or disconnects concerns nobody else.
             let _ = tokio::time::timeout(REQUEST_MAX, connection).await;

@@ -75,6 +75,8 @@ pub struct NodeStatus {
     pub zone: String,
     /// Whether it is alive, according to the failure detector.
     pub is_up: bool,
+    /// Whether it only passes requests on, and holds no replicas.
+    pub is_proxy: bool,
     /// Whether its replicas are being moved away.
     pub is_draining: bool,
     /// The number of groups that it leads.
@@ -119,6 +121,8 @@ pub struct GroupStatus {
     pub slots: Option<Vec<[u16; 2]>>,
     /// The number of keys on the leader.
     pub keys: Option<u64>,
+    /// The number of replicas that it should have, including witnesses.
+    pub copies_wanted: usize,
     /// Its replicas, in the order of the map.
     pub members: Vec<Member>,
 }
@@ -227,6 +231,7 @@ impl Snapshot {
             peer_address: entry.peer_address.clone(),
             zone: entry.zone.clone(),
             is_up: view.is_up(*id),
+            is_proxy: entry.is_proxy,
             is_draining: entry.is_draining,
             ..NodeStatus::default()
         }));
@@ -262,6 +267,11 @@ impl GroupStatus {
         self.members.iter().find(|member| member.node == node)
     }
 
+    /// Returns the number of replicas that have been filled and vote.
+    pub fn copies(&self) -> usize {
+        self.members.iter().filter(|member| member.role != "learner").count()
+    }
+
     fn of(id: GroupId, view: &View, reports: &BTreeMap<u64, NodeReport>) -> GroupStatus {
         let plan = &view.map.groups[&id];
         let replicas = reports.iter().filter_map(|(node, report)| {
@@ -290,6 +300,11 @@ impl GroupStatus {
             leadership,
             slots: owned_slots(&view.map, id, plan),
             keys: leader.map(|(_, replica)| replica.keys),
+            copies_wanted: view
+                .map
+                .databases
+                .get(&plan.database)
+                .map_or(0, |one| one.copies.into()),
             members: members(plan, leader.map_or(&[], |(_, replica)| &replica.members)),
         }
     }

@@ -1,12 +1,18 @@
 //! Derives from a snapshot what needs attention, and whether this node is ready for clients.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
+use strandline_replication::cluster::SLOT_COUNT;
 
 use super::{NodeReport, Snapshot};
 use crate::monitor::events::{Event, Mode, Record, Severity};
 
 /// A replica that lacks this many bytes lags. Ordinary bursts stay far below it.
 const LAG_BYTES_MAX: u64 = 16 << 20;
+/// A disk is low if less than a tenth is free, and less than this or the size of the node's data.
+/// The second condition keeps a small store on a large shared disk quiet.
+const DISK_FREE_MIN: u64 = 256 << 20;
 /// A certificate is reported this many days before it expires.
 const CERTIFICATE_DAYS_MIN: i64 = 14;
 const DAY_S: i64 = 86_400;
@@ -43,10 +49,17 @@ pub(in crate::monitor) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Pr
             of_node(node.id, report, snapshot.time_ms, &mut events);
         }
     }
+
+    // A cluster that is too small for its copies is the operator's choice. The summary mentions it.
+    let homes = snapshot.nodes.iter().filter(|node| !node.is_proxy && !node.is_draining).count();
     for status in &snapshot.groups {
         let group = status.id;
         if status.leadership.leader_id.is_none() {
             events.push(Event::QuorumLost { group });
+        }
+        if status.copies() < status.copies_wanted.min(homes) {
+            let (copies, wanted) = (status.copies(), status.copies_wanted);
+            events.push(Event::CopiesMissing { group, copies, wanted });
         }
         for member in &status.members {
             let (node, lag_bytes) = (member.node, member.lag_bytes);
@@ -74,6 +87,10 @@ fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>)
     }
     if report.replicas.iter().any(|replica| replica.is_disk_full) {
         events.push(Event::DiskFull { node });
+    }
+    let stored_bytes: u64 = report.replicas.iter().map(|replica| replica.stored_bytes).sum();
+    if report.disk_free_bytes < (report.disk_bytes / 10).min(stored_bytes.max(DISK_FREE_MIN)) {
+        events.push(Event::DiskLow { node, free_bytes: report.disk_free_bytes });
     }
     events.extend(report.slow_sync_ms.map(|sync_ms| Event::DiskSlow { node, sync_ms }));
     for replica in &report.replicas {
@@ -105,6 +122,10 @@ pub(super) fn summary(snapshot: &Snapshot) -> String {
         let (first, rest) = problem.description.split_at(1);
         return format!("{}{rest}.", first.to_uppercase());
     }
+    if let Some(shortfall) = shortfall(snapshot) {
+        return shortfall;
+    }
+
     let nodes = snapshot.nodes.len();
     match (&snapshot.groups[..], snapshot.first_group.leader_id, &snapshot.own().primary) {
         ([], ..) if snapshot.map_version.is_none() => "This node waits to form a cluster.".into(),
@@ -117,6 +138,29 @@ pub(super) fn summary(snapshot: &Snapshot) -> String {
         (_, _, _) if nodes == 1 => "All is well: the only node is up.".into(),
         _ => format!("All is well: {nodes} nodes are up, and every group has a leader."),
     }
+}
+
+/// Describes what a cluster lacks because it has not been completed: slots or nodes.
+fn shortfall(snapshot: &Snapshot) -> Option<String> {
+    let mut assigned = BTreeMap::<&str, usize>::new();
+    for group in &snapshot.groups {
+        let Some(ranges) = &group.slots else { continue };
+        let count: usize = ranges.iter().map(|[first, last]| usize::from(last - first) + 1).sum();
+        *assigned.entry(&group.database).or_default() += count;
+    }
+    if let Some((name, count)) = assigned.iter().find(|(_, count)| **count < SLOT_COUNT.into()) {
+        return Some(format!(
+            "Only {count} of {SLOT_COUNT} slots of database {name} are assigned."
+        ));
+    }
+
+    let group = snapshot.groups.iter().find(|group| group.copies() < group.copies_wanted)?;
+    Some(format!(
+        "Every group has a leader, but there are too few nodes: group {} has {} of {} copies.",
+        group.id,
+        group.copies(),
+        group.copies_wanted
+    ))
 }
 
 impl Snapshot {

@@ -1,6 +1,7 @@
 //! The part of the status that only a node itself knows.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 use strandline_node::{MemberRole, NodeId, PeerStatus, Status, TICK};
@@ -31,6 +32,12 @@ pub struct NodeReport {
     pub clients: usize,
     /// The resident memory of the process.
     pub memory_bytes: u64,
+    /// The size of the file system that holds the node's directory, or 0 if it is unknown.
+    pub disk_bytes: u64,
+    /// The part of it that the server can still use.
+    pub disk_free_bytes: u64,
+    /// The commands that have exceeded `slowlog-log-slower-than`.
+    pub slow_commands: u64,
     /// The activity of the last second.
     pub activity: Sample,
     /// The time that a sync takes, if the disk is slow.
@@ -130,7 +137,7 @@ pub struct Member {
 }
 
 impl NodeReport {
-    /// Describes this node. It does no I/O other than reading `/proc`.
+    /// Describes this node. It does no I/O other than reading `/proc` and asking for the free space.
     pub fn of(server: &Server) -> NodeReport {
         let observed = server.monitor.observed();
         let (mode, mode_cause) = observed.mode.clone();
@@ -148,6 +155,12 @@ impl NodeReport {
         report.moves = server.moves.progress();
         report.clients = server.clients.count();
         report.memory_bytes = admin::resident_bytes();
+        report.slow_commands = server.stats.slow_commands.load(Ordering::Relaxed);
+        let dir = server.config().get("dir").to_owned();
+        if let Ok(disk) = rustix::fs::statvfs(dir) {
+            report.disk_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
+            report.disk_free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+        }
         report.replicas = server.stores().iter().map(|store| ReplicaReport::of(store)).collect();
         if let Some(store) = server.standalone() {
             report.add_standalone(store);

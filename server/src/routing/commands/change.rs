@@ -44,7 +44,7 @@ pub(super) async fn execute(
         {
             Err(error("this changes the whole cluster; select the default database first"))
         }
-        ("meet", 4 | 5) => meet(server, args).await,
+        ("meet", 4 | 5) => meet(server, context, args).await,
         ("replicate", 3) => replicate(server, named_node(server, args, 2)?).await,
         ("failover", 2) => fail_over(server).await,
         ("failover", 3) if args.is(2, "force") || args.is(2, "takeover") => Err(error(
@@ -139,7 +139,7 @@ pub(super) async fn settle(server: &Server, database: &str) -> bool {
     wait_until(server, SETTLE_MAX, is_settled).await
 }
 
-async fn meet(server: &Arc<Server>, args: Args<'_>) -> Result {
+async fn meet(server: &Arc<Server>, context: &Context<'_>, args: Args<'_>) -> Result {
     let (host, port) = (text(args, 2), text(args, 3));
     let port = port.parse::<u16>().ok().filter(|port| *port > 0);
     let port =
@@ -147,7 +147,8 @@ async fn meet(server: &Arc<Server>, args: Args<'_>) -> Result {
     // The other node reports its own peer port, so the third argument is not needed.
     let address =
         if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-    let name = forming::meet(server, address).await.map_err(error)?;
+    let login = context.state.credentials.clone();
+    let name = forming::meet(server, address, login).await.map_err(error)?;
     if server.node().is_some() {
         let knows = || server.routing().map().is_some_and(|map| map.node_named(&name).is_some());
         if !wait_until(server, SETTLE_MAX, knows).await {

@@ -23,6 +23,8 @@ const HELP: &[&str] = &[
     "    Delete a database and all its keys.",
     "LIST",
     "    Describe all databases.",
+    "NODES <name> (ALL|<id> [<id> ...])",
+    "    Move a database to these nodes.",
     "HELP",
     "    Print this help.",
 ];
@@ -59,7 +61,8 @@ pub(super) async fn execute(
             DatabaseChange::SetBalanced { name: existing()?, is_balanced: args.is(3, "on") }
         }
         ("balance", 4) => return Err(CommandError::Syntax.into()),
-        ("list" | "create" | "drop" | "balance" | "help", _) => {
+        ("nodes", 4..) => DatabaseChange::SetNodes { name: existing()?, nodes: parse_nodes(args)? },
+        ("list" | "create" | "drop" | "balance" | "nodes" | "help", _) => {
             return Err(subcommand_arity(args).into());
         }
         _ => return Err(unknown_subcommand(args).into()),
@@ -70,6 +73,16 @@ pub(super) async fn execute(
     }
     reply.ok();
     Ok(())
+}
+
+/// Parses `NODES name (ALL | id ...)`.
+fn parse_nodes(args: Args<'_>) -> Result<BTreeSet<NodeId>> {
+    if args.len() == 4 && args.is(3, "all") {
+        return Ok(BTreeSet::new());
+    }
+
+    let id = |word| u64::try_from(parse_integer(word)?).ok().map(NodeId);
+    args.from(3).map(id).collect::<Option<_>>().ok_or_else(|| CommandError::Syntax.into())
 }
 
 /// Parses `CREATE name [SHARDED] [COPIES count] [NODES id ...]`. Without `COPIES`, a database has

@@ -66,7 +66,10 @@ impl Topology {
             // Clients do not expect a replica to have slots.
             let master = entry.replicates.filter(|_| !slots.contains_key(id));
             Shown {
-                entry: entry.clone(),
+                entry: NodeEntry {
+                    address: context.state.route.address(server, *id, &entry.address),
+                    ..entry.clone()
+                },
                 is_own: Some(*id) == own,
                 health: routing.liveness().health(*id),
                 epoch: id.0,

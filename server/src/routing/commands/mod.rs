@@ -13,6 +13,7 @@
 mod change;
 mod database;
 mod describe;
+mod transfer;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -115,20 +116,34 @@ pub(crate) async fn change_users(server: &Server, opcode: u16, args: Args<'_>) -
     Ok(bytes)
 }
 
-/// Executes `CLUSTER`, `DATABASE` or `HANDSHAKE`.
+/// Executes `CLUSTER`, `DATABASE`, `HANDSHAKE`, or a form of another command that involves all nodes.
 pub(crate) async fn execute(
     server: &Arc<Server>,
     context: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
-    if args.is(0, "handshake") {
-        return forming::handshake(server, context, args, reply).await.map_err(error);
+    match strandline_redis::commands::table::own_name(args.at(0)) {
+        "handshake" => {
+            return forming::handshake(server, context, args, reply).await.map_err(error);
+        }
+        "member" => return transfer::execute(server, args, reply).await,
+        "database" => return database::execute(context, args, reply).await,
+        "client" => {
+            let others = super::peers::clients(server).await;
+            return crate::admin::client::list(context, args, &others, reply);
+        }
+        "info" => {
+            let keys = super::peers::keys(server, context.state.route.database()).await;
+            let audience = crate::admin::Audience::of(context);
+            reply.verbatim(&crate::admin::info_text(audience, args, Some(&keys)));
+            return Ok(());
+        }
+        _ => {}
     }
-    if strandline_redis::commands::table::own_name(args.at(0)) == "database" {
-        return database::execute(context, args, reply).await;
-    }
-    if !context.state.route.is_sharded() {
+
+    // A client that probes the forward port with `CLUSTER` must not switch to cluster mode.
+    if !context.shows_shards() {
         return Err(CommandError::other(DISABLED).into());
     }
     let subcommand = text(args, 1).to_ascii_lowercase();

@@ -3,14 +3,15 @@
 //!
 //! A peer link needs a cluster id and node ids, which is what these requests establish. They
 //! therefore use the client port, and prove knowledge of the cluster secret in the same way as a
-//! link: each side signs its message together with a fresh nonce from the other.
+//! link: each side signs its message together with a fresh nonce from the other. Without a secret,
+//! the caller logs in as the user who has sent `CLUSTER MEET`.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use strandline_client::{Connection, Options, Reply as Received};
+use strandline_client::{Connection, Login, Options, Reply as Received};
 use strandline_node::Secret;
 use strandline_redis::resp::{Args, Reply};
 use strandline_replication::cluster::{NodeEntry, SlotSet};
@@ -119,6 +120,7 @@ pub(super) fn call(
     config: &Config,
     address: &str,
     secret: Option<&Secret>,
+    login: Option<&Login>,
     request: &Request,
 ) -> io::Result<Response> {
     let unexpected = |reply| match reply {
@@ -134,6 +136,11 @@ pub(super) fn call(
         ..Options::default()
     };
     let mut connection = Connection::connect(address, &options).map_err(io::Error::other)?;
+
+    // A new node may need no login and not know the user yet, so the handshake decides.
+    if let Some(Login { user, password }) = login.filter(|_| secret.is_none()) {
+        connection.ask(&[b"AUTH", user.as_deref().unwrap_or(b"default"), password])?;
+    }
 
     let caller = random_hex(NONCE_LEN).into_bytes();
     let challenge = match connection.ask(&[b"HANDSHAKE", VERSION, &caller])? {

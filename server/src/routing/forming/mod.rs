@@ -19,9 +19,12 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use strandline_client::Login;
 use strandline_node::clock::Randomness;
 use strandline_node::{Node, NodeId, NodeInfo, NodeList, NodeOptions, Secret};
+use strandline_redis::commands::table;
 use strandline_redis::resp::{Args, Reply};
+use strandline_redis::session::OwnedArgs;
 use strandline_replication::cluster::{
     ClusterMap, DEFAULT_DATABASE, MapChange, NodeEntry, RoleChange, SlotSet,
 };
@@ -44,6 +47,8 @@ const BUSY_MAX: Duration = Duration::from_secs(30);
 
 const NEEDS_SECRET: &str = "nodes on different machines must authenticate each other; give all of \
      them the same --cluster-secret-file";
+const NEEDS_LOGIN: &str = "it requires a password; log in as a user who may run CLUSTER MEET on \
+     both nodes, or give all nodes the same --cluster-secret-file";
 const NEEDS_IDS: &str = "this cluster uses certificates, which name node ids; add the node with \
      `strandline cluster add`";
 
@@ -101,25 +106,35 @@ pub(crate) fn resume(server: &Arc<Server>) -> start::Result<()> {
     let Some(membership) = server.forming().map(Forming::get) else { return Ok(()) };
     let Some(member) = &membership.member else { return Ok(()) };
     let config = server.config().clone();
-    let mut nodes = NodeList::parse(member.node, &member.nodes).map_err(start::Error::Cluster)?;
+    let joined = NodeList::parse(member.node, &member.nodes).map_err(start::Error::Cluster)?;
+
+    // The settings may give the node another address than the one with which it has joined.
+    let host = split_address(&joined.own().address).map_or("", |(host, _)| host);
+    let announced = own_entry(server, host).map_err(|reason| config.invalid("port", reason))?;
+    let own = NodeInfo { is_witness: joined.own().is_witness, ..announced.info(joined.own) };
+    let list = joined.all().map(|node| if node.id == own.id { &own } else { node }.to_string());
+    let list = list.collect::<Vec<_>>().join(",");
+    let mut nodes = NodeList::parse(member.node, &list).map_err(start::Error::Cluster)?;
     nodes.cluster.0 = member.cluster;
+
     let mut options =
         NodeOptions::with_nodes(nodes.clone()).join(!member.is_founder).mode(config.mode());
     if member.is_founder {
         options = options.founding(founding_map(&config, &nodes, &membership));
     }
-    if let Some(path) = config.path("cluster-secret-file") {
-        options = options.secret_file(path);
-    }
-    let own = nodes.own();
-    let host = split_address(&own.address).map_or("", |(host, _)| host);
-    let announced = own_entry(server, host).map_err(|reason| config.invalid("port", reason))?;
-    if (&announced.address, &announced.peer_address) != (&own.address, &own.peer_address) {
-        let reason = format!("this node joined its cluster as {own}, and must keep that address");
-        return Err(config.invalid("port", reason).into());
+    if let Some(secret) = config.cluster_secret()? {
+        options = options.secret(secret);
     }
     let listen = peer_listen(&config, &own.peer_address)?;
-    member::attach(server, Node::open(config.get("dir"), options.listen(listen.to_string()))?)
+    let node = Node::open(config.get("dir"), options.listen(listen.to_string()))?;
+    let known = node.map().and_then(|map| Some(map.nodes.get(&own.id)?.info(own.id)));
+    if let Some(known) = known.filter(|known| *known != own) {
+        tracing::warn!(
+            "the cluster knows this node as {known}; to record its new address, run `strandline \
+             cluster add {own}` on another node"
+        );
+    }
+    member::attach(server, node)
 }
 
 fn founding_map(config: &Config, nodes: &NodeList, membership: &Membership) -> ClusterMap {
@@ -199,7 +214,7 @@ fn secret(server: &Server) -> Result<Option<Secret>> {
     if config.path("cluster-tls-cert").is_some() {
         return Err(NEEDS_IDS.into());
     }
-    config.path("cluster-secret-file").map(Secret::load).transpose().map_err(|it| it.to_string())
+    config.cluster_secret().map_err(|error| error.to_string())
 }
 
 /// Runs `work` on a thread that may block. It finishes even if the client disconnects.
@@ -242,12 +257,16 @@ pub(crate) async fn found(server: &Arc<Server>, ip: IpAddr) -> Result<bool> {
 }
 
 /// `CLUSTER MEET`: puts this node and the one at the client address `address` into one cluster.
-/// Returns the name of that node.
-pub(crate) async fn meet(server: &Arc<Server>, address: String) -> Result<String> {
+/// Returns the name of that node. Without a cluster secret, `login` is presented to it.
+pub(crate) async fn meet(
+    server: &Arc<Server>,
+    address: String,
+    login: Option<Login>,
+) -> Result<String> {
     let met = blocking(server, move |server| {
         let started = Instant::now();
         while started.elapsed() < BUSY_MAX && !server.shutdown.is_asked() {
-            let met = try_to_meet(server, &address);
+            let met = try_to_meet(server, &address, login.as_ref());
             if let Some(name) = met.map_err(|reason| format!("cannot meet {address}: {reason}"))? {
                 return Ok(name);
             }
@@ -260,7 +279,7 @@ pub(crate) async fn meet(server: &Arc<Server>, address: String) -> Result<String
 }
 
 /// Makes one attempt. Returns `None` if one of the nodes is busy.
-fn try_to_meet(server: &Arc<Server>, given: &str) -> Result<Option<String>> {
+fn try_to_meet(server: &Arc<Server>, given: &str, login: Option<&Login>) -> Result<Option<String>> {
     let secret = secret(server)?;
     let address = handshake::resolve(given).map_err(|error| error.to_string())?;
     if secret.is_none() && is_public(address.ip()) {
@@ -270,7 +289,7 @@ fn try_to_meet(server: &Arc<Server>, given: &str) -> Result<Option<String>> {
     // kept, because a certificate may have to match it.
     let target = if secret.is_some() { given.to_owned() } else { address.to_string() };
     let config = server.config().clone();
-    let call = |request| match handshake::call(&config, &target, secret.as_ref(), &request) {
+    let call = |request| match handshake::call(&config, &target, secret.as_ref(), login, &request) {
         Ok(Response::Refused(reason)) => Err(reason),
         response => response.map_err(|error| error.to_string()),
     };
@@ -287,6 +306,10 @@ fn try_to_meet(server: &Arc<Server>, given: &str) -> Result<Option<String>> {
                  restart it with an empty directory (node {name})"
             ));
         }
+
+        let ip = local_ip(server, address)?;
+        tokio::runtime::Handle::current().block_on(leave_loopback(server, ip))?;
+        let map = node.map().unwrap_or(map);
         let own = map.nodes.get(&node.id()).ok_or("this node has been removed from its cluster")?;
         let joined = call(Request::Invite { address: own.address.clone() })?;
         return Ok(matches!(joined, Response::Joined).then_some(name));
@@ -337,16 +360,62 @@ pub(crate) async fn handshake(
     if secret.is_none() && is_public(context.client.address.ip()) {
         return Err(NEEDS_SECRET.into());
     }
+    if secret.is_none() && !may_meet(context) {
+        return Err(NEEDS_LOGIN.into());
+    }
     let response = match challenge.open(secret.as_ref(), args)? {
         Request::Describe => describe(server),
         Request::Admit { entry, slots } => {
             admit(server, context.client.local_address.ip(), *entry, slots).await
         }
         // If it has joined another cluster meanwhile, meeting reports that.
-        Request::Invite { address } => meet(server, address).await.map(|_| Response::Joined),
+        Request::Invite { address } => {
+            let login = context.state.credentials.clone();
+            meet(server, address, login).await.map(|_| Response::Joined)
+        }
     };
     challenge.answer(secret.as_ref(), &response.unwrap_or_else(Response::Refused), reply);
     Ok(())
+}
+
+/// Returns whether the caller has logged in as a user that could send `CLUSTER MEET` itself.
+fn may_meet(context: &Context<'_>) -> bool {
+    let cluster = table::COMMANDS.iter().find(|command| command.name == "cluster");
+    let cluster = cluster.expect("CLUSTER is in the table");
+    let args = OwnedArgs::new([table::new_name(cluster).unwrap_or("cluster").as_bytes(), b"meet"]);
+    let login = &context.state.login;
+    login.is_authenticated() && login.check(cluster, args.args()).is_ok()
+}
+
+/// Makes the only node of a cluster announce `ip` in place of a loopback address. It has one if
+/// its slots were assigned over localhost, before it was known where its peers would be.
+async fn leave_loopback(server: &Arc<Server>, ip: IpAddr) -> Result {
+    let (Some(forming), Some(node)) = (server.forming(), server.node()) else { return Ok(()) };
+    let Some(map) = node.map().filter(|map| map.nodes.len() == 1) else { return Ok(()) };
+    let entry = own_entry(server, &ip.to_canonical().to_string())?;
+    let info = entry.info(node.id());
+    let is_pinned = map.nodes.iter().any(|(id, own)| own.info(*id).is_loopback());
+    if !is_pinned || info.is_loopback() {
+        return Ok(());
+    }
+
+    // The peer port was bound when the cluster was founded, and follows only a wildcard.
+    let listen = peer_listen(&server.config(), &map.nodes[&node.id()].peer_address);
+    if !is_public(listen.map_err(|error| error.to_string())?.ip()) {
+        return Err(format!(
+            "node {} listens for peers only on loopback; restart it with --peer-listen",
+            entry.address
+        ));
+    }
+
+    // The file comes first: if the map is not changed, the next MEET repeats both steps.
+    let _turn =
+        forming.turn.try_lock().map_err(|_| "another CLUSTER MEET is running; try again")?;
+    forming.change(|membership| {
+        membership.member.iter_mut().for_each(|member| member.nodes = info.to_string());
+    })?;
+    let change = MapChange::AddNode { id: node.id(), entry };
+    node.change_map(change).await.map(drop).map_err(|error| error.to_string())
 }
 
 fn describe(server: &Server) -> Result<Response> {
@@ -385,6 +454,8 @@ async fn admit(
     let Some(node) = server.node().filter(|node| has_founded && node.map().is_some()) else {
         return Ok(Response::Busy);
     };
+    leave_loopback(server, ip).await?;
+
     let (name, avoid) = (entry.name.clone(), node.liveness().suspected.clone());
     let change = MapChange::Role(RoleChange::Join { entry, slots, avoid });
     let map = node.change_map(change).await.map_err(|error| error.to_string())?;

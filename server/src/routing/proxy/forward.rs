@@ -4,13 +4,14 @@
 //! connection breaks after it was sent, a read is repeated too, but a write gets `UNKNOWN`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use strandline_client::{Cause, Failure, split_replies};
 use strandline_node::breaker::CircuitBreaker;
-use strandline_node::clock;
+use strandline_node::{NodeId, clock};
 use strandline_redis::commands::Command;
 use strandline_redis::resp::Protocol;
 use strandline_replication::cluster::{DEFAULT_DATABASE, Health};
@@ -29,6 +30,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 const BREAKER_COOLDOWN: Duration = Duration::from_millis(100);
 
 const NO_LEADER: &str = "CLUSTERDOWN the slot has no leader; the command was not executed";
+const NO_MEMORY: &str = "OOM the replies of this pipeline do not fit into maxmemory-clients at \
+     present; send fewer commands at once";
 const REROUTED: &str = "TRYAGAIN the slot's leader has changed; the command was not executed";
 
 /// The circuit breakers for connecting to nodes, by address. All clients share them.
@@ -75,9 +78,25 @@ impl Cluster<'_> {
         self.routing().is_sharded(self.database)
     }
 
+    fn node_at(&self, address: &str) -> Option<NodeId> {
+        self.server.peers.node_at(self.routing().map()?, address)
+    }
+
     fn is_down(&self, address: &str) -> bool {
         let routing = self.routing();
-        routing.node_at(address).is_none_or(|node| routing.liveness().health(node) == Health::Down)
+        self.node_at(address).is_none_or(|node| routing.liveness().health(node) == Health::Down)
+    }
+
+    /// Returns the address of this node if it has the data of an unsharded database. Its replica
+    /// learns the outcome of a write even if the leader fails, which a connection to the leader
+    /// would not.
+    pub(super) fn own_replica<'r>(&self, routing: &'r Routing) -> Option<&'r str> {
+        if routing.is_sharded(self.database) {
+            return None;
+        }
+
+        self.server.serving(self.database).pop().filter(|store| store.has_data())?;
+        routing.address(self.server.node()?.id())
     }
 
     /// Returns the arguments of the `SELECT` commands that lead to the client's database after
@@ -299,11 +318,13 @@ impl Forwarder {
         let (mut redirects, mut deadline) = (BTreeMap::<u16, String>::new(), None);
         loop {
             let routing = cluster.routing();
+            // A replica that has refused a request may be unable to serve any, so retries skip it.
+            let own = cluster.own_replica(&routing).filter(|_| deadline.is_none());
             let mut by_address: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
             for &at in &pending {
                 let slot = requests[at].slot;
                 let redirect = redirects.get(&slot).map(String::as_str);
-                match redirect.or_else(|| routing.address_of(cluster.database, slot)) {
+                match redirect.or(own).or_else(|| routing.address_of(cluster.database, slot)) {
                     Some(address) => by_address.entry(address).or_default().push(at),
                     None => outcomes[at] = Outcome::Refused(error(NO_LEADER)),
                 }
@@ -322,7 +343,7 @@ impl Forwarder {
             let moved = pending.iter().filter_map(|at| match &outcomes[*at] {
                 // A script can invent this reply, and the client's password must go only to nodes.
                 Outcome::Moved(to) => {
-                    Some((requests[*at].slot, routing.address(routing.node_at(to)?)?.to_owned()))
+                    Some((requests[*at].slot, routing.address(cluster.node_at(to)?)?.to_owned()))
                 }
                 _ => None,
             });
@@ -376,7 +397,7 @@ impl Forwarder {
     ) -> (Option<Upstream>, Vec<Outcome>) {
         let mut upstream = match upstream {
             Some(upstream) => upstream,
-            None => match self.connect(cluster.server, address).await {
+            None => match self.connect(cluster, address).await {
                 Ok(upstream) => upstream,
                 Err(outcome) => return (None, vec![outcome; requests.len()]),
             },
@@ -389,11 +410,14 @@ impl Forwarder {
         };
         let bytes = requests.iter().map(|request| &request.bytes[..]).collect::<Vec<_>>().concat();
         let (counts, mut replies) = (requests.iter().map(|it| it.reply_count), Vec::new());
-        let result = upstream.exchange(&bytes, counts, &mut replies, gives_up).await;
+        let result = upstream
+            .exchange(&bytes, counts, &mut replies, server.client_memory.share(), gives_up)
+            .await;
         let mut replies = replies.into_iter();
         let outcome = |request: &&Request| match (replies.next(), &result) {
-            (Some(replies), _) => {
-                request.judge(replies, |to| cluster.routing().node_at(to).is_some())
+            (Some(replies), _) => request.judge(replies, |to| cluster.node_at(to).is_some()),
+            (None, Err(cause)) if request.is_read && cause.kind() == ErrorKind::OutOfMemory => {
+                Outcome::Final(error(NO_MEMORY))
             }
             (None, Err(cause)) if request.is_read => unreachable_node(address, cause),
             (None, _) => Outcome::Final(error(UNKNOWN)),
@@ -403,15 +427,26 @@ impl Forwarder {
     }
 
     /// Opens a connection. Its error is the outcome of the requests that needed it.
-    async fn connect(&self, server: &Server, address: &str) -> Result<Upstream, Outcome> {
+    async fn connect(&self, cluster: &Cluster<'_>, address: &str) -> Result<Upstream, Outcome> {
+        let server = cluster.server;
         if !server.proxy_breakers.allows(address) {
             return Err(unreachable_node(address, &"it has failed repeatedly"));
         }
         let mut replies = Vec::new();
         let connecting = async {
-            let mut upstream = Upstream::connect(address).await?;
+            let is_tls = server.config().is_tls_only();
+            let tls = is_tls.then(|| server.config().outgoing_tls());
+            let tls = tls.transpose().map_err(std::io::Error::other)?;
+            let fitting =
+                cluster.node_at(address).map(|id| server.peers.address(id, address, is_tls));
+            let mut upstream =
+                Upstream::connect(fitting.as_deref().unwrap_or(address), tls).await?;
+
             let (bytes, counts) = (self.handshake.concat(), self.handshake.iter().map(|_| 1));
-            upstream.exchange(&bytes, counts, &mut replies, |_| false).await.map(|()| upstream)
+            upstream
+                .exchange(&bytes, counts, &mut replies, server.client_memory.share(), |_| false)
+                .await
+                .map(|()| upstream)
         };
         let connected = timeout(server.write_timeout(), connecting).await;
         let connected = connected.unwrap_or_else(|elapsed| Err(elapsed.into()));

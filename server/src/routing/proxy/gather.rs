@@ -168,7 +168,10 @@ impl Visitor<'_> {
 
     async fn broadcast(&mut self) -> Result<Vec<u8>> {
         let routing = self.cluster.routing();
-        let leaders = routing.leaders(self.cluster.database);
+        let mut leaders = routing.leaders(self.cluster.database);
+        // The client's writes and scripts go there, if this node has a replica.
+        leaders.extend(self.cluster.own_replica(&routing).filter(|own| !leaders.contains(own)));
+
         let name = table::own_name(self.args.at(0));
         let is_function = name == "function";
         let is_blocking = name != "script" && !is_function;
@@ -213,7 +216,7 @@ fn number(text: &[u8]) -> Option<u64> {
 }
 
 /// Returns the content of a bulk string.
-fn bulk(reply: &[u8]) -> Option<&[u8]> {
+pub(super) fn bulk(reply: &[u8]) -> Option<&[u8]> {
     let start = reply.strip_prefix(b"$")?.iter().position(|byte| *byte == b'\n')? + 2;
     reply.get(start..)?.strip_suffix(b"\r\n")
 }

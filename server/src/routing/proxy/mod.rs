@@ -20,9 +20,11 @@ mod plan;
 mod upstream;
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
-use strandline_client::split_replies;
+use strandline_client::{split_array, split_replies};
 use strandline_redis::commands::{Command, Handler};
+use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::resp::{Args, Protocol, Reply};
 
 pub use forward::{Breakers, Cluster};
@@ -35,6 +37,12 @@ use crate::routing::CROSS_SLOT;
 /// A batch is forwarded when it reaches this many commands or [`BATCH_LEN_MAX`] bytes.
 const BATCH_COMMANDS_MAX: usize = 256;
 const BATCH_LEN_MAX: usize = 1 << 20;
+
+/// The replies of a batch are buffered together, so the number of its commands is chosen to make
+/// them about this long, if they are like those of the previous batch.
+const REPLIES_LEN_TARGET: usize = 1 << 20;
+/// The most commands in a client's first batch.
+const FIRST_BATCH_COMMANDS_MAX: usize = 16;
 
 const OK: &[u8] = b"+OK\r\n";
 const ABORTED: &str = "EXECABORT Transaction discarded because of previous errors.";
@@ -60,6 +68,8 @@ pub struct Proxy {
     /// The commands that will be forwarded together, and their size in bytes.
     batch: Vec<Plan>,
     batch_len: usize,
+    /// The mean length of the replies to the previous batch.
+    reply_len: Option<usize>,
     transaction: Option<Transaction>,
     /// The slots of the watched keys.
     watched: BTreeSet<u16>,
@@ -107,7 +117,9 @@ impl Proxy {
 
     /// Returns whether the batch must be forwarded before another command is added.
     pub fn is_full(&self) -> bool {
-        self.batch.len() >= BATCH_COMMANDS_MAX || self.batch_len >= BATCH_LEN_MAX
+        let fitting =
+            self.reply_len.map_or(FIRST_BATCH_COMMANDS_MAX, |len| REPLIES_LEN_TARGET / len);
+        self.batch.len() >= fitting.min(BATCH_COMMANDS_MAX) || self.batch_len >= BATCH_LEN_MAX
     }
 
     /// Returns whether the batch ends with a command that may wait without a limit.
@@ -173,11 +185,19 @@ impl Proxy {
                 self.forwarder.unwatch();
                 reply.clone()
             }
+            [Plan::Tail(request, args, keys)] => {
+                let resolved = self.resolve_last_ids(cluster, args.args(), keys.clone()).await;
+                let request = resolved.as_ref().unwrap_or(request);
+                self.forwarder.execute(cluster, &[request]).await.remove(0)
+            }
             [Plan::Gather(kind, args)] => kind.run(&mut self.forwarder, cluster, args.args()).await,
             _ => {
                 let requests: Vec<&Request> = batch.iter().flat_map(Plan::requests).collect();
                 let mut replies = self.forwarder.execute(cluster, &requests).await.into_iter();
-                return batch.iter().map(|plan| plan.merge(&mut replies)).collect();
+                let merged: Vec<_> = batch.iter().map(|plan| plan.merge(&mut replies)).collect();
+                let len: usize = merged.iter().map(Vec::len).sum();
+                self.reply_len = len.checked_div(merged.len()).map(|mean| mean.max(1));
+                return merged;
             }
         };
         vec![reply]
@@ -186,6 +206,32 @@ impl Proxy {
     /// Closes the connections to the nodes, after [`forward`](Self::forward) was cancelled.
     pub fn disconnect(&mut self) {
         self.forwarder.disconnect();
+    }
+
+    /// Replaces each `$` of an `XREAD` by the id of the last entry of its stream, so that the command
+    /// can be repeated on another node. Returns `None` if an id cannot be read.
+    async fn resolve_last_ids(
+        &mut self,
+        cluster: &Cluster<'_>,
+        args: Args<'_>,
+        keys: Range<usize>,
+    ) -> Option<Request> {
+        let read =
+            |key: &[u8], bytes| Request { is_read: true, ..Request::write(slot_of(key), bytes) };
+        let mut words: Vec<Vec<u8>> = args.from(0).map(<[u8]>::to_vec).collect();
+        for (key_at, id_at) in keys.clone().zip(keys.end..).filter(|(_, at)| args.at(*at) == b"$") {
+            let key = args.at(key_at);
+            let last = read(key, encode([&b"xrevrange"[..], key, b"+", b"-", b"count", b"1"]));
+            let reply = self.forwarder.execute(cluster, &[&last]).await.pop()?;
+            let id = match split_array(&reply)?.first() {
+                Some(entry) => gather::bulk(split_array(entry)?.first()?)?,
+                None => b"0-0",
+            };
+            words[id_at] = id.to_vec();
+        }
+
+        let bytes = encode(words.iter().map(Vec::as_slice));
+        Some(Request { is_blocking: true, ..read(args.at(keys.start), bytes) })
     }
 
     async fn exec(&mut self, cluster: &Cluster<'_>, request: &Request) -> Vec<u8> {

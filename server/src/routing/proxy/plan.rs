@@ -1,6 +1,7 @@
 //! Splits a command into requests for single slots, and merges their replies.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use strandline_client::split_array;
@@ -25,6 +26,9 @@ pub(super) enum Plan {
     Reply(Vec<u8>),
     /// It passes the command on unchanged.
     Single(Request),
+    /// It passes on an `XREAD` that waits for new entries, after replacing each `$` by an id. The
+    /// range has the positions of the keys.
+    Tail(Request, OwnedArgs, Range<usize>),
     /// It sends one request for each slot. The positions say where the keys of each came from.
     Split { merge: Merge, requests: Vec<Request>, positions: Vec<Vec<usize>> },
     /// It visits every group.
@@ -78,12 +82,15 @@ impl Plan {
             Some(merge) => Self::split(merge, command, args),
             None => {
                 let mut request = Request::of(command, slot, encode(args.from(0)));
-                request.is_blocking = BlockingRequest::parse(command, args).is_some();
+                let blocking = BlockingRequest::parse(command, args);
+                request.is_blocking = blocking.is_some();
                 request.waits_for_new_entries = request.is_blocking
                     && command.name == "xread"
                     && args.from(1).any(|it| it == b"$");
                 if command.has(Trait::Watches) {
                     Self::Watch(request)
+                } else if let Some(blocking) = blocking.filter(|_| request.waits_for_new_entries) {
+                    Self::Tail(request, OwnedArgs::new(args.from(0)), blocking.keys)
                 } else {
                     Self::Single(request)
                 }
@@ -106,7 +113,7 @@ impl Plan {
     }
 
     pub(super) fn is_blocking(&self) -> bool {
-        matches!(self, Self::Single(request) if request.is_blocking)
+        matches!(self, Self::Single(request) | Self::Tail(request, ..) if request.is_blocking)
     }
 
     /// Returns the requests of a command that shares its batch with others.

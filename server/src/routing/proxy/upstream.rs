@@ -4,10 +4,12 @@
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use strandline_client::Scanner;
+use strandline_client::{Scanner, Tls};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
+
+use crate::connection::socket::Stream;
+use crate::overload::MemoryShare;
 
 /// The most bytes of replies that one exchange may buffer. The largest single reply has 256 MiB.
 const REPLIES_LEN_MAX: usize = 320 << 20;
@@ -20,20 +22,18 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(super) struct Upstream {
-    stream: TcpStream,
+    stream: Stream,
     input: Vec<u8>,
 }
 
 impl Upstream {
-    pub(super) async fn connect(address: &str) -> io::Result<Self> {
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
-        Ok(Self { stream, input: Vec::new() })
+    pub(super) async fn connect(address: &str, tls: Option<Tls>) -> io::Result<Self> {
+        Ok(Self { stream: Stream::connect(address, tls).await?, input: Vec::new() })
     }
 
     /// Returns whether the node has closed an idle connection. A write sent on it would needlessly
     /// end with an unknown outcome.
-    pub(super) fn is_closed(&self) -> bool {
+    pub(super) fn is_closed(&mut self) -> bool {
         !self.stream.try_read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     }
 
@@ -41,16 +41,23 @@ impl Upstream {
     ///
     /// # Errors
     ///
-    /// If the connection fails, or `gives_up` returns true for the time since the last byte. The
-    /// replies so far are valid, but the connection must not be used again.
+    /// If the connection fails, the replies outgrow `share`, or `gives_up` returns true for the
+    /// time since the last byte. The replies so far are valid, but the connection must not be used
+    /// again.
     pub(super) async fn exchange(
         &mut self,
         requests: &[u8],
         counts: impl Iterator<Item = usize>,
         replies: &mut Vec<Vec<u8>>,
+        mut share: MemoryShare,
         gives_up: impl Fn(Duration) -> bool,
     ) -> io::Result<()> {
-        let ((mut reader, mut writer), input) = (self.stream.split(), &mut self.input);
+        let (mut reader, mut writer) = tokio::io::split(&mut self.stream);
+        let input = &mut self.input;
+        let send = async {
+            writer.write_all(requests).await?;
+            writer.flush().await
+        };
         let receive = async {
             let mut scanner = Scanner::new(REPLIES_LEN_MAX);
             let (mut end, mut heard) = (0, Instant::now());
@@ -62,8 +69,10 @@ impl Upstream {
                         missing -= 1;
                         continue;
                     }
-                    if input.len() > REPLIES_LEN_MAX {
-                        return Err(io::Error::other("the replies of one pipeline are too large"));
+                    // The complete replies have been copied.
+                    share.set(input.len() + start);
+                    if input.len() > REPLIES_LEN_MAX || share.must_stop_growing() {
+                        return Err(ErrorKind::OutOfMemory.into());
                     }
                     input.reserve(READ_LEN);
                     match timeout(CHECK_INTERVAL, reader.read_buf(input)).await {
@@ -81,7 +90,7 @@ impl Upstream {
             Ok(())
         };
         // The node stops reading while its replies are unread, so both must happen at once.
-        tokio::try_join!(writer.write_all(requests), receive)?;
+        tokio::try_join!(send, receive)?;
         self.input.clear();
         self.input.shrink_to(READ_LEN);
         Ok(())

@@ -26,7 +26,7 @@ async function load(path) {
 
 function showHealth() {
   const [problem, ...others] = status.problems;
-  const severity = problem?.severity ?? (status.groups.length ? "ok" : "info");
+  const severity = problem?.severity ?? (status.summary.startsWith("All is well") ? "ok" : "info");
   // Advice marks commands with backticks.
   const advice = problem?.advice.split("`").map((part, index) => (index % 2 ? html("code", {}, part) : part));
   const more = others.slice(0, 3).map((other) => html("li", {}, icon(other.severity), capitalize(other.description)));
@@ -46,6 +46,7 @@ function showFigures() {
     Keys: isCounted ? count(sum(status.groups.map((group) => group.keys))) : NONE,
     "On disk": bytes(sum(reports.flatMap((report) => report.replicas.map((it) => it.stored_bytes)))),
     Clients: count(sum(reports.map((report) => report.clients))),
+    "Slow commands": count(sum(reports.map((report) => report.slow_commands))),
     "Last backup": lastBackupMs ? `${age((status.time_ms - lastBackupMs) / 1000)} ago`
       : status.backup ? "none yet" : "not set up",
   };
@@ -76,6 +77,7 @@ function showNodes() {
     ["Commands/s", "number optional", ({ report }) => count(report?.activity.commands_per_s)],
     ["p99", "number optional", ({ report }) => micros(report?.activity.latency_p99_us)],
     ["Memory", "number optional", ({ report }) => bytes(report?.memory_bytes)],
+    ["Free disk", "number optional", ({ report }) => bytes(report?.disk_free_bytes)],
     ["Uptime", "number optional", ({ report }) => (report ? age(report.uptime_s) : NONE)],
   ];
   const up = status.nodes.filter((node) => node.is_up).length;

@@ -1,0 +1,53 @@
+//! The limits on the memory that clients can make the server hold.
+
+use super::harness::Server;
+use crate::common::process::{Client, own_port};
+
+#[test]
+fn each_class_of_client_has_its_output_limit() {
+    let server = Server::start("");
+    let mut admin = server.client();
+    let mut set_limit = |limit: &str| {
+        assert_eq!(admin.ask(&format!("config set client-output-buffer-limit '{limit}'")), "OK");
+    };
+
+    set_limit("normal 100kb 0 0");
+    let mut client = server.client();
+    assert_eq!(client.ask("setrange large 199999 x"), "200000");
+    assert_eq!(client.ask("getrange large 0 49999").len(), 50_000);
+    client.send("get large");
+    assert!(client.take().is_err());
+
+    let message = "x".repeat(1 << 20);
+    let publish = format!("*3\r\n$7\r\npublish\r\n$1\r\nc\r\n${}\r\n{message}", message.len());
+    for limit in ["pubsub 2mb 0 0", "pubsub 0 2mb 0"] {
+        set_limit(limit);
+        let (mut subscriber, mut publisher) = (server.client(), server.client());
+        subscriber.ask("subscribe c");
+        // That is more than the sockets hold, and less than the default limit.
+        (0..24).for_each(|_| drop(publisher.ask(&publish)));
+        publisher.await_answer("pubsub numsub c", "c 0");
+    }
+    assert!(admin.ask("info stats").contains("evicted_clients:3\r"));
+}
+
+#[test]
+fn the_budget_drops_stalled_clients_but_not_a_prompt_reader() {
+    let port = own_port();
+    let server = Server::start(&format!(
+        "--maxmemory-clients 4mb --cluster-enabled yes --cluster-port {} --forward-port {port}",
+        own_port()
+    ));
+    let mut admin = server.client();
+    assert_eq!(admin.ask("cluster addslotsrange 0 16383"), "OK");
+    admin.await_answer("setrange large 11999999 x", "12000000");
+    assert_eq!(admin.ask("get large").len(), 12_000_000);
+
+    // One client never completes its request, and one never reads its reply from the proxy.
+    let mut sender = server.client();
+    sender.send(&format!("*2\r\n$4\r\necho\r\n$9000000\r\n{}", "x".repeat(6 << 20)));
+    admin.await_word("info stats", "evicted_clients:1\r");
+    let mut reader = Client::connect(port).unwrap();
+    reader.send("get large\r\nget large");
+    admin.await_word("info stats", "evicted_clients:2\r");
+}

@@ -1,0 +1,108 @@
+//! The steps by which a deployment grows and changes.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use super::harness::{Node, assert_has};
+use crate::cluster::harness::{Cluster, strandline};
+use crate::common::directory::Directory;
+use crate::common::process::own_port;
+
+/// Returns the path and the length of every file below `dir`.
+fn files(dir: &Path) -> BTreeSet<(PathBuf, u64)> {
+    let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let below = |path: PathBuf| {
+        let len = path.metadata().unwrap().len();
+        if path.is_dir() { files(&path) } else { [(path, len)].into() }
+    };
+    entries.flat_map(below).collect()
+}
+
+#[track_caller]
+fn run(line: &str) {
+    let output = strandline(&line.split(' ').collect::<Vec<_>>());
+    assert!(output.status.success(), "{line}: {output:?}");
+}
+
+#[test]
+fn a_single_server_grows_into_a_cluster_and_gets_a_new_secret() {
+    let mut first = Node::start_with(|_, port, _| format!("--port {port}"));
+    first.run("set key value");
+    first.run("acl setuser app on >word +get ~*");
+    first.kill();
+
+    let own = format!("1=127.0.0.1:{}@{}", first.port, own_port());
+    let (before, dir) = (files(&first.dir.0), first.dir.0.display().to_string());
+    for flags in [
+        format!("--cluster {own},2=127.0.0.1:1@2"),
+        format!("--cluster {own} --join"),
+        format!("--cluster {own} --cluster-enabled yes"),
+        format!("--cluster {own} --cluster-secret-file missing"),
+    ] {
+        let line = format!("serve --dir {dir} --port {} --node-id 1 {flags}", first.port);
+        assert!(!strandline(&line.split(' ').collect::<Vec<_>>()).status.success(), "{flags}");
+        assert_eq!(files(&first.dir.0), before, "{flags}");
+    }
+
+    let secrets = Directory::new();
+    let [old, new] = ["a", "b"].map(|letter| {
+        let path = secrets.sibling(letter);
+        fs::write(&path, letter.repeat(32)).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+        path.display().to_string()
+    });
+    let founder = format!("--port {} --node-id 1 --cluster {own}", first.port);
+    first.restart_with(&format!(
+        "{founder} --cluster-secret-file {old} --cluster-other-secret-file {new}"
+    ));
+    first.client().await_answer("get key", "value");
+
+    // Halfway through a rotation, the two nodes present different secrets.
+    let mut entry = String::new();
+    let second = Node::start_with(|_, port, peer_port| {
+        entry = format!("2=127.0.0.1:{port}@{peer_port}");
+        format!(
+            "--port {port} --node-id 2 --cluster {entry} --join --cluster-secret-file {new} \
+             --cluster-other-secret-file {old}"
+        )
+    });
+    run(&format!("cluster add {entry} --node 127.0.0.1:{}", first.port));
+    second.client().await_answer("get key", "value");
+    second.client().await_answer("auth app word", "OK");
+}
+
+#[test]
+fn all_nodes_of_a_sharded_cluster_change_their_addresses() {
+    let mut cluster = Cluster::launch(2, &[], |_| "cluster-enabled = true");
+    cluster.client(0).await_answer("set b 1", "OK");
+    (0..2).for_each(|index| cluster.kill(index));
+    cluster.renumber(&[0, 1]);
+    (0..2).for_each(|index| cluster.restart(index));
+
+    let settings = fs::read_to_string(cluster.settings(0)).unwrap();
+    let list = settings.lines().find_map(|line| line.strip_prefix("cluster = ")).unwrap();
+    for entry in list.trim_matches(['"', '\'']).split(',') {
+        run(&format!("cluster add {entry} --node 127.0.0.1:{}", cluster.ports[0]));
+    }
+    let mut client = cluster.client(0);
+    client.await_answer("get a", &format!("-MOVED 15495 127.0.0.1:{}", cluster.ports[1]));
+    assert_has(client.ask("status"), "\"copies_wanted\":3");
+    client.await_word("status", "too few nodes");
+}
+
+#[test]
+fn a_node_that_has_met_its_cluster_changes_its_address() {
+    let [first, mut second] = ["", ""].map(Node::start);
+    first.run("cluster addslotsrange 0 16383");
+    assert_eq!(first.meet(&second), "OK");
+    first.client().await_answer("set a 1", "OK");
+
+    let (port, peer_port) = (own_port(), own_port());
+    second.restart_with(&format!("--port {port} --cluster-port {peer_port} --cluster-enabled yes"));
+    run(&format!("cluster add 2=127.0.0.1:{port}@{peer_port} --node 127.0.0.1:{}", first.port));
+    // A write needs both nodes.
+    first.client().await_answer("set a 2", "OK");
+    assert_has(first.ask("cluster nodes"), &format!("127.0.0.1:{port}@"));
+}
