@@ -217,12 +217,16 @@ impl Db {
     pub fn checkpoint(&self, path: impl AsRef<Path>) -> Result<Position> {
         let (path, engine) = (path.as_ref(), self.store().current()?);
         self.store().writer()?.check_writable()?;
+        let mut wal = strandline_wal::Options::default();
         let disk: Arc<dyn Disk> = match self.store().simulated_disk() {
-            Some(disk) => Arc::clone(disk),
+            Some(disk) => {
+                wal.new_log_id = crate::testing::log_id(path);
+                Arc::clone(disk)
+            }
             // The destination may be another file system, and plain fsync works on all of them.
             None => Arc::new(RealDisk::open(path, Some(SyncMethod::PortableFsync))?),
         };
-        let index = engine.checkpoint_to(Arc::clone(&disk), path, Default::default())?;
+        let index = engine.checkpoint_to(Arc::clone(&disk), path, wal)?;
 
         // Without the state of replication, the copy is an ordinary store.
         if !engine.machine_state().is_empty() {

@@ -108,6 +108,13 @@ impl Options {
         self
     }
 
+    /// Changes settings of the engine and the WAL, for the project's fuzzer and benchmarks.
+    #[doc(hidden)]
+    pub fn with_engine(mut self, change: impl FnOnce(&mut DbOptions)) -> Self {
+        change(&mut self.engine);
+        self
+    }
+
     /// Opens the store in the directory `path`, creating it if necessary.
     ///
     /// # Errors
@@ -123,7 +130,7 @@ impl Options {
             return crate::read_only::open(path.as_ref(), self);
         }
 
-        let disk = RealDisk::open(path.as_ref(), None)?;
+        let disk = RealDisk::open(path.as_ref(), self.engine.sync_method)?;
         let disk = strandline_engine::with_reserve(Arc::new(disk), path.as_ref());
         Db::open_on(disk, path.as_ref(), self)
     }

@@ -1,16 +1,16 @@
 //! Crash testing for code that uses a store.
 //!
 //! [`crash_test`] runs your code on a simulated disk in memory, and cuts the power at each I/O
-//! operation in turn. After a power cut, any subset of the unsynced sectors and directory changes
-//! may survive. This finds updates that should have been one batch or transaction, and writes that
-//! were acknowledged before they were durable.
+//! operation in turn. For each cut, it tries the ways in which the unsynced writes can be lost.
+//! This finds updates that should have been one batch or transaction, and writes that were
+//! acknowledged before they were durable.
 
 use std::fmt::Debug;
 use std::path::Path;
 use std::sync::Arc;
 
 use strandline_wal::disk::SimulatedDisk;
-use strandline_wal::disk::simulated::Fault;
+use strandline_wal::disk::simulated::{Fault, PER_MILLE, Survival};
 
 use crate::{Db, Options, Result};
 
@@ -22,6 +22,12 @@ use crate::{Db, Options, Result};
 pub struct TestDisk(Arc<SimulatedDisk>);
 
 impl TestDisk {
+    /// Wraps a disk into which the caller injects faults itself.
+    #[doc(hidden)]
+    pub fn new(disk: Arc<SimulatedDisk>) -> Self {
+        Self(disk)
+    }
+
     /// Opens the store at `path`, an absolute path on this disk, with the default options.
     ///
     /// # Errors
@@ -47,22 +53,34 @@ impl TestDisk {
 
         let mut options = options.clone();
         options.engine.background = false;
-        // A random id would make the bytes on disk differ between runs.
-        options.engine.wal.new_log_id = 1;
-        Db::open_on(self.0.mount(), path.as_ref(), &options)
+        options.engine.wal.new_log_id = log_id(path.as_ref());
+        let disk = strandline_engine::with_reserve(self.0.mount(), path.as_ref());
+        Db::open_on(disk, path.as_ref(), &options)
     }
 }
 
-/// Runs `workload` once for each of its I/O operations, with a power cut at that operation, and
-/// calls `check` after each. A last run cuts the power after the workload has finished. Returns the
-/// number of runs.
+/// Returns the id for a new WAL on a simulated disk. A random one would make the bytes on disk
+/// differ between runs.
+pub(crate) fn log_id(dir: &Path) -> u64 {
+    u64::from(crc32fast::hash(dir.as_os_str().as_encoded_bytes())) + 1
+}
+
+/// Runs `workload` once for each of its I/O operations, with a power cut at that operation. A
+/// last run cuts the power after the workload has finished. Returns the number of calls of `check`,
+/// which is called for each of these outcomes of each cut:
+///
+/// - All unsynced writes and directory changes survive.
+/// - Each suffix of them is lost, up to all of them.
+/// - Each one of them is lost, while the later ones survive.
+/// - A random half of their sectors is lost.
 ///
 /// Each run starts with an empty disk and a default `S`. The workload notes in `S` what the store
 /// has acknowledged, and returns at its first error. The check reopens the store and compares it
 /// with `S`. The write that was in progress may or may not have survived.
 ///
-/// The time grows with the square of the workload's length, so keep it to tens of writes. A failure
-/// repeats in every run of the test if the workload is deterministic and uses one thread.
+/// The time grows with the square of the workload's length, and with the number of writes between
+/// syncs, so keep it to tens of writes. A failure repeats in every run of the test if the workload
+/// is deterministic and uses one thread.
 ///
 /// ```
 /// strandline::testing::crash_test(
@@ -80,38 +98,92 @@ impl TestDisk {
 ///
 /// # Panics
 ///
-/// If `check` fails or panics, or if `workload` fails while the power is on. The number of the
-/// operation is printed to standard error.
+/// If `check` fails or panics, or if `workload` fails while the power is on. The cut and its
+/// outcome are printed to standard error.
 pub fn crash_test<S: Default, E: Debug>(
     mut workload: impl FnMut(&TestDisk, &mut S) -> Result<(), E>,
     mut check: impl FnMut(&TestDisk, &S) -> Result<(), E>,
 ) -> u64 {
-    let mut operation = 0;
+    let (mut operation, mut checks) = (0, 0);
     loop {
         operation += 1;
-        let _report = ReportOnPanic(operation);
         let (disk, mut state) = (TestDisk(SimulatedDisk::new(operation)), S::default());
         disk.0.fail_at(operation, Fault::PowerCut);
-        let outcome = workload(&disk, &mut state);
-        let has_finished = disk.0.restart().is_none();
+        let ended = workload(&disk, &mut state);
+        let has_finished = !disk.0.is_down();
         if has_finished {
-            outcome.expect("the workload failed without a power cut");
-            disk.0.clear_faults();
-            disk.0.power_cut();
+            ended.expect("the workload failed without a power cut");
         }
-        check(&disk, &state).expect("the check failed after a power cut");
+
+        // On a copy, the writes that were in flight count as unsynced too.
+        let cut = disk.0.fork(operation);
+        for loss in Loss::all(&cut.unsynced_operations()) {
+            let _report = ReportOnPanic { operation, loss };
+            let disk = TestDisk(cut.fork(operation));
+            loss.inflict(&disk.0);
+            check(&disk, &state).expect("the check failed after a power cut");
+            checks += 1;
+        }
+
         if has_finished {
-            return operation;
+            return checks;
         }
     }
 }
 
-struct ReportOnPanic(u64);
+/// What a power cut does to the unsynced changes. The numbers are those of I/O operations.
+#[derive(Clone, Copy)]
+enum Loss {
+    Nothing,
+    Suffix(u64),
+    /// The disk wrote the later changes first.
+    Only(u64),
+    Torn,
+}
+
+impl Loss {
+    /// Lists the outcomes to try, given the unsynced operations in ascending order.
+    fn all(unsynced: &[u64]) -> Vec<Loss> {
+        let mut all: Vec<_> = unsynced.iter().copied().map(Loss::Suffix).collect();
+        all.push(Loss::Nothing);
+        if let Some((_, earlier)) = unsynced.split_last() {
+            all.extend(earlier.iter().copied().map(Loss::Only));
+            all.push(Loss::Torn);
+        }
+        all
+    }
+
+    fn inflict(self, disk: &SimulatedDisk) {
+        match self {
+            Loss::Nothing => disk.power_cut_losing(0..0),
+            Loss::Suffix(first) => disk.power_cut_losing(first..u64::MAX),
+            Loss::Only(operation) => disk.power_cut_losing(operation..operation + 1),
+            Loss::Torn => {
+                disk.set_survival(Survival::of(PER_MILLE / 2));
+                disk.power_cut();
+            }
+        }
+    }
+}
+
+struct ReportOnPanic {
+    operation: u64,
+    loss: Loss,
+}
 
 impl Drop for ReportOnPanic {
     fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("the crash test failed with a power cut at I/O operation {}", self.0);
+        if !std::thread::panicking() {
+            return;
         }
+
+        let lost = match self.loss {
+            Loss::Nothing => "nothing".into(),
+            Loss::Suffix(first) => format!("all unsynced changes from operation {first} on"),
+            Loss::Only(operation) => format!("only the unsynced change of operation {operation}"),
+            Loss::Torn => "half of the unsynced sectors".into(),
+        };
+        let operation = self.operation;
+        eprintln!("the crash test failed: a power cut at I/O operation {operation} lost {lost}");
     }
 }

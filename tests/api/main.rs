@@ -5,6 +5,7 @@
 mod basics;
 mod changes;
 mod cluster;
+mod crash_test;
 mod directory;
 mod follower;
 mod full_disk;

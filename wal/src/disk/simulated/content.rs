@@ -9,6 +9,8 @@
 //! durable write failed or the test corrupted the file. Such differences belong to no effect, so a
 //! later sync does not repair them and the next power cut exposes them.
 
+use std::ops::Range;
+
 use super::fault::Survival;
 use super::image::{Image, SECTOR, sectors_of};
 use super::pages::Pages;
@@ -30,8 +32,11 @@ pub(super) struct Content {
     cache: Image,
     /// The bytes that survive every power cut.
     durable: Image,
-    /// The changes that the next sync makes durable, oldest first.
-    unsynced: Vec<Effect>,
+    /// The changes that the next sync makes durable, oldest first, each with the number of the
+    /// operation that made it.
+    unsynced: Vec<(u64, Effect)>,
+    /// The number of the operation that is using the file.
+    pub(super) operation: u64,
     /// The number of open handles and in-flight writes. They keep an unlinked file alive.
     pub(super) users: usize,
 }
@@ -56,17 +61,17 @@ impl Content {
             return;
         }
         if offset + bytes.len() > self.cache.len() {
-            self.unsynced.push(Effect::Length(offset + bytes.len()));
+            self.unsynced.push((self.operation, Effect::Length(offset + bytes.len())));
         }
         let bytes = Pages::of(bytes);
         self.cache.write_pages(offset, &bytes);
-        self.unsynced.push(Effect::Write { offset, bytes });
+        self.unsynced.push((self.operation, Effect::Write { offset, bytes }));
     }
 
     /// Truncates the file, or extends it with zeros.
     pub(super) fn set_len(&mut self, len: usize) {
         self.cache.resize(len);
-        self.unsynced.push(Effect::Length(len));
+        self.unsynced.push((self.operation, Effect::Length(len)));
     }
 
     /// Makes all unsynced effects durable.
@@ -74,7 +79,7 @@ impl Content {
         if self.unsynced.is_empty() {
             return;
         }
-        for effect in std::mem::take(&mut self.unsynced) {
+        for (_, effect) in std::mem::take(&mut self.unsynced) {
             match effect {
                 Effect::Write { offset, bytes } => self.durable.write_pages(offset, &bytes),
                 Effect::Length(len) => self.durable.resize(len),
@@ -91,10 +96,10 @@ impl Content {
         let keeps_new = random.chance(PER_MILLE / 2);
         let mut kept = Vec::new();
         let mut writes = Vec::new();
-        for effect in std::mem::take(&mut self.unsynced) {
+        for (operation, effect) in std::mem::take(&mut self.unsynced) {
             match effect {
                 Effect::Length(len) if random.chance(survival.lengths) => self.durable.resize(len),
-                Effect::Length(_) => kept.push(effect),
+                Effect::Length(_) => kept.push((operation, effect)),
                 Effect::Write { offset, bytes } => writes.push((offset, bytes)),
             }
         }
@@ -147,7 +152,7 @@ impl Content {
     /// or their previous contents, which are taken from `stale` and are random past its end.
     pub(super) fn power_cut(&mut self, survival: &Survival, random: &mut Random, stale: &Pages) {
         let mut len = self.durable.len();
-        let reach = self.unsynced.iter().fold(len, |reach, effect| match effect {
+        let reach = self.unsynced.iter().fold(len, |reach, (_, effect)| match effect {
             Effect::Length(len) => reach.max(*len),
             Effect::Write { offset, bytes } => reach.max(offset + bytes.len()),
         });
@@ -162,7 +167,7 @@ impl Content {
             }
             self.durable.write(sector.start, bytes);
         }
-        for effect in std::mem::take(&mut self.unsynced) {
+        for (_, effect) in std::mem::take(&mut self.unsynced) {
             match effect {
                 Effect::Write { offset, bytes } => {
                     self.write_some(offset, &bytes, survival, random);
@@ -204,22 +209,22 @@ impl Content {
     fn supersede(&mut self, offset: usize, len: usize) {
         let end = offset + len;
         let mut kept = Vec::with_capacity(self.unsynced.len());
-        for effect in std::mem::take(&mut self.unsynced) {
+        for (operation, effect) in std::mem::take(&mut self.unsynced) {
             match effect {
-                Effect::Length(len) => kept.push(Effect::Length(len.max(end))),
+                Effect::Length(len) => kept.push((operation, Effect::Length(len.max(end)))),
                 Effect::Write { offset: start, bytes } => {
                     let stop = start + bytes.len();
                     if stop <= offset || start >= end {
-                        kept.push(Effect::Write { offset: start, bytes });
+                        kept.push((operation, Effect::Write { offset: start, bytes }));
                         continue;
                     }
                     if start < offset {
                         let before = Pages::of(&bytes.copy(0..offset - start));
-                        kept.push(Effect::Write { offset: start, bytes: before });
+                        kept.push((operation, Effect::Write { offset: start, bytes: before }));
                     }
                     if stop > end {
                         let after = Pages::of(&bytes.copy(end - start..bytes.len()));
-                        kept.push(Effect::Write { offset: end, bytes: after });
+                        kept.push((operation, Effect::Write { offset: end, bytes: after }));
                     }
                 }
             }
@@ -227,9 +232,19 @@ impl Content {
         self.unsynced = kept;
     }
 
+    /// Returns the numbers of the operations that have unsynced effects.
+    pub(super) fn unsynced_operations(&self) -> impl Iterator<Item = u64> {
+        self.unsynced.iter().map(|(operation, _)| *operation)
+    }
+
+    /// Keeps the unsynced effects of these operations from ever reaching the disk.
+    pub(super) fn discard_unsynced(&mut self, operations: &Range<u64>) {
+        self.unsynced.retain(|(operation, _)| !operations.contains(operation));
+    }
+
     /// Returns the number of written sectors that are not durable yet.
     pub(super) fn unsynced_sectors(&self) -> usize {
-        let sectors = self.unsynced.iter().map(|effect| match effect {
+        let sectors = self.unsynced.iter().map(|(_, effect)| match effect {
             Effect::Write { bytes, .. } => bytes.len().div_ceil(SECTOR),
             Effect::Length(_) => 0,
         });

@@ -82,7 +82,9 @@
 //! # Ok::<(), strandline_wal::Error>(())
 //! ```
 
+use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
@@ -169,6 +171,18 @@ impl SimulatedDisk {
     /// locks become invalid. If the disk was down, it comes back up.
     pub fn power_cut(&self) {
         lock_state(&self.state).crash(Fault::PowerCut);
+    }
+
+    /// Simulates a power cut that loses the unsynced changes of the operations with these numbers,
+    /// and keeps all others. See [`unsynced_operations`](SimulatedDisk::unsynced_operations).
+    pub fn power_cut_losing(&self, operations: Range<u64>) {
+        let mut state = lock_state(&self.state);
+        state.names.discard_unsynced(&operations);
+        state.files.values_mut().for_each(|content| content.discard_unsynced(&operations));
+
+        let survival = std::mem::replace(&mut state.survival, Survival::EVERYTHING);
+        state.crash(Fault::PowerCut);
+        state.survival = survival;
     }
 
     /// Simulates `kill -9` and the start of a new process. If the disk was down, it comes back up.
@@ -417,6 +431,14 @@ impl SimulatedDisk {
         let state = lock_state(&self.state);
         let file = state.names.file(path).ok()?;
         state.files.get(&file).map(|content| content.cache().copy())
+    }
+
+    /// Returns the numbers of the operations that a power cut could undo, in ascending order.
+    pub fn unsynced_operations(&self) -> Vec<u64> {
+        let state = lock_state(&self.state);
+        let writes = state.files.values().flat_map(|content| content.unsynced_operations());
+        let all: BTreeSet<u64> = writes.chain(state.names.unsynced_operations()).collect();
+        all.into_iter().collect()
     }
 
     /// Lists all files, sorted by path.

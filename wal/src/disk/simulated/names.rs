@@ -14,6 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
 
 use super::random::Random;
@@ -98,8 +99,11 @@ pub(super) struct Names {
     visible: Tree,
     /// The tree that survives every power cut.
     durable: Tree,
-    /// The changes that are in `visible` but not in `durable`, oldest first.
-    unsynced: Vec<Change>,
+    /// The changes that are in `visible` but not in `durable`, oldest first, each with the
+    /// number of the operation that made it.
+    unsynced: Vec<(u64, Change)>,
+    /// The number of the current operation.
+    pub(super) operation: u64,
     /// The number of directories ever created.
     directory_count: u64,
 }
@@ -233,7 +237,7 @@ impl Names {
 
     /// Applies each unsynced change with probability `per_mille`, in order, and discards the rest.
     pub(super) fn power_cut(&mut self, per_mille: u32, random: &mut Random) {
-        for change in std::mem::take(&mut self.unsynced) {
+        for (_, change) in std::mem::take(&mut self.unsynced) {
             if random.chance(per_mille) {
                 change.apply(&mut self.durable);
             }
@@ -242,12 +246,22 @@ impl Names {
         self.visible = self.durable.clone();
     }
 
+    /// Returns the numbers of the operations whose changes are unsynced.
+    pub(super) fn unsynced_operations(&self) -> impl Iterator<Item = u64> {
+        self.unsynced.iter().map(|(operation, _)| *operation)
+    }
+
+    /// Keeps the unsynced changes of these operations from ever reaching the disk.
+    pub(super) fn discard_unsynced(&mut self, operations: &Range<u64>) {
+        self.unsynced.retain(|(operation, _)| !operations.contains(operation));
+    }
+
     /// Returns whether either tree or any unsynced change refers to this file.
     pub(super) fn mentions(&self, file: FileId) -> bool {
         let node = Node::File(file);
         self.is_visible(file)
             || self.durable.values().any(|found| *found == node)
-            || self.unsynced.iter().any(|change| change.node() == node)
+            || self.unsynced.iter().any(|(_, change)| change.node() == node)
     }
 
     /// Returns whether the file has a name in the visible tree.
@@ -277,7 +291,7 @@ impl Names {
     /// Applies a change to the visible tree and records it as unsynced.
     fn change(&mut self, change: Change) {
         change.apply(&mut self.visible);
-        self.unsynced.push(change);
+        self.unsynced.push((self.operation, change));
     }
 
     /// Makes the changes to the chosen entries durable, together with the earlier changes that they
@@ -285,7 +299,7 @@ impl Names {
     fn make_durable(&mut self, chosen: impl Fn(&Entry) -> bool) {
         let mut needed: BTreeSet<Entry> = BTreeSet::new();
         let mut carried = vec![false; self.unsynced.len()];
-        for (change, carried) in self.unsynced.iter().zip(&mut carried).rev() {
+        for ((_, change), carried) in self.unsynced.iter().zip(&mut carried).rev() {
             *carried = change.entries().iter().any(|at| chosen(at) || needed.contains(*at));
             if *carried {
                 needed.extend(change.entries().into_iter().cloned());
@@ -293,7 +307,7 @@ impl Names {
         }
         let mut carried = carried.into_iter();
         let durable = &mut self.durable;
-        self.unsynced.retain(|change| {
+        self.unsynced.retain(|(_, change)| {
             let carried = carried.next().expect("one mark for each change");
             if carried {
                 change.apply(durable);

@@ -140,6 +140,7 @@ impl State {
         let len = u64::try_from(bytes.len()).expect("a length fits 64 bits");
         self.apply_orphaned_writes(false);
         operation.count(&mut self.counters, len);
+        self.names.operation = self.counters.operations;
         self.record_event(operation.name(), offset);
         self.hash_bytes(path.as_os_str().as_encoded_bytes());
         self.hash_bytes(bytes);
@@ -232,7 +233,10 @@ impl State {
 
     /// Returns the contents of a file that is open or has a name.
     pub(super) fn content(&mut self, file: FileId) -> &mut Content {
-        self.files.get_mut(&file).expect("a file with a name or a handle has content")
+        let content =
+            self.files.get_mut(&file).expect("a file with a name or a handle has content");
+        content.operation = self.counters.operations;
+        content
     }
 
     /// Records that a handle was closed.
