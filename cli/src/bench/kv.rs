@@ -1,11 +1,10 @@
 //! `bench kv`: each thread puts keys into the embedded store.
 
-use strandline_engine::{Batch, Db, DbOptions, Durability, KeyspaceId};
+use strandline::{Db, Durability};
 
-use super::measure::{self, Counted, Report};
+use super::measure::{self, Counted, Plan, Report};
 use super::{Level, LoadArgs};
 use crate::error::Result;
-use crate::harness::temp_dir;
 
 /// The number of keys per thread. A thread writes them repeatedly in scattered order.
 const KEYS: u64 = 1 << 20;
@@ -15,36 +14,44 @@ const _: () = assert!(KEYS.is_power_of_two() && !STRIDE.is_multiple_of(2));
 
 /// Runs the benchmark. Fails if the store cannot be opened or written.
 pub(crate) fn run(args: &LoadArgs) -> Result<Report> {
-    let temp = temp_dir(args.dir.as_deref(), "bench")?;
-    let options = DbOptions { sync_method: args.sync_method, ..DbOptions::default() };
-    let db = Db::open(temp.path(), options)?;
-    let value = args.value();
+    let temp = args.common.temp_dir()?;
     let durability = match args.durability {
         Level::Disk => Durability::Disk,
         Level::Memory => Durability::Memory,
     };
-    let before = Counted::from(db.stats().1);
-    let (times, took) = measure::run(&args.plan(), 1, &|thread, pace, times| {
-        while let Some(due) = pace.wait() {
-            let key = key(thread, times.count());
-            let mut batch = Batch::new();
-            batch.put(KeyspaceId::DEFAULT, key.as_bytes(), &value)?;
-            db.write(&batch, durability)?;
-            times.note(due);
-        }
-        Ok(())
-    })?;
-    let counted = Counted::from(db.stats().1).since(before);
+    let db = args.common.store_options().durability(durability).open(&temp)?;
+    let mut report = put(&db, &args.plan(), &args.value(), u64::MAX)?;
     db.close()?;
-    let key_bytes = u64::try_from(key(0, 0).len()).expect("keys are short");
-    let payload_bytes = times.count().saturating_mul(args.value_bytes + key_bytes);
-    let facts = vec![
+
+    report.facts = vec![
         ("threads", args.threads.into()),
         ("value_bytes", args.value_bytes.into()),
         ("rate", args.rate.into()),
         ("durability", args.durability.name().into()),
     ];
-    Ok(Report { target: "kv", facts, times, took, counted: Some(counted), payload_bytes })
+    Ok(report)
+}
+
+/// Puts `value` under scattered keys. A thread stops early after `writes_max` writes.
+pub(super) fn put(db: &Db, plan: &Plan, value: &[u8], writes_max: u64) -> Result<Report> {
+    let before = counted(db)?;
+    let (times, took) = measure::run(plan, 1, &|thread, pace, times| {
+        while let Some(due) = pace.wait().filter(|_| times.count() < writes_max) {
+            db.put(key(thread, times.count()), value)?;
+            times.note(due);
+        }
+        Ok(())
+    })?;
+
+    let counted = Some(counted(db)?.since(before));
+    let payload_bytes = times.count().saturating_mul((value.len() + key(0, 0).len()) as u64);
+    Ok(Report { target: "kv", facts: Vec::new(), times, took, counted, payload_bytes })
+}
+
+/// Returns the counters of the store's log.
+pub(super) fn counted(db: &Db) -> Result<Counted> {
+    let statistics = db.statistics()?;
+    Ok(Counted { syncs: statistics.syncs, device_bytes: statistics.wal_written_bytes })
 }
 
 /// Returns the key of a write. All keys have the same length.

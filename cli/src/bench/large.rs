@@ -5,7 +5,7 @@
 //! rest is left for compaction.
 //! Anonymous memory is reported separately, because the kernel can reclaim those pages.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -16,9 +16,9 @@ use strandline_wal::disk::SyncMethod;
 
 use super::data_set::{DataSet, Found};
 use super::facts::Facts;
-use super::{THREADS_MAX, VALUE_BYTES_MAX, parse_sync_method, to_usize};
+use super::{CommonArgs, THREADS_MAX, VALUE_BYTES_MAX, to_usize};
 use crate::error::Result;
-use crate::harness::{interrupt, temp_dir};
+use crate::harness::interrupt;
 use tempfile::TempDir;
 
 /// One key in this many is written twice.
@@ -42,15 +42,9 @@ pub(crate) struct LargeArgs {
     /// The number of writer and reader threads.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=THREADS_MAX))]
     pub(crate) threads: u64,
-    /// Where to create the temporary directory. The default is the system's temporary directory.
-    #[arg(long)]
-    pub(crate) dir: Option<PathBuf>,
-    /// The sync method. The default is to probe the disk.
-    #[arg(long = "wal-sync-method", value_parser = parse_sync_method)]
-    pub(crate) sync_method: Option<SyncMethod>,
-    /// Print one JSON object.
-    #[arg(long)]
-    pub(crate) json: bool,
+    /// The disk and the output.
+    #[command(flatten)]
+    pub(crate) common: CommonArgs,
 }
 
 /// Returns options that keep a store within `memory` bytes.
@@ -79,7 +73,7 @@ fn options(memory: u64, sync_method: Option<SyncMethod>) -> DbOptions {
 
 /// Runs the benchmark. Fails if the store cannot be opened, written or read.
 pub(crate) fn run(args: &LargeArgs) -> Result<Facts> {
-    let temp = temp_dir(args.dir.as_deref(), "bench")?;
+    let temp = args.common.temp_dir()?;
     let memory = args.memory_mib << 20;
     let data = args.data_mib.map_or(4 * memory, |mib| mib << 20);
     let set = DataSet::of_bytes(data, args.value_bytes);
@@ -101,7 +95,7 @@ type Pairs = Vec<(&'static str, Value)>;
 
 fn measure(args: &LargeArgs, set: &DataSet, temp: &TempDir, memory: u64) -> Result<(Pairs, bool)> {
     let threads = to_usize(args.threads);
-    let options = options(memory, args.sync_method);
+    let options = options(memory, args.common.sync_method);
     let db = Db::open(temp.path(), options.clone())?;
     let started = Instant::now();
     set.write(&db, 0..set.count, 1, threads)?;

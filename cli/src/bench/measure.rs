@@ -47,6 +47,8 @@ pub(crate) struct Pace {
     step: Option<Duration>,
     /// The scheduled start of the next write.
     due: Instant,
+    /// Whether [`wait`](Self::wait) has returned a write.
+    has_started: bool,
 }
 
 impl Pace {
@@ -62,7 +64,7 @@ impl Pace {
         // Stagger the threads so that their writes do not arrive in bursts.
         let offset = step.map_or(Duration::ZERO, |step| step / threads);
         let due = started + offset * u32::try_from(thread).expect("few threads");
-        Pace { ends: started + plan.time, step, due }
+        Pace { ends: started + plan.time, step, due, has_started: false }
     }
 
     /// If the next write is due, returns its scheduled start and advances the schedule.
@@ -88,6 +90,11 @@ impl Pace {
     /// Waits until the next write is due and returns its scheduled start, or `None` at the end of
     /// the run.
     pub(crate) fn wait(&mut self) -> Option<Instant> {
+        // On a busy machine, a short run can be over before its threads have started.
+        if self.step.is_none() && !std::mem::replace(&mut self.has_started, true) {
+            return Some(Instant::now());
+        }
+
         loop {
             if self.is_over() {
                 return None;
@@ -127,6 +134,11 @@ impl Times {
 
     fn add(&mut self, other: &Times) {
         self.0.add(&other.0).expect("equal bounds");
+    }
+
+    /// Returns a quantile of the latencies in microseconds.
+    pub(crate) fn micros_at(&self, quantile: f64) -> f64 {
+        micros(self.0.value_at_quantile(quantile))
     }
 
     /// Returns the number of recorded writes.
@@ -223,7 +235,7 @@ impl Report {
         pairs.push(("took_ms", millis.into()));
         pairs.push(("ops_per_s", (self.times.count().saturating_mul(1000) / millis).into()));
         for (name, quantile) in QUANTILES {
-            pairs.push((name, micros(self.times.0.value_at_quantile(quantile)).into()));
+            pairs.push((name, self.times.micros_at(quantile).into()));
         }
         pairs.push(("max_us", micros(self.times.0.max()).into()));
         pairs.push(("syncs", self.counted.map(|counted| counted.syncs).into()));

@@ -1,5 +1,6 @@
 //! `strandline bench`: measures this build on this machine.
 //!
+//! Without a subcommand it reports what [`durability`] costs. Each subcommand measures one layer.
 //! `wal`, `kv` and `server` measure the throughput and latency of durable writes. `large` and
 //! `recovery` check that a store larger than memory reads back correctly and measure how fast it
 //! opens after a crash.
@@ -12,6 +13,7 @@
 //! machine, directory and minute. `strandline doctor` shows what the disk can do.
 
 mod data_set;
+mod durability;
 mod facts;
 mod kv;
 mod large;
@@ -20,16 +22,20 @@ mod recovery;
 mod server;
 mod wal;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use strandline_wal::disk::SyncMethod;
+use strandline_wal::disk::probe::PREFERENCE_ORDER;
+use strandline_wal::disk::simulated::Random;
+use tempfile::TempDir;
 
 use super::error::{self, Error, Result};
 use super::harness::access::Access;
-use super::harness::interrupt;
+use super::harness::{interrupt, temp_dir};
+use super::output::print_error;
 use measure::Plan;
 
 /// The maximum number of threads.
@@ -41,21 +47,42 @@ const SECONDS_MAX: u64 = 3600;
 /// The maximum value size. Larger values would mostly measure memory bandwidth.
 const VALUE_BYTES_MAX: u64 = 16 << 20;
 
-/// The sync methods that can be selected, best first.
-const PREFERENCE_ORDER: [SyncMethod; 5] = [
-    SyncMethod::IoUring,
-    SyncMethod::Pwritev2,
-    SyncMethod::DirectFdatasync,
-    SyncMethod::BufferedFdatasync,
-    SyncMethod::PortableFsync,
-];
-
-/// Measure throughput and latency on this machine.
+/// Flags of `bench`.
 #[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct BenchArgs {
-    /// The benchmark to run.
+    /// The one layer to measure.
     #[command(subcommand)]
-    pub(crate) target: Target,
+    target: Option<Target>,
+    /// The flags without a subcommand.
+    #[command(flatten)]
+    durability: durability::DurabilityArgs,
+}
+
+/// Flags of every benchmark.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct CommonArgs {
+    /// Where to create the temporary directory. The default is the system's temporary directory.
+    #[arg(long)]
+    dir: Option<PathBuf>,
+    /// The sync method: io_uring, pwritev2, direct-fdatasync, buffered-fdatasync or fsync. The
+    /// default is to probe the disk.
+    #[arg(long = "wal-sync-method", value_parser = parse_sync_method)]
+    sync_method: Option<SyncMethod>,
+    /// Print one JSON object.
+    #[arg(long)]
+    json: bool,
+}
+
+impl CommonArgs {
+    fn temp_dir(&self) -> Result<TempDir> {
+        temp_dir(self.dir.as_deref(), "bench")
+    }
+
+    /// Returns the options of a store that syncs with the chosen method.
+    fn store_options(&self) -> strandline::Options {
+        strandline::Db::options().with_engine(|engine| engine.sync_method = self.sync_method)
+    }
 }
 
 /// The available benchmarks.
@@ -114,16 +141,9 @@ pub(crate) struct LoadArgs {
     /// When a write is acknowledged.
     #[arg(long, value_enum, default_value_t = Level::Disk)]
     pub(crate) durability: Level,
-    /// Where to create the temporary directory. The default is the system's temporary directory.
-    #[arg(long)]
-    pub(crate) dir: Option<PathBuf>,
-    /// The sync method: io_uring, pwritev2, direct-fdatasync, buffered-fdatasync or fsync. The
-    /// default is to probe the disk.
-    #[arg(long = "wal-sync-method", value_parser = parse_sync_method)]
-    pub(crate) sync_method: Option<SyncMethod>,
-    /// Print one JSON object.
-    #[arg(long)]
-    pub(crate) json: bool,
+    /// The disk and the output.
+    #[command(flatten)]
+    pub(crate) common: CommonArgs,
 }
 
 /// Flags of `bench server`.
@@ -156,20 +176,16 @@ impl LoadArgs {
         }
     }
 
-    /// Returns an incompressible value.
     fn value(&self) -> Vec<u8> {
-        let mut state: u64 = 0x5eed;
-        let mut value = Vec::with_capacity(to_usize(self.value_bytes) + 8);
-        while value.len() < to_usize(self.value_bytes) {
-            // Xorshift defeats compression and gives the same bytes in every run.
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            value.extend_from_slice(&state.to_le_bytes());
-        }
-        value.truncate(to_usize(self.value_bytes));
-        value
+        noise(self.value_bytes)
     }
+}
+
+/// Returns incompressible bytes, which are the same in every run.
+fn noise(len: u64) -> Vec<u8> {
+    let mut bytes = vec![0; to_usize(len)];
+    Random::new(1).fill(&mut bytes);
+    bytes
 }
 
 /// Converts a number that the argument parser has already bounded.
@@ -191,21 +207,37 @@ fn parse_sync_method(name: &str) -> std::result::Result<SyncMethod, Error> {
 /// run.
 pub(crate) fn run(args: BenchArgs) -> ExitCode {
     let outcome = interrupt::watch().and_then(|()| match &args.target {
-        Target::Wal(load) => wal::run(load).map(|report| (report.facts(), load.json)),
-        Target::Kv(load) => kv::run(load).map(|report| (report.facts(), load.json)),
-        Target::Server(args) => server::run(args).map(|report| (report.facts(), args.load.json)),
-        Target::Large(args) => large::run(args).map(|facts| (facts, args.json)),
-        Target::Recovery(args) => recovery::run(args).map(|facts| (facts, args.json)),
-        Target::RecoveryWriter(args) => Err(recovery::write_and_wait(args)),
+        Some(target) => run_layer(target),
+        None => durability::run(&args.durability),
     });
-    let printed: Result<bool> = outcome.map(|(facts, json)| {
-        match json {
-            true => outln!("{}", facts.json()),
-            false => out!("{}", facts.table()),
-        }
-        facts.good
-    });
-    error::exit("bench", printed)
+    error::exit("bench", outcome)
+}
+
+fn run_layer(target: &Target) -> Result<bool> {
+    let (facts, common) = match target {
+        Target::Wal(load) => (wal::run(load)?.facts(), &load.common),
+        Target::Kv(load) => (kv::run(load)?.facts(), &load.common),
+        Target::Server(args) => (server::run(args)?.facts(), &args.load.common),
+        Target::Large(args) => (large::run(args)?, &args.common),
+        Target::Recovery(args) => (recovery::run(args)?, &args.common),
+        Target::RecoveryWriter(args) => return Err(recovery::write_and_wait(args)),
+    };
+    match common.json {
+        true => outln!("{}", facts.json()),
+        false => out!("{}", facts.table()),
+    }
+
+    let dir = common.dir.clone().unwrap_or_else(std::env::temp_dir);
+    let is_remote = matches!(target, Target::Server(args) if args.connect.is_some());
+    if !is_remote && is_tmpfs(&dir) {
+        print_error(format_args!("warning: {}", durability::in_memory_warning(&dir)));
+    }
+    Ok(facts.good)
+}
+
+fn is_tmpfs(dir: &Path) -> bool {
+    const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
+    rustix::fs::statfs(dir).is_ok_and(|found| found.f_type == TMPFS_MAGIC)
 }
 
 #[cfg(test)]

@@ -21,10 +21,9 @@ use strandline_wal::disk::SyncMethod;
 use super::data_set::{DataSet, Found, STAMP_LEN};
 use super::facts::Facts;
 use super::large::{millis, settled};
-use super::{VALUE_BYTES_MAX, parse_sync_method};
+use super::{CommonArgs, VALUE_BYTES_MAX, parse_sync_method};
 use crate::error::{Error, Result};
 use crate::harness::process::program;
-use crate::harness::temp_dir;
 
 /// The number of threads that fill the store.
 const THREADS: usize = 4;
@@ -51,15 +50,9 @@ pub(crate) struct RecoveryArgs {
     /// How many times to open each store. The median is reported.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=1000))]
     pub(crate) rounds: u64,
-    /// Where to create the temporary directory. The default is the system's temporary directory.
-    #[arg(long)]
-    pub(crate) dir: Option<PathBuf>,
-    /// The sync method. The default is to probe the disk.
-    #[arg(long = "wal-sync-method", value_parser = parse_sync_method)]
-    pub(crate) sync_method: Option<SyncMethod>,
-    /// Print one JSON object.
-    #[arg(long)]
-    pub(crate) json: bool,
+    /// The disk and the output.
+    #[command(flatten)]
+    pub(crate) common: CommonArgs,
 }
 
 /// Flags of the child process.
@@ -93,9 +86,9 @@ pub(crate) fn run(args: &RecoveryArgs) -> Result<Facts> {
     let mut rows = Vec::new();
     let mut all = Found::default();
     for &stored_mib in &args.stored_mib {
-        let temp = temp_dir(args.dir.as_deref(), "bench")?;
+        let temp = args.common.temp_dir()?;
         let set = DataSet::of_bytes(stored_mib << 20, args.value_bytes);
-        fill(&set, temp.path(), args.sync_method)?;
+        fill(&set, temp.path(), args.common.sync_method)?;
         // Each run writes a new version, so that values from an earlier run cannot hide a loss.
         let mut least = None;
         for (version, &unflushed) in (2..).zip(&args.unflushed) {
@@ -140,7 +133,7 @@ fn kill_writer(args: &RecoveryArgs, dir: &Path, count: u64, version: u64) -> Res
     {
         command.arg(name).arg(value.to_string());
     }
-    if let Some(sync_method) = args.sync_method {
+    if let Some(sync_method) = args.common.sync_method {
         command.args(["--wal-sync-method", sync_method.name()]);
     }
     let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
@@ -245,7 +238,7 @@ fn measure(
 ) -> Result<Run> {
     let open = || {
         let started = Instant::now();
-        let db = Db::open(dir, options(args.sync_method))?;
+        let db = Db::open(dir, options(args.common.sync_method))?;
         Ok::<_, Error>((started.elapsed(), db))
     };
     let (first, db) = open()?;

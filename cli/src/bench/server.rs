@@ -15,7 +15,6 @@ use crate::error::{Error, Result};
 use crate::harness::access::connect;
 use crate::harness::pool::{Pool, Task};
 use crate::harness::process::ServerProcess;
-use crate::harness::temp_dir;
 
 /// The number of keys. They are written in scattered order.
 const KEYS: u64 = 1 << 20;
@@ -37,10 +36,10 @@ pub(crate) fn run(args: &ServerArgs) -> Result<Report> {
             return Err(Error::Usage { reason: "--tls needs --connect".into() });
         }
         None => {
-            temp = temp_dir(args.load.dir.as_deref(), "bench")?;
+            temp = args.load.common.temp_dir()?;
             let mut settings =
                 vec!["--durability".to_owned(), args.load.durability.name().to_owned()];
-            if let Some(sync_method) = args.load.sync_method {
+            if let Some(sync_method) = args.load.common.sync_method {
                 settings.extend(["--wal-sync-method".to_owned(), sync_method.name().to_owned()]);
             }
             let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));

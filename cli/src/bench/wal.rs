@@ -8,7 +8,6 @@ use strandline_wal::{Options, Wal};
 use super::measure::{self, Counted, Report};
 use super::{Level, LoadArgs};
 use crate::error::Result;
-use crate::harness::temp_dir;
 
 /// The number of writes per thread between trims. Trimming keeps the log a few segments long, as it
 /// is under a store that flushes.
@@ -16,8 +15,8 @@ const TRIM_EVERY: u64 = 10_000;
 
 /// Runs the benchmark. Fails if the log cannot be opened or written.
 pub(crate) fn run(args: &LoadArgs) -> Result<Report> {
-    let temp = temp_dir(args.dir.as_deref(), "bench")?;
-    let disk = RealDisk::open(temp.path(), args.sync_method)?;
+    let temp = args.common.temp_dir()?;
+    let disk = RealDisk::open(temp.path(), args.common.sync_method)?;
     let sync_method = disk.profile().sync_method;
     let (wal, _) = Wal::open(Arc::new(disk), &temp.path().join("log"), Options::default())?;
     let value = args.value();
@@ -71,9 +70,11 @@ mod tests {
             seconds: 1,
             rate: Some(50),
             durability: Level::Disk,
-            dir: None,
-            sync_method: Some(strandline_wal::disk::SyncMethod::BufferedFdatasync),
-            json: true,
+            common: crate::bench::CommonArgs {
+                dir: None,
+                sync_method: Some(strandline_wal::disk::SyncMethod::BufferedFdatasync),
+                json: true,
+            },
         };
         let report = run(&args).unwrap();
         let json = report.facts().json();

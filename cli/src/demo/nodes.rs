@@ -1,6 +1,6 @@
 //! Starts, kills and restarts the server processes of a demo.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -10,8 +10,8 @@ use tempfile::TempDir;
 
 use crate::cluster;
 use crate::error::{Error, Result};
-use crate::harness::interrupt;
 use crate::harness::process::ServerProcess;
+use crate::harness::{free_addresses, interrupt};
 
 /// How long to wait for an election.
 const ELECTION_MAX: Duration = Duration::from_secs(30);
@@ -154,14 +154,4 @@ fn prepare(
         tls: false,
     })?;
     Ok(prepared.nodes.into_iter().map(|node| node.config).collect())
-}
-
-/// Returns `count` loopback addresses that are currently unused.
-pub(super) fn free_addresses(count: usize) -> Result<Vec<SocketAddr>> {
-    let taken = |source| Error::System { what: "a free port", source };
-    let listeners = (0..count)
-        .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
-        .collect::<std::io::Result<Vec<_>>>()
-        .map_err(taken)?;
-    listeners.iter().map(|listener| listener.local_addr().map_err(taken)).collect()
 }

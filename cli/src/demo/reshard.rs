@@ -14,11 +14,11 @@ use indicatif::ProgressBar;
 use strandline_client::{Cause, Connection, Failure, Reply};
 
 use super::load::{Check, value};
-use super::nodes::free_addresses;
 use super::report::{self, Report};
 use super::{DemoArgs, TICK, progress_bar};
 use crate::cluster::slots::Layout;
 use crate::error::{Error, Result};
+use crate::harness::free_addresses;
 use crate::harness::process::ServerProcess;
 use crate::harness::{interrupt, temp_dir};
 

@@ -68,6 +68,8 @@ pub(crate) enum Error {
     Log(#[from] strandline_wal::Error),
     #[error(transparent)]
     Store(#[from] strandline_engine::Error),
+    #[error(transparent)]
+    Library(#[from] strandline::Error),
 }
 
 /// Returns `text` after `label`, or nothing if `text` is empty.

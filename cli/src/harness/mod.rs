@@ -6,6 +6,7 @@ pub(super) mod pool;
 pub(super) mod process;
 
 use std::fs::Permissions;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
@@ -26,6 +27,27 @@ pub(super) fn temp_dir(parent: Option<&Path>, purpose: &str) -> Result<TempDir> 
         .map_err(|source| Error::Path { operation: "create a directory in", path: parent, source })
 }
 
+/// Refuses to start work that needs `bytes` in `dir` if its file system has less.
+pub(super) fn require_free_space(dir: &Path, bytes: u64) -> Result<()> {
+    let failed = |errno: rustix::io::Errno| Error::Path {
+        operation: "find the free space of",
+        path: dir.into(),
+        source: errno.into(),
+    };
+    let found = rustix::fs::statvfs(dir).map_err(failed)?;
+    let free = found.f_bavail.saturating_mul(found.f_frsize);
+    if free >= bytes {
+        return Ok(());
+    }
+
+    let (dir, free, needed) = (dir.display(), free >> 20, bytes.div_ceil(1 << 20));
+    let reason = format!(
+        "{dir} has {free} MiB free, but this run needs {needed} MiB; free some space or choose \
+         another directory"
+    );
+    Err(Error::Refused { reason })
+}
+
 /// Returns a progress bar on standard error. It is hidden with `--json` or without a terminal.
 pub(super) fn progress_bar(json: bool) -> ProgressBar {
     let bar = ProgressBar::new(1);
@@ -36,6 +58,16 @@ pub(super) fn progress_bar(json: bool) -> ProgressBar {
         bar.set_style(style);
     }
     bar
+}
+
+/// Returns `count` loopback addresses that are currently unused.
+pub(super) fn free_addresses(count: usize) -> Result<Vec<SocketAddr>> {
+    let taken = |source| Error::System { what: "a free port", source };
+    let listeners = (0..count)
+        .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
+        .collect::<std::io::Result<Vec<_>>>()
+        .map_err(taken)?;
+    listeners.iter().map(|listener| listener.local_addr().map_err(taken)).collect()
 }
 
 #[cfg(test)]

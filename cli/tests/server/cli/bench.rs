@@ -1,7 +1,7 @@
-//! Short runs of the benchmarks that verify data: `large` and `recovery`. No test asserts a time.
+//! Short runs of `bench`, `bench large` and `bench recovery`. No test asserts a time.
 
 use crate::common::process::clean_command;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 fn bench(arguments: &[&str]) -> Value {
     let mut command = clean_command(env!("CARGO_BIN_EXE_strandline"));
@@ -44,4 +44,48 @@ fn acknowledged_writes_survive_a_kill_at_every_store_size() {
     for run in runs.as_array().unwrap() {
         assert!(run["log_bytes_read"].as_u64().unwrap() < 80 << 20, "{found}");
     }
+}
+
+#[test]
+fn the_durability_sweep_compares_with_a_baseline_and_leaves_only_its_report() {
+    let temp = tempfile::tempdir().unwrap();
+    let path = |name: &str| temp.path().join(name).display().to_string();
+    let speed = json!({ "ops_per_s": 1e9, "p50_us": 1, "p99_us": 1, "p99_9_us": 1 });
+    let baseline = json!({
+        "machine": {
+            "version": "0", "is_debug_build": false, "processors": 1, "dir": "/<script>",
+            "file_system": "xfs", "in_memory": false, "sync_method": "fsync",
+        },
+        "disk": { "serial": speed, "concurrent": speed, "bytes_per_s": 1 },
+        "rows": [{
+            "level": "disk", "writers": 1, "value_bytes": 256, "share_of_disk": 1,
+            "ops_per_s": 1e9, "p50_us": 1, "p99_us": 1, "p99_9_us": 1,
+        }],
+        "recovery": { "unflushed": 1, "open_ms": 1, "lost": 0 },
+        "warnings": [], "advice": [],
+    });
+    let (dir, old, page) = (path(""), path("old.json"), path("report.html"));
+    std::fs::write(&old, baseline.to_string()).unwrap();
+
+    let found = bench(&["--seconds", "1", "--dir", &dir, "--baseline", &old, "--report", &page]);
+    let rows = found["rows"].as_array().unwrap();
+    assert_eq!(rows.iter().filter(|row| row["level"] == "replicated").count(), 5, "{found}");
+    assert_eq!(rows.iter().filter(|row| row["ratio_to_baseline"].is_f64()).count(), 1, "{found}");
+    assert_eq!(found["recovery"]["lost"], 0, "{found}");
+
+    let html = std::fs::read_to_string(&page).unwrap();
+    assert!(html.contains("<svg") && !html.contains("<script") && !html.contains("http"));
+    assert_eq!(temp.path().read_dir().unwrap().count(), 2);
+}
+
+#[test]
+fn another_file_is_neither_a_baseline_nor_overwritten_by_a_report() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "precious").unwrap();
+    for flag in ["--baseline", "--report"] {
+        let mut command = clean_command(env!("CARGO_BIN_EXE_strandline"));
+        let output = command.args(["bench", flag]).arg(file.path()).output().unwrap();
+        assert_eq!(output.status.code(), Some(2), "{output:?}");
+    }
+    assert_eq!(std::fs::read(&file).unwrap(), b"precious");
 }

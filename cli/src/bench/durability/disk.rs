@@ -1,0 +1,70 @@
+//! The limit of the disk itself: durable overwrites of an existing file, without a store.
+//!
+//! This is what the WAL does to its preallocated segments, and with the same sync method. The
+//! equivalent in fio is `--rw=write --overwrite=1 --direct=1 --sync=dsync`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use strandline_wal::disk::{Buffer, Disk, DurableWrite, OpenMode, RealDisk, Submitted};
+
+use super::results::{DiskLimit, Speed};
+use crate::bench::measure::{self, Plan};
+use crate::bench::{CommonArgs, noise};
+use crate::error::Result;
+
+/// The length of the file, which is that of a full segment.
+const FILE_LEN: u64 = 64 << 20;
+/// The smallest and the largest write of the WAL.
+const BLOCK_LEN: u64 = 4 << 10;
+const GROUP_LEN: u64 = 1 << 20;
+/// The most writes that the WAL has in flight.
+pub(super) const CONCURRENT_WRITES: usize = 16;
+/// Enough large writes in flight to keep a disk busy.
+const LARGE_WRITES: usize = 4;
+
+/// Makes three measurements, each of which takes `time`.
+pub(super) fn limit(common: &CommonArgs, time: Duration) -> Result<DiskLimit> {
+    let temp = common.temp_dir()?;
+    let disk = RealDisk::open(temp.path(), common.sync_method)?;
+    let file = disk.open(&temp.path().join("blocks"), OpenMode::CreateLog)?;
+
+    // The first write to a block also allocates it, which the WAL never has to wait for.
+    file.allocate(FILE_LEN)?;
+    let group = buffer(GROUP_LEN);
+    (0..FILE_LEN / GROUP_LEN).try_for_each(|number| file.write_at(&group, number * GROUP_LEN))?;
+    file.sync()?;
+
+    let speed = |threads: usize, len: u64| -> Result<Speed> {
+        let (bytes, part) = (buffer(len), FILE_LEN / threads as u64);
+        let plan = Plan { threads, time, rate: None };
+        let (times, took) = measure::run(&plan, 1, &|thread, pace, times| {
+            let queue = disk.write_queue()?;
+            while let Some(due) = pace.wait() {
+                let (id, file, bytes) = (times.count(), Arc::clone(&file), Arc::clone(&bytes));
+                let offset = thread as u64 * part + id * len % part;
+                match queue.submit(DurableWrite { id, file, offset, bytes }) {
+                    Submitted::Done(result) => result?,
+                    Submitted::Queued => {
+                        queue.complete().into_iter().try_for_each(|it| it.result)?
+                    }
+                }
+                times.note(due);
+            }
+            Ok(())
+        })?;
+        Ok(Speed::of(&times, took))
+    };
+    Ok(DiskLimit {
+        serial: speed(1, BLOCK_LEN)?,
+        concurrent: speed(CONCURRENT_WRITES, BLOCK_LEN)?,
+        bytes_per_s: speed(LARGE_WRITES, GROUP_LEN)?.ops_per_s * GROUP_LEN as f64,
+    })
+}
+
+fn buffer(len: u64) -> Arc<Buffer> {
+    let bytes = noise(len);
+    let mut buffer = Buffer::with_capacity(bytes.len());
+    buffer.extend(&bytes);
+    Arc::new(buffer)
+}

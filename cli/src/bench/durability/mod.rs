@@ -1,0 +1,210 @@
+//! `strandline bench` without a subcommand: what does durability cost on this machine?
+//!
+//! It measures the [`disk`] alone, then puts into [`strandline::Db`] at each level under several
+//! loads, and then the time to recover from a kill. Every measurement starts with an empty store.
+//! The [`results`] are printed as [`text`] or JSON, and can be written as an [`html`] page.
+
+mod disk;
+mod html;
+mod results;
+mod text;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use strandline::replicated::NodeOptions;
+use strandline::{Db, Durability};
+use strandline_wal::disk::probe;
+
+use super::measure::{Counted, Plan};
+use super::recovery::{self, RecoveryArgs};
+use super::{CommonArgs, SECONDS_MAX, kv, noise, to_usize};
+use crate::error::{Error, Result};
+use crate::harness::{free_addresses, progress_bar, require_free_space};
+use crate::report::ReportFile;
+pub(super) use results::in_memory_warning;
+use results::{DiskLimit, Level, Machine, Recovery, Results, Row, Speed};
+
+/// The size of the values, except where that is varied.
+const SMALL_VALUE: u64 = 256;
+/// The numbers of writers and the sizes of their values.
+const LOADS: [(u64, u64); 5] =
+    [(1, SMALL_VALUE), (8, SMALL_VALUE), (64, SMALL_VALUE), (8, 4 << 10), (8, 64 << 10)];
+/// The number of timed measurements: three of the disk, and each load at each level.
+const MEASUREMENTS: u32 = 3 + (LOADS.len() * Level::ALL.len()) as u32;
+/// A measurement ends early once all replicas together have been sent this many bytes of values.
+const WRITTEN_MAX: u64 = 512 << 20;
+/// Enough for those bytes in the WAL and in tables, and for the stores' reserves.
+const FREE_BYTES_MIN: u64 = 4 * WRITTEN_MAX;
+/// The writes that recovery has to replay, for each second of the benchmark and at most.
+const UNFLUSHED_PER_SECOND: u64 = 2000;
+const UNFLUSHED_MAX: u64 = 100_000;
+
+/// Flags of `bench` without a subcommand.
+#[derive(Debug, Args)]
+pub(super) struct DurabilityArgs {
+    /// The total time of all measurements in seconds.
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
+    seconds: u64,
+    /// Also write the results to this new file, as a self-contained page with charts.
+    #[arg(long, value_name = "FILE.html")]
+    report: Option<PathBuf>,
+    /// Compare with the output of an earlier `strandline bench --json`.
+    #[arg(long, value_name = "FILE")]
+    baseline: Option<PathBuf>,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Runs the benchmark. Returns false if the killed store has lost a write.
+pub(super) fn run(args: &DurabilityArgs) -> Result<bool> {
+    // Mistakes in the arguments should show now, and not after a minute.
+    let baseline = args.baseline.as_deref().map(read_baseline).transpose()?;
+    let page = args.report.as_deref().map(ReportFile::prepare).transpose()?;
+
+    let mut results = measure(args)?;
+    baseline.iter().for_each(|baseline| results.compare_with(baseline));
+    results.advise();
+
+    let written = page.map_or(Ok(()), |page| html::write(page, &results));
+    match args.common.json {
+        true => outln!("{}", serde_json::to_string(&results).expect("the results are plain data")),
+        false => out!("{}", text::summary(&results)),
+    }
+    written.map(|()| results.recovery.lost == 0)
+}
+
+fn read_baseline(path: &Path) -> Result<Results> {
+    let unreadable = |source| Error::Path { operation: "read", path: path.into(), source };
+    let file = std::io::BufReader::new(std::fs::File::open(path).map_err(unreadable)?);
+    serde_json::from_reader(file).map_err(|error| Error::Usage {
+        reason: format!(
+            "{} is not a baseline ({error}); save one with `strandline bench --json`",
+            path.display()
+        ),
+    })
+}
+
+fn measure(args: &DurabilityArgs) -> Result<Results> {
+    let (common, time) = (&args.common, Duration::from_secs(args.seconds) / MEASUREMENTS);
+    let bar = progress_bar(common.json).with_finish(indicatif::ProgressFinish::AndClear);
+    bar.set_length(u64::from(MEASUREMENTS) + 1);
+
+    bar.set_message("the disk alone");
+    let machine = examine(common)?;
+    let disk = disk::limit(common, time)?;
+    bar.inc(3);
+
+    let mut rows = Vec::new();
+    for level in Level::ALL {
+        for (writers, value_bytes) in LOADS {
+            bar.set_message(format!("{}, {}", level.name(), text::load(writers, value_bytes)));
+            let plan = Plan { threads: to_usize(writers), time, rate: None };
+            rows.push(measure_row(common, level, &plan, value_bytes, &disk)?);
+            bar.inc(1);
+        }
+    }
+
+    bar.set_message("recovery after a kill");
+    let recovery = measure_recovery(args)?;
+    let (baseline, warnings, advice) = Default::default();
+    Ok(Results { machine, disk, rows, recovery, baseline, warnings, advice })
+}
+
+/// Describes the machine, and checks that the disk has room.
+fn examine(common: &CommonArgs) -> Result<Machine> {
+    let temp = common.temp_dir()?;
+    let dir = temp.path().parent().unwrap_or(temp.path()).to_path_buf();
+    require_free_space(&dir, FREE_BYTES_MIN)?;
+    let found = probe(temp.path())?;
+
+    Ok(Machine {
+        version: env!("CARGO_PKG_VERSION").into(),
+        is_debug_build: cfg!(debug_assertions),
+        processors: std::thread::available_parallelism().map_or(1, usize::from),
+        dir: dir.display().to_string(),
+        file_system: found.file_system.name,
+        in_memory: found.file_system.in_memory,
+        device: found.device.map(|device| device.to_string()),
+        sync_method: common.sync_method.unwrap_or(found.chosen).name().into(),
+    })
+}
+
+fn measure_row(
+    common: &CommonArgs,
+    level: Level,
+    plan: &Plan,
+    value_bytes: u64,
+    disk: &DiskLimit,
+) -> Result<Row> {
+    let temp = common.temp_dir()?;
+    let replicas = open(common, level, temp.path())?;
+    let counters = || replicas.iter().map(kv::counted).collect::<Result<Vec<_>>>();
+    let writers = plan.threads as u64;
+    let writes_max = WRITTEN_MAX / (value_bytes * writers * replicas.len() as u64);
+
+    let before = counters()?;
+    let report = kv::put(&replicas[0], plan, &noise(value_bytes), writes_max)?;
+    let logs: Vec<Counted> =
+        counters()?.into_iter().zip(before).map(|(after, before)| after.since(before)).collect();
+    replicas.into_iter().try_for_each(Db::close)?;
+
+    // The replicas share this disk, so all their logs count towards its limit.
+    let rate = |count: u64| count as f64 / report.took.as_secs_f64();
+    let syncs_per_s = rate(logs.iter().map(|log| log.syncs).sum());
+    let bytes_per_s = rate(logs.iter().map(|log| log.device_bytes).sum());
+    let is_serial = writers == 1 && level == Level::Disk;
+    Ok(Row {
+        level,
+        writers,
+        value_bytes,
+        speed: Speed::of(&report.times, report.took),
+        writes_per_sync: (level != Level::Memory && logs[0].syncs > 0)
+            .then(|| report.times.count() as f64 / logs[0].syncs as f64),
+        share_of_disk: disk.share(syncs_per_s, bytes_per_s, is_serial),
+        ratio_to_baseline: None,
+    })
+}
+
+/// Opens the replicas of an empty store, and returns them with the leader first.
+fn open(common: &CommonArgs, level: Level, dir: &Path) -> Result<Vec<Db>> {
+    let options = common.store_options();
+    match level {
+        Level::Memory => return Ok(vec![options.durability(Durability::Memory).open(dir)?]),
+        Level::Disk => return Ok(vec![options.open(dir)?]),
+        Level::Replicated => {}
+    }
+
+    let addresses = (1..).zip(free_addresses(3)?);
+    let peers: Vec<_> = addresses.map(|(id, address)| format!("{id}={address}")).collect();
+    let open = |id: u64| {
+        let node = NodeOptions::new(id, &peers.join(","));
+        options.clone().replicated(node).open(dir.join(id.to_string()))
+    };
+    let mut replicas = (1..=3).map(open).collect::<strandline::Result<Vec<_>>>()?;
+
+    // A write waits for the election.
+    replicas[0].put("first", "")?;
+    replicas.sort_by_cached_key(|db| {
+        let status = db.group().and_then(|group| group.status().ok());
+        status.is_none_or(|status| status.leader != Some(status.node))
+    });
+    Ok(replicas)
+}
+
+fn measure_recovery(args: &DurabilityArgs) -> Result<Recovery> {
+    let unflushed = UNFLUSHED_MAX.min(UNFLUSHED_PER_SECOND * args.seconds);
+    let facts = recovery::run(&RecoveryArgs {
+        stored_mib: vec![1],
+        unflushed: vec![unflushed],
+        value_bytes: SMALL_VALUE,
+        rounds: 1,
+        common: args.common.clone(),
+    })?;
+
+    let run = &facts.json()["runs"][0];
+    let (open_ms, lost) = (run["open_first_ms"].as_f64(), run["lost"].as_u64());
+    let (open_ms, lost) = open_ms.zip(lost).expect("every run has these fields");
+    Ok(Recovery { unflushed, open_ms, lost })
+}

@@ -1,0 +1,226 @@
+//! The results of the benchmark, and the conclusions from them. The field names are those of the
+//! JSON, which a later run reads as its baseline.
+
+use std::path::Path;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::SMALL_VALUE;
+use crate::bench::measure::Times;
+use crate::report::{count, duration};
+
+/// No device is known to store a block durably in less time than this, in microseconds.
+const SYNC_MICROS_MIN: f64 = 8.0;
+/// A median durable write above this is slow for any SSD, in microseconds.
+const SLOW_SYNC_MICROS: f64 = 2000.0;
+/// Below this share of the disk's limit, something else limits the store.
+const DISK_BOUND_SHARE: f64 = 0.5;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Results {
+    pub machine: Machine,
+    pub disk: DiskLimit,
+    pub rows: Vec<Row>,
+    pub recovery: Recovery,
+    pub baseline: Option<Baseline>,
+    pub warnings: Vec<String>,
+    pub advice: Vec<String>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Machine {
+    pub version: String,
+    pub is_debug_build: bool,
+    pub processors: usize,
+    pub dir: String,
+    pub file_system: String,
+    pub in_memory: bool,
+    pub device: Option<String>,
+    pub sync_method: String,
+}
+
+/// The parts of an earlier run that are not compared row by row.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Baseline {
+    pub machine: Machine,
+    pub disk: DiskLimit,
+    pub recovery: Recovery,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct DiskLimit {
+    /// Durable writes of 4 KiB, one at a time.
+    pub serial: Speed,
+    /// The same with many in flight.
+    pub concurrent: Speed,
+    /// The bandwidth of large durable writes.
+    pub bytes_per_s: f64,
+}
+
+impl DiskLimit {
+    /// Returns the share of the limit that a load uses: of syncs or of bytes, whichever is larger.
+    /// A serial load can have only one sync in flight.
+    pub(super) fn share(&self, syncs_per_s: f64, bytes_per_s: f64, is_serial: bool) -> f64 {
+        let concurrent = if is_serial { 0.0 } else { self.concurrent.ops_per_s };
+        (syncs_per_s / self.serial.ops_per_s.max(concurrent)).max(bytes_per_s / self.bytes_per_s)
+    }
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Speed {
+    pub ops_per_s: f64,
+    pub p50_us: f64,
+    pub p99_us: f64,
+    pub p99_9_us: f64,
+}
+
+impl Speed {
+    pub(super) fn of(times: &Times, took: Duration) -> Speed {
+        let [p50_us, p99_us, p99_9_us] = [0.5, 0.99, 0.999].map(|share| times.micros_at(share));
+        Speed { ops_per_s: times.count() as f64 / took.as_secs_f64(), p50_us, p99_us, p99_9_us }
+    }
+}
+
+/// Where a write is when it is acknowledged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Level {
+    Memory,
+    Disk,
+    /// On the disks of two of three replicas.
+    Replicated,
+}
+
+impl Level {
+    pub(super) const ALL: [Level; 3] = [Level::Memory, Level::Disk, Level::Replicated];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Level::Memory => "memory",
+            Level::Disk => "disk",
+            Level::Replicated => "3 replicas",
+        }
+    }
+}
+
+/// One load at one level.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Row {
+    pub level: Level,
+    pub writers: u64,
+    pub value_bytes: u64,
+    #[serde(flatten)]
+    pub speed: Speed,
+    /// `None` at a level whose writes do not wait for a sync.
+    pub writes_per_sync: Option<f64>,
+    pub share_of_disk: f64,
+    /// The throughput divided by that of the same row of the baseline.
+    pub ratio_to_baseline: Option<f64>,
+}
+
+/// Opening a store whose process was killed.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Recovery {
+    /// The acknowledged writes that were only in the WAL.
+    pub unflushed: u64,
+    pub open_ms: f64,
+    pub lost: u64,
+}
+
+impl Results {
+    fn row(&self, level: Level, writers: u64, value_bytes: u64) -> Option<&Row> {
+        let key = (level, writers, value_bytes);
+        self.rows.iter().find(|row| (row.level, row.writers, row.value_bytes) == key)
+    }
+
+    pub(super) fn compare_with(&mut self, baseline: &Results) {
+        for row in &mut self.rows {
+            let earlier = baseline.row(row.level, row.writers, row.value_bytes);
+            let earlier = earlier.map(|row| row.speed.ops_per_s).filter(|speed| *speed > 0.0);
+            row.ratio_to_baseline = earlier.map(|earlier| row.speed.ops_per_s / earlier);
+        }
+        let Results { machine, disk, recovery, .. } = baseline;
+        self.baseline =
+            Some(Baseline { machine: machine.clone(), disk: *disk, recovery: *recovery });
+    }
+
+    /// Draws the conclusions.
+    pub(super) fn advise(&mut self) {
+        self.warnings = self.find_warnings();
+        self.advice = self.find_advice().expect("every load was measured");
+    }
+
+    fn find_warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let (machine, sync_micros) = (&self.machine, self.disk.serial.p50_us);
+        let is_ram_disk = |name: &String| name.starts_with("ram") || name.starts_with("zram");
+        if machine.in_memory || machine.device.as_ref().is_some_and(is_ram_disk) {
+            warnings.push(in_memory_warning(Path::new(&machine.dir)));
+        } else if sync_micros < SYNC_MICROS_MIN {
+            warnings.push(format!(
+                "A sync takes only {} here, which is too fast for a disk. The file system or the \
+                 hypervisor probably ignores it, so a power cut can lose acknowledged writes.",
+                duration(sync_micros)
+            ));
+        }
+
+        if self.recovery.lost > 0 {
+            warnings.push(format!("The killed store lost {} writes.", self.recovery.lost));
+        }
+        if machine.is_debug_build {
+            warnings.push("This is a debug build. A release build is much faster.".into());
+        }
+        warnings
+    }
+
+    fn find_advice(&self) -> Option<Vec<String>> {
+        let small = |level, writers| self.row(level, writers, SMALL_VALUE);
+        let (one, many) = (small(Level::Disk, 1)?, small(Level::Disk, 64)?);
+        let (memory, replicated) = (small(Level::Memory, 1)?, small(Level::Replicated, 1)?);
+
+        let mut advice = vec![
+            format!(
+                "A durable write takes {}, and the disk alone needs {}. Level memory takes {}, but \
+                 a power cut can then lose the last second of writes.",
+                duration(one.speed.p50_us),
+                duration(self.disk.serial.p50_us),
+                duration(memory.speed.p50_us),
+            ),
+            format!(
+                "Concurrent writes and batches share syncs: 64 writers make {} durable writes per \
+                 second, {:.1} times as many as one.",
+                count(many.speed.ops_per_s),
+                many.speed.ops_per_s / one.speed.ops_per_s,
+            ),
+            format!(
+                "With three replicas a write takes {}. Here they share one disk and {} processors. \
+                 On separate machines, add one network round trip.",
+                duration(replicated.speed.p50_us),
+                self.machine.processors,
+            ),
+        ];
+        if self.disk.serial.p50_us > SLOW_SYNC_MICROS {
+            advice.push(
+                "This disk syncs slowly. An SSD with power loss protection would cut the latency \
+                 of every durable write."
+                    .into(),
+            );
+        } else if many.share_of_disk < DISK_BOUND_SHARE {
+            advice.push(
+                "The disk has capacity to spare with 64 writers. Larger batches or more processors \
+                 would raise the throughput more than a faster disk."
+                    .into(),
+            );
+        }
+        Some(advice)
+    }
+}
+
+pub(in crate::bench) fn in_memory_warning(dir: &Path) -> String {
+    format!(
+        "{} is in memory, so a sync proves nothing and no write survives a power cut. Use --dir to \
+         name a directory on a disk.",
+        dir.display()
+    )
+}
