@@ -20,10 +20,12 @@ mod config;
 mod demo;
 mod error;
 mod export;
+mod fuzz;
 mod harness;
 mod import;
 mod notify;
 mod offline;
+mod report;
 mod serve;
 
 use std::process::ExitCode;
@@ -72,8 +74,10 @@ enum Command {
     Notify(notify::Command),
     /// Write at full speed, kill the server, restart it and verify every acknowledged write.
     Demo(demo::DemoArgs),
-    /// Measure the log, the store or the server.
+    /// Measure what durability costs on this machine.
     Bench(bench::BenchArgs),
+    /// Attack crash recovery with random programs and faults on a simulated disk.
+    Fuzz(fuzz::FuzzArgs),
     /// Check the disk and the system, and recommend changes.
     Doctor(doctor::DoctorArgs),
     /// Print a file of the store as annotated text.
@@ -113,6 +117,7 @@ fn main() -> ExitCode {
         Command::Notify(command) => error::exit("notify test", notify::run(&command)),
         Command::Demo(arguments) => demo::run(arguments),
         Command::Bench(arguments) => bench::run(arguments),
+        Command::Fuzz(arguments) => fuzz::run(&arguments),
         Command::Doctor(arguments) => doctor::run(arguments),
         Command::Inspect(arguments) => inspect::run(arguments),
         Command::Verify(arguments) => verify::run(arguments),

@@ -9,15 +9,14 @@
 //! corruption or a series of operations. Every input is valid, so no mutation is wasted. When an
 //! input is exhausted, all remaining choices are 0.
 
-mod choices;
 mod corruption;
 mod seal;
 mod seeds;
 mod store;
 mod targets;
 
-pub use choices::Choices;
 pub use seeds::seeds;
+pub use strandline_storage_fuzzer::Choices;
 
 /// A fuzz target.
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +40,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "table", run: targets::table::run, pace: 100 },
     Target { name: "manifest", run: targets::manifest::run, pace: 50 },
     Target { name: "log_model", run: targets::log_model::run, pace: 50 },
-    Target { name: "store_model", run: targets::store_model::run, pace: 20 },
+    Target { name: "store_model", run: targets::store_model::run, pace: 5 },
 ];
 
 /// Finds a target by name.

@@ -23,7 +23,7 @@ impl StateMachine for Batches {
 }
 
 /// Returns options with memtables, tables and levels so small that a few writes fill them.
-fn options(compress: bool) -> DbOptions {
+fn options() -> DbOptions {
     DbOptions {
         wal: strandline_wal::Options {
             segment_size: 64 << 10,
@@ -31,7 +31,6 @@ fn options(compress: bool) -> DbOptions {
             group_size_max: 8 << 10,
             pending_size_max: 32 << 10,
             new_log_id: 7,
-            compress,
             ..strandline_wal::Options::default()
         },
         engine: Options {
@@ -51,12 +50,7 @@ fn options(compress: bool) -> DbOptions {
     }
 }
 
-/// Opens the store without WAL compression.
+/// Opens the store.
 pub(crate) fn open(disk: &Arc<SimulatedDisk>) -> Result<Db> {
-    open_as(disk, false)
-}
-
-/// Opens the store, optionally with WAL compression.
-pub(crate) fn open_as(disk: &Arc<SimulatedDisk>, compress: bool) -> Result<Db> {
-    Db::open_with(disk.mount(), Path::new(DIR), options(compress), Box::new(Batches))
+    Db::open_with(disk.mount(), Path::new(DIR), options(), Box::new(Batches))
 }

@@ -2,5 +2,6 @@
 
 mod bench;
 mod error_advice;
+mod fuzz;
 mod output;
 mod repair;

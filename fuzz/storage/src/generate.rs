@@ -1,0 +1,191 @@
+//! Turns bytes into a program. Every input is valid, so no mutation by a fuzzer is wasted.
+//!
+//! Each program enables only some kinds of fault (swarm testing). With all of them at once, few
+//! programs would get far enough to recycle a segment or to compact several levels.
+
+use std::ops::Bound;
+
+use strandline::Durability;
+use strandline_wal::disk::simulated::{Fault, Random, Survival};
+
+use crate::Choices;
+use crate::program::{
+    Corruption, CorruptionKind, DEFAULT, Edit, Filler, Place, Planned, Program, Range, Setup, Step,
+    Write,
+};
+
+/// The limit on steps, which bounds the time of a run.
+const STEPS_MAX: usize = 200;
+/// The length of the longest input that a seed expands to. A step takes about ten bytes.
+const INPUT_LEN_MAX: usize = 1600;
+/// The keyspaces. Most writes go to one of them, so that they overwrite each other.
+const KEYSPACES: [&str; 5] = [DEFAULT, DEFAULT, DEFAULT, "moons", "tides"];
+/// The bytes that keys are made of: two adjacent values and both extremes.
+const LETTERS: [u8; 4] = [b'a', b'b', 0, 0xff];
+/// The chances that an unsynced change survives, in thousandths.
+const CHANCES: [u32; 5] = [0, 100, 500, 900, 1000];
+
+impl Program {
+    /// Returns the program for a seed.
+    pub fn from_seed(seed: u64) -> Program {
+        let mut random = Random::new(seed).split();
+        let mut input = vec![0; 100 + random.index(INPUT_LEN_MAX - 100)];
+        random.fill(&mut input);
+        Program::from_bytes(&input)
+    }
+
+    /// Returns the program for the input of a coverage-guided fuzzer.
+    pub fn from_bytes(input: &[u8]) -> Program {
+        let mut choices = Choices::new(input);
+        let setup = Setup {
+            disk_seed: choices.any::<u16>().into(),
+            ignores_fsync: false,
+            reorders: choices.any(),
+            has_tiny_files: !choices.once_in(5),
+            compresses_wal: choices.once_in(4),
+            memtable_size: choices.pick(&[8 << 10, 2 << 10, 32 << 10, 1 << 20]),
+            retained_commits: choices.pick(&[0, 0, 20]),
+            durability: if choices.once_in(3) { Durability::Memory } else { Durability::Disk },
+        };
+        let mut generator = Generator {
+            has_crashes: !choices.once_in(4),
+            has_io_errors: choices.any(),
+            has_full_disk: choices.once_in(4),
+            has_corruption: choices.once_in(3),
+            // The reserve of a volume of a few MiB is too small for segments of the default size.
+            may_fill_volume: choices.once_in(16) && setup.has_tiny_files,
+            values: 0,
+            choices,
+        };
+
+        let mut steps = Vec::new();
+        while !generator.choices.is_empty() && steps.len() < STEPS_MAX {
+            steps.push(generator.step());
+        }
+        Program { setup, steps }
+    }
+}
+
+struct Generator<'a> {
+    choices: Choices<'a>,
+    has_crashes: bool,
+    has_io_errors: bool,
+    has_full_disk: bool,
+    has_corruption: bool,
+    /// Filling a volume takes as long as ten programs, so it happens at most once.
+    may_fill_volume: bool,
+    /// The number of values so far.
+    values: u64,
+}
+
+impl Generator<'_> {
+    fn step(&mut self) -> Step {
+        match self.choices.below(64) {
+            16..26 => Step::Batch {
+                writes: self.writes(),
+                durability: self.choices.pick(&[Durability::Disk, Durability::Memory]),
+            },
+            26..30 => Step::Transaction {
+                read: self.place(),
+                rival: self.choices.any::<bool>().then(|| self.write()),
+                writes: self.writes(),
+                is_retried: self.choices.any(),
+            },
+            30 | 31 => Step::CompareAndSwap {
+                place: self.place(),
+                is_match: !self.choices.once_in(4),
+                new: (!self.choices.once_in(4)).then(|| self.value()),
+            },
+            32 => Step::DropKeyspace(self.choices.pick(&KEYSPACES[3..])),
+            33..39 => Step::Read { place: self.place(), range: self.range() },
+            39 | 40 => Step::Snapshot,
+            41 | 42 => Step::Changes(self.choices.below(30) as u64),
+            43 => Step::Sync,
+            44 | 45 => Step::Compact { keyspace: self.keyspace(), range: self.range() },
+            46 if self.choices.any() => Step::Checkpoint,
+            46 => Step::Idle,
+            47 => Step::Reopen,
+            48..51 if self.has_crashes => self.crash(),
+            51..54 if self.has_crashes => Step::Plan(self.planned(&Fault::ALL[..2], 40)),
+            54..57 if self.has_io_errors => Step::Plan(self.planned(&Fault::ALL[2..], 40)),
+            57 | 58 if self.has_io_errors => Step::FailSyncs {
+                after: self.choices.below(10) as u64,
+                count: 1 + self.choices.below(3) as u64,
+            },
+            59 | 60 if self.has_full_disk => Step::SetFull(self.choices.any()),
+            61 if std::mem::take(&mut self.may_fill_volume) => {
+                Step::FillVolume { has_rival: self.choices.any() }
+            }
+            62 | 63 if self.has_corruption => Step::Corrupt(self.corruption()),
+            _ => Step::Write { write: self.write(), is_async: self.choices.once_in(8) },
+        }
+    }
+
+    fn crash(&mut self) -> Step {
+        let (data, names) = (self.choices.pick(&CHANCES), self.choices.pick(&CHANCES));
+        let faults = if self.has_io_errors { &Fault::ALL[..] } else { &Fault::ALL[..2] };
+        Step::Crash {
+            crash: self.choices.pick(&Fault::ALL[..2]),
+            survival: Survival { names, ..Survival::of(data) },
+            in_recovery: (0..self.choices.below(3)).map(|_| self.planned(faults, 80)).collect(),
+        }
+    }
+
+    fn planned(&mut self, faults: &[Fault], horizon: usize) -> Planned {
+        Planned { after: self.choices.below(horizon) as u64, fault: self.choices.pick(faults) }
+    }
+
+    fn corruption(&mut self) -> Corruption {
+        use CorruptionKind::{BadSector, FlippedBit, MisdirectedWrite};
+        Corruption {
+            kind: self.choices.pick(&[FlippedBit, FlippedBit, BadSector, MisdirectedWrite]),
+            file: self.choices.below(256),
+            byte: self.choices.below(1 << 24),
+            is_closed: self.choices.once_in(3),
+        }
+    }
+
+    fn writes(&mut self) -> Vec<Write> {
+        (0..=self.choices.below(5)).map(|_| self.write()).collect()
+    }
+
+    fn write(&mut self) -> Write {
+        let edit = match self.choices.below(16) {
+            0..11 => Edit::Put(self.key(), self.value()),
+            11..14 => Edit::Delete(self.key()),
+            14 => Edit::DeleteRange(self.range()),
+            _ => Edit::DeletePrefix(self.key()),
+        };
+        Write { keyspace: self.keyspace(), edit }
+    }
+
+    fn value(&mut self) -> Filler {
+        // Values of 1 KiB go to value files, and those of 4 KiB span blocks of the WAL.
+        let unit = self.choices.pick(&[0, 1, 1, 1, 8, 8, 30, 120]);
+        self.values += 1;
+        Filler { len: unit * self.choices.below(80), seed: self.values }
+    }
+
+    fn keyspace(&mut self) -> &'static str {
+        self.choices.pick(&KEYSPACES)
+    }
+
+    fn place(&mut self) -> Place {
+        Place { keyspace: self.keyspace(), key: self.key() }
+    }
+
+    /// Returns one of 84 keys, of which the short ones are the most frequent.
+    fn key(&mut self) -> Vec<u8> {
+        let bits = self.choices.below(192);
+        (0..=bits / 64).map(|index| LETTERS[(bits >> (2 * index)) % 4]).collect()
+    }
+
+    fn range(&mut self) -> Range {
+        let mut bound = || match self.choices.below(3) {
+            0 => Bound::Unbounded,
+            1 => Bound::Included(self.key()),
+            _ => Bound::Excluded(self.key()),
+        };
+        (bound(), bound())
+    }
+}

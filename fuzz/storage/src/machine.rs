@@ -1,0 +1,192 @@
+//! The simulated machine of one program. It injects the faults, and knows which errors they explain.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use strandline::testing::TestDisk;
+use strandline::{Db, Error, Options};
+use strandline_wal::disk::simulated::{Fault, PER_MILLE, Survival};
+use strandline_wal::disk::{ALIGNMENT_MAX, SimulatedDisk};
+
+use crate::outcome::Tally;
+use crate::program::{Corruption, CorruptionKind, Planned, Setup};
+
+/// The store's directory.
+pub(crate) const STORE: &str = "/store";
+
+pub(crate) struct Machine {
+    disk: Arc<SimulatedDisk>,
+    options: Options,
+    is_full: bool,
+    /// Whether the disk was full at some time since the store was opened.
+    was_full: bool,
+    /// The number of injected faults when the store was opened.
+    faults_at_opening: u64,
+    /// The number of injected faults that were crashes.
+    planned_crashes: u64,
+    is_corrupt: bool,
+}
+
+impl Machine {
+    pub(crate) fn new(setup: &Setup) -> Machine {
+        let disk = SimulatedDisk::new(setup.disk_seed);
+        disk.set_stepped(setup.reorders);
+        Machine {
+            disk,
+            options: options(setup),
+            is_full: false,
+            was_full: false,
+            faults_at_opening: 0,
+            planned_crashes: 0,
+            is_corrupt: false,
+        }
+    }
+
+    pub(crate) fn disk(&self) -> &SimulatedDisk {
+        &self.disk
+    }
+
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.is_corrupt
+    }
+
+    pub(crate) fn open(&mut self, path: &str) -> strandline::Result<Db> {
+        self.faults_at_opening = self.disk.counters().faults;
+        self.was_full = self.is_full;
+        TestDisk::new(Arc::clone(&self.disk)).open_with(path, &self.options)
+    }
+
+    /// Returns whether the disk has failed or was full since the store was opened.
+    pub(crate) fn had_faults(&self) -> bool {
+        self.was_full || self.disk.counters().faults > self.faults_at_opening
+    }
+
+    /// Returns whether the injected faults allow the store to return this error.
+    pub(crate) fn explains(&self, error: &Error) -> bool {
+        match error {
+            Error::DiskFull(_) => self.had_faults(),
+            // A read that fails with EIO is reported as corruption.
+            Error::Storage(_) | Error::Corruption(_) => self.had_faults() || self.is_corrupt,
+            Error::Incompatible(_) => self.is_corrupt,
+            _ => false,
+        }
+    }
+
+    pub(crate) fn plan(&self, planned: Planned) {
+        self.disk.fail_at(self.disk.operations() + 1 + planned.after, planned.fault);
+    }
+
+    pub(crate) fn fail_syncs(&self, after: u64, count: u64) {
+        self.disk.fail_writes_from(self.disk.operations() + 1 + after, count);
+    }
+
+    pub(crate) fn set_full(&mut self, is_full: bool) {
+        self.disk.set_full(is_full);
+        self.is_full = is_full;
+        self.was_full |= is_full;
+    }
+
+    /// Cancels the planned faults and makes room on the disk. Corruption stays.
+    pub(crate) fn heal(&mut self) {
+        self.disk.clear_faults();
+        self.set_full(false);
+    }
+
+    pub(crate) fn idle(&self) {
+        self.disk.advance_clock(Duration::from_secs(60));
+    }
+
+    /// Crashes the machine now. Returns whether it lost power.
+    pub(crate) fn crash(&self, crash: Fault, survival: Survival, tally: &mut Tally) -> bool {
+        self.disk.set_survival(survival);
+        let is_torn = self.would_tear();
+        if crash == Fault::PowerCut {
+            self.disk.power_cut();
+        } else {
+            self.disk.kill();
+        }
+        count(crash, is_torn, tally)
+    }
+
+    /// Starts the machine if a planned crash has stopped it. Returns whether it lost power.
+    pub(crate) fn restart(&mut self, tally: &mut Tally) -> bool {
+        let is_torn = self.disk.is_down() && self.would_tear();
+        let Some(crash) = self.disk.restart() else { return false };
+        self.planned_crashes += 1;
+        count(crash, is_torn, tally)
+    }
+
+    fn would_tear(&self) -> bool {
+        (1..PER_MILLE).contains(&self.disk.survival().sectors)
+            && self.disk.files().iter().any(|file| file.unsynced_sectors > 0)
+    }
+
+    /// Damages a file of the store, at a byte that is not zero. Most other bytes are unused.
+    pub(crate) fn corrupt(&mut self, corruption: Corruption) {
+        let files = self.disk.files().into_iter().filter(|file| file.path.starts_with(STORE));
+        let files: Vec<_> = files
+            .filter_map(|file| Some((self.disk.visible_content(&file.path)?, file.path)))
+            .filter(|(bytes, _)| bytes.iter().any(|byte| *byte != 0))
+            .collect();
+        let Some((bytes, path)) = files.get(corruption.file % files.len().max(1)) else { return };
+        let used: Vec<usize> = (0..bytes.len()).filter(|offset| bytes[*offset] != 0).collect();
+        let offset = used[corruption.byte % used.len()];
+
+        self.is_corrupt = true;
+        match corruption.kind {
+            CorruptionKind::FlippedBit => {
+                self.disk.flip_bit(path, (8 * offset + corruption.file % 8) as u64);
+            }
+            CorruptionKind::BadSector => self.disk.make_unreadable(path, offset as u64),
+            CorruptionKind::MisdirectedWrite => {
+                let source = used[corruption.byte / 7 % used.len()];
+                self.copy_block(path, bytes, source, offset);
+            }
+        }
+    }
+
+    fn copy_block(&self, path: &Path, bytes: &[u8], from: usize, to: usize) {
+        let block = bytes.chunks(ALIGNMENT_MAX).nth(from / ALIGNMENT_MAX).unwrap_or_default();
+        self.disk.corrupt(path, (to - to % ALIGNMENT_MAX) as u64, block);
+    }
+
+    /// Adds the counts that only the disk knows.
+    pub(crate) fn finish(&self, tally: &mut Tally) {
+        tally.io_errors += self.disk.counters().faults.saturating_sub(self.planned_crashes);
+        tally.fingerprint = tally.fingerprint.wrapping_add(self.disk.event_hash());
+    }
+}
+
+/// Counts a crash, and returns whether it was a power cut.
+fn count(crash: Fault, is_torn: bool, tally: &mut Tally) -> bool {
+    let is_power_cut = crash == Fault::PowerCut;
+    tally.power_cuts += u64::from(is_power_cut);
+    tally.torn_power_cuts += u64::from(is_power_cut && is_torn);
+    tally.kills += u64::from(!is_power_cut);
+    is_power_cut
+}
+
+fn options(setup: &Setup) -> Options {
+    let options = Db::options()
+        .durability(setup.durability)
+        .memtable_size(setup.memtable_size)
+        .retain_commits(setup.retained_commits);
+    options.with_engine(|options| {
+        options.wal.compress = setup.compresses_wal;
+        if setup.has_tiny_files {
+            options.wal.segment_size = 64 << 10;
+            options.wal.preallocated_segments = 1;
+            options.wal.group_size_max = 8 << 10;
+            options.wal.pending_size_max = 32 << 10;
+            options.wal.tail_hint_interval = 16 << 10;
+            options.engine.block_cache_size = 16 << 10;
+            options.engine.block_size = 256;
+            options.engine.table_size = 4 << 10;
+            options.engine.level_0_trigger = 2;
+            options.engine.level_0_max = 8;
+            options.engine.level_1_size = 8 << 10;
+            options.engine.large_value_len_min = 256;
+        }
+    })
+}

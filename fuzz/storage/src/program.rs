@@ -1,0 +1,317 @@
+//! Programs as plain data, and their text.
+//!
+//! Every step is valid in every state: for example, a write creates its keyspace if necessary. Any
+//! steps can therefore be removed from a program, which is what shrinking does.
+
+use std::fmt::{self, Display, Formatter};
+use std::ops::Bound;
+
+use strandline::Durability;
+use strandline_wal::disk::simulated::{Fault, Random, Survival};
+
+/// The keyspace that always exists.
+pub(crate) const DEFAULT: &str = "default";
+
+/// A configuration of the store, and the calls and faults to run against it. After the last step,
+/// the power is cut and the store is checked once more.
+#[derive(Clone, Debug)]
+pub struct Program {
+    pub(crate) setup: Setup,
+    pub(crate) steps: Vec<Step>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Setup {
+    /// Decides which sectors survive a fault, and the order in which writes complete.
+    pub disk_seed: u64,
+    pub ignores_fsync: bool,
+    /// Whether the disk completes concurrent writes in a random order.
+    pub reorders: bool,
+    /// Whether segments, tables and levels are so small that a few writes fill them.
+    pub has_tiny_files: bool,
+    pub compresses_wal: bool,
+    pub memtable_size: usize,
+    pub retained_commits: u64,
+    /// The level of writes that do not choose one.
+    pub durability: Durability,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Step {
+    /// One call of a keyspace's own method.
+    Write {
+        write: Write,
+        is_async: bool,
+    },
+    Batch {
+        writes: Vec<Write>,
+        durability: Durability,
+    },
+    /// Reads a key, lets `rival` commit, writes, scans its own writes and commits.
+    Transaction {
+        read: Place,
+        rival: Option<Write>,
+        writes: Vec<Write>,
+        is_retried: bool,
+    },
+    CompareAndSwap {
+        place: Place,
+        is_match: bool,
+        new: Option<Filler>,
+    },
+    DropKeyspace(&'static str),
+    /// Reads the store and all open snapshots in every way.
+    Read {
+        place: Place,
+        range: Range,
+    },
+    Snapshot,
+    /// Follows the change feed from this many commits ago.
+    Changes(u64),
+    Sync,
+    Compact {
+        keyspace: &'static str,
+        range: Range,
+    },
+    Checkpoint,
+    Reopen,
+    /// Lets a minute pass on the disk's clock.
+    Idle,
+    /// Crashes now. Each fault interrupts one attempt to recover.
+    Crash {
+        crash: Fault,
+        survival: Survival,
+        in_recovery: Vec<Planned>,
+    },
+    Plan(Planned),
+    /// Makes `count` consecutive syncs fail, starting this many operations from now.
+    FailSyncs {
+        after: u64,
+        count: u64,
+    },
+    /// Keeps files from growing, or allows it again.
+    SetFull(bool),
+    /// Fills a small volume, deletes the data and expects writes to resume.
+    FillVolume {
+        has_rival: bool,
+    },
+    Corrupt(Corruption),
+}
+
+/// A fault at the I/O operation that is `after` operations ahead.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Planned {
+    pub after: u64,
+    pub fault: Fault,
+}
+
+/// Damage to stored bytes. The numbers choose among the files and bytes that exist at that time.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Corruption {
+    pub kind: CorruptionKind,
+    pub file: usize,
+    pub byte: usize,
+    pub is_closed: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum CorruptionKind {
+    FlippedBit,
+    BadSector,
+    MisdirectedWrite,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Place {
+    pub keyspace: &'static str,
+    pub key: Vec<u8>,
+}
+
+pub(crate) type Range = (Bound<Vec<u8>>, Bound<Vec<u8>>);
+
+#[derive(Clone, Debug)]
+pub(crate) struct Write {
+    pub keyspace: &'static str,
+    pub edit: Edit,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Edit {
+    Put(Vec<u8>, Filler),
+    Delete(Vec<u8>),
+    DeleteRange(Range),
+    DeletePrefix(Vec<u8>),
+}
+
+/// Describes a value. Different seeds give different values, so that a stale one is noticed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Filler {
+    pub len: usize,
+    pub seed: u64,
+}
+
+impl Filler {
+    /// Returns the value, which is compressible for even seeds.
+    pub(crate) fn bytes(self) -> Vec<u8> {
+        let mut noise = vec![0; if self.seed.is_multiple_of(2) { 16 } else { self.len }];
+        Random::new(self.seed).fill(&mut noise);
+        let mut bytes = noise.repeat(self.len.div_ceil(noise.len().max(1)));
+        bytes.truncate(self.len);
+        bytes
+    }
+}
+
+impl Program {
+    /// Makes the disk report every sync as done without doing it. No store survives that.
+    #[must_use]
+    pub fn ignoring_fsync(mut self, ignores_fsync: bool) -> Self {
+        self.setup.ignores_fsync = ignores_fsync;
+        self
+    }
+
+    /// Describes the program, one line for each step.
+    pub fn lines(&self) -> Vec<String> {
+        let steps = self.steps.iter().map(Step::to_string);
+        let last = "cut the power, reopen the store and compare it with the model".to_owned();
+        [self.setup.to_string()].into_iter().chain(steps).chain([last]).collect()
+    }
+}
+
+impl Display for Program {
+    fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
+        (1..).zip(self.lines()).try_for_each(|(number, line)| writeln!(out, "{number:>4}. {line}"))
+    }
+}
+
+impl Display for Setup {
+    fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
+        let Setup { durability, memtable_size, .. } = self;
+        write!(
+            out,
+            "open a store at level {durability:?} with a memtable of {memtable_size} bytes"
+        )?;
+        let traits = [
+            (self.has_tiny_files, "tiny files"),
+            (self.compresses_wal, "a compressed WAL"),
+            (self.retained_commits > 0, "retained commits"),
+            (self.reorders, "reordered writes"),
+            (self.ignores_fsync, "on a disk that ignores fsync"),
+        ];
+        traits.iter().filter(|(is_on, _)| *is_on).try_for_each(|(_, text)| write!(out, ", {text}"))
+    }
+}
+
+impl Display for Step {
+    fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Step::Write { write, is_async: false } => write!(out, "{write}"),
+            Step::Write { write, is_async: true } => write!(out, "{write}, async"),
+            Step::Batch { writes, durability } => {
+                write!(out, "commit a batch at level {durability:?}: {}", list(writes))
+            }
+            Step::Transaction { read, rival, writes, is_retried } => {
+                let call = if *is_retried { "transact" } else { "commit a transaction" };
+                write!(out, "{call}: get {read}; {}", list(writes))?;
+                rival.iter().try_for_each(|rival| write!(out, " (meanwhile, {rival})"))
+            }
+            Step::CompareAndSwap { place, is_match, new } => {
+                let expected = if *is_match { "its" } else { "another" };
+                let new = new.map_or("nothing".into(), |new| format!("{} bytes", new.len));
+                write!(out, "compare {place} with {expected} value and swap in {new}")
+            }
+            Step::DropKeyspace(name) => write!(out, "drop the keyspace {name}"),
+            Step::Read { place, range } => write!(out, "get {place} and scan {}", bounds(range)),
+            Step::Snapshot => write!(out, "take a snapshot"),
+            Step::Changes(count) => write!(out, "read the last {count} commits from the feed"),
+            Step::Sync => write!(out, "sync"),
+            Step::Compact { keyspace, range } => {
+                write!(out, "compact {} in {keyspace}", bounds(range))
+            }
+            Step::Checkpoint => write!(out, "write a checkpoint"),
+            Step::Reopen => write!(out, "close and reopen the store"),
+            Step::Idle => write!(out, "wait for a minute"),
+            Step::Crash { crash, survival, in_recovery } => {
+                match crash {
+                    Fault::PowerCut => {
+                        let percent = survival.sectors / 10;
+                        write!(out, "cut the power; {percent}% of the unsynced sectors survive")?;
+                    }
+                    _ => write!(out, "kill the process")?,
+                }
+                in_recovery.iter().try_for_each(|planned| write!(out, "; in recovery, {planned}"))
+            }
+            Step::Plan(planned) => write!(out, "{planned}"),
+            Step::FailSyncs { after, count } => {
+                write!(out, "after {after} I/O operations, fail {count} syncs")
+            }
+            Step::SetFull(true) => write!(out, "the disk becomes full"),
+            Step::SetFull(false) => write!(out, "the disk has room again"),
+            Step::FillVolume { has_rival } => {
+                let rival = if *has_rival { " together with another program" } else { "" };
+                write!(out, "fill the volume{rival}, delete the data and write again")
+            }
+            Step::Corrupt(Corruption { kind, is_closed, .. }) => {
+                let damage = match kind {
+                    CorruptionKind::FlippedBit => "flip a bit",
+                    CorruptionKind::BadSector => "make a sector unreadable",
+                    CorruptionKind::MisdirectedWrite => "copy a block to the wrong place",
+                };
+                let store = if *is_closed { "closed" } else { "open" };
+                write!(out, "{damage} in a file of the {store} store")
+            }
+        }
+    }
+}
+
+impl Display for Planned {
+    fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
+        let fault = match self.fault {
+            Fault::PowerCut => "cut the power",
+            Fault::Kill => "kill the process",
+            Fault::Eio => "fail with EIO",
+            Fault::Enospc => "fail with ENOSPC",
+            Fault::ShortWrite => "cut a write short",
+        };
+        write!(out, "after {} I/O operations, {fault}", self.after)
+    }
+}
+
+impl Display for Place {
+    fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
+        write!(out, "{} in {}", quoted(&self.key), self.keyspace)
+    }
+}
+
+impl Display for Write {
+    fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
+        match &self.edit {
+            Edit::Put(key, value) => write!(out, "put {} = {} bytes", quoted(key), value.len),
+            Edit::Delete(key) => write!(out, "delete {}", quoted(key)),
+            Edit::DeleteRange(range) => write!(out, "delete {}", bounds(range)),
+            Edit::DeletePrefix(prefix) => write!(out, "delete the prefix {}", quoted(prefix)),
+        }?;
+        if self.keyspace == DEFAULT { Ok(()) } else { write!(out, " in {}", self.keyspace) }
+    }
+}
+
+pub(crate) fn quoted(key: &[u8]) -> String {
+    format!("\"{}\"", key.escape_ascii())
+}
+
+fn list(writes: &[Write]) -> String {
+    writes.iter().map(Write::to_string).collect::<Vec<_>>().join("; ")
+}
+
+/// Formats a range as an interval.
+pub(crate) fn bounds((start, end): &Range) -> String {
+    let start = match start {
+        Bound::Included(key) => format!("[{}", quoted(key)),
+        Bound::Excluded(key) => format!("({}", quoted(key)),
+        Bound::Unbounded => "[start".into(),
+    };
+    match end {
+        Bound::Included(key) => format!("{start}, {}]", quoted(key)),
+        Bound::Excluded(key) => format!("{start}, {})", quoted(key)),
+        Bound::Unbounded => format!("{start}, end]"),
+    }
+}

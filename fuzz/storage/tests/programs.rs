@@ -1,0 +1,102 @@
+//! Runs programs with fixed seeds. `STRANDLINE_SEED` and `STRANDLINE_SEEDS` choose others.
+//!
+//! Canaries are switched on for the whole process, so the tests take turns.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use strandline_storage_fuzzer::{FailureKind, Program, TIMEOUT, Tally, run, shrink};
+
+fn take_turn() -> MutexGuard<'static, ()> {
+    static TURN: Mutex<()> = Mutex::new(());
+    TURN.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn number(name: &str, otherwise: u64) -> u64 {
+    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)
+}
+
+#[test]
+fn the_store_survives_every_kind_of_fault() {
+    let _turn = take_turn();
+    let (first, mut all) = (number("STRANDLINE_SEED", 0), Tally::default());
+    for seed in first..first + number("STRANDLINE_SEEDS", 100) {
+        let program = Program::from_seed(seed);
+        let (tally, failure) = run(&program, TIMEOUT);
+        if let Some(failure) = failure {
+            let (program, failure) = shrink(program, failure);
+            panic!("seed {seed}: {failure}\n{program}");
+        }
+        all += tally;
+    }
+    println!("{all:?}");
+}
+
+#[test]
+fn a_seed_always_gives_the_same_disk_operations() {
+    let _turn = take_turn();
+    for seed in 0..15 {
+        let program = Program::from_seed(seed);
+        assert_eq!(run(&program, TIMEOUT), run(&program, TIMEOUT), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_disk_that_ignores_fsync_loses_a_write_in_a_few_steps() {
+    let _turn = take_turn();
+    let lost = (0..50).find_map(|seed| {
+        let program = Program::from_seed(seed).ignoring_fsync(true);
+        let failure = run(&program, TIMEOUT).1?;
+        (failure.kind == FailureKind::LostWrite).then(|| shrink(program, failure))
+    });
+    let (program, failure) = lost.expect("a write is lost");
+    assert!(program.lines().len() <= 5, "{program}");
+    assert_eq!(run(&program, TIMEOUT).1, Some(failure));
+}
+
+#[cfg(debug_assertions)]
+#[test]
+fn every_canary_that_the_public_api_can_reach_is_caught() {
+    use strandline_wal::canary;
+
+    /// A canary that is missed needs a new kind of step rather than more seeds.
+    const SEEDS: u64 = 1000;
+    const CANARIES: &[u8] = &[
+        canary::NO_DIRECTORY_SYNC_AFTER_CREATE,
+        canary::NO_DIRECTORY_SYNC_AFTER_RENAME,
+        canary::CORRUPTION_TAKEN_FOR_TORN_TAIL,
+        canary::SYNC_ERROR_IGNORED,
+        canary::SYNC_RETRIED_AND_BELIEVED,
+        canary::RECOVERY_TRUSTS_PAGE_CACHE,
+        canary::RECYCLED_GROUPS_VALID_AGAIN,
+        canary::CHECKSUM_NOT_VERIFIED,
+        canary::COMPACTION_DROPS_NEEDED,
+        canary::POSITION_NOT_COVERED,
+        canary::HALF_BATCH_VISIBLE,
+        canary::REWRITE_DROPS_LIVE_VALUE,
+        canary::SEGMENT_BEGINS_EARLY,
+        canary::GAP_ACKNOWLEDGED,
+        canary::TAIL_HINT_AHEAD_OF_DISK,
+        canary::LATE_WRITES_NOT_AWAITED,
+        canary::BLOCK_VERIFIED_ONLY_ONCE,
+        canary::RESERVE_SPENT_ON_GROWTH,
+        canary::RESERVE_NOT_HELD,
+        canary::RANGE_TOMBSTONE_FORGOTTEN_EARLY,
+    ];
+
+    let _turn = take_turn();
+    let mut missed = Vec::new();
+    for &number in CANARIES {
+        canary::switch_on(number);
+        let found =
+            (0..SEEDS).find_map(|seed| Some((seed, run(&Program::from_seed(seed), TIMEOUT).1?)));
+        canary::switch_on(0);
+
+        let Some((seed, failure)) = found else {
+            missed.push(number);
+            continue;
+        };
+        println!("canary {number}: caught at seed {seed}: {failure}");
+        assert_eq!(run(&Program::from_seed(seed), TIMEOUT).1, None, "it fails without the canary");
+    }
+    assert!(missed.is_empty(), "not caught within {SEEDS} seeds: {missed:?}");
+}
