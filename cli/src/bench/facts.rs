@@ -2,7 +2,10 @@
 
 use std::fmt::Write;
 
+use indicatif::HumanBytes;
 use serde_json::Value;
+
+use crate::report::{count, duration};
 
 /// Named results in display order. A result may be a list of rows.
 #[derive(Debug)]
@@ -26,8 +29,8 @@ impl Facts {
         for (name, value) in &self.pairs {
             // Writing to a string cannot fail.
             let _ = match value {
-                Value::Array(rows) => write!(text, "{name}\n{}", table_of(rows)),
-                value => writeln!(text, "{name:<24} {:>16}", shown(value)),
+                Value::Array(rows) => write!(text, "{}\n{}", label(name), table_of(rows)),
+                value => writeln!(text, "{:<24} {:>16}", label(name), shown(name, value)),
             };
         }
         text
@@ -41,23 +44,38 @@ fn table_of(rows: &[Value]) -> String {
     let names: Vec<&String> = first.keys().collect();
     let mut line = |cells: Vec<String>| {
         for (name, cell) in names.iter().zip(cells) {
-            let width = name.len().max(10) + 2;
+            let width = label(name).len().max(10) + 2;
             let _ = write!(text, "{cell:>width$}");
         }
         text.push('\n');
     };
-    line(names.iter().map(|name| name.as_str().to_owned()).collect());
+    line(names.iter().map(|name| label(name)).collect());
     for row in rows {
-        line(names.iter().map(|name| shown(&row[name.as_str()])).collect());
+        line(names.iter().map(|name| shown(name, &row[name.as_str()])).collect());
     }
     text
 }
 
-fn shown(value: &Value) -> String {
-    match value {
-        Value::String(words) => words.clone(),
-        Value::Null => "-".into(),
-        value => value.to_string(),
+/// Turns the name of a JSON field into words. Its unit is shown with the value instead.
+fn label(name: &str) -> String {
+    let name = name.strip_suffix("_us").or_else(|| name.strip_suffix("_ms")).unwrap_or(name);
+    name.replace("p99_9", "p99.9").replace("_per_s", " per second").replace('_', " ")
+}
+
+fn shown(name: &str, value: &Value) -> String {
+    let Some(number) = value.as_f64() else {
+        return match value {
+            Value::String(words) => words.clone(),
+            Value::Null => "-".into(),
+            value => value.to_string(),
+        };
+    };
+    match name.rsplit('_').next() {
+        Some("us") => duration(number),
+        Some("ms") => duration(1000.0 * number),
+        Some("bytes") => HumanBytes(number as u64).to_string(),
+        _ if value.is_u64() => count(number),
+        _ => value.to_string(),
     }
 }
 

@@ -3,7 +3,7 @@
 use strandline::{Db, Durability};
 
 use super::measure::{self, Counted, Plan, Report};
-use super::{Level, LoadArgs};
+use super::{Level, LoadArgs, TIMED_DATA_BYTES};
 use crate::error::Result;
 
 /// The number of keys per thread. A thread writes them repeatedly in scattered order.
@@ -14,7 +14,7 @@ const _: () = assert!(KEYS.is_power_of_two() && !STRIDE.is_multiple_of(2));
 
 /// Runs the benchmark. Fails if the store cannot be opened or written.
 pub(crate) fn run(args: &LoadArgs) -> Result<Report> {
-    let temp = args.common.temp_dir()?;
+    let temp = args.common.temp_dir(TIMED_DATA_BYTES)?;
     let durability = match args.durability {
         Level::Disk => Durability::Disk,
         Level::Memory => Durability::Memory,

@@ -73,9 +73,9 @@ fn options(memory: u64, sync_method: Option<SyncMethod>) -> DbOptions {
 
 /// Runs the benchmark. Fails if the store cannot be opened, written or read.
 pub(crate) fn run(args: &LargeArgs) -> Result<Facts> {
-    let temp = args.common.temp_dir()?;
     let memory = args.memory_mib << 20;
     let data = args.data_mib.map_or(4 * memory, |mib| mib << 20);
+    let temp = args.common.temp_dir(data)?;
     let set = DataSet::of_bytes(data, args.value_bytes);
     let (peak, ended) = (AtomicU64::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {

@@ -298,6 +298,7 @@ mod tests {
         assert_eq!(json["p99_us"], 1.5);
         assert!(json["syncs"].is_null() && json["device_bytes"].is_null());
         assert_eq!(json["payload_bytes"], 256);
-        assert!(report.facts().table().contains("p99_99_us"));
+        let table = report.facts().table();
+        assert!(table.contains("p99.99 ") && table.contains("1.5 us"), "{table}");
     }
 }

@@ -34,7 +34,7 @@ use tempfile::TempDir;
 
 use super::error::{self, Error, Result};
 use super::harness::access::Access;
-use super::harness::{interrupt, temp_dir};
+use super::harness::{interrupt, require_free_space, temp_dir};
 use super::output::print_error;
 use measure::Plan;
 
@@ -46,6 +46,11 @@ const CONNECTIONS_MAX: u64 = 10_000;
 const SECONDS_MAX: u64 = 3600;
 /// The maximum value size. Larger values would mostly measure memory bandwidth.
 const VALUE_BYTES_MAX: u64 = 16 << 20;
+
+/// The room that a store needs apart from its data: the WAL's segments and the reserve.
+const OVERHEAD_BYTES: u64 = 256 << 20;
+/// The data for which a benchmark needs room if it writes for a time, and not a known amount.
+const TIMED_DATA_BYTES: u64 = 128 << 20;
 
 /// Flags of `bench`.
 #[derive(Debug, Args)]
@@ -62,7 +67,8 @@ pub(crate) struct BenchArgs {
 /// Flags of every benchmark.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct CommonArgs {
-    /// Where to create the temporary directory. The default is the system's temporary directory.
+    /// Where to create the temporary directory. The default is the system's temporary directory,
+    /// or /var/tmp if that is in memory.
     #[arg(long)]
     dir: Option<PathBuf>,
     /// The sync method: io_uring, pwritev2, direct-fdatasync, buffered-fdatasync or fsync. The
@@ -75,8 +81,30 @@ pub(crate) struct CommonArgs {
 }
 
 impl CommonArgs {
-    fn temp_dir(&self) -> Result<TempDir> {
-        temp_dir(self.dir.as_deref(), "bench")
+    /// Returns the directory whose disk is measured.
+    fn dir(&self) -> PathBuf {
+        self.dir.clone().unwrap_or_else(|| {
+            // Many distributions keep /tmp in memory, but /var/tmp must survive a reboot.
+            let (usual, persistent) = (std::env::temp_dir(), PathBuf::from("/var/tmp"));
+            let is_chosen = std::env::var_os("TMPDIR").is_some();
+            if !is_chosen && is_tmpfs(&usual) && persistent.is_dir() { persistent } else { usual }
+        })
+    }
+
+    /// Creates a temporary directory, if there is room for a store with `data_bytes` of data.
+    fn temp_dir(&self, data_bytes: u64) -> Result<TempDir> {
+        let dir = self.dir();
+        let temp = temp_dir(Some(&dir), "bench")?;
+
+        // Data can be in the WAL, in a table and in the output of a compaction at once.
+        require_free_space(&dir, OVERHEAD_BYTES + 3 * data_bytes)?;
+        Ok(temp)
+    }
+
+    fn warn_if_in_memory(&self) {
+        if is_tmpfs(&self.dir()) {
+            print_error(format_args!("warning: {}", in_memory_warning(&self.dir())));
+        }
     }
 
     /// Returns the options of a store that syncs with the chosen method.
@@ -227,12 +255,19 @@ fn run_layer(target: &Target) -> Result<bool> {
         false => out!("{}", facts.table()),
     }
 
-    let dir = common.dir.clone().unwrap_or_else(std::env::temp_dir);
     let is_remote = matches!(target, Target::Server(args) if args.connect.is_some());
-    if !is_remote && is_tmpfs(&dir) {
-        print_error(format_args!("warning: {}", durability::in_memory_warning(&dir)));
+    if !is_remote {
+        common.warn_if_in_memory();
     }
     Ok(facts.good)
+}
+
+fn in_memory_warning(dir: &Path) -> String {
+    format!(
+        "{} is in memory, so a sync proves nothing and no write survives a power cut. Use --dir to \
+         name a directory on a disk.",
+        dir.display()
+    )
 }
 
 fn is_tmpfs(dir: &Path) -> bool {

@@ -85,8 +85,9 @@ fn options(sync_method: Option<SyncMethod>) -> DbOptions {
 pub(crate) fn run(args: &RecoveryArgs) -> Result<Facts> {
     let mut rows = Vec::new();
     let mut all = Found::default();
+    let unflushed_bytes = args.unflushed.iter().sum::<u64>() * args.value_bytes;
     for &stored_mib in &args.stored_mib {
-        let temp = args.common.temp_dir()?;
+        let temp = args.common.temp_dir((stored_mib << 20) + unflushed_bytes)?;
         let set = DataSet::of_bytes(stored_mib << 20, args.value_bytes);
         fill(&set, temp.path(), args.common.sync_method)?;
         // Each run writes a new version, so that values from an earlier run cannot hide a loss.

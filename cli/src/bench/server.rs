@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use strandline_client::{Connection, Options, Reply};
 
 use super::measure::{self, Counted, Pace, Report, Times};
-use super::{ServerArgs, to_usize};
+use super::{ServerArgs, TIMED_DATA_BYTES, to_usize};
 use crate::error::{Error, Result};
 use crate::harness::access::connect;
 use crate::harness::pool::{Pool, Task};
@@ -36,7 +36,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<Report> {
             return Err(Error::Usage { reason: "--tls needs --connect".into() });
         }
         None => {
-            temp = args.load.common.temp_dir()?;
+            temp = args.load.common.temp_dir(TIMED_DATA_BYTES)?;
             let mut settings =
                 vec!["--durability".to_owned(), args.load.durability.name().to_owned()];
             if let Some(sync_method) = args.load.common.sync_method {

@@ -6,7 +6,7 @@ use strandline_wal::disk::{Disk, RealDisk};
 use strandline_wal::{Options, Wal};
 
 use super::measure::{self, Counted, Report};
-use super::{Level, LoadArgs};
+use super::{Level, LoadArgs, TIMED_DATA_BYTES};
 use crate::error::Result;
 
 /// The number of writes per thread between trims. Trimming keeps the log a few segments long, as it
@@ -15,7 +15,7 @@ const TRIM_EVERY: u64 = 10_000;
 
 /// Runs the benchmark. Fails if the log cannot be opened or written.
 pub(crate) fn run(args: &LoadArgs) -> Result<Report> {
-    let temp = args.common.temp_dir()?;
+    let temp = args.common.temp_dir(TIMED_DATA_BYTES)?;
     let disk = RealDisk::open(temp.path(), args.common.sync_method)?;
     let sync_method = disk.profile().sync_method;
     let (wal, _) = Wal::open(Arc::new(disk), &temp.path().join("log"), Options::default())?;

@@ -25,7 +25,7 @@ const LARGE_WRITES: usize = 4;
 
 /// Makes three measurements, each of which takes `time`.
 pub(super) fn limit(common: &CommonArgs, time: Duration) -> Result<DiskLimit> {
-    let temp = common.temp_dir()?;
+    let temp = common.temp_dir(FILE_LEN)?;
     let disk = RealDisk::open(temp.path(), common.sync_method)?;
     let file = disk.open(&temp.path().join("blocks"), OpenMode::CreateLog)?;
 

@@ -19,11 +19,10 @@ use strandline_wal::disk::probe;
 
 use super::measure::{Counted, Plan};
 use super::recovery::{self, RecoveryArgs};
-use super::{CommonArgs, SECONDS_MAX, kv, noise, to_usize};
+use super::{CommonArgs, SECONDS_MAX, TIMED_DATA_BYTES, kv, noise, to_usize};
 use crate::error::{Error, Result};
-use crate::harness::{free_addresses, progress_bar, require_free_space};
+use crate::harness::{free_addresses, progress_bar};
 use crate::report::ReportFile;
-pub(super) use results::in_memory_warning;
 use results::{DiskLimit, Level, Machine, Recovery, Results, Row, Speed};
 
 /// The size of the values, except where that is varied.
@@ -33,10 +32,10 @@ const LOADS: [(u64, u64); 5] =
     [(1, SMALL_VALUE), (8, SMALL_VALUE), (64, SMALL_VALUE), (8, 4 << 10), (8, 64 << 10)];
 /// The number of timed measurements: three of the disk, and each load at each level.
 const MEASUREMENTS: u32 = 3 + (LOADS.len() * Level::ALL.len()) as u32;
-/// A measurement ends early once all replicas together have been sent this many bytes of values.
+/// A measurement ends early once all replicas together have been sent this many bytes of values,
+/// or this part of the free space.
 const WRITTEN_MAX: u64 = 512 << 20;
-/// Enough for those bytes in the WAL and in tables, and for the stores' reserves.
-const FREE_BYTES_MIN: u64 = 4 * WRITTEN_MAX;
+const FREE_PER_WRITTEN: u64 = 8;
 /// The writes that recovery has to replay, for each second of the benchmark and at most.
 const UNFLUSHED_PER_SECOND: u64 = 2000;
 const UNFLUSHED_MAX: u64 = 100_000;
@@ -63,7 +62,8 @@ pub(super) fn run(args: &DurabilityArgs) -> Result<bool> {
     let baseline = args.baseline.as_deref().map(read_baseline).transpose()?;
     let page = args.report.as_deref().map(ReportFile::prepare).transpose()?;
 
-    let mut results = measure(args)?;
+    // A tmpfs is often too small as well, and more room would not make its results useful.
+    let mut results = measure(args).inspect_err(|_| args.common.warn_if_in_memory())?;
     baseline.iter().for_each(|baseline| results.compare_with(baseline));
     results.advise();
 
@@ -92,7 +92,8 @@ fn measure(args: &DurabilityArgs) -> Result<Results> {
     bar.set_length(u64::from(MEASUREMENTS) + 1);
 
     bar.set_message("the disk alone");
-    let machine = examine(common)?;
+    let (machine, free_bytes) = examine(common)?;
+    let written_max = WRITTEN_MAX.min(free_bytes / FREE_PER_WRITTEN);
     let disk = disk::limit(common, time)?;
     bar.inc(3);
 
@@ -101,7 +102,7 @@ fn measure(args: &DurabilityArgs) -> Result<Results> {
         for (writers, value_bytes) in LOADS {
             bar.set_message(format!("{}, {}", level.name(), text::load(writers, value_bytes)));
             let plan = Plan { threads: to_usize(writers), time, rate: None };
-            rows.push(measure_row(common, level, &plan, value_bytes, &disk)?);
+            rows.push(measure_row(common, level, &plan, value_bytes, written_max, &disk)?);
             bar.inc(1);
         }
     }
@@ -112,23 +113,22 @@ fn measure(args: &DurabilityArgs) -> Result<Results> {
     Ok(Results { machine, disk, rows, recovery, baseline, warnings, advice })
 }
 
-/// Describes the machine, and checks that the disk has room.
-fn examine(common: &CommonArgs) -> Result<Machine> {
-    let temp = common.temp_dir()?;
-    let dir = temp.path().parent().unwrap_or(temp.path()).to_path_buf();
-    require_free_space(&dir, FREE_BYTES_MIN)?;
+/// Describes the machine, and returns the free space of the disk if that is enough.
+fn examine(common: &CommonArgs) -> Result<(Machine, u64)> {
+    let temp = common.temp_dir(TIMED_DATA_BYTES)?;
     let found = probe(temp.path())?;
 
-    Ok(Machine {
+    let machine = Machine {
         version: env!("CARGO_PKG_VERSION").into(),
         is_debug_build: cfg!(debug_assertions),
         processors: std::thread::available_parallelism().map_or(1, usize::from),
-        dir: dir.display().to_string(),
+        dir: common.dir().display().to_string(),
         file_system: found.file_system.name,
         in_memory: found.file_system.in_memory,
         device: found.device.map(|device| device.to_string()),
         sync_method: common.sync_method.unwrap_or(found.chosen).name().into(),
-    })
+    };
+    Ok((machine, found.file_system.free_bytes))
 }
 
 fn measure_row(
@@ -136,13 +136,14 @@ fn measure_row(
     level: Level,
     plan: &Plan,
     value_bytes: u64,
+    written_max: u64,
     disk: &DiskLimit,
 ) -> Result<Row> {
-    let temp = common.temp_dir()?;
+    let temp = common.temp_dir(0)?;
     let replicas = open(common, level, temp.path())?;
     let counters = || replicas.iter().map(kv::counted).collect::<Result<Vec<_>>>();
     let writers = plan.threads as u64;
-    let writes_max = WRITTEN_MAX / (value_bytes * writers * replicas.len() as u64);
+    let writes_max = written_max / (value_bytes * writers * replicas.len() as u64);
 
     let before = counters()?;
     let report = kv::put(&replicas[0], plan, &noise(value_bytes), writes_max)?;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::SMALL_VALUE;
+use crate::bench::in_memory_warning;
 use crate::bench::measure::Times;
 use crate::report::{count, duration};
 
@@ -215,12 +216,4 @@ impl Results {
         }
         Some(advice)
     }
-}
-
-pub(in crate::bench) fn in_memory_warning(dir: &Path) -> String {
-    format!(
-        "{} is in memory, so a sync proves nothing and no write survives a power cut. Use --dir to \
-         name a directory on a disk.",
-        dir.display()
-    )
 }

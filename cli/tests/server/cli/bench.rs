@@ -1,6 +1,7 @@
 //! Short runs of `bench`, `bench large` and `bench recovery`. No test asserts a time.
 
 use crate::common::process::clean_command;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 fn bench(arguments: &[&str]) -> Value {
@@ -88,4 +89,35 @@ fn another_file_is_neither_a_baseline_nor_overwritten_by_a_report() {
         assert_eq!(output.status.code(), Some(2), "{output:?}");
     }
     assert_eq!(std::fs::read(&file).unwrap(), b"precious");
+}
+
+#[test]
+fn an_interrupted_run_leaves_no_file() {
+    let temp = tempfile::tempdir().unwrap();
+    let mut command = clean_command(env!("CARGO_BIN_EXE_strandline"));
+    command.args(["bench", "--seconds", "3600", "--dir"]).arg(temp.path());
+    let mut child = command.arg("--report").arg(temp.path().join("report.html")).spawn().unwrap();
+
+    // The unfinished report comes first, and then the directory of a measurement.
+    let files = || temp.path().read_dir().unwrap().count();
+    while files() < 2 {
+        assert_eq!(child.try_wait().unwrap(), None);
+        std::thread::sleep(std::time::Duration::from_millis(5));
+    }
+    kill_process(Pid::from_child(&child), Signal::INT).unwrap();
+
+    assert_eq!(child.wait().unwrap().code(), Some(3));
+    assert_eq!(files(), 0);
+}
+
+#[test]
+fn a_run_that_would_fill_the_disk_is_refused() {
+    let temp = tempfile::tempdir().unwrap();
+    let mut command = clean_command(env!("CARGO_BIN_EXE_strandline"));
+    command.args(["bench", "large", "--data-mib", "16777216", "--dir"]).arg(temp.path());
+    let output = command.output().unwrap();
+
+    assert_eq!(output.status.code(), Some(3), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("MiB free"), "{output:?}");
+    assert_eq!(temp.path().read_dir().unwrap().count(), 0);
 }
