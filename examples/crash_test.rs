@@ -40,5 +40,5 @@ fn check(disk: &TestDisk, acknowledged: &usize) -> Result<()> {
 }
 
 fn main() {
-    println!("survived {} power cuts", crash_test(workload, check));
+    println!("survived {} outcomes of power cuts", crash_test(workload, check));
 }

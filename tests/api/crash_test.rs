@@ -36,7 +36,7 @@ fn two_puts_that_should_be_one_batch_are_found() {
 
 #[test]
 fn a_missing_sync_is_found_wherever_it_is() {
-    for earlier in 0..4_u8 {
+    for earlier in 0..20_u8 {
         let workload = move |disk: &TestDisk, is_saved: &mut bool| {
             let db = open_unsynced(disk, "/store")?;
             (0..earlier).try_for_each(|key| db.put([key], "x").and_then(|()| db.sync()))?;

@@ -122,7 +122,7 @@ fn reduce(args: &StorageArgs, seed: u64, failure: Failure) -> Finding {
     // A panic has been printed once, and shrinking would repeat it hundreds of times.
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));
-    let (program, failure) = fuzzer::shrink(program, failure);
+    let (program, failure) = fuzzer::shrink(program, failure, || interrupt::check().is_err());
     std::panic::set_hook(hook);
     bar.finish_and_clear();
 

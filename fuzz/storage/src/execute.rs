@@ -207,6 +207,10 @@ impl Runner<'_> {
         self.machine.heal();
         self.write_marker(&db)?;
 
+        // The store must not trust bytes only because it has verified them before.
+        let outcome = self.read_everything(&db);
+        self.tolerate(outcome)?;
+
         self.tally.corruptions += 1;
         if corruption.is_closed {
             db.close()?;
@@ -215,10 +219,11 @@ impl Runner<'_> {
         }
         self.machine.corrupt(corruption);
         let outcome = self.write_marker(&db);
-        if outcome.is_err() {
-            drop(db);
-            self.recover(&[])?;
+        if outcome.is_ok() {
+            return self.read_everything(&db);
         }
+        drop(db);
+        self.recover(&[])?;
         outcome
     }
 
@@ -366,7 +371,10 @@ impl Runner<'_> {
             add_to_batch(&mut batch, keyspace, &write.edit)?;
         }
         batch.set_durability(durability);
-        self.settle(db, self.model.state().after(writes), durability, batch.commit().map(drop))
+
+        let outcome =
+            if self.setup.commits_async { complete(batch.commit_async()) } else { batch.commit() };
+        self.settle(db, self.model.state().after(writes), durability, outcome.map(drop))
     }
 
     /// Makes one small, durable commit.
@@ -410,7 +418,7 @@ impl Runner<'_> {
         rival.map(|rival| self.keyspace(db, rival.keyspace)).transpose()?;
 
         // The version that the last attempt has read, if it got as far as its commit.
-        let mut seen = None;
+        let (mut seen, is_async) = (None, self.setup.commits_async);
         let mut body = |tx: &mut Transaction| -> Result {
             seen = None;
             let version = Rc::clone(self.model.current());
@@ -430,7 +438,10 @@ impl Runner<'_> {
             db.transact(body)
         } else {
             let mut tx = db.transaction();
-            body(&mut tx).and_then(|()| Ok(tx.commit().map(drop)?))
+            body(&mut tx).and_then(|()| {
+                let outcome = if is_async { complete(tx.commit_async()) } else { tx.commit() };
+                Ok(outcome.map(drop)?)
+            })
         };
 
         let Some(seen) = seen else { return outcome };
@@ -470,18 +481,31 @@ impl Runner<'_> {
         for (key, value) in keys.iter().zip(keyspace.multi_get(&keys)?) {
             check_value(state, &Place { keyspace: name, key: key.to_vec() }, value)?;
         }
+        let exists = keyspace.contains_key(key)?;
+        ensure(exists == state.get(name, key).is_some(), || format!("{place} exists: {exists}"))?;
+        self.tally.reads += 4 + keys.len() as u64;
+
+        // The model cannot predict these answers, but they must not fail without a fault.
         keyspace.estimate_size(range.clone())?;
-        self.tally.reads += 3 + keys.len() as u64;
+        db.statistics()?;
 
         for (snapshot, handles, version) in &self.snapshots {
             let Some(keyspace) = handles.get(name) else { continue };
             let state = &version.state;
             check_value(state, place, snapshot.get(keyspace, key)?)?;
             check_scan(state, name, in_range, snapshot.range(keyspace, range.clone()), &text)?;
+            check_scan(state, name, has_prefix, snapshot.prefix(keyspace, key), "a prefix")?;
             check_scan(state, name, |_| true, snapshot.iter(keyspace), &bounds(&EVERYTHING))?;
-            self.tally.reads += 3;
+            check_value(state, place, snapshot.multi_get(keyspace, &[key])?.remove(0))?;
+            self.tally.reads += 5;
         }
-        Ok(())
+        db.corruption().into_iter().next().map_or(Ok(()), |finding| Err(finding.into()))
+    }
+
+    fn read_everything(&mut self, db: &Db) -> Result {
+        let (expected, found) = (self.model.state(), State::of(db)?);
+        self.tally.reads += 1;
+        ensure(found == *expected, || expected.difference(&found))
     }
 
     fn take_snapshot(&mut self, db: &Db) -> Result {

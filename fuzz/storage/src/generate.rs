@@ -43,6 +43,8 @@ impl Program {
             reorders: choices.any(),
             has_tiny_files: !choices.once_in(5),
             compresses_wal: choices.once_in(4),
+            has_cache: !choices.once_in(3),
+            commits_async: choices.once_in(4),
             memtable_size: choices.pick(&[8 << 10, 2 << 10, 32 << 10, 1 << 20]),
             retained_commits: choices.pick(&[0, 0, 20]),
             durability: if choices.once_in(3) { Durability::Memory } else { Durability::Disk },

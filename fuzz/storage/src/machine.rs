@@ -188,5 +188,8 @@ fn options(setup: &Setup) -> Options {
             options.engine.level_1_size = 8 << 10;
             options.engine.large_value_len_min = 256;
         }
+        if !setup.has_cache {
+            options.engine.block_cache_size = 0;
+        }
     })
 }

@@ -30,6 +30,10 @@ pub(crate) struct Setup {
     /// Whether segments, tables and levels are so small that a few writes fill them.
     pub has_tiny_files: bool,
     pub compresses_wal: bool,
+    /// Without a block cache, every read sees what has happened to a table since the last one.
+    pub has_cache: bool,
+    /// Whether batches and transactions are committed by their async methods.
+    pub commits_async: bool,
     pub memtable_size: usize,
     pub retained_commits: u64,
     /// The level of writes that do not choose one.
@@ -193,6 +197,8 @@ impl Display for Setup {
         let traits = [
             (self.has_tiny_files, "tiny files"),
             (self.compresses_wal, "a compressed WAL"),
+            (!self.has_cache, "no block cache"),
+            (self.commits_async, "async commits"),
             (self.retained_commits > 0, "retained commits"),
             (self.reorders, "reordered writes"),
             (self.ignores_fsync, "on a disk that ignores fsync"),

@@ -11,11 +11,13 @@ const ATTEMPTS_MAX: usize = 2000;
 /// The length to which values are reduced.
 const SHORT_VALUE_LEN: usize = 8;
 
-/// Returns a smaller program with the same kind of failure, and that failure.
-pub fn shrink(program: Program, failure: Failure) -> (Program, Failure) {
+/// Returns a smaller program and its failure, which is of the same kind or a lost write.
+///
+/// Once `should_stop` returns true, the smallest program so far is returned.
+pub fn shrink(program: Program, failure: Failure, should_stop: fn() -> bool) -> (Program, Failure) {
     // Every attempt that reproduced a hang would wait for the timeout and abandon a thread.
     let attempts = if failure.kind == FailureKind::Hang { 0 } else { ATTEMPTS_MAX };
-    let mut shrinker = Shrinker { program, failure, attempts };
+    let mut shrinker = Shrinker { program, failure, attempts, should_stop };
 
     // Each pass can enable the others, so they repeat until none of them has an effect.
     while shrinker.remove_steps() | shrinker.simplify_steps() | shrinker.simplify_setup() {}
@@ -27,17 +29,23 @@ struct Shrinker {
     failure: Failure,
     /// The number of programs that may still be tried.
     attempts: usize,
+    should_stop: fn() -> bool,
 }
 
 impl Shrinker {
     /// Applies `change`, and returns true, if the program still fails with it.
     fn attempt(&mut self, change: impl FnOnce(&mut Program)) -> bool {
-        let Some(attempts) = self.attempts.checked_sub(1) else { return false };
-        self.attempts = attempts;
+        if self.attempts == 0 || (self.should_stop)() {
+            return false;
+        }
+        self.attempts -= 1;
 
         let mut program = self.program.clone();
         change(&mut program);
-        let failure = run(&program, TIMEOUT).1.filter(|failure| failure.kind == self.failure.kind);
+
+        // A lost write is the plainest symptom of a bug, so it may replace any other.
+        let kinds = [self.failure.kind, FailureKind::LostWrite];
+        let failure = run(&program, TIMEOUT).1.filter(|failure| kinds.contains(&failure.kind));
         failure.map(|failure| (self.program, self.failure) = (program, failure)).is_some()
     }
 
@@ -79,7 +87,9 @@ impl Shrinker {
     }
 
     fn simplify_setup(&mut self) -> bool {
-        let changes: [fn(&mut Setup); 5] = [
+        let changes: [fn(&mut Setup); 7] = [
+            |setup| setup.has_cache = true,
+            |setup| setup.commits_async = false,
             |setup| setup.reorders = false,
             |setup| setup.compresses_wal = false,
             |setup| setup.retained_commits = 0,
