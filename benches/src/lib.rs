@@ -16,7 +16,7 @@
 //! | [`measure`] | interleaved rounds, latency histograms and disk counters |
 //!
 //! The `corruption` program compares how logs respond to flipped bits; see [`corruption`]. The
-//! `benches/` directory has criterion benchmarks of Strandline alone.
+//! `benches/` directory has criterion benchmarks of Strandline's reads.
 
 pub mod corruption;
 mod error;

@@ -1,5 +1,7 @@
 //! Checks that the simulation finds each canary (injected bug) within its budget of seeds.
 //!
+//! The programs of `strandline fuzz` check the engine's other canaries, in `fuzz/storage`.
+//!
 //! Release builds have no canaries, so this file is then empty.
 #![cfg(any(feature = "canary", debug_assertions))]
 
@@ -12,13 +14,8 @@ type Simulation = fn(u64) -> Result<u64, String>;
 
 /// Each canary's number, its budget of seeds, and the simulation that must find it.
 const CANARIES: &[(u8, u64, Simulation)] = &[
-    (canary::NO_DIRECTORY_SYNC_AFTER_CREATE, 50, common::run),
-    (canary::NO_DIRECTORY_SYNC_AFTER_RENAME, 50, common::run),
-    (canary::COMPACTION_DROPS_NEEDED, 1000, common::run),
-    (canary::REWRITE_DROPS_LIVE_VALUE, 500, common::run),
     (canary::COMPACTIONS_OVERLAP, 20, common::compactions::run),
     (canary::CONCURRENT_GARBAGE_LOST, 20, common::compactions::run),
-    (canary::RANGE_TOMBSTONE_FORGOTTEN_EARLY, 100, common::run),
     (canary::RESERVE_SPENT_ON_GROWTH, 20, common::full_disk::run),
     (canary::RESERVE_NOT_HELD, 20, common::full_disk::run),
 ];

@@ -11,7 +11,7 @@ use strandline_engine::{
     Batch, Changes, Db, DbOptions, Durability, Entry, Error, KeyspaceId, Options, Range, Read,
     Result, StateMachine, Worked,
 };
-use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
+use strandline_wal::disk::simulated::{Random, SimulatedDisk};
 
 pub(crate) mod compactions;
 pub(crate) mod full_disk;
@@ -209,36 +209,4 @@ pub(crate) fn check(
     model.states = vec![found];
     model.acknowledged = 0;
     Ok(())
-}
-
-/// Runs a store several times, ending each run with a fault, a crash or a clean close.
-pub(crate) fn run(seed: u64) -> std::result::Result<u64, String> {
-    let mut random = Random::new(seed);
-    let disk = SimulatedDisk::new(seed);
-    let mut model = Model::new();
-    disk.set_stepped(random.below(2) == 0);
-    for _ in 0..1 + random.below(3) {
-        disk.set_survival(Survival::draw(&mut random));
-        if random.below(4) > 0 {
-            let fault = Fault::ALL[random.index(Fault::ALL.len())];
-            disk.fail_at(disk.operations() + 1 + random.below(400), fault);
-        }
-        let ended = work(&disk, &mut random, &mut model, 60);
-        disk.clear_faults();
-        disk.set_full(false);
-        if let Err(Error::InvalidOption { reason }) = ended {
-            return Err(reason);
-        }
-        match random.below(3) {
-            _ if disk.restart().is_some() => {}
-            0 => disk.kill(),
-            _ => disk.power_cut(),
-        }
-        check(&disk, &mut model)?;
-        if random.below(2) == 0 {
-            disk.power_cut();
-            check(&disk, &mut model)?;
-        }
-    }
-    Ok(model.writes)
 }

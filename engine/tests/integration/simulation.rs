@@ -4,7 +4,7 @@
 //! `STRANDLINE_SEED` is the first seed and `STRANDLINE_SEEDS` is the number of seeds. A failure
 //! prints its seed.
 
-use crate::common::{Model, bit_rot, check, full_disk, run, work};
+use crate::common::{Model, bit_rot, check, full_disk, work};
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 
 fn is_exhaustive() -> bool {
@@ -12,24 +12,6 @@ fn is_exhaustive() -> bool {
 }
 fn number(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)
-}
-
-#[test]
-fn nothing_acknowledged_is_lost_whatever_the_seed() {
-    let (first, count) = (number("STRANDLINE_SEED", 1), number("STRANDLINE_SEEDS", 60));
-    let mut writes = 0;
-    for seed in first..first + count {
-        match run(seed) {
-            Ok(count) => writes += count,
-            Err(reason) => {
-                panic!(
-                    "{reason}; replay: STRANDLINE_SEED={seed} STRANDLINE_SEEDS=1 cargo test -p strandline-engine --test integration simulation"
-                )
-            }
-        }
-    }
-    println!("{count} seeds from {first}: {writes} writes, 0 lost");
-    assert!(writes > count, "the workload writes something");
 }
 
 #[test]
@@ -44,7 +26,7 @@ fn concurrent_compactions_keep_the_data_and_the_garbage_totals() {
 #[test]
 fn a_full_disk_can_be_emptied_whatever_the_seed() {
     let (first, count) = (number("STRANDLINE_SEED", 1), number("STRANDLINE_SEEDS", 200));
-    // A seed writes a hundred times as much as one of the test above.
+    // Each seed writes enough to fill a volume several times.
     for seed in first..first + count.div_ceil(100) {
         full_disk::run(seed).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
     }
