@@ -1,25 +1,39 @@
 //! `strandline fuzz`: injects faults, and checks that every acknowledged write survives them.
 //!
 //! Without a subcommand it attacks the crash recovery of the [`storage`] on a simulated disk.
+//! [`cluster`] attacks real server processes.
 
+mod cluster;
 mod storage;
 
 use std::process::ExitCode;
 
-use clap::Args;
+use clap::{Args, Subcommand};
 
 use crate::error;
 use crate::harness::interrupt;
 
 /// Flags of `fuzz`.
 #[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct FuzzArgs {
+    #[command(subcommand)]
+    target: Option<Target>,
     #[command(flatten)]
     storage: storage::StorageArgs,
 }
 
+#[derive(Debug, Subcommand)]
+enum Target {
+    /// Check the history of real server processes under faults.
+    Cluster(cluster::ClusterArgs),
+}
+
 /// Exits with 0 if everything survived, with 1 after a failure, and with 3 if it could not run.
 pub(crate) fn run(args: &FuzzArgs) -> ExitCode {
-    let outcome = interrupt::watch().and_then(|()| storage::run(&args.storage));
+    let outcome = interrupt::watch().and_then(|()| match &args.target {
+        Some(Target::Cluster(args)) => cluster::run(args),
+        None => storage::run(&args.storage),
+    });
     error::exit("fuzz", outcome)
 }
