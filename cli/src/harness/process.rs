@@ -1,4 +1,4 @@
-//! Runs `strandline serve` as a child process for the demo and the benchmarks.
+//! Runs `strandline serve` as a child process for the demo, the benchmarks and the fuzzer.
 //!
 //! The child's standard output is always drained so that it never blocks. Its standard error goes
 //! to a file, whose last lines are shown if it fails to start. Dropping the handle kills the child,
@@ -8,9 +8,11 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::interrupt;
 use crate::error::{Error, Result};
@@ -42,17 +44,23 @@ impl ServerProcess {
         settings: &[String],
         log: &Path,
     ) -> Result<ServerProcess> {
+        Self::start_with(dir, address, settings, log, |_| {})
+    }
+
+    /// Like [`start`](Self::start), but lets `adjust` change the command first.
+    pub(crate) fn start_with(
+        dir: &Path,
+        address: SocketAddr,
+        settings: &[String],
+        log: &Path,
+        adjust: impl FnOnce(&mut Command),
+    ) -> Result<ServerProcess> {
         let program = program()?;
         let refused =
             |source| Error::Path { operation: "create file", path: log.to_path_buf(), source };
         let log_file = File::create(log).map_err(refused)?;
-        let mut command = Command::new(&program);
-        // The user's own settings, such as a password, must not apply to this server.
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("STRANDLINE_") {
-                command.env_remove(name);
-            }
-        }
+        let mut command = command(&program);
+        adjust(&mut command);
         let mut child = command
             .arg("serve")
             .arg("--dir")
@@ -95,6 +103,19 @@ impl ServerProcess {
         }
         self.end();
         Ok(())
+    }
+
+    /// Returns how the server has exited, if it has.
+    pub(crate) fn exit_status(&mut self) -> Option<ExitStatus> {
+        self.child.try_wait().ok().flatten()
+    }
+
+    /// Sends a signal, unless the server has exited and its process ID may have been reused.
+    pub(crate) fn signal(&mut self, signal: Signal) {
+        if self.exit_status().is_none() {
+            // A child that has not been waited for always exists.
+            let _ = kill_process(Pid::from_child(&self.child), signal);
+        }
     }
 
     fn end(&mut self) {
@@ -143,6 +164,17 @@ pub(crate) fn program() -> Result<PathBuf> {
         true => Ok(path),
         false => Ok(PathBuf::from("/proc/self/exe")),
     }
+}
+
+/// Returns a command to which the user's own settings, such as a password, do not apply.
+pub(crate) fn command(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("STRANDLINE_") {
+            command.env_remove(name);
+        }
+    }
+    command
 }
 
 /// Forwards the server's output lines to a channel from a background thread.

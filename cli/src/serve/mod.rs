@@ -16,6 +16,10 @@ use super::error::{self, Error, Result};
 use service::RuntimeFiles;
 use signals::SignalHandler;
 
+/// The environment variable with which `fuzz cluster` switches on a deliberate bug. Only a build
+/// with the feature `canary` reads it. It is not a setting, so it lacks their prefix.
+pub(super) const CANARY_VARIABLE: &str = "CANARY_OF_STRANDLINE";
+
 pub(super) fn run(settings: &SettingFlags) -> ExitCode {
     let outcome = settings.load().map_err(Error::from).and_then(|config| {
         if service::should_detach(&config) {
@@ -39,6 +43,12 @@ fn serve(settings: &SettingFlags, config: Config) -> Result<()> {
         path: config.get("logfile").into(),
         source,
     })?;
+    #[cfg(feature = "canary")]
+    if let Some(number) = std::env::var(CANARY_VARIABLE).ok().and_then(|text| text.parse().ok()) {
+        tracing::warn!("canary {number} is on: this server has a deliberate bug");
+        strandline_wal::canary::switch_on(number);
+    }
+
     // The kernel drops signals that PID 1 does not handle, so install the handlers before the
     // store opens, which can take long.
     let signals = SignalHandler::install(settings.clone())?;

@@ -1,0 +1,46 @@
+//! Checks lease locks with fencing tokens.
+//!
+//! A lease certainly lasts until its owner asks to release it, or until its time has passed since
+//! the owner asked for it. No lease with a higher token may be granted before then.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use super::{Anomaly, Findings};
+use crate::fuzz::cluster::history::{Action, Operation};
+use crate::fuzz::cluster::load::LEASE;
+
+/// The server counts whole milliseconds on the wall clock, which can be slewed.
+const CLOCK_ERROR_MAX: Duration = Duration::from_millis(10);
+
+pub(super) fn check(operations: &[Operation], findings: &mut Findings) {
+    let (mut grants, mut released_at) = (Vec::new(), HashMap::new());
+    for operation in operations {
+        match operation.action {
+            Action::Acquire { lock, owner, token } if operation.is_done() => {
+                grants.push((lock, token, owner, operation));
+            }
+            Action::Release { owner, .. } if !operation.outcome.has_no_effect() => {
+                released_at.entry(owner).or_insert(operation.begin);
+            }
+            _ => {}
+        }
+    }
+    grants.sort_by_key(|(lock, token, ..)| (*lock, *token));
+
+    for (&(lock, token, owner, first), &(next_lock, next_token, _, next)) in
+        grants.iter().zip(grants.iter().skip(1))
+    {
+        let expiry = first.begin + LEASE - CLOCK_ERROR_MAX;
+        let held_until = released_at.get(&owner).map_or(expiry, |time| expiry.min(*time));
+        let problem = match lock == next_lock {
+            true if token == next_token => "twice with the same token".to_owned(),
+            true if next.end < held_until => {
+                format!("although it was held until {:.3} s", held_until.as_secs_f64())
+            }
+            _ => continue,
+        };
+        let text = format!("lock {lock} was granted {problem}");
+        findings.add(Anomaly::LockHeldTwice, text, &[first, next]);
+    }
+}

@@ -1,0 +1,182 @@
+//! The record of a run: what each client asked, when, and what it was told.
+//!
+//! An operation is recorded with an unknown outcome before it is sent. The history is therefore
+//! valid at every moment, and can be checked while the clients are running.
+
+use std::fmt;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// A number that is written only once in a run, so that a read shows which write it has seen.
+pub(super) type Value = u32;
+
+/// One step of a transaction on lists.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Append { key: u32, value: Value },
+    Read { key: u32, values: Vec<Value> },
+}
+
+/// A request. The fields that hold its result are filled in if it is [`Outcome::Done`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Appends to lists and reads them, atomically.
+    Lists { steps: Vec<Step> },
+    /// Moves money between two accounts, and appends `id` to the bank's journal.
+    Transfer { bank: u32, id: Value, from: usize, to: usize, amount: i64 },
+    /// Reads all accounts, and the journal if it is `Some`.
+    Audit { bank: u32, balances: Vec<i64>, journal: Option<Vec<Value>> },
+    /// Adds a job to a queue.
+    Push { queue: u32, job: Value },
+    /// Waits for a job, and moves it to the list of taken jobs.
+    Take { queue: u32, job: Value },
+    /// Reads the taken and the waiting jobs.
+    Inspect { queue: u32, taken: Vec<Value>, waiting: Vec<Value> },
+    /// Takes a lease, and gets a fencing token.
+    Acquire { lock: u32, owner: Value, token: i64 },
+    /// Ends the lease if `owner` still has it.
+    Release { lock: u32, owner: Value },
+}
+
+/// What the client knows about the effect of an operation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// It was acknowledged.
+    Done,
+    /// It had no effect, for an ordinary reason: a conflict, an empty queue or a held lock.
+    Declined,
+    /// It got an error that promises that it had no effect.
+    Refused(String),
+    /// It may take effect at any later time, according to the server.
+    Unknown(String),
+    /// The same, because the connection broke or timed out.
+    Disconnected(String),
+    /// The same, because the client is still waiting, or chose not to wait.
+    Unanswered,
+    /// It got a reply that a correct server never gives to it.
+    Unexpected(String),
+}
+
+impl Outcome {
+    pub(super) fn has_no_effect(&self) -> bool {
+        matches!(self, Outcome::Declined | Outcome::Refused(_))
+    }
+
+    /// Returns the error that an application would have seen.
+    pub(super) fn error(&self) -> Option<&str> {
+        match self {
+            Outcome::Done | Outcome::Declined | Outcome::Unanswered => None,
+            Outcome::Refused(text)
+            | Outcome::Unknown(text)
+            | Outcome::Disconnected(text)
+            | Outcome::Unexpected(text) => Some(text),
+        }
+    }
+}
+
+/// A request and its outcome. Times count from the start of the run.
+#[derive(Clone, Debug)]
+pub(super) struct Operation {
+    pub(super) action: Action,
+    pub(super) outcome: Outcome,
+    /// The node that was asked last.
+    pub(super) node: u64,
+    pub(super) begin: Duration,
+    pub(super) end: Duration,
+}
+
+impl Operation {
+    pub(super) fn is_done(&self) -> bool {
+        self.outcome == Outcome::Done
+    }
+
+    pub(super) fn is_in_flight(&self) -> bool {
+        self.outcome == Outcome::Unanswered && self.end == self.begin
+    }
+}
+
+impl fmt::Display for Operation {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (begin, end) = (self.begin.as_secs_f64(), self.end.as_secs_f64());
+        write!(out, "{begin:.3}-{end:.3} s, node {}: ", self.node)?;
+        self.describe_action(out)?;
+        match &self.outcome {
+            Outcome::Done => Ok(()),
+            Outcome::Declined => write!(out, " (declined)"),
+            outcome => write!(out, " ({})", outcome.error().unwrap_or("no reply")),
+        }
+    }
+}
+
+impl Operation {
+    fn describe_action(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        /// The final reads have many steps.
+        const STEPS_SHOWN_MAX: usize = 4;
+
+        match &self.action {
+            Action::Lists { steps } if steps.len() > STEPS_SHOWN_MAX => {
+                write!(out, "read {} lists", steps.len())
+            }
+            Action::Lists { steps } => {
+                let describe = |step: &Step| match step {
+                    Step::Append { key, value } => format!("append {value} to list {key}"),
+                    Step::Read { key, .. } if !self.is_done() => format!("read list {key}"),
+                    Step::Read { key, values } => format!("read list {key} = {values:?}"),
+                };
+                write!(out, "{}", steps.iter().map(describe).collect::<Vec<_>>().join(", "))
+            }
+            Action::Transfer { bank, id, from, to, amount } => {
+                write!(out, "transfer {id} of {amount} from account {from} to {to} in bank {bank}")
+            }
+            Action::Audit { bank, balances, .. } => write!(out, "read bank {bank} = {balances:?}"),
+            Action::Push { queue, job } => write!(out, "push job {job} to queue {queue}"),
+            Action::Take { queue, job } if self.is_done() => {
+                write!(out, "take job {job} from queue {queue}")
+            }
+            Action::Take { queue, .. } => write!(out, "take a job from queue {queue}"),
+            Action::Inspect { queue, .. } => write!(out, "read queue {queue}"),
+            Action::Acquire { lock, owner, token } => {
+                write!(out, "acquire lock {lock} for owner {owner} with token {token}")
+            }
+            Action::Release { lock, owner } => write!(out, "release lock {lock} of owner {owner}"),
+        }
+    }
+}
+
+/// The operations of all clients, in the order in which they began.
+#[derive(Debug)]
+pub(super) struct History {
+    started: Instant,
+    operations: Mutex<Vec<Operation>>,
+}
+
+impl History {
+    pub(super) fn new() -> History {
+        History { started: Instant::now(), operations: Mutex::default() }
+    }
+
+    pub(super) fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// Records that an action is about to be sent, and returns its index.
+    pub(super) fn begin(&self, action: Action) -> usize {
+        let mut operations = self.operations();
+        let now = self.now();
+        let outcome = Outcome::Unanswered;
+        operations.push(Operation { action, outcome, node: 0, begin: now, end: now });
+        operations.len() - 1
+    }
+
+    /// Records the outcome, and the action with its result.
+    pub(super) fn end(&self, index: usize, node: u64, action: Action, outcome: Outcome) {
+        let end = self.now();
+        let operation = &mut self.operations()[index];
+        *operation = Operation { action, outcome, node, begin: operation.begin, end };
+    }
+
+    /// Returns the operations. Clients wait while the guard is held.
+    pub(super) fn operations(&self) -> MutexGuard<'_, Vec<Operation>> {
+        self.operations.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

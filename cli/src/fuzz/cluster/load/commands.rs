@@ -1,0 +1,177 @@
+//! Turns each [`Action`] into Redis commands, and their replies into its result.
+//!
+//! All keys of an action have the same hash tag, so it runs unchanged on a sharded cluster.
+
+use std::str::FromStr;
+
+use strandline_client::{Connection, Reply};
+
+use super::client::{Answer, ask, eval, transact, unexpected};
+use super::{ACCOUNTS, LEASE, OVERDRAFT_MAX, TAGS};
+use crate::fuzz::cluster::history::{Action, Outcome, Step};
+
+/// How long a consumer blocks, in seconds.
+const BLOCK_SECONDS: &str = "0.2";
+
+const LISTS_SCRIPT: &str = "
+    local results = {}
+    for at, key in ipairs(KEYS) do
+        if ARGV[at] == 'read' then results[at] = redis.call('LRANGE', key, 0, -1)
+        else results[at] = redis.call('RPUSH', key, ARGV[at]) end
+    end
+    return results";
+const TRANSFER_SCRIPT: &str = "
+    if (redis.call('GET', KEYS[1]) or 0) - ARGV[1] < -ARGV[3] then return false end
+    redis.call('DECRBY', KEYS[1], ARGV[1])
+    redis.call('INCRBY', KEYS[2], ARGV[1])
+    return redis.call('RPUSH', KEYS[3], ARGV[2])";
+const ACQUIRE_SCRIPT: &str = "
+    if not redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) then return false end
+    return redis.call('INCR', KEYS[2])";
+const RELEASE_SCRIPT: &str = "
+    if redis.call('GET', KEYS[1]) ~= ARGV[1] then return false end
+    return redis.call('DEL', KEYS[1])";
+
+/// Returns the hash tag of the keys of an action.
+pub(super) fn tag_of(action: &Action) -> u32 {
+    let number = match action {
+        Action::Lists { steps } => match &steps[0] {
+            Step::Append { key, .. } | Step::Read { key, .. } => key,
+        },
+        Action::Transfer { bank, .. } | Action::Audit { bank, .. } => bank,
+        Action::Push { queue, .. } | Action::Take { queue, .. } | Action::Inspect { queue, .. } => {
+            queue
+        }
+        Action::Acquire { lock, .. } | Action::Release { lock, .. } => lock,
+    };
+    number % TAGS
+}
+
+/// Returns the name of a key of the list, bank, queue or lock with this number.
+pub(in crate::fuzz::cluster) fn key_name(number: u32, name: &str) -> String {
+    format!("{{{}}}:{number}:{name}", number % TAGS)
+}
+
+/// Executes an action and fills in its result. `by_script` selects Lua where there is a choice.
+pub(super) fn execute(to: &mut Connection, action: &mut Action, by_script: bool) -> Answer<()> {
+    match action {
+        Action::Lists { steps } => run_steps(to, steps, by_script)?,
+        Action::Transfer { bank, id, from, to: payee, amount } => {
+            let keys = [account(*bank, *from), account(*bank, *payee), key_name(*bank, "journal")];
+            let arguments = [*amount, (*id).into(), OVERDRAFT_MAX].map(|it| it.to_string());
+            match by_script {
+                true => granted(eval(to, TRANSFER_SCRIPT, &keys, &arguments)?).map(drop)?,
+                false => transfer_by_watch(to, &keys, *amount, &arguments[1])?,
+            }
+        }
+        Action::Audit { bank, balances, journal } => {
+            let accounts: Vec<_> = (0..ACCOUNTS).map(|at| account(*bank, at)).collect();
+            let mut commands = vec![format!("MGET {}", accounts.join(" "))];
+            commands.extend(journal.is_some().then(|| read_list(*bank, "journal")));
+            let results = transact(to, &commands)?;
+            *balances = read_balances(&results[0], ACCOUNTS)?;
+            *journal = results.get(1).map(numbers).transpose()?;
+        }
+        Action::Push { queue, job } => {
+            integer(&ask(to, &format!("RPUSH {} {job}", key_name(*queue, "waiting")))?)?;
+        }
+        Action::Take { queue, job } => {
+            let (waiting, taken) = (key_name(*queue, "waiting"), key_name(*queue, "taken"));
+            let command = format!("BLMOVE {waiting} {taken} LEFT RIGHT {BLOCK_SECONDS}");
+            *job = number(&granted(ask(to, &command)?)?)?;
+        }
+        Action::Inspect { queue, taken, waiting } => {
+            let results = transact(to, &["taken", "waiting"].map(|it| read_list(*queue, it)))?;
+            (*taken, *waiting) = (numbers(&results[0])?, numbers(&results[1])?);
+        }
+        Action::Acquire { lock, owner, token } => {
+            let keys = [key_name(*lock, "owner"), key_name(*lock, "token")];
+            let arguments = [owner.to_string(), LEASE.as_millis().to_string()];
+            *token = integer(&granted(eval(to, ACQUIRE_SCRIPT, &keys, &arguments)?)?)?;
+        }
+        Action::Release { lock, owner } => {
+            granted(eval(to, RELEASE_SCRIPT, &[key_name(*lock, "owner")], &[owner.to_string()])?)?;
+        }
+    }
+    Ok(())
+}
+
+fn run_steps(to: &mut Connection, steps: &mut [Step], by_script: bool) -> Answer<()> {
+    let command = |step: &Step| match step {
+        Step::Append { key, value } => format!("RPUSH {} {value}", key_name(*key, "list")),
+        Step::Read { key, .. } => read_list(*key, "list"),
+    };
+    let operands = |step: &Step| match step {
+        Step::Append { key, value } => (key_name(*key, "list"), value.to_string()),
+        Step::Read { key, .. } => (key_name(*key, "list"), "read".to_owned()),
+    };
+    let results = if by_script {
+        let (keys, arguments): (Vec<_>, Vec<_>) = steps.iter().map(operands).unzip();
+        match eval(to, LISTS_SCRIPT, &keys, &arguments)? {
+            Reply::Array(results) if results.len() == steps.len() => results,
+            other => return Err(unexpected(&other)),
+        }
+    } else if let [step] = steps {
+        vec![ask(to, &command(step))?]
+    } else {
+        transact(to, &steps.iter().map(command).collect::<Vec<_>>())?
+    };
+
+    for (step, result) in steps.iter_mut().zip(&results) {
+        match step {
+            Step::Append { .. } => integer(result).map(drop)?,
+            Step::Read { values, .. } => *values = numbers(result)?,
+        }
+    }
+    Ok(())
+}
+
+/// Computes the new balances in the client, so that they are right only if `WATCH` works.
+fn transfer_by_watch(to: &mut Connection, keys: &[String; 3], amount: i64, id: &str) -> Answer<()> {
+    let [payer, payee, journal] = keys;
+    ask(to, &format!("WATCH {payer} {payee}"))?;
+    let balances = read_balances(&ask(to, &format!("MGET {payer} {payee}"))?, 2)?;
+    if balances[0] - amount < -OVERDRAFT_MAX {
+        return ask(to, "UNWATCH").and(Err(Outcome::Declined));
+    }
+
+    let commands = [
+        format!("SET {payer} {}", balances[0] - amount),
+        format!("SET {payee} {}", balances[1] + amount),
+        format!("RPUSH {journal} {id}"),
+    ];
+    transact(to, &commands).map(drop)
+}
+
+fn account(bank: u32, account: usize) -> String {
+    key_name(bank, &format!("account:{account}"))
+}
+
+fn read_list(number: u32, name: &str) -> String {
+    format!("LRANGE {} 0 -1", key_name(number, name))
+}
+
+fn read_balances(reply: &Reply, count: usize) -> Answer<Vec<i64>> {
+    if reply.items().len() != count {
+        return Err(unexpected(reply));
+    }
+    reply.items().iter().map(|it| if *it == Reply::Null { Ok(0) } else { number(it) }).collect()
+}
+
+fn granted(reply: Reply) -> Answer<Reply> {
+    if reply == Reply::Null { Err(Outcome::Declined) } else { Ok(reply) }
+}
+
+fn integer(reply: &Reply) -> Answer<i64> {
+    if let Reply::Integer(number) = reply { Ok(*number) } else { Err(unexpected(reply)) }
+}
+
+fn number<T: FromStr>(reply: &Reply) -> Answer<T> {
+    let text = reply.bytes().and_then(|bytes| std::str::from_utf8(bytes).ok());
+    text.and_then(|text| text.parse().ok()).ok_or_else(|| unexpected(reply))
+}
+
+fn numbers<T: FromStr>(reply: &Reply) -> Answer<Vec<T>> {
+    let Reply::Array(items) = reply else { return Err(unexpected(reply)) };
+    items.iter().map(number).collect()
+}

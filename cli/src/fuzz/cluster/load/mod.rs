@@ -1,0 +1,199 @@
+//! The clients that use the cluster while it is attacked.
+//!
+//! Each client has one role and one operation in flight. It pauses between operations, so that the
+//! load does not saturate the machine and cause elections of its own.
+
+mod client;
+mod commands;
+
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+use strandline_wal::disk::simulated::Random;
+
+use super::history::{Action, History, Outcome, Step, Value};
+use super::nodes::Endpoints;
+use crate::error::Result;
+use crate::harness::interrupt;
+use client::Client;
+pub(super) use commands::key_name;
+
+/// The number of hash tags, each of which is a slot.
+pub(super) const TAGS: u32 = 6;
+/// How far an account may go below zero.
+pub(super) const OVERDRAFT_MAX: i64 = 100;
+/// The time after which a lock expires.
+pub(super) const LEASE: Duration = Duration::from_secs(1);
+const ACCOUNTS: usize = 5;
+/// The number of banks, of queues and of locks.
+const INSTANCES: u32 = 2;
+
+/// The lists of a hash tag that are in use at one time. Few lists cause many conflicts.
+const ACTIVE_LISTS: u32 = 3;
+/// After this many appends, a new list replaces the oldest, so that reads stay short.
+const APPENDS_PER_LIST: u32 = 16;
+const STEPS_MAX: usize = 4;
+const LISTS_PER_FINAL_READ: usize = 64;
+
+const PAUSE_MAX_MS: u64 = 20;
+/// Longer than the default `write-timeout-ms`, so that the server normally answers first.
+const TIMEOUT: Duration = Duration::from_secs(3);
+const READER_TIMEOUT: Duration = Duration::from_millis(200);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    /// Runs transactions on lists.
+    Writer,
+    /// Reads lists from one node after another, and does not wait for a slow one. A paused leader
+    /// therefore wakes up to reads that began after its successor's writes.
+    Reader,
+    Teller,
+    Producer,
+    Consumer,
+    LockUser,
+}
+
+/// The role of each client.
+pub(super) const ROLES: [Role; 15] = {
+    use Role::{Consumer, LockUser, Producer, Reader, Teller, Writer};
+    [
+        Writer, Writer, Writer, Writer, Writer, Writer, Reader, Reader, Teller, Teller, Producer,
+        Consumer, Consumer, LockUser, LockUser,
+    ]
+};
+
+/// The state that the clients share.
+pub(super) struct Load<'a> {
+    history: &'a History,
+    endpoints: &'a Endpoints,
+    last_value: AtomicU32,
+    /// The number of appends so far to the lists of each hash tag.
+    appends: [AtomicU32; TAGS as usize],
+    is_stopped: AtomicBool,
+}
+
+impl<'a> Load<'a> {
+    pub(super) fn new(history: &'a History, endpoints: &'a Endpoints) -> Self {
+        let (last_value, appends, is_stopped) = Default::default();
+        Load { history, endpoints, last_value, appends, is_stopped }
+    }
+
+    /// Runs one client until [`stop`](Self::stop).
+    pub(super) fn run(&self, role: Role, mut random: Random) {
+        let timeout = if role == Role::Reader { READER_TIMEOUT } else { TIMEOUT };
+        let mut client = Client::new(self.endpoints, timeout, random.split());
+        while !self.is_stopped.load(Ordering::Relaxed) {
+            if role == Role::Reader || random.chance(20) {
+                client.forget_routes();
+            }
+            let action = self.next_action(role, &mut random);
+            let result = self.perform(&mut client, role, action, random.chance(400));
+            std::thread::sleep(Duration::from_millis(random.below(PAUSE_MAX_MS)));
+
+            // A few leases are left to expire.
+            if let Some(Action::Acquire { lock, owner, .. }) = result
+                && random.chance(970)
+            {
+                self.perform(&mut client, role, Action::Release { lock, owner }, true);
+            }
+        }
+    }
+
+    pub(super) fn stop(&self) {
+        self.is_stopped.store(true, Ordering::Relaxed);
+    }
+
+    /// Reads everything that was written. Returns false if a read keeps failing for `patience`.
+    pub(super) fn read_everything(&self, patience: Duration, random: Random) -> Result<bool> {
+        let mut actions = Vec::new();
+        for tag in 0..TAGS {
+            let keys = (0..self.oldest_list(tag) + ACTIVE_LISTS).map(|list| list * TAGS + tag);
+            let reads: Vec<_> = keys.map(|key| Step::Read { key, values: Vec::new() }).collect();
+            let chunks = reads.chunks(LISTS_PER_FINAL_READ);
+            actions.extend(chunks.map(|steps| Action::Lists { steps: steps.to_vec() }));
+        }
+        for number in 0..INSTANCES {
+            actions.push(Action::Audit { bank: number, balances: vec![], journal: Some(vec![]) });
+            actions.push(Action::Inspect { queue: number, taken: vec![], waiting: vec![] });
+        }
+
+        let mut client = Client::new(self.endpoints, TIMEOUT, random);
+        for action in actions {
+            let began = Instant::now();
+            while self.perform(&mut client, Role::Writer, action.clone(), false).is_none() {
+                interrupt::check()?;
+                if began.elapsed() > patience {
+                    return Ok(false);
+                }
+                client.forget_routes();
+                std::thread::sleep(Duration::from_millis(PAUSE_MAX_MS));
+            }
+        }
+        Ok(true)
+    }
+
+    /// Executes and records an action. Returns it with its result if it was acknowledged.
+    fn perform(
+        &self,
+        client: &mut Client<'_>,
+        role: Role,
+        mut action: Action,
+        by_script: bool,
+    ) -> Option<Action> {
+        let (index, tag) = (self.history.begin(action.clone()), commands::tag_of(&action));
+        let (node, outcome) = client.call(tag, |to| commands::execute(to, &mut action, by_script));
+        let has_given_up = role == Role::Reader
+            && self.history.now() - self.history.operations()[index].begin >= READER_TIMEOUT
+            && matches!(outcome, Outcome::Disconnected(_) | Outcome::Refused(_));
+        let outcome = if has_given_up { Outcome::Unanswered } else { outcome };
+
+        let result = (outcome == Outcome::Done).then(|| action.clone());
+        self.history.end(index, node, action, outcome);
+        result
+    }
+
+    fn next_action(&self, role: Role, random: &mut Random) -> Action {
+        let number = below(random, INSTANCES);
+        match role {
+            Role::Writer => self.next_transaction(500, random),
+            Role::Reader => self.next_transaction(0, random),
+            Role::Teller if random.chance(300) => {
+                Action::Audit { bank: number, balances: Vec::new(), journal: None }
+            }
+            Role::Teller => {
+                let from = random.index(ACCOUNTS);
+                let to = (from + 1 + random.index(ACCOUNTS - 1)) % ACCOUNTS;
+                let amount = 1 + i64::from(below(random, 50));
+                Action::Transfer { bank: number, id: self.next_value(), from, to, amount }
+            }
+            Role::Producer => Action::Push { queue: number, job: self.next_value() },
+            Role::Consumer => Action::Take { queue: number, job: 0 },
+            Role::LockUser => Action::Acquire { lock: number, owner: self.next_value(), token: 0 },
+        }
+    }
+
+    fn next_transaction(&self, appends_per_mille: u32, random: &mut Random) -> Action {
+        let (tag, len) = (below(random, TAGS), 1 + random.index(STEPS_MAX));
+        let step = |_| {
+            let key = (self.oldest_list(tag) + below(random, ACTIVE_LISTS)) * TAGS + tag;
+            if !random.chance(appends_per_mille) {
+                return Step::Read { key, values: Vec::new() };
+            }
+            self.appends[tag as usize].fetch_add(1, Ordering::Relaxed);
+            Step::Append { key, value: self.next_value() }
+        };
+        Action::Lists { steps: (0..len).map(step).collect() }
+    }
+
+    fn oldest_list(&self, tag: u32) -> u32 {
+        self.appends[tag as usize].load(Ordering::Relaxed) / APPENDS_PER_LIST
+    }
+
+    fn next_value(&self) -> Value {
+        self.last_value.fetch_add(1, Ordering::Relaxed) + 1
+    }
+}
+
+pub(super) fn below(random: &mut Random, bound: u32) -> u32 {
+    u32::try_from(random.below(bound.into())).expect("it is below the bound")
+}

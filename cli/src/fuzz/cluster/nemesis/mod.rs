@@ -1,0 +1,247 @@
+//! Injects one fault after another, and waits after each until the cluster has healed.
+//!
+//! Every fault starts from a healthy cluster, so a wiped disk is never the last copy of a write.
+//! The kinds of fault are drawn like cards from a deck, so a short run tries each of them.
+
+mod failures;
+mod planned;
+mod stalls;
+
+use std::time::{Duration, Instant};
+
+use clap::ValueEnum;
+use indicatif::ProgressBar;
+use rustix::process::Signal;
+use strandline_redis::encoding::slot::slot_of;
+use strandline_wal::disk::simulated::Random;
+
+use super::check::{self, Anomaly};
+use super::history::History;
+use super::load::{TAGS, below, key_name};
+use super::nodes::{Nodes, Topology};
+use crate::error::Error;
+use crate::harness::interrupt;
+pub(super) use stalls::Stalls;
+
+/// The time limit for healing and for each administrative command.
+pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The time without faults before each fault.
+const CALM: Duration = Duration::from_millis(300);
+/// The number of log lines that are shown for a node that has failed.
+const LOG_LINES: usize = 8;
+
+/// A kind of fault or of planned work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub(super) enum Fault {
+    /// Kill one node, a majority or all nodes with SIGKILL.
+    Kill,
+    /// Stop a node with SIGSTOP.
+    Pause,
+    /// Cut links between nodes, in one or both directions.
+    Partition,
+    /// Kill a node and delete its directory.
+    Wipe,
+    /// Restart a node with SIGTERM.
+    Restart,
+    /// Transfer leadership.
+    Transfer,
+    /// Move slots to another group.
+    Move,
+    /// Add a node and remove another.
+    Members,
+}
+
+impl Fault {
+    pub(super) fn applies_to(self, topology: Topology) -> bool {
+        match self {
+            Fault::Kill | Fault::Pause | Fault::Restart => true,
+            Fault::Partition | Fault::Wipe | Fault::Members => topology != Topology::Single,
+            Fault::Transfer => topology != Topology::Single && !topology.is_sharded(),
+            Fault::Move => topology.is_sharded(),
+        }
+    }
+
+    pub(super) fn is_planned(self) -> bool {
+        matches!(self, Fault::Restart | Fault::Transfer | Fault::Move | Fault::Members)
+    }
+}
+
+/// A fault on the timeline.
+#[derive(Debug)]
+pub(super) struct Event {
+    pub(super) fault: Fault,
+    pub(super) description: String,
+    pub(super) begin: Duration,
+    pub(super) end: Duration,
+    /// When the cluster was healthy again.
+    pub(super) healed: Option<Duration>,
+    /// The errors that clients got, if this was planned work that no failure disturbed.
+    pub(super) planned_errors: Option<usize>,
+}
+
+/// The reason why a run ends early.
+#[derive(Debug)]
+pub(super) enum Stop {
+    Found(Anomaly, String),
+    Failed(Error),
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Stop {
+        match error {
+            Error::NotReady { .. } | Error::EarlyExit { .. } => {
+                Stop::Found(Anomaly::NodeFailed, error.to_string())
+            }
+            error => Stop::Failed(error),
+        }
+    }
+}
+
+type Step<T = ()> = Result<T, Stop>;
+
+pub(super) struct Nemesis<'a> {
+    pub(super) nodes: Nodes<'a>,
+    pub(super) history: &'a History,
+    pub(super) stalls: &'a Stalls,
+    pub(super) bar: &'a ProgressBar,
+    pub(super) faults: Vec<Fault>,
+    pub(super) random: Random,
+    pub(super) events: Vec<Event>,
+}
+
+impl Nemesis<'_> {
+    /// Injects faults until the time is up or the history has an anomaly.
+    pub(super) fn attack(&mut self, time: Duration) -> Step {
+        let (mut deck, mut checked) = (Vec::new(), 0);
+        while self.history.now() < time {
+            if deck.is_empty() {
+                deck.clone_from(&self.faults);
+            }
+            match deck.swap_remove(self.random.index(deck.len())) {
+                fault if fault.is_planned() => self.do_planned_work(fault)?,
+                fault => {
+                    self.sleep(CALM)?;
+                    self.fail(fault)?;
+                    self.await_health()?;
+                }
+            }
+
+            // Checking only after some growth keeps the total effort linear.
+            let operations = self.history.operations();
+            if operations.len() > checked + checked / 2 {
+                checked = operations.len();
+                if !check::check(&operations).is_empty() {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until all replicas work and all nodes accept writes.
+    pub(super) fn await_health(&mut self) -> Step {
+        // The first answer can describe the cluster as it was before the fault.
+        for _ in 0..2 {
+            self.wait(Anomaly::NotHealed, |nodes| nodes.check_health())?;
+        }
+        let now = self.history.now();
+        for event in self.events.iter_mut().rev().take_while(|event| event.healed.is_none()) {
+            event.healed = Some(now);
+        }
+        Ok(())
+    }
+
+    /// Waits until the replicas of an idle cluster have the same data.
+    pub(super) fn await_agreement(&mut self) -> Step {
+        self.wait(Anomaly::NotHealed, |nodes| nodes.check_digests())
+    }
+
+    /// Undoes a fault that a finding has cut short, as far as that is possible.
+    pub(super) fn repair(&mut self) {
+        self.nodes.network().heal(true);
+        for id in self.nodes.ids() {
+            self.nodes.signal(id, Signal::CONT);
+            self.nodes.reap(id);
+            // There already is a finding, and the other nodes may be enough to read the data.
+            let _ = self.nodes.start(id);
+        }
+    }
+
+    /// Polls a condition, which returns the reason while it does not hold.
+    fn wait(
+        &mut self,
+        anomaly: Anomaly,
+        mut condition: impl FnMut(&mut Nodes<'_>) -> Result<(), String>,
+    ) -> Step {
+        let began = Instant::now();
+        loop {
+            self.sleep(POLL_INTERVAL)?;
+            match condition(&mut self.nodes) {
+                Ok(()) => return Ok(()),
+                Err(reason) if began.elapsed() > PATIENCE => {
+                    let text = format!("after {} s, {reason}", PATIENCE.as_secs());
+                    return Err(Stop::Found(anomaly, text));
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Sleeps, but stops for Ctrl-C and for a node that exits by itself.
+    fn sleep(&mut self, time: Duration) -> Step {
+        let until = Instant::now() + time;
+        while let Some(left) = until.checked_duration_since(Instant::now()) {
+            std::thread::sleep(left.min(POLL_INTERVAL));
+            interrupt::check()?;
+            self.bar.set_position(self.history.now().as_secs());
+            for id in self.nodes.ids() {
+                if let Some(status) = self.nodes.reap(id) {
+                    return Err(self.node_failed(id, &format!("exited with {status}")));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn node_failed(&self, id: u64, how: &str) -> Stop {
+        let log = self.nodes.log(id);
+        let last = log[log.len().saturating_sub(LOG_LINES)..].join("\n  ");
+        Stop::Found(Anomaly::NodeFailed, format!("node {id} {how}; its log ends with:\n  {last}"))
+    }
+
+    /// Puts `work` on the timeline.
+    fn record(
+        &mut self,
+        fault: Fault,
+        description: String,
+        work: impl FnOnce(&mut Self) -> Step,
+    ) -> Step {
+        self.bar.set_message(description.clone());
+        let (index, begin) = (self.events.len(), self.history.now());
+        let (healed, planned_errors) = (None, None);
+        self.events.push(Event { fault, description, begin, end: begin, healed, planned_errors });
+
+        let result = work(self);
+        self.events[index].end = self.history.now();
+        result
+    }
+
+    /// Returns all nodes in a random order. The first usually leads a group that clients use.
+    fn victims(&mut self) -> Vec<u64> {
+        let mut ids = self.nodes.ids();
+        for at in 1..ids.len() {
+            ids.swap(at, self.random.index(at + 1));
+        }
+
+        let (slot, prefers_leader) = (self.busy_slot(), self.random.chance(750));
+        let group = self.nodes.groups().into_iter().find(|group| group.owns(slot));
+        let leader = group.and_then(|group| group.leader_id).filter(|_| prefers_leader);
+        ids.sort_by_key(|id| Some(*id) != leader);
+        ids
+    }
+
+    fn busy_slot(&mut self) -> u16 {
+        slot_of(key_name(below(&mut self.random, TAGS), "").as_bytes())
+    }
+}

@@ -1,0 +1,121 @@
+//! Decides whether a cluster has healed, from what its nodes say and do.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde::Deserialize;
+use strandline_client::{Connection, Options, Reply};
+
+use super::{Nodes, Port, Topology};
+use crate::fuzz::cluster::load::{TAGS, key_name};
+
+const ANSWER_MAX: Duration = Duration::from_secs(5);
+/// The default of `cluster-copies`.
+const COPIES: usize = 3;
+
+/// The parts of the reply to `STATUS` that concern replicas.
+#[derive(Debug, Deserialize)]
+struct Status {
+    groups: Vec<Group>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(in crate::fuzz::cluster) struct Group {
+    pub(in crate::fuzz::cluster) id: u64,
+    pub(in crate::fuzz::cluster) leader_id: Option<u64>,
+    slots: Option<Vec<(u16, u16)>>,
+    members: Vec<Member>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Member {
+    node: u64,
+    role: String,
+    state: String,
+    is_in_sync: Option<bool>,
+}
+
+impl Group {
+    pub(in crate::fuzz::cluster) fn owns(&self, slot: u16) -> bool {
+        self.slots.as_ref().is_none_or(|all| all.iter().any(|it| (it.0..=it.1).contains(&slot)))
+    }
+}
+
+impl Nodes<'_> {
+    /// Returns the groups according to the first node that answers.
+    pub(in crate::fuzz::cluster) fn groups(&self) -> Vec<Group> {
+        self.ids().into_iter().find_map(|id| self.groups_on(id).ok()).unwrap_or_default()
+    }
+
+    /// Checks that every node sees all replicas at work, and that it accepts writes.
+    pub(in crate::fuzz::cluster) fn check_health(&self) -> Result<(), String> {
+        for id in self.ids().into_iter().filter(|_| self.topology != Topology::Single) {
+            let groups = self.groups_on(id)?;
+            if groups.is_empty() {
+                return Err(format!("node {id} knows no groups"));
+            }
+            for group in groups {
+                self.check_group(&group).map_err(|problem| {
+                    format!("node {id} says that group {} {problem}", group.id)
+                })?;
+            }
+        }
+
+        let is_sharded = self.topology.is_sharded();
+        for id in self.data_ids() {
+            for tag in 0..if is_sharded { TAGS } else { 1 } {
+                match self.ask(id, &format!("SET {} 1", key_name(tag, "probe")))? {
+                    Reply::Error(text) if is_sharded && text.starts_with("MOVED") => {}
+                    reply if reply.is_ok() => {}
+                    reply => return Err(format!("node {id} answers a write with {reply:?}")),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that all nodes have the same data, unless they are meant to have different slots.
+    pub(in crate::fuzz::cluster) fn check_digests(&self) -> Result<(), String> {
+        let mut digests = BTreeSet::new();
+        for id in self.data_ids().into_iter().filter(|_| !self.topology.is_sharded()) {
+            match self.ask(id, "DEBUG DIGEST")? {
+                Reply::Status(digest) => digests.insert(digest),
+                reply => return Err(format!("node {id} answers DEBUG DIGEST with {reply:?}")),
+            };
+        }
+        if digests.len() > 1 { Err("the nodes have different data".into()) } else { Ok(()) }
+    }
+
+    fn check_group(&self, group: &Group) -> Result<(), String> {
+        let copies = if self.topology.is_sharded() { COPIES } else { self.ids().len() };
+        if group.leader_id.is_none() {
+            return Err("has no leader".into());
+        }
+        if group.members.len() != copies {
+            return Err(format!("has {} members", group.members.len()));
+        }
+        for Member { node, role, state, is_in_sync } in &group.members {
+            if !matches!(role.as_str(), "voter" | "witness") || state != "online" {
+                return Err(format!("has node {node} as a {role} that is {state}"));
+            }
+            if *is_in_sync == Some(false) {
+                return Err(format!("does not have node {node} in sync"));
+            }
+        }
+        Ok(())
+    }
+
+    fn groups_on(&self, id: u64) -> Result<Vec<Group>, String> {
+        let reply = self.ask(id, "STATUS")?;
+        let status = reply.bytes().and_then(|json| serde_json::from_slice::<Status>(json).ok());
+        status.map(|it| it.groups).ok_or_else(|| format!("node {id} answers STATUS with {reply:?}"))
+    }
+
+    fn ask(&self, id: u64, command: &str) -> Result<Reply, String> {
+        let options = Options { timeout: ANSWER_MAX, ..Options::default() };
+        let words: Vec<&[u8]> = command.split(' ').map(str::as_bytes).collect();
+        let address = self.endpoints.address(id, Port::Client).to_string();
+        let reply = Connection::connect(&address, &options).and_then(|mut it| Ok(it.ask(&words)?));
+        reply.map_err(|error| format!("node {id} does not answer: {error}"))
+    }
+}

@@ -1,0 +1,314 @@
+//! The server processes of a run, and the network between them.
+
+mod health;
+mod network;
+mod sandbox;
+mod topology;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::path::PathBuf;
+use std::process::{Child, ExitStatus, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use rustix::process::Signal;
+use strandline_wal::disk::simulated::Random;
+
+use crate::error::{Error, Result};
+use crate::harness::process::{self, ServerProcess};
+pub(super) use network::{Link, Network};
+pub(super) use sandbox::Sandbox;
+pub(super) use topology::Topology;
+
+/// Ports are below the range for outgoing connections, which could take that of a stopped node.
+const PORTS: std::ops::Range<u16> = 10_000..30_000;
+/// Limits the ids, of which each membership change uses one.
+const NODES_MAX: u16 = 1000;
+const PORTS_PER_NODE: u16 = 4;
+/// The number of lines that are kept of each node's log.
+const LOG_LINES: usize = 200;
+
+#[derive(Clone, Copy, Debug)]
+enum Port {
+    Client,
+    Proxy,
+    Peer,
+    Relay,
+}
+
+/// The addresses of the nodes, and the nodes that clients are told to use.
+#[derive(Debug)]
+pub(super) struct Endpoints {
+    /// Each run has a loopback address of its own, so that several can run side by side.
+    host: Ipv4Addr,
+    first_port: u16,
+    port: Port,
+    listed: Mutex<Vec<u64>>,
+}
+
+impl Endpoints {
+    pub(super) fn new(topology: Topology) -> Result<Endpoints> {
+        let [a, b, c, ..] = super::clock_seed().to_le_bytes();
+        let host = Ipv4Addr::new(127, a | 1, b, c % 254 + 1);
+
+        // Another program may listen on all addresses.
+        let len = NODES_MAX * PORTS_PER_NODE;
+        let is_free = |port: u16| TcpListener::bind((host, port)).is_ok();
+        let first_port = PORTS.step_by(len.into()).find(|it| (*it..it + len).all(is_free));
+        let source = std::io::Error::other(format!("ports in {PORTS:?} are in use on {host}"));
+        let first_port = first_port.ok_or(Error::System { what: "free ports", source })?;
+
+        let port = if topology == Topology::Proxy { Port::Proxy } else { Port::Client };
+        Ok(Endpoints { host, first_port, port, listed: Mutex::default() })
+    }
+
+    /// Returns the address for clients of a random node.
+    pub(super) fn pick(&self, random: &mut Random) -> SocketAddr {
+        let listed = self.listed();
+        self.address(listed[random.index(listed.len())], self.port)
+    }
+
+    pub(super) fn id_of(&self, address: SocketAddr) -> u64 {
+        (address.port().saturating_sub(self.first_port) / PORTS_PER_NODE).into()
+    }
+
+    fn address(&self, id: u64, port: Port) -> SocketAddr {
+        let id = u16::try_from(id).ok().filter(|id| *id < NODES_MAX).expect("ids are limited");
+        (self.host, self.first_port + id * PORTS_PER_NODE + port as u16).into()
+    }
+
+    fn listed(&self) -> MutexGuard<'_, Vec<u64>> {
+        self.listed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[derive(Debug)]
+struct Node {
+    /// `None` while the node is down.
+    process: Option<ServerProcess>,
+    is_witness: bool,
+    /// The settings `cluster` and `join`.
+    cluster: String,
+    joins: bool,
+}
+
+/// The members of the cluster. Dropping it kills them.
+pub(super) struct Nodes<'a> {
+    topology: Topology,
+    sandbox: &'a Sandbox,
+    endpoints: &'a Endpoints,
+    canary: Option<u8>,
+    network: Network,
+    members: BTreeMap<u64, Node>,
+    last_id: u64,
+    /// The node of each process that has been started. Each process has its own log file.
+    starts: Vec<u64>,
+}
+
+impl<'a> Nodes<'a> {
+    /// Starts the founders of a cluster.
+    pub(super) fn found(
+        topology: Topology,
+        sandbox: &'a Sandbox,
+        endpoints: &'a Endpoints,
+        canary: Option<u8>,
+    ) -> Result<Self> {
+        let (network, members, starts) = Default::default();
+        let mut nodes =
+            Nodes { topology, sandbox, endpoints, canary, network, members, last_id: 0, starts };
+        for id in 1..=topology.node_count() {
+            nodes.create(topology == Topology::PrimaryBackup && id == topology.node_count())?;
+        }
+
+        let entries: Vec<String> = nodes.ids().into_iter().map(|id| nodes.entry(id)).collect();
+        for id in nodes.ids() {
+            let node = nodes.node(id);
+            (node.cluster, node.joins) = (entries.join(","), false);
+            nodes.start(id)?;
+        }
+        nodes.announce(None);
+        Ok(nodes)
+    }
+
+    /// Prepares a node that waits to be added once it is started, and returns its id.
+    pub(super) fn create(&mut self, is_witness: bool) -> Result<u64> {
+        self.last_id += 1;
+        let id = self.last_id;
+        let [relay, peer] = [Port::Relay, Port::Peer].map(|port| self.endpoints.address(id, port));
+        let relayed = self.network.relay(id, relay, peer);
+        relayed.map_err(|source| Error::System { what: "a port for a relay", source })?;
+
+        let node = Node { process: None, is_witness, cluster: String::new(), joins: true };
+        self.members.insert(id, node);
+        self.node(id).cluster = self.entry(id);
+        Ok(id)
+    }
+
+    pub(super) fn can_create(&self) -> bool {
+        self.last_id + 1 < u64::from(NODES_MAX)
+    }
+
+    /// Starts a node on its directory, unless it is running.
+    pub(super) fn start(&mut self, id: u64) -> Result<()> {
+        if self.node(id).process.is_some() {
+            return Ok(());
+        }
+
+        let (address, Node { cluster, joins, .. }) =
+            (|port| self.endpoints.address(id, port), &self.members[&id]);
+        let mut flags = format!("--enable-debug-command local {}", self.topology.flags());
+        if self.topology != Topology::Single {
+            let (peer, join) = (address(Port::Peer), if *joins { "yes" } else { "no" });
+            flags +=
+                &format!(" --node-id {id} --cluster {cluster} --peer-listen {peer} --join {join}");
+        }
+        if self.topology == Topology::Proxy {
+            flags += &format!(" --forward-port {}", address(Port::Proxy).port());
+        }
+        let flags: Vec<String> = flags.split_whitespace().map(str::to_owned).collect();
+
+        let (log, listen) = (self.log_path(self.starts.len()), address(Port::Client));
+        self.starts.push(id);
+        let process = ServerProcess::start_with(&self.dir(id), listen, &flags, &log, |command| {
+            self.sandbox.adopt(command);
+            command.envs(self.canary.map(|it| (crate::serve::CANARY_VARIABLE, it.to_string())));
+        })?;
+        self.node(id).process = Some(process);
+        Ok(())
+    }
+
+    /// Kills a node with SIGKILL. Fails if it had exited by itself.
+    pub(super) fn kill(&mut self, id: u64) -> Result<()> {
+        self.node(id).process.take().map_or(Ok(()), ServerProcess::kill)
+    }
+
+    pub(super) fn signal(&mut self, id: u64, signal: Signal) {
+        self.node(id).process.iter_mut().for_each(|process| process.signal(signal));
+    }
+
+    /// Returns how a node has exited, if it has. From then on it counts as down.
+    pub(super) fn reap(&mut self, id: u64) -> Option<ExitStatus> {
+        let process = &mut self.node(id).process;
+        process.as_mut()?.exit_status().inspect(|_| *process = None)
+    }
+
+    /// Deletes the directory of a node that is down.
+    pub(super) fn wipe(&mut self, id: u64) -> Result<()> {
+        let (path, has_changed) = (self.dir(id), self.last_id > self.topology.node_count());
+        let node = self.node(id);
+        assert!(node.process.is_none(), "node {id} is running");
+        // Its settings no longer describe the cluster.
+        node.joins |= has_changed;
+        std::fs::remove_dir_all(&path).map_err(|source| Error::Path {
+            operation: "remove",
+            path,
+            source,
+        })
+    }
+
+    /// Disposes of a node that has been removed from the cluster.
+    pub(super) fn discard(&mut self, id: u64) -> Result<()> {
+        self.node(id).process = None;
+        self.wipe(id)?;
+        self.members.remove(&id);
+        Ok(())
+    }
+
+    /// Tells the clients to use all data nodes, except one that is about to leave.
+    pub(super) fn announce(&self, except: Option<u64>) {
+        let mut ids = self.data_ids();
+        ids.retain(|id| Some(*id) != except);
+        *self.endpoints.listed() = ids;
+    }
+
+    /// Starts `strandline cluster` with these arguments, connected to the node `through`.
+    pub(super) fn administer(&self, arguments: &str, through: u64) -> Result<Administration> {
+        let (program, path) = (process::program()?, self.sandbox.path().join("administration"));
+        let failed = |source| Error::Path { operation: "create", path: path.clone(), source };
+        let output = File::create(&path).map_err(failed)?;
+
+        let mut command = process::command(&program);
+        self.sandbox.adopt(&mut command);
+        let node = self.endpoints.address(through, Port::Client).to_string();
+        command.args(format!("cluster {arguments} --node {node}").split(' '));
+        command.stdin(Stdio::null()).stdout(output.try_clone().map_err(failed)?).stderr(output);
+        let child = command.spawn().map_err(|source| Error::Spawn { program, source })?;
+        Ok(Administration { child, output: path })
+    }
+
+    pub(super) fn network(&self) -> &Network {
+        &self.network
+    }
+
+    pub(super) fn ids(&self) -> Vec<u64> {
+        self.members.keys().copied().collect()
+    }
+
+    pub(super) fn data_ids(&self) -> Vec<u64> {
+        self.ids().into_iter().filter(|id| !self.is_witness(*id)).collect()
+    }
+
+    pub(super) fn is_witness(&self, id: u64) -> bool {
+        self.members[&id].is_witness
+    }
+
+    /// Returns a node as `ID=HOST:PORT@PEERPORT`.
+    pub(super) fn entry(&self, id: u64) -> String {
+        let [client, relay] = [Port::Client, Port::Relay].map(|it| self.endpoints.address(id, it));
+        format!(
+            "{id}={client}@{}{}",
+            relay.port(),
+            if self.is_witness(id) { "+witness" } else { "" }
+        )
+    }
+
+    /// Returns the last lines that a node has logged, in all of its processes.
+    pub(super) fn log(&self, id: u64) -> Vec<String> {
+        let mut lines = Vec::new();
+        for (start, _) in self.starts.iter().enumerate().filter(|(_, node)| **node == id) {
+            let text = std::fs::read_to_string(self.log_path(start)).unwrap_or_default();
+            lines.extend(text.lines().map(str::to_owned));
+            lines.drain(..lines.len().saturating_sub(LOG_LINES));
+        }
+        lines
+    }
+
+    fn node(&mut self, id: u64) -> &mut Node {
+        self.members.get_mut(&id).expect("the node is a member")
+    }
+
+    fn dir(&self, id: u64) -> PathBuf {
+        self.sandbox.path().join(format!("node-{id}"))
+    }
+
+    fn log_path(&self, start: usize) -> PathBuf {
+        self.sandbox.path().join(format!("log-{start}"))
+    }
+}
+
+/// A running `strandline cluster` command. Dropping it kills the command.
+pub(super) struct Administration {
+    child: Child,
+    output: PathBuf,
+}
+
+impl Administration {
+    /// Returns whether the command has succeeded, once it has ended.
+    pub(super) fn has_succeeded(&mut self) -> Option<bool> {
+        self.child.try_wait().ok().flatten().map(|status| status.success())
+    }
+
+    pub(super) fn last_line(&self) -> String {
+        let text = std::fs::read_to_string(&self.output).unwrap_or_default();
+        text.lines().last().unwrap_or("it has printed nothing").to_owned()
+    }
+}
+
+impl Drop for Administration {
+    fn drop(&mut self) {
+        // Both calls fail only if the child has already exited.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}

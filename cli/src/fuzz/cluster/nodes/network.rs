@@ -1,0 +1,127 @@
+//! Relays the traffic between the nodes, so that links can be cut without privileges.
+//!
+//! Each node advertises the address of its relay. The relay learns the sender from the handshake or
+//! from the datagram; see `docs/format/peer-protocol.md`. A cut link drops datagrams and holds TCP
+//! data back, as a real network does while the sender retransmits.
+//!
+//! The threads are never joined. They end with their connections or with the process.
+
+use std::collections::BTreeSet;
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread;
+
+const HELLO_LEN: usize = 72;
+const HELLO_SENDER_AT: usize = 24;
+const DATAGRAM_SENDER_AT: usize = 4;
+const BUFFER_LEN: usize = 64 << 10;
+
+/// One direction between two nodes: the sender and the receiver.
+pub(in crate::fuzz::cluster) type Link = (u64, u64);
+
+#[derive(Debug, Default)]
+struct State {
+    cut: BTreeSet<Link>,
+    /// The number of times that the data on cut links has been discarded.
+    resets: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(in crate::fuzz::cluster) struct Network(Arc<(Mutex<State>, Condvar)>);
+
+impl Network {
+    /// Passes everything that arrives at `advertised` on to the peer port of `node`.
+    pub(super) fn relay(
+        &self,
+        node: u64,
+        advertised: SocketAddr,
+        to: SocketAddr,
+    ) -> io::Result<()> {
+        let (listener, socket) = (TcpListener::bind(advertised)?, UdpSocket::bind(advertised)?);
+
+        let network = self.clone();
+        thread::spawn(move || {
+            for dialer in listener.incoming().flatten() {
+                let network = network.clone();
+                // An error closes the connection, and the node dials again.
+                thread::spawn(move || network.relay_connection(dialer, node, to));
+            }
+        });
+
+        let network = self.clone();
+        thread::spawn(move || {
+            let mut buffer = vec![0; BUFFER_LEN];
+            while let Ok(len) = socket.recv(&mut buffer) {
+                if !network.state().cut.contains(&(id_at(&buffer, DATAGRAM_SENDER_AT), node)) {
+                    // Datagrams may be lost.
+                    let _ = socket.send_to(&buffer[..len], to);
+                }
+            }
+        });
+        Ok(())
+    }
+
+    pub(in crate::fuzz::cluster) fn cut(&self, links: impl IntoIterator<Item = Link>) {
+        self.state().cut.extend(links);
+    }
+
+    /// Restores all links. The data that was held back arrives late, or is lost with its connection.
+    pub(in crate::fuzz::cluster) fn heal(&self, delivers: bool) {
+        let mut state = self.state();
+        state.cut.clear();
+        state.resets += u64::from(!delivers);
+        self.0.1.notify_all();
+    }
+
+    fn relay_connection(&self, mut dialer: TcpStream, node: u64, to: SocketAddr) -> io::Result<()> {
+        let mut hello = [0; HELLO_LEN];
+        dialer.read_exact(&mut hello)?;
+        let sender = id_at(&hello, HELLO_SENDER_AT);
+        if !self.wait_for((sender, node)) {
+            return Ok(());
+        }
+
+        let mut acceptor = TcpStream::connect(to)?;
+        acceptor.set_nodelay(true)?;
+        dialer.set_nodelay(true)?;
+        acceptor.write_all(&hello)?;
+        thread::scope(|scope| {
+            scope.spawn(|| self.copy(&acceptor, &dialer, (node, sender)));
+            self.copy(&dialer, &acceptor, (sender, node));
+        });
+        Ok(())
+    }
+
+    fn copy(&self, mut source: &TcpStream, mut sink: &TcpStream, link: Link) {
+        let mut buffer = vec![0; BUFFER_LEN];
+        loop {
+            let len = match source.read(&mut buffer) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                result => result.unwrap_or(0),
+            };
+            // The end of a connection does not cross a cut link either.
+            if !self.wait_for(link) || len == 0 || sink.write_all(&buffer[..len]).is_err() {
+                break;
+            }
+        }
+        // This fails only if the connection has already ended.
+        let _ = sink.shutdown(Shutdown::Both);
+    }
+
+    /// Waits while a link is cut. Returns false if the data that waited is lost.
+    fn wait_for(&self, link: Link) -> bool {
+        let state = self.state();
+        let resets = state.resets;
+        let state = self.0.1.wait_while(state, |state| state.cut.contains(&link));
+        state.unwrap_or_else(PoisonError::into_inner).resets == resets
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn id_at(bytes: &[u8], at: usize) -> u64 {
+    u64::from_le_bytes(*bytes[at..].first_chunk().expect("the buffer is long enough"))
+}

@@ -1,0 +1,53 @@
+//! The kinds of cluster that can be tested. All use the default timeouts.
+
+use clap::ValueEnum;
+
+/// A kind of cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(in crate::fuzz::cluster) enum Topology {
+    /// One standalone server.
+    Single,
+    /// Three nodes with the default settings.
+    Raft,
+    /// The same, with reads under leader leases.
+    Leases,
+    /// A chain of five nodes that commits on a majority.
+    Chain,
+    /// Three nodes that commit on all nodes in sync.
+    WriteAll,
+    /// A chain of five nodes that commits on all nodes in sync.
+    Pipeline,
+    /// Two data nodes that commit on both, and a witness.
+    PrimaryBackup,
+    /// Four nodes with three copies of each slot, and cluster-aware clients.
+    Sharded,
+    /// The same, with plain clients that use the proxy.
+    Proxy,
+}
+
+impl Topology {
+    pub(in crate::fuzz::cluster) fn node_count(self) -> u64 {
+        match self {
+            Self::Single => 1,
+            Self::Raft | Self::Leases | Self::WriteAll | Self::PrimaryBackup => 3,
+            Self::Sharded | Self::Proxy => 4,
+            Self::Chain | Self::Pipeline => 5,
+        }
+    }
+
+    pub(in crate::fuzz::cluster) fn is_sharded(self) -> bool {
+        matches!(self, Self::Sharded | Self::Proxy)
+    }
+
+    /// Returns the flags that all of its nodes have.
+    pub(super) fn flags(self) -> &'static str {
+        match self {
+            Self::Single | Self::Raft => "",
+            Self::Leases => "--leases yes",
+            Self::Chain => "--route chain",
+            Self::WriteAll | Self::PrimaryBackup => "--commit all",
+            Self::Pipeline => "--route chain --commit all",
+            Self::Sharded | Self::Proxy => "--cluster-enabled yes",
+        }
+    }
+}

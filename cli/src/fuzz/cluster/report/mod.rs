@@ -1,0 +1,203 @@
+//! The result of a run, as text, as JSON and as a page.
+
+mod timeline;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::check::Findings;
+use super::history::{Action, Operation, Outcome};
+use super::name;
+use super::nemesis::{Event, Fault};
+use super::nodes::Topology;
+use crate::error::Result;
+use crate::report::{self as page, ReportFile, escape};
+
+const PASSED: &str = "no lost, duplicated or half-applied write, no stale read and no dependency \
+                      cycle; the cluster healed";
+
+pub(super) struct Report {
+    pub(super) topology: Topology,
+    pub(super) seed: u64,
+    /// The command that repeats the run.
+    pub(super) command: String,
+    pub(super) took: Duration,
+    pub(super) stalls: u64,
+    pub(super) operations: Vec<Operation>,
+    pub(super) events: Vec<Event>,
+    pub(super) findings: Findings,
+    /// The last lines of each node's log, if there are findings.
+    pub(super) logs: Vec<(u64, Vec<String>)>,
+}
+
+/// The columns of the table of workloads.
+const OUTCOMES: [&str; 4] = ["acknowledged", "declined", "refused", "unknown"];
+
+impl Report {
+    pub(super) fn text(&self) -> String {
+        let mut text = self.title() + "\n\n";
+        for table in [self.workload_table(), self.fault_table()] {
+            for row in table {
+                let cells: String = row[1..].iter().map(|cell| format!("{cell:>16}")).collect();
+                text += format!("  {:<12}{cells}", row[0]).trim_end();
+                text.push('\n');
+            }
+            text.push('\n');
+        }
+        text.extend(self.warning().map(|warning| format!("warning: {warning}\n")));
+
+        for (anomaly, finding) in self.findings.iter() {
+            text += &format!("FAILED: {} ({})\n", anomaly.name(), finding.count);
+            for line in finding.examples.iter().flat_map(|example| example.lines()) {
+                text += &format!("  {line}\n");
+            }
+        }
+        match self.findings.is_empty() {
+            true => format!("{text}passed: {PASSED}\n"),
+            false => format!("{text}repeat the faults with: {}\n", self.command),
+        }
+    }
+
+    pub(super) fn json(&self) -> Value {
+        let workloads = self.workloads().into_iter().map(|(workload, counts)| {
+            (workload, OUTCOMES.into_iter().zip(counts).collect::<BTreeMap<_, _>>())
+        });
+        let faults = self.events.iter().map(|event| {
+            json!({
+                "fault": name(&event.fault),
+                "description": event.description,
+                "begin_s": event.begin.as_secs_f64(),
+                "end_s": event.end.as_secs_f64(),
+                "healed_s": event.healed.map(|time| time.as_secs_f64()),
+                "planned_errors": event.planned_errors,
+            })
+        });
+        let findings = self.findings.iter().map(|(anomaly, finding)| {
+            json!({ "kind": anomaly.name(), "count": finding.count, "examples": finding.examples })
+        });
+        json!({
+            "topology": name(&self.topology),
+            "seed": self.seed,
+            "seconds": self.took.as_secs_f64(),
+            "passed": self.findings.is_empty(),
+            "acknowledged": self.operations.iter().filter(|it| it.is_done()).count(),
+            "machine_stalls": self.stalls,
+            "workloads": workloads.collect::<BTreeMap<_, _>>(),
+            "faults": faults.collect::<Vec<_>>(),
+            "findings": findings.collect::<Vec<_>>(),
+            "replay": self.command,
+        })
+    }
+
+    pub(super) fn write_page(&self, file: ReportFile) -> Result<()> {
+        let result =
+            if self.findings.is_empty() { format!("passed: {PASSED}") } else { "FAILED".into() };
+        let mut body = page::facts(&[("result", result), ("command", self.command.clone())]);
+        body +=
+            &format!("<div class='warnings'>{}", page::elements("p", self.warning().as_slice()));
+        for (anomaly, finding) in self.findings.iter() {
+            body += &format!("<p><b>{}</b> ({})</p>", anomaly.name(), finding.count);
+            body += &page::elements("pre", &finding.examples);
+        }
+
+        body += "</div>\n<h2>Latency and faults</h2>\n<p>Each mark stands for the operations that \
+                 began at that time and took that long. Faults are red, and planned work is green.\
+                 </p>\n";
+        body += &timeline::draw(&self.operations, &self.events, self.took);
+        body += &format!("<h2>Operations</h2>\n{}", page::table(&self.workload_table()));
+        body += &format!("<h2>Faults</h2>\n{}", page::table(&self.event_table()));
+        for (id, lines) in &self.logs {
+            let lines = escape(&lines.join("\n"));
+            body += &format!(
+                "<details><summary>Log of node {id}</summary><pre>{lines}</pre></details>"
+            );
+        }
+        file.write(&self.title(), include_str!("page.css"), &body)
+    }
+
+    fn title(&self) -> String {
+        let (topology, seconds) = (name(&self.topology), self.took.as_secs());
+        format!("Topology {topology}, {seconds} s under faults, seed {}", self.seed)
+    }
+
+    /// Mentions errors during planned work that were too rare to fail the run.
+    fn warning(&self) -> Option<String> {
+        let errors: usize = self.events.iter().filter_map(|event| event.planned_errors).sum();
+        let stalls = self.stalls;
+        (errors > 0).then(|| {
+            format!("client errors during planned work: {errors}; stalls of this machine: {stalls}")
+        })
+    }
+
+    /// Counts the [`OUTCOMES`] of each workload.
+    fn workloads(&self) -> BTreeMap<&'static str, [usize; 4]> {
+        let mut counts = BTreeMap::<_, [usize; 4]>::new();
+        for operation in &self.operations {
+            let workload = match operation.action {
+                Action::Lists { .. } => "lists",
+                Action::Transfer { .. } | Action::Audit { .. } => "transfers",
+                Action::Push { .. } | Action::Take { .. } | Action::Inspect { .. } => "queues",
+                Action::Acquire { .. } | Action::Release { .. } => "locks",
+            };
+            let column = match operation.outcome {
+                Outcome::Done => 0,
+                Outcome::Declined => 1,
+                Outcome::Refused(_) => 2,
+                _ => 3,
+            };
+            counts.entry(workload).or_default()[column] += 1;
+        }
+        counts
+    }
+
+    fn workload_table(&self) -> Vec<Vec<String>> {
+        let mut rows = vec![row("workload", OUTCOMES.map(str::to_owned))];
+        for (workload, counts) in self.workloads() {
+            rows.push(row(workload, counts.map(|count| page::count(count as f64))));
+        }
+        rows
+    }
+
+    fn fault_table(&self) -> Vec<Vec<String>> {
+        let mut kinds = BTreeMap::<Fault, Vec<&Event>>::new();
+        self.events.iter().for_each(|event| kinds.entry(event.fault).or_default().push(event));
+
+        let mut rows = vec![row("fault", ["count", "healed within", "errors"].map(str::to_owned))];
+        for (fault, events) in kinds {
+            let healing = events.iter().filter_map(|event| healing_time(event)).max();
+            let errors = events.iter().filter_map(|it| it.planned_errors).reduce(|a, b| a + b);
+            let cells = [events.len().to_string(), time(healing), optional(errors)];
+            rows.push(row(&name(&fault), cells));
+        }
+        rows
+    }
+
+    fn event_table(&self) -> Vec<Vec<String>> {
+        let header = ["began at", "lasted", "healed within", "errors of planned work"];
+        let rows = self.events.iter().map(|event| {
+            let began = format!("{:.1} s", event.begin.as_secs_f64());
+            let (lasted, healing) =
+                (time(Some(event.end - event.begin)), time(healing_time(event)));
+            row(&event.description, [began, lasted, healing, optional(event.planned_errors)])
+        });
+        [row("fault", header.map(str::to_owned))].into_iter().chain(rows).collect()
+    }
+}
+
+fn healing_time(event: &Event) -> Option<Duration> {
+    event.healed.map(|healed| healed.saturating_sub(event.end))
+}
+
+fn row(label: &str, cells: impl IntoIterator<Item = String>) -> Vec<String> {
+    [label.to_owned()].into_iter().chain(cells).collect()
+}
+
+fn time(time: Option<Duration>) -> String {
+    optional(time.map(|time| page::duration(time.as_secs_f64() * 1e6)))
+}
+
+fn optional(value: Option<impl ToString>) -> String {
+    value.map_or_else(String::new, |value| value.to_string())
+}
