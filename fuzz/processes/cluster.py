@@ -6,14 +6,13 @@ leader, so that it is isolated together with it. Other clients read and write a 
 and their history must be linearizable. Each scenario injects one fault and repairs it. Every
 acknowledged write is then read back, spread over the nodes. Writes with an unknown outcome are
 not checked. The nodes' logs must show at most one leader per term, and a minority must
-acknowledge nothing.
+acknowledge nothing. These are the faults that `strandline fuzz cluster` does not inject.
 
     cluster.py                     run all scenarios and print a table
     cluster.py --list
-    cluster.py --only leader_killed,switchover --repeat 10
+    cluster.py --only sessions,disk_stalls --repeat 10
     cluster.py --witness 3         node 3 votes but holds no data
     cluster.py --tls 1             use TLS between the nodes
-    cluster.py --leases 1          serve reads under leader leases
 """
 
 import os
@@ -44,15 +43,14 @@ class Run:
         self.fault_s = FAULT_S
         self.minority = self.cut_at = self.healed_at = None
         # `problems` holds availability failures, such as a missed deadline or leadership transfer.
-        self.problems, self.stats, self.more_keys = [], {}, []
+        self.problems, self.stats = [], {}
         self.after = None
 
 
 def run_scenario(parsed, directory, fault):
     tls, witness = bool(parsed.tls), parsed.witness
-    settings = getattr(fault, "settings", {}) | ({"leases": "yes"} if parsed.leases else {})
-    cluster = Cluster(parsed.binary, directory, witness, tls, getattr(fault, "is_plain", False),
-                      getattr(fault, "flags", ()), settings)
+    settings = getattr(fault, "settings", {})
+    cluster = Cluster(parsed.binary, directory, witness, tls, flags=getattr(fault, "flags", ()), settings=settings)
     run = Run(cluster)
     load = []
     try:
@@ -85,10 +83,6 @@ def run_scenario(parsed, directory, fault):
         cluster.wait_until_readable()
         if run.after:
             run.after(run)
-        if parsed.leases:
-            run.stats["lease_reads"] = sum(int(cluster.info(node)[server_text.LEASE_READS]) for node in cluster.data)
-            if not run.stats["lease_reads"]:
-                run.problems.append("no read was answered under a lease")
         return verify(run, writers, users, pinned, ended)
     finally:
         for thread in load:
@@ -123,7 +117,7 @@ def verify(run, writers, users, pinned, ended):
     cluster, late, problems = run.cluster, run.problems, []
     lost = wrong = 0
     examples = []
-    keys = [key for writer in writers for key in writer.acknowledged] + run.more_keys
+    keys = [key for writer in writers for key in writer.acknowledged]
     for index, node in enumerate(cluster.data):
         pairs = ((key, value_of(key)) for key in keys[index::len(cluster.data)])
         _, now_lost, now_wrong, some = check_all(cluster.client(node, 30), pairs)
@@ -205,4 +199,4 @@ if __name__ == "__main__":
     if "--list" in sys.argv:
         print("\n".join(SCENARIOS))
         sys.exit(0)
-    main(work, arguments(__doc__, only="", repeat=1, witness=0, tls=0, leases=0))
+    main(work, arguments(__doc__, only="", repeat=1, witness=0, tls=0))

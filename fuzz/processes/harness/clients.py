@@ -118,54 +118,6 @@ class RegisterClient(threading.Thread):
                 self.history.append((key, "read", value, called, time.monotonic()))
 
 
-class RetryingClient(threading.Thread):
-    """Sends one write at a time and retries as common client libraries do: on the next node
-    after a lost connection, and on the same node after a retryable error.
-    """
-
-    ATTEMPTS = 20
-
-    def __init__(self, name, cluster, first):
-        super().__init__(daemon=True)
-        self.name, self.cluster, self.at = name, cluster, first
-        self.acknowledged, self.errors = [], []
-        self.times, self.retries, self.longest_s = [], 0, 0.0
-        self.stopped = False
-        self.connection = None
-
-    def run(self):
-        number = 0
-        while not self.stopped:
-            number += 1
-            key = f"{self.name}:{number}"
-            began = time.monotonic()
-            reply = self.set(key)
-            now = time.monotonic()
-            self.longest_s = max(self.longest_s, now - began)
-            if reply == "OK":
-                self.acknowledged.append(key)
-                self.times.append((now, 1, began))
-            else:
-                self.errors.append(f"{key}: {reply!r}")
-
-    def set(self, key):
-        reply = None
-        for attempt in range(self.ATTEMPTS):
-            try:
-                if self.connection is None:
-                    self.connection = self.cluster.client(self.cluster.nodes[self.at], timeout=5)
-                reply = self.connection.ask("SET", key, value_of(key))
-                if not isinstance(reply, ServerError) or not reply.text.startswith(RETRIED):
-                    return reply
-            except OSError as error:
-                reply = error
-                self.connection = None
-                self.at = (self.at + 1) % len(self.cluster.nodes)
-            self.retries += 1
-            time.sleep(min(0.05 * attempt, 2.0))
-        return reply
-
-
 class SessionClient(threading.Thread):
     """Increments its own counter with numbered session requests. It resends a request with an
     unknown outcome under the same number, so the reply must always equal that number.

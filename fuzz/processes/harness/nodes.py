@@ -15,7 +15,7 @@ RESUME_MAX_S = 30.0
 class Cluster:
     """Three nodes, with a proxy on each directed link.
 
-    If `is_plain` is set there are no proxies, and `join` can start further nodes.
+    If `is_plain` is set there are no proxies.
     """
 
     def __init__(self, binary, directory, witness=0, tls=False, is_plain=False, flags=(), settings=None):
@@ -58,19 +58,6 @@ class Cluster:
                 flags += [f"--cluster-tls-{flag}", os.path.join(self.certificates, name)]
         where = os.path.join(self.directory, f"node-{node}")
         return Server(self.binary, where, self.ports[node], flags, settings=self.settings)
-
-    def join(self, node):
-        """Starts a node that waits to be added to the cluster."""
-        self.servers[node] = self.server(node, ["--cluster", self.entry(node), "--join"])
-        self.servers[node].start()
-
-    def admin(self, *words, through):
-        """Runs `strandline cluster ...` against one node and returns its output."""
-        command = [self.binary, "cluster", *words, "--node", f"127.0.0.1:{self.ports[through]}"]
-        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
-        if done.returncode != 0:
-            raise AssertionError(f"{' '.join(command[1:])}: {done.returncode} {done.stdout} {done.stderr}")
-        return done.stdout
 
     def start(self, nodes=None):
         for node in nodes or self.nodes:

@@ -2,7 +2,7 @@
 
 A scenario is a generator that receives the `Run`. It injects its fault, yields while the fault
 lasts, and repairs it when resumed. Optional function attributes configure the cluster:
-`settings`, `flags`, `waits`, `is_plain`, `prepare` and `clean`.
+`settings`, `flags`, `waits`, `prepare` and `clean`.
 """
 
 import os
@@ -12,7 +12,7 @@ import subprocess
 import time
 
 from harness.nodes import NODES
-from harness.clients import SessionClient, RetryingClient
+from harness.clients import SessionClient
 from harness import CannotRun, ServerError, check_all, server_text, value_of
 
 
@@ -22,20 +22,6 @@ class Skipped(Exception):
 
 def others(node):
     return [other for other in NODES if other != node]
-
-
-def leader_killed(run):
-    run.cluster.servers[run.leader].kill9()
-    yield
-    run.cluster.servers[run.leader].start()
-
-
-def leader_restarted_at_once(run):
-    """A supervisor restarts the killed leader before the followers time out."""
-    server = run.cluster.servers[run.leader]
-    server.kill9()
-    server.start()
-    yield
 
 
 def sessions(run):
@@ -67,15 +53,6 @@ def sessions(run):
         assert not client.wrong, client.wrong[:3]
     run.stats["requests"] = sum(client.number for client in clients)
     run.stats["sent_again"] = sum(client.retries for client in clients)
-
-
-def leader_stopped(run):
-    """The leader is paused for longer than an election takes, and still believes that it leads
-    when it resumes.
-    """
-    os.killpg(run.cluster.servers[run.leader].process.pid, signal.SIGSTOP)
-    yield
-    os.killpg(run.cluster.servers[run.leader].process.pid, signal.SIGCONT)
 
 
 def leader_cut_off(run):
@@ -110,21 +87,6 @@ def leader_killed_follower_lags(run):
     run.cluster.slow()
     yield
     run.cluster.servers[run.leader].start()
-
-
-def follower_cut_off(run):
-    run.cluster.isolate(others(run.leader)[0])
-    yield
-    run.cluster.heal()
-
-
-def one_way_cut(run):
-    """The connections that other nodes open to the leader are cut, but its own are not."""
-    for (source, target), proxy in run.cluster.proxies.items():
-        if target == run.leader and source != run.leader:
-            proxy.cut()
-    yield
-    run.cluster.heal()
 
 
 def slow_links(run):
@@ -180,13 +142,6 @@ far_apart.prepare = lambda cluster: cluster.slow(delay_s=0.1)
 far_apart.settings = {"election_ms": "1500"}
 
 
-def all_killed(run):
-    for node in run.cluster.nodes:
-        run.cluster.servers[node].kill9()
-    run.cluster.start()
-    yield
-
-
 def majority_killed(run):
     """The remaining node must reject both reads and writes."""
     left = others(run.leader)[0]
@@ -201,40 +156,6 @@ def majority_killed(run):
     for node in others(left):
         run.cluster.servers[node].start()
     yield
-
-
-def switchover(run):
-    """A planned leadership transfer with FAILOVER."""
-    reply = run.cluster.client(run.leader).ask("FAILOVER")
-    if reply != "OK":
-        raise CannotRun(f"FAILOVER: {reply}")
-    yield
-
-
-def disk_wiped(run):
-    """The leader restarts with an empty disk and its old settings. It must rejoin by itself under
-    a new replica ID, and must not overwrite the other nodes' data.
-    """
-    server = run.cluster.servers[run.leader]
-    server.kill9()
-    shutil.rmtree(server.directory)
-    server.start()
-    yield
-    deadline = time.monotonic() + 60
-    while not votes(run.cluster, run.leader):
-        if time.monotonic() > deadline:
-            run.problems.append(f"node {run.leader} has not become a voter again")
-            break
-        time.sleep(0.1)
-
-
-def votes(cluster, node):
-    """Returns whether the node votes, according to its own list of members."""
-    lines = cluster.client(node).ask("MEMBER", "LIST")
-    if isinstance(lines, ServerError):
-        return False
-    members = [dict(part.split("=", 1) for part in line.decode().split(",")) for line in lines]
-    return any(member["id"] == str(node) and member["role"] in ("voter", "witness") for member in members)
 
 
 def directory_removed(run):
@@ -330,62 +251,6 @@ def caught_up(run):
     replies = client.ask_all([("SET", "waited", "2"), ("WAIT", 2, 5000)])
     if replies != ["OK", 2]:
         run.problems.append(f"WAIT 2 with all back: {replies}")
-
-
-def rolling_restart(run):
-    """Restarts the nodes one at a time under load. A client that retries must see no error."""
-    clients = [RetryingClient(f"retries{at}", run.cluster, at) for at in range(3)]
-    for client in clients:
-        client.start()
-    time.sleep(0.3)
-    for node in run.cluster.nodes:
-        run.cluster.servers[node].stop()
-        run.cluster.servers[node].start()
-        run.cluster.wait_for(node)
-    yield
-    for client in clients:
-        client.stopped = True
-    for client in clients:
-        client.join(timeout=30)
-    errors = [error for client in clients for error in client.errors]
-    run.problems += errors[:5]
-    run.more_keys += [key for client in clients for key in client.acknowledged]
-    run.stats["errors"] = len(errors)
-    run.stats["retries"] = sum(client.retries for client in clients)
-    run.stats["slowest_ms"] = round(1000 * max(client.longest_s for client in clients))
-
-
-def members_change(run):
-    """Two nodes are added and two removed under load, the leader among them."""
-    cluster = run.cluster
-    for node in (4, 5):
-        cluster.join(node)
-        began = time.monotonic()
-        cluster.admin("add", cluster.entry(node), through=run.leader)
-        run.stats[f"node_{node}_added_ms"] = round(1000 * (time.monotonic() - began))
-        cluster.nodes.append(node)
-    for node in (cluster.leader(), None):
-        node = node or next(node for node in cluster.nodes if node <= 3)
-        # Send the removal through a node that stays in the cluster.
-        through = next(other for other in cluster.nodes if other != node)
-        cluster.admin("remove", str(node), through=through)
-        cluster.nodes.remove(node)
-        cluster.servers[node].kill9()
-    yield
-
-
-members_change.is_plain = True
-
-
-def members_change_all_killed(run):
-    """Like members_change, and then all nodes are killed. The new membership must survive."""
-    yield from members_change(run)
-    for node in run.cluster.nodes:
-        run.cluster.servers[node].kill9()
-    run.cluster.start()
-
-
-members_change_all_killed.is_plain = True
 
 
 class Traced:
@@ -507,10 +372,7 @@ memory_runs_out.prepare = require_huge_free_memory
 # All scenarios, by name.
 SCENARIOS = {
     fault.__name__: fault
-    for fault in (leader_cut_off, leader_cut_off_wait_1, switchover, leader_killed, sessions,
-                  leader_killed_follower_lags,
-                  leader_restarted_at_once, all_killed, leader_stopped, majority_killed, follower_cut_off,
-                  one_way_cut, slow_links, large_values, far_apart, disk_wiped, directory_removed,
-                  table_corrupt, follower_away, rolling_restart, members_change,
-                  members_change_all_killed, disk_stalls, disk_fails, disk_full, memory_runs_out)
+    for fault in (leader_cut_off, leader_cut_off_wait_1, sessions, leader_killed_follower_lags,
+                  majority_killed, slow_links, large_values, far_apart, directory_removed, table_corrupt,
+                  follower_away, disk_stalls, disk_fails, disk_full, memory_runs_out)
 }

@@ -13,7 +13,6 @@ LOW_MEMORY = b"low on memory"
 # Fields of INFO replication.
 COMMITTED = "committed"
 LAST = "last"
-LEASE_READS = "lease_reads"
 MIN_MATCH_INDEX = "min_match_index"
 STATE_CORRUPTION = "state_corruption"
 STATES_REPLACED = "states_replaced"
