@@ -160,7 +160,8 @@ fn memory(server: &Server, out: &mut String) -> std::fmt::Result {
     write!(out, "number_of_cached_scripts:{}\r\n", server.scripts.cached_count())?;
     write!(out, "used_memory:{bytes}\r\nused_memory_human:{}M\r\n", bytes >> 20)?;
     write!(out, "used_memory_rss:{bytes}\r\nused_memory_rss_human:{}M\r\n", bytes >> 20)?;
-    write!(out, "used_memory_peak:{bytes}\r\nused_memory_lua:0\r\n")?;
+    write!(out, "used_memory_peak:{bytes}\r\nused_memory_peak_human:{}M\r\n", bytes >> 20)?;
+    write!(out, "used_memory_lua:0\r\n")?;
     let budget = server.config().memory_budget();
     // All stores share one budget.
     let usage = |store: &Arc<Store>| Some(store.db().memory_budget()?.usage().total());

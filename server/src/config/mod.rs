@@ -249,8 +249,8 @@ impl Config {
         ConfigError::collect(variables.into_iter().map(|(variable, value)| {
             let Some(name) = variable.strip_prefix(ENV_PREFIX) else { return Ok(()) };
             let name = name.to_lowercase().replace('_', "-");
-            // The command line reads STRANDLINE_CONFIG itself.
-            if name != "config" && !is_service_link(&name, &value) {
+            // The command line reads STRANDLINE_CONFIG itself, and STRANDLINE_TEST_* is for tests.
+            if name != "config" && !name.starts_with("test-") && !is_service_link(&name, &value) {
                 self.set(&name, &value, Origin::Environment(variable))?;
             }
             Ok(())

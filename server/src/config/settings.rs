@@ -106,7 +106,8 @@ const PROCESS: &[Setting] = &[
         "File for log messages, instead of standard error. SIGHUP reopens it."),
     live("loglevel", Choice(&["debug", "verbose", "notice", "warning", "nothing"]), "notice",
         "Lowest severity that is logged. SIGHUP reloads it."),
-    startup("log-format", Choice(&["text", "json"]), "text", "Format of log messages."),
+    startup("log-format", Choice(&["text", "legacy", "json"]), "text",
+        "Format of log messages. `legacy` is Valkey's name for `text`."),
 ];
 
 #[rustfmt::skip]
@@ -361,6 +362,8 @@ const UNSUPPORTED: &[Setting] = &[
     unsupported("cluster-announce-client-ipv4", Text, "", "Put the address in `cluster-announce-ip`."),
     unsupported("cluster-announce-client-ipv6", Text, "", "Put the address in `cluster-announce-ip`."),
     unsupported("cluster-announce-client-port", PORT, "0", "Use `cluster-announce-port`."),
+    unsupported("cluster-announce-client-tls-port", PORT, "0", "Use `cluster-announce-port`."),
+    unsupported("tls-auto-reload-interval", COUNT, "0", "Send SIGHUP to reload the certificates."),
     unsupported("rdma-port", PORT, "0", "Clients connect with TCP or a Unix socket."),
     unsupported("socket-mark-id", COUNT, "0", "Mark the packets with a firewall rule."),
     unsupported("loadmodule", Text, "", "Redis modules cannot be loaded."),

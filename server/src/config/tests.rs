@@ -84,6 +84,7 @@ fn lines_that_redis_and_valkey_write_are_accepted() {
         commandlog-execution-slower-than 7\nlatency-tracking-info-percentiles 50 99 99.9\n\
         client-output-buffer-limit normal 0 0 0\nclient-output-buffer-limit pubsub 32mb 8mb 60\n\
         client-output-buffer-limit replica 1gb 64mb 60\nrename-command MIGRATE \"\"\n\
+        log-format legacy\ncluster-announce-client-tls-port 0\ntls-auto-reload-interval 0\n\
         user default on nopass sanitize-payload ~* &* alldbs +@all\n\
         user app on >ebb resetchannels -@all +@read -module +psync +function|list\n";
     let config = parse(text).unwrap();
@@ -138,6 +139,12 @@ fn service_variables_of_an_orchestrator_are_ignored() {
     let config = Config::load(None, environment(&variables)).unwrap();
     assert_eq!((config.get("port"), config.get("tcp-keepalive")), ("6379", "7"));
     assert!(Config::load(None, environment(&[("STRANDLINE_PROT", "1")])).is_err());
+}
+
+#[test]
+fn variables_of_the_tests_are_not_settings() {
+    Config::load(None, environment(&[("STRANDLINE_TEST_REDIS_8", "redis-server")])).unwrap();
+    assert!(settings().all(|setting| !setting.name.starts_with("test-")));
 }
 
 #[test]
