@@ -218,6 +218,7 @@ fn scripts_that_redis_accepts_run_to_their_end() {
             "*5 :1 :1 :31 :1 :100",
         ),
         ("return #cjson.encode(cjson.decode(('['):rep(256) .. (']'):rep(256)))", ":512"),
+        ("cjson.decode_array_with_array_mt(true) return cjson.encode(cjson.decode('[]'))", "$2 []"),
         ("cjson.encode_sparse_array(true) return cjson.encode({[50] = 1})", r#"$8 {"50":1}"#),
         ("return pcall(cjson.encode, {[50] = 1}) == false", ":1"),
         ("cjson.encode_number_precision(3) return cjson.encode(1 / 3)", "$5 0.333"),

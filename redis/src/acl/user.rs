@@ -15,7 +15,7 @@ const WORD_LEN_MAX: usize = 1024;
 /// a rule matches nothing. Any other unknown name is refused, as it is probably a typing error.
 #[rustfmt::skip]
 const ABSENT_COMMANDS: &[&str] = &[
-    "clusterscan", "commandlog", "hotkeys", "increx", "migrate", "module", "pfdebug", "pfselftest",
+    "clusterscan", "commandlog", "hotkeys", "increx", "migrate", "pfdebug", "pfselftest",
     "restore-asking", "trimslots", "xcfgset", "xidmprecord", "xnack",
     // Arrays.
     "arcount", "ardel", "ardelrange", "arget", "argetrange", "argrep", "arinfo", "arinsert",

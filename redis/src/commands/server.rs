@@ -44,6 +44,7 @@ pub(super) const COMMANDS: &[Command] = commands! {
     "bgrewriteaof" 1 ADMIN NO_KEYS "server" Server;
     "acl" -2 ADMIN NO_KEYS "server" Server, NoMultiFor(&["setuser", "deluser"]);
     "lolwut" -1 READ_FAST NO_KEYS "server" Server;
+    "module" -2 ADMIN NO_KEYS "server" Server;
     "role" 1 ADMIN NO_KEYS "server" Server;
     "replicaof" -3 ADMIN NO_KEYS "server" Server, NoMulti;
     "slaveof" -3 ADMIN NO_KEYS "server" Server, NoMulti;

@@ -14,6 +14,9 @@ use super::{check_len, measure, number};
 /// The deepest nesting, whatever the settings are. A level needs 3 KiB of stack in a debug build.
 const DEPTH_MAX: usize = 256;
 
+/// A table whose metatable has this field is encoded as an array, even if it is empty.
+const ARRAY_MARK: &str = "__is_cjson_array";
+
 #[derive(Clone, Copy, Debug)]
 struct Settings {
     encode_max_depth: usize,
@@ -22,6 +25,8 @@ struct Settings {
     precision: usize,
     encodes_invalid_numbers: bool,
     decodes_invalid_numbers: bool,
+    /// Whether decoded arrays get a metatable with [`ARRAY_MARK`].
+    marks_arrays: bool,
     /// Whether an array that is too sparse becomes an object instead of an error.
     converts_sparse: bool,
     /// An array is too sparse if it has more than `sparse_safe` positions, and more than
@@ -38,6 +43,7 @@ impl Default for Settings {
             precision: 14,
             encodes_invalid_numbers: false,
             decodes_invalid_numbers: true,
+            marks_arrays: false,
             converts_sparse: false,
             sparse_ratio: 2,
             sparse_safe: 10,
@@ -101,9 +107,10 @@ fn add_settings(lua: &Lua, cjson: &Table, settings: &Rc<JsonSettings>) -> Result
         cjson.set(name, lua.create_function(change)?)?;
     }
 
-    let flags: [(_, Field<bool>); 2] = [
+    let flags: [(_, Field<bool>); 3] = [
         ("encode_invalid_numbers", |settings| &mut settings.encodes_invalid_numbers),
         ("decode_invalid_numbers", |settings| &mut settings.decodes_invalid_numbers),
+        ("decode_array_with_array_mt", |settings| &mut settings.marks_arrays),
     ];
     for (name, field) in flags {
         let shared = settings.clone();
@@ -186,8 +193,9 @@ impl Encoder<'_> {
 
     fn table(&mut self, table: &Table, depth: usize) -> Result<()> {
         let Some(len) = self.array_len(table, depth)? else { return self.object(table, depth) };
+        self.out.push(b'[');
         for position in 1..=len {
-            self.out.push(if position == 1 { b'[' } else { b',' });
+            self.out.extend((position > 1).then_some(b','));
             self.value(&table.raw_get(position)?, depth)?;
         }
         self.out.push(b']');
@@ -199,6 +207,12 @@ impl Encoder<'_> {
         let Settings { encode_max_depth, sparse_ratio, sparse_safe, .. } = self.settings;
         if depth > encode_max_depth.min(DEPTH_MAX) {
             return Err(Error::runtime(format!("Cannot serialise, excessive nesting ({depth})")));
+        }
+
+        if let Some(metatable) = table.metatable()
+            && metatable.raw_get::<bool>(ARRAY_MARK)?
+        {
+            return Ok(Some(table.raw_len()));
         }
 
         let (count, Some(len @ 1..)) = measure(table)? else { return Ok(None) };
@@ -310,6 +324,9 @@ impl Decoder<'_> {
     fn table(&mut self, is_object: bool, depth: usize) -> Result<Value> {
         let (table, close) = (self.lua.create_table()?, if is_object { b'}' } else { b']' });
         self.at += 1;
+        if !is_object && self.settings.marks_arrays {
+            table.set_metatable(Some(self.lua.create_table_from([(ARRAY_MARK, true)])?))?;
+        }
 
         let mut position = 0;
         while !self.accept(close) {

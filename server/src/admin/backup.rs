@@ -38,8 +38,9 @@ pub(super) fn bgsave(
 
 /// `LASTSAVE`: the Unix time of the newest backup, or 0 if none is known.
 pub(super) fn lastsave(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let status = backup::status(connection.server).ok_or(NO_TARGET)?;
-    reply.integer((status.last_backup_ms / 1000).cast_signed());
+    let last_backup_ms =
+        backup::status(connection.server).map_or(0, |status| status.last_backup_ms);
+    reply.integer((last_backup_ms / 1000).cast_signed());
     Ok(Next::Continue)
 }
 

@@ -155,12 +155,20 @@ pub(crate) fn resident_bytes() -> u64 {
     pages * u64::try_from(rustix::param::page_size()).unwrap_or(0)
 }
 
+/// Returns the highest resident memory so far, or 0 if the system does not report it.
+fn peak_resident_bytes() -> u64 {
+    let text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let kib = text.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
+    kib.and_then(|kib| kib.trim().parse::<u64>().ok()).unwrap_or(0) * 1024
+}
+
 fn memory(server: &Server, out: &mut String) -> std::fmt::Result {
     let bytes = resident_bytes();
     write!(out, "number_of_cached_scripts:{}\r\n", server.scripts.cached_count())?;
     write!(out, "used_memory:{bytes}\r\nused_memory_human:{}M\r\n", bytes >> 20)?;
     write!(out, "used_memory_rss:{bytes}\r\nused_memory_rss_human:{}M\r\n", bytes >> 20)?;
-    write!(out, "used_memory_peak:{bytes}\r\nused_memory_peak_human:{}M\r\n", bytes >> 20)?;
+    let peak = peak_resident_bytes().max(bytes);
+    write!(out, "used_memory_peak:{peak}\r\nused_memory_peak_human:{}M\r\n", peak >> 20)?;
     write!(out, "used_memory_lua:0\r\n")?;
     let budget = server.config().memory_budget();
     // All stores share one budget.

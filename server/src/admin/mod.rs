@@ -152,6 +152,7 @@ fn by_name(name: &str) -> Option<Handler> {
         "bgrewriteaof" => server::no_dump,
         "acl" => acl::acl,
         "lolwut" => server::lolwut,
+        "module" => server::module,
         "role" => replication::role,
         "replicaof" => replication::replicaof,
         "slaveof" => replication::replicaof,

@@ -266,6 +266,20 @@ pub(super) fn lolwut(_: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) ->
     Ok(Next::Continue)
 }
 
+/// `MODULE LIST`, by which clients look for features. No module can be loaded.
+pub(super) fn module(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
+        (b"list", 2) => reply.array(0),
+        (b"help", 2) => help(reply, &["MODULE <subcommand>", "LIST"]),
+        (b"list" | b"help", _) => return Err(subcommand_arity(args).into()),
+        (b"load" | b"loadex" | b"unload", _) => {
+            return Err(CommandError::other("ERR this server cannot load Redis modules").into());
+        }
+        _ => return Err(unknown_subcommand(args).into()),
+    }
+    Ok(Next::Continue)
+}
+
 /// `FUNCTION subcommand ...`
 pub(super) fn function(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     if functions::needs_executor(args) {

@@ -68,7 +68,7 @@ fn unimplemented_effects_are_refused() {
     let mut client = server.client();
     for command in [
         "bgsave",
-        "lastsave",
+        "module load search.so",
         "bgrewriteaof",
         "debug reload",
         "debug flushall",
@@ -83,6 +83,8 @@ fn unimplemented_effects_are_refused() {
         let reply = client.ask(command);
         assert!(reply.starts_with("-ERR"), "{command}: {reply}");
     }
+    assert_eq!(client.ask("lastsave"), "0");
+    assert!(!client.ask("module list").starts_with('-'));
     assert_eq!(client.ask("config set appendfsync everysec hz 20"), "OK");
     assert_eq!(client.ask("config get durability"), "durability disk");
 }
