@@ -63,6 +63,9 @@ pub struct Options {
     /// `ID.aside-N` and replaced by a dormant one. Set this only with `starts_dormant`, and only if
     /// other nodes have the data. Default: off.
     pub replaces_unusable: bool,
+    /// Whether a peer with an empty log gets a snapshot once any state is flushed, even if the
+    /// leader still has the whole log. Default: off.
+    pub prefers_snapshots: bool,
 }
 
 /// The timing assumptions on which leases depend.
@@ -96,6 +99,7 @@ impl Default for Options {
             is_witness: false,
             starts_dormant: false,
             replaces_unusable: false,
+            prefers_snapshots: false,
         }
     }
 }

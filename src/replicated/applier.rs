@@ -197,6 +197,11 @@ impl group::Machine for Applier {
         &[(INTERNAL_KEYSPACE, INTERNAL)]
     }
 
+    fn may_refuse_old_commands(&self) -> bool {
+        // A program drops the versions of its machine that are out of force.
+        self.machine.is_some()
+    }
+
     fn growth_check(&self) -> engine::GrowthCheck {
         // Sessions and the other internal rows are bounded, so only the enclosed write counts.
         Box::new(|entry| match decode_request(entry.command) {

@@ -145,9 +145,18 @@ impl Consensus {
         let start = RaftState::new(hard_state, conf_state(membership));
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let last = log.last();
+        // A witness has no state to send.
+        let prefers_snapshots = options.prefers_snapshots && !options.is_witness;
         let node = RawNode::new(
             &config,
-            Store { log, last, start, snapshot_meta: None, wanted: Cell::default() },
+            Store {
+                log,
+                last,
+                start,
+                snapshot_meta: None,
+                wanted: Cell::default(),
+                prefers_snapshots,
+            },
             &logger,
         )
         .map_err(|error| Error::InvalidOption { reason: error.to_string() })?;

@@ -21,6 +21,8 @@ pub(super) struct Store {
     pub(super) snapshot_meta: Option<SnapshotMeta>,
     /// The last peer for which no snapshot was recent enough.
     pub(super) wanted: Cell<Option<ReplicaId>>,
+    /// See [`Options::prefers_snapshots`](crate::Options::prefers_snapshots).
+    pub(super) prefers_snapshots: bool,
 }
 
 /// A raft-rs snapshot that holds only metadata. The files are transferred separately.
@@ -50,6 +52,9 @@ impl Storage for Store {
         if !context.can_async() {
             // raft-rs needs only the terms and types here. The store applies entries from the log.
             return Ok((low..high).map(|index| self.entry_without_data(index)).collect());
+        }
+        if low == 1 && self.prefers_snapshots && self.log.db().flushed().0 > 0 {
+            return Err(StorageError::Compacted.into());
         }
         let len_max = max_size.into().unwrap_or(u64::MAX);
         match self.log.entries(low, high, len_max) {

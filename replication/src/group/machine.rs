@@ -26,6 +26,12 @@ pub trait Machine: Send {
         &[]
     }
 
+    /// Whether a new replica may be unable to execute the oldest commands in the log. It then
+    /// [starts from a snapshot](crate::Options::prefers_snapshots).
+    fn may_refuse_old_commands(&self) -> bool {
+        false
+    }
+
     /// Returns a function that tells whether a command may add data. Such commands are refused
     /// while the disk is full. By default that applies to all, so implement this if commands delete
     /// data.

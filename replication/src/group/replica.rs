@@ -180,10 +180,11 @@ impl GroupReplica {
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
-        options: Options,
+        mut options: Options,
         config: GroupConfig,
         machine: Box<dyn Machine>,
     ) -> Result<Self> {
+        options.prefers_snapshots |= machine.may_refuse_old_commands();
         let keyspaces = machine.keyspaces().iter().map(|(name, _)| (*name).to_owned()).collect();
         let shared = Arc::new(Shared::default());
         let machine = Box::new(GroupMachine::new(machine, shared.clone()));
