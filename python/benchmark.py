@@ -6,15 +6,20 @@ The directory must be on the disk to be measured, and not on tmpfs, where a sync
 """
 
 import argparse
+import os
 import random
 import sqlite3
 import statistics
+import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
-import strandline
+# The sources beside this script lack the native module, and would hide the installed package.
+sys.path = [path for path in sys.path if path != os.path.dirname(os.path.realpath(__file__))]
+
+import strandline  # noqa: E402
 
 THREADS = 16
 KEYS = 100_000

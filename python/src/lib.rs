@@ -10,7 +10,7 @@ use std::ptr::NonNull;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pyo3::exceptions::PyValueError;
+use pyo3::exceptions::{PyException, PyValueError};
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes as Bytes;
 use pyo3::types::PyBytes;
@@ -126,7 +126,7 @@ struct Store(Db);
 
 impl Store {
     fn group(&self) -> strandline::Result<strandline::replicated::Group> {
-        let reason = "the store is closed or is not replicated";
+        let reason = "the store is not replicated";
         self.0.group().ok_or_else(|| Error::InvalidArgument(reason.into()))
     }
 }
@@ -202,10 +202,22 @@ impl Store {
     }
 
     fn transact(&self, py: Python<'_>, body: Py<PyAny>) -> Result<Py<PyAny>> {
+        // After a conflict, the store discards the error of an attempt and calls again. That must
+        // not swallow a `KeyboardInterrupt` or a `SystemExit`.
+        let mut exit: Option<PyErr> = None;
         let attempt = |tx: &mut strandline::Transaction| {
+            if let Some(exit) = exit.take() {
+                return Err(Failure::Python(exit));
+            }
+
             let slot = Transaction(Slot::Lent(NonNull::from(tx)).into());
             let loan = Loan(Python::attach(|py| Py::new(py, slot)).map_err(Failure::Python)?);
-            Python::attach(|py| body.call1(py, (&loan.0,))).map_err(Failure::Python)
+            Python::attach(|py| {
+                body.call1(py, (&loan.0,)).map_err(|error| {
+                    exit = (!error.is_instance_of::<PyException>(py)).then(|| error.clone_ref(py));
+                    Failure::Python(error)
+                })
+            })
         };
         py.detach(|| self.0.transact(attempt))
     }

@@ -42,7 +42,7 @@ class UnavailableError(Error):
 
 
 class UnknownOutcomeError(Error):
-    """A replicated write may or may not take effect. Read to find out."""
+    """A replicated write may or may not take effect. Once a later write succeeds, read to find out."""
 
 
 class StorageError(Error):
