@@ -8,6 +8,7 @@ use strandline_engine::{self as engine, KEYSPACE_DEFAULT_NAME, KeyspaceId};
 use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
 use crate::store::{INTERNAL_KEYSPACE, Store};
+use crate::write::journal::PageCache;
 use crate::write::transaction::transact;
 use crate::write::{Action, Write};
 use crate::{
@@ -49,8 +50,14 @@ impl Db {
         Options::default()
     }
 
-    pub(crate) fn open_on(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Result<Db> {
-        Ok(Db::of(Arc::new(Store::open(disk, path, options)?)))
+    /// Opens a local store. `page_cache` is called once its directory exists.
+    pub(crate) fn open_on(
+        disk: Arc<dyn Disk>,
+        path: &Path,
+        options: &Options,
+        page_cache: impl FnOnce(&Path) -> PageCache,
+    ) -> Result<Db> {
+        Ok(Db::of(Arc::new(Store::open(disk, path, options, page_cache)?)))
     }
 
     pub(crate) fn of(store: Arc<Store>) -> Db {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use strandline_engine::DbOptions;
 use strandline_wal::disk::RealDisk;
 
+use crate::write::journal::PageCache;
 use crate::{Db, Durability, Error, MemoryBudget, Result};
 
 /// A builder for opening a store. No option is saved, so each can change at the next opening.
@@ -132,7 +133,7 @@ impl Options {
 
         let disk = RealDisk::open(path.as_ref(), self.engine.sync_method)?;
         let disk = strandline_engine::with_reserve(Arc::new(disk), path.as_ref());
-        Db::open_on(disk, path.as_ref(), self)
+        Db::open_on(disk, path.as_ref(), self, PageCache::of)
     }
 
     pub(crate) fn validate(&self) -> Result<()> {

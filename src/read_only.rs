@@ -14,7 +14,8 @@ use strandline_wal::disk::{
     WriteQueue,
 };
 
-use crate::store::lock;
+use crate::store::{is_of_node, lock};
+use crate::write::journal::PageCache;
 use crate::{Db, Error, Options, Result};
 
 const PAGE_LEN: usize = 4096;
@@ -22,7 +23,7 @@ const PAGE_LEN: usize = 4096;
 pub(crate) fn open(path: &Path, options: &Options) -> Result<Db> {
     let path = &std::path::absolute(path).map_err(|error| io_error("open", path, error))?;
     let real = RealDisk::open(path, Some(SyncMethod::PortableFsync))?;
-    if !real.exists(&strandline_engine::state_dir(path))? {
+    if !real.exists(&strandline_engine::state_dir(path))? && !is_of_node(&real, path)? {
         return Err(Error::InvalidArgument(format!("there is no store in {}", path.display())));
     }
 
@@ -30,7 +31,12 @@ pub(crate) fn open(path: &Path, options: &Options) -> Result<Db> {
     let mut options = options.clone().memtable_size(1 << 30);
     options.engine.background = false;
     options.engine.wal.keep_suspect_tail = true;
-    Db::open_on(Arc::new(CopyOnWrite { real, changed: Mutex::default() }), path, &options)
+    Db::open_on(
+        Arc::new(CopyOnWrite { real, changed: Mutex::default() }),
+        path,
+        &options,
+        PageCache::of,
+    )
 }
 
 #[derive(Debug)]

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 
-use strandline_engine::{self as engine, KeyspaceId, View};
+use strandline_engine::{self as engine, KeyspaceId, Read, View};
 use strandline_wal::disk::Disk;
 
-use crate::write::journal::Journal;
+use crate::write::journal::{Journal, PageCache};
 use crate::write::queue::Queue;
 use crate::write::writer::{Log, Writer};
 use crate::write::{Done, Write};
@@ -31,20 +31,32 @@ pub(crate) struct Store {
 
 impl Store {
     /// Opens a store that is not replicated.
-    pub(crate) fn open(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Result<Self> {
+    pub(crate) fn open(
+        disk: Arc<dyn Disk>,
+        path: &Path,
+        options: &Options,
+        page_cache: impl FnOnce(&Path) -> PageCache,
+    ) -> Result<Self> {
+        let foreign = || {
+            let expected = "a store that is not replicated".into();
+            let found = "the directory of a server or a replicated store".into();
+            Err(strandline_wal::Error::Foreign { path: path.into(), expected, found }.into())
+        };
+
+        // This comes first, because recovery would remove a replica's evidence of lost entries.
+        if is_of_node(&*disk, path)? {
+            return foreign();
+        }
         engine::Db::refuse_incomplete_restore(&*disk, path)?;
         let engine = engine::Db::open_on_disk(Arc::clone(&disk), path, options.engine.clone())?;
         if !engine.machine_state().is_empty() {
             // The next flush would discard that state, and the keys may have the server's encoding.
-            let expected = "a store that is not replicated".into();
-            let found = "the directory of a server or a replicated store".into();
-            return Err(
-                strandline_wal::Error::Foreign { path: path.into(), expected, found }.into()
-            );
+            return foreign();
         }
 
+        let is_deterministic = !options.engine.background;
         let journal =
-            Journal::recover(Arc::clone(&disk), path, &engine, !options.engine.background)?;
+            Journal::recover(Arc::clone(&disk), path, &engine, page_cache(path), is_deterministic)?;
         let log = if options.is_read_only { Log::ReadOnly } else { Log::Local(journal.into()) };
         Self::new(engine, log, disk, path, options)
     }
@@ -116,6 +128,17 @@ impl Store {
         self.writer()?.check_keyspace(keyspace)
     }
 
+    /// Fails if `view` lacks a keyspace that has been dropped. One that was created later is empty.
+    pub(crate) fn check_keyspace_in(&self, view: &View, keyspace: KeyspaceId) -> Result<()> {
+        if view.has_keyspace(keyspace) { Ok(()) } else { self.check_keyspace(keyspace) }
+    }
+
+    /// This works on a closed store too.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn is_replicated(&self) -> bool {
+        self.writer.replica().is_some()
+    }
+
     /// Commits a write after all async writes that were submitted before it.
     pub(crate) fn commit(&self, write: Write) -> Result<Done> {
         let writer = self.writer()?;
@@ -151,6 +174,13 @@ impl Drop for Store {
         }
         self.queue.stop();
     }
+}
+
+/// Returns whether a node of a cluster has used the directory. The names are those of
+/// `strandline_replication`, on which the library depends only with the feature `replicated`.
+pub(crate) fn is_of_node(disk: &dyn Disk, dir: &Path) -> Result<bool> {
+    Ok(disk.exists(&dir.join("cluster-map"))?
+        || disk.exists(&engine::group_dir(dir).join("hard-state"))?)
 }
 
 /// The number of forks between the first store's process and this one.

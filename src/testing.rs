@@ -12,6 +12,7 @@ use std::sync::Arc;
 use strandline_wal::disk::SimulatedDisk;
 use strandline_wal::disk::simulated::{Fault, PER_MILLE, Survival};
 
+use crate::write::journal::PageCache;
 use crate::{Db, Options, Result};
 
 /// The simulated disk of one run of a [`crash_test`].
@@ -55,7 +56,7 @@ impl TestDisk {
         options.engine.background = false;
         options.engine.wal.new_log_id = log_id(path.as_ref());
         let disk = strandline_engine::with_reserve(self.0.mount(), path.as_ref());
-        Db::open_on(disk, path.as_ref(), &options)
+        Db::open_on(disk, path.as_ref(), &options, |_| PageCache::UNKNOWN)
     }
 }
 

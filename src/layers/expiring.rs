@@ -88,11 +88,13 @@ impl Expiring {
 
     /// Deletes `key`. It is not an error if the key does not exist.
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Result<()> {
+        self.0.store().writer()?.check_writable()?;
         transact(self.0.store(), |tx| self.remove(tx, key.as_ref()))
     }
 
     /// Deletes all expired keys now, and returns their number.
     pub fn purge(&self) -> Result<usize> {
+        self.0.store().writer()?.check_writable()?;
         let mut total = 0;
         loop {
             let count = self.purge_some()?;

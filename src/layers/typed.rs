@@ -15,6 +15,8 @@ use crate::{Error, Iter, Keyspace, Result, Transaction};
 /// Keys are encoded by the `storekey` crate, so numbers, strings and tuples of them keep their
 /// order. Values are encoded by `postcard`. Neither encoding names its type, so a keyspace must
 /// always be opened with the same types. Data that cannot be decoded causes [`Error::WrongType`].
+/// So does a value whose type needs a self-describing format, such as one with the `serde`
+/// attributes `untagged` or `skip_serializing_if`: it can be written, but not read.
 ///
 /// ```
 /// # let dir = tempfile::tempdir()?;

@@ -12,8 +12,9 @@ use crate::{Error, Iter, KeyRange, Keyspace, Position, Result, Value};
 ///
 /// A snapshot is cheap to create and to clone. It keeps the memtables and files that it reads from
 /// being freed, so do not keep one for hours. Its methods fail like those of [`Keyspace`], except
-/// that a keyspace that did not exist at that time is empty. If the snapshot could not be taken,
-/// for example because no majority of a replicated store answered, every read returns that error.
+/// that a keyspace that was created later is empty, and one that was dropped later can be read. If
+/// the snapshot could not be taken, for example because no majority of a replicated store answered,
+/// every read returns that error.
 ///
 /// ```
 /// # let dir = tempfile::tempdir()?;
@@ -43,7 +44,8 @@ impl Snapshot {
 
     fn source(&self, keyspace: &Keyspace) -> Result<(&Arc<View>, KeyspaceId)> {
         self.store.lifecycle().check()?;
-        Ok((self.view.as_ref().map_err(Error::clone)?, keyspace.id_in(&self.store)?))
+        let (view, id) = (self.view.as_ref().map_err(Error::clone)?, keyspace.id_in(&self.store)?);
+        self.store.check_keyspace_in(view, id).map(|()| (view, id))
     }
 
     /// Returns the position of the last commit that the snapshot includes. It is

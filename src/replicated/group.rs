@@ -52,9 +52,9 @@ impl std::fmt::Debug for Group {
 }
 
 impl Db {
-    /// Returns the group of a replicated store, or `None` if the store is local or closed.
+    /// Returns the group of a replicated store, or `None` if the store is local.
     pub fn group(&self) -> Option<Group> {
-        self.store().writer().ok()?.replica().map(|_| Group(Arc::clone(self.store())))
+        self.store().is_replicated().then(|| Group(Arc::clone(self.store())))
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use strandline_node::backup::Layout;
 use strandline_node::{self as node, GroupId, GroupOptions};
-use strandline_replication::cluster::{DEFAULT_DATABASE, MAP_FILE};
+use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_wal::disk::{RealDisk, SyncMethod};
 
 use super::applier::{Applier, describe_mismatch, machine_in_force};
@@ -14,7 +14,7 @@ use super::format::MachineId;
 use super::proposer::Proposer;
 use super::{Machine, ModeChange, NodeOptions, Replica};
 use crate::backup::{self, Point, Restored, Target};
-use crate::store::{Lifecycle, Store, lock};
+use crate::store::{Lifecycle, Store, is_of_node, lock};
 use crate::write::writer::Log;
 use crate::{Db, Error, Options, Result};
 
@@ -197,9 +197,9 @@ impl Drop for Inner {
 /// The other nodes would not get the data of a local store. It is refused before anything is
 /// written into its directory.
 fn refuse_local_store(dir: &Path) -> Result<()> {
-    let is_node = dir.join(MAP_FILE).exists()
-        || strandline_engine::group_dir(dir).join("hard-state").exists();
-    if is_node || !strandline_engine::state_dir(dir).exists() || Layout::of_restored(dir)?.is_some()
+    if !strandline_engine::state_dir(dir).exists()
+        || is_of_node(&RealDisk::open(dir, Some(SyncMethod::PortableFsync))?, dir)?
+        || Layout::of_restored(dir)?.is_some()
     {
         return Ok(());
     }

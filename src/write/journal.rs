@@ -7,6 +7,10 @@
 //!
 //! Two files take turns. One is overwritten from its start once the WAL has all its entries on
 //! disk.
+//!
+//! A power cut can leave any part of the files, but the death of a process leaves all that it has
+//! written. The names of the files therefore identify the page cache that held them. If that is
+//! still the same, a record that is missing before a later one is corrupt, and opening fails.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -16,26 +20,73 @@ use std::sync::Arc;
 use strandline_engine::{self as engine, Index};
 use strandline_wal::disk::{Disk, File, OpenMode};
 
-use crate::Result;
+use crate::{Error, Result, StorageError};
 
-const NAMES: [&str; 2] = ["unsynced-0", "unsynced-1"];
+/// The name of a file is this prefix, the version, the page cache, the salt, and 0 or 1.
+const PREFIX: &str = "unsynced-";
+const VERSION: &str = "v2";
 
-/// A file starts with this magic and a salt for its checksums. The salt keeps a stored value from
-/// passing as a record once the records before it have been overwritten.
-const MAGIC: [u8; 4] = *b"SLU1";
-const FILE_HEADER_LEN: usize = 8;
-/// A record starts with its checksum (4), the length of its entry (4) and the entry's index (8).
-const RECORD_HEADER_LEN: usize = 16;
+/// A record starts with the salt (4), its checksum (4), the length of its entry (4), its index (8)
+/// and the start of its run (8). The salt keeps a stored value from passing as a record.
+const RECORD_HEADER_LEN: usize = 28;
+/// The salt under a crash test, whose files must be the same in every run.
+const FIXED_SALT: u32 = 0x9e37_79b9;
 
 /// The files take turns no more often than after this many bytes.
 const TURN_LEN: u64 = 1 << 20;
 
+/// Identifies the page cache that holds a directory's unsynced data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PageCache(u32);
+
+impl PageCache {
+    /// Equals no cache, not even itself, as far as recovery is concerned.
+    pub(crate) const UNKNOWN: Self = Self(0);
+
+    /// Hashes the ids of the boot and of the mount. The boot alone is not enough, because a volume
+    /// that was detached and mounted again has also lost its unsynced data.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn of(dir: &Path) -> Self {
+        use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+
+        // `STATX_MNT_ID_UNIQUE`, of Linux 6.8. The older kind of id is reused after an unmount.
+        const MOUNT_ID: StatxFlags = StatxFlags::from_bits_retain(0x4000);
+        let boot = std::fs::read("/proc/sys/kernel/random/boot_id");
+        match (boot, statx(CWD, dir, AtFlags::empty(), MOUNT_ID)) {
+            (Ok(boot), Ok(status)) if status.stx_mask & MOUNT_ID.bits() != 0 => {
+                Self(crc32fast::hash(&[&boot[..], &status.stx_mnt_id.to_le_bytes()].concat()))
+            }
+            _ => Self::UNKNOWN,
+        }
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    pub(crate) fn of(_: &Path) -> Self {
+        Self::UNKNOWN
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the journal of unsynced writes in {} is corrupt, so the writes at level Memory from position \
+     {first} to {last} are lost; to open the store without them, remove the files {PREFIX}* there",
+    dir.display()
+)]
+struct Lost {
+    dir: PathBuf,
+    first: u64,
+    last: u64,
+}
+
 pub(crate) struct Journal {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
+    cache: PageCache,
     salt: u32,
     parts: [Part; 2],
     current: usize,
+    /// The [start of the run](Record::run_start) of the last record.
+    run_start: Index,
     record: Vec<u8>,
     is_closed: bool,
 }
@@ -44,7 +95,7 @@ pub(crate) struct Journal {
 struct Part {
     /// Created by the first write.
     file: Option<Arc<dyn File>>,
-    /// The offset of the next record, or 0 if the header has to be written first.
+    /// The offset of the next record.
     len: u64,
     last: Index,
 }
@@ -55,37 +106,34 @@ impl Journal {
         disk: Arc<dyn Disk>,
         dir: &Path,
         engine: &engine::Db,
+        cache: PageCache,
         is_deterministic: bool,
     ) -> Result<Self> {
-        let (mut entries, mut found) = (BTreeMap::new(), Vec::new());
-        for path in NAMES.map(|name| dir.join(name)) {
-            if disk.exists(&path)? {
-                let file = disk.open(&path, OpenMode::Read)?;
-                let mut bytes = vec![0; usize::try_from(file.len()?).unwrap_or(usize::MAX)];
-                let len = file.read_at(&mut bytes, 0)?;
-                let unknown = records(&bytes[..len]).filter(|(index, _)| *index > engine.applied());
-                entries.extend(unknown.map(|(index, entry)| (index, entry.to_vec())));
-                found.push(path);
-            }
-        }
-
-        // A power cut can leave gaps, and nothing after a gap may be applied. These writes have
-        // been acknowledged, so they bypass the checks with which a nearly full disk refuses new
-        // ones.
-        while let Some(entry) = entries.remove(&Index(engine.log().last().0 + 1)) {
-            engine.log().append(&entry)?;
-        }
+        let names = disk.list(dir)?.into_iter().filter(|name| name.starts_with(PREFIX));
+        let found: Vec<_> = names.map(|name| dir.join(name)).collect();
 
         // The indexes after a gap are about to be used again, so their records must never return.
         if !found.is_empty() {
-            engine.wait(Index(engine.log().last().0))?;
+            replay(&*disk, &found, engine, cache)?;
             found.iter().try_for_each(|path| disk.remove(path))?;
             disk.sync_dir(dir)?;
         }
 
-        let salt = if is_deterministic { 1 } else { RandomState::new().hash_one(0) as u32 };
-        let (parts, record) = Default::default();
-        Ok(Self { disk, dir: dir.into(), salt, parts, current: 0, record, is_closed: false })
+        Ok(Self {
+            disk,
+            dir: dir.into(),
+            cache,
+            salt: if is_deterministic { FIXED_SALT } else { RandomState::new().hash_one(0) as u32 },
+            parts: Default::default(),
+            current: 0,
+            run_start: Index(1),
+            record: Vec::new(),
+            is_closed: false,
+        })
+    }
+
+    fn path(&self, part: usize) -> PathBuf {
+        self.dir.join(format!("{PREFIX}{VERSION}-{:08x}-{:08x}-{part}", self.cache.0, self.salt))
     }
 
     /// Records an entry that was just appended to the WAL. Entries must be recorded in log order.
@@ -98,30 +146,30 @@ impl Journal {
     }
 
     fn write(&mut self, engine: &engine::Db, index: Index, entry: &[u8]) -> Result<()> {
+        if self.parts.iter().all(|part| part.last.0 + 1 != index.0) {
+            self.run_start = index;
+        }
         let other = 1 - self.current;
         if self.parts[self.current].len > TURN_LEN && self.parts[other].last <= engine.durable() {
             self.current = other;
             self.parts[other].len = 0;
         }
+        if self.parts[self.current].file.is_none() {
+            let file = self.disk.open(&self.path(self.current), OpenMode::Create)?;
+            self.parts[self.current].file = Some(file);
+        }
 
-        let part = &mut self.parts[self.current];
-        let file = match &part.file {
-            Some(file) => file,
-            None => {
-                let path = self.dir.join(NAMES[self.current]);
-                part.file.insert(self.disk.open(&path, OpenMode::Create)?)
-            }
-        };
-
+        // An empty record follows, and the next write replaces it. Without it, corruption of the
+        // last entry would look like a write that the process did not finish.
+        let record = Record { index, run_start: self.run_start, entry };
         self.record.clear();
         self.record.shrink_to(TURN_LEN as usize);
-        if part.len == 0 {
-            self.record.extend([MAGIC, self.salt.to_le_bytes()].as_flattened());
-        }
-        encode(self.salt, index, entry, &mut self.record);
-        file.write_at(&self.record, part.len)?;
+        record.encode(self.salt, &mut self.record);
+        Record { entry: &[], ..record }.encode(self.salt, &mut self.record);
 
-        part.len += self.record.len() as u64;
+        let part = &mut self.parts[self.current];
+        part.file.as_ref().expect("the file was created above").write_at(&self.record, part.len)?;
+        part.len += (RECORD_HEADER_LEN + entry.len()) as u64;
         part.last = index;
         Ok(())
     }
@@ -129,43 +177,109 @@ impl Journal {
     /// Syncs the WAL and removes the files. The directory must still be locked.
     pub(super) fn close(&mut self, engine: &engine::Db) {
         self.is_closed = true;
-        for (part, name) in self.parts.iter_mut().zip(NAMES) {
+        for part in 0..self.parts.len() {
             // A file that stays behind is removed by the next recovery.
-            if part.file.take().is_some() && engine.log().sync().is_ok() {
-                let _ = self.disk.remove(&self.dir.join(name));
+            if self.parts[part].file.take().is_some() && engine.log().sync().is_ok() {
+                let _ = self.disk.remove(&self.path(part));
             }
         }
     }
 }
 
-fn checksum(salt: u32, covered: &[u8]) -> [u8; 4] {
-    let mut hasher = crc32fast::Hasher::new_with_initial(salt);
-    hasher.update(covered);
-    hasher.finalize().to_le_bytes()
+/// Durably appends the entries in the files at `paths` that continue the WAL.
+fn replay(disk: &dyn Disk, paths: &[PathBuf], engine: &engine::Db, own: PageCache) -> Result<()> {
+    // `runs` has the first and last index of each run that no power cut can have touched.
+    let (mut entries, mut runs) = (BTreeMap::new(), BTreeMap::<Index, Index>::new());
+    for path in paths {
+        let (cache, salt) = parse_name(path).ok_or_else(|| strandline_wal::Error::Foreign {
+            path: path.clone(),
+            expected: format!("a journal of version {VERSION}"),
+            found: "another name".into(),
+        })?;
+        let file = disk.open(path, OpenMode::Read)?;
+        let mut bytes = vec![0; usize::try_from(file.len()?).unwrap_or(usize::MAX)];
+        let len = file.read_at(&mut bytes, 0)?;
+
+        for record in records(salt, &bytes[..len]).filter(|it| it.index > engine.applied()) {
+            if !record.entry.is_empty() {
+                entries.insert(record.index, record.entry.to_vec());
+            }
+            if cache == own && own != PageCache::UNKNOWN {
+                let last = runs.entry(record.run_start).or_default();
+                *last = record.index.max(*last);
+            }
+        }
+    }
+
+    // Nothing after a gap may be applied. These writes have been acknowledged, so they bypass the
+    // checks with which a nearly full disk refuses new ones.
+    let next = || Index(engine.log().last().0 + 1);
+    while let Some(entry) = entries.remove(&next()) {
+        engine.log().append(&entry)?;
+    }
+    engine.wait(Index(engine.log().last().0))?;
+
+    // A gap between two runs is a write at level `Disk` that was never acknowledged.
+    match runs.range(..=next()).next_back() {
+        Some((_, last)) if *last >= next() => {
+            let dir = paths[0].parent().expect("the file is in a directory").into();
+            Err(Error::Corruption(StorageError::new(Lost { dir, first: next().0, last: last.0 })))
+        }
+        _ => Ok(()),
+    }
 }
 
-fn encode(salt: u32, index: Index, entry: &[u8], out: &mut Vec<u8>) {
-    let start = out.len();
-    let len = u32::try_from(entry.len()).expect("an entry is far shorter than 4 GiB");
-    out.extend_from_slice(&[0; 4]);
-    out.extend_from_slice(&len.to_le_bytes());
-    out.extend_from_slice(&index.0.to_le_bytes());
-    out.extend_from_slice(entry);
-
-    let (sum, covered) = out[start..].split_at_mut(4);
-    sum.copy_from_slice(&checksum(salt, covered));
+/// Returns the page cache and the salt in the name of a file.
+fn parse_name(path: &Path) -> Option<(PageCache, u32)> {
+    let fields: Vec<_> = path.file_name()?.to_str()?.strip_prefix(PREFIX)?.split('-').collect();
+    let [VERSION, cache, salt, "0" | "1"] = fields[..] else { return None };
+    Some((PageCache(u32::from_str_radix(cache, 16).ok()?), u32::from_str_radix(salt, 16).ok()?))
 }
 
-/// Iterates over the records of a file, up to the first invalid one.
-fn records(file: &[u8]) -> impl Iterator<Item = (Index, &[u8])> {
-    let salt = file.strip_prefix(&MAGIC).and_then(<[u8]>::first_chunk).copied();
-    let mut rest = file.get(FILE_HEADER_LEN..).unwrap_or_default();
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Record<'a> {
+    index: Index,
+    /// Every entry from this index up to `index` was written to the journal.
+    run_start: Index,
+    entry: &'a [u8],
+}
+
+impl<'a> Record<'a> {
+    fn encode(&self, salt: u32, out: &mut Vec<u8>) {
+        let start = out.len();
+        let len = u32::try_from(self.entry.len()).expect("an entry is far shorter than 4 GiB");
+        out.extend_from_slice([salt, 0, len].map(u32::to_le_bytes).as_flattened());
+        out.extend_from_slice(
+            [self.index.0, self.run_start.0].map(u64::to_le_bytes).as_flattened(),
+        );
+        out.extend_from_slice(self.entry);
+
+        let (sum, covered) = out[start + 4..].split_at_mut(4);
+        sum.copy_from_slice(&crc32fast::hash(covered).to_le_bytes());
+    }
+
+    /// Returns the record at the start of `bytes`, if there is a valid one.
+    fn decode(salt: u32, bytes: &'a [u8]) -> Option<Self> {
+        let (sum, rest) = bytes.strip_prefix(&salt.to_le_bytes())?.split_first_chunk()?;
+        let (len, fields) = rest.split_first_chunk()?;
+        let (index, fields) = fields.split_first_chunk()?;
+        let (run_start, fields) = fields.split_first_chunk()?;
+        let entry = fields.get(..u32::from_le_bytes(*len) as usize)?;
+
+        let covered = &rest[..rest.len() - fields.len() + entry.len()];
+        let [index, run_start] = [index, run_start].map(|field| Index(u64::from_le_bytes(*field)));
+        let is_valid = crc32fast::hash(covered) == u32::from_le_bytes(*sum);
+        is_valid.then_some(Self { index, run_start, entry })
+    }
+}
+
+/// Iterates over the valid records of a file, and skips all other bytes.
+fn records(salt: u32, mut rest: &[u8]) -> impl Iterator<Item = Record<'_>> {
     std::iter::from_fn(move || {
-        let len = u32::from_le_bytes(*rest.get(4..)?.first_chunk()?) as usize;
-        let record = rest.split_off(..RECORD_HEADER_LEN.checked_add(len)?)?;
-        let index = Index(u64::from_le_bytes(*record[8..].first_chunk()?));
-        let is_valid = record[..4] == checksum(u32::from_le_bytes(salt?), &record[4..]);
-        is_valid.then(|| (index, &record[RECORD_HEADER_LEN..]))
+        let decode = |start| Some((start, Record::decode(salt, &rest[start..])?));
+        let (start, record) = (0..rest.len()).find_map(decode)?;
+        rest = &rest[start + RECORD_HEADER_LEN + record.entry.len()..];
+        Some(record)
     })
 }
 
@@ -176,22 +290,71 @@ mod tests {
     use super::*;
     use crate::{Db, Durability};
 
-    fn open(disk: &Arc<SimulatedDisk>) -> Db {
+    const CACHE: PageCache = PageCache(5);
+
+    fn open_in(disk: &Arc<SimulatedDisk>, cache: PageCache) -> Result<Db> {
         let mut options = Db::options().durability(Durability::Memory);
         options.engine.background = false;
-        Db::open_on(disk.mount(), "/db".as_ref(), &options).unwrap()
+        Db::open_on(disk.mount(), "/db".as_ref(), &options, |_| cache)
+    }
+
+    fn open(disk: &Arc<SimulatedDisk>) -> Db {
+        open_in(disk, CACHE).unwrap()
+    }
+
+    /// Leaves a journal with these bytes in a new store.
+    fn with_journal(bytes: &[u8]) -> Arc<SimulatedDisk> {
+        let disk = SimulatedDisk::new(1);
+        drop(open(&disk));
+        let file = disk.open("/db/unsynced-v2-00000005-00000007-1".as_ref(), OpenMode::Create);
+        let file = file.unwrap();
+        file.write_at(bytes, 0).and_then(|()| file.sync()).unwrap();
+        disk.sync_dir("/db".as_ref()).unwrap();
+        disk
+    }
+
+    /// Encodes records that each put a key, as `(index, run_start)`.
+    fn encode_puts(records: &[(u64, u64)]) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for &(index, run_start) in records {
+            let mut batch = engine::Batch::new();
+            batch.put(engine::KeyspaceId::DEFAULT, &index.to_le_bytes(), b"").unwrap();
+            let (index, run_start) = (Index(index), Index(run_start));
+            Record { index, run_start, entry: batch.as_entry() }.encode(7, &mut bytes);
+        }
+        bytes
     }
 
     #[test]
     fn a_record_has_a_fixed_encoding() {
-        let mut file = b"SLU1\x07\0\0\0".to_vec();
-        encode(7, Index(2), b"entry", &mut file);
-        assert_eq!(&file[12..], b"\x05\0\0\0\x02\0\0\0\0\0\0\0entry");
-        assert_eq!(records(&file).collect::<Vec<_>>(), [(Index(2), &b"entry"[..])]);
-        assert!((0..file.len()).all(|len| records(&file[..len]).next().is_none()));
+        let (record, mut file) =
+            (Record { index: Index(2), run_start: Index(1), entry: b"entry" }, Vec::new());
+        record.encode(7, &mut file);
+        assert_eq!(&file[..4], b"\x07\0\0\0");
+        assert_eq!(&file[8..], b"\x05\0\0\0\x02\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0entry");
+        assert_eq!(records(7, &file).collect::<Vec<_>>(), [record]);
+        assert!((0..file.len()).all(|len| records(7, &file[..len]).next().is_none()));
+        assert!(records(8, &file).next().is_none());
+    }
 
-        file[4] = 8;
-        assert!(records(&file).next().is_none());
+    #[test]
+    fn a_missing_record_is_corruption_only_if_the_page_cache_has_survived() {
+        let disk = with_journal(&encode_puts(&[(1, 1), (3, 1)]));
+        for cache in [PageCache(6), PageCache::UNKNOWN] {
+            assert_eq!(open_in(&disk.fork(1), cache).unwrap().iter().count(), 1);
+        }
+        for _ in 0..2 {
+            let opened = open_in(&disk, CACHE);
+            assert!(matches!(opened, Err(Error::Corruption(_))), "{opened:?}");
+        }
+    }
+
+    #[test]
+    fn a_write_that_the_process_did_not_finish_is_not_corruption() {
+        let bytes = encode_puts(&[(1, 1), (2, 1)]);
+        for len in (bytes.len() / 2..bytes.len()).step_by(7) {
+            assert_eq!(open(&with_journal(&bytes[..len])).iter().count(), 1);
+        }
     }
 
     #[test]
@@ -214,16 +377,7 @@ mod tests {
 
     #[test]
     fn a_record_after_a_gap_is_never_applied() {
-        let disk = SimulatedDisk::new(1);
-        drop(open(&disk));
-        let mut batch = engine::Batch::new();
-        batch.put(engine::KeyspaceId::DEFAULT, b"stale", b"").unwrap();
-        let mut bytes = b"SLU1\x01\0\0\0".to_vec();
-        encode(1, Index(2), batch.as_entry(), &mut bytes);
-        let file = disk.open("/db/unsynced-1".as_ref(), OpenMode::Create).unwrap();
-        file.write_at(&bytes, 0).and_then(|()| file.sync()).unwrap();
-        disk.sync_dir("/db".as_ref()).unwrap();
-
+        let disk = with_journal(&encode_puts(&[(2, 2)]));
         for seed in 0..20 {
             let disk = disk.fork(seed);
             let db = open(&disk);

@@ -107,10 +107,15 @@ impl Transaction {
         self.open.as_ref().map_err(Error::clone)
     }
 
+    fn source(&self, keyspace: &Keyspace) -> Result<(&OpenSnapshot, KeyspaceId)> {
+        let open = self.open()?;
+        let id = keyspace.id_in(&open.store)?;
+        open.store.check_keyspace_in(&open.snapshot.view, id).map(|()| (open, id))
+    }
+
     /// Returns the value of `key`, or `None` if the key does not exist.
     pub fn get(&self, keyspace: &Keyspace, key: impl AsRef<[u8]>) -> Result<Option<Value>> {
-        let (open, key) = (self.open()?, key.as_ref());
-        let id = keyspace.id_in(&open.store)?;
+        let ((open, id), key) = (self.source(keyspace)?, key.as_ref());
 
         let mut workspace = lock(&self.workspace);
         let written = workspace.writes.get(id, key);
@@ -141,9 +146,9 @@ impl Transaction {
 
     fn scan(&self, keyspace: &Keyspace, bounds: Bounds) -> Iter {
         let store = self.batch.store();
-        let (open, keyspace) = match (self.open(), keyspace.id_in(store)) {
-            (Ok(open), Ok(keyspace)) => (open, keyspace),
-            (Err(error), _) | (_, Err(error)) => return Iter::new(store, Err(error), None),
+        let (open, keyspace) = match self.source(keyspace) {
+            Ok(source) => source,
+            Err(error) => return Iter::new(store, Err(error), None),
         };
 
         let overlay = lock(&self.workspace).writes.clone();

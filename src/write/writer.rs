@@ -476,6 +476,7 @@ mod tests {
     use super::*;
     use crate::read::range::Bounds;
     use crate::write::Reads;
+    use crate::write::journal::PageCache;
 
     fn open() -> Writer {
         let mut options = Options::default();
@@ -483,7 +484,7 @@ mod tests {
         let disk = SimulatedDisk::new(1);
         let dir = "/db".as_ref();
         let engine = engine::Db::open_on_disk(disk.clone(), dir, options.engine.clone()).unwrap();
-        let journal = Journal::recover(disk, dir, &engine, true).unwrap();
+        let journal = Journal::recover(disk, dir, &engine, PageCache::UNKNOWN, true).unwrap();
         Writer::new(engine, Log::Local(journal.into()), &options).unwrap()
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::future::block_on;
-use strandline::{Db, Durability, Error, MemoryBudget, Position};
+use strandline::{Db, Durability, Error, Expiring, MemoryBudget, Position};
 use strandline_engine as engine;
 use strandline_wal::disk::RealDisk;
 
@@ -51,6 +51,8 @@ fn a_read_only_store_replays_its_log_and_changes_no_file() {
         db.transact(|tx| tx.put(&db, "key", "")),
         db.keyspace("new").map(drop),
         db.compact_range(..),
+        Expiring::new((*db).clone()).delete("absent"),
+        Expiring::new((*db).clone()).purge().map(drop),
     ];
     assert!(refused.iter().all(|result| matches!(result, Err(Error::ReadOnly))), "{refused:?}");
     db.close().unwrap();

@@ -110,6 +110,25 @@ fn the_directory_of_a_local_store_is_not_opened_as_a_replica() {
     assert_eq!(keys(Db::open(cluster.dir(1)).unwrap().iter()), "key");
 }
 
+/// Regression: an empty local store was created beside the node's stores.
+#[test]
+fn the_directory_of_a_node_is_not_opened_as_a_local_store() {
+    let cluster = Cluster::new(1);
+    cluster.node(1).store("orders", &Db::options()).unwrap().put("key", "").unwrap();
+    for is_read_only in [false, true] {
+        let opened = Db::options().read_only(is_read_only).open(cluster.dir(1));
+        assert!(matches!(opened, Err(Error::Incompatible(_))), "{opened:?}");
+    }
+}
+
+#[test]
+fn the_group_of_a_closed_store_reports_it() {
+    let cluster = Cluster::new(1);
+    let db = cluster.open(1, &Db::options());
+    db.clone().close().unwrap();
+    assert!(matches!(db.group().unwrap().status(), Err(Error::Closed)));
+}
+
 #[test]
 fn a_witness_writes_but_serves_no_reads() {
     let mut cluster = Cluster::new(2);
@@ -205,6 +224,37 @@ fn a_rolling_upgrade_changes_only_later_commands() {
 
     let changes = drain(nodes[1].changes(Position::START).unwrap()).concat();
     assert_eq!(changes.iter().filter(|change| matches!(change, Change::Command(_))).count(), 5);
+}
+
+/// Regression: the empty node was sent the whole log, with the commands of version 1.
+#[test]
+fn an_empty_node_needs_no_version_that_is_out_of_force() {
+    let cluster = Cluster::new(3);
+    let open_all = |oldest, newest| {
+        [1, 2, 3].map(|id| open_counter(&cluster, id, Counter(oldest, newest)).unwrap())
+    };
+    let nodes = open_all(1, 1);
+    nodes[0].keyspace("audit").unwrap();
+    add(&nodes[0]).unwrap();
+    drop(nodes);
+
+    let nodes = open_all(1, 2);
+    wait_for(|| nodes[0].group().unwrap().upgrade_machine().ok());
+    assert!(nodes.iter().all(|db| number(db.get("sum").unwrap()) == 1));
+    drop(nodes);
+
+    // One node replaces its disk, and another is added.
+    std::fs::remove_dir_all(cluster.dir(3)).unwrap();
+    let nodes = open_all(2, 2);
+    assert_eq!(add(&nodes[0]).unwrap(), 3);
+    assert_eq!(number(nodes[2].get("sum").unwrap()), 3);
+
+    let address = format!("4={}", unused_address());
+    let options = NodeOptions::new(4, &address).join(true).request_timeout(PATIENCE);
+    let fourth = Node::open(cluster.dir(4), options).unwrap();
+    let fourth = fourth.store_with("default", &Db::options(), Counter(2, 2)).unwrap();
+    nodes[0].group().unwrap().add_node(&address).unwrap();
+    assert_eq!(add(&fourth).unwrap(), 5);
 }
 
 #[test]

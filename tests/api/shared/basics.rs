@@ -42,6 +42,20 @@ fn a_dropped_keyspace_is_readable_only_through_older_snapshots() {
     }
     assert_eq!(keys(db.iter()), "");
     assert_eq!(keys(snapshot.iter(&old)), "io");
+    assert_eq!(keys(snapshot.iter(&db.keyspace("later").unwrap())), "");
+
+    let (snapshot, tx) = (db.snapshot(), db.transaction());
+    let reads = [
+        snapshot.get(&old, "io").map(drop),
+        snapshot.multi_get(&old, &["io"]).map(drop),
+        snapshot.iter(&old).next().transpose().map(drop),
+        tx.get(&old, "io").map(drop),
+        tx.iter(&old).next().transpose().map(drop),
+    ];
+    assert!(
+        reads.iter().all(|read| matches!(read, Err(Error::KeyspaceDropped { .. }))),
+        "{reads:?}"
+    );
 }
 
 #[test]
