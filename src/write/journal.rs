@@ -116,8 +116,9 @@ impl Journal {
         if !found.is_empty() {
             replay(&*disk, &found, engine, cache)?;
             found.iter().try_for_each(|path| disk.remove(path))?;
-            disk.sync_dir(dir)?;
         }
+        // This is needed without any files too: a recovery may have been killed after the removal.
+        disk.sync_dir(dir)?;
 
         Ok(Self {
             disk,
@@ -286,6 +287,7 @@ fn records(salt: u32, mut rest: &[u8]) -> impl Iterator<Item = Record<'_>> {
 #[cfg(test)]
 mod tests {
     use strandline_wal::disk::SimulatedDisk;
+    use strandline_wal::disk::simulated::Fault;
 
     use super::*;
     use crate::{Db, Durability};
@@ -378,8 +380,23 @@ mod tests {
     #[test]
     fn a_record_after_a_gap_is_never_applied() {
         let disk = with_journal(&encode_puts(&[(2, 2)]));
-        for seed in 0..20 {
+
+        // The first recovery is killed at each of its operations in turn.
+        let counted = disk.fork(0);
+        let start = counted.operations();
+        let db = open(&counted);
+        let operations = counted.operations() - start;
+        drop(db);
+
+        for seed in 0..4 * (operations + 1) {
             let disk = disk.fork(seed);
+            disk.fail_at(disk.operations() + 1 + seed / 4, Fault::Kill);
+            let first = open_in(&disk, CACHE);
+            disk.clear_faults();
+            disk.kill();
+            drop(first);
+            disk.restart();
+
             let db = open(&disk);
             db.put("new", "").and_then(|()| db.sync()).unwrap();
             disk.power_cut();
