@@ -73,6 +73,11 @@ pub fn set_ticket(request: &mut [u8], ticket: u64) {
     request[ENTRY_HEADER_LEN + TICKET_AT..][..8].copy_from_slice(&ticket.to_le_bytes());
 }
 
+/// Returns whether a request that [`encode`] has written has this opcode.
+pub(crate) fn has_opcode(request: &[u8], opcode: u16) -> bool {
+    request.get(ENTRY_HEADER_LEN..).is_some_and(|rest| rest.starts_with(&opcode.to_le_bytes()))
+}
+
 /// Returns [`Envelope::is_brief`] of a request that [`encode`] has written.
 pub(crate) fn is_brief(request: &[u8]) -> bool {
     request.get(ENTRY_HEADER_LEN + BRIEF_AT) == Some(&1)

@@ -3,9 +3,12 @@
 //! RESP types that Lua lacks are tables with one field: `ok`, `err`, `double`, `map`, `set`,
 //! `big_number` and `verbatim_string`. All table accesses are raw, so a conversion never runs a script's code.
 
+use std::rc::Rc;
+
 use mlua::{Error, Lua, LuaString, Result, Table, Value};
 use strandline_redis::resp::Reply;
 
+use crate::run::Run;
 use crate::{DEPTH_MAX, OUTPUT_LEN_MAX};
 
 /// The names of the special fields. Creating them once makes each lookup several times faster.
@@ -20,10 +23,11 @@ pub(crate) struct Converter {
     set: LuaString,
     /// Whether the script has called `redis.setresp(3)`, so that it can return booleans.
     has_booleans: bool,
+    run: Rc<Run>,
 }
 
 impl Converter {
-    pub(crate) fn new(lua: &Lua) -> Result<Self> {
+    pub(crate) fn new(lua: &Lua, run: Rc<Run>) -> Result<Self> {
         Ok(Self {
             err: lua.create_string("err")?,
             ok: lua.create_string("ok")?,
@@ -33,6 +37,7 @@ impl Converter {
             set: lua.create_string("set")?,
             big_number: lua.create_string("big_number")?,
             has_booleans: false,
+            run,
         })
     }
 
@@ -67,6 +72,9 @@ impl Converter {
     }
 
     fn write_table(&self, table: &Table, reply: &mut Reply<'_>, depth: usize) -> Result<()> {
+        // The size of the reply does not bound the time, since even an emptied map is slow to visit.
+        self.run.spend(1)?;
+
         let one_line = |text: LuaString| text.to_string_lossy().replace(['\r', '\n'], " ");
         if let Value::String(text) = table.raw_get(&self.err)? {
             reply.charge(text.as_bytes().len());

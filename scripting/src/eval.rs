@@ -5,9 +5,10 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::ThreadId;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use strandline_engine::Read;
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
@@ -18,6 +19,7 @@ use strandline_redis::resp::{Args, Reply, parse_integer};
 use strandline_redis::session::OwnedArgs;
 
 use crate::cache::Cache;
+use crate::run::{Cause, TIME_MAX};
 use crate::{Error, Host, Interpreter, KillSwitch, Script};
 
 /// The reply to `EVALSHA` with a digest that is not in the cache.
@@ -45,6 +47,9 @@ const FUNCTION_HELP: [&str; 9] = [
 
 const WRITE_FLAG: &str = "ERR Can not execute a script with write flag using *_ro command.";
 
+/// The longest time that a script may run while its node is shutting down.
+const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(1);
+
 thread_local! {
     static INTERPRETER: RefCell<Option<Interpreter>> = const { RefCell::new(None) };
 }
@@ -68,14 +73,17 @@ pub struct Scripts {
     cache: Mutex<Cache>,
     /// The scripts that are running, by thread.
     running: Mutex<HashMap<ThreadId, Progress>>,
+    /// Whether no further script may start.
+    is_closed: AtomicBool,
 }
 
 /// A script or function that is running.
 #[derive(Debug)]
 struct Progress {
     switch: KillSwitch,
-    /// For a function, its `FCALL` and the time at which it began.
-    call: Option<(OwnedArgs, Instant)>,
+    began: Instant,
+    /// For a function, its `FCALL`.
+    call: Option<OwnedArgs>,
 }
 
 impl Scripts {
@@ -98,6 +106,31 @@ impl Scripts {
     pub fn remember(&self, source: &[u8]) {
         // Running the script reports the error.
         let _ = self.load(source);
+    }
+
+    /// Stops the scripts that have run for too long. Call it about once a second.
+    pub fn stop_slow(&self, is_shutting_down: bool) {
+        self.stop_slow_at(Instant::now(), is_shutting_down);
+    }
+
+    fn stop_slow_at(&self, now: Instant, is_shutting_down: bool) {
+        let (limit, cause) = match is_shutting_down {
+            true => (SHUTDOWN_TIME_MAX, Cause::Shutdown),
+            false => (TIME_MAX, Cause::TooSlow),
+        };
+        let running = lock(&self.running);
+        let slow = running.values().filter(|progress| now - progress.began >= limit);
+        slow.for_each(|progress| progress.switch.stop(cause));
+    }
+
+    /// Refuses further scripts, and waits until the running ones have ended or were stopped.
+    pub fn close(&self) {
+        // The lock of `running` orders this with the start of a script.
+        self.is_closed.store(true, Ordering::Relaxed);
+        while !lock(&self.running).is_empty() {
+            self.stop_slow(true);
+            std::thread::sleep(Duration::from_millis(1));
+        }
     }
 
     fn load(&self, source: &[u8]) -> Result<Script> {
@@ -142,7 +175,7 @@ impl Scripts {
         let (keys, arguments) = values.split_at(key_count);
         let mut host = Commands { calls, failure: None };
         with_interpreter(|interpreter| {
-            let _running = Running::new(self, interpreter.kill_switch(), None);
+            let _running = Running::new(self, interpreter.kill_switch(), None)?;
             let outcome = interpreter.run(&script, keys, arguments, &mut host, reply);
             outcome.map_err(|failed| host.explain(failed))
         })
@@ -171,8 +204,8 @@ impl Scripts {
         let lists = values.split_at(key_count).into();
         let mut host = Commands { calls, failure: None };
         with_interpreter(|interpreter| {
-            let call = Some((OwnedArgs::new(args.from(0)), Instant::now()));
-            let _running = Running::new(self, interpreter.kill_switch(), call);
+            let call = Some(OwnedArgs::new(args.from(0)));
+            let _running = Running::new(self, interpreter.kill_switch(), call)?;
             if !interpreter.has_function(&function) {
                 let code = functions::code(host.calls.rows(), &function.library)?;
                 interpreter.load_library(&code).map_err(|failed| host.explain(failed))?;
@@ -193,7 +226,7 @@ impl Scripts {
             return self.manage_functions(Some(calls.rows()), args, reply);
         }
         with_interpreter(|interpreter| {
-            let _running = Running::new(self, interpreter.kill_switch(), None);
+            let _running = Running::new(self, interpreter.kill_switch(), None)?;
             let mut compile = |code: &[u8]| {
                 interpreter.load_library(code).map_err(|failed| error(failed.to_string()))
             };
@@ -226,7 +259,7 @@ impl Scripts {
         let libraries = rows.map(functions::libraries).transpose()?.unwrap_or_default();
         reply.map(2);
         reply.bulk(b"running_script");
-        match lock(&self.running).values().find_map(|progress| progress.call.as_ref()) {
+        match lock(&self.running).values().find_map(|one| Some((one.call.as_ref()?, one.began))) {
             Some((call, began)) => {
                 let call = call.args();
                 reply.map(3);
@@ -313,9 +346,14 @@ fn count_keys(args: Args<'_>) -> Result<usize> {
 struct Running<'a>(&'a Scripts);
 
 impl<'a> Running<'a> {
-    fn new(scripts: &'a Scripts, switch: KillSwitch, call: Option<(OwnedArgs, Instant)>) -> Self {
-        lock(&scripts.running).insert(std::thread::current().id(), Progress { switch, call });
-        Self(scripts)
+    fn new(scripts: &'a Scripts, switch: KillSwitch, call: Option<OwnedArgs>) -> Result<Self> {
+        let mut running = lock(&scripts.running);
+        if scripts.is_closed.load(Ordering::Relaxed) {
+            return Err(CommandError::Aborted(Cause::Shutdown.text()).into());
+        }
+        let progress = Progress { switch, began: Instant::now(), call };
+        running.insert(std::thread::current().id(), progress);
+        Ok(Self(scripts))
     }
 }
 
@@ -355,5 +393,29 @@ impl Host for Commands<'_, '_, '_, '_> {
 
     fn is_allowed(&self, command: &[Vec<u8>]) -> Option<bool> {
         self.calls.is_allowed(OwnedArgs::new(command.iter().map(Vec::as_slice)).args())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::run::Run;
+
+    #[test]
+    fn a_script_is_stopped_once_it_has_run_for_too_long() {
+        let (scripts, run) = (Scripts::default(), Run::default());
+        run.start(1);
+        let before = Instant::now();
+        let running = Running::new(&scripts, run.kill_switch.clone(), None).unwrap();
+        scripts.stop_slow_at(before + TIME_MAX / 2, false);
+        assert!(run.spend(0).is_ok());
+
+        scripts.stop_slow_at(Instant::now() + TIME_MAX, false);
+        assert!(run.spend(0).is_err());
+        assert!(run.finish().unwrap().contains("60 seconds"));
+
+        drop(running);
+        scripts.close();
+        assert!(Running::new(&scripts, KillSwitch::default(), None).is_err());
     }
 }

@@ -118,7 +118,7 @@ impl Interpreter {
         lua.set_memory_limit(MEMORY_MAX)?;
 
         Ok(Self {
-            converter: Converter::new(&lua)?,
+            converter: Converter::new(&lua, run.clone())?,
             lua,
             environment,
             runner,

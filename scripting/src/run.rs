@@ -3,18 +3,59 @@
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
 
 use crate::INSTRUCTIONS_MAX;
 
+/// The longest time that a script may run. The limit on instructions does not bound that time,
+/// because one instruction can call a slow command or copy a long string.
+pub(crate) const TIME_MAX: Duration = Duration::from_secs(60);
+
 /// Lets another thread stop the script that is running. Each run starts with the switch off.
 #[derive(Clone, Debug, Default)]
-pub struct KillSwitch(Arc<AtomicBool>);
+pub struct KillSwitch(Arc<AtomicU8>);
+
+/// The reason why another thread stops a script. The switch holds its number, or 0.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Cause {
+    Killed = 1,
+    TooSlow,
+    Shutdown,
+}
+
+impl Cause {
+    const ALL: [Self; 3] = [Self::Killed, Self::TooSlow, Self::Shutdown];
+
+    /// Returns the error reply.
+    pub(crate) fn text(self) -> String {
+        match self {
+            Self::Killed => "ERR Script killed by user with SCRIPT KILL...".into(),
+            Self::TooSlow => format!(
+                "ERR the script exceeded the limit of {} seconds; nothing was written",
+                TIME_MAX.as_secs()
+            ),
+            Self::Shutdown => {
+                "ERR the script was stopped because its node is shutting down; nothing was written"
+                    .into()
+            }
+        }
+    }
+}
 
 impl KillSwitch {
     /// Ends the current run with [`Error::Aborted`](crate::Error::Aborted).
     pub fn kill(&self) {
-        self.0.store(true, Ordering::Relaxed);
+        self.stop(Cause::Killed);
+    }
+
+    pub(crate) fn stop(&self, cause: Cause) {
+        self.0.store(cause as u8, Ordering::Relaxed);
+    }
+
+    fn cause(&self) -> Option<Cause> {
+        let number = self.0.load(Ordering::Relaxed).checked_sub(1)?;
+        Some(Cause::ALL[usize::from(number)])
     }
 }
 
@@ -44,15 +85,15 @@ pub(crate) struct Run {
 
 impl Run {
     pub(crate) fn start(&self, instructions_max: u64) {
-        self.kill_switch.0.store(false, Ordering::Relaxed);
+        self.kill_switch.0.store(0, Ordering::Relaxed);
         self.instructions_left.set(instructions_max);
         self.uses_resp3.set(false);
     }
 
     /// Counts instructions, or steps of a native function that take about as long.
     pub(crate) fn spend(&self, instructions: u64) -> Result<(), Stop> {
-        if self.kill_switch.0.load(Ordering::Relaxed) {
-            return Err(self.abort("ERR Script killed by user with SCRIPT KILL...".into()));
+        if let Some(cause) = self.kill_switch.cause() {
+            return Err(self.abort(cause.text()));
         }
         let Some(left) = self.instructions_left.get().checked_sub(instructions) else {
             return Err(self.abort(format!(

@@ -206,6 +206,19 @@ fn scripts_over_a_limit_are_aborted_and_the_interpreter_stays_usable() {
 }
 
 #[test]
+fn encoding_many_tables_counts_against_the_limit() {
+    let mut interpreter = interpreter();
+    interpreter.instructions_max = 5_000;
+    for result in ["cjson.encode(t)", "cmsgpack.pack(t)", "t"] {
+        let source = format!("local t = {{}} for i = 1, 13 do t = {{t, t}} end return {result}");
+        match run(&mut interpreter, &source) {
+            Err(Error::Aborted(text)) if text.contains("instructions") => {}
+            other => panic!("{result}: {other:.80?}"),
+        }
+    }
+}
+
+#[test]
 fn scripts_that_redis_accepts_run_to_their_end() {
     check_replies(&[
         ("redis.log(redis.LOG_DEBUG, 'old', false, nil, {}, 1) redis.debug('x') return 1", ":1"),

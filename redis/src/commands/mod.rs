@@ -203,6 +203,16 @@ impl Command {
         })
     }
 
+    /// Returns whether the command need not wait for the earlier writes of its pipeline.
+    pub fn is_immediate(&self, args: Args<'_>) -> bool {
+        self.traits.iter().any(|one| match one {
+            Trait::ImmediateFor(subcommands) => subcommands.iter().any(|name| args.is(1, name)),
+            // Each request carries the number of its database, but a name selects another group.
+            Trait::Selects => numbers::database(args.at(1)).is_ok(),
+            one => *one == Trait::Immediate,
+        })
+    }
+
     /// Returns whether this is `EVAL`, `FCALL` or one of their variants.
     pub fn runs_script(&self) -> bool {
         self.has(Trait::RunsScript)

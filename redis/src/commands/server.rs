@@ -14,17 +14,19 @@ const SCRIPT: Flags = &["noscript"];
 const SCRIPT_KEYS: Keys = Keys::range(0, 0, 0).and(counted_keys::<2>);
 
 pub(super) const COMMANDS: &[Command] = commands! {
-    "ping" -1 ANY_FAST NO_KEYS "connection" Server, Immediate, WhileSubscribed;
-    "echo" 2 ANY_FAST NO_KEYS "connection" Server, Immediate;
+    "ping" -1 ANY_FAST NO_KEYS "connection" Server, Immediate, Stateless, WhileSubscribed;
+    "echo" 2 ANY_FAST NO_KEYS "connection" Server, Immediate, Stateless;
     "quit" -1 HANDSHAKE NO_KEYS "connection" Server, NotQueued, WhileSubscribed;
     "reset" 1 HANDSHAKE NO_KEYS "connection" Server, NotQueued, WhileSubscribed;
     "hello" -1 HANDSHAKE NO_KEYS "connection" Server, NoMulti;
     "auth" -2 HANDSHAKE NO_KEYS "connection" Server, NoMulti;
     "select" 2 ANY_FAST NO_KEYS "connection" Server, Selects;
-    "client" -2 ADMIN NO_KEYS "connection" Server, IgnoresPause, NoMultiFor(&["reply", "tracking", "caching"]);
+    "client" -2 ADMIN NO_KEYS "connection" Server, IgnoresPause,
+        ImmediateFor(&["id", "getname", "setname", "setinfo"]),
+        NoMultiFor(&["reply", "tracking", "caching"]);
     "readonly" 1 ANY_FAST NO_KEYS "cluster" Server;
     "readwrite" 1 ANY_FAST NO_KEYS "cluster" Server;
-    "asking" 1 ANY_FAST NO_KEYS "cluster" Server;
+    "asking" 1 ANY_FAST NO_KEYS "cluster" Server, Immediate;
     "cluster" -2 ADMIN NO_KEYS "cluster" Server;
     "database" -2 ADMIN NO_KEYS "cluster" Server;
     "handshake" -3 HANDSHAKE NO_KEYS "cluster" Server, NoMulti, ClientPortOnly;
@@ -62,7 +64,8 @@ pub(super) const COMMANDS: &[Command] = commands! {
     "evalsha" -3 EVAL SCRIPT_KEYS "scripting" Server, RunsScript, NamesScript;
     "eval_ro" -3 EVAL_RO SCRIPT_KEYS "scripting" Server, RunsScript, CarriesScript;
     "evalsha_ro" -3 EVAL_RO SCRIPT_KEYS "scripting" Server, RunsScript, NamesScript;
-    "script" -2 SCRIPT NO_KEYS "scripting" Server, ManagesScripts;
+    "script" -2 SCRIPT NO_KEYS "scripting" Server, ManagesScripts,
+        ImmediateFor(&["load", "exists"]);
     "fcall" -3 EVAL SCRIPT_KEYS "scripting" Server, RunsScript;
     "fcall_ro" -3 EVAL_RO SCRIPT_KEYS "scripting" Server, RunsScript;
     "function" -2 SCRIPT NO_KEYS "scripting" Server, ManagesFunctions;

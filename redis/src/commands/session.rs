@@ -24,9 +24,9 @@ const MONITOR: Flags = &["admin", "noscript", "loading", "stale"];
 pub(crate) const COMMANDS: &[Command] = commands! {
     "multi" 1 CONTROL NO_KEYS "transactions" Server, Immediate, NotQueued;
     "exec" 1 EXEC NO_KEYS "transactions" Server, Commits, NotQueued;
-    "discard" 1 CONTROL NO_KEYS "transactions" Server, NotQueued;
+    "discard" 1 CONTROL NO_KEYS "transactions" Server, Immediate, NotQueued;
     "watch" -2 CONTROL ALL "transactions" Server, Watches, NotQueued;
-    "unwatch" 1 CONTROL NO_KEYS "transactions" Server;
+    "unwatch" 1 CONTROL NO_KEYS "transactions" Server, Immediate;
     "subscribe" -2 SUBSCRIBE NO_KEYS "pubsub" Server, Subscribes;
     "psubscribe" -2 SUBSCRIBE NO_KEYS "pubsub" Server, Subscribes;
     "ssubscribe" -2 SUBSCRIBE NO_KEYS "pubsub" Server, Subscribes, ShardChannels;

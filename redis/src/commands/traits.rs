@@ -8,6 +8,10 @@ pub enum Trait {
     Brief,
     /// Its reply does not depend on earlier writes, so it does not wait for them.
     Immediate,
+    /// Like [`Immediate`](Self::Immediate), for these subcommands only.
+    ImmediateFor(&'static [&'static str]),
+    /// Its reply follows from its arguments, so the executor gives it in a transaction.
+    Stateless,
     /// It runs during `CLIENT PAUSE`, because it can end the pause.
     IgnoresPause,
     /// It changes the database of the commands that follow.

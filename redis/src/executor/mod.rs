@@ -526,6 +526,7 @@ impl RedisExecutor {
         if ticket != 0 {
             self.adopt_replica_watch(ticket);
         }
+        let began = Draft::host(&self.draft.shared).elapsed();
         let result = self.change(base, &request.header, reply, |calls, watches, reply| {
             if ticket != 0 && !watches.holds(ticket, calls.apply)? {
                 reply.null_array();
@@ -557,7 +558,18 @@ impl RedisExecutor {
         if ticket != 0 && !matches!(result, Err(Failure::Store(_))) {
             self.end_watch(ticket);
         }
-        result
+        result?;
+
+        let host = Draft::host(&self.draft.shared);
+        host.record(&Executed {
+            place: table::index_of(b"exec").expect("the table has EXEC"),
+            args: OwnedArgs::new([&b"exec"[..]]).args(),
+            sender: request.sender(),
+            elapsed: host.elapsed().saturating_sub(began),
+            lookups: Default::default(),
+            error: None,
+        });
+        Ok(())
     }
 
     /// Takes over a watch that the rounds of a primary have left intact.
@@ -782,16 +794,27 @@ fn change_users(
     Ok(())
 }
 
-/// Returns the data keys that the commands among `requests` name.
+/// Returns the data keys that the commands and transactions among `requests` name.
 fn declared_heads(requests: &[Vec<u8>], databases: &Databases) -> Vec<Vec<u8>> {
     let mut spans = Vec::new();
     let heads_of = |request: &Vec<u8>| {
         let Entry { header, command, .. } = Entry::decode(Index(0), request).ok()?;
-        request::decode(command, &mut spans).ok().filter(|it| it.opcode == OPCODE_COMMAND)?;
+        let opcode = request::decode(command, &mut spans).ok()?.opcode;
         let args = Args::new(command, &spans).rest(2);
         let epoch = *databases.epochs().get(usize::from(header.database))?;
-        let keys = table::find(args.get(0)?)?.key_positions(args);
-        Some(keys.map(|at| key::data_key(epoch, args.at(at))).collect::<Vec<_>>())
+        let steps = match opcode {
+            OPCODE_COMMAND => vec![Step::Command(args)],
+            OPCODE_TRANSACTION => protocol::steps(args)?,
+            _ => return None,
+        };
+
+        let mut heads = Vec::new();
+        for step in steps {
+            let Step::Command(args) = step else { continue };
+            let keys = table::find(args.get(0)?)?.key_positions(args);
+            heads.extend(keys.map(|at| key::data_key(epoch, args.at(at))));
+        }
+        Some(heads)
     };
     requests.iter().filter_map(heads_of).flatten().collect()
 }
@@ -965,5 +988,10 @@ impl Executor for RedisExecutor {
 
     fn is_brief(&self, request: &[u8]) -> bool {
         request::is_brief(request)
+    }
+
+    /// A push that overtook the end of a wait would give its element to a client that has left.
+    fn patience_check(&self) -> fn(&[u8]) -> bool {
+        |request| request::has_opcode(request, OPCODE_RELEASE)
     }
 }

@@ -126,6 +126,12 @@ pub trait Executor: Send {
 
     /// Whether a request takes so little time that an event loop may execute it.
     fn is_brief(&self, request: &[u8]) -> bool;
+
+    /// Returns the function that recognizes requests which keep their place in the queue while the
+    /// executor is busy, because later requests must not overtake them. It is called once.
+    fn patience_check(&self) -> fn(&[u8]) -> bool {
+        |_| false
+    }
 }
 
 /// The proposal that an [`Executor`] is to execute.
@@ -386,6 +392,8 @@ pub struct Execution {
     executor: Mutex<Box<dyn Executor>>,
     pipeline: Mutex<Pipeline>,
     listener: Listener,
+    /// See [`Executor::patience_check`].
+    is_patient: fn(&[u8]) -> bool,
     wake: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// When the leader's executor was last known to be busy, on the steady clock.
     busy_us: AtomicU64,
@@ -396,6 +404,7 @@ impl Execution {
     pub(super) fn new(executor: Box<dyn Executor>) -> Self {
         Self {
             listener: executor.listener(),
+            is_patient: executor.patience_check(),
             executor: Mutex::new(executor),
             pipeline: Mutex::default(),
             wake: OnceLock::new(),
@@ -533,9 +542,13 @@ impl Execution {
         }
         self.note_busy(now_us);
         if elapsed_us >= REFUSE_AFTER_US {
-            let queue = std::mem::take(&mut pipeline.queue);
+            let stays = |queued: &Queued| {
+                queued.proposal.entries.iter().all(|request| (self.is_patient)(request))
+            };
+            let (kept, refused) = std::mem::take(&mut pipeline.queue).into_iter().partition(stays);
+            pipeline.queue = kept;
             drop(pipeline);
-            refuse(queue, &Refusal::Busy);
+            refuse(refused, &Refusal::Busy);
         }
         true
     }

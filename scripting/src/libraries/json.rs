@@ -10,6 +10,7 @@ use std::rc::Rc;
 use mlua::{Error, Function, Lua, LuaString, Result, Table, Value};
 
 use super::{check_len, measure, number};
+use crate::run::Run;
 
 /// The deepest nesting, whatever the settings are. A level needs 3 KiB of stack in a debug build.
 const DEPTH_MAX: usize = 256;
@@ -61,12 +62,12 @@ impl JsonSettings {
     }
 }
 
-pub(super) fn load(lua: &Lua, settings: &Rc<JsonSettings>) -> Result<Table> {
+pub(super) fn load(lua: &Lua, run: &Rc<Run>, settings: &Rc<JsonSettings>) -> Result<Table> {
     let format: Function = lua.globals().get::<Table>("string")?.get("format")?;
-    let shared = settings.clone();
+    let (shared, run) = (settings.clone(), run.clone());
     let encode = lua.create_function(move |lua, value: Value| {
         let mut encoder =
-            Encoder { lua, format: &format, settings: shared.0.get(), out: Vec::new() };
+            Encoder { lua, run: &run, format: &format, settings: shared.0.get(), out: Vec::new() };
         encoder.value(&value, 0)?;
         lua.create_string(encoder.out)
     })?;
@@ -152,6 +153,7 @@ fn flag(value: &Value) -> Result<Option<bool>> {
 
 struct Encoder<'a> {
     lua: &'a Lua,
+    run: &'a Run,
     /// `string.format`
     format: &'a Function,
     settings: Settings,
@@ -215,7 +217,7 @@ impl Encoder<'_> {
             return Ok(Some(table.raw_len()));
         }
 
-        let (count, Some(len @ 1..)) = measure(table)? else { return Ok(None) };
+        let (count, Some(len @ 1..)) = measure(table, self.run)? else { return Ok(None) };
         match sparse_ratio > 0 && len > sparse_safe && len > count.saturating_mul(sparse_ratio) {
             false => Ok(Some(len)),
             true if self.settings.converts_sparse => Ok(None),

@@ -28,8 +28,8 @@ pub(crate) fn load(lua: &Lua, run: &Rc<Run>, settings: &Rc<JsonSettings>) -> Res
     lua.create_table_from([
         ("os", lua.create_table_from([("clock", clock)])?),
         ("bit", bit::load(lua)?),
-        ("cjson", json::load(lua, settings)?),
-        ("cmsgpack", msgpack::load(lua)?),
+        ("cjson", json::load(lua, run, settings)?),
+        ("cmsgpack", msgpack::load(lua, run.clone())?),
         ("struct", structure::load(lua)?),
         ("pattern", pattern::load(lua, run)?),
         ("random", random::load(lua)?),
@@ -111,7 +111,9 @@ pub(crate) fn number(value: &Value) -> Option<f64> {
 }
 
 /// Returns the number of entries of a table, and its highest key if all keys are positive integers.
-fn measure(table: &Table) -> Result<(usize, Option<usize>)> {
+fn measure(table: &Table, run: &Run) -> Result<(usize, Option<usize>)> {
+    // The size of the output does not bound the time, since even an emptied table is slow to visit.
+    run.spend(1)?;
     let (mut count, mut highest) = (0, Some(0));
     table.for_each(|key: Value, _: Value| {
         let position = key.as_usize().filter(|position| *position > 0);

@@ -1,20 +1,23 @@
 //! The `cmsgpack` library: `pack`, `unpack` and `unpack_limit` for MessagePack.
 
+use std::rc::Rc;
+
 use mlua::{Error, ExternalResult, Lua, LuaString, Result, Table, Value};
 use rmp::{Marker, decode, encode};
 
 use super::{Results, check_depth, check_len, measure, number};
+use crate::run::Run;
 
 /// As in lua-cmsgpack, tables nested more deeply are packed as nil. This also ends cycles.
 const PACK_DEPTH_MAX: usize = 16;
 
-pub(super) fn load(lua: &Lua) -> Result<Table> {
-    let pack = lua.create_function(|lua, arguments: Table| {
+pub(super) fn load(lua: &Lua, run: Rc<Run>) -> Result<Table> {
+    let pack = lua.create_function(move |lua, arguments: Table| {
         let (count, mut out) = (arguments.raw_get::<usize>("n")?, Vec::new());
         if count == 0 {
             return Err(Error::runtime("MessagePack pack needs input."));
         }
-        (1..=count).try_for_each(|position| pack(&arguments.raw_get(position)?, &mut out, 0))?;
+        (1..=count).try_for_each(|at| pack(&run, &arguments.raw_get(at)?, &mut out, 0))?;
         Results::one(lua, &out)
     })?;
     let unpack = lua.create_function(|lua, arguments: Table| {
@@ -48,7 +51,7 @@ fn unpack_limit(lua: &Lua, arguments: Table) -> Result<Table> {
     Ok(results)
 }
 
-fn pack(value: &Value, out: &mut Vec<u8>, depth: usize) -> Result<()> {
+fn pack(run: &Run, value: &Value, out: &mut Vec<u8>, depth: usize) -> Result<()> {
     match value {
         Value::Boolean(flag) => encode::write_bool(out, *flag)?,
         Value::String(text) => {
@@ -56,7 +59,7 @@ fn pack(value: &Value, out: &mut Vec<u8>, depth: usize) -> Result<()> {
             encode::write_str_len(out, bytes.len() as u32).into_lua_err()?;
             out.extend_from_slice(&bytes);
         }
-        Value::Table(table) if depth < PACK_DEPTH_MAX => pack_table(table, out, depth + 1)?,
+        Value::Table(table) if depth < PACK_DEPTH_MAX => pack_table(run, table, out, depth + 1)?,
         _ => match number(value) {
             Some(number) => pack_number(number, out).into_lua_err()?,
             None => encode::write_nil(out)?,
@@ -76,16 +79,16 @@ fn pack_number(number: f64, out: &mut Vec<u8>) -> std::result::Result<(), encode
     }
 }
 
-fn pack_table(table: &Table, out: &mut Vec<u8>, depth: usize) -> Result<()> {
-    let (count, highest) = measure(table)?;
+fn pack_table(run: &Run, table: &Table, out: &mut Vec<u8>, depth: usize) -> Result<()> {
+    let (count, highest) = measure(table, run)?;
     if highest == Some(count) {
         encode::write_array_len(out, count as u32).into_lua_err()?;
-        return table.sequence_values().try_for_each(|value| pack(&value?, out, depth));
+        return table.sequence_values().try_for_each(|value| pack(run, &value?, out, depth));
     }
     encode::write_map_len(out, count as u32).into_lua_err()?;
     table.for_each(|key: Value, value: Value| {
-        pack(&key, out, depth)?;
-        pack(&value, out, depth)
+        pack(run, &key, out, depth)?;
+        pack(run, &value, out, depth)
     })
 }
 

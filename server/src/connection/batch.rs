@@ -5,9 +5,11 @@
 //! belong among those, so that the client receives all of them in order.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use strandline_client::split_replies;
+use strandline_client::{split_array, split_replies};
 use strandline_engine::{ENTRY_HEADER_LEN, EntryHeader, EntryKind};
 use strandline_redis::executor::OPCODE_RELEASE;
 use strandline_redis::request::{self, Envelope};
@@ -22,16 +24,21 @@ use crate::runtime::store::Store;
 const REQUESTS_MAX: usize = 1024;
 const LEN_MAX: usize = 1 << 20;
 
+/// How often and at what interval the end of a claim is proposed while the group refuses it.
+const RELEASE_ATTEMPTS_MAX: u32 = 6_000;
+const RELEASE_PAUSE: Duration = Duration::from_millis(10);
+
 /// Something that the executor keeps for a client: a wait or a watch. Dropping this ends it there.
 #[derive(Debug)]
 pub(super) struct Claim {
     store: Weak<Store>,
     ticket: u64,
+    is_forgotten: AtomicBool,
 }
 
 impl Claim {
     pub(super) fn new(store: &Arc<Store>, ticket: u64) -> Self {
-        Self { store: Arc::downgrade(store), ticket }
+        Self { store: Arc::downgrade(store), ticket, is_forgotten: AtomicBool::new(false) }
     }
 
     pub(super) fn ticket(&self) -> u64 {
@@ -51,16 +58,37 @@ impl Claim {
     }
 
     /// Records that the executor no longer has it.
-    pub(super) fn forget(&mut self) {
-        self.store = Weak::new();
+    pub(super) fn forget(&self) {
+        self.is_forgotten.store(true, Ordering::Relaxed);
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        if let Some(store) = self.store.upgrade() {
-            drop(store.group().propose(&self.release_request()));
+        if *self.is_forgotten.get_mut() {
+            return;
         }
+        let (store, request) = (self.store.clone(), self.release_request());
+        let propose = move || {
+            let store = store.upgrade().filter(|store| !store.group().is_closed())?;
+            Some(store.group().propose(&request))
+        };
+        let (Some(mut proposed), Ok(runtime)) = (propose(), tokio::runtime::Handle::try_current())
+        else {
+            return;
+        };
+
+        // A wait that stayed in the executor would take an element for a client that has left.
+        runtime.spawn(async move {
+            for _ in 0..RELEASE_ATTEMPTS_MAX {
+                if proposed.outcome().await.is_ok() {
+                    return;
+                }
+                tokio::time::sleep(RELEASE_PAUSE).await;
+                let Some(next) = propose() else { return };
+                proposed = next;
+            }
+        });
     }
 }
 
@@ -77,10 +105,10 @@ pub(super) enum Role {
     Blocking { timeout_ms: u64, deadline: Option<Instant> },
     /// A `PUBLISH`, and the number of this node's subscribers, which replaces that of the leader.
     Publish(usize),
-    /// A `WATCH`.
-    Watch,
-    /// A transaction, with its watch.
-    Transaction { has_scripts: bool, watch: Option<Claim> },
+    /// A `WATCH`. It holds its claim, so that the end of the watch cannot overtake it.
+    Watch { claim: Arc<Claim>, is_first: bool },
+    /// A transaction, with its watch and with the position and the receivers of each `PUBLISH`.
+    Transaction { has_scripts: bool, watch: Option<Arc<Claim>>, receivers: Vec<(usize, usize)> },
     /// A request whose caller deals with a slot that is not open.
     Unrouted,
 }
@@ -147,6 +175,17 @@ impl Batch {
         }
     }
 
+    /// Lets the leader count the receivers of the messages, which will be published much later.
+    pub(super) fn forget_receivers(&mut self) {
+        for item in &mut self.items {
+            match &mut item.role {
+                Role::Publish(_) => item.role = Role::Write,
+                Role::Transaction { receivers, .. } => receivers.clear(),
+                _ => {}
+            }
+        }
+    }
+
     pub(super) fn first_role(&mut self) -> &mut Role {
         &mut self.items[0].role
     }
@@ -205,6 +244,9 @@ impl Batch {
             match role {
                 _ if *is_muted => {}
                 Role::Publish(receivers) => append_reply(output, reply, Some(*receivers)),
+                Role::Transaction { receivers, .. } if !receivers.is_empty() => {
+                    append_transaction(output, reply, receivers);
+                }
                 _ => output.extend_from_slice(reply),
             }
             if let Role::Transaction { watch: Some(watch), .. } = role
@@ -241,6 +283,17 @@ impl Batch {
             buffer.clear();
             self.spare_replies = buffer;
         }
+    }
+}
+
+/// Appends the reply of a transaction. `receivers` replaces the counts at some positions.
+fn append_transaction(output: &mut Vec<u8>, reply: &[u8], receivers: &[(usize, usize)]) {
+    let Some(elements) = split_array(reply) else { return output.extend_from_slice(reply) };
+    Reply::new(output, Protocol::Resp2).array(elements.len());
+    let mut receivers = receivers.iter().peekable();
+    for (position, element) in elements.into_iter().enumerate() {
+        let count = receivers.next_if(|(at, _)| *at == position).map(|(_, count)| *count);
+        append_reply(output, element, count);
     }
 }
 

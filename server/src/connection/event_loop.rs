@@ -183,6 +183,7 @@ impl EventLoop {
                 _ = tick.tick() => {
                     server.monitor.heartbeat();
                     self.end_idle();
+                    server.scripts.stop_slow(false);
                     server.users.disconnect_deleted(&server.clients);
                 }
                 () = &mut asked => break,
@@ -290,6 +291,7 @@ impl EventLoop {
     async fn drain(self: &Rc<Self>) {
         let deadline = Instant::now() + DRAIN_MAX;
         loop {
+            self.server.scripts.stop_slow(true);
             let is_late = Instant::now() > deadline;
             for task in self.connections.borrow().values() {
                 if (task.slot.idle.get() || is_late)

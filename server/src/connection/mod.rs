@@ -58,7 +58,7 @@ use strandline_node::{GroupId, LogId};
 use strandline_redis::commands::{BlockingRequest, Command, Handler, ReadHandler, Trait, table};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
-use strandline_redis::resp::{Limits, Parsed, Parser, Protocol, Reply};
+use strandline_redis::resp::{Args, Limits, Parsed, Parser, Protocol, Reply};
 use strandline_redis::session::OwnedArgs;
 use strandline_redis::slots::Closed;
 use strandline_redis::state::reader::{Lookups, Reader, Source};
@@ -149,13 +149,13 @@ enum Lane {
 }
 
 impl Lane {
-    fn of(command: &Command) -> Self {
+    fn of(command: &Command, args: Args<'_>) -> Self {
         match command.handler {
             Handler::Read(_) => Self::Read,
             _ if command.has_data() => Self::Write,
             _ if command.has(Trait::Watches) => Self::Watch,
             _ if command.has(Trait::Commits) => Self::Exec,
-            _ if command.has(Trait::Immediate) => Self::Immediate,
+            _ if command.is_immediate(args) => Self::Immediate,
             _ if command.has(Trait::Subscribes) => Self::Subscribe,
             _ => Self::Barrier,
         }
@@ -503,7 +503,7 @@ impl Connection {
             Err(step) => return step,
         };
         let command = &table::COMMANDS[place];
-        let lane = Lane::of(command);
+        let lane = Lane::of(command, self.parser.args(&self.input[self.taken..]));
 
         // Keep the order of the pipeline, choose the store and apply the rate limits.
         if let Some(step) = self.wait_for_turn(command, lane) {
@@ -560,7 +560,7 @@ impl Connection {
         let args = self.parser.args(&self.input[self.taken..]);
         let Some(place) = table::index_of(args.at(0)) else {
             return Err(match () {
-                () if self.is_collecting() => Step::CommitFirst,
+                () if admission::is_http(args) && self.is_collecting() => Step::CommitFirst,
                 () if admission::is_http(args) => Step::Next { next: Next::Close, is_muted: true },
                 () if !self.state.login.is_authenticated() => self.refuse(admission::NO_AUTH),
                 () => self.refuse(&admission::unknown_command(args)),
@@ -595,11 +595,13 @@ impl Connection {
                 _ if session.queues(command) && lane != Lane::Barrier => true,
                 Lane::Write | Lane::Watch | Lane::Immediate => true,
                 Lane::Read => BlockingRequest::parse(command, args).is_none(),
-                // A `WATCH` that fails must be able to make its transaction fail.
+                // A `WATCH` that fails must be able to make its transaction fail. The executor
+                // sees to that only for the first one.
                 Lane::Exec => {
+                    let adds_keys =
+                        |role: &Role| matches!(role, Role::Watch { is_first: false, .. });
                     session.can_collect_exec(true)
-                        && !(session.is_watching()
-                            && self.batch.roles().any(|role| matches!(role, Role::Watch)))
+                        && !(session.is_watching() && self.batch.roles().any(adds_keys))
                 }
                 Lane::Subscribe | Lane::Barrier => false,
             };

@@ -199,8 +199,8 @@ impl Connection {
     /// Answers the first request with an error.
     pub(super) fn fail_first(&mut self, text: &str) {
         // The client may not look at the reply before it sends `EXEC`.
-        if matches!(self.batch.first_role(), Role::Watch) {
-            self.state.session.break_watch();
+        if let Role::Watch { claim, .. } = self.batch.first_role() {
+            self.state.session.break_watch(claim.ticket());
         }
         self.server.stats.count_error(text);
         let reply = self.encode_reply(|reply| reply.error(text));
@@ -235,7 +235,7 @@ impl Connection {
             match (self.batch.first_role(), failure) {
                 (Role::Read, _) if can_read => self.read_first().await,
                 (_, Failure::Refused(refusal)) => self.fail_first(&refusal_text(refusal)),
-                (Role::Read | Role::Watch, Failure::Unknown) => self.fail_first(UNCONFIRMED),
+                (Role::Read | Role::Watch { .. }, Failure::Unknown) => self.fail_first(UNCONFIRMED),
                 (_, Failure::Unknown) => {
                     self.server.stats.unknown_outcomes.fetch_add(1, Ordering::Relaxed);
                     self.fail_first(UNKNOWN);

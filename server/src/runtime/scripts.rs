@@ -35,6 +35,10 @@ mod without_lua {
 
         pub(crate) fn remember(&self, _: &[u8]) {}
 
+        pub(crate) fn stop_slow(&self, _: bool) {}
+
+        pub(crate) fn close(&self) {}
+
         pub(crate) fn eval(
             &self,
             _: &mut Calls<'_, '_, '_>,

@@ -361,6 +361,8 @@ impl Server {
     /// Hands the groups that this node leads to other nodes, and then requests the shutdown. It
     /// blocks meanwhile. Clients are served until then, so no slot waits for them to leave.
     pub fn stop(&self) {
+        // A group cannot be handed over while its executor is busy.
+        self.scripts.stop_slow(true);
         let election_ms = u64::try_from(self.config().number("election-ms")).unwrap_or(0);
         let timeout = Duration::from_millis(2 * election_ms).max(HAND_OVER_TIMEOUT_MIN);
         if self.node().is_some_and(|node| node.hand_over(timeout)) {
@@ -541,7 +543,9 @@ impl Server {
                 .record(clock::now_ms() / 1000, microseconds / 1000);
         }
         let slower_than_us = self.live.slower_than_us.load(Ordering::Relaxed);
-        if !u64::try_from(slower_than_us).is_ok_and(|limit| microseconds >= limit) {
+        if !u64::try_from(slower_than_us).is_ok_and(|limit| microseconds >= limit)
+            || COMMANDS[place].flags.contains(&"skip_slowlog")
+        {
             return;
         }
         let client = match sender {

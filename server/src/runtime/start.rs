@@ -435,6 +435,8 @@ impl Node {
                 Err(_) => first_error = first_error.or(Some(Error::Panicked(name))),
             }
         }
+        // The script of another node's client, or of one that has left, can still be running.
+        self.server.scripts.close();
         if self.follower.is_some_and(|thread| thread.join().is_err()) {
             first_error = first_error.or(Some(Error::Panicked("follower".into())));
         }

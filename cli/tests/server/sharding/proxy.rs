@@ -117,6 +117,18 @@ fn transactions_and_scripts_run_on_one_shard(cluster: &Proxied) {
     let attempt = |result| [("multi", "OK"), ("set {a}1 x", "QUEUED"), ("exec", result)];
     expect(&mut client, &attempt("(nil)"));
     expect(&mut client, &attempt("OK"));
+
+    // Transactions without a watch share their entry, like the other commands of a pipeline.
+    let entries = || {
+        let info = cluster.nodes[2].ask("info everything");
+        let line = info.lines().find_map(|line| line.strip_prefix("applied_index:"));
+        line.unwrap().trim().parse::<u64>().unwrap()
+    };
+    let before = entries();
+    let discarded = [("multi", "OK"), ("del {a}1", "QUEUED"), ("discard", "OK"), ("get {a}1", "x")];
+    expect(&mut client, &[&attempt("OK")[..], &discarded].concat().repeat(20));
+    assert!((1..10).contains(&(entries() - before)), "{} entries", entries() - before);
+
     if cfg!(feature = "lua") {
         let sha = client.ask("script load \"return redis.call('incr', KEYS[1])\"");
         for key in ["{a}2", "{b}2", "{c}2"] {

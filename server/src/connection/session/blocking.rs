@@ -44,7 +44,7 @@ pub(in crate::connection) struct Wait {
 
 impl Wait {
     /// Ends a registration under which no command waits.
-    pub(in crate::connection) fn forget(mut self) {
+    pub(in crate::connection) fn forget(self) {
         self.claim.forget();
     }
 
@@ -54,7 +54,7 @@ impl Wait {
 
     /// Ends the registration of a proposal that has failed, and returns the reply if one has
     /// arrived.
-    pub(in crate::connection) fn abandon(mut self, failure: &Failure) -> Option<Delivery> {
+    pub(in crate::connection) fn abandon(self, failure: &Failure) -> Option<Delivery> {
         if matches!(failure, Failure::Refused(_)) {
             self.claim.forget();
         }
@@ -96,13 +96,14 @@ impl Connection {
 
     /// Waits for the reply to the first request of the batch, which the executor of `term` has
     /// queued. The request stays in the batch if it must be proposed again.
-    pub(in crate::connection) async fn await_delivery(&mut self, mut wait: Wait, term: u64) {
+    pub(in crate::connection) async fn await_delivery(&mut self, wait: Wait, term: u64) {
         let Role::Blocking { timeout_ms, deadline } = self.batch.first_role() else {
             unreachable!("only a blocking command has a ticket")
         };
         *deadline = deadline.or_else(|| deadline_after(*timeout_ms));
         let (deadline, command) = (*deadline, self.batch.first_command());
         let input_len_max = self.begin_blocking(&wait.ticket, &command);
+        self.batch.forget_receivers();
 
         let mut end = None;
         while end.is_none() && !wait.is_served() {

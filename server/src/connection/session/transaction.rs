@@ -5,19 +5,21 @@
 //! such as `INFO` touch no data, so they run afterwards, and their replies are merged in at the
 //! right positions.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use strandline_client::split_array;
 use strandline_redis::commands::{Command, Trait, numbers, table};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::{CommandError, Result};
-use strandline_redis::executor::{OPCODE_TRANSACTION, OPCODE_WATCH, Transaction};
+use strandline_redis::executor::{Executed, OPCODE_TRANSACTION, OPCODE_WATCH, Sender, Transaction};
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::OwnedArgs;
 use strandline_redis::slots::Closed;
 use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 
-use super::{Session, error_text};
+use super::{Session, error_text, into_error};
 use crate::admin::{self, Next};
 use crate::connection::batch::{Claim, Role, append_reply};
 use crate::connection::client::Client;
@@ -73,15 +75,24 @@ impl Queue {
     }
 }
 
-/// Returns whether the executor's reply to a transaction has an element for a command.
+/// Returns whether the executor's reply to a merged transaction has an element for a command.
 fn is_in_request(command: &Command) -> bool {
     command.has_data() || command.is_scripting() || command.has(Trait::Selects)
+}
+
+/// The way in which the executor's reply to a transaction reaches the client.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Delivery {
+    /// The executor runs every command, and the batch passes its reply on.
+    Whole { is_muted: bool },
+    /// The connection runs the server commands, and merges their replies in.
+    Merged,
 }
 
 /// The keys that a connection watches.
 #[derive(Debug, Default)]
 pub(super) struct Watches {
-    claim: Option<Claim>,
+    claim: Option<Arc<Claim>>,
     /// The slot of the first key, and whether another key is in a different one.
     slot: Option<u16>,
     spans_slots: bool,
@@ -115,9 +126,10 @@ impl Session {
         })
     }
 
-    /// Makes the next `EXEC` fail, because the executor has not confirmed a `WATCH`.
-    pub(in crate::connection) fn break_watch(&mut self) {
-        self.watches.is_broken = !self.watches.is_empty();
+    /// Makes the next `EXEC` fail if the executor has not confirmed a `WATCH` of its `ticket`.
+    pub(in crate::connection) fn break_watch(&mut self, ticket: u64) {
+        let claim = self.watches.claim.as_ref();
+        self.watches.is_broken |= claim.is_some_and(|claim| claim.ticket() == ticket);
     }
 
     /// Returns whether `EXEC` would be one request whose reply goes to the client as it is.
@@ -249,7 +261,7 @@ impl Connection {
             }
             queue.has_writes |= command.may_write() || command.changes_functions(args.args());
             queue.has_scripts |= command.is_scripting();
-            queue.needs_merging |= !command.has_data() || command.has(Trait::Publishes);
+            queue.needs_merging |= !command.has_data() && !command.has(Trait::Stateless);
             queue.commands.push((place, args));
             self.state.session.report(&self.client);
         }
@@ -272,13 +284,14 @@ impl Connection {
         let first = *watches.slot.get_or_insert(header.slot);
         watches.spans_slots |= args.from(1).any(|key| slot_of(key) != first);
 
-        let is_new = [u8::from(watches.claim.is_none())];
-        let claim = watches.claim.get_or_insert_with(|| Claim::new(store, ticket));
+        let is_first = watches.claim.is_none();
+        let claim = watches.claim.get_or_insert_with(|| Claim::new(store, ticket).into()).clone();
         watches.is_broken |= !claim.is_in(store);
         envelope.ticket = claim.ticket();
-        let arguments = [&is_new[..]].into_iter().chain(args.from(1));
-        let is_muted = self.state.take_muting();
-        self.batch.push((header, envelope), arguments, Role::Watch, (self.output.len(), is_muted));
+        let flag = [u8::from(is_first)];
+        let arguments = [&flag[..]].into_iter().chain(args.from(1));
+        let (role, is_muted) = (Role::Watch { claim, is_first }, self.state.take_muting());
+        self.batch.push((header, envelope), arguments, role, (self.output.len(), is_muted));
         self.collected()
     }
 
@@ -294,7 +307,7 @@ impl Connection {
         }
         self.show_to_monitors(self.parser.args(&self.input[self.taken..]));
         let is_muted = self.state.take_muting();
-        self.push_transaction(&queue, watches, is_muted);
+        self.push_transaction(&queue, watches, Delivery::Whole { is_muted });
         self.collected()
     }
 
@@ -327,9 +340,15 @@ impl Connection {
     }
 
     /// Adds the request for a transaction to the batch.
-    fn push_transaction(&mut self, queue: &Queue, watches: Watches, is_muted: bool) {
+    fn push_transaction(&mut self, queue: &Queue, watches: Watches, delivery: Delivery) {
+        let is_whole = delivery != Delivery::Merged;
+        let receivers = queue.commands().enumerate().filter(|_| is_whole);
+        let receivers = receivers
+            .filter_map(|(at, (command, args))| Some((at, self.local_receivers(command, args)?)))
+            .collect();
+
         // The script cache belongs to this node, so it is consulted here and in order.
-        let commands = queue.commands().filter(|(command, _)| is_in_request(command));
+        let commands = queue.commands().filter(|(command, _)| is_whole || is_in_request(command));
         let steps: Vec<_> =
             commands.map(|(command, args)| (args, self.resolve_script(command, args))).collect();
         let mut transaction = Transaction::default();
@@ -344,10 +363,12 @@ impl Connection {
         let is_brief = queue.commands().all(|(command, _)| command.is_brief());
         let seed = self.randomness.draw();
         let (header, mut envelope) = self.request_start(OPCODE_TRANSACTION, is_brief, 0, seed);
-        envelope.ticket = watches.claim.as_ref().map_or(0, Claim::ticket);
+        envelope.ticket = watches.claim.as_ref().map_or(0, |claim| claim.ticket());
         let user = if queue.has_scripts { self.state.login.description() } else { &[] };
         let arguments = [user].into_iter().chain(transaction.arguments());
-        let role = Role::Transaction { has_scripts: queue.has_scripts, watch: watches.claim };
+        let role =
+            Role::Transaction { has_scripts: queue.has_scripts, watch: watches.claim, receivers };
+        let is_muted = delivery == Delivery::Whole { is_muted: true };
         self.batch.push((header, envelope), arguments, role, (self.output.len(), is_muted));
     }
 
@@ -386,7 +407,8 @@ impl Connection {
             None => match self.read_transaction(&queue, &watches).await {
                 Some(replies) => (replies, false),
                 None => {
-                    let push = |this: &mut Self| this.push_transaction(&queue, watches, false);
+                    let push =
+                        |this: &mut Self| this.push_transaction(&queue, watches, Delivery::Merged);
                     (self.execute_alone(push).await, true)
                 }
             },
@@ -473,9 +495,16 @@ impl Connection {
         }
         let (server, mark) = (&*self.server, reply.mark());
         let mut context = Context { server, client: &self.client, state: &mut self.state };
-        admin::handler(place)(&mut context, args, &mut reply).unwrap_or_else(|failure| {
+        let started = Instant::now();
+        let done = admin::handler(place)(&mut context, args, &mut reply);
+        let done = done.map_err(|failure| into_error(server, failure));
+
+        let (sender, elapsed) = (Sender::Client(self.client.id), started.elapsed());
+        let (lookups, error) = (Default::default(), done.as_ref().err());
+        server.record(&Executed { place, args, sender, elapsed, lookups, error });
+        done.unwrap_or_else(|error| {
             reply.rewind(mark);
-            reply.error(&error_text(server, failure));
+            reply.error(&error.to_string());
             Next::Continue
         })
     }

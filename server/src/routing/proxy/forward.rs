@@ -191,17 +191,24 @@ impl Outcome {
 /// Returns the positions of the requests to repeat.
 ///
 /// The requests of one slot must take effect in their order. One that a later write has overtaken is
-/// therefore not repeated, and the reads that follow a repeated one are repeated with it.
-fn to_repeat(requests: &[&Request], outcomes: &[Outcome], attempted: &[usize]) -> Vec<usize> {
+/// therefore not repeated, and the reads that follow a repeated one are repeated with it. In an
+/// unsharded database, a request can use keys of any slots, so all count as having the same one.
+fn to_repeat(
+    requests: &[&Request],
+    outcomes: &[Outcome],
+    attempted: &[usize],
+    is_sharded: bool,
+) -> Vec<usize> {
+    let slot_at = |at: usize| if is_sharded { requests[at].slot } else { 0 };
     let is_final = |at: usize| matches!(outcomes[at], Outcome::Final(_));
     if attempted.iter().all(|at| is_final(*at)) {
         return Vec::new();
     }
     let writes = attempted.iter().filter(|at| is_final(**at) && !requests[**at].is_read);
-    let last_write: BTreeMap<u16, usize> = writes.map(|at| (requests[*at].slot, *at)).collect();
+    let last_write: BTreeMap<u16, usize> = writes.map(|at| (slot_at(*at), *at)).collect();
     let mut slots = BTreeSet::new();
     let mut repeats = |at: usize| {
-        let slot = requests[at].slot;
+        let slot = slot_at(at);
         if !is_final(at) && last_write.get(&slot).is_none_or(|last| *last < at) {
             slots.insert(slot);
         }
@@ -335,7 +342,8 @@ impl Forwarder {
             let attempted = self.attempt(cluster, batches.collect()).await.into_iter().flatten();
             by_address.values().flatten().zip(attempted).for_each(|(at, it)| outcomes[*at] = it);
 
-            pending = to_repeat(requests, &outcomes, &pending);
+            pending =
+                to_repeat(requests, &outcomes, &pending, routing.is_sharded(cluster.database));
             pending.retain(|at| !requests[*at].waits_for_new_entries);
             if pending.is_empty() || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                 return (outcomes, by_address.into_keys().next().map(str::to_owned));
@@ -470,6 +478,10 @@ mod tests {
 
     /// Each word is a request: its slot, `r` for a read or `w` for a write, and `!` if it was moved.
     fn repeated(pipeline: &str) -> Vec<usize> {
+        repeated_in(pipeline, true)
+    }
+
+    fn repeated_in(pipeline: &str, is_sharded: bool) -> Vec<usize> {
         let words: Vec<&str> = pipeline.split(' ').collect();
         let request = |word: &&str| Request {
             is_read: word.contains('r'),
@@ -482,7 +494,7 @@ mod tests {
         let requests: Vec<Request> = words.iter().map(request).collect();
         let outcomes: Vec<Outcome> = words.iter().map(outcome).collect();
         let all: Vec<usize> = (0..words.len()).collect();
-        to_repeat(&requests.iter().collect::<Vec<_>>(), &outcomes, &all)
+        to_repeat(&requests.iter().collect::<Vec<_>>(), &outcomes, &all, is_sharded)
     }
 
     #[test]
@@ -490,6 +502,7 @@ mod tests {
         assert_eq!(repeated("1w 1w! 2w 1w!"), [1, 3]);
         assert_eq!(repeated("1w! 1r 2r"), [0, 1], "the read must see the write");
         assert_eq!(repeated("1w! 1r! 1w 1w!"), [3], "the first two were overtaken");
+        assert_eq!(repeated_in("1w! 2w 1w! 2r", false), [2, 3], "a request can span slots");
     }
 
     #[test]

@@ -22,7 +22,7 @@ mod upstream;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use strandline_client::{split_array, split_replies};
+use strandline_client::split_array;
 use strandline_redis::commands::{Command, Handler};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::resp::{Args, Protocol, Reply};
@@ -30,7 +30,7 @@ use strandline_redis::resp::{Args, Protocol, Reply};
 pub use forward::{Breakers, Cluster};
 use forward::{Forwarder, Request};
 use gather::Gather;
-use plan::{Plan, encode, error, slot_of_command};
+use plan::{Plan, encode, error, exec_reply, slot_of_command};
 
 use crate::routing::CROSS_SLOT;
 
@@ -130,7 +130,8 @@ impl Proxy {
     /// Returns whether a command must be the only one in its batch.
     pub fn runs_alone(&self, command: &Command, args: Args<'_>) -> bool {
         match self.transaction {
-            Some(_) => matches!(command.name, "exec" | "discard"),
+            // Only a transaction with a watch is bound to one connection.
+            Some(_) => matches!(command.name, "exec" | "discard") && !self.watched.is_empty(),
             None => command.name != "multi" && Plan::runs_alone(command, args),
         }
     }
@@ -169,7 +170,7 @@ impl Proxy {
         self.batch_len = 0;
         self.forwarder.set_handshake(self.handshake(cluster));
         let reply = match &batch[..] {
-            [Plan::Exec(request)] => {
+            [Plan::Exec(request)] if !self.watched.is_empty() => {
                 self.watched.clear();
                 self.exec(cluster, request).await
             }
@@ -240,10 +241,7 @@ impl Proxy {
             Reply::new(&mut conflict, cluster.protocol).null_array();
             return conflict;
         };
-        // The first error explains more than the EXECABORT that follows it.
-        let Some(parts) = split_replies(&replies, request.reply_count) else { return replies };
-        let result = parts.iter().find(|part| part.starts_with(b"-")).or(parts.last());
-        result.expect("a transaction has replies").to_vec()
+        exec_reply(request, replies)
     }
 
     /// Returns the commands that give a new connection the state of the client's.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 
-use strandline_client::split_array;
+use strandline_client::{split_array, split_replies};
 use strandline_redis::commands::{BlockingRequest, Command, Trait};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::resp::{Args, Protocol, Reply, parse_integer};
@@ -119,7 +119,7 @@ impl Plan {
     /// Returns the requests of a command that shares its batch with others.
     pub(super) fn requests(&self) -> &[Request] {
         match self {
-            Self::Single(request) => std::slice::from_ref(request),
+            Self::Single(request) | Self::Exec(request) => std::slice::from_ref(request),
             Self::Split { requests, .. } => requests,
             _ => &[],
         }
@@ -128,7 +128,11 @@ impl Plan {
     /// Takes the replies to the [requests](Self::requests), and returns the reply to the command.
     pub(super) fn merge(&self, replies: &mut impl Iterator<Item = Vec<u8>>) -> Vec<u8> {
         match self {
-            Self::Reply(reply) => reply.clone(),
+            // Without a watch, there is nothing to forget.
+            Self::Reply(reply) | Self::Unwatch(reply) => reply.clone(),
+            Self::Exec(request) => {
+                exec_reply(request, replies.next().expect("every request has a reply"))
+            }
             Self::Single(_) => replies.next().expect("every request has a reply"),
             Self::Split { merge, requests, positions } => {
                 let parts: Vec<Vec<u8>> = replies.take(requests.len()).collect();
@@ -164,6 +168,14 @@ impl Merge {
         }
         bytes
     }
+}
+
+/// Returns the reply to `EXEC`, given the replies to all commands of a transaction.
+pub(super) fn exec_reply(request: &Request, replies: Vec<u8>) -> Vec<u8> {
+    // The first error explains more than the EXECABORT that follows it.
+    let Some(parts) = split_replies(&replies, request.reply_count) else { return replies };
+    let result = parts.iter().find(|part| part.starts_with(b"-")).or(parts.last());
+    result.expect("a transaction has replies").to_vec()
 }
 
 /// Returns the slot of a command's first key or shard channel.
