@@ -29,8 +29,6 @@ const VERSION: &str = "v2";
 /// A record starts with the salt (4), its checksum (4), the length of its entry (4), its index (8)
 /// and the start of its run (8). The salt keeps a stored value from passing as a record.
 const RECORD_HEADER_LEN: usize = 28;
-/// The salt under a crash test, whose files must be the same in every run.
-const FIXED_SALT: u32 = 0x9e37_79b9;
 
 /// The files take turns no more often than after this many bytes.
 const TURN_LEN: u64 = 1 << 20;
@@ -120,11 +118,19 @@ impl Journal {
         // This is needed without any files too: a recovery may have been killed after the removal.
         disk.sync_dir(dir)?;
 
+        // After a power cut, a new file can show the bytes of a deleted one, so each opening needs
+        // its own salt. A crash test takes it from the simulated clock, to be repeatable.
+        let salt = if is_deterministic {
+            crc32fast::hash(&disk.now().as_nanos().to_le_bytes())
+        } else {
+            RandomState::new().hash_one(0) as u32
+        };
+
         Ok(Self {
             disk,
             dir: dir.into(),
             cache,
-            salt: if is_deterministic { FIXED_SALT } else { RandomState::new().hash_one(0) as u32 },
+            salt,
             parts: Default::default(),
             current: 0,
             run_start: Index(1),
@@ -375,6 +381,18 @@ mod tests {
             drop(db);
             assert_eq!(open(&disk).iter().count(), usize::from(count));
         }
+    }
+
+    #[test]
+    fn each_opening_has_its_own_salt() {
+        let disk = SimulatedDisk::new(1);
+        let salt = || {
+            let db = open(&disk);
+            db.put("key", "value").unwrap();
+            let names = disk.list("/db".as_ref()).unwrap();
+            names.iter().find_map(|name| parse_name(name.as_ref())).unwrap().1
+        };
+        assert_ne!(salt(), salt());
     }
 
     #[test]

@@ -4,7 +4,8 @@
 //! Each constant is the number of a row in `docs/internals/canaries.md`. `switch_on` enables one
 //! for the whole process. In a release build, [`is_on`] is the constant `false` and costs nothing.
 
-/// Whether canaries are compiled in. The server refuses to be built for release when they are.
+/// Whether canaries are compiled in. A release build of the server then fails, unless the server's
+/// own feature `canary` is enabled.
 pub const COMPILED: bool = cfg!(any(feature = "canary", debug_assertions));
 
 /// A leader counts itself before its own sync.
@@ -155,6 +156,8 @@ pub const BROADCAST_BEFORE_COMMIT: u8 = 118;
 pub const WAITER_SERVED_OUTSIDE_ROUND: u8 = 119;
 /// The parts of a large round include the head of the new collection.
 pub const HEAD_IN_PART: u8 = 120;
+/// A round with changes replies before its entry is committed.
+pub const REPLY_BEFORE_COMMIT: u8 = 121;
 /// The vote of a replica that may have lost acknowledged entries counts like any other.
 pub const CONDITIONAL_VOTE_COUNTED: u8 = 53;
 /// A save of the hard state writes only one slot, so a corrupt slot can lose a vote.

@@ -77,7 +77,7 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
         (canary::SEGMENT_BEGINS_EARLY, 34),
         (canary::GAP_ACKNOWLEDGED, 62),
         (canary::TAIL_HINT_AHEAD_OF_DISK, 5),
-        (canary::BLOCK_VERIFIED_ONLY_ONCE, 19),
+        (canary::BLOCK_VERIFIED_ONLY_ONCE, 280),
         (canary::RESERVE_SPENT_ON_GROWTH, 34),
         (canary::RESERVE_NOT_HELD, 34),
         (canary::RANGE_TOMBSTONE_FORGOTTEN_EARLY, 0),

@@ -723,6 +723,11 @@ impl Execution {
             (first_serial, len) = (first_serial.min(earlier.serial), len + earlier.len);
         }
         let has_entry = entry.is_some();
+        let mut early = Released::new();
+        if has_entry && canary::is_on(canary::REPLY_BEFORE_COMMIT) {
+            let last = LogId { index: Index(0), term: pipeline.term.unwrap_or(0) };
+            early.push((std::mem::take(&mut answers), Ok(last)));
+        }
         pipeline.held.push_back(Held {
             serial,
             first_serial,
@@ -732,6 +737,7 @@ impl Execution {
             len,
         });
         drop(pipeline);
+        complete(early);
 
         let Some(entry) = entry else { return Some(Accepted::Confirm(serial)) };
         let tag = Tag { sequence: serial, ..Tag::default() };
