@@ -73,6 +73,8 @@ impl Connection {
         let since = self.over_soft_limit_since.unwrap_or_else(std::time::Instant::now);
         self.over_soft_limit_since = is_over(limit.soft).then_some(since);
         if is_over(limit.hard) || is_over(limit.soft) && since.elapsed() > limit.soft_time {
+            // The last send before the connection closes must not report it again.
+            self.over_soft_limit_since = None;
             return Err(self.evict("client-output-buffer-limit"));
         }
         Ok(())
