@@ -22,6 +22,8 @@ pub struct ClientMemory {
     budget: AtomicUsize,
     total: AtomicUsize,
     holders: AtomicUsize,
+    /// The part of `total` that is in [shares for gathering](Self::share_for_gathering).
+    gathered: AtomicUsize,
 }
 
 impl ClientMemory {
@@ -33,12 +35,20 @@ impl ClientMemory {
     /// Returns an empty share for one client.
     pub fn share(self: &Arc<Self>) -> MemoryShare {
         self.holders.fetch_add(1, Ordering::Relaxed);
-        MemoryShare { memory: self.clone(), len: 0 }
+        MemoryShare { memory: self.clone(), len: 0, is_gathering: false }
+    }
+
+    /// Returns an empty share for the replies that the proxy gathers. They are sent only when the
+    /// later reads of their pipeline have run, so no read may wait for them.
+    pub fn share_for_gathering(self: &Arc<Self>) -> MemoryShare {
+        let mut share = self.share();
+        share.is_gathering = true;
+        share
     }
 
     /// Returns whether a new reply of `len` bytes should wait until others have been sent.
     pub fn must_wait(&self, len: usize) -> bool {
-        len > SMALL_LEN && self.exceeds(2, 0)
+        len > SMALL_LEN && self.exceeds(2, self.gathered.load(Ordering::Relaxed))
     }
 
     /// Returns whether more than `times` the budget is held, apart from `own` bytes.
@@ -54,14 +64,21 @@ impl ClientMemory {
 pub struct MemoryShare {
     memory: Arc<ClientMemory>,
     len: usize,
+    is_gathering: bool,
 }
 
 impl MemoryShare {
     /// Sets the share to `len` bytes.
     pub fn set(&mut self, len: usize) {
-        if len != self.len {
-            self.memory.total.fetch_add(len, Ordering::Relaxed);
-            self.memory.total.fetch_sub(std::mem::replace(&mut self.len, len), Ordering::Relaxed);
+        let before = std::mem::replace(&mut self.len, len);
+        if len == before {
+            return;
+        }
+
+        let ClientMemory { total, gathered, .. } = &*self.memory;
+        for sum in [total].into_iter().chain(self.is_gathering.then_some(gathered)) {
+            sum.fetch_add(len, Ordering::Relaxed);
+            sum.fetch_sub(before, Ordering::Relaxed);
         }
     }
 

@@ -35,7 +35,7 @@ fn each_class_of_client_has_its_output_limit() {
 fn the_budget_drops_stalled_clients_but_not_a_prompt_reader() {
     let port = own_port();
     let server = Server::start(&format!(
-        "--maxmemory-clients 4mb --cluster-enabled yes --cluster-port {} --forward-port {port}",
+        "--maxmemory-clients 8mb --cluster-enabled yes --cluster-port {} --forward-port {port}",
         own_port()
     ));
     let mut admin = server.client();
@@ -45,7 +45,7 @@ fn the_budget_drops_stalled_clients_but_not_a_prompt_reader() {
 
     // One client never completes its request, and one never reads its reply from the proxy.
     let mut sender = server.client();
-    sender.send(&format!("*2\r\n$4\r\necho\r\n$9000000\r\n{}", "x".repeat(6 << 20)));
+    sender.send(&format!("*2\r\n$4\r\necho\r\n$12000000\r\n{}", "x".repeat(10 << 20)));
     admin.await_word("info stats", "evicted_clients:1\r");
     let mut reader = Client::connect(port).unwrap();
     reader.send("get large\r\nget large");

@@ -419,7 +419,13 @@ impl Forwarder {
         let bytes = requests.iter().map(|request| &request.bytes[..]).collect::<Vec<_>>().concat();
         let (counts, mut replies) = (requests.iter().map(|it| it.reply_count), Vec::new());
         let result = upstream
-            .exchange(&bytes, counts, &mut replies, server.client_memory.share(), gives_up)
+            .exchange(
+                &bytes,
+                counts,
+                &mut replies,
+                server.client_memory.share_for_gathering(),
+                gives_up,
+            )
             .await;
         let mut replies = replies.into_iter();
         let outcome = |request: &&Request| match (replies.next(), &result) {
@@ -452,7 +458,13 @@ impl Forwarder {
 
             let (bytes, counts) = (self.handshake.concat(), self.handshake.iter().map(|_| 1));
             upstream
-                .exchange(&bytes, counts, &mut replies, server.client_memory.share(), |_| false)
+                .exchange(
+                    &bytes,
+                    counts,
+                    &mut replies,
+                    server.client_memory.share_for_gathering(),
+                    |_| false,
+                )
                 .await
                 .map(|()| upstream)
         };
