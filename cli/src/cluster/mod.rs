@@ -166,16 +166,26 @@ fn transfer(args: &TransferArgs) -> Result<bool> {
     let before = fields(&args.target.node, &args.target.access)?;
     let address = leader_address(&before).unwrap_or_else(|| args.target.node.clone());
     let mut connection = args.target.access.connect(&address)?;
-    let reply = match &args.to {
-        Some(to) => {
-            let (host, port) = to.rsplit_once(':').ok_or_else(|| Error::Usage {
-                reason: format!("--to {to}: an address is HOST:PORT"),
-            })?;
-            connection.ask(&[b"FAILOVER", b"TO", host.as_bytes(), port.as_bytes()])
+    let mut request: Vec<&[u8]> = vec![b"FAILOVER"];
+    if let Some(to) = &args.to {
+        let (host, port) = to.rsplit_once(':').ok_or_else(|| Error::Usage {
+            reason: format!("--to {to}: an address is HOST:PORT"),
+        })?;
+        request.extend([&b"TO"[..], host.as_bytes(), port.as_bytes()]);
+    }
+
+    // A leader that has not just heard from its followers has no successor until they answer.
+    let began = Instant::now();
+    let reply = loop {
+        match connection.ask(&request) {
+            Ok(Reply::Error(text))
+                if text.starts_with("NOREPLICAS") && began.elapsed() < TRANSFER_MAX =>
+            {
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            reply => break reply.map_err(|source| Error::Connection { address, source })?,
         }
-        None => connection.ask(&[b"FAILOVER"]),
     };
-    let reply = reply.map_err(|source| Error::Connection { address, source })?;
     if !reply.is_ok() {
         return Err(Error::UnexpectedReply { command: "FAILOVER", reply: format!("{reply:?}") });
     }
