@@ -224,9 +224,10 @@ impl ReplicationState {
     /// If the disk fails.
     pub fn scrub(&self) -> Result<bool> {
         let mut inner = self.lock();
-        let damaged = inner.file.as_ref().filter(|file| file.is_saved() && file.is_damaged());
-        let Some(content) = damaged.map(|file| file.get().clone()) else { return Ok(false) };
-        inner.save(content).map(|()| true)
+        let damaged = inner.file.as_mut().filter(|file| file.is_saved() && file.is_damaged());
+        let Some(file) = damaged else { return Ok(false) };
+        file.save(file.get().clone())?;
+        Ok(true)
     }
 
     /// Rewrites the file after a failed save, which may have left the rejected content in it.
