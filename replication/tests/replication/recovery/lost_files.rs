@@ -151,7 +151,9 @@ fn a_running_replica_restores_its_hard_state() {
     let path = files_of(&cluster, leader, "hard-state").remove(0);
     cluster.nodes.get_mut(&leader).unwrap().scrub_len = 1 << 20;
 
+    // The file is scrubbed at most once a second.
     remove(&cluster, leader, "hard-state");
+    cluster.node(leader).replica.as_mut().unwrap().set_time(1_000_000);
     let repairs = |cluster: &mut Cluster| cluster.replica(leader).db().stats().0.scrub_repairs;
     while repairs(&mut cluster) == 0 {
         cluster.rounds(1);
