@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 
 use strandline_engine::Index;
+use strandline_wal::canary;
 
 use crate::session::Message;
 use crate::state::round::{self, Change};
@@ -39,6 +40,8 @@ impl Broadcasts {
     /// Moves the messages that follow the rounds up to `last` to `messages`, where they come after
     /// `position` keyspace events.
     pub(super) fn take(&mut self, last: u64, position: usize, messages: &mut Vec<Message>) {
+        // The leader also holds a broadcast back, so the canary has to remove both safeguards.
+        let last = if canary::is_on(canary::BROADCAST_BEFORE_COMMIT) { u64::MAX } else { last };
         while self.queue.front().is_some_and(|(after, _)| *after <= last) {
             let (_, bytes) = self.queue.pop_front().expect("the front was just examined");
             self.len -= bytes.len() + OVERHEAD;
