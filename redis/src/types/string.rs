@@ -116,7 +116,7 @@ impl<'a> ByteString<'a> {
     }
 
     /// Like [`read`](Self::read), for a read command on `key`. If that loads far more than it needs,
-    /// it asks for the string to be [divided](Self::divide).
+    /// it asks for the string to be divided into chunks.
     pub fn read_part(
         &self,
         reader: &mut Reader<'_>,
