@@ -132,7 +132,7 @@ pub fn crash_test<S: Default, E: Debug>(
     }
 }
 
-/// What a power cut does to the unsynced changes. The numbers are those of I/O operations.
+/// The effect of a power cut on unsynced changes. The numbers are those of I/O operations.
 #[derive(Clone, Copy)]
 enum Loss {
     Nothing,

@@ -36,7 +36,7 @@ pub(super) struct StorageArgs {
     json: bool,
 }
 
-/// What some programs have tried and found.
+/// The counts and failures of a set of programs.
 #[derive(Default)]
 struct Campaign {
     programs: u64,

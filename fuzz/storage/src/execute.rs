@@ -68,7 +68,7 @@ struct Runner<'a> {
     /// `None` once corruption keeps the store from opening.
     db: Option<Db>,
     snapshots: Vec<(Snapshot, Handles, Rc<Version>)>,
-    /// What each checkpoint must hold, and whether it was completed.
+    /// The expected contents of each checkpoint, and whether it was completed.
     checkpoints: Vec<(Rc<Version>, bool)>,
     /// Whether the power was cut since the store was last compared with the model.
     had_power_cut: bool,

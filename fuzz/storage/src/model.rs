@@ -175,8 +175,8 @@ impl Model {
         self.durable = self.durable.max(position);
     }
 
-    /// Checks a store that was just opened, and continues from its version. What a store has
-    /// recovered must be durable, or a later power cut could take back what a program has read.
+    /// Checks a store that was just opened, and continues from its version. The recovered state
+    /// must be durable, or a later power cut could take back what a program has read.
     pub(crate) fn recover(
         &mut self,
         position: u64,

@@ -1,4 +1,4 @@
-//! What running a program has tried, and how it can fail.
+//! The counts of the faults that a program has injected, and the ways in which it can fail.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use std::fmt;
 pub struct Failure {
     /// The promise that was broken.
     pub kind: FailureKind,
-    /// What was expected and what was found.
+    /// The expected and the actual result.
     pub message: String,
 }
 

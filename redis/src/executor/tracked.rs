@@ -1,4 +1,4 @@
-//! What the executor reports about the requests of a client that has turned tracking on.
+//! The executor's reports on the requests of a client that has turned tracking on.
 //!
 //! A connection enters the keys that a command names into its node's table by itself. Only the
 //! executor knows which other keys a script reads, and which events a request has caused. It logs

@@ -169,7 +169,7 @@ const TEMPLATES: &str = "
     =georadiusbymember/georadiusbymember_ro $G $m $D mi asc, count $c?, withcoord?
 ";
 
-/// What Redis 8.8 and Valkey 9.1 both have and Redis 7.0 lacks, and commands that prepare for it.
+/// Commands that Redis 8.8 and Valkey 9.1 have and Redis 7.0 lacks, with their set-up.
 const CURRENT_TEMPLATES: &str = "
     set $s v/$v, get?
     set $s v/$v ifeq v/v/$v, get?, keepttl?
@@ -209,7 +209,7 @@ const CURRENT_TEMPLATES: &str = "
     =xpending $r $g
 ";
 
-/// What only Redis 8.8 has, or where Valkey's replies or events differ from it.
+/// Commands that only Redis 8.8 has, or whose replies or events differ in Valkey.
 const REDIS_TEMPLATES: &str = "
     set $s v/$v ifne v/$v, get?
     =set $s v/$v ifdeq/ifdne f7042be43fb80714/F7042BE43FB80714/0000000000000000/x
@@ -224,7 +224,7 @@ const REDIS_TEMPLATES: &str = "
     xackdel $r $g, keepref/delref/acked?, ids 3 $d $d $d
 ";
 
-/// What only Valkey 9.1 has.
+/// Commands that only Valkey 9.1 has.
 const VALKEY_TEMPLATES: &str = "
     delifeq $s v/$v
     hsetex $h nx/xx, pxat $t?, fields 1 $m $v

@@ -1,4 +1,4 @@
-//! What a node knows about the clients of the other nodes, so that a cluster can look like one
+//! Tracks the clients of the other nodes, so that a cluster can look like one
 //! server.
 //!
 //! Each node follows every other one with a long poll, which is answered as soon as the peer's

@@ -38,7 +38,7 @@ pub(super) enum Action {
     Release { lock: u32, owner: Value },
 }
 
-/// What the client knows about the effect of an operation.
+/// The effect of an operation, as far as its client knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// It was acknowledged.

@@ -12,7 +12,7 @@ const NOT_FOUND: i64 = -1;
 const DELETED: i64 = 1;
 const STILL_REFERENCED: i64 = 2;
 
-/// What to do about the groups that refer to an entry.
+/// The treatment of the consumer groups that refer to an entry.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Policy {
     /// `KEEPREF`: leave the entry pending.
