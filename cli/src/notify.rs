@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use strandline_server::monitor::alerts::Channel;
-use strandline_server::monitor::events::{Event, Record};
+use strandline_server::state::events::{Event, Record};
 
 use super::config::flags::SettingFlags;
 use super::error::{Error, Result};

@@ -4,7 +4,19 @@
 //! from a view of the store. It sends a write to the executor of the group's leader, which returns
 //! the reply once the changes are committed.
 //!
-//! The [`admin`] commands act on the connection or the server.
+//! The modules, from the wiring at the top to the settings at the bottom:
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`runtime`] | start, shutdown, housekeeping and the wiring of the parts |
+//! | [`connection`] | listeners, event loops and the life of a request |
+//! | [`commands`] | the commands that act on a connection, a server or a cluster, and the proxy |
+//! | [`monitor`] | the status, metrics, the dashboard and alerts |
+//! | [`cluster`], [`replicaof`], [`backup`] | membership and slot moves, `REPLICAOF`, and backups |
+//! | [`state`] | stores, routing, users, clients, counters, overload control and the event bus |
+//! | [`net`] | sockets, TLS and addresses |
+//! | [`error`] | the reasons why a server cannot start |
+//! | [`config`] | the settings |
 //!
 //! The command line and the tests start a server with [`runtime::start::start`].
 
@@ -13,13 +25,14 @@ const _: () = assert!(
     "a release build of the server has no canaries unless its feature `canary` asks for them"
 );
 
-pub mod admin;
 pub mod backup;
+pub mod cluster;
+pub mod commands;
 pub mod config;
 pub mod connection;
+pub mod error;
 pub mod monitor;
-pub mod overload;
+pub mod net;
 pub mod replicaof;
-pub mod routing;
 pub mod runtime;
-mod sentinel;
+pub mod state;

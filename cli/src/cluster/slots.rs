@@ -8,7 +8,7 @@ use serde::Deserialize;
 use strandline_client::Reply;
 use strandline_redis::moves::Progress;
 use strandline_replication::cluster::{DEFAULT_DATABASE, SlotSet};
-use strandline_server::routing::moves::parse_slots;
+use strandline_server::cluster::moves::parse_slots;
 
 use super::Target;
 use crate::error::{Error, Result};

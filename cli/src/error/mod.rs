@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use strandline_server::config::ConfigError;
-use strandline_server::runtime::start;
+use strandline_server::error::Error as StartError;
 
 use super::offline::repair::REPLACE_NODE;
 use super::output;
@@ -61,7 +61,7 @@ pub(crate) enum Error {
     #[error(transparent)]
     Config(#[from] ConfigError),
     #[error(transparent)]
-    Start(start::Error),
+    Start(StartError),
     #[error(transparent)]
     Replica(#[from] strandline_replication::Error),
     #[error(transparent)]
@@ -77,16 +77,16 @@ fn labeled(label: &str, text: &str) -> String {
     if text.is_empty() { String::new() } else { format!("{label}{text}") }
 }
 
-impl From<start::Error> for Error {
-    fn from(error: start::Error) -> Self {
+impl From<StartError> for Error {
+    fn from(error: StartError) -> Self {
         use strandline_engine::Error::Wal;
         match error {
             // The WAL's own message is worded for a server that keeps running.
-            start::Error::Store(Wal(strandline_wal::Error::Full { path })) => Error::Refused {
+            StartError::Store(Wal(strandline_wal::Error::Full { path })) => Error::Refused {
                 reason: format!("no space for the log in {}{}", path.display(), advice::DISK_FULL),
             },
-            start::Error::Config(error) => Error::Config(error),
-            start::Error::Store(error) => Error::Store(error),
+            StartError::Config(error) => Error::Config(error),
+            StartError::Store(error) => Error::Store(error),
             error => Error::Start(error),
         }
     }
@@ -100,11 +100,11 @@ impl Error {
             Error::Usage { .. }
             | Error::Config(_)
             | Error::Start(
-                start::Error::Public(_)
-                | start::Error::Cluster(_)
-                | start::Error::NoCluster
-                | start::Error::Unauthenticated
-                | start::Error::Tls(_),
+                StartError::Public(_)
+                | StartError::Cluster(_)
+                | StartError::NoCluster
+                | StartError::Unauthenticated
+                | StartError::Tls(_),
             ) => EXIT_USAGE,
             _ => EXIT_CANNOT,
         }
@@ -118,12 +118,12 @@ impl Error {
             | Error::Config(ConfigError::Unreadable { path, source }) => {
                 advice::advice(path, source)
             }
-            Error::Start(start::Error::Node(Replica(
+            Error::Start(StartError::Node(Replica(
                 strandline_replication::Error::Corruption { .. },
             ))) => format!("; {REPLACE_NODE}"),
             Error::Log(error) => advice::advice_on(error),
             Error::Store(error) => advice::advice_on(error),
-            Error::Replica(error) | Error::Start(start::Error::Node(Replica(error))) => {
+            Error::Replica(error) | Error::Start(StartError::Node(Replica(error))) => {
                 advice::advice_on(error)
             }
             _ => String::new(),

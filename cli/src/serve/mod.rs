@@ -8,8 +8,9 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use strandline_server::config::Config;
+use strandline_server::config::logging;
 use strandline_server::connection::descriptors;
-use strandline_server::runtime::{logging, start};
+use strandline_server::runtime::start;
 
 use super::config::flags::SettingFlags;
 use super::error::{self, Error, Result};

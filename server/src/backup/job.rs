@@ -15,7 +15,7 @@ use strandline_node::clock::Randomness;
 use strandline_node::{GroupId, NodeId, service};
 
 use super::{Message, back_up, candidates, configured_url, groups, lock, open_archiver};
-use crate::runtime::server::Server;
+use crate::state::Server;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A task is cancelled and forgotten when its job has not polled it for this long.

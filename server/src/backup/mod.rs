@@ -23,8 +23,8 @@ use strandline_node::backup::{self, Archiver, Created, Error, Progress, Target};
 use strandline_node::{GroupId, Node, NodeId, service};
 use strandline_replication::cluster::Health;
 
-use crate::monitor::events::Event;
-use crate::runtime::server::Server;
+use crate::state::Server;
+use crate::state::events::Event;
 pub use job::{JobState, Summary, TaskState};
 use job::{Jobs, Poll};
 pub(crate) use schedule::{review, stop};

@@ -15,9 +15,9 @@ use strandline_node::breaker::CircuitBreaker;
 use strandline_node::clock;
 
 use super::{Status, back_up, candidates, configured_url, lock, open_archiver, publish};
-use crate::monitor::events::Event;
-use crate::runtime::server::Server;
-use crate::runtime::store::Store;
+use crate::state::Server;
+use crate::state::Store;
+use crate::state::events::Event;
 
 /// How often a worker checks whether anything is due, and retries after a failure.
 const TICK: Duration = Duration::from_secs(1);

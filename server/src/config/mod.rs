@@ -6,9 +6,11 @@
 //! silently select a default.
 
 mod file;
+pub mod logging;
 mod output_limits;
 mod settings;
 mod shell;
+mod target;
 #[cfg(test)]
 mod tests;
 mod users;
@@ -24,6 +26,7 @@ use strandline_node::Secret;
 pub use output_limits::{OutputLimit, OutputLimits};
 pub use settings::{Effect, SECTIONS, Section, Setting, settings};
 pub use shell::quoted;
+pub use target::Target;
 pub(crate) use value::is_in_host;
 pub use value::{Kind, split_address};
 
@@ -410,7 +413,7 @@ impl Config {
         if (1..BUDGET_MIN).contains(&self.bytes("maxmemory")) {
             return Err(self.invalid("maxmemory", "it must be 0 or at least 16mb"));
         }
-        crate::overload::RateLimits::new(self)?;
+        crate::state::overload::RateLimits::new(self)?;
         let share_max = self.memory_budget() / 2;
         if self.bytes("cache-bytes") > share_max {
             let reason =

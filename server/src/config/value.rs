@@ -2,7 +2,7 @@
 
 use strandline_redis::session::NotifyFlags;
 
-use crate::replicaof::state_file::Target;
+use crate::config::Target;
 
 /// The values that a setting accepts.
 #[derive(Clone, Copy, Debug)]

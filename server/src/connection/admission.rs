@@ -12,8 +12,8 @@ use strandline_replication::cluster::DEFAULT_DATABASE;
 
 use super::{Connection, State, Step};
 use crate::config;
-use crate::overload::{Account, Verdict};
 use crate::replicaof::state::admission_flags;
+use crate::state::overload::{Account, Verdict};
 use strandline_redis::commands::{Command, Handler, Trait};
 use strandline_redis::encoding::head::PAYLOAD_LEN_MAX;
 use strandline_redis::error::{CommandError, DISK_FULL};
@@ -31,7 +31,8 @@ pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<
     if !state.login.is_authenticated() && !command.flags.contains(&"no_auth") {
         return Err(CommandError::other(NO_AUTH));
     }
-    if state.is_sentinel && !crate::sentinel::COMMANDS_OF_THE_PORT.contains(&command.name) {
+    if state.is_sentinel && !crate::commands::sentinel::COMMANDS_OF_THE_PORT.contains(&command.name)
+    {
         return Err(CommandError::other("ERR this is the Sentinel port; use the client port"));
     }
     if state.proxy.is_some() && command.has(Trait::ClientPortOnly) {

@@ -18,7 +18,7 @@ use strandline_redis::session::OwnedArgs;
 use tokio::time::Instant;
 
 use super::KEPT_LEN_MAX;
-use crate::runtime::store::Store;
+use crate::state::Store;
 
 /// A batch is full when it has this many requests or [`LEN_MAX`] bytes.
 const REQUESTS_MAX: usize = 1024;

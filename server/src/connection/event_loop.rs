@@ -28,11 +28,11 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::task::{AbortHandle, LocalSet};
 
+use crate::commands::Server;
 use crate::connection::Connection;
-use crate::connection::client::Client;
 use crate::connection::mailbox::Mailbox;
-use crate::connection::socket::Accepted;
-use crate::runtime::server::Server;
+use crate::net::socket::Accepted;
+use crate::state::client::Client;
 use strandline_node::Completion;
 use strandline_node::clock;
 

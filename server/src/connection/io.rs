@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::{Connection, KEPT_LEN_MAX};
 use crate::config::OutputLimit;
-use crate::overload::SMALL_LEN;
+use crate::state::overload::SMALL_LEN;
 
 /// The most request bytes buffered for a client that is not reading its replies.
 const UNREAD_LEN_MAX: usize = 256 << 20;

@@ -17,9 +17,7 @@
 //! The connection is never closed instead.
 
 pub(crate) mod admission;
-pub mod auth;
 mod batch;
-pub mod client;
 pub mod descriptors;
 pub mod event_loop;
 mod io;
@@ -29,7 +27,6 @@ pub(crate) mod proposal;
 mod rdb_stream;
 mod replica_stream;
 pub mod session;
-pub mod socket;
 mod waiting;
 
 use std::collections::BTreeMap;
@@ -40,17 +37,19 @@ use std::time::{Duration, Instant};
 
 use strandline_engine::{Error, View};
 
-use crate::admin::{self, Next};
-use crate::connection::client::Client;
+use crate::cluster::forming::Challenge;
+use crate::commands::Server;
+use crate::commands::admin::{self, Next};
+use crate::commands::proxy::Proxy;
 use crate::connection::event_loop::Slot;
 use crate::connection::mailbox::Mailbox;
-use crate::overload::Gate;
+use crate::net::socket;
 use crate::replicaof::state::admission_flags::READ_ONLY;
-use crate::routing::Route;
-use crate::routing::forming::Challenge;
-use crate::routing::proxy::Proxy;
-use crate::runtime::scripts::NO_SCRIPT;
-use crate::runtime::server::Server;
+use crate::state::auth;
+use crate::state::client::Client;
+use crate::state::overload::Gate;
+use crate::state::routing::Route;
+use crate::state::scripts::NO_SCRIPT;
 use batch::{Batch, Role};
 use io::yield_to_others;
 use strandline_node::clock::{self, Randomness};

@@ -18,8 +18,8 @@ use super::batch::Role;
 use super::session::blocking::Wait;
 use super::waiting::UNCONFIRMED;
 use super::{Connection, OUTPUT_LEN_MAX, Step};
-use crate::runtime::scripts::NO_SCRIPT;
-use crate::runtime::server::PERMIT_LEN;
+use crate::state::scripts::NO_SCRIPT;
+use crate::state::server::PERMIT_LEN;
 
 /// The timeout is split into this many waits, and at least [`WAIT_PARTS_MIN`] of them must pass. A
 /// busy thread thus gets enough turns to flush and apply the batch before it times out.

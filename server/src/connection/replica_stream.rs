@@ -13,10 +13,10 @@ use tokio::io::AsyncReadExt;
 
 use super::Connection;
 use super::io::write_all;
+use crate::commands::Server;
 use crate::replicaof::frame::{self, Frame};
 use crate::replicaof::replicas::{Replicas, Request};
-use crate::runtime::server::Server;
-use crate::runtime::store::Store;
+use crate::state::Store;
 use strandline_node::clock;
 use strandline_redis::resp::Reply;
 use strandline_redis::session::ReplicaFeed;

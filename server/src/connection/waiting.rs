@@ -9,11 +9,11 @@ use tokio::time::timeout;
 
 use super::Connection;
 use super::proposal::{ELECTION_PAUSE, refusal_text};
-use crate::admin::Next;
+use crate::commands::admin::Next;
 use crate::monitor::status::Snapshot;
 use crate::replicaof::role_change;
-use crate::routing::NO_REPLICA;
-use crate::runtime::store::Store;
+use crate::state::Store;
+use crate::state::routing::NO_REPLICA;
 use strandline_node::cluster::{ChangeError, MapChange};
 use strandline_node::{AdminCommand, Copies, LogId, Refusal};
 use strandline_redis::resp::Reply;
@@ -92,7 +92,7 @@ impl Connection {
                 true
             }
             Next::Recover(lost) => {
-                match crate::admin::recover::run(&self.server, lost).await {
+                match crate::commands::admin::recover::run(&self.server, lost).await {
                     Ok(json) => {
                         Reply::new(&mut self.output, self.state.protocol).bulk(json.as_bytes())
                     }
@@ -108,7 +108,7 @@ impl Connection {
                 true
             }
             Next::HandOver { group, leader } => {
-                match crate::sentinel::fail_over(&self.server, group, leader).await {
+                match crate::commands::sentinel::fail_over(&self.server, group, leader).await {
                     Ok(()) => Reply::new(&mut self.output, self.state.protocol).ok(),
                     Err(text) => self.answer_error(&text),
                 }
@@ -140,7 +140,7 @@ impl Connection {
                 true
             }
             Next::Progress(node) => {
-                let left = crate::runtime::planner::progress(&self.server, node).await;
+                let left = crate::cluster::planner::progress(&self.server, node).await;
                 Reply::new(&mut self.output, self.state.protocol).bulk(left.as_bytes());
                 true
             }

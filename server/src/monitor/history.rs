@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use serde::{Deserialize, Serialize};
 use strandline_node::clock;
 
-use super::histogram::Histogram;
-use crate::runtime::server::Server;
+use crate::state::Server;
+use crate::state::stats::histogram::Histogram;
 
 const SAMPLES_MAX: usize = 300;
 /// A disk is slow if the median sync takes this long.

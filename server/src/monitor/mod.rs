@@ -10,8 +10,6 @@
 //! and an overloaded node still answers its probes.
 
 pub mod alerts;
-pub mod events;
-pub mod histogram;
 pub mod history;
 pub mod http;
 mod mode;
@@ -29,11 +27,11 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::MissedTickBehavior;
 
 use crate::config::Config;
-use crate::connection::listener::tls::ClientTls;
-use crate::runtime::server::Server;
-use crate::runtime::start;
+use crate::error;
+use crate::net::tls::ClientTls;
+use crate::state::Server;
+use crate::state::events::{Event, Mode, Record};
 use alerts::Channel;
-use events::{Event, Mode, Record};
 use history::{History, Totals};
 use status::{Certificate, Snapshot, exchange};
 use strandline_node::clock;
@@ -98,7 +96,7 @@ impl Setup {
     /// # Errors
     ///
     /// If a setting is invalid or the port is in use.
-    pub fn new(config: &Config) -> start::Result<Setup> {
+    pub fn new(config: &Config) -> error::Result<Setup> {
         // Browsers and probes have no client certificates. The pages ask for a password instead.
         let tls = ClientTls::with_client_auth(config, "no")?;
         Ok(Setup { channels: Channel::all(config)?, listener: http::bind(config)?, tls })
@@ -109,7 +107,7 @@ impl Setup {
     /// # Errors
     ///
     /// If a setting is invalid.
-    pub fn check(config: &Config) -> start::Result<()> {
+    pub fn check(config: &Config) -> error::Result<()> {
         Channel::all(config)?;
         http::address(config).map(drop)
     }

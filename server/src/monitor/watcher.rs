@@ -16,8 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::TICK;
-use super::events::{Event, Record};
 use super::status::{Problem, Snapshot};
+use crate::state::events::{Event, Record};
 
 /// How long a node must be down or up again. The failure detector has already waited.
 const HOLD_NODE: Duration = Duration::from_secs(1);
@@ -166,8 +166,8 @@ fn may_end(record: &Record, snapshot: &Snapshot) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::monitor::events::Events;
     use crate::monitor::status::*;
+    use crate::state::events::Events;
 
     /// Five nodes that share their events at once.
     struct Cluster {

@@ -20,10 +20,10 @@ use super::frame::{self, Frame};
 use super::full_sync::{self, Incoming};
 use super::link_state::LinkState;
 use super::state::Assignment;
-use super::state_file::Target;
 use super::timeline::{Relation, TimelineHistory};
 use super::upstream::{self, Hello, Upstream};
-use crate::runtime::server::Server;
+use crate::config::Target;
+use crate::state::Server;
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 
 /// The first pause before reconnecting. It is short so that a restarted primary is found quickly.

@@ -31,11 +31,11 @@ pub mod follower;
 pub mod frame;
 pub mod full_sync;
 pub mod link_state;
+pub mod ownership;
 pub mod replicas;
 pub mod role_change;
 pub mod state;
 pub mod state_file;
-pub mod target;
 #[cfg(test)]
 mod tests;
 pub mod timeline;

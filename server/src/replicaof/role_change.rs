@@ -16,10 +16,10 @@ use super::follower::{self, FollowError};
 use super::link_state::LinkState;
 use super::replicas::ReplicaInfo;
 use super::state::admission_flags;
-use super::state_file::Target;
 use super::timeline::Relation;
 use super::upstream::{Error, Hello, Upstream};
-use crate::runtime::server::Server;
+use crate::config::Target;
+use crate::state::Server;
 
 /// A requested change of role.
 #[derive(Clone, Debug, PartialEq, Eq)]

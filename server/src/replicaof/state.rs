@@ -15,8 +15,9 @@ use std::time::{Duration, Instant};
 use strandline_engine::{Error, Index, Result};
 
 use super::link_state::LinkState;
-use super::state_file::{Content, StateFile, Target};
+use super::state_file::{Content, StateFile};
 use super::timeline::{Timeline, TimelineHistory};
+use crate::config::Target;
 
 mod begin;
 

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use strandline_engine::{Index, group_dir};
 use strandline_wal::disk::{Disk, OpenMode, replace_file};
 
-pub use super::target::Target;
 use super::timeline::{TIMELINES_MAX, Timeline, TimelineHistory};
+use crate::config::Target;
 use crate::config::quoted;
 
 /// The file's name in the group's directory.

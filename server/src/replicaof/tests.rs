@@ -16,8 +16,9 @@ use strandline_wal::disk::SimulatedDisk;
 use strandline_wal::disk::simulated::{Random, Survival};
 
 use super::state::ReplicationState;
-use super::state_file::{StateFile, Target};
+use super::state_file::StateFile;
 use super::timeline::{Relation, Timeline};
+use crate::config::Target;
 
 const DIR: &str = "/node";
 const NODES: usize = 3;

@@ -11,9 +11,9 @@ use strandline_client::{ConnectError, Connection, Login, Options, Reply};
 use strandline_engine::Index;
 
 use super::frame::{self, Frame};
-use super::state_file::Target;
 use super::timeline::TimelineHistory;
 use crate::config::Config;
+use crate::config::Target;
 
 /// The timeout for connecting.
 const CONNECT_MAX: Duration = Duration::from_secs(2);

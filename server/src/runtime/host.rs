@@ -10,8 +10,8 @@ use strandline_redis::executor::machine::Shared;
 use strandline_redis::executor::{Calls, Executed, Host, Sender};
 use strandline_redis::resp::{Args, Reply};
 
-use super::server::Server;
-use crate::admin::{Audience, info_text};
+use crate::commands::Server;
+use crate::commands::admin::{Audience, info_text};
 use crate::connection::admission;
 
 const SHUTTING_DOWN: &str = "TRYAGAIN this node is shutting down; the command was not executed";

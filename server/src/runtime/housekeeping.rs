@@ -18,11 +18,11 @@ use strandline_engine::{Db, Index, Result};
 use strandline_redis::executor::expiry::ActiveExpiry;
 use strandline_wal::Space;
 
+use crate::commands::Server;
 use crate::replicaof::replicas::LogEnd;
 use crate::runtime::caches::CacheWatch;
-use crate::runtime::server::Server;
-use crate::runtime::store::Store;
 use crate::runtime::watch::Watch;
+use crate::state::Store;
 use strandline_node::clock;
 
 /// The interval between checks. Expired keys are hidden at once; deleting them only frees space.

@@ -8,12 +8,13 @@ use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange};
 use strandline_wal::disk::{Disk, RealDisk};
 
-use super::ownership;
-use super::server::Server;
-use super::start::{self, Result};
-use super::store::Store;
-use crate::routing::commands::Hints;
-use crate::routing::relay;
+use super::start;
+use crate::cluster::relay;
+use crate::commands::Server;
+use crate::commands::cluster::Hints;
+use crate::error::Result;
+use crate::replicaof::ownership;
+use crate::state::Store;
 
 /// The interval at which the users in the map are compared with those in the first group.
 const USERS_INTERVAL: Duration = Duration::from_millis(500);
@@ -57,11 +58,11 @@ pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     node.spawn(await_users(Arc::downgrade(server), node.clone()));
     node.spawn(follow_map(Arc::downgrade(server), node.clone()));
     relay::listen(server, &node);
-    crate::routing::feeds::serve(server, &node);
-    crate::routing::peers::attach(server, &node);
-    crate::sentinel::attach(server, &node);
-    crate::routing::moves::start(server, &node);
-    super::planner::start(server)?;
+    crate::cluster::feeds::serve(server, &node);
+    crate::state::routing::peers::attach(server, &node);
+    crate::commands::sentinel::attach(server, &node);
+    crate::cluster::moves::start(server, &node);
+    crate::cluster::planner::start(server)?;
     Ok(())
 }
 

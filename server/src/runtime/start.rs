@@ -15,99 +15,19 @@ use strandline_node::{GroupOptions, NodeList, NodeOptions};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE};
 use strandline_wal::disk::SyncMethod;
 
-use crate::config::{Config, ConfigError};
+use crate::cluster::forming::{self, Forming};
+use crate::commands::Server;
+use crate::config::Config;
 use crate::connection::event_loop::{EventLoop, Inbox};
 use crate::connection::listener::{self, Listener};
+use crate::error::{Error, Result};
 use crate::monitor;
+use crate::net;
 use crate::replicaof::follower;
-use crate::routing::Stores;
-use crate::routing::forming::{self, Forming};
-use crate::runtime::server::Server;
-use crate::runtime::store::Store;
-use crate::runtime::{housekeeping, member, ownership};
-
-/// Why the server cannot start, or did not stop cleanly.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum Error {
-    /// A setting is invalid.
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    /// The server would be open to other machines without a password.
-    #[error(
-        "{0} can be reached from other machines: set a password with --requirepass, listen on \
-         127.0.0.1, or allow it with --insecure"
-    )]
-    Public(SocketAddr),
-    /// An address for clients cannot be bound.
-    #[error(
-        "cannot listen on {address}: {source}; stop the program that uses the port, or choose \
-         another port with --listen"
-    )]
-    Listen {
-        /// The address.
-        address: SocketAddr,
-        /// The system's error.
-        source: std::io::Error,
-    },
-    /// The address in `http` cannot be bound.
-    #[error("cannot serve HTTP on {address}: {source}; choose another port with --http")]
-    HttpListen {
-        /// The address.
-        address: SocketAddr,
-        /// The system's error.
-        source: std::io::Error,
-    },
-    /// `cluster` is malformed, or does not list `node-id`.
-    #[error("--cluster: {0}")]
-    Cluster(strandline_replication::group::nodes::Error),
-    /// The directory of a node that joins by `CLUSTER MEET` cannot be used.
-    #[error("cannot use {} for a node with cluster-enabled yes: {source}", dir.display())]
-    Membership {
-        /// The directory.
-        dir: std::path::PathBuf,
-        /// The reason.
-        source: std::io::Error,
-    },
-    /// `node-id` is set without `cluster`.
-    #[error("node-id is set but no nodes are named: set cluster too, or leave node-id out")]
-    NoCluster,
-    /// The nodes are reachable from other machines, but have neither a secret nor TLS.
-    #[error(
-        "the nodes of the cluster can be reached from other machines, so they must authenticate \
-         each other: give all of them the same --cluster-secret-file, or create certificates with \
-         `strandline cluster certificates`"
-    )]
-    Unauthenticated,
-    /// The TLS settings are incomplete, or their files cannot be loaded.
-    #[error("{0}")]
-    Tls(String),
-    /// The cluster node cannot be opened or closed.
-    #[error(transparent)]
-    Node(strandline_node::Error),
-    /// The store cannot be opened or closed.
-    #[error(transparent)]
-    Store(#[from] strandline_engine::Error),
-    /// The system refused a thread or an event loop.
-    #[error("the system refused a resource: {0}")]
-    System(std::io::Error),
-    /// A thread panicked.
-    #[error("thread {0} panicked: report this as a bug")]
-    Panicked(String),
-}
-
-impl From<strandline_node::Error> for Error {
-    fn from(error: strandline_node::Error) -> Self {
-        match error {
-            strandline_node::Error::Unauthenticated => Error::Unauthenticated,
-            strandline_node::Error::Storage(error) => Error::Store(error),
-            error => Error::Node(error),
-        }
-    }
-}
-
-/// The result of starting or stopping a node.
-pub type Result<T> = std::result::Result<T, Error>;
+use crate::replicaof::ownership;
+use crate::runtime::{housekeeping, member};
+use crate::state::Store;
+use crate::state::Stores;
 
 /// A running node.
 #[derive(Debug)]
@@ -147,12 +67,12 @@ fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
         let options = db_options(&config);
         return start_standalone(config, listeners, |dir| Ok(Store::open(dir, options)?));
     };
-    let address = listener::peer_address(&config, member.peer_address())?;
+    let address = net::peer_address(&config, member.peer_address())?;
     let member = member.listen(address.to_string());
 
     // Opening the node writes to the directory, so whatever can refuse the start comes first.
     member.validate()?;
-    super::planner::options(&config).validate()?;
+    crate::cluster::planner::options(&config).validate()?;
     let listeners = bind(&config, listeners)?;
     drop(monitor::Setup::new(&config)?);
     prepare_directory(&config, address)?;
@@ -215,7 +135,7 @@ fn db_options(config: &Config) -> DbOptions {
 /// The first problem found.
 pub fn check(config: &Config) -> Result<()> {
     listener::check(config)?;
-    super::planner::options(config).validate()?;
+    crate::cluster::planner::options(config).validate()?;
     monitor::Setup::check(config)?;
     node_options(config)?.map_or(Ok(()), |node| Ok(node.validate()?))
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use strandline_replication::{MemberRole, PeerStatus};
 
-use crate::runtime::server::Server;
+use crate::commands::Server;
 use strandline_node::ClusterStatus;
 
 /// The state that is kept between checks.

@@ -6,7 +6,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use strandline_server::config::{Config, Origin};
-use strandline_server::runtime::start::{Error, Node, start};
+use strandline_server::error::Error;
+use strandline_server::runtime::start::{Node, start};
 
 use crate::common::directory::Directory;
 

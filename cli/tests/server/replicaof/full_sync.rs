@@ -8,7 +8,7 @@ use std::sync::Arc;
 use strandline_engine::DbOptions;
 use strandline_server::config::{Config, Origin};
 use strandline_server::runtime::start::{Node, start_with};
-use strandline_server::runtime::store::Store;
+use strandline_server::state::Store;
 use strandline_wal::disk::{RealDisk, SyncMethod};
 
 use super::harness::{Process, client_of};

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use strandline_engine::DbOptions;
 use strandline_server::config::{Config, Origin};
 use strandline_server::runtime::start::{Node, start_with};
-use strandline_server::runtime::store::Store;
+use strandline_server::state::Store;
 use strandline_wal::Result;
 use strandline_wal::disk::{
     Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, SimulatedDisk, Submitted,

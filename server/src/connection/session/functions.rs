@@ -12,8 +12,8 @@ use strandline_redis::resp::Args;
 use super::error_text;
 use crate::connection::Connection;
 use crate::connection::admission::READ_ONLY;
-use crate::routing::NO_REPLICA;
-use crate::runtime::store::Store;
+use crate::state::Store;
+use crate::state::routing::NO_REPLICA;
 
 const NO_SLOTS: &str =
     "ERR this node has no slots; it will receive the libraries together with its first slots";

@@ -24,10 +24,11 @@ use strandline_redis::session::{OwnedArgs, Subscriber, Topic};
 use strandline_redis::state::reader::{Reader, Source};
 use tokio::sync::oneshot;
 
-use super::client::Client;
-use super::{Connection, Context};
-use crate::runtime::server::Server;
-use crate::runtime::store::Store;
+use super::Connection;
+use crate::commands::Context;
+use crate::commands::Server;
+use crate::state::Store;
+use crate::state::client::Client;
 
 /// The transaction and the subscriptions of one connection.
 #[derive(Debug, Default)]

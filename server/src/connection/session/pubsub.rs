@@ -12,8 +12,9 @@ use strandline_redis::session::{OwnedArgs, Subscriber, Topic};
 use tokio::io::AsyncReadExt;
 
 use super::Session;
-use crate::admin::Next;
-use crate::connection::{Connection, Context, OUTPUT_LEN_MAX, State, Step};
+use crate::commands::Context;
+use crate::commands::admin::Next;
+use crate::connection::{Connection, OUTPUT_LEN_MAX, State, Step};
 
 /// A line of `MONITOR` is cut off at about this many bytes.
 const MONITOR_LINE_LEN_MAX: usize = 1 << 20;

@@ -16,11 +16,13 @@ use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
 use super::error_text;
-use crate::admin::Next;
+use crate::cluster::relay;
+use crate::commands::admin::Next;
+use crate::commands::{self, Context};
 use crate::connection::admission::READ_ONLY;
-use crate::connection::{Connection, Context, Step};
-use crate::routing::{self, Miss, NO_REPLICA, Need, relay, slot_of_command};
-use crate::runtime::store::Store;
+use crate::connection::{Connection, Step};
+use crate::state::Store;
+use crate::state::routing::{Miss, NO_REPLICA, Need, slot_of_command};
 
 /// The interval at which a waiting command looks for its slot again.
 const WAIT_SLICE: Duration = Duration::from_millis(2);
@@ -202,7 +204,7 @@ impl Connection {
             let args = OwnedArgs::new(
                 [""].into_iter().chain(arguments.iter().map(|it| &it[..])).map(str::as_bytes),
             );
-            return match routing::commands::change_users(&self.server, opcode, args.args()).await {
+            return match commands::cluster::change_users(&self.server, opcode, args.args()).await {
                 Ok(reply) => {
                     if !reply.starts_with(b"-") {
                         self.state.login.mark_verified();
@@ -231,7 +233,7 @@ impl Connection {
         let mut reply = Reply::new(&mut bytes, self.state.protocol);
         let server = &self.server;
         let mut context = Context { server, client: &self.client, state: &mut self.state };
-        match routing::commands::execute(server, &mut context, args, &mut reply).await {
+        match commands::cluster::execute(server, &mut context, args, &mut reply).await {
             Ok(()) => self.output.extend_from_slice(&bytes),
             Err(failure) => self.answer_error(&error_text(&self.server, failure)),
         }

@@ -20,11 +20,12 @@ use strandline_redis::error::{CommandError, Result};
 use strandline_redis::resp::{Args, Protocol, Reply, parse_unsigned};
 use strandline_redis::session::{Broker, Invalidation};
 
-use crate::admin::Next;
+use crate::cluster::feeds::Feeds;
+use crate::commands::Context;
+use crate::commands::admin::Next;
 use crate::connection::batch::Role;
-use crate::connection::{Connection, Context, Step};
-use crate::routing::NO_REPLICA;
-use crate::routing::feeds::Feeds;
+use crate::connection::{Connection, Step};
+use crate::state::routing::NO_REPLICA;
 
 /// The most prefixes of one client, and their greatest length. Every change is compared with them.
 const PREFIXES_MAX: usize = 1024;

@@ -20,13 +20,14 @@ use strandline_redis::slots::Closed;
 use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 
 use super::{Session, error_text, into_error};
-use crate::admin::{self, Next};
+use crate::commands::Context;
+use crate::commands::admin::{self, Next};
 use crate::connection::batch::{Claim, Role, append_reply};
-use crate::connection::client::Client;
 use crate::connection::proposal::with_source;
-use crate::connection::{Connection, Context, Step, admission};
-use crate::routing::{CROSS_SLOT, Miss, NO_REPLICA, slot_of_command};
-use crate::runtime::scripts::NO_SCRIPT;
+use crate::connection::{Connection, Step, admission};
+use crate::state::client::Client;
+use crate::state::routing::{CROSS_SLOT, Miss, NO_REPLICA, slot_of_command};
+use crate::state::scripts::NO_SCRIPT;
 
 /// The maximum size of the watched keys of one connection in bytes.
 const WATCHES_LEN_MAX: usize = 8 << 20;

@@ -16,8 +16,8 @@ use strandline_node::clock;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
-use super::events::Record;
 use crate::config::{Config, ConfigError};
+use crate::state::events::Record;
 use script::Script;
 use webhook::Webhook;
 
@@ -170,7 +170,7 @@ mod tests {
 
     use super::*;
     use crate::config::Origin;
-    use crate::monitor::events::{Event, Events};
+    use crate::state::events::{Event, Events};
 
     fn script_channel(dir: &Path, body: &str) -> Channel {
         let path = dir.join("script");

@@ -16,7 +16,7 @@ use strandline_redis::session::OwnedArgs;
 
 use super::Site;
 use crate::connection::listener;
-use crate::runtime::server::Server;
+use crate::state::Server;
 
 /// Answers 401 unless the request may proceed.
 pub(super) async fn require(

@@ -14,11 +14,11 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use strandline_redis::commands::table::COMMANDS;
 
-use crate::monitor::events::Mode;
-use crate::monitor::histogram::{BOUNDS_US, Histogram};
 use crate::monitor::status::{Member, Snapshot};
-use crate::runtime::server::Server;
-use crate::runtime::store::Store;
+use crate::state::Server;
+use crate::state::Store;
+use crate::state::events::Mode;
+use crate::state::stats::histogram::{BOUNDS_US, Histogram};
 
 type Labels = Vec<(&'static str, String)>;
 

@@ -26,10 +26,12 @@ use tokio::task::JoinHandle;
 use super::history::Sample;
 use super::status::{Snapshot, exchange};
 use crate::config::Config;
-use crate::connection::listener::{self, tls::ClientTls};
-use crate::connection::socket::Stream;
-use crate::runtime::server::Server;
-use crate::runtime::start::{Error, Result};
+use crate::connection::listener;
+use crate::error::{Error, Result};
+use crate::net;
+use crate::net::socket::Stream;
+use crate::net::tls::ClientTls;
+use crate::state::Server;
 
 /// The most connections at once. A new one replaces the oldest, so idle connections cannot lock out
 /// a probe.
@@ -72,8 +74,8 @@ pub(super) fn address(config: &Config) -> Result<Option<SocketAddr>> {
     let resolved = config.get("http").to_socket_addrs().ok();
     let address = resolved.and_then(|all| all.min_by_key(SocketAddr::is_ipv6));
     let address = address.ok_or_else(|| config.invalid("http", "the host does not resolve"))?;
-    if listener::is_public(address.ip())
-        && crate::connection::auth::allows_anonymous(config)?
+    if net::is_public(address.ip())
+        && crate::state::auth::allows_anonymous(config)?
         && !listener::allows_open_access(config)
     {
         return Err(Error::Public(address));
@@ -97,7 +99,7 @@ pub(super) async fn serve(server: Arc<Server>, listener: TcpListener, tls: Optio
     if let Some(address) = address {
         tracing::info!("the dashboard is at http://{address}/");
     }
-    let is_public = address.is_none_or(|address| listener::is_public(address.ip()));
+    let is_public = address.is_none_or(|address| net::is_public(address.ip()));
     let router = router(Arc::new(Site { server, is_public, gathers: Semaphore::new(GATHERS_MAX) }));
     let mut connections: VecDeque<JoinHandle<()>> = VecDeque::new();
     loop {
@@ -111,7 +113,7 @@ pub(super) async fn serve(server: Arc<Server>, listener: TcpListener, tls: Optio
         }
         let service = TowerToHyperService::new(router.clone());
         let mut tls = tls.clone();
-        let allows_plain = !is_tls_only || !listener::is_public(remote.ip());
+        let allows_plain = !is_tls_only || !net::is_public(remote.ip());
         tls.iter_mut().for_each(|tls| tls.is_optional = allows_plain);
         let connection = async move {
             let stream = match tls {

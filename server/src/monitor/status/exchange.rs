@@ -13,9 +13,9 @@ use tokio::task::JoinSet;
 
 use super::NodeReport;
 use super::view::View;
-use crate::monitor::events::Record;
 use crate::monitor::history::Sample;
-use crate::runtime::server::Server;
+use crate::state::Server;
+use crate::state::events::Record;
 
 /// How long to wait for the other nodes. A frozen node must not freeze the dashboard.
 const ANSWER_MAX: Duration = Duration::from_millis(750);

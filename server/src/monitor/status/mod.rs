@@ -25,8 +25,8 @@ pub use problems::Problem;
 pub use report::{Certificate, Link, Member, NodeReport, ReplicaReport};
 use view::View;
 
-use super::events::Record;
-use crate::runtime::server::Server;
+use crate::state::Server;
+use crate::state::events::Record;
 
 /// The state of the cluster as one node sees it.
 #[derive(Clone, Debug, Default, Serialize)]

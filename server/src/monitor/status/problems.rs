@@ -6,7 +6,7 @@ use serde::Serialize;
 use strandline_replication::cluster::SLOT_COUNT;
 
 use super::{NodeReport, Snapshot};
-use crate::monitor::events::{Event, Mode, Record, Severity};
+use crate::state::events::{Event, Mode, Record, Severity};
 
 /// A replica that lacks this many bytes lags. Ordinary bursts stay far below it.
 const LAG_BYTES_MAX: u64 = 16 << 20;

@@ -9,12 +9,12 @@ use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::moves::Progress;
 use strandline_wal::Space;
 
-use crate::admin;
-use crate::monitor::events::Mode;
+use crate::commands::admin;
 use crate::monitor::history::Sample;
 use crate::replicaof::link_state::LinkState;
-use crate::runtime::server::Server;
-use crate::runtime::store::Store;
+use crate::state::Server;
+use crate::state::Store;
+use crate::state::events::Mode;
 
 /// A node's description of itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

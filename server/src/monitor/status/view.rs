@@ -5,7 +5,7 @@ use std::sync::Arc;
 use strandline_node::{GroupId, NodeId};
 use strandline_replication::cluster::{ClusterMap, Health, Liveness};
 
-use crate::runtime::server::Server;
+use crate::state::Server;
 
 /// The cluster map and the opinion of the failure detector.
 pub(super) struct View {

@@ -1,0 +1,8 @@
+//! The work of a server as a node of a cluster: joining one, moving slots, and passing messages and
+//! invalidations between the nodes.
+
+pub mod feeds;
+pub(crate) mod forming;
+pub mod moves;
+pub(crate) mod planner;
+pub(crate) mod relay;

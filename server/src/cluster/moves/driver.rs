@@ -1,0 +1,90 @@
+//! Runs a [`SlotManager`] for each sharded group that this node leads.
+//!
+//! The tasks run on the node's `services` thread, and read the store on its blocking pool.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use strandline_node::clock::Randomness;
+use strandline_node::{GroupId, Node};
+use strandline_redis::moves::{Action, SlotManager};
+use strandline_replication::cluster::MapChange;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::{sleep, timeout};
+
+use crate::state::Server;
+use crate::state::Store;
+
+/// The interval at which a change of leader is noticed.
+const PERIOD: Duration = Duration::from_millis(25);
+/// The interval at which an idle manager is asked although the map has not changed.
+const IDLE_PERIOD: Duration = Duration::from_millis(200);
+
+/// Starts the driver. It ends when the node is closed.
+pub(crate) fn start(server: &Arc<Server>, node: &Node) {
+    node.spawn(supervise(Arc::downgrade(server)));
+}
+
+fn is_responsible(store: &Store) -> bool {
+    let group = store.group();
+    store.redis().slots.ownership().is_some() && !group.is_closed() && group.status().is_leader
+}
+
+async fn supervise(weak: Weak<Server>) {
+    let mut tasks: BTreeMap<GroupId, JoinHandle<()>> = BTreeMap::new();
+    while let Some(stores) = weak.upgrade().map(|server| server.stores()) {
+        tasks.retain(|_, task| !task.is_finished());
+        for store in stores.into_iter().filter(|store| is_responsible(store)) {
+            tasks.entry(store.id()).or_insert_with(|| tokio::spawn(manage(weak.clone(), store)));
+        }
+        sleep(PERIOD).await;
+    }
+}
+
+/// Manages the slots of one group for as long as this node leads it.
+async fn manage(weak: Weak<Server>, store: Arc<Store>) {
+    let Some(node) = weak.upgrade().and_then(|server| server.node().cloned()) else { return };
+    let mut maps = node.watch_map();
+    let mut manager = SlotManager::new(store.id(), store.redis().clone(), Randomness::new().draw());
+    while is_responsible(&store)
+        && let Some(map) = node.map()
+        && let Some(rate) = weak.upgrade().map(|server| server.config().bytes("slot-move-rate"))
+    {
+        let own = store.clone();
+        let stepped = spawn_blocking(move || {
+            let action = manager.next(&map, own.db(), own.now_ms(), rate);
+            (manager, action)
+        });
+        let Ok((returned, action)) = stepped.await else { break };
+        manager = returned;
+        weak.upgrade().inspect(|server| server.moves.report(store.id(), manager.progress()));
+        match action {
+            Ok(Action::Propose(group, entry)) => {
+                manager.answered(node.propose_to(group, &entry).await.ok().as_deref());
+            }
+            Ok(Action::ChangeMap(change)) => end_move(&node, change).await,
+            Ok(Action::Wait(ms)) => sleep(Duration::from_millis(ms)).await,
+            Ok(Action::Idle) => drop(timeout(IDLE_PERIOD, maps.changed()).await),
+            Err(error) => {
+                tracing::error!(%error, group = %store.id(), "cancelling a slot move");
+                sleep(IDLE_PERIOD).await;
+            }
+        }
+    }
+    weak.upgrade().inspect(|server| server.moves.report(store.id(), None));
+}
+
+async fn end_move(node: &Node, change: MapChange) {
+    let (MapChange::EndMove { id, has_moved }, Some(before)) = (change.clone(), node.map()) else {
+        return;
+    };
+    if let Err(error) = node.change_map(change).await {
+        tracing::debug!(%error, id, "cannot record the end of a slot move yet");
+        return sleep(IDLE_PERIOD).await;
+    }
+    if let Some(order) = before.moves().find(|order| order.id == id) {
+        let outcome = if has_moved { "moved slots" } else { "cancelled a slot move" };
+        tracing::info!(id, slots = %order.slots, from = %order.from, to = %order.to, "{outcome}");
+    }
+}

@@ -1,0 +1,109 @@
+//! Moves slots between the groups of a sharded database.
+//!
+//! The cluster map lists the moves, whether the planner or an operator has asked for them. The
+//! `driver` runs a [`SlotManager`](strandline_redis::moves::SlotManager) for each group that this
+//! node leads, which carries them out.
+
+pub(crate) mod command;
+mod driver;
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use strandline_node::{GroupId, Node};
+use strandline_redis::moves::Progress;
+use strandline_replication::cluster::{ClusterMap, Database, MapChange, SlotSet};
+
+pub use command::parse_slots;
+pub(crate) use driver::start;
+
+use crate::state::Server;
+
+/// The moves that this node is carrying out.
+#[derive(Debug, Default)]
+pub struct Moves {
+    /// For each source, the id and the progress of its move.
+    running: Mutex<BTreeMap<GroupId, (u64, Progress)>>,
+}
+
+impl Moves {
+    /// Returns the progress of each move, by its id.
+    pub fn progress(&self) -> BTreeMap<u64, Progress> {
+        self.running().values().copied().collect()
+    }
+
+    fn report(&self, source: GroupId, progress: Option<(u64, Progress)>) {
+        match progress {
+            Some(progress) => self.running().insert(source, progress),
+            None => self.running().remove(&source),
+        };
+    }
+
+    fn running(&self) -> MutexGuard<'_, BTreeMap<GroupId, (u64, Progress)>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Moves slots of a database to the group `to`, and waits until that is done. Dropping the future
+/// does not cancel the move.
+///
+/// # Errors
+///
+/// The reason, without an error code, if the move could not be started or was cancelled.
+pub async fn move_slots(
+    server: &Server,
+    database: &str,
+    slots: SlotSet,
+    to: GroupId,
+) -> Result<(), String> {
+    let node = node_of(server)?;
+    let ids = start_moves(node, database, &slots, to).await?;
+    let mut maps = node.watch_map();
+    loop {
+        let map = node.map().ok_or(NO_MAP)?;
+        if ids.iter().all(|id| *id <= map.version && map.moves().all(|one| one.id != *id)) {
+            let left = slots.difference(&database_in(&map, database)?.slots.slots_of(to));
+            return match left.is_empty() {
+                true => Ok(()),
+                false => Err(format!("the move of slots {left} was cancelled; repeat the command")),
+            };
+        }
+        maps.changed().await.map_err(|_| "the node is shutting down")?;
+    }
+}
+
+/// Starts one move from each group that has some of `slots`, and returns their ids.
+async fn start_moves(
+    node: &Node,
+    database: &str,
+    slots: &SlotSet,
+    to: GroupId,
+) -> Result<Vec<u64>, String> {
+    let map = node.map().ok_or(NO_MAP)?;
+    let table = &database_in(&map, database)?.slots;
+    let unassigned = slots.difference(&table.assigned());
+    if !unassigned.is_empty() {
+        return Err(format!("slots {unassigned} belong to no group; use CLUSTER ADDSLOTS"));
+    }
+    let parts = table.groups().into_iter().filter(|from| *from != to);
+    let parts = parts.map(|from| (from, table.slots_of(from).intersection(slots)));
+    let starts: Vec<MapChange> = (parts.filter(|(_, slots)| !slots.is_empty()))
+        .map(|(from, slots)| MapChange::StartMove { slots, from, to })
+        .collect();
+    let mut newest = map.clone();
+    for start in starts {
+        newest = node.change_map(start).await.map_err(|error| error.to_string())?;
+    }
+    let started = database_in(&newest, database)?.moves.iter();
+    Ok(started.filter(|one| !one.slots.is_disjoint(slots)).map(|one| one.id).collect())
+}
+
+const NO_MAP: &str = "this node has not received the cluster map yet";
+
+fn node_of(server: &Server) -> Result<&Node, String> {
+    server.node().ok_or_else(|| "this node is not part of a cluster".to_owned())
+}
+
+fn database_in<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Database, String> {
+    map.databases.get(name).ok_or_else(|| format!("database {name} does not exist"))
+}

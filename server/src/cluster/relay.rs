@@ -1,0 +1,115 @@
+//! Carries the messages of `PUBLISH` in a sharded database to the subscribers on every node.
+//!
+//! No single log reaches all nodes, so a message is sent to each of them directly, as in Redis
+//! Cluster. It arrives at most once. A message from a transaction or script is sent by the group's
+//! leader when the entry is applied. Two successive leaders can both apply that entry, so it carries
+//! its position, and a node ignores positions that it has passed.
+//!
+//! See `docs/format/cluster-meet.md` for the encoding.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use strandline_node::{Index, Node, service};
+use strandline_redis::session::{Outlet, Topic};
+
+use crate::state::Server;
+use crate::state::Store;
+
+/// The group, the index and the number of a message within its entry. The group is 0 for a message
+/// that is not from a log.
+type Position = [u64; 3];
+
+/// Sends a message to the subscribers on all nodes. Returns the number of those on this node.
+pub(crate) fn publish(server: &Server, database: &str, channel: &[u8], payload: &[u8]) -> usize {
+    if let Some(node) = server.node() {
+        send(node, &encode([0; 3], [database.as_bytes(), channel, payload]), false);
+    }
+    server.broker_of(database).publish(Topic::Channel, channel, payload)
+}
+
+fn send(node: &Node, message: &[u8], includes_own: bool) {
+    let Some(map) = node.map() else { return };
+    for peer in map.nodes.keys().filter(|peer| includes_own || **peer != node.id()) {
+        // A node that is down or too slow misses the message.
+        node.notify(*peer, service::PUBSUB, message.to_vec());
+    }
+}
+
+/// Starts to deliver the messages that arrive from other nodes.
+pub(crate) fn listen(server: &Arc<Server>, node: &Node) {
+    let (server, newest) = (Arc::downgrade(server), Mutex::new(BTreeMap::new()));
+    node.serve(service::PUBSUB, move |_, message| {
+        if let Some((server, (position, database, channel, payload))) =
+            server.upgrade().zip(decode(&message))
+            && is_new(&mut newest.lock().unwrap_or_else(PoisonError::into_inner), position)
+        {
+            server.broker_of(database).publish(Topic::Channel, channel, payload);
+        }
+        std::future::ready(Ok(Vec::new()))
+    });
+}
+
+fn is_new(newest: &mut BTreeMap<u64, Position>, position: Position) -> bool {
+    let last = newest.entry(position[0]).or_default();
+    let is_new = position[0] == 0 || position > *last;
+    *last = position.max(*last);
+    is_new
+}
+
+/// Returns the outlet through which a replica of a sharded database publishes.
+pub(crate) fn outlet(server: Weak<Server>, store: &Arc<Store>) -> Outlet {
+    let (group, database, store) = (store.id(), store.database().to_owned(), Arc::downgrade(store));
+    let publish = move |index: Index, number: u64, channel: &[u8], payload: &[u8]| {
+        let server = server.upgrade();
+        if let Some(node) = server.as_ref().and_then(|server| server.node()) {
+            let parts = [database.as_bytes(), channel, payload];
+            // Only one leader sends a message that is not logged.
+            let position = if index == Index(0) { [0; 3] } else { [group.0, index.0, number] };
+            send(node, &encode(position, parts), true);
+        }
+    };
+    Outlet {
+        is_leader: Box::new(move || store.upgrade().is_some_and(|store| store.is_leader())),
+        publish: Box::new(publish),
+    }
+}
+
+fn encode(position: Position, [database, channel, payload]: [&[u8]; 3]) -> Vec<u8> {
+    let numbers = position.into_iter().chain([database.len() as u64, channel.len() as u64]);
+    let mut message: Vec<u8> = numbers.flat_map(u64::to_le_bytes).collect();
+    [database, channel, payload].into_iter().for_each(|part| message.extend_from_slice(part));
+    message
+}
+
+fn decode(mut message: &[u8]) -> Option<(Position, &str, &[u8], &[u8])> {
+    let mut numbers = [0; 5];
+    for number in &mut numbers {
+        let (bytes, rest) = message.split_first_chunk()?;
+        (*number, message) = (u64::from_le_bytes(*bytes), rest);
+    }
+    let [group, index, number, database_len, channel_len] = numbers;
+    let (database, rest) = message.split_at_checked(database_len.try_into().ok()?)?;
+    let (channel, payload) = rest.split_at_checked(channel_len.try_into().ok()?)?;
+    Some(([group, index, number], str::from_utf8(database).ok()?, channel, payload))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_round_trips_and_a_truncated_one_is_ignored() {
+        let message = encode([1, 2, 3], [b"default", b"news", b""]);
+        assert_eq!(decode(&message), Some(([1, 2, 3], "default", &b"news"[..], &b""[..])));
+        assert!((0..message.len()).all(|len| decode(&message[..len]).is_none()));
+    }
+
+    #[test]
+    fn a_message_that_two_leaders_send_is_delivered_once() {
+        let mut newest = BTreeMap::new();
+        let sent = [[1, 5, 0], [1, 5, 1], [1, 5, 0], [1, 5, 1], [2, 5, 0], [0, 0, 0], [0, 0, 0]];
+        let delivered = sent.map(|position| is_new(&mut newest, position));
+        assert_eq!(delivered, [true, true, false, false, true, true, true]);
+    }
+}

@@ -1,0 +1,393 @@
+//! `INFO`: server statistics, under the field names that Redis clients and tools expect.
+
+use std::fmt::Write;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::connection::REDIS_VERSION;
+use super::table::COMMANDS;
+use super::{Next, replication};
+use strandline_wal::Space;
+
+use crate::commands::Context;
+use crate::commands::Server;
+use crate::state::Store;
+use strandline_node::clock;
+use strandline_redis::encoding::databases::DATABASE_COUNT;
+use strandline_redis::error::Failure;
+use strandline_redis::resp::{Args, Reply};
+use strandline_redis::session::Topic;
+
+use Section::{Keyspace, OfClient, OfServer};
+
+/// The client that asks, as far as the description of the server depends on it.
+#[derive(Clone, Copy)]
+pub(crate) struct Audience<'a> {
+    pub(crate) server: &'a Server,
+    /// The name of its database.
+    pub(crate) database: &'a str,
+    pub(crate) is_tls: bool,
+    /// Whether it is connected to `forward-port`, which looks like one standalone master.
+    pub(crate) is_forwarded: bool,
+}
+
+impl<'a> Audience<'a> {
+    pub(crate) fn of(connection: &'a Context<'_>) -> Self {
+        let (server, route) = (connection.server, &connection.state.route);
+        let is_forwarded = connection.state.proxy.is_some();
+        Self { server, database: route.database(), is_tls: route.is_tls(), is_forwarded }
+    }
+
+    fn sees_shards(&self) -> bool {
+        self.server.is_sharded(self.database) && !self.is_forwarded
+    }
+}
+
+/// Writes one section.
+enum Section {
+    OfServer(fn(&Server, &mut String) -> std::fmt::Result),
+    /// This depends on the port or the database of the connection.
+    OfClient(fn(Audience<'_>, &mut String) -> std::fmt::Result),
+    Keyspace,
+}
+
+/// The sections in output order. The flag marks the sections shown by default.
+const SECTIONS: &[(&str, bool, Section)] = &[
+    ("server", true, OfClient(server)),
+    ("clients", true, OfServer(clients)),
+    ("memory", true, OfServer(memory)),
+    ("persistence", true, OfServer(persistence)),
+    ("stats", true, OfServer(stats)),
+    ("replication", true, OfClient(replication::info)),
+    ("cpu", true, OfServer(cpu)),
+    ("modules", true, OfServer(modules)),
+    ("commandstats", false, OfServer(commandstats)),
+    ("errorstats", true, OfServer(errorstats)),
+    ("strandline", true, OfServer(strandline)),
+    ("cluster", true, OfClient(cluster)),
+    ("sentinel", false, OfServer(crate::commands::sentinel::info)),
+    ("keyspace", true, Keyspace),
+];
+
+/// `INFO [section ...]`
+pub(super) fn info(
+    connection: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<Next, Failure> {
+    if connection.state.proxy.is_some() && is_asked(args, "keyspace", true) {
+        return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
+    }
+    reply.verbatim(&info_text(Audience::of(connection), args, None));
+    Ok(Next::Continue)
+}
+
+fn is_asked(args: Args<'_>, section: &str, is_default: bool) -> bool {
+    let asked = |word: &str| (1..args.len()).any(|at| args.is(at, word));
+    let defaults = args.len() == 1 || asked("default");
+    asked("all") || asked("everything") || asked(section) || defaults && is_default
+}
+
+/// Returns the reply to `INFO`. `keys` replaces this node's numbers by those of the whole database.
+pub(crate) fn info_text(
+    audience: Audience<'_>,
+    args: Args<'_>,
+    keys: Option<&[(u64, u64)]>,
+) -> String {
+    let mut text = String::new();
+    for (name, is_default, section) in SECTIONS {
+        if is_asked(args, name, *is_default) {
+            if !text.is_empty() {
+                text.push_str("\r\n");
+            }
+            let title = name[..1].to_uppercase() + &name[1..];
+            let title = if *name == "cpu" { "CPU" } else { &title };
+            // Writing to a string cannot fail.
+            let _ = write!(text, "# {title}\r\n");
+            let _ = match section {
+                OfServer(write) => write(audience.server, &mut text),
+                OfClient(write) => write(audience, &mut text),
+                Keyspace => keyspace(audience, keys, &mut text),
+            };
+        }
+    }
+    text
+}
+
+fn server(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    let server = audience.server;
+    let uptime_s = server.started.elapsed().as_secs();
+    let port = if audience.is_forwarded {
+        server.config().number("forward-port")
+    } else {
+        server.addresses().first().map_or(0, |address| address.port().into())
+    };
+    write!(out, "redis_version:{REDIS_VERSION}\r\n")?;
+    write!(out, "redis_git_sha1:00000000\r\nredis_git_dirty:0\r\nredis_build_id:0\r\n")?;
+    let mode = if audience.sees_shards() { "cluster" } else { "standalone" };
+    write!(out, "redis_mode:{mode}\r\n")?;
+    write!(out, "strandline_version:{}\r\n", env!("CARGO_PKG_VERSION"))?;
+    write!(out, "os:{} {}\r\n", std::env::consts::OS, std::env::consts::ARCH)?;
+    write!(out, "arch_bits:{}\r\nmultiplexing_api:epoll\r\n", usize::BITS)?;
+    write!(out, "process_id:{}\r\nprocess_supervised:no\r\n", std::process::id())?;
+    write!(out, "run_id:{}\r\ntcp_port:{port}\r\n", server.run_id)?;
+    write!(out, "server_time_usec:{}\r\n", clock::now_us())?;
+    write!(out, "uptime_in_seconds:{uptime_s}\r\nuptime_in_days:{}\r\n", uptime_s / 86400)?;
+    write!(out, "hz:10\r\nconfigured_hz:10\r\nlru_clock:0\r\nexecutable:\r\nconfig_file:\r\n")?;
+    write!(out, "io_threads_active:1\r\n")
+}
+
+fn clients(server: &Server, out: &mut String) -> std::fmt::Result {
+    let clients_max = server.live.clients_max.load(Ordering::Relaxed);
+    write!(out, "connected_clients:{}\r\ncluster_connections:0\r\n", server.clients.count())?;
+    write!(out, "maxclients:{clients_max}\r\nclient_recent_max_input_buffer:0\r\n")?;
+    let clients = server.clients.all();
+    let blocked = clients.iter().filter(|client| client.activity().waiter.is_some()).count();
+    write!(out, "client_recent_max_output_buffer:0\r\nblocked_clients:{blocked}\r\n")?;
+    let tracking = clients.iter().filter(|client| client.activity().tracking.is_some()).count();
+    write!(out, "tracking_clients:{tracking}\r\nclients_in_timeout_table:0\r\n")
+}
+
+/// Returns the resident memory of the process, or 0 if the system does not report it.
+pub(crate) fn resident_bytes() -> u64 {
+    let Ok(text) = std::fs::read_to_string("/proc/self/statm") else { return 0 };
+    let pages: u64 = text.split(' ').nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0);
+    pages * u64::try_from(rustix::param::page_size()).unwrap_or(0)
+}
+
+/// Returns the highest resident memory so far, or 0 if the system does not report it.
+fn peak_resident_bytes() -> u64 {
+    let text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let kib = text.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
+    kib.and_then(|kib| kib.trim().parse::<u64>().ok()).unwrap_or(0) * 1024
+}
+
+fn memory(server: &Server, out: &mut String) -> std::fmt::Result {
+    let bytes = resident_bytes();
+    write!(out, "number_of_cached_scripts:{}\r\n", server.scripts.cached_count())?;
+    write!(out, "used_memory:{bytes}\r\nused_memory_human:{}M\r\n", bytes >> 20)?;
+    write!(out, "used_memory_rss:{bytes}\r\nused_memory_rss_human:{}M\r\n", bytes >> 20)?;
+    let peak = peak_resident_bytes().max(bytes);
+    write!(out, "used_memory_peak:{peak}\r\nused_memory_peak_human:{}M\r\n", peak >> 20)?;
+    write!(out, "used_memory_lua:0\r\n")?;
+    let budget = server.config().memory_budget();
+    // All stores share one budget.
+    let usage = |store: &Arc<Store>| Some(store.db().memory_budget()?.usage().total());
+    let engine = server.stores().first().and_then(usage).unwrap_or(0);
+    write!(out, "used_memory_engine:{engine}\r\n")?;
+    write!(out, "maxmemory:{budget}\r\n")?;
+    write!(out, "maxmemory_human:{}M\r\nmaxmemory_policy:noeviction\r\n", budget >> 20)?;
+    write!(out, "mem_fragmentation_ratio:1.00\r\nmem_allocator:system\r\n")?;
+    write!(out, "active_defrag_running:0\r\nlazyfree_pending_objects:0\r\n")
+}
+
+fn persistence(server: &Server, out: &mut String) -> std::fmt::Result {
+    let is_failing = |store: &Store| store.group().failure().is_some() || store.is_disk_full();
+    let status = if server.stores().iter().any(|store| is_failing(store)) { "err" } else { "ok" };
+    write!(out, "loading:0\r\nasync_loading:0\r\nrdb_changes_since_last_save:0\r\n")?;
+    backups(server, out)?;
+    write!(out, "rdb_current_bgsave_time_sec:-1\r\nrdb_saves:0\r\n")?;
+    write!(out, "aof_enabled:1\r\naof_rewrite_in_progress:0\r\naof_rewrite_scheduled:0\r\n")?;
+    write!(out, "aof_last_rewrite_time_sec:-1\r\naof_current_rewrite_time_sec:-1\r\n")?;
+    write!(out, "aof_last_bgrewrite_status:ok\r\naof_last_write_status:{status}\r\n")?;
+    scrubbing(server, out)?;
+    server.main_store().map_or(Ok(()), |store| log(&store.db().stats().1, out))
+}
+
+/// Describes the scrubbing of all groups, and the corruption that is known in their files.
+fn scrubbing(server: &Server, out: &mut String) -> std::fmt::Result {
+    let stores = server.stores();
+    let dbs = || stores.iter().map(|store| store.db());
+
+    let bytes: u64 = dbs().map(|db| db.stats().0.scrubbed_bytes).sum();
+    let passes = dbs().map(|db| db.scrub_passes()).min().unwrap_or(0);
+    write!(out, "scrubbed_bytes:{bytes}\r\nscrub_passes:{passes}\r\n")?;
+
+    // Clients split a value that contains commas into fields.
+    let as_value = |text: String| text.replace(['\r', '\n'], " ").replace(',', ";");
+    let first = dbs().flat_map(|db| db.findings()).next();
+    let first = first.map_or("none".into(), |error| as_value(error.to_string()));
+    write!(out, "corruption:{first}\r\n")
+}
+
+/// Describes the backups in `backup-to`, partly in the fields that Redis has for RDB files.
+fn backups(server: &Server, out: &mut String) -> std::fmt::Result {
+    let status = crate::backup::status(server);
+    write!(out, "backup_enabled:{}\r\n", u8::from(status.is_some()))?;
+    let crate::backup::Status { last_backup_ms, last_archive_ms, error } =
+        status.unwrap_or_default();
+    let result = if error.is_some() { "err" } else { "ok" };
+    let error = error.unwrap_or_default().replace(['\r', '\n'], " ");
+    write!(
+        out,
+        "backup_archived_time:{}\r\nbackup_last_error:{error}\r\n",
+        last_archive_ms / 1000
+    )?;
+    write!(out, "rdb_bgsave_in_progress:{}\r\n", u8::from(server.backups.is_job_running()))?;
+    write!(out, "rdb_last_save_time:{}\r\n", last_backup_ms / 1000)?;
+    write!(out, "rdb_last_bgsave_status:{result}\r\nrdb_last_bgsave_time_sec:-1\r\n")
+}
+
+/// Writes the log's counters. Sizes are in bytes and times in microseconds.
+fn log(log: &strandline_wal::Stats, out: &mut String) -> std::fmt::Result {
+    let sync_method = log.sync_method.map_or("none", strandline_wal::disk::SyncMethod::name);
+    let space = if log.space == Space::Full { "full" } else { "ok" };
+    write!(
+        out,
+        "wal_sync_method:{sync_method}\r\nlog_space:{space}\r\nlog_preallocated_segments:{}\r\n",
+        log.preallocated_segments
+    )?;
+    write!(out, "log_segments:{}\r\nlog_depth:{}\r\n", log.segments_in_use, log.depth)?;
+    write!(out, "log_depth_max_seen:{}\r\nlog_pending:{}\r\n", log.depth_max, log.pending_bytes)?;
+    write!(out, "log_syncs:{}\r\nlog_groups:{}\r\n", log.syncs, log.groups)?;
+    write!(
+        out,
+        "log_groups_idle:{}\r\nlog_groups_size:{}\r\n",
+        log.submitted_idle, log.submitted_size
+    )?;
+    write!(out, "log_groups_age:{}\r\nlog_rewrites:{}\r\n", log.submitted_age, log.rewrites)?;
+    write!(out, "log_payload:{}\r\nlog_written:{}\r\n", log.payload_bytes, log.device_bytes)?;
+    for (name, values) in [("sync_us", &log.sync_micros), ("group_bytes", &log.group_bytes)] {
+        for (part, percent) in [("p50", 50.0), ("p99", 99.0), ("p99_9", 99.9)] {
+            write!(out, "log_{name}_{part}:{}\r\n", values.percentile(percent))?;
+        }
+        write!(out, "log_{name}_max:{}\r\n", values.max())?;
+    }
+    Ok(())
+}
+
+fn stats(server: &Server, out: &mut String) -> std::fmt::Result {
+    let stats = &server.stats;
+    let counters = [
+        ("total_connections_received", &stats.connections),
+        ("rejected_connections", &stats.rejected_connections),
+        ("total_net_input_bytes", &stats.input_bytes),
+        ("total_net_output_bytes", &stats.output_bytes),
+        ("expired_keys", &stats.expired_keys),
+        ("keyspace_hits", &stats.hits),
+        ("keyspace_misses", &stats.misses),
+        ("total_error_replies", &stats.errors),
+        ("unknown_outcomes", &stats.unknown_outcomes),
+        ("evicted_clients", &stats.evicted_clients),
+        ("instantaneous_ops_per_sec", &stats.calls_per_second),
+    ];
+    write!(out, "total_commands_processed:{}\r\n", stats.calls())?;
+    for (name, counter) in counters {
+        write!(out, "{name}:{}\r\n", counter.load(Ordering::Relaxed))?;
+    }
+    write!(out, "evicted_keys:0\r\n")?;
+    let tracked = server.broker.tracking().counts();
+    write!(
+        out,
+        "tracking_total_keys:{}\r\ntracking_total_items:{}\r\n",
+        tracked.keys, tracked.items
+    )?;
+    write!(out, "tracking_total_prefixes:{}\r\n", tracked.prefixes)?;
+    write!(out, "sync_full:0\r\nsync_partial_ok:0\r\nsync_partial_err:0\r\n")?;
+    write!(out, "expired_stale_perc:0.00\r\nexpire_cycle_cpu_milliseconds:0\r\n")?;
+    let [channels, patterns, shards] = Topic::ALL.map(|topic| server.broker.name_count(topic));
+    write!(out, "pubsub_channels:{channels}\r\npubsub_patterns:{patterns}\r\n")?;
+    write!(out, "pubsubshard_channels:{shards}\r\nlatest_fork_usec:0\r\n")
+}
+
+/// Writes the user and system CPU time in seconds.
+fn cpu(_: &Server, out: &mut String) -> std::fmt::Result {
+    /// The unit of CPU times in `/proc`.
+    const TICKS_PER_SECOND: u32 = 100;
+    let text = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    let fields = text.rsplit_once(") ").map_or("", |(_, rest)| rest);
+    let seconds = |at: usize| {
+        let ticks: u32 = fields.split(' ').nth(at).and_then(|text| text.parse().ok()).unwrap_or(0);
+        f64::from(ticks) / f64::from(TICKS_PER_SECOND)
+    };
+    write!(out, "used_cpu_sys:{:.6}\r\nused_cpu_user:{:.6}\r\n", seconds(12), seconds(11))?;
+    write!(out, "used_cpu_sys_children:0.000000\r\nused_cpu_user_children:0.000000\r\n")
+}
+
+fn modules(_: &Server, _: &mut String) -> std::fmt::Result {
+    Ok(())
+}
+
+fn commandstats(server: &Server, out: &mut String) -> std::fmt::Result {
+    for (command, stats) in COMMANDS.iter().zip(&server.stats.commands) {
+        let calls = stats.calls.load(Ordering::Relaxed);
+        let rejected = stats.rejected.load(Ordering::Relaxed);
+        let failed = stats.failed.load(Ordering::Relaxed);
+        if calls + rejected == 0 {
+            continue;
+        }
+        let nanoseconds = stats.nanoseconds.load(Ordering::Relaxed);
+        let each = nanoseconds / calls.max(1);
+        write!(
+            out,
+            "cmdstat_{}:calls={calls},usec={},usec_per_call={}.{:02},rejected_calls={rejected},\
+             failed_calls={failed}\r\n",
+            command.name,
+            nanoseconds / 1000,
+            each / 1000,
+            each % 1000 / 10,
+        )?;
+    }
+    Ok(())
+}
+
+fn errorstats(server: &Server, out: &mut String) -> std::fmt::Result {
+    let codes = server.stats.error_codes();
+    codes.iter().try_for_each(|(code, count)| write!(out, "errorstat_{code}:count={count}\r\n"))
+}
+
+/// Writes the fields that have no Redis equivalent.
+fn strandline(server: &Server, out: &mut String) -> std::fmt::Result {
+    let ((mode, cause), counters) = (server.monitor.mode(), &server.overload.counters);
+    write!(out, "service_mode:{}\r\nservice_mode_cause:{cause}\r\n", mode.name())?;
+    for (name, counter) in
+        [("delayed", &counters.delayed), ("limited", &counters.limited), ("shed", &counters.shed)]
+    {
+        write!(out, "{name}_commands:{}\r\n", counter.load(Ordering::Relaxed))?;
+    }
+    let Some(store) = server.main_store() else { return Ok(()) };
+    let (engine, stores) = (store.db().stats().0, server.stores());
+    let stopped = stores.iter().find_map(|store| store.group().failure());
+    let stopped = stopped.unwrap_or("").replace(['\r', '\n'], " ");
+    let all: Vec<_> = stores.iter().map(|store| store.db().stats()).collect();
+    let stored_bytes: u64 = all.iter().map(|(engine, _)| engine.stored_bytes()).sum();
+    let is_full = all.iter().any(|(_, wal)| wal.space == Space::Full);
+
+    write!(out, "durability:{:?}\r\n", store.group().durability())?;
+    write!(
+        out,
+        "applied_index:{}\r\ndurable_index:{}\r\n",
+        store.db().applied(),
+        store.db().durable()
+    )?;
+    let values = engine.values;
+    write!(out, "stored_bytes:{stored_bytes}\r\n")?;
+    write!(out, "value_files:{}\r\nvalue_file_bytes:{}\r\n", values.files, values.bytes)?;
+    write!(out, "value_live_bytes:{}\r\n", values.live_bytes)?;
+    write!(out, "value_garbage_bytes:{}\r\n", values.garbage_bytes)?;
+    write!(out, "value_file_rewrites:{}\r\n", engine.rewrites)?;
+    let (hits, misses) = store.redis().cache.hits_and_misses();
+    write!(out, "cache_hits:{hits}\r\ncache_misses:{misses}\r\n")?;
+    write!(out, "log_full:{}\r\nstopped:{stopped}\r\n", u8::from(is_full))
+}
+
+fn cluster(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    write!(out, "cluster_enabled:{}\r\n", u8::from(audience.sees_shards()))
+}
+
+fn keyspace(
+    audience: Audience<'_>,
+    whole: Option<&[(u64, u64)]>,
+    out: &mut String,
+) -> std::fmt::Result {
+    let stores = audience.server.serving(audience.database);
+    for number in 0..DATABASE_COUNT {
+        let parts = stores.iter().map(|store| store.redis().directory.get(number));
+        let own = parts.fold((0, 0), |sum, it| (sum.0 + it.keys, sum.1 + it.expires));
+        let (keys, expires) = whole.map_or(own, |whole| whole[number]);
+        if keys > 0 {
+            write!(out, "db{number}:keys={keys},expires={expires},avg_ttl=0\r\n")?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,167 @@
+//! `MEMBER`: lists and changes the cluster's members. `strandline cluster` uses it.
+//!
+//! ```text
+//! MEMBER LIST                              one line per node
+//! MEMBER ADD ID=HOST:PORT@PEERPORT[+witness] [PROXY]
+//! MEMBER REMOVE ID                         repeat it until the node is no longer listed
+//! MEMBER MOVE ... and MEMBER CANCEL ID     see the module `moves`
+//! MEMBER TRANSFER [HOST:PORT]              hands over the groups that this node leads
+//! MEMBER MODE ...                          see the module `mode`
+//! MEMBER PROGRESS ID                       the data that has yet to move; empty at the end
+//! ```
+//!
+//! Any node accepts a change, and replies once it is in the cluster map. The leader then follows the
+//! map, and `LIST` shows its progress. Repeating a change is harmless.
+
+use std::fmt::Write;
+
+use strandline_replication::{MemberRole, PeerState, PeerStatus, Role, Status};
+
+use super::Next;
+use crate::commands::Context;
+use strandline_node::TICK;
+use strandline_node::cluster::{MapChange, NodeEntry};
+use strandline_node::{NodeId, NodeInfo, NodeList};
+use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::resp::{Args, Reply};
+
+/// `MEMBER LIST | ADD node | REMOVE id | PROGRESS id`
+pub(super) fn member(
+    connection: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<Next, Failure> {
+    if (args.is(1, "move") || args.is(1, "cancel")) && connection.server.node().is_some() {
+        return Ok(Next::ChangeMap(crate::cluster::moves::command::parse(args)?));
+    }
+    if args.is(1, "transfer") && args.len() <= 3 {
+        return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
+    }
+    if args.is(1, "recover") {
+        return super::recover::parse(args);
+    }
+    if args.is(1, "mode") {
+        return super::mode::mode(connection.server, args, reply);
+    }
+    let standalone = || CommandError::other("ERR this node is standalone: it has no cluster");
+    connection.server.node().ok_or_else(standalone)?;
+    if args.is(1, "list") && args.len() == 2 {
+        let cluster = connection.state.route.require()?.group().status().cluster;
+        let cluster = cluster.ok_or_else(standalone)?;
+        let lines = lines(&cluster.nodes, &cluster.replica);
+        reply.array(lines.len());
+        lines.iter().for_each(|line| reply.bulk(line.as_bytes()));
+        return Ok(Next::Continue);
+    }
+    let change = match args.len() {
+        3 if args.is(1, "add") => MapChange::AddMember(node(args.at(2))?),
+        4 if args.is(1, "add") && args.is(3, "proxy") => add_proxy(node(args.at(2))?)?,
+        3 if args.is(1, "progress") => return Ok(Next::Progress(id(args.at(2))?)),
+        3 if args.is(1, "remove") => MapChange::RemoveMember(id(args.at(2))?),
+        _ => {
+            let text = "ERR MEMBER LIST | ADD ID=HOST:PORT@PEERPORT[+witness] [PROXY] | REMOVE ID | PROGRESS ID | TRANSFER [HOST:PORT] | MODE";
+            return Err(CommandError::other(text).into());
+        }
+    };
+    Ok(Next::ChangeMap(change))
+}
+
+fn node(argument: &[u8]) -> Result<NodeInfo, CommandError> {
+    let node = NodeInfo::parse(&String::from_utf8_lossy(argument));
+    node.map_err(|error| CommandError::Other(format!("ERR {error}").into()))
+}
+
+fn add_proxy(node: NodeInfo) -> Result<MapChange, CommandError> {
+    let NodeInfo { id, address, peer_address, is_witness: false } = node else {
+        return Err(CommandError::other("ERR a proxy has no replicas, so it cannot be a witness"));
+    };
+    let entry = NodeEntry { address, peer_address, is_proxy: true, ..NodeEntry::default() };
+    Ok(MapChange::AddNode { id, entry })
+}
+
+pub(super) fn id(argument: &[u8]) -> Result<NodeId, CommandError> {
+    let id = std::str::from_utf8(argument).ok().and_then(|text| text.parse().ok());
+    match id {
+        Some(id) if id > 0 => Ok(NodeId(id)),
+        _ => Err(CommandError::other("ERR a node id must be 1 or more")),
+    }
+}
+
+/// Returns one `name=value,...` line for each member and each other known node.
+fn lines(nodes: &NodeList, status: &Status) -> Vec<String> {
+    let mut ids: Vec<NodeId> = nodes.all().map(|node| node.id).collect();
+    ids.extend(status.membership.members.iter().map(|member| NodeId::hosting(member.id)));
+    ids.sort_unstable();
+    ids.dedup();
+    let line = |id: &NodeId| {
+        let member = status.membership.on_node(*id);
+        let peer = status.peers.iter().find(|peer| member.is_some_and(|it| it.id == peer.id));
+        line(*id, nodes.get(*id), status, peer)
+    };
+    ids.iter().map(line).collect()
+}
+
+fn line(id: NodeId, node: Option<&NodeInfo>, status: &Status, peer: Option<&PeerStatus>) -> String {
+    let (address, peer_address) =
+        node.map_or(("", ""), |node| (node.address.as_str(), node.peer_address.as_str()));
+    let role = match status.membership.on_node(id).map(|member| member.role) {
+        Some(MemberRole::Voter) => "voter",
+        Some(MemberRole::Learner) => "learner",
+        Some(MemberRole::Witness) => "witness",
+        None if status.membership.outgoing.iter().any(|it| NodeId::hosting(*it) == id) => "leaving",
+        None => "none",
+    };
+    let leads = u8::from(status.leader.map(NodeId::hosting) == Some(id));
+    let mut line =
+        format!("id={id},address={address},peer_address={peer_address},role={role},leads={leads}");
+    // Writing to a string cannot fail.
+    if id == NodeId::hosting(status.id) && status.role == Role::Leader {
+        let _ = write!(line, ",state=online,matched={},lag_entries=0,lag_bytes=0", status.durable);
+        let _ = write!(line, ",lag_ms=0");
+    }
+    if let Some(peer) = peer {
+        let lag_ms = peer.lag_ticks.saturating_mul(u64::try_from(TICK.as_millis()).unwrap_or(1));
+        let _ = write!(line, ",state={},matched={}", state(peer), peer.matched);
+        let _ = write!(line, ",lag_entries={},lag_bytes={}", peer.lag_entries, peer.lag_bytes);
+        let _ = write!(line, ",lag_ms={lag_ms},state_corrupt={}", u8::from(peer.is_corrupt));
+        if let Some(transfer) = peer.sending {
+            let (sent, all) = (transfer.bytes, transfer.bytes_total);
+            let _ = write!(line, ",snapshot_sent={sent},snapshot_bytes={all}");
+        }
+    }
+    if id == NodeId::hosting(status.id) {
+        let _ = write!(
+            line,
+            ",recovery_status={}",
+            super::replication::recovery_status(status.recovery_status)
+        );
+        let _ = write!(line, ",state_corrupt={}", u8::from(status.state_corruption.is_some()));
+        if let Some(transfer) = status.receiving {
+            let (received, all) = (transfer.bytes, transfer.bytes_total);
+            let reused = transfer.bytes_reused;
+            let _ = write!(line, ",snapshot_received={received},snapshot_bytes={all}");
+            let _ = write!(line, ",snapshot_reused={reused}");
+        }
+    }
+    line
+}
+
+/// Returns the leader's replication state for a peer, in one word.
+pub(crate) fn state(peer: &PeerStatus) -> &'static str {
+    match (peer.is_active, peer.state) {
+        (false, _) => "offline",
+        (true, PeerState::Snapshotting) => "snapshot",
+        (true, _) => "online",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_ids_must_be_positive_integers() {
+        assert_eq!(id(b"7").ok(), Some(NodeId(7)));
+        assert!(id(b"0").is_err() && id(b"x").is_err());
+    }
+}

@@ -1,0 +1,59 @@
+//! `MEMBER RECOVER`: the server's side of `strandline cluster recover`.
+//!
+//! ```text
+//! MEMBER RECOVER                    what a recovery would do, as JSON
+//! MEMBER RECOVER CONFIRM [ID ...]   does it, if exactly these nodes do not answer
+//! ```
+
+use std::collections::BTreeSet;
+
+use serde_json::json;
+use strandline_node::NodeId;
+use strandline_node::cluster::{GroupRecovery, RecoveryPlan};
+use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::resp::Args;
+
+use super::Next;
+use super::member::id;
+use crate::commands::Server;
+
+pub(super) fn parse(args: Args<'_>) -> Result<Next, Failure> {
+    if args.len() == 2 {
+        return Ok(Next::Recover(None));
+    }
+    if !args.is(2, "confirm") {
+        return Err(CommandError::other("ERR MEMBER RECOVER [CONFIRM [ID ...]]").into());
+    }
+    let lost = (3..args.len()).map(|at| id(args.at(at))).collect::<Result<_, _>>()?;
+    Ok(Next::Recover(Some(lost)))
+}
+
+/// Plans a recovery, and carries it out if `lost` confirms it. Returns the plan or an error reply.
+pub(crate) async fn run(server: &Server, lost: Option<BTreeSet<NodeId>>) -> Result<String, String> {
+    let node = server.node().ok_or("ERR this node is standalone: it has no cluster")?;
+    let plan = match lost {
+        Some(lost) => node.recover(&lost).await,
+        None => node.plan_recovery().await,
+    };
+    plan.map(|plan| describe(&plan).to_string()).map_err(|error| format!("ERR {error}"))
+}
+
+fn describe(plan: &RecoveryPlan) -> serde_json::Value {
+    let ids = |nodes: &BTreeSet<NodeId>| Vec::from_iter(nodes.iter().map(|node| node.0));
+    let group = |group: &GroupRecovery| {
+        json!({
+            "group": group.group.0,
+            "continues_from_node": group.seed.node().0,
+            "last_index": group.last.index.0,
+            "last_term": group.last.term,
+            "known_committed_index": group.committed.0,
+            "missing_voters": ids(&group.missing),
+        })
+    };
+    json!({
+        "silent_nodes": ids(&plan.silent),
+        "forces_map": plan.forces_map,
+        "groups": Vec::from_iter(plan.groups.iter().map(group)),
+        "groups_without_copy": Vec::from_iter(plan.without_copy.iter().map(|group| group.0)),
+    })
+}

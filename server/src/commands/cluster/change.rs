@@ -1,0 +1,403 @@
+//! The subcommands of `CLUSTER` that change the nodes, their roles or their slots.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use strandline_node::{Node, NodeId};
+use strandline_redis::error::CommandError;
+use strandline_redis::resp::{Args, parse_integer};
+use strandline_replication::cluster::{
+    ClusterMap, DEFAULT_DATABASE, DatabaseChange, GroupPlan, MapChange, RoleChange, SLOT_COUNT,
+    SlotSet,
+};
+
+use super::{Hints, Result, change_map, error, member, named_node, slot, text, unmatched};
+use crate::cluster::forming::file::Membership;
+use crate::cluster::forming::{self, Forming};
+use crate::cluster::moves::move_slots;
+use crate::commands::Context;
+use crate::commands::Server;
+use crate::state::Store;
+
+/// How long a command waits for the groups to follow a change that is already in the map.
+const SETTLE_MAX: Duration = Duration::from_secs(10);
+/// How long `FORGET` waits for the replicas of a node to be rebuilt elsewhere.
+const FORGET_MAX: Duration = Duration::from_secs(600);
+/// How long a command waits for this node, and its [`Hints`], to learn of a new map.
+const LAG_MAX: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Executes a subcommand whose reply is `OK`.
+pub(super) async fn execute(
+    server: &Arc<Server>,
+    context: &Context<'_>,
+    name: &str,
+    args: Args<'_>,
+) -> Result {
+    let database = context.state.route.database();
+    match (name, args.len()) {
+        ("addslots" | "addslotsrange", 3..) => add_slots(server, context, slots(args)?).await,
+        ("setslot", 4 | 5) => set_slot(server, database, args).await,
+        ("saveconfig", 2) => Ok(()),
+        ("meet" | "replicate" | "failover" | "forget" | "reset", _)
+            if database != DEFAULT_DATABASE =>
+        {
+            Err(error("this changes the whole cluster; select the default database first"))
+        }
+        ("meet", 4 | 5) => meet(server, context, args).await,
+        ("replicate", 3) => replicate(server, named_node(server, args, 2)?).await,
+        ("failover", 2) => fail_over(server).await,
+        ("failover", 3) if args.is(2, "force") || args.is(2, "takeover") => Err(error(
+            "a majority elects a new leader by itself, and a takeover without one could lose \
+             acknowledged writes; after a permanent loss, use `strandline cluster recover`",
+        )),
+        ("forget", 3) => forget(server, args).await,
+        ("reset", 2) => reset(server, false).await,
+        ("reset", 3) if args.is(2, "soft") || args.is(2, "hard") => {
+            reset(server, args.is(2, "hard")).await
+        }
+        ("failover" | "reset", 3) => Err(CommandError::Syntax.into()),
+        ("delslots" | "delslotsrange", 3..) => delete_slots(server, Some(slots(args)?)).await,
+        ("flushslots", 2) => delete_slots(server, None).await,
+        ("set-config-epoch", 3) => {
+            let epoch = parse_integer(args.at(2)).and_then(|epoch| u64::try_from(epoch).ok());
+            let epoch = epoch.ok_or_else(|| error("Invalid config epoch specified"))?;
+            let (forming, _turn) = new_node(server).await.ok_or_else(|| {
+                error("The user can assign a config epoch only when the node does not know any other node.")
+            })?;
+            forming.change(|membership| membership.epoch = epoch).map_err(error)
+        }
+        _ => Err(unmatched(args)),
+    }
+}
+
+/// Parses the slots of `ADDSLOTS` and `DELSLOTS`, or the ranges of their variants.
+fn slots(args: Args<'_>) -> Result<SlotSet> {
+    let numbers = args.from(2).map(slot).collect::<Result<Vec<u16>>>()?;
+    let width = if args.is(1, "addslots") || args.is(1, "delslots") { 1 } else { 2 };
+    if !numbers.len().is_multiple_of(width) {
+        return Err(unmatched(args));
+    }
+    let mut is_named = vec![false; SLOT_COUNT.into()];
+    for (first, last) in numbers.chunks(width).map(|range| (range[0], range[width - 1])) {
+        if first > last {
+            let reason =
+                format!("start slot number {first} is greater than end slot number {last}");
+            return Err(error(reason));
+        }
+        let mut is_repeated =
+            |slot: &u16| std::mem::replace(&mut is_named[usize::from(*slot)], true);
+        if let Some(slot) = (first..=last).find(&mut is_repeated) {
+            return Err(error(format!("Slot {slot} specified multiple times")));
+        }
+    }
+    Ok((0..SLOT_COUNT).filter(|slot| is_named[usize::from(*slot)]).collect())
+}
+
+/// Returns the state of a node that has no cluster yet, and keeps it from joining one meanwhile.
+async fn new_node(server: &Server) -> Option<(&Forming, tokio::sync::MutexGuard<'_, ()>)> {
+    let forming = server.forming()?;
+    let turn = forming.turn.lock().await;
+    forming.get().member.is_none().then_some((forming, turn))
+}
+
+/// Waits until `is_done` holds. Returns false if `limit` passes first.
+pub(super) async fn wait_until(
+    server: &Server,
+    limit: Duration,
+    is_done: impl Fn() -> bool,
+) -> bool {
+    let started = Instant::now();
+    while !is_done() {
+        if started.elapsed() > limit || server.shutdown.is_asked() {
+            return false;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    true
+}
+
+/// Waits a while for each group of the database to be led by its preferred leader, and for this
+/// node's new replicas to start. Tools compare the nodes' views right after a change.
+pub(super) async fn settle(server: &Server, database: &str) -> bool {
+    let is_settled = || {
+        let routing = server.routing();
+        let Some(map) = routing.map() else { return false };
+        map.groups_of(database).all(|(id, plan)| {
+            let wanted =
+                plan.preferred_leader.filter(|it| !routing.liveness().suspected.contains(it));
+            let is_led = routing.leader(id).is_some_and(|it| wanted.is_none_or(|node| node == it));
+            let is_open = |store: Arc<Store>| {
+                let has_slots = store.redis().slots.ownership().is_none_or(|ownership| {
+                    map.databases[database].slots.slots_of(id).is_subset(&ownership.held())
+                });
+                !store.is_leader() || has_slots
+            };
+            is_led && server.store(id).is_none_or(is_open)
+        })
+    };
+    wait_until(server, SETTLE_MAX, is_settled).await
+}
+
+async fn meet(server: &Arc<Server>, context: &Context<'_>, args: Args<'_>) -> Result {
+    let (host, port) = (text(args, 2), text(args, 3));
+    let port = port.parse::<u16>().ok().filter(|port| *port > 0);
+    let port =
+        port.ok_or_else(|| error(format!("Invalid TCP base port specified: {}", text(args, 3))))?;
+    // The other node reports its own peer port, so the third argument is not needed.
+    let address =
+        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+    let login = context.state.credentials.clone();
+    let name = forming::meet(server, address, login).await.map_err(error)?;
+    if server.node().is_some() {
+        let knows = || server.routing().map().is_some_and(|map| map.node_named(&name).is_some());
+        if !wait_until(server, SETTLE_MAX, knows).await {
+            return Err(error(
+                "the node has been admitted, but the two nodes cannot reach each other's peer \
+                 ports; check --cluster-port, --cluster-announce-ip and the firewall",
+            ));
+        }
+        settle(server, DEFAULT_DATABASE).await;
+    }
+    Ok(())
+}
+
+fn refuse_busy(slots: &SlotSet, assigned: &SlotSet) -> Result {
+    let busy = slots.intersection(assigned).iter().next();
+    busy.map_or(Ok(()), |slot| Err(error(format!("Slot {slot} is already busy"))))
+}
+
+async fn add_slots(server: &Arc<Server>, context: &Context<'_>, slots: SlotSet) -> Result {
+    let database = context.state.route.database();
+    if let Some((forming, turn)) = new_node(server).await {
+        if server.config().get("cluster-role") != "data" {
+            return Err(error("a witness or a proxy cannot own slots"));
+        }
+        let before = forming.get().slots;
+        refuse_busy(&slots, &before)?;
+        let slots = slots.union(&before);
+        forming.change(|membership| membership.slots = slots.clone()).map_err(error)?;
+        drop(turn);
+        if slots != SlotSet::all() {
+            return Ok(());
+        }
+        // If a `MEET` has the turn, it takes the slots into a cluster.
+        if let Err(reason) = forming::found(server, context.client.local_address.ip()).await {
+            if let Some((forming, _turn)) = new_node(server).await {
+                forming.change(|membership| membership.slots = before).map_err(error)?;
+            }
+            return Err(error(reason));
+        }
+    } else {
+        let (node, map) = member(server)?;
+        refuse_busy(
+            &slots,
+            &map.databases.get(database).map(|it| it.slots.assigned()).unwrap_or_default(),
+        )?;
+        give_slots(node, database, node.id(), slots).await?;
+    }
+    settle(server, database).await;
+    Ok(())
+}
+
+async fn give_slots(
+    node: &Node,
+    database: &str,
+    to: NodeId,
+    slots: SlotSet,
+) -> Result<Arc<ClusterMap>> {
+    let (database, avoid) = (database.to_owned(), node.liveness().suspected.clone());
+    change_map(node, MapChange::Role(RoleChange::AddSlots { database, node: to, slots, avoid }))
+        .await
+}
+
+/// `DELSLOTS`, or `FLUSHSLOTS` if `slots` is `None`.
+async fn delete_slots(server: &Server, slots: Option<SlotSet>) -> Result {
+    let (forming, _turn) = new_node(server).await.ok_or_else(|| {
+        error("a slot of a cluster keeps its data and always has an owner; move it with CLUSTER SETSLOT slot NODE id")
+    })?;
+    let claimed = forming.get().slots;
+    let slots = slots.unwrap_or_else(|| claimed.clone());
+    if let Some(slot) = slots.difference(&claimed).iter().next() {
+        return Err(error(format!("Slot {slot} is already unassigned")));
+    }
+    forming.change(|membership| membership.slots = claimed.difference(&slots)).map_err(error)
+}
+
+async fn set_slot(server: &Server, database: &str, args: Args<'_>) -> Result {
+    let number = slot(args.at(2))?;
+    let slots = SlotSet::range(number..=number);
+    let mark = |is_migrating| {
+        let migrating = &mut Hints::of(server).migrating;
+        *migrating =
+            if is_migrating { migrating.union(&slots) } else { migrating.difference(&slots) };
+    };
+    match (text(args, 3).to_ascii_lowercase().as_str(), args.len()) {
+        ("stable", 4) => mark(false),
+        ("importing", 5) => drop(named_node(server, args, 4)?),
+        ("migrating", 5) => named_node(server, args, 4).map(|_| mark(true))?,
+        ("node", 5) => {
+            assign(server, database, number, named_node(server, args, 4)?).await?;
+            mark(false);
+        }
+        _ => {
+            return Err(error(
+                "Invalid CLUSTER SETSLOT action or number of arguments. Try CLUSTER HELP",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Moves a slot with its keys to the node `to`, unless it is there.
+async fn assign(server: &Server, database: &str, slot: u16, to: NodeId) -> Result {
+    let (node, mut map) = member(server)?;
+    let owner = |map: &ClusterMap| map.databases.get(database)?.slots.owner(slot);
+    let is_there = |map: &ClusterMap| {
+        owner(map).is_some_and(|group| map.groups[&group].preferred_leader == Some(to))
+    };
+    if is_there(&map) {
+        return Ok(());
+    }
+    if map
+        .nodes
+        .get(&to)
+        .is_some_and(|node| node.is_witness || node.is_proxy || node.replicates.is_some())
+    {
+        return Err(error("Target node is not a master"));
+    }
+    // The planner would undo the move. This also fetches the newest map, in which the command that
+    // `redis-cli` sent to the target just before may have moved the slot already.
+    let manual = DatabaseChange::SetBalanced { name: database.to_owned(), is_balanced: false };
+    map = change_map(node, MapChange::Database(manual)).await?;
+    let slots = SlotSet::range(slot..=slot);
+    if owner(&map).is_none() {
+        return give_slots(node, database, to, slots).await.map(drop);
+    }
+    if is_there(&map) {
+        return Ok(());
+    }
+    if map.own_group(database, to).is_none() {
+        map = give_slots(node, database, to, SlotSet::default()).await?;
+        settle(server, database).await;
+    }
+    let group =
+        map.own_group(database, to).ok_or_else(|| error("the target has no group; try again"))?;
+    move_slots(server, database, slots, group).await.map_err(error)
+}
+
+async fn replicate(server: &Server, primary: NodeId) -> Result {
+    let (node, _) = member(server)?;
+    change_map(node, MapChange::Role(RoleChange::Replicate { node: node.id(), primary })).await?;
+    Ok(())
+}
+
+async fn fail_over(server: &Server) -> Result {
+    let (node, map) = member(server)?;
+    let primary = map.nodes.get(&node.id()).and_then(|own| own.replicates);
+    let primary = primary.ok_or_else(|| error("You should send CLUSTER FAILOVER to a replica"))?;
+    change_map(node, MapChange::Role(RoleChange::Failover { node: node.id(), primary })).await?;
+    match settle(server, DEFAULT_DATABASE).await {
+        true => Ok(()),
+        false => Err(CommandError::other(
+            "TRYAGAIN the roles are swapped, but this node has not caught up and taken over yet",
+        )
+        .into()),
+    }
+}
+
+/// Removes a node from the whole cluster. `redis-cli` sends this to every other node in turn.
+async fn forget(server: &Server, args: Args<'_>) -> Result {
+    let id = match named_node(server, args, 2) {
+        Ok(id) => id,
+        Err(unknown) => {
+            let is_forgotten = || Hints::of(server).forgotten.contains(&text(args, 2));
+            return wait_until(server, LAG_MAX, is_forgotten).await.then_some(()).ok_or(unknown);
+        }
+    };
+    let (node, map) = member(server)?;
+    if id == node.id() {
+        return Err(error("I tried hard but I can't forget myself..."));
+    }
+    let others =
+        |plan: &GroupPlan| plan.replicas.iter().any(|one| one.node() != id && !one.is_witness);
+    for (group, _) in map.placements_on(id) {
+        let plan = &map.groups[&group];
+        if !others(plan) && !map.databases[&plan.database].slots.slots_of(group).is_empty() {
+            return Err(error(format!(
+                "the node holds the last copy of slots {} of database {}; move them first",
+                map.databases[&plan.database].slots.slots_of(group),
+                plan.database
+            )));
+        }
+    }
+    let is_gone = || node.map().is_some_and(|map| !map.nodes.contains_key(&id));
+    if let Err(failure) = change_map(node, MapChange::Drain { node: id, is_draining: true }).await {
+        // Another node may have completed the removal a moment ago.
+        return wait_until(server, LAG_MAX, is_gone).await.then_some(()).ok_or(failure);
+    }
+    match wait_until(server, FORGET_MAX, is_gone).await {
+        true => Ok(()),
+        false => Err(CommandError::other(
+            "TRYAGAIN the node's replicas are still being rebuilt elsewhere; it is removed when \
+             that is done, which `strandline cluster status` shows",
+        )
+        .into()),
+    }
+}
+
+/// Makes this node a new one, unless that could lose data.
+async fn reset(server: &Server, is_hard: bool) -> Result {
+    let forming = server.forming().ok_or_else(|| {
+        error("the setting cluster names this node's cluster; change it, and empty the directory")
+    })?;
+    let has_left = || {
+        let Ok((node, map)) = member(server) else { return false };
+        let hosts = map.groups.keys().any(|group| map.hosts(*group, node.id()));
+        map.nodes.get(&node.id()).is_none_or(|own| own.is_draining && !hosts)
+    };
+    let _turn = forming.turn.lock().await;
+    let is_member = forming.get().member.is_some();
+    let is_leaving = |(node, map): (&Node, Arc<ClusterMap>)| {
+        map.nodes.get(&node.id()).is_some_and(|own| own.is_draining)
+    };
+    if member(server).is_ok_and(is_leaving) {
+        // The map that completes its removal may still be on its way.
+        wait_until(server, SETTLE_MAX, has_left).await;
+    }
+    let mut all_permits = None;
+    if is_member && !has_left() {
+        let (_, map) = member(server)?;
+        if map.nodes.len() > 1 {
+            return Err(error(
+                "this node is still a member; send CLUSTER FORGET to another node first",
+            ));
+        }
+        // A write that was acknowledged after the check below would be erased.
+        let all =
+            server.in_flight.acquire_many(u32::try_from(server.permits()).unwrap_or(u32::MAX));
+        let all = tokio::time::timeout(SETTLE_MAX, all).await.ok().and_then(|all| all.ok());
+        all_permits = Some(all.ok_or_else(|| error("writes are in progress; try again"))?);
+        for store in server.stores() {
+            let confirmed = tokio::time::timeout(SETTLE_MAX, store.group().confirm_read()).await;
+            if !matches!(confirmed, Ok(Ok(()))) || store.key_count() > 0 {
+                return Err(error(
+                    "CLUSTER RESET can't be called with master nodes containing keys",
+                ));
+            }
+        }
+    }
+    let mut fresh = Membership::new();
+    fresh.is_resetting = is_member;
+    if !is_hard {
+        fresh.name = forming.get().name;
+    }
+    forming.change(|membership| *membership = fresh).map_err(error)?;
+    if let Some(permits) = all_permits {
+        permits.forget();
+    }
+    if is_member {
+        server.shutdown.ask_restart();
+    }
+    Ok(())
+}

@@ -1,0 +1,98 @@
+//! One connection from the proxy to the client port of a node. It delimits the replies and does not
+//! decode them.
+
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
+use strandline_client::{Scanner, Tls};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::{Instant, timeout};
+
+use crate::net::socket::Stream;
+use crate::state::overload::MemoryShare;
+
+/// The most bytes of replies that one exchange may buffer. The largest single reply has 256 MiB.
+const REPLIES_LEN_MAX: usize = 320 << 20;
+
+/// The minimum size of one read, and the capacity that an idle connection keeps.
+const READ_LEN: usize = 4 << 10;
+
+/// The interval at which a silent node is checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Debug)]
+pub(super) struct Upstream {
+    stream: Stream,
+    input: Vec<u8>,
+}
+
+impl Upstream {
+    pub(super) async fn connect(address: &str, tls: Option<Tls>) -> io::Result<Self> {
+        Ok(Self { stream: Stream::connect(address, tls).await?, input: Vec::new() })
+    }
+
+    /// Returns whether the node has closed an idle connection. A write sent on it would needlessly
+    /// end with an unknown outcome.
+    pub(super) fn is_closed(&mut self) -> bool {
+        !self.stream.try_read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+    }
+
+    /// Sends requests. For each of `counts`, it appends that many concatenated replies to `replies`.
+    ///
+    /// # Errors
+    ///
+    /// If the connection fails, the replies outgrow `share`, or `gives_up` returns true for the
+    /// time since the last byte. The replies so far are valid, but the connection must not be used
+    /// again.
+    pub(super) async fn exchange(
+        &mut self,
+        requests: &[u8],
+        counts: impl Iterator<Item = usize>,
+        replies: &mut Vec<Vec<u8>>,
+        mut share: MemoryShare,
+        gives_up: impl Fn(Duration) -> bool,
+    ) -> io::Result<()> {
+        let (mut reader, mut writer) = tokio::io::split(&mut self.stream);
+        let input = &mut self.input;
+        let send = async {
+            writer.write_all(requests).await?;
+            writer.flush().await
+        };
+        let receive = async {
+            let mut scanner = Scanner::new(REPLIES_LEN_MAX);
+            let (mut end, mut heard) = (0, Instant::now());
+            for mut missing in counts {
+                let start = end;
+                while missing > 0 {
+                    if let Some(len) = scanner.scan(&input[end..])? {
+                        end += len;
+                        missing -= 1;
+                        continue;
+                    }
+                    // The complete replies have been copied.
+                    share.set(input.len() + start);
+                    if input.len() > REPLIES_LEN_MAX || share.must_stop_growing() {
+                        return Err(ErrorKind::OutOfMemory.into());
+                    }
+                    input.reserve(READ_LEN);
+                    match timeout(CHECK_INTERVAL, reader.read_buf(input)).await {
+                        Ok(Ok(0)) => return Err(ErrorKind::UnexpectedEof.into()),
+                        Ok(Ok(_)) => heard = Instant::now(),
+                        Ok(Err(error)) => return Err(error),
+                        Err(_) if gives_up(heard.elapsed()) => {
+                            return Err(ErrorKind::TimedOut.into());
+                        }
+                        Err(_) => {}
+                    }
+                }
+                replies.push(input[start..end].to_vec());
+            }
+            Ok(())
+        };
+        // The node stops reading while its replies are unread, so both must happen at once.
+        tokio::try_join!(send, receive)?;
+        self.input.clear();
+        self.input.shrink_to(READ_LEN);
+        Ok(())
+    }
+}

@@ -1,0 +1,265 @@
+//! Accepts client connections, up to `maxclients`, and distributes them over the connection
+//! threads.
+
+use std::io::{self, ErrorKind, Write};
+use std::net::SocketAddr;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use rustix::io::Errno;
+use socket2::{Domain, SockAddr, Socket, TcpKeepalive, Type};
+use tokio::net::{TcpListener, UnixListener};
+
+use super::descriptors::clients_at_most;
+use super::event_loop::Inbox;
+use crate::commands::Server;
+use crate::config::Config;
+use crate::error::{Error, Result};
+use crate::net::socket::{Accepted, Address};
+use crate::net::tls::ClientTls;
+use crate::net::{addresses, is_public};
+
+/// The pause after a failed accept. The usual cause is a lack of file descriptors, which lasts
+/// until connections close.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+
+/// A listening socket.
+#[derive(Debug)]
+pub struct Listener {
+    socket: Socket,
+    tls: Option<ClientTls>,
+}
+
+impl Listener {
+    /// Duplicates the socket, which keeps it open across a restart of the node.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the process is out of file descriptors.
+    pub fn try_clone(&self) -> io::Result<Self> {
+        Ok(Self { socket: self.socket.try_clone()?, tls: self.tls.clone() })
+    }
+
+    /// Returns the TCP address.
+    ///
+    /// # Errors
+    ///
+    /// Fails for a Unix socket.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.socket.local_addr()?.as_socket().ok_or_else(|| ErrorKind::Unsupported.into())
+    }
+}
+
+/// Checks the settings for client connections without binding anything.
+pub(crate) fn check(config: &Config) -> Result<()> {
+    config.validate()?;
+    check_protection(config)?;
+    ClientTls::load(config).map(drop)
+}
+
+/// Returns whether the settings allow listening on a public address without a password.
+pub(crate) fn allows_open_access(config: &Config) -> bool {
+    config.is_on("insecure") || !config.is_on("protected-mode")
+}
+
+/// Returns whether other machines can connect to `address` without a client certificate.
+fn is_reachable(config: &Config, address: SocketAddr) -> bool {
+    let is_tls = address.port() != 0 && i64::from(address.port()) == config.number("tls-port");
+    let is_tls = is_tls || config.is_tls_only();
+    is_public(address.ip()) && !(is_tls && config.get("tls-auth-clients") == "yes")
+}
+
+/// Returns whether a running server depends on passwords to keep other machines out.
+pub(crate) fn is_exposed(server: &Server, config: &Config) -> bool {
+    let is_reachable = |address| is_reachable(config, address);
+    !allows_open_access(config) && server.addresses().into_iter().any(is_reachable)
+}
+
+/// Fails if clients on other machines could connect without any credentials.
+fn check_protection(config: &Config) -> Result<()> {
+    let mut addresses = addresses::endpoints(config)?.into_iter().map(|endpoint| endpoint.address);
+    let is_open = crate::state::auth::allows_anonymous(config)?;
+    match addresses.find(|address| is_open && is_reachable(config, *address)) {
+        Some(address) if !allows_open_access(config) => return Err(Error::Public(address)),
+        Some(address) => {
+            tracing::warn!("other machines can connect to {address} without a password")
+        }
+        None => {}
+    }
+    Ok(())
+}
+
+/// Binds every configured socket: plain TCP first, then TLS, then the Unix socket.
+pub(crate) fn listen(config: &Config) -> Result<Vec<Listener>> {
+    config.validate()?;
+    check_protection(config)?;
+    let tls = ClientTls::load(config)?;
+    let backlog = i32::try_from(config.number("tcp-backlog")).expect("the table bounds it");
+    let mut listeners = Vec::new();
+    for endpoint in addresses::endpoints(config)? {
+        let address = endpoint.address;
+        match bind_tcp(address, backlog) {
+            Ok(socket) => {
+                let mut tls = tls.clone().filter(|_| endpoint.has_tls);
+                tls.iter_mut().for_each(|tls| tls.is_optional = endpoint.has_plain);
+                listeners.push(Listener { socket, tls });
+            }
+            Err(error) if is_skipped(&error, endpoint.is_optional) => {
+                tracing::warn!(%error, "not listening on {address}");
+            }
+            Err(source) => return Err(Error::Listen { address, source }),
+        }
+    }
+    if let Some(path) = config.path("unixsocket") {
+        let mode = u32::from_str_radix(config.get("unixsocketperm"), 8).expect("it is normalized");
+        let socket = bind_unix(path, mode, backlog)
+            .map_err(|error| config.invalid("unixsocket", format!("cannot listen: {error}")))?;
+        listeners.push(Listener { socket, tls: None });
+    }
+    if listeners.is_empty() {
+        return Err(config.invalid("bind", "none of these addresses is available").into());
+    }
+    Ok(listeners)
+}
+
+/// Returns whether Redis would skip an address after this error. It skips an address family that
+/// the kernel lacks, and an optional address that the machine does not have.
+fn is_skipped(error: &io::Error, is_optional: bool) -> bool {
+    match Errno::from_io_error(error) {
+        Some(Errno::AFNOSUPPORT | Errno::PROTONOSUPPORT) => true,
+        Some(Errno::ADDRNOTAVAIL) => is_optional,
+        _ => false,
+    }
+}
+
+fn bind_tcp(address: SocketAddr, backlog: i32) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    if address.is_ipv6() {
+        // Otherwise `::` also claims the IPv4 port and conflicts with `0.0.0.0`.
+        socket.set_only_v6(address.ip().to_canonical().is_ipv6())?;
+    }
+    socket.bind(&address.into())?;
+    socket.listen(backlog)?;
+    socket.set_nonblocking(true)?;
+    Ok(socket)
+}
+
+fn bind_unix(path: &Path, mode: u32, backlog: i32) -> io::Result<Socket> {
+    // Replace the socket of a crashed server, but never that of a running one or another file.
+    let is_socket = path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket());
+    let connect = || std::os::unix::net::UnixStream::connect(path);
+    if is_socket && connect().is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
+        std::fs::remove_file(path)?;
+    }
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    socket.bind(&SockAddr::unix(path)?)?;
+    // No client can connect before `listen`, so the permissions apply from the start.
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
+    socket.listen(backlog)?;
+    socket.set_nonblocking(true)?;
+    Ok(socket)
+}
+
+/// A listening socket that is registered with the current runtime.
+enum Acceptor {
+    Tcp(TcpListener, Option<ClientTls>),
+    Unix(UnixListener, Address),
+}
+
+impl Acceptor {
+    fn new(Listener { socket, tls }: Listener) -> io::Result<Self> {
+        Ok(match socket.local_addr()?.as_pathname() {
+            Some(path) => {
+                Self::Unix(UnixListener::from_std(socket.into())?, Address::Unix(path.into()))
+            }
+            None => Self::Tcp(TcpListener::from_std(socket.into())?, tls),
+        })
+    }
+
+    /// Returns the next connection with its remote and local address.
+    async fn accept(&self, server: &Server) -> io::Result<(Accepted, Address, Address)> {
+        match self {
+            Self::Tcp(listener, tls) => {
+                let (stream, remote) = listener.accept().await?;
+                let stream = stream.into_std()?;
+                stream.set_nodelay(true)?;
+                set_keepalive(&stream, server.live.keepalive_s.load(Ordering::Relaxed));
+                let local = Address::Tcp(stream.local_addr()?);
+                Ok((Accepted::Tcp(stream, tls.clone()), Address::Tcp(remote), local))
+            }
+            Self::Unix(listener, address) => {
+                let stream = listener.accept().await?.0.into_std()?;
+                Ok((Accepted::Unix(stream), address.clone(), address.clone()))
+            }
+        }
+    }
+}
+
+/// Accepts connections until the server shuts down.
+///
+/// # Errors
+///
+/// Fails if the socket cannot be registered with the runtime.
+pub async fn accept(
+    server: Arc<Server>,
+    listener: Listener,
+    threads: Vec<Arc<Inbox>>,
+) -> io::Result<()> {
+    let acceptor = Acceptor::new(listener)?;
+    let mut threads = threads.iter().cycle();
+    loop {
+        let accepted = tokio::select! {
+            accepted = acceptor.accept(&server) => accepted,
+            () = server.shutdown.asked() => return Ok(()),
+        };
+        let (socket, remote, local) = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept a connection");
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
+                continue;
+            }
+        };
+        let clients_max = clients_at_most(server.live.clients_max.load(Ordering::Relaxed));
+        match server.clients.admit(remote, local, clients_max, server.needs_password()) {
+            Some(client) => {
+                server.stats.connections.fetch_add(1, Ordering::Relaxed);
+                threads.next().expect("there is a connection thread").connect(socket, client);
+            }
+            None => {
+                server.stats.rejected_connections.fetch_add(1, Ordering::Relaxed);
+                reject(socket);
+            }
+        }
+    }
+}
+
+/// Closes a connection that exceeds `maxclients`.
+fn reject(socket: Accepted) {
+    const REPLY: &[u8] = b"-ERR max number of clients reached\r\n";
+    // The send buffer is empty, so the write fails only if the client has already gone.
+    let _ = match socket {
+        Accepted::Tcp(mut stream, None) => stream.write(REPLY),
+        Accepted::Unix(mut stream) => stream.write(REPLY),
+        // A TLS client could not read the reply without a handshake.
+        Accepted::Tcp(_, Some(_)) => Ok(0),
+    };
+}
+
+/// Enables keepalive probes. The connection works without them, so a failure is only logged.
+fn set_keepalive(stream: &std::net::TcpStream, seconds: u64) {
+    if seconds == 0 {
+        return;
+    }
+    let keepalive = TcpKeepalive::new()
+        .with_time(Duration::from_secs(seconds))
+        .with_interval(Duration::from_secs((seconds / 3).max(1)))
+        .with_retries(3);
+    if let Err(error) = socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive) {
+        tracing::debug!(%error, "cannot enable TCP keepalive");
+    }
+}

@@ -1,0 +1,181 @@
+//! Derives the addresses to listen on, for clients and for peers, from the settings.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
+
+use crate::config::{Config, Result, split_address};
+
+/// A TCP address for clients.
+#[derive(Debug)]
+pub(crate) struct Endpoint {
+    pub(crate) address: SocketAddr,
+    pub(crate) has_plain: bool,
+    pub(crate) has_tls: bool,
+    /// Whether the server may start without this address, as marked by a leading `-` in `bind`.
+    pub(crate) is_optional: bool,
+}
+
+/// Returns whether other machines may be able to reach a socket that listens on `address`.
+pub fn is_public(address: IpAddr) -> bool {
+    !address.to_canonical().is_loopback()
+}
+
+/// Resolves a host in the syntax of `bind`. Like Redis, it prefers IPv4 for a name.
+fn resolve(host: &str, port: u16) -> Option<SocketAddr> {
+    let host = match host {
+        "*" => "0.0.0.0",
+        "::*" => "::",
+        host => host,
+    };
+    (host, port).to_socket_addrs().ok()?.min_by_key(SocketAddr::is_ipv6)
+}
+
+/// Returns each distinct host in `bind` with `port`, and whether it is optional.
+fn bound_hosts(config: &Config, port: u16) -> Result<Vec<(SocketAddr, bool)>> {
+    let mut hosts: Vec<(SocketAddr, bool)> = Vec::new();
+    for word in config.get("bind").split_whitespace() {
+        let is_optional = word.starts_with('-');
+        match resolve(word.trim_start_matches('-'), port) {
+            Some(address) if hosts.iter().any(|(other, _)| *other == address) => {}
+            Some(address) => hosts.push((address, is_optional)),
+            None if is_optional => {}
+            None => return Err(config.invalid("bind", format!("{word} does not resolve"))),
+        }
+    }
+    Ok(hosts)
+}
+
+/// Returns the TCP addresses for clients, beginning with those of `port`.
+pub(crate) fn endpoints(config: &Config) -> Result<Vec<Endpoint>> {
+    let port = |name| u16::try_from(config.number(name)).expect("the table bounds it");
+    let (plain, tls) = (port("port"), port("tls-port"));
+    // `port 0` is how Redis is restricted to TLS or to a Unix socket. Opening a random port instead
+    // would bypass that restriction.
+    let has_plain = plain != 0 || (tls == 0 && config.path("unixsocket").is_none());
+    let mut endpoints = Vec::new();
+    let mut ports = vec![(plain, has_plain, false), (tls, false, tls != 0)];
+    for name in ["forward-port", "sentinel-port"].into_iter().filter(|name| port(name) != 0) {
+        if config.get("cluster").is_empty() && !config.is_on("cluster-enabled") {
+            return Err(
+                config.invalid(name, "only a cluster node has it; set cluster or cluster-enabled")
+            );
+        }
+        if !has_plain && tls == 0 && name == "forward-port" {
+            return Err(
+                config.invalid(name, "the proxy needs the nodes' ports; set port or tls-port")
+            );
+        }
+        // These ports accept the kinds of connection that the client ports accept.
+        ports.push((port(name), !config.is_tls_only(), tls != 0));
+    }
+    for (port, has_plain, has_tls) in ports {
+        for (address, is_optional) in bound_hosts(config, port)? {
+            let endpoint = Endpoint { address, has_plain, has_tls, is_optional };
+            endpoints.extend((has_plain || has_tls).then_some(endpoint));
+        }
+    }
+    Ok(endpoints)
+}
+
+/// Returns the address to listen on for peers, given this node's `advertised` peer address.
+///
+/// The advertised host is never resolved. It may be a translated address that this machine does not
+/// have, or a name that does not exist until the node is running.
+///
+/// # Errors
+///
+/// Fails if the host does not resolve, or if `peer-listen` would expose a peer port that has no
+/// authentication.
+pub fn peer_address(config: &Config, advertised: &str) -> Result<SocketAddr> {
+    let is_authenticated =
+        ["cluster-secret-file", "cluster-tls-cert"].iter().any(|name| config.path(name).is_some());
+    if let Some((host, port)) = split_address(config.get("peer-listen")) {
+        return match resolve(host, port) {
+            None => Err(config.invalid("peer-listen", format!("{host} does not resolve"))),
+            Some(address) if is_public(address.ip()) && !is_authenticated => Err(config.invalid(
+                "peer-listen",
+                "other machines could join the cluster: set cluster-secret-file or cluster-tls-cert",
+            )),
+            Some(address) => Ok(address),
+        };
+    }
+    let (host, port) = split_address(advertised).expect("the node list was parsed");
+    let localhost = IpAddr::from(Ipv4Addr::LOCALHOST);
+    let own = host.parse().ok().or(host.eq_ignore_ascii_case("localhost").then_some(localhost));
+    // Prefer the advertised address itself, then one that peers can reach, then the same family.
+    let hosts = bound_hosts(config, port)?.into_iter().map(|(address, _)| address);
+    let best = hosts.min_by_key(|address| {
+        let is_other_family = address.is_ipv6() != own.is_some_and(|own| own.is_ipv6());
+        (Some(address.ip()) != own, !is_public(address.ip()), is_other_family)
+    });
+    let address = best.unwrap_or(SocketAddr::new(localhost, port));
+    match own {
+        // A cluster on loopback needs no secret, so its peer port must not follow a wildcard.
+        Some(own) if !(is_public(own) || (is_authenticated && address.ip().is_unspecified())) => {
+            Ok(SocketAddr::new(own, port))
+        }
+        _ => {
+            if !is_public(address.ip()) {
+                tracing::warn!(
+                    "listening for peers on {address}, which other machines cannot reach: set \
+                     listen or peer-listen"
+                );
+            }
+            Ok(address)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Origin;
+
+    fn config(settings: &str) -> Config {
+        let mut config = Config::default();
+        for (name, value) in settings.split(',').filter_map(|pair| pair.split_once('=')) {
+            config.set(name, value, Origin::Command).unwrap();
+        }
+        config
+    }
+
+    #[test]
+    fn bind_accepts_the_forms_of_redis() {
+        for (settings, expected) in [
+            ("bind=* -::*", "0.0.0.0:6379 [::]:6379"),
+            ("bind=127.0.0.1 localhost ::1", "127.0.0.1:6379 [::1]:6379"),
+            ("bind=", ""),
+            ("port=0", "127.0.0.1:0"),
+            ("port=0,tls-port=7", "127.0.0.1:7"),
+            ("port=0,unixsocket=s", ""),
+        ] {
+            let found = endpoints(&config(settings)).unwrap();
+            let found: Vec<_> = found.iter().map(|one| one.address.to_string()).collect();
+            assert_eq!(found.join(" "), expected, "{settings}");
+        }
+    }
+
+    #[test]
+    fn the_peer_port_follows_the_listening_host() {
+        for (settings, advertised, expected) in [
+            ("bind=0.0.0.0,cluster-secret-file=s", "203.0.113.1:9", "0.0.0.0:9"),
+            ("bind=0.0.0.0,cluster-secret-file=s", "not-yet.invalid:9", "0.0.0.0:9"),
+            ("bind=* ::*,cluster-secret-file=s", "[2001:db8::1]:9", "[::]:9"),
+            ("bind=127.0.0.1 10.0.0.1,cluster-secret-file=s", "a.invalid:9", "10.0.0.1:9"),
+            ("peer-listen=10.0.0.1:8,cluster-secret-file=s", "a.invalid:9", "10.0.0.1:8"),
+            ("bind=0.0.0.0", "127.0.0.2:9", "127.0.0.2:9"),
+        ] {
+            let found = peer_address(&config(settings), advertised).unwrap();
+            assert_eq!(found.to_string(), expected, "{settings}");
+        }
+        assert!(peer_address(&config("peer-listen=0.0.0.0:9"), "127.0.0.1:9").is_err());
+    }
+
+    #[test]
+    fn loopback_is_not_public() {
+        for (address, expected) in
+            [("127.0.0.1", false), ("::1", false), ("::ffff:127.0.0.1", false), ("0.0.0.0", true)]
+        {
+            assert_eq!(is_public(address.parse().unwrap()), expected, "{address}");
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! A client's socket, which is TCP, TLS over TCP, or a Unix socket.
+
+use std::fmt;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, Waker};
+
+use strandline_client::Tls;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf, Ready};
+use tokio::net::{TcpStream, UnixStream};
+
+use super::tls::ClientTls;
+
+/// One end of a client connection.
+#[derive(Clone, Debug)]
+pub enum Address {
+    /// An IP address and port.
+    Tcp(SocketAddr),
+    /// The path of the server's Unix socket.
+    Unix(PathBuf),
+}
+
+impl Address {
+    /// Returns whether this is a TCP address with the given port.
+    pub fn has_port(&self, port: i64) -> bool {
+        matches!(self, Address::Tcp(address) if i64::from(address.port()) == port)
+    }
+
+    /// Returns the IP address. A Unix socket counts as loopback.
+    pub fn ip(&self) -> IpAddr {
+        match self {
+            Address::Tcp(address) => address.ip(),
+            Address::Unix(_) => Ipv4Addr::LOCALHOST.into(),
+        }
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Address::Tcp(address) => address.fmt(out),
+            // Redis shows port 0, and tools parse that.
+            Address::Unix(path) => write!(out, "{}:0", path.display()),
+        }
+    }
+}
+
+/// A new connection on its way from a listener to a connection thread.
+#[derive(Debug)]
+pub enum Accepted {
+    /// A TCP connection, which still needs a handshake if it arrived on a port with TLS.
+    Tcp(std::net::TcpStream, Option<ClientTls>),
+    /// A connection on the Unix socket.
+    Unix(std::os::unix::net::UnixStream),
+}
+
+impl Accepted {
+    /// Registers the socket with the current runtime and performs the TLS handshake, if any.
+    pub(crate) async fn establish(self) -> io::Result<Stream> {
+        match self {
+            Self::Tcp(stream, None) => TcpStream::from_std(stream).map(Stream::Tcp),
+            Self::Tcp(stream, Some(tls)) => tls.accept(TcpStream::from_std(stream)?).await,
+            Self::Unix(stream) => UnixStream::from_std(stream).map(Stream::Unix),
+        }
+    }
+}
+
+/// An established connection. TLS buffers its output, so writers must flush.
+#[derive(Debug)]
+pub enum Stream {
+    /// Plain TCP.
+    Tcp(TcpStream),
+    /// A Unix socket.
+    Unix(UnixStream),
+    /// TLS over TCP.
+    #[cfg(feature = "tls")]
+    Tls(Box<tokio_rustls::TlsStream<TcpStream>>),
+}
+
+impl Stream {
+    /// Connects to the client port of another node.
+    pub(crate) async fn connect(address: &str, tls: Option<Tls>) -> io::Result<Self> {
+        let stream = TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
+        let Some(tls) = tls else { return Ok(Stream::Tcp(stream)) };
+
+        #[cfg(feature = "tls")]
+        {
+            let host = crate::config::split_address(address).map_or(address, |(host, _)| host);
+            let name = tokio_rustls::rustls::pki_types::ServerName::try_from(host.to_owned());
+            let name = name.map_err(io::Error::other)?;
+            let connector = tokio_rustls::TlsConnector::from(tls.config());
+            Ok(Stream::Tls(Box::new(connector.connect(name, stream).await?.into())))
+        }
+        #[cfg(not(feature = "tls"))]
+        match tls {}
+    }
+
+    /// Returns whether the connection is encrypted.
+    pub(crate) fn is_tls(&self) -> bool {
+        !matches!(self, Stream::Tcp(_) | Stream::Unix(_))
+    }
+
+    /// Reads what has arrived, or fails with [`ErrorKind::WouldBlock`].
+    pub(crate) fn try_read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        if let Stream::Tcp(stream) = self {
+            return stream.try_read(bytes);
+        }
+        match pin!(self.read(bytes)).poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(result) => result,
+            Poll::Pending => Err(ErrorKind::WouldBlock.into()),
+        }
+    }
+
+    /// Writes as much as possible without waiting, or fails with [`ErrorKind::WouldBlock`].
+    pub(crate) fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if let Stream::Tcp(stream) = self {
+            return stream.try_write(bytes);
+        }
+        match Pin::new(self).poll_write(&mut Context::from_waker(Waker::noop()), bytes) {
+            Poll::Ready(result) => result,
+            Poll::Pending => Err(ErrorKind::WouldBlock.into()),
+        }
+    }
+
+    /// Fills the spare capacity of `input` with the TLS records that have already arrived, and
+    /// returns their length. One read yields only one record, which would hide a backlog. The next
+    /// read reports an error or the end of the stream.
+    pub(crate) fn read_more_records(&mut self, input: &mut Vec<u8>) -> usize {
+        let (before, context) = (input.len(), &mut Context::from_waker(Waker::noop()));
+        while self.is_tls()
+            && input.len() < input.capacity()
+            && matches!(pin!(self.read_buf(input)).poll(context), Poll::Ready(Ok(1..)))
+        {}
+        input.len() - before
+    }
+
+    /// Returns the number of bytes that the kernel has received and that have not been read.
+    pub(crate) fn unread_len(&self) -> u64 {
+        let unread = match self {
+            Stream::Tcp(stream) => rustix::io::ioctl_fionread(stream),
+            Stream::Unix(stream) => rustix::io::ioctl_fionread(stream),
+            #[cfg(feature = "tls")]
+            Stream::Tls(stream) => rustix::io::ioctl_fionread(stream.get_ref().0),
+        };
+        unread.unwrap_or(0)
+    }
+
+    /// Returns whether TLS holds written bytes that have not reached the socket.
+    pub(crate) fn needs_flush(&self) -> bool {
+        match self {
+            #[cfg(feature = "tls")]
+            Stream::Tls(stream) => stream.get_ref().1.wants_write(),
+            _ => false,
+        }
+    }
+
+    /// Waits until the underlying socket is ready, which reveals whether the client has closed it.
+    pub(crate) async fn ready(&self, interest: Interest) -> io::Result<Ready> {
+        match self {
+            Stream::Tcp(stream) => stream.ready(interest).await,
+            Stream::Unix(stream) => stream.ready(interest).await,
+            #[cfg(feature = "tls")]
+            Stream::Tls(stream) => stream.get_ref().0.ready(interest).await,
+        }
+    }
+}
+
+macro_rules! delegate {
+    ($stream:expr, $method:ident, $($argument:expr),*) => {
+        match $stream.get_mut() {
+            Stream::Tcp(stream) => Pin::new(stream).$method($($argument),*),
+            Stream::Unix(stream) => Pin::new(stream).$method($($argument),*),
+            #[cfg(feature = "tls")]
+            Stream::Tls(stream) => Pin::new(&mut **stream).$method($($argument),*),
+        }
+    };
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        delegate!(self, poll_read, context, buffer)
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        delegate!(self, poll_write, context, bytes)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        delegate!(self, poll_flush, context)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        delegate!(self, poll_shutdown, context)
+    }
+}

@@ -1,0 +1,426 @@
+//! The users of a server, and the authentication and authorization of its connections.
+//!
+//! A user comes from the first of these sources that defines it:
+//!
+//! 1. The node's `aclfile` and `user` settings. Commands cannot change these users, so the file is
+//!    always the truth, and it lets an operator back in after a mistake with `ACL SETUSER`.
+//! 2. The replicated table that `ACL SETUSER` changes. It is part of the state of the first group,
+//!    or of the cluster map if the cluster is sharded.
+//! 3. For `default` only, a built-in user that may do everything.
+//!
+//! `requirepass` adds a password to `default`, unless `ACL SETUSER` has set that user's passwords.
+//! `rename-command` with an empty name adds a rule to every user.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use strandline_node::clock;
+use strandline_redis::acl::{self, DEFAULT_USER, Denied, SharedUsers, User, UserTable};
+use strandline_redis::commands::Command;
+use strandline_redis::error::CommandError;
+use strandline_redis::executor::machine::Shared;
+use strandline_redis::resp::Args;
+
+use super::client::{Client, Clients};
+use crate::commands::Context;
+use crate::config::{Config, ConfigError};
+
+/// The number of bytes of a key, channel or user name that the ACL log keeps.
+const LOGGED_LEN_MAX: usize = 256;
+
+type FileUsers = BTreeMap<String, Arc<User>>;
+
+/// All users that a server knows.
+#[derive(Debug)]
+pub struct Users {
+    local: Mutex<Local>,
+    /// Increases after each change of `local` or of the replicated table.
+    version: Arc<AtomicU64>,
+    /// The version at which the connections of deleted users were last closed.
+    swept_version: AtomicU64,
+    /// Whether this is a cluster node that may not have received the replicated users yet.
+    is_catching_up: AtomicBool,
+    log: Mutex<VecDeque<Denial>>,
+}
+
+/// This node's settings, and its source of the replicated table.
+#[derive(Debug, Default)]
+struct Local {
+    /// The state machine that holds the replicated table.
+    machine: Option<Arc<Shared>>,
+    /// The table in the cluster map with its encoding, if that replaces the machine's.
+    from_map: Option<(Vec<u8>, UserTable)>,
+    map_version: u64,
+    file: FileUsers,
+    /// The rule that adds the hash of `requirepass`, if that is set.
+    password_rule: Option<String>,
+    /// The rules that deny the commands which `rename-command` has disabled.
+    denials: Vec<String>,
+    log_len_max: usize,
+}
+
+/// An entry of `ACL LOG`. Repeated denials share one entry.
+#[derive(Debug)]
+pub(crate) struct Denial {
+    pub(crate) count: usize,
+    /// `auth`, `command`, `key` or `channel`.
+    pub(crate) reason: &'static str,
+    pub(crate) object: Vec<u8>,
+    pub(crate) user: Vec<u8>,
+    /// The `CLIENT LIST` line of the latest client.
+    pub(crate) client: String,
+    pub(crate) time_ms: u64,
+}
+
+impl Users {
+    /// Creates the users of a server without local settings.
+    pub fn new(machine: Option<Arc<Shared>>) -> Self {
+        let version = machine.as_ref().map(|it| it.users.version().clone()).unwrap_or_default();
+        // Version 0 is reserved for a connection that has not looked up its user yet.
+        version.fetch_add(1, Ordering::Release);
+        let local = Mutex::new(Local { machine, ..Local::default() });
+        Self {
+            local,
+            version,
+            swept_version: AtomicU64::new(0),
+            is_catching_up: AtomicBool::new(false),
+            log: Mutex::default(),
+        }
+    }
+
+    /// Returns the table for a state machine that will be passed to [`read_from`](Self::read_from).
+    pub(crate) fn new_table(&self) -> SharedUsers {
+        SharedUsers::counting(self.version.clone())
+    }
+
+    /// Takes the replicated users from this state machine from now on.
+    pub(crate) fn read_from(&self, machine: Arc<Shared>) {
+        self.change_local(|local| local.machine = Some(machine));
+    }
+
+    /// Records whether the replicated users may be missing or out of date since the node started.
+    pub(crate) fn set_catching_up(&self, is_catching_up: bool) {
+        self.change_local(|_| self.is_catching_up.store(is_catching_up, Ordering::Release));
+    }
+
+    /// Returns the users that `ACL SETUSER` has created.
+    fn table(&self) -> UserTable {
+        let local = self.local();
+        let from_map = local.from_map.as_ref().map(|(_, table)| table.clone());
+        from_map.or_else(|| Some(local.machine.as_ref()?.users.table())).unwrap_or_default()
+    }
+
+    /// Takes the replicated users from a `version` of the cluster map, or with `None` from the
+    /// state machine again.
+    pub(crate) fn follow_map(&self, version: u64, encoded: Option<&Vec<u8>>) {
+        let mut local = self.local();
+        if version <= local.map_version {
+            return;
+        }
+        local.map_version = version;
+        if local.from_map.as_ref().map(|(known, _)| known) == encoded {
+            return;
+        }
+        match encoded
+            .map(|bytes| UserTable::decode(bytes).map(|it| (bytes.clone(), it.0)))
+            .transpose()
+        {
+            Ok(from_map) => local.from_map = from_map,
+            Err(error) => tracing::error!(%error, "the users in the cluster map are ignored"),
+        }
+        self.version.fetch_add(1, Ordering::Release);
+    }
+
+    /// Splits a login of the form `user@database`, unless a user has that whole name.
+    pub(crate) fn split_login<'a>(&self, name: &'a str) -> (&'a str, Option<&'a str>) {
+        let parts = name.rsplit_once('@').filter(|_| self.get(name).is_none());
+        parts.map_or((name, None), |(user, database)| (user, Some(database)))
+    }
+
+    fn local(&self) -> MutexGuard<'_, Local> {
+        self.local.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn change_local(&self, change: impl FnOnce(&mut Local)) {
+        change(&mut self.local());
+        self.version.fetch_add(1, Ordering::Release);
+    }
+
+    /// Returns a number that increases whenever any user may have changed.
+    fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
+    }
+
+    /// Applies `requirepass`, `rename-command` and `acllog-max-len`.
+    pub(crate) fn configure(&self, config: &Config) {
+        let password = Some(config.get("requirepass")).filter(|password| !password.is_empty());
+        strandline_redis::commands::table::rename(config.new_names());
+        self.change_local(|local| {
+            local.password_rule =
+                password.map(|it| format!("#{}", acl::hash_password(it.as_bytes())));
+            local.denials = config.denials().to_vec();
+            local.log_len_max = config.size("acllog-max-len");
+        });
+    }
+
+    /// Replaces the users from `aclfile`. An error changes nothing.
+    pub(crate) fn load_file(&self, config: &Config) -> Result<(), ConfigError> {
+        let users = config.read_users()?.into_iter();
+        let file = users.map(|(name, user)| (name, Arc::new(user))).collect();
+        self.change_local(|local| local.file = file);
+        if self.requirepass_rule().is_some() && self.overrides_requirepass() {
+            tracing::warn!(
+                "requirepass is ignored: ACL SETUSER has set the default user's passwords"
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the user with this name.
+    pub(crate) fn get(&self, name: &str) -> Option<Arc<User>> {
+        let mut user = self.defined(name)?;
+        for rule in &self.local().denials {
+            Arc::make_mut(&mut user)
+                .deny_everywhere(rule)
+                .expect("the settings have checked the rule");
+        }
+        Some(user)
+    }
+
+    fn defined(&self, name: &str) -> Option<Arc<User>> {
+        let from_file = self.local().file.get(name).cloned();
+        let stored = from_file.or_else(|| self.table().get(name).cloned());
+        if name != DEFAULT_USER || self.overrides_requirepass() {
+            return stored;
+        }
+        let mut user = stored.map_or_else(User::unrestricted_default, Arc::unwrap_or_clone);
+        if let Some(rule) = self.requirepass_rule() {
+            user.apply(&rule).expect("the hash is valid");
+        }
+        Some(Arc::new(user))
+    }
+
+    /// Returns all users, sorted by name.
+    pub(crate) fn all(&self) -> Vec<Arc<User>> {
+        let mut names: BTreeSet<String> = self.local().file.keys().cloned().collect();
+        names.extend(self.table().names().chain([DEFAULT_USER]).map(str::to_owned));
+        names.iter().filter_map(|name| self.get(name)).collect()
+    }
+
+    /// Returns whether `aclfile` defines this user.
+    pub(crate) fn is_from_file(&self, name: &str) -> bool {
+        self.local().file.contains_key(name)
+    }
+
+    /// Returns whether a cluster node should apply all committed entries before it runs this
+    /// command, because the command reads the replicated users. Authenticating a local user does
+    /// not wait, so that an operator can get into a node that has no leader.
+    pub(crate) fn needs_catch_up(&self, command: &Command, args: Args<'_>) -> bool {
+        let name = match command.name {
+            "acl" => return true,
+            "auth" if args.len() == 3 => args.at(1),
+            "hello" => match (2..args.len() - 1).find(|at| args.is(*at, "auth")) {
+                Some(at) => args.at(at + 1),
+                None => return false,
+            },
+            _ => return false,
+        };
+        let name = String::from_utf8_lossy(name);
+        let (name, _) = self.split_login(&name);
+        name != DEFAULT_USER && !self.is_from_file(name)
+    }
+
+    /// Returns the rule that adds the password in `requirepass`, if that is set.
+    pub(crate) fn requirepass_rule(&self) -> Option<String> {
+        self.local().password_rule.clone()
+    }
+
+    /// Returns whether `ACL SETUSER` has set the passwords of `default`, which disables
+    /// `requirepass`.
+    pub(crate) fn overrides_requirepass(&self) -> bool {
+        let table = self.table();
+        table.get(DEFAULT_USER).is_some_and(|user| user.passwords().is_some())
+            && !self.is_from_file(DEFAULT_USER)
+    }
+
+    /// Returns the default user if a new connection may use it without authenticating.
+    pub(crate) fn anonymous(&self) -> Option<Arc<User>> {
+        self.get(DEFAULT_USER).filter(|user| is_open(user))
+    }
+
+    /// Returns the current version of `user`, or `None` if it was deleted, even if another user now
+    /// has its name.
+    fn current(&self, user: &User) -> Option<Arc<User>> {
+        self.get(user.name()).filter(|current| current.created() == user.created())
+    }
+
+    /// Closes the connections of deleted users. This reaches idle and blocked connections, which do
+    /// not look up their user.
+    pub(crate) fn disconnect_deleted(&self, clients: &Clients) {
+        let version = self.version();
+        if self.swept_version.swap(version, Ordering::Relaxed) == version {
+            return;
+        }
+        for client in clients.all() {
+            let user = client.identity().user.clone();
+            if user.is_some_and(|user| user.name() != DEFAULT_USER && self.current(&user).is_none())
+            {
+                client.kill();
+            }
+        }
+    }
+
+    /// Returns the ACL log, newest entry first.
+    pub(crate) fn log(&self) -> MutexGuard<'_, VecDeque<Denial>> {
+        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn record(&self, reason: &'static str, object: &[u8], user: &[u8], client: &Client) {
+        let [object, user] = [object, user].map(|bytes| &bytes[..bytes.len().min(LOGGED_LEN_MAX)]);
+        let (len_max, client) = (self.local().log_len_max, client.line(None));
+        let mut log = self.log();
+        let same = |old: &Denial| (old.reason, &*old.object, &*old.user) == (reason, object, user);
+        let earlier = log.iter().position(same).and_then(|index| log.remove(index));
+        let count = earlier.map_or(1, |earlier| earlier.count + 1);
+        let (object, user, time_ms) = (object.to_vec(), user.to_vec(), clock::now_ms());
+        log.push_front(Denial { count, reason, object, user, client, time_ms });
+        log.truncate(len_max);
+    }
+}
+
+fn is_open(user: &User) -> bool {
+    user.is_enabled() && user.passwords().is_none()
+}
+
+/// Returns whether the settings alone let clients in without a password. Fails if `aclfile` is
+/// invalid.
+pub(crate) fn allows_anonymous(config: &Config) -> Result<bool, ConfigError> {
+    let is_open = config.read_users()?.get(DEFAULT_USER).is_none_or(is_open);
+    Ok(is_open && config.get("requirepass").is_empty())
+}
+
+/// The user of one connection.
+#[derive(Debug, Default)]
+pub struct Login {
+    /// `None` until the connection has authenticated.
+    user: Option<Arc<User>>,
+    /// The version of [`Users`] at which `user` was looked up.
+    version: u64,
+    /// Whether the login outlasts a change of passwords. One that was accepted before the node had
+    /// caught up does not, because the node may not have known of any password.
+    is_verified: bool,
+    /// The description of `user`, once a script has needed it.
+    description: OnceLock<String>,
+}
+
+impl Login {
+    /// Returns the user, if the connection has authenticated.
+    pub fn user(&self) -> Option<&Arc<User>> {
+        self.user.as_ref()
+    }
+
+    /// Returns the permissions that the leader applies to this connection's scripts.
+    pub(crate) fn description(&self) -> &[u8] {
+        let describe = || self.user.as_ref().expect("the client has authenticated").description();
+        self.description.get_or_init(describe).as_bytes()
+    }
+
+    /// Returns a number that changes whenever the user's permissions may have changed.
+    pub(crate) fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Returns whether the connection has authenticated, or does not need to.
+    pub fn is_authenticated(&self) -> bool {
+        self.user.is_some()
+    }
+
+    /// Checks that the user may run a command whose number of arguments is valid. Rejecting
+    /// unauthenticated connections is left to the caller.
+    ///
+    /// # Errors
+    ///
+    /// Returns the missing permission, to be passed to [`deny`](Self::deny).
+    pub fn check(&self, command: &Command, args: Args<'_>) -> Result<(), Denied> {
+        self.user.as_ref().map_or(Ok(()), |user| user.check(command, args))
+    }
+
+    /// Records a denial in the ACL log and returns the `NOPERM` reply.
+    pub fn deny(&self, denied: Denied, users: &Users, client: &Client) -> CommandError {
+        let (reason, object) = match &denied {
+            Denied::Command(name) => ("command", name.as_bytes()),
+            Denied::Key(key) => ("key", &key[..]),
+            Denied::Channel(channel) => ("channel", &channel[..]),
+        };
+        let user = self.user.as_ref().map_or(DEFAULT_USER, |user| user.name());
+        users.record(reason, object, user.as_bytes(), client);
+        denied.into()
+    }
+
+    /// Keeps the login when passwords change, because this connection has changed the users itself.
+    pub(crate) fn mark_verified(&mut self) {
+        self.is_verified = true;
+    }
+
+    /// Picks up changes to the users. A connection whose user was deleted is closed, and one that
+    /// has not authenticated becomes `default` if that needs no password.
+    pub(crate) fn refresh(&mut self, users: &Users, client: &Client) {
+        let version = users.version();
+        if std::mem::replace(&mut self.version, version) == version {
+            return;
+        }
+        let was_verified = self.is_verified;
+        self.is_verified |= !users.is_catching_up.load(Ordering::Acquire);
+        let is_valid = |old: &User, new: &User| {
+            was_verified || new.is_enabled() && old.passwords() == new.passwords()
+        };
+        let user = match &self.user {
+            None => users.anonymous(),
+            Some(user) => users.current(user).filter(|new| is_valid(user, new)).or_else(|| {
+                client.kill();
+                None
+            }),
+        };
+        self.set(user, client);
+    }
+
+    fn set(&mut self, user: Option<Arc<User>>, client: &Client) {
+        self.description.take();
+        client.is_known.store(user.is_some(), Ordering::Relaxed);
+        client.identity().user.clone_from(&user);
+        self.user = user;
+    }
+}
+
+impl Context<'_> {
+    /// Authenticates the connection as the user `name`. `user@database` also selects a named
+    /// database, which is the only way for most clients to choose one. A failure changes nothing.
+    pub(crate) fn log_in(&mut self, name: &[u8], password: &[u8]) -> Result<(), CommandError> {
+        let users = &self.server.users;
+        let login = std::str::from_utf8(name).ok().map(|name| users.split_login(name));
+        let user = login.and_then(|(name, _)| users.get(name));
+        let Some(user) = user.filter(|user| user.accepts(password)) else {
+            users.record("auth", b"AUTH", name, self.client);
+            let text = "WRONGPASS invalid username-password pair or user is disabled.";
+            return Err(CommandError::other(text));
+        };
+        if let Some((_, Some(database))) = login {
+            self.select_named(database)?;
+        }
+        self.state.login.set(Some(user), self.client);
+        self.state.proxy.iter_mut().for_each(|proxy| proxy.log_in(name, password));
+        if self.server.is_sharded(strandline_replication::cluster::DEFAULT_DATABASE) {
+            let (user, password) = (Some(name.to_vec()), password.to_vec());
+            self.state.credentials = Some(strandline_client::Login { user, password });
+        }
+        Ok(())
+    }
+
+    /// Returns the connection to the state of a new one, for `RESET`.
+    pub(crate) fn log_out(&mut self) {
+        self.state.login.set(self.server.users.anonymous(), self.client);
+        self.state.proxy.iter_mut().for_each(|proxy| **proxy = Default::default());
+        self.state.credentials = None;
+    }
+}

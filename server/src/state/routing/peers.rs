@@ -1,0 +1,290 @@
+//! Tracks the clients of the other nodes, so that a cluster can look like one
+//! server.
+//!
+//! Each node follows every other one with a long poll, which is answered as soon as the peer's
+//! subscriptions have changed. The answer also has the peer's client ports. `PUBLISH` and `PUBSUB`
+//! therefore count all subscribers without a round trip, and redirections name the right port.
+//! The lists of clients and the numbers of keys are fetched when a command needs them.
+//!
+//! Nothing here is durable or decides where data is. See `docs/format/peer-protocol.md`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use strandline_node::{Node, NodeId, service};
+use strandline_redis::encoding::databases::DATABASE_COUNT;
+use strandline_redis::session::{Broker, Counts};
+use strandline_replication::cluster::{ClusterMap, Health};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::config::split_address;
+use crate::state::Server;
+
+/// A long poll is answered after this time at the latest, well within the limit of a request.
+const POLL_MAX: Duration = Duration::from_secs(5);
+/// The pause before a peer that has not answered is asked again.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// A node reports no subscriptions of a database whose names take more bytes than this.
+const NAMES_LEN_MAX: usize = 8 << 20;
+/// A node pauses this long for each name that it has received, which bounds the cost of following
+/// a peer whose many subscriptions keep changing.
+const PAUSE_PER_NAME: Duration = Duration::from_micros(20);
+/// How long a command waits for the other nodes. A frozen node is suspected by then.
+const ANSWER_MAX: Duration = Duration::from_secs(2);
+
+/// The ports on which a node listens for clients. A port that it does not have is 0.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+struct Ports {
+    plain: u16,
+    tls: u16,
+}
+
+/// The process of a node, and the number of changes to its subscriptions.
+type Version = (String, u64);
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Request {
+    /// Asks for an [`Update`] once it differs from `known`.
+    Follow { known: Version, wants_sharded: bool },
+    /// Asks for the lines of `CLIENT LIST`, each with whether the client is a subscriber.
+    Clients,
+    /// Asks for the [`KeyCounts`] of each group of this database that the node leads.
+    Keys(String),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Update {
+    version: Version,
+    ports: Ports,
+    /// The subscriptions in each database, unless they have not changed.
+    subscriptions: Option<BTreeMap<String, Counts>>,
+}
+
+/// The number of keys, and of keys that expire, in each numbered database.
+pub(crate) type KeyCounts = Vec<(u64, u64)>;
+
+/// This node's knowledge of the others.
+#[derive(Debug, Default)]
+pub(crate) struct Peers {
+    ports: Mutex<BTreeMap<NodeId, Ports>>,
+    /// Counts the changes to the subscriptions of this node's clients.
+    changes: watch::Sender<u64>,
+}
+
+impl Peers {
+    /// Tells the other nodes about the subscriptions in `broker` from now on.
+    pub(crate) fn watch(&self, broker: &Broker) {
+        let changes = self.changes.clone();
+        broker.on_change(move || changes.send_modify(|count| *count += 1));
+    }
+
+    /// Returns whether [`address`](Self::address) knows the ports of a node.
+    pub(crate) fn knows(&self, node: NodeId) -> bool {
+        self.ports().contains_key(&node)
+    }
+
+    /// Returns the address of a node for a client that uses TLS or does not. An `announced` port on
+    /// which the node does not listen is translated by the network, and is left as it is.
+    pub(crate) fn address(&self, node: NodeId, announced: &str, is_tls: bool) -> String {
+        let Ports { plain, tls } = self.ports().get(&node).copied().unwrap_or_default();
+        let (other, wanted) = if is_tls { (plain, tls) } else { (tls, plain) };
+        let fits_other = split_address(announced).is_some_and(|(_, port)| port == other);
+        match announced.rsplit_once(':') {
+            Some((host, _)) if fits_other && wanted != 0 => format!("{host}:{wanted}"),
+            _ => announced.to_owned(),
+        }
+    }
+
+    /// Finds a node by its address for clients with or without TLS. `MOVED` omits the brackets of
+    /// an IPv6 address.
+    pub(crate) fn node_at(&self, map: &ClusterMap, address: &str) -> Option<NodeId> {
+        let is_same = |own: String| own == address || own.replace(['[', ']'], "") == address;
+        let mut nodes = map.nodes.iter();
+        let found = nodes.find(|(id, entry)| {
+            [false, true].into_iter().any(|tls| is_same(self.address(**id, &entry.address, tls)))
+        });
+        found.map(|(id, _)| *id)
+    }
+
+    fn ports(&self) -> MutexGuard<'_, BTreeMap<NodeId, Ports>> {
+        self.ports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn own_ports(server: &Server) -> Ports {
+    let port = |name| u16::try_from(server.config().number(name)).expect("the table bounds it");
+    Ports { plain: port("port"), tls: port("tls-port") }
+}
+
+/// Starts to answer the other nodes, and to follow them.
+pub(crate) fn attach(server: &Arc<Server>, node: &Node) {
+    server.peers.ports().insert(node.id(), own_ports(server));
+
+    let weak = Arc::downgrade(server);
+    node.serve(service::CLIENTS, move |_, request| answer(weak.clone(), request));
+    node.spawn(follow_all(Arc::downgrade(server), node.clone()));
+}
+
+async fn answer(server: Weak<Server>, request: Vec<u8>) -> Result<Vec<u8>, String> {
+    let upgrade = || server.upgrade().ok_or("the server has stopped");
+    let encoded = match postcard::from_bytes(&request).map_err(|error| error.to_string())? {
+        Request::Follow { known, wants_sharded } => {
+            let mut changes = upgrade()?.peers.changes.subscribe();
+            if upgrade()?.run_id == known.0 {
+                let _ = timeout(POLL_MAX, changes.wait_for(|count| *count != known.1)).await;
+            }
+            postcard::to_stdvec(&update(&*upgrade()?, &known, wants_sharded))
+        }
+        Request::Clients => {
+            let clients = upgrade()?.clients.all();
+            let lines = clients.iter().map(|client| {
+                let is_subscribed = client.activity().is_subscribed();
+                (client.line(None), is_subscribed)
+            });
+            postcard::to_stdvec(&lines.collect::<Vec<_>>())
+        }
+        Request::Keys(database) => postcard::to_stdvec(&led_keys(&*upgrade()?, &database)),
+    };
+    encoded.map_err(|error| error.to_string())
+}
+
+fn update(server: &Server, known: &Version, wants_sharded: bool) -> Update {
+    // The version is read first, so that a change in between is sent again.
+    let version = (server.run_id.clone(), *server.peers.changes.borrow());
+    let subscriptions = (version != *known).then(|| {
+        let brokers = server.brokers().into_iter();
+        let wanted = brokers.filter(|(name, _)| wants_sharded || !server.is_sharded(name));
+        let counts = wanted.map(|(name, broker)| (name, broker.counts()));
+        let len = |counts: &Counts| -> usize {
+            counts.iter().flat_map(BTreeMap::keys).map(Vec::len).sum()
+        };
+        counts.filter(|(_, counts)| len(counts) <= NAMES_LEN_MAX).collect()
+    });
+    Update { version, ports: own_ports(server), subscriptions }
+}
+
+fn led_keys(server: &Server, database: &str) -> Vec<(u64, KeyCounts)> {
+    let stores = server.stores();
+    let led = stores.iter().filter(|store| store.database() == database && store.is_leader());
+    led.map(|store| {
+        let numbered = (0..DATABASE_COUNT).map(|number| store.redis().directory.get(number));
+        (store.id().0, numbered.map(|one| (one.keys, one.expires)).collect())
+    })
+    .collect()
+}
+
+/// Follows each node from when it enters the map. Node ids are never used again.
+async fn follow_all(server: Weak<Server>, node: Node) {
+    let mut maps = node.watch_map();
+    let mut followed = BTreeSet::from([node.id()]);
+    loop {
+        let map = maps.borrow_and_update().clone();
+        for peer in map.iter().flat_map(|map| map.nodes.keys()) {
+            if followed.insert(*peer) {
+                node.spawn(follow(server.clone(), node.clone(), *peer));
+            }
+        }
+        if maps.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Keeps what this node knows about `peer` up to date, until the peer leaves the cluster.
+async fn follow(server: Weak<Server>, node: Node, peer: NodeId) {
+    // In a sharded database, only the forward port counts the subscribers of other nodes.
+    let wants_sharded =
+        server.upgrade().is_some_and(|one| one.config().number("forward-port") != 0);
+    let mut known = Version::default();
+    // A broker exists only while it is used, and must not forget the peer's subscriptions.
+    let mut brokers: Vec<Arc<Broker>> = Vec::new();
+
+    while node.map().is_some_and(|map| map.nodes.contains_key(&peer)) {
+        let request = Request::Follow { known: known.clone(), wants_sharded };
+        let update = ask::<Update>(&node, peer, &request).await;
+        let Some(server) = server.upgrade() else { return };
+
+        let mut pause = Duration::ZERO;
+        let subscriptions = if let Some(update) = update {
+            server.peers.ports().insert(peer, update.ports);
+            known = update.version;
+            update.subscriptions
+        } else {
+            // No message reaches the subscribers of a node that cannot be reached.
+            (known, pause) = (Version::default(), RETRY_PAUSE);
+            Some(BTreeMap::new())
+        };
+
+        if let Some(subscriptions) = subscriptions {
+            let mut current = Vec::new();
+            for (database, counts) in subscriptions {
+                let names: usize = counts.iter().map(BTreeMap::len).sum();
+                pause += PAUSE_PER_NAME * u32::try_from(names).unwrap_or(u32::MAX);
+                let broker = server.broker_of(&database);
+                broker.set_remote(peer.0, Some(counts));
+                current.push(broker);
+            }
+            brokers.retain(|old| !current.iter().any(|new| Arc::ptr_eq(old, new)));
+            brokers.iter().for_each(|old| old.set_remote(peer.0, None));
+            brokers = current;
+        }
+
+        drop(server);
+        sleep(pause).await;
+    }
+    brokers.iter().for_each(|broker| broker.set_remote(peer.0, None));
+}
+
+async fn ask<T: DeserializeOwned>(node: &Node, peer: NodeId, request: &Request) -> Option<T> {
+    let request = postcard::to_stdvec(request).expect("a request is plain data");
+    postcard::from_bytes(&node.request(peer, service::CLIENTS, request).await.ok()?).ok()
+}
+
+/// Asks the other nodes that are up, and returns the answers that arrive in time.
+async fn ask_all<T: DeserializeOwned>(server: &Server, request: &Request) -> Vec<(NodeId, T)> {
+    let Some(node) = server.node() else { return Vec::new() };
+    let routing = server.routing();
+    let peers = routing.map().into_iter().flat_map(|map| map.nodes.keys().copied());
+    let peers = peers.filter(|id| *id != node.id() && routing.liveness().health(*id) == Health::Up);
+
+    let answers = peers.map(|peer| async move {
+        Some((peer, timeout(ANSWER_MAX, ask::<T>(node, peer, request)).await.ok()??))
+    });
+    join_all(answers).await.into_iter().flatten().collect()
+}
+
+/// Returns the lines of `CLIENT LIST` from the other nodes, each with whether it is a subscriber's.
+pub(crate) async fn clients(server: &Server) -> Vec<(String, bool)> {
+    let mut all = Vec::new();
+    for (node, lines) in ask_all::<Vec<(String, bool)>>(server, &Request::Clients).await {
+        all.extend(lines.into_iter().filter_map(|(line, is_subscribed)| {
+            // Each node counts from 1. With that id, `CLIENT KILL` would hit a client of this node.
+            let (id, rest) = line.strip_prefix("id=")?.split_once(' ')?;
+            let id = node.0.saturating_mul(10u64.pow(12)).saturating_add(id.parse().ok()?);
+            Some((format!("id={id} {rest}"), is_subscribed))
+        }));
+    }
+    all
+}
+
+/// Adds up the keys of all groups of a database whose leaders answer.
+pub(crate) async fn keys(server: &Server, database: &str) -> KeyCounts {
+    let request = Request::Keys(database.to_owned());
+    let others = ask_all::<Vec<(u64, KeyCounts)>>(server, &request).await;
+    // A deposed leader may report its group too.
+    let groups = others.into_iter().flat_map(|(_, groups)| groups);
+    let groups: BTreeMap<u64, KeyCounts> = groups.chain(led_keys(server, database)).collect();
+
+    let mut sums = vec![(0, 0); DATABASE_COUNT];
+    for counts in groups.values() {
+        for (sum, (keys, expires)) in sums.iter_mut().zip(counts) {
+            *sum = (sum.0 + keys, sum.1 + expires);
+        }
+    }
+    sums
+}

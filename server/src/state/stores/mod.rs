@@ -1,0 +1,65 @@
+//! The stores of one node.
+
+pub(super) mod read_failures;
+mod store;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+
+use strandline_node::GroupId;
+
+pub use store::Store;
+
+/// One store for each group of which this node has a replica. A cluster node may have none.
+#[derive(Debug, Default)]
+pub struct Stores {
+    /// The store of a standalone server. It never changes, so hot paths reach it without a lock.
+    standalone: Option<Arc<Store>>,
+    all: RwLock<BTreeMap<GroupId, Arc<Store>>>,
+}
+
+impl Stores {
+    /// Creates the set with one store.
+    pub fn of(store: Store) -> Self {
+        let store = Arc::new(store);
+        let standalone = store.is_standalone().then(|| store.clone());
+        Self { standalone, all: RwLock::new(BTreeMap::from([(store.id(), store)])) }
+    }
+
+    /// Returns the store of a standalone server.
+    pub fn standalone(&self) -> Option<&Arc<Store>> {
+        self.standalone.as_ref()
+    }
+
+    /// Returns the store of a group.
+    pub fn get(&self, id: GroupId) -> Option<Arc<Store>> {
+        self.read().get(&id).cloned()
+    }
+
+    /// Returns all stores, in the order of their group ids.
+    pub fn all(&self) -> Vec<Arc<Store>> {
+        self.read().values().cloned().collect()
+    }
+
+    /// Adds the store of a replica that has been opened.
+    pub fn insert(&self, store: Arc<Store>) {
+        self.all.write().unwrap_or_else(PoisonError::into_inner).insert(store.id(), store);
+    }
+
+    /// Removes the store of a replica that is about to be closed.
+    pub fn remove(&self, id: GroupId) {
+        self.all.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
+    }
+
+    /// Passes the submitted proposals of every store on to its log.
+    pub fn flush(&self) {
+        match &self.standalone {
+            Some(store) => store.group().flush(),
+            None => self.read().values().for_each(|store| store.group().flush()),
+        }
+    }
+
+    fn read(&self) -> RwLockReadGuard<'_, BTreeMap<GroupId, Arc<Store>>> {
+        self.all.read().unwrap_or_else(PoisonError::into_inner)
+    }
+}

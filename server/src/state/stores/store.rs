@@ -1,0 +1,235 @@
+//! One replica's data: a group that runs the Redis state machine, and the state of `REPLICAOF`.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use strandline_engine::{Db, DbOptions, Result, View};
+use strandline_node::{Group, GroupId, MemberRole};
+use strandline_redis::encoding::databases::DATABASE_COUNT;
+use strandline_redis::executor::machine::{RedisMachine, Shared};
+use strandline_replication::cluster::DEFAULT_DATABASE;
+use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
+
+use crate::replicaof::ownership;
+use crate::replicaof::replicas::Replicas;
+use crate::replicaof::state::admission_flags;
+use crate::replicaof::state_file::StateFile;
+use crate::replicaof::{ReplicationState, full_sync, state};
+
+/// How long housekeeping waits for one of its entries before it attends to its other duties.
+const HOUSEKEEPING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The store of a standalone server, or a cluster node's replica of one group.
+#[derive(Debug)]
+pub struct Store {
+    group: Group,
+    database: String,
+    is_standalone: bool,
+    redis: Arc<Shared>,
+    replication: ReplicationState,
+    replicas: Replicas,
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+}
+
+impl Store {
+    /// Opens a standalone store in `dir`.
+    ///
+    /// # Errors
+    ///
+    /// If the directory is in use, corrupt, unreadable, a cluster node's, or in an unknown format.
+    pub fn open(dir: &Path, options: DbOptions) -> Result<Store> {
+        let disk = RealDisk::open(dir, options.sync_method)?;
+        Store::open_on(strandline_engine::with_reserve(Arc::new(disk), dir), dir, options)
+    }
+
+    /// Opens a standalone store in `dir` on `disk`.
+    ///
+    /// # Errors
+    ///
+    /// As for [`open`](Store::open).
+    pub fn open_on(disk: Arc<dyn Disk>, dir: &Path, options: DbOptions) -> Result<Store> {
+        ownership::refuse_cluster_directory(&*disk, dir)?;
+        let restored = ownership::check_restored(&*disk, dir)?;
+        let mut file = StateFile::open(disk.clone(), dir, state::random_id())?;
+        full_sync::remove_replaced_store(&file, dir)?;
+        let redis = Arc::new(Shared::default());
+        let group =
+            Group::open_local(disk.clone(), dir, options, RedisMachine::new(redis.clone()))?;
+        full_sync::install_staged(&mut file, group.db())?;
+        if let Some(layout) = restored {
+            // The file marks the directory as standalone, so it can no longer found a cluster.
+            file.save(file.get().clone())?;
+            layout.forget(dir)?;
+        } else if group.db().log().last().0 > 0 {
+            file.must_exist()?;
+        }
+        let (replication, replicas) = (ReplicationState::new(Some(file)), Replicas::default());
+        let (database, dir) = (DEFAULT_DATABASE.to_owned(), dir.to_path_buf());
+        Ok(Store { group, database, is_standalone: true, redis, replication, replicas, disk, dir })
+    }
+
+    /// Wraps a cluster node's replica of a group of `database`. `dir` is the node's directory.
+    pub fn of_replica(
+        group: Group,
+        redis: Arc<Shared>,
+        database: String,
+        disk: Arc<dyn Disk>,
+        dir: PathBuf,
+    ) -> Store {
+        let (replication, replicas) = (ReplicationState::new(None), Replicas::default());
+        Store { group, database, is_standalone: false, redis, replication, replicas, disk, dir }
+    }
+
+    /// The name of the database to which the group belongs.
+    pub fn database(&self) -> &str {
+        &self.database
+    }
+
+    /// Whether the group belongs to a sharded database.
+    pub fn is_sharded(&self) -> bool {
+        self.redis.slots.ownership().is_some()
+    }
+
+    /// Whether this node leads the group.
+    pub fn is_leader(&self) -> bool {
+        self.group.status().is_leader
+    }
+
+    /// The newest term of the group that this node knows. It is 0 on a standalone server.
+    pub fn term(&self) -> u64 {
+        self.group.status().cluster.map_or(0, |cluster| cluster.replica.term.0)
+    }
+
+    /// Whether this replica is a voter of its group and holds the data, unlike a witness.
+    pub fn has_data(&self) -> bool {
+        self.group.status().cluster.is_none_or(|cluster| {
+            let own = cluster.replica.membership.get(cluster.replica.id);
+            own.is_some_and(|own| own.role == MemberRole::Voter)
+        })
+    }
+
+    /// The number of replicas that vote, including witnesses.
+    pub fn voters(&self) -> usize {
+        self.group.status().cluster.map_or(1, |cluster| cluster.replica.membership.voters().len())
+    }
+
+    /// The number of keys in all numbered databases.
+    pub fn key_count(&self) -> u64 {
+        (0..DATABASE_COUNT).map(|number| self.redis.directory.get(number).keys).sum()
+    }
+
+    /// The id of the group.
+    pub fn id(&self) -> GroupId {
+        self.group.id()
+    }
+
+    /// The group, through which all writes go.
+    pub fn group(&self) -> &Group {
+        &self.group
+    }
+
+    /// Whether this is a standalone server. Only those take part in `REPLICAOF` replication.
+    pub fn is_standalone(&self) -> bool {
+        self.is_standalone
+    }
+
+    /// The storage engine.
+    pub fn db(&self) -> &Db {
+        self.group.db()
+    }
+
+    /// A consistent view of everything that is applied on this node.
+    pub fn view(&self) -> View {
+        self.db().view()
+    }
+
+    /// Waits until the entries that flushed or swapped a database are visible. The directory shows
+    /// their effect a moment earlier, which would expose half of a transaction.
+    pub fn wait_for_moves(&self) {
+        while self.redis.directory.is_ahead() && self.group.failure().is_none() {
+            std::thread::yield_now();
+        }
+    }
+
+    /// Whether the databases and slots are still those of the directory's count `moves`, so that
+    /// what was read since then is valid.
+    pub fn is_unmoved(&self, moves: u64) -> bool {
+        let is_running = || self.group.failure().is_none() && !self.group.is_closed();
+        while self.db().is_restoring() && is_running() {
+            std::thread::yield_now();
+        }
+        self.redis.directory.moves() == moves
+    }
+
+    /// The databases and the value cache.
+    pub fn redis(&self) -> &Arc<Shared> {
+        &self.redis
+    }
+
+    /// The primary that this node follows, if any, and the commands that it refuses as a result.
+    pub fn replication(&self) -> &ReplicationState {
+        &self.replication
+    }
+
+    /// The `REPLICAOF` replicas of this node.
+    pub fn replicas(&self) -> &Replicas {
+        &self.replicas
+    }
+
+    /// The time by which keys expire, in milliseconds since the Unix epoch.
+    pub fn now_ms(&self) -> u64 {
+        self.group.now_ms()
+    }
+
+    /// The disk and the directory.
+    pub fn location(&self) -> (&Arc<dyn Disk>, &Path) {
+        (&self.disk, &self.dir)
+    }
+
+    /// How the log is synced.
+    pub fn sync_method(&self) -> SyncMethod {
+        self.disk.profile().sync_method
+    }
+
+    /// Whether this node's disk is full, so that it does not let the data grow.
+    pub fn is_disk_full(&self) -> bool {
+        self.db().log().stats().space == strandline_wal::Space::Full
+    }
+
+    /// Whether this node may change data that no client has asked it to change.
+    pub fn may_clean_up(&self) -> bool {
+        // A restarted primary can still become a replica of its successor as long as it has
+        // appended nothing, so it leaves the first entry of its timeline to a client.
+        let newest = self.replication.history().newest();
+        let is_unused = newest.is_some_and(|newest| newest.first.0 > self.db().log().last().0);
+        // On a full disk, clients may be unable to write before housekeeping has freed space.
+        let is_unused = is_unused && !self.is_disk_full();
+        let blocking = admission_flags::READ_ONLY | admission_flags::NO_TIMELINE;
+        !is_unused && self.replication.admission_flags() & blocking == 0
+    }
+
+    /// Proposes a housekeeping request and waits for it. Returns false if it was not executed, or
+    /// if another node is responsible for housekeeping.
+    pub fn propose_housekeeping(&self, request: &[u8]) -> bool {
+        // The executor appends later, so a change of role must wait for the outcome.
+        let _appending = self.replication.appending();
+        if !self.may_clean_up() || !self.group.status().is_leader {
+            return false;
+        }
+        let outcome = self.group.propose(request).wait(HOUSEKEEPING_TIMEOUT);
+        outcome
+            .inspect_err(|failure| tracing::debug!(?failure, "housekeeping is postponed"))
+            .is_ok()
+    }
+
+    /// Makes everything durable, stops the store's threads and releases the directory.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Group::close`].
+    pub fn close(&self) -> strandline_node::Result<()> {
+        self.group.close()
+    }
+}
