@@ -49,11 +49,15 @@ class ServerError:
 
 
 class Client:
-    """One connection; commands are pipelined by sending several before reading."""
+    """One connection; commands are pipelined by sending several before reading. `tls` is an
+    `ssl.SSLContext`.
+    """
 
-    def __init__(self, address, timeout=SILENCE_MAX_S):
+    def __init__(self, address, timeout=SILENCE_MAX_S, tls=None):
         self.socket = socket.create_connection(address, timeout=timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if tls:
+            self.socket = tls.wrap_socket(self.socket)
         self.buffer = bytearray()
         self.at = 0
 
@@ -158,15 +162,17 @@ class Server:
     def address(self):
         return (self.host, self.port)
 
+    def command(self):
+        command = [*self.prefix, self.binary, "serve", "--dir", self.directory]
+        return command + ["--listen", f"{self.host}:{self.port}", *self.flags]
+
     def start(self, ready_max=READY_MAX_S):
         """Starts the server, waits for its `ready` line and returns the seconds that this took."""
         started = time.monotonic()
         self.log = tempfile.TemporaryFile()
         self.logs.append(self.log)
-        command = [*self.prefix, self.binary, "serve", "--dir", self.directory]
-        command += ["--listen", f"{self.host}:{self.port}", *self.flags]
         self.process = subprocess.Popen(
-            command,
+            self.command(),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=self.log,
