@@ -6,6 +6,7 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::ThreadId;
 use std::time::{Duration, Instant};
@@ -49,6 +50,8 @@ const WRITE_FLAG: &str = "ERR Can not execute a script with write flag using *_r
 
 /// The longest time that a script may run while its node is shutting down.
 const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(1);
+/// The interval at which a node that is closing its groups looks for such scripts.
+const SHUTDOWN_POLL: Duration = Duration::from_millis(10);
 
 thread_local! {
     static INTERPRETER: RefCell<Option<Interpreter>> = const { RefCell::new(None) };
@@ -113,24 +116,35 @@ impl Scripts {
         self.stop_slow_at(Instant::now(), is_shutting_down);
     }
 
-    fn stop_slow_at(&self, now: Instant, is_shutting_down: bool) {
+    /// Returns whether a script was stopped.
+    fn stop_slow_at(&self, now: Instant, is_shutting_down: bool) -> bool {
         let (limit, cause) = match is_shutting_down {
             true => (SHUTDOWN_TIME_MAX, Cause::Shutdown),
             false => (TIME_MAX, Cause::TooSlow),
         };
         let running = lock(&self.running);
         let slow = running.values().filter(|progress| now - progress.began >= limit);
-        slow.for_each(|progress| progress.switch.stop(cause));
+        slow.inspect(|progress| progress.switch.stop(cause)).count() > 0
     }
 
-    /// Refuses further scripts, and waits until the running ones have ended or were stopped.
-    pub fn close(&self) {
-        // The lock of `running` orders this with the start of a script.
-        self.is_closed.store(true, Ordering::Relaxed);
-        while !lock(&self.running).is_empty() {
-            self.stop_slow(true);
-            std::thread::sleep(Duration::from_millis(1));
-        }
+    /// Calls `close`, which closes the node's groups, and keeps scripts from holding it up.
+    ///
+    /// A leader executes the scripts of other nodes' clients until it has handed over, so short
+    /// scripts still run. After one has had to be stopped, all further scripts are refused.
+    pub fn stop_slow_during<T>(&self, close: impl FnOnce() -> T) -> T {
+        let (closing, closed) = mpsc::channel::<()>();
+        std::thread::scope(|scope| {
+            scope.spawn(move || {
+                while closed.recv_timeout(SHUTDOWN_POLL) == Err(RecvTimeoutError::Timeout) {
+                    if self.stop_slow_at(Instant::now(), true) {
+                        self.is_closed.store(true, Ordering::Relaxed);
+                    }
+                }
+            });
+
+            let _closing = closing;
+            close()
+        })
     }
 
     fn load(&self, source: &[u8]) -> Result<Script> {
@@ -406,16 +420,28 @@ mod tests {
         let (scripts, run) = (Scripts::default(), Run::default());
         run.start(1);
         let before = Instant::now();
-        let running = Running::new(&scripts, run.kill_switch.clone(), None).unwrap();
+        let _running = Running::new(&scripts, run.kill_switch.clone(), None).unwrap();
         scripts.stop_slow_at(before + TIME_MAX / 2, false);
         assert!(run.spend(0).is_ok());
 
         scripts.stop_slow_at(Instant::now() + TIME_MAX, false);
         assert!(run.spend(0).is_err());
         assert!(run.finish().unwrap().contains("60 seconds"));
+    }
 
-        drop(running);
-        scripts.close();
+    #[test]
+    fn a_closing_node_runs_scripts_until_one_is_slow() {
+        let (scripts, run) = (Scripts::default(), Run::default());
+        run.start(1);
+
+        scripts.stop_slow_during(|| {
+            let _running = Running::new(&scripts, run.kill_switch.clone(), None).unwrap();
+            while run.spend(0).is_ok() {
+                std::thread::sleep(SHUTDOWN_POLL);
+            }
+        });
+
+        assert!(run.finish().unwrap().contains("shutting down"));
         assert!(Running::new(&scripts, KillSwitch::default(), None).is_err());
     }
 }

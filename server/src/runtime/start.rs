@@ -340,7 +340,13 @@ impl Node {
     /// # Errors
     ///
     /// If not everything could be made durable, or a thread had panicked.
-    pub fn finish(mut self) -> Result<()> {
+    pub fn finish(self) -> Result<()> {
+        // The script of another node's client, or of one that has left, can run until the end.
+        let server = self.server.clone();
+        server.scripts.stop_slow_during(|| self.close())
+    }
+
+    fn close(mut self) -> Result<()> {
         self.server.shutdown.ask();
         if let Some(store) = self.server.standalone() {
             store.replication().stop();
@@ -355,8 +361,6 @@ impl Node {
                 Err(_) => first_error = first_error.or(Some(Error::Panicked(name))),
             }
         }
-        // The script of another node's client, or of one that has left, can still be running.
-        self.server.scripts.close();
         if self.follower.is_some_and(|thread| thread.join().is_err()) {
             first_error = first_error.or(Some(Error::Panicked("follower".into())));
         }

@@ -37,7 +37,9 @@ mod without_lua {
 
         pub(crate) fn stop_slow(&self, _: bool) {}
 
-        pub(crate) fn close(&self) {}
+        pub(crate) fn stop_slow_during<T>(&self, close: impl FnOnce() -> T) -> T {
+            close()
+        }
 
         pub(crate) fn eval(
             &self,
