@@ -190,7 +190,10 @@ impl Detector {
 
     /// Whether the peer's heartbeats must be requested over TCP.
     pub(super) fn misses_datagrams(&self, id: NodeId, now_us: u64) -> bool {
-        self.peers.get(&id).is_some_and(|peer| now_us - peer.datagram_us >= DATAGRAM_SILENCE_US)
+        // A late or repeated datagram does not postpone a suspicion, so it must not postpone the
+        // request either.
+        let last_us = self.peers.get(&id).map(|peer| peer.datagram_us.min(peer.heard_us));
+        last_us.is_some_and(|last_us| now_us - last_us >= DATAGRAM_SILENCE_US)
     }
 
     /// Whether the peer may lack this node's map. A silent peer may have lost its directory, and
@@ -246,5 +249,24 @@ impl Detector {
             }
         }
         Liveness { nodes, suspected: suspected.clone(), leaders }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repeated_datagram_does_not_postpone_the_request_over_tcp() {
+        let peer = NodeId(2);
+        let mut detector = Detector::new(NodeId(1), 0);
+        detector.watch(&BTreeSet::from([peer]), 1, 0);
+        let heartbeat = Heartbeat { sequence: 1, ..Heartbeat::default() };
+
+        detector.hear(peer, heartbeat.clone(), true, 0);
+        assert!(!detector.misses_datagrams(peer, DATAGRAM_SILENCE_US - 1));
+
+        detector.hear(peer, heartbeat, true, DATAGRAM_SILENCE_US - 1);
+        assert!(detector.misses_datagrams(peer, DATAGRAM_SILENCE_US));
     }
 }
