@@ -19,8 +19,8 @@ use super::{
 };
 use crate::cluster::{ClusterMap, MapChange};
 use crate::{
-    Applied, ApplyTask, CommitGate, Error, Event, Index, Options, Outcome, Output, Replica, Result,
-    Role,
+    Applied, ApplyTask, CommitGate, Error, Event, Index, Options, Outcome, Output, Replica,
+    ReplicaId, Result, Role,
 };
 
 /// Proposals are offered to the replica together up to this size. A larger one is offered alone, so
@@ -807,7 +807,7 @@ impl GroupReplica {
         for bytes in self.execution().map(|execution| execution.take_outbox()).unwrap_or_default() {
             let status = self.replica.status();
             let peers = status.peers.iter().filter(|peer| peer.role != crate::MemberRole::Witness);
-            let nodes = peers.map(|peer| NodeId::hosting(peer.id));
+            let nodes = other_hosts(status.id, peers.map(|peer| peer.id)).into_iter();
             effects
                 .messages
                 .extend(nodes.map(|node| (node, PeerMessage::Broadcast(bytes.clone()))));
@@ -889,6 +889,13 @@ fn mix(mut value: u64) -> u64 {
     value ^ value >> 31
 }
 
+/// Returns the nodes that host `peers`, except the node of `own`.
+///
+/// A node that has lost its disk is a member twice until its old replica has been removed.
+fn other_hosts(own: ReplicaId, peers: impl Iterator<Item = ReplicaId>) -> BTreeSet<NodeId> {
+    peers.map(NodeId::hosting).filter(|node| *node != NodeId::hosting(own)).collect()
+}
+
 #[cfg(test)]
 pub(super) mod tests {
     use strandline_engine::{Changes, DbOptions, EntryKind};
@@ -896,7 +903,7 @@ pub(super) mod tests {
 
     use super::*;
     use crate::group::{GroupId, ReplyBuffer};
-    use crate::{Body, Member, MemberRole, ReplicaId};
+    use crate::{Body, Member, MemberRole};
 
     const TICK_US: u64 = 10_000;
 
@@ -996,6 +1003,14 @@ pub(super) mod tests {
             let Completion { replies, failure, .. } = completions.remove(0);
             (replies, failure)
         }
+    }
+
+    #[test]
+    fn a_node_with_an_old_and_a_new_replica_gets_one_copy_of_a_broadcast() {
+        let renewed = |node: u64| ReplicaId((1 << 32) | node);
+        let peers = [ReplicaId(1), ReplicaId(2), ReplicaId(3), renewed(2)];
+
+        assert_eq!(other_hosts(renewed(1), peers.into_iter()), [NodeId(2), NodeId(3)].into());
     }
 
     #[test]
