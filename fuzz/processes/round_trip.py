@@ -46,7 +46,8 @@ class Redis:
         self.ask = self.connect().ask
 
     def connect(self):
-        return Client(("127.0.0.1", self.port))
+        # DEBUG DIGEST of a million keys takes more than a minute on a busy machine.
+        return Client(("127.0.0.1", self.port), timeout=900)
 
     def state(self):
         libraries = self.ask("FUNCTION", "LIST", "WITHCODE")

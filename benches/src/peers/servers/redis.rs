@@ -16,8 +16,9 @@ use crate::{Error, Result};
 
 /// The number of distinct keys.
 const KEYS: u64 = 100_000;
-/// The requests per connection and pipeline slot in the first warm-up run.
-const WARM_UP_REQUESTS: u64 = 200;
+/// The requests per connection and pipeline slot in the first warm-up run. They are few, because
+/// some peers sync each write of a pipeline.
+const WARM_UP_REQUESTS: u64 = 10;
 /// The limit on requests per turn.
 const REQUESTS_MAX: u64 = 50_000_000;
 
