@@ -10,6 +10,7 @@ either not generated or allowed by `is_alike`.
     redis_diff.py --seed 7 --history 30    also print the commands before a difference
 """
 
+import itertools
 import os
 import random
 import shutil
@@ -33,6 +34,21 @@ DATES_MS = [0, 5000, 10**12, 4 * 10**12, "x"]
 INDEXES = [0, 1, 2, 3, 5, 44, -1, -2, -3, -50, 2000, 2**31, -(2**31), "x", 2**63 - 1, -(2**63), 2**63]
 BITS = [0, 1, 2, 7, 8, 9, 100, 1000, 20000, -1, "x", 2**32 - 1, 2**32]
 OFFSETS = [0, 1, 5, 100, -1, "x", 2**29, 2**31]
+# Times to live that are far from each other and from those above, in a scattered order.
+DISTINCT_SECONDS = (n * 7919 % 100_003 * 10_000 + 2500 for n in itertools.count())
+
+
+def expire(rng, key):
+    """Generates EXPIRE or one of its variants."""
+    one = rng.choice
+    options = [one(group) for group in (["NX", "XX", "GT", "LT", "gt", "x"], ["NX", "LT"]) if rng.random() < 0.25]
+    name, times = one([("EXPIRE", SECONDS), ("PEXPIRE", MILLISECONDS), ("EXPIREAT", DATES), ("PEXPIREAT", DATES_MS)])
+    when = one(times)
+
+    # If the key got the same time to live before, GT and LT would depend on whether a millisecond has passed since.
+    if name in ("EXPIRE", "PEXPIRE") and {"GT", "LT", "gt"} & set(options) and isinstance(when, int) and 0 < when < 2**32:
+        when = next(DISTINCT_SECONDS) * (1000 if name == "PEXPIRE" else 1)
+    return [name, key, when, *options]
 
 
 def command(rng):
@@ -78,9 +94,7 @@ def command(rng):
         lambda: ["SELECT", one([0, 0, 0, 1, 1, 15, 16, -1, "x"])],
         lambda: ["SWAPDB", one([0, 1, 16, "x"]), one([0, 1, "x"])],
         lambda: [one(["FLUSHDB", "FLUSHDB", "FLUSHALL"]), *pick(one(["ASYNC", "SYNC", "x"]))] if rng.random() < 0.1 else ["PING"],
-        lambda: [*one([["EXPIRE", key(), one(SECONDS)], ["PEXPIRE", key(), one(MILLISECONDS)],
-                       ["EXPIREAT", key(), one(DATES)], ["PEXPIREAT", key(), one(DATES_MS)]]),
-                 *pick(one(["NX", "XX", "GT", "LT", "gt", "x"])), *pick(one(["NX", "LT"]))],
+        lambda: expire(rng, key()),
         lambda: [one(["TTL", "PTTL", "EXPIRETIME", "PEXPIRETIME"]), key()],
         lambda: ["PERSIST", key()],
         lambda: ["OBJECT", "x", key()],
