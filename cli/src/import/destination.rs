@@ -92,11 +92,14 @@ impl Destination {
         self.info.contains("strandline_version:")
     }
 
+    /// Returns a field of `INFO`.
+    pub(super) fn field(&self, name: &str) -> Option<&str> {
+        self.info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+    }
+
     /// Returns the major and minor number in a field of `INFO`.
     fn version(&self, field: &str) -> Option<(u32, u32)> {
-        let text =
-            self.info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
-        let mut numbers = text.split('.').map(|number| number.parse().ok());
+        let mut numbers = self.field(field)?.split('.').map(|number| number.parse().ok());
         numbers.next()?.zip(numbers.next()?)
     }
 
@@ -136,6 +139,29 @@ impl Destination {
             Part { node: self.seed.at(address), slots, is_strandline }
         };
         Ok(nodes.iter().map(part).collect())
+    }
+
+    /// Returns the addresses of the nodes of a Strandline cluster. This node may be among them.
+    pub(super) fn members(&mut self) -> Result<BTreeSet<String>> {
+        if self.is_sharded {
+            return self.nodes();
+        }
+        if !self.is_strandline() || self.field("cluster_id").is_none() {
+            return Ok(BTreeSet::new());
+        }
+
+        // Unlike `MEMBER LIST`, this names the TLS ports to a TLS client. Every master has the
+        // same sentinels.
+        let field = |instance: &Reply, name: &str| {
+            let pair = instance.items().chunks_exact(2).find(|pair| text_of(&pair[0]) == name);
+            pair.map(|pair| text_of(&pair[1])).unwrap_or_default()
+        };
+        let node = self.seed.to_string();
+        let masters = self.ask_node(&node, &[b"SENTINEL", b"MASTERS"])?;
+        let name = masters.items().first().map(|it| field(it, "name")).unwrap_or_default();
+        let others = self.ask_node(&node, &[b"SENTINEL", b"SENTINELS", name.as_bytes()])?;
+        let address = |other| format!("{}:{}", field(other, "ip"), field(other, "port"));
+        Ok(others.items().iter().map(address).collect())
     }
 
     /// Checks that the user may run `probes`. An error about a key, such as `MOVED`, is ignored.

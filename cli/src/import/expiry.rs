@@ -4,6 +4,11 @@
 //! that has saved it in the source, and it would be lost. Every expiry time is therefore postponed
 //! by the same large amount. The source replicates a `DEL` when a key expires, and the real times
 //! are restored at the switch.
+//!
+//! The switch recognizes the postponed time of a key by its range. Other times stay as they are:
+//! those that are too distant to need postponing, and those of the keys that `--merge` found.
+
+use std::ops::Range;
 
 use strandline_client::Reply;
 use strandline_redis::encoding::head::FIELD_EXPIRE_MS_MAX;
@@ -14,8 +19,13 @@ use super::destination::{Command, Destination, SCAN_COUNT, command, scanned, suc
 use super::now_ms;
 use crate::error::Result;
 
-/// About 3,170 years. A whole number of seconds, because some commands count in seconds.
-const POSTPONED_BY_MS: i64 = 100_000_000_000_000;
+/// The times of keys are postponed up to this one, which is in the year 5138.
+const DISTANT_MS: i64 = 100_000_000_000_000;
+/// The postponed times of keys, about 240 million years ahead. The range avoids the round numbers
+/// that applications use for "never", and has room for the present to be added to a relative time.
+/// Its ends are whole seconds, because some commands count in seconds.
+const POSTPONED_MS: Range<i64> =
+    7_654_300_000_000_000_000..7_654_300_000_000_000_000 + 2 * DISTANT_MS;
 /// About 1,100 years. The times of hash fields have a smaller range.
 pub(super) const FIELDS_POSTPONED_BY_MS: u64 = FIELD_EXPIRE_MS_MAX / 2;
 
@@ -28,12 +38,17 @@ pub(super) fn has_passed(expire_ms: i64) -> bool {
 }
 
 pub(super) fn postpone(expire_ms: i64) -> i64 {
-    expire_ms.saturating_add(POSTPONED_BY_MS)
+    match expire_ms {
+        ..DISTANT_MS => POSTPONED_MS.start + expire_ms.max(0),
+        // The switch would take this time for a postponed one, and the key would expire early.
+        _ if POSTPONED_MS.contains(&expire_ms) => POSTPONED_MS.end,
+        _ => expire_ms,
+    }
 }
 
 /// Returns the real expiry time if this one has been postponed.
 pub(super) fn original(expire_ms: i64) -> Option<i64> {
-    (expire_ms >= POSTPONED_BY_MS).then(|| expire_ms - POSTPONED_BY_MS)
+    POSTPONED_MS.contains(&expire_ms).then(|| expire_ms - POSTPONED_MS.start)
 }
 
 /// Postpones the expiry time in a replicated command. Relative and absolute times shift alike.
@@ -55,9 +70,8 @@ pub(super) fn postpone_in(command: &mut Command) {
         return;
     };
     let Some(argument) = command.get_mut(at) else { return };
-    // A time too large to be postponed will not be reached anyway.
-    if let Some(time) = parse_integer(argument).filter(|time| *time < i64::MAX / 2 / unit_ms) {
-        *argument = (time + POSTPONED_BY_MS / unit_ms).to_string().into_bytes();
+    if let Some(time_ms) = parse_integer(argument).and_then(|time| time.checked_mul(unit_ms)) {
+        *argument = (postpone(time_ms) / unit_ms).to_string().into_bytes();
     }
 }
 
@@ -145,14 +159,26 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_switch_restores_near_times_and_leaves_distant_ones() {
+        for time in [0, 1, DISTANT_MS - 1] {
+            assert_eq!(original(postpone(time)), Some(time));
+        }
+        for time in [DISTANT_MS, 1 << 53, 1 << 62, i64::MAX] {
+            assert_eq!((postpone(time), original(time)), (time, None));
+        }
+        assert_eq!(original(postpone(-5)), Some(0));
+        assert_eq!(original(postpone(POSTPONED_MS.start)), None);
+    }
+
+    #[test]
     fn every_form_of_expiry_is_postponed() {
         let words = |line: &str| line.split(' ').map(|word| word.into()).collect::<Command>();
         for (line, expected) in [
-            ("PEXPIREAT k 5 NX", "PEXPIREAT k 100000000000005 NX"),
-            ("setex k 5 v", "setex k 100000000005 v"),
-            ("SET ex px NX PXAT 5", "SET ex px NX PXAT 100000000000005"),
-            ("set k v ex 5", "set k v ex 100000000005"),
-            ("RESTORE k 5 x ABSTTL", "RESTORE k 100000000000005 x ABSTTL"),
+            ("PEXPIREAT k 5 NX", "PEXPIREAT k 7654300000000000005 NX"),
+            ("setex k 5 v", "setex k 7654300000000005 v"),
+            ("SET ex px NX PXAT 5", "SET ex px NX PXAT 7654300000000000005"),
+            ("set k v ex 5", "set k v ex 7654300000000005"),
+            ("RESTORE k 5 x ABSTTL", "RESTORE k 7654300000000000005 x ABSTTL"),
             ("RESTORE k 0 x", "RESTORE k 0 x"),
             ("HPEXPIREAT k 1 GT FIELDS 1 f", "HPEXPIREAT k 35184372088832 GT FIELDS 1 f"),
             ("HSETEX k PXAT 1 FIELDS 1 f v", "HSETEX k PXAT 35184372088832 FIELDS 1 f v"),

@@ -97,7 +97,7 @@ pub(super) fn run(
     loop {
         streams.iter_mut().try_for_each(|stream| stream.advance(timeout, destination, report))?;
 
-        if !is_switching && interrupt::check().is_err() {
+        if !is_switching && interrupt::is_asked_to_finish()? {
             is_switching = true;
             match is_strandline {
                 true => streams.iter().for_each(|stream| stream.spool.request_mark()),

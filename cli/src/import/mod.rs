@@ -45,6 +45,7 @@ use compare::Comparison;
 use destination::{Destination, command, quote};
 use follow::{Follower, Stream};
 pub(crate) use source::Endpoint;
+use source::Nodes;
 use spool::Spool;
 
 /// An error names at most this many unsupported keys.
@@ -184,9 +185,10 @@ pub(crate) fn copy_server(
         destination.check_allowed(&expiry::RESTORE_FIELDS_PROBES, "")?;
     }
 
-    let mut is_stale = false;
+    let (mut nodes, mut is_stale) = (Nodes::new(source), false);
     loop {
-        let (snapshots, spools) = download(args, source)?;
+        let (snapshots, spools) = download(args, &mut nodes)?;
+        let source = nodes.current();
         // The old copy may be the last one, so it is deleted only when there is a new one.
         if is_stale {
             destination.delete_all()?;
@@ -212,6 +214,8 @@ pub(crate) fn copy_server(
         }
         drop(streams);
 
+        // A node that sends no stream can have failed unnoticed.
+        let source = nodes.reachable()?;
         if args.postpones {
             follow::restore_times(args, Some(source), destination, &report)?;
         }
@@ -224,16 +228,20 @@ pub(crate) fn copy_server(
 
 /// Returns snapshots that together have all keys of a running server or cluster.
 pub(crate) fn fetch(args: &Options, source: &Endpoint) -> Result<Vec<Snapshot>> {
-    download(args, source).map(|(snapshots, _)| snapshots)
+    download(args, &mut Nodes::new(source)).map(|(snapshots, _)| snapshots)
 }
 
 /// Returns the snapshots of a source, and with `--follow` the changes after each.
-fn download(args: &Options, source: &Endpoint) -> Result<(Vec<Snapshot>, Vec<Arc<Spool>>)> {
-    let attempt = || {
+fn download(args: &Options, nodes: &mut Nodes) -> Result<(Vec<Snapshot>, Vec<Arc<Spool>>)> {
+    let attempt = |nodes: &mut Nodes| {
+        if args.follow {
+            nodes.discover()?;
+        }
+
         // The files stay open after the directory has been removed.
         let dir = temp_dir(args.temp_dir.as_deref(), "import")?;
         let (mut snapshots, mut spools) = (Vec::new(), Vec::new());
-        for (number, part) in Destination::of_source(source)?.parts()?.iter().enumerate() {
+        for (number, part) in nodes.connect()?.parts()?.iter().enumerate() {
             let path = dir.path().join(format!("{number}.rdb"));
             let link =
                 part.download(&path, &progress_bar(args.json)).map_err(|error| match error {
@@ -253,13 +261,13 @@ fn download(args: &Options, source: &Endpoint) -> Result<(Vec<Snapshot>, Vec<Arc
     };
 
     for _ in 1..DOWNLOADS_MAX {
-        match attempt() {
-            Err(Error::Resync { .. }) => std::thread::sleep(Duration::from_secs(1)),
+        match attempt(nodes) {
+            Err(error) if nodes.fail_over(&error) => std::thread::sleep(Duration::from_secs(1)),
             result => return result,
         }
         interrupt::check()?;
     }
-    attempt()
+    attempt(nodes)
 }
 
 /// Checks, copies and compares snapshots.

@@ -3,8 +3,10 @@
 //! After `PSYNC` the source sends a snapshot and then every write command. A thread copies those
 //! commands to the [`Spool`], acknowledges the applied offset once a second, and continues with a
 //! partial resynchronization if the connection breaks. Strandline has no partial
-//! resynchronization, and its stream ends with [`Error::Resync`] instead.
+//! resynchronization, and its stream ends with [`Error::Resync`] instead. The new snapshot can
+//! come from any of its [`Nodes`].
 
+use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -16,13 +18,14 @@ use percent_encoding::percent_decode_str;
 use strandline_client::{Connection, Failure, Login, Options};
 use url::Url;
 
-use super::destination::broken;
+use super::destination::{Destination, broken};
 use super::refused;
 use super::spool::Spool;
 use crate::cluster::Target;
 use crate::error::{Error, Result};
 use crate::harness::access::{self, Certificates};
 use crate::harness::interrupt;
+use crate::output::print_error;
 
 /// The source is considered dead after this long without a byte. It pings every 10 s by default.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -158,6 +161,76 @@ impl Endpoint {
             }
             interrupt::check()?;
         }
+    }
+}
+
+/// The nodes through which a source can be reached. Only a Strandline cluster has several.
+pub(super) struct Nodes {
+    /// The node in use comes first. This is never empty.
+    endpoints: VecDeque<Endpoint>,
+    cluster_id: Option<String>,
+}
+
+impl Nodes {
+    pub(super) fn new(given: &Endpoint) -> Nodes {
+        Nodes { endpoints: [given.clone()].into(), cluster_id: None }
+    }
+
+    pub(super) fn current(&self) -> &Endpoint {
+        &self.endpoints[0]
+    }
+
+    /// Asks the current node for the others, so that they are known when it fails.
+    pub(super) fn discover(&mut self) -> Result<()> {
+        let mut node = self.connect()?;
+        self.cluster_id = node.field("cluster_id").map(str::to_owned);
+        match node.members() {
+            Ok(addresses) => {
+                self.endpoints.truncate(1);
+                let current = self.current().clone();
+                let others = addresses.iter().filter(|address| **address != current.address);
+                self.endpoints.extend(others.map(|address| current.at(address)));
+            }
+            Err(Error::Refused { reason }) => print_error(format_args!(
+                "{} does not name the other nodes, so the copy may stop if it fails: {reason}",
+                self.current()
+            )),
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Connects to the current node.
+    pub(super) fn connect(&self) -> Result<Destination> {
+        let node = Destination::of_source(self.current())?;
+        // The address may have gone to another server, whose keys must not replace the copy.
+        if self.cluster_id.is_some() && node.field("cluster_id") != self.cluster_id.as_deref() {
+            let reason = format!("{} does not report the id of the cluster", self.current());
+            return Err(Error::Resync { reason });
+        }
+        Ok(node)
+    }
+
+    /// Moves on to the next node, and returns whether another attempt can succeed after `error`.
+    pub(super) fn fail_over(&mut self, error: &Error) -> bool {
+        self.endpoints.rotate_left(1);
+        match error {
+            Error::Resync { .. } => true,
+            Error::Connection { .. } => self.endpoints.len() > 1,
+            _ => false,
+        }
+    }
+
+    /// Returns the first node that answers.
+    pub(super) fn reachable(&mut self) -> Result<&Endpoint> {
+        for _ in 1..self.endpoints.len() {
+            match self.connect() {
+                Ok(_) => break,
+                Err(error) if self.fail_over(&error) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(self.current())
     }
 }
 

@@ -17,6 +17,9 @@ pub(super) fn translate(command: Command) -> Result<Vec<Command>> {
     let translated = match &name[..] {
         _ if has_later_operator(&name, &command) => None,
         b"SET" => Some(vec![without_options(command, 3, SET_OPTIONS).0]),
+        b"EXPIRE" | b"PEXPIRE" | b"EXPIREAT" | b"PEXPIREAT" => {
+            Some(vec![command.into_iter().take(3).collect()])
+        }
         b"XADD" | b"XTRIM" => {
             let (command, at) = without_options(command, 2, STREAM_OPTIONS);
             // Redis replicates the ID that it has chosen. It leaves the `*` only if `IDMP` has
@@ -139,6 +142,7 @@ mod tests {
             ("xadd s maxlen = 5 limit 5 1-0 f v", "xadd s maxlen = 5 1-0 f v"),
             ("xcfgset s idmp-maxsize 5", ""),
             ("incr k", "incr k"),
+            ("pexpireat k 5 xx gt", "pexpireat k 5"),
             ("zunionstore k 1 count", "zunionstore k 1 count"),
         ] {
             assert_eq!(translated(line).unwrap(), expected);

@@ -93,8 +93,14 @@ fn another_file_is_neither_a_baseline_nor_overwritten_by_a_report() {
 
 #[test]
 fn an_interrupted_run_leaves_no_file() {
+    [Signal::INT, Signal::HUP].into_iter().for_each(interrupt_a_run);
+}
+
+fn interrupt_a_run(signal: Signal) {
     let temp = tempfile::tempdir().unwrap();
-    let mut command = clean_command(env!("CARGO_BIN_EXE_strandline"));
+    // The tests themselves may run under `nohup`.
+    let mut command = clean_command("env");
+    command.args(["--default-signal=HUP", env!("CARGO_BIN_EXE_strandline")]);
     command.args(["bench", "--seconds", "3600", "--dir"]).arg(temp.path());
     let mut child = command.arg("--report").arg(temp.path().join("report.html")).spawn().unwrap();
 
@@ -104,7 +110,7 @@ fn an_interrupted_run_leaves_no_file() {
         assert_eq!(child.try_wait().unwrap(), None);
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
-    kill_process(Pid::from_child(&child), Signal::INT).unwrap();
+    kill_process(Pid::from_child(&child), signal).unwrap();
 
     assert_eq!(child.wait().unwrap().code(), Some(3));
     assert_eq!(files(), 0);

@@ -2,6 +2,7 @@
 
 mod bench;
 mod error_advice;
+mod export;
 mod fuzz;
 mod output;
 mod repair;

@@ -9,23 +9,23 @@ use crate::common::directory::Directory;
 use crate::common::process::{Client, own_port, serve};
 
 /// A node that is killed when it is dropped.
-pub(super) struct Node {
-    pub(super) dir: Directory,
-    pub(super) port: u16,
+pub(crate) struct Node {
+    pub(crate) dir: Directory,
+    pub(crate) port: u16,
     arguments: Vec<String>,
     child: Option<Child>,
 }
 
 impl Node {
     /// Starts a node with these further flags.
-    pub(super) fn start(flags: &str) -> Node {
+    pub(crate) fn start(flags: &str) -> Node {
         Node::start_with(|_, port, peer_port| {
             format!("--port {port} --cluster-port {peer_port} --cluster-enabled yes {flags}")
         })
     }
 
     /// Starts a node whose arguments depend on its directory, its port and its peer port.
-    pub(super) fn start_with(arguments: impl FnOnce(&Directory, u16, u16) -> String) -> Node {
+    pub(crate) fn start_with(arguments: impl FnOnce(&Directory, u16, u16) -> String) -> Node {
         let (dir, port) = (Directory::new(), own_port());
         let arguments = arguments(&dir, port, own_port());
         let arguments = arguments.split_whitespace().map(str::to_owned).collect();
@@ -34,7 +34,7 @@ impl Node {
         node
     }
 
-    pub(super) fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         self.child = Some(serve(|command| {
             command.args(&self.arguments).arg("--dir").arg(&self.dir.0);
             // These suit a loaded machine.
@@ -44,7 +44,7 @@ impl Node {
     }
 
     /// Kills the node with SIGKILL.
-    pub(super) fn kill(&mut self) {
+    pub(crate) fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.kill();
             let _ = child.wait();
@@ -52,46 +52,46 @@ impl Node {
     }
 
     /// Sends SIGTERM, without waiting for the node to stop.
-    pub(super) fn terminate(&self) {
+    pub(crate) fn terminate(&self) {
         kill_process(Pid::from_child(self.child.as_ref().unwrap()), Signal::TERM).unwrap();
     }
 
-    pub(super) fn has_stopped(&mut self) -> bool {
+    pub(crate) fn has_stopped(&mut self) -> bool {
         self.child.as_mut().is_none_or(|child| child.try_wait().unwrap().is_some())
     }
 
     /// Kills the node, and starts it with other arguments.
-    pub(super) fn restart_with(&mut self, arguments: &str) {
+    pub(crate) fn restart_with(&mut self, arguments: &str) {
         self.kill();
         self.arguments = arguments.split_whitespace().map(str::to_owned).collect();
         self.restart();
     }
 
-    pub(super) fn client(&self) -> Client {
+    pub(crate) fn client(&self) -> Client {
         Client::connect(self.port).unwrap()
     }
 
     /// Sends one command on a new connection.
-    pub(super) fn ask(&self, line: &str) -> String {
+    pub(crate) fn ask(&self, line: &str) -> String {
         self.client().ask(line)
     }
 
     /// Sends a command that must succeed.
     #[track_caller]
-    pub(super) fn run(&self, line: &str) {
+    pub(crate) fn run(&self, line: &str) {
         assert_eq!(self.ask(line), "OK", "{line}");
     }
 
-    pub(super) fn meet(&self, other: &Node) -> String {
+    pub(crate) fn meet(&self, other: &Node) -> String {
         self.ask(&format!("cluster meet 127.0.0.1 {}", other.port))
     }
 
-    pub(super) fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         self.ask("cluster myid")
     }
 
     /// Returns the reply that sends a client to this node for `key`.
-    pub(super) fn moved(&self, key: &str) -> String {
+    pub(crate) fn moved(&self, key: &str) -> String {
         format!("-MOVED {} 127.0.0.1:{}", slot_of(key.as_bytes()), self.port)
     }
 }
@@ -104,7 +104,7 @@ impl Drop for Node {
 
 /// Forms a cluster as `redis-cli --cluster create` does. The keys `b`, `c` and `a` belong to the
 /// first, second and third node.
-pub(super) fn three_nodes() -> [Node; 3] {
+pub(crate) fn three_nodes() -> [Node; 3] {
     let nodes = ["0 5460", "5461 10922", "10923 16383"].map(|slots| {
         let node = Node::start("");
         node.run(&format!("cluster addslotsrange {slots}"));
@@ -125,6 +125,6 @@ pub(super) fn three_nodes() -> [Node; 3] {
 
 /// Checks that a reply contains `part`.
 #[track_caller]
-pub(super) fn assert_has(reply: String, part: &str) {
+pub(crate) fn assert_has(reply: String, part: &str) {
     assert!(reply.contains(part), "expected {part:?} in {reply:?}");
 }

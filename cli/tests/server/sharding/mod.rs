@@ -3,7 +3,7 @@
 mod databases;
 mod forming;
 mod growth;
-mod harness;
+pub(crate) mod harness;
 mod moves;
 mod protocol;
 mod proxy;

@@ -1,0 +1,138 @@
+//! `export --follow` when nodes fail or signals arrive, and the expiry times of an import.
+
+use std::io::{BufRead, BufReader, Lines};
+use std::process::{Child, ChildStderr, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::cluster::harness::{Cluster, strandline};
+use crate::common::process::{await_answer, clean_command};
+use crate::sharding::harness::{Node, three_nodes};
+
+fn standalone() -> Node {
+    Node::start_with(|_, port, _| format!("--port {port}"))
+}
+
+/// A running `export --follow`, which is killed when it is dropped.
+struct Export {
+    child: Child,
+    messages: Lines<BufReader<ChildStderr>>,
+}
+
+impl Export {
+    /// Starts the export through `wrapper`, and waits until it follows the node at `port`.
+    fn start(wrapper: &str, port: u16, target: &Node) -> Export {
+        let mut child = clean_command("env")
+            .args([wrapper, env!("CARGO_BIN_EXE_strandline"), "export", "--follow", "--node"])
+            .args([format!("127.0.0.1:{port}"), format!("redis://127.0.0.1:{}", target.port)])
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let messages = BufReader::new(child.stderr.take().unwrap()).lines();
+        let mut export = Export { child, messages };
+        export.await_following();
+        export
+    }
+
+    fn await_following(&mut self) {
+        let mut seen = Vec::new();
+        while !seen.last().is_some_and(|line: &String| line.starts_with("following")) {
+            seen.push(self.messages.next().unwrap_or_else(|| panic!("{seen:?}")).unwrap());
+        }
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).unwrap();
+    }
+
+    #[track_caller]
+    fn end(mut self, signal: Signal, code: i32) {
+        self.signal(signal);
+        let messages: Vec<_> = self.messages.by_ref().collect();
+        assert_eq!(self.child.wait().unwrap().code(), Some(code), "{messages:?}");
+    }
+}
+
+impl Drop for Export {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// The tests themselves may run under `nohup`.
+const WITH_HANGUP: &str = "--default-signal=HUP";
+
+#[test]
+fn an_export_continues_through_another_node() {
+    let (mut cluster, target) = (Cluster::start(3), standalone());
+    let given = cluster.leader();
+    cluster.client(given).await_answer("set a 1", "OK");
+    let mut export = Export::start(WITH_HANGUP, cluster.ports[given], &target);
+
+    cluster.kill(given);
+    export.await_following();
+    await_answer("set", || Some(cluster.client(cluster.leader()).ask("set b 2")), |it| it == "OK");
+
+    export.end(Signal::INT, 0);
+    assert_eq!(target.ask("mget a b"), "1 2");
+}
+
+#[test]
+fn a_sharded_export_is_compared_through_another_node() {
+    let (nodes, mut given, target) = (three_nodes(), Node::start(""), standalone());
+    assert_eq!(given.meet(&nodes[0]), "OK");
+    given.client().await_word("cluster info", "cluster_state:ok");
+    let export = Export::start(WITH_HANGUP, given.port, &target);
+
+    given.kill();
+    nodes[0].client().await_answer("set b 2", "OK");
+    target.client().await_answer("get b", "2");
+    export.end(Signal::INT, 0);
+}
+
+#[test]
+fn a_hangup_does_not_switch_over_and_nohup_ignores_it() {
+    let (source, target) = (standalone(), standalone());
+    Export::start(WITH_HANGUP, source.port, &target).end(Signal::HUP, 3);
+
+    let export = Export::start("nohup", source.port, &target);
+    export.signal(Signal::HUP);
+    source.run("set a 1");
+    target.client().await_answer("get a", "1");
+    export.end(Signal::INT, 0);
+}
+
+#[test]
+fn an_import_keeps_distant_expiry_times() {
+    let (target, file) = (standalone(), tempfile::NamedTempFile::new().unwrap());
+    let times = [4_102_444_800_000, 100_000_000_000_000, 1 << 62, i64::MAX];
+    let mut commands = Vec::new();
+    for time in times {
+        target.run(&format!("set merged:{time} v pxat {time}"));
+        commands.push(format!("set set:{time} v pxat {time}"));
+        commands.push(format!("set raised:{time} v pxat 4000000000000"));
+        commands.push(format!("pexpireat raised:{time} {time} gt"));
+    }
+    let encode = |line: &String| {
+        let words: Vec<_> =
+            line.split(' ').map(|it| format!("${}\r\n{it}\r\n", it.len())).collect();
+        format!("*{}\r\n{}", words.len(), words.concat())
+    };
+    std::fs::write(&file, commands.iter().map(encode).collect::<String>()).unwrap();
+
+    let (path, node) = (file.path().to_str().unwrap(), format!("127.0.0.1:{}", target.port));
+    let output = strandline(&["import", path, "--merge", "--node", &node]);
+    assert!(output.status.success(), "{output:?}");
+    for time in times {
+        for name in ["merged", "set", "raised"] {
+            assert_eq!(
+                target.ask(&format!("pexpiretime {name}:{time}")),
+                time.to_string(),
+                "{name}"
+            );
+        }
+    }
+}
