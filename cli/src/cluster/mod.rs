@@ -107,7 +107,13 @@ fn status(args: &StatusArgs) -> Result<bool> {
     let fields = leader_fields(&args.target)?;
     let get = |name: &str| fields.get(name).map_or("", String::as_str);
     let leads = get("role") == "master";
-    let members = members(&args.target)?;
+    let members = match members(&args.target) {
+        // A standalone server lists no members, and neither does a cluster that has not formed yet.
+        Err(Error::UnexpectedReply { .. }) => {
+            return Ok(layout.print() && !layout.groups.is_empty());
+        }
+        members => members?,
+    };
     if leads {
         outln!("cluster     {}", get("cluster_id"));
         outln!("leader      node {} in term {}", get("leader_id"), get("term"));
