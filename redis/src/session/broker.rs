@@ -108,6 +108,20 @@ fn send(recipients: &Recipients, frame: &Arc<[u8]>, queue_len_max: Option<usize>
     }
 }
 
+/// Encodes a message for the subscribers of its channel, or of `pattern`.
+fn encode_message(
+    topic: Topic,
+    pattern: Option<&[u8]>,
+    channel: &[u8],
+    payload: &[u8],
+) -> Arc<[u8]> {
+    match (pattern, topic) {
+        (Some(pattern), _) => encode(&[b"pmessage", pattern, channel, payload]),
+        (None, Topic::Shard) => encode(&[b"smessage", channel, payload]),
+        (None, _) => encode(&[b"message", channel, payload]),
+    }
+}
+
 fn encode(parts: &[&[u8]]) -> Arc<[u8]> {
     let mut frame = Vec::new();
     let mut reply = Reply::new(&mut frame, Protocol::Resp2);
@@ -159,11 +173,7 @@ impl Registry {
 
     fn publish(&self, topic: Topic, channel: &[u8], payload: &[u8]) -> usize {
         self.visit(topic, channel, |pattern, recipients| {
-            let frame = match (pattern, topic) {
-                (Some(pattern), _) => encode(&[b"pmessage", pattern, channel, payload]),
-                (None, Topic::Shard) => encode(&[b"smessage", channel, payload]),
-                (None, _) => encode(&[b"message", channel, payload]),
-            };
+            let frame = encode_message(topic, pattern, channel, payload);
             send(recipients, &frame, self.queue_len_max);
         })
     }
@@ -213,6 +223,17 @@ impl Broker {
     /// Sends a message to this node's subscribers only, and returns their number.
     pub fn publish(&self, topic: Topic, channel: &[u8], payload: &[u8]) -> usize {
         lock(&self.registry).publish(topic, channel, payload)
+    }
+
+    /// Sends a message to those of this node's subscribers whose client ids are in `clients`.
+    pub fn publish_to(&self, clients: &BTreeSet<u64>, channel: &[u8], payload: &[u8]) {
+        let registry = lock(&self.registry);
+        registry.visit(Topic::Channel, channel, |pattern, recipients| {
+            let mut chosen = recipients.clone();
+            chosen.retain(|id, _| clients.contains(id));
+            let frame = encode_message(Topic::Channel, pattern, channel, payload);
+            send(&chosen, &frame, registry.queue_len_max);
+        });
     }
 
     /// Returns the number of subscriptions that a message to `channel` would reach.
@@ -440,6 +461,11 @@ impl Subscriber {
     /// Returns whether the client has any subscription.
     pub fn is_subscribed(&self) -> bool {
         self.names_len > 0
+    }
+
+    /// Returns the memory that the subscriptions take, in bytes.
+    pub fn names_len(&self) -> usize {
+        self.names_len
     }
 
     /// Returns the count in the confirmation of a change to a subscription of this kind.

@@ -185,7 +185,7 @@ const MEMORY: &[Setting] = &[
     live("cache-bytes", BytesOrPercent, "12%",
         "Cache for recently used values, in bytes or percent of the budget."),
     live("maxmemory-clients", BytesOrPercent, "25%",
-        "Buffers of clients. Above it, stalled clients that hold over 1 MiB are disconnected. 0 is \
+        "Buffers of clients. Above it, stalled clients that hold over 64 KiB are disconnected. 0 is \
          unlimited."),
     live("client-output-buffer-limit", Text,
         "normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60",

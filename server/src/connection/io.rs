@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::{Connection, KEPT_LEN_MAX};
 use crate::config::OutputLimit;
-use crate::state::overload::SMALL_LEN;
+use crate::state::overload::UNCOUNTED_LEN;
 
 /// The most request bytes buffered for a client that is not reading its replies.
 const UNREAD_LEN_MAX: usize = 256 << 20;
@@ -120,7 +120,7 @@ impl Connection {
             let queued = self.state.session.queued_len().unwrap_or(0);
             self.client.unsent_len.store(self.output.len() - sent + queued, Ordering::Relaxed);
             if !self.client.no_evict.load(Ordering::Relaxed) {
-                share.set(self.output.len() + self.input.capacity() + queued);
+                share.set(self.output.len() + self.input.capacity() + queued + self.held_len());
             }
             if share.must_leave(progress.1.elapsed() < PROGRESS_INTERVAL) {
                 return Err(self.evict("maxmemory-clients"));
@@ -251,15 +251,23 @@ pub(super) const READ_LEN: usize = 16 << 10;
 const REQUESTS_AT_ONCE: usize = 16;
 
 impl Connection {
-    /// Waits for input or for a message. Meanwhile, a large part of a request counts against
-    /// `maxmemory-clients`. Returns false if the client has closed the connection.
+    /// Returns the bytes that the client's earlier requests still hold.
+    fn held_len(&self) -> usize {
+        let forwarded = self.state.proxy.as_ref().map_or(0, |proxy| proxy.transaction_len());
+        self.state.session.held_len() + forwarded
+    }
+
+    /// Waits for input or for a message. Meanwhile, an incomplete request, an open transaction and
+    /// the subscriptions count against `maxmemory-clients`. Returns false if the client has closed
+    /// the connection.
     pub(super) async fn receive_within_budget(&mut self) -> io::Result<bool> {
-        if self.input.len() <= SMALL_LEN || self.client.no_evict.load(Ordering::Relaxed) {
+        let len = self.input.len() + self.held_len();
+        if len <= UNCOUNTED_LEN || self.client.no_evict.load(Ordering::Relaxed) {
             return self.receive_or_message().await;
         }
 
         let (mut share, began) = (self.server.client_memory.share(), Instant::now());
-        share.set(self.input.len());
+        share.set(len);
         while !share.must_leave(began.elapsed() < SILENCE_MAX) {
             let received = tokio::time::timeout(POLL_INTERVAL, self.receive_or_message());
             if let Ok(result) = Box::pin(received).await {

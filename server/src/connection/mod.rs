@@ -286,6 +286,7 @@ impl Connection {
         state.login.refresh(&server.users, &client);
         let is_on = |port| client.local_address.has_port(server.config().number(port));
         state.route = Route::new(stream.is_tls());
+        client.is_tls.store(stream.is_tls(), Ordering::Relaxed);
         state.proxy = is_on("forward-port").then(Box::default);
         state.is_sentinel = is_on("sentinel-port");
         Self {

@@ -61,7 +61,8 @@ impl Host for ServerHost {
     fn info(&self, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
         let server = self.server.upgrade().ok_or(CommandError::other(SHUTTING_DOWN))?;
         let (server, database) = (&*server, &self.database[..]);
-        let audience = Audience { server, database, is_tls: false, is_forwarded: false };
+        let audience =
+            Audience { server, database, is_tls: false, is_forwarded: false, others: None };
         reply.verbatim(&info_text(audience, args, None));
         Ok(())
     }

@@ -79,6 +79,8 @@ pub struct Client {
     pub protocol: AtomicUsize,
     /// The last command's index in the command table plus one, or 0 for none.
     pub last_command: AtomicUsize,
+    /// Whether it has completed a TLS handshake.
+    pub is_tls: AtomicBool,
     /// Whether `CLIENT NO-EVICT` exempts it from `maxmemory-clients`.
     pub no_evict: AtomicBool,
     /// The bytes of replies and messages that wait because the client does not read them.
@@ -229,6 +231,7 @@ impl Clients {
             database: AtomicUsize::new(0),
             protocol: AtomicUsize::new(2),
             last_command: AtomicUsize::new(0),
+            is_tls: AtomicBool::new(false),
             no_evict: AtomicBool::new(false),
             unsent_len: AtomicUsize::new(0),
             inbox: Arc::default(),

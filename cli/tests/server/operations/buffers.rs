@@ -51,3 +51,28 @@ fn the_budget_drops_stalled_clients_but_not_a_prompt_reader() {
     reader.send("get large\r\nget large");
     admin.await_word("info stats", "evicted_clients:2\r");
 }
+
+#[test]
+fn the_budget_covers_transactions_subscriptions_and_short_requests() {
+    let port = own_port();
+    let server = Server::start(&format!(
+        "--maxmemory-clients 200kb --cluster-enabled yes --cluster-port {} --forward-port {port}",
+        own_port()
+    ));
+    let mut admin = server.client();
+    assert_eq!(admin.ask("cluster addslotsrange 0 16383"), "OK");
+    admin.await_answer("set a 1", "OK");
+
+    // Each of these clients exceeds the budget alone, and then falls silent.
+    let (long, forwarded) = ("x".repeat(4000), Client::connect(port).unwrap());
+    let (mut queuers, mut subscriber) = ([server.client(), forwarded], server.client());
+    for queuer in &mut queuers {
+        assert_eq!(queuer.ask("multi"), "OK");
+        (0..100).for_each(|_| assert_eq!(queuer.ask(&format!("set a {long}")), "QUEUED"));
+    }
+    (0..100).for_each(|number| drop(subscriber.ask(&format!("subscribe {number}{long}"))));
+    let mut sender = server.client();
+    sender.send(&format!("*2\r\n$4\r\necho\r\n$500000\r\n{}", long.repeat(100)));
+
+    admin.await_word("info stats", "evicted_clients:4\r");
+}

@@ -50,7 +50,7 @@ impl Site {
         server
     }
 
-    fn try_ask(&self, port: u16, line: &str) -> Option<String> {
+    fn connect(&self, port: u16) -> Option<Connection> {
         let [authorities, certificate, key] = ["authority.pem", "node-1.pem", "node-1.key"]
             .map(|name| self.0.sibling("tls").join(name));
         let files = TlsFiles {
@@ -60,8 +60,11 @@ impl Site {
         };
         let login = Some(Login { user: Some("admin".into()), password: "tide".into() });
         let options = Options { tls: Some(Tls::load(files).unwrap()), login, ..Options::default() };
-        let mut connection = Connection::connect(&format!("127.0.0.1:{port}"), &options).ok()?;
+        Connection::connect(&format!("127.0.0.1:{port}"), &options).ok()
+    }
 
+    fn try_ask(&self, port: u16, line: &str) -> Option<String> {
+        let mut connection = self.connect(port)?;
         let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         Some(match connection.ask(&words).ok()? {
             Reply::Status(text) | Reply::Error(text) => text,
@@ -88,6 +91,7 @@ fn every_subcommand_connects_with_tls_and_a_user() {
     for subcommand in [
         "import a.rdb --node",
         "cluster status --json --node",
+        "cluster status --node",
         "backup create --to backups --node",
         "bench server --seconds 1 --connections 2 --pipeline 50 --rate 500 --connect",
     ] {
@@ -185,6 +189,52 @@ fn every_port_has_tls_and_redirections_fit_the_connection() {
         let arguments = format!("-sk --noproxy * https://127.0.0.1:{http}/livez");
         assert_eq!(run("curl", &site.0.sibling(""), &arguments).1, "ok");
     }
+}
+
+#[test]
+fn nodes_with_both_ports_keep_a_tls_client_on_tls() {
+    let site = Site::new();
+    let (plain, forward) = ([own_port(), own_port()], own_port());
+    let entry = |id: usize| format!("{id}=127.0.0.1:{}@{}", plain[id - 1], own_port());
+    let common = format!("--cluster {},{} --election-ms 1000 --stall-max-ms 0", entry(1), entry(2));
+    let nodes = [
+        site.start(&format!("{common} --node-id 1 --port {} --forward-port {forward}", plain[0])),
+        site.start(&format!("{common} --node-id 2 --port {}", plain[1])),
+    ];
+    site.await_word(forward, "set a 1", "OK");
+
+    // The proxy's connection is the one that has last run `GET` on a client port.
+    let mut proxied = site.connect(forward).unwrap();
+    proxied.ask(&[b"get", b"a"]).unwrap();
+    let clients = site.ask(forward, "client list");
+    let is_on = |port: u16| {
+        let address = format!("laddr=127.0.0.1:{port} ");
+        clients.lines().any(|line| line.contains(&address) && line.contains("cmd=get"))
+    };
+    assert!(nodes.iter().any(|node| is_on(node.port)), "{clients}");
+
+    // Sentinel names the ports of the kind that the client uses.
+    let tls = nodes.each_ref().map(|node| node.port);
+    for (port, other) in [(tls[0], tls[1]), (tls[1], tls[0])] {
+        site.await_word(port, "status", &format!("127.0.0.1:{other}"));
+    }
+    let (mut secure, mut open) =
+        (site.connect(tls[0]).unwrap(), Client::connect(plain[0]).unwrap());
+    secure.ask(&[b"subscribe", b"+switch-master"]).unwrap();
+    assert_eq!(open.ask("auth admin tide"), "OK");
+    open.ask("subscribe +switch-master");
+    site.await_word(tls[0], "sentinel failover mymaster", "OK");
+
+    let names =
+        |text: &str, port: u16| text.split([' ', ':', ',']).any(|it| it == port.to_string());
+    let message = open.take().unwrap();
+    assert!(plain.iter().all(|port| names(&message, *port)), "{message}");
+    let message = secure.reply().unwrap();
+    let [_, _, Reply::Bulk(message)] = message.items() else { panic!("{message:?}") };
+    let message = String::from_utf8_lossy(message);
+    assert!(tls.iter().all(|port| names(&message, *port)), "{message}");
+    let info = || site.try_ask(tls[0], "info sentinel");
+    await_answer("info sentinel", info, |info| tls.iter().any(|port| names(info, *port)));
 }
 
 #[test]

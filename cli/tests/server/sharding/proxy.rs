@@ -175,6 +175,12 @@ fn the_port_describes_one_standalone_master(cluster: &Proxied) {
         assert_has(client.ask("info"), field);
     }
     assert_has(client.ask("hello 2"), "mode standalone role master");
+    let budget = |info: String| -> u64 {
+        info.lines().find_map(|line| line.strip_prefix("maxmemory:")).unwrap().parse().unwrap()
+    };
+    // The proxy is the fourth node.
+    let whole = 4 * budget(elsewhere.ask("info memory"));
+    client.await_word("info memory", &format!("\nmaxmemory:{whole}\r"));
     assert_has(client.ask("cluster slots"), "cluster support disabled");
 
     elsewhere.ask("client setname elsewhere");

@@ -1,7 +1,6 @@
 //! `INFO`: server statistics, under the field names that Redis clients and tools expect.
 
 use std::fmt::Write;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::connection::REDIS_VERSION;
@@ -12,6 +11,7 @@ use strandline_wal::Space;
 use crate::commands::Context;
 use crate::commands::Server;
 use crate::state::Store;
+use crate::state::stats::figures::{self, CLIENTS, COUNTERS, Figures, MEMORY};
 use strandline_node::clock;
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::error::Failure;
@@ -29,13 +29,21 @@ pub(crate) struct Audience<'a> {
     pub(crate) is_tls: bool,
     /// Whether it is connected to `forward-port`, which looks like one standalone master.
     pub(crate) is_forwarded: bool,
+    /// The sums of the other nodes' figures, if they are to be added to those of this node.
+    pub(crate) others: Option<&'a Figures>,
 }
 
 impl<'a> Audience<'a> {
     pub(crate) fn of(connection: &'a Context<'_>) -> Self {
         let (server, route) = (connection.server, &connection.state.route);
         let is_forwarded = connection.state.proxy.is_some();
-        Self { server, database: route.database(), is_tls: route.is_tls(), is_forwarded }
+        Self {
+            server,
+            database: route.database(),
+            is_tls: route.is_tls(),
+            is_forwarded,
+            others: None,
+        }
     }
 
     fn sees_shards(&self) -> bool {
@@ -54,10 +62,10 @@ enum Section {
 /// The sections in output order. The flag marks the sections shown by default.
 const SECTIONS: &[(&str, bool, Section)] = &[
     ("server", true, OfClient(server)),
-    ("clients", true, OfServer(clients)),
-    ("memory", true, OfServer(memory)),
+    ("clients", true, OfClient(clients)),
+    ("memory", true, OfClient(memory)),
     ("persistence", true, OfServer(persistence)),
-    ("stats", true, OfServer(stats)),
+    ("stats", true, OfClient(stats)),
     ("replication", true, OfClient(replication::info)),
     ("cpu", true, OfServer(cpu)),
     ("modules", true, OfServer(modules)),
@@ -65,9 +73,12 @@ const SECTIONS: &[(&str, bool, Section)] = &[
     ("errorstats", true, OfServer(errorstats)),
     ("strandline", true, OfServer(strandline)),
     ("cluster", true, OfClient(cluster)),
-    ("sentinel", false, OfServer(crate::commands::sentinel::info)),
+    ("sentinel", false, OfClient(crate::commands::sentinel::info)),
     ("keyspace", true, Keyspace),
 ];
+
+/// The sections for which the forward port asks the other nodes.
+const SECTIONS_OF_ALL_NODES: [&str; 4] = ["clients", "memory", "stats", "keyspace"];
 
 /// `INFO [section ...]`
 pub(super) fn info(
@@ -75,7 +86,8 @@ pub(super) fn info(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<Next, Failure> {
-    if connection.state.proxy.is_some() && is_asked(args, "keyspace", true) {
+    let covers_all_nodes = |section: &&str| is_asked(args, section, true);
+    if connection.state.proxy.is_some() && SECTIONS_OF_ALL_NODES.iter().any(covers_all_nodes) {
         return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
     }
     reply.verbatim(&info_text(Audience::of(connection), args, None));
@@ -137,46 +149,20 @@ fn server(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     write!(out, "io_threads_active:1\r\n")
 }
 
-fn clients(server: &Server, out: &mut String) -> std::fmt::Result {
-    let clients_max = server.live.clients_max.load(Ordering::Relaxed);
-    write!(out, "connected_clients:{}\r\ncluster_connections:0\r\n", server.clients.count())?;
-    write!(out, "maxclients:{clients_max}\r\nclient_recent_max_input_buffer:0\r\n")?;
-    let clients = server.clients.all();
-    let blocked = clients.iter().filter(|client| client.activity().waiter.is_some()).count();
-    write!(out, "client_recent_max_output_buffer:0\r\nblocked_clients:{blocked}\r\n")?;
-    let tracking = clients.iter().filter(|client| client.activity().tracking.is_some()).count();
-    write!(out, "tracking_clients:{tracking}\r\nclients_in_timeout_table:0\r\n")
+fn clients(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    for (name, value) in figures::added_up(CLIENTS, audience.server, audience.others) {
+        write!(out, "{name}:{value}\r\n")?;
+    }
+    write!(out, "cluster_connections:0\r\nclient_recent_max_input_buffer:0\r\n")?;
+    write!(out, "client_recent_max_output_buffer:0\r\nclients_in_timeout_table:0\r\n")
 }
 
-/// Returns the resident memory of the process, or 0 if the system does not report it.
-pub(crate) fn resident_bytes() -> u64 {
-    let Ok(text) = std::fs::read_to_string("/proc/self/statm") else { return 0 };
-    let pages: u64 = text.split(' ').nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0);
-    pages * u64::try_from(rustix::param::page_size()).unwrap_or(0)
-}
-
-/// Returns the highest resident memory so far, or 0 if the system does not report it.
-fn peak_resident_bytes() -> u64 {
-    let text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let kib = text.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
-    kib.and_then(|kib| kib.trim().parse::<u64>().ok()).unwrap_or(0) * 1024
-}
-
-fn memory(server: &Server, out: &mut String) -> std::fmt::Result {
-    let bytes = resident_bytes();
-    write!(out, "number_of_cached_scripts:{}\r\n", server.scripts.cached_count())?;
-    write!(out, "used_memory:{bytes}\r\nused_memory_human:{}M\r\n", bytes >> 20)?;
-    write!(out, "used_memory_rss:{bytes}\r\nused_memory_rss_human:{}M\r\n", bytes >> 20)?;
-    let peak = peak_resident_bytes().max(bytes);
-    write!(out, "used_memory_peak:{peak}\r\nused_memory_peak_human:{}M\r\n", peak >> 20)?;
-    write!(out, "used_memory_lua:0\r\n")?;
-    let budget = server.config().memory_budget();
-    // All stores share one budget.
-    let usage = |store: &Arc<Store>| Some(store.db().memory_budget()?.usage().total());
-    let engine = server.stores().first().and_then(usage).unwrap_or(0);
-    write!(out, "used_memory_engine:{engine}\r\n")?;
-    write!(out, "maxmemory:{budget}\r\n")?;
-    write!(out, "maxmemory_human:{}M\r\nmaxmemory_policy:noeviction\r\n", budget >> 20)?;
+fn memory(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    write!(out, "number_of_cached_scripts:{}\r\n", audience.server.scripts.cached_count())?;
+    for (name, bytes) in figures::added_up(MEMORY, audience.server, audience.others) {
+        write!(out, "{name}:{bytes}\r\n{name}_human:{}M\r\n", bytes >> 20)?;
+    }
+    write!(out, "used_memory_lua:0\r\nmaxmemory_policy:noeviction\r\n")?;
     write!(out, "mem_fragmentation_ratio:1.00\r\nmem_allocator:system\r\n")?;
     write!(out, "active_defrag_running:0\r\nlazyfree_pending_objects:0\r\n")
 }
@@ -256,24 +242,10 @@ fn log(log: &strandline_wal::Stats, out: &mut String) -> std::fmt::Result {
     Ok(())
 }
 
-fn stats(server: &Server, out: &mut String) -> std::fmt::Result {
-    let stats = &server.stats;
-    let counters = [
-        ("total_connections_received", &stats.connections),
-        ("rejected_connections", &stats.rejected_connections),
-        ("total_net_input_bytes", &stats.input_bytes),
-        ("total_net_output_bytes", &stats.output_bytes),
-        ("expired_keys", &stats.expired_keys),
-        ("keyspace_hits", &stats.hits),
-        ("keyspace_misses", &stats.misses),
-        ("total_error_replies", &stats.errors),
-        ("unknown_outcomes", &stats.unknown_outcomes),
-        ("evicted_clients", &stats.evicted_clients),
-        ("instantaneous_ops_per_sec", &stats.calls_per_second),
-    ];
-    write!(out, "total_commands_processed:{}\r\n", stats.calls())?;
-    for (name, counter) in counters {
-        write!(out, "{name}:{}\r\n", counter.load(Ordering::Relaxed))?;
+fn stats(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    let server = audience.server;
+    for (name, value) in figures::added_up(COUNTERS, server, audience.others) {
+        write!(out, "{name}:{value}\r\n")?;
     }
     write!(out, "evicted_keys:0\r\n")?;
     let tracked = server.broker.tracking().counts();

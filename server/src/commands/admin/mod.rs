@@ -30,7 +30,7 @@ pub(crate) use self::connection::named_database;
 use crate::commands::Context;
 use crate::connection::session::{pubsub, transaction};
 
-pub(crate) use info::{Audience, info_text, resident_bytes};
+pub(crate) use info::{Audience, info_text};
 pub(crate) use member::state as peer_state;
 
 /// Executes a connection or administration command.

@@ -134,9 +134,10 @@ pub(crate) async fn execute(
             return crate::commands::admin::client::list(context, args, &others, reply);
         }
         "info" => {
-            let keys =
-                crate::state::routing::peers::keys(server, context.state.route.database()).await;
+            let database = context.state.route.database();
+            let (keys, others) = crate::state::routing::peers::totals(server, database).await;
             let audience = crate::commands::admin::Audience::of(context);
+            let audience = crate::commands::admin::Audience { others: Some(&others), ..audience };
             reply.verbatim(&crate::commands::admin::info_text(audience, args, Some(&keys)));
             return Ok(());
         }

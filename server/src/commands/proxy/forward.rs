@@ -67,6 +67,8 @@ pub struct Cluster<'a> {
     pub number: usize,
     /// Its RESP version.
     pub protocol: Protocol,
+    /// Whether it uses TLS.
+    pub is_tls: bool,
 }
 
 impl Cluster<'_> {
@@ -448,7 +450,8 @@ impl Forwarder {
         }
         let mut replies = Vec::new();
         let connecting = async {
-            let is_tls = server.config().is_tls_only();
+            // The password and the data of a client with TLS must not travel on without it.
+            let is_tls = cluster.is_tls || server.config().is_tls_only();
             let tls = is_tls.then(|| server.config().outgoing_tls());
             let tls = tls.transpose().map_err(std::io::Error::other)?;
             let fitting =

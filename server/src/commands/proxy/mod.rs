@@ -105,6 +105,11 @@ impl Proxy {
         self.transaction.is_some()
     }
 
+    /// Returns the bytes of the commands of the open transaction.
+    pub fn transaction_len(&self) -> usize {
+        self.transaction.as_ref().map_or(0, |transaction| transaction.commands.len())
+    }
+
     /// Makes an open transaction fail, because one of its commands was refused.
     pub fn abort_transaction(&mut self) {
         self.transaction.iter_mut().for_each(|transaction| transaction.has_failed = true);

@@ -10,7 +10,7 @@ use strandline_replication::cluster::Health;
 use super::{Master, View};
 use crate::commands::Context;
 use crate::commands::Server;
-use crate::commands::admin::Next;
+use crate::commands::admin::{Audience, Next};
 
 /// The commands that a connection on `sentinel-port` may use.
 pub(crate) const COMMANDS_OF_THE_PORT: [&str; 14] = [
@@ -64,12 +64,9 @@ pub(crate) fn sentinel(
         HELP.iter().for_each(|line| reply.simple(line));
         return Ok(Next::Continue);
     }
-    let mut view = View::of(connection.server).ok_or_else(|| {
+    let view = View::of(connection.server, connection.state.route.is_tls()).ok_or_else(|| {
         error("ERR this node is not part of a running cluster; see 'strandline cluster init'")
     })?;
-    for (id, entry) in &mut std::sync::Arc::make_mut(&mut view.map).nodes {
-        entry.address = connection.state.route.address(connection.server, *id, &entry.address);
-    }
 
     let master = view.masters.iter().find(|master| args.get(2) == Some(master.name.as_bytes()));
     let named = || master.ok_or_else(|| error("ERR No such master with that name"));
@@ -129,7 +126,7 @@ pub(crate) fn sentinel(
 
 /// Writes the reply of `ROLE` on the Sentinel port.
 pub(crate) fn role(server: &Server, reply: &mut Reply<'_>) {
-    let masters = View::of(server).map(|view| view.masters).unwrap_or_default();
+    let masters = View::of(server, false).map(|view| view.masters).unwrap_or_default();
     reply.array(2);
     reply.bulk(b"sentinel");
     reply.array(masters.len());
@@ -137,12 +134,14 @@ pub(crate) fn role(server: &Server, reply: &mut Reply<'_>) {
 }
 
 /// Writes the section `sentinel` of `INFO`.
-pub(crate) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
-    let Some(view) = View::of(server) else { return write!(out, "sentinel_masters:0\r\n") };
+pub(crate) fn info(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    let Some(view) = View::of(audience.server, audience.is_tls) else {
+        return write!(out, "sentinel_masters:0\r\n");
+    };
     write!(out, "sentinel_masters:{}\r\nsentinel_tilt:0\r\n", view.masters.len())?;
     for (number, master) in view.masters.iter().enumerate() {
         let status = if master.leader.is_some() { "ok" } else { "odown" };
-        let address = master.leader.map_or("", |leader| &view.entry(leader).address);
+        let address = master.leader.map_or("", |leader| &view.addresses[&leader]);
         let (name, replicas, nodes) =
             (&master.name, master.replicas().count(), view.map.nodes.len());
         write!(out, "master{number}:name={name},status={status},address={address},")?;
@@ -211,7 +210,7 @@ impl View {
     }
 
     fn replica(&self, master: &Master, node: NodeId) -> Fields {
-        let mut fields = self.instance(&self.entry(node).address, "slave", Some(node));
+        let mut fields = self.instance(&self.addresses[&node], "slave", Some(node));
         let (host, port) = master.leader.map_or(("?", "0"), |leader| self.address(leader));
         let is_linked = master.leader.is_some() && self.health(node) == Health::Up;
         fields.extend([

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_node::{GroupId, NodeId};
-use strandline_redis::session::Topic;
 use strandline_replication::cluster::Health;
 
 use super::{Master, View};
@@ -30,19 +30,34 @@ struct Announced {
 
 /// Runs until the server is dropped.
 pub(super) async fn publish(server: Weak<Server>) {
-    let mut announced: BTreeMap<GroupId, Announced> = BTreeMap::new();
+    // Clients with and without TLS are told of different ports.
+    let (mut plain, mut tls) = (BTreeMap::new(), BTreeMap::new());
     loop {
         tokio::time::sleep(INTERVAL).await;
         let Some(server) = server.upgrade() else { return };
-        let Some(view) = View::of(&server) else { continue };
-        announced.retain(|group, _| view.map.groups.contains_key(group));
-        for master in &view.masters {
-            for (channel, message) in
-                announced.entry(master.group).or_default().update(&view, master)
-            {
-                server.broker.publish(Topic::Channel, channel.as_bytes(), message.as_bytes());
-            }
+        publish_changes(&server, false, &mut plain);
+        if server.config().number("tls-port") != 0 {
+            publish_changes(&server, true, &mut tls);
         }
+    }
+}
+
+/// Tells the clients that use TLS, or the others, how the view differs from `announced`.
+fn publish_changes(server: &Server, is_tls: bool, announced: &mut BTreeMap<GroupId, Announced>) {
+    let Some(view) = View::of(server, is_tls) else { return };
+    announced.retain(|group, _| view.map.groups.contains_key(group));
+    let events: Vec<Event> = (view.masters.iter())
+        .flat_map(|master| announced.entry(master.group).or_default().update(&view, master))
+        .collect();
+    if events.is_empty() {
+        return;
+    }
+
+    let mut clients = server.clients.all();
+    clients.retain(|client| client.is_tls.load(Ordering::Relaxed) == is_tls);
+    let ids = clients.iter().map(|client| client.id).collect();
+    for (channel, message) in events {
+        server.broker.publish_to(&ids, channel.as_bytes(), message.as_bytes());
     }
 }
 
@@ -77,7 +92,7 @@ impl Announced {
         let (name, address) = (&master.name, spaced_address(view, node));
         match &self.leader {
             Some((leader, at)) if *leader != node => {
-                format!("slave {} {address} @ {name} {at}", view.entry(node).address)
+                format!("slave {} {address} @ {name} {at}", view.addresses[&node])
             }
             _ => format!("master {name} {address}"),
         }

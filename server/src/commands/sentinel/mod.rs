@@ -17,6 +17,7 @@
 mod commands;
 mod events;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use strandline_node::{AdminCommand, GroupId, Node, NodeId, service};
@@ -56,11 +57,13 @@ struct View {
     map: Arc<ClusterMap>,
     liveness: Arc<Liveness>,
     masters: Vec<Master>,
+    /// The address of each node for the kind of connection that the client has.
+    addresses: BTreeMap<NodeId, String>,
 }
 
 impl View {
     /// Returns `None` on a standalone server, until the cluster has formed, and on a removed node.
-    fn of(server: &Server) -> Option<Self> {
+    fn of(server: &Server, is_tls: bool) -> Option<Self> {
         let node = server.node()?;
         let (map, liveness) = (node.map()?, node.liveness());
         map.nodes.get(&node.id())?;
@@ -83,7 +86,10 @@ impl View {
             Master { name, group: *group, leader, term, data_nodes, voters }
         });
         let masters = masters.collect();
-        Some(Self { own: node.id(), map, liveness, masters })
+        let addresses = (map.nodes.iter())
+            .map(|(id, entry)| (*id, server.peers.address(*id, &entry.address, is_tls)))
+            .collect();
+        Some(Self { own: node.id(), map, liveness, masters, addresses })
     }
 
     fn entry(&self, node: NodeId) -> &NodeEntry {
@@ -92,7 +98,7 @@ impl View {
 
     /// Returns the host and the port at which clients reach a node.
     fn address(&self, node: NodeId) -> (&str, &str) {
-        let (host, port) = self.entry(node).address.rsplit_once(':').unwrap_or_default();
+        let (host, port) = self.addresses[&node].rsplit_once(':').unwrap_or_default();
         (host.trim_matches(['[', ']']), port)
     }
 

@@ -58,8 +58,8 @@ impl Connection {
         }
         // A blocked client receives invalidations, so the command must not borrow the connection.
         let (server, database) = (self.server.clone(), self.state.route.database().to_owned());
-        let Cluster { number, protocol, .. } = self.cluster();
-        let cluster = Cluster { server: &server, database: &database, number, protocol };
+        let Cluster { number, protocol, is_tls, .. } = self.cluster();
+        let cluster = Cluster { server: &server, database: &database, number, protocol, is_tls };
         let mut forwarding = Box::pin(proxy.forward(&cluster));
         loop {
             tokio::select! {
@@ -93,6 +93,7 @@ impl Connection {
 
     fn cluster(&self) -> Cluster<'_> {
         let (number, protocol) = (self.state.database, self.state.protocol);
-        Cluster { server: &self.server, database: self.state.route.database(), number, protocol }
+        let (database, is_tls) = (self.state.route.database(), self.state.route.is_tls());
+        Cluster { server: &self.server, database, number, protocol, is_tls }
     }
 }

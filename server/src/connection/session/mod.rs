@@ -63,6 +63,11 @@ impl Session {
         self.subscriber.as_ref().is_some_and(Subscriber::is_subscribed)
     }
 
+    /// Returns the bytes that the transaction, the watches and the subscriptions hold.
+    pub(super) fn held_len(&self) -> usize {
+        self.transaction_len() + self.subscriber.as_ref().map_or(0, Subscriber::names_len)
+    }
+
     /// Returns whether the client has missed messages and must be disconnected.
     pub(super) fn has_overflowed(&self) -> bool {
         self.subscriber.as_ref().is_some_and(Subscriber::has_overflowed)

@@ -109,6 +109,11 @@ impl Watches {
 }
 
 impl Session {
+    /// Returns the bytes of the queued commands and of the watched keys.
+    pub(super) fn transaction_len(&self) -> usize {
+        self.queue.as_ref().map_or(0, |queue| queue.size) + self.watches.size
+    }
+
     /// Returns the slot of the open transaction and of the watched keys, in a sharded database.
     pub(super) fn slot(&self) -> Result<Option<u16>, Miss> {
         let Some(queue) = self.queue.as_ref().filter(|queue| !queue.is_aborted) else {

@@ -154,7 +154,7 @@ impl NodeReport {
         drop(observed);
         report.moves = server.moves.progress();
         report.clients = server.clients.count();
-        report.memory_bytes = admin::resident_bytes();
+        report.memory_bytes = crate::state::stats::figures::resident_bytes();
         report.slow_commands = server.stats.slow_commands.load(Ordering::Relaxed);
         let dir = server.config().get("dir").to_owned();
         if let Ok(disk) = rustix::fs::statvfs(dir) {

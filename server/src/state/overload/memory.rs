@@ -1,4 +1,5 @@
-//! Counts unsent replies and messages, and incomplete requests, against `maxmemory-clients`.
+//! Counts unsent replies and messages, incomplete requests, open transactions and subscriptions
+//! against `maxmemory-clients`.
 //!
 //! A reply may be larger than the whole budget, and a client that reads it promptly holds it only
 //! briefly. The pressure therefore has three steps:
@@ -12,8 +13,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// A client whose buffers hold at most this many bytes is left alone.
-pub const SMALL_LEN: usize = 1 << 20;
+/// A client that holds at most this many bytes is left alone. `maxclients` bounds their sum.
+pub const UNCOUNTED_LEN: usize = 64 << 10;
+/// A client that holds at most this many bytes is left alone while it reads or sends.
+const SMALL_LEN: usize = 1 << 20;
 
 /// The memory that all clients hold.
 #[derive(Debug, Default)]
@@ -84,19 +87,19 @@ impl MemoryShare {
 
     /// Returns whether the client must not be given more.
     pub fn must_stop_growing(&self) -> bool {
-        self.is_among_largest() && self.memory.exceeds(2, self.len)
+        self.len > SMALL_LEN && self.is_among_largest() && self.memory.exceeds(2, self.len)
     }
 
     /// Returns whether the client must be disconnected.
     pub fn must_leave(&self, is_reading: bool) -> bool {
-        let (times, own) = if is_reading { (4, self.len) } else { (1, 0) };
-        self.is_among_largest() && self.memory.exceeds(times, own)
+        let (spared_len, times, own) =
+            if is_reading { (SMALL_LEN, 4, self.len) } else { (UNCOUNTED_LEN, 1, 0) };
+        self.len > spared_len && self.is_among_largest() && self.memory.exceeds(times, own)
     }
 
     fn is_among_largest(&self) -> bool {
         let holders = self.memory.holders.load(Ordering::Relaxed);
-        self.len > SMALL_LEN
-            && self.len.saturating_mul(holders) >= self.memory.total.load(Ordering::Relaxed)
+        self.len.saturating_mul(holders) >= self.memory.total.load(Ordering::Relaxed)
     }
 }
 

@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use gate::{Account, Gate, Verdict};
-pub use memory::{ClientMemory, MemoryShare, SMALL_LEN};
+pub use memory::{ClientMemory, MemoryShare, UNCOUNTED_LEN};
 pub use rate_limit::RateLimits;
 use shedder::{Round, Shedder};
 

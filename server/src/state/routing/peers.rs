@@ -4,7 +4,7 @@
 //! Each node follows every other one with a long poll, which is answered as soon as the peer's
 //! subscriptions have changed. The answer also has the peer's client ports. `PUBLISH` and `PUBSUB`
 //! therefore count all subscribers without a round trip, and redirections name the right port.
-//! The lists of clients and the numbers of keys are fetched when a command needs them.
+//! The lists of clients and the figures of `INFO` are fetched when a command needs them.
 //!
 //! Nothing here is durable or decides where data is. See `docs/format/peer-protocol.md`.
 
@@ -24,6 +24,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::split_address;
 use crate::state::Server;
+use crate::state::stats::figures::{self, Figures};
 
 /// A long poll is answered after this time at the latest, well within the limit of a request.
 const POLL_MAX: Duration = Duration::from_secs(5);
@@ -53,8 +54,9 @@ enum Request {
     Follow { known: Version, wants_sharded: bool },
     /// Asks for the lines of `CLIENT LIST`, each with whether the client is a subscriber.
     Clients,
-    /// Asks for the [`KeyCounts`] of each group of this database that the node leads.
-    Keys(String),
+    /// Asks for the [`KeyCounts`] of each group of this database that the node leads, and for the
+    /// node's [`Figures`].
+    Totals(String),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -148,7 +150,10 @@ async fn answer(server: Weak<Server>, request: Vec<u8>) -> Result<Vec<u8>, Strin
             });
             postcard::to_stdvec(&lines.collect::<Vec<_>>())
         }
-        Request::Keys(database) => postcard::to_stdvec(&led_keys(&*upgrade()?, &database)),
+        Request::Totals(database) => {
+            let server = upgrade()?;
+            postcard::to_stdvec(&(led_keys(&server, &database), figures::all(&server)))
+        }
     };
     encoded.map_err(|error| error.to_string())
 }
@@ -272,13 +277,22 @@ pub(crate) async fn clients(server: &Server) -> Vec<(String, bool)> {
     all
 }
 
-/// Adds up the keys of all groups of a database whose leaders answer.
-pub(crate) async fn keys(server: &Server, database: &str) -> KeyCounts {
-    let request = Request::Keys(database.to_owned());
-    let others = ask_all::<Vec<(u64, KeyCounts)>>(server, &request).await;
-    // A deposed leader may report its group too.
-    let groups = others.into_iter().flat_map(|(_, groups)| groups);
-    let groups: BTreeMap<u64, KeyCounts> = groups.chain(led_keys(server, database)).collect();
+/// Adds up the keys of all groups of a database whose leaders answer, and the figures of the other
+/// nodes that answer.
+pub(crate) async fn totals(server: &Server, database: &str) -> (KeyCounts, Figures) {
+    let request = Request::Totals(database.to_owned());
+    let answers = ask_all::<(Vec<(u64, KeyCounts)>, Figures)>(server, &request).await;
+
+    // A deposed leader may report its group too, so the groups are collected by their ids.
+    let (mut groups, mut others) = (BTreeMap::new(), Figures::new());
+    for (_, (led, figures)) in answers {
+        groups.extend(led);
+        for (name, value) in figures {
+            let sum = others.entry(name).or_default();
+            *sum = sum.saturating_add(value);
+        }
+    }
+    groups.extend(led_keys(server, database));
 
     let mut sums = vec![(0, 0); DATABASE_COUNT];
     for counts in groups.values() {
@@ -286,5 +300,5 @@ pub(crate) async fn keys(server: &Server, database: &str) -> KeyCounts {
             *sum = (sum.0 + keys, sum.1 + expires);
         }
     }
-    sums
+    (sums, others)
 }

@@ -1,5 +1,6 @@
 //! Counters of the server, and the log of slow commands.
 
+pub(crate) mod figures;
 pub mod histogram;
 pub mod latency;
 

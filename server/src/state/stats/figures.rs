@@ -1,0 +1,90 @@
+//! The figures of `INFO` that can be added up over the nodes of a cluster.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::state::Server;
+use crate::state::client::Activity;
+
+/// Values by the names of their fields in `INFO`.
+pub(crate) type Figures = BTreeMap<String, u64>;
+
+/// The name of a field, and the function that measures it on this node.
+type Figure = (&'static str, fn(&Server) -> u64);
+
+/// The numbers of connections.
+pub(crate) const CLIENTS: &[Figure] = &[
+    ("connected_clients", |server| server.clients.count() as u64),
+    ("maxclients", |server| server.live.clients_max.load(Ordering::Relaxed) as u64),
+    ("blocked_clients", |server| count_clients(server, |it| it.waiter.is_some())),
+    ("tracking_clients", |server| count_clients(server, |it| it.tracking.is_some())),
+];
+
+/// Amounts of memory, in bytes.
+pub(crate) const MEMORY: &[Figure] = &[
+    ("used_memory", |_| resident_bytes()),
+    ("used_memory_rss", |_| resident_bytes()),
+    ("used_memory_peak", |_| peak_resident_bytes().max(resident_bytes())),
+    ("used_memory_engine", |server| engine_bytes(server).unwrap_or(0)),
+    ("maxmemory", |server| server.config().memory_budget()),
+];
+
+/// The counters of the section `stats`.
+pub(crate) const COUNTERS: &[Figure] = &[
+    ("total_commands_processed", |server| server.stats.calls()),
+    ("total_connections_received", |server| load(&server.stats.connections)),
+    ("rejected_connections", |server| load(&server.stats.rejected_connections)),
+    ("total_net_input_bytes", |server| load(&server.stats.input_bytes)),
+    ("total_net_output_bytes", |server| load(&server.stats.output_bytes)),
+    ("expired_keys", |server| load(&server.stats.expired_keys)),
+    ("keyspace_hits", |server| load(&server.stats.hits)),
+    ("keyspace_misses", |server| load(&server.stats.misses)),
+    ("total_error_replies", |server| load(&server.stats.errors)),
+    ("unknown_outcomes", |server| load(&server.stats.unknown_outcomes)),
+    ("evicted_clients", |server| load(&server.stats.evicted_clients)),
+    ("instantaneous_ops_per_sec", |server| load(&server.stats.calls_per_second)),
+];
+
+/// Returns all figures of this node.
+pub(crate) fn all(server: &Server) -> Figures {
+    let figures = [CLIENTS, MEMORY, COUNTERS].into_iter().flatten();
+    figures.map(|(name, measure)| ((*name).to_owned(), measure(server))).collect()
+}
+
+/// Returns the names and the values of `figures`: those of this node plus those in `others`.
+pub(crate) fn added_up(
+    figures: &[Figure],
+    server: &Server,
+    others: Option<&Figures>,
+) -> Vec<(&'static str, u64)> {
+    let of_others = |name: &str| others.and_then(|others| others.get(name)).copied().unwrap_or(0);
+    let sum = |(name, measure): &Figure| (*name, measure(server).saturating_add(of_others(name)));
+    figures.iter().map(sum).collect()
+}
+
+fn load(counter: &AtomicU64) -> u64 {
+    counter.load(Ordering::Relaxed)
+}
+
+fn count_clients(server: &Server, is_counted: fn(&Activity) -> bool) -> u64 {
+    server.clients.all().iter().filter(|client| is_counted(&client.activity())).count() as u64
+}
+
+fn engine_bytes(server: &Server) -> Option<u64> {
+    // All stores share one budget.
+    Some(server.stores().first()?.db().memory_budget()?.usage().total() as u64)
+}
+
+/// Returns the resident memory of the process, or 0 if the system does not report it.
+pub(crate) fn resident_bytes() -> u64 {
+    let Ok(text) = std::fs::read_to_string("/proc/self/statm") else { return 0 };
+    let pages: u64 = text.split(' ').nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0);
+    pages * u64::try_from(rustix::param::page_size()).unwrap_or(0)
+}
+
+/// Returns the highest resident memory so far, or 0 if the system does not report it.
+fn peak_resident_bytes() -> u64 {
+    let text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let kib = text.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
+    kib.and_then(|kib| kib.trim().parse::<u64>().ok()).unwrap_or(0) * 1024
+}
