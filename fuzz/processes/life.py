@@ -11,7 +11,6 @@ machine causes timeouts. A step fails if it does not end, or if writes do not re
 """
 
 import collections
-import concurrent.futures
 import contextlib
 import datetime
 import json
@@ -210,7 +209,6 @@ class Site:
         words = machine.shell(command) if machine else self.shell(command, self.directory)
         result = subprocess.run(words, capture_output=True, text=True, timeout=WAIT_MAX_S)
         assert result.returncode == 0, f"{command}: {result.stdout}{result.stderr}"
-        print(time.strftime("%T"), result.stdout, result.stderr, end="", file=sys.stderr)
 
     def join(self, node, cluster_id, settings=""):
         machine = self.new_machine(node)
@@ -229,10 +227,6 @@ class Site:
             machine.stop()
             machine.start()
             self.wait_until_well(machine)
-
-    def stop_all(self):
-        with concurrent.futures.ThreadPoolExecutor() as pool:
-            list(pool.map(Machine.stop, self.serving))
 
     def has_all_copies(self, status):
         nodes = {machine.node for machine in self.serving}
@@ -374,8 +368,8 @@ def one_new_address(site):
 
 
 def all_new_addresses(site):
-    site.stop_all()
     for machine in site.serving:
+        machine.kill9()
         machine.move_to(f"10.0.2.{machine.node}")
     for machine in site.serving:
         machine.configure("cluster " + ",".join(one.entry for one in site.serving))
