@@ -9,7 +9,7 @@ use mlua::{Error, Lua, LuaString, Result, Table, Value};
 use strandline_redis::resp::Reply;
 
 use crate::run::Run;
-use crate::{DEPTH_MAX, OUTPUT_LEN_MAX};
+use crate::{DEPTH_MAX, Host, OUTPUT_LEN_MAX};
 
 /// The names of the special fields. Creating them once makes each lookup several times faster.
 #[derive(Debug)]
@@ -46,14 +46,21 @@ impl Converter {
         &mut self,
         value: &Value,
         uses_resp3: bool,
+        host: &mut dyn Host,
         reply: &mut Reply<'_>,
     ) -> Result<()> {
         self.has_booleans = uses_resp3;
         reply.set_limit(OUTPUT_LEN_MAX);
-        self.write_value(value, reply, 0)
+        self.write_value(value, host, reply, 0)
     }
 
-    fn write_value(&self, value: &Value, reply: &mut Reply<'_>, depth: usize) -> Result<()> {
+    fn write_value(
+        &self,
+        value: &Value,
+        host: &mut dyn Host,
+        reply: &mut Reply<'_>,
+        depth: usize,
+    ) -> Result<()> {
         if !matches!(value, Value::String(_)) {
             reply.charge(0);
         }
@@ -64,21 +71,29 @@ impl Converter {
             Value::Boolean(flag) if self.has_booleans => reply.boolean(*flag),
             Value::Boolean(true) => reply.integer(1),
             Value::Table(_) if depth == DEPTH_MAX => reply.error("ERR reached lua stack limit"),
-            Value::Table(table) => self.write_table(table, reply, depth + 1)?,
+            Value::Table(table) => self.write_table(table, host, reply, depth + 1)?,
             _ => reply.null(),
         }
         // Tables that share their elements can describe an exponentially large reply.
         reply.check_limit().map_err(|_| Error::runtime("the reply of the script is too large"))
     }
 
-    fn write_table(&self, table: &Table, reply: &mut Reply<'_>, depth: usize) -> Result<()> {
+    fn write_table(
+        &self,
+        table: &Table,
+        host: &mut dyn Host,
+        reply: &mut Reply<'_>,
+        depth: usize,
+    ) -> Result<()> {
         // The size of the reply does not bound the time, since even an emptied map is slow to visit.
         self.run.spend(1)?;
 
         let one_line = |text: LuaString| text.to_string_lossy().replace(['\r', '\n'], " ");
         if let Value::String(text) = table.raw_get(&self.err)? {
             reply.charge(text.as_bytes().len());
-            reply.error(one_line(text).trim_start_matches('-'));
+            let line = one_line(text);
+            host.note_returned_error(line.trim_start_matches('-'));
+            reply.error(line.trim_start_matches('-'));
         } else if let Value::String(text) = table.raw_get(&self.ok)? {
             reply.charge(text.as_bytes().len());
             reply.simple(&one_line(text));
@@ -91,18 +106,18 @@ impl Converter {
         } else if let Value::Table(map) = table.raw_get(&self.map)? {
             reply.map(map.pairs::<Value, Value>().count());
             map.for_each(|key: Value, value: Value| {
-                self.write_value(&key, reply, depth)?;
-                self.write_value(&value, reply, depth)
+                self.write_value(&key, host, reply, depth)?;
+                self.write_value(&value, host, reply, depth)
             })?;
         } else if let Value::Table(set) = table.raw_get(&self.set)? {
             reply.set(set.pairs::<Value, Value>().count());
-            set.for_each(|member: Value, _: Value| self.write_value(&member, reply, depth))?;
+            set.for_each(|member: Value, _: Value| self.write_value(&member, host, reply, depth))?;
         } else {
             // An array ends at its first nil.
             reply.array(table.sequence_values::<Value>().count());
             table
                 .sequence_values()
-                .try_for_each(|value| self.write_value(&value?, reply, depth))?;
+                .try_for_each(|value| self.write_value(&value?, host, reply, depth))?;
         }
         Ok(())
     }

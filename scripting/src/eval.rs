@@ -408,6 +408,10 @@ impl Host for Commands<'_, '_, '_, '_> {
     fn is_allowed(&self, command: &[Vec<u8>]) -> Option<bool> {
         self.calls.is_allowed(OwnedArgs::new(command.iter().map(Vec::as_slice)).args())
     }
+
+    fn note_returned_error(&mut self, text: &str) {
+        self.calls.count_returned_error(text);
+    }
 }
 
 #[cfg(test)]

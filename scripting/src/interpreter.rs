@@ -47,6 +47,9 @@ pub trait Host {
 
     /// Returns whether the user may run a command, or `None` if there is no such command.
     fn is_allowed(&self, command: &[Vec<u8>]) -> Option<bool>;
+
+    /// Learns of an error reply that is the script's result, or a part of it.
+    fn note_returned_error(&mut self, _text: &str) {}
 }
 
 /// The host of a library that is being loaded, whose code has no way to call it.
@@ -273,7 +276,7 @@ impl Interpreter {
         let outcome = match results {
             Ok((true, value)) => self
                 .converter
-                .write_reply(&value, self.run.uses_resp3.get(), reply)
+                .write_reply(&value, self.run.uses_resp3.get(), host, reply)
                 .map_err(|error| Error::Aborted(format!("ERR {}", message(&error)))),
             Ok((false, problem)) => {
                 must_stop(&self.run, &problem);

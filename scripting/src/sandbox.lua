@@ -130,7 +130,7 @@ string.rep = function(text, count)
     -- Repeating an empty string would loop in C without ever reaching the memory limit.
     return text == "" and "" or rep(text, count)
 end
-string.dump, string.gfind = nil, string.gmatch
+string.gfind = string.gmatch
 getmetatable("").__metatable = false
 
 -- Lua moves every element after the position in one C loop, even if they are all nil.
@@ -264,6 +264,7 @@ end
 
 function globals.loadstring(text, name)
     text, name = concat({ text }), name and concat({ name })
+    -- Lua does not verify bytecode, so the result of string.dump must never be loaded.
     if sub(text, 1, 1) == "\27" then
         return nil, "attempt to load a binary chunk"
     end

@@ -146,7 +146,18 @@ impl ClientAuth {
     }
 }
 
-/// Accepts TLS 1.2 and 1.3 connections from clients.
+/// The versions of TLS that clients may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Versions {
+    /// Only TLS 1.2.
+    Tls12,
+    /// Only TLS 1.3.
+    Tls13,
+    /// TLS 1.2 and 1.3.
+    Both,
+}
+
+/// Accepts TLS connections from clients.
 #[derive(Clone, Debug)]
 pub struct ClientAcceptor(Arc<Reloading<Arc<ServerConfig>>>);
 
@@ -156,13 +167,24 @@ impl ClientAcceptor {
     /// # Errors
     ///
     /// Fails like [`Tls::load`].
-    pub fn load(certificate: &Path, key: &Path, auth: ClientAuth) -> Result<Self, Error> {
+    pub fn load(
+        certificate: &Path,
+        key: &Path,
+        auth: ClientAuth,
+        versions: Versions,
+    ) -> Result<Self, Error> {
         let paths = [certificate, key].into_iter().chain(auth.authority());
         let paths = paths.map(Path::to_owned).collect();
         let (certificate, key) = (certificate.to_owned(), key.to_owned());
+        let versions = match versions {
+            Versions::Tls12 => vec![&rustls::version::TLS12],
+            Versions::Tls13 => vec![&rustls::version::TLS13],
+            Versions::Both => vec![&rustls::version::TLS13, &rustls::version::TLS12],
+        };
+
         let config = Reloading::new(paths, move || {
             let config = ServerConfig::builder_with_provider(provider()?)
-                .with_safe_default_protocol_versions()?
+                .with_protocol_versions(&versions)?
                 .with_client_cert_verifier(auth.verifier()?)
                 .with_single_cert(read_certificates("certificate", &certificate)?, read_key(&key)?);
             Ok(Arc::new(config?))

@@ -1,7 +1,7 @@
 //! Decides whether a user may run a command.
 
 use super::user::User;
-use crate::commands::{Command, numbered, pattern_matches, table};
+use crate::commands::{Command, Trait, numbered, numbers, pattern_matches, table};
 use crate::error::CommandError;
 use crate::resp::Args;
 
@@ -67,6 +67,8 @@ pub enum Denied {
     Key(Vec<u8>),
     /// This channel or channel pattern.
     Channel(Vec<u8>),
+    /// The database with this number, or `*` for all of them.
+    Database(String),
 }
 
 impl From<Denied> for CommandError {
@@ -75,36 +77,38 @@ impl From<Denied> for CommandError {
             Denied::Command(name) => format!("run the '{name}' command"),
             Denied::Key(_) => "access one of the keys used as arguments".into(),
             Denied::Channel(_) => "access one of the channels used as arguments".into(),
+            Denied::Database(_) => {
+                return CommandError::other("NOPERM No permissions to access database");
+            }
         };
         CommandError::Other(format!("NOPERM this user has no permissions to {action}").into())
     }
 }
 
 impl User {
-    /// Checks whether this user may run `command` with `args`, whose number must be valid.
+    /// Checks whether this user may run `command` with `args`, whose number must be valid, while
+    /// the numbered `database` is selected.
     ///
     /// # Errors
     ///
     /// Returns the first permission that is missing.
-    pub fn check(&self, command: &Command, args: Args<'_>) -> Result<(), Denied> {
-        for (command, args) in
-            [(command, args)].into_iter().chain(numbered::inner_command(command, args))
-        {
-            if table::new_name(command).is_some_and(|name| !args.is(0, name)) {
-                return Err(Denied::Command(command.name.to_owned()));
-            }
-        }
-
+    pub fn check(&self, command: &Command, args: Args<'_>, database: usize) -> Result<(), Denied> {
         // One set of rules must allow the whole command.
-        self.check_rules(command, args).or_else(|denied| {
-            let allows = |selector: &User| selector.check_rules(command, args).is_ok();
+        self.check_rules(command, args, database).or_else(|denied| {
+            let allows = |selector: &User| selector.check_rules(command, args, database).is_ok();
             if self.selectors.iter().any(allows) { Ok(()) } else { Err(denied) }
         })
     }
 
-    fn check_rules(&self, command: &Command, args: Args<'_>) -> Result<(), Denied> {
+    fn check_rules(
+        &self,
+        command: &Command,
+        args: Args<'_>,
+        database: usize,
+    ) -> Result<(), Denied> {
         let has_all_keys = self.keys.iter().any(|key| key.read && key.write && key.pattern == "*");
-        if has_all_keys && self.allows_all && self.commands.is_empty() && self.channels == ["*"] {
+        let has_all_commands = self.allows_all && self.commands.is_empty();
+        if has_all_keys && has_all_commands && self.channels == ["*"] && self.databases.is_none() {
             return Ok(());
         }
         // A client can always authenticate as another user, or leave.
@@ -113,8 +117,9 @@ impl User {
         }
         self.check_command(command, args)?;
         if let Some((inner, args)) = numbered::inner_command(command, args) {
-            return self.check_rules(inner, args);
+            return self.check_rules(inner, args, database);
         }
+        self.check_databases(command, args, database)?;
         if !has_all_keys {
             self.check_keys(command, args)?;
         }
@@ -132,6 +137,35 @@ impl User {
         match deciding.map_or(self.allows_all, |rule| rule.allows) {
             true => Ok(()),
             false => Err(Denied::Command(command.name.to_owned())),
+        }
+    }
+
+    fn check_databases(
+        &self,
+        command: &Command,
+        args: Args<'_>,
+        selected: usize,
+    ) -> Result<(), Denied> {
+        let Some(allowed) = &self.databases else { return Ok(()) };
+
+        // The command itself refuses an invalid number.
+        let named = |at: usize| numbers::database(args.get(at)?).ok();
+        let used = match command.name {
+            "flushall" => return Err(Denied::Database("*".into())),
+            "select" => vec![named(1)],
+            "swapdb" => vec![named(1), named(2)],
+            "move" => vec![Some(selected), named(2)],
+            "copy" => {
+                let targets = (4..args.len()).filter(|at| args.is(at - 1, "db")).map(named);
+                targets.chain([Some(selected)]).collect()
+            }
+            _ if command.has(Trait::Publishes) => return Ok(()),
+            _ if command.has_data() || command.has(Trait::Watches) => vec![Some(selected)],
+            _ => return Ok(()),
+        };
+        match used.into_iter().flatten().find(|number| !allowed.contains(number)) {
+            Some(number) => Err(Denied::Database(number.to_string())),
+            None => Ok(()),
         }
     }
 

@@ -1,6 +1,6 @@
 //! Access control lists: users, their passwords, and the commands, keys and channels they may use.
 //!
-//! A [`User`] is built by applying rules in the syntax of Redis 7.0.
+//! A [`User`] is built by applying rules in the syntax of Redis 7.0, or Valkey's for databases.
 //! [`User::check`] decides whether a user may run a command with given arguments. It takes the
 //! categories and key positions from the command table, so a new command is covered without a
 //! change here. Code that runs a command on a client's behalf, such as a transaction or a script,

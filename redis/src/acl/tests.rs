@@ -54,7 +54,7 @@ fn commands_and_keys_are_checked() {
         ("+@all -flushall ~*", "strandline session do 1 1 flushall", false),
     ] {
         let user = user(rules).unwrap();
-        let result = with_args(line, |args| user.check(find(args.at(0)).unwrap(), args));
+        let result = with_args(line, |args| user.check(find(args.at(0)).unwrap(), args, 0));
         assert_eq!(result.is_ok(), is_allowed, "{rules}: {line}: {result:?}");
     }
 }

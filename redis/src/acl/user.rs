@@ -1,5 +1,6 @@
 //! A user, and the rules that change it.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use sha2::{Digest, Sha256};
@@ -105,8 +106,11 @@ pub fn normalize_rule(rule: &[u8]) -> Result<String, RuleError> {
     }
     let word = as_word(rule).ok_or_else(|| invalid("...", "Syntax error"))?;
     if let Some(target) = word.strip_prefix(['+', '-']).map(str::to_ascii_lowercase) {
-        let exists =
-            |name: &str| table::find(name.as_bytes()).is_some() || ABSENT_COMMANDS.contains(&name);
+        // A rule with the new name of a renamed command would match nothing.
+        let exists = |name: &str| {
+            table::find(name.as_bytes()).is_some_and(|command| command.name == name)
+                || ABSENT_COMMANDS.contains(&name)
+        };
         let is_known = match (target.strip_prefix('@'), target.split_once('|')) {
             (Some(category), _) => {
                 [&["all"], &CATEGORIES[..], ABSENT_CATEGORIES].concat().contains(&category)
@@ -146,6 +150,13 @@ fn join_selectors<'a>(words: impl Iterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
     rules
 }
 
+/// Parses a number in a `db=` rule. As in Valkey, that database need not exist.
+fn parse_database(text: &str) -> Result<usize, &'static str> {
+    let number: i64 = text.parse().map_err(|_| "Syntax error")?;
+    let number = usize::try_from(number).ok().filter(|_| number <= i64::from(i32::MAX));
+    number.ok_or("The provided database ID is out of range")
+}
+
 /// A rule that allows or denies commands.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CommandRule {
@@ -178,7 +189,9 @@ pub struct User {
     pub(super) commands: Vec<CommandRule>,
     pub(super) keys: Vec<KeyPattern>,
     pub(super) channels: Vec<String>,
-    /// Further sets of permissions. Only their commands, keys and channels are used.
+    /// The numbered databases that the user may access, or `None` for all.
+    pub(super) databases: Option<BTreeSet<usize>>,
+    /// Further sets of permissions. Only their commands, keys, channels and databases are used.
     pub(super) selectors: Vec<User>,
 }
 
@@ -201,6 +214,7 @@ impl User {
             commands: Vec::new(),
             keys: Vec::new(),
             channels: Vec::new(),
+            databases: None,
             selectors: Vec::new(),
         }
     }
@@ -240,16 +254,6 @@ impl User {
         self.is_enabled && self.passwords().is_none_or(|all| all.contains(&hash_password(password)))
     }
 
-    /// Applies a rule that denies a command, also to each selector.
-    ///
-    /// # Errors
-    ///
-    /// As for [`apply`](Self::apply).
-    pub fn deny_everywhere(&mut self, rule: &str) -> Result<(), RuleError> {
-        self.selectors.iter_mut().try_for_each(|selector| selector.apply(rule))?;
-        self.apply(rule)
-    }
-
     /// Applies one rule from [`normalize_rule`].
     ///
     /// # Errors
@@ -269,8 +273,15 @@ impl User {
             "nocommands" | "-@all" => (self.allows_all, self.commands) = (false, Vec::new()),
             "reset" => *self = Self::new(&self.name, self.created),
             "clearselectors" => self.selectors.clear(),
-            // Redis and Valkey write these into their files. The features do not exist here.
-            "sanitize-payload" | "skip-sanitize-payload" | "alldbs" => {}
+            "alldbs" => self.databases = None,
+            "resetdbs" => self.databases = Some(BTreeSet::new()),
+            lower if lower.starts_with("db=") => {
+                let numbers = lower["db=".len()..].split(',').map(parse_database);
+                let numbers = numbers.collect::<Result<_, _>>();
+                self.databases = Some(numbers.map_err(|reason| invalid(rule, reason))?);
+            }
+            // Redis and Valkey write these into their files. The feature does not exist here.
+            "sanitize-payload" | "skip-sanitize-payload" => {}
             _ => self.apply_prefixed(rule).map_err(|reason| invalid(rule, reason))?,
         }
         Ok(())
@@ -290,7 +301,11 @@ impl User {
                     let lower = rule.to_ascii_lowercase();
                     let is_permission = rule.starts_with(['+', '-', '~', '%', '&'])
                         || lower.starts_with("all")
-                        || matches!(&lower[..], "nocommands" | "resetkeys" | "resetchannels");
+                        || lower.starts_with("db=")
+                        || matches!(
+                            &lower[..],
+                            "nocommands" | "resetkeys" | "resetchannels" | "resetdbs"
+                        );
                     is_permission.then(|| selector.apply(rule).ok()).flatten().ok_or(SYNTAX)?;
                 }
                 self.selectors.push(selector);
@@ -340,16 +355,20 @@ impl User {
         }
     }
 
-    /// Returns the selectors. Only their rules for commands, keys and channels have a meaning.
+    /// Returns the selectors. Only their permissions have a meaning.
     pub fn selectors(&self) -> &[User] {
         &self.selectors
     }
 
-    /// Returns the rules for keys, channels and commands.
+    /// Returns the rules for keys, channels, databases and commands.
     fn permissions(&self) -> String {
         let mut rules = vec![self.key_rules()];
         rules.extend((self.channels != ["*"]).then(|| "resetchannels".into()));
-        rules.extend([self.channel_rules(), self.command_rules()]);
+        rules.extend([
+            self.channel_rules(),
+            self.database_rule().unwrap_or_default(),
+            self.command_rules(),
+        ]);
         rules.retain(|rule| !rule.is_empty());
         rules.join(" ")
     }
@@ -371,6 +390,16 @@ impl User {
                 _ => format!("~{pattern}"),
             });
         rules.collect::<Vec<_>>().join(" ")
+    }
+
+    /// Returns the rule for databases, such as `db=1,2`, unless the user may access all.
+    pub fn database_rule(&self) -> Option<String> {
+        let numbers: Vec<_> = self.databases.as_ref()?.iter().map(usize::to_string).collect();
+        Some(if numbers.is_empty() {
+            "resetdbs".into()
+        } else {
+            format!("db={}", numbers.join(","))
+        })
     }
 
     /// Returns the channel rules, such as `&news.*`.

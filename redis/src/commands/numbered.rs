@@ -81,7 +81,8 @@ fn parse(args: Args<'_>) -> Result<Subcommand<'_>, CommandError> {
     };
     let request = Request { session: number(3)?, number: number(4)? };
     let inner = args.rest(COMMAND_AT);
-    let command = table::find(inner.at(0)).filter(|command| !command.has(Trait::Numbered));
+    let command =
+        table::find_for_client(inner.at(0)).filter(|command| !command.has(Trait::Numbered));
     match command {
         // The reply of `PUBLISH` differs between replicas, so it cannot be stored.
         Some(command) if command.is_write() && !command.has(Trait::Publishes) => {

@@ -30,7 +30,7 @@ pub(super) const COMMANDS: &[Command] = commands! {
     "cluster" -2 ADMIN NO_KEYS "cluster" Server;
     "database" -2 ADMIN NO_KEYS "cluster" Server;
     "handshake" -3 HANDSHAKE NO_KEYS "cluster" Server, NoMulti, ClientPortOnly;
-    "command" -1 ANY NO_KEYS "server" Server;
+    "command" -1 ANY NO_KEYS "server" Server, DescribesServer;
     "config" -2 ADMIN NO_KEYS "server" Server;
     "info" -1 ANY NO_KEYS "server" Server, DescribesServer;
     "status" 1 ADMIN NO_KEYS "server" Server, NoMulti;

@@ -129,7 +129,8 @@ fn slot_of(name: &[u8]) -> usize {
     hash % SLOTS
 }
 
-/// Returns the index in [`COMMANDS`] of the command with this name, ignoring case.
+/// Returns the index in [`COMMANDS`] of the command with this name, ignoring case. It knows the old
+/// name of a renamed command too, so the name in a new request goes to [`index_for_client`].
 pub fn index_of(name: &[u8]) -> Option<usize> {
     let by_name = &*BY_NAME;
     let mut slot = slot_of(name);
@@ -139,26 +140,42 @@ pub fn index_of(name: &[u8]) -> Option<usize> {
         }
         slot = (slot + 1) % SLOTS;
     }
-    let mut renamed = RENAMED.get()?.iter();
-    let (old, _) = renamed.find(|(_, new)| new.as_bytes().eq_ignore_ascii_case(name))?;
+    let is_it = |new: &String| new.as_bytes().eq_ignore_ascii_case(name);
+    let (old, _) = RENAMED.get()?.iter().find(|(_, new)| new.as_ref().is_some_and(is_it))?;
     COMMANDS.iter().position(|command| command.name == *old)
 }
 
-/// The name in the table and the new name of each command that `rename-command` has renamed. A
-/// request keeps its new name all the way to the executor, so these belong to the whole process.
-static RENAMED: OnceLock<Vec<(&'static str, String)>> = OnceLock::new();
+/// Like [`index_of`], but only for the names that clients may use.
+pub fn index_for_client(name: &[u8]) -> Option<usize> {
+    let index = index_of(name)?;
+    let is_current = |it: &str| it.as_bytes().eq_ignore_ascii_case(name);
+    (RENAMED.get().is_none() || client_name(&COMMANDS[index]).is_some_and(is_current))
+        .then_some(index)
+}
 
-/// Gives commands new names. Only the first call with any has an effect. [`index_of`] then finds a
-/// command by both names, and [`User::check`](crate::acl::User::check) refuses the old one.
-pub fn rename(names: &[(&'static str, String)]) {
+/// Like [`find`], but only for the names that clients may use.
+pub fn find_for_client(name: &[u8]) -> Option<&'static Command> {
+    index_for_client(name).map(|index| &COMMANDS[index])
+}
+
+/// The name of a command in the table, and its new name unless it is disabled.
+pub type Rename = (&'static str, Option<String>);
+
+/// The effect of `rename-command`. A request keeps its new name all the way to the executor, so
+/// these belong to the whole process.
+static RENAMED: OnceLock<Vec<Rename>> = OnceLock::new();
+
+/// Renames and disables commands. Only the first call with any has an effect.
+pub fn rename(names: &[Rename]) {
     if !names.is_empty() {
         RENAMED.get_or_init(|| names.to_vec());
     }
 }
 
-/// Returns the name that clients must use for a command, if it has been renamed.
-pub fn new_name(command: &Command) -> Option<&'static str> {
-    RENAMED.get()?.iter().find(|(old, _)| *old == command.name).map(|(_, new)| &new[..])
+/// Returns the name that clients must use for a command, or `None` if it is disabled.
+pub fn client_name(command: &Command) -> Option<&'static str> {
+    let renamed = RENAMED.get().and_then(|all| all.iter().find(|(old, _)| *old == command.name));
+    renamed.map_or(Some(command.name), |(_, new)| new.as_deref())
 }
 
 /// Returns the name in the table for the name in a request, or nothing if there is no such command.

@@ -27,20 +27,23 @@ pub trait Host: Send + Sync {
         Duration::ZERO
     }
 
-    /// Counts a command that was executed.
+    /// Counts a command that was executed, and its error unless a script has sent it.
     fn record(&self, _executed: &Executed<'_>) {}
+
+    /// Counts an error that a script has received or returned.
+    fn count_error(&self, _text: &str) {}
 
     /// Returns whether `EVALSHA` would find the script with this digest.
     fn has_script(&self, _sha: &[u8]) -> bool {
         true
     }
 
-    /// Executes `INFO` for a script.
+    /// Executes `INFO` or `COMMAND` for a script.
     ///
     /// # Errors
     ///
     /// If there is no server to describe.
-    fn info(&self, _args: Args<'_>, _reply: &mut Reply<'_>) -> Result {
+    fn describe(&self, _command: &Command, _args: Args<'_>, _reply: &mut Reply<'_>) -> Result {
         Err(CommandError::other("TRYAGAIN the server is starting").into())
     }
 
@@ -113,13 +116,23 @@ pub struct Calls<'r, 'a, 'c> {
     pub(super) reads: Option<&'r mut UndeclaredReads>,
     /// Whether the running script may only read.
     pub is_read_only: bool,
+    /// The last error of a command of the running script. It is not counted yet, because it must
+    /// count only once if the script passes it on.
+    uncounted_error: Option<String>,
 }
 
-impl<'a, 'c> Calls<'_, 'a, 'c> {
+impl<'r, 'a, 'c> Calls<'r, 'a, 'c> {
+    pub(super) fn new(
+        apply: &'r mut Apply<'a, 'c>,
+        host: &'r dyn Host,
+        reads: Option<&'r mut UndeclaredReads>,
+    ) -> Self {
+        Calls { apply, host, user: None, reads, is_read_only: false, uncounted_error: None }
+    }
+
     /// Returns the same context with the user whose permissions apply to scripts.
     pub(super) fn with_user<'u>(&'u mut self, user: Option<&'u User>) -> Calls<'u, 'a, 'c> {
-        let (apply, reads) = (&mut *self.apply, self.reads.as_deref_mut());
-        Calls { apply, host: self.host, user, reads, is_read_only: false }
+        Calls { user, ..Calls::new(self.apply, self.host, self.reads.as_deref_mut()) }
     }
 
     /// Executes and times a command or script. An error that does not abort the request becomes the
@@ -149,7 +162,7 @@ impl<'a, 'c> Calls<'_, 'a, 'c> {
             (self.apply.database, self.is_read_only) = (database, false);
             result
         } else if command.has(Trait::DescribesServer) {
-            host.info(args, reply)
+            host.describe(command, args, reply)
         } else if let Some(text) =
             command.has_data().then(|| host.refusal(command.is_write())).flatten()
         {
@@ -168,7 +181,29 @@ impl<'a, 'c> Calls<'_, 'a, 'c> {
         let lookups = if command.is_write() { Lookups::default() } else { lookups };
         let elapsed = host.elapsed().saturating_sub(began);
         host.record(&Executed { place, args, sender, elapsed, lookups, error });
+
+        if sender == Sender::Script {
+            if let Some(error) = error {
+                self.defer_error(error);
+            }
+        } else if let Some(text) = self.uncounted_error.take()
+            && !error.is_some_and(|raised| raised.to_string().starts_with(&text))
+        {
+            host.count_error(&text);
+        }
         reply_with_error(result, reply)
+    }
+
+    fn defer_error(&mut self, error: &CommandError) {
+        if let Some(earlier) = self.uncounted_error.replace(error.to_string()) {
+            self.host.count_error(&earlier);
+        }
+    }
+
+    /// Counts an error that is the result of the running script, or a part of it.
+    pub fn count_returned_error(&mut self, text: &str) {
+        self.uncounted_error.take_if(|received| received == text);
+        self.host.count_error(text);
     }
 
     /// Executes a command for a script, and writes exactly one reply.
@@ -179,12 +214,15 @@ impl<'a, 'c> Calls<'_, 'a, 'c> {
     pub fn call(&mut self, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
         match self.check(args) {
             Ok(place) => self.execute(place, args, Sender::Script, reply),
-            Err(error) => reply_with_error(Err(error.into()), reply),
+            Err(error) => {
+                self.defer_error(&error);
+                reply_with_error(Err(error.into()), reply)
+            }
         }
     }
 
     fn check(&self, args: Args<'_>) -> Result<usize, CommandError> {
-        let place = table::index_of(args.at(0))
+        let place = table::index_for_client(args.at(0))
             .ok_or(CommandError::other("ERR Unknown Redis command called from script"))?;
         let command = &table::COMMANDS[place];
         if !command.takes(args.len()) {
@@ -197,7 +235,7 @@ impl<'a, 'c> Calls<'_, 'a, 'c> {
             return Err(CommandError::other("ERR This Redis command is not allowed from script"));
         }
         if let Some(user) = self.user {
-            user.check(command, args)?;
+            user.check(command, args, self.apply.database)?;
         }
         if self.is_read_only && command.is_write() {
             return Err(CommandError::other(
@@ -209,8 +247,8 @@ impl<'a, 'c> Calls<'_, 'a, 'c> {
 
     /// Returns whether the user may run a command, or `None` if there is no such command.
     pub fn is_allowed(&self, args: Args<'_>) -> Option<bool> {
-        let command = table::find(args.at(0)).filter(|found| found.takes(args.len()))?;
-        Some(self.user.is_none_or(|user| user.check(command, args).is_ok()))
+        let command = table::find_for_client(args.at(0)).filter(|found| found.takes(args.len()))?;
+        Some(self.user.is_none_or(|user| user.check(command, args, self.apply.database).is_ok()))
     }
 
     /// Returns the rows that the request sees, for [`functions::find`].

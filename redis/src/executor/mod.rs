@@ -183,7 +183,7 @@ impl Draft {
         let mut reads = (self.tracker != 0).then(UndeclaredReads::default);
         apply.atomically(reply, |apply, reply| {
             let reads = reads.as_mut();
-            action(&mut Calls { apply, host, user: None, reads, is_read_only: false }, reply)?;
+            action(&mut Calls::new(apply, host, reads), reply)?;
             if may_write {
                 expired = apply.delete_expired(Hash::delete_expired_in_passing)?;
                 for (database, name) in apply.take_long_strings() {

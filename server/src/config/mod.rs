@@ -21,6 +21,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use strandline_client::{Tls, TlsError, TlsFiles};
+use strandline_engine::VALUE_LEN_MAX;
 use strandline_node::Secret;
 
 pub use output_limits::{OutputLimit, OutputLimits};
@@ -32,6 +33,8 @@ pub use value::{Kind, split_address};
 
 /// The prefix of environment variables that hold settings.
 pub const ENV_PREFIX: &str = "STRANDLINE_";
+/// The least `proto-max-bulk-len`, as in Redis.
+const BULK_LEN_MIN: usize = 1 << 20;
 /// The maximum nesting of `include`, which also ends a cycle.
 const INCLUDE_DEPTH_MAX: usize = 8;
 /// Reading stops after this many errors, because the file is probably of another kind.
@@ -291,6 +294,19 @@ impl Config {
                 let limits =
                     self.output_limits().with(text).ok_or_else(|| invalid(expected.into()))?;
                 self.values.insert(setting.name, (limits.to_string(), origin));
+                return Ok(());
+            }
+            ("proto-max-bulk-len", text) => {
+                let len = text.parse().ok().filter(|len| *len >= BULK_LEN_MIN);
+                let len: usize = len.ok_or_else(|| invalid("it must be at least 1mb".into()))?;
+                // Existing files have Redis's 512 MiB. `CONFIG GET` shows the limit that applies.
+                self.values.insert(setting.name, (len.min(VALUE_LEN_MAX).to_string(), origin));
+                return Ok(());
+            }
+            ("tls-protocols", text) => {
+                let expected = "it must be versions of TLS, and include TLSv1.2 or TLSv1.3";
+                let offered = offered_tls_versions(text).ok_or_else(|| invalid(expected.into()))?;
+                self.values.insert(setting.name, (offered, origin));
                 return Ok(());
             }
             ("replica-announce-ip", host) if host.len() > 253 || !host.chars().all(is_in_host) => {
@@ -568,6 +584,18 @@ impl Config {
         let names = accepted.map(|setting| setting.name);
         names.filter(|name| *self.origin(name) != Origin::Default).collect()
     }
+}
+
+/// Returns the supported versions in a value of `tls-protocols`, or `None` if it is invalid or has
+/// none of them. As in Redis, an empty value stands for the default.
+fn offered_tls_versions(text: &str) -> Option<String> {
+    const VERSIONS: [&str; 4] = ["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"];
+    let known = |word: &str| VERSIONS.into_iter().find(|it| it.eq_ignore_ascii_case(word));
+    let named: Vec<_> = text.split_whitespace().map(known).collect::<Option<_>>()?;
+
+    let mut offered = VERSIONS[2..].to_vec();
+    offered.retain(|version| named.is_empty() || named.contains(version));
+    (!offered.is_empty()).then(|| offered.join(" "))
 }
 
 /// Returns whether a variable is one that Kubernetes and Docker inject for a service whose name

@@ -48,6 +48,9 @@ fn errors_name_the_line_and_the_alternative() {
         ("rename-command FLUSHAL \"\"", "no such command"),
         ("rename-command AUTH \"\"", "cannot be disabled"),
         ("client-output-buffer-limit pubsub 1gb 0", "two sizes and seconds"),
+        ("rename-command CONFIG|SET \"\"", "only a whole command"),
+        ("tls-protocols \"TLSv1 TLSv1.1\"", "include TLSv1.2 or TLSv1.3"),
+        ("tls-protocols \"TLSv1.2 TLS1.3\"", "must be versions of TLS"),
         ("tls-key-file-pass hunter2", "'(redacted)': not supported"),
         ("user alice on \">a nopass\"", "cannot contain a space"),
         (
@@ -85,8 +88,9 @@ fn lines_that_redis_and_valkey_write_are_accepted() {
         client-output-buffer-limit normal 0 0 0\nclient-output-buffer-limit pubsub 32mb 8mb 60\n\
         client-output-buffer-limit replica 1gb 64mb 60\nrename-command MIGRATE \"\"\n\
         log-format legacy\ncluster-announce-client-tls-port 0\ntls-auto-reload-interval 0\n\
+        proto-max-bulk-len 512mb\ntls-protocols \"TLSv1.1 tlsv1.2\"\n\
         user default on nopass sanitize-payload ~* &* alldbs +@all\n\
-        user app on >ebb resetchannels -@all +@read -module +psync +function|list\n";
+        user app on >ebb resetchannels db=1,2 -@all +@read -module +psync +function|list\n";
     let config = parse(text).unwrap();
     assert_eq!((config.get("slowlog-log-slower-than"), config.get("masterauth")), ("7", "tide"));
     assert!(config.read_users().unwrap().keys().eq(["app", "default"]));

@@ -3,17 +3,16 @@
 use std::collections::BTreeMap;
 
 use strandline_redis::acl::{self, RuleError, User};
-use strandline_redis::commands::table;
+use strandline_redis::commands::table::{self, Rename};
 
 use super::file::read_text;
 use super::{Config, ConfigError, Result};
 
-/// The users and rules that the repeatable settings have added so far.
+/// The users and names that the repeatable settings have added so far.
 #[derive(Clone, Default)]
 pub(super) struct Definitions {
     users: BTreeMap<String, User>,
-    denials: Vec<String>,
-    new_names: Vec<(&'static str, String)>,
+    new_names: Vec<Rename>,
 }
 
 impl Definitions {
@@ -40,25 +39,27 @@ impl Definitions {
         if command.is_some_and(|command| command.flags.contains(&"no_auth")) {
             return Err("this command cannot be disabled or renamed".into());
         }
-        let rule = acl::normalize_rule(format!("-{name}").as_bytes());
-        let rule = rule.map_err(|_| "there is no such command")?;
-        let Some(new_name) = new_name else {
-            self.denials.push(rule);
-            return Ok(());
-        };
-
         if name.contains(['@', '|']) {
-            return Err("only a whole command can be renamed".into());
+            return Err("only a whole command can be disabled or renamed".into());
         }
+        acl::normalize_rule(format!("-{name}").as_bytes())
+            .map_err(|_| "there is no such command")?;
+
         // A command that only Redis has needs no new name here.
         let Some(command) = command else { return Ok(()) };
-        if matches!(command.name, "select" | "multi" | "exec") {
+        if new_name.is_none() && self.new_names.contains(&(command.name, None)) {
+            return Ok(());
+        }
+        if new_name.is_some() && matches!(command.name, "select" | "multi" | "exec") {
             return Err(
                 "this command cannot be renamed, because nodes send it to each other".into()
             );
         }
-        let is_taken = table::COMMANDS.iter().any(|other| other.name == new_name)
-            || self.new_names.iter().any(|(old, new)| *old == command.name || *new == new_name);
+
+        let conflicts =
+            |(old, new): &Rename| *old == command.name || new.is_some() && *new == new_name;
+        let is_taken = table::COMMANDS.iter().any(|other| new_name.as_deref() == Some(other.name))
+            || self.new_names.iter().any(conflicts);
         if is_taken {
             return Err("the new name is in use, or the command has already been renamed".into());
         }
@@ -95,13 +96,8 @@ impl Config {
         Ok(definitions.users)
     }
 
-    /// Returns the commands that `rename-command` has renamed, and their new names.
-    pub(crate) fn new_names(&self) -> &[(&'static str, String)] {
+    /// Returns the commands that `rename-command` has renamed or disabled.
+    pub(crate) fn new_names(&self) -> &[Rename] {
         &self.definitions.new_names
-    }
-
-    /// Returns the ACL rules that `rename-command` adds to every user.
-    pub(crate) fn denials(&self) -> &[String] {
-        &self.definitions.denials
     }
 }

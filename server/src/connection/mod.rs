@@ -361,7 +361,10 @@ impl Connection {
             }
             self.state.login.refresh(&self.server.users, &self.client);
             let limits = match self.state.login.is_authenticated() {
-                true => Limits::AFTER_AUTH,
+                true => Limits {
+                    bulk_len_max: self.server.live.bulk_len_max.load(Ordering::Relaxed),
+                    ..Limits::AFTER_AUTH
+                },
                 false => Limits::BEFORE_AUTH,
             };
             let len = match self.parser.parse(&self.input[self.taken..], &limits) {
@@ -558,7 +561,7 @@ impl Connection {
     #[expect(clippy::result_large_err, reason = "the caller returns the step as it is")]
     fn admit(&mut self) -> Result<usize, Step> {
         let args = self.parser.args(&self.input[self.taken..]);
-        let Some(place) = table::index_of(args.at(0)) else {
+        let Some(place) = table::index_for_client(args.at(0)) else {
             return Err(match () {
                 () if admission::is_http(args) && self.is_collecting() => Step::CommitFirst,
                 () if admission::is_http(args) => Step::Next { next: Next::Close, is_muted: true },
@@ -569,7 +572,9 @@ impl Connection {
         let (command, login) = (&table::COMMANDS[place], &self.state.login);
         let permitted = admission::admit(command, args, &self.state).and_then(|()| {
             let deny = |denied| login.deny(denied, &self.server.users, &self.client);
-            login.check(command, args).map_err(deny)
+            login
+                .check(command, args, self.state.session.database(self.state.database))
+                .map_err(deny)
         });
         if let Err(refusal) = permitted {
             return Err(self.reject(place, &refusal.to_string()));

@@ -55,7 +55,7 @@ impl ClientTls {
     const HANDSHAKE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
     fn open(config: &Config, client_auth: &str) -> Result<Self> {
-        use strandline_node::transport::tls::{ClientAcceptor, ClientAuth};
+        use strandline_node::transport::tls::{ClientAcceptor, ClientAuth, Versions};
         let required = |name: &str, advice: &str| {
             config.path(name).ok_or_else(|| Error::Tls(format!("tls-port needs {name}{advice}")))
         };
@@ -67,7 +67,13 @@ impl ClientTls {
             "optional" => ClientAuth::Optional(authority()?.into()),
             _ => ClientAuth::Required(authority()?.into()),
         };
-        let acceptor = ClientAcceptor::load(certificate, key, client_auth);
+        let versions = match config.get("tls-protocols") {
+            "TLSv1.2" => Versions::Tls12,
+            "TLSv1.3" => Versions::Tls13,
+            _ => Versions::Both,
+        };
+
+        let acceptor = ClientAcceptor::load(certificate, key, client_auth, versions);
         let acceptor = acceptor.map_err(|error| Error::Tls(error.to_string()))?;
         Ok(Self { acceptor, is_optional: false })
     }

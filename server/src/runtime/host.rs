@@ -11,7 +11,7 @@ use strandline_redis::executor::{Calls, Executed, Host, Sender};
 use strandline_redis::resp::{Args, Reply};
 
 use crate::commands::Server;
-use crate::commands::admin::{Audience, info_text};
+use crate::commands::admin::{Audience, describe_commands, info_text};
 use crate::connection::admission;
 
 const SHUTTING_DOWN: &str = "TRYAGAIN this node is shutting down; the command was not executed";
@@ -54,11 +54,19 @@ impl Host for ServerHost {
         server.record(executed);
     }
 
+    fn count_error(&self, text: &str) {
+        self.server.upgrade().inspect(|server| server.stats.count_error(text));
+    }
+
     fn has_script(&self, sha: &[u8]) -> bool {
         self.server.upgrade().is_some_and(|server| server.scripts.contains(sha))
     }
 
-    fn info(&self, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    fn describe(&self, command: &Command, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+        if command.name == "command" {
+            return describe_commands(args, reply);
+        }
+
         let server = self.server.upgrade().ok_or(CommandError::other(SHUTTING_DOWN))?;
         let (server, database) = (&*server, &self.database[..]);
         let audience =

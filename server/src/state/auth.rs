@@ -9,7 +9,6 @@
 //! 3. For `default` only, a built-in user that may do everything.
 //!
 //! `requirepass` adds a password to `default`, unless `ACL SETUSER` has set that user's passwords.
-//! `rename-command` with an empty name adds a rule to every user.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -55,8 +54,6 @@ struct Local {
     file: FileUsers,
     /// The rule that adds the hash of `requirepass`, if that is set.
     password_rule: Option<String>,
-    /// The rules that deny the commands which `rename-command` has disabled.
-    denials: Vec<String>,
     log_len_max: usize,
 }
 
@@ -64,7 +61,7 @@ struct Local {
 #[derive(Debug)]
 pub(crate) struct Denial {
     pub(crate) count: usize,
-    /// `auth`, `command`, `key` or `channel`.
+    /// `auth`, `command`, `key`, `channel` or `database`.
     pub(crate) reason: &'static str,
     pub(crate) object: Vec<u8>,
     pub(crate) user: Vec<u8>,
@@ -159,7 +156,6 @@ impl Users {
         self.change_local(|local| {
             local.password_rule =
                 password.map(|it| format!("#{}", acl::hash_password(it.as_bytes())));
-            local.denials = config.denials().to_vec();
             local.log_len_max = config.size("acllog-max-len");
         });
     }
@@ -179,16 +175,6 @@ impl Users {
 
     /// Returns the user with this name.
     pub(crate) fn get(&self, name: &str) -> Option<Arc<User>> {
-        let mut user = self.defined(name)?;
-        for rule in &self.local().denials {
-            Arc::make_mut(&mut user)
-                .deny_everywhere(rule)
-                .expect("the settings have checked the rule");
-        }
-        Some(user)
-    }
-
-    fn defined(&self, name: &str) -> Option<Arc<User>> {
         let from_file = self.local().file.get(name).cloned();
         let stored = from_file.or_else(|| self.table().get(name).cloned());
         if name != DEFAULT_USER || self.overrides_requirepass() {
@@ -336,14 +322,14 @@ impl Login {
         self.user.is_some()
     }
 
-    /// Checks that the user may run a command whose number of arguments is valid. Rejecting
-    /// unauthenticated connections is left to the caller.
+    /// Checks that the user may run a command, whose number of arguments is valid, in a numbered
+    /// database. Rejecting unauthenticated connections is left to the caller.
     ///
     /// # Errors
     ///
     /// Returns the missing permission, to be passed to [`deny`](Self::deny).
-    pub fn check(&self, command: &Command, args: Args<'_>) -> Result<(), Denied> {
-        self.user.as_ref().map_or(Ok(()), |user| user.check(command, args))
+    pub fn check(&self, command: &Command, args: Args<'_>, database: usize) -> Result<(), Denied> {
+        self.user.as_ref().map_or(Ok(()), |user| user.check(command, args, database))
     }
 
     /// Records a denial in the ACL log and returns the `NOPERM` reply.
@@ -352,6 +338,7 @@ impl Login {
             Denied::Command(name) => ("command", name.as_bytes()),
             Denied::Key(key) => ("key", &key[..]),
             Denied::Channel(channel) => ("channel", &channel[..]),
+            Denied::Database(object) => ("database", object.as_bytes()),
         };
         let user = self.user.as_ref().map_or(DEFAULT_USER, |user| user.name());
         users.record(reason, object, user.as_bytes(), client);

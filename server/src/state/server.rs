@@ -57,6 +57,8 @@ pub struct Live {
     pub clients_max: AtomicUsize,
     /// The most log bytes retained for lagging replicas.
     pub retention_bytes_max: AtomicU64,
+    /// `proto-max-bulk-len`
+    pub bulk_len_max: AtomicUsize,
     /// `timeout`, in seconds.
     pub timeout_s: AtomicU64,
     /// `tcp-keepalive`, in seconds.
@@ -463,6 +465,7 @@ impl Server {
             config.output_limits();
         self.client_memory.set_budget(config.size("maxmemory-clients"));
         self.brokers().iter().for_each(|(_, broker)| self.limit_queues(broker));
+        live.bulk_len_max.store(config.size("proto-max-bulk-len"), Ordering::Relaxed);
         live.keepalive_s.store(number("tcp-keepalive"), Ordering::Relaxed);
         live.write_timeout_ms.store(number("write-timeout-ms"), Ordering::Relaxed);
         live.stall_timeout_ms.store(number("stall-timeout-ms"), Ordering::Relaxed);
@@ -526,13 +529,14 @@ impl Server {
         let Executed { place, args, sender, elapsed, lookups, error } = *executed;
         self.stats.commands[place].record(elapsed, error.is_some());
         self.stats.count_lookups(lookups);
-        error.inspect(|error| self.stats.count_error(&error.to_string()));
 
         // As in Redis, a script is reported as slow, but not the commands that it calls.
         if sender == Sender::Script {
             crate::commands::admin::audit::log(self, None, &COMMANDS[place], args);
             return;
         }
+        error.inspect(|error| self.stats.count_error(&error.to_string()));
+
         let microseconds = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
         if (1..=microseconds / 1000).contains(&self.live.spike_ms.load(Ordering::Relaxed)) {
             let event =

@@ -9,7 +9,7 @@ const INCREMENT: &str =
     r#"eval "return redis.call('set', 'n', (redis.call('get', 'n') or 0) + 1)" 0"#;
 
 #[track_caller]
-pub(super) fn check(client: &mut Client, cases: &[(&str, &str)]) {
+pub(crate) fn check(client: &mut Client, cases: &[(&str, &str)]) {
     for (line, expected) in cases {
         let reply = client.ask(line);
         assert!(reply.starts_with(expected), "{line}: {reply}");
@@ -180,4 +180,56 @@ fn scripts_and_commands_on_all_nodes_lose_no_update() {
     let ask = || Some(cluster.client(0).ask("get n"));
     let total = await_answer("get n", ask, |reply| !reply.starts_with('-')).parse().unwrap();
     assert!((6 * ROUNDS..=6 * ROUNDS + unknown).contains(&total), "{total}, {unknown} unknown");
+}
+
+#[test]
+fn a_script_can_dump_a_function_but_not_load_it() {
+    let node = Process::start(&[]);
+    check(
+        &mut node.client(),
+        &[
+            (r#"eval "return string.dump(function() end):sub(2, 4)" 0"#, "Lua"),
+            (r#"eval "return type((loadstring(string.dump(function() end))))" 0"#, "nil"),
+        ],
+    );
+}
+
+#[test]
+fn command_describes_keys_to_clients_and_scripts() {
+    let node = Process::start(&[]);
+    let mut client = node.client();
+    assert_eq!(
+        node.ask(r#"eval "return redis.call('command', 'count')" 0"#),
+        node.ask("command count")
+    );
+    for (line, expected) in [
+        ("getkeys eval x 0", ""),
+        ("getkeys ping", "-ERR The command has no key arguments"),
+        ("getkeysandflags get a", "a RO access"),
+        ("getkeysandflags set a b", "a OW update"),
+        ("getkeysandflags set a b get", "a RW access update"),
+        ("getkeysandflags lmove a b left left", "a RW access delete b RW insert"),
+        ("getkeysandflags strandline session do 1 1 del a", "a RM delete"),
+    ] {
+        assert_eq!(client.ask(&format!("command {line}")), expected);
+    }
+}
+
+#[test]
+fn errorstats_counts_each_error_of_a_script_once() {
+    let node = Process::start(&[]);
+    let mut client = node.client();
+    assert_eq!(client.ask("rpush list a"), "1");
+    for (script, expected) in [
+        ("return {err='MINE x'}", "MINE:count=1"),
+        ("return {1, redis.error_reply('MINE x')}", "MINE:count=1"),
+        ("redis.pcall('incr') redis.pcall('incr')", "ERR:count=2"),
+        ("return redis.pcall('incr', 'list')", "WRONGTYPE:count=1"),
+        ("return redis.call('incr', 'list')", "WRONGTYPE:count=1"),
+    ] {
+        assert_eq!(client.ask("config resetstat"), "OK");
+        client.ask(&format!("eval \"{script}\" 0"));
+        let info = client.ask("info errorstats");
+        assert_eq!(info.trim(), format!("# Errorstats\r\nerrorstat_{expected}"), "{script}");
+    }
 }

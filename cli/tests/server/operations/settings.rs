@@ -78,7 +78,7 @@ fn unimplemented_effects_are_refused() {
         "config set replica-priority 0",
         "config set lua-time-limit 10",
         "config set client-output-buffer-limit \"master 1mb 0 0\"",
-        "config set proto-max-bulk-len 1mb",
+        "config set proto-max-bulk-len 1kb",
     ] {
         let reply = client.ask(command);
         assert!(reply.starts_with("-ERR"), "{command}: {reply}");
@@ -87,6 +87,19 @@ fn unimplemented_effects_are_refused() {
     assert!(!client.ask("module list").starts_with('-'));
     assert_eq!(client.ask("config set appendfsync everysec hz 20"), "OK");
     assert_eq!(client.ask("config get durability"), "durability disk");
+}
+
+#[test]
+fn proto_max_bulk_len_limits_an_argument_to_at_most_the_largest_value() {
+    let server = Server::start("--proto-max-bulk-len 512mb");
+    let mut client = server.client();
+    assert_eq!(client.ask("config get proto-max-bulk-len"), "proto-max-bulk-len 33554432");
+
+    assert_eq!(client.ask("config set proto-max-bulk-len 1mb"), "OK");
+    let echo = |len: usize| format!("*2\r\n$4\r\necho\r\n${len}");
+    let longest = "x".repeat(1 << 20);
+    assert!(client.ask(&format!("{}\r\n{longest}", echo(longest.len()))) == longest);
+    assert!(client.ask(&echo(longest.len() + 1)).ends_with("over the limit of 1048576 bytes"));
 }
 
 #[test]

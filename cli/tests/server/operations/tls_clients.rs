@@ -83,6 +83,23 @@ impl Site {
 }
 
 #[test]
+fn tls_protocols_selects_the_versions_that_clients_may_use() {
+    if !is_available("openssl version") {
+        return;
+    }
+
+    let site = Site::new();
+    for (protocols, expected) in [("tlsv1.2", [true, false]), ("TLSv1.3", [false, true])] {
+        let server = site.start(&format!("--tls-auth-clients no --tls-protocols {protocols}"));
+        let connects = |flag| {
+            let arguments = format!("s_client -connect 127.0.0.1:{} {flag}", server.port);
+            run("openssl", &site.0.sibling(""), &arguments).0 == 0
+        };
+        assert_eq!(["-tls1_2", "-tls1_3"].map(connects), expected, "{protocols}");
+    }
+}
+
+#[test]
 fn every_subcommand_connects_with_tls_and_a_user() {
     let site = Site::new();
     let server = site.start("");

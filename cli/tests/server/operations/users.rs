@@ -3,6 +3,7 @@
 use std::fs;
 
 use super::harness::{Server, is_available, run, strandline};
+use crate::client::scripts::check;
 use crate::cluster::harness::{Cluster, node_list};
 use crate::common::directory::Directory;
 use crate::common::process::{Client, await_answer};
@@ -166,9 +167,16 @@ fn a_redis_conf_defines_users_and_disables_commands() {
 
     for login in ["auth admin tide", "auth later any"] {
         assert_eq!(client.ask(login), "OK");
-        for line in ["flushall", "keys *", "eval \"redis.call('flushall')\" 0"] {
-            assert!(client.ask(line).starts_with('-'), "{login}: {line}");
-        }
+        check(
+            &mut client,
+            &[
+                ("flushall", "-ERR unknown command 'flushall'"),
+                ("keys *", "-ERR unknown command 'keys'"),
+                ("eval \"redis.call('flushall')\" 0", "-ERR Unknown Redis command"),
+                ("strandline session do 1 1 flushall", "-ERR only write commands"),
+                ("command info keys", "(nil)"),
+            ],
+        );
     }
     assert_eq!(client.ask("get a"), "1");
 }
@@ -180,10 +188,18 @@ fn a_renamed_command_has_only_its_new_name() {
     std::fs::write(dir.sibling("redis.conf"), text).unwrap();
     let server = Server::start_in(dir, "--include redis.conf", |_| {});
     let mut client = server.client();
-    for line in ["config get port", "set a 1", "eval \"redis.call('set', 'a', 1)\" 0"] {
-        assert!(client.ask(line).starts_with('-'), "{line}");
-    }
-    assert!(client.ask("strandline session do 1 1 set a 1").starts_with("-NOPERM"));
+    check(
+        &mut client,
+        &[
+            ("config get port", "-ERR unknown command 'config'"),
+            ("set", "-ERR unknown command 'set'"),
+            ("eval \"redis.call('set', 'a', 1)\" 0", "-ERR Unknown Redis command"),
+            ("strandline session do 1 1 set a 1", "-ERR only write commands"),
+            ("acl dryrun default set a 1", "-ERR Command 'set' not found"),
+            ("acl setuser bob -put", "-ERR Error in ACL SETUSER"),
+            ("command info put", "set -3"),
+        ],
+    );
     assert!(client.ask("TIDE get port").starts_with("port"));
     assert_eq!(client.ask("put a 1"), "OK");
     assert_eq!(client.ask("eval \"return redis.call('put', 'a', 2, 'get')\" 0"), "1");
@@ -209,4 +225,49 @@ fn a_selector_is_a_separate_set_of_permissions() {
     for line in ["set a 1", "get b", "keys *", "eval \"redis.call('set', 'c', 2)\" 0"] {
         assert!(client.ask(line).starts_with('-'), "{line}");
     }
+}
+
+#[test]
+fn a_user_can_be_restricted_to_numbered_databases() {
+    const DENIED: &str = "-NOPERM No permissions to access database";
+    let server = Server::start("");
+    let (mut admin, mut client) = (server.client(), server.client());
+    let rules = "on nopass ~* &* +@all db=5 DB=2,1,1 \"(~* db=3 +get +select)\"";
+    assert_eq!(admin.ask(&format!("acl setuser bob {rules}")), "OK");
+    assert!(admin.ask("acl list").contains("&* db=1,2 +@all (~* resetchannels db=3 -@all"));
+    assert!(admin.ask("acl getuser bob").contains("databases db=1,2 selectors"));
+    for rule in ["db=", "db=1,", "db=a", "db=-1"] {
+        assert!(admin.ask(&format!("acl setuser bob {rule}")).starts_with("-ERR"), "{rule}");
+    }
+
+    assert_eq!(client.ask("auth bob any"), "OK");
+    for line in ["get a", "dbsize", "scan 0", "flushdb", "watch a", "eval return 0", "move a 1"] {
+        assert_eq!(client.ask(line), DENIED, "{line}");
+    }
+    check(&mut client, &[("publish a b", "0"), ("swapdb 1 2", "OK"), ("select 1", "OK")]);
+    for line in [
+        "select 5",
+        "flushall",
+        "swapdb 0 1",
+        "move a 0",
+        "copy a b db 1 db 0",
+        "strandline session do 1 1 move a 0",
+        "eval \"redis.call('select', 0)\" 0",
+        "eval \"redis.call('select', 3) redis.call('del', 'a')\" 0",
+    ] {
+        assert!(client.ask(line).starts_with(DENIED), "{line}");
+    }
+    assert!(admin.ask("acl log 1").contains("reason database"));
+
+    // The selector allows only reads in database 3, also after a queued `SELECT`.
+    let queue = [("multi", "OK"), ("select 3", "QUEUED"), ("get a", "QUEUED")];
+    check(&mut client, &[("set a 1", "OK"), ("copy a b db 2", "1")]);
+    check(&mut client, &queue);
+    check(&mut client, &[("set a 1", DENIED), ("exec", "-EXECABORT")]);
+    check(&mut client, &queue);
+    assert_eq!(admin.ask("acl setuser bob clearselectors \"(resetdbs +select)\""), "OK");
+    assert!(client.ask("exec").ends_with(&DENIED[1..]));
+
+    assert_eq!(admin.ask("acl setuser bob alldbs"), "OK");
+    assert_eq!(client.ask("flushall"), "OK");
 }

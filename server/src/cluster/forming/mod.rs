@@ -384,9 +384,11 @@ pub(crate) async fn handshake(
 fn may_meet(context: &Context<'_>) -> bool {
     let cluster = table::COMMANDS.iter().find(|command| command.name == "cluster");
     let cluster = cluster.expect("CLUSTER is in the table");
-    let args = OwnedArgs::new([table::new_name(cluster).unwrap_or("cluster").as_bytes(), b"meet"]);
+    let args = OwnedArgs::new([&b"cluster"[..], b"meet"]);
     let login = &context.state.login;
-    login.is_authenticated() && login.check(cluster, args.args()).is_ok()
+    table::client_name(cluster).is_some()
+        && login.is_authenticated()
+        && login.check(cluster, args.args(), 0).is_ok()
 }
 
 /// Makes the only node of a cluster announce `ip` in place of a loopback address. It has one if

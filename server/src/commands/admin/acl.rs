@@ -80,7 +80,7 @@ pub(super) fn acl(
             strings(reply, acl::commands_in_category(&category).iter());
         }
         ("genpass", 2 | 3) => reply.bulk(generate_password(args)?.as_bytes()),
-        ("dryrun", 4..) => dry_run(users, args, reply)?,
+        ("dryrun", 4..) => dry_run(users, args, context.state.database, reply)?,
         ("load", 2) => {
             load(context.server)?;
             reply.ok();
@@ -150,7 +150,7 @@ fn delete_users(users: &Users, args: Args<'_>) -> Result {
 fn describe(user: &User, reply: &mut Reply<'_>) {
     let mut flags = vec![if user.is_enabled() { "on" } else { "off" }];
     flags.extend(user.passwords().is_none().then_some("nopass"));
-    reply.map(6);
+    reply.map(3 + permissions(user).len());
     reply.bulk(b"flags");
     reply.set(flags.len());
     flags.iter().for_each(|flag| reply.bulk(flag.as_bytes()));
@@ -160,14 +160,21 @@ fn describe(user: &User, reply: &mut Reply<'_>) {
     reply.bulk(b"selectors");
     reply.array(user.selectors().len());
     for selector in user.selectors() {
-        reply.map(3);
+        reply.map(permissions(selector).len());
         describe_permissions(selector, reply);
     }
 }
 
-fn describe_permissions(user: &User, reply: &mut Reply<'_>) {
+/// Returns the name and the rules of each kind of permission. Redis has no `databases`, so only a
+/// restricted user gets that field.
+fn permissions(user: &User) -> Vec<(&'static str, String)> {
     let rules = [user.command_rules(), user.key_rules(), user.channel_rules()];
-    for (name, rules) in ["commands", "keys", "channels"].into_iter().zip(rules) {
+    let databases = user.database_rule().map(|rule| ("databases", rule));
+    ["commands", "keys", "channels"].into_iter().zip(rules).chain(databases).collect()
+}
+
+fn describe_permissions(user: &User, reply: &mut Reply<'_>) {
+    for (name, rules) in permissions(user) {
         reply.bulk(name.as_bytes());
         reply.bulk(rules.as_bytes());
     }
@@ -185,14 +192,14 @@ fn generate_password(args: Args<'_>) -> Result<String> {
     Ok(digits[..bits.div_ceil(4)].to_owned())
 }
 
-fn dry_run(users: &Users, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
+fn dry_run(users: &Users, args: Args<'_>, database: usize, reply: &mut Reply<'_>) -> Result<()> {
     let (name, args) = (String::from_utf8_lossy(args.at(2)), args.rest(3));
     let user = users.get(&name).ok_or_else(|| error(format!("User '{name}' not found")))?;
-    let command = table::find(args.at(0)).ok_or_else(|| {
+    let command = table::find_for_client(args.at(0)).ok_or_else(|| {
         error(format!("Command '{}' not found", String::from_utf8_lossy(args.at(0))))
     })?;
     command.check_shape(args)?;
-    let action = match user.check(command, args) {
+    let action = match user.check(command, args, database) {
         Ok(()) => {
             reply.ok();
             return Ok(());
@@ -200,6 +207,7 @@ fn dry_run(users: &Users, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
         Err(Denied::Command(name)) => format!("run the '{name}' command"),
         Err(Denied::Key(key)) => format!("access the '{}' key", key.escape_ascii()),
         Err(Denied::Channel(name)) => format!("access the '{}' channel", name.escape_ascii()),
+        Err(Denied::Database(number)) => format!("access database {number}"),
     };
     reply.bulk(format!("This user has no permissions to {action}").as_bytes());
     Ok(())

@@ -26,6 +26,7 @@ use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::OwnedArgs;
 
+pub(crate) use self::command::describe_commands;
 pub(crate) use self::connection::named_database;
 use crate::commands::Context;
 use crate::connection::session::{pubsub, transaction};

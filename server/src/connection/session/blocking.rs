@@ -174,7 +174,7 @@ impl Connection {
         if !login.is_authenticated() {
             return Some(End::Error(admission::NO_AUTH.into()));
         }
-        if let Err(denied) = login.check(table::find(args.at(0))?, args) {
+        if let Err(denied) = login.check(table::find(args.at(0))?, args, self.state.database) {
             return Some(End::Error(
                 login.deny(denied, &self.server.users, &self.client).to_string(),
             ));

@@ -19,11 +19,11 @@ impl Connection {
     pub(in crate::connection) fn step_proxy(&mut self) -> Option<Step> {
         let args = self.parser.args(&self.input[self.taken..]);
         let proxy = self.state.proxy.as_deref()?;
-        let place = table::index_of(args.at(0)).filter(|place| {
+        let place = table::index_for_client(args.at(0)).filter(|place| {
             let command = &table::COMMANDS[*place];
             proxy.handles(command)
                 && admission::admit(command, args, &self.state).is_ok()
-                && self.state.login.check(command, args).is_ok()
+                && self.state.login.check(command, args, self.state.database).is_ok()
                 && self.state.refused_while_listening(command).is_none()
         });
         let Some(place) = place else { return proxy.has_batch().then_some(Step::CommitFirst) };

@@ -194,8 +194,8 @@ impl Connection {
                 return false;
             }
             let monitor = table::find(b"monitor").expect("MONITOR is in the table");
-            let args = OwnedArgs::new([table::new_name(monitor).unwrap_or("monitor").as_bytes()]);
-            if session.is_monitor && login.check(monitor, args.args()).is_err() {
+            let args = OwnedArgs::new([&b"monitor"[..]]);
+            if session.is_monitor && login.check(monitor, args.args(), 0).is_err() {
                 return false;
             }
         }

@@ -300,7 +300,7 @@ impl Connection {
         let (route, inner) = (&self.state.route, args.rest(2));
         let is_function =
             table::own_name(inner.at(0)) == "function" && functions::needs_executor(inner);
-        let command = table::find(inner.at(0));
+        let command = table::find_for_client(inner.at(0));
         let command = command.filter(|it| (spans_slots(it) || is_function) && route.is_sharded());
         let slot = parse_unsigned(args.at(1)).and_then(|slot| u16::try_from(slot).ok());
         let (command, slot) = command.zip(slot).ok_or(
@@ -308,7 +308,10 @@ impl Connection {
         )?;
         crate::connection::admission::admit(command, inner, &self.state)
             .map_err(|it| it.to_string())?;
-        self.state.login.check(command, inner).map_err(|it| CommandError::from(it).to_string())?;
+        self.state
+            .login
+            .check(command, inner, self.state.database)
+            .map_err(|it| CommandError::from(it).to_string())?;
         let writes = command.is_write() || command.changes_functions(inner);
         let need = if writes { Need::Write } else { Need::Leader };
         Ok((command, slot, route.find(&self.server, slot, need).map_err(|miss| miss.text)?))

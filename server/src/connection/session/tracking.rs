@@ -344,9 +344,10 @@ impl Connection {
             return Some(Step::CommitFirst);
         }
         let (args, login) = (self.parser.args(&self.input[self.taken..]), &self.state.login);
-        let command = table::find(args.at(0))?;
+        let command = table::find_for_client(args.at(0))?;
+        let database = self.state.session.database(self.state.database);
         // An invalidation would tell the client about a key that it may not read.
-        command.check_shape(args).ok().filter(|()| login.check(command, args).is_ok())?;
+        command.check_shape(args).ok().filter(|()| login.check(command, args, database).is_ok())?;
 
         let in_transaction = self.is_in_transaction();
         let tracker = self.state.session.tracker.as_mut()?;

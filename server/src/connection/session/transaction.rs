@@ -47,6 +47,8 @@ pub(super) struct Queue {
     size: usize,
     has_writes: bool,
     has_scripts: bool,
+    /// The database of the last valid `SELECT`.
+    selected: Option<usize>,
     /// Whether the connection must do more than pass on the executor's reply.
     needs_merging: bool,
     /// Whether a command was refused, so that `EXEC` must fail.
@@ -66,14 +68,18 @@ impl Queue {
     fn data_commands(&self, mut database: usize) -> Vec<(usize, Args<'_>)> {
         let mut commands = Vec::new();
         for (command, args) in self.commands() {
-            if command.has(Trait::Selects) {
-                database = numbers::database(args.at(1)).unwrap_or(database);
-            } else if command.has_data() {
+            database = selected_by(command, args).unwrap_or(database);
+            if command.has_data() {
                 commands.push((database, args));
             }
         }
         commands
     }
+}
+
+/// Returns the numbered database that a command selects, if it is a valid `SELECT`.
+fn selected_by(command: &Command, args: Args<'_>) -> Option<usize> {
+    command.has(Trait::Selects).then(|| numbers::database(args.at(1)).ok()).flatten()
 }
 
 /// Returns whether the executor's reply to a merged transaction has an element for a command.
@@ -130,6 +136,12 @@ impl Session {
             (Some(first), slot) if first != slot => Err(Miss::permanent(CROSS_SLOT)),
             (_, slot) => Ok(Some(slot)),
         })
+    }
+
+    /// Returns the database of the next command of a connection that is in `current`. A queued
+    /// `SELECT` has not changed that yet.
+    pub(in crate::connection) fn database(&self, current: usize) -> usize {
+        self.queue.as_ref().and_then(|queue| queue.selected).unwrap_or(current)
     }
 
     /// Makes the next `EXEC` fail if the executor has not confirmed a `WATCH` of its `ticket`.
@@ -268,6 +280,7 @@ impl Connection {
             queue.has_writes |= command.may_write() || command.changes_functions(args.args());
             queue.has_scripts |= command.is_scripting();
             queue.needs_merging |= !command.has_data() && !command.has(Trait::Stateless);
+            queue.selected = selected_by(command, args.args()).or(queue.selected);
             queue.commands.push((place, args));
             self.state.session.report(&self.client);
         }
@@ -325,8 +338,10 @@ impl Connection {
         };
         // Permissions and the role of the node may have changed since the commands were queued.
         let (flags, login) = (self.server.admission_flags(), &self.state.login);
+        let mut database = self.state.database;
         for (command, args) in queue.commands() {
-            if let Err(denied) = login.check(command, args) {
+            database = selected_by(command, args).unwrap_or(database);
+            if let Err(denied) = login.check(command, args, database) {
                 let denied = login.deny(denied, &self.server.users, &self.client);
                 return error(&format!("{DISCARDED}: {denied}"));
             }

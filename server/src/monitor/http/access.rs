@@ -51,12 +51,8 @@ fn has_login(server: &Server, headers: &HeaderMap) -> bool {
     server.users.get(name).is_some_and(|user| {
         user.passwords().is_some()
             && user.accepts(&password)
-            && user
-                .check(
-                    info,
-                    OwnedArgs::new([table::new_name(info).unwrap_or("info").as_bytes()]).args(),
-                )
-                .is_ok()
+            && table::client_name(info).is_some()
+            && user.check(info, OwnedArgs::new([&b"info"[..]]).args(), 0).is_ok()
     })
 }
 
