@@ -30,13 +30,17 @@
 //!
 //! | thread | one per | work |
 //! |---|---|---|
-//! | `replica` | group | steps Raft, appends to the log, forwards writes |
-//! | `apply` | group | runs the state machine and delivers replies |
-//! | `commit-0`, `commit-1` | group | write and sync the log |
-//! | `control` | decides the cluster map with the other nodes, and sends heartbeats |
+//! | replica | busy group | steps Raft, appends to the log, forwards writes |
+//! | executor | busy group | runs requests on the leader, if the machine has an executor |
+//! | apply | busy group | runs the state machine and delivers replies |
+//! | commit, twice | busy group | writes and syncs the log |
+//! | `control` | node | decides the cluster map with the other nodes, and sends heartbeats |
 //! | `links` | node | sends and receives on all peer connections |
 //! | `host` | node | opens and removes replicas as the cluster map says |
 //! | `services` | node | handles requests from other nodes |
+//!
+//! A group borrows its threads from the process's pool, and returns them after a few seconds without
+//! work. All idle groups send and answer their heartbeats on one thread.
 
 pub mod backup;
 #[doc(hidden)]

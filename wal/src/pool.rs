@@ -1,7 +1,7 @@
 //! The threads that run the background work of all stores in a process.
 //!
 //! A store owns no threads. It owns a few [`Job`]s, each of which is a function that does one
-//! bounded slice of work and says when it wants to run again.
+//! slice of work and says when it wants to run again. Outside [`Lane::Dedicated`], slices are short.
 //!
 //! ```text
 //!            wake, or its timer         a thread of its lane is free
@@ -34,12 +34,19 @@ use crate::disk::io_error;
 const LINGER: Duration = Duration::from_secs(2);
 /// How often the timer thread checks on jobs that are ready but have no thread.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// A job may run an interpreter, which recurses on the thread's stack. Only the pages that are used
+/// take memory.
+const STACK_LEN: usize = 16 << 20;
 /// A longer delay is shortened to this, so that adding it to the clock cannot overflow.
 const DELAY_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// A kind of background work. Free threads serve the lanes in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
+    /// The ticks of idle replicas. They are many and brief, so one thread runs them in turn.
+    Tick,
+    /// Jobs that keep their thread for as long as they have work. They never wait for each other.
+    Dedicated,
     /// Writes and syncs on behalf of callers that do not wait themselves.
     Commit,
     /// The upkeep of a log, such as preallocating segments.
@@ -50,7 +57,8 @@ pub enum Lane {
     Compaction,
 }
 
-const LANES: [Lane; 4] = [Lane::Commit, Lane::Log, Lane::Flush, Lane::Compaction];
+const LANES: [Lane; 6] =
+    [Lane::Tick, Lane::Dedicated, Lane::Commit, Lane::Log, Lane::Flush, Lane::Compaction];
 
 impl Lane {
     /// Returns how many slices of this lane run at a time, which depends on the number of cores.
@@ -60,6 +68,8 @@ impl Lane {
             *CORES.get_or_init(|| std::thread::available_parallelism().map_or(1, usize::from));
 
         match self {
+            Lane::Tick => 1,
+            Lane::Dedicated => usize::MAX,
             // These threads mostly wait for the disk, which serves many fsyncs at once.
             Lane::Commit => cores.max(16),
             // Each of these lanes leaves half of the cores to the foreground.
@@ -70,6 +80,7 @@ impl Lane {
     /// Returns how long a slice may run before it counts as stuck.
     fn patience(self) -> Duration {
         match self {
+            Lane::Tick | Lane::Dedicated => Duration::from_millis(10),
             Lane::Commit | Lane::Log => Duration::from_millis(100),
             Lane::Flush | Lane::Compaction => Duration::from_secs(1),
         }
@@ -281,7 +292,8 @@ impl Pool {
 
     fn spawn(self: &Arc<Self>, name: &str, run: fn(&Arc<Pool>)) -> Result<()> {
         let pool = Arc::clone(self);
-        let spawned = std::thread::Builder::new().name(name.into()).spawn(move || run(&pool));
+        let builder = std::thread::Builder::new().name(name.into()).stack_size(STACK_LEN);
+        let spawned = builder.spawn(move || run(&pool));
         spawned.map(drop).map_err(|source| io_error("thread start", name.as_ref(), 0, source))
     }
 

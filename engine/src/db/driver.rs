@@ -30,7 +30,8 @@ impl Db {
         })
     }
 
-    /// Runs group commits for other threads until the store is closed.
+    /// Runs group commits for other threads until the store is closed, or until the WAL dismisses
+    /// its leaders.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! The thread that steps a [`GroupReplica`] and carries out its effects.
+//! Steps a [`GroupReplica`] and carries out its effects.
 //!
 //! ```text
 //! callers ---- proposals, queries --+                        +--> transport: messages
@@ -9,10 +9,15 @@
 //!
 //! Each round takes all queued requests before it flushes the replica, so a busy replica works in
 //! large batches. The state machine runs on another thread, so a slow command delays no heartbeat.
+//!
+//! A *busy* driver has a thread of its own. After [`LINGER`] with nothing but heartbeats, it becomes
+//! *idle*: it runs one round in each [`IDLE_PERIOD`], on a thread that all idle drivers share, and
+//! makes up for the ticks in between. Any other request makes it busy at once. The replica sees the
+//! same ticks and messages either way, so elections and leases do not depend on this state.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crossbeam::channel::{Receiver, Sender};
@@ -20,19 +25,28 @@ use strandline_replication::cluster::ControlInput;
 use strandline_replication::group::{
     Copies, Effects, GroupId, GroupReplica, Input, ModeStatus, NodeId, Now, PeerMessage, Refusal,
 };
-use strandline_replication::{ApplyTask, Body, Error, Event, Index, Outcome, Role, Term};
+use strandline_replication::{ApplyTask, Body, Error, Event, Index, Outcome, Role, Status, Term};
+use strandline_wal::pool::{Lane, Next};
 use tokio::sync::oneshot;
 
 use super::health::Health;
 use super::lock;
 use super::replicated::{Mailbox, OWN_CLOCK, Query, Request, Responder};
+use super::worker::{LINGER, Worker};
 use crate::node::Network;
 use crate::transport::Frame;
 use crate::transport::link::PIECE_LEN;
-use crate::{StorageError, clock};
+use crate::{GroupOptions, Result, StorageError, clock};
 
 /// The unit of a replica's logical time.
 pub const TICK: Duration = Duration::from_millis(10);
+
+/// The ticks in one round of an idle driver. This is the shortest interval between heartbeats.
+const IDLE_TICKS: u32 = 3;
+
+/// The interval between the rounds of an idle driver. It exceeds [`IDLE_TICKS`] a little, so that
+/// all of them are due although the previous round was late.
+const IDLE_PERIOD: Duration = Duration::from_millis(32);
 
 /// The most requests in one round, so that a flooded replica still gets its ticks.
 const ROUND_REQUESTS_MAX: usize = 4096;
@@ -51,13 +65,89 @@ pub(crate) struct Site {
 /// The position and length of an append.
 type AppendId = (Index, Term, usize);
 
+/// The workers that write the log and apply entries for a driver.
+pub(super) struct Helpers {
+    pub(super) commit: Vec<Worker>,
+    pub(super) apply: Worker,
+}
+
+/// Runs a [`Driver`] on its own thread or on the shared one.
+pub(super) struct Runner {
+    /// Empty while the driver is busy, and after it has ended.
+    idle_driver: Arc<Mutex<Option<Driver>>>,
+    busy: Worker,
+    idle: Arc<Worker>,
+}
+
+impl Runner {
+    pub(super) fn new() -> Result<Runner> {
+        let idle_driver = Arc::new(Mutex::new(None::<Driver>));
+
+        // Each worker takes the driver out, so that a panic drops it and releases its callers.
+        let slot = idle_driver.clone();
+        let idle = Arc::new(Worker::new("replica", Lane::Tick, move || {
+            let mut slot = lock(&slot);
+            let Some(mut driver) = slot.take() else { return Next::WhenWoken };
+            driver.idle_round();
+            *slot = Some(driver);
+            Next::After(until_idle_round())
+        })?);
+
+        let (slot, successor) = (idle_driver.clone(), idle.clone());
+        let busy = Worker::dedicated("replica", move || {
+            let driver = lock(&slot).take();
+            if let Some(driver) = driver.and_then(Driver::run_until_idle) {
+                *lock(&slot) = Some(driver);
+                successor.wake();
+            }
+        })?;
+        Ok(Runner { idle_driver, busy, idle })
+    }
+
+    pub(super) fn start(&self, driver: Driver) {
+        *lock(&self.idle_driver) = Some(driver);
+        self.wake();
+    }
+
+    /// Gives the driver its own thread, unless it has one.
+    pub(super) fn wake(&self) {
+        self.busy.wake();
+    }
+
+    /// Releases the workers, once the driver has ended.
+    pub(super) fn stop(&self) -> Result<()> {
+        self.busy.stop().and(self.idle.stop())
+    }
+}
+
+impl std::fmt::Debug for Runner {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Runner").finish_non_exhaustive()
+    }
+}
+
+/// Returns the time until the next idle round. All drivers choose the same instants, so that one
+/// wake-up serves them all and their heartbeats share packets.
+fn until_idle_round() -> Duration {
+    let period_us = u64::from(IDLE_PERIOD.subsec_micros());
+    Duration::from_micros(period_us - clock::steady_us() % period_us)
+}
+
 pub(super) struct Driver {
     replica: GroupReplica,
     site: Site,
     mailbox: Arc<Mailbox>,
     requests: Receiver<Request>,
     tasks: Sender<ApplyTask>,
+    helpers: Arc<Helpers>,
+    /// Whether the commit workers have been woken and not dismissed since.
+    is_committing: bool,
     health: Health,
+    election_timeout: Duration,
+    /// The last tick that found work other than heartbeats.
+    busy_at: Instant,
+    /// Whether [`Request::Stop`] has arrived.
+    must_stop: bool,
     /// Whether the node is about to stop.
     has_resigned: bool,
     /// Whether it has therefore started a transfer since it became the leader.
@@ -73,24 +163,43 @@ pub(super) struct Driver {
     large_appends: BTreeMap<NodeId, (AppendId, usize)>,
     bytes_sent: u64,
     effects: Effects,
+    /// Disconnects when the driver has ended. It is the last field, so it is dropped last.
+    _alive: Sender<()>,
 }
 
 impl Driver {
+    /// Returns the driver, and a channel that disconnects when it has ended.
     pub(super) fn new(
         replica: GroupReplica,
         site: Site,
         mailbox: Arc<Mailbox>,
         requests: Receiver<Request>,
         tasks: Sender<ApplyTask>,
-        health: Health,
-    ) -> Self {
-        Self {
+        helpers: Arc<Helpers>,
+        options: &GroupOptions,
+    ) -> (Self, Receiver<()>) {
+        let status = replica.replica().status();
+        if status.is_log_corrupt {
+            tracing::warn!(
+                corrupt = status.corrupt,
+                "this node's log has corrupt entries that are not in any table; it will not vote \
+                 or lead until its peers have repaired them"
+            );
+        }
+
+        let (alive, ended) = crossbeam::channel::bounded(0);
+        let driver = Self {
             replica,
             site,
             mailbox,
             requests,
             tasks,
-            health,
+            helpers,
+            is_committing: false,
+            health: Health::new(options),
+            election_timeout: options.election_timeout,
+            busy_at: Instant::now(),
+            must_stop: false,
             has_resigned: false,
             is_handing_over: false,
             next_tick: Instant::now() + TICK,
@@ -101,29 +210,53 @@ impl Driver {
             large_appends: BTreeMap::new(),
             bytes_sent: 0,
             effects: Effects::default(),
+            _alive: alive,
+        };
+        (driver, ended)
+    }
+
+    /// Runs on the driver's own thread. Returns the driver unless it has been stopped.
+    fn run_until_idle(mut self) -> Option<Self> {
+        while !self.is_idle() {
+            if self.must_stop {
+                self.shut_down();
+                return None;
+            }
+            self.round(self.next_tick);
+        }
+
+        if std::mem::take(&mut self.is_committing) {
+            self.replica.replica().db().log().dismiss_leaders();
+        }
+        Some(self)
+    }
+
+    /// Runs on the shared thread, and so never waits for a request.
+    fn idle_round(&mut self) {
+        // These ticks come before the queued messages. A lease that a heartbeat starts is therefore
+        // never shortened by time that had passed before the heartbeat was handled.
+        let now = Instant::now();
+        for _ in 0..missed_ticks(now.saturating_duration_since(self.next_tick)) {
+            self.step(Input::Tick);
+        }
+        self.round(now);
+
+        if !self.is_idle() {
+            self.mailbox.runner.wake();
         }
     }
 
-    pub(super) fn run(mut self, election_timeout: Duration) {
-        let status = self.replica.replica().status();
-        if status.is_log_corrupt {
-            tracing::warn!(
-                corrupt = status.corrupt,
-                "this node's log has corrupt entries that are not in any table; it will not vote \
-                 or lead until its peers have repaired them"
-            );
-        }
-        while self.round() {}
-        self.shut_down(election_timeout);
+    fn is_idle(&self) -> bool {
+        !self.must_stop
+            && self.next_tick > self.busy_at + LINGER
+            && !self.mailbox.has_work.load(Ordering::Acquire)
     }
 
-    /// Waits for requests or the next tick, and handles them. Returns false if asked to stop.
-    fn round(&mut self) -> bool {
-        let mut is_running = true;
-        let mut next = self.requests.recv_deadline(self.next_tick).ok();
+    /// Waits for requests until `deadline`, handles them, and ticks if that is due.
+    fn round(&mut self, deadline: Instant) {
+        let mut next = self.requests.recv_deadline(deadline).ok();
         let mut handled = 0;
         while let Some(request) = next.take() {
-            is_running &= !matches!(request, Request::Stop);
             self.handle(request);
             handled += 1;
             if handled < ROUND_REQUESTS_MAX {
@@ -141,11 +274,24 @@ impl Driver {
             false => self.step(Input::Flush),
         }
         self.mailbox.fresh_us.store(self.replica.fresh_us().unwrap_or(0), Ordering::Release);
-        is_running
+        self.start_committing();
+    }
+
+    /// Wakes the commit workers if the log needs them. They also report its failure to the store.
+    fn start_committing(&mut self) {
+        if self.is_committing {
+            return;
+        }
+
+        let log = self.replica.replica().db().log();
+        if log.last() > log.durable() || self.mailbox.has_stopped.load(Ordering::Acquire) {
+            (self.is_committing, self.busy_at) = (true, Instant::now());
+            self.helpers.commit.iter().for_each(Worker::wake);
+        }
     }
 
     fn tick(&mut self, now: Instant) {
-        // Missed ticks are skipped, because leases assume that ticks are at least `TICK` apart.
+        // A late tick delays the next one, because leases assume that ticks never run fast.
         self.next_tick = now + TICK;
         let age_us_max = self.mailbox.max_age_us.swap(0, Ordering::Relaxed);
         if age_us_max > 0 {
@@ -157,6 +303,13 @@ impl Driver {
         self.copies.retain(|_, responder| !responder.is_closed());
         let status = self.replica.replica().status();
         self.health.log_changes(&status);
+
+        let has_work = self.mailbox.has_work.swap(false, Ordering::AcqRel);
+        let has_stopped = self.mailbox.has_stopped.load(Ordering::Acquire);
+        if has_work || has_stopped || age_us_max > 0 || !is_settled(&status) {
+            self.busy_at = now;
+        }
+
         if self.replica.is_leader() {
             let log = self.replica.replica().db().log().stats();
             if let Some(reason) = self.health.reason_to_step_down(now, &status, &log) {
@@ -212,8 +365,9 @@ impl Driver {
                 self.query(query);
             }
             Request::Resign => self.has_resigned = true,
+            Request::Stop => self.must_stop = true,
             // The end of the round checks the log.
-            Request::LogMoved | Request::Stop => {}
+            Request::LogMoved => {}
         }
     }
 
@@ -282,8 +436,9 @@ impl Driver {
             self.site.network.control().step(ControlInput::Suggest(change));
         }
         if let Some(task) = effects.apply.take() {
-            // If the apply thread has panicked, dropping the task stops the replica.
+            // If the apply worker has panicked, dropping the task stops the replica.
             let _ = self.tasks.send(task);
+            self.helpers.apply.wake();
         }
         let unsent: Vec<u64> = effects
             .messages
@@ -360,7 +515,8 @@ impl Driver {
     }
 
     /// Transfers leadership, so that the cluster need not wait for an election timeout.
-    fn shut_down(&mut self, election_timeout: Duration) {
+    fn shut_down(&mut self) {
+        let election_timeout = self.election_timeout;
         let deadline = Instant::now() + TRANSFER_TIMEOUT_MIN.max(2 * election_timeout);
         // Followers keep forwarding until they hear of the new leader. A former leader stays to
         // refuse those writes, because their outcome would otherwise be unknown for a while.
@@ -382,11 +538,27 @@ impl Driver {
             {
                 break;
             }
-            self.round();
+            self.round(self.next_tick);
         }
         self.replica.abandon_requests(&mut self.effects);
         self.perform_effects();
     }
+}
+
+/// Returns how many ticks an idle round adds to its own, if that one is late by `delay`. The limit
+/// keeps a process that was paused from suspecting its leader.
+fn missed_ticks(delay: Duration) -> usize {
+    (1..IDLE_TICKS).take_while(|ticks| TICK * *ticks <= delay).count()
+}
+
+/// Whether a replica has nothing to do but to exchange heartbeats.
+fn is_settled(status: &Status) -> bool {
+    status.leader.is_some()
+        && status.last == status.durable
+        && status.last == status.applied
+        && status.corrupt == 0
+        && status.state_corruption.is_none()
+        && status.receiving.is_none()
 }
 
 /// Identifies `message` if it is an append that is sent in pieces.
@@ -405,5 +577,17 @@ impl Drop for Driver {
         if std::thread::panicking() {
             self.mailbox.has_stopped.store(true, Ordering::Release);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_idle_round_makes_up_only_for_ticks_that_are_due_and_not_for_a_pause() {
+        let delays = [0, 9, 10, 19, 20, 5000].map(Duration::from_millis);
+        assert_eq!(delays.map(missed_ticks), [0, 0, 1, 1, 2, 2]);
+        assert_eq!(missed_ticks(IDLE_PERIOD - TICK) + 1, IDLE_TICKS as usize);
     }
 }

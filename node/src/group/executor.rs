@@ -1,49 +1,46 @@
-//! The thread that runs the rounds of a group's executor.
+//! The worker that runs the rounds of a group's executor.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
 
 use crossbeam::channel::{self, Sender};
 use strandline_engine::Db;
 use strandline_replication::group::{Execution, Load, Now, Refusal, Round};
 
-use super::{join, lock};
+use super::worker::{LINGER, Worker};
 use crate::{Result, clock, disk_reads};
-
-/// An executor may run an interpreter, which recurses on the thread's stack.
-const STACK_LEN: usize = 16 << 20;
 
 pub(super) struct ExecutorThread {
     execution: Arc<Execution>,
     /// It has room for one signal, so signals coalesce.
     wake: Sender<()>,
     is_closed: Arc<AtomicBool>,
-    thread: Mutex<Option<JoinHandle<()>>>,
+    worker: Arc<Worker>,
 }
 
 impl ExecutorThread {
-    /// Starts the thread, which passes each round to `emit`.
+    /// Starts the worker, which passes each round to `emit`.
     pub(super) fn start(
         execution: Arc<Execution>,
         db: Db,
         emit: impl Fn(Round) + Send + 'static,
-    ) -> std::io::Result<Self> {
+    ) -> Result<Self> {
         let (wake, signals) = channel::bounded(1);
         let is_closed = Arc::new(AtomicBool::new(false));
         let (running, has_ended) = (execution.clone(), is_closed.clone());
-        let builder = std::thread::Builder::new().name("executor".into()).stack_size(STACK_LEN);
-        let thread = builder.spawn(move || {
-            while signals.recv().is_ok() && !has_ended.load(Ordering::Acquire) {
+        let worker = Arc::new(Worker::dedicated("executor", move || {
+            let is_open = || !has_ended.load(Ordering::Acquire);
+            while is_open() && signals.recv_timeout(LINGER).is_ok() && is_open() {
                 while run_round(&running, &db, false, &emit) {}
             }
-        })?;
+        })?);
 
-        let waker = wake.clone();
+        let (signal, woken) = (wake.clone(), worker.clone());
         execution.set_waker(move || {
-            let _ = waker.try_send(());
+            let _ = signal.try_send(());
+            woken.wake();
         });
-        Ok(Self { execution, wake, is_closed, thread: Mutex::new(Some(thread)) })
+        Ok(Self { execution, wake, is_closed, worker })
     }
 
     /// Refuses the queued proposals, and waits for the running round.
@@ -52,10 +49,8 @@ impl ExecutorThread {
         self.is_closed.store(true, Ordering::Release);
         let _ = self.wake.try_send(());
 
-        // A request can hold the last handle of the group, and then closes it on this very thread.
-        let thread = lock(&self.thread).take();
-        let other = thread.filter(|thread| thread.thread().id() != std::thread::current().id());
-        other.map_or(Ok(()), join)
+        // A request can hold the last handle of the group, and then closes it in that very round.
+        self.worker.stop()
     }
 }
 

@@ -13,6 +13,7 @@ mod executor;
 mod health;
 mod local;
 mod replicated;
+mod worker;
 
 use std::os::fd::OwnedFd;
 use std::path::Path;

@@ -1,27 +1,26 @@
 //! The callers' side of a replicated group.
 //!
-//! The replica lives on its own thread (see [`driver`](super::driver)). Requests reach it through
+//! The replica runs on another thread (see [`driver`](super::driver)). Requests reach it through
 //! one channel, and it publishes its status in a [`Mailbox`] that any thread can read.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crossbeam::channel::{self, SendError, Sender};
+use crossbeam::channel::{self, Receiver, SendError, Sender};
 use futures_timer::Delay;
 use strandline_engine::Db;
-use strandline_replication::Status;
 use strandline_replication::group::{
     AdminCommand, Copies, Failure, GroupReplica, Input, LogId, ModeStatus, NodeId, NodeList,
-    Proposal, Refusal, Waiter,
+    PeerMessage, Proposal, Refusal, Waiter,
 };
+use strandline_replication::{ApplyTask, Status};
 use tokio::sync::oneshot;
 
-use super::driver::{Driver, Site};
+use super::driver::{Driver, Helpers, Runner, Site};
 use super::executor::ExecutorThread;
-use super::health::Health;
-use super::{ClusterStatus, join, lock, spawn};
+use super::worker::{LINGER, Worker};
+use super::{ClusterStatus, lock};
 use crate::client::until;
 use crate::node::{Control, Network};
 use crate::transport::peers::PeerFault;
@@ -63,6 +62,20 @@ pub(super) enum Request {
     Stop,
 }
 
+impl Request {
+    /// Whether the request can wait for the next round of an idle driver.
+    fn is_routine(&self) -> bool {
+        match self {
+            // Most changes of the map concern other groups.
+            Request::Step(Input::Map(_)) => true,
+            Request::Frame(_, Frame::Urgent(bytes)) => {
+                PeerMessage::decode(bytes.clone()).is_ok_and(|(_, message)| message.is_routine())
+            }
+            _ => false,
+        }
+    }
+}
+
 /// A request that needs an answer.
 #[derive(Debug)]
 pub(super) enum Query {
@@ -75,6 +88,9 @@ pub(super) enum Query {
 #[derive(Debug)]
 pub(crate) struct Mailbox {
     requests: Sender<Request>,
+    pub(super) runner: Runner,
+    /// Whether a request that is not routine has been sent since the last tick.
+    pub(super) has_work: AtomicBool,
     /// The queued frames in bytes, and the number of queued queries.
     pub(super) frame_bytes: AtomicUsize,
     pub(super) queries: AtomicUsize,
@@ -95,7 +111,21 @@ impl Mailbox {
     /// Sends a request. If the thread has ended, the request is dropped with its reply channel,
     /// which wakes the caller.
     pub(super) fn send(&self, request: Request) {
-        let _ = self.requests.send(request);
+        self.try_send(request);
+    }
+
+    /// Like [`send`](Self::send), but returns a request that can no longer be delivered.
+    fn try_send(&self, request: Request) -> Option<Request> {
+        let is_routine = request.is_routine();
+        if let Err(SendError(unsent)) = self.requests.send(request) {
+            return Some(unsent);
+        }
+
+        if !is_routine {
+            self.has_work.store(true, Ordering::Release);
+            self.runner.wake();
+        }
+        None
     }
 
     /// Passes an input to the replica.
@@ -118,7 +148,7 @@ impl Mailbox {
             self.queries.fetch_sub(1, Ordering::Relaxed);
             return Err(Refusal::Overloaded);
         }
-        self.requests.send(Request::Query(query)).map_err(|_| Refusal::Closed)
+        self.try_send(Request::Query(query)).map_or(Ok(()), |_| Err(Refusal::Closed))
     }
 }
 
@@ -133,17 +163,16 @@ pub(super) struct Replicated {
     election_timeout: Duration,
     stale_reads: AtomicU64,
     is_closed: AtomicBool,
-    threads: Mutex<Threads>,
+    /// `None` once the group is closed.
+    running: Mutex<Option<Running>>,
 }
 
-#[derive(Default)]
-struct Threads {
-    replica: Option<JoinHandle<()>>,
-    apply: Option<JoinHandle<()>>,
+struct Running {
+    driver_ended: Receiver<()>,
+    helpers: Arc<Helpers>,
     executor: Option<ExecutorThread>,
     /// Keeps the node's connections open for as long as the group is.
-    network: Option<Arc<Network>>,
-    commit: Vec<JoinHandle<()>>,
+    network: Arc<Network>,
 }
 
 impl Replicated {
@@ -151,7 +180,9 @@ impl Replicated {
         let (db, nodes) = (replica.replica().db().clone(), replica.nodes().clone());
         let (requests, received) = channel::unbounded();
         let mailbox = Arc::new(Mailbox {
-            requests: requests.clone(),
+            requests,
+            runner: Runner::new()?,
+            has_work: AtomicBool::new(false),
             frame_bytes: AtomicUsize::new(0),
             queries: AtomicUsize::new(0),
             status: Mutex::new((Arc::new(replica.replica().status()), nodes.clone())),
@@ -162,12 +193,23 @@ impl Replicated {
             has_stopped: AtomicBool::new(false),
             has_panicked: AtomicBool::new(false),
         });
-        replica.replica().set_log_hook(Box::new(move || drop(requests.send(Request::LogMoved))));
+        let notified = mailbox.clone();
+        replica.replica().set_log_hook(Box::new(move || notified.send(Request::LogMoved)));
+
+        // The replica has at most one apply task in flight.
+        let (tasks, queue) = channel::bounded(1);
+        let helpers = Arc::new(start_helpers(&db, &mailbox, queue)?);
+        let executor = start_executor(&replica, &mailbox)?;
+
         let network = site.network.clone();
         network.routes().attach(site.group, mailbox.clone());
-        let group = Self {
+        let (driver, driver_ended) =
+            Driver::new(replica, site, mailbox.clone(), received, tasks, helpers.clone(), options);
+        mailbox.runner.start(driver);
+
+        Ok(Self {
             db,
-            mailbox: mailbox.clone(),
+            mailbox,
             peers: network.peers().clone(),
             control: network.control().clone(),
             proposals: Mutex::default(),
@@ -175,45 +217,8 @@ impl Replicated {
             election_timeout: options.election_timeout,
             stale_reads: AtomicU64::new(0),
             is_closed: AtomicBool::new(false),
-            threads: Mutex::new(Threads { network: Some(network), ..Threads::default() }),
-        };
-        // The replica has at most one apply task in flight.
-        let (tasks, queue) = channel::bounded(1);
-        let health = Health::new(options);
-        let execution = replica.execution().cloned();
-        let driver = Driver::new(replica, site, mailbox.clone(), received, tasks, health);
-        let spawn_all = || {
-            let mut threads = lock(&group.threads);
-            for number in 0..COMMIT_THREADS {
-                let db = group.db.clone();
-                // The result is ignored, because the log also reports its errors to the replica.
-                threads.commit.push(spawn(&format!("commit-{number}"), move || drop(db.lead()))?);
-            }
-            if let Some(execution) = execution {
-                let (mailbox, dropping) = (mailbox.clone(), execution.clone());
-                let emit = move |round| {
-                    let unsent = mailbox.requests.send(Request::Step(Input::Round(round)));
-                    // The replica has ended, and has invalidated the round. This refuses it.
-                    if let Err(SendError(Request::Step(Input::Round(round)))) = unsent {
-                        dropping.accept(round);
-                    }
-                };
-                threads.executor = Some(ExecutorThread::start(execution, group.db.clone(), emit)?);
-            }
-            threads.apply = Some(spawn("apply", move || {
-                queue
-                    .iter()
-                    .for_each(|task| mailbox.send(Request::Step(Input::Applied(task.run()))));
-            })?);
-            let election_timeout = options.election_timeout;
-            threads.replica = Some(spawn("replica", move || driver.run(election_timeout))?);
-            Ok(())
-        };
-        if let Err(error) = spawn_all() {
-            let _ = group.close();
-            return Err(Error::System(error));
-        }
-        Ok(group)
+            running: Mutex::new(Some(Running { driver_ended, helpers, executor, network })),
+        })
     }
 
     pub(super) fn submit(&self, entries: &[&[u8]], waiter: Waiter) -> bool {
@@ -341,21 +346,54 @@ impl Replicated {
     }
 
     pub(super) fn close(&self) -> Result<()> {
-        let mut threads = lock(&self.threads);
-        if threads.network.is_none() {
+        // The lock is held to the end, so that a second caller waits for the first.
+        let mut running = lock(&self.running);
+        let Some(Running { driver_ended, helpers, executor, network }) = running.take() else {
             return Ok(());
-        }
+        };
+
         self.begin_close();
-        let Threads { replica, apply, executor, network, commit } = std::mem::take(&mut *threads);
-        let mut results: Vec<Result<()>> = replica.into_iter().chain(apply).map(join).collect();
+        let _ = driver_ended.recv();
+        let mut results = vec![self.mailbox.runner.stop(), helpers.apply.stop()];
         results.extend(executor.as_ref().map(ExecutorThread::close));
-        if let Some(network) = network {
-            network.routes().detach(&self.mailbox);
-        }
+        network.routes().detach(&self.mailbox);
+        drop(network);
+
         results.push(self.db.close().map_err(Error::from));
-        results.extend(commit.into_iter().map(join));
+        results.extend(helpers.commit.iter().map(Worker::stop));
         // Nothing more will be applied, so release the callers whose entries are still uncommitted.
         self.db.stop(strandline_engine::Error::Closed);
         results.into_iter().collect()
     }
+}
+
+fn start_helpers(db: &Db, mailbox: &Arc<Mailbox>, tasks: Receiver<ApplyTask>) -> Result<Helpers> {
+    // The result is ignored, because the log also reports its errors to the replica.
+    let start_commit = |db: Db| Worker::dedicated("commit", move || drop(db.lead()));
+    let commit = (0..COMMIT_THREADS).map(|_| start_commit(db.clone())).collect::<Result<_>>()?;
+
+    let mailbox = mailbox.clone();
+    let apply = Worker::dedicated("apply", move || {
+        while let Ok(task) = tasks.recv_timeout(LINGER) {
+            mailbox.step(Input::Applied(task.run()));
+        }
+    })?;
+    Ok(Helpers { commit, apply })
+}
+
+fn start_executor(
+    replica: &GroupReplica,
+    mailbox: &Arc<Mailbox>,
+) -> Result<Option<ExecutorThread>> {
+    let Some(execution) = replica.execution() else { return Ok(None) };
+
+    let (mailbox, dropping) = (mailbox.clone(), execution.clone());
+    let emit = move |round| {
+        let unsent = mailbox.try_send(Request::Step(Input::Round(round)));
+        // The replica has ended, and has invalidated the round. This refuses it.
+        if let Some(Request::Step(Input::Round(round))) = unsent {
+            dropping.accept(round);
+        }
+    };
+    ExecutorThread::start(execution.clone(), replica.replica().db().clone(), emit).map(Some)
 }

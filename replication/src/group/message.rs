@@ -121,6 +121,22 @@ impl PeerMessage {
         }
     }
 
+    /// Whether an idle group exchanges this message regularly, and no client waits for its answer.
+    pub fn is_routine(&self) -> bool {
+        match self {
+            Self::Raft(envelope) => match &envelope.message.body {
+                // A context belongs to a round of reads.
+                Body::Heartbeat { context, .. } | Body::HeartbeatAnswer { context, .. } => {
+                    context.is_empty()
+                }
+                _ => false,
+            },
+            Self::Mode(ModeMessage::Layout { .. } | ModeMessage::Report { .. }) => true,
+            Self::Time(_) => true,
+            _ => false,
+        }
+    }
+
     /// Encodes the message for `group`.
     pub fn encode(&self, group: GroupId) -> Vec<u8> {
         let mut out = Vec::with_capacity(128);

@@ -50,6 +50,12 @@ impl Shared {
         }
     }
 
+    /// Implements [`Wal::dismiss_leaders`](crate::Wal::dismiss_leaders).
+    pub(crate) fn dismiss_leaders(&self) {
+        let parked = self.lock().waiters.dismiss_leaders();
+        parked.wake(WakeReason::Retry);
+    }
+
     /// Implements [`Wal::request`](crate::Wal::request).
     pub(crate) fn request(&self, lsn: Lsn) {
         let mut state = self.lock_now();
@@ -80,10 +86,11 @@ impl Shared {
         }
     }
 
-    /// Submits and reaps until `lsn` is acknowledged, or until the log stops if `lsn` is `None`.
+    /// Submits and reaps until `lsn` is acknowledged. If `lsn` is `None`, it continues until the log
+    /// stops or the thread is dismissed.
     fn drive<'a>(&'a self, mut state: MutexGuard<'a, State>, lsn: Option<Lsn>) -> Result<()> {
         let (mut was_woken_to_lead, mut yielded) = (false, 0);
-        let rewinds = state.waiters.rewinds;
+        let (rewinds, dismissals) = (state.waiters.rewinds, state.waiters.dismissals);
         loop {
             // A truncation or reset happens only after everything has been acknowledged.
             let is_acknowledged =
@@ -133,6 +140,7 @@ impl Shared {
             let group = state.core.filling_group();
             let handle = match lsn {
                 Some(lsn) => state.waiters.add(lsn, group, was_woken_to_lead),
+                None if state.waiters.dismissals > dismissals => return Ok(()),
                 None => state.waiters.add_leader(),
             };
             drop(state);

@@ -217,6 +217,8 @@ pub(crate) struct Waiters {
     tasks: VecDeque<(Lsn, Arc<Task>)>,
     /// Threads parked in [`Wal::lead`](crate::Wal::lead).
     leaders: Vec<Arc<Waiter>>,
+    /// How often the threads in [`Wal::lead`](crate::Wal::lead) have been asked to return.
+    pub(crate) dismissals: u64,
     /// Threads that were woken to lead and have not taken the lock yet.
     woken_leaders: usize,
     /// All records up to this LSN are durable, and the hook has been called for them.
@@ -255,6 +257,12 @@ impl Waiters {
         let waiter = Waiter::of_this_thread();
         self.leaders.push(waiter.clone());
         WaitHandle::Own(waiter)
+    }
+
+    /// Asks the threads in [`Wal::lead`](crate::Wal::lead) to return, and removes the parked ones.
+    pub(crate) fn dismiss_leaders(&mut self) -> WakeList {
+        self.dismissals += 1;
+        WakeList { waiters: self.leaders.drain(..).collect(), ..WakeList::default() }
     }
 
     /// Registers the calling thread as waiting for `lsn`. `group` is the first LSN of the group

@@ -273,13 +273,20 @@ impl Wal {
         self.shared.request(lsn);
     }
 
-    /// Commits on behalf of other threads until the log is closed.
+    /// Commits on behalf of other threads until the log is closed, or until
+    /// [`dismiss_leaders`](Wal::dismiss_leaders) is called.
     ///
     /// # Errors
     ///
     /// [`Error::Poisoned`] if the log has stopped.
     pub fn lead(&self) -> Result<()> {
         self.shared.lead()
+    }
+
+    /// Makes the threads that are in [`lead`](Wal::lead) return as soon as they have nothing to do,
+    /// so that an idle log occupies no thread. Later calls of `lead` are not affected.
+    pub fn dismiss_leaders(&self) {
+        self.shared.dismiss_leaders();
     }
 
     /// Processes completed writes and submits all pending records, for a log driven by one thread.

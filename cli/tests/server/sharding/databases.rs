@@ -67,3 +67,40 @@ fn a_database_without_a_majority_does_not_affect_another() {
     orders.await_word("get b", "has been dropped");
     assert_has(admin.ask("database drop default"), "cannot be dropped");
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn idle_groups_give_up_their_threads_and_still_serve_and_elect() {
+    use crate::common::process::await_answer;
+
+    const DATABASES: usize = 6;
+    let mut nodes = super::harness::three_nodes();
+    let await_threads = |node: &Node, most: usize| {
+        let count = || Some(node.thread_count().to_string());
+        await_answer("the thread count", count, |count| count.parse::<usize>().unwrap() <= most);
+    };
+    let write_to_all = |nodes: &[Node], value: usize| {
+        for number in 0..DATABASES {
+            let mut turns = nodes.iter().cycle();
+            let write = || {
+                let mut client = turns.next()?.client();
+                let is_selected = client.ask(&format!("select idle{number}")) == "OK";
+                is_selected.then(|| client.ask(&format!("set key {value}")))
+            };
+            await_answer("a write", write, |reply| reply == "OK");
+        }
+    };
+
+    let most = nodes[1].thread_count() + DATABASES;
+    for number in 0..DATABASES {
+        nodes[0].run(&format!("database create idle{number}"));
+    }
+    write_to_all(&nodes, 1);
+    await_threads(&nodes[1], most);
+
+    write_to_all(&nodes, 2);
+    await_threads(&nodes[1], most);
+
+    nodes[0].kill();
+    write_to_all(&nodes[1..], 3);
+}

@@ -56,6 +56,12 @@ impl Node {
         kill_process(Pid::from_child(self.child.as_ref().unwrap()), Signal::TERM).unwrap();
     }
 
+    #[cfg(target_os = "linux")]
+    pub(crate) fn thread_count(&self) -> usize {
+        let tasks = format!("/proc/{}/task", self.child.as_ref().unwrap().id());
+        std::fs::read_dir(tasks).unwrap().count()
+    }
+
     pub(crate) fn has_stopped(&mut self) -> bool {
         self.child.as_mut().is_none_or(|child| child.try_wait().unwrap().is_some())
     }
