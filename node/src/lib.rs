@@ -39,8 +39,8 @@
 //! | `host` | node | opens and removes replicas as the cluster map says |
 //! | `services` | node | handles requests from other nodes |
 //!
-//! A group borrows its threads from the process's pool, and returns them after a few seconds without
-//! work. All idle groups send and answer their heartbeats on one thread.
+//! A group borrows its threads from the process's pool, and returns them after a few seconds
+//! without work. All idle groups send and answer their heartbeats on one thread.
 
 pub mod backup;
 #[doc(hidden)]

@@ -128,6 +128,8 @@ pub const OPENED_BEFORE_TAIL: u8 = 59;
 pub const UNSEALED_ON_TIMEOUT: u8 = 60;
 /// The ownership of a slot is checked when a write is proposed, but not when it is applied.
 pub const OWNERSHIP_NOT_CHECKED_AT_APPLY: u8 = 61;
+/// Promised slots join a move that may have begun.
+pub const RUNNING_MOVE_EXTENDED: u8 = 62;
 /// A watch does not notice that its key was written.
 pub const WATCH_MISSES_WRITE: u8 = 67;
 /// A watch that the executor does not know counts as unchanged.

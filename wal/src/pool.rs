@@ -1,7 +1,8 @@
 //! The threads that run the background work of all stores in a process.
 //!
 //! A store owns no threads. It owns a few [`Job`]s, each of which is a function that does one
-//! slice of work and says when it wants to run again. Outside [`Lane::Dedicated`], slices are short.
+//! slice of work and says when it wants to run again. Outside [`Lane::Dedicated`], slices are
+//! short.
 //!
 //! ```text
 //!            wake, or its timer         a thread of its lane is free

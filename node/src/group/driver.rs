@@ -10,10 +10,11 @@
 //! Each round takes all queued requests before it flushes the replica, so a busy replica works in
 //! large batches. The state machine runs on another thread, so a slow command delays no heartbeat.
 //!
-//! A *busy* driver has a thread of its own. After [`LINGER`] with nothing but heartbeats, it becomes
-//! *idle*: it runs one round in each [`IDLE_PERIOD`], on a thread that all idle drivers share, and
-//! makes up for the ticks in between. Any other request makes it busy at once. The replica sees the
-//! same ticks and messages either way, so elections and leases do not depend on this state.
+//! A *busy* driver has a thread of its own. After [`LINGER`] with nothing but heartbeats, it
+//! becomes *idle*: it runs one round in each [`IDLE_PERIOD`], on a thread that all idle drivers
+//! share, and makes up for the ticks in between. Any other request makes it busy at once. The
+//! replica sees the same ticks and messages either way, so elections and leases do not depend on
+//! this state.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

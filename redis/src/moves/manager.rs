@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use strandline_engine::{Db, GroupId, Result};
-use strandline_replication::cluster::{ClusterMap, MapChange};
+use strandline_replication::cluster::{ClusterMap, MapChange, MoveIntent};
 
 use super::Progress;
 use super::mover::{Mover, MoverAction, RETRY_MS};
@@ -76,7 +76,7 @@ impl SlotManager {
         self.mover.take_if(|mover| mover.id() != order.id);
         let mover = (self.mover)
             .get_or_insert_with(|| Mover::new(order.clone(), self.shared.clone(), self.token));
-        if order.is_cancelled {
+        if order.intent == MoveIntent::Cancelled {
             mover.cancel();
         }
         Ok(match mover.next(db, now_ms, rate)? {

@@ -7,7 +7,7 @@ use strandline_engine::{
     Changes, Db, DbOptions, Durability, Entry, GroupId, Index, KeyspaceId, Range, Read, Result,
     StateMachine,
 };
-use strandline_replication::cluster::{SlotMove, SlotSet};
+use strandline_replication::cluster::{MoveIntent, SlotMove, SlotSet};
 use strandline_replication::group::{Machine, ReplyBuffer, Work};
 use strandline_wal::disk::SimulatedDisk;
 
@@ -175,7 +175,8 @@ struct Move<'a> {
 
 impl<'a> Move<'a> {
     fn new(id: u64, from: &'a Group, to: &'a Group, token: u64) -> Move<'a> {
-        let order = SlotMove { id, slots: slot(), from: from.id, to: to.id, is_cancelled: false };
+        let order =
+            SlotMove { id, slots: slot(), from: from.id, to: to.id, intent: MoveIntent::Once };
         Move { from, to, mover: Mover::new(order, from.shared.clone(), token) }
     }
 

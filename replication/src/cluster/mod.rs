@@ -34,6 +34,6 @@ pub use detector::{Health, Leader, Liveness};
 pub use map::slots::{SLOT_COUNT, SlotSet, SlotTable};
 pub use map::{
     ClusterMap, CommitRule, DEFAULT_DATABASE, Database, DirectoryId, GroupPlan, Leaving,
-    MAP_LEN_MAX, NODE_REPLICAS_MAX, NodeEntry, Placement, Recovery, Route, SlotMove,
+    MAP_LEN_MAX, MoveIntent, NODE_REPLICAS_MAX, NodeEntry, Placement, Recovery, Route, SlotMove,
 };
 pub use recover::{GroupRecovery, NodeReport, RecoveryPlan, Survivor};

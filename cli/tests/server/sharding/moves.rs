@@ -175,6 +175,34 @@ fn a_move_ends_by_itself_after_a_crash_or_when_it_is_cancelled() {
 }
 
 #[test]
+fn promised_slots_move_although_the_leader_of_their_source_is_killed() {
+    const FIELDS: usize = 2000;
+    let mut nodes = three_nodes();
+    let (first, source, target) = (slot_of(b"b"), nodes[0].name(), nodes[1].name());
+    let to = group_with(&await_status(&nodes[2], is_at_rest), slot_of(b"c"));
+    let fields: Vec<_> = (0..FIELDS).map(|number| format!("{number} x")).collect();
+    nodes[0].client().await_answer(&format!("hset b {}", fields.join(" ")), &FIELDS.to_string());
+
+    // At this rate the first move does not end, so every reply below is a promise.
+    nodes.iter().for_each(|node| node.run("config set slot-move-rate 1"));
+    for slot in first..first + 20 {
+        nodes[1].run(&format!("cluster setslot {slot} importing {source}"));
+        nodes[0].run(&format!("cluster setslot {slot} migrating {target}"));
+        for at in [1, 0, 2] {
+            nodes[at].run(&format!("cluster setslot {slot} node {target}"));
+        }
+    }
+    let has_begun = |it: &Value| it["moves"][0]["progress"]["bytes"].as_u64() > Some(0);
+    assert!(await_status(&nodes[2], has_begun)["moves"].as_array().unwrap().len() <= 2);
+
+    nodes[0].kill();
+    nodes[1..].iter().for_each(|node| node.run("config set slot-move-rate 0"));
+    let status = await_status(&nodes[2], is_at_rest);
+    assert!((first..first + 20).all(|slot| group_with(&status, slot) == to), "{status}");
+    nodes[1].client().await_answer("hlen b", &FIELDS.to_string());
+}
+
+#[test]
 fn a_cluster_grows_and_shrinks_under_load() {
     const KEYS: usize = 3000;
     let (ports, list) = node_list(4);

@@ -226,6 +226,13 @@ pub const CANARIES: &[Canary] = &[
         by: &[Linearizability],
     },
     Canary {
+        number: 62,
+        name: "promised slots join a move that may have begun",
+        seeds: 50,
+        profile: "sharded",
+        by: &[Checker::Ownership],
+    },
+    Canary {
         number: 67,
         name: "a watch does not notice that its key was written",
         seeds: 100,

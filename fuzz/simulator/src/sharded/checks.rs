@@ -78,6 +78,11 @@ impl World {
 
     /// Checks every replica against the map, and adds a last read of every register to the history.
     pub(super) fn check_final_state(&mut self) -> CheckResult {
+        if let Some((slot, to)) = self.promises.first() {
+            let reason = format!("slot {slot} was promised to group {to}, but has not moved there");
+            return Err(Violation::new(Checker::Ownership, reason));
+        }
+
         let table = self.newest_map().databases[DEFAULT_DATABASE].slots.clone();
         let mut values = Vec::new();
         for group in GROUPS {

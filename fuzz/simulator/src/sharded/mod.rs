@@ -103,6 +103,8 @@ struct World {
     /// All versions of the map, and the one that each node knows.
     maps: Vec<Arc<ClusterMap>>,
     known_maps: BTreeMap<ReplicaId, Arc<ClusterMap>>,
+    /// The slots that were promised to a group and have not arrived there.
+    promises: Vec<(u16, GroupId)>,
     /// The open slots of each group, at the highest index that any replica has applied.
     open: BTreeMap<GroupId, (Index, SlotSet)>,
     clients: Vec<Client>,
@@ -146,6 +148,7 @@ impl World {
             replicas,
             known_maps: NODES.map(|node| (node, map.clone())).into(),
             maps: vec![map],
+            promises: Vec::new(),
             open: BTreeMap::new(),
             clients: (0..swarm.shape.clients).map(|_| Client::default()).collect(),
             history: History::default(),

@@ -17,6 +17,8 @@ use crate::cluster::time::MILLISECOND;
 const REPLY_TIMEOUT: u64 = 150 * MILLISECOND;
 /// The probability, per thousand, that a step of a move brings a fault on one of its parties.
 const STRIKE_CHANCE: u32 = 35;
+/// The probability, per thousand, that the operator's next move is a promised one.
+const PROMISE_CHANCE: u32 = 300;
 
 pub(super) fn first_map() -> ClusterMap {
     let nodes = NodeList::parse_peers(1, "1=localhost:1,2=localhost:2,3=localhost:3");
@@ -43,7 +45,16 @@ impl World {
         let slots = SlotSet::from_ranges(around).intersection(&table.slots_of(from));
         let others: Vec<_> = GROUPS.into_iter().filter(|group| *group != from).collect();
         let to = self.pick(&others);
-        self.change_map(&MapChange::StartMove { slots, from, to });
+        if self.random.chance(PROMISE_CHANCE) {
+            // As with `redis-cli`, further slots arrive one by one while the first is moving.
+            for slot in slots.iter() {
+                let promise =
+                    MapChange::PromiseMove { slots: SlotSet::range(slot..=slot), from, to };
+                self.queue.after(self.random.below(30 * MILLISECOND), Event::ChangeMap(promise));
+            }
+        } else {
+            self.change_map(&MapChange::StartMove { slots, from, to });
+        }
         if self.random.chance(100) {
             let cancel = MapChange::CancelMove(map.version + 1);
             self.queue.after(self.random.below(30 * MILLISECOND), Event::ChangeMap(cancel));
@@ -58,12 +69,32 @@ impl World {
             MapChange::EndMove { .. } => self.stats.slot_moves_cancelled += 1,
             _ => {}
         }
+        self.track_promises(change, &map);
         let map = Arc::new(map);
         for node in NODES {
             let most = if self.random.chance(100) { 300 * MILLISECOND } else { 2 * MILLISECOND };
             self.queue.after(self.random.below(most), Event::LearnMap(node, map.clone()));
         }
         self.maps.push(map);
+    }
+
+    /// Notes the slots that `change` has promised, and forgets those that have arrived in `map` or
+    /// whose move the operator has cancelled.
+    fn track_promises(&mut self, change: &MapChange, map: &ClusterMap) {
+        match change {
+            MapChange::PromiseMove { slots, to, .. } => {
+                self.promises.extend(slots.iter().map(|slot| (slot, *to)));
+            }
+            MapChange::CancelMove(id) => {
+                for order in map.moves().filter(|order| order.id == *id) {
+                    self.promises.retain(|(slot, _)| !order.slots.contains(*slot));
+                }
+            }
+            _ => {}
+        }
+
+        let table = &map.databases[DEFAULT_DATABASE].slots;
+        self.promises.retain(|(slot, to)| table.owner(*slot) != Some(*to));
     }
 
     pub(super) fn learn_map(&mut self, node: ReplicaId, map: Arc<ClusterMap>) {

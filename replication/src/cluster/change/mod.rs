@@ -157,6 +157,17 @@ pub enum MapChange {
         /// The group that should receive them.
         to: GroupId,
     },
+    /// Like `StartMove`, but the move is [promised](crate::cluster::MoveIntent::Promised), and the
+    /// slots may join an earlier promised move that is still waiting for its turn. This also turns
+    /// off the balancing of the database, which would move the slots back.
+    PromiseMove {
+        /// The slots, which must not be part of another move.
+        slots: SlotSet,
+        /// The group that has them all.
+        from: GroupId,
+        /// The group that should receive them.
+        to: GroupId,
+    },
     /// Asks for the slot move with this id to be abandoned. The move may complete anyway.
     CancelMove(u64),
     /// Removes a move whose outcome is in the source's log.
@@ -264,6 +275,7 @@ impl ClusterMap {
             }
 
             MapChange::StartMove { slots, from, to } => slots::start(self, slots, *from, *to),
+            MapChange::PromiseMove { slots, from, to } => slots::promise(self, slots, *from, *to),
             MapChange::CancelMove(id) => {
                 slots::cancel(self, *id);
                 Ok(())

@@ -1,9 +1,11 @@
 //! Starts, cancels and ends slot moves. The logs of the two groups decide a move's outcome, and the
 //! map only records it.
 
+use strandline_wal::canary;
+
 use super::MapError;
 use super::databases::database_mut;
-use crate::cluster::{ClusterMap, SlotMove, SlotSet};
+use crate::cluster::{ClusterMap, Database, MoveIntent, SlotMove, SlotSet};
 use crate::group::GroupId;
 
 /// The most moves that one database can have in the map.
@@ -15,39 +17,98 @@ pub(super) fn start(
     from: GroupId,
     to: GroupId,
 ) -> Result<(), MapError> {
-    let invalid = |reason: String| Err(MapError::Invalid(reason));
-    let (name, id) = (map.plan_mut(from)?.database.clone(), map.version);
+    let order =
+        SlotMove { id: map.version, slots: slots.clone(), from, to, intent: MoveIntent::Once };
+    let database = database_of(map, &order)?;
+
+    let is_same = |other: &SlotMove| (&other.slots, other.from, other.to) == (slots, from, to);
+    if database.moves.iter().any(is_same) || !is_needed(database, &order)? {
+        return Ok(());
+    }
+    enqueue(database, order)
+}
+
+pub(super) fn promise(
+    map: &mut ClusterMap,
+    slots: &SlotSet,
+    from: GroupId,
+    to: GroupId,
+) -> Result<(), MapError> {
+    let intent = MoveIntent::Promised;
+    let order = SlotMove { id: map.version, slots: slots.clone(), from, to, intent };
+    let database = database_of(map, &order)?;
+    database.is_balanced = false;
+
+    let is_alike = |other: &SlotMove| (other.from, other.to, other.intent) == (from, to, intent);
+    let is_promised = |other: &SlotMove| is_alike(other) && slots.is_subset(&other.slots);
+    if database.moves.iter().any(is_promised) || !is_needed(database, &order)? {
+        return Ok(());
+    }
+
+    // A mover keeps the slots with which it began, so the source's first move must not grow. A move
+    // that is not first now has not been first in any version, so no mover has begun it.
+    let begun = usize::from(!canary::is_on(canary::RUNNING_MOVE_EXTENDED));
+    let mut waiting = database.moves.iter_mut().filter(|other| other.from == from).skip(begun);
+    if let Some(batch) = waiting.find(|other| is_alike(other)) {
+        batch.slots = batch.slots.union(slots);
+        return Ok(());
+    }
+    enqueue(database, order)
+}
+
+/// Returns the sharded database that has both groups of `order`.
+fn database_of<'a>(
+    map: &'a mut ClusterMap,
+    order: &SlotMove,
+) -> Result<&'a mut Database, MapError> {
+    let SlotMove { from, to, .. } = *order;
+    let name = map.plan_mut(from)?.database.clone();
     if map.plan_mut(to)?.database != name {
         return invalid(format!("groups {from} and {to} belong to different databases"));
     }
+
     let database = database_mut(map, &name)?;
     if !database.is_sharded {
         return invalid(format!("database {name} is not sharded"));
     }
+    Ok(database)
+}
+
+/// Checks that `order` is possible. Returns false if its target has the slots already.
+fn is_needed(database: &Database, order: &SlotMove) -> Result<bool, MapError> {
+    let SlotMove { slots, from, to, .. } = order;
     if let Some(other) = database.moves.iter().find(|other| !other.slots.is_disjoint(slots)) {
-        if (&other.slots, other.from, other.to) == (slots, from, to) {
-            return Ok(());
-        }
         let (busy, id) = (other.slots.intersection(slots), other.id);
         return invalid(format!("slots {busy} are part of move {id}; wait for it, or cancel it"));
     }
-    if slots.is_subset(&database.slots.slots_of(to)) {
-        return Ok(());
+    if slots.is_subset(&database.slots.slots_of(*to)) {
+        return Ok(false);
     }
-    let foreign = slots.difference(&database.slots.slots_of(from));
+
+    let foreign = slots.difference(&database.slots.slots_of(*from));
     if !foreign.is_empty() {
         return invalid(format!("slots {foreign} do not belong to group {from}"));
     }
+    Ok(true)
+}
+
+fn enqueue(database: &mut Database, order: SlotMove) -> Result<(), MapError> {
     if database.moves.len() >= MOVES_MAX {
-        return invalid(format!("database {name} already has {MOVES_MAX} moves; wait for them"));
+        return invalid(format!("the database already has {MOVES_MAX} moves; wait for them"));
     }
-    database.moves.push(SlotMove { id, slots: slots.clone(), from, to, is_cancelled: false });
+
+    debug_assert!(database.moves.iter().all(|other| other.id <= order.id), "moves are in order");
+    database.moves.push(order);
     Ok(())
+}
+
+fn invalid<T>(reason: String) -> Result<T, MapError> {
+    Err(MapError::Invalid(reason))
 }
 
 pub(super) fn cancel(map: &mut ClusterMap, id: u64) {
     let moves = map.databases.values_mut().flat_map(|database| &mut database.moves);
-    moves.filter(|one| one.id == id).for_each(|one| one.is_cancelled = true);
+    moves.filter(|one| one.id == id).for_each(|one| one.intent = MoveIntent::Cancelled);
 }
 
 pub(super) fn end(map: &mut ClusterMap, id: u64, has_moved: bool) {
@@ -56,6 +117,10 @@ pub(super) fn end(map: &mut ClusterMap, id: u64, has_moved: bool) {
         let ended = database.moves.remove(at);
         if has_moved {
             database.slots.assign(&ended.slots, ended.to);
+        } else if ended.intent == MoveIntent::Promised {
+            // Both logs have recorded the outcome under the old id, so the next attempt needs a new
+            // one.
+            database.moves.push(SlotMove { id: map.version, ..ended });
         }
     }
 }
@@ -101,5 +166,38 @@ mod tests {
             assert_eq!(ended.databases[DEFAULT_DATABASE].slots.owner(9), Some(GroupId(owner)));
             assert_eq!(ended.apply(&MapChange::EndMove { id, has_moved }), Ok(None));
         }
+    }
+
+    #[test]
+    fn promised_slots_join_a_waiting_move_and_stay_queued_until_they_move_or_are_cancelled() {
+        let nodes = NodeList::parse_peers(1, "1=a:1,2=b:1,3=c:1").unwrap();
+        let mut map = ClusterMap::founding_sharded(&nodes, 3);
+        let promise = |slot, to| MapChange::PromiseMove {
+            slots: SlotSet::range(slot..=slot),
+            from: GroupId(1),
+            to: GroupId(to),
+        };
+        let end = |id, has_moved| MapChange::EndMove { id, has_moved };
+
+        for (change, expected) in [
+            (promise(0, 2), "2:0"),
+            (promise(1, 2), "2:0 3:1"),
+            (promise(2, 2), "2:0 3:1-2"),
+            (promise(3, 3), "2:0 3:1-2 5:3"),
+            (end(2, false), "3:1-2 5:3 6:0"),
+            (promise(4, 2), "3:1-2 5:3 6:0,4"),
+            (MapChange::CancelMove(6), "3:1-2 5:3 6:0,4"),
+            (promise(5, 2), "3:1-2 5:3 6:0,4 9:5"),
+            (end(3, true), "5:3 6:0,4 9:5"),
+            (end(6, false), "5:3 9:5"),
+        ] {
+            map = map.apply(&change).unwrap().unwrap();
+            let moves: Vec<_> =
+                map.moves().map(|one| format!("{}:{}", one.id, one.slots)).collect();
+            assert_eq!(moves.join(" "), expected, "{change:?}");
+            assert_eq!(map.apply(&change), Ok(None), "{change:?}");
+        }
+        assert!(map.apply(&promise(5, 3)).is_err());
+        assert!(!map.databases[DEFAULT_DATABASE].is_balanced);
     }
 }

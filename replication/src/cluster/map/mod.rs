@@ -133,8 +133,20 @@ pub struct SlotMove {
     /// The group that receives the slots.
     #[serde(with = "group_ids")]
     pub to: GroupId,
-    /// Whether the move should be abandoned, if that is still possible.
-    pub is_cancelled: bool,
+    /// How hard the groups try to complete the move.
+    pub intent: MoveIntent,
+}
+
+/// How hard the groups try to complete a [`SlotMove`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MoveIntent {
+    /// The move is tried once. A new leader of the source, for example, abandons it.
+    Once,
+    /// The move should be abandoned, if that is still possible.
+    Cancelled,
+    /// A client has been told that the slots will move. An abandoned attempt is therefore repeated
+    /// under a new id, until the slots have moved or an operator cancels the move.
+    Promised,
 }
 
 /// The replicas that a group should have, and how it replicates.

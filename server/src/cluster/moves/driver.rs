@@ -9,21 +9,25 @@ use std::time::Duration;
 use strandline_node::clock::Randomness;
 use strandline_node::{GroupId, Node};
 use strandline_redis::moves::{Action, SlotManager};
-use strandline_replication::cluster::MapChange;
+use strandline_replication::cluster::{Liveness, MapChange, MoveIntent};
+use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
 use crate::state::Server;
 use crate::state::Store;
 
-/// The interval at which a change of leader is noticed.
-const PERIOD: Duration = Duration::from_millis(25);
-/// The interval at which an idle manager is asked although the map has not changed.
+/// The interval at which the groups are examined although neither the map nor a leader has changed.
 const IDLE_PERIOD: Duration = Duration::from_millis(200);
+
+/// The pause after a promised move of less than [`SMALL_MOVE_BYTES`]. More slots gather for a later
+/// move meanwhile, and the end of each move competes with new promises for a version of the map.
+const GATHER_PAUSE: Duration = Duration::from_millis(200);
+const SMALL_MOVE_BYTES: u64 = 1 << 20;
 
 /// Starts the driver. It ends when the node is closed.
 pub(crate) fn start(server: &Arc<Server>, node: &Node) {
-    node.spawn(supervise(Arc::downgrade(server)));
+    node.spawn(supervise(Arc::downgrade(server), node.watch_liveness()));
 }
 
 fn is_responsible(store: &Store) -> bool {
@@ -31,14 +35,16 @@ fn is_responsible(store: &Store) -> bool {
     store.redis().slots.ownership().is_some() && !group.is_closed() && group.status().is_leader
 }
 
-async fn supervise(weak: Weak<Server>) {
+async fn supervise(weak: Weak<Server>, mut leaders: watch::Receiver<Arc<Liveness>>) {
     let mut tasks: BTreeMap<GroupId, JoinHandle<()>> = BTreeMap::new();
     while let Some(stores) = weak.upgrade().map(|server| server.stores()) {
         tasks.retain(|_, task| !task.is_finished());
         for store in stores.into_iter().filter(|store| is_responsible(store)) {
             tasks.entry(store.id()).or_insert_with(|| tokio::spawn(manage(weak.clone(), store)));
         }
-        sleep(PERIOD).await;
+        if let Ok(Err(_closed)) = timeout(IDLE_PERIOD, leaders.changed()).await {
+            return;
+        }
     }
 }
 
@@ -63,7 +69,14 @@ async fn manage(weak: Weak<Server>, store: Arc<Store>) {
             Ok(Action::Propose(group, entry)) => {
                 manager.answered(node.propose_to(group, &entry).await.ok().as_deref());
             }
-            Ok(Action::ChangeMap(change)) => end_move(&node, change).await,
+            Ok(Action::ChangeMap(change)) => {
+                let ended = end_move(&node, change).await;
+                let is_small =
+                    manager.progress().is_some_and(|(_, it)| it.bytes < SMALL_MOVE_BYTES);
+                if is_small && ended == Some(MoveIntent::Promised) {
+                    sleep(GATHER_PAUSE).await;
+                }
+            }
             Ok(Action::Wait(ms)) => sleep(Duration::from_millis(ms)).await,
             Ok(Action::Idle) => drop(timeout(IDLE_PERIOD, maps.changed()).await),
             Err(error) => {
@@ -75,16 +88,19 @@ async fn manage(weak: Weak<Server>, store: Arc<Store>) {
     weak.upgrade().inspect(|server| server.moves.report(store.id(), None));
 }
 
-async fn end_move(node: &Node, change: MapChange) {
+/// Records the end of a move in the map. Returns the intent of that move, if this has succeeded.
+async fn end_move(node: &Node, change: MapChange) -> Option<MoveIntent> {
     let (MapChange::EndMove { id, has_moved }, Some(before)) = (change.clone(), node.map()) else {
-        return;
+        return None;
     };
     if let Err(error) = node.change_map(change).await {
         tracing::debug!(%error, id, "cannot record the end of a slot move yet");
-        return sleep(IDLE_PERIOD).await;
+        sleep(IDLE_PERIOD).await;
+        return None;
     }
-    if let Some(order) = before.moves().find(|order| order.id == id) {
-        let outcome = if has_moved { "moved slots" } else { "cancelled a slot move" };
-        tracing::info!(id, slots = %order.slots, from = %order.from, to = %order.to, "{outcome}");
-    }
+
+    let order = before.moves().find(|order| order.id == id)?;
+    let outcome = if has_moved { "moved slots" } else { "cancelled a slot move" };
+    tracing::info!(id, slots = %order.slots, from = %order.from, to = %order.to, "{outcome}");
+    Some(order.intent)
 }

@@ -12,12 +12,18 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use strandline_node::{GroupId, Node};
 use strandline_redis::moves::Progress;
-use strandline_replication::cluster::{ClusterMap, Database, MapChange, SlotSet};
+use strandline_replication::cluster::{
+    ClusterMap, Database, MapChange, MoveIntent, SlotMove, SlotSet,
+};
 
 pub use command::parse_slots;
 pub(crate) use driver::start;
 
 use crate::state::Server;
+
+/// The most data that a group may have promised and not yet moved before clients have to wait. A
+/// tool that promises one slot after another therefore ends shortly before the last move does.
+const PROMISED_BYTES_MAX: u64 = 4 << 20;
 
 /// The moves that this node is carrying out.
 #[derive(Debug, Default)]
@@ -70,6 +76,31 @@ pub async fn move_slots(
         }
         maps.changed().await.map_err(|_| "the node is shutting down")?;
     }
+}
+
+/// Returns the promised moves of a database.
+pub(crate) fn promised<'a>(
+    map: &'a ClusterMap,
+    database: &str,
+) -> impl Iterator<Item = &'a SlotMove> + use<'a> {
+    let moves = map.databases.get(database).into_iter().flat_map(|database| &database.moves);
+    moves.filter(|one| one.intent == MoveIntent::Promised)
+}
+
+/// Whether `slot` is promised by a group that has promised too much data. Only a node with a
+/// replica of that group can tell, and `redis-cli` asks the group's leader about every slot.
+pub(crate) fn is_overcommitted(
+    server: &Server,
+    map: &ClusterMap,
+    database: &str,
+    slot: u16,
+) -> bool {
+    let order = promised(map, database).find(|one| one.slots.contains(slot));
+    let Some(source) = order.and_then(|order| server.store(order.from)) else { return false };
+
+    let orders = promised(map, database).filter(|one| one.from == source.id());
+    let bytes: u64 = orders.map(|one| source.redis().slots.total(&one.slots).bytes).sum();
+    bytes > PROMISED_BYTES_MAX
 }
 
 /// Starts one move from each group that has some of `slots`, and returns their ids.

@@ -7,14 +7,12 @@ use strandline_node::{Node, NodeId};
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, parse_integer};
 use strandline_replication::cluster::{
-    ClusterMap, DEFAULT_DATABASE, DatabaseChange, GroupPlan, MapChange, RoleChange, SLOT_COUNT,
-    SlotSet,
+    ClusterMap, DEFAULT_DATABASE, GroupPlan, MapChange, RoleChange, SLOT_COUNT, SlotSet,
 };
 
 use super::{Hints, Result, change_map, error, member, named_node, slot, text, unmatched};
 use crate::cluster::forming::file::Membership;
 use crate::cluster::forming::{self, Forming};
-use crate::cluster::moves::move_slots;
 use crate::commands::Context;
 use crate::commands::Server;
 use crate::state::Store;
@@ -37,7 +35,7 @@ pub(super) async fn execute(
     let database = context.state.route.database();
     match (name, args.len()) {
         ("addslots" | "addslotsrange", 3..) => add_slots(server, context, slots(args)?).await,
-        ("setslot", 4 | 5) => set_slot(server, database, args).await,
+        ("setslot", 4 | 5) => super::set_slot::execute(server, database, args).await,
         ("saveconfig", 2) => Ok(()),
         ("meet" | "replicate" | "failover" | "forget" | "reset", _)
             if database != DEFAULT_DATABASE =>
@@ -200,7 +198,7 @@ async fn add_slots(server: &Arc<Server>, context: &Context<'_>, slots: SlotSet) 
     Ok(())
 }
 
-async fn give_slots(
+pub(super) async fn give_slots(
     node: &Node,
     database: &str,
     to: NodeId,
@@ -222,68 +220,6 @@ async fn delete_slots(server: &Server, slots: Option<SlotSet>) -> Result {
         return Err(error(format!("Slot {slot} is already unassigned")));
     }
     forming.change(|membership| membership.slots = claimed.difference(&slots)).map_err(error)
-}
-
-async fn set_slot(server: &Server, database: &str, args: Args<'_>) -> Result {
-    let number = slot(args.at(2))?;
-    let slots = SlotSet::range(number..=number);
-    let mark = |is_migrating| {
-        let migrating = &mut Hints::of(server).migrating;
-        *migrating =
-            if is_migrating { migrating.union(&slots) } else { migrating.difference(&slots) };
-    };
-    match (text(args, 3).to_ascii_lowercase().as_str(), args.len()) {
-        ("stable", 4) => mark(false),
-        ("importing", 5) => drop(named_node(server, args, 4)?),
-        ("migrating", 5) => named_node(server, args, 4).map(|_| mark(true))?,
-        ("node", 5) => {
-            assign(server, database, number, named_node(server, args, 4)?).await?;
-            mark(false);
-        }
-        _ => {
-            return Err(error(
-                "Invalid CLUSTER SETSLOT action or number of arguments. Try CLUSTER HELP",
-            ));
-        }
-    }
-    Ok(())
-}
-
-/// Moves a slot with its keys to the node `to`, unless it is there.
-async fn assign(server: &Server, database: &str, slot: u16, to: NodeId) -> Result {
-    let (node, mut map) = member(server)?;
-    let owner = |map: &ClusterMap| map.databases.get(database)?.slots.owner(slot);
-    let is_there = |map: &ClusterMap| {
-        owner(map).is_some_and(|group| map.groups[&group].preferred_leader == Some(to))
-    };
-    if is_there(&map) {
-        return Ok(());
-    }
-    if map
-        .nodes
-        .get(&to)
-        .is_some_and(|node| node.is_witness || node.is_proxy || node.replicates.is_some())
-    {
-        return Err(error("Target node is not a master"));
-    }
-    // The planner would undo the move. This also fetches the newest map, in which the command that
-    // `redis-cli` sent to the target just before may have moved the slot already.
-    let manual = DatabaseChange::SetBalanced { name: database.to_owned(), is_balanced: false };
-    map = change_map(node, MapChange::Database(manual)).await?;
-    let slots = SlotSet::range(slot..=slot);
-    if owner(&map).is_none() {
-        return give_slots(node, database, to, slots).await.map(drop);
-    }
-    if is_there(&map) {
-        return Ok(());
-    }
-    if map.own_group(database, to).is_none() {
-        map = give_slots(node, database, to, SlotSet::default()).await?;
-        settle(server, database).await;
-    }
-    let group =
-        map.own_group(database, to).ok_or_else(|| error("the target has no group; try again"))?;
-    move_slots(server, database, slots, group).await.map_err(error)
 }
 
 async fn replicate(server: &Server, primary: NodeId) -> Result {

@@ -283,7 +283,8 @@ pub(super) async fn keys(context: &Context<'_>, args: Args<'_>, reply: &mut Repl
     };
     // `redis-cli` migrates the listed keys one by one. With none, it goes on to `SETSLOT NODE`.
     let is_migrating = Hints::of(context.server).migrating.contains(slot);
-    let keys = match store_of(context, slot).await?.filter(|_| !is_migrating) {
+    let store = if is_migrating { None } else { store_of(context, slot).await? };
+    let keys = match store {
         None => Vec::new(),
         Some(store) => with_view(&store, |view| {
             let (redis, mut scratch) = (store.redis(), Vec::new());

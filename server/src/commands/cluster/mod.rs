@@ -13,10 +13,12 @@
 mod change;
 mod database;
 mod describe;
+mod set_slot;
 mod transfer;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use strandline_node::{Node, NodeId};
 use strandline_redis::acl::UserTable;
@@ -43,8 +45,11 @@ const FORGOTTEN_MAX: usize = 64;
 /// The state that `redis-cli --cluster` expects a node to keep between its commands.
 #[derive(Debug, Default)]
 pub(crate) struct Hints {
-    /// The slots after `SETSLOT MIGRATING`.
+    /// The slots after `SETSLOT MIGRATING`, and those after `SETSLOT IMPORTING`.
     migrating: SlotSet,
+    importing: SlotSet,
+    /// When this node last answered `SETSLOT NODE` before the slot had moved.
+    promised_at: Option<Instant>,
     /// The names of the nodes that have left the map, newest last.
     forgotten: VecDeque<String>,
 }
@@ -93,14 +98,17 @@ fn named_node(server: &Server, args: Args<'_>, at: usize) -> Result<NodeId> {
 
 /// Changes the cluster map, and returns a version that contains the change.
 async fn change_map(node: &Node, change: MapChange) -> Result<Arc<ClusterMap>> {
-    node.change_map(change).await.map_err(|failure| {
-        let text = match failure {
-            strandline_node::Error::Map(ChangeError::Refused(reason)) => format!("ERR {reason}"),
-            strandline_node::Error::Map(ChangeError::Unknown) => format!("UNKNOWN {failure}"),
-            _ => format!("CLUSTERDOWN {failure}"),
-        };
-        CommandError::Other(text.into()).into()
-    })
+    node.change_map(change).await.map_err(map_failure)
+}
+
+/// Returns the reply for a change of the map that has failed.
+fn map_failure(failure: strandline_node::Error) -> Failure {
+    let text = match failure {
+        strandline_node::Error::Map(ChangeError::Refused(reason)) => format!("ERR {reason}"),
+        strandline_node::Error::Map(ChangeError::Unknown) => format!("UNKNOWN {failure}"),
+        _ => format!("CLUSTERDOWN {failure}"),
+    };
+    CommandError::Other(text.into()).into()
 }
 
 /// Applies an entry of `ACL` to the users in the cluster map, and returns its reply.
@@ -154,7 +162,10 @@ pub(crate) async fn execute(
         ("keyslot", 3) => reply.count(slot_of(args.at(2)).into()),
         ("myid", 2) => describe::Topology::of(context)?.my_id(reply),
         ("info", 2) => describe::Topology::of(context)?.info(reply),
-        ("nodes", 2) => describe::Topology::of(context)?.nodes(reply),
+        ("nodes", 2) => {
+            set_slot::await_promised(server, context.state.route.database()).await;
+            describe::Topology::of(context)?.nodes(reply);
+        }
         ("slots", 2) => describe::Topology::of(context)?.slots(reply),
         ("shards", 2) => describe::Topology::of(context)?.shards(reply),
         ("bumpepoch", 2) => describe::Topology::of(context)?.epoch(reply),
@@ -226,7 +237,7 @@ const HELP: &[&str] = &[
     "SET-CONFIG-EPOCH <epoch>",
     "    Set the epoch that is shown until this node joins a cluster.",
     "SETSLOT <slot> (IMPORTING <node-id>|MIGRATING <node-id>|STABLE|NODE <node-id>)",
-    "    NODE moves the slot with its keys. The other forms are hints.",
+    "    NODE moves the slot with its keys. After IMPORTING, it may reply before that is done.",
     "SHARDS",
     "SLOTS",
     "    List the slots and the nodes that serve them.",

@@ -19,7 +19,9 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use strandline_node::{GroupId, NodeId, clock};
 use strandline_redis::moves::Progress;
-use strandline_replication::cluster::{ClusterMap, CommitRule, GroupPlan, Route, SlotSet};
+use strandline_replication::cluster::{
+    ClusterMap, CommitRule, GroupPlan, MoveIntent, Route, SlotSet,
+};
 
 pub use problems::Problem;
 pub use report::{Certificate, Link, Member, NodeReport, ReplicaReport};
@@ -243,7 +245,7 @@ impl Snapshot {
                 from: one.from.0,
                 to: one.to.0,
                 id: one.id,
-                is_cancelled: one.is_cancelled,
+                is_cancelled: one.intent == MoveIntent::Cancelled,
                 progress: reports.values().find_map(|report| report.moves.get(&one.id)).copied(),
             }));
         }
