@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{MapError, RoleChange, databases, nodes, replicas, roles, slots};
 use crate::cluster::planner::Step;
-use crate::cluster::{ClusterMap, CommitRule, DEFAULT_DATABASE, GroupPlan, NODE_REPLICAS_MAX};
+use crate::cluster::{
+    ClusterMap, CommitRule, DEFAULT_DATABASE, GroupPlan, NODE_REPLICAS_MAX, Placement,
+};
 use crate::group::{GroupId, NodeId};
 
 pub(super) fn drain(
@@ -52,11 +54,21 @@ fn check_can_leave(
     suspected: &BTreeSet<NodeId>,
 ) -> Result<(), MapError> {
     let running = plan.replicas.iter().filter(|one| !suspected.contains(&one.node())).count();
+
+    // A replica that no directory has claimed does not vote, unless it founds the group. The lost
+    // nodes have such replicas after a recovery, and the group does not need them.
+    let is_needed = |one: &&Placement| {
+        one.directory.is_some()
+            || plan.founders.contains(&one.replica)
+            || !suspected.contains(&one.node())
+    };
+    let needed = plan.replicas.iter().filter(is_needed).count();
+
     let reason = if running == 0 && plan.replicas.len() == 1 {
         format!(
             "node {node} holds the last copy of the slots of group {group} and is down; start it"
         )
-    } else if 2 * running <= plan.replicas.len() {
+    } else if 2 * running <= needed {
         format!(
             "group {group} has no running majority, so its data cannot leave node {node}; start \
              its nodes, or see `strandline cluster recover`"
