@@ -24,7 +24,8 @@ use std::time::{Duration, Instant};
 use crossbeam::channel::{Receiver, Sender};
 use strandline_replication::cluster::ControlInput;
 use strandline_replication::group::{
-    Copies, Effects, GroupId, GroupReplica, Input, ModeStatus, NodeId, Now, PeerMessage, Refusal,
+    Copies, Effects, Failure, GroupId, GroupReplica, Input, ModeStatus, NodeId, Now, PeerMessage,
+    Refusal,
 };
 use strandline_replication::{ApplyTask, Body, Error, Event, Index, Outcome, Role, Status, Term};
 use strandline_wal::pool::{Lane, Next};
@@ -153,6 +154,8 @@ pub(super) struct Driver {
     has_resigned: bool,
     /// Whether it has therefore started a transfer since it became the leader.
     is_handing_over: bool,
+    /// The result of [`is_next_to_leave`](Self::is_next_to_leave) at the last tick or map.
+    is_leaving: bool,
     next_tick: Instant,
     last_token: u64,
     /// The reads of this round. They share one confirmation.
@@ -203,6 +206,7 @@ impl Driver {
             must_stop: false,
             has_resigned: false,
             is_handing_over: false,
+            is_leaving: false,
             next_tick: Instant::now() + TICK,
             last_token: 0,
             new_reads: Vec::new(),
@@ -304,6 +308,7 @@ impl Driver {
         self.copies.retain(|_, responder| !responder.is_closed());
         let status = self.replica.replica().status();
         self.health.log_changes(&status);
+        self.is_leaving = self.is_next_to_leave(&status);
 
         let has_work = self.mailbox.has_work.swap(false, Ordering::AcqRel);
         let has_stopped = self.mailbox.has_stopped.load(Ordering::Acquire);
@@ -324,6 +329,21 @@ impl Driver {
         }
         self.publish_mode();
         *lock(&self.mailbox.status) = (Arc::new(status), self.replica.nodes().clone());
+    }
+
+    /// Whether this node is leaving the cluster, and no other replica has to be filled before this
+    /// one is removed.
+    fn is_next_to_leave(&self, status: &Status) -> bool {
+        let (Some(map), own) = (self.replica.map(), self.replica.nodes().own) else { return false };
+        let Some(plan) = map.groups.get(&self.site.group) else { return false };
+        let votes = |id| status.membership.get(id).is_some_and(|member| member.role.votes());
+        if plan.placement_on(own).is_some() || !plan.replicas.iter().all(|it| votes(it.replica)) {
+            return false;
+        }
+
+        // A node with only one replica is removed without being drained.
+        map.nodes.get(&own).is_none_or(|entry| entry.is_draining)
+            || map.placements_on(own).next().is_none()
     }
 
     fn publish_mode(&self) {
@@ -350,6 +370,16 @@ impl Driver {
             Request::Step(input @ Input::Map(_)) => {
                 self.step(input);
                 self.publish_mode();
+                self.is_leaving = self.is_next_to_leave(&self.replica.replica().status());
+            }
+            // The other nodes disconnect a removed node, so the outcome of a write that it forwards
+            // now could stay unknown. A leader decides its writes itself.
+            Request::Step(Input::Propose(proposals))
+                if self.is_leaving && !self.replica.is_leader() =>
+            {
+                for proposal in proposals {
+                    proposal.waiter.fail(Failure::Refused(Refusal::Leaving));
+                }
             }
             Request::Step(input) => {
                 if let Input::Disconnected(peer) = &input {
@@ -535,6 +565,7 @@ impl Driver {
                     self.step_down();
                 }
             } else if !self.replica.has_pending_proposals()
+                && !self.replica.has_forwarded_proposals()
                 && idle_since.get_or_insert_with(Instant::now).elapsed() >= linger
             {
                 break;

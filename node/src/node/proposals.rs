@@ -46,8 +46,8 @@ pub(super) async fn propose(
 
 /// Whether another node may accept what one node refused for this reason.
 fn is_local(refusal: &Refusal) -> bool {
-    use Refusal::{Closed, LeaderUnreachable, NoLeader, Stopped};
-    matches!(refusal, NoLeader | LeaderUnreachable(_) | Stopped | Closed)
+    use Refusal::{Closed, LeaderUnreachable, Leaving, NoLeader, Stopped};
+    matches!(refusal, NoLeader | LeaderUnreachable(_) | Leaving | Stopped | Closed)
 }
 
 async fn propose_locally(group: Option<Group>, entry: &[u8]) -> Outcome {

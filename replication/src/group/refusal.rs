@@ -40,6 +40,9 @@ pub enum Refusal {
     /// This node is a witness.
     #[error("this node is a witness: it votes but holds no data")]
     Witness,
+    /// This node's replica is about to be removed, and might not learn the outcome of a write.
+    #[error("this node is leaving the group")]
+    Leaving,
     /// An error has stopped this replica.
     #[error("this replica has stopped after an error; see its log")]
     Stopped,

@@ -344,6 +344,11 @@ impl GroupReplica {
             || self.execution().is_some_and(|execution| execution.has_unfinished())
     }
 
+    /// Whether a proposal that this node has sent to the leader still waits for its outcome.
+    pub fn has_forwarded_proposals(&self) -> bool {
+        self.shared.registry.with_forwarded(|all| !all.is_empty())
+    }
+
     /// Whether an entry that this node has appended still waits for its outcome.
     pub fn has_logged_proposals(&self) -> bool {
         self.shared.registry.has_unfinished()

@@ -277,6 +277,7 @@ impl Connection {
             // The last attempt needs enough time, or a certain refusal would turn into `UNKNOWN`.
             let is_repeated = is_transient
                 && began.elapsed() < timeout * 2 / 3
+                && !self.server.shutdown.is_asked()
                 && !wait.as_ref().is_some_and(Wait::is_served);
             if !is_repeated {
                 return (completion, wait);
@@ -382,7 +383,7 @@ pub(crate) fn refusal_text(refusal: &Refusal) -> String {
         Refusal::TooFewNodes(reason) => format!("NOREPLICAS {reason}"),
         Refusal::TooFewInSync { .. } => format!("NOREPLICAS {refusal}"),
         Refusal::Invalid(reason) => format!("ERR {reason}"),
-        Refusal::Witness | Refusal::Corrupt | Refusal::Stopped => {
+        Refusal::Witness | Refusal::Corrupt | Refusal::Leaving | Refusal::Stopped => {
             format!("CLUSTERDOWN {refusal}; ask another node")
         }
         _ => format!("CLUSTERDOWN {refusal}; the command was not executed, try again"),

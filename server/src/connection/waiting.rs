@@ -193,6 +193,8 @@ impl Connection {
         let confirmed = async {
             loop {
                 match group.confirm_read().await {
+                    // A stopping node has no time to wait for an election.
+                    result if self.server.shutdown.is_asked() => return result,
                     Err(refusal) if refusal.is_due_to_election() => error = Some(refusal),
                     result => return result,
                 }

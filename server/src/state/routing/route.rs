@@ -226,9 +226,11 @@ impl Route {
 
     /// Returns whether a command may wait longer for a transient miss to pass. The limit is half of
     /// the write timeout. Once it is reached, the rest of the pipeline does not wait either.
+    /// Nothing waits on a node that is stopping.
     pub fn may_wait(&mut self, server: &Server) -> bool {
         self.checked = None;
-        self.waiting_since.get_or_insert_with(Instant::now).elapsed() < server.write_timeout() / 2
+        let waited = self.waiting_since.get_or_insert_with(Instant::now).elapsed();
+        waited < server.write_timeout() / 2 && !server.shutdown.is_asked()
     }
 
     /// Records that a command no longer waits.
