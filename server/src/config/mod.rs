@@ -367,13 +367,7 @@ impl Config {
         let is_changed = |name: &&&str| find(name).is_some_and(|one| self.get(name) != one.default);
         let (inapplicable, reason): (&[&str], _) = match self.get("cluster") {
             "" if self.is_on("cluster-enabled") => (
-                &[
-                    "join",
-                    "cluster-tls-cert",
-                    "replicaof",
-                    "min-replicas-to-write",
-                    "tls-replication",
-                ],
+                &["join", "replicaof", "min-replicas-to-write", "tls-replication"],
                 "it does not apply to a node that joins its cluster by CLUSTER MEET",
             ),
             "" => (
@@ -417,6 +411,10 @@ impl Config {
             let reason =
                 "it applies only with cluster-enabled yes, and without the setting cluster";
             return Err(self.invalid(name, reason));
+        }
+        if self.is_meeting() && is_changed(&&"cluster-tls-cert") && self.number("node-id") == 0 {
+            let reason = "set node-id too, to the id that the certificate names";
+            return Err(self.invalid("cluster-tls-cert", reason));
         }
         if is_changed(&&"cluster-other-secret-file") && !is_changed(&&"cluster-secret-file") {
             return Err(self.invalid("cluster-other-secret-file", "set cluster-secret-file too"));

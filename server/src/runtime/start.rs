@@ -15,6 +15,7 @@ use strandline_node::{GroupOptions, NodeList, NodeOptions};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE};
 use strandline_wal::disk::SyncMethod;
 
+use crate::cluster::credentials;
 use crate::cluster::forming::{self, Forming};
 use crate::commands::Server;
 use crate::config::Config;
@@ -143,6 +144,9 @@ pub fn check(config: &Config) -> Result<()> {
 /// The options of a cluster node, or `None` for a standalone server.
 fn node_options(config: &Config) -> Result<Option<NodeOptions>> {
     let id = u64::try_from(config.number("node-id")).unwrap_or(0);
+    if config.is_meeting() {
+        return credentials::check(config).map(|()| None);
+    }
     if config.get("cluster").is_empty() {
         return if id == 0 { Ok(None) } else { Err(Error::NoCluster) };
     }
@@ -153,33 +157,7 @@ fn node_options(config: &Config) -> Result<Option<NodeOptions>> {
     if config.is_on("cluster-enabled") {
         options = options.founding(sharded);
     }
-    if let Some(secret) = config.cluster_secret()? {
-        options = options.secret(secret);
-    }
-    with_tls(options, config).map(Some)
-}
-
-/// Adds TLS between the nodes, if it is configured.
-fn with_tls(options: NodeOptions, config: &Config) -> Result<NodeOptions> {
-    let names = ["cluster-tls-cert", "cluster-tls-key", "cluster-tls-ca"];
-    let files = names.map(|name| config.get(name));
-    if files == [""; 3] {
-        return Ok(options);
-    }
-    if let Some(missing) = names.iter().find(|name| config.get(name).is_empty()) {
-        return Err(Error::Tls(format!(
-            "TLS between the nodes needs a certificate, its key and the authority: set --{missing} \
-             too; `strandline cluster certificates` creates all three"
-        )));
-    }
-    #[cfg(feature = "tls")]
-    {
-        let [certificate, key, authority] = files.map(Path::new);
-        let tls = strandline_node::Tls::load(certificate, key, authority);
-        Ok(options.tls(tls.map_err(|error| Error::Tls(error.to_string()))?))
-    }
-    #[cfg(not(feature = "tls"))]
-    Err(Error::Tls("this program was built without TLS: use --cluster-secret-file".into()))
+    credentials::add(options, config).map(Some)
 }
 
 /// The options of the write-ahead log.

@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use super::harness::{Node, assert_has};
+use crate::cluster::harness::strandline;
 use crate::common::directory::Directory;
 use crate::common::process::{Client, await_answer};
 
@@ -97,6 +98,26 @@ fn changes_that_could_lose_data_are_refused() {
     await_answer("cluster info", info, |info| info.contains("cluster_slots_assigned:0"));
     assert_eq!(one.meet(&other), "OK");
     other.client().await_answer("get a", &one.moved("a"));
+}
+
+#[test]
+fn a_node_with_a_certificate_keeps_its_id_and_cannot_take_that_of_another() {
+    let dir = Directory::new();
+    let tls = dir.sibling("tls").display().to_string();
+    let made = strandline(&["cluster", "certificates", "--dir", &tls, "--nodes", "2,5"]);
+    assert!(made.status.success(), "{made:?}");
+    let [low, high, twin] = [2, 5, 5].map(|id| {
+        Node::start(&format!(
+            "--node-id {id} --cluster-tls-cert {tls}/node-{id}.pem --cluster-tls-key \
+             {tls}/node-{id}.key --cluster-tls-ca {tls}/authority.pem"
+        ))
+    });
+
+    assert_has(Node::start("").meet(&low), "only one of the nodes");
+    assert_has(twin.meet(&high), "the same node-id");
+    assert_eq!(high.meet(&low), "OK");
+    assert_has(high.ask("status"), "\"node_id\":5");
+    assert_has(twin.meet(&low), "the next is 6");
 }
 
 #[test]

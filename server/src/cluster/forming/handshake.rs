@@ -37,7 +37,7 @@ pub(super) enum Request {
     /// Asks for the node's identity.
     Describe,
     /// Asks the node to add the sender to its cluster, which it founds if necessary.
-    Admit { entry: Box<NodeEntry>, slots: SlotSet },
+    Admit { id: Option<u64>, entry: Box<NodeEntry>, slots: SlotSet },
     /// Asks a node without a cluster to join the one at this client address.
     Invite { address: String },
 }
@@ -45,8 +45,9 @@ pub(super) enum Request {
 /// The answer to a [`Request`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Response {
-    /// The node's name, and whether it belongs to a cluster.
-    Described { name: String, is_member: bool },
+    /// The node's name, whether it belongs to a cluster, its setting `node-id`, and whether it uses
+    /// TLS on its peer port.
+    Described { name: String, is_member: bool, id: Option<u64>, has_certificate: bool },
     /// The sender's place in the cluster.
     Admitted(Member),
     /// The node has joined.

@@ -1,7 +1,8 @@
 //! Forms a cluster from empty nodes with `CLUSTER MEET`.
 //!
-//! A node with `cluster-enabled yes` and no `cluster` setting starts without a node id. It only
-//! remembers the slots that it is told to claim. It becomes a member in one of two ways:
+//! A node with `cluster-enabled yes` and no `cluster` setting starts without a cluster. It only
+//! remembers the slots that it is told to claim. It gets the next free node id, unless `node-id` is
+//! set, and becomes a member in one of two ways:
 //!
 //! - It **founds** a cluster of one when it has claimed all slots, or when another such node asks it
 //!   for admission.
@@ -32,6 +33,7 @@ use strandline_replication::cluster::{
 use self::file::{Member, Membership, MembershipFile};
 pub(crate) use self::handshake::Challenge;
 use self::handshake::{Request, Response};
+use super::credentials;
 use crate::commands::Context;
 use crate::config::{Config, split_address};
 use crate::error;
@@ -51,8 +53,8 @@ const NEEDS_SECRET: &str = "nodes on different machines must authenticate each o
      them the same --cluster-secret-file";
 const NEEDS_LOGIN: &str = "it requires a password; log in as a user who may run CLUSTER MEET on \
      both nodes, or give all nodes the same --cluster-secret-file";
-const NEEDS_IDS: &str = "this cluster uses certificates, which name node ids; add the node with \
-     `strandline cluster add`";
+const NEEDS_CERTIFICATES: &str =
+    "only one of the nodes has a cluster-tls-cert; give a certificate to both or to neither";
 
 /// The reason for a failure, without an error code.
 type Result<T = ()> = std::result::Result<T, String>;
@@ -108,6 +110,10 @@ pub(crate) fn resume(server: &Arc<Server>) -> error::Result<()> {
     let Some(membership) = server.forming().map(Forming::get) else { return Ok(()) };
     let Some(member) = &membership.member else { return Ok(()) };
     let config = server.config().clone();
+    if fixed_id(&config).is_some_and(|id| id != member.node) {
+        let reason = format!("this directory has joined its cluster as node {}", member.node);
+        return Err(config.invalid("node-id", reason).into());
+    }
     let joined = NodeList::parse(member.node, &member.nodes).map_err(error::Error::Cluster)?;
 
     // The settings may give the node another address than the one with which it has joined.
@@ -124,9 +130,7 @@ pub(crate) fn resume(server: &Arc<Server>) -> error::Result<()> {
     if member.is_founder {
         options = options.founding(founding_map(&config, &nodes, &membership));
     }
-    if let Some(secret) = config.cluster_secret()? {
-        options = options.secret(secret);
-    }
+    let options = credentials::add(options, &config)?;
     let listen = peer_listen(&config, &own.peer_address)?;
     let node = Node::open(config.get("dir"), options.listen(listen.to_string()))?;
     let known = node.map().and_then(|map| Some(map.nodes.get(&own.id)?.info(own.id)));
@@ -212,11 +216,16 @@ fn usable_entry(server: &Server, ip: IpAddr) -> Result<NodeEntry> {
 }
 
 fn secret(server: &Server) -> Result<Option<Secret>> {
-    let config = server.config();
-    if config.path("cluster-tls-cert").is_some() {
-        return Err(NEEDS_IDS.into());
-    }
-    config.cluster_secret().map_err(|error| error.to_string())
+    server.config().cluster_secret().map_err(|error| error.to_string())
+}
+
+/// Returns the setting `node-id`. A node with a certificate needs it, because that names an id.
+fn fixed_id(config: &Config) -> Option<u64> {
+    Some(config.bytes("node-id")).filter(|id| *id != 0)
+}
+
+fn has_certificate(config: &Config) -> bool {
+    config.path("cluster-tls-cert").is_some()
 }
 
 /// Runs `work` on a thread that may block. It finishes even if the client disconnects.
@@ -235,6 +244,17 @@ fn become_member(server: &Arc<Server>, forming: &Forming, member: Member) -> Res
     resume(server).map_err(|error| format!("{error}; correct that, and restart this node"))
 }
 
+/// Makes the node the only member of a new cluster. The caller holds the turn.
+fn become_founder(server: &Arc<Server>, forming: &Forming, ip: IpAddr) -> Result {
+    let node = fixed_id(&server.config()).unwrap_or(1);
+    let nodes = usable_entry(server, ip)?.info(NodeId(node)).to_string();
+    NodeList::parse(node, &nodes).map_err(|error| error.to_string())?;
+
+    // The id fits a JSON number and a TOML integer.
+    let cluster = (Randomness::new().draw() >> 11).max(2);
+    become_member(server, forming, Member { node, cluster, nodes, is_founder: true })
+}
+
 /// Founds a cluster of one, unless the node is a member already. `ip` is an address of this node.
 /// Returns false if another change of its membership is in progress.
 pub(crate) async fn found(server: &Arc<Server>, ip: IpAddr) -> Result<bool> {
@@ -248,10 +268,7 @@ pub(crate) async fn found(server: &Arc<Server>, ip: IpAddr) -> Result<bool> {
         let forming = server.forming().expect("it was found above");
         let Ok(_turn) = forming.turn.try_lock() else { return Ok(false) };
         if forming.get().member.is_none() {
-            let nodes = usable_entry(server, ip)?.info(NodeId(1)).to_string();
-            // The id fits a JSON number and a TOML integer.
-            let cluster = (Randomness::new().draw() >> 11).max(2);
-            become_member(server, forming, Member { node: 1, cluster, nodes, is_founder: true })?;
+            become_founder(server, forming, ip)?;
         }
         Ok(true)
     })
@@ -295,7 +312,15 @@ fn try_to_meet(server: &Arc<Server>, given: &str, login: Option<&Login>) -> Resu
         Ok(Response::Refused(reason)) => Err(reason),
         response => response.map_err(|error| error.to_string()),
     };
-    let Response::Described { name, is_member } = call(Request::Describe)? else { return Ok(None) };
+    let Response::Described { name, is_member, id: other_id, has_certificate: uses_tls } =
+        call(Request::Describe)?
+    else {
+        return Ok(None);
+    };
+    if uses_tls != has_certificate(&config) {
+        return Err(NEEDS_CERTIFICATES.into());
+    }
+
     if let Some(node) = server.node() {
         // A node that has just joined gets the map a moment later.
         let Some(map) = node.map() else { return Ok(None) };
@@ -322,8 +347,18 @@ fn try_to_meet(server: &Arc<Server>, given: &str, login: Option<&Login>) -> Resu
     if membership.name == name || membership.member.is_some() {
         return Ok(Some(name).filter(|name| *name == membership.name));
     }
-    let entry = Box::new(usable_entry(server, local_ip(server, address)?)?);
-    let Response::Admitted(member) = call(Request::Admit { entry, slots: membership.slots })?
+
+    // Nodes join in the order of their ids, so the lower one founds. The next attempt invites.
+    let (id, ip) = (fixed_id(&config), local_ip(server, address)?);
+    if !is_member && id.is_some() && id == other_id {
+        return Err("both nodes have the same node-id".into());
+    }
+    if !is_member && id.is_some_and(|id| other_id.is_none_or(|other| id < other)) {
+        return become_founder(server, forming, ip).map(|()| None);
+    }
+
+    let entry = Box::new(usable_entry(server, ip)?);
+    let Response::Admitted(member) = call(Request::Admit { id, entry, slots: membership.slots })?
     else {
         return Ok(None);
     };
@@ -367,8 +402,8 @@ pub(crate) async fn handshake(
     }
     let response = match challenge.open(secret.as_ref(), args)? {
         Request::Describe => describe(server),
-        Request::Admit { entry, slots } => {
-            admit(server, context.client.local_address.ip(), *entry, slots).await
+        Request::Admit { id, entry, slots } => {
+            admit(server, context.client.local_address.ip(), id.map(NodeId), *entry, slots).await
         }
         // If it has joined another cluster meanwhile, meeting reports that.
         Request::Invite { address } => {
@@ -423,8 +458,10 @@ async fn leave_loopback(server: &Arc<Server>, ip: IpAddr) -> Result {
 }
 
 fn describe(server: &Server) -> Result<Response> {
-    let is_member = server.node().is_some();
-    Ok(own_name(server).map_or(Response::Busy, |name| Response::Described { name, is_member }))
+    let Some(name) = own_name(server) else { return Ok(Response::Busy) };
+    let (is_member, config) = (server.node().is_some(), server.config());
+    let (id, has_certificate) = (fixed_id(&config), has_certificate(&config));
+    Ok(Response::Described { name, is_member, id, has_certificate })
 }
 
 /// Returns this node's name, unless it is still waiting for its first cluster map.
@@ -439,6 +476,7 @@ pub(crate) fn own_name(server: &Server) -> Option<String> {
 async fn admit(
     server: &Arc<Server>,
     ip: IpAddr,
+    id: Option<NodeId>,
     entry: NodeEntry,
     slots: SlotSet,
 ) -> Result<Response> {
@@ -461,7 +499,7 @@ async fn admit(
     leave_loopback(server, ip).await?;
 
     let (name, avoid) = (entry.name.clone(), node.liveness().suspected.clone());
-    let change = MapChange::Role(RoleChange::Join { entry, slots, avoid });
+    let change = MapChange::Role(RoleChange::Join { id, entry, slots, avoid });
     let map = node.change_map(change).await.map_err(|error| error.to_string())?;
     let id = map.node_named(&name).ok_or("the node was removed again")?;
     let nodes: Vec<String> = map.nodes.iter().map(|(id, one)| one.info(*id).to_string()).collect();
