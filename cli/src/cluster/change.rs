@@ -73,7 +73,7 @@ pub(super) fn add(args: &AddArgs) -> Result<bool> {
     let node =
         NodeInfo::parse(&args.new).map_err(|error| Error::Usage { reason: error.to_string() })?;
     let step = |members: &[Member]| add_step(&node, members);
-    let outline = Outline::of(&args.target)?;
+    let outline = Outline::of_cluster(&args.target)?;
     let cluster = outline.cluster_id();
     let hint = format!(
         "is it running, as: strandline serve --node-id {} --cluster '{node}' --cluster-id \
@@ -84,16 +84,15 @@ pub(super) fn add(args: &AddArgs) -> Result<bool> {
     let words = ["ADD", &args.new, "PROXY"];
     let (request, done) = match args.proxy {
         true => (&words[..], format!("node {id} is a proxy")),
-        false if outline.is_sharded() => {
-            (&words[..2], format!("node {id} has joined, and the data is balanced"))
-        }
+        false if outline.is_sharded() => (&words[..2], format!("node {id} has joined")),
         false => {
             // A listed member needs this too: it cancels a removal, and updates the map's addresses.
             let request = vec!["ADD".into(), node.to_string()];
             return change(&args.target, timeout, id, &hint, Some(request), step);
         }
     };
-    rebalance::run(&args.target, &outline, &Change { id, request, done, hint: &hint, timeout })
+    let change = Change { id, request, done, is_balancing: !args.proxy, hint: &hint, timeout };
+    rebalance::run(&args.target, &outline, &change)
 }
 
 fn add_step(node: &NodeInfo, members: &[Member]) -> Step {
@@ -121,11 +120,11 @@ pub(super) fn remove(args: &RemoveArgs) -> Result<bool> {
     let id = args.id.to_string();
     let done = format!("node {id} is removed: stop it; its directory is no longer needed");
     let hint = "run the same command again to resume";
-    let outline = Outline::of(&args.target)?;
+    let outline = Outline::of_cluster(&args.target)?;
     if outline.is_sharded() || outline.has_several_groups() {
         let (request, timeout) =
             (&["REMOVE", &id], Duration::from_secs(args.seconds.unwrap_or(3600)));
-        let change = Change { id: args.id, request, done, hint, timeout };
+        let change = Change { id: args.id, request, done, is_balancing: false, hint, timeout };
         return rebalance::run(&args.target, &outline, &change);
     }
     if members(&args.target)?.iter().all(|member| member.get("id") != id) {

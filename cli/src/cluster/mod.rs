@@ -20,6 +20,7 @@ use super::error::{self, Error, Result};
 use super::harness::access::Access;
 
 pub(crate) use init::{ClusterSpec, prepare};
+use rebalance::Outline;
 use view::{fields, leader_address, leader_fields, members};
 
 /// How long to wait for a leadership transfer.
@@ -73,8 +74,8 @@ pub(crate) struct StatusArgs {
 pub(crate) struct TransferArgs {
     #[command(flatten)]
     target: Target,
-    /// The client address of the new leader. The default is the most up-to-date follower. In a
-    /// sharded cluster, it gets the groups that --node leads.
+    /// The client address of the new leader. The default is the most up-to-date follower. With
+    /// shards or named databases, it gets the groups that --node leads.
     #[arg(long, value_name = "HOST:PORT")]
     to: Option<String>,
 }
@@ -101,14 +102,14 @@ fn status(args: &StatusArgs) -> Result<bool> {
         return print_snapshot(&args.target);
     }
     let layout = slots::Layout::of(&args.target)?;
-    if layout.is_sharded() {
+    if layout.is_sharded() || layout.cluster_id.is_none() {
         return Ok(layout.print());
     }
     let fields = leader_fields(&args.target)?;
     let get = |name: &str| fields.get(name).map_or("", String::as_str);
     let leads = get("role") == "master";
     let members = match members(&args.target) {
-        // A standalone server lists no members, and neither does a cluster that has not formed yet.
+        // A cluster that has not formed yet lists no members.
         Err(Error::UnexpectedReply { .. }) => {
             return Ok(layout.print() && !layout.groups.is_empty());
         }
@@ -165,7 +166,8 @@ fn print_snapshot(target: &Target) -> Result<bool> {
 }
 
 fn transfer(args: &TransferArgs) -> Result<bool> {
-    if slots::Layout::of(&args.target)?.is_sharded() {
+    let outline = Outline::of_cluster(&args.target)?;
+    if outline.is_sharded() || outline.has_several_groups() {
         return transfer_groups(args);
     }
 
@@ -213,7 +215,7 @@ fn transfer(args: &TransferArgs) -> Result<bool> {
     Ok(false)
 }
 
-/// Makes the target node of a sharded cluster hand over all groups that it leads.
+/// Makes the target node hand over all groups that it leads.
 fn transfer_groups(args: &TransferArgs) -> Result<bool> {
     let words: Vec<&str> = ["MEMBER", "TRANSFER"].into_iter().chain(args.to.as_deref()).collect();
     let reply = rebalance::ask(&args.target, &args.target.node, &words)?;
@@ -229,6 +231,8 @@ fn transfer_groups(args: &TransferArgs) -> Result<bool> {
     if args.target.json {
         let groups = leaders.map(|(id, node)| serde_json::json!({ "id": id, "leader_id": node }));
         outln!("{}", serde_json::json!({ "groups": groups.collect::<Vec<_>>() }));
+    } else if groups.is_empty() {
+        outln!("{} leads no group", args.target.node);
     } else {
         leaders.for_each(|(group, node)| outln!("node {node} leads group {group}"));
     }

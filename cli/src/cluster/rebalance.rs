@@ -25,6 +25,8 @@ pub(super) struct Change<'a> {
     pub(super) request: &'a [&'a str],
     /// The message that is printed at the end.
     pub(super) done: String,
+    /// Whether that message goes on to say if the data is balanced.
+    pub(super) is_balancing: bool,
     /// The advice that is printed after a timeout.
     pub(super) hint: &'a str,
     pub(super) timeout: Duration,
@@ -34,12 +36,31 @@ pub(super) struct Change<'a> {
 pub(super) struct Outline(Value);
 
 impl Outline {
-    pub(super) fn of(target: &Target) -> Result<Outline> {
+    fn of(target: &Target) -> Result<Outline> {
         let reply = ask(target, &target.node, &["STATUS"])?;
         let unexpected =
             || Error::UnexpectedReply { command: "STATUS", reply: format!("{reply:?}") };
         let Reply::Bulk(text) = &reply else { return Err(unexpected()) };
         serde_json::from_slice(text).map(Outline).map_err(|_| unexpected())
+    }
+
+    /// Like [`of`](Self::of), for a command that cannot work on a standalone server.
+    pub(super) fn of_cluster(target: &Target) -> Result<Outline> {
+        let outline = Outline::of(target)?;
+        if outline.is_standalone() {
+            let reason = format!(
+                "{} is a standalone server; restart it with --node-id and --cluster to make it the \
+                 first node of a cluster",
+                target.node
+            );
+            return Err(Error::Usage { reason });
+        }
+        Ok(outline)
+    }
+
+    /// Whether the node has data but no cluster. One that waits for `CLUSTER MEET` has neither.
+    fn is_standalone(&self) -> bool {
+        self.0["cluster_id"].is_null() && self.list("groups").next().is_some()
     }
 
     pub(super) fn cluster_id(&self) -> u64 {
@@ -55,6 +76,17 @@ impl Outline {
 
     pub(super) fn has_several_groups(&self) -> bool {
         self.list("groups").count() > 1
+    }
+
+    /// Describes the balance once the planner has nothing left to do.
+    fn balance(&self) -> String {
+        match self.list("nodes").find(|node| node["is_up"] == false) {
+            Some(node) => format!(
+                "but node {} is down; balancing continues when it is back or has been removed",
+                node["id"]
+            ),
+            None => "and the data is balanced".into(),
+        }
     }
 
     fn list(&self, name: &str) -> impl Iterator<Item = &Value> {
@@ -88,6 +120,10 @@ pub(super) fn run(target: &Target, outline: &Outline, change: &Change<'_>) -> Re
                 let ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
                 match target.json {
                     true => outln!("{}", json!({ "id": change.id, "done": true, "ms": ms })),
+                    false if change.is_balancing => {
+                        let asked = Target { node: addresses[0].clone(), ..target.clone() };
+                        outln!("{}, {}", change.done, Outline::of(&asked)?.balance());
+                    }
                     false => outln!("{}", change.done),
                 }
                 return Ok(true);

@@ -11,6 +11,7 @@ use strandline_replication::cluster::{DEFAULT_DATABASE, SlotSet};
 use strandline_server::cluster::moves::parse_slots;
 
 use super::Target;
+use super::rebalance::Outline;
 use crate::error::{Error, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -37,6 +38,7 @@ pub(crate) struct MoveArgs {
 #[derive(Debug, Deserialize)]
 pub(crate) struct Layout {
     pub(super) summary: String,
+    pub(super) cluster_id: Option<u64>,
     has_leader: bool,
     nodes: Vec<Node>,
     pub(crate) groups: Vec<Group>,
@@ -101,9 +103,18 @@ impl Layout {
         self.groups.iter().any(|group| group.database == DEFAULT_DATABASE && group.slots.is_some())
     }
 
-    /// Prints the whole status of a sharded cluster, and returns whether every group has a leader.
+    /// Prints the whole status of a sharded cluster or a single server, and returns whether every
+    /// group has a leader.
     pub(super) fn print(&self) -> bool {
         outln!("{}", self.summary);
+        if self.cluster_id.is_none() {
+            let keys: u64 = self.groups.iter().filter_map(|group| group.keys).sum();
+            for Node { address, .. } in &self.nodes {
+                outln!("{address} belongs to no cluster, and has {keys} keys");
+            }
+            return self.has_leader;
+        }
+
         for Node { id, address, is_up, is_draining } in &self.nodes {
             let state = if *is_up { "up" } else { "down" };
             outln!("node {id:<4} {address} {state}{}", if *is_draining { ", leaving" } else { "" });
@@ -191,6 +202,7 @@ fn order(target: &Target, command: &'static str, arguments: &[&str]) -> Result<(
 
 /// Starts or cancels moves, and waits until they have ended. Returns whether they ended as asked.
 pub(super) fn run(args: &MoveArgs) -> Result<bool> {
+    Outline::of_cluster(&args.target)?;
     let (target, layout) = (&args.target, Layout::of(&args.target)?);
     let (slots, to, database) = match (args.cancel, &args.slots, args.to) {
         (None, Some(slots), Some(to)) => (slots.clone(), to, start(target, &layout, slots, to)?),

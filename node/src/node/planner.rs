@@ -102,12 +102,15 @@ pub(super) async fn describe(
     options: &PlannerOptions,
     subject: NodeId,
 ) -> Option<String> {
-    let mut seen = observe(node, &node.liveness()).await;
+    let liveness = node.liveness();
+    let mut seen = observe(node, &liveness).await;
     let Some(map) = node.map() else { return Some("this node has no cluster map yet".into()) };
     // The planner does not wait for a node whose replicas it has already rebuilt.
     let is_lost = |id: &&NodeId| !seen.running.contains_key(id) && map.replica_count(**id) == 0;
     seen.lost = map.nodes.keys().filter(is_lost).copied().collect();
-    progress(&map, &seen, options.groups_per_node, subject)
+
+    let down = map.nodes.keys().copied().filter(|id| liveness.health(*id) == Health::Down);
+    progress(&map, &seen, &down.collect(), options.groups_per_node, subject)
 }
 
 fn report(

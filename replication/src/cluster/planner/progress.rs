@@ -1,5 +1,7 @@
 //! Describes the work that is left after a node has joined or begun to leave.
 
+use std::collections::BTreeSet;
+
 use super::{Cluster, Observations, holders, next_step};
 use crate::cluster::{ClusterMap, SlotSet};
 use crate::group::NodeId;
@@ -9,16 +11,21 @@ const TASKS_MAX: usize = 3;
 
 /// Describes in one line what `node` holds and what the cluster is waiting for. Returns `None` once
 /// the node has been removed, or is running in a cluster that has nothing left to do.
+///
+/// A new node does not wait for the other nodes that are `down`, which may never return.
 pub fn progress(
     map: &ClusterMap,
     seen: &Observations,
+    down: &BTreeSet<NodeId>,
     groups_per_node: usize,
     node: NodeId,
 ) -> Option<String> {
     let entry = map.nodes.get(&node)?;
     let cluster = Cluster::new(map, seen, groups_per_node);
+    let is_awaited = |id: &NodeId| *id == node || entry.is_draining || !down.contains(id);
+
     let mut tasks = Vec::new();
-    let needed = map.groups.values().flat_map(holders).chain([node]);
+    let needed = map.groups.values().flat_map(holders).chain([node]).filter(is_awaited);
     let mut silent = needed.filter(|id| !cluster.is_running(*id) && !map.nodes[id].is_draining);
     tasks.extend(silent.next().map(|id| format!("node {id} does not answer")));
     tasks.extend(map.moves().map(|moving| {
@@ -35,6 +42,7 @@ pub fn progress(
             voters.map(|voters| plan.replicas.iter().find(|it| !voters.contains(&it.replica)));
         tasks.push(match new {
             None => format!("group {id} has no leader"),
+            Some(Some(placement)) if !is_awaited(&placement.node()) => continue,
             Some(Some(placement)) => format!("copying group {id} to node {}", placement.node()),
             Some(None) => format!("removing a replica of group {id}"),
         });

@@ -408,7 +408,7 @@ fn progress_is_reported_until_nothing_is_left_to_do() {
     let node = model.add(NodeEntry::default());
     let describe = |model: &mut Model| {
         let seen = model.observe();
-        progress(&model.map, &seen, 1, node)
+        progress(&model.map, &seen, &model.down, 1, node)
     };
     model.down.insert(node);
     assert_eq!(

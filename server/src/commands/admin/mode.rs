@@ -23,8 +23,9 @@ pub(super) fn mode(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<Next, Failure> {
-    let node =
-        server.node().ok_or(CommandError::other("ERR this node is not part of a cluster"))?;
+    let node = server
+        .node()
+        .ok_or(CommandError::other("ERR this node is standalone: it has no cluster"))?;
     if args.len() > 2 {
         return Ok(Next::ChangeMap(MapChange::SetMode(parse_change(args)?)));
     }

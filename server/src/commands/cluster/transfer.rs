@@ -36,9 +36,6 @@ pub(super) async fn execute(server: &Server, args: Args<'_>, reply: &mut Reply<'
     // Check all groups first, so that a refusal changes nothing.
     let mut led = server.stores();
     led.retain(|store| store.is_leader());
-    if led.is_empty() {
-        return Err(error("this node leads no group"));
-    }
     for store in &led {
         let copies = map.groups.get(&store.id()).into_iter().flat_map(|plan| &plan.replicas);
         let mut others = copies.filter(|one| !one.is_witness && one.node() != node.id());
