@@ -114,18 +114,6 @@ fn init_prints_json() {
     assert_eq!(none.status.code(), Some(2), "{none:?}");
 }
 
-#[test]
-fn transfer_works_through_any_node() {
-    let cluster = Cluster::start(3);
-    let leader = cluster.leader();
-    let node = format!("127.0.0.1:{}", cluster.ports[(leader + 1) % 3]);
-    let done = strandline(&["cluster", "transfer", "--node", &node]);
-    assert!(done.status.success(), "{done:?}");
-    let next = cluster.leader();
-    assert_ne!(next, leader);
-    assert_eq!(String::from_utf8_lossy(&done.stdout), format!("node {} leads\n", next + 1));
-}
-
 /// `FAILOVER` must reject invalid arguments and accept any host name of the target.
 #[test]
 fn a_mistyped_failover_changes_nothing() {

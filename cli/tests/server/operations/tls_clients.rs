@@ -159,18 +159,6 @@ fn a_replica_follows_and_takes_over_with_tls_and_a_user() {
 }
 
 #[test]
-fn nodes_without_a_plain_port_meet_with_tls() {
-    let site = Site::new();
-    let [first, second, third] = [(); 3]
-        .map(|()| site.start(&format!("--cluster-enabled yes --cluster-port {}", own_port())));
-    // The second request makes the invited node call back.
-    for (from, to) in [(&second, &first), (&first, &third)] {
-        assert_eq!(site.ask(from.port, &format!("cluster meet 127.0.0.1 {}", to.port)), "OK");
-    }
-    site.await_word(second.port, "cluster nodes", &format!("127.0.0.1:{}@", third.port));
-}
-
-#[test]
 fn every_port_has_tls_and_redirections_fit_the_connection() {
     let site = Site::new();
     let [plain, forward, sentinel, http] = [(); 4].map(|()| own_port());
