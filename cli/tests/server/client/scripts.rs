@@ -221,7 +221,7 @@ fn errorstats_counts_each_error_of_a_script_once() {
     let mut client = node.client();
     assert_eq!(client.ask("rpush list a"), "1");
     for (script, expected) in [
-        ("return {err='MINE x'}", "MINE:count=1"),
+        ("return {err='MY_CODE x'}", "MY_CODE:count=1"),
         ("return {1, redis.error_reply('MINE x')}", "MINE:count=1"),
         ("redis.pcall('incr') redis.pcall('incr')", "ERR:count=2"),
         ("return redis.pcall('incr', 'list')", "WRONGTYPE:count=1"),

@@ -132,7 +132,8 @@ impl Stats {
     pub fn count_error(&self, text: &str) {
         self.errors.fetch_add(1, Ordering::Relaxed);
         let is_code = |word: &&str| {
-            (1..=32).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_alphanumeric())
+            (1..=32).contains(&word.len())
+                && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
         };
         let code = text.split(' ').next().filter(is_code).unwrap_or("ERR");
         let mut codes = self.error_codes();
