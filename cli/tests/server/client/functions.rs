@@ -1,7 +1,7 @@
 //! Function libraries on one node, on followers and over `REPLICAOF`.
 
-use super::scripts::check;
 use crate::cluster::harness::Cluster;
+use crate::common::process::check;
 use crate::replicaof::harness::Process;
 
 /// Loads the library `counter` with the functions `add` and `peek`.

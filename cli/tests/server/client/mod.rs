@@ -5,4 +5,4 @@ mod connection;
 pub(crate) mod functions;
 mod redis_crate;
 #[cfg(feature = "lua")]
-pub(crate) mod scripts;
+mod scripts;

@@ -1,20 +1,12 @@
 //! Lua scripts on one node, on every node of a cluster, and over `REPLICAOF`.
 
 use crate::cluster::harness::Cluster;
-use crate::common::process::{Client, await_answer};
+use crate::common::process::{Client, await_answer, check};
 use crate::replicaof::harness::Process;
 
 /// Increments an undeclared key by reading and writing it, which is correct only in isolation.
 const INCREMENT: &str =
     r#"eval "return redis.call('set', 'n', (redis.call('get', 'n') or 0) + 1)" 0"#;
-
-#[track_caller]
-pub(crate) fn check(client: &mut Client, cases: &[(&str, &str)]) {
-    for (line, expected) in cases {
-        let reply = client.ask(line);
-        assert!(reply.starts_with(expected), "{line}: {reply}");
-    }
-}
 
 #[test]
 fn scripts_are_cached_and_their_writes_survive_a_crash() {

@@ -124,3 +124,12 @@ pub(crate) fn await_answer(
         std::thread::sleep(Duration::from_millis(10));
     }
 }
+
+/// Checks the start of the reply to each command.
+#[track_caller]
+pub(crate) fn check(client: &mut Client, cases: &[(&str, &str)]) {
+    for (line, expected) in cases {
+        let reply = client.ask(line);
+        assert!(reply.starts_with(expected), "{line}: {reply}");
+    }
+}

@@ -3,10 +3,9 @@
 use std::fs;
 
 use super::harness::{Server, is_available, run, strandline};
-use crate::client::scripts::check;
 use crate::cluster::harness::{Cluster, node_list};
 use crate::common::directory::Directory;
-use crate::common::process::{Client, await_answer};
+use crate::common::process::{Client, await_answer, check};
 
 const CREATE_ALICE: &str = "acl setuser alice on >wonder-land ~app:* +@read +set +acl|whoami";
 
