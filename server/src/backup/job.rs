@@ -5,7 +5,6 @@
 //! archives its log once more. All archives then cover one common moment, at which a restore can
 //! find the groups in agreement even if slots were moving.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -14,8 +13,9 @@ use strandline_node::backup::{self, Error, Progress, Target};
 use strandline_node::clock::Randomness;
 use strandline_node::{GroupId, NodeId, service};
 
-use super::{Message, back_up, candidates, configured_url, groups, lock, open_archiver};
+use super::{Message, back_up, candidates, configured_url, groups, open_archiver};
 use crate::state::Server;
+use crate::state::backups::{JobState, Summary, Task, TaskState, lock};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A task is cancelled and forgotten when its job has not polled it for this long.
@@ -25,56 +25,6 @@ const TASKS_MAX: usize = 64;
 /// The number of jobs whose results are kept.
 const JOBS_MAX: usize = 8;
 
-#[derive(Debug, Default)]
-pub(super) struct Jobs {
-    jobs: Mutex<VecDeque<(u64, JobState)>>,
-    /// By job and group.
-    tasks: Mutex<BTreeMap<(u64, u64), Arc<Task>>>,
-}
-
-/// The reply to `BACKUP STATUS`.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct JobState {
-    /// Whether the job has ended, with or without an error.
-    pub is_finished: bool,
-    /// The reason why it failed.
-    pub error: Option<String>,
-    /// The progress of each group.
-    pub groups: Vec<TaskState>,
-}
-
-/// The progress of one group's backup.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct TaskState {
-    /// The bytes that have been copied.
-    pub done_bytes: u64,
-    /// The bytes that have to be copied.
-    pub total_bytes: u64,
-    /// The result, once the backup is complete.
-    pub backup: Option<Summary>,
-    is_finished: bool,
-    error: Option<String>,
-}
-
-/// A completed backup of one group.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Summary {
-    /// The group's id.
-    pub group: u64,
-    /// The location of the group's archive.
-    pub url: String,
-    /// The backup's name in that archive.
-    pub name: String,
-    /// The last log index that it contains.
-    pub index: u64,
-    /// The digest of its contents.
-    pub digest: String,
-    /// The size of all its tables.
-    pub table_bytes: u64,
-    /// The size of the files that earlier backups did not have.
-    pub uploaded_bytes: u64,
-}
-
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Poll {
     job: u64,
@@ -82,30 +32,6 @@ pub(super) struct Poll {
     url: String,
     /// Whether all groups have a backup.
     may_finish: bool,
-}
-
-#[derive(Debug)]
-struct Task {
-    progress: Progress,
-    state: Mutex<TaskState>,
-    /// The time of the last poll, and whether it allowed the task to finish.
-    polled: Mutex<(Instant, bool)>,
-}
-
-impl Jobs {
-    pub(super) fn is_running(&self) -> bool {
-        lock(&self.jobs).iter().any(|(_, job)| !job.is_finished)
-    }
-
-    pub(super) fn cancel(&self) {
-        lock(&self.tasks).values().for_each(|task| task.progress.cancel());
-    }
-
-    fn update(&self, id: u64, change: impl FnOnce(&mut JobState)) {
-        if let Some((_, job)) = lock(&self.jobs).iter_mut().find(|(known, _)| *known == id) {
-            change(job);
-        }
-    }
 }
 
 /// Starts backing up all groups to `url`, and returns the id of the job.
@@ -219,7 +145,8 @@ impl Task {
             let error = running.run(&server, group, url).err().map(|error| error.to_string());
             if error.is_some() {
                 // Scripts that use `BGSAVE` look for the failure in `INFO`.
-                let status = super::Status { error: error.clone(), ..Default::default() };
+                let status =
+                    crate::state::backups::Status { error: error.clone(), ..Default::default() };
                 super::publish_status(&server, group, url, status);
             }
             let mut state = lock(&running.state);

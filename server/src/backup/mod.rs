@@ -14,9 +14,8 @@ pub(crate) mod job;
 pub mod restore;
 mod schedule;
 
-use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use strandline_node::backup::{self, Archiver, Created, Error, Progress, Target};
@@ -24,36 +23,14 @@ use strandline_node::{GroupId, Node, NodeId, service};
 use strandline_replication::cluster::Health;
 
 use crate::state::Server;
+use crate::state::backups::{Status, lock};
 use crate::state::events::Event;
-pub use job::{JobState, Summary, TaskState};
-use job::{Jobs, Poll};
+use job::Poll;
+
 pub(crate) use schedule::{review, stop};
 
 /// The name of the Redis state machine in manifests.
 const PROGRAM: &str = "redis";
-
-/// The state of a server's backups.
-#[derive(Debug, Default)]
-pub struct Backups {
-    /// The server that owns this, for the threads that commands start.
-    server: OnceLock<Weak<Server>>,
-    workers: Mutex<BTreeMap<GroupId, schedule::Worker>>,
-    /// The status of each group in the configured target, as the responsible nodes report it.
-    groups: Mutex<BTreeMap<GroupId, Status>>,
-    jobs: Jobs,
-}
-
-/// The state of the backups in the configured target. Times are Unix times in milliseconds, and 0
-/// means "never" or "not known yet".
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
-    /// The time of the newest backup.
-    pub last_backup_ms: u64,
-    /// All writes that were acknowledged before this time can be restored.
-    pub last_archive_ms: u64,
-    /// The reason why the last attempt failed, if it did.
-    pub error: Option<String>,
-}
 
 /// A message for the backup service of another node.
 #[derive(Debug, Serialize, Deserialize)]
@@ -187,20 +164,4 @@ fn record(server: &Server, group: GroupId, url: &str, report: Status) -> Status 
     status.last_archive_ms = status.last_archive_ms.max(report.last_archive_ms);
     status.error = report.error;
     status.clone()
-}
-
-impl Backups {
-    /// Whether `BGSAVE` or `BACKUP CREATE` is running on this node.
-    pub fn is_job_running(&self) -> bool {
-        self.jobs.is_running()
-    }
-
-    /// Discards the status, because `backup-to` has changed.
-    pub(crate) fn forget_status(&self) {
-        lock(&self.groups).clear();
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,20 +4,19 @@
 //! target delays neither clients nor other groups. The schedule counts from the newest backup in
 //! the target, so restarts do not postpone it.
 
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use strandline_node::GroupId;
 use strandline_node::backup::{self, Archiver, Error, Progress};
 use strandline_node::breaker::CircuitBreaker;
-use strandline_node::clock;
+use strandline_node::{GroupId, clock};
 
-use super::{Status, back_up, candidates, configured_url, lock, open_archiver, publish};
-use crate::state::Server;
-use crate::state::Store;
+use super::{back_up, candidates, configured_url, open_archiver, publish};
+use crate::state::backups::{Status, Worker, lock};
 use crate::state::events::Event;
+use crate::state::{Server, Store};
 
 /// How often a worker checks whether anything is due, and retries after a failure.
 const TICK: Duration = Duration::from_secs(1);
@@ -27,23 +26,6 @@ const BREAKER_COOLDOWN: Duration = Duration::from_secs(15);
 const OVERDUE_GRACE: Duration = Duration::from_secs(60);
 /// How long a shutdown waits for the last entries to be archived.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
-
-/// The thread that backs up one group. Dropping this makes it archive the log once more and end.
-#[derive(Debug)]
-pub(super) struct Worker {
-    url: String,
-    store: Weak<Store>,
-    started_ms: u64,
-    progress: Arc<Progress>,
-    thread: Option<JoinHandle<()>>,
-    _stop: Sender<()>,
-}
-
-impl Drop for Worker {
-    fn drop(&mut self) {
-        self.progress.cancel();
-    }
-}
 
 /// Starts and stops workers as the settings and the cluster change. Housekeeping calls this.
 pub(crate) fn review(server: &Arc<Server>) {

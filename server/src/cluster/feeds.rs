@@ -22,6 +22,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::state::Server;
+use crate::state::cluster::Feeds;
 
 /// A poll is answered after this long even if nothing has changed.
 const POLL_WAIT: Duration = Duration::from_millis(500);
@@ -37,47 +38,27 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The feeds of each database that has tracking clients on this node.
-#[derive(Debug, Default)]
-pub struct FeedRegistry {
-    server: Mutex<Weak<Server>>,
-    by_database: Mutex<BTreeMap<String, Weak<Feeds>>>,
-}
-
-impl FeedRegistry {
-    /// Returns the feeds of a database, which run until the last reference is dropped. A server that
-    /// is not in a cluster has none.
-    pub(crate) fn subscribe(&self, server: &Server, database: &str) -> Option<Arc<Feeds>> {
-        let (node, mut all) = (server.node()?, lock(&self.by_database));
-        all.retain(|_, feeds| feeds.strong_count() > 0);
-        if let Some(feeds) = all.get(database).and_then(Weak::upgrade) {
-            return Some(feeds);
-        }
-
-        let (broker, database) = (server.broker_of(database), database.to_owned());
-        let feeds = Arc::new(Feeds { broker, database, are_open: AtomicBool::new(false) });
-        all.insert(feeds.database.clone(), Arc::downgrade(&feeds));
-        node.spawn(supervise(lock(&self.server).clone(), Arc::downgrade(&feeds)));
-        Some(feeds)
+/// Returns the feeds of a database, which run until the last reference is dropped. A server that
+/// is not in a cluster has none.
+pub(crate) fn subscribe(server: &Server, database: &str) -> Option<Arc<Feeds>> {
+    let (node, mut all) = (server.node()?, lock(&server.feeds.by_database));
+    all.retain(|_, feeds| feeds.strong_count() > 0);
+    if let Some(feeds) = all.get(database).and_then(Weak::upgrade) {
+        return Some(feeds);
     }
+
+    let (broker, database) = (server.broker_of(database), database.to_owned());
+    let feeds = Arc::new(Feeds { broker, database, are_open: AtomicBool::new(false) });
+    all.insert(feeds.database.clone(), Arc::downgrade(&feeds));
+    node.spawn(supervise(lock(&server.feeds.server).clone(), Arc::downgrade(&feeds)));
+    Some(feeds)
 }
 
-/// The feeds of one database.
-#[derive(Debug)]
-pub(crate) struct Feeds {
-    broker: Arc<Broker>,
-    database: String,
-    /// Whether all of them have been opened at least once.
-    are_open: AtomicBool,
-}
-
-impl Feeds {
-    /// Waits until the feeds have been opened, or until it is clear that this takes long.
-    pub(crate) async fn wait_until_open(&self) {
-        let began = Instant::now();
-        while !self.are_open.load(Ordering::Acquire) && began.elapsed() < POLL_TIMEOUT {
-            sleep(Duration::from_millis(1)).await;
-        }
+/// Waits until the feeds have been opened, or until it is clear that this takes long.
+pub(crate) async fn wait_until_open(feeds: &Feeds) {
+    let began = Instant::now();
+    while !feeds.are_open.load(Ordering::Acquire) && began.elapsed() < POLL_TIMEOUT {
+        sleep(Duration::from_millis(1)).await;
     }
 }
 

@@ -7,3 +7,4 @@ pub(crate) mod forming;
 pub mod moves;
 pub(crate) mod planner;
 pub(crate) mod relay;
+pub(crate) mod users;

@@ -3,8 +3,10 @@
 
 pub mod admin;
 pub(crate) mod cluster;
+mod context;
+pub(crate) mod functions;
 pub mod proxy;
 pub(crate) mod sentinel;
+pub mod session;
 
-pub use crate::connection::{Context, ReplyMode};
-pub use crate::state::Server;
+pub use context::{Context, ReplyMode, State};

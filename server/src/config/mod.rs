@@ -8,6 +8,7 @@
 mod file;
 pub mod logging;
 mod output_limits;
+mod rate_limits;
 mod settings;
 mod shell;
 mod target;
@@ -427,7 +428,8 @@ impl Config {
         if (1..BUDGET_MIN).contains(&self.bytes("maxmemory")) {
             return Err(self.invalid("maxmemory", "it must be 0 or at least 16mb"));
         }
-        crate::state::overload::RateLimits::new(self)?;
+        self.rate_limits("user-rate-limits")?;
+        self.rate_limits("database-rate-limits")?;
         let share_max = self.memory_budget() / 2;
         if self.bytes("cache-bytes") > share_max {
             let reason =

@@ -8,16 +8,17 @@ use std::time::Duration;
 
 use strandline_engine::BATCH_LEN_MAX;
 use strandline_node::clock;
-use strandline_replication::cluster::DEFAULT_DATABASE;
-
-use super::{Connection, State, Step};
-use crate::config;
-use crate::replicaof::state::admission_flags;
-use crate::state::overload::{Account, Verdict};
 use strandline_redis::commands::{Command, Handler, Trait};
 use strandline_redis::encoding::head::PAYLOAD_LEN_MAX;
 use strandline_redis::error::{CommandError, DISK_FULL};
 use strandline_redis::resp::Args;
+use strandline_replication::cluster::DEFAULT_DATABASE;
+
+use super::{Connection, Step};
+use crate::commands::State;
+use crate::config;
+use crate::state::overload::{Account, Verdict};
+use crate::state::stores::replication::state::admission_flags;
 
 /// An upper bound on the overhead of one key in a write batch: two prefixes and two operation
 /// headers.

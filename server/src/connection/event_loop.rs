@@ -24,17 +24,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
+use strandline_node::{Completion, clock};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::task::{AbortHandle, LocalSet};
 
-use crate::commands::Server;
 use crate::connection::Connection;
 use crate::connection::mailbox::Mailbox;
 use crate::net::socket::Accepted;
+use crate::state::Server;
 use crate::state::client::Client;
-use strandline_node::Completion;
-use strandline_node::clock;
 
 /// A busy thread flushes its appends after this many turns. A turn handles a few dozen requests.
 const TURNS_MAX: u32 = 4;
@@ -143,9 +142,6 @@ impl EventLoop {
         inbox: Arc<Inbox>,
         completion_fd: Option<OwnedFd>,
     ) -> std::io::Result<()> {
-        server.standalone().inspect(|store| {
-            crate::runtime::host::attach(&server, store.redis(), store.database())
-        });
         let (parking, mailbox) = (server.clone(), inbox.mailbox.clone());
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()

@@ -15,12 +15,12 @@ use tokio::net::{TcpListener, UnixListener};
 
 use super::descriptors::clients_at_most;
 use super::event_loop::Inbox;
-use crate::commands::Server;
 use crate::config::Config;
 use crate::error::{Error, Result};
+use crate::net::addresses::{self, allows_open_access, is_reachable};
 use crate::net::socket::{Accepted, Address};
 use crate::net::tls::ClientTls;
-use crate::net::{addresses, is_public};
+use crate::state::Server;
 
 /// The pause after a failed accept. The usual cause is a lack of file descriptors, which lasts
 /// until connections close.
@@ -58,24 +58,6 @@ pub(crate) fn check(config: &Config) -> Result<()> {
     config.validate()?;
     check_protection(config)?;
     ClientTls::load(config).map(drop)
-}
-
-/// Returns whether the settings allow listening on a public address without a password.
-pub(crate) fn allows_open_access(config: &Config) -> bool {
-    config.is_on("insecure") || !config.is_on("protected-mode")
-}
-
-/// Returns whether other machines can connect to `address` without a client certificate.
-fn is_reachable(config: &Config, address: SocketAddr) -> bool {
-    let is_tls = address.port() != 0 && i64::from(address.port()) == config.number("tls-port");
-    let is_tls = is_tls || config.is_tls_only();
-    is_public(address.ip()) && !(is_tls && config.get("tls-auth-clients") == "yes")
-}
-
-/// Returns whether a running server depends on passwords to keep other machines out.
-pub(crate) fn is_exposed(server: &Server, config: &Config) -> bool {
-    let is_reachable = |address| is_reachable(config, address);
-    !allows_open_access(config) && server.addresses().into_iter().any(is_reachable)
 }
 
 /// Fails if clients on other machines could connect without any credentials.

@@ -36,31 +36,29 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use strandline_engine::{Error, View};
-
-use crate::cluster::forming::Challenge;
-use crate::commands::Server;
-use crate::commands::admin::{self, Next};
-use crate::commands::proxy::Proxy;
-use crate::connection::event_loop::Slot;
-use crate::connection::mailbox::Mailbox;
-use crate::net::socket;
-use crate::replicaof::state::admission_flags::READ_ONLY;
-use crate::state::auth;
-use crate::state::client::Client;
-use crate::state::overload::Gate;
-use crate::state::routing::Route;
-use crate::state::scripts::NO_SCRIPT;
-use batch::{Batch, Role};
-use io::yield_to_others;
 use strandline_node::clock::{self, Randomness};
 use strandline_node::{GroupId, LogId};
 use strandline_redis::commands::{BlockingRequest, Command, Handler, ReadHandler, Trait, table};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
-use strandline_redis::resp::{Args, Limits, Parsed, Parser, Protocol, Reply};
+use strandline_redis::resp::{Args, Limits, Parsed, Parser, Reply};
 use strandline_redis::session::OwnedArgs;
 use strandline_redis::slots::Closed;
 use strandline_redis::state::reader::{Lookups, Reader, Source};
+
+use crate::commands::admin::{self, Next};
+use crate::commands::{Context, ReplyMode, State};
+use crate::connection::event_loop::Slot;
+use crate::connection::mailbox::Mailbox;
+use crate::net::socket;
+use crate::state::client::Client;
+use crate::state::overload::Gate;
+use crate::state::routing::Route;
+use crate::state::scripts::NO_SCRIPT;
+use crate::state::stores::replication::state::admission_flags::READ_ONLY;
+use crate::state::{Server, audit};
+use batch::{Batch, Role};
+use io::yield_to_others;
 
 /// Replies are sent once they reach this size. The output buffer exceeds it by at most one reply.
 const OUTPUT_LEN_MAX: usize = 256 << 10;
@@ -73,60 +71,6 @@ const PAUSE_SLICE: Duration = Duration::from_millis(5);
 
 /// The interval at which a large read is tried again while other replies hold too much memory.
 const MEMORY_PAUSE: Duration = Duration::from_millis(250);
-
-/// Whether a client wants replies.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ReplyMode {
-    /// Send all replies.
-    #[default]
-    On,
-    /// Send no replies.
-    Off,
-    /// Skip the next reply.
-    SkipNext,
-}
-
-/// The settings that a client has chosen for its connection.
-#[derive(Debug, Default)]
-pub struct State {
-    /// The selected database.
-    pub database: usize,
-    /// The named database, and the store of the current command.
-    pub route: Route,
-    /// The RESP version.
-    pub protocol: Protocol,
-    /// The user that it has authenticated as.
-    pub login: auth::Login,
-    /// Set by `CLIENT REPLY`.
-    pub reply_mode: ReplyMode,
-    /// Whether `READONLY` has allowed bounded-stale reads.
-    pub reads_stale: bool,
-    /// The transaction and the subscriptions.
-    pub session: session::Session,
-    /// The proxy, for a client of `forward-port`.
-    pub proxy: Option<Box<Proxy>>,
-    /// Whether the client is connected to `sentinel-port`.
-    pub is_sentinel: bool,
-    /// The arguments of `AUTH` on a sharded node, which `CLUSTER MEET` presents to the other node.
-    pub(crate) credentials: Option<strandline_client::Login>,
-    /// Set between the two `HANDSHAKE` commands of another node.
-    pub(crate) challenge: Option<Challenge>,
-}
-
-impl State {
-    fn shows_shards(&self) -> bool {
-        self.route.is_sharded() && self.proxy.is_none()
-    }
-
-    /// Returns whether the reply to the current request must be dropped.
-    fn take_muting(&mut self) -> bool {
-        let is_muted = self.reply_mode != ReplyMode::On;
-        if self.reply_mode == ReplyMode::SkipNext {
-            self.reply_mode = ReplyMode::On;
-        }
-        is_muted
-    }
-}
 
 /// The way in which a connection treats a command outside a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -158,28 +102,6 @@ impl Lane {
             _ if command.has(Trait::Subscribes) => Self::Subscribe,
             _ => Self::Barrier,
         }
-    }
-}
-
-/// The state available to a connection or administration command.
-pub struct Context<'a> {
-    /// The state shared by all connections.
-    pub server: &'a Server,
-    /// The client's entry in the registry.
-    pub client: &'a Client,
-    /// The connection's settings.
-    pub state: &'a mut State,
-}
-
-impl Context<'_> {
-    /// Returns whether the client sees a Redis Cluster, and not what looks like a single server.
-    pub fn shows_shards(&self) -> bool {
-        self.state.shows_shards()
-    }
-
-    /// Returns whether the client sees a single server that consists of several nodes.
-    pub fn covers_all_nodes(&self) -> bool {
-        self.server.node().is_some() && !self.shows_shards()
     }
 }
 
@@ -641,10 +563,10 @@ impl Connection {
     /// Logs the current request if it is destructive or administrative.
     fn audit(&self, place: usize) {
         let command = &table::COMMANDS[place];
-        if admin::audit::may_log(command) {
+        if audit::may_log(command) {
             let sender = Some((&*self.client, self.state.route.database()));
             let args = self.parser.args(&self.input[self.taken..]);
-            admin::audit::log(&self.server, sender, command, args);
+            audit::log(&self.server, sender, command, args);
         }
     }
 

@@ -18,6 +18,7 @@ use super::batch::Role;
 use super::session::blocking::Wait;
 use super::waiting::UNCONFIRMED;
 use super::{Connection, OUTPUT_LEN_MAX, Step};
+use crate::state::routing::UNKNOWN;
 use crate::state::scripts::NO_SCRIPT;
 use crate::state::server::PERMIT_LEN;
 
@@ -32,10 +33,6 @@ const FULL_RETRIES_MAX: u32 = 3;
 
 /// The pause before a request that was refused during an election is made again.
 pub(super) const ELECTION_PAUSE: Duration = Duration::from_millis(5);
-
-/// The reply to a write whose outcome is unknown. Client libraries do not retry on this code.
-pub(crate) const UNKNOWN: &str =
-    "UNKNOWN the outcome of this write is not known: read before writing again";
 
 const BUSY: &str = "BUSY the leader is running a slow script or command; the command was not \
                     executed. SCRIPT KILL on the leader stops a script.";

@@ -27,9 +27,9 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::Connection;
 use super::io::write_all;
-use crate::replicaof::state::random_id;
 use crate::state::Store;
 use crate::state::routing::{NO_REPLICA, Need};
+use crate::state::stores::replication::state::random_id;
 
 /// Each stream holds old files of the store, and a thread while it reads them.
 static STREAMS: Semaphore = Semaphore::const_new(16);

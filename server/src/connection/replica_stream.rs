@@ -8,19 +8,18 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_engine::{Checkpoint, Db, Index};
+use strandline_node::clock;
+use strandline_redis::resp::Reply;
+use strandline_redis::session::ReplicaFeed;
+use strandline_replication::FileOffer;
 use strandline_wal::Lsn;
 use tokio::io::AsyncReadExt;
 
 use super::Connection;
 use super::io::write_all;
-use crate::commands::Server;
 use crate::replicaof::frame::{self, Frame};
-use crate::replicaof::replicas::{Replicas, Request};
-use crate::state::Store;
-use strandline_node::clock;
-use strandline_redis::resp::Reply;
-use strandline_redis::session::ReplicaFeed;
-use strandline_replication::FileOffer;
+use crate::state::stores::replication::replicas::{Replicas, Request};
+use crate::state::{Server, Store};
 
 /// The longest interval between frames.
 const HEARTBEAT: Duration = Duration::from_secs(1);

@@ -10,18 +10,16 @@
 //! and an overloaded node still answers its probes.
 
 pub mod alerts;
-pub mod history;
 pub mod http;
 mod mode;
 pub mod status;
 mod watcher;
 
-use std::collections::HashMap;
 use std::net::TcpListener;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::ThreadId;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
+use strandline_node::clock;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::MissedTickBehavior;
@@ -31,56 +29,16 @@ use crate::error;
 use crate::net::tls::ClientTls;
 use crate::state::Server;
 use crate::state::events::{Event, Mode, Record};
+use crate::state::stats::Certificate;
+use crate::state::stats::history::Totals;
 use alerts::Channel;
-use history::{History, Totals};
-use status::{Certificate, Snapshot, exchange};
-use strandline_node::clock;
+use status::{Snapshot, exchange};
 use watcher::Watcher;
 
 /// The interval between two looks at the node.
 const TICK: Duration = Duration::from_millis(250);
 /// The certificate files are read once in this many ticks.
 const CERTIFICATE_TICKS: u64 = 40;
-/// A connection thread that has not run for this long is stuck.
-const STUCK_AFTER: Duration = Duration::from_secs(60);
-
-/// The observations that the monitor thread shares with the others.
-#[derive(Debug, Default)]
-pub struct Monitor {
-    /// Delivered and dropped alerts.
-    pub alerts: alerts::Counters,
-    observed: Mutex<Observed>,
-}
-
-#[derive(Debug, Default)]
-struct Observed {
-    /// The mode and its cause.
-    mode: (Mode, String),
-    history: History,
-    certificates: Vec<Certificate>,
-    /// When each connection thread last ran.
-    heartbeats: HashMap<ThreadId, Instant>,
-}
-
-impl Monitor {
-    /// Returns the node's mode, and its cause unless it is normal.
-    pub fn mode(&self) -> (Mode, String) {
-        self.observed().mode.clone()
-    }
-
-    /// Records that the calling connection thread is running. Call it about once a second.
-    pub fn heartbeat(&self) {
-        self.observed().heartbeats.insert(std::thread::current().id(), Instant::now());
-    }
-
-    fn is_stuck(&self) -> bool {
-        self.observed().heartbeats.values().any(|beat| beat.elapsed() > STUCK_AFTER)
-    }
-
-    fn observed(&self) -> MutexGuard<'_, Observed> {
-        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 /// The resources of the monitor thread.
 #[derive(Debug)]

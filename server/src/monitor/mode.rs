@@ -1,9 +1,9 @@
 //! Derives a node's [`Mode`] from its state. The mode only reports: the causes act by themselves.
 
 use super::status::Snapshot;
-use crate::replicaof::state::admission_flags::NO_REPLICAS;
 use crate::state::Server;
 use crate::state::events::Mode;
+use crate::state::stores::replication::state::admission_flags::NO_REPLICAS;
 
 /// A mode other than shedding is adopted after this many ticks, so that an election is not
 /// reported.

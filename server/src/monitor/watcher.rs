@@ -168,6 +168,7 @@ mod tests {
     use super::*;
     use crate::monitor::status::*;
     use crate::state::events::Events;
+    use crate::state::stats::Certificate;
 
     /// Five nodes that share their events at once.
     struct Cluster {

@@ -125,6 +125,18 @@ pub fn peer_address(config: &Config, advertised: &str) -> Result<SocketAddr> {
     }
 }
 
+/// Returns whether the settings allow listening on a public address without a password.
+pub(crate) fn allows_open_access(config: &Config) -> bool {
+    config.is_on("insecure") || !config.is_on("protected-mode")
+}
+
+/// Returns whether other machines can connect to `address` without a client certificate.
+pub(crate) fn is_reachable(config: &Config, address: SocketAddr) -> bool {
+    let is_tls = address.port() != 0 && i64::from(address.port()) == config.number("tls-port");
+    let is_tls = is_tls || config.is_tls_only();
+    is_public(address.ip()) && !(is_tls && config.get("tls-auth-clients") == "yes")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

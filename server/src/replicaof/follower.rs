@@ -14,17 +14,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use strandline_engine::{Durability, Entry, EntryKind, Error, Index};
+use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_replication::group::ROUND;
 
 use super::frame::{self, Frame};
-use super::full_sync::{self, Incoming};
-use super::link_state::LinkState;
-use super::state::Assignment;
-use super::timeline::{Relation, TimelineHistory};
 use super::upstream::{self, Hello, Upstream};
 use crate::config::Target;
 use crate::state::Server;
-use strandline_redis::encoding::databases::DATABASE_COUNT;
+use crate::state::stores::replication::full_sync::{self, Incoming};
+use crate::state::stores::replication::link_state::LinkState;
+use crate::state::stores::replication::state::Assignment;
+use crate::state::stores::replication::timeline::{Relation, TimelineHistory};
 
 /// The first pause before reconnecting. It is short so that a restarted primary is found quickly.
 const PAUSE_MIN: Duration = Duration::from_millis(20);

@@ -15,31 +15,20 @@
 //!      ---- acknowledgements -------------------->  used by WAIT, INFO and log retention
 //! ```
 //!
-//! Logs are compared by their [`timeline`] history. A node whose log is not a prefix of the
+//! Logs are compared by their history of timelines. A node whose log is not a prefix of the
 //! primary's refuses to follow and keeps serving reads, until it is given
 //! `REPLICAOF host port DISCARD`.
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`state`], [`state_file`] | this node's role and history, in memory and on disk |
 //! | [`role_change`] | `REPLICAOF` and `FAILOVER` |
-//! | [`follower`], [`upstream`], [`full_sync`] | the replica's side |
-//! | [`replicas`] | the primary's list of replicas |
+//! | [`follower`], [`upstream`] | the replica's side |
 //! | [`frame`] | the wire format |
+//!
+//! The role, the history and the list of replicas belong to the store, and are in
+//! [`replication`](crate::state::stores::replication).
 
 pub mod follower;
 pub mod frame;
-pub mod full_sync;
-pub mod link_state;
-pub mod ownership;
-pub mod replicas;
 pub mod role_change;
-pub mod state;
-pub mod state_file;
-#[cfg(test)]
-mod tests;
-pub mod timeline;
 pub mod upstream;
-
-pub use state::ReplicationState;
-pub use timeline::{Relation, TimelineHistory};

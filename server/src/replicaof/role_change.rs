@@ -13,13 +13,13 @@ use strandline_engine::Index;
 use tokio::sync::oneshot;
 
 use super::follower::{self, FollowError};
-use super::link_state::LinkState;
-use super::replicas::ReplicaInfo;
-use super::state::admission_flags;
-use super::timeline::Relation;
 use super::upstream::{Error, Hello, Upstream};
 use crate::config::Target;
 use crate::state::Server;
+use crate::state::stores::replication::link_state::LinkState;
+use crate::state::stores::replication::replicas::ReplicaInfo;
+use crate::state::stores::replication::state::admission_flags;
+use crate::state::stores::replication::timeline::Relation;
 
 /// A requested change of role.
 #[derive(Clone, Debug, PartialEq, Eq)]

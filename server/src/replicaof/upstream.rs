@@ -11,9 +11,8 @@ use strandline_client::{ConnectError, Connection, Login, Options, Reply};
 use strandline_engine::Index;
 
 use super::frame::{self, Frame};
-use super::timeline::TimelineHistory;
-use crate::config::Config;
-use crate::config::Target;
+use crate::config::{Config, Target};
+use crate::state::stores::replication::timeline::TimelineHistory;
 
 /// The timeout for connecting.
 const CONNECT_MAX: Duration = Duration::from_secs(2);

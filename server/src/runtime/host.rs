@@ -10,9 +10,9 @@ use strandline_redis::executor::machine::Shared;
 use strandline_redis::executor::{Calls, Executed, Host, Sender};
 use strandline_redis::resp::{Args, Reply};
 
-use crate::commands::Server;
 use crate::commands::admin::{Audience, describe_commands, info_text};
 use crate::connection::admission;
+use crate::state::Server;
 
 const SHUTTING_DOWN: &str = "TRYAGAIN this node is shutting down; the command was not executed";
 

@@ -15,15 +15,14 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use strandline_engine::{Db, Index, Result};
+use strandline_node::clock;
 use strandline_redis::executor::expiry::ActiveExpiry;
 use strandline_wal::Space;
 
-use crate::commands::Server;
-use crate::replicaof::replicas::LogEnd;
 use crate::runtime::caches::CacheWatch;
 use crate::runtime::watch::Watch;
-use crate::state::Store;
-use strandline_node::clock;
+use crate::state::stores::replication::replicas::LogEnd;
+use crate::state::{Server, Store};
 
 /// The interval between checks. Expired keys are hidden at once; deleting them only frees space.
 const PERIOD: Duration = Duration::from_millis(100);

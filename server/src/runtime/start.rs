@@ -15,20 +15,17 @@ use strandline_node::{GroupOptions, NodeList, NodeOptions};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE};
 use strandline_wal::disk::SyncMethod;
 
-use crate::cluster::credentials;
-use crate::cluster::forming::{self, Forming};
-use crate::commands::Server;
+use crate::cluster::{credentials, forming};
 use crate::config::Config;
 use crate::connection::event_loop::{EventLoop, Inbox};
 use crate::connection::listener::{self, Listener};
 use crate::error::{Error, Result};
-use crate::monitor;
-use crate::net;
 use crate::replicaof::follower;
-use crate::replicaof::ownership;
 use crate::runtime::{housekeeping, member};
-use crate::state::Store;
-use crate::state::Stores;
+use crate::state::cluster::Forming;
+use crate::state::stores::ownership;
+use crate::state::{Server, Store, Stores};
+use crate::{monitor, net};
 
 /// A running node.
 #[derive(Debug)]
@@ -60,7 +57,8 @@ fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
     let Some(member) = node_options(&config)? else {
         if config.is_meeting() {
             ownership::refuse_restored_directory(Path::new(config.get("dir")))?;
-            let (listeners, state) = (bind(&config, listeners)?, Forming::open(&config)?);
+            let (listeners, state) =
+                (bind(&config, listeners)?, Forming::open(&config, member::attach)?);
             let server = Server::with_stores(Stores::default(), config);
             server.set_forming(state);
             return serve(server, listeners, forming::resume);
@@ -262,6 +260,9 @@ impl Node {
     ) -> std::io::Result<()> {
         let thread = std::thread::Builder::new().name("monitor".into());
         self.serving.push(thread.spawn(monitor.attach(self.server.clone()))?);
+        if let Some(store) = self.server.standalone() {
+            super::host::attach(&self.server, store.redis(), store.database());
+        }
         let inboxes: Vec<Arc<Inbox>> = (0..threads).map(|_| Arc::default()).collect();
         for (number, inbox) in inboxes.iter().enumerate() {
             let (server, inbox) = (self.server.clone(), inbox.clone());

@@ -2,10 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
+use strandline_node::ClusterStatus;
 use strandline_replication::{MemberRole, PeerStatus};
 
-use crate::commands::Server;
-use strandline_node::ClusterStatus;
+use crate::state::Server;
 
 /// The state that is kept between checks.
 #[derive(Debug, Default)]

@@ -22,7 +22,6 @@ use strandline_redis::executor::machine::Shared;
 use strandline_redis::resp::Args;
 
 use super::client::{Client, Clients};
-use crate::commands::Context;
 use crate::config::{Config, ConfigError};
 
 /// The number of bytes of a key, channel or user name that the ACL log keeps.
@@ -262,7 +261,7 @@ impl Users {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn record(&self, reason: &'static str, object: &[u8], user: &[u8], client: &Client) {
+    pub(crate) fn record(&self, reason: &'static str, object: &[u8], user: &[u8], client: &Client) {
         let [object, user] = [object, user].map(|bytes| &bytes[..bytes.len().min(LOGGED_LEN_MAX)]);
         let (len_max, client) = (self.local().log_len_max, client.line(None));
         let mut log = self.log();
@@ -372,42 +371,10 @@ impl Login {
         self.set(user, client);
     }
 
-    fn set(&mut self, user: Option<Arc<User>>, client: &Client) {
+    pub(crate) fn set(&mut self, user: Option<Arc<User>>, client: &Client) {
         self.description.take();
         client.is_known.store(user.is_some(), Ordering::Relaxed);
         client.identity().user.clone_from(&user);
         self.user = user;
-    }
-}
-
-impl Context<'_> {
-    /// Authenticates the connection as the user `name`. `user@database` also selects a named
-    /// database, which is the only way for most clients to choose one. A failure changes nothing.
-    pub(crate) fn log_in(&mut self, name: &[u8], password: &[u8]) -> Result<(), CommandError> {
-        let users = &self.server.users;
-        let login = std::str::from_utf8(name).ok().map(|name| users.split_login(name));
-        let user = login.and_then(|(name, _)| users.get(name));
-        let Some(user) = user.filter(|user| user.accepts(password)) else {
-            users.record("auth", b"AUTH", name, self.client);
-            let text = "WRONGPASS invalid username-password pair or user is disabled.";
-            return Err(CommandError::other(text));
-        };
-        if let Some((_, Some(database))) = login {
-            self.select_named(database)?;
-        }
-        self.state.login.set(Some(user), self.client);
-        self.state.proxy.iter_mut().for_each(|proxy| proxy.log_in(name, password));
-        if self.server.is_sharded(strandline_replication::cluster::DEFAULT_DATABASE) {
-            let (user, password) = (Some(name.to_vec()), password.to_vec());
-            self.state.credentials = Some(strandline_client::Login { user, password });
-        }
-        Ok(())
-    }
-
-    /// Returns the connection to the state of a new one, for `RESET`.
-    pub(crate) fn log_out(&mut self) {
-        self.state.login.set(self.server.users.anonymous(), self.client);
-        self.state.proxy.iter_mut().for_each(|proxy| **proxy = Default::default());
-        self.state.credentials = None;
     }
 }

@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tokio::task::AbortHandle;
-
-use crate::connection::session::tracking;
-use crate::net::socket::Address;
 use strandline_node::clock;
 use strandline_redis::acl::{DEFAULT_USER, User};
 use strandline_redis::resp::Args;
 use strandline_redis::session::{Inbox, Waiter};
+use tokio::task::AbortHandle;
+
+use crate::net::socket::Address;
 
 /// The names that a client has set for itself.
 #[derive(Clone, Debug, Default)]
@@ -43,7 +42,7 @@ pub struct Activity {
     /// Whether it has run `MONITOR`.
     pub is_monitor: bool,
     /// Set while it has tracking turned on.
-    pub tracking: Option<tracking::Options>,
+    pub tracking: Option<TrackingOptions>,
     /// Set while it is blocked.
     pub waiter: Option<Arc<Waiter>>,
 }
@@ -165,7 +164,7 @@ impl Client {
         let [channels, patterns, shards] = activity.subscriptions;
         let queued = activity.queued.map_or("-1".into(), |count| count.to_string());
         let unsent = self.unsent_len.load(Ordering::Relaxed);
-        let redirect = tracking::redirection(activity.tracking);
+        let redirect = redirection(activity.tracking);
         let seconds = |since_ms: u64| now_ms.saturating_sub(since_ms) / 1000;
         format!(
             "id={} addr={} laddr={} fd=0 name={} age={} idle={} flags={} db={} sub={channels} \
@@ -268,4 +267,23 @@ impl Clients {
 /// Ignores poisoning, because no panic can leave the guarded data inconsistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The options of `CLIENT TRACKING ON`, other than the prefixes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TrackingOptions {
+    /// The id of the client that receives the invalidations, if it is another one.
+    pub redirect: Option<u64>,
+    /// Set by `BCAST`.
+    pub is_broadcast: bool,
+    /// Whether the client of `redirect` has been found to be gone.
+    pub is_broken: bool,
+    pub(crate) is_opt_in: bool,
+    pub(crate) is_opt_out: bool,
+    pub(crate) ignores_own: bool,
+}
+
+/// Returns the reply to `CLIENT GETREDIR` for a client with these options.
+pub(crate) fn redirection(options: Option<TrackingOptions>) -> i64 {
+    options.map_or(-1, |options| options.redirect.map_or(0, u64::cast_signed))
 }

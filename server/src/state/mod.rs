@@ -1,7 +1,10 @@
 //! The state that all parts of a server share.
 
+pub(crate) mod audit;
 pub mod auth;
+pub mod backups;
 pub mod client;
+pub mod cluster;
 pub mod events;
 pub mod overload;
 pub mod routing;
@@ -9,7 +12,7 @@ pub mod scripts;
 pub mod server;
 pub mod shutdown;
 pub mod stats;
-mod stores;
+pub mod stores;
 
 pub use server::Server;
 pub use stores::{Store, Stores};

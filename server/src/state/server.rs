@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, Weak
 use std::time::{Duration, Instant};
 
 use strandline_engine::Durability;
+use strandline_node::clock::{self, Randomness};
 use strandline_node::{GroupId, Node};
 use strandline_redis::commands::table::COMMANDS;
 use strandline_redis::executor::{Executed, Sender};
@@ -14,28 +15,22 @@ use strandline_redis::session::{Broker, NotifyFlags};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use tokio::sync::Semaphore;
 
-use crate::cluster::forming::Forming;
-use crate::cluster::moves::Moves;
-use crate::commands::cluster::Hints;
-use crate::config::Target;
-use crate::config::{Config, ConfigError, Origin, OutputLimits};
-use crate::connection::listener;
-use crate::monitor::Monitor;
-use crate::replicaof::link_state::LinkState;
-use crate::replicaof::state::admission_flags;
-use crate::state::Store;
-use crate::state::Stores;
+use crate::config::{Config, ConfigError, Origin, OutputLimits, Target};
+use crate::net::addresses::{allows_open_access, is_reachable};
 use crate::state::auth::{self, Users};
 use crate::state::client::Clients;
+use crate::state::cluster::{Forming, Hints, Moves};
 use crate::state::events::Events;
 use crate::state::overload::{ClientMemory, Overload};
 use crate::state::routing::Routing;
 use crate::state::routing::peers::Peers;
 use crate::state::scripts::Scripts;
 use crate::state::shutdown::Shutdown;
-use crate::state::stats::{SlowCommand, SlowLog, Stats};
+use crate::state::stats::{Monitor, SlowCommand, SlowLog, Stats};
 use crate::state::stores::read_failures::ReadFailures;
-use strandline_node::clock::{self, Randomness};
+use crate::state::stores::replication::link_state::LinkState;
+use crate::state::stores::replication::state::admission_flags;
+use crate::state::{Store, Stores};
 
 /// The bytes that one permit of [`Server::in_flight`] represents.
 pub const PERMIT_LEN: usize = 1024;
@@ -130,11 +125,11 @@ pub struct Server {
     /// The script cache.
     pub scripts: Scripts,
     /// The scheduled and requested backups.
-    pub backups: crate::backup::Backups,
+    pub backups: crate::state::backups::Backups,
     /// The circuit breakers of the proxy.
-    pub proxy_breakers: crate::commands::proxy::Breakers,
+    pub proxy_breakers: crate::state::routing::Breakers,
     /// The changes that this node follows for its tracking clients.
-    pub feeds: crate::cluster::feeds::FeedRegistry,
+    pub feeds: crate::state::cluster::FeedRegistry,
     /// The connected clients.
     pub clients: Clients,
     /// The memory that their unsent replies hold.
@@ -195,7 +190,7 @@ impl Server {
             config: RwLock::new(config),
             live: Live::default(),
             scripts: Scripts::default(),
-            backups: crate::backup::Backups::default(),
+            backups: crate::state::backups::Backups::default(),
             proxy_breakers: Default::default(),
             feeds: Default::default(),
             clients: Clients::default(),
@@ -510,13 +505,19 @@ impl Server {
     /// Rejects a new `requirepass` that would have no effect or would leave the server open.
     fn check_requirepass(&self, config: &Config) -> Result<(), ConfigError> {
         let reason = if config.get("requirepass").is_empty() {
-            (listener::is_exposed(self, config) && auth::allows_anonymous(config)?)
+            (self.is_exposed(config) && auth::allows_anonymous(config)?)
                 .then_some("other machines can connect: to allow that, set protected-mode no first")
         } else {
             let reason = "the user default has its own passwords: change them with ACL SETUSER";
             self.users.overrides_requirepass().then_some(reason)
         };
         reason.map_or(Ok(()), |reason| Err(config.invalid("requirepass", reason)))
+    }
+
+    /// Returns whether this server depends on passwords to keep other machines out.
+    pub(crate) fn is_exposed(&self, config: &Config) -> bool {
+        let is_reachable = |address| is_reachable(config, address);
+        !allows_open_access(config) && self.addresses().into_iter().any(is_reachable)
     }
 
     /// Whether clients must authenticate.
@@ -532,7 +533,7 @@ impl Server {
 
         // As in Redis, a script is reported as slow, but not the commands that it calls.
         if sender == Sender::Script {
-            crate::commands::admin::audit::log(self, None, &COMMANDS[place], args);
+            crate::state::audit::log(self, None, &COMMANDS[place], args);
             return;
         }
         error.inspect(|error| self.stats.count_error(&error.to_string()));

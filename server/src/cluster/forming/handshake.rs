@@ -16,9 +16,8 @@ use strandline_node::Secret;
 use strandline_redis::resp::{Args, Reply};
 use strandline_replication::cluster::{NodeEntry, SlotSet};
 
-use super::file::Member;
-use super::random_hex;
 use crate::config::Config;
+use crate::state::cluster::membership_file::{Member, random_hex};
 
 const VERSION: &[u8] = b"1";
 const NONCE_LEN: usize = 16;

@@ -8,16 +8,14 @@
 //!   for admission.
 //! - It **joins** by asking a member to add it, with its slots, to the cluster map.
 //!
-//! Either way it saves its place in a [file] first, and then opens its [`Node`]. Two clusters are
+//! Either way it saves its place in a file first, and then opens its [`Node`]. Two clusters are
 //! never merged, so no data can be lost by meeting.
 
-pub(crate) mod file;
 mod handshake;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
-use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use strandline_client::Login;
@@ -30,22 +28,20 @@ use strandline_replication::cluster::{
     ClusterMap, DEFAULT_DATABASE, MapChange, NodeEntry, RoleChange, SlotSet,
 };
 
-use self::file::{Member, Membership, MembershipFile};
-pub(crate) use self::handshake::Challenge;
 use self::handshake::{Request, Response};
 use super::credentials;
-use crate::commands::Context;
 use crate::config::{Config, split_address};
 use crate::error;
-use crate::net;
-use crate::net::is_public;
-use crate::runtime::member;
-use crate::state::Server;
+use crate::net::{self, is_public};
+use crate::state::client::Client;
+use crate::state::cluster::Forming;
+use crate::state::cluster::membership_file::{Member, Membership, NAME_LEN};
+use crate::state::{Server, auth};
+
+pub(crate) use self::handshake::Challenge;
 
 /// As in Redis, the peer port is this much higher than the client port by default.
 const PEER_PORT_OFFSET: i64 = 10_000;
-/// The number of random bytes in the name of a node.
-const NAME_LEN: usize = 20;
 /// How long `CLUSTER MEET` keeps trying while one of the nodes is busy with another one.
 const BUSY_MAX: Duration = Duration::from_secs(30);
 
@@ -59,55 +55,10 @@ const NEEDS_CERTIFICATES: &str =
 /// The reason for a failure, without an error code.
 type Result<T = ()> = std::result::Result<T, String>;
 
-/// The state of a node that gets its node id from `CLUSTER MEET`.
-#[derive(Debug)]
-pub(crate) struct Forming {
-    file: MembershipFile,
-    membership: Mutex<Membership>,
-    /// Held while the membership is being changed.
-    pub(crate) turn: tokio::sync::Mutex<()>,
-}
-
-impl Forming {
-    /// Reads or creates the state in the node's directory.
-    pub(crate) fn open(config: &Config) -> error::Result<Forming> {
-        let dir = Path::new(config.get("dir"));
-        let (file, membership) = MembershipFile::open(dir)
-            .map_err(|source| error::Error::Membership { dir: dir.to_owned(), source })?;
-        Ok(Forming { file, membership: Mutex::new(membership), turn: Default::default() })
-    }
-
-    /// Releases the directory when the server has stopped.
-    pub(crate) fn close(&self) {
-        self.file.unlock();
-    }
-
-    /// Returns a copy of the state.
-    pub(crate) fn get(&self) -> Membership {
-        self.membership.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// Changes the state durably. The caller holds [`turn`](Self::turn).
-    pub(crate) fn change(&self, change: impl FnOnce(&mut Membership)) -> Result {
-        let mut membership = self.get();
-        change(&mut membership);
-        self.file.save(&membership).map_err(|error| format!("cannot save the change: {error}"))?;
-        *self.membership.lock().unwrap_or_else(PoisonError::into_inner) = membership;
-        Ok(())
-    }
-}
-
-/// Returns `len` unpredictable bytes in hexadecimal.
-fn random_hex(len: usize) -> String {
-    let mut bytes = vec![0; len];
-    rustix::rand::getrandom(&mut bytes[..], rustix::rand::GetRandomFlags::empty())
-        .expect("a short request for random bytes does not fail");
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// Opens the node of a server that has founded or joined a cluster. It does nothing otherwise.
 pub(crate) fn resume(server: &Arc<Server>) -> error::Result<()> {
-    let Some(membership) = server.forming().map(Forming::get) else { return Ok(()) };
+    let Some(forming) = server.forming() else { return Ok(()) };
+    let membership = forming.get();
     let Some(member) = &membership.member else { return Ok(()) };
     let config = server.config().clone();
     if fixed_id(&config).is_some_and(|id| id != member.node) {
@@ -140,7 +91,7 @@ pub(crate) fn resume(server: &Arc<Server>) -> error::Result<()> {
              cluster add {own}` on another node"
         );
     }
-    member::attach(server, node)
+    (forming.attach)(server, node)
 }
 
 fn founding_map(config: &Config, nodes: &NodeList, membership: &Membership) -> ClusterMap {
@@ -379,36 +330,45 @@ fn local_ip(server: &Server, other: SocketAddr) -> Result<IpAddr> {
     Ok(similar.filter(|_| !is_bound).unwrap_or(routed))
 }
 
+/// The connection on which another node has sent `HANDSHAKE`.
+pub(crate) struct Caller<'a> {
+    pub(crate) client: &'a Client,
+    pub(crate) login: &'a auth::Login,
+    /// The arguments of its `AUTH`.
+    pub(crate) credentials: Option<Login>,
+    /// Set between its two `HANDSHAKE` commands.
+    pub(crate) challenge: &'a mut Option<Challenge>,
+}
+
 /// `HANDSHAKE`, which another node sends while it executes `CLUSTER MEET`.
 pub(crate) async fn handshake(
     server: &Arc<Server>,
-    context: &mut Context<'_>,
+    caller: Caller<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
     if !server.is_sharded(DEFAULT_DATABASE) {
         return Err("it has cluster support disabled; start it with --cluster-enabled yes".into());
     }
-    let Some(challenge) = context.state.challenge.take() else {
-        context.state.challenge = Some(Challenge::begin(args, reply)?);
+    let Some(challenge) = caller.challenge.take() else {
+        *caller.challenge = Some(Challenge::begin(args, reply)?);
         return Ok(());
     };
     let secret = secret(server)?;
-    if secret.is_none() && is_public(context.client.address.ip()) {
+    if secret.is_none() && is_public(caller.client.address.ip()) {
         return Err(NEEDS_SECRET.into());
     }
-    if secret.is_none() && !may_meet(context) {
+    if secret.is_none() && !may_meet(caller.login) {
         return Err(NEEDS_LOGIN.into());
     }
     let response = match challenge.open(secret.as_ref(), args)? {
         Request::Describe => describe(server),
         Request::Admit { id, entry, slots } => {
-            admit(server, context.client.local_address.ip(), id.map(NodeId), *entry, slots).await
+            admit(server, caller.client.local_address.ip(), id.map(NodeId), *entry, slots).await
         }
         // If it has joined another cluster meanwhile, meeting reports that.
         Request::Invite { address } => {
-            let login = context.state.credentials.clone();
-            meet(server, address, login).await.map(|_| Response::Joined)
+            meet(server, address, caller.credentials).await.map(|_| Response::Joined)
         }
     };
     challenge.answer(secret.as_ref(), &response.unwrap_or_else(Response::Refused), reply);
@@ -416,11 +376,10 @@ pub(crate) async fn handshake(
 }
 
 /// Returns whether the caller has logged in as a user that could send `CLUSTER MEET` itself.
-fn may_meet(context: &Context<'_>) -> bool {
+fn may_meet(login: &auth::Login) -> bool {
     let cluster = table::COMMANDS.iter().find(|command| command.name == "cluster");
     let cluster = cluster.expect("CLUSTER is in the table");
     let args = OwnedArgs::new([&b"cluster"[..], b"meet"]);
-    let login = &context.state.login;
     table::client_name(cluster).is_some()
         && login.is_authenticated()
         && login.check(cluster, args.args(), 0).is_ok()

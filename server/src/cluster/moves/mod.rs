@@ -7,48 +7,19 @@
 pub(crate) mod command;
 mod driver;
 
-use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use strandline_node::{GroupId, Node};
-use strandline_redis::moves::Progress;
 use strandline_replication::cluster::{
     ClusterMap, Database, MapChange, MoveIntent, SlotMove, SlotSet,
 };
 
+use crate::state::Server;
+
 pub use command::parse_slots;
 pub(crate) use driver::start;
-
-use crate::state::Server;
 
 /// The most data that a group may have promised and not yet moved before clients have to wait. A
 /// tool that promises one slot after another therefore ends shortly before the last move does.
 const PROMISED_BYTES_MAX: u64 = 4 << 20;
-
-/// The moves that this node is carrying out.
-#[derive(Debug, Default)]
-pub struct Moves {
-    /// For each source, the id and the progress of its move.
-    running: Mutex<BTreeMap<GroupId, (u64, Progress)>>,
-}
-
-impl Moves {
-    /// Returns the progress of each move, by its id.
-    pub fn progress(&self) -> BTreeMap<u64, Progress> {
-        self.running().values().copied().collect()
-    }
-
-    fn report(&self, source: GroupId, progress: Option<(u64, Progress)>) {
-        match progress {
-            Some(progress) => self.running().insert(source, progress),
-            None => self.running().remove(&source),
-        };
-    }
-
-    fn running(&self) -> MutexGuard<'_, BTreeMap<GroupId, (u64, Progress)>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 /// Moves slots of a database to the group `to`, and waits until that is done. Dropping the future
 /// does not cancel the move.

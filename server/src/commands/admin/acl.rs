@@ -9,8 +9,7 @@ use strandline_redis::resp::{Args, Reply};
 use super::object::{help, subcommand_arity, unknown_subcommand};
 use super::{Next, numbers};
 use crate::commands::Context;
-use crate::commands::Server;
-use crate::connection::listener;
+use crate::state::Server;
 use crate::state::auth::{self, Users};
 
 type Result<T = Next> = std::result::Result<T, CommandError>;
@@ -218,7 +217,7 @@ fn load(server: &Server) -> Result<()> {
     if config.path("aclfile").is_none() {
         return Err(error("This server is not configured to use an ACL file: set aclfile"));
     }
-    if auth::allows_anonymous(&config).map_err(error)? && listener::is_exposed(server, &config) {
+    if auth::allows_anonymous(&config).map_err(error)? && server.is_exposed(&config) {
         return Err(error("this file would let other machines connect without a password"));
     }
     server.users.load_file(&config).map_err(error)

@@ -3,16 +3,17 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::object::{help, subcommand_arity, unknown_subcommand};
-use super::{Next, numbers};
-use crate::commands::{Context, ReplyMode};
-use crate::connection::session::tracking;
-use crate::net::socket::Address;
-use crate::state::client::Client;
 use strandline_node::clock;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::Interrupt;
+
+use super::object::{help, subcommand_arity, unknown_subcommand};
+use super::{Next, numbers};
+use crate::commands::session::tracking;
+use crate::commands::{Context, ReplyMode};
+use crate::net::socket::Address;
+use crate::state::client::{Client, redirection};
 
 type Result<T = Next> = std::result::Result<T, Failure>;
 
@@ -70,9 +71,7 @@ pub(super) fn client(
         ("tracking", 3..) => return tracking::tracking(connection, args, reply),
         ("caching", 3) => tracking::caching(connection, args).map(|()| reply.ok())?,
         ("trackinginfo", 2) => tracking::describe(connection, reply),
-        ("getredir", 2) => {
-            reply.integer(tracking::redirection(connection.client.activity().tracking))
-        }
+        ("getredir", 2) => reply.integer(redirection(connection.client.activity().tracking)),
         ("help", 2) => help(reply, HELP),
         (
             "id" | "info" | "setname" | "getname" | "setinfo" | "kill" | "pause" | "unpause"

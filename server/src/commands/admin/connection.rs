@@ -2,12 +2,13 @@
 
 use std::sync::atomic::Ordering;
 
-use super::{Next, numbers};
-use crate::commands::Server;
-use crate::commands::{Context, ReplyMode};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_replication::cluster::DEFAULT_DATABASE;
+
+use super::{Next, numbers};
+use crate::commands::{Context, ReplyMode};
+use crate::state::Server;
 
 /// The Redis version whose commands and replies this server implements.
 pub(super) const REDIS_VERSION: &str = "7.4.0";

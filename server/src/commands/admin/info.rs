@@ -3,22 +3,20 @@
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
 
-use super::connection::REDIS_VERSION;
-use super::table::COMMANDS;
-use super::{Next, replication};
-use strandline_wal::Space;
-
-use crate::commands::Context;
-use crate::commands::Server;
-use crate::state::Store;
-use crate::state::stats::figures::{self, CLIENTS, COUNTERS, Figures, MEMORY};
+use Section::{Keyspace, OfClient, OfServer};
 use strandline_node::clock;
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::Topic;
+use strandline_wal::Space;
 
-use Section::{Keyspace, OfClient, OfServer};
+use super::connection::REDIS_VERSION;
+use super::table::COMMANDS;
+use super::{Next, replication};
+use crate::commands::Context;
+use crate::state::stats::figures::{self, CLIENTS, COUNTERS, Figures, MEMORY};
+use crate::state::{Server, Store};
 
 /// The client that asks, as far as the description of the server depends on it.
 #[derive(Clone, Copy)]
@@ -200,7 +198,7 @@ fn scrubbing(server: &Server, out: &mut String) -> std::fmt::Result {
 fn backups(server: &Server, out: &mut String) -> std::fmt::Result {
     let status = crate::backup::status(server);
     write!(out, "backup_enabled:{}\r\n", u8::from(status.is_some()))?;
-    let crate::backup::Status { last_backup_ms, last_archive_ms, error } =
+    let crate::state::backups::Status { last_backup_ms, last_archive_ms, error } =
         status.unwrap_or_default();
     let result = if error.is_some() { "err" } else { "ok" };
     let error = error.unwrap_or_default().replace(['\r', '\n'], " ");

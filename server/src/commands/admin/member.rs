@@ -15,15 +15,15 @@
 
 use std::fmt::Write;
 
-use strandline_replication::{MemberRole, PeerState, PeerStatus, Role, Status};
+use strandline_node::cluster::{MapChange, NodeEntry};
+use strandline_node::{NodeId, NodeInfo, NodeList, TICK};
+use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::resp::{Args, Reply};
+use strandline_replication::{MemberRole, PeerStatus, Role, Status};
 
 use super::Next;
 use crate::commands::Context;
-use strandline_node::TICK;
-use strandline_node::cluster::{MapChange, NodeEntry};
-use strandline_node::{NodeId, NodeInfo, NodeList};
-use strandline_redis::error::{CommandError, Failure};
-use strandline_redis::resp::{Args, Reply};
+use crate::monitor::status::peer_state;
 
 /// `MEMBER LIST | ADD node | REMOVE id | PROGRESS id`
 pub(super) fn member(
@@ -121,7 +121,7 @@ fn line(id: NodeId, node: Option<&NodeInfo>, status: &Status, peer: Option<&Peer
     }
     if let Some(peer) = peer {
         let lag_ms = peer.lag_ticks.saturating_mul(u64::try_from(TICK.as_millis()).unwrap_or(1));
-        let _ = write!(line, ",state={},matched={}", state(peer), peer.matched);
+        let _ = write!(line, ",state={},matched={}", peer_state(peer), peer.matched);
         let _ = write!(line, ",lag_entries={},lag_bytes={}", peer.lag_entries, peer.lag_bytes);
         let _ = write!(line, ",lag_ms={lag_ms},state_corrupt={}", u8::from(peer.is_corrupt));
         if let Some(transfer) = peer.sending {
@@ -144,15 +144,6 @@ fn line(id: NodeId, node: Option<&NodeInfo>, status: &Status, peer: Option<&Peer
         }
     }
     line
-}
-
-/// Returns the leader's replication state for a peer, in one word.
-pub(crate) fn state(peer: &PeerStatus) -> &'static str {
-    match (peer.is_active, peer.state) {
-        (false, _) => "offline",
-        (true, PeerState::Snapshotting) => "snapshot",
-        (true, _) => "online",
-    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@
 //! need the connection or the server. [`handler`] supplies it.
 
 mod acl;
-pub(crate) mod audit;
 mod backup;
 pub(crate) mod client;
 mod command;
@@ -26,13 +25,13 @@ use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::OwnedArgs;
 
+use crate::commands::Context;
+use crate::commands::session::{pubsub, transaction};
+
 pub(crate) use self::command::describe_commands;
 pub(crate) use self::connection::named_database;
-use crate::commands::Context;
-use crate::connection::session::{pubsub, transaction};
 
 pub(crate) use info::{Audience, info_text};
-pub(crate) use member::state as peer_state;
 
 /// Executes a connection or administration command.
 pub type Handler = fn(&mut Context<'_>, Args<'_>, &mut Reply<'_>) -> Result<Next, Failure>;
@@ -85,7 +84,7 @@ pub enum Next {
     /// Starts or stops following a primary and replies with the result.
     Follow(crate::replicaof::role_change::RoleChange),
     /// Turns this connection into a replication stream to a replica.
-    Stream(crate::replicaof::replicas::Request),
+    Stream(crate::state::stores::replication::replicas::Request),
     /// Changes the replicated users and sends the reply.
     Propose {
         /// The opcode of the request.

@@ -16,7 +16,7 @@ use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 
 use super::Next;
-use crate::commands::Server;
+use crate::state::Server;
 
 pub(super) fn mode(
     server: &Server,

@@ -15,7 +15,7 @@ use strandline_redis::resp::Args;
 
 use super::Next;
 use super::member::id;
-use crate::commands::Server;
+use crate::state::Server;
 
 pub(super) fn parse(args: Args<'_>) -> Result<Next, Failure> {
     if args.len() == 2 {

@@ -4,19 +4,18 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use strandline_engine::Index;
+use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::resp::{Args, Reply};
 use strandline_replication::cluster::{SLOT_COUNT, SlotSet};
 
 use super::Next;
 use crate::commands::Context;
-use crate::commands::Server;
-use crate::config::Target;
-use crate::config::is_in_host;
+use crate::config::{Target, is_in_host};
 use crate::replicaof::frame;
-use crate::replicaof::link_state::LinkState;
-use crate::replicaof::replicas::{Lag, LogEnd, ReplicaInfo, Request};
 use crate::replicaof::role_change::RoleChange;
-use strandline_redis::error::{CommandError, Failure};
-use strandline_redis::resp::{Args, Reply};
+use crate::state::Server;
+use crate::state::stores::replication::link_state::LinkState;
+use crate::state::stores::replication::replicas::{Lag, LogEnd, ReplicaInfo, Request};
 
 type Result<T = Next> = std::result::Result<T, Failure>;
 

@@ -4,18 +4,18 @@ use std::fmt::Write;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use strandline_node::cluster::Health;
+use strandline_node::{AdminCommand, ClusterStatus, Node, NodeId, NodeInfo, NodeList};
+use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::resp::{Args, Reply};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_replication::{PeerStatus, RecoveryStatus, Role, Status};
 
-use super::{Audience, Next, member, numbers, replicaof};
+use super::{Audience, Next, numbers, replicaof};
 use crate::commands::Context;
 use crate::config::Target;
+use crate::monitor::status::peer_state;
 use crate::replicaof::role_change::RoleChange;
-use strandline_node::cluster::Health;
-use strandline_node::{AdminCommand, Node};
-use strandline_node::{ClusterStatus, NodeId, NodeInfo, NodeList};
-use strandline_redis::error::{CommandError, Failure};
-use strandline_redis::resp::{Args, Reply};
 
 type Result = std::result::Result<Next, Failure>;
 
@@ -354,7 +354,7 @@ fn group_info(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     write!(out, "connected_slaves:{}\r\n", replicas.iter().filter(|(_, p)| p.is_active).count())?;
     for (number, (node, peer)) in replicas.iter().enumerate() {
         let (host, port) = endpoint(audience, node);
-        let state = match member::state(peer) {
+        let state = match peer_state(peer) {
             "snapshot" => "send_bulk",
             state => state,
         };

@@ -10,12 +10,12 @@ use strandline_replication::cluster::{
     ClusterMap, DEFAULT_DATABASE, GroupPlan, MapChange, RoleChange, SLOT_COUNT, SlotSet,
 };
 
-use super::{Hints, Result, change_map, error, member, named_node, slot, text, unmatched};
-use crate::cluster::forming::file::Membership;
-use crate::cluster::forming::{self, Forming};
+use super::{Result, change_map, error, member, named_node, slot, text, unmatched};
+use crate::cluster::forming;
 use crate::commands::Context;
-use crate::commands::Server;
-use crate::state::Store;
+use crate::state::cluster::membership_file::Membership;
+use crate::state::cluster::{Forming, Hints};
+use crate::state::{Server, Store};
 
 /// How long a command waits for the groups to follow a change that is already in the map.
 const SETTLE_MAX: Duration = Duration::from_secs(10);

@@ -8,16 +8,16 @@ use std::sync::atomic::Ordering;
 use strandline_node::NodeId;
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply, parse_integer};
-use strandline_redis::state::reader::keys_in_slot;
-use strandline_redis::state::reader::{Reader, Source};
+use strandline_redis::state::reader::{Reader, Source, keys_in_slot};
 use strandline_replication::cluster::{Health, NodeEntry, SLOT_COUNT, SlotSet};
 
-use super::{Hints, Result, error, member, slot};
+use super::{Result, error, member, slot};
 use crate::cluster::forming;
 use crate::commands::Context;
 use crate::config::split_address;
-use crate::connection::session::with_view;
 use crate::state::Store;
+use crate::state::cluster::Hints;
+use crate::state::stores::with_view;
 
 /// A node as Redis Cluster clients see it.
 #[derive(Debug)]

@@ -16,9 +16,7 @@ mod describe;
 mod set_slot;
 mod transfer;
 
-use std::collections::VecDeque;
-use std::sync::{Arc, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::sync::Arc;
 
 use strandline_node::{Node, NodeId};
 use strandline_redis::acl::UserTable;
@@ -26,47 +24,18 @@ use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcomm
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Protocol, Reply, parse_integer};
-use strandline_replication::cluster::{ChangeError, ClusterMap, MapChange, SLOT_COUNT, SlotSet};
+use strandline_replication::cluster::{ChangeError, ClusterMap, MapChange, SLOT_COUNT};
 
 use crate::cluster::forming;
+use crate::cluster::users::take_users;
 use crate::commands::Context;
-use crate::commands::Server;
-use crate::runtime::member::take_users;
+use crate::state::Server;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
 /// Clients recognize the start of this text.
 const DISABLED: &str = "ERR This instance has cluster support disabled: there are no hash slots; \
      for the nodes' roles see INFO replication or `strandline cluster status`";
-
-/// The most names of removed nodes that are remembered.
-const FORGOTTEN_MAX: usize = 64;
-
-/// The state that `redis-cli --cluster` expects a node to keep between its commands.
-#[derive(Debug, Default)]
-pub(crate) struct Hints {
-    /// The slots after `SETSLOT MIGRATING`, and those after `SETSLOT IMPORTING`.
-    migrating: SlotSet,
-    importing: SlotSet,
-    /// When this node last answered `SETSLOT NODE` before the slot had moved.
-    promised_at: Option<Instant>,
-    /// The names of the nodes that have left the map, newest last.
-    forgotten: VecDeque<String>,
-}
-
-impl Hints {
-    /// Notes the nodes that are in `before` and not in `after`.
-    pub(crate) fn observe(&mut self, before: &ClusterMap, after: &ClusterMap) {
-        let gone = before.nodes.iter().filter(|(id, _)| !after.nodes.contains_key(id));
-        self.forgotten.extend(gone.map(|(_, node)| node.name.clone()));
-        self.forgotten.drain(..self.forgotten.len().saturating_sub(FORGOTTEN_MAX));
-    }
-
-    /// Locks the hints of a server.
-    pub(crate) fn of(server: &Server) -> MutexGuard<'_, Hints> {
-        server.hints.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 fn error(reason: impl std::fmt::Display) -> Failure {
     CommandError::Other(format!("ERR {reason}").into()).into()
@@ -133,7 +102,13 @@ pub(crate) async fn execute(
 ) -> Result {
     match strandline_redis::commands::table::own_name(args.at(0)) {
         "handshake" => {
-            return forming::handshake(server, context, args, reply).await.map_err(error);
+            let caller = forming::Caller {
+                client: context.client,
+                login: &context.state.login,
+                credentials: context.state.credentials.clone(),
+                challenge: &mut context.state.challenge,
+            };
+            return forming::handshake(server, caller, args, reply).await.map_err(error);
         }
         "member" => return transfer::execute(server, args, reply).await,
         "database" => return database::execute(context, args, reply).await,

@@ -17,9 +17,10 @@ use strandline_replication::cluster::{
 use tokio::time::timeout;
 
 use super::change::{give_slots, settle, wait_until};
-use super::{Hints, Result, change_map, error, map_failure, member, named_node, slot, text};
+use super::{Result, change_map, error, map_failure, member, named_node, slot, text};
 use crate::cluster::moves::{is_overcommitted, move_slots, promised};
-use crate::commands::Server;
+use crate::state::Server;
+use crate::state::cluster::Hints;
 
 /// How long a node waits for the map with a promise that the target may just have made. Asking the
 /// acceptors instead would cost each of them an fsync.

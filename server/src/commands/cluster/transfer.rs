@@ -11,8 +11,7 @@ use strandline_redis::resp::{Args, Reply};
 
 use super::change::wait_until;
 use super::{Result, error, member, text};
-use crate::commands::Server;
-use crate::state::Store;
+use crate::state::{Server, Store};
 
 /// Raft abandons a transfer after an election timeout, so it is requested several times.
 const ATTEMPTS_MAX: usize = 5;

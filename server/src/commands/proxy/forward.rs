@@ -5,13 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use strandline_client::{Cause, Failure, split_replies};
-use strandline_node::breaker::CircuitBreaker;
-use strandline_node::{NodeId, clock};
+use strandline_node::NodeId;
 use strandline_redis::commands::Command;
 use strandline_redis::resp::Protocol;
 use strandline_replication::cluster::{DEFAULT_DATABASE, Health};
@@ -19,42 +18,16 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::plan::error;
 use super::upstream::Upstream;
-use crate::commands::Server;
-use crate::connection::proposal::UNKNOWN;
-use crate::state::routing::Routing;
+use crate::state::Server;
+use crate::state::routing::{Routing, UNKNOWN};
 
 /// The pause before a request is repeated. The first `MOVED` is followed without one.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
-
-/// The time between two attempts to connect to a node that keeps failing.
-const BREAKER_COOLDOWN: Duration = Duration::from_millis(100);
 
 const NO_LEADER: &str = "CLUSTERDOWN the slot has no leader; the command was not executed";
 const NO_MEMORY: &str = "OOM the replies of this pipeline do not fit into maxmemory-clients at \
      present; send fewer commands at once";
 const REROUTED: &str = "TRYAGAIN the slot's leader has changed; the command was not executed";
-
-/// The circuit breakers for connecting to nodes, by address. All clients share them.
-#[derive(Debug, Default)]
-pub struct Breakers(Mutex<BTreeMap<String, CircuitBreaker>>);
-
-impl Breakers {
-    fn allows(&self, address: &str) -> bool {
-        let mut failing = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        failing.get_mut(address).is_none_or(|breaker| breaker.check(clock::steady_us()).is_ok())
-    }
-
-    fn record(&self, address: &str, has_succeeded: bool) {
-        let mut failing = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if has_succeeded {
-            failing.remove(address);
-        } else {
-            let breaker = failing.entry(address.to_owned());
-            let breaker = breaker.or_insert_with(|| CircuitBreaker::new(BREAKER_COOLDOWN));
-            breaker.record(false, clock::steady_us());
-        }
-    }
-}
 
 /// The cluster as one client uses it.
 #[derive(Debug)]

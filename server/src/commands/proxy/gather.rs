@@ -15,7 +15,7 @@ use strandline_replication::cluster::SlotSet;
 use super::OK;
 use super::forward::{Cluster, Forwarder, Request};
 use super::plan::{encode, error, integer};
-use crate::connection::session::functions::combine;
+use crate::commands::functions::combine;
 
 /// The number of times that moving slots may force a command to start again.
 const RESTARTS_MAX: usize = 100;

@@ -27,12 +27,12 @@ use strandline_redis::commands::{Command, Handler};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::resp::{Args, Protocol, Reply};
 
-pub use forward::{Breakers, Cluster};
+use crate::state::routing::CROSS_SLOT;
 use forward::{Forwarder, Request};
 use gather::Gather;
 use plan::{Plan, encode, error, exec_reply, slot_of_command};
 
-use crate::state::routing::CROSS_SLOT;
+pub use forward::Cluster;
 
 /// A batch is forwarded when it reaches this many commands or [`BATCH_LEN_MAX`] bytes.
 const BATCH_COMMANDS_MAX: usize = 256;

@@ -9,8 +9,8 @@ use strandline_replication::cluster::Health;
 
 use super::{Master, View};
 use crate::commands::Context;
-use crate::commands::Server;
 use crate::commands::admin::{Audience, Next};
+use crate::state::Server;
 
 /// The commands that a connection on `sentinel-port` may use.
 pub(crate) const COMMANDS_OF_THE_PORT: [&str; 14] = [

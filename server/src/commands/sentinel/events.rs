@@ -12,7 +12,7 @@ use strandline_node::{GroupId, NodeId};
 use strandline_replication::cluster::Health;
 
 use super::{Master, View};
-use crate::commands::Server;
+use crate::state::Server;
 
 /// The interval between two comparisons. It adds to the time in which a client learns of a failover.
 const INTERVAL: Duration = Duration::from_millis(20);

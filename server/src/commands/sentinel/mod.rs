@@ -23,9 +23,9 @@ use std::sync::Arc;
 use strandline_node::{AdminCommand, GroupId, Node, NodeId, service};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, Health, Liveness, NodeEntry};
 
-pub(crate) use commands::{COMMANDS_OF_THE_PORT, info, role, sentinel};
+use crate::state::Server;
 
-use crate::commands::Server;
+pub(crate) use commands::{COMMANDS_OF_THE_PORT, info, role, sentinel};
 
 /// An unsharded database, as this node sees it now.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -18,10 +18,12 @@ use strandline_redis::slots::Closed;
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::connection::batch::{Claim, Role};
-use crate::connection::proposal::{ELECTION_PAUSE, UNKNOWN};
+use crate::commands::session::Claim;
+use crate::connection::batch::Role;
+use crate::connection::proposal::ELECTION_PAUSE;
 use crate::connection::{Connection, PAUSE_SLICE, admission};
-use crate::replicaof::state::admission_flags;
+use crate::state::routing::UNKNOWN;
+use crate::state::stores::replication::state::admission_flags;
 
 /// The interval at which a blocked client checks its permissions and the role of the node.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -7,8 +7,8 @@ use strandline_redis::commands::table;
 use tokio::io::Interest;
 
 use crate::commands::proxy::{Cluster, Proxy};
-use crate::connection::proposal::UNKNOWN;
 use crate::connection::{Connection, Step, admission};
+use crate::state::routing::UNKNOWN;
 
 /// The interval at which a blocked client that has sent further requests is checked for having left.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);

@@ -1,127 +1,32 @@
-//! The commands that put a connection into a special state: transactions, subscriptions, `MONITOR`
-//! and blocking commands. Their logic is in [`strandline_redis::executor`] and
-//! [`strandline_redis::session`]; this module adds the
-//! sockets and the waiting.
+//! Executes transactions, blocking commands and routed commands, and delivers messages and
+//! invalidations. Their logic is in [`strandline_redis::executor`] and
+//! [`strandline_redis::session`], and their state in [`commands::session`](crate::commands::session).
+//! This module adds the sockets and the waiting.
 
 pub(super) mod blocking;
 mod forwarding;
-pub(crate) mod functions;
-pub(crate) mod pubsub;
+mod functions;
+mod pubsub;
 mod routed;
-pub(crate) mod tracking;
-pub(crate) mod transaction;
+mod tracking;
+mod transaction;
 
 use std::sync::Arc;
 use std::time::Instant;
 
-use strandline_engine::{Error, View};
+use strandline_engine::Error;
 use strandline_node::disk_reads;
 use strandline_redis::commands::{Handler, table};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::resp::{Args, Protocol, Reply};
-use strandline_redis::session::{OwnedArgs, Subscriber, Topic};
+use strandline_redis::session::OwnedArgs;
 use strandline_redis::state::reader::{Reader, Source};
 use tokio::sync::oneshot;
 
 use super::Connection;
-use crate::commands::Context;
-use crate::commands::Server;
-use crate::state::Store;
-use crate::state::client::Client;
-
-/// The transaction and the subscriptions of one connection.
-#[derive(Debug, Default)]
-pub struct Session {
-    /// The commands since `MULTI`, or `None` outside a transaction.
-    queue: Option<transaction::Queue>,
-    watches: transaction::Watches,
-    /// `None` until the first subscription or `MONITOR`.
-    subscriber: Option<Subscriber>,
-    is_monitor: bool,
-    /// Set by `CLIENT TRACKING ON`.
-    tracker: Option<Box<tracking::Tracker>>,
-    /// The tracking token of the client for which a proxy has opened this connection, or 0.
-    proxied_token: u64,
-    /// The version of the users against which the subscriptions were last checked.
-    checked_version: u64,
-}
-
-impl Session {
-    /// Returns whether the client is between `MULTI` and `EXEC`.
-    pub fn in_transaction(&self) -> bool {
-        self.queue.is_some()
-    }
-
-    /// Returns whether the client watches any key.
-    pub(super) fn is_watching(&self) -> bool {
-        !self.watches.is_empty()
-    }
-
-    /// Returns whether the client has any subscription.
-    pub fn is_subscribed(&self) -> bool {
-        self.subscriber.as_ref().is_some_and(Subscriber::is_subscribed)
-    }
-
-    /// Returns the bytes that the transaction, the watches and the subscriptions hold.
-    pub(super) fn held_len(&self) -> usize {
-        self.transaction_len() + self.subscriber.as_ref().map_or(0, Subscriber::names_len)
-    }
-
-    /// Returns whether the client has missed messages and must be disconnected.
-    pub(super) fn has_overflowed(&self) -> bool {
-        self.subscriber.as_ref().is_some_and(Subscriber::has_overflowed)
-    }
-
-    /// Ends the transaction, the watches, the subscriptions, the tracking and `MONITOR`.
-    pub fn reset(&mut self, client: &Client) {
-        *self = Self::default();
-        self.report(client);
-    }
-
-    /// Updates the client's line of `CLIENT LIST`.
-    fn report(&self, client: &Client) {
-        let mut activity = client.activity();
-        activity.queued = self.queue.as_ref().map(transaction::Queue::len);
-        activity.is_monitor = self.is_monitor;
-        activity.tracking = self.tracker.as_ref().map(|tracker| tracker.options());
-        activity.subscriptions = Topic::ALL
-            .map(|topic| self.subscriber.as_ref().map_or(0, |one| one.names(topic).len()));
-    }
-}
-
-impl Context<'_> {
-    /// Switches the connection to the named database.
-    pub(crate) fn select_named(&mut self, name: &str) -> Result<(), CommandError> {
-        let state = &mut *self.state;
-        if state.route.database() == name {
-            return Ok(());
-        }
-        if state.session.is_subscribed() || state.session.is_monitor {
-            return Err(CommandError::other("ERR a subscriber cannot change its named database"));
-        }
-        if state.session.tracker.is_some() {
-            let text = "ERR turn client tracking off before changing the named database";
-            return Err(CommandError::other(text));
-        }
-        state.route.select(self.server, name)?;
-        (state.session.subscriber, state.database) = (None, 0);
-        Ok(())
-    }
-}
-
-/// Runs `action` with a view that matches the directory of databases, repeating it if necessary.
-pub(crate) fn with_view<T>(store: &Store, mut action: impl FnMut(&View) -> T) -> T {
-    let directory = &store.redis().directory;
-    loop {
-        let moves = directory.moves();
-        store.wait_for_moves();
-        let result = action(&store.view());
-        if store.is_unmoved(moves) {
-            return result;
-        }
-    }
-}
+use crate::state::stores::with_view;
+use crate::state::{Server, Store};
 
 /// The result of [`Connection::read_together`].
 #[derive(Debug, Default)]

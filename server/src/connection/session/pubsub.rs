@@ -1,154 +1,20 @@
-//! The subscription commands, `PUBSUB` and `MONITOR`, and the delivery of messages to the socket.
+//! Delivers the messages of subscriptions and of `MONITOR` to the socket.
 
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
-use std::task::Poll;
 
 use strandline_node::clock;
-use strandline_redis::commands::{Command, Trait, describe_subscribers, table};
-use strandline_redis::error::Result;
-use strandline_redis::resp::{Args, Protocol, Reply};
-use strandline_redis::session::{OwnedArgs, Subscriber, Topic};
+use strandline_redis::commands::{Command, Trait, table};
+use strandline_redis::resp::{Args, Reply};
+use strandline_redis::session::{OwnedArgs, Topic};
 use tokio::io::AsyncReadExt;
 
-use super::Session;
-use crate::commands::Context;
-use crate::commands::admin::Next;
-use crate::connection::{Connection, OUTPUT_LEN_MAX, State, Step};
+use crate::commands::State;
+use crate::commands::session::pubsub::topic_of;
+use crate::connection::{Connection, OUTPUT_LEN_MAX, Step};
 
 /// A line of `MONITOR` is cut off at about this many bytes.
 const MONITOR_LINE_LEN_MAX: usize = 1 << 20;
-
-impl Context<'_> {
-    fn subscriber(&mut self) -> &mut Subscriber {
-        let (broker, id) = (self.state.route.broker(self.server), self.client.id);
-        self.state.session.subscriber.get_or_insert_with(|| Subscriber::new(broker.clone(), id))
-    }
-}
-
-/// Returns the kind of subscription that a command changes, and the command's name in lower case.
-fn topic_of(args: Args<'_>) -> (Topic, Vec<u8>) {
-    let name = table::own_name(args.at(0)).as_bytes().to_vec();
-    let topic = match &name[..] {
-        b"psubscribe" | b"punsubscribe" => Topic::Pattern,
-        b"ssubscribe" | b"sunsubscribe" | b"spublish" => Topic::Shard,
-        _ => Topic::Channel,
-    };
-    (topic, name)
-}
-
-fn confirm(reply: &mut Reply<'_>, command: &[u8], name: Option<&[u8]>, count: usize) {
-    reply.push(3);
-    reply.bulk(command);
-    reply.bulk_or_null(name);
-    reply.count(count);
-}
-
-/// `SUBSCRIBE channel [channel ...]`, `PSUBSCRIBE` and `SSUBSCRIBE`
-pub(crate) fn subscribe(
-    context: &mut Context<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<Next> {
-    let ((topic, command), subscriber) = (topic_of(args), context.subscriber());
-    subscriber.check_room(args.from(1))?;
-    for name in args.from(1) {
-        subscriber.subscribe(topic, name);
-        confirm(reply, &command, Some(name), subscriber.count(topic));
-    }
-    context.state.session.report(context.client);
-    Ok(Next::Continue)
-}
-
-/// `UNSUBSCRIBE [channel ...]`, `PUNSUBSCRIBE` and `SUNSUBSCRIBE`
-pub(crate) fn unsubscribe(
-    context: &mut Context<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<Next> {
-    let ((topic, command), subscriber) = (topic_of(args), context.subscriber());
-    let names: Vec<Vec<u8>> = match args.len() {
-        1 => subscriber.names(topic).iter().cloned().collect(),
-        _ => args.from(1).map(<[u8]>::to_vec).collect(),
-    };
-    let mut counts = Vec::new();
-    for name in &names {
-        subscriber.unsubscribe(topic, name);
-        counts.push(subscriber.count(topic));
-    }
-    // After the confirmation, the client would mistake a message for the reply to a command.
-    subscriber.take(reply, usize::MAX);
-    if names.is_empty() {
-        confirm(reply, &command, None, subscriber.count(topic));
-    }
-    for (name, count) in names.iter().zip(counts) {
-        confirm(reply, &command, Some(name), count);
-    }
-    context.state.session.report(context.client);
-    Ok(Next::Continue)
-}
-
-/// `PUBSUB subcommand ...`, which covers all nodes unless the client sees a Redis Cluster.
-pub(crate) fn pubsub(
-    context: &mut Context<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<Next> {
-    let broker = context.state.route.broker(context.server);
-    describe_subscribers(broker, context.covers_all_nodes(), args, reply).map(|()| Next::Continue)
-}
-
-/// `MONITOR`
-pub(crate) fn monitor(
-    context: &mut Context<'_>,
-    _: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<Next> {
-    context.subscriber().set_monitor(true);
-    context.state.session.is_monitor = true;
-    context.state.session.report(context.client);
-    reply.ok();
-    Ok(Next::Continue)
-}
-
-impl State {
-    /// Returns whether the client expects only messages. RESP2 cannot tell them from replies.
-    pub fn is_listening(&self) -> bool {
-        self.session.is_subscribed() && self.protocol == Protocol::Resp2
-    }
-
-    /// Returns the error reply if the client's subscriptions rule out `command`.
-    pub(in crate::connection) fn refused_while_listening(
-        &self,
-        command: &Command,
-    ) -> Option<String> {
-        let name = command.name;
-        let allowed = [Trait::Subscribes, Trait::Unsubscribes, Trait::WhileSubscribed];
-        let is_allowed = || allowed.into_iter().any(|one| command.has(one));
-        (self.is_listening() && !is_allowed()).then(|| {
-            format!(
-                "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
-                 RESET are allowed in this context"
-            )
-        })
-    }
-}
-
-impl Session {
-    /// Returns the bytes of the messages that wait, or `None` if the client expects none.
-    pub(in crate::connection) fn queued_len(&self) -> Option<usize> {
-        let subscriber = self.subscriber.as_ref();
-        subscriber.filter(|one| one.is_subscribed() || self.is_monitor).map(Subscriber::queued_len)
-    }
-
-    /// Waits until a message is queued for the client.
-    pub(super) async fn message_ready(&self) {
-        std::future::poll_fn(|context| {
-            self.subscriber.as_ref().map_or(Poll::Pending, |one| one.poll_ready(context))
-        })
-        .await;
-    }
-}
 
 impl Connection {
     /// Waits for input or for a message. Returns false if the client has closed the connection.

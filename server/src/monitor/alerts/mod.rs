@@ -7,7 +7,6 @@
 mod script;
 mod webhook;
 
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
@@ -18,6 +17,7 @@ use tokio::sync::broadcast::error::RecvError;
 
 use crate::config::{Config, ConfigError};
 use crate::state::events::Record;
+use crate::state::stats::AlertCounters;
 use script::Script;
 use webhook::Webhook;
 
@@ -31,15 +31,6 @@ const RETRY_FIRST: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// The least time between two log messages about one channel's failures.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Numbers of alerts since the start, over all channels.
-#[derive(Debug, Default)]
-pub struct Counters {
-    /// Accepted by a channel.
-    pub delivered: AtomicU64,
-    /// Given up after the last attempt, or pushed out of a full queue.
-    pub dropped: AtomicU64,
-}
 
 /// A destination of alerts.
 #[derive(Debug)]
@@ -96,14 +87,14 @@ impl Channel {
     }
 
     /// Delivers the events from `queue` until their bus is dropped.
-    pub(super) async fn deliver(self, mut queue: Receiver<Record>, counters: &Counters) {
+    pub(super) async fn deliver(self, mut queue: Receiver<Record>, counters: &AlertCounters) {
         let mut breaker = CircuitBreaker::new(PROBE_INTERVAL);
         let mut log = FailureLog { channel: self.name(), logged: None, failures: 0 };
         loop {
             match queue.recv().await {
                 Ok(record) if record.is_alert() || self.wants_all => {
                     let is_delivered = self.retry(&record, &mut breaker, &mut log).await;
-                    let Counters { delivered, dropped } = counters;
+                    let AlertCounters { delivered, dropped } = counters;
                     if is_delivered { delivered } else { dropped }.fetch_add(1, Relaxed);
                 }
                 Ok(_) => {}
@@ -189,7 +180,7 @@ mod tests {
     async fn a_failed_alert_is_retried_before_the_next_one() {
         let dir = tempfile::tempdir().unwrap();
         let channel = script_channel(dir.path(), "echo $1 >>runs; [ $(wc -l <runs) -gt 1 ]");
-        let (events, counters) = (Events::default(), Counters::default());
+        let (events, counters) = (Events::default(), AlertCounters::default());
         let queue = events.subscribe();
         events.emit(Event::DiskFull { node: 1 });
         events.emit(Event::LeaderChanged { group: 1, node: 1, term: 2 });

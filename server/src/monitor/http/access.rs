@@ -15,7 +15,7 @@ use strandline_redis::commands::table;
 use strandline_redis::session::OwnedArgs;
 
 use super::Site;
-use crate::connection::listener;
+use crate::net::addresses::allows_open_access;
 use crate::state::Server;
 
 /// Answers 401 unless the request may proceed.
@@ -25,7 +25,7 @@ pub(super) async fn require(
     next: Next,
 ) -> Response {
     let (server, headers) = (&site.server, request.headers());
-    let is_open = listener::allows_open_access(&server.config()) && !server.needs_password();
+    let is_open = allows_open_access(&server.config()) && !server.needs_password();
     if is_open || !site.is_public && names_this_machine(headers) || has_login(server, headers) {
         return next.run(request).await;
     }

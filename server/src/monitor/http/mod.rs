@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::State;
-use axum::http::header::CONTENT_TYPE;
-use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
+use axum::http::header::{
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS,
+};
 use axum::http::{StatusCode, Uri};
 use axum::middleware::{from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
@@ -23,15 +24,15 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-use super::history::Sample;
 use super::status::{Snapshot, exchange};
 use crate::config::Config;
-use crate::connection::listener;
 use crate::error::{Error, Result};
 use crate::net;
+use crate::net::addresses::allows_open_access;
 use crate::net::socket::Stream;
 use crate::net::tls::ClientTls;
 use crate::state::Server;
+use crate::state::stats::history::Sample;
 
 /// The most connections at once. A new one replaces the oldest, so idle connections cannot lock out
 /// a probe.
@@ -76,7 +77,7 @@ pub(super) fn address(config: &Config) -> Result<Option<SocketAddr>> {
     let address = address.ok_or_else(|| config.invalid("http", "the host does not resolve"))?;
     if net::is_public(address.ip())
         && crate::state::auth::allows_anonymous(config)?
-        && !listener::allows_open_access(config)
+        && !allows_open_access(config)
     {
         return Err(Error::Public(address));
     }

@@ -23,12 +23,13 @@ use strandline_replication::cluster::{
     ClusterMap, CommitRule, GroupPlan, MoveIntent, Route, SlotSet,
 };
 
-pub use problems::Problem;
-pub use report::{Certificate, Link, Member, NodeReport, ReplicaReport};
-use view::View;
-
 use crate::state::Server;
 use crate::state::events::Record;
+use view::View;
+
+pub use problems::Problem;
+pub(crate) use report::peer_state;
+pub use report::{Link, Member, NodeReport, ReplicaReport};
 
 /// The state of the cluster as one node sees it.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -59,7 +60,7 @@ pub struct Snapshot {
     /// The slot moves in progress.
     pub moves: Vec<MoveStatus>,
     /// The state of the backups, or `None` without `backup-to`.
-    pub backup: Option<crate::backup::Status>,
+    pub backup: Option<crate::state::backups::Status>,
     /// The newest events of all nodes, newest first.
     pub events: Vec<Record>,
 }

@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 use strandline_node::{MemberRole, NodeId, PeerStatus, Status, TICK};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::moves::Progress;
+use strandline_replication::PeerState;
 use strandline_wal::Space;
 
-use crate::commands::admin;
-use crate::monitor::history::Sample;
-use crate::replicaof::link_state::LinkState;
-use crate::state::Server;
-use crate::state::Store;
 use crate::state::events::Mode;
+use crate::state::stats::Certificate;
+use crate::state::stats::history::Sample;
+use crate::state::stores::replication::link_state::LinkState;
+use crate::state::{Server, Store};
 
 /// A node's description of itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -52,15 +52,6 @@ pub struct NodeReport {
     pub primary: Option<Link>,
     /// The servers that follow this one after `REPLICAOF`.
     pub followers: Vec<Link>,
-}
-
-/// A certificate file.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Certificate {
-    /// The path from the settings.
-    pub path: String,
-    /// The Unix time at which it expires.
-    pub expires_s: u64,
 }
 
 /// The other end of a `REPLICAOF` link.
@@ -252,7 +243,7 @@ impl Member {
         Member {
             node: NodeId::hosting(peer.id).0,
             role: role.into(),
-            state: admin::peer_state(peer).into(),
+            state: peer_state(peer).into(),
             matched: peer.matched.0,
             lag_entries: peer.lag_entries,
             lag_bytes: peer.lag_bytes,
@@ -261,5 +252,14 @@ impl Member {
             hop_lag_bytes: peer.lag_bytes,
             is_in_sync: None,
         }
+    }
+}
+
+/// Returns the leader's replication state for a peer, in one word.
+pub(crate) fn peer_state(peer: &PeerStatus) -> &'static str {
+    match (peer.is_active, peer.state) {
+        (false, _) => "offline",
+        (true, PeerState::Snapshotting) => "snapshot",
+        (true, _) => "online",
     }
 }

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::config::{Config, ConfigError, Kind};
+use crate::config::{Config, ConfigError};
 
 /// An idle client may send this much of its rate at once.
 const BURST_US: u64 = 100_000;
@@ -72,9 +72,9 @@ impl RateLimits {
     ///
     /// If an entry is not `NAME=COMMANDS` or `NAME=COMMANDS/BYTES`, or a name appears twice.
     pub fn new(config: &Config) -> Result<Self, ConfigError> {
-        let read = |name| {
-            let reason = "expected NAME=COMMANDS[/BYTES] once for each name, as in 'app=1000/5mb'";
-            parse(config.get(name)).ok_or_else(|| config.invalid(name, reason))
+        let read = |name| -> Result<_, ConfigError> {
+            let rates = config.rate_limits(name)?.into_iter();
+            Ok(rates.map(|(name, rates)| (name, Arc::new(Limit::new(rates)))).collect())
         };
         Ok(Self { users: read("user-rate-limits")?, databases: read("database-rate-limits")? })
     }
@@ -83,19 +83,6 @@ impl RateLimits {
     pub(super) fn find(&self, user: &str, database: &str) -> Vec<Arc<Limit>> {
         self.users.get(user).into_iter().chain(self.databases.get(database)).cloned().collect()
     }
-}
-
-fn parse(text: &str) -> Option<BTreeMap<String, Arc<Limit>>> {
-    let mut limits = BTreeMap::new();
-    for entry in text.split_whitespace() {
-        let (name, rates) = entry.rsplit_once('=').filter(|(name, _)| !name.is_empty())?;
-        let (commands, bytes) = rates.split_once('/').unwrap_or((rates, "0"));
-        let rates = [commands.parse().ok()?, Kind::Bytes.normalize(bytes).ok()?.parse().ok()?];
-        if limits.insert(name.to_owned(), Arc::new(Limit::new(rates))).is_some() {
-            return None;
-        }
-    }
-    Some(limits)
 }
 
 #[cfg(test)]
@@ -122,13 +109,5 @@ mod tests {
         assert_eq!(limit.wait_us(START_US), 0);
         limit.spend(1, 3000, START_US);
         assert_eq!(limit.wait_us(START_US), 3_000_000 - BURST_US);
-    }
-
-    #[test]
-    fn malformed_limits_are_refused() {
-        assert_eq!(parse("app=1000/5mb 0=0/1k a=b=7").unwrap().len(), 3);
-        for text in ["app", "=5", "app=", "app=x", "app=1/", "app=-1", "app=1/2/3", "a=1 a=2"] {
-            assert!(parse(text).is_none(), "{text}");
-        }
     }
 }

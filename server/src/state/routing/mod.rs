@@ -13,9 +13,15 @@
 //! a command that fails this check has not been executed. While a slot changes hands or a group has
 //! no leader, the command waits briefly before it gets `TRYAGAIN` or `CLUSTERDOWN`.
 
+mod breakers;
 pub(crate) mod peers;
 mod route;
 mod table;
 
+pub use breakers::Breakers;
 pub use route::{CROSS_SLOT, Miss, NO_REPLICA, Need, Route, slot_of_command};
 pub use table::Routing;
+
+/// The reply to a write whose outcome is unknown. Client libraries do not retry on this code.
+pub(crate) const UNKNOWN: &str =
+    "UNKNOWN the outcome of this write is not known: read before writing again";

@@ -2,7 +2,11 @@
 
 pub(crate) mod figures;
 pub mod histogram;
+pub mod history;
 pub mod latency;
+mod monitor;
+
+pub use monitor::{AlertCounters, Certificate, Monitor};
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};

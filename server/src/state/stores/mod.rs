@@ -1,11 +1,14 @@
 //! The stores of one node.
 
+pub mod ownership;
 pub(super) mod read_failures;
+pub mod replication;
 mod store;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
+use strandline_engine::View;
 use strandline_node::GroupId;
 
 pub use store::Store;
@@ -61,5 +64,18 @@ impl Stores {
 
     fn read(&self) -> RwLockReadGuard<'_, BTreeMap<GroupId, Arc<Store>>> {
         self.all.read().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Runs `action` with a view that matches the directory of databases, repeating it if necessary.
+pub(crate) fn with_view<T>(store: &Store, mut action: impl FnMut(&View) -> T) -> T {
+    let directory = &store.redis().directory;
+    loop {
+        let moves = directory.moves();
+        store.wait_for_moves();
+        let result = action(&store.view());
+        if store.is_unmoved(moves) {
+            return result;
+        }
     }
 }

@@ -11,11 +11,11 @@ use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
-use crate::replicaof::ownership;
-use crate::replicaof::replicas::Replicas;
-use crate::replicaof::state::admission_flags;
-use crate::replicaof::state_file::StateFile;
-use crate::replicaof::{ReplicationState, full_sync, state};
+use crate::state::stores::ownership;
+use crate::state::stores::replication::replicas::Replicas;
+use crate::state::stores::replication::state::{self, admission_flags};
+use crate::state::stores::replication::state_file::StateFile;
+use crate::state::stores::replication::{ReplicationState, full_sync};
 
 /// How long housekeeping waits for one of its entries before it attends to its other duties.
 const HOUSEKEEPING_TIMEOUT: Duration = Duration::from_secs(2);

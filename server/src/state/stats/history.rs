@@ -58,7 +58,7 @@ impl Sample {
 
 /// The counters from which samples are derived.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Totals {
+pub(crate) struct Totals {
     time_s: u64,
     steady_ms: u64,
     commands: u64,
@@ -70,7 +70,7 @@ pub(super) struct Totals {
 }
 
 impl Totals {
-    pub(super) fn of(server: &Server) -> Totals {
+    pub(crate) fn of(server: &Server) -> Totals {
         let counters = &server.overload.counters;
         let mut totals = Totals {
             time_s: clock::now_ms() / 1000,
@@ -92,7 +92,7 @@ impl Totals {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct History {
+pub(crate) struct History {
     samples: VecDeque<Sample>,
     totals: Option<Totals>,
     /// How long some log has had entries to sync without making progress.
@@ -102,7 +102,7 @@ pub(super) struct History {
 impl History {
     /// Adds a sample if a new second has begun. All nodes use the wall clock, so their samples
     /// align.
-    pub(super) fn record(&mut self, now: Totals) {
+    pub(crate) fn record(&mut self, now: Totals) {
         let before = self.totals.get_or_insert_with(|| now.clone());
         if now.time_s == before.time_s {
             return;
@@ -127,16 +127,16 @@ impl History {
         *before = now;
     }
 
-    pub(super) fn last(&self) -> Sample {
+    pub(crate) fn last(&self) -> Sample {
         self.samples.back().copied().unwrap_or_default()
     }
 
-    pub(super) fn since(&self, from_s: u64) -> Vec<Sample> {
+    pub(crate) fn since(&self, from_s: u64) -> Vec<Sample> {
         self.samples.iter().filter(|sample| sample.time_s >= from_s).copied().collect()
     }
 
     /// Returns the time that a sync takes, if the disk is slow.
-    pub(super) fn slow_sync_ms(&self) -> Option<u64> {
+    pub(crate) fn slow_sync_ms(&self) -> Option<u64> {
         // A very slow disk finishes no sync in some seconds.
         let median_us = self.samples.iter().rev().take(5).find_map(|sample| sample.sync_p50_us);
         let median_ms = median_us.map(|us| us / 1000).filter(|ms| *ms >= SLOW_SYNC_MS);

@@ -10,8 +10,7 @@ use strandline_engine::{Index, group_dir};
 use strandline_wal::disk::{Disk, OpenMode, replace_file};
 
 use super::timeline::{TIMELINES_MAX, Timeline, TimelineHistory};
-use crate::config::Target;
-use crate::config::quoted;
+use crate::config::{Target, quoted};
 
 /// The file's name in the group's directory.
 pub const STATE_FILE: &str = "replication-state";
@@ -412,7 +411,7 @@ mod tests {
 
     #[test]
     fn the_golden_file_is_read_and_written() {
-        let golden = include_str!("../../testdata/format/v1/replication-state.txt");
+        let golden = include_str!("../../../../testdata/format/v1/replication-state.txt");
         let mut bytes = Vec::new();
         for line in golden.lines().filter(|line| line.starts_with(' ')) {
             let digits = line.split_whitespace().last().unwrap();

@@ -8,8 +8,8 @@ use strandline_node::backup::Layout;
 use strandline_replication::cluster::MAP_FILE;
 use strandline_wal::disk::{Disk, RealDisk, SyncMethod, replace_file};
 
-use crate::replicaof::state_file::STATE_FILE;
 use crate::state::Store;
+use crate::state::stores::replication::state_file::STATE_FILE;
 
 /// Refuses to open a cluster node's directory as standalone. The other nodes would never see its
 /// writes.

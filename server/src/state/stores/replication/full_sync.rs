@@ -220,7 +220,7 @@ mod tests {
     use strandline_wal::disk::simulated::{Fault, Survival};
 
     use super::*;
-    use crate::replicaof::timeline::Timeline;
+    use crate::state::stores::replication::timeline::Timeline;
 
     const DIR: &str = "/node";
 

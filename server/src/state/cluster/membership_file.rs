@@ -10,11 +10,11 @@ use strandline_node::GroupId;
 use strandline_replication::cluster::{MAP_FILE, SlotSet};
 use strandline_wal::disk::{Disk, RealDisk, SyncMethod, replace_file};
 
-use super::{NAME_LEN, random_hex};
-
 /// The name of the file in the node's directory.
 pub(crate) const MEMBERSHIP_FILE: &str = "membership.json";
 const VERSION: u32 = 1;
+/// The number of random bytes in the name of a node.
+pub(crate) const NAME_LEN: usize = 20;
 
 /// The contents of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,6 +118,14 @@ fn decode(bytes: &[u8]) -> io::Result<Membership> {
 fn unless_missing(result: io::Result<()>) -> io::Result<()> {
     result
         .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Returns `len` unpredictable bytes in hexadecimal.
+pub(crate) fn random_hex(len: usize) -> String {
+    let mut bytes = vec![0; len];
+    rustix::rand::getrandom(&mut bytes[..], rustix::rand::GetRandomFlags::empty())
+        .expect("a short request for random bytes does not fail");
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 use strandline_redis::commands::{Command, Trait, numbered, table};
 use strandline_redis::resp::Args;
 
-use crate::commands::Server;
+use crate::state::Server;
 use crate::state::client::Client;
 
 /// The most words of a command that are logged, and the most bytes of each.

@@ -1,0 +1,120 @@
+//! The subscription commands, `PUBSUB` and `MONITOR`.
+
+use std::task::Poll;
+
+use strandline_redis::commands::{describe_subscribers, table};
+use strandline_redis::error::Result;
+use strandline_redis::resp::{Args, Reply};
+use strandline_redis::session::{Subscriber, Topic};
+
+use super::Session;
+use crate::commands::Context;
+use crate::commands::admin::Next;
+
+impl Context<'_> {
+    fn subscriber(&mut self) -> &mut Subscriber {
+        let (broker, id) = (self.state.route.broker(self.server), self.client.id);
+        self.state.session.subscriber.get_or_insert_with(|| Subscriber::new(broker.clone(), id))
+    }
+}
+
+/// Returns the kind of subscription that a command changes, and the command's name in lower case.
+pub(crate) fn topic_of(args: Args<'_>) -> (Topic, Vec<u8>) {
+    let name = table::own_name(args.at(0)).as_bytes().to_vec();
+    let topic = match &name[..] {
+        b"psubscribe" | b"punsubscribe" => Topic::Pattern,
+        b"ssubscribe" | b"sunsubscribe" | b"spublish" => Topic::Shard,
+        _ => Topic::Channel,
+    };
+    (topic, name)
+}
+
+fn confirm(reply: &mut Reply<'_>, command: &[u8], name: Option<&[u8]>, count: usize) {
+    reply.push(3);
+    reply.bulk(command);
+    reply.bulk_or_null(name);
+    reply.count(count);
+}
+
+/// `SUBSCRIBE channel [channel ...]`, `PSUBSCRIBE` and `SSUBSCRIBE`
+pub(crate) fn subscribe(
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<Next> {
+    let ((topic, command), subscriber) = (topic_of(args), context.subscriber());
+    subscriber.check_room(args.from(1))?;
+    for name in args.from(1) {
+        subscriber.subscribe(topic, name);
+        confirm(reply, &command, Some(name), subscriber.count(topic));
+    }
+    context.state.session.report(context.client);
+    Ok(Next::Continue)
+}
+
+/// `UNSUBSCRIBE [channel ...]`, `PUNSUBSCRIBE` and `SUNSUBSCRIBE`
+pub(crate) fn unsubscribe(
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<Next> {
+    let ((topic, command), subscriber) = (topic_of(args), context.subscriber());
+    let names: Vec<Vec<u8>> = match args.len() {
+        1 => subscriber.names(topic).iter().cloned().collect(),
+        _ => args.from(1).map(<[u8]>::to_vec).collect(),
+    };
+    let mut counts = Vec::new();
+    for name in &names {
+        subscriber.unsubscribe(topic, name);
+        counts.push(subscriber.count(topic));
+    }
+    // After the confirmation, the client would mistake a message for the reply to a command.
+    subscriber.take(reply, usize::MAX);
+    if names.is_empty() {
+        confirm(reply, &command, None, subscriber.count(topic));
+    }
+    for (name, count) in names.iter().zip(counts) {
+        confirm(reply, &command, Some(name), count);
+    }
+    context.state.session.report(context.client);
+    Ok(Next::Continue)
+}
+
+/// `PUBSUB subcommand ...`, which covers all nodes unless the client sees a Redis Cluster.
+pub(crate) fn pubsub(
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<Next> {
+    let broker = context.state.route.broker(context.server);
+    describe_subscribers(broker, context.covers_all_nodes(), args, reply).map(|()| Next::Continue)
+}
+
+/// `MONITOR`
+pub(crate) fn monitor(
+    context: &mut Context<'_>,
+    _: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<Next> {
+    context.subscriber().set_monitor(true);
+    context.state.session.is_monitor = true;
+    context.state.session.report(context.client);
+    reply.ok();
+    Ok(Next::Continue)
+}
+
+impl Session {
+    /// Returns the bytes of the messages that wait, or `None` if the client expects none.
+    pub(crate) fn queued_len(&self) -> Option<usize> {
+        let subscriber = self.subscriber.as_ref();
+        subscriber.filter(|one| one.is_subscribed() || self.is_monitor).map(Subscriber::queued_len)
+    }
+
+    /// Waits until a message is queued for the client.
+    pub(crate) async fn message_ready(&self) {
+        std::future::poll_fn(|context| {
+            self.subscriber.as_ref().map_or(Poll::Pending, |one| one.poll_ready(context))
+        })
+        .await;
+    }
+}

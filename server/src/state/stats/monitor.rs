@@ -1,0 +1,71 @@
+//! The observations of the [monitor](crate::monitor) thread, which other threads read.
+
+use std::collections::HashMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread::ThreadId;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use super::history::History;
+use crate::state::events::Mode;
+
+/// A connection thread that has not run for this long is stuck.
+const STUCK_AFTER: Duration = Duration::from_secs(60);
+
+/// The observations that the monitor thread shares with the others.
+#[derive(Debug, Default)]
+pub struct Monitor {
+    /// Delivered and dropped alerts.
+    pub alerts: AlertCounters,
+    observed: Mutex<Observed>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Observed {
+    /// The mode and its cause.
+    pub(crate) mode: (Mode, String),
+    pub(crate) history: History,
+    pub(crate) certificates: Vec<Certificate>,
+    /// When each connection thread last ran.
+    heartbeats: HashMap<ThreadId, Instant>,
+}
+
+impl Monitor {
+    /// Returns the node's mode, and its cause unless it is normal.
+    pub fn mode(&self) -> (Mode, String) {
+        self.observed().mode.clone()
+    }
+
+    /// Records that the calling connection thread is running. Call it about once a second.
+    pub fn heartbeat(&self) {
+        self.observed().heartbeats.insert(std::thread::current().id(), Instant::now());
+    }
+
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.observed().heartbeats.values().any(|beat| beat.elapsed() > STUCK_AFTER)
+    }
+
+    pub(crate) fn observed(&self) -> MutexGuard<'_, Observed> {
+        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Numbers of alerts since the start, over all channels.
+#[derive(Debug, Default)]
+pub struct AlertCounters {
+    /// Accepted by a channel.
+    pub delivered: AtomicU64,
+    /// Given up after the last attempt, or pushed out of a full queue.
+    pub dropped: AtomicU64,
+}
+
+/// A certificate file.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Certificate {
+    /// The path from the settings.
+    pub path: String,
+    /// The Unix time at which it expires.
+    pub expires_s: u64,
+}
