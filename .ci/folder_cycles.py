@@ -1,20 +1,24 @@
 #!/usr/bin/env python3
 """Rejects an import cycle between the top-level modules of a crate.
 
-Usage: folder_cycles.py SOURCE_DIRECTORY...
+Usage: folder_cycles.py [SOURCE_DIRECTORY...]
 
-A top-level module is a folder or a file directly in the source directory. Comments and tests do not
-count, because a link or a test may refer to a higher layer.
+Without arguments, it checks every crate in the repository. A top-level module is a folder or a file
+directly in the source directory. A name that the root of the crate re-exports from a folder counts
+as that folder. One that it re-exports from a single file, such as `crate::Error`, may be used
+anywhere. Comments and tests do not count, because a link or a test may refer to a higher layer.
 """
 
 import graphlib
 import re
+import subprocess
 import sys
 from pathlib import Path
 
 COMMENT = re.compile(r"//.*")
 TEST_MODULE = re.compile(r"^#\[cfg\((?:all\()?test\b[^\n]*\n(?:pub\S* )?mod \w+ \{.*?^\}", re.M | re.S)
 ROOT_PATH = re.compile(r"\b(crate::|(?:super::)+)(\w+|\{[^;]*)")
+RE_EXPORT = re.compile(r"^(?:pub\S* )?use (?:crate::|self::)?(\w+)::([^;]*);", re.M)
 
 
 def is_test(path):
@@ -31,11 +35,24 @@ def first_names(text):
     return re.findall(r"(?:^|,)\s*(\w+)", text.split("}")[0])
 
 
+def re_exports(source):
+    """Returns for each name that the root of the crate takes from a folder, that folder."""
+    roots = [path for path in (source / "lib.rs", source / "main.rs") if path.exists()]
+    code = COMMENT.sub("", "".join(path.read_text() for path in roots))
+    return {
+        name: folder
+        for folder, paths in RE_EXPORT.findall(code)
+        if (source / folder).is_dir()
+        for name in re.findall(r"(\w+)\s*(?:[,}]|$)", paths)
+    }
+
+
 def imports(source):
     """Returns for each module the modules that it uses, each with a file that does so."""
     files = [path.relative_to(source) for path in sorted(source.rglob("*.rs"))]
     files = [path for path in files if not is_test(path) and str(path) not in ("lib.rs", "main.rs")]
     graph = {path.parts[0].removesuffix(".rs"): {} for path in files}
+    folders = re_exports(source)
     for path in files:
         module = path.parts[0].removesuffix(".rs")
         depth = len(path.parts) - (path.name == "mod.rs")
@@ -43,17 +60,25 @@ def imports(source):
         for start, rest in ROOT_PATH.findall(code):
             if start == "crate::" or start.count("super") == depth:
                 for name in first_names(rest):
+                    name = name if name in graph else folders.get(name)
                     if name in graph and name != module:
                         graph[module].setdefault(name, source / path)
     return graph
 
 
+def all_sources():
+    """Returns the source directory of every crate."""
+    manifests = subprocess.check_output(["git", "ls-files", "*Cargo.toml"], text=True).splitlines()
+    sources = [Path(manifest).with_name("src") for manifest in manifests]
+    return [source for source in sources if source.is_dir()]
+
+
 def main():
     status = 0
-    for source in map(Path, sys.argv[1:]):
+    for source in [Path(argument) for argument in sys.argv[1:]] or all_sources():
+        if not source.is_dir():
+            sys.exit(f"{source} is not a directory")
         graph = imports(source)
-        if not graph:
-            sys.exit(f"{source} has no modules")
         try:
             graphlib.TopologicalSorter(graph).prepare()
         except graphlib.CycleError as error:

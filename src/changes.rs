@@ -4,12 +4,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use strandline_engine::{
-    self as engine, Entry, EntryKind, Index, KeyspaceCommand, KeyspaceId, OpKind,
-};
+use strandline_engine as engine;
+use strandline_engine::{Entry, EntryKind, Index, KeyspaceCommand, KeyspaceId, OpKind};
 use strandline_wal::Lsn;
 
-use crate::store::{INTERNAL_KEYSPACE, Store};
+use crate::store::Store;
+use crate::write::INTERNAL_KEYSPACE;
 use crate::write::waiting::block_on;
 use crate::{Error, Result};
 
@@ -230,7 +230,7 @@ impl ChangeFeed {
         if let Some(replica) = self.store.writer()?.replica()
             && entry.header.kind > EntryKind::KEYSPACE
         {
-            use crate::replicated::Body;
+            use crate::raft::format::Body;
             return match replica.executed(entry, self.position)? {
                 Some(Body::Write { batch, .. }) => self.decode_batch(batch),
                 Some(Body::Command { command, .. }) => Ok(vec![Change::Command(command.to_vec())]),

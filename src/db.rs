@@ -4,13 +4,14 @@ use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_engine::{self as engine, KEYSPACE_DEFAULT_NAME, KeyspaceId};
+use strandline_engine as engine;
+use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId};
 use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
-use crate::store::{INTERNAL_KEYSPACE, Store};
-use crate::write::journal::PageCache;
-use crate::write::transaction::transact;
-use crate::write::{Action, Write};
+use crate::commit::journal::PageCache;
+use crate::handles::transaction::transact;
+use crate::store::Store;
+use crate::write::{Action, INTERNAL_KEYSPACE, Write};
 use crate::{
     Batch, ChangeFeed, Error, Keyspace, Options, Position, Result, Snapshot, Statistics,
     Transaction,

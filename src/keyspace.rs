@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use strandline_engine::KeyspaceId;
 
-use crate::read::range::Bounds;
+use crate::handles::transaction::transact;
+use crate::keys::range::Bounds;
 use crate::store::Store;
-use crate::write::transaction::transact;
 use crate::{Batch, Error, Iter, KeyRange, Result, Value};
 
 /// An ordered map from keys to values within a store. See [`Db::keyspace`](crate::Db::keyspace).

@@ -63,12 +63,16 @@
 #[cfg(feature = "backup")]
 pub mod backup;
 mod changes;
+mod commit;
 mod db;
 mod error;
+mod handles;
+mod keys;
 mod keyspace;
 mod layers;
 mod options;
-mod read;
+#[cfg(feature = "replicated")]
+mod raft;
 mod read_only;
 #[cfg(feature = "replicated")]
 pub mod replicated;
@@ -80,21 +84,21 @@ mod write;
 pub use changes::{Change, ChangeFeed, Commit, Position};
 pub use db::Db;
 pub use error::{Error, Result, StorageError};
+pub use handles::batch::Batch;
+pub use handles::iter::Iter;
+pub use handles::snapshot::Snapshot;
+pub use handles::transaction::Transaction;
+pub use keys::range::KeyRange;
 pub use keyspace::Keyspace;
 pub use layers::expiring::Expiring;
 #[cfg(feature = "typed")]
 pub use layers::typed::Typed;
 pub use options::Options;
-pub use read::iter::Iter;
-pub use read::range::KeyRange;
-pub use read::snapshot::Snapshot;
 pub use statistics::Statistics;
 pub use strandline_engine::{
     BATCH_LEN_MAX, Durability, KEY_LEN_MAX, MemoryBudget, MemoryReservation, MemoryUsage,
     VALUE_LEN_MAX, Value,
 };
-pub use write::batch::Batch;
-pub use write::transaction::Transaction;
 
 /// Compiles and runs the code in the README.
 #[cfg(doctest)]

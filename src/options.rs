@@ -7,7 +7,7 @@ use std::time::Duration;
 use strandline_engine::DbOptions;
 use strandline_wal::disk::RealDisk;
 
-use crate::write::journal::PageCache;
+use crate::commit::journal::PageCache;
 use crate::{Db, Durability, Error, MemoryBudget, Result};
 
 /// A builder for opening a store. No option is saved, so each can change at the next opening.

@@ -14,8 +14,9 @@ use strandline_wal::disk::{
     WriteQueue,
 };
 
-use crate::store::{is_of_node, lock};
-use crate::write::journal::PageCache;
+use crate::commit::journal::PageCache;
+use crate::store::is_of_node;
+use crate::write::lock;
 use crate::{Db, Error, Options, Result};
 
 const PAGE_LEN: usize = 4096;

@@ -2,19 +2,17 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+use std::sync::{Arc, Once};
 
-use strandline_engine::{self as engine, KeyspaceId, Read, View};
+use strandline_engine as engine;
+use strandline_engine::{KeyspaceId, Read, View};
 use strandline_wal::disk::Disk;
 
-use crate::write::journal::{Journal, PageCache};
-use crate::write::queue::Queue;
-use crate::write::writer::{Log, Writer};
+use crate::commit::journal::{Journal, PageCache};
+use crate::commit::queue::Queue;
+use crate::commit::writer::{Log, Writer};
 use crate::write::{Done, Write};
 use crate::{Durability, Error, Options, Result};
-
-/// The keyspace in which a replicated store keeps its own records. Programs never see it.
-pub(crate) const INTERNAL_KEYSPACE: &str = "strandline.internal";
 
 /// An open store. Dropping it stops its background work and closes it.
 pub(crate) struct Store {
@@ -237,9 +235,4 @@ fn count_forks() {
         let code = unsafe { libc::pthread_atfork(None, None, Some(in_child)) };
         assert_eq!(code, 0, "there is memory for a fork handler");
     });
-}
-
-/// Locks a mutex of this crate. They protect plain values, which a panic leaves consistent.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

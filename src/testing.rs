@@ -12,7 +12,7 @@ use std::sync::Arc;
 use strandline_wal::disk::SimulatedDisk;
 use strandline_wal::disk::simulated::{Fault, PER_MILLE, Survival};
 
-use crate::write::journal::PageCache;
+use crate::commit::journal::PageCache;
 use crate::{Db, Options, Result};
 
 /// The simulated disk of one run of a [`crash_test`].

@@ -19,6 +19,7 @@ mod cluster;
 mod config;
 mod demo;
 mod error;
+mod exit_codes;
 mod export;
 mod fuzz;
 mod harness;

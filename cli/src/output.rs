@@ -8,7 +8,7 @@
 use std::fmt;
 use std::io::{self, ErrorKind, Write};
 
-use super::error::EXIT_CANNOT;
+use super::exit_codes::EXIT_CANNOT;
 
 /// Prints to standard output, like `print!`.
 macro_rules! out {

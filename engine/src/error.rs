@@ -1,5 +1,7 @@
 //! The errors of the engine.
 
+use strandline_wal::Error as Corruption;
+
 use crate::{BATCH_LEN_MAX, Index, KEY_LEN_MAX, VALUE_LEN_MAX};
 
 /// The result of an engine operation.
@@ -139,5 +141,16 @@ impl Error {
             self,
             Error::KeyLength { .. } | Error::ValueLength { .. } | Error::BatchLength { .. }
         )
+    }
+}
+
+/// Returns `Ok` with the error if it indicates a corrupt file, and passes other errors on.
+pub(crate) fn as_corruption(error: Error) -> Result<Corruption> {
+    match error {
+        Error::Wal(error @ (Corruption::Corruption { .. } | Corruption::Foreign { .. })) => {
+            Ok(error)
+        }
+        Error::Wal(error) if error.is_unreadable() => Ok(error),
+        other => Err(other),
     }
 }

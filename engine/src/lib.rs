@@ -11,8 +11,8 @@
 //! | module | contents |
 //! |---|---|
 //! | `db` | the store: WAL, apply loop, background work, scrubbing |
-//! | `recovery` | checkpoints, verification, opening a corrupt state |
-//! | `tree` | the LSM tree and its readers |
+//! | `recovery` | checkpoints, offline verification, opening a corrupt state |
+//! | `tree` | the LSM tree, its readers and its verification |
 //! | `compaction` | flushes, compactions and backpressure |
 //! | `manifest` | the durable list of tables |
 //! | `value` | value files, which keep large values out of compactions |
@@ -45,13 +45,13 @@ pub use memory::{MemoryBudget, MemoryUsage};
 pub use options::Options;
 pub use recovery::checkpoint::{Checkpoint, CheckpointFile};
 pub use recovery::install::{CheckpointInstall, InstallProgress};
-pub use recovery::verify::VerifyReport;
 pub use recovery::verify_state::verify_state;
 pub use stats::{LevelStats, Stats, ValueFileStats};
 #[doc(hidden)]
 pub use table::fuzzing;
 pub use table::{Compression, MemoryReservation, Miss, inspect as inspect_table};
 pub use tree::engine::Engine;
+pub use tree::verify::VerifyReport;
 pub use tree::view::{Scan, View};
 pub use tree::work::Worked;
 pub use types::batch::{Batch, Op, OpKind};

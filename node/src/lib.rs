@@ -45,7 +45,6 @@
 pub mod backup;
 #[doc(hidden)]
 pub mod breaker;
-mod client;
 #[doc(hidden)]
 pub mod clock;
 #[doc(hidden)]
@@ -54,15 +53,18 @@ mod error;
 mod group;
 #[doc(hidden)]
 pub mod memory;
+mod network;
 mod node;
 mod options;
+mod sync;
 #[doc(hidden)]
 pub mod transport;
 
-pub use client::{Proposed, WRITE_LEN_MAX};
 pub use error::{Error, Result};
+pub use group::client::{Proposed, WRITE_LEN_MAX};
 pub use group::{ClusterStatus, Group, GroupStatus, TICK};
-pub use node::{Groups, Hosted, Node, PlannerOptions, REQUEST_LEN_MAX, RequestError, service};
+pub use network::services::{REQUEST_LEN_MAX, RequestError, service};
+pub use node::{Groups, Hosted, Node, PlannerOptions};
 pub use options::{GroupOptions, NodeOptions};
 pub use strandline_engine::{
     Batch, Changes, DbOptions, Direction, Entry, EntryHeader, Error as StorageError, Index,

@@ -1,23 +1,24 @@
 //! [`Node`]: one process's membership in a cluster.
 
-mod control;
+mod founding;
 mod host;
+pub(crate) mod layout;
 mod named;
-mod network;
 mod planner;
 mod proposals;
 mod recover;
-mod services;
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 
-use strandline_engine::with_reserve;
-use strandline_engine::{Db, KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry};
-use strandline_replication::cluster::NODE_REPLICAS_MAX;
-use strandline_replication::cluster::{ClusterMap, ControlConfig, Controller, Liveness, MapChange};
+use strandline_engine::{
+    Db, KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry, with_reserve,
+};
+use strandline_replication::cluster::{
+    ClusterMap, ControlConfig, Controller, Liveness, MapChange, NODE_REPLICAS_MAX,
+};
 use strandline_replication::group::{
     ClusterId, Failure, GroupConfig, GroupId, GroupReplica, Machine, NodeId, NodeList, Refusal,
 };
@@ -25,19 +26,19 @@ use strandline_replication::{Options, ReplicaId, SetAside};
 use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 use tokio::sync::{oneshot, watch};
 
-pub(crate) use control::Control;
-use host::HostThread;
-pub use host::Hosted;
-pub(crate) use network::Network;
-pub use planner::PlannerOptions;
-pub use services::{REQUEST_LEN_MAX, RequestError, service};
-
-use crate::backup::{Layout, founding};
-use crate::client::NoCommands;
 use crate::clock::Randomness;
-use crate::group::{Site, lock};
+use crate::group::Site;
+use crate::group::client::NoCommands;
+use crate::network::services::{RequestError, service};
+use crate::network::{Network, control};
+use crate::node::layout::Layout;
+use crate::sync::lock;
 use crate::transport::DatagramStats;
 use crate::{Error, Group, GroupOptions, Mode, ModeChange, NodeOptions, Result, TICK};
+use host::HostThread;
+
+pub use host::Hosted;
+pub use planner::PlannerOptions;
 
 /// The groups that are open on a node.
 pub type Groups = Arc<BTreeMap<GroupId, Group>>;
@@ -336,11 +337,6 @@ impl Node {
     /// The groups that have been opened on this node.
     pub fn groups(&self) -> Groups {
         self.inner.groups.borrow().clone()
-    }
-
-    /// Returns a receiver that is notified whenever [`groups`](Node::groups) changes.
-    pub fn watch_groups(&self) -> watch::Receiver<Groups> {
-        self.inner.groups.subscribe()
     }
 
     /// Returns this node's replica of a group, if it is open.

@@ -8,7 +8,7 @@ use strandline_engine::Db;
 
 use crate::consensus::{Consensus, Pipeline};
 use crate::message::{Body, Message};
-use crate::state::applier::Applier;
+use crate::step::applier::Applier;
 use crate::storage::hard_state::HardStateFile;
 use crate::storage::log::Log;
 use crate::{Envelope, Options, Output, RecoveryStatus, ReplicaId, Result};

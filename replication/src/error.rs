@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::group::NodeId;
+use crate::ids::NodeId;
 
 /// The result of an operation on a replica.
 pub type Result<T> = std::result::Result<T, Error>;

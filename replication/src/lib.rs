@@ -51,6 +51,7 @@ mod consensus;
 mod core;
 mod error;
 pub mod group;
+mod ids;
 mod message;
 mod options;
 mod read;
@@ -58,6 +59,7 @@ mod recovery;
 mod replica;
 mod snapshot;
 mod state;
+mod step;
 mod storage;
 
 use serde::{Deserialize, Serialize};
@@ -69,21 +71,20 @@ pub use message::codec::{ENVELOPE_HEADER_LEN, decode, decode_shared, encode, fra
 pub use message::{Body, Envelope, FileOffer, Message, SnapshotBody, VoteKind};
 pub use options::{LeaseOptions, Options};
 pub use replica::Replica;
-pub use replica::event::{Event, Outcome, Output, RejectReason};
 pub use replica::found::{found_group, replication_state_len};
-pub use replica::identity::Participation;
 pub use replica::open::{SetAside, identity, prepare, set_aside};
-pub use replica::status::{PeerState, PeerStatus, Role, Status, Transfer};
 pub use snapshot::staging::{Staging, Wrote};
-pub use state::applier::{Applied, ApplyTask};
 pub use state::membership::{Member, MemberRole, Membership, MembershipChange};
+pub use step::applier::{Applied, ApplyTask};
+pub use step::event::{Event, Outcome, Output, RejectReason};
+pub use step::status::{Participation, PeerState, PeerStatus, Role, Status, Transfer};
 
 pub use storage::hard_state::{HardState, RecoveryStatus, inspect_hard_state, stored_replica};
 pub use strandline_engine::Index;
 
 impl ReplicaId {
     /// Returns the id of a replica on `node`, whose id must fit 32 bits.
-    pub fn new(node: group::NodeId, generation: u32) -> ReplicaId {
+    pub fn new(node: ids::NodeId, generation: u32) -> ReplicaId {
         ReplicaId(u64::from(generation) << 32 | node.0)
     }
 

@@ -3,8 +3,8 @@
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, SystemTime};
 
-use crate::read::range::Bounds;
-use crate::write::transaction::transact;
+use crate::handles::transaction::transact;
+use crate::keys::range::Bounds;
 use crate::{Durability, Error, KeyRange, Keyspace, Result, Transaction, Value};
 
 /// A data row is this tag and the key. Its value is the deadline and the value.

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use strandline_node::{MemberRole, NodeId};
 
-use super::Replica;
-use super::applier::machine_in_force;
-use super::format::{Body, MachineId};
 use super::node::MACHINE_SERVICE;
+use crate::raft::applier::machine_in_force;
+use crate::raft::format::{Body, MachineId};
+use crate::raft::replica::Replica;
 use crate::store::Store;
 use crate::write::waiting::block_on;
 use crate::write::{Action, Write};

@@ -25,25 +25,16 @@
 //! [request timeout](NodeOptions::request_timeout). Each read, snapshot and transaction starts with
 //! a round trip to a majority, which blocks. The store needs no async runtime.
 
-mod applier;
-mod format;
 mod group;
-mod machine;
 mod node;
 mod options;
-mod proposer;
 #[doc(hidden)]
 pub mod protocol;
-mod replica;
-mod session;
 
-pub(crate) use format::{Body, prove};
+pub use crate::raft::machine::{Command, Machine};
 pub use group::{Group, Status};
-pub use machine::{Command, Machine};
 pub use node::{Node, restore};
 pub use options::NodeOptions;
-pub(crate) use proposer::Ticket;
-pub(crate) use replica::Replica;
 #[cfg(feature = "tls")]
 pub use strandline_node::Tls;
 pub use strandline_node::{CommitRule, Mode, ModeChange, Route, Secret};

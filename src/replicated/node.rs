@@ -4,18 +4,21 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 
+use strandline_node as node;
 use strandline_node::backup::Layout;
-use strandline_node::{self as node, GroupId, GroupOptions};
+use strandline_node::{GroupId, GroupOptions};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_wal::disk::{RealDisk, SyncMethod};
 
-use super::applier::{Applier, describe_mismatch, machine_in_force};
-use super::format::MachineId;
-use super::proposer::Proposer;
-use super::{Machine, ModeChange, NodeOptions, Replica};
+use super::{Machine, ModeChange, NodeOptions};
 use crate::backup::{self, Point, Restored, Target};
-use crate::store::{Lifecycle, Store, is_of_node, lock};
-use crate::write::writer::Log;
+use crate::commit::writer::Log;
+use crate::raft::applier::{Applier, describe_mismatch, machine_in_force};
+use crate::raft::format::MachineId;
+use crate::raft::proposer::Proposer;
+use crate::raft::replica::Replica;
+use crate::store::{Lifecycle, Store, is_of_node};
+use crate::write::lock;
 use crate::{Db, Error, Options, Result};
 
 /// The service that answers a group's id with the node's [`MachineId`] for it.

@@ -1,14 +1,16 @@
 //! The parts of a replicated store that do no I/O, for the simulator. They are not a stable API.
 
-use strandline_engine::{self as engine, KeyspaceId, Read};
+use strandline_engine as engine;
+use strandline_engine::{KeyspaceId, Read};
 use strandline_replication::group;
 
-use super::applier::Applier;
-use super::format::{Body, prove};
-pub use super::format::{Outcome, Reply};
-pub use super::session::{Interruption, Session};
-use crate::read::range::Bounds;
+use crate::keys::range::Bounds;
+use crate::raft::applier::Applier;
+use crate::raft::format::{Body, prove};
 use crate::write::history::ReadSet;
+
+pub use crate::raft::format::{Outcome, Reply};
+pub use crate::raft::session::{Interruption, Session};
 
 /// Returns the state machine that every replica runs.
 pub fn applier() -> Box<dyn group::Machine> {

@@ -11,10 +11,11 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
-use strandline_engine::{self as engine, KeyspaceId, Op, OpKind, Range};
+use strandline_engine as engine;
+use strandline_engine::{KeyspaceId, Op, OpKind, Range};
 
 use super::{Action, Write};
-use crate::read::range::Bounds;
+use crate::keys::range::Bounds;
 
 /// The memory for the history, in bytes. Beyond it the oldest writes are forgotten, and the
 /// transactions that needed them conflict.
@@ -29,7 +30,7 @@ const PENDING_MAX: usize = 256;
 const PENDING_SIZE_MAX: usize = 256 << 10;
 
 /// The keys that one write changes.
-pub(super) struct Footprint {
+pub(crate) struct Footprint {
     /// Stored compactly, as a batch of deletions.
     keys: engine::Batch,
     /// The write itself, which its caller keeps alive while it is pending.
@@ -37,7 +38,7 @@ pub(super) struct Footprint {
 }
 
 impl Footprint {
-    pub(super) fn of(write: &Arc<Write>) -> Self {
+    pub(crate) fn of(write: &Arc<Write>) -> Self {
         const FITS: &str = "the keys of a valid batch fit in a batch";
         let mut keys = engine::Batch::new();
         match &write.action {
@@ -89,7 +90,7 @@ impl ReadSet {
         self.0.iter().map(|(_, bounds)| size_of::<Bounds>() + bounds.key_bytes()).sum()
     }
 
-    pub(super) fn intersects(&self, footprint: &Footprint) -> bool {
+    pub(crate) fn intersects(&self, footprint: &Footprint) -> bool {
         footprint.keys.ops().any(|op| self.is_changed_by(&op))
     }
 
@@ -111,7 +112,7 @@ impl ReadSet {
 
 /// The footprints of recent writes, and the open transactions that need them.
 #[derive(Default)]
-pub(super) struct History {
+pub(crate) struct History {
     /// Every write after `forgotten`, in log order.
     writes: VecDeque<(u64, Footprint)>,
     size: usize,
@@ -121,11 +122,11 @@ pub(super) struct History {
 }
 
 impl History {
-    pub(super) fn begin(&mut self, snapshot: u64) {
+    pub(crate) fn begin(&mut self, snapshot: u64) {
         *self.snapshots.entry(snapshot).or_default() += 1;
     }
 
-    pub(super) fn end(&mut self, snapshot: u64) {
+    pub(crate) fn end(&mut self, snapshot: u64) {
         if let Entry::Occupied(mut count) = self.snapshots.entry(snapshot) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
@@ -135,12 +136,12 @@ impl History {
     }
 
     /// Returns the sequence number of the last write.
-    pub(super) fn last(&self) -> u64 {
+    pub(crate) fn last(&self) -> u64 {
         self.writes.back().map_or(self.forgotten, |(sequence, _)| *sequence)
     }
 
     /// Adds a write, and forgets the visible ones that no transaction needs.
-    pub(super) fn record(&mut self, sequence: u64, footprint: Footprint, visible: u64) {
+    pub(crate) fn record(&mut self, sequence: u64, footprint: Footprint, visible: u64) {
         assert!(sequence > self.last(), "writes are recorded in log order");
         self.size += footprint.size();
         self.writes.push_back((sequence, footprint));
@@ -156,14 +157,14 @@ impl History {
     }
 
     /// Returns the last write after `snapshot` that may have changed something in `reads`.
-    pub(super) fn conflict(&self, snapshot: u64, reads: &ReadSet) -> Option<u64> {
+    pub(crate) fn conflict(&self, snapshot: u64, reads: &ReadSet) -> Option<u64> {
         let found = self.after(snapshot).find(|(_, footprint)| reads.intersects(footprint));
         let forgotten = (self.forgotten > snapshot).then_some(self.forgotten);
         found.map(|(sequence, _)| *sequence).or(forgotten)
     }
 
     /// Returns all writes after `visible` in log order, if they are a few small batches.
-    pub(super) fn pending(&self, visible: u64) -> Option<Vec<Arc<Write>>> {
+    pub(crate) fn pending(&self, visible: u64) -> Option<Vec<Arc<Write>>> {
         if self.forgotten > visible {
             return None;
         }

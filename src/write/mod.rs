@@ -1,21 +1,19 @@
-//! Writing. A [`batch`] or a [`transaction`] becomes a [`Write`], and every write goes through the
-//! [`writer`], which validates it against the [`history`] of recent writes and appends it to the
-//! local or the replicated log. Async writes first wait in the [`queue`]. Transactions that have
-//! conflicted take [`turns`]. Writes without a sync are repeated in the [`journal`].
+//! The [`Write`] that a batch or a transaction becomes, the [`history`] of recent writes against
+//! which it is validated, and the [`waiting`] for its outcome.
 
-use strandline_engine::{self as engine, KeyspaceId};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use strandline_engine as engine;
+use strandline_engine::KeyspaceId;
 
 use crate::{Durability, Position};
 use history::ReadSet;
 
-pub(crate) mod batch;
 pub(crate) mod history;
-pub(crate) mod journal;
-pub(crate) mod queue;
-pub(crate) mod transaction;
-mod turns;
 pub(crate) mod waiting;
-pub(crate) mod writer;
+
+/// The keyspace in which a replicated store keeps its own records. Programs never see it.
+pub(crate) const INTERNAL_KEYSPACE: &str = "strandline.internal";
 
 /// Something that is ready to be committed.
 pub(crate) struct Write {
@@ -80,4 +78,9 @@ impl Done {
     pub(crate) fn at(index: u64) -> Self {
         Self { position: Position(index), reply: Vec::new() }
     }
+}
+
+/// Locks a mutex of this crate. They protect plain values, which a panic leaves consistent.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -12,10 +12,10 @@ use strandline_wal::Wal;
 use strandline_wal::pool::{Job, Lane, Next};
 
 use crate::Result;
-use crate::store::lock;
+use crate::write::lock;
 
 /// Syncs the WAL one interval after the first write that has not been synced.
-pub(super) struct PeriodicSync {
+pub(crate) struct PeriodicSync {
     job: Job,
     unsynced: Arc<Unsynced>,
 }
@@ -27,7 +27,7 @@ struct Unsynced {
 
 impl PeriodicSync {
     /// `synced` is notified after each sync.
-    pub(super) fn new(wal: Wal, interval: Duration, synced: Arc<Event>) -> Result<Self> {
+    pub(crate) fn new(wal: Wal, interval: Duration, synced: Arc<Event>) -> Result<Self> {
         let unsynced = Arc::new(Unsynced { exists: false.into(), since: Instant::now().into() });
         let shared = Arc::clone(&unsynced);
         let job = Job::new(Lane::Commit, move || {
@@ -47,7 +47,7 @@ impl PeriodicSync {
     }
 
     /// Makes sure that a write that was just appended is synced within the interval.
-    pub(super) fn cover(&self) {
+    pub(crate) fn cover(&self) {
         let exists = &self.unsynced.exists;
         if !exists.load(Ordering::SeqCst) && !exists.swap(true, Ordering::SeqCst) {
             *lock(&self.unsynced.since) = Instant::now();

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser, Subcommand, value_parser};
-use strandline_benches::report::{self, chart};
-use strandline_benches::suites::{Filter, Plan, Suite};
+use strandline_benches::report::{self, Filter, chart};
+use strandline_benches::suites::{Plan, Suite};
 use strandline_benches::workloads::log_process;
 use strandline_benches::{Error, Result};
 

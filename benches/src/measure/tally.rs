@@ -6,7 +6,6 @@ use hdrhistogram::Histogram;
 
 use crate::measure::device::Counters;
 use crate::measure::rounds::{QUANTILES, Turn};
-use crate::workloads::writes::{f64_of, histogram};
 
 /// The raw measurements of one or more slices.
 #[derive(Debug)]
@@ -59,6 +58,19 @@ impl Tally {
             ..Turn::default()
         }
     }
+}
+
+/// Longer latencies are recorded as this value, in nanoseconds.
+pub(crate) const LATENCY_MAX_NS: u64 = 60_000_000_000;
+
+/// Creates a histogram of latencies in nanoseconds.
+pub(crate) fn histogram() -> Histogram<u64> {
+    Histogram::new_with_bounds(1, LATENCY_MAX_NS, 2).expect("the bounds are in order")
+}
+
+/// Converts a count to floating point, rounding above 2^53.
+pub(crate) fn f64_of(count: u64) -> f64 {
+    count as f64
 }
 
 #[cfg(test)]

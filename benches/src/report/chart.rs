@@ -9,7 +9,7 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 use serde::Deserialize;
 
 use super::abbreviate;
-use crate::suites::Filter;
+use crate::report::Filter;
 use crate::{Error, Result, StoreError};
 
 // Layout, in pixels.

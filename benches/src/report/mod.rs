@@ -251,6 +251,30 @@ fn abbreviate(number: f64) -> String {
     format!("{scaled:.decimals$}{suffix}")
 }
 
+/// A selection of rows. An empty list selects everything.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct Filter {
+    /// Only these workloads, as named in the output.
+    #[arg(long = "workload", global = true, value_delimiter = ',', value_name = "NAME,...")]
+    pub workloads: Vec<String>,
+    /// Only these peers, as named in the output.
+    #[arg(long = "peer", global = true, value_delimiter = ',', value_name = "NAME,...")]
+    pub peers: Vec<String>,
+    /// Only these numbers of threads or connections.
+    #[arg(long, global = true, value_delimiter = ',', value_name = "N,...")]
+    pub concurrency: Vec<usize>,
+}
+
+impl Filter {
+    /// Returns true if this row is selected.
+    pub fn selects(&self, workload: &str, peer: &str, concurrency: usize) -> bool {
+        let has = |names: &[String], name| names.is_empty() || names.iter().any(|n| n == name);
+        has(&self.workloads, workload)
+            && has(&self.peers, peer)
+            && (self.concurrency.is_empty() || self.concurrency.contains(&concurrency))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::measure::probe::Probe;
 use crate::measure::rounds::{Contestant, Rounds};
 use crate::peers::Peer;
-use crate::report::{Row, Subject};
+use crate::report::{Filter, Row, Subject};
 use crate::workloads::writes::{DurableWrites, Opener, Shape};
 use crate::{Error, Result};
 
@@ -44,30 +44,6 @@ impl Suite {
             Suite::Server => (5, Duration::from_secs(2)),
             Suite::Cluster => (5, Duration::from_secs(4)),
         }
-    }
-}
-
-/// A selection of rows. An empty list selects everything.
-#[derive(Clone, Debug, Default, clap::Args)]
-pub struct Filter {
-    /// Only these workloads, as named in the output.
-    #[arg(long = "workload", global = true, value_delimiter = ',', value_name = "NAME,...")]
-    pub workloads: Vec<String>,
-    /// Only these peers, as named in the output.
-    #[arg(long = "peer", global = true, value_delimiter = ',', value_name = "NAME,...")]
-    pub peers: Vec<String>,
-    /// Only these numbers of threads or connections.
-    #[arg(long, global = true, value_delimiter = ',', value_name = "N,...")]
-    pub concurrency: Vec<usize>,
-}
-
-impl Filter {
-    /// Returns true if this row is selected.
-    pub fn selects(&self, workload: &str, peer: &str, concurrency: usize) -> bool {
-        let has = |names: &[String], name| names.is_empty() || names.iter().any(|n| n == name);
-        has(&self.workloads, workload)
-            && has(&self.peers, peer)
-            && (self.concurrency.is_empty() || self.concurrency.contains(&concurrency))
     }
 }
 

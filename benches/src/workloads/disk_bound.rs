@@ -8,10 +8,10 @@ use super::embedded::{
     CACHE_SIZE, Change, KEY_LEN, MapOpener, Settings, VALUE_LEN, allocated_bytes, check, counted,
     load_pairs, measure, random_key,
 };
-use super::writes::{f64_of, record};
+use super::writes::record;
 use crate::StoreError;
 use crate::measure::rounds::Turn;
-use crate::measure::tally::Tally;
+use crate::measure::tally::{Tally, f64_of};
 use crate::random::Random;
 
 pub(super) const COLD_WORKLOADS: &[&str] = &["cold-read", "cold-read-bytes", "cold-multi-get"];

@@ -8,10 +8,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::writes::{self, Load, f64_of, histogram, record};
+use super::writes::{self, Load, record};
 use super::{disk_bound, store_dir, sync_file_system, ycsb};
 use crate::measure::rounds::{Contestant, Score, Turn};
-use crate::measure::tally::Tally;
+use crate::measure::tally::{Tally, f64_of, histogram};
 use crate::random::Random;
 use crate::{Error, Result, StoreError};
 

@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use strandline_wal::disk::RealDisk;
 use strandline_wal::{Options, Wal};
 
-use crate::peers::logs::raft_engine::{Indexed, config};
 use crate::random::Random;
+use crate::workloads::raft_engine::{Indexed, config};
 use crate::{Error, Result};
 
 /// The first argument of the child process.
@@ -198,7 +198,7 @@ fn fill(records: u64, append: &mut dyn FnMut(u64) -> Result<()>) -> Result<f64> 
     }
     let Some((at, memory)) = first else { return Ok(0.0) };
     let grown = (proc_counter("/proc/self/status", "RssAnon:") - memory) * 1024.0;
-    Ok(grown / crate::workloads::writes::f64_of(records - at))
+    Ok(grown / crate::measure::tally::f64_of(records - at))
 }
 
 /// Incompressible payloads, taken in sequence from random data that is longer than a compressor's

@@ -4,6 +4,7 @@ mod disk_bound;
 pub mod embedded;
 pub mod log_process;
 pub(crate) mod network;
+pub(crate) mod raft_engine;
 pub mod reopen;
 pub mod writes;
 mod ycsb;

@@ -10,8 +10,8 @@ use hdrhistogram::Histogram;
 use tokio::net::TcpStream;
 use tokio::task::{JoinSet, LocalSet};
 
-use super::writes::{Load, Shape, WARM_UP_DIVISOR, histogram, record};
-use crate::measure::tally::Tally;
+use super::writes::{Load, Shape, WARM_UP_DIVISOR, record};
+use crate::measure::tally::{Tally, histogram};
 use crate::{Result, StoreError};
 
 /// The time by which a run may exceed its duration before it is considered stuck.

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use super::{store_dir, sync_file_system};
 use crate::measure::device::Counters;
 use crate::measure::rounds::{Contestant, Turn};
-use crate::measure::tally::Tally;
+use crate::measure::tally::{LATENCY_MAX_NS, Tally, f64_of, histogram};
 use crate::random::Random;
 use crate::{Error, Result};
 
@@ -31,8 +31,6 @@ const NOISE_LEN_MIN: usize = 64 << 10;
 pub(crate) const WARM_UP_DIVISOR: u32 = 5;
 /// The approximate length of a slice. It covers hundreds of writes even on a slow disk.
 const SLICE: Duration = Duration::from_millis(100);
-/// Longer latencies are recorded as this value, in nanoseconds.
-const LATENCY_MAX_NS: u64 = 60_000_000_000;
 
 const WARMING_UP: u8 = 0;
 const COUNTING: u8 = 1;
@@ -313,16 +311,6 @@ pub fn key(number: u64) -> [u8; KEY_LEN] {
 pub(crate) fn record(latencies: &mut Histogram<u64>, latency: Duration) {
     let nanos = u64::try_from(latency.as_nanos()).unwrap_or(LATENCY_MAX_NS);
     latencies.saturating_record(nanos.max(1));
-}
-
-/// Creates a histogram of latencies in nanoseconds.
-pub(crate) fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LATENCY_MAX_NS, 2).expect("the bounds are in order")
-}
-
-/// Converts a count to floating point, rounding above 2^53.
-pub(crate) fn f64_of(count: u64) -> f64 {
-    count as f64
 }
 
 #[cfg(test)]

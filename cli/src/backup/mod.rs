@@ -12,8 +12,9 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use strandline_node::backup::{self, Progress};
 
-use super::error::{self, EXIT_BAD, Error, Result};
+use super::error::{self, Error, Result};
 use super::harness::{interrupt, progress_bar};
+
 pub(super) use create::take;
 pub(crate) use restore::RestoreArgs;
 
@@ -59,15 +60,6 @@ pub(crate) fn run(command: &Command) -> ExitCode {
 /// Runs `strandline restore`.
 pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
     error::exit("restore", restore::run(args))
-}
-
-/// Returns the exit code for an error of a backup operation.
-pub(super) fn exit_code(error: &backup::Error) -> u8 {
-    match error {
-        backup::Error::InvalidInput(_) => error::EXIT_USAGE,
-        error if error.is_damage() => EXIT_BAD,
-        _ => error::EXIT_CANNOT,
-    }
 }
 
 /// Runs an operation on another thread, shows its progress, and cancels it on a signal.

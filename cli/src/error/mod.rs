@@ -1,4 +1,4 @@
-//! The errors and exit codes of the subcommands.
+//! The errors of the subcommands, and the exit code of each.
 //!
 //! An error is printed as one line that says what to do next. A bad result, such as lost writes or
 //! detected corruption, is not an error: the subcommand prints it and returns `Ok(false)`.
@@ -12,15 +12,13 @@ use std::process::ExitCode;
 use strandline_server::config::ConfigError;
 use strandline_server::error::Error as StartError;
 
-use super::offline::repair::REPLACE_NODE;
 use super::output;
 
-/// The exit code for a bad result.
-pub(crate) const EXIT_BAD: u8 = 1;
-/// The exit code for wrong usage.
-pub(crate) const EXIT_USAGE: u8 = 2;
-/// The exit code for a subcommand that could not run.
-pub(crate) const EXIT_CANNOT: u8 = 3;
+pub(crate) use super::exit_codes::{EXIT_BAD, EXIT_CANNOT, EXIT_USAGE};
+
+/// Advice for a cluster node that cannot start.
+pub(crate) const REPLACE_NODE: &str = "move the directory away, and start the node with an empty \
+    one; it then receives the data from the other nodes";
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
@@ -96,7 +94,8 @@ impl Error {
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
             Error::Config(ConfigError::Unreadable { .. }) => EXIT_CANNOT,
-            Error::Backup(error) => super::backup::exit_code(error),
+            Error::Backup(strandline_node::backup::Error::InvalidInput(_)) => EXIT_USAGE,
+            Error::Backup(error) if error.is_damage() => EXIT_BAD,
             Error::Usage { .. }
             | Error::Config(_)
             | Error::Start(

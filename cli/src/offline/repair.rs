@@ -21,7 +21,7 @@ use strandline_wal::{Lsn, Positions, Salvage, Tail};
 
 use super::store::{OfflineStore, StoreArgs};
 use super::verify::{self, Corruption, HARD_STATE_FILE, describe_flushed, verify_store};
-use crate::error::{self, Error, Result};
+use crate::error::{self, Error, REPLACE_NODE, Result};
 
 /// Report corruption in the log of a stopped store, and repair it.
 #[derive(Clone, Debug, Args)]
@@ -79,10 +79,6 @@ const RESTORE: &str = "restore the whole directory from one backup, never single
 /// its log, which may hold the only good copy.
 const COPY_OUT: &str =
     "make a copy of the directory, start the store, and if it opens export the readable data";
-
-/// Advice for a cluster node that cannot start.
-pub(crate) const REPLACE_NODE: &str = "move the directory away, and start the node with an empty \
-    one; it then receives the data from the other nodes";
 
 /// The findings and the actions taken.
 #[derive(Debug)]

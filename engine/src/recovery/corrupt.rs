@@ -27,29 +27,19 @@ use std::sync::Arc;
 use strandline_wal::disk::Disk;
 use strandline_wal::{Error as Corruption, Lsn};
 
+use crate::error::as_corruption;
 use crate::manifest::contents::Contents;
 use crate::manifest::replay::{corruption, replay};
 use crate::manifest::version::Version;
 use crate::manifest::{CURRENT, Manifest, manifest_name, read_current, read_file, table_of_name};
 use crate::table::file_name;
 use crate::tree::engine::{LIST_LOCK, remove_orphans};
-use crate::{Engine, Error, Index, Options, Result};
+use crate::{Engine, Index, Options, Result};
 
 /// The maximum number of corrupt files that are kept.
 const ASIDE_MAX: usize = 4;
 /// The suffix of a corrupt file that is kept.
 const ASIDE_SUFFIX: &str = ".aside-1";
-
-/// Returns `Ok` with the error if it indicates a corrupt file, and passes other errors on.
-pub(crate) fn as_corruption(error: Error) -> Result<Corruption> {
-    match error {
-        Error::Wal(error @ (Corruption::Corruption { .. } | Corruption::Foreign { .. })) => {
-            Ok(error)
-        }
-        Error::Wal(error) if error.is_unreadable() => Ok(error),
-        other => Err(other),
-    }
-}
 
 /// Reads the contents of the current manifest.
 fn read_contents(disk: &dyn Disk, dir: &Path) -> Result<Contents> {

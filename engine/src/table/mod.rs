@@ -156,3 +156,19 @@ impl Default for TableOptions {
 pub(crate) fn file_name(id: TableId) -> String {
     format!("{:016}.table", id.0)
 }
+
+/// Turns a "file not found" error for a table into a corruption error.
+pub(crate) fn or_missing(
+    path: &std::path::Path,
+    error: strandline_wal::Error,
+) -> strandline_wal::Error {
+    if !error.is_not_found() {
+        return error;
+    }
+    strandline_wal::Error::Corruption {
+        path: path.to_path_buf(),
+        offset: 0,
+        expected: "a table that the manifest names".into(),
+        found: "no such file".into(),
+    }
+}

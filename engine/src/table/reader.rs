@@ -25,7 +25,7 @@ use super::load::{Miss, Part, ReadMode};
 use super::metadata::{Metadata, MetadataBytes};
 use super::read_ahead::ReadAhead;
 use super::{BlockCache, MemoryReservation, TableId, TableMeta, file_name};
-use crate::tree::engine::or_missing;
+use crate::table::or_missing;
 use crate::types::key::{Found, compare};
 use crate::types::range_tombstones::RangeTombstones;
 use crate::{Error, Index, Result, Value};

@@ -36,7 +36,7 @@ use crate::manifest::version::Version;
 use crate::memory::{MemoryBudget, MemtableShare};
 use crate::memtable::{Memtable, Scratch};
 use crate::stats::Counters;
-use crate::table::{BlockCache, ReadMode, Table, TableId, TableMeta};
+use crate::table::{BlockCache, ReadMode, Table, TableId, TableMeta, or_missing};
 use crate::tree::scrub::Scrub;
 use crate::tree::view::State;
 use crate::tree::work::{Compacting, SLOTS_DEFAULT, Slot};
@@ -521,17 +521,6 @@ fn open_table(
         }
         other => other,
     })
-}
-
-/// Turns a "file not found" error for a table into a corruption error.
-pub(crate) fn or_missing(path: &Path, error: strandline_wal::Error) -> strandline_wal::Error {
-    match error.is_not_found() {
-        true => {
-            let expected = "a table that the manifest names".into();
-            crate::manifest::replay::corruption(path, 0, expected, "no such file".into())
-        }
-        false => error,
-    }
 }
 
 /// Removes files that a crash left behind. If the manifest is not known to be durable, returns the

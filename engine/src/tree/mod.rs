@@ -1,7 +1,8 @@
 //! The LSM tree: memtables and tables combined into one ordered, multi-version map.
 //!
 //! [`engine`] holds the state and applies batches, [`work`] runs flushes and compactions, [`view`]
-//! and [`visible`] serve reads, and [`scrub`] looks for latent corruption.
+//! and [`visible`] serve reads, [`scrub`] looks for latent corruption, and [`verify`] checks every
+//! file at once.
 
 mod dead_ranges;
 pub(crate) mod engine;
@@ -9,6 +10,7 @@ mod multi_get;
 mod reclaim;
 pub(crate) mod scrub;
 mod stats;
+pub(crate) mod verify;
 pub(crate) mod view;
 pub(crate) mod visible;
 pub(crate) mod work;

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use crc32fast::Hasher;
 use strandline_wal::disk::{File, OpenMode, twice};
 
+use crate::error::as_corruption;
 use crate::manifest::edit::Edit;
 use crate::manifest::replay::corruption;
-use crate::recovery::corrupt::as_corruption;
 use crate::stats::Counters;
-use crate::table::{Table, TableId};
-use crate::tree::engine::{LIST_LOCK, or_missing};
+use crate::table::{Table, TableId, or_missing};
+use crate::tree::engine::LIST_LOCK;
 use crate::{Engine, Error, VerifyReport};
 
 /// The size of one read, in bytes.

@@ -7,11 +7,8 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`simulation`] | the event loop and the phases of one run |
-//! | [`cluster`] | nodes, processes, the network and virtual time |
-//! | [`workload`] | clients, their Redis commands, and active expiry |
-//! | [`faults`] | the choice and injection of faults, and scripted scenarios |
-//! | [`checkers`] | the safety and liveness properties |
+//! | [`world`] | virtual time, the network and the choice of faults |
+//! | [`simulation`] | the simulation of one group: its nodes, clients, faults and checkers |
 //! | [`sharded`] | a separate simulation of several groups that move slots |
 //! | [`library`] | a separate simulation of transactions in the library's replicated store |
 //! | [`runner`] | running many seeds, minimizing failures, and canaries |
@@ -25,12 +22,9 @@
 //!                                           +---> oracle (executed) --+
 //! ```
 
-pub mod checkers;
-pub mod cluster;
-pub mod faults;
 pub mod hash;
 pub mod library;
 pub mod runner;
 pub mod sharded;
 pub mod simulation;
-pub mod workload;
+pub mod world;

@@ -30,29 +30,28 @@
 //! Any node with a copy of the data can take the backups. Prefer the same one each time, because
 //! the tables differ between replicas and another node may have to upload all of its own.
 
-pub(crate) mod founding;
-mod layout;
 mod source;
 
 use std::path::Path;
 use std::sync::Arc;
 
 use strandline_backup::Restore;
-pub use strandline_backup::{
-    Archive, Archiver, Backup, Catalog, Created, Error, Point, Progress, Pruned, Restored, Result,
-    Target, Verified,
-};
 use strandline_engine::StateMachine;
 use strandline_replication::group::GroupMachine;
 use strandline_wal::disk::RealDisk;
 
+use crate::group::client::NoCommands;
+use crate::{Group, GroupId, GroupOptions, Machine, Node};
+
+pub use strandline_backup::{
+    Archive, Archiver, Backup, Catalog, Created, Error, Point, Progress, Pruned, Restored, Result,
+    Target, Verified,
+};
+
 #[doc(hidden)]
-pub use layout::{DatabaseLayout, Layout};
+pub use crate::node::layout::{DatabaseLayout, Layout};
 #[doc(hidden)]
 pub use source::archiver;
-
-use crate::client::NoCommands;
-use crate::{Group, GroupId, GroupOptions, Machine, Node};
 
 /// The program name in the backups of a library user's groups.
 const REPLICATED: &str = "replicated";

@@ -8,8 +8,8 @@ use strandline_backup::{Archiver, Error, Result, Source, Target, standalone_name
 use strandline_engine::{Db, Index};
 use strandline_wal::disk::{RealDisk, SyncMethod};
 
-use super::Layout;
-use crate::client::until;
+use crate::node::layout::Layout;
+use crate::sync::until;
 use crate::{Group, Node};
 
 /// How long a node waits for the leader to confirm that its state is current.

@@ -32,10 +32,10 @@ use strandline_wal::pool::{Lane, Next};
 use tokio::sync::oneshot;
 
 use super::health::Health;
-use super::lock;
-use super::replicated::{Mailbox, OWN_CLOCK, Query, Request, Responder};
 use super::worker::{LINGER, Worker};
-use crate::node::Network;
+use crate::network::Network;
+use crate::network::mailbox::{Mailbox, OWN_CLOCK, Query, Request, Responder};
+use crate::sync::lock;
 use crate::transport::Frame;
 use crate::transport::link::PIECE_LEN;
 use crate::{GroupOptions, Result, StorageError, clock};

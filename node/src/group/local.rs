@@ -22,7 +22,8 @@ use strandline_replication::group::{
 };
 
 use super::executor::{ExecutorThread, run_round};
-use super::{join, lock, spawn};
+use super::spawn;
+use crate::sync::{join, lock};
 
 /// With this many entries in flight, waking the helper costs about a hundredth of applying them.
 /// This many are also submitted in the middle of a turn, so that the disk can start on them.

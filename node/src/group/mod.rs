@@ -8,6 +8,7 @@
 //! This module has the low-level interface, which never retries and suits an event loop. The
 //! `client` module builds `write`, `read` and the other convenient methods on it.
 
+pub(crate) mod client;
 mod driver;
 mod executor;
 mod health;
@@ -17,7 +18,7 @@ mod worker;
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -32,15 +33,14 @@ use strandline_wal::disk::Disk;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
-pub(crate) use driver::Site;
-pub use driver::TICK;
+use crate::group::client::Limits;
+use crate::network::control::Control;
+use crate::{Error, GroupOptions, Result, clock};
 use local::Local;
-pub(crate) use replicated::Mailbox;
 use replicated::Replicated;
 
-use crate::client::Limits;
-use crate::node::Control;
-use crate::{Error, GroupOptions, Result, clock};
+pub(crate) use driver::Site;
+pub use driver::TICK;
 
 /// A handle to a group. Clones refer to the same group and can be used from any thread.
 #[derive(Clone)]
@@ -479,14 +479,4 @@ fn log_recovery(db: &Db) {
 
 fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> std::io::Result<JoinHandle<()>> {
     std::thread::Builder::new().name(name.into()).spawn(run)
-}
-
-pub(crate) fn join<T>(thread: JoinHandle<T>) -> Result<T> {
-    let name = thread.thread().name().unwrap_or("?").to_owned();
-    thread.join().map_err(|_| Error::Panicked(name))
-}
-
-/// The locks of this crate protect plain values, which a panic cannot leave inconsistent.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

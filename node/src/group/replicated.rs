@@ -7,22 +7,24 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering}
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crossbeam::channel::{self, Receiver, SendError, Sender};
+use crossbeam::channel::{self, Receiver};
 use futures_timer::Delay;
 use strandline_engine::Db;
+use strandline_replication::ApplyTask;
 use strandline_replication::group::{
-    AdminCommand, Copies, Failure, GroupReplica, Input, LogId, ModeStatus, NodeId, NodeList,
-    PeerMessage, Proposal, Refusal, Waiter,
+    AdminCommand, Copies, Failure, GroupReplica, Input, LogId, ModeStatus, PeerMessage, Proposal,
+    Refusal, Waiter,
 };
-use strandline_replication::{ApplyTask, Status};
 use tokio::sync::oneshot;
 
+use super::ClusterStatus;
 use super::driver::{Driver, Helpers, Runner, Site};
 use super::executor::ExecutorThread;
 use super::worker::{LINGER, Worker};
-use super::{ClusterStatus, lock};
-use crate::client::until;
-use crate::node::{Control, Network};
+use crate::network::Network;
+use crate::network::control::Control;
+use crate::network::mailbox::{Mailbox, OWN_CLOCK, Query, Request};
+use crate::sync::{lock, until};
 use crate::transport::peers::PeerFault;
 use crate::transport::{Frame, Peers};
 use crate::{Error, GroupOptions, Result, clock};
@@ -30,37 +32,11 @@ use crate::{Error, GroupOptions, Result, clock};
 /// Two threads write the log, so that one group of records fills while another is being synced.
 const COMMIT_THREADS: usize = 2;
 
-/// The most bytes of received frames that wait for the replica. Further frames are dropped, and
-/// Raft sends them again.
-const FRAME_BYTES_MAX: usize = 256 << 20;
-
-/// The most reads, waits and commands that are queued for the replica, whose thread can hang with
-/// its disk.
-const QUERIES_MAX: usize = 1 << 16;
-
 /// This many proposals are sent to the replica without waiting for a flush.
 const PROPOSALS_PER_FLUSH: usize = 64;
 
 /// The least time that the leader is given to count the copies of an entry.
 const COPIES_TIMEOUT_MIN: Duration = Duration::from_millis(250);
-
-/// The value of [`Mailbox::clock_offset_ms`] while this node's own wall clock applies.
-pub(super) const OWN_CLOCK: i64 = i64::MIN;
-
-pub(super) type Responder = oneshot::Sender<std::result::Result<(), Refusal>>;
-
-/// A message for the replica's thread.
-#[derive(Debug)]
-pub(super) enum Request {
-    Step(Input),
-    Frame(NodeId, Frame),
-    Query(Query),
-    /// The log's durable position has moved.
-    LogMoved,
-    /// The node is about to stop, so the replica should not lead.
-    Resign,
-    Stop,
-}
 
 impl Request {
     /// Whether the request can wait for the next round of an idle driver.
@@ -73,82 +49,6 @@ impl Request {
             }
             _ => false,
         }
-    }
-}
-
-/// A request that needs an answer.
-#[derive(Debug)]
-pub(super) enum Query {
-    Read(Responder),
-    Copies(LogId, oneshot::Sender<Option<Copies>>),
-    Admin(AdminCommand, Responder),
-}
-
-/// The state shared between the replica's thread and all others.
-#[derive(Debug)]
-pub(crate) struct Mailbox {
-    requests: Sender<Request>,
-    pub(super) runner: Runner,
-    /// Whether a request that is not routine has been sent since the last tick.
-    pub(super) has_work: AtomicBool,
-    /// The queued frames in bytes, and the number of queued queries.
-    pub(super) frame_bytes: AtomicUsize,
-    pub(super) queries: AtomicUsize,
-    pub(super) status: Mutex<(Arc<Status>, Arc<NodeList>)>,
-    pub(super) mode: Mutex<ModeStatus>,
-    /// See [`GroupReplica::fresh_us`]. It is 0 if unknown.
-    pub(super) fresh_us: AtomicU64,
-    /// The staleness bound that a reader has asked for since the last tick, or 0.
-    pub(super) max_age_us: AtomicU64,
-    /// See [`GroupReplica::clock_offset_ms`].
-    pub(super) clock_offset_ms: AtomicI64,
-    pub(super) has_stopped: AtomicBool,
-    /// Set before `has_stopped` if the state machine has panicked.
-    pub(super) has_panicked: AtomicBool,
-}
-
-impl Mailbox {
-    /// Sends a request. If the thread has ended, the request is dropped with its reply channel,
-    /// which wakes the caller.
-    pub(super) fn send(&self, request: Request) {
-        self.try_send(request);
-    }
-
-    /// Like [`send`](Self::send), but returns a request that can no longer be delivered.
-    fn try_send(&self, request: Request) -> Option<Request> {
-        let is_routine = request.is_routine();
-        if let Err(SendError(unsent)) = self.requests.send(request) {
-            return Some(unsent);
-        }
-
-        if !is_routine {
-            self.has_work.store(true, Ordering::Release);
-            self.runner.wake();
-        }
-        None
-    }
-
-    /// Passes an input to the replica.
-    pub(crate) fn step(&self, input: Input) {
-        self.send(Request::Step(input));
-    }
-
-    /// Queues a message from a peer, unless too many are waiting.
-    pub(crate) fn receive_frame(&self, from: NodeId, frame: Frame) {
-        let cost = frame.cost();
-        if self.frame_bytes.fetch_add(cost, Ordering::Relaxed) > FRAME_BYTES_MAX {
-            self.frame_bytes.fetch_sub(cost, Ordering::Relaxed);
-            return;
-        }
-        self.send(Request::Frame(from, frame));
-    }
-
-    fn query(&self, query: Query) -> std::result::Result<(), Refusal> {
-        if self.queries.fetch_add(1, Ordering::Relaxed) >= QUERIES_MAX {
-            self.queries.fetch_sub(1, Ordering::Relaxed);
-            return Err(Refusal::Overloaded);
-        }
-        self.try_send(Request::Query(query)).map_or(Ok(()), |_| Err(Refusal::Closed))
     }
 }
 

@@ -28,7 +28,7 @@ use strandline_replication::{Participation, ReplicaId, set_aside, stored_replica
 use strandline_wal::disk::Disk;
 
 use super::{Inner, Node};
-use crate::group::{join, lock};
+use crate::sync::{join, lock};
 use crate::{Error, Group, GroupOptions, Result};
 
 /// How often the replicas are compared with the map.

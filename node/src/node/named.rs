@@ -11,7 +11,7 @@ use strandline_replication::cluster::{ChangeError, ClusterMap, DatabaseChange, M
 use strandline_replication::group::{GroupId, NodeId};
 
 use super::Node;
-use crate::client::until;
+use crate::sync::until;
 use crate::{Error, Result};
 
 /// Returns the group called `name`, once the map has placed it on this node.

@@ -16,7 +16,8 @@ use strandline_replication::{Role, Term};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Inner, Node, service};
+use super::{Inner, Node};
+use crate::network::services::service;
 use crate::{Error, Group, Result};
 
 /// The pause between rounds while the map is changing.

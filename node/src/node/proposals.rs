@@ -10,10 +10,10 @@ use std::time::Duration;
 use futures_timer::Delay;
 use strandline_replication::group::{Failure, GroupId, LogId, NodeId, PeerMessage, Refusal};
 
-use super::services::{REQUEST_TIMEOUT, RequestError, service};
 use super::{Inner, Node};
 use crate::Group;
-use crate::client::until;
+use crate::network::services::{REQUEST_TIMEOUT, RequestError, service};
+use crate::sync::until;
 
 /// How long a replica waits for the outcome. It is short enough for a remote caller to get it.
 const OUTCOME_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_sub(Duration::from_secs(1));

@@ -8,7 +8,8 @@ use strandline_replication::cluster::{ClusterMap, NodeReport, RecoveryPlan, Surv
 use strandline_replication::group::{NodeId, Refusal};
 use tokio::sync::oneshot;
 
-use super::{Inner, Node, service};
+use super::{Inner, Node};
+use crate::network::services::service;
 use crate::{Error, GroupId, RequestError, Result};
 
 /// How long a node that is starting delays its report until its replicas are open.

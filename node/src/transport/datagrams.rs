@@ -23,7 +23,7 @@ use strandline_replication::cluster::DATAGRAM_PAYLOAD_MAX;
 use strandline_replication::group::NodeId;
 
 use super::secret::{self, MAC_LEN};
-use crate::group::lock;
+use crate::sync::lock;
 
 const MAGIC: [u8; 4] = *b"SLD1";
 const SENDER: usize = 4;

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::Term;
-use crate::group::{GroupId, NodeId};
+use crate::ids::{GroupId, NodeId};
 
 /// The interval between heartbeats.
 pub(super) const HEARTBEAT_US: u64 = 100_000;

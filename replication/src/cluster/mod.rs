@@ -20,6 +20,7 @@ mod change;
 mod controller;
 mod detector;
 mod map;
+pub mod nodes;
 pub mod paxos;
 pub mod planner;
 mod recover;
@@ -33,7 +34,9 @@ pub use controller::{
 pub use detector::{Health, Leader, Liveness};
 pub use map::slots::{SLOT_COUNT, SlotSet, SlotTable};
 pub use map::{
-    ClusterMap, CommitRule, DEFAULT_DATABASE, Database, DirectoryId, GroupPlan, Leaving,
-    MAP_LEN_MAX, MoveIntent, NODE_REPLICAS_MAX, NodeEntry, Placement, Recovery, Route, SlotMove,
+    ClusterMap, CommitRule, DEFAULT_DATABASE, Database, GroupPlan, Leaving, MAP_LEN_MAX,
+    MoveIntent, NODE_REPLICAS_MAX, NodeEntry, Placement, Recovery, Route, SlotMove,
 };
 pub use recover::{GroupRecovery, NodeReport, RecoveryPlan, Survivor};
+
+pub use crate::ids::DirectoryId;

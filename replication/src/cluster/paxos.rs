@@ -51,7 +51,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use strandline_wal::canary;
 
-use crate::group::NodeId;
+use crate::ids::NodeId;
 
 /// The number of one attempt to choose a value. Ballots are ordered by their fields, in order.
 #[derive(

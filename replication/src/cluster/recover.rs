@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterMap, DirectoryId, GroupPlan, MapChange, MapError, Placement};
-use crate::group::{GroupId, LogId, NodeId};
+use crate::ids::{GroupId, LogId, NodeId};
 use crate::{Index, Participation, RecoveryStatus, ReplicaId, Role, Status, Term};
 
 /// The state of one node that has answered.

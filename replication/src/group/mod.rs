@@ -22,12 +22,10 @@
 //! [`Execution`] describes that.
 
 mod execution;
-mod ids;
 mod machine;
 mod membership;
 mod message;
 mod mode;
-pub mod nodes;
 mod proposals;
 mod refusal;
 mod replica;
@@ -37,14 +35,12 @@ mod sessions;
 mod time;
 
 pub use execution::{Accepted, Execution, Executor, Listener, Load, Progress, Round, Work};
-pub use ids::{ClusterId, GroupId, LogId, NodeId};
 pub use machine::{GroupMachine, Machine, ReplyBuffer, Shared, keyspace_entries};
 pub use membership::AdminCommand;
 pub use message::{Copies, PeerMessage};
 #[doc(hidden)]
 pub use mode::{Candidate, InSyncTracker, LeaderView};
 pub use mode::{Hop, ModeMessage, ModeStatus, RelayedAck};
-pub use nodes::{NodeInfo, NodeList};
 pub use proposals::{Completion, CompletionSink, Failure, Proposal, Tag, Waiter};
 pub use refusal::Refusal;
 pub use replica::{Effects, GroupConfig, GroupReplica, Input};
@@ -52,3 +48,6 @@ pub use reply_cache::{CACHED_REPLY_LEN_MAX, ReplyCache, RequestState};
 pub use round::{ROUND, round_entry};
 pub use sessions::{Request, SESSION_WINDOW, SESSIONS_MAX};
 pub use time::Now;
+
+pub use crate::cluster::nodes::{self, NodeInfo, NodeList};
+pub use crate::ids::{ClusterId, GroupId, LogId, NodeId};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use strandline_engine::{Db, DbOptions, GroupId, Index};
 use strandline_wal::disk::Disk;
 
-use crate::cluster::DirectoryId;
+use crate::ids::DirectoryId;
 use crate::state::machine::Replicated;
 use crate::storage::hard_state::{HardState, HardStateFile};
 use crate::{Member, MemberRole, Membership, ReplicaId, Result, Term};

@@ -2,7 +2,7 @@
 //!
 //! A replica id stands for one directory's promises: its votes and its acknowledged entries. An id
 //! is therefore never used with another directory. A new directory starts dormant, with a random
-//! [`DirectoryId`](crate::cluster::DirectoryId), until it is told an id that is its alone. The
+//! [`DirectoryId`](crate::ids::DirectoryId), until it is told an id that is its alone. The
 //! [`group`](crate::group) module takes that decision from the cluster map.
 //!
 //! ```text
@@ -32,25 +32,11 @@ use crate::core::Core;
 use crate::recovery::Next;
 use crate::state::membership::encode_forced_members;
 use crate::storage::log::Appended;
-use crate::{HardState, Member, MemberRole, ReplicaId, Result, Term};
+use crate::{HardState, Member, MemberRole, Participation, ReplicaId, Result, Term};
 
 /// A seed skips this many terms. Clients and other nodes prefer the leader with the highest term,
 /// and the lost members may have held elections that the seed never heard of.
 const SEED_TERM_GAP: u64 = 1_000_000;
-
-/// Whether a replica takes part in Raft. Unless it is active, it ignores all messages and refuses
-/// all requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Participation {
-    /// The directory is new and has no replica id yet.
-    Dormant,
-    /// The replica takes part.
-    Active,
-    /// The replica is taking a new id.
-    Changing,
-    /// The replica no longer belongs to its group. Its data must not be used again.
-    Fenced,
-}
 
 /// The id that a replica is to take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,7 +9,6 @@
 //! ```
 
 mod election;
-pub(crate) mod event;
 pub(crate) mod found;
 pub(crate) mod identity;
 mod lag;
@@ -18,7 +17,6 @@ pub(crate) mod open;
 mod proposal;
 mod reconfigure;
 mod space;
-pub(crate) mod status;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -31,9 +29,9 @@ use self::identity::{Assignment, Identity};
 use self::monitor::Monitor;
 use self::proposal::Proposals;
 use self::space::FullDisks;
-use crate::cluster::DirectoryId;
 use crate::consensus::{Progress, Ready};
 use crate::core::Core;
+use crate::ids::DirectoryId;
 use crate::message::validate::{Recipient, validate};
 use crate::message::{Body, Message, READ_CONTEXT_LEN, SnapshotBody, batching};
 use crate::read::Reads;

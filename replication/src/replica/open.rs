@@ -7,12 +7,11 @@ use strandline_engine::{Commit, Db, GroupId, Index, StateMachine, group_dir};
 use strandline_wal::disk::Disk;
 use strandline_wal::{Recovery, Tail, Wal};
 
-use crate::cluster::DirectoryId;
 use crate::core::Core;
-use crate::group::NodeId;
+use crate::ids::{DirectoryId, NodeId};
 use crate::recovery::state::check_opened;
-use crate::state::applier::Applier;
 use crate::state::machine::{ReplicatedMachine, Shared};
+use crate::step::applier::Applier;
 use crate::storage::hard_state::{HARD_STATE_FILE, HardState, HardStateFile};
 use crate::storage::log::Log;
 use crate::{Error, Membership, Options, ReplicaId, Result};

@@ -6,8 +6,8 @@ use strandline_engine::Index;
 use strandline_wal::canary;
 
 use crate::core::Core;
-use crate::state::applier::TaskResult;
 use crate::state::membership::MembershipEntry;
+use crate::step::applier::TaskResult;
 use crate::{HardState, Member, MembershipChange, RejectReason, ReplicaId, Result, Term};
 
 /// Why this leader cannot propose `changes` now, if it cannot.

@@ -32,7 +32,7 @@
 //! entry proposed after the change is committed, because a quorum has then learned of the change.
 //! The leader proposes such an entry at once, and the change counts as in progress until then.
 
-use crate::group::NodeId;
+use crate::ids::NodeId;
 use crate::{Error, ReplicaId, Result};
 
 /// A member of a replication group.

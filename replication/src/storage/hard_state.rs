@@ -21,7 +21,7 @@ use strandline_engine::Index;
 use strandline_wal::canary;
 use strandline_wal::disk::{Disk, File, OpenMode, replace_file, twice};
 
-use crate::cluster::DirectoryId;
+use crate::ids::DirectoryId;
 use crate::{Error, ReplicaId, Result, Term};
 
 /// The name of the file in the group's directory.

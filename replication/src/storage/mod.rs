@@ -2,4 +2,3 @@
 
 pub(crate) mod hard_state;
 pub(crate) mod log;
-pub(crate) mod terms;

@@ -11,8 +11,8 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::disk::{BLOCK_LEN, segments};
-use crate::measure::tally::Tally;
-use crate::workloads::writes::{Opener, Shape, Store, WARM_UP_DIVISOR, histogram};
+use crate::measure::tally::{Tally, histogram};
+use crate::workloads::writes::{Opener, Shape, Store, WARM_UP_DIVISOR};
 use crate::{Error, Result};
 
 const NAME: &str = "fio";

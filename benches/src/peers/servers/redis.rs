@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::process::Server;
 use crate::measure::rounds::{Contestant, Turn};
-use crate::workloads::writes::f64_of;
+use crate::measure::tally::f64_of;
 use crate::{Error, Result};
 
 /// The number of distinct keys.

@@ -12,9 +12,9 @@ use strandline_engine::{
 };
 use strandline_replication::group::{Machine, ReplyBuffer};
 
-use crate::checkers::violation::{CheckResult, Checker, Violation};
 use crate::hash::Hash;
-use crate::workload::machine::lock;
+use crate::simulation::workload::machine::lock;
+use crate::world::violation::{CheckResult, Checker, Violation};
 
 pub(super) const ACCOUNT_PREFIX: &[u8] = b"account/";
 pub(super) const ACCOUNTS: [&[u8]; 4] = [b"account/a", b"account/b", b"account/c", b"account/d"];

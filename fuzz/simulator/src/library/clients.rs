@@ -8,15 +8,16 @@
 use std::collections::VecDeque;
 
 use strandline::replicated::protocol::{self, Interruption, Outcome, Reply, Session};
-use strandline_engine::{self as engine, Batch, KeyspaceId, View};
+use strandline_engine as engine;
+use strandline_engine::{Batch, KeyspaceId, View};
 use strandline_replication::ReplicaId;
 use strandline_replication::group::{Completion, Failure, Tag};
 
 use super::audit::{ACCOUNT_PREFIX, ACCOUNTS, balance, client_key, receipt_key};
 use super::{ProcessEvent, World, stopped};
-use crate::checkers::violation::{CheckResult, Checker, Violation};
-use crate::cluster::time::{MILLISECOND, Time};
-use crate::workload::machine::lock;
+use crate::simulation::workload::machine::lock;
+use crate::world::time::{MILLISECOND, Time};
+use crate::world::violation::{CheckResult, Checker, Violation};
 
 const ATTEMPT_TIMEOUT: u64 = 100 * MILLISECOND;
 

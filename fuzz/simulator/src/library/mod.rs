@@ -23,17 +23,14 @@ use strandline_wal::disk::simulated::Random;
 
 use self::audit::Audit;
 use self::replicas::Node;
-use crate::checkers::violation::{CheckResult, Checker, Violation};
-use crate::cluster::network::{LinkFaults, Network, Partition};
-use crate::cluster::time::{EventQueue, MILLISECOND, SECOND, Time};
-use crate::faults::swarm::{FaultClass, Swarm};
 use crate::hash::Hash;
-use crate::runner::stats::Stats;
 use crate::simulation::RunResult;
-use crate::workload::machine::lock;
-
-/// The name of the profile that runs this simulation.
-pub const PROFILE: &str = "library";
+use crate::simulation::workload::machine::lock;
+use crate::world::network::{LinkFaults, Network, Partition};
+use crate::world::stats::Stats;
+use crate::world::swarm::{FaultClass, Swarm};
+use crate::world::time::{EventQueue, MILLISECOND, SECOND, Time};
+use crate::world::violation::{CheckResult, Checker, Violation};
 
 const NODES: [ReplicaId; 3] = [ReplicaId(1), ReplicaId(2), ReplicaId(3)];
 const TICK: u64 = 20 * MILLISECOND;

@@ -15,11 +15,11 @@ use strandline_wal::disk::simulated::SimulatedDisk;
 use super::audit::AuditedMachine;
 use super::clients::Client;
 use super::{Event, NODES, ProcessEvent, TICK, World, stopped};
-use crate::checkers::violation::CheckResult;
-use crate::cluster::network::Delivery;
-use crate::cluster::time::{Clock, MILLISECOND};
-use crate::faults::swarm::FaultClass;
-use crate::workload::machine::lock;
+use crate::simulation::workload::machine::lock;
+use crate::world::network::Delivery;
+use crate::world::swarm::FaultClass;
+use crate::world::time::{Clock, MILLISECOND};
+use crate::world::violation::CheckResult;
 
 const GROUP: GroupId = GroupId(1);
 

@@ -4,8 +4,12 @@
 //! another checker does not count, because it may be unrelated. If a canary is missed, add a fault
 //! or a scenario that exposes it instead of raising its budget.
 
-use crate::checkers::violation::Checker;
+use Checker::{
+    Agreement, Durability, Election, Identity, Linearizability, Liveness, Opening, Promises,
+};
+
 use crate::runner::{self, Failure, Plan};
+use crate::world::violation::Checker;
 
 /// A deliberate bug and the conditions under which it must be found.
 #[derive(Debug)]
@@ -34,10 +38,6 @@ impl Canary {
         }
     }
 }
-
-use Checker::{
-    Agreement, Durability, Election, Identity, Linearizability, Liveness, Opening, Promises,
-};
 
 /// The canaries that the simulator must find. The WAL's and the engine's own tests find the others.
 pub const CANARIES: &[Canary] = &[
@@ -457,7 +457,7 @@ const BATCH_SIZE: u64 = 4;
 ///
 /// Panics if the canary's profile does not exist.
 pub fn search(canary: &Canary, from: u64, threads: usize) -> Search {
-    let profile = crate::faults::profiles::named(canary.profile).expect("the table names profiles");
+    let profile = crate::world::profiles::named(canary.profile).expect("the table names profiles");
     let mut search = Search { caught: None, seeds: 0, others: Vec::new() };
     while search.caught.is_none() && search.seeds < canary.seeds {
         let plan = Plan {
@@ -488,7 +488,7 @@ mod tests {
     #[test]
     fn every_row_names_a_profile_and_a_checker() {
         for canary in CANARIES {
-            assert!(crate::faults::profiles::named(canary.profile).is_some(), "{}", canary.name);
+            assert!(crate::world::profiles::named(canary.profile).is_some(), "{}", canary.name);
             assert!(!canary.by.is_empty());
         }
         assert!(CANARIES.windows(2).all(|pair| pair[0].number < pair[1].number));

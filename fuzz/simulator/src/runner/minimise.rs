@@ -7,9 +7,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::checkers::violation::Violation;
-use crate::faults::swarm::{FaultClass, Swarm};
 use crate::runner;
+use crate::world::swarm::{FaultClass, Swarm};
+use crate::world::violation::Violation;
 
 /// The result of minimizing a failure.
 #[derive(Clone, Debug)]
@@ -58,8 +58,8 @@ fn minimise_by(swarm: &Swarm, run: &dyn Fn(&Swarm) -> Option<Violation>) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::violation::Checker;
-    use crate::faults::profiles;
+    use crate::world::profiles;
+    use crate::world::violation::Checker;
 
     #[test]
     fn unneeded_classes_are_disabled() {

@@ -2,7 +2,6 @@
 
 pub mod canaries;
 pub mod minimise;
-pub mod stats;
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -11,11 +10,11 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::checkers::violation::{Checker, Violation};
-use crate::faults::profiles::{self, Profile};
-use crate::faults::swarm::Swarm;
-use crate::runner::stats::Stats;
 use crate::simulation::{self, RunResult};
+use crate::world::profiles::{self, Profile};
+use crate::world::stats::Stats;
+use crate::world::swarm::Swarm;
+use crate::world::violation::{Checker, Violation};
 
 /// A seed that failed.
 #[derive(Clone, Debug)]
@@ -54,8 +53,8 @@ pub fn catch_panics() {
 /// Runs one simulation. A panic is reported as a violation of [`Checker::Panic`].
 pub fn run(swarm: &Swarm, is_traced: bool) -> RunResult {
     let ended = catch_unwind(AssertUnwindSafe(|| match swarm.profile {
-        crate::sharded::PROFILE => crate::sharded::run(swarm, is_traced),
-        crate::library::PROFILE => crate::library::run(swarm, is_traced),
+        crate::world::profiles::SHARDED => crate::sharded::run(swarm, is_traced),
+        crate::world::profiles::LIBRARY => crate::library::run(swarm, is_traced),
         _ => simulation::run(swarm.clone(), is_traced),
     }));
     ended.unwrap_or_else(|panic| {

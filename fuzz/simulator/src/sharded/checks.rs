@@ -12,8 +12,8 @@ use strandline_replication::cluster::{DEFAULT_DATABASE, SlotSet};
 use super::clients::{BULK_KEY, REGISTERS, register_slot};
 use super::replicas::{Process, stopped};
 use super::{GROUPS, Place, World};
-use crate::checkers::violation::{CheckResult, Checker, Violation};
-use crate::workload::history::{CallKind, CallResult};
+use crate::simulation::workload::history::{CallKind, CallResult};
+use crate::world::violation::{CheckResult, Checker, Violation};
 
 impl World {
     /// Checks that no slot is open in two groups, if the replica's slots have changed.

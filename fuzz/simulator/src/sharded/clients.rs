@@ -16,11 +16,11 @@ use strandline_replication::group::Input;
 
 use super::replicas::{Origin, Process, REFUSED, stopped};
 use super::{Event, Place, World};
-use crate::checkers::violation::CheckResult;
-use crate::cluster::time::MILLISECOND;
-use crate::workload::history::{CallId, CallKind, CallResult};
-use crate::workload::operation::Action;
-use crate::workload::redis;
+use crate::simulation::workload::history::{CallId, CallKind, CallResult};
+use crate::simulation::workload::operation::Action;
+use crate::simulation::workload::redis;
+use crate::world::time::MILLISECOND;
+use crate::world::violation::CheckResult;
 
 pub(super) const REGISTERS: u16 = 6;
 /// The large hash, which makes a move take several pieces. It is in the slot of register 0.

@@ -27,18 +27,15 @@ use strandline_wal::disk::simulated::{Fault, Random};
 
 use self::clients::Client;
 use self::replicas::{Origin, Replica};
-use crate::checkers::linearizability;
-use crate::checkers::violation::{CheckResult, Checker, Violation};
-use crate::cluster::network::{LinkFaults, Network, Partition};
-use crate::cluster::time::{Clock, EventQueue, MILLISECOND, SECOND, Time};
-use crate::faults::swarm::{FaultClass, Swarm};
 use crate::hash::Hash;
-use crate::runner::stats::Stats;
 use crate::simulation::RunResult;
-use crate::workload::history::History;
-
-/// The name of the profile that runs this simulation.
-pub const PROFILE: &str = "sharded";
+use crate::simulation::checkers::linearizability;
+use crate::simulation::workload::history::History;
+use crate::world::network::{LinkFaults, Network, Partition};
+use crate::world::stats::Stats;
+use crate::world::swarm::{FaultClass, Swarm};
+use crate::world::time::{Clock, EventQueue, MILLISECOND, SECOND, Time};
+use crate::world::violation::{CheckResult, Checker, Violation};
 
 const NODES: [ReplicaId; 4] = [ReplicaId(1), ReplicaId(2), ReplicaId(3), ReplicaId(4)];
 const GROUPS: [GroupId; 3] = [GroupId(1), GroupId(2), GroupId(3)];

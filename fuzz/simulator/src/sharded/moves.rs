@@ -10,8 +10,8 @@ use strandline_replication::group::NodeList;
 use super::clients::register_slot;
 use super::replicas::{Origin, stopped};
 use super::{Event, GROUPS, NODES, Place, World};
-use crate::checkers::violation::CheckResult;
-use crate::cluster::time::MILLISECOND;
+use crate::world::time::MILLISECOND;
+use crate::world::violation::CheckResult;
 
 /// A manager gives up waiting for a reply after this long. The proposal may still be applied.
 const REPLY_TIMEOUT: u64 = 150 * MILLISECOND;

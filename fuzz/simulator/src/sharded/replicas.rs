@@ -18,11 +18,11 @@ use strandline_replication::{Error, Member, MemberRole, Options, ReplicaId};
 use strandline_wal::disk::simulated::{Fault, SimulatedDisk};
 
 use super::{Event, Place, TICK, World};
-use crate::checkers::violation::{CheckResult, Checker, Violation};
-use crate::cluster::executor::run_rounds;
-use crate::cluster::network::Delivery;
-use crate::cluster::time::MILLISECOND;
-use crate::faults::swarm::FaultClass;
+use crate::simulation::cluster::executor::run_rounds;
+use crate::world::network::Delivery;
+use crate::world::swarm::FaultClass;
+use crate::world::time::MILLISECOND;
+use crate::world::violation::{CheckResult, Checker, Violation};
 
 /// The reply that stands for a refusal, after which a proposal has certainly had no effect.
 pub(super) const REFUSED: &[u8] = b"-REFUSED";

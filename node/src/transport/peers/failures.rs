@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 
 use strandline_replication::group::NodeId;
 
-use crate::group::lock;
+use crate::sync::lock;
 use crate::transport::link::Error;
 
 /// The connection to a peer or from one. `From(None)` is from an unknown caller.

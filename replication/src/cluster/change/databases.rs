@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::MapError;
 use crate::ReplicaId;
+use crate::cluster::nodes::NodeList;
 use crate::cluster::{
     ClusterMap, DEFAULT_DATABASE, Database, GroupPlan, Placement, SLOT_COUNT, SlotSet,
 };
-use crate::group::{GroupId, NodeId, NodeList};
+use crate::ids::{GroupId, NodeId};
 
 /// The longest name of a database, in bytes.
 const NAME_LEN_MAX: usize = 64;

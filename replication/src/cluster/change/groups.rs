@@ -7,7 +7,7 @@ use crate::cluster::planner::Step;
 use crate::cluster::{
     ClusterMap, CommitRule, DEFAULT_DATABASE, GroupPlan, NODE_REPLICAS_MAX, Placement,
 };
-use crate::group::{GroupId, NodeId};
+use crate::ids::{GroupId, NodeId};
 
 pub(super) fn drain(
     map: &mut ClusterMap,

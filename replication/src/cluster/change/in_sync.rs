@@ -211,7 +211,8 @@ fn parse_choice<T: fmt::Display + Copy>(name: &str, choices: [T; 2]) -> Result<T
 mod tests {
     use super::*;
     use crate::cluster::MapChange;
-    use crate::group::{GroupId, NodeList};
+    use crate::cluster::nodes::NodeList;
+    use crate::ids::GroupId;
 
     fn founding() -> ClusterMap {
         ClusterMap::founding(&NodeList::parse_peers(1, "1=a:1,2=b:1,3=c:1+witness").unwrap())

@@ -14,14 +14,15 @@ mod slots;
 
 use std::collections::BTreeSet;
 
-pub use databases::DatabaseChange;
-pub use roles::RoleChange;
-
 use self::in_sync::{InSyncChange, ModeChange};
 use super::planner::Step;
 use super::{ClusterMap, DirectoryId, MAP_LEN_MAX, NodeEntry, Placement, SlotSet};
 use crate::ReplicaId;
-use crate::group::{GroupId, LogId, NodeId, NodeInfo};
+use crate::cluster::nodes::NodeInfo;
+use crate::ids::{GroupId, LogId, NodeId};
+
+pub use databases::DatabaseChange;
+pub use roles::RoleChange;
 
 /// An idempotent edit of the [`ClusterMap`].
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::{MapError, replicas};
+use crate::cluster::nodes::{self, NodeInfo};
 use crate::cluster::{ClusterMap, DEFAULT_DATABASE, NodeEntry};
-use crate::group::{GroupId, NodeId, NodeInfo, nodes};
+use crate::ids::{GroupId, NodeId};
 
 pub(super) fn add(map: &mut ClusterMap, id: NodeId, entry: &NodeEntry) -> Result<(), MapError> {
     match map.nodes.get_mut(&id) {
@@ -149,8 +150,8 @@ fn count_copies(map: &mut ClusterMap, group: GroupId) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::nodes::NodeList;
     use crate::cluster::{CommitRule, MapChange, Mode};
-    use crate::group::NodeList;
 
     fn three() -> ClusterMap {
         ClusterMap::founding(&NodeList::parse_peers(1, "1=a:1,2=b:1,3=c:1+witness").unwrap())

@@ -7,7 +7,7 @@ use strandline_wal::canary;
 use super::MapError;
 use crate::Term;
 use crate::cluster::{ClusterMap, CommitRule, DirectoryId, Leaving, Placement, Recovery};
-use crate::group::{GroupId, LogId, NodeId};
+use crate::ids::{GroupId, LogId, NodeId};
 
 pub(super) fn add(map: &mut ClusterMap, group: GroupId, node: NodeId) -> Result<(), MapError> {
     if map.plan_mut(group)?.placement_on(node).is_some() {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use super::databases::{database_mut, give_slots, loads, new_group};
 use super::{MapError, nodes, replicas};
 use crate::cluster::{ClusterMap, DEFAULT_DATABASE, NodeEntry, SlotSet};
-use crate::group::{GroupId, NodeId};
+use crate::ids::{GroupId, NodeId};
 
 /// A change to the role that a node has in a sharded database.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -191,7 +191,7 @@ impl ClusterMap {
 mod tests {
     use super::*;
     use crate::cluster::MapChange;
-    use crate::group::NodeList;
+    use crate::cluster::nodes::NodeList;
 
     /// Applies a change, and checks that repeating it has no effect.
     fn apply(map: &ClusterMap, change: RoleChange) -> Result<ClusterMap, MapError> {

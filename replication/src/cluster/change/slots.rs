@@ -6,7 +6,7 @@ use strandline_wal::canary;
 use super::MapError;
 use super::databases::database_mut;
 use crate::cluster::{ClusterMap, Database, MoveIntent, SlotMove, SlotSet};
-use crate::group::GroupId;
+use crate::ids::GroupId;
 
 /// The most moves that one database can have in the map.
 const MOVES_MAX: usize = 1024;
@@ -141,8 +141,8 @@ impl ClusterMap {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::nodes::NodeList;
     use crate::cluster::{DEFAULT_DATABASE, MapChange};
-    use crate::group::NodeList;
 
     #[test]
     fn slots_change_their_group_only_when_a_move_has_succeeded() {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::codec::Value;
 use crate::cluster::DirectoryId;
 use crate::cluster::paxos::{Ballot, Learner, Proposer, Reply, Request};
-use crate::group::NodeId;
+use crate::ids::NodeId;
 
 /// The directories of the acceptors that have answered.
 pub(super) type Answers = BTreeMap<NodeId, DirectoryId>;

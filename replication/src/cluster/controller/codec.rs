@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::detector::Heartbeat;
 use crate::cluster::paxos::{Reply, Request};
 use crate::cluster::{ClusterMap, DirectoryId, MAP_LEN_MAX};
-use crate::group::NodeId;
+use crate::ids::NodeId;
 
 /// The version of the format. Postcard does not describe its fields, so any change to the types in
 /// this file or in the map needs a new version.

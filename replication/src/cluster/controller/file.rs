@@ -14,7 +14,7 @@ use strandline_wal::disk::{Disk, Lock, OpenMode, replace_file, twice};
 use super::codec::{self, DecodeError, MESSAGE_LEN_MAX, Value};
 use crate::cluster::DirectoryId;
 use crate::cluster::paxos::Acceptor;
-use crate::group::{ClusterId, NodeId};
+use crate::ids::{ClusterId, NodeId};
 use crate::{Error, Result};
 
 /// The name of the file in the node's directory.

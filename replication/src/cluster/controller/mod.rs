@@ -24,17 +24,18 @@ use strandline_wal::disk::Disk;
 use strandline_wal::disk::simulated::Random;
 
 use self::attempt::{Answers, Attempt, Progress};
-pub use self::codec::{DATAGRAM_PAYLOAD_MAX, MESSAGE_LEN_MAX};
 use self::codec::{Envelope, Message, Value};
-pub use self::file::MAP_FILE;
 use self::file::{MapFile, Record};
-pub use self::queue::ChangeError;
 use self::queue::Queue;
 use super::detector::{Detector, HEARTBEAT_US};
 use super::paxos::{Acceptor, Ballot, Reply, Request};
 use super::{ClusterMap, DirectoryId, Health, Liveness, MapChange, MapError};
-use crate::group::{ClusterId, GroupId, NodeId};
+use crate::ids::{ClusterId, GroupId, NodeId};
 use crate::{Error, Result, Term};
+
+pub use self::codec::{DATAGRAM_PAYLOAD_MAX, MESSAGE_LEN_MAX};
+pub use self::file::MAP_FILE;
+pub use self::queue::ChangeError;
 
 /// An unanswered request is sent again after this long.
 const RESEND_US: u64 = 100_000;

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use crate::cluster::{ClusterMap, MapChange, MapError};
-use crate::group::NodeId;
+use crate::ids::NodeId;
 
 /// The most changes that can wait.
 const CHANGES_MAX: usize = 1024;

@@ -6,9 +6,9 @@ use strandline_wal::disk::SimulatedDisk;
 
 use super::*;
 use crate::cluster::detector::Heartbeat;
+use crate::cluster::nodes::{NodeInfo, NodeList};
 use crate::cluster::paxos::Proposal;
 use crate::cluster::{Leader, MapError, SlotSet};
-use crate::group::{NodeInfo, NodeList};
 
 const DIR: &str = "/node";
 const TICK_US: u64 = 10_000;

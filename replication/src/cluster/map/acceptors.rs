@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{ClusterMap, DirectoryId};
-use crate::group::NodeId;
+use crate::ids::NodeId;
 
 impl ClusterMap {
     /// Returns the best one, three or five of the nodes whose directories are known. It avoids the

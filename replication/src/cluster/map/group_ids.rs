@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::group::GroupId;
+use crate::ids::GroupId;
 
 pub(super) fn serialize<S: Serializer>(id: &GroupId, out: S) -> Result<S::Ok, S::Error> {
     id.0.serialize(out)

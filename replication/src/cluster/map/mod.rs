@@ -8,13 +8,13 @@ mod group_ids;
 pub(super) mod slots;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use self::slots::{SlotSet, SlotTable};
 use super::Mode;
-use crate::group::{ClusterId, GroupId, NodeId, NodeInfo, NodeList};
+use crate::cluster::nodes::{NodeInfo, NodeList};
+use crate::ids::{ClusterId, DirectoryId, GroupId, NodeId};
 use crate::{ReplicaId, Term};
 
 /// The name of the database that every cluster starts with.
@@ -25,13 +25,6 @@ pub const MAP_LEN_MAX: usize = 1 << 20;
 
 /// The most replicas on one node. Each has its own log and about seven threads.
 pub const NODE_REPLICAS_MAX: usize = 32;
-
-/// A random number that is drawn when a directory is created. It tells a node or replica that has
-/// lost its disk from the one that made promises under the same name.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct DirectoryId(pub u64);
 
 /// One version of the cluster's configuration. A version never changes once it is chosen.
 ///
@@ -309,7 +302,7 @@ impl ClusterMap {
             && self.version > 0
             && !self.acceptors.is_empty()
             && self.acceptors.keys().all(|id| self.nodes.contains_key(id))
-            && self.nodes.len() <= crate::group::nodes::NODES_MAX
+            && self.nodes.len() <= crate::cluster::nodes::NODES_MAX
     }
 
     /// Allocates a replica id on `node` that no group has ever used.
@@ -390,11 +383,5 @@ impl Placement {
     /// The node that hosts the replica.
     pub fn node(&self) -> NodeId {
         NodeId::hosting(self.replica)
-    }
-}
-
-impl fmt::Display for DirectoryId {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{:016x}", self.0)
     }
 }

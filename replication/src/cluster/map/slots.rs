@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 
 use super::group_ids;
-use crate::group::GroupId;
+use crate::ids::GroupId;
 
 /// The number of hash slots, as in Redis Cluster.
 pub const SLOT_COUNT: u16 = 1 << 14;
@@ -203,11 +203,6 @@ impl SlotTable {
     /// Gives `slots` to `group`, whichever groups had them before.
     pub fn assign(&mut self, slots: &SlotSet, group: GroupId) {
         self.set(slots, Some(group));
-    }
-
-    /// Leaves `slots` without a group.
-    pub fn unassign(&mut self, slots: &SlotSet) {
-        self.set(slots, None);
     }
 
     fn set(&mut self, slots: &SlotSet, owner: Option<GroupId>) {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::replicas::Placer;
 use super::{Scope, Step, holders};
 use crate::cluster::GroupPlan;
-use crate::group::{GroupId, NodeId};
+use crate::ids::{GroupId, NodeId};
 
 /// Returns the groups that should give up their slots: those whose owner is leaving, and those
 /// without an owner that no node needs. If that would be all groups, their replicas move instead.

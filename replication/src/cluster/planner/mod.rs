@@ -33,11 +33,11 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-pub use progress::progress;
-
 use super::{ClusterMap, DEFAULT_DATABASE, Database, GroupPlan, SlotSet};
 use crate::ReplicaId;
-use crate::group::{GroupId, NodeId};
+use crate::ids::{GroupId, NodeId};
+
+pub use progress::progress;
 
 /// The state of the cluster beyond its map.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{Cluster, Observations, holders, next_step};
 use crate::cluster::{ClusterMap, SlotSet};
-use crate::group::NodeId;
+use crate::ids::NodeId;
 
 /// The most tasks that one description names.
 const TASKS_MAX: usize = 3;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use super::{Scope, Step, holders};
 use crate::cluster::{DEFAULT_DATABASE, GroupPlan, NODE_REPLICAS_MAX};
-use crate::group::{GroupId, NodeId};
+use crate::ids::{GroupId, NodeId};
 
 /// A node receives at most this many new replicas at once, which leaves it capacity for clients.
 const INCOMING_MAX: usize = 2;

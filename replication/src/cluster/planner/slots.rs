@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 
 use super::{Scope, Step};
 use crate::cluster::{SLOT_COUNT, SlotSet};
-use crate::group::GroupId;
+use crate::ids::GroupId;
 
 /// A slot weighs this much more than its data. A small database is thus balanced by the number of
 /// slots, which predicts its future load better than its first few keys do.

@@ -1,8 +1,8 @@
 //! Runs the planner against a model in which replicas and slots move in random order.
 
 use super::*;
+use crate::cluster::nodes::NodeList;
 use crate::cluster::{DatabaseChange, MapChange, MapError, NodeEntry, RoleChange, SLOT_COUNT};
-use crate::group::NodeList;
 
 const MIB: u64 = 1 << 20;
 

@@ -10,7 +10,7 @@ use strandline_wal::Lsn;
 use super::{Log, corrupt, header_of};
 use crate::Result;
 use crate::state::machine::Replicated;
-use crate::storage::terms::Terms;
+use crate::state::terms::Terms;
 
 /// The bytes read per step when the whole log is scrubbed.
 const SCRUB_LEN: u64 = 1 << 20;

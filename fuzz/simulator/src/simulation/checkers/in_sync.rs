@@ -1,0 +1,30 @@
+//! Checks that every member of the in-sync set has every committed entry on disk.
+//!
+//! The check runs whenever a command is executed for the first time and whenever a node adopts a
+//! map. It uses the newest map that any node knows. A disk that was corrupted is exempt.
+
+use strandline_replication::ReplicaId;
+use strandline_replication::group::{GroupId, NodeId};
+
+use crate::simulation::Simulation;
+use crate::world::violation::{CheckResult, Checker, Violation};
+
+impl Simulation {
+    pub(crate) fn check_in_sync(&self) -> CheckResult {
+        let Some(map) = self.maps.newest() else { return Ok(()) };
+        let committed = self.oracle.last();
+        for member in map.groups.get(&GroupId::FIRST).iter().flat_map(|plan| &plan.in_sync) {
+            let node = &self.nodes[&ReplicaId(NodeId::hosting(*member).0)];
+            let (replica, on_disk) = node.on_disk;
+            if replica == *member && on_disk < committed && !node.health.is_corrupt {
+                let reason = format!(
+                    "replica {member} is in sync according to map {}, but has entries only up to \
+                     {on_disk} on disk, and {committed} is committed",
+                    map.version
+                );
+                return Err(Violation::new(Checker::InSync, reason));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,155 @@
+//! Checks bounded-staleness reads.
+//!
+//! A local read must return the register's value at an index no lower than the last command that
+//! any replica had executed at the start of the staleness window, in true time. Reads must also be
+//! monotonic: one process must never show a client an older state than before, for any register.
+
+use std::collections::BTreeMap;
+
+use strandline_engine::Index;
+use strandline_replication::ReplicaId;
+
+use super::agreement::Oracle;
+use crate::simulation::workload::operation::{Action, Answer};
+use crate::world::violation::{CheckResult, Checker, Violation};
+
+/// A bounded-staleness read and its answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StaleRead {
+    /// The client ID.
+    pub client: u64,
+    /// The replica that answered.
+    pub node: ReplicaId,
+    /// The replica's process lifetime.
+    pub lifetime: u64,
+    /// The register.
+    pub key: u16,
+    /// The value returned.
+    pub value: u64,
+    /// The lowest index that the staleness bound allows.
+    pub least: Index,
+    /// The highest index that had been executed when the read was answered.
+    pub most: Index,
+}
+
+/// The successive values of each register, with the index of each change.
+type Values = BTreeMap<u16, Vec<(Index, u64)>>;
+
+fn values(oracle: &Oracle) -> Values {
+    let mut indexes: Vec<Index> = oracle.indexes().map(|(_, _, index)| index).collect();
+    indexes.sort_unstable();
+    let mut values = Values::new();
+    for index in indexes {
+        let Some(executed) = oracle.at(index) else { continue };
+        let (Action::Put { key, value } | Action::CompareAndSwap { key, value, .. }) =
+            executed.operation.action;
+        if executed.answer == Answer::Done {
+            values.entry(key).or_default().push((index, value));
+        }
+    }
+    values
+}
+
+/// Returns the first index in `least..=most` at which the register had this value.
+fn find(changes: &[(Index, u64)], value: u64, least: Index, most: Index) -> Option<Index> {
+    let next = changes.partition_point(|(index, _)| *index <= least);
+    let there = next.checked_sub(1).map_or(0, |at| changes[at].1);
+    if there == value {
+        return Some(least);
+    }
+    let later = changes[next..].iter().take_while(|(index, _)| *index <= most);
+    later.into_iter().find(|(_, later)| *later == value).map(|(index, _)| *index)
+}
+
+/// Checks the reads, which must be in the order in which they were answered.
+///
+/// # Errors
+///
+/// Reports the first read that is too stale or not monotonic.
+pub fn check(reads: &[StaleRead], oracle: &Oracle) -> CheckResult {
+    let values = values(oracle);
+    let mut seen: BTreeMap<(u64, ReplicaId, u64), Index> = BTreeMap::new();
+    for read in reads {
+        let changes = values.get(&read.key).map_or(&[][..], Vec::as_slice);
+        let session = (read.client, read.node, read.lifetime);
+        let before = seen.get(&session).copied().unwrap_or_default();
+        match find(changes, read.value, read.least.max(before), read.most) {
+            Some(index) => {
+                seen.insert(session, index);
+            }
+            None => {
+                let is_back = find(changes, read.value, read.least, read.most).is_some();
+                let reason = match is_back {
+                    true => format!("is older than index {before}, which the client already saw"),
+                    false => {
+                        let of = changes.iter().rev().find(|(_, other)| *other == read.value);
+                        let of = of.map_or("from no index".to_owned(), |(index, _)| {
+                            format!("from index {index}")
+                        });
+                        format!("is {of}, outside {} to {}", read.least, read.most)
+                    }
+                };
+                let StaleRead { client, node, lifetime, key, value, .. } = read;
+                let reason = format!(
+                    "replica {node} in lifetime {lifetime} tells client {client} that register {key} is \
+                     {value}, which {reason}"
+                );
+                return Err(Violation::new(Checker::Staleness, reason));
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::simulation::workload::machine::{ApplyEvent, link};
+    use crate::simulation::workload::operation::Operation;
+
+    /// Register 1 becomes 11, 12, 0 and 13 at the indexes 1 to 4; register 2 becomes 21 at index 5.
+    fn oracle() -> Oracle {
+        let mut oracle = Oracle::default();
+        let mut chain = 0;
+        let puts = [(1, 11), (1, 12), (1, 0), (1, 13), (2, 21)];
+        for (number, (key, value)) in (1..).zip(puts) {
+            let action = Action::Put { key, value };
+            let operation = Operation { client: 1, number, action, padding: 0 };
+            let (index, answer) = (Index(number), Answer::Done);
+            chain = link(chain, index, 1, &operation, answer);
+            oracle
+                .note("1", &ApplyEvent::Executed { index, term: 1, operation, answer, chain })
+                .unwrap();
+        }
+        oracle
+    }
+
+    fn read(key: u16, value: u64, least: u64) -> StaleRead {
+        let (client, node, lifetime) = (7, ReplicaId(1), 1);
+        StaleRead { client, node, lifetime, key, value, least: Index(least), most: Index(5) }
+    }
+
+    #[test]
+    fn a_read_must_be_within_the_staleness_bound() {
+        let oracle = oracle();
+        for (key, value, least) in [(1, 11, 1), (1, 12, 1), (1, 0, 0), (1, 13, 4), (2, 0, 4)] {
+            check(&[read(key, value, least)], &oracle).unwrap();
+        }
+        for (key, value, least) in [(1, 11, 2), (1, 12, 3), (1, 0, 4), (2, 0, 5), (1, 99, 0)] {
+            let found = check(&[read(key, value, least)], &oracle).unwrap_err();
+            assert_eq!(found.checker, Checker::Staleness);
+        }
+        let too_early = StaleRead { most: Index(3), ..read(1, 13, 1) };
+        assert!(check(&[too_early], &oracle).is_err(), "nobody had executed it");
+    }
+
+    #[test]
+    fn reads_from_one_process_are_monotonic() {
+        let oracle = oracle();
+        check(&[read(1, 11, 0), read(1, 13, 0), read(2, 0, 0), read(2, 21, 0)], &oracle).unwrap();
+        assert!(check(&[read(1, 13, 0), read(1, 12, 0)], &oracle).is_err());
+        assert!(check(&[read(2, 21, 0), read(1, 0, 0)], &oracle).is_err(), "over registers");
+        let other = StaleRead { lifetime: 2, ..read(1, 12, 0) };
+        check(&[read(1, 13, 0), other], &oracle).unwrap();
+    }
+}

@@ -1,0 +1,488 @@
+//! Fault injection. Each enabled fault class fires repeatedly until the fault phase ends.
+//!
+//! A stronger class fires more often. At most a minority of the disks is corrupt at any time,
+//! because no replicated store can survive more.
+
+use std::path::{Path, PathBuf};
+
+use strandline_replication::group::{GroupId, Input, NodeId};
+use strandline_replication::{
+    Event as ReplicaEvent, Participation, RecoveryStatus, Replica, ReplicaId, Role,
+};
+use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
+
+use crate::simulation::cluster::node::{State, host};
+use crate::simulation::{Event, Phase, Simulation};
+use crate::world::network::Partition;
+use crate::world::swarm::FaultClass;
+use crate::world::time::{MILLISECOND, SECOND, Time};
+use crate::world::violation::CheckResult;
+
+/// The classes that fire as discrete events. The others are conditions that hold for the whole run.
+const DISCRETE_FAULTS: &[FaultClass] = &[
+    FaultClass::Partitions,
+    FaultClass::Kills,
+    FaultClass::PowerCuts,
+    FaultClass::Blackouts,
+    FaultClass::Restarts,
+    FaultClass::BrokenOperations,
+    FaultClass::FailedOperations,
+    FaultClass::FullDisks,
+    FaultClass::SlowDisks,
+    FaultClass::HangingWrites,
+    FaultClass::Rot,
+    FaultClass::MisdirectedWrites,
+    FaultClass::Wipes,
+    FaultClass::ClockJumps,
+    FaultClass::Pauses,
+    FaultClass::SlowNodes,
+    FaultClass::Transfers,
+    FaultClass::Campaigns,
+    FaultClass::Figure8,
+    FaultClass::Membership,
+    FaultClass::LostLinks,
+    FaultClass::StateRot,
+    FaultClass::StaleLeader,
+    FaultClass::Departures,
+    FaultClass::MapChanges,
+    FaultClass::ModeChanges,
+];
+
+/// With more simultaneous partitions than this there is rarely a quorum.
+const CUTS_MAX: usize = 2;
+
+impl Simulation {
+    /// Schedules the first fault of each enabled class.
+    pub(crate) fn schedule_faults(&mut self) {
+        for class in DISCRETE_FAULTS {
+            if self.swarm.strength(*class).is_some() {
+                self.schedule_next_fault(*class);
+            }
+        }
+    }
+
+    pub(crate) fn stream(&mut self, class: FaultClass) -> &mut Random {
+        self.streams.get_mut(&class).expect("every enabled class has a random stream")
+    }
+
+    fn schedule_next_fault(&mut self, class: FaultClass) {
+        let longest = match class {
+            FaultClass::Blackouts
+            | FaultClass::Wipes
+            | FaultClass::Rot
+            | FaultClass::StateRot
+            | FaultClass::MisdirectedWrites
+            | FaultClass::Departures => 6 * SECOND,
+            _ => 2 * SECOND,
+        };
+        let strength = self.swarm.strength(class).unwrap_or(1);
+        // Space faults out when many classes are enabled, so that the cluster can make progress.
+        let active =
+            DISCRETE_FAULTS.iter().filter(|class| self.swarm.strength(**class).is_some()).count();
+        let longest = longest / 4 * (1 + u64::try_from(active).unwrap_or(1));
+        let mean = longest - (longest - longest / 10) * strength / 1000;
+        let duration = 10 * MILLISECOND + self.stream(class).below(2 * mean);
+        self.queue.after(duration, Event::FaultStarts(class));
+    }
+
+    /// Picks a random node, with a bias toward the leader.
+    fn victim(&mut self, class: FaultClass) -> ReplicaId {
+        let leader = self.leader();
+        let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
+        let random = self.stream(class);
+        match leader {
+            Some(leader) if random.chance(400) => leader,
+            _ => ids[random.index(ids.len())],
+        }
+    }
+
+    /// Returns the running replica that considers itself leader in the highest term.
+    pub(crate) fn leader(&self) -> Option<ReplicaId> {
+        let statuses = self.nodes.values().filter_map(|node| Some(node.replica()?.status()));
+        let leaders = statuses.filter(|status| status.role == Role::Leader);
+        leaders.max_by_key(|status| status.term).map(|status| host(status.id))
+    }
+
+    /// Injects one fault of this class and schedules the next.
+    pub(crate) fn inject_fault(&mut self, class: FaultClass) -> CheckResult {
+        if self.phase != Phase::Faults {
+            return Ok(());
+        }
+        self.schedule_next_fault(class);
+        let id = self.victim(class);
+        self.trace(|| format!("fault {} starts, target {id}", class.name()));
+        match class {
+            FaultClass::Partitions if self.is_scenario_running() => {}
+            FaultClass::Partitions => self.partition(),
+            FaultClass::Kills => self.kill(id, Fault::Kill),
+            FaultClass::PowerCuts => self.kill(id, Fault::PowerCut),
+            FaultClass::Blackouts => self.blackout(),
+            FaultClass::Restarts => return self.restart(id),
+            FaultClass::BrokenOperations | FaultClass::FailedOperations => {
+                self.fail_operation(class, id)
+            }
+            FaultClass::FullDisks => {
+                self.stats.full_disks += 1;
+                let node = self.node(id);
+                (node.health.is_full, node.health.was_full) = (true, true);
+                node.disk.set_full(true);
+                self.schedule_fault_end(class, id, 2 * SECOND);
+            }
+            FaultClass::SlowDisks => {
+                let most = self.swarm.scaled(class, 5 * MILLISECOND, 2 * SECOND);
+                let latency = MILLISECOND + self.stream(class).below(most);
+                self.node(id).latency = (latency / 4, latency);
+                self.schedule_fault_end(class, id, 3 * SECOND);
+            }
+            FaultClass::HangingWrites => {
+                let hang = SECOND / 2 + self.stream(class).below(4 * SECOND);
+                self.node(id).hang = hang;
+            }
+            FaultClass::Rot
+            | FaultClass::StateRot
+            | FaultClass::MisdirectedWrites
+            | FaultClass::Wipes => {
+                self.corrupt_disk(class, id);
+            }
+            FaultClass::ClockJumps => {
+                let hour = 3_600_000;
+                let by = i64::try_from(self.stream(class).below(2 * hour)).unwrap_or(0);
+                self.node(id).clock.jump(by - 3_600_000);
+            }
+            FaultClass::Pauses => {
+                let duration = 20 * MILLISECOND + self.stream(class).below(2 * SECOND);
+                let until = self.queue.now().after(duration);
+                let node = self.node(id);
+                node.ready_at = node.ready_at.max(until);
+                self.cut_off_while_paused(id, duration);
+            }
+            FaultClass::SlowNodes => {
+                let most = self.swarm.scaled(class, MILLISECOND / 2, 10 * MILLISECOND);
+                self.node(id).cost = most;
+                self.schedule_fault_end(class, id, 2 * SECOND);
+            }
+            FaultClass::Figure8 => self.start_figure8(),
+            FaultClass::StaleLeader => self.start_stale_leader(),
+            FaultClass::Departures => self.lose_machine(id),
+            FaultClass::Membership => self.change_members(),
+            FaultClass::MapChanges => return self.propose_competing_changes(),
+            FaultClass::ModeChanges => return self.change_mode(),
+            FaultClass::Transfers => return self.transfer(),
+            FaultClass::LostLinks => {
+                let leader = self.nodes[&id].replica().and_then(|replica| replica.status().leader);
+                if let Some(leader) = leader.filter(|leader| host(*leader) != id) {
+                    return self.process_if_ready(id, Input::Disconnected(NodeId::hosting(leader)));
+                }
+            }
+            FaultClass::Campaigns => {
+                return self.process_if_ready(id, Input::Replica(ReplicaEvent::Campaign));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn schedule_fault_end(&mut self, class: FaultClass, id: ReplicaId, most: u64) {
+        let duration = 50 * MILLISECOND + self.stream(class).below(most);
+        self.queue.after(duration, Event::FaultEnds(class, id));
+    }
+
+    /// Ends a temporary fault.
+    pub(crate) fn end_fault(&mut self, class: FaultClass, id: ReplicaId) {
+        self.trace(|| format!("fault {} ends", class.name()));
+        match class {
+            FaultClass::FullDisks => {
+                let node = self.node(id);
+                node.health.is_full = false;
+                node.disk.set_full(false);
+            }
+            FaultClass::SlowDisks => self.node(id).latency = (50, 400),
+            FaultClass::SlowNodes => self.node(id).cost = 20,
+            FaultClass::FailedOperations => self.kill(id, Fault::PowerCut),
+            _ => {}
+        }
+    }
+
+    fn process_if_ready(&mut self, id: ReplicaId, input: Input) -> CheckResult {
+        if self.nodes[&id].ready_at > self.queue.now() {
+            return Ok(());
+        }
+        self.process(id, input)
+    }
+
+    /// When leases are enabled, often isolates a paused node until shortly after it resumes. A
+    /// paused leader then still believes that it leads.
+    fn cut_off_while_paused(&mut self, id: ReplicaId, duration: u64) {
+        let has_leases = self.swarm.strength(FaultClass::Leases).is_some();
+        if !has_leases || self.is_scenario_running() || !self.stream(FaultClass::Pauses).chance(500)
+        {
+            return;
+        }
+        let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
+        let cut = self.network.cut_off(&[id], &ids);
+        let more = self.stream(FaultClass::Pauses).below(SECOND);
+        self.queue.after(duration + more, Event::PartitionHeals { cut });
+    }
+
+    fn partition(&mut self) {
+        if self.network.cut_count() >= CUTS_MAX {
+            return;
+        }
+        let leader = self.leader();
+        let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
+        let random = self.stream(FaultClass::Partitions);
+        let cuts = [
+            Partition::Split,
+            Partition::Split,
+            Partition::Pair,
+            Partition::OneWay,
+            Partition::Bridge,
+        ];
+        let cut = cuts[random.index(cuts.len())];
+        let most = match random.chance(200) {
+            true => 2 * self.swarm.shape.tail_repair_timeout(),
+            false => 3 * SECOND,
+        };
+        let duration = 50 * MILLISECOND + self.stream(FaultClass::Partitions).below(most);
+        let cut = self.network.cut(cut, &ids, leader);
+        self.queue.after(duration, Event::PartitionHeals { cut });
+    }
+
+    /// Crashes the node's process if it is running.
+    fn kill(&mut self, id: ReplicaId, fault: Fault) {
+        if !self.nodes[&id].is_up() || self.phase != Phase::Faults {
+            return;
+        }
+        self.randomize_survival(id);
+        self.crash(id, fault);
+    }
+
+    fn randomize_survival(&mut self, id: ReplicaId) {
+        let survival = Survival::draw(&mut self.random);
+        self.node(id).disk.set_survival(survival);
+    }
+
+    /// Cuts power to all nodes. Each disk loses a random part of its unsynced data.
+    pub(crate) fn blackout(&mut self) {
+        let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
+        for id in ids {
+            self.randomize_survival(id);
+            if self.nodes[&id].is_up() {
+                self.crash(id, Fault::PowerCut);
+            } else {
+                self.node(id).crash(Fault::PowerCut);
+            }
+        }
+    }
+
+    fn restart(&mut self, id: ReplicaId) -> CheckResult {
+        if !self.nodes[&id].is_up() {
+            return Ok(());
+        }
+        self.stats.restarts += 1;
+        let closed = self.node(id).close();
+        self.trace(|| format!("{id} closes: {closed:?}"));
+        let duration = 5 * MILLISECOND + self.random.below(300 * MILLISECOND);
+        self.queue.after(duration, Event::Start { node: id });
+        Ok(())
+    }
+
+    /// Arms a fault for one of the disk's next 40 operations.
+    fn fail_operation(&mut self, class: FaultClass, id: ReplicaId) {
+        let random = self.stream(class);
+        let fault = match class {
+            FaultClass::BrokenOperations => [Fault::PowerCut, Fault::Kill][random.index(2)],
+            _ => [Fault::Eio, Fault::Eio, Fault::Eio, Fault::ShortWrite, Fault::Enospc]
+                [random.index(5)],
+        };
+        let ahead = 1 + random.below(40);
+        let (cut_follows, duration) = (random.chance(600), random.below(SECOND));
+        self.randomize_survival(id);
+        let node = self.node(id);
+        node.disk.fail_at(node.disk.operations() + ahead, fault);
+        if class == FaultClass::FailedOperations {
+            self.stats.failed_operations += 1;
+            // Data dropped by a failed fsync is only noticed after a power cut.
+            if cut_follows {
+                self.queue.after(duration, Event::FaultEnds(class, id));
+            }
+        }
+    }
+
+    /// Returns true if corrupting this disk leaves a majority of the disks intact.
+    pub(crate) fn may_corrupt(&self, id: ReplicaId) -> bool {
+        let corrupt = self.nodes.values().filter(|node| node.health.is_corrupt).count();
+        let node = &self.nodes[&id];
+        let has_room = node.health.is_corrupt || corrupt + 1 < self.nodes.len().div_ceil(2);
+        has_room && !self.forbids_corruption() && !matches!(node.state, State::Lost)
+    }
+
+    /// Replaces the node's disk with an empty one and restarts the node after a delay.
+    pub(crate) fn replace_disk(&mut self, id: ReplicaId, duration: u64) {
+        self.stats.wipes += 1;
+        self.node(id).wipe();
+        self.queue.after(duration, Event::Start { node: id });
+    }
+
+    /// Corrupts or wipes a disk if the cluster can tolerate it.
+    fn corrupt_disk(&mut self, class: FaultClass, id: ReplicaId) {
+        // Runs with membership changes lose whole disks but have no other corruption.
+        let is_spared =
+            class != FaultClass::Wipes && self.swarm.strength(FaultClass::Membership).is_some();
+        if is_spared || !self.may_corrupt(id) {
+            return;
+        }
+        match class {
+            FaultClass::Wipes => {
+                // A node that has never run has nothing to lose.
+                if !self.nodes[&id].has_existed {
+                    return;
+                }
+                let duration = 5 * MILLISECOND + self.random.below(300 * MILLISECOND);
+                self.replace_disk(id, duration);
+                // Often a second disk is lost at the same moment.
+                let second = self.victim(class);
+                let is_due = second != id && self.stream(class).chance(500);
+                if is_due && self.nodes[&second].has_existed && self.may_corrupt(second) {
+                    self.replace_disk(second, duration);
+                }
+            }
+            FaultClass::Rot | FaultClass::StateRot => {
+                let disk = self.nodes[&id].disk.clone();
+                let random = self.stream(class);
+                let has_rotted = match class {
+                    FaultClass::StateRot => rot_state(&disk, random),
+                    _ => rot(&disk, random),
+                };
+                if !has_rotted {
+                    return;
+                }
+                self.stats.corruptions += 1;
+                self.node(id).health.corrupt();
+            }
+            _ => {
+                let to = self.stream(class).below(16) * 4096;
+                let node = self.node(id);
+                node.disk.misdirect_next_write(to);
+                node.health.corrupt();
+                self.stats.corruptions += 1;
+            }
+        }
+    }
+
+    /// Marks wiped replicas as healthy once they have recovered and caught up, which allows another
+    /// disk to be corrupted.
+    pub(crate) fn mark_recovered_disks(&mut self) {
+        let last = self.oracle.last();
+        let Some(map) = self.maps.newest() else { return };
+        let plan = &map.groups[&GroupId::FIRST];
+        for node in self.nodes.values_mut() {
+            if !node.health.is_corrupt || !node.health.is_blank {
+                continue;
+            }
+            let Some(status) = node.replica().map(Replica::status) else { continue };
+            let is_whole =
+                !status.is_log_corrupt && status.corrupt == 0 && status.state_corruption.is_none();
+            let id = NodeId::hosting(node.id);
+            let directory = node.controller.as_ref().map(|controller| controller.directory());
+            let is_registered =
+                map.nodes.get(&id).is_some_and(|entry| entry.directory == directory);
+            let is_voter = status.participation == Participation::Active
+                && status.membership.voters().contains(&status.id)
+                && status.recovery_status == RecoveryStatus::Normal
+                && status.durable >= last;
+            let has_rejoined = is_voter && !status.is_changing || !map.hosts(GroupId::FIRST, id);
+            if is_whole && is_registered && has_rejoined && plan.leaving.is_empty() {
+                node.health.is_corrupt = false;
+                node.health.stops = 0;
+            }
+        }
+    }
+
+    fn transfer(&mut self) -> CheckResult {
+        let Some(leader) = self.leader() else { return Ok(()) };
+        let to = self.victim(FaultClass::Transfers);
+        let Some(to) = self.nodes[&to].replica().map(|replica| replica.hard_state().id) else {
+            return Ok(());
+        };
+        self.process_if_ready(leader, Input::Replica(ReplicaEvent::Transfer { to }))
+    }
+
+    /// Ends the fault phase: heals the network, clears disk faults and restarts stopped nodes.
+    pub(crate) fn end_fault_phase(&mut self, settles_within: u64) -> CheckResult {
+        self.trace(|| "the fault phase ends".to_owned());
+        self.phase = Phase::Settling { until: self.queue.now().after(settles_within) };
+        self.figure8 = crate::simulation::faults::figure8::Figure8::None;
+        self.stale_leader = crate::simulation::faults::stale_leader::StaleLeader::None;
+        self.network.heal_all();
+        self.network.link_faults = crate::world::network::LinkFaults::NONE;
+        let ids: Vec<ReplicaId> = self.nodes.keys().copied().collect();
+        for id in ids {
+            let node = self.node(id);
+            node.disk.clear_faults();
+            node.disk.set_full(false);
+            node.health.is_full = false;
+            node.latency = (50, 400);
+            node.hang = 0;
+            node.cost = 20;
+            self.wake_at(id, Time(0));
+            self.queue.after(MILLISECOND, Event::Start { node: id });
+        }
+        Ok(())
+    }
+}
+
+/// Flips bits in a random file or makes a sector unreadable. Returns false if there is no file.
+fn rot(disk: &SimulatedDisk, random: &mut Random) -> bool {
+    let reports = disk.files();
+    let files: Vec<(PathBuf, u64)> =
+        reports.into_iter().filter(|file| file.len > 0).map(|file| (file.path, file.len)).collect();
+    if files.is_empty() {
+        return false;
+    }
+    let (path, len) = &files[random.index(files.len())];
+    if random.chance(200) {
+        disk.make_unreadable(path, random.below(*len));
+        return true;
+    }
+    // Files fill from the front, so the first blocks are the most likely to hold data.
+    let limit = if random.chance(500) { (*len).min(8192) } else { *len };
+    for _ in 0..1 + random.below(3) {
+        disk.flip_bit(path, random.below(limit * 8));
+    }
+    true
+}
+
+/// Corrupts a table, a manifest or `CURRENT`: flips bits, deletes the file, or makes reads fail
+/// temporarily or permanently. Returns false if there is no such file.
+fn rot_state(disk: &SimulatedDisk, random: &mut Random) -> bool {
+    let is_state_file = |path: &Path| {
+        let name = path.file_name().and_then(std::ffi::OsStr::to_str).unwrap_or_default();
+        let is_state = path.parent().is_some_and(|dir| dir.ends_with("state"));
+        let is_table = path.extension().is_some_and(|end| end == "table");
+        is_state && (is_table || name.starts_with("MANIFEST-") || name == "CURRENT")
+    };
+    let mut files = disk.files();
+    files.retain(|file| file.len > 0 && is_state_file(&file.path));
+    if files.is_empty() {
+        return false;
+    }
+    let file = &files[random.index(files.len())];
+    if random.chance(200) {
+        disk.lose(&file.path);
+        return true;
+    }
+    if random.chance(400) {
+        let at = random.below(file.len);
+        match random.below(4) {
+            0 => disk.fail_reads(&file.path, at, 1 + u32::from(random.chance(500))),
+            1 => (0..file.len).step_by(512).for_each(|at| disk.make_unreadable(&file.path, at)),
+            _ => disk.make_unreadable(&file.path, at),
+        }
+        return true;
+    }
+    for _ in 0..1 + random.below(3) {
+        disk.flip_bit(&file.path, random.below(file.len * 8));
+    }
+    true
+}

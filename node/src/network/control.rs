@@ -1,0 +1,313 @@
+//! The thread that steps a node's [`Controller`] and carries out its effects.
+//!
+//! ```text
+//! links ----- messages, datagrams --+                     +--> links: messages, datagrams, peers
+//! replicas -- changes, leadership --+--> channel --> control +--> replicas: maps, suspected nodes
+//! callers --- changes --------------+                     +--> callers: results, map, liveness
+//! ```
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use crossbeam::channel::{self, Receiver, Sender};
+use strandline_replication::cluster::{
+    ChangeError, ClusterMap, ControlEffects, ControlInput, Controller, DirectoryId, Health,
+    Liveness, MapChange, MapError,
+};
+use strandline_replication::group::NodeList;
+use tokio::sync::{oneshot, watch};
+
+use super::Routes;
+use crate::Result;
+use crate::sync::{join, lock};
+use crate::transport::{Frame, Peers};
+
+/// The interval between the controller's ticks.
+pub(crate) const CONTROL_TICK: Duration = Duration::from_millis(20);
+
+/// The most bytes that wait for the thread, which can hang with its disk. Further messages and
+/// changes are dropped, and their senders repeat them.
+const INBOX_BYTES_MAX: usize = 64 << 20;
+
+/// Each request counts this many bytes beyond its message.
+const REQUEST_COST: usize = 1024;
+
+/// The longest wait for the last message to a removed node. It delays heartbeats.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// An error that persists is logged at this interval.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+type ChangeResult = std::result::Result<Arc<ClusterMap>, ChangeError>;
+
+#[derive(Debug)]
+enum Request {
+    Step(ControlInput),
+    Change(MapChange, oneshot::Sender<ChangeResult>),
+    Force(Box<ClusterMap>, oneshot::Sender<ChangeResult>),
+    Stop,
+}
+
+impl Request {
+    /// The bytes that the request counts in the inbox. It is 0 for those that are never repeated.
+    fn cost(&self) -> usize {
+        match self {
+            Request::Step(ControlInput::Received(_, bytes) | ControlInput::Datagram(_, bytes)) => {
+                REQUEST_COST + bytes.len()
+            }
+            Request::Step(ControlInput::Suggest(_)) | Request::Change(..) => REQUEST_COST,
+            Request::Step(_) | Request::Force(..) | Request::Stop => 0,
+        }
+    }
+}
+
+/// The callers' side of the control thread.
+#[derive(Debug)]
+pub(crate) struct Control {
+    requests: Sender<Request>,
+    inbox_bytes: AtomicUsize,
+    is_authenticated: bool,
+    directory: DirectoryId,
+    map: watch::Sender<Option<Arc<ClusterMap>>>,
+    liveness: watch::Sender<Arc<Liveness>>,
+    thread: Mutex<Option<JoinHandle<()>>>,
+}
+
+/// A control thread that has not started. Requests are queued until it does.
+pub(crate) struct Unstarted {
+    control: Arc<Control>,
+    controller: Controller,
+    requests: Receiver<Request>,
+}
+
+impl Unstarted {
+    pub(crate) fn new(controller: Controller, is_authenticated: bool) -> Unstarted {
+        let (requests, received) = channel::unbounded();
+        let control = Arc::new(Control {
+            requests,
+            inbox_bytes: AtomicUsize::new(0),
+            is_authenticated,
+            directory: controller.directory(),
+            map: watch::Sender::new(controller.map().cloned()),
+            liveness: watch::Sender::default(),
+            thread: Mutex::default(),
+        });
+        Unstarted { control, controller, requests: received }
+    }
+
+    pub(crate) fn control(&self) -> &Arc<Control> {
+        &self.control
+    }
+
+    /// Starts the thread. `nodes` is the list with which the transport was started.
+    pub(crate) fn start(
+        self,
+        nodes: NodeList,
+        peers: Peers,
+        routes: Arc<Routes>,
+    ) -> io::Result<()> {
+        let Unstarted { control, controller, requests } = self;
+        if let Some(map) = controller.map() {
+            routes.publish_map(map);
+        }
+        let mut driver = Driver {
+            controller,
+            control: control.clone(),
+            nodes: Arc::new(nodes),
+            peers,
+            routes,
+            responders: BTreeMap::new(),
+            last_token: 0,
+            logged_at: None,
+        };
+        // A cluster of one node is founded here, so its map exists once the node is open.
+        driver.step(ControlInput::Tick);
+        let thread = std::thread::Builder::new().name("control".into());
+        *lock(&control.thread) = Some(thread.spawn(move || driver.run(&requests))?);
+        Ok(())
+    }
+}
+
+impl Control {
+    /// Passes an input to the controller without blocking.
+    pub(crate) fn step(&self, input: ControlInput) {
+        let _ = self.send(Request::Step(input));
+    }
+
+    pub(crate) async fn change(&self, change: MapChange) -> ChangeResult {
+        let added = match &change {
+            MapChange::AddNode { id, entry } => Some(entry.info(*id)),
+            MapChange::AddMember(node) | MapChange::JoinGroup(_, node) => Some(node.clone()),
+            _ => None,
+        };
+        if let Some(node) = added.filter(|node| !self.is_authenticated && !node.is_loopback()) {
+            return Err(ChangeError::Refused(MapError::Invalid(format!(
+                "node {} can be reached from other machines, so peers must authenticate; restart \
+                 all nodes with a cluster secret (--cluster-secret-file) or TLS first",
+                node.id
+            ))));
+        }
+        let (responder, result) = oneshot::channel();
+        self.send(Request::Change(change, responder))?;
+        // The thread has stopped, possibly after proposing the change.
+        result.await.unwrap_or(Err(ChangeError::Unknown))
+    }
+
+    pub(crate) async fn force(&self, map: ClusterMap) -> ChangeResult {
+        let (responder, result) = oneshot::channel();
+        self.send(Request::Force(Box::new(map), responder))?;
+        result.await.unwrap_or(Err(ChangeError::Unknown))
+    }
+
+    pub(crate) fn directory(&self) -> DirectoryId {
+        self.directory
+    }
+
+    pub(crate) fn map(&self) -> Option<Arc<ClusterMap>> {
+        self.map.borrow().clone()
+    }
+
+    pub(crate) fn watch_map(&self) -> watch::Receiver<Option<Arc<ClusterMap>>> {
+        self.map.subscribe()
+    }
+
+    pub(crate) fn liveness(&self) -> Arc<Liveness> {
+        self.liveness.borrow().clone()
+    }
+
+    pub(crate) fn watch_liveness(&self) -> watch::Receiver<Arc<Liveness>> {
+        self.liveness.subscribe()
+    }
+
+    pub(crate) fn stop(&self) -> Result<()> {
+        let _ = self.send(Request::Stop);
+        lock(&self.thread).take().map_or(Ok(()), join)
+    }
+
+    fn send(&self, request: Request) -> std::result::Result<(), ChangeError> {
+        let cost = request.cost();
+        if self.inbox_bytes.fetch_add(cost, Ordering::Relaxed) > INBOX_BYTES_MAX && cost > 0 {
+            self.inbox_bytes.fetch_sub(cost, Ordering::Relaxed);
+            return Err(ChangeError::Overloaded);
+        }
+        self.requests.send(request).map_err(|_| ChangeError::NoQuorum)
+    }
+}
+
+struct Driver {
+    controller: Controller,
+    control: Arc<Control>,
+    nodes: Arc<NodeList>,
+    peers: Peers,
+    routes: Arc<Routes>,
+    responders: BTreeMap<u64, oneshot::Sender<ChangeResult>>,
+    last_token: u64,
+    logged_at: Option<Instant>,
+}
+
+impl Driver {
+    fn run(mut self, requests: &Receiver<Request>) {
+        let mut next_tick = Instant::now() + CONTROL_TICK;
+        loop {
+            if let Ok(request) = requests.recv_deadline(next_tick) {
+                self.control.inbox_bytes.fetch_sub(request.cost(), Ordering::Relaxed);
+                match request {
+                    Request::Step(input) => self.step(input),
+                    Request::Change(change, responder) => {
+                        let token = self.register(responder);
+                        self.step(ControlInput::Change { token, change });
+                    }
+                    Request::Force(map, responder) => {
+                        let token = self.register(responder);
+                        self.step(ControlInput::Force { token, map });
+                    }
+                    Request::Stop => return,
+                }
+            }
+            let now = Instant::now();
+            if now >= next_tick {
+                next_tick = now + CONTROL_TICK;
+                self.step(ControlInput::Tick);
+            }
+        }
+    }
+
+    fn register(&mut self, responder: oneshot::Sender<ChangeResult>) -> u64 {
+        self.last_token += 1;
+        self.responders.insert(self.last_token, responder);
+        self.last_token
+    }
+
+    fn step(&mut self, input: ControlInput) {
+        let mut effects = ControlEffects::default();
+        if let Err(error) = self.controller.step(input, &mut effects)
+            && self.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL)
+        {
+            self.logged_at = Some(Instant::now());
+            tracing::warn!(%error, "cannot update the cluster map");
+        }
+        for (to, bytes) in effects.messages {
+            self.peers.send(to, Frame::Control(bytes));
+        }
+        for (to, payload) in effects.datagrams {
+            self.peers.send_datagram(to, &payload);
+        }
+        if let Some(map) = effects.map {
+            self.publish_map(map);
+        }
+        if let Some(liveness) = effects.liveness {
+            self.publish_liveness(liveness);
+        }
+        // A caller that is released here already sees the new map.
+        for (token, result) in effects.results {
+            if let Some(responder) = self.responders.remove(&token) {
+                let _ = responder.send(result);
+            }
+        }
+    }
+
+    fn publish_map(&mut self, map: Arc<ClusterMap>) {
+        let acceptors: Vec<u64> = map.acceptors.keys().map(|id| id.0).collect();
+        tracing::info!(
+            version = map.version,
+            nodes = map.nodes.len(),
+            ?acceptors,
+            "new cluster map"
+        );
+        if !map.nodes.contains_key(&self.nodes.own) {
+            tracing::warn!("this node has been removed from the cluster; stop it");
+        }
+        self.flush_to_removed_nodes(&map);
+        self.nodes = Arc::new(self.nodes.after(&map));
+        self.peers.update(self.nodes.clone());
+        self.routes.publish_map(&map);
+        self.control.map.send_replace(Some(map));
+    }
+
+    /// Lets `map` reach the nodes that it removes, before their connections are closed for good.
+    fn flush_to_removed_nodes(&self, map: &ClusterMap) {
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
+        for removed in self.nodes.others().filter(|node| !map.nodes.contains_key(&node.id)) {
+            let end = self.peers.queue_end(removed.id);
+            while self.peers.is_sending(removed.id, end) && Instant::now() < deadline {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        }
+    }
+
+    fn publish_liveness(&self, liveness: Arc<Liveness>) {
+        let before = self.control.liveness.send_replace(liveness.clone());
+        if before.suspected != liveness.suspected {
+            self.routes.publish_suspected(&liveness.suspected);
+        }
+        for (id, health) in &liveness.nodes {
+            if *health != before.nodes.get(id).copied().unwrap_or(Health::Up) {
+                tracing::info!(peer = id.0, health = health.name(), "a node's health has changed");
+            }
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! The parts of a node that all of its groups share: the peer connections and the services.
+//!
+//! ```text
+//!                                   +--> group message --> the mailbox of that group's replica
+//! peers --> links thread --> frame -+--> control message --> control thread
+//!                                   +--> request --> services thread
+//!                                   +--> response --> the caller of `Node::request`
+//! ```
+//!
+//! Dispatching never blocks, and each destination has its own bounded queue. A busy group therefore
+//! cannot delay or displace the frames that have arrived for another.
+
+pub(crate) mod control;
+pub(crate) mod mailbox;
+pub(crate) mod services;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::TcpListener;
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use strandline_replication::cluster::{ClusterMap, ControlInput, Controller};
+use strandline_replication::group::{GroupId, Input, NodeId, NodeList, PeerMessage};
+
+use crate::network::control::{Control, Unstarted};
+use crate::network::mailbox::Mailbox;
+use crate::network::services::{Exchange, Services};
+use crate::sync::{join, lock};
+use crate::transport::peers::{Direction, PeerEvent};
+use crate::transport::{Frame, Peers, Security};
+use crate::{Error, Result};
+
+/// At shutdown, the last messages are given this long to leave.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// A node's connections to its peers. The node and each open group hold a reference, and the
+/// threads stop when the last one is dropped.
+#[derive(Debug)]
+pub(crate) struct Network {
+    peers: Peers,
+    routes: Arc<Routes>,
+    services: Services,
+    control: Arc<Control>,
+    links: Mutex<Option<JoinHandle<io::Result<()>>>>,
+}
+
+impl Network {
+    /// Starts the links thread, the services thread and the control thread.
+    pub(crate) fn start(
+        nodes: NodeList,
+        listener: TcpListener,
+        security: Security,
+        controller: Controller,
+    ) -> io::Result<Arc<Network>> {
+        let own = nodes.own;
+        let stored = controller.map().map(|map| nodes.after(map));
+        let unstarted = Unstarted::new(controller, security.is_authenticated());
+        let control = unstarted.control().clone();
+        let routes = Arc::new(Routes::default());
+        let (exchange, requests) = Exchange::new();
+        let dispatcher = Arc::new(Dispatcher {
+            routes: routes.clone(),
+            exchange: exchange.clone(),
+            control: control.clone(),
+        });
+        let receiver = dispatcher.clone();
+        let inbox = Arc::new(move |from, frame| receiver.receive(from, frame));
+        let (peers, links) = Peers::start(nodes.clone(), listener, security, inbox)?;
+        let receiver = dispatcher.clone();
+        peers.set_event_hook(Box::new(move |peer, event| receiver.report(peer, event)));
+        peers.set_end_hook(Box::new(move |peer, direction| dispatcher.end(peer, direction)));
+        stored.into_iter().for_each(|nodes| peers.update(Arc::new(nodes)));
+        let services = Services::start(own, peers.clone(), exchange, requests)
+            .inspect_err(|_| peers.stop())?;
+        let links = Mutex::new(Some(links));
+        let network = Arc::new(Network { peers, routes, services, control, links });
+        unstarted.start(nodes, network.peers.clone(), network.routes.clone())?;
+        Ok(network)
+    }
+
+    pub(crate) fn control(&self) -> &Arc<Control> {
+        &self.control
+    }
+
+    pub(crate) fn peers(&self) -> &Peers {
+        &self.peers
+    }
+
+    pub(crate) fn routes(&self) -> &Routes {
+        &self.routes
+    }
+
+    pub(crate) fn services(&self) -> &Services {
+        &self.services
+    }
+
+    /// Sends the queued frames, closes all connections and releases the port.
+    pub(crate) fn stop(&self) -> Result<()> {
+        let Some(links) = lock(&self.links).take() else { return Ok(()) };
+        let services = self.services.stop().and(self.control.stop());
+        self.peers.drain(DRAIN_TIMEOUT);
+        self.peers.stop();
+        join(links)?.map_err(Error::System).and(services)
+    }
+}
+
+impl Drop for Network {
+    fn drop(&mut self) {
+        if let Err(error) = self.stop() {
+            tracing::error!(%error, "the peer connections were not closed cleanly");
+        }
+    }
+}
+
+/// The mailboxes of the node's open replicas.
+#[derive(Debug, Default)]
+pub(crate) struct Routes {
+    mailboxes: RwLock<BTreeMap<GroupId, Arc<Mailbox>>>,
+    /// The newest map and the suspected nodes, for replicas that open later.
+    map: Mutex<Option<Arc<ClusterMap>>>,
+    suspected: Mutex<BTreeSet<NodeId>>,
+}
+
+impl Routes {
+    /// Starts delivering the messages of `group`.
+    pub(crate) fn attach(&self, group: GroupId, mailbox: Arc<Mailbox>) {
+        let mut mailboxes = self.mailboxes.write().unwrap_or_else(PoisonError::into_inner);
+        if let Some(map) = lock(&self.map).clone() {
+            mailbox.step(Input::Map(map));
+        }
+        mailbox.step(Input::Suspected(lock(&self.suspected).clone()));
+        mailboxes.insert(group, mailbox);
+    }
+
+    /// Stops delivering to `mailbox`. A newer replica of the same group is not affected.
+    pub(crate) fn detach(&self, mailbox: &Arc<Mailbox>) {
+        let mut mailboxes = self.mailboxes.write().unwrap_or_else(PoisonError::into_inner);
+        mailboxes.retain(|_, attached| !Arc::ptr_eq(attached, mailbox));
+    }
+
+    /// The number of open replicas.
+    pub(crate) fn count(&self) -> usize {
+        self.mailboxes.read().unwrap_or_else(PoisonError::into_inner).len()
+    }
+
+    /// Passes an input to every open replica.
+    pub(crate) fn broadcast(&self, input: impl Fn() -> Input) {
+        let mailboxes = self.mailboxes.read().unwrap_or_else(PoisonError::into_inner);
+        mailboxes.values().for_each(|mailbox| mailbox.step(input()));
+    }
+
+    fn deliver(&self, from: NodeId, frame: Frame) {
+        let group = PeerMessage::group(frame.body());
+        let mailboxes = self.mailboxes.read().unwrap_or_else(PoisonError::into_inner);
+        match group.and_then(|group| mailboxes.get(&group)) {
+            Some(mailbox) => mailbox.receive_frame(from, frame),
+            None => {
+                tracing::debug!(%from, ?group, "dropped a message for a group that is not open")
+            }
+        }
+    }
+
+    pub(crate) fn publish_map(&self, map: &Arc<ClusterMap>) {
+        *lock(&self.map) = Some(map.clone());
+        self.broadcast(|| Input::Map(map.clone()));
+    }
+
+    pub(crate) fn publish_suspected(&self, suspected: &BTreeSet<NodeId>) {
+        lock(&self.suspected).clone_from(suspected);
+        self.broadcast(|| Input::Suspected(suspected.clone()));
+    }
+}
+
+/// Passes the events of the links thread to their destinations.
+struct Dispatcher {
+    routes: Arc<Routes>,
+    exchange: Arc<Exchange>,
+    control: Arc<Control>,
+}
+
+impl Dispatcher {
+    fn receive(&self, from: NodeId, frame: Frame) {
+        match frame {
+            Frame::Data(_) | Frame::Reply(_) | Frame::Urgent(_) => self.routes.deliver(from, frame),
+            Frame::Control(bytes) => self.control.step(ControlInput::Received(from, bytes)),
+            Frame::Request(bytes) => _ = self.exchange.receive_request(from, bytes),
+            Frame::Response(bytes) => self.exchange.receive_response(from, bytes),
+        }
+    }
+
+    fn end(&self, peer: NodeId, direction: Direction) {
+        self.routes.broadcast(|| match direction {
+            Direction::To => Input::Disconnected(peer),
+            Direction::From => Input::Interrupted(peer),
+        });
+        self.exchange.interrupt(peer);
+        if direction == Direction::To {
+            self.control.step(ControlInput::Disconnected(peer));
+        }
+    }
+
+    fn report(&self, peer: NodeId, event: PeerEvent<'_>) {
+        self.control.step(match event {
+            PeerEvent::Connected => ControlInput::Connected(peer),
+            PeerEvent::Datagram(payload) => ControlInput::Datagram(peer, payload.to_vec()),
+        });
+    }
+}

@@ -1,0 +1,382 @@
+//! Requests and notifications between nodes, and the thread that serves them.
+//!
+//! A request names a service and carries opaque bytes. It is sent at most once, and its response is
+//! matched by a number that the caller chose. A notification is a request with the number 0, which
+//! gets no response. `docs/format/peer-protocol.md` describes the encoding.
+//!
+//! Handlers run on the node's `services` thread, so a slow one delays no heartbeat.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use futures_timer::Delay;
+use strandline_replication::group::NodeId;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+
+use crate::clock::Randomness;
+use crate::sync::{join, lock, until};
+use crate::transport::{Frame, Peers};
+
+/// The numbers of the services that nodes offer to each other. See
+/// [`Node::serve`](crate::Node::serve).
+///
+/// Numbers from 128 are free for applications.
+pub mod service {
+    /// Proposes an entry to a group of the receiving node.
+    pub const PROPOSE: u8 = 1;
+    /// Reports the sizes and members of the receiving node's groups to the planner.
+    pub const STATISTICS: u8 = 2;
+    /// Reports a server's status.
+    pub const STATUS: u8 = 3;
+    /// Relays published messages.
+    pub const PUBSUB: u8 = 4;
+    /// Takes part in a backup.
+    pub const BACKUP: u8 = 5;
+    /// Takes part in a slot move.
+    pub const MOVES: u8 = 6;
+    /// Reports the logs of the receiving node's replicas, for a recovery.
+    pub const RECOVERY: u8 = 7;
+    /// Asks a group's leader to hand over, for `SENTINEL FAILOVER`.
+    pub const FAILOVER: u8 = 8;
+    /// Reports a server's ports, subscriptions, clients and numbers of keys.
+    pub const CLIENTS: u8 = 9;
+    /// Polls for the keys of a group that have changed, for client tracking.
+    pub const INVALIDATIONS: u8 = 16;
+}
+
+/// The size limit of a request, notification or response in bytes.
+pub const REQUEST_LEN_MAX: usize = 96 << 20;
+
+/// How long a caller waits for a response, and how long a handler may take.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The most requests of this node that wait for a response.
+const PENDING_MAX: usize = 4096;
+
+/// The most received requests and notifications that wait for the services thread.
+const QUEUED_MAX: usize = 1 << 16;
+
+/// The most bytes of received requests that are queued or being handled.
+const SERVING_BYTES_MAX: usize = 256 << 20;
+
+/// A request counts this many bytes beyond its body, which bounds the number of empty ones.
+const REQUEST_COST: usize = 1024;
+
+/// The request number and the service or status, which follow the body of a frame.
+const TRAILER_LEN: usize = 9;
+
+/// The request number of a notification.
+const NOTIFICATION: u64 = 0;
+
+const DONE: u8 = 0;
+const FAILED: u8 = 1;
+const OVERLOADED: u8 = 2;
+const NO_SERVICE: u8 = 3;
+const UNKNOWN: u8 = 4;
+
+/// Why a request to another node has no result.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum RequestError {
+    /// The request was not sent.
+    #[error("node {0} cannot be reached from this node")]
+    Unreachable(NodeId),
+    /// The request may have been handled. The connection broke, or no response came in time.
+    #[error("node {0} did not answer; it may or may not have handled the request")]
+    Unknown(NodeId),
+    /// The request was not handled, because this node or the peer has too many in progress.
+    #[error("too many requests between the nodes are in progress")]
+    Overloaded,
+    /// The peer has no handler for the service. It may still be starting.
+    #[error("node {0} does not offer this service")]
+    NoService(NodeId),
+    /// The request is longer than [`REQUEST_LEN_MAX`].
+    #[error("a request of {0} bytes exceeds the limit of {REQUEST_LEN_MAX} bytes")]
+    TooLarge(usize),
+    /// The handler returned this error.
+    #[error("{0}")]
+    Failed(String),
+}
+
+type Response = Result<Vec<u8>, RequestError>;
+
+/// The future of a handler.
+pub(crate) type Handling = Pin<Box<dyn Future<Output = Result<Vec<u8>, String>> + Send>>;
+
+pub(crate) type Handler = Arc<dyn Fn(NodeId, Vec<u8>) -> Handling + Send + Sync>;
+
+type Handlers = Mutex<BTreeMap<u8, Handler>>;
+
+/// A request that has arrived.
+#[derive(Debug)]
+pub(crate) struct Received {
+    from: NodeId,
+    number: u64,
+    service: u8,
+    /// The body and its share of [`SERVING_BYTES_MAX`], or `None` if the node is overloaded.
+    body: Option<(Vec<u8>, OwnedSemaphorePermit)>,
+}
+
+/// The queues that the links thread fills.
+#[derive(Debug)]
+pub(crate) struct Exchange {
+    received: mpsc::Sender<Received>,
+    serving_bytes: Arc<Semaphore>,
+    pending: Mutex<Pending>,
+}
+
+/// The requests that wait for a response.
+#[derive(Debug)]
+struct Pending {
+    last_number: u64,
+    callers: BTreeMap<(NodeId, u64), oneshot::Sender<Response>>,
+}
+
+impl Exchange {
+    pub(crate) fn new() -> (Arc<Exchange>, mpsc::Receiver<Received>) {
+        let (received, queue) = mpsc::channel(QUEUED_MAX);
+        // A response to an earlier run of this node must not match a new request.
+        let last_number = Randomness::new().draw() >> 1;
+        let exchange = Exchange {
+            received,
+            serving_bytes: Arc::new(Semaphore::new(SERVING_BYTES_MAX)),
+            pending: Mutex::new(Pending { last_number, callers: BTreeMap::new() }),
+        };
+        (Arc::new(exchange), queue)
+    }
+
+    /// Queues a request for the services thread. Returns false if it is dropped.
+    pub(crate) fn receive_request(&self, from: NodeId, frame: Vec<u8>) -> bool {
+        let Some((body, number, service)) = decode(frame) else { return false };
+        let cost = u32::try_from(body.len() + REQUEST_COST).unwrap_or(u32::MAX);
+        let permit = self.serving_bytes.clone().try_acquire_many_owned(cost).ok();
+        let body = permit.map(|permit| (body, permit));
+        self.received.try_send(Received { from, number, service, body }).is_ok()
+    }
+
+    pub(crate) fn receive_response(&self, from: NodeId, frame: Vec<u8>) {
+        let Some((body, number, status)) = decode(frame) else { return };
+        let Some(caller) = lock(&self.pending).callers.remove(&(from, number)) else { return };
+        // The caller may have timed out.
+        let _ = caller.send(match status {
+            DONE => Ok(body),
+            FAILED => Err(RequestError::Failed(String::from_utf8_lossy(&body).into_owned())),
+            OVERLOADED => Err(RequestError::Overloaded),
+            NO_SERVICE => Err(RequestError::NoService(from)),
+            _ => Err(RequestError::Unknown(from)),
+        });
+    }
+
+    /// Releases the callers that wait for `peer`, because a request or response may have been lost.
+    pub(crate) fn interrupt(&self, peer: NodeId) {
+        lock(&self.pending).callers.retain(|(asked, _), _| *asked != peer);
+    }
+
+    fn register(&self, peer: NodeId, caller: oneshot::Sender<Response>) -> Option<Call<'_>> {
+        let mut pending = lock(&self.pending);
+        if pending.callers.len() >= PENDING_MAX {
+            return None;
+        }
+        pending.last_number += 1;
+        let number = pending.last_number;
+        pending.callers.insert((peer, number), caller);
+        Some(Call { exchange: self, peer, number })
+    }
+}
+
+/// Forgets a pending request when its caller stops waiting.
+struct Call<'a> {
+    exchange: &'a Exchange,
+    peer: NodeId,
+    number: u64,
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        lock(&self.exchange.pending).callers.remove(&(self.peer, self.number));
+    }
+}
+
+/// Sends requests and responses to a peer, or passes them directly to this node.
+#[derive(Clone)]
+struct Sender {
+    own: NodeId,
+    peers: Peers,
+    exchange: Arc<Exchange>,
+}
+
+impl Sender {
+    fn request(&self, to: NodeId, body: Vec<u8>, number: u64, service: u8) -> bool {
+        let frame = encode(body, number, service);
+        match to == self.own {
+            true => self.exchange.receive_request(to, frame),
+            false => self.peers.send(to, Frame::Request(frame)),
+        }
+    }
+
+    fn respond(&self, to: NodeId, body: Vec<u8>, number: u64, status: u8) {
+        if number == NOTIFICATION {
+            return;
+        }
+        let frame = encode(body, number, status);
+        match to == self.own {
+            true => self.exchange.receive_response(to, frame),
+            // The caller of a lost response times out.
+            false => _ = self.peers.send(to, Frame::Response(frame)),
+        }
+    }
+}
+
+/// The handlers of a node and the thread on which they run.
+pub(crate) struct Services {
+    sender: Sender,
+    handlers: Arc<Handlers>,
+    runtime: tokio::runtime::Handle,
+    /// The thread, and a channel that stops it when dropped.
+    thread: Mutex<Option<(JoinHandle<()>, oneshot::Sender<()>)>>,
+}
+
+impl Services {
+    pub(crate) fn start(
+        own: NodeId,
+        peers: Peers,
+        exchange: Arc<Exchange>,
+        mut queue: mpsc::Receiver<Received>,
+    ) -> io::Result<Services> {
+        let (sender, handlers) = (Sender { own, peers, exchange }, Arc::<Handlers>::default());
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .thread_name("services-blocking")
+            .build()?;
+        let (handle, (stop, mut stopped)) = (runtime.handle().clone(), oneshot::channel());
+        let (responder, registered) = (sender.clone(), handlers.clone());
+        let thread = std::thread::Builder::new().name("services".into()).spawn(move || {
+            runtime.block_on(async {
+                loop {
+                    tokio::select! {
+                        Some(received) = queue.recv() => serve(received, &registered, &responder),
+                        _ = &mut stopped => break,
+                    }
+                }
+            });
+            // A blocking task may itself be waiting for this thread to end.
+            runtime.shutdown_background();
+        })?;
+        Ok(Services { sender, handlers, runtime: handle, thread: Mutex::new(Some((thread, stop))) })
+    }
+
+    pub(crate) fn serve(&self, service: u8, handler: Handler) {
+        // The old handler is dropped outside the lock, because it may own a handle of the node.
+        let old = lock(&self.handlers).insert(service, handler);
+        drop(old);
+    }
+
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.runtime.spawn(task);
+    }
+
+    pub(crate) async fn request(&self, peer: NodeId, service: u8, body: Vec<u8>) -> Response {
+        if body.len() > REQUEST_LEN_MAX {
+            return Err(RequestError::TooLarge(body.len()));
+        }
+        let (caller, response) = oneshot::channel();
+        let call = self.sender.exchange.register(peer, caller).ok_or(RequestError::Overloaded)?;
+        if !self.sender.request(peer, body, call.number, service) {
+            return Err(RequestError::Unreachable(peer));
+        }
+        let response = until(&mut Delay::new(REQUEST_TIMEOUT), response).await;
+        response.and_then(Result::ok).unwrap_or(Err(RequestError::Unknown(peer)))
+    }
+
+    pub(crate) fn notify(&self, peer: NodeId, service: u8, body: Vec<u8>) -> bool {
+        body.len() <= REQUEST_LEN_MAX && self.sender.request(peer, body, NOTIFICATION, service)
+    }
+
+    /// Cancels all tasks and drops the handlers, which may own handles of the node.
+    pub(crate) fn stop(&self) -> crate::Result<()> {
+        let Some((thread, stop)) = lock(&self.thread).take() else { return Ok(()) };
+        drop(stop);
+        let is_current = thread.thread().id() == std::thread::current().id();
+        let joined = if is_current { Ok(()) } else { join(thread) };
+        let handlers = std::mem::take(&mut *lock(&self.handlers));
+        drop(handlers);
+        lock(&self.sender.exchange.pending).callers.clear();
+        joined
+    }
+}
+
+impl std::fmt::Debug for Services {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Services").finish_non_exhaustive()
+    }
+}
+
+/// Calls the handler of a request, and responds when its future has finished.
+fn serve(received: Received, handlers: &Handlers, sender: &Sender) {
+    let Received { from, number, service, body } = received;
+    let Some((body, permit)) = body else {
+        return sender.respond(from, Vec::new(), number, OVERLOADED);
+    };
+    let Some(handler) = lock(handlers).get(&service).cloned() else {
+        return sender.respond(from, Vec::new(), number, NO_SERVICE);
+    };
+    let (handling, sender) = (handler(from, body), sender.clone());
+    tokio::spawn(async move {
+        let (body, status) = match tokio::time::timeout(REQUEST_TIMEOUT, handling).await {
+            Ok(Ok(body)) if body.len() <= REQUEST_LEN_MAX => (body, DONE),
+            Ok(Err(reason)) => (reason.into_bytes(), FAILED),
+            Ok(Ok(_)) | Err(_) => (Vec::new(), UNKNOWN),
+        };
+        sender.respond(from, body, number, status);
+        drop(permit);
+    });
+}
+
+/// The fields follow the body, so that neither side has to move a long body.
+fn encode(mut body: Vec<u8>, number: u64, code: u8) -> Vec<u8> {
+    body.reserve_exact(TRAILER_LEN);
+    body.extend_from_slice(&number.to_le_bytes());
+    body.push(code);
+    body
+}
+
+fn decode(mut frame: Vec<u8>) -> Option<(Vec<u8>, u64, u8)> {
+    let [number @ .., code] = *frame.last_chunk::<TRAILER_LEN>()?;
+    frame.truncate(frame.len() - TRAILER_LEN);
+    Some((frame, u64::from_le_bytes(number), code))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_has_the_documented_layout() {
+        let frame = encode(b"hi".to_vec(), 0x0102, 7);
+        assert_eq!(frame, [b'h', b'i', 2, 1, 0, 0, 0, 0, 0, 0, 7]);
+        assert_eq!(decode(frame), Some((b"hi".to_vec(), 0x0102, 7)));
+        assert_eq!(decode(vec![0; TRAILER_LEN - 1]), None);
+    }
+
+    #[test]
+    fn received_and_pending_requests_are_bounded() {
+        let (exchange, mut queue) = Exchange::new();
+        let room = u32::try_from(SERVING_BYTES_MAX - REQUEST_COST).unwrap();
+        let _taken = exchange.serving_bytes.clone().try_acquire_many_owned(room).unwrap();
+        let received: [_; 2] = std::array::from_fn(|_| {
+            assert!(exchange.receive_request(NodeId(2), encode(Vec::new(), 1, 1)));
+            queue.try_recv().unwrap()
+        });
+        assert_eq!(received.map(|received| received.body.is_some()), [true, false]);
+
+        let register = || exchange.register(NodeId(2), oneshot::channel().0);
+        let mut calls: Vec<_> = (0..PENDING_MAX).map(|_| register().unwrap()).collect();
+        assert!(register().is_none());
+        calls.pop();
+        assert!(register().is_some(), "a caller that gives up frees its place");
+    }
+}

@@ -1,0 +1,124 @@
+//! The part of the cluster map that survives a restore: databases, groups and slots, but no nodes.
+//!
+//! It is archived as the details of every group. A restore saves it in the directory, and the node that opens the
+//! directory turns it into the first map of a new cluster.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use strandline_backup::{Archive, Error, Point, RESTORED_FILE, Result, details_at};
+use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, SlotSet};
+use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
+
+use crate::GroupId;
+
+/// The databases of a cluster or of a standalone store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Layout {
+    /// The id of the cluster, or `None` for a standalone store.
+    pub cluster: Option<u64>,
+    /// The databases by name.
+    pub databases: BTreeMap<String, DatabaseLayout>,
+    /// The highest group id that was ever used. Stored data may contain the ids of removed groups.
+    pub last_group: u64,
+    /// See [`ClusterMap::users`].
+    pub users: Vec<u8>,
+}
+
+/// One database.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatabaseLayout {
+    /// Whether its keys are divided among groups by slot.
+    pub is_sharded: bool,
+    /// Whether the planner moves its slots.
+    pub is_balanced: bool,
+    /// The number of replicas of each group.
+    pub copies: u8,
+    /// The slots of each group, by the group's id.
+    pub groups: BTreeMap<u64, SlotSet>,
+}
+
+impl Layout {
+    /// Returns the layout of a standalone store.
+    pub fn standalone() -> Layout {
+        let groups = [(GroupId::FIRST.0, SlotSet::all())].into();
+        let database = DatabaseLayout { copies: 1, groups, ..DatabaseLayout::default() };
+        let databases = [(DEFAULT_DATABASE.to_owned(), database)].into();
+        Layout { cluster: None, databases, last_group: GroupId::FIRST.0, users: Vec::new() }
+    }
+
+    pub(crate) fn of_map(map: &ClusterMap) -> Layout {
+        let databases = map.databases.iter().map(|(name, database)| {
+            let groups = map.groups_of(name).map(|(id, _)| (id.0, database.slots.slots_of(id)));
+            let layout = DatabaseLayout {
+                is_sharded: database.is_sharded,
+                is_balanced: database.is_balanced,
+                copies: database.copies,
+                groups: groups.collect(),
+            };
+            (name.clone(), layout)
+        });
+        let (cluster, users) = (Some(map.cluster.0), map.users.clone());
+        Layout { cluster, databases: databases.collect(), last_group: map.last_group, users }
+    }
+
+    /// Returns the layout of a store or cluster at `point`. It is `None` for an embedded store, and
+    /// if no backup precedes the point.
+    ///
+    /// # Errors
+    ///
+    /// As for [`details_at`], or [`Error::Incompatible`] if the details are not a layout.
+    pub fn at(archives: &[Archive], point: &Point) -> Result<Option<Layout>> {
+        serde_json::from_value(details_at(archives, point)?.unwrap_or_default()).map_err(|error| {
+            Error::Incompatible(format!("the backups describe no cluster: {error}"))
+        })
+    }
+
+    /// Returns the layout in a directory that was restored and has not been used since.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read or decoded.
+    pub fn of_restored(dir: &Path) -> strandline_engine::Result<Option<Layout>> {
+        let path = dir.join(RESTORED_FILE);
+        let read = match std::fs::read(&path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+        };
+        read.map(Some).map_err(|error| strandline_engine::Error::Malformed {
+            what: "restored directory",
+            offset: 0,
+            reason: format!("{}: {error}; restore the backup again", path.display()),
+        })
+    }
+
+    /// Durably removes the layout from a restored directory, which is now in use.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails.
+    pub fn forget(self, dir: &Path) -> strandline_engine::Result<()> {
+        let disk = RealDisk::open(dir, Some(SyncMethod::PortableFsync))?;
+        disk.remove(&dir.join(RESTORED_FILE))?;
+        Ok(disk.sync_dir(dir)?)
+    }
+
+    /// Encodes the layout for a restored directory.
+    pub fn encode(&self) -> Vec<u8> {
+        serde_json::json!(self).to_string().into_bytes()
+    }
+
+    /// Returns all groups, with their databases.
+    pub fn groups(&self) -> impl Iterator<Item = (GroupId, &DatabaseLayout)> {
+        let databases = self.databases.values();
+        databases
+            .flat_map(|database| database.groups.keys().map(move |id| (GroupId(*id), database)))
+    }
+
+    /// Whether a standalone server can serve everything: there is one database, and it is not
+    /// sharded.
+    pub fn is_single(&self) -> bool {
+        self.groups().all(|(id, database)| id == GroupId::FIRST && !database.is_sharded)
+    }
+}

@@ -1,0 +1,75 @@
+//! Identifiers of clusters, groups, nodes and log entries.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Index, ReplicaId};
+
+pub use strandline_engine::GroupId;
+
+/// Identifies a cluster. Nodes of different clusters refuse to talk to each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ClusterId(pub u64);
+
+impl ClusterId {
+    /// The id of a cluster that was not given one.
+    pub const DEFAULT: ClusterId = ClusterId(1);
+}
+
+/// Identifies a node within a cluster. Ids start at 1 and are never reused.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct NodeId(pub u64);
+
+impl NodeId {
+    /// The highest node id. A replica id has 32 bits for it.
+    pub const MAX: NodeId = NodeId(u32::MAX as u64);
+
+    /// The node that hosts `replica`.
+    pub fn hosting(replica: ReplicaId) -> NodeId {
+        NodeId(replica.0 & Self::MAX.0)
+    }
+}
+
+/// Identifies a log entry by its index and the term in which it was proposed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LogId {
+    /// The entry's position in the log.
+    pub index: Index,
+    /// The entry's term. It is 0 in a group that is not replicated.
+    pub term: u64,
+}
+
+impl LogId {
+    /// Combines the higher index with the higher term.
+    pub fn max(self, other: LogId) -> LogId {
+        LogId { index: self.index.max(other.index), term: self.term.max(other.term) }
+    }
+}
+
+/// A random number that is drawn when a directory is created. It tells a node or replica that has
+/// lost its disk from the one that made promises under the same name.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct DirectoryId(pub u64);
+
+impl fmt::Display for DirectoryId {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{:016x}", self.0)
+    }
+}
+
+impl fmt::Display for ClusterId {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(out)
+    }
+}
+
+impl fmt::Display for NodeId {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(out)
+    }
+}

@@ -1,0 +1,6 @@
+//! The values that pass between a replica and its driver: events, effects, the tasks that apply
+//! entries, and the status.
+
+pub(crate) mod applier;
+pub(crate) mod event;
+pub(crate) mod status;

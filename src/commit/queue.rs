@@ -1,0 +1,163 @@
+//! The queue of async writes.
+//!
+//! Even an append can block, on backpressure or on a new WAL segment, so a job of the shared pool
+//! commits on behalf of futures.
+//!
+//! It takes the writes in the order of their submission, and a blocking write joins the queue if
+//! that is not empty. A write whose future was dropped therefore never lands after a later one.
+//!
+//! Dropping a future withdraws its write if the job has not taken it yet. The queue thus holds
+//! only what the program's own futures would hold, plus one round, and needs no other limit.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use strandline_wal::pool::{self, Lane, Next};
+
+use super::writer::Writer;
+use crate::write::{Done, Write, lock};
+use crate::{Error, MemoryReservation, Result};
+
+/// A round takes writes until it has this many of them, or this many bytes.
+const ROUND_LEN: usize = 1024;
+const ROUND_SIZE: usize = 4 << 20;
+
+pub(crate) struct Queue {
+    writer: Arc<Writer>,
+    waiting: Mutex<Waiting>,
+    /// The writes that were submitted, and neither appended nor withdrawn.
+    unappended: AtomicUsize,
+}
+
+#[derive(Default)]
+struct Waiting {
+    writes: BTreeMap<u64, Queued>,
+    last_id: u64,
+    /// Created by the first write.
+    committer: Option<pool::Job>,
+    is_stopped: bool,
+}
+
+struct Queued {
+    write: Arc<Write>,
+    reply: async_channel::Sender<Result<Done>>,
+    _memory: Option<MemoryReservation>,
+}
+
+impl Queue {
+    pub(crate) fn new(writer: Arc<Writer>) -> Self {
+        Self { writer, waiting: Mutex::default(), unappended: 0.into() }
+    }
+
+    /// Returns whether every submitted write has its place in the log.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.unappended.load(Ordering::Acquire) == 0
+    }
+
+    pub(crate) fn submit(self: &Arc<Self>, write: Write) -> Result<Submitted<'_>> {
+        let budget = self.writer.engine().memory_budget();
+        let _memory = budget.map(|budget| budget.reserve(write.size()));
+        let (reply, outcome) = async_channel::bounded(1);
+
+        let mut waiting = lock(&self.waiting);
+        if waiting.is_stopped {
+            return Err(Error::Closed);
+        }
+        let committer = match &mut waiting.committer {
+            Some(committer) => committer,
+            none => {
+                let queue = Arc::downgrade(self);
+                let slice = move || queue.upgrade().map_or(Next::WhenWoken, |queue| queue.run());
+                none.insert(pool::Job::new(Lane::Commit, slice)?)
+            }
+        };
+        committer.wake();
+
+        waiting.last_id += 1;
+        let id = waiting.last_id;
+        waiting.writes.insert(id, Queued { write: Arc::new(write), reply, _memory });
+        self.unappended.fetch_add(1, Ordering::AcqRel);
+        Ok(Submitted { queue: self, id, outcome })
+    }
+
+    /// Refuses the queued writes and all later ones, and waits for the current round.
+    pub(crate) fn stop(&self) {
+        let stopped = Waiting { is_stopped: true, ..Waiting::default() };
+        let Waiting { writes, committer, .. } =
+            std::mem::replace(&mut *lock(&self.waiting), stopped);
+        self.unappended.fetch_sub(writes.len(), Ordering::AcqRel);
+
+        for queued in writes.into_values() {
+            let _ = queued.reply.try_send(Err(Error::Closed));
+        }
+        if let Some(committer) = committer {
+            committer.stop();
+        }
+    }
+
+    fn run(&self) -> Next {
+        let round = self.next_round();
+        if round.is_empty() {
+            return Next::WhenWoken;
+        }
+
+        // A panic must not end the job. The futures of this round learn of it when their channels
+        // close.
+        let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.commit(round)));
+        Next::Now
+    }
+
+    fn next_round(&self) -> Vec<Queued> {
+        let mut waiting = lock(&self.waiting);
+        let (mut round, mut size) = (Vec::new(), 0);
+        while round.len() < ROUND_LEN
+            && size < ROUND_SIZE
+            && let Some((_, queued)) = waiting.writes.pop_first()
+        {
+            size += queued.write.size();
+            round.push(queued);
+        }
+        round
+    }
+
+    fn commit(&self, round: Vec<Queued>) {
+        // Append everything before waiting, so that it shares one fsync.
+        let append = |queued: &Queued| self.writer.append(Arc::clone(&queued.write));
+        let appended: Vec<_> = round.iter().map(append).collect();
+        self.unappended.fetch_sub(round.len(), Ordering::AcqRel);
+
+        for (Queued { reply, write, _memory }, appended) in round.into_iter().zip(appended) {
+            let outcome = appended.and_then(|appended| self.writer.finish(appended));
+            drop((write, _memory));
+            // The future may have been dropped.
+            let _ = reply.try_send(outcome);
+        }
+    }
+}
+
+/// A write in the queue. Dropping it withdraws the write, if that is still possible.
+pub(crate) struct Submitted<'a> {
+    queue: &'a Queue,
+    id: u64,
+    outcome: async_channel::Receiver<Result<Done>>,
+}
+
+impl Submitted<'_> {
+    pub(crate) fn wait(self) -> Result<Done> {
+        self.outcome.recv_blocking().unwrap_or(Err(Error::Unknown))
+    }
+
+    pub(crate) async fn outcome(self) -> Result<Done> {
+        self.outcome.recv().await.unwrap_or(Err(Error::Unknown))
+    }
+}
+
+impl Drop for Submitted<'_> {
+    fn drop(&mut self) {
+        let withdrawn = lock(&self.queue.waiting).writes.remove(&self.id);
+        if withdrawn.is_some() {
+            self.queue.unappended.fetch_sub(1, Ordering::AcqRel);
+        }
+    }
+}

@@ -1,0 +1,546 @@
+//! Orders writes, validates transactions and appends to the log.
+//!
+//! A transaction is valid if no write between its snapshot and its own place in the log changed
+//! anything that it read. It then behaves as if it had run entirely at that place, so the order of
+//! the log is a serial order. To keep other writes out between validation and the append, the
+//! transaction holds the `order` lock exclusively, while plain writes share it. Waiting for the
+//! disk happens after the lock is released, so concurrent transactions share an fsync.
+//!
+//! A local WAL gets only the writes of a valid transaction, as an ordinary batch. In a replicated
+//! store the writer knows only this process's writes, so the replicas check the reads once more.
+//!
+//! # Turns
+//!
+//! A transaction that has conflicted runs again in a [`Turn`]:
+//!
+//! - It *claims* what it read before. A write to a claimed key waits for a turn of its own, so the
+//!   transaction cannot starve, however slow it is.
+//! - It reads the pending writes as well, and its turn ends when it has been appended. A series of
+//!   transactions on one key therefore shares an fsync. Each is acknowledged after its
+//!   predecessors, since they precede it in the log.
+//!
+//! Validation is the same with and without a turn, so a turn affects only progress.
+//!
+//! Lock order: `order`, the journal, the log's lock, `history`.
+
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::thread::ThreadId;
+use std::time::Duration;
+
+use event_listener::Event;
+use strandline_engine as engine;
+use strandline_engine::{Index, KeyspaceId, View, Worked};
+
+use super::journal::Journal;
+use super::turns::Turns;
+use crate::keys::overlay::{Layered, Overlay};
+#[cfg(feature = "replicated")]
+use crate::raft::{proposer::Ticket, replica::Replica};
+use crate::write::history::{Footprint, History, ReadSet};
+use crate::write::waiting::PeriodicSync;
+use crate::write::{Action, Done, Write, lock};
+use crate::{Durability, Error, Options, Result};
+
+/// The shortest time limit of a turn. It is far more than a short transaction or a write needs.
+pub(crate) const TURN_MIN: Duration = Duration::from_secs(1);
+
+/// Where writes go.
+pub(crate) enum Log {
+    Local(Mutex<Journal>),
+    ReadOnly,
+    #[cfg(feature = "replicated")]
+    Replicated(Replica),
+}
+
+/// The outcome of [`Writer::append`], to be passed to [`Writer::finish`].
+pub(crate) enum Appended {
+    /// The write is in the local WAL at this index.
+    Local(Index, Arc<Write>),
+    #[cfg(feature = "replicated")]
+    Proposed(Ticket),
+    /// Nothing had to be appended, but the write with this sequence number must become visible.
+    Unneeded(u64),
+    /// Nothing was appended, because of the write with this sequence number.
+    Conflict(u64),
+    Finished(Done),
+}
+
+/// The keys that other threads may not write during a turn.
+struct Claim {
+    ticket: u64,
+    thread: ThreadId,
+    /// `None` stands for all keys.
+    keys: Option<ReadSet>,
+}
+
+/// The only path by which the library writes.
+pub(crate) struct Writer {
+    periodic_sync: Option<PeriodicSync>,
+    log: Log,
+    engine: engine::Db,
+    order: RwLock<Option<Claim>>,
+    history: Mutex<History>,
+    turns: Turns,
+    /// Notified when a local commit may have become durable and visible, and on closing.
+    committed: Arc<Event>,
+    /// Whether anyone has ever listened to `committed`. Notifying takes a lock.
+    has_listeners: AtomicBool,
+}
+
+impl Writer {
+    pub(crate) fn new(engine: engine::Db, log: Log, options: &Options) -> Result<Self> {
+        let committed = Arc::<Event>::default();
+        let start_sync =
+            || PeriodicSync::new(engine.log().clone(), options.sync_interval, committed.clone());
+        Ok(Self {
+            periodic_sync: options.engine.background.then(start_sync).transpose()?,
+            log,
+            engine,
+            order: RwLock::default(),
+            history: Mutex::default(),
+            turns: Turns::default(),
+            committed,
+            has_listeners: AtomicBool::new(false),
+        })
+    }
+
+    pub(crate) fn engine(&self) -> &engine::Db {
+        &self.engine
+    }
+
+    #[cfg(feature = "replicated")]
+    pub(crate) fn replica(&self) -> Option<&Replica> {
+        match &self.log {
+            Log::Replicated(replica) => Some(replica),
+            _ => None,
+        }
+    }
+
+    fn shared(&self) -> RwLockReadGuard<'_, Option<Claim>> {
+        self.order.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn exclusive(&self) -> RwLockWriteGuard<'_, Option<Claim>> {
+        self.order.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn check_writable(&self) -> Result<()> {
+        if matches!(self.log, Log::ReadOnly) { Err(Error::ReadOnly) } else { Ok(()) }
+    }
+
+    pub(crate) fn check_keyspace(&self, keyspace: KeyspaceId) -> Result<()> {
+        if keyspace == KeyspaceId::DEFAULT || self.engine.has_keyspace(keyspace) {
+            return Ok(());
+        }
+        let name = self.engine.keyspace_name(keyspace).unwrap_or_default();
+        Err(Error::KeyspaceDropped { name })
+    }
+
+    /// Validates a write and appends it, without waiting for the disk.
+    pub(crate) fn append(&self, write: Arc<Write>) -> Result<Appended> {
+        if matches!(&write.action, Action::Batch(batch) if batch.is_empty()) {
+            return self.confirm_reads(write);
+        }
+        self.check_writable()?;
+
+        let mut _turn = None;
+        loop {
+            if let Some(appended) = self.try_append(&write, Footprint::of(&write))? {
+                return Ok(appended);
+            }
+            if write.reads.as_ref().is_some_and(|reads| reads.is_retried) {
+                return Ok(Appended::Conflict(0));
+            }
+            _turn = Some(self.take_turn(TURN_MIN, Some(ReadSet::default())));
+        }
+    }
+
+    /// Returns `None` if another thread has claimed one of the keys.
+    fn try_append(&self, write: &Arc<Write>, footprint: Footprint) -> Result<Option<Appended>> {
+        let is_catalogue =
+            matches!(write.action, Action::CreateKeyspace(_) | Action::DropKeyspace(_));
+        let (shared, exclusive);
+        let claim: &Option<Claim> = if write.reads.is_none() && !is_catalogue {
+            shared = self.shared();
+            &shared
+        } else {
+            exclusive = self.exclusive();
+            &exclusive
+        };
+
+        if let Some(reads) = &write.reads
+            && let Some(other) = lock(&self.history).conflict(reads.sequence, &reads.set)
+        {
+            return Ok(Some(Appended::Conflict(if reads.is_retried { 0 } else { other })));
+        }
+        if let Some(Claim { thread, keys, .. }) = claim
+            && *thread != std::thread::current().id()
+            && keys.as_ref().is_none_or(|keys| keys.intersects(&footprint))
+        {
+            return Ok(None);
+        }
+
+        match &write.action {
+            Action::Batch(batch) => {
+                batch.ops().try_for_each(|op| self.check_keyspace(op.keyspace))?;
+            }
+            Action::DropKeyspace(keyspace) => self.check_keyspace(*keyspace)?,
+            // A racing creation must not appear twice in the change feed.
+            Action::CreateKeyspace(name) if self.engine.keyspace(name).is_some() => {
+                return Ok(Some(Appended::Unneeded(0)));
+            }
+            _ => {}
+        }
+
+        let appended = self.append_to_log(write, footprint)?;
+        if is_catalogue {
+            // Keep the lock until the change is visible. A write that was appended after a drop
+            // would be acknowledged and then ignored.
+            return Ok(Some(Appended::Finished(self.finish(appended)?)));
+        }
+        Ok(Some(appended))
+    }
+
+    /// Appends a write and records it in the history. The caller holds `order`.
+    fn append_to_log(&self, write: &Arc<Write>, footprint: Footprint) -> Result<Appended> {
+        // This runs under the log's lock, which keeps the history in log order.
+        let record = |sequence| lock(&self.history).record(sequence, footprint, self.visible());
+
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = self.replica() {
+            return replica.propose(Arc::clone(write), record).map(Appended::Proposed);
+        }
+
+        let encoded;
+        let entry = match &write.action {
+            Action::Batch(batch) => batch.as_entry(),
+            Action::CreateKeyspace(name) => {
+                encoded = engine::keyspace_create_entry(name)?;
+                &encoded
+            }
+            Action::DropKeyspace(keyspace) => {
+                encoded = engine::keyspace_drop_entry(*keyspace);
+                &encoded
+            }
+            #[cfg(feature = "replicated")]
+            Action::Request(_) => unreachable!("only a replicated store makes requests"),
+        };
+
+        // The journal stays locked across the append, which keeps it in log order.
+        let journal = match (&self.log, write.durability) {
+            (Log::Local(journal), Durability::Memory) => Some(lock(journal)),
+            _ => None,
+        };
+        let index = self.engine.append_then(&[entry], write.durability, |index| record(index.0))?;
+        if let Some(mut journal) = journal {
+            journal.record(&self.engine, index, entry)?;
+        }
+
+        if let (Durability::Memory, Some(sync)) = (write.durability, &self.periodic_sync) {
+            sync.cover();
+        }
+        Ok(Appended::Local(index, Arc::clone(write)))
+    }
+
+    /// Handles a write without operations. A transaction that only reads is serialized at its
+    /// snapshot, once everything in that snapshot is committed.
+    fn confirm_reads(&self, write: Arc<Write>) -> Result<Appended> {
+        let Some(reads) = write.reads.as_ref().filter(|reads| reads.is_speculative) else {
+            return Ok(Appended::Unneeded(0));
+        };
+        // A pending write of a replicated store can still fail.
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = self.replica() {
+            return replica.propose(write, |_| ()).map(Appended::Proposed);
+        }
+        Ok(Appended::Unneeded(reads.sequence))
+    }
+
+    /// Waits until an appended write is visible and as durable as requested.
+    pub(crate) fn finish(&self, appended: Appended) -> Result<Done> {
+        let (index, write) = match appended {
+            Appended::Local(index, write) => (index, write),
+            #[cfg(feature = "replicated")]
+            Appended::Proposed(ticket) => return ticket.wait(),
+            Appended::Unneeded(sequence) => {
+                self.wait_until_visible(sequence)?;
+                return Ok(Done::at(self.engine.applied().0));
+            }
+            Appended::Conflict(sequence) => {
+                // Until the other write is visible, a new transaction would fail in the same way.
+                self.wait_until_visible(sequence)?;
+                return Err(Error::Conflict);
+            }
+            Appended::Finished(done) => return Ok(done),
+        };
+
+        let waited = match write.durability {
+            Durability::Disk => self.engine.wait(index).map_err(Error::from),
+            Durability::Memory => self.wait_until_visible(index.0),
+        };
+        self.notify_listeners();
+        waited?;
+
+        // Without background threads, writers do their work. A failure does not affect this write.
+        while self.periodic_sync.is_none() && matches!(self.engine.work(), Ok(Worked::Done)) {}
+        Ok(Done::at(index.0))
+    }
+
+    /// Returns the sequence number up to which no write is pending.
+    fn visible(&self) -> u64 {
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = self.replica() {
+            return replica.settled();
+        }
+        self.engine.applied().0
+    }
+
+    fn wait_until_visible(&self, sequence: u64) -> Result<()> {
+        if self.visible() >= sequence {
+            return Ok(());
+        }
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = self.replica() {
+            replica.wait_until_settled(sequence);
+            return Ok(());
+        }
+        Ok(self.engine.wait(Index(sequence))?)
+    }
+
+    /// Waits until the engine has every write that was acknowledged, on any node, before the call.
+    pub(crate) fn catch_up(&self) -> Result<()> {
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = self.replica() {
+            return replica.catch_up(Duration::ZERO);
+        }
+        Ok(())
+    }
+
+    /// Waits until all earlier writes are durable.
+    pub(crate) fn sync(&self) -> Result<()> {
+        if matches!(self.log, Log::Local(_)) {
+            self.engine.log().sync()?;
+            self.notify_listeners();
+        }
+        Ok(())
+    }
+
+    pub(crate) fn close(&self) -> Result<()> {
+        self.close_journal();
+        let closed = match &self.log {
+            #[cfg(feature = "replicated")]
+            Log::Replicated(replica) => replica.close(),
+            _ => self.engine.close().map_err(Error::from),
+        };
+        self.notify_listeners();
+        closed
+    }
+
+    fn close_journal(&self) {
+        if let Log::Local(journal) = &self.log {
+            lock(journal).close(&self.engine);
+        }
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.close_journal();
+    }
+}
+
+/// Transactions.
+impl Writer {
+    /// Returns a snapshot and its sequence number, and keeps the history from there on.
+    pub(crate) fn begin(&self) -> Result<(Layered, u64)> {
+        self.catch_up()?;
+        Ok(self.begin_visible())
+    }
+
+    fn begin_visible(&self) -> (Layered, u64) {
+        let mut history = lock(&self.history);
+        let (view, sequence) = self.view();
+        history.begin(sequence);
+        (Layered { view, overlay: Overlay::default() }, sequence)
+    }
+
+    /// Like [`begin`](Self::begin), but the snapshot includes the pending writes.
+    pub(crate) fn begin_speculative(&self) -> Result<(Layered, u64)> {
+        let mut history = lock(&self.history);
+        let (view, visible) = self.view();
+        let last = history.last().max(visible);
+        let Some(pending) = history.pending(visible) else {
+            drop(history);
+            self.wait_until_visible(last)?;
+            return Ok(self.begin_visible());
+        };
+        history.begin(last);
+        drop(history);
+
+        let mut snapshot = Layered { view, overlay: Overlay::default() };
+        for write in pending {
+            // Another node's write may have doomed this one. Including it would show the
+            // transaction a state that no serial order produces.
+            #[cfg(feature = "replicated")]
+            if self.replica().is_some() && !Replica::is_valid(&write, &snapshot) {
+                continue;
+            }
+            if let Action::Batch(batch) = &write.action {
+                batch.ops().for_each(|op| snapshot.overlay.apply(&op));
+            }
+        }
+        Ok((snapshot, last))
+    }
+
+    /// Returns a view, and the sequence number of the last write that it certainly includes.
+    fn view(&self) -> (Arc<View>, u64) {
+        let visible = self.visible();
+        let view = self.engine.view();
+        let sequence = if matches!(self.log, Log::Local(_)) { view.index().0 } else { visible };
+        (Arc::new(view), sequence)
+    }
+
+    pub(crate) fn end_transaction(&self, sequence: u64) {
+        lock(&self.history).end(sequence);
+    }
+
+    /// Waits for a turn of at most `length`, and claims `keys`, or all keys if it is `None`.
+    pub(crate) fn take_turn(&self, length: Duration, keys: Option<ReadSet>) -> Turn<'_> {
+        let ticket = self.turns.take(length);
+        let mut claim = self.exclusive();
+        // The turn may have run out while this thread waited for the lock.
+        if claim.as_ref().is_none_or(|other| other.ticket < ticket) {
+            *claim = Some(Claim { ticket, thread: std::thread::current().id(), keys });
+        }
+        Turn { writer: self, ticket }
+    }
+
+    /// Returns whether it is the current thread's turn.
+    pub(crate) fn has_turn(&self) -> bool {
+        self.shared().as_ref().is_some_and(|claim| claim.thread == std::thread::current().id())
+    }
+}
+
+/// The change feed.
+impl Writer {
+    /// Returns the last index that is committed and applied, and that the WAL can be trusted for.
+    pub(crate) fn committed(&self) -> Result<Index> {
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = self.replica() {
+            return replica.committed();
+        }
+        self.engine.check_running()?;
+        Ok(self.engine.applied())
+    }
+
+    /// Returns a future that completes when there may be a new commit, or the store is closed.
+    /// Create it before looking for commits, so that none is missed.
+    pub(crate) fn listen(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = self.replica() {
+            return Box::pin(replica.group().progress());
+        }
+        self.has_listeners.store(true, Ordering::SeqCst);
+        Box::pin(self.committed.listen())
+    }
+
+    fn notify_listeners(&self) {
+        // Pairs with the fence in `Event::listen`: the listener sees the commit, or is seen here.
+        fence(Ordering::SeqCst);
+        if self.has_listeners.load(Ordering::Relaxed) {
+            self.committed.notify(usize::MAX);
+        }
+    }
+}
+
+/// A thread's turn. Dropping it ends the turn and its claim.
+pub(crate) struct Turn<'a> {
+    writer: &'a Writer,
+    ticket: u64,
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        self.writer.exclusive().take_if(|claim| claim.ticket == self.ticket);
+        self.writer.turns.end(self.ticket);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_engine::Read;
+    use strandline_wal::disk::SimulatedDisk;
+
+    use super::*;
+    use crate::commit::journal::PageCache;
+    use crate::keys::range::Bounds;
+    use crate::write::Reads;
+
+    fn open() -> Writer {
+        let mut options = Options::default();
+        options.engine.background = false;
+        let disk = SimulatedDisk::new(1);
+        let dir = "/db".as_ref();
+        let engine = engine::Db::open_on_disk(disk.clone(), dir, options.engine.clone()).unwrap();
+        let journal = Journal::recover(disk, dir, &engine, PageCache::UNKNOWN, true).unwrap();
+        Writer::new(engine, Log::Local(journal.into()), &options).unwrap()
+    }
+
+    /// Appends a transaction that has read `key` in `snapshot`, and makes its value longer.
+    fn extend(writer: &Writer, (snapshot, sequence): (Layered, u64), key: &[u8]) -> Appended {
+        let len = snapshot.get(KeyspaceId::DEFAULT, key).unwrap().map_or(0, |value| value.len());
+        let mut batch = engine::Batch::new();
+        batch.put(KeyspaceId::DEFAULT, key, &vec![0; len + 1]).unwrap();
+        let reads = Reads {
+            set: ReadSet::new([(KeyspaceId::DEFAULT, Bounds::of_key(key))].into_iter()),
+            sequence,
+            is_speculative: false,
+            is_retried: false,
+            #[cfg(feature = "replicated")]
+            proof: Vec::new(),
+        };
+        let write = Write { reads: Some(reads), ..Write::durable(Action::Batch(batch)) };
+        writer.append(Arc::new(write)).unwrap()
+    }
+
+    #[test]
+    fn pending_transactions_are_validated_against_each_other_and_share_one_fsync() {
+        let writer = open();
+        let [first, _, _, last] =
+            [b"a", b"b", b"c", b"a"].map(|key| extend(&writer, writer.begin().unwrap(), key));
+        assert_eq!(writer.engine.durable(), Index(0));
+        writer.finish(first).unwrap();
+        assert_eq!(writer.engine.durable(), Index(3));
+        assert!(matches!(writer.finish(last), Err(Error::Conflict)));
+    }
+
+    #[test]
+    fn speculative_transactions_on_one_key_share_one_fsync() {
+        let writer = open();
+        let [first, ..] =
+            [(); 10].map(|()| extend(&writer, writer.begin_speculative().unwrap(), b"key"));
+        assert_eq!(writer.engine.durable(), Index(0));
+        writer.finish(first).unwrap();
+        assert_eq!(writer.engine.get(KeyspaceId::DEFAULT, b"key").unwrap().unwrap().len(), 10);
+    }
+
+    #[test]
+    fn a_result_that_depends_on_a_pending_write_waits_for_its_fsync() {
+        let writer = open();
+        let _pending = extend(&writer, writer.begin().unwrap(), b"key");
+        let reads = Reads {
+            set: ReadSet::default(),
+            sequence: writer.begin_speculative().unwrap().1,
+            is_speculative: true,
+            is_retried: true,
+            #[cfg(feature = "replicated")]
+            proof: Vec::new(),
+        };
+        let empty = Write::durable(Action::Batch(engine::Batch::new()));
+        let appended = writer.append(Arc::new(Write { reads: Some(reads), ..empty })).unwrap();
+        writer.finish(appended).unwrap();
+        assert_eq!(writer.engine.durable(), Index(1));
+    }
+}

@@ -1,0 +1,6 @@
+//! The handles through which a program reads and writes a store.
+
+pub(crate) mod batch;
+pub(crate) mod iter;
+pub(crate) mod snapshot;
+pub(crate) mod transaction;

@@ -1,0 +1,288 @@
+//! Writes that are not in the engine yet, and reads that see them on top of a view.
+//!
+//! The maps are persistent, so an iterator takes its own copy of an overlay in constant time.
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use rpds::RedBlackTreeMapSync as Map;
+use strandline_engine as engine;
+use strandline_engine::{Direction, KeyspaceId, Op, OpKind, Pair, Range, Read, Scan, View};
+
+use super::range::Bounds;
+use crate::Value;
+
+type Key = (KeyspaceId, Vec<u8>);
+
+/// Ranges that neither overlap nor touch. Maps the start of each to its end.
+#[derive(Clone, Default)]
+struct RangeSet(Map<Key, Option<Vec<u8>>>);
+
+impl RangeSet {
+    /// Returns the last range that starts at or before `key`.
+    fn preceding(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<Bounds> {
+        if self.0.is_empty() {
+            return None;
+        }
+        let ((found, start), end) = self.0.range(..=(keyspace, key.to_vec())).next_back()?;
+        (*found == keyspace).then(|| Bounds { start: start.clone(), end: end.clone() })
+    }
+
+    fn covering(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<Bounds> {
+        self.preceding(keyspace, key).filter(|range| range.contains(key))
+    }
+
+    fn insert(&mut self, keyspace: KeyspaceId, mut new: Bounds) {
+        if new.is_empty() {
+            return;
+        }
+        let reaches =
+            |range: &Bounds, key: &[u8]| range.end.as_deref().is_none_or(|end| key <= end);
+        if let Some(before) = self.preceding(keyspace, &new.start)
+            && reaches(&before, &new.start)
+        {
+            new.start = before.start;
+        }
+
+        loop {
+            let next = self.0.range((keyspace, new.start.clone())..).next();
+            let next =
+                next.filter(|((found, start), _)| *found == keyspace && reaches(&new, start));
+            let Some((start, end)) = next else { break };
+            new.extend_to(end.as_deref());
+            let start = start.clone();
+            self.0.remove_mut(&start);
+        }
+        self.0.insert_mut((keyspace, new.start), new.end);
+    }
+}
+
+/// Puts and deletions on top of one view.
+#[derive(Clone, Default)]
+pub(crate) struct Overlay {
+    /// These take precedence over the deletions.
+    puts: Map<Key, Value>,
+    deleted: RangeSet,
+    /// `deleted`, and the gaps between its ranges in which scans found that the view has no key.
+    /// Without the gaps, taking the first key n times would step over n² deleted ones.
+    skipped: RangeSet,
+}
+
+impl Overlay {
+    pub(crate) fn apply(&mut self, op: &Op<'_>) {
+        let bounds = match op.kind {
+            OpKind::Put(value) => {
+                return self.puts.insert_mut((op.keyspace, op.key.to_vec()), value.to_vec().into());
+            }
+            OpKind::Delete => Bounds::of_key(op.key),
+            OpKind::DeleteRange { end } => {
+                Bounds { start: op.key.to_vec(), end: end.map(<[u8]>::to_vec) }
+            }
+        };
+
+        while let Some((key, _)) = self.first_put(op.keyspace, &bounds, Direction::Forward) {
+            self.puts.remove_mut(&(op.keyspace, key));
+        }
+        self.skipped.insert(op.keyspace, bounds.clone());
+        self.deleted.insert(op.keyspace, bounds);
+    }
+
+    /// Returns the new value of `key`, which is `None` after a deletion, if the key was written.
+    pub(crate) fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<Option<Value>> {
+        if !self.puts.is_empty()
+            && let Some(value) = self.puts.get(&(keyspace, key.to_vec()))
+        {
+            return Some(Some(value.clone()));
+        }
+        self.deleted.covering(keyspace, key).map(|_| None)
+    }
+
+    /// Notes that every key of the view within `bounds` is deleted.
+    pub(crate) fn skip(&mut self, keyspace: KeyspaceId, bounds: Bounds) {
+        self.skipped.insert(keyspace, bounds);
+    }
+
+    fn first_put(&self, keyspace: KeyspaceId, bounds: &Bounds, from: Direction) -> Option<Pair> {
+        if self.puts.is_empty() || bounds.is_empty() {
+            return None;
+        }
+        // The engine never assigns the highest number to a keyspace.
+        let next_keyspace = (KeyspaceId(keyspace.0 + 1), Vec::new());
+        let end = bounds.end.clone().map_or(next_keyspace, |end| (keyspace, end));
+        let start = (keyspace, bounds.start.clone());
+
+        let mut puts = self.puts.range((Bound::Included(start), Bound::Excluded(end)));
+        let first = if from == Direction::Forward { puts.next() } else { puts.next_back() };
+        first.map(|((_, key), value)| (key.clone(), value.clone()))
+    }
+}
+
+/// A view with an overlay on top.
+#[derive(Clone)]
+pub(crate) struct Layered {
+    pub view: Arc<View>,
+    pub overlay: Overlay,
+}
+
+impl Read for Layered {
+    fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> engine::Result<Option<Value>> {
+        self.overlay.get(keyspace, key).map_or_else(|| self.view.get(keyspace, key), Ok)
+    }
+
+    fn range<'a>(
+        &'a self,
+        keyspace: KeyspaceId,
+        range: Range,
+    ) -> Box<dyn Iterator<Item = engine::Result<Pair>> + 'a> {
+        let mut merge = Merge::new(self.clone(), keyspace, Bounds::of(&(range.start, range.end)));
+        Box::new(std::iter::from_fn(move || merge.step(range.direction).transpose()))
+    }
+}
+
+/// Takes the pairs in a range of a [`Layered`] from both ends.
+///
+/// Each end has its own scan of the view, which is created on first use. The bounds shrink past
+/// every key that either end takes, so the two ends stop where they meet.
+pub(crate) struct Merge {
+    source: Layered,
+    keyspace: KeyspaceId,
+    /// The keys that neither end has passed.
+    remaining: Bounds,
+    front: End,
+    back: End,
+    /// A range in which the last step found only deleted keys.
+    skipped: Option<Bounds>,
+}
+
+#[derive(Default)]
+struct End {
+    scan: Option<Scan>,
+    /// The next pair of the view that is not deleted, once it has been looked for.
+    next: Option<Option<Pair>>,
+}
+
+impl Merge {
+    pub(crate) fn new(source: Layered, keyspace: KeyspaceId, remaining: Bounds) -> Self {
+        let (front, back) = Default::default();
+        Self { source, keyspace, remaining, front, back, skipped: None }
+    }
+
+    pub(crate) fn remaining(&self) -> &Bounds {
+        &self.remaining
+    }
+
+    pub(crate) fn take_skipped(&mut self) -> Option<Bounds> {
+        self.skipped.take()
+    }
+
+    fn end(&mut self, direction: Direction) -> &mut End {
+        if direction == Direction::Forward { &mut self.front } else { &mut self.back }
+    }
+
+    pub(crate) fn step(&mut self, direction: Direction) -> engine::Result<Option<Pair>> {
+        if self.remaining.is_empty() {
+            return Ok(None);
+        }
+        let stored = match self.end(direction).next.take() {
+            Some(stored) => stored,
+            None => self.next_stored(direction)?,
+        };
+        let stored = stored.filter(|(key, _)| self.remaining.contains(key));
+
+        let is_forward = direction == Direction::Forward;
+        let next = match self.source.overlay.first_put(self.keyspace, &self.remaining, direction) {
+            None => stored,
+            Some(own) => match stored {
+                Some(stored) if stored.0 == own.0 => Some(own),
+                Some(stored) if (stored.0 < own.0) == is_forward => Some(stored),
+                later => {
+                    self.end(direction).next = Some(later);
+                    Some(own)
+                }
+            },
+        };
+
+        match &next {
+            Some((key, _)) if is_forward => {
+                self.remaining.start.clone_from(key);
+                self.remaining.start.push(0);
+            }
+            Some((key, _)) => self.remaining.end.get_or_insert_default().clone_from(key),
+            None => {}
+        }
+        Ok(next)
+    }
+
+    /// Returns the next pair of the view that the overlay has not deleted.
+    fn next_stored(&mut self, direction: Direction) -> engine::Result<Option<Pair>> {
+        let Self { source, keyspace, remaining, front, back, skipped } = self;
+        let is_forward = direction == Direction::Forward;
+        let start = |bounds: &Bounds| {
+            source.view.scan(*keyspace, &Range { direction, ..bounds.to_range() })
+        };
+        let end = if is_forward { front } else { back };
+        let scan = end.scan.get_or_insert_with(|| start(remaining));
+
+        let mut hidden_by: Option<Bounds> = None;
+        let found = loop {
+            let pair = scan.next().transpose()?.filter(|(key, _)| remaining.contains(key));
+            let Some((key, _)) = &pair else { break None };
+            let Some(range) = source.overlay.skipped.covering(*keyspace, key) else { break pair };
+
+            // A new scan costs more than a step, so only a range with several keys is jumped over.
+            if hidden_by.as_ref().is_some_and(|previous| previous.start == range.start) {
+                let rest = match (is_forward, &range.end) {
+                    (true, None) => break None,
+                    (true, Some(end)) => Bounds { start: end.clone(), ..remaining.clone() },
+                    (false, _) => Bounds { end: Some(range.start.clone()), ..remaining.clone() },
+                };
+                if rest.is_empty() {
+                    break None;
+                }
+                *scan = start(&rest);
+            }
+            hidden_by = Some(range);
+        };
+
+        if hidden_by.is_some() {
+            let passed = skipped.insert(remaining.clone());
+            match &found {
+                Some((key, _)) if is_forward => passed.end = Some(key.clone()),
+                Some((key, _)) => passed.start = [key, &[0][..]].concat(),
+                None => {}
+            }
+        }
+        Ok(found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_wal::disk::SimulatedDisk;
+
+    use super::*;
+
+    #[test]
+    fn the_deletions_of_a_queue_consumer_merge_into_one_range() {
+        let options = engine::DbOptions { background: false, ..Default::default() };
+        let db = engine::Db::open_on_disk(SimulatedDisk::new(1), "/db".as_ref(), options).unwrap();
+        let keyspace = KeyspaceId::DEFAULT;
+        (0..50).try_for_each(|key| db.put(keyspace, &[key], b"").map(drop)).unwrap();
+
+        for direction in [Direction::Forward, Direction::Backward] {
+            let mut source = Layered { view: Arc::new(db.view()), overlay: Overlay::default() };
+            let mut batch = engine::Batch::new();
+            for _ in 0..50 {
+                let mut merge = Merge::new(source.clone(), keyspace, Bounds::default());
+                let (key, _) = merge.step(direction).unwrap().unwrap();
+                merge.take_skipped().into_iter().for_each(|gap| source.overlay.skip(keyspace, gap));
+
+                batch.clear();
+                batch.delete(keyspace, &key).unwrap();
+                batch.ops().for_each(|op| source.overlay.apply(&op));
+                assert_eq!(source.overlay.skipped.0.size(), 1);
+            }
+            assert!(source.range(keyspace, Range::all()).next().is_none());
+        }
+    }
+}

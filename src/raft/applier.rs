@@ -1,0 +1,367 @@
+//! Executes the requests of a replicated store, on every replica.
+//!
+//! Every decision depends only on the entry and on the stored pairs, so all replicas agree on it:
+//!
+//! 1. While another session holds the lease, the request is refused and keeps its number.
+//! 2. A request whose number was used before gets the cached reply of its first attempt.
+//! 3. A transaction is applied only if its proof still holds. A command is executed by the version
+//!    of the machine that is in force.
+//!
+//! The log holds every attempt, and the change feed must report only those that had an effect. The
+//! index of each other one is therefore stored.
+
+use std::sync::{Arc, OnceLock};
+
+use strandline_engine as engine;
+use strandline_engine::{Changes, Entry, KeyspaceId, OpKind, Read};
+use strandline_replication::group::{self, ReplyBuffer, ReplyCache, RequestState};
+
+use super::format::{
+    Body, INTERNAL, LEASE_KEY, Lease, MACHINE_KEY, MachineId, OPEN_SESSION, Outcome, REQUEST,
+    Reply, WRITE_LEN_MAX, decode_request, holds, malformed, skipped_key,
+};
+use super::machine::{Command, Machine, identify};
+use crate::Result;
+use crate::write::INTERNAL_KEYSPACE;
+
+/// The saved state is this magic, followed by the table of sessions.
+const STATE_MAGIC: [u8; 4] = *b"SLE1";
+
+/// The state machine of a replicated store's group.
+pub(crate) struct Applier {
+    replies: ReplyCache,
+    machine: Option<(MachineId, Box<dyn Machine>)>,
+    /// Set before the replica stops because its machine cannot execute a command.
+    mismatch: Arc<OnceLock<String>>,
+}
+
+impl Applier {
+    pub(crate) fn new(machine: Option<Box<dyn Machine>>) -> Result<Self> {
+        let machine = machine.map(|machine| identify(&*machine).map(|id| (id, machine)));
+        let replies = ReplyCache::new(INTERNAL);
+        Ok(Self { replies, machine: machine.transpose()?, mismatch: Arc::default() })
+    }
+
+    pub(crate) fn machine_id(&self) -> Option<&MachineId> {
+        self.machine.as_ref().map(|(id, _)| id)
+    }
+
+    pub(crate) fn mismatch(&self) -> &Arc<OnceLock<String>> {
+        &self.mismatch
+    }
+
+    /// Handles one attempt of a request, and returns the encoded reply.
+    fn attempt(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> engine::Result<Vec<u8>> {
+        let (request, owner, body) = decode_request(entry.command)?;
+        let reply = |outcome, detail| Reply { outcome, index: entry.index, detail }.encode();
+        let skip = |changes: &mut Changes<'_>, reply| {
+            changes.put(INTERNAL, &skipped_key(entry.index), &entry.index.0.to_le_bytes())?;
+            Ok(reply)
+        };
+
+        // The entries of one proposal have the same term and time, so they are all refused or none
+        // is. A later write therefore cannot overtake an earlier one.
+        if let Some(row) = changes.get(INTERNAL, LEASE_KEY)? {
+            let lease = Lease::decode(&row)?;
+            if !lease.is_valid_at(&entry.header) {
+                changes.delete(INTERNAL, LEASE_KEY)?;
+            } else if lease.session != request.session {
+                return skip(changes, reply(Outcome::Busy, row.to_vec()));
+            }
+        }
+
+        let unexecuted = match self.replies.begin(entry.index, request, owner, changes)? {
+            RequestState::New => None,
+            RequestState::Cached(first_reply) => Some(first_reply),
+            RequestState::TooLong { .. } => Some(reply(Outcome::ReplyLost, Vec::new())),
+            RequestState::Missing | RequestState::Mismatch | RequestState::Expired { .. } => {
+                Some(reply(Outcome::Expired, Vec::new()))
+            }
+        };
+        if let Some(reply) = unexecuted {
+            return skip(changes, reply);
+        }
+
+        let (outcome, detail) = match body {
+            Body::Write { proof, batch } => write(proof, batch, changes)?,
+            Body::Command { machine, command } => {
+                self.command(&machine, &Entry { command, ..*entry }, changes)?
+            }
+            Body::Upgrade(machine) => adopt(&machine, true, changes)?.1,
+            Body::Lease(length_ms) => lease(request.session, length_ms, entry, changes)?,
+        };
+        let reply = reply(outcome, detail);
+        self.replies.record(request, owner, &reply, changes)?;
+        if outcome == Outcome::Done { Ok(reply) } else { skip(changes, reply) }
+    }
+
+    fn command(
+        &self,
+        sender: &MachineId,
+        entry: &Entry<'_>,
+        changes: &mut Changes<'_>,
+    ) -> engine::Result<Verdict> {
+        let (in_force, verdict) = adopt(sender, false, changes)?;
+        if verdict.0 != Outcome::Done {
+            return Ok(verdict);
+        }
+        let Some((_, machine)) = self.machine.as_ref().filter(|(id, _)| id.can_execute(&in_force))
+        else {
+            let reason =
+                self.mismatch.get_or_init(|| describe_mismatch(self.machine_id(), &in_force));
+            return Err(engine::Error::Stopped { reason: reason.clone() });
+        };
+
+        let start = changes.savepoint();
+        let reason = match Command::run(&**machine, entry, in_force.newest(), changes)? {
+            Ok(reply) if changes.written_bytes().max(reply.len()) <= WRITE_LEN_MAX => {
+                return Ok((Outcome::Done, reply));
+            }
+            Ok(_) => format!("the command's writes or its reply exceed {WRITE_LEN_MAX} bytes"),
+            Err(error) => error.to_string(),
+        };
+        changes.rollback(start);
+
+        // A long message would not be cached, and a retry would then take the command as executed.
+        Ok((Outcome::Rejected, reason.chars().take(200).collect::<String>().into()))
+    }
+}
+
+/// An outcome and its detail.
+type Verdict = (Outcome, Vec<u8>);
+
+const DONE: Verdict = (Outcome::Done, Vec::new());
+
+fn write(proof: &[u8], batch: &[u8], changes: &mut Changes<'_>) -> engine::Result<Verdict> {
+    if !holds(proof, changes)? {
+        return Ok((Outcome::Conflict, Vec::new()));
+    }
+    // Another node may have dropped a keyspace, and the engine would ignore writes to it.
+    for op in engine::Batch::decode(batch) {
+        let keyspace = op?.keyspace;
+        if !changes.has_keyspace(keyspace) {
+            return Ok((Outcome::NoKeyspace, keyspace.0.to_le_bytes().into()));
+        }
+    }
+    changes.put_batch(batch).map(|()| DONE)
+}
+
+/// Checks the machine of a request's sender, and returns the machine that is in force. The sender's
+/// newest version comes into force if none is, or if `is_upgrade`.
+fn adopt(
+    sender: &MachineId,
+    is_upgrade: bool,
+    changes: &mut Changes<'_>,
+) -> engine::Result<(MachineId, Verdict)> {
+    match machine_in_force(changes)? {
+        Some(in_force) if !sender.can_execute(&in_force) => {
+            let detail = in_force.encode();
+            Ok((in_force, (Outcome::WrongMachine, detail)))
+        }
+        Some(in_force) if !is_upgrade => Ok((in_force, DONE)),
+        _ => {
+            changes.put(INTERNAL, MACHINE_KEY, &sender.at_newest().encode())?;
+            Ok((sender.at_newest(), DONE))
+        }
+    }
+}
+
+fn lease(
+    session: u64,
+    length_ms: u32,
+    entry: &Entry<'_>,
+    changes: &mut Changes<'_>,
+) -> engine::Result<Verdict> {
+    let lease =
+        Lease { session, term: entry.header.term, since_ms: entry.header.time_ms, length_ms };
+    match length_ms {
+        0 => changes.delete(INTERNAL, LEASE_KEY)?,
+        _ => changes.put(INTERNAL, LEASE_KEY, &lease.encode())?,
+    }
+    Ok(DONE)
+}
+
+pub(crate) fn machine_in_force(state: &dyn Read) -> engine::Result<Option<MachineId>> {
+    state.get(INTERNAL, MACHINE_KEY)?.map(|row| MachineId::decode(&row)).transpose()
+}
+
+pub(crate) fn describe_mismatch(own: Option<&MachineId>, in_force: &MachineId) -> String {
+    let own = own.map_or("no machine".into(), MachineId::to_string);
+    format!(
+        "the store uses the state machine {in_force}, but this node has {own}; run a program that \
+         implements that version"
+    )
+}
+
+impl group::Machine for Applier {
+    fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
+        &[(INTERNAL_KEYSPACE, INTERNAL)]
+    }
+
+    fn may_refuse_old_commands(&self) -> bool {
+        // A program drops the versions of its machine that are out of force.
+        self.machine.is_some()
+    }
+
+    fn growth_check(&self) -> engine::GrowthCheck {
+        // Sessions and the other internal rows are bounded, so only the enclosed write counts.
+        Box::new(|entry| match decode_request(entry.command) {
+            Ok((_, _, Body::Write { batch, .. })) => {
+                engine::Batch::decode(batch).flatten().any(|op| matches!(op.kind, OpKind::Put(_)))
+            }
+            Ok((_, _, body)) => matches!(body, Body::Command { .. }),
+            Err(_) => entry.header.kind != OPEN_SESSION,
+        })
+    }
+
+    fn apply(
+        &mut self,
+        entry: &Entry<'_>,
+        changes: &mut Changes<'_>,
+        reply: ReplyBuffer<'_>,
+    ) -> engine::Result<()> {
+        match entry.header.kind {
+            OPEN_SESSION if changes.find_keyspace(INTERNAL_KEYSPACE) == Some(INTERNAL) => {
+                self.replies.open_session(entry.index, changes)
+            }
+            REQUEST => self.attempt(entry, changes).map(|bytes| reply.bytes.extend(bytes)),
+            _ => Err(malformed(format!("another program wrote the log up to {}", entry.index))),
+        }
+    }
+
+    fn state(&self) -> Vec<u8> {
+        let mut state = STATE_MAGIC.to_vec();
+        self.replies.encode(&mut state);
+        state
+    }
+
+    fn restore(&mut self, state: &[u8]) -> engine::Result<()> {
+        let sessions = state.strip_prefix(&STATE_MAGIC);
+        let foreign = || malformed("another program or version wrote this directory".into());
+        self.replies.restore(sessions.ok_or_else(foreign)?).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use strandline_engine::{DbOptions, Durability, EntryHeader, Index};
+    use strandline_replication::Request;
+    use strandline_replication::group::{Completion, GroupMachine, LogId, Shared, Tag, Waiter};
+    use strandline_wal::disk::SimulatedDisk;
+
+    use super::super::format::{prove, request_prefix};
+    use super::*;
+    use crate::keys::range::Bounds;
+    use crate::write::history::ReadSet;
+
+    /// One replica's log and applier, without the replication around them.
+    struct Log {
+        db: engine::Db,
+        shared: Arc<Shared>,
+    }
+
+    impl Log {
+        fn open(disk: &Arc<SimulatedDisk>) -> Self {
+            let shared = Arc::<Shared>::default();
+            let machine = GroupMachine::new(Box::new(Applier::new(None).unwrap()), shared.clone());
+            let options = DbOptions { background: false, ..DbOptions::default() };
+            let db =
+                engine::Db::open_with(disk.mount(), "/db".as_ref(), options, Box::new(machine));
+            let db = db.unwrap();
+            db.create_keyspace(INTERNAL_KEYSPACE).unwrap();
+            Self { db, shared }
+        }
+
+        fn append(&self, entry: &[u8]) -> Completion {
+            let sink = Arc::<Mutex<Vec<Completion>>>::default();
+            let waiter =
+                Waiter { tag: Tag::default(), format: 0, replies: Vec::new(), sink: sink.clone() };
+            let first = LogId { index: Index(self.db.applied().0 + 1), term: 0 };
+            self.shared.register(first, 1, waiter);
+            self.db.wait(self.db.append(&[entry], Durability::Disk).unwrap()).unwrap();
+            sink.lock().unwrap().remove(0)
+        }
+
+        fn session(&self) -> u64 {
+            self.append(&EntryHeader::of_kind(OPEN_SESSION).encode()).last.index.0
+        }
+
+        fn send(&self, (session, number): (u64, u64), time_ms: u64, body: &Body<'_>) -> Reply {
+            let header = EntryHeader { time_ms, ..EntryHeader::of_kind(REQUEST) };
+            let mut entry = request_prefix(header, Request { session, number }, 0);
+            body.encode_into(&mut entry);
+            Reply::decode_all(&self.append(&entry).replies).unwrap().remove(0)
+        }
+
+        fn put(&self, request: (u64, u64), time_ms: u64, proof: &[u8], value: &str) -> Reply {
+            let mut batch = engine::Batch::new();
+            batch.put(KeyspaceId::DEFAULT, b"key", value.as_bytes()).unwrap();
+            self.send(request, time_ms, &Body::Write { proof, batch: batch.encoded() })
+        }
+
+        fn value(&self) -> crate::Value {
+            self.db.get(KeyspaceId::DEFAULT, b"key").unwrap().unwrap()
+        }
+    }
+
+    #[test]
+    fn a_retry_gets_the_first_reply_also_after_a_power_cut() {
+        for is_flushed in [false, true] {
+            let disk = SimulatedDisk::new(1);
+            let log = Log::open(&disk);
+            let session = log.session();
+            let first = log.put((session, 1), 0, b"", "first");
+            log.put((session, 2), 0, b"", "second");
+            if is_flushed {
+                log.db.flush().unwrap();
+            }
+            disk.power_cut();
+
+            let log = Log::open(&disk);
+            assert_eq!(log.put((session, 1), 0, b"", "first"), first);
+            assert_eq!(log.value(), "second");
+        }
+    }
+
+    #[test]
+    fn a_request_that_was_given_up_cannot_follow_a_later_one() {
+        let log = Log::open(&SimulatedDisk::new(1));
+        let session = log.session();
+        log.put((session, 1 + group::SESSION_WINDOW), 0, b"", "later");
+        assert_eq!(log.put((session, 1), 0, b"", "given up").outcome, Outcome::Expired);
+        assert_eq!(log.value(), "later");
+    }
+
+    #[test]
+    fn a_transaction_is_applied_only_while_its_proof_holds() {
+        for bounds in [Bounds::of_key(b"key"), Bounds::default()] {
+            let log = Log::open(&SimulatedDisk::new(1));
+            let session = log.session();
+            let reads = ReadSet::new([(KeyspaceId::DEFAULT, bounds)].into_iter());
+            let proof = prove(&reads, &log.db.view()).unwrap();
+            assert_eq!(log.put((session, 1), 0, &proof, "").outcome, Outcome::Done);
+            assert_eq!(log.put((session, 2), 0, &proof, "stale").outcome, Outcome::Conflict);
+            assert_eq!(log.value(), "");
+        }
+    }
+
+    #[test]
+    fn a_lease_holds_back_other_sessions_until_it_ends() {
+        let log = Log::open(&SimulatedDisk::new(1));
+        let (holder, other) = (log.session(), log.session());
+
+        // The lease runs out, the clock goes back, or the holder gives it up.
+        for (round, time_ms) in [(1, 1100), (2, 999), (3, 1000)] {
+            log.send((holder, 3 * round), 1000, &Body::Lease(100));
+            assert_eq!(log.put((other, round), 1099, b"", "other").outcome, Outcome::Busy);
+            assert_eq!(log.put((holder, 3 * round + 1), 1099, b"", "").outcome, Outcome::Done);
+            if time_ms == 1000 {
+                log.send((holder, 3 * round + 2), 1000, &Body::Lease(0));
+            }
+            assert_eq!(log.put((other, round), time_ms, b"", "other").outcome, Outcome::Done);
+            assert_eq!(log.value(), "other");
+        }
+    }
+}

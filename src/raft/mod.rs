@@ -1,0 +1,9 @@
+//! Carries the writes of a replicated store through its Raft group: their encoding, their proposal
+//! and their application. [`replicated`](crate::replicated) is the public interface.
+
+pub(crate) mod applier;
+pub(crate) mod format;
+pub(crate) mod machine;
+pub(crate) mod proposer;
+pub(crate) mod replica;
+pub(crate) mod session;

@@ -1,0 +1,198 @@
+//! The replicated log, as the [writer](crate::commit::writer) and the change feed use it.
+
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use strandline_engine as engine;
+use strandline_engine::{Entry, Index};
+use strandline_node as node;
+use strandline_node::Refusal;
+use strandline_node::cluster::ChangeError;
+
+use super::format::{
+    Body, INTERNAL, MachineId, REQUEST, SKIPPED_SLOTS, WRITE_LEN_MAX, decode_request, holds,
+    skipped_key,
+};
+use super::proposer::{Proposer, Ticket};
+use crate::keys::overlay::Layered;
+use crate::write::{Action, Write, lock};
+use crate::{Error, Position, Result, StorageError};
+
+/// This node's replica of a store. Dropping it closes the replica.
+pub(crate) struct Replica {
+    proposer: Arc<Proposer>,
+    /// `None` once the replica is closed.
+    thread: Mutex<Option<JoinHandle<()>>>,
+    node: node::Node,
+    /// Whether the node was opened for this store alone, and closes with it.
+    owns_node: bool,
+}
+
+impl Replica {
+    pub(crate) fn start(proposer: Proposer, node: node::Node, owns_node: bool) -> Result<Self> {
+        let proposer = Arc::new(proposer);
+        let own = Arc::clone(&proposer);
+        let thread = std::thread::Builder::new().name("strandline-propose".into());
+        let thread = thread.spawn(move || own.run()).map_err(node::Error::System)?;
+        Ok(Self { proposer, thread: Mutex::new(Some(thread)), node, owns_node })
+    }
+
+    pub(crate) fn node(&self) -> &node::Node {
+        &self.node
+    }
+
+    pub(crate) fn group(&self) -> &node::Group {
+        &self.proposer.group
+    }
+
+    pub(crate) fn proposer(&self) -> &Proposer {
+        &self.proposer
+    }
+
+    pub(crate) fn machine(&self) -> Result<&MachineId> {
+        let reason = "this store has no state machine; open it with Node::store_with";
+        self.proposer.machine.as_ref().ok_or_else(|| Error::InvalidArgument(reason.into()))
+    }
+
+    /// Gives a write its place in the order, and calls `then` with its sequence number.
+    pub(crate) fn propose(&self, write: Arc<Write>, then: impl FnOnce(u64)) -> Result<Ticket> {
+        let len = match &write.action {
+            Action::Batch(batch) => batch.encoded().len(),
+            Action::Request(request) => request.len(),
+            _ => 0,
+        };
+        if len > WRITE_LEN_MAX {
+            let reason =
+                format!("a replicated write has {len} bytes; the limit is {WRITE_LEN_MAX}");
+            return Err(Error::InvalidArgument(reason));
+        }
+        self.proposer.push(write, then)
+    }
+
+    pub(crate) fn settled(&self) -> u64 {
+        self.proposer.settled()
+    }
+
+    pub(crate) fn wait_until_settled(&self, sequence: u64) {
+        self.proposer.wait_until_settled(sequence);
+    }
+
+    /// Returns whether the replicas would apply `write` if they had this state.
+    pub(crate) fn is_valid(write: &Write, state: &Layered) -> bool {
+        write.reads.as_ref().is_none_or(|reads| holds(&reads.proof, state).unwrap_or(false))
+    }
+
+    /// Holds back the writes of all other nodes, for `length` or until the result is dropped.
+    pub(crate) fn lease(&self, length: Duration) -> Result<HeldLease<'_>> {
+        let lease = HeldLease(self);
+        self.request_lease(u32::try_from(length.as_millis()).unwrap_or(u32::MAX))?.wait()?;
+        Ok(lease)
+    }
+
+    fn request_lease(&self, length_ms: u32) -> Result<Ticket> {
+        let request = Action::Request(Body::Lease(length_ms).encode());
+        self.propose(Arc::new(Write::durable(request)), |_| ())
+    }
+
+    /// Waits until this node has every write that was acknowledged more than `max_age` ago.
+    pub(crate) fn catch_up(&self, max_age: Duration) -> Result<()> {
+        self.group().read_stale(max_age).map(drop).map_err(|error| self.proposer.explain(error))
+    }
+
+    /// Returns the index up to which this node's log is committed and applied.
+    pub(crate) fn committed(&self) -> Result<Index> {
+        if self.group().is_witness() {
+            return Err(node::Error::from(Refusal::Witness).into());
+        }
+        self.proposer.failure().map_or_else(|| Ok(self.group().committed_in_log()), Err)
+    }
+
+    /// Returns the request in an applied entry that follows `position`, if it had an effect.
+    pub(crate) fn executed<'a>(
+        &self,
+        entry: &Entry<'a>,
+        position: Position,
+    ) -> Result<Option<Body<'a>>> {
+        if entry.header.kind != REQUEST {
+            return Ok(None);
+        }
+        let slot = self.group().db().get(INTERNAL, &skipped_key(entry.index))?;
+        let skipped =
+            slot.and_then(|slot| slot.first_chunk().copied()).map_or(0, u64::from_le_bytes);
+        if skipped > entry.index.0 {
+            let oldest = Position(skipped - SKIPPED_SLOTS);
+            return Err(Error::ChangesTrimmed { position, oldest });
+        }
+
+        let (_, _, body) = decode_request(entry.command)?;
+        Ok((skipped != entry.index.0).then_some(body))
+    }
+
+    pub(crate) fn close(&self) -> Result<()> {
+        let mut thread = lock(&self.thread);
+        let Some(running) = thread.take() else { return Ok(()) };
+        self.proposer.stop();
+
+        // The next program then need not implement the versions that only old commands used. If the
+        // flush fails, those commands are still in the log.
+        if self.proposer.machine.is_some() && self.proposer.failure().is_none() {
+            let _ = self.group().db().flush();
+        }
+
+        let closed = if self.owns_node { self.node.close() } else { self.group().close() };
+        // The writes of a thread that has panicked were reported as unknown.
+        let _ = running.join();
+        Ok(closed?)
+    }
+}
+
+impl Drop for Replica {
+    fn drop(&mut self) {
+        // A caller that wants to see errors calls `close` explicitly.
+        let _ = self.close();
+    }
+}
+
+/// The lease of this node. Dropping it gives the lease up, after the writes that are queued.
+pub(crate) struct HeldLease<'a>(&'a Replica);
+
+impl Drop for HeldLease<'_> {
+    fn drop(&mut self) {
+        // If this fails, the lease runs out by itself.
+        let _ = self.0.request_lease(0);
+    }
+}
+
+#[doc(hidden)]
+impl From<node::Error> for Error {
+    fn from(error: node::Error) -> Self {
+        use node::Error as Node;
+        use strandline_replication::Error as Replication;
+
+        let variant = match error {
+            Node::Storage(error) | Node::Replica(Replication::Engine(error)) => {
+                return error.into();
+            }
+            Node::Replica(Replication::Wal(error)) => return error.into(),
+            Node::Refused(Refusal::Closed) => return engine::Error::Closed.into(),
+            Node::Unknown | Node::Map(ChangeError::Unknown) => return Error::Unknown,
+            Node::Refused(Refusal::DiskFull) => Error::DiskFull,
+            Node::Refused(Refusal::Stopped) => Error::Storage,
+            Node::Refused(Refusal::Invalid(_))
+            | Node::Map(ChangeError::Refused(_))
+            | Node::TooLarge { .. }
+            | Node::PeerList(_)
+            | Node::Secret(_)
+            | Node::Unauthenticated
+            | Node::InvalidInput(_) => return Error::InvalidArgument(error.to_string()),
+            Node::Refused(refusal) => return Error::Unavailable(refusal.to_string()),
+            Node::Map(error) => return Error::Unavailable(error.to_string()),
+            Node::WrongSecret { .. } | Node::WrongPeer { .. } | Node::WrongDirectory { .. } => {
+                Error::Incompatible
+            }
+            _ => Error::Storage,
+        };
+        variant(StorageError::new(error))
+    }
+}
