@@ -5,6 +5,7 @@
 //! can name the line, variable or flag to fix. An unknown name is an error, because a typo must not
 //! silently select a default.
 
+mod deployment;
 mod file;
 pub mod logging;
 mod output_limits;
@@ -25,6 +26,7 @@ use strandline_client::{Tls, TlsError, TlsFiles};
 use strandline_engine::VALUE_LEN_MAX;
 use strandline_node::Secret;
 
+pub use deployment::Deployment;
 pub use output_limits::{OutputLimit, OutputLimits};
 pub use settings::{Effect, SECTIONS, Section, Setting, settings};
 pub use shell::quoted;
@@ -365,64 +367,29 @@ impl Config {
     ///
     /// Returns the first conflict.
     pub fn validate(&self) -> Result<()> {
-        let is_changed = |name: &&&str| find(name).is_some_and(|one| self.get(name) != one.default);
-        let (inapplicable, reason): (&[&str], _) = match self.get("cluster") {
-            "" if self.is_on("cluster-enabled") => (
-                &["join", "replicaof", "min-replicas-to-write", "tls-replication"],
-                "it does not apply to a node that joins its cluster by CLUSTER MEET",
-            ),
-            "" => (
-                &[
-                    "join",
-                    "peer-listen",
-                    "cluster-secret-file",
-                    "cluster-tls-cert",
-                    "route",
-                    "commit",
-                    "min-in-sync",
-                ],
-                "it applies only to a node of a cluster: set cluster and node-id too",
-            ),
-            _ => (
-                &["replicaof", "min-replicas-to-write"],
-                "it does not apply to a node of a cluster, which commits on a majority",
-            ),
-        };
-        if let Some(name) = inapplicable.iter().find(is_changed) {
-            return Err(self.invalid(name, reason));
+        let is_changed = |name| find(name).is_some_and(|one| self.get(name) != one.default);
+        let deployment = self.deployment();
+        for setting in settings() {
+            if let Some(reason) = setting.scope.refusal(deployment)
+                && is_changed(setting.name)
+            {
+                return Err(self.invalid(setting.name, reason));
+            }
         }
-        if self.is_on("tls-replication") && !self.get("cluster").is_empty() {
-            let reason = "it applies only to REPLICAOF; use cluster-tls-cert between cluster nodes";
-            return Err(self.invalid("tls-replication", reason));
-        }
-        let is_standalone = self.get("cluster").is_empty() && !self.is_on("cluster-enabled");
-        let announced = ["replica-announce-ip", "replica-announce-port"];
-        if let Some(name) = announced.iter().find(is_changed).filter(|_| !is_standalone) {
-            let reason = "it applies only to REPLICAOF; use cluster or cluster-announce-ip";
-            return Err(self.invalid(name, reason));
-        }
-        let for_meeting = [
-            "cluster-role",
-            "cluster-port",
-            "cluster-announce-ip",
-            "cluster-announce-port",
-            "cluster-announce-bus-port",
-        ];
-        if let Some(name) = for_meeting.iter().find(is_changed).filter(|_| !self.is_meeting()) {
-            let reason =
-                "it applies only with cluster-enabled yes, and without the setting cluster";
-            return Err(self.invalid(name, reason));
-        }
-        if self.is_meeting() && is_changed(&&"cluster-tls-cert") && self.number("node-id") == 0 {
+
+        if deployment == Deployment::Meeting
+            && is_changed("cluster-tls-cert")
+            && self.number("node-id") == 0
+        {
             let reason = "set node-id too, to the id that the certificate names";
             return Err(self.invalid("cluster-tls-cert", reason));
         }
-        if is_changed(&&"cluster-other-secret-file") && !is_changed(&&"cluster-secret-file") {
+        if is_changed("cluster-other-secret-file") && !is_changed("cluster-secret-file") {
             return Err(self.invalid("cluster-other-secret-file", "set cluster-secret-file too"));
         }
         // A restarted node does not vote for one minimal election timeout. That must cover the
         // lease of any leader.
-        if self.is_on("leases") && is_changed(&&"election-ms") {
+        if self.is_on("leases") && is_changed("election-ms") {
             return Err(self.invalid("election-ms", "it must be 150, or leases no"));
         }
         if (1..BUDGET_MIN).contains(&self.bytes("maxmemory")) {
@@ -437,11 +404,6 @@ impl Config {
             return Err(self.invalid("cache-bytes", reason));
         }
         Ok(())
-    }
-
-    /// Returns whether the node gets its cluster and its id from `CLUSTER MEET`.
-    pub fn is_meeting(&self) -> bool {
-        self.is_on("cluster-enabled") && self.get("cluster").is_empty()
     }
 
     /// Returns whether clients reach this node over TCP only with TLS.

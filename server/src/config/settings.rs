@@ -4,6 +4,7 @@
 //! variables, the flags, `CONFIG`, `--help` and `docs/reference/configuration.md` all derive from
 //! it. A setting has Redis's name if Redis has one with the same meaning.
 
+use super::deployment::Scope;
 use super::value::Kind::{
     self, Address, Bytes, BytesOrPercent, Choice, Events, Mode, Number, Path, Primary, Secret,
     Switch, Text,
@@ -22,6 +23,14 @@ pub struct Setting {
     pub effect: Effect,
     /// The description. For an unsupported setting, it names the alternative.
     pub help: &'static str,
+    /// The deployments in which it may differ from its default.
+    pub(super) scope: Scope,
+}
+
+impl Setting {
+    const fn only(self, scope: Scope) -> Setting {
+        Setting { scope, ..self }
+    }
 }
 
 /// Whether and when a setting takes effect.
@@ -50,19 +59,26 @@ pub struct Section {
 type Str = &'static str;
 
 const fn live(name: Str, kind: Kind, default: Str, help: Str) -> Setting {
-    Setting { name, kind, default, effect: Effect::Live, help }
+    Setting { name, kind, default, effect: Effect::Live, help, scope: Scope::ANY }
 }
 
 const fn startup(name: Str, kind: Kind, default: Str, help: Str) -> Setting {
-    Setting { name, kind, default, effect: Effect::Startup, help }
+    Setting { name, kind, default, effect: Effect::Startup, help, scope: Scope::ANY }
 }
 
 const fn unsupported(name: Str, kind: Kind, default: Str, help: Str) -> Setting {
-    Setting { name, kind, default, effect: Effect::Unsupported, help }
+    Setting { name, kind, default, effect: Effect::Unsupported, help, scope: Scope::ANY }
 }
 
 const fn no_effect(name: Str, kind: Kind, default: Str) -> Setting {
-    Setting { name, kind, default, effect: Effect::None, help: "Accepted, but has no effect." }
+    Setting {
+        name,
+        kind,
+        default,
+        effect: Effect::None,
+        help: "Accepted, but has no effect.",
+        scope: Scope::ANY,
+    }
 }
 
 const COUNT: Kind = Number(0, i64::MAX);
@@ -231,16 +247,21 @@ const BACKUPS: &[Setting] = &[
 #[rustfmt::skip]
 const REPLICAOF: &[Setting] = &[
     startup("replicaof", Primary, "",
-        "Primary to follow. If it is empty, the last `REPLICAOF` command applies."),
+        "Primary to follow. If it is empty, the last `REPLICAOF` command applies.")
+        .only(Scope::REPLICAOF),
     live("masterauth", Secret, "", "Password of the primary."),
     live("masteruser", Text, "", "User on the primary, instead of `default`. It needs `+follow`."),
     startup("tls-replication", Switch, "no",
-        "Connects to the primary with TLS, using the `tls-*` files, and announces `tls-port`."),
+        "Connects to the primary with TLS, using the `tls-*` files, and announces `tls-port`.")
+        .only(Scope::REPLICAOF_TLS),
     startup("replica-announce-ip", Text, "",
-        "Host under which the primary lists this replica. The default is the address that it sees."),
-    startup("replica-announce-port", PORT, "0", "Port under which it is listed. 0 means its own."),
+        "Host under which the primary lists this replica. The default is the address that it sees.")
+        .only(Scope::REPLICAOF_ADDRESS),
+    startup("replica-announce-port", PORT, "0", "Port under which it is listed. 0 means its own.")
+        .only(Scope::REPLICAOF_ADDRESS),
     live("min-replicas-to-write", COUNT, "0",
-        "Rejects writes while fewer replicas are connected."),
+        "Rejects writes while fewer replicas are connected.")
+        .only(Scope::REPLICAOF),
     live("min-replicas-max-lag", COUNT, "10",
         "Seconds without an acknowledgement before a replica stops counting as connected."),
     live("replica-serve-stale-data", Switch, "yes", "Lets a disconnected replica serve reads."),
@@ -252,7 +273,8 @@ const CLUSTER: &[Setting] = &[
         "Advertised addresses of all nodes: `1=HOST:PORT@PEERPORT,2=...,3=...+witness`."),
     startup("node-id", COUNT, "0", "ID of this node."),
     startup("cluster-id", Number(1, i64::MAX), "1", "ID of the cluster, from `cluster init`."),
-    startup("join", Switch, "no", "Waits to be added to a running cluster by `cluster add`."),
+    startup("join", Switch, "no", "Waits to be added to a running cluster by `cluster add`.")
+        .only(Scope::LISTED),
     startup("sentinel-port", PORT, "0",
         "Port that accepts only Sentinel commands. 0 disables it; `port` answers them too."),
     startup("sentinel-name", Text, "mymaster", "Master name under which Sentinel lists the default database."),
@@ -269,20 +291,26 @@ const CLUSTER: &[Setting] = &[
          it. It does not apply to the default database of a cluster that is not sharded."),
     startup("peer-listen", Address, "",
         "Address to listen on for peers. The default is the host in `bind` with the advertised \
-         peer port."),
-    startup("cluster-secret-file", Path, "", "File with the secret that authenticates peers."),
+         peer port.")
+        .only(Scope::CLUSTER),
+    startup("cluster-secret-file", Path, "", "File with the secret that authenticates peers.")
+        .only(Scope::CLUSTER),
     startup("cluster-other-secret-file", Path, "",
         "File with a second secret that peers may present, while the secret is replaced."),
-    startup("cluster-tls-cert", Path, "", "Certificate presented to peers, in PEM."),
+    startup("cluster-tls-cert", Path, "", "Certificate presented to peers, in PEM.")
+        .only(Scope::CLUSTER),
     startup("cluster-tls-key", Path, "", "Private key of that certificate, in PEM."),
     startup("cluster-tls-ca", Path, "", "Authorities that sign the nodes' certificates, in PEM."),
     startup("route", Choice(&["star", "chain"]), "star",
-        "Path of writes from the leader in a new cluster. Change it later with `cluster set`."),
+        "Path of writes from the leader in a new cluster. Change it later with `cluster set`.")
+        .only(Scope::CLUSTER),
     startup("commit", Choice(&["majority", "all"]), "majority",
-        "Nodes that must have a write in a new cluster. Change it later with `cluster set`."),
+        "Nodes that must have a write in a new cluster. Change it later with `cluster set`.")
+        .only(Scope::CLUSTER),
     startup("min-in-sync", Number(1, 32), "1",
         "Nodes in sync below which `commit all` refuses writes in a new cluster. Change it later \
-         with `cluster set`."),
+         with `cluster set`.")
+        .only(Scope::CLUSTER),
     startup("election-ms", Number(150, 60_000), "150",
         "Election timeout. Use the same value on all nodes."),
     startup("stall-max-ms", Number(0, HOUR_MS), "500",
@@ -312,14 +340,19 @@ const SHARDING: &[Setting] = &[
         "Refuses all keys while some slots are not assigned to a node."),
     startup("cluster-role", Choice(&["data", "witness", "proxy"]), "data",
         "Role of a node that joins by `CLUSTER MEET`. A witness only votes, and a proxy holds no \
-         replicas."),
+         replicas.")
+        .only(Scope::MEETING),
     startup("cluster-port", PORT, "0",
-        "Peer port of a node that joins by `CLUSTER MEET`. 0 means `port` plus 10000."),
+        "Peer port of a node that joins by `CLUSTER MEET`. 0 means `port` plus 10000.")
+        .only(Scope::MEETING),
     startup("cluster-announce-ip", Text, "",
-        "Host that such a node announces. The default is the address used for `CLUSTER MEET`."),
-    startup("cluster-announce-port", PORT, "0", "Client port that it announces. 0 means `port`."),
+        "Host that such a node announces. The default is the address used for `CLUSTER MEET`.")
+        .only(Scope::MEETING),
+    startup("cluster-announce-port", PORT, "0", "Client port that it announces. 0 means `port`.")
+        .only(Scope::MEETING),
     startup("cluster-announce-bus-port", PORT, "0",
-        "Peer port that it announces. 0 means `cluster-port`."),
+        "Peer port that it announces. 0 means `cluster-port`.")
+        .only(Scope::MEETING),
 ];
 
 #[rustfmt::skip]

@@ -176,7 +176,7 @@ fn reference() -> std::result::Result<String, fmt::Error> {
             _ => writeln!(text, "| Setting | Default | Live | Meaning |")?,
         }
         writeln!(text, "|---|---|---|---|")?;
-        for Setting { name, kind, default, effect, help } in *settings {
+        for Setting { name, kind, default, effect, help, .. } in *settings {
             let default = if default.is_empty() { "none".into() } else { format!("`{default}`") };
             let live = if *effect == Effect::Live { "yes " } else { "" };
             write!(text, "| `{name}` | {default} | {live}| {help}")?;

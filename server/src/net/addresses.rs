@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 
-use crate::config::{Config, Result, split_address};
+use crate::config::{Config, Deployment, Result, split_address};
 
 /// A TCP address for clients.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ pub(crate) fn endpoints(config: &Config) -> Result<Vec<Endpoint>> {
     let mut endpoints = Vec::new();
     let mut ports = vec![(plain, has_plain, false), (tls, false, tls != 0)];
     for name in ["forward-port", "sentinel-port"].into_iter().filter(|name| port(name) != 0) {
-        if config.get("cluster").is_empty() && !config.is_on("cluster-enabled") {
+        if config.deployment() == Deployment::Standalone {
             return Err(
                 config.invalid(name, "only a cluster node has it; set cluster or cluster-enabled")
             );

@@ -16,7 +16,7 @@ use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE};
 use strandline_wal::disk::SyncMethod;
 
 use crate::cluster::{credentials, forming};
-use crate::config::Config;
+use crate::config::{Config, Deployment};
 use crate::connection::event_loop::{EventLoop, Inbox};
 use crate::connection::listener::{self, Listener};
 use crate::error::{Error, Result};
@@ -55,7 +55,7 @@ fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
     config.validate()?;
     monitor::Setup::check(&config)?;
     let Some(member) = node_options(&config)? else {
-        if config.is_meeting() {
+        if config.deployment() == Deployment::Meeting {
             ownership::refuse_restored_directory(Path::new(config.get("dir")))?;
             let (listeners, state) =
                 (bind(&config, listeners)?, Forming::open(&config, member::attach)?);
@@ -142,10 +142,10 @@ pub fn check(config: &Config) -> Result<()> {
 /// The options of a cluster node, or `None` for a standalone server.
 fn node_options(config: &Config) -> Result<Option<NodeOptions>> {
     let id = u64::try_from(config.number("node-id")).unwrap_or(0);
-    if config.is_meeting() {
+    if config.deployment() == Deployment::Meeting {
         return credentials::check(config).map(|()| None);
     }
-    if config.get("cluster").is_empty() {
+    if config.deployment() != Deployment::Listed {
         return if id == 0 { Ok(None) } else { Err(Error::NoCluster) };
     }
     let mut nodes = NodeList::parse(id, config.get("cluster")).map_err(Error::Cluster)?;

@@ -1,0 +1,105 @@
+//! The kinds of deployment, and the kinds to which a setting applies.
+
+use super::Config;
+
+/// The way in which a server learns whether it belongs to a cluster, and to which.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Deployment {
+    /// It belongs to no cluster. It can take part in `REPLICAOF` replication.
+    Standalone,
+    /// The setting `cluster` lists the nodes.
+    Listed,
+    /// It gets its cluster and its id from `CLUSTER MEET`.
+    Meeting,
+}
+
+impl Config {
+    /// Returns the kind of deployment that the settings describe.
+    pub fn deployment(&self) -> Deployment {
+        if !self.get("cluster").is_empty() {
+            Deployment::Listed
+        } else if self.is_on("cluster-enabled") {
+            Deployment::Meeting
+        } else {
+            Deployment::Standalone
+        }
+    }
+}
+
+/// For each deployment to which a setting does not apply, the reason that the operator is given.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Scope {
+    standalone: Option<&'static str>,
+    listed: Option<&'static str>,
+    meeting: Option<&'static str>,
+}
+
+const NOT_WITH_MEET: &str = "it does not apply to a node that joins its cluster by CLUSTER MEET";
+const ONLY_WITH_MEET: &str =
+    "it applies only with cluster-enabled yes, and without the setting cluster";
+const OTHER_ADDRESS: &str = "it applies only to REPLICAOF; use cluster or cluster-announce-ip";
+
+impl Scope {
+    pub(super) const ANY: Scope = Scope { standalone: None, listed: None, meeting: None };
+
+    pub(super) const CLUSTER: Scope = Scope {
+        standalone: Some("it applies only to a node of a cluster: set cluster and node-id too"),
+        ..Scope::ANY
+    };
+
+    pub(super) const LISTED: Scope = Scope { meeting: Some(NOT_WITH_MEET), ..Scope::CLUSTER };
+
+    pub(super) const MEETING: Scope =
+        Scope { standalone: Some(ONLY_WITH_MEET), listed: Some(ONLY_WITH_MEET), meeting: None };
+
+    pub(super) const REPLICAOF: Scope = Scope {
+        standalone: None,
+        listed: Some("it does not apply to a node of a cluster, which commits on a majority"),
+        meeting: Some(NOT_WITH_MEET),
+    };
+
+    pub(super) const REPLICAOF_TLS: Scope = Scope {
+        listed: Some("it applies only to REPLICAOF; use cluster-tls-cert between cluster nodes"),
+        ..Scope::REPLICAOF
+    };
+
+    pub(super) const REPLICAOF_ADDRESS: Scope =
+        Scope { standalone: None, listed: Some(OTHER_ADDRESS), meeting: Some(OTHER_ADDRESS) };
+
+    /// Returns why the setting must keep its default in `deployment`, or `None` if it applies.
+    pub(super) fn refusal(self, deployment: Deployment) -> Option<&'static str> {
+        match deployment {
+            Deployment::Standalone => self.standalone,
+            Deployment::Listed => self.listed,
+            Deployment::Meeting => self.meeting,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Origin;
+
+    #[test]
+    fn a_setting_is_refused_where_it_does_not_apply() {
+        let deployments = [("port", "1"), ("cluster", "1=a:1@2"), ("cluster-enabled", "yes")];
+        for (setting, expected) in [
+            (("replicaof", "a 1"), [true, false, false]),
+            (("tls-replication", "yes"), [true, false, false]),
+            (("replica-announce-port", "1"), [true, false, false]),
+            (("route", "chain"), [false, true, true]),
+            (("join", "yes"), [false, true, false]),
+            (("cluster-port", "1"), [false, false, true]),
+        ] {
+            let accepted = deployments.map(|deployment| {
+                let mut config = Config::default();
+                for (name, value) in [deployment, setting] {
+                    config.set(name, value, Origin::Command).unwrap();
+                }
+                config.validate().is_ok()
+            });
+            assert_eq!(accepted, expected, "{setting:?}");
+        }
+    }
+}
