@@ -1,4 +1,4 @@
-//! See `fuzz/src/manifest.rs`.
+//! See `fuzz/src/targets/manifest.rs`.
 #![cfg_attr(fuzzing, no_main)]
 
 strandline_fuzz::program!("manifest");

@@ -1,4 +1,4 @@
-//! See `fuzz/src/record.rs`.
+//! See `fuzz/src/targets/record.rs`.
 #![cfg_attr(fuzzing, no_main)]
 
 strandline_fuzz::program!("record");

@@ -50,6 +50,8 @@ pub mod cluster;
 mod consensus;
 mod core;
 mod error;
+#[cfg(test)]
+mod golden;
 pub mod group;
 mod ids;
 mod message;

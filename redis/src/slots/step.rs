@@ -137,3 +137,34 @@ impl Answer {
         postcard::to_stdvec(&self).expect("an answer can always be encoded")
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The log holds these bytes, so a change would alter the meaning of existing entries.
+    #[test]
+    fn steps_and_answers_have_the_bytes_of_the_format() {
+        let slots = || SlotSet::range(5..=6);
+        let piece = Piece { source: 21, id: 22, number: 23 };
+        let steps: [(Step, &[u8]); 10] = [
+            (Step::Grant(slots()), &[0, 1, 5, 6]),
+            (Step::Clear, &[1]),
+            (Step::Begin { id: 22, slots: slots(), mover: 300 }, &[2, 22, 1, 5, 6, 0xac, 2]),
+            (Step::Seal { id: 22 }, &[3, 22]),
+            (Step::Abort { id: 22 }, &[4, 22]),
+            (Step::Finish { id: 22, has_moved: true }, &[5, 22, 1]),
+            (Step::Import { piece, slots: slots() }, &[6, 21, 22, 23, 1, 5, 6]),
+            (Step::Open { piece, next_id: 24 }, &[7, 21, 22, 23, 24]),
+            (Step::Refuse { source: 21, id: 22 }, &[8, 21, 22]),
+            (Step::Restart(slots()), &[9, 1, 5, 6]),
+        ];
+        for (step, bytes) in steps {
+            assert_eq!(postcard::to_stdvec(&step).unwrap(), bytes, "{step:?}");
+        }
+
+        use Answer::{Busy, Cancelled, Done, Moved, Obsolete, Opened, Refused, Sealed, Taken};
+        let answers = [Done, Busy, Obsolete, Taken, Sealed, Moved, Cancelled, Opened, Refused];
+        assert_eq!(answers.map(Answer::encode).concat(), [0, 1, 2, 3, 4, 5, 6, 7, 8]);
+    }
+}

@@ -500,6 +500,20 @@ mod tests {
     }
 
     #[test]
+    fn slots_match_the_golden_file() {
+        let base = HardState { directory: DirectoryId(11), open_count: 12, ..state(3, 4) };
+        let states = [
+            base,
+            base.without_tail(),
+            base.without_log(),
+            HardState { is_dormant: true, ..base },
+            HardState { must_seed: true, ..base },
+        ];
+        let samples = states.map(|state| encode(&state, 13)[..LEN].to_vec());
+        crate::golden::assert_matches(VERSION, "hard-state.txt", &samples);
+    }
+
+    #[test]
     fn every_flipped_bit_of_a_slot_is_refused() {
         let bytes = encode(&state(3, 1), 9);
         assert_eq!(decode(&bytes).unwrap(), (state(3, 1), 9));

@@ -172,7 +172,10 @@ fn a_blocked_client_that_disconnects_frees_its_slot() {
     gone.send(b"wait 1 0\r\n");
     gone.send(b"ping\r\n");
     drop(gone);
+
+    let deadline = std::time::Instant::now() + Duration::from_secs(60);
     loop {
+        assert!(std::time::Instant::now() < deadline, "the slot was not freed");
         let mut next = Client::new(&node);
         next.send(b"ping\r\n");
         let mut answer = [0; 7];

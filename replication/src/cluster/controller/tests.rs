@@ -435,17 +435,7 @@ fn each_of_fifty_nodes_sends_a_few_kilobytes_of_heartbeats_per_second() {
     assert!(count == 490 && bytes < 64 * count);
 }
 
-/// A difference means that the format has changed and needs a new version. `UPDATE_GOLDEN=1`
-/// rewrites the file.
 #[test]
 fn messages_match_the_golden_file() {
-    let hex = |bytes: &Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let text = samples().iter().map(hex).collect::<Vec<_>>().join("\n") + "\n";
-    let dir = format!("{}/testdata/format/v{}", env!("CARGO_MANIFEST_DIR"), codec::FORMAT);
-    let path = Path::new(&dir).join("control.txt");
-    if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        std::fs::create_dir_all(&dir).unwrap();
-        std::fs::write(&path, &text).unwrap();
-    }
-    assert_eq!(std::fs::read_to_string(path).unwrap(), text);
+    crate::golden::assert_matches(codec::FORMAT, "control.txt", &samples());
 }

@@ -96,6 +96,17 @@ fn every_message_round_trips() {
 }
 
 #[test]
+fn messages_match_the_golden_file() {
+    let encoded = |body| {
+        let mut bytes = Vec::new();
+        encode(&envelope(body), &mut bytes);
+        bytes
+    };
+    let samples: Vec<_> = bodies().into_iter().map(encoded).collect();
+    crate::golden::assert_matches(VERSION, "messages.txt", &samples);
+}
+
+#[test]
 fn every_truncation_and_every_flipped_bit_is_rejected() {
     for body in bodies() {
         let mut bytes = Vec::new();
