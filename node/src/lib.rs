@@ -53,7 +53,6 @@ mod error;
 mod group;
 #[doc(hidden)]
 pub mod memory;
-mod network;
 mod node;
 mod options;
 mod sync;
@@ -62,8 +61,8 @@ pub mod transport;
 
 pub use error::{Error, Result};
 pub use group::client::{Proposed, WRITE_LEN_MAX};
+pub use group::network::services::{REQUEST_LEN_MAX, RequestError, service};
 pub use group::{ClusterStatus, Group, GroupStatus, TICK};
-pub use network::services::{REQUEST_LEN_MAX, RequestError, service};
 pub use node::{Groups, Hosted, Node, PlannerOptions};
 pub use options::{GroupOptions, NodeOptions};
 pub use strandline_engine::{

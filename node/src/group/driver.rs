@@ -33,8 +33,8 @@ use tokio::sync::oneshot;
 
 use super::health::Health;
 use super::worker::{LINGER, Worker};
-use crate::network::Network;
-use crate::network::mailbox::{Mailbox, OWN_CLOCK, Query, Request, Responder};
+use crate::group::network::Network;
+use crate::group::network::mailbox::{Mailbox, OWN_CLOCK, Query, Request, Responder};
 use crate::sync::lock;
 use crate::transport::Frame;
 use crate::transport::link::PIECE_LEN;

@@ -13,6 +13,7 @@ mod driver;
 mod executor;
 mod health;
 mod local;
+pub(crate) mod network;
 mod replicated;
 mod worker;
 
@@ -34,7 +35,7 @@ use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
 use crate::group::client::Limits;
-use crate::network::control::Control;
+use crate::group::network::control::Control;
 use crate::{Error, GroupOptions, Result, clock};
 use local::Local;
 use replicated::Replicated;

@@ -12,8 +12,8 @@ use futures_timer::Delay;
 use strandline_engine::Db;
 use strandline_replication::ApplyTask;
 use strandline_replication::group::{
-    AdminCommand, Copies, Failure, GroupReplica, Input, LogId, ModeStatus, PeerMessage, Proposal,
-    Refusal, Waiter,
+    AdminCommand, Copies, Failure, GroupReplica, Input, LogId, ModeStatus, Proposal, Refusal,
+    Waiter,
 };
 use tokio::sync::oneshot;
 
@@ -21,12 +21,12 @@ use super::ClusterStatus;
 use super::driver::{Driver, Helpers, Runner, Site};
 use super::executor::ExecutorThread;
 use super::worker::{LINGER, Worker};
-use crate::network::Network;
-use crate::network::control::Control;
-use crate::network::mailbox::{Mailbox, OWN_CLOCK, Query, Request};
+use crate::group::network::Network;
+use crate::group::network::control::Control;
+use crate::group::network::mailbox::{Mailbox, OWN_CLOCK, Query, Request};
 use crate::sync::{lock, until};
+use crate::transport::Peers;
 use crate::transport::peers::PeerFault;
-use crate::transport::{Frame, Peers};
 use crate::{Error, GroupOptions, Result, clock};
 
 /// Two threads write the log, so that one group of records fills while another is being synced.
@@ -37,20 +37,6 @@ const PROPOSALS_PER_FLUSH: usize = 64;
 
 /// The least time that the leader is given to count the copies of an entry.
 const COPIES_TIMEOUT_MIN: Duration = Duration::from_millis(250);
-
-impl Request {
-    /// Whether the request can wait for the next round of an idle driver.
-    fn is_routine(&self) -> bool {
-        match self {
-            // Most changes of the map concern other groups.
-            Request::Step(Input::Map(_)) => true,
-            Request::Frame(_, Frame::Urgent(bytes)) => {
-                PeerMessage::decode(bytes.clone()).is_ok_and(|(_, message)| message.is_routine())
-            }
-            _ => false,
-        }
-    }
-}
 
 pub(super) struct Replicated {
     db: Db,

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Inner, Node};
-use crate::network::services::service;
+use crate::group::network::services::service;
 use crate::{Error, Group, Result};
 
 /// The pause between rounds while the map is changing.

@@ -12,7 +12,7 @@ use strandline_replication::group::{Failure, GroupId, LogId, NodeId, PeerMessage
 
 use super::{Inner, Node};
 use crate::Group;
-use crate::network::services::{REQUEST_TIMEOUT, RequestError, service};
+use crate::group::network::services::{REQUEST_TIMEOUT, RequestError, service};
 use crate::sync::until;
 
 /// How long a replica waits for the outcome. It is short enough for a remote caller to get it.

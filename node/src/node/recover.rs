@@ -9,7 +9,7 @@ use strandline_replication::group::{NodeId, Refusal};
 use tokio::sync::oneshot;
 
 use super::{Inner, Node};
-use crate::network::services::service;
+use crate::group::network::services::service;
 use crate::{Error, GroupId, RequestError, Result};
 
 /// How long a node that is starting delays its report until its replicas are open.

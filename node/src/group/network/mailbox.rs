@@ -3,13 +3,14 @@
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crossbeam::channel::Sender;
+use crossbeam::channel::{SendError, Sender};
 use strandline_replication::Status;
 use strandline_replication::group::{
-    AdminCommand, Copies, Input, LogId, ModeStatus, NodeId, NodeList, Refusal,
+    AdminCommand, Copies, Input, LogId, ModeStatus, NodeId, NodeList, PeerMessage, Refusal,
 };
 use tokio::sync::oneshot;
 
+use crate::group::driver::Runner;
 use crate::transport::Frame;
 
 /// The most bytes of received frames that wait for the replica. Further frames are dropped, and
@@ -50,7 +51,7 @@ pub(crate) enum Query {
 #[derive(Debug)]
 pub(crate) struct Mailbox {
     pub(crate) requests: Sender<Request>,
-    pub(crate) runner: Runner,
+    pub(in crate::group) runner: Runner,
     /// Whether a request that is not routine has been sent since the last tick.
     pub(crate) has_work: AtomicBool,
     /// The queued frames in bytes, and the number of queued queries.
@@ -111,5 +112,19 @@ impl Mailbox {
             return Err(Refusal::Overloaded);
         }
         self.try_send(Request::Query(query)).map_or(Ok(()), |_| Err(Refusal::Closed))
+    }
+}
+
+impl Request {
+    /// Whether the request can wait for the next round of an idle driver.
+    fn is_routine(&self) -> bool {
+        match self {
+            // Most changes of the map concern other groups.
+            Request::Step(Input::Map(_)) => true,
+            Request::Frame(_, Frame::Urgent(bytes)) => {
+                PeerMessage::decode(bytes.clone()).is_ok_and(|(_, message)| message.is_routine())
+            }
+            _ => false,
+        }
     }
 }

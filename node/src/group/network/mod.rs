@@ -24,9 +24,9 @@ use std::time::Duration;
 use strandline_replication::cluster::{ClusterMap, ControlInput, Controller};
 use strandline_replication::group::{GroupId, Input, NodeId, NodeList, PeerMessage};
 
-use crate::network::control::{Control, Unstarted};
-use crate::network::mailbox::Mailbox;
-use crate::network::services::{Exchange, Services};
+use crate::group::network::control::{Control, Unstarted};
+use crate::group::network::mailbox::Mailbox;
+use crate::group::network::services::{Exchange, Services};
 use crate::sync::{join, lock};
 use crate::transport::peers::{Direction, PeerEvent};
 use crate::transport::{Frame, Peers, Security};
