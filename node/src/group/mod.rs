@@ -60,7 +60,6 @@ struct Inner {
     kind: Kind,
 }
 
-#[expect(clippy::large_enum_variant, reason = "there is one value for each group")]
 enum Kind {
     Local(Arc<Local>),
     Replicated(Replicated),
