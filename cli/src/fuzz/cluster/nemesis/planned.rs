@@ -40,7 +40,7 @@ impl Nemesis<'_> {
                 return Ok(());
             }
 
-            let errors = self.errors_since(begin, fault, leaving)?;
+            let errors = self.errors_since(begin, leaving)?;
             self.events[index].planned_errors = Some(errors.len());
             match errors.first().filter(|_| self.stalls.count() == stalls) {
                 Some(first) => {
@@ -64,12 +64,7 @@ impl Nemesis<'_> {
     }
 
     /// Returns the operations that began after `begin` and failed.
-    fn errors_since(
-        &mut self,
-        begin: Duration,
-        fault: Fault,
-        leaving: Option<u64>,
-    ) -> Step<Vec<Operation>> {
+    fn errors_since(&mut self, begin: Duration, leaving: Option<u64>) -> Step<Vec<Operation>> {
         // Operations that are stuck have not failed yet.
         let now = self.history.now();
         let is_stuck = |it: &Operation| it.is_in_flight() && it.begin <= now;
@@ -81,8 +76,6 @@ impl Nemesis<'_> {
 
         let is_error = |operation: &&Operation| match operation.outcome {
             Outcome::Refused(_) | Outcome::Disconnected(_) => Some(operation.node) != leaving,
-            // A removed node gets no more entries, so it cannot learn the fate of its last writes.
-            Outcome::Unknown(_) if fault == Fault::Members => Some(operation.node) != leaving,
             ref outcome => outcome.error().is_some(),
         };
         Ok(self.history.operations()[first..].iter().filter(is_error).cloned().collect())
