@@ -16,8 +16,8 @@ use serde::Serialize;
 use strandline_wal::disk::{RealDisk, SyncMethod};
 use strandline_wal::{Lsn, Options, Tail, Wal};
 
-use crate::peers::logs::raft_engine::Indexed;
 use crate::random::Random;
+use crate::workloads::raft_engine::Indexed;
 use crate::{Error, Result};
 
 /// The number of records in each log.

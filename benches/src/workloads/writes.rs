@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use super::{store_dir, sync_file_system};
 use crate::measure::device::Counters;
 use crate::measure::rounds::{Contestant, Turn};
-use crate::measure::tally::{LATENCY_MAX_NS, Tally, f64_of, histogram};
+use crate::measure::tally::{LATENCY_MAX_NS, Tally, histogram};
 use crate::random::Random;
 use crate::{Error, Result};
 
@@ -348,7 +348,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let shape = Shape { threads: 3, value_len: 256, duration };
         let turn = drive(&store, shape, 0, dir.path()).unwrap().turn(256, String::new());
-        let written = f64_of(store.0.load(Ordering::Relaxed));
+        let written = crate::measure::tally::f64_of(store.0.load(Ordering::Relaxed));
         assert!(turn.ops_per_s * duration.as_secs_f64() <= written);
         assert!(turn.p99_us > 0.0);
     }
