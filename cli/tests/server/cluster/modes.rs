@@ -1,4 +1,4 @@
-//! The replication modes. `fuzz/processes/chain.py` tests a longer chain under load.
+//! The replication modes. `tests/system/processes/chain.py` tests a longer chain under load.
 
 use super::harness::{Cluster, node_list, strandline};
 

@@ -1,4 +1,4 @@
-//! Backups and imports through the command line. The scripts in `fuzz/processes` go further.
+//! Backups and imports through the command line. The scripts in `tests/system/processes` go further.
 
 use super::harness::{Server, strandline};
 use crate::common::directory::Directory;

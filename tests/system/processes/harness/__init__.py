@@ -310,7 +310,7 @@ def arguments(description, **more):
     """Parses --binary, --seed, --dir, and one option for each keyword argument."""
     parser = argparse.ArgumentParser(description=description)
     here = os.path.dirname(os.path.abspath(__file__))
-    binary = os.path.normpath(os.path.join(here, "..", "..", "..", "target", "release", "strandline"))
+    binary = os.path.normpath(os.path.join(here, "..", "..", "..", "..", "target", "release", "strandline"))
     parser.add_argument("--binary", default=binary)
     parser.add_argument("--seed", type=int, default=None, help="repeats a run's random choices")
     parser.add_argument("--dir", default=None, help="where to make the temporary directory")

@@ -29,7 +29,7 @@ import time
 
 from harness import Client, Server, ServerError, arguments, check_all, main, namespaces, value_of
 
-GUIDE = pathlib.Path(__file__).resolve().parents[2] / "docs/guides/scaling.md"
+GUIDE = pathlib.Path(__file__).resolve().parents[3] / "docs/guides/scaling.md"
 WAIT_MAX_S = 90
 PORT, FORWARD_PORT = 6379, 6380
 PASSWORD = "tide"

@@ -23,7 +23,7 @@ sys.path.insert(0, str(HERE.parent / "processes"))
 import harness
 from harness.nodes import Cluster
 
-DEPLOY = HERE.parent.parent / "deploy" / "monitoring"
+DEPLOY = HERE.parents[2] / "deploy" / "monitoring"
 WAIT_MAX_S = 60
 # The metrics in deploy/ that this cluster lacks, because it has no certificates, primary or backups.
 ABSENT = {"strandline_certificate_expiry_timestamp_seconds", "strandline_replicaof_link_up",

@@ -7,7 +7,7 @@
 #   ./replicaof.sh [--binary PATH]
 set -u
 
-binary=$(dirname "$0")/../../target/release/strandline
+binary=$(dirname "$0")/../../../target/release/strandline
 while [ $# -gt 0 ]; do
     case $1 in
         --binary) binary=$2; shift 2 ;;

@@ -12,7 +12,7 @@
 # script prints `skipped: ...` and exits with 77.
 set -u
 here=$(cd "$(dirname "$0")" && pwd)
-root=$(cd "$here/../.." && pwd)
+root=$(cd "$here/../../.." && pwd)
 expected=$here/redis_suite.expected
 work=$root/target/redis-suite
 binary=${BINARY:-$root/target/release/strandline}
