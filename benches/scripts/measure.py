@@ -1,8 +1,6 @@
 #!/usr/bin/env python3
 """Measures the server with real clients, and prints the results as one JSON object.
 
-  commands  redis-benchmark on one node, against Redis and Valkey with `appendfsync always`
-  jobs      BullMQ on one node, against Redis
   proxy     redis-benchmark through the proxy, against Twemproxy in front of the same leader
   handover  the longest write to a slot during each of its moves
   move      the p99 latency of writes during a slot move, relative to none
@@ -28,11 +26,6 @@ sys.path.insert(0, os.path.join(HERE, "..", "..", "tests", "system", "processes"
 import harness
 from backup import Load, Router, Run, address, fill, wait_for
 
-VALUE = "x" * 256
-COMMANDS = {
-    **{name: ["-t", name] for name in "set get incr hset lpush rpop sadd zadd zpopmin".split()},
-    "xadd": ["xadd", "stream", "*", "field", VALUE],
-}
 # The number of requests in one run, by the depth of the pipeline.
 REQUESTS = {1: 30_000, 16: 120_000}
 # The writes per second whose latency is measured.
@@ -57,13 +50,6 @@ def start_peer(run, port, *command):
     return port
 
 
-def start_redis(run, program):
-    port = harness.free_port()
-    os.mkdir(run.path(program))
-    return start_peer(run, port, program, "--port", port, "--bind", "127.0.0.1", "--dir", run.path(program),
-                      "--appendonly", "yes", "--appendfsync", "always", "--save", "")
-
-
 def start_proxy(node):
     """Restarts a node with a forward port, and returns that port."""
     port = harness.free_port()
@@ -76,22 +62,11 @@ def start_proxy(node):
 def benchmark(run, ports, names):
     def requests_per_second(port, depth, name):
         command = f"redis-benchmark -p {port} -c 64 -d 256 -r 200000 -n {REQUESTS[depth]} -P {depth} --csv"
-        output = subprocess.check_output(command.split() + COMMANDS[name], text=True, stderr=subprocess.DEVNULL)
+        output = subprocess.check_output([*command.split(), "-t", name], text=True, stderr=subprocess.DEVNULL)
         return float(output.splitlines()[-1].split('","')[1])
 
     return {f"{name}/{depth}": compare(run, ports, lambda port: requests_per_second(port, depth, name))
             for depth in REQUESTS for name in names}
-
-
-def commands(run):
-    peers = {name: start_redis(run, name) for name in ("redis-server", "valkey-server") if shutil.which(name)}
-    return benchmark(run, {"strandline": run.serve("node").port, **peers}, COMMANDS)
-
-
-def jobs(run):
-    ports = {"strandline": run.serve("node").port, "redis-server": start_redis(run, "redis-server")}
-    command = ["node", os.path.join(HERE, "jobs.js"), "5000"]
-    return compare(run, ports, lambda port: float(subprocess.check_output([*command, f"redis://127.0.0.1:{port}"])))
 
 
 def proxy(run):
@@ -167,7 +142,7 @@ def backup(run):
 
 def work(parsed, directory):
     results = {}
-    for scenario in (commands, jobs, proxy, handover, move, backup):
+    for scenario in (proxy, handover, move, backup):
         if scenario.__name__ in parsed.only.split(","):
             run = Run(parsed, os.path.join(directory, scenario.__name__))
             with contextlib.ExitStack() as run.peers:
@@ -177,5 +152,4 @@ def work(parsed, directory):
 
 
 if __name__ == "__main__":
-    harness.main(work, harness.arguments(__doc__, only="commands,jobs,proxy,handover,move,backup", rounds=5,
-                                         backup_dir=""))
+    harness.main(work, harness.arguments(__doc__, only="proxy,handover,move,backup", rounds=5, backup_dir=""))
