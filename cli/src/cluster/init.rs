@@ -99,16 +99,12 @@ pub(crate) struct PreparedNode {
 
 pub(super) fn init(args: &InitArgs) -> Result<bool> {
     let settings = Config::load(args.config.as_deref(), environment())?;
-    let nodes = match (&args.nodes, settings.get("cluster")) {
-        (Some(nodes), _) => nodes.clone(),
-        (None, "") => {
-            let reason = "name the nodes, as 1=HOST:PORT@PEERPORT,2=...,3=..., or a file that \
+    let Some(nodes) = args.nodes.clone().or(settings.cluster.clone()) else {
+        let reason = "name the nodes, as 1=HOST:PORT@PEERPORT,2=...,3=..., or a file that \
                 has them with --config";
-            return Err(Error::Usage { reason: reason.into() });
-        }
-        (None, nodes) => nodes.to_owned(),
+        return Err(Error::Usage { reason: reason.into() });
     };
-    let has_password = !settings.get("requirepass").is_empty() || settings.is_on("insecure");
+    let has_password = settings.requirepass.is_some() || settings.insecure;
     let prepared = prepare(ClusterSpec { dir: args.dir.clone(), nodes, settings, tls: args.tls })?;
     match args.json {
         true => outln!("{}", prepared.json()),
@@ -127,7 +123,8 @@ pub(crate) fn prepare(spec: ClusterSpec) -> Result<PreparedCluster> {
     let first = spec.nodes.split('=').next().and_then(|id| id.trim().parse().ok()).unwrap_or(0);
     let nodes = NodeList::parse(first, &spec.nodes).map_err(|error| usage(error.to_string()))?;
     let settings = &spec.settings;
-    if let Some(name) = NODE_FILE_SETTINGS.iter().find(|name| !settings.get(name).is_empty()) {
+    let mut given = settings.all().filter(|(_, value, _)| !value.is_empty());
+    if let Some((name, ..)) = given.find(|(name, ..)| NODE_FILE_SETTINGS.contains(name)) {
         return Err(usage(format!(
             "{name} differs between nodes: remove it and use --tls, or set it in each node's file"
         )));
@@ -147,7 +144,7 @@ pub(crate) fn prepare(spec: ClusterSpec) -> Result<PreparedCluster> {
     if spec.tls {
         certificates::make_in(&files.certificates(), &ids)?;
         shared.push(files.certificates().join("authority.pem"));
-    } else if !nodes.is_loopback() && settings.get("cluster-secret-file").is_empty() {
+    } else if !nodes.is_loopback() && settings.cluster_secret_file.is_none() {
         write(&files.secret(), &format!("{}\n", random_secret()?), 0o600)?;
         shared.push(files.secret());
     }
@@ -242,7 +239,7 @@ impl Files {
             for (name, file) in files {
                 set(name, &certificate(file).to_string_lossy());
             }
-        } else if !nodes.is_loopback() && spec.settings.get("cluster-secret-file").is_empty() {
+        } else if !nodes.is_loopback() && spec.settings.cluster_secret_file.is_none() {
             set("cluster-secret-file", &self.secret().to_string_lossy());
         }
         for (name, value, origin) in spec.settings.all() {
@@ -417,12 +414,11 @@ mod tests {
             let found = strandline_replication::identity(&disk, &prepared_node.dir).unwrap();
             assert_eq!(found, Some((prepared.cluster_id, NodeId(id))));
             let config = Config::load(Some(&prepared_node.config), std::iter::empty()).unwrap();
-            assert_eq!(config.number("node-id"), i64::try_from(id).unwrap());
-            assert_eq!(config.get("cluster-id"), prepared.cluster_id.to_string());
-            assert_eq!((config.get("port"), config.get("maxclients")), ("1", "77"));
-            let nodes = NodeList::parse(id, config.get("cluster")).unwrap();
+            assert_eq!((config.node_id, config.cluster_id), (id, prepared.cluster_id));
+            assert_eq!((config.port, config.maxclients), (1, 77));
+            let nodes = NodeList::parse(id, config.cluster.as_ref().unwrap()).unwrap();
             assert!(nodes.get(NodeId(3)).unwrap().is_witness);
-            strandline_node::Secret::load(Path::new(config.get("cluster-secret-file"))).unwrap();
+            strandline_node::Secret::load(config.cluster_secret_file.as_deref().unwrap()).unwrap();
         }
         let text = prepared.text(false, false);
         assert!(
@@ -482,10 +478,8 @@ mod tests {
         let prepared = prepare(ClusterSpec { tls: true, ..spec(temp.path(), NODES) }).unwrap();
         for node in &prepared.nodes {
             let config = Config::load(Some(&node.config), std::iter::empty()).unwrap();
-            let [certificate, key, authority] =
-                ["cluster-tls-cert", "cluster-tls-key", "cluster-tls-ca"]
-                    .map(|name| config.get(name));
-            let files = [certificate, key, authority].map(Path::new);
+            let files = [&config.cluster_tls_cert, &config.cluster_tls_key, &config.cluster_tls_ca];
+            let files = files.map(|file| file.as_deref().unwrap());
             strandline_node::transport::tls::Tls::load(files[0], files[1], files[2]).unwrap();
         }
     }

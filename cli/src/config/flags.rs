@@ -112,7 +112,7 @@ fn flag(setting: &Setting) -> Arg {
         Kind::Secret => flag.value_name("PASSWORD"),
         Kind::Address => flag.value_name("HOST:PORT"),
         Kind::Primary => flag.value_name("HOST PORT"),
-        Kind::Text | Kind::Mode | Kind::Events => flag.value_name("VALUE"),
+        Kind::Text | Kind::Mode | Kind::Events | Kind::RateLimits => flag.value_name("VALUE"),
     }
 }
 
@@ -131,7 +131,7 @@ pub(crate) fn join_values(arguments: Vec<OsString>) -> Vec<OsString> {
     while let Some(mut argument) = rest.next() {
         let name = argument.to_str().and_then(|flag| flag.strip_prefix("--"));
         let words_max = match name.and_then(config::find).map(|setting| setting.kind) {
-            Some(Kind::Text | Kind::Primary) => usize::MAX,
+            Some(Kind::Text | Kind::Primary | Kind::RateLimits) => usize::MAX,
             Some(_) => 1,
             None => 0,
         };

@@ -26,7 +26,7 @@ pub(super) fn run(settings: &SettingFlags) -> ExitCode {
         if service::should_detach(&config) {
             return service::detach();
         }
-        let has_log_file = config.path("logfile").is_some();
+        let has_log_file = config.logfile.is_some();
         let result = serve(settings, config);
         if let Err(error) = &result
             && has_log_file
@@ -41,7 +41,7 @@ pub(super) fn run(settings: &SettingFlags) -> ExitCode {
 fn serve(settings: &SettingFlags, config: Config) -> Result<()> {
     logging::init(&config).map_err(|source| Error::Path {
         operation: "open the log file",
-        path: config.get("logfile").into(),
+        path: config.logfile.clone().unwrap_or_default(),
         source,
     })?;
     #[cfg(feature = "canary")]
@@ -56,7 +56,7 @@ fn serve(settings: &SettingFlags, config: Config) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().build();
     let runtime = runtime.map_err(|source| Error::System { what: "an event loop", source })?;
     preflight::run(&config)?;
-    descriptors::raise(config.size("maxclients"));
+    descriptors::raise(config.maxclients);
 
     let mut node = start::start(config.clone())?;
     signals.attach(node.server());
@@ -78,7 +78,7 @@ fn serve(settings: &SettingFlags, config: Config) -> Result<()> {
 /// Prints one line per listening socket and notifies the service manager.
 fn announce_ready(config: &Config, node: &start::Node) {
     let addresses = node.addresses().into_iter().map(|address| address.to_string());
-    let socket = config.path("unixsocket").map(|path| path.display().to_string());
+    let socket = config.unixsocket.as_ref().map(|path| path.display().to_string());
     let mut output = std::io::stdout().lock();
     for address in addresses.chain(socket) {
         tracing::info!("accepting connections on {address}");

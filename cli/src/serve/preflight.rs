@@ -1,8 +1,8 @@
 //! Start-up checks for configurations that are valid but probably not what the operator intends.
 
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
 
+use strandline_engine::Durability;
 use strandline_server::config::{self, Config, Kind, Origin};
 
 use crate::error::{Error, Result};
@@ -14,7 +14,7 @@ pub(super) fn run(config: &Config) -> Result<()> {
     if !ignored.is_empty() {
         tracing::info!("these Redis settings have no effect here: {}", ignored.join(", "));
     }
-    if config.get("durability") == "memory" {
+    if config.durability == Durability::Memory {
         tracing::warn!(
             "durability is memory: a crash of the process or the machine loses acknowledged writes"
         );
@@ -30,12 +30,9 @@ pub(super) fn run(config: &Config) -> Result<()> {
 
 /// Looks for the dump or append-only file that Redis would load from the data directory.
 fn check_redis_files(config: &Config) -> Result<()> {
-    let dir = Path::new(config.get("dir"));
-    let names = ["dbfilename", "appendfilename", "appenddirname"].map(|name| config.get(name));
-    let paths = names.into_iter().filter(|name| !name.is_empty()).map(|name| dir.join(name));
-    let found: Vec<PathBuf> = paths.filter(|path| path.exists()).collect();
-    let Some(path) = found.first().map(|path| path.display()) else { return Ok(()) };
-    if strandline_engine::group_dir(dir).exists() {
+    let Some(found) = config.redis_files().find(|path| path.exists()) else { return Ok(()) };
+    let path = found.display();
+    if strandline_engine::group_dir(&config.dir).exists() {
         tracing::warn!(
             "{path} is a Redis data file; it is neither loaded nor updated: see `strandline import` \
              and `strandline backup`"
@@ -50,12 +47,13 @@ fn check_redis_files(config: &Config) -> Result<()> {
 }
 
 fn warn_about_readable_passwords(config: &Config) {
-    for setting in config::settings().filter(|setting| matches!(setting.kind, Kind::Secret)) {
-        if let Origin::File { path, .. } = config.origin(setting.name)
-            && !config.get(setting.name).is_empty()
+    for (name, value, origin) in config.all() {
+        if let Origin::File { path, .. } = origin
+            && config::find(name).is_some_and(|setting| matches!(setting.kind, Kind::Secret))
+            && !value.is_empty()
             && path.metadata().is_ok_and(|file| file.permissions().mode() & 0o004 != 0)
         {
-            let (path, name) = (path.display(), setting.name);
+            let path = path.display();
             tracing::warn!("{path} contains {name} and is readable by all users: chmod o-r it");
         }
     }

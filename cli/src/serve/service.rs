@@ -43,7 +43,7 @@ pub(super) fn notify(state: &str) {
 pub(super) fn should_detach(config: &Config) -> bool {
     let is_set = |name| std::env::var_os(name).is_some();
     let is_supervised = is_set(NOTIFY_SOCKET) || std::process::id() == 1;
-    config.is_on("daemonize") && !is_set(DETACHED) && !is_supervised
+    config.daemonize && !is_set(DETACHED) && !is_supervised
 }
 
 /// Starts the background copy, relays its ready lines, and returns the exit code for this process.
@@ -88,8 +88,8 @@ impl RuntimeFiles {
     /// Writes the PID file. Call this after the store is locked, so that a second server that fails
     /// to start leaves the first one's files alone.
     pub(super) fn create(config: &Config) -> Self {
-        let mut paths: Vec<_> = config.path("unixsocket").map(PathBuf::from).into_iter().collect();
-        if let Some(path) = config.path("pidfile") {
+        let mut paths: Vec<_> = config.unixsocket.iter().cloned().collect();
+        if let Some(path) = &config.pidfile {
             match write_pid(path) {
                 Ok(()) => paths.push(path.to_owned()),
                 // As in Redis, this is not fatal. A stock redis.conf puts the PID file in a

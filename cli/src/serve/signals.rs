@@ -94,7 +94,7 @@ impl SignalHandler {
         }
         let Some(server) = self.server().and_then(|server| server.upgrade()) else { return };
         let level_reloaded = self.settings.load().and_then(|config| {
-            server.change_config(&[("loglevel".into(), config.get("loglevel").into())])
+            server.change_config(&[("loglevel".into(), config.loglevel.word().into())])
         });
         if let Err(error) = level_reloaded {
             tracing::warn!("cannot reload the log level: {error}");

@@ -14,7 +14,6 @@ pub(crate) mod job;
 pub mod restore;
 mod schedule;
 
-use std::path::Path;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -82,7 +81,7 @@ pub(crate) fn serve(server: &Arc<Server>, node: &Node) {
 }
 
 pub(crate) fn configured_url(server: &Server) -> Option<String> {
-    Some(server.config().get("backup-to").to_owned()).filter(|url| !url.is_empty())
+    server.config().backup_to.clone()
 }
 
 /// Returns all groups of the cluster, or the one of a standalone server.
@@ -107,9 +106,9 @@ fn candidates(node: &Node, group: GroupId) -> Vec<NodeId> {
 fn open_archiver(server: &Server, group: GroupId, url: &str) -> backup::Result<Archiver> {
     let absent = || Error::Unavailable(format!("this node has no replica of group {group}"));
     let store = server.store(group).ok_or_else(absent)?;
-    let dir = server.config().get("dir").to_owned();
+    let dir = server.config().dir.clone();
     let node = server.node();
-    backup::archiver(node, store.group(), Path::new(&dir), PROGRAM, &Target::open(url)?)
+    backup::archiver(node, store.group(), &dir, PROGRAM, &Target::open(url)?)
 }
 
 /// Takes a backup. If `url` is the configured target, also reports it and applies the retention.
@@ -125,7 +124,7 @@ fn back_up(
         let (group, name) = (archive.group().0, created.backup.name());
         server.events.emit(Event::BackupCompleted { group, name });
         publish(server, archiver, url, None);
-        let keep = server.config().size("backup-keep");
+        let keep = server.config().backup_keep;
         match archive.prune(keep, false, &Progress::default()) {
             // The next backup prunes again.
             Ok(_) | Err(Error::Busy { .. }) => {}

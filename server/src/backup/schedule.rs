@@ -81,7 +81,7 @@ fn check_overdue(server: &Server, group: GroupId, started_ms: u64) {
     let last_ms = lock(&server.backups.groups).get(&group).map_or(0, |it| it.last_backup_ms);
     let age = |since_ms| Duration::from_millis(clock::now_ms().saturating_sub(since_ms));
     let since_ms = if last_ms == 0 { started_ms } else { last_ms };
-    let limit = server.config().duration("backup-every") * 3 / 2 + OVERDUE_GRACE;
+    let limit = server.config().backup_every * 3 / 2 + OVERDUE_GRACE;
     if age(since_ms) > limit && age(started_ms) > OVERDUE_GRACE {
         server.events.emit(Event::BackupOverdue { group: group.0, age_s: age(since_ms).as_secs() });
     }
@@ -131,7 +131,7 @@ impl Schedule {
             Some(archiver) => archiver,
             none => none.insert(open_archiver(&self.server, self.group, &self.url)?),
         };
-        let every = self.server.config().duration("backup-every");
+        let every = self.server.config().backup_every;
         let is_backup_due = |archiver: &Archiver| {
             let age_ms =
                 archiver.times_ms().map(|(at_ms, _)| clock::now_ms().saturating_sub(at_ms));

@@ -1,5 +1,7 @@
 //! Loads the secret and the certificates with which the nodes authenticate each other.
 
+use std::path::Path;
+
 use strandline_node::NodeOptions;
 
 use crate::config::Config;
@@ -30,28 +32,29 @@ pub(crate) fn check(config: &Config) -> Result<()> {
 }
 
 /// Returns the certificate, its key and the authority, if TLS between the nodes is configured.
-fn tls_files(config: &Config) -> Result<Option<[&str; 3]>> {
-    let files = TLS_SETTINGS.map(|name| config.get(name));
-    if files == [""; 3] {
+fn tls_files(config: &Config) -> Result<Option<[&Path; 3]>> {
+    let files = [&config.cluster_tls_cert, &config.cluster_tls_key, &config.cluster_tls_ca];
+    let files = files.map(Option::as_deref);
+    if files == [None; 3] {
         return Ok(None);
     }
 
-    if let Some(missing) = TLS_SETTINGS.iter().find(|name| config.get(name).is_empty()) {
+    let [Some(certificate), Some(key), Some(authority)] = files else {
+        let missing = TLS_SETTINGS[files.iter().take_while(|file| file.is_some()).count()];
         return Err(Error::Tls(format!(
             "TLS between the nodes needs a certificate, its key and the authority: set --{missing} \
              too; `strandline cluster certificates` creates all three"
         )));
-    }
+    };
     if cfg!(not(feature = "tls")) {
         let reason = "this program was built without TLS: use --cluster-secret-file";
         return Err(Error::Tls(reason.into()));
     }
-    Ok(Some(files))
+    Ok(Some([certificate, key, authority]))
 }
 
 #[cfg(feature = "tls")]
-fn load_tls(files: [&str; 3]) -> Result<strandline_node::Tls> {
-    let [certificate, key, authority] = files.map(std::path::Path::new);
+fn load_tls([certificate, key, authority]: [&Path; 3]) -> Result<strandline_node::Tls> {
     let tls = strandline_node::Tls::load(certificate, key, authority);
     tls.map_err(|error| Error::Tls(error.to_string()))
 }

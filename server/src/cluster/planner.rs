@@ -10,10 +10,10 @@ use crate::state::Server;
 
 /// Returns the planner's settings.
 pub(crate) fn options(config: &Config) -> PlannerOptions {
-    let wait_ms = u64::try_from(config.number("rebuild-after-ms")).unwrap_or(0);
+    let wait_ms = config.rebuild_after_ms;
     PlannerOptions {
-        zone: config.get("zone").to_owned(),
-        groups_per_node: config.size("groups-per-node"),
+        zone: config.zone.clone(),
+        groups_per_node: config.groups_per_node,
         rebuild_after: (wait_ms > 0).then(|| Duration::from_millis(wait_ms)),
     }
 }

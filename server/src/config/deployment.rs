@@ -16,9 +16,9 @@ pub enum Deployment {
 impl Config {
     /// Returns the kind of deployment that the settings describe.
     pub fn deployment(&self) -> Deployment {
-        if !self.get("cluster").is_empty() {
+        if self.cluster.is_some() {
             Deployment::Listed
-        } else if self.is_on("cluster-enabled") {
+        } else if self.cluster_enabled {
             Deployment::Meeting
         } else {
             Deployment::Standalone

@@ -13,7 +13,7 @@ use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::{Registry, fmt, reload};
 
-use crate::config::Config;
+use crate::config::{Config, LogFormat, LogLevel};
 
 static LEVEL: OnceLock<reload::Handle<LevelFilter, Registry>> = OnceLock::new();
 static FILE: Mutex<Option<(PathBuf, File)>> = Mutex::new(None);
@@ -24,14 +24,14 @@ static FILE: Mutex<Option<(PathBuf, File)>> = Mutex::new(None);
 ///
 /// Fails if the log file cannot be opened or a subscriber is already installed.
 pub fn init(config: &Config) -> io::Result<()> {
-    if let Some(path) = config.path("logfile") {
+    if let Some(path) = &config.logfile {
         *FILE.lock().unwrap_or_else(PoisonError::into_inner) = Some((path.into(), open(path)?));
     }
     // A failure to write a message, for example on a full disk, must not panic the calling thread.
     let output = fmt::layer().with_writer(|| Output).with_target(false).log_internal_errors(false);
-    let output = match config.get("log-format") {
-        "json" => output.json().flatten_event(true).boxed(),
-        _ => output.boxed(),
+    let output = match config.log_format {
+        LogFormat::Json => output.json().flatten_event(true).boxed(),
+        LogFormat::Text | LogFormat::Legacy => output.boxed(),
     };
     let (filter, handle) = reload::Layer::new(level(config));
     LEVEL.get_or_init(|| handle);
@@ -64,12 +64,12 @@ fn open(path: &Path) -> io::Result<File> {
 }
 
 fn level(config: &Config) -> LevelFilter {
-    match config.get("loglevel") {
-        "debug" => LevelFilter::TRACE,
-        "verbose" => LevelFilter::DEBUG,
-        "warning" => LevelFilter::WARN,
-        "nothing" => LevelFilter::OFF,
-        _ => LevelFilter::INFO,
+    match config.loglevel {
+        LogLevel::Debug => LevelFilter::TRACE,
+        LogLevel::Verbose => LevelFilter::DEBUG,
+        LogLevel::Warning => LevelFilter::WARN,
+        LogLevel::Nothing => LevelFilter::OFF,
+        LogLevel::Notice => LevelFilter::INFO,
     }
 }
 

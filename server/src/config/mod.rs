@@ -4,6 +4,9 @@
 //! `CONFIG SET`. Each value is stored as normalized text together with its [`Origin`], so an error
 //! can name the line, variable or flag to fix. An unknown name is an error, because a typo must not
 //! silently select a default.
+//!
+//! Other code never looks a setting up by name. It reads the typed fields of [`Values`], such as
+//! `config.tls_port`, which are parsed from the text whenever that changes.
 
 mod deployment;
 mod file;
@@ -15,11 +18,13 @@ mod shell;
 mod target;
 #[cfg(test)]
 mod tests;
+mod typed;
 mod users;
 mod value;
 
 use std::collections::HashMap;
 use std::fmt;
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
 
 use strandline_client::{Tls, TlsError, TlsFiles};
@@ -28,9 +33,13 @@ use strandline_node::Secret;
 
 pub use deployment::Deployment;
 pub use output_limits::{OutputLimit, OutputLimits};
-pub use settings::{Effect, SECTIONS, Section, Setting, settings};
+pub use settings::{Effect, SECTIONS, Section, Setting, Values, settings};
 pub use shell::quoted;
 pub use target::Target;
+pub use typed::{
+    AuthClients, ClusterRole, Compression, DebugAccess, LogFormat, LogLevel, Notified, Permissions,
+    Rates, Share,
+};
 pub(crate) use value::is_in_host;
 pub use value::{Kind, split_address};
 
@@ -192,15 +201,21 @@ pub fn is_setting(name: &str) -> bool {
     find(name).is_some()
 }
 
-/// The values of all settings.
-///
-/// The getters panic on a name that is not in the table or has another type, which is a bug in the
-/// caller.
+/// All settings. It dereferences to their [`Values`].
 #[derive(Clone)]
 pub struct Config {
-    values: HashMap<&'static str, (String, Origin)>,
+    texts: HashMap<&'static str, (String, Origin)>,
+    values: Values,
     definitions: users::Definitions,
     include_depth: usize,
+}
+
+impl Deref for Config {
+    type Target = Values;
+
+    fn deref(&self) -> &Values {
+        &self.values
+    }
 }
 
 impl fmt::Debug for Config {
@@ -213,8 +228,10 @@ impl fmt::Debug for Config {
 impl Default for Config {
     fn default() -> Self {
         let default = |setting: &Setting| (setting.name, (setting.default.into(), Origin::Default));
+        let texts: HashMap<_, (String, Origin)> = settings().map(default).collect();
         Self {
-            values: settings().map(default).collect(),
+            values: Values::parse(|name| &texts[name].0),
+            texts,
             definitions: Default::default(),
             include_depth: 0,
         }
@@ -294,22 +311,24 @@ impl Config {
             ("rename-command", text) => return self.definitions.add_rename(text).map_err(invalid),
             ("client-output-buffer-limit", text) => {
                 let expected = "it must be normal, replica or pubsub, two sizes and seconds";
-                let limits =
-                    self.output_limits().with(text).ok_or_else(|| invalid(expected.into()))?;
-                self.values.insert(setting.name, (limits.to_string(), origin));
+                let limits = self
+                    .client_output_buffer_limit
+                    .with(text)
+                    .ok_or_else(|| invalid(expected.into()))?;
+                self.store(setting, limits.to_string(), origin);
                 return Ok(());
             }
             ("proto-max-bulk-len", text) => {
                 let len = text.parse().ok().filter(|len| *len >= BULK_LEN_MIN);
                 let len: usize = len.ok_or_else(|| invalid("it must be at least 1mb".into()))?;
                 // Existing files have Redis's 512 MiB. `CONFIG GET` shows the limit that applies.
-                self.values.insert(setting.name, (len.min(VALUE_LEN_MAX).to_string(), origin));
+                self.store(setting, len.min(VALUE_LEN_MAX).to_string(), origin);
                 return Ok(());
             }
             ("tls-protocols", text) => {
                 let expected = "it must be versions of TLS, and include TLSv1.2 or TLSv1.3";
                 let offered = offered_tls_versions(text).ok_or_else(|| invalid(expected.into()))?;
-                self.values.insert(setting.name, (offered, origin));
+                self.store(setting, offered, origin);
                 return Ok(());
             }
             ("replica-announce-ip", host) if host.len() > 253 || !host.chars().all(is_in_host) => {
@@ -328,8 +347,13 @@ impl Config {
             ("appendfsync", "always") => self.set("durability", "disk", origin.clone())?,
             _ => {}
         }
-        self.values.insert(setting.name, (value, origin));
+        self.store(setting, value, origin);
         Ok(())
+    }
+
+    fn store(&mut self, setting: &Setting, text: String, origin: Origin) {
+        self.texts.insert(setting.name, (text, origin));
+        self.values = Values::parse(|name| &self.texts[name].0);
     }
 
     fn include(&mut self, path: &Path) -> Result<()> {
@@ -377,9 +401,7 @@ impl Config {
             }
         }
 
-        if deployment == Deployment::Meeting
-            && is_changed("cluster-tls-cert")
-            && self.number("node-id") == 0
+        if deployment == Deployment::Meeting && is_changed("cluster-tls-cert") && self.node_id == 0
         {
             let reason = "set node-id too, to the id that the certificate names";
             return Err(self.invalid("cluster-tls-cert", reason));
@@ -389,16 +411,14 @@ impl Config {
         }
         // A restarted node does not vote for one minimal election timeout. That must cover the
         // lease of any leader.
-        if self.is_on("leases") && is_changed("election-ms") {
+        if self.leases && is_changed("election-ms") {
             return Err(self.invalid("election-ms", "it must be 150, or leases no"));
         }
-        if (1..BUDGET_MIN).contains(&self.bytes("maxmemory")) {
+        if (1..BUDGET_MIN).contains(&self.maxmemory) {
             return Err(self.invalid("maxmemory", "it must be 0 or at least 16mb"));
         }
-        self.rate_limits("user-rate-limits")?;
-        self.rate_limits("database-rate-limits")?;
         let share_max = self.memory_budget() / 2;
-        if self.bytes("cache-bytes") > share_max {
+        if self.bytes_of(self.cache_bytes) as u64 > share_max {
             let reason =
                 format!("it exceeds half of the budget, {share_max} bytes: raise maxmemory");
             return Err(self.invalid("cache-bytes", reason));
@@ -408,23 +428,28 @@ impl Config {
 
     /// Returns whether clients reach this node over TCP only with TLS.
     pub fn is_tls_only(&self) -> bool {
-        self.number("port") == 0 && self.number("tls-port") != 0
+        self.port == 0 && self.tls_port != 0
     }
 
     /// Reads the files with which this node connects to another server's TLS port. It is called for
     /// each connection, so that renewed certificates are used.
     pub(crate) fn outgoing_tls(&self) -> std::result::Result<Tls, TlsError> {
         Tls::load(TlsFiles {
-            authorities: self.path("tls-ca-cert-file"),
-            certificate: self.path("tls-cert-file"),
-            key: self.path("tls-key-file"),
+            authorities: self.tls_ca_cert_file.as_deref(),
+            certificate: self.tls_cert_file.as_deref(),
+            key: self.tls_key_file.as_deref(),
         })
+    }
+
+    /// Returns whether the nodes authenticate each other, with a secret or with certificates.
+    pub(crate) fn authenticates_peers(&self) -> bool {
+        self.cluster_secret_file.is_some() || self.cluster_tls_cert.is_some()
     }
 
     /// Reads the secret with which the nodes authenticate each other, if there is one.
     pub(crate) fn cluster_secret(&self) -> strandline_node::Result<Option<Secret>> {
-        let load = |name| self.path(name).map(Secret::load).transpose();
-        Ok(match (load("cluster-secret-file")?, load("cluster-other-secret-file")?) {
+        let load = |path: &Option<PathBuf>| path.as_deref().map(Secret::load).transpose();
+        Ok(match (load(&self.cluster_secret_file)?, load(&self.cluster_other_secret_file)?) {
             (Some(secret), Some(other)) => Some(secret.also_accepting(other)),
             (secret, _) => secret,
         })
@@ -434,67 +459,36 @@ impl Config {
     pub fn invalid(&self, name: &str, reason: impl Into<String>) -> ConfigError {
         let setting = find(name).expect("the setting is in the table");
         let value = if matches!(setting.kind, Kind::Secret) { "" } else { self.get(name) };
-        let (value, origin) = (value.to_owned(), self.origin(name).clone());
+        let (value, origin) = (value.to_owned(), self.texts[name].1.clone());
         ConfigError::Invalid { name: setting.name, value, expected: reason.into(), origin }
     }
 
-    /// Returns a value as text.
-    pub fn get(&self, name: &str) -> &str {
-        &self.values[name].0
+    fn get(&self, name: &str) -> &str {
+        &self.texts[name].0
     }
 
-    /// Returns the source of a value.
-    pub fn origin(&self, name: &str) -> &Origin {
-        &self.values[name].1
-    }
-
-    /// Returns a path, or `None` if the setting is empty.
-    pub fn path(&self, name: &str) -> Option<&Path> {
-        Some(self.get(name)).filter(|path| !path.is_empty()).map(Path::new)
-    }
-
-    /// Returns an integer.
-    pub fn number(&self, name: &str) -> i64 {
-        self.get(name).parse().expect("numbers are normalized")
-    }
-
-    /// Returns a size in bytes. A percentage is taken of the [memory budget](Self::memory_budget).
-    pub fn bytes(&self, name: &str) -> u64 {
-        match self.get(name).strip_suffix('%').map(str::parse::<u64>) {
-            None => u64::try_from(self.number(name)).unwrap_or(0),
-            Some(percent) => self.memory_budget() / 100 * percent.expect("it is normalized"),
-        }
-    }
-
-    /// Returns a count or a size. A negative value becomes zero.
-    pub fn size(&self, name: &str) -> usize {
-        usize::try_from(self.bytes(name)).unwrap_or(usize::MAX)
-    }
-
-    /// Returns whether a setting that takes `yes` or `no` is `yes`.
-    pub fn is_on(&self, name: &str) -> bool {
-        self.get(name) == "yes"
+    /// Returns the size of a part of the [memory budget](Self::memory_budget).
+    pub fn bytes_of(&self, share: Share) -> usize {
+        let bytes = match share {
+            Share::Bytes(bytes) => bytes,
+            Share::Percent(percent) => self.memory_budget() / 100 * percent,
+        };
+        usize::try_from(bytes).unwrap_or(usize::MAX)
     }
 
     /// The replication mode with which a new cluster starts.
     pub fn mode(&self) -> strandline_node::Mode {
         strandline_node::Mode {
-            route: self.get("route").parse().unwrap_or_default(),
-            commit: self.get("commit").parse().unwrap_or_default(),
-            min_in_sync: u8::try_from(self.number("min-in-sync")).unwrap_or(u8::MAX),
+            route: self.route,
+            commit: self.commit,
+            min_in_sync: self.min_in_sync,
         }
     }
 
-    /// Returns the setting `client-output-buffer-limit`.
-    pub fn output_limits(&self) -> OutputLimits {
-        OutputLimits::default()
-            .with(self.get("client-output-buffer-limit"))
-            .expect("it is normalized")
-    }
-
-    /// Returns a setting that is an interval.
-    pub fn duration(&self, name: &str) -> std::time::Duration {
-        value::parse_interval(self.get(name)).expect("the setting is a valid interval")
+    /// Returns the paths from which Redis would load its data with these settings.
+    pub fn redis_files(&self) -> impl Iterator<Item = PathBuf> {
+        let names = ["dbfilename", "appendfilename", "appenddirname"].map(|name| self.get(name));
+        names.into_iter().filter(|name| !name.is_empty()).map(|name| self.dir.join(name))
     }
 
     /// Returns the node-wide memory budget in bytes: `maxmemory`, or its default.
@@ -508,7 +502,7 @@ impl Config {
             Some(limit) => limit / 2,
             None => (memory::total().unwrap_or(u64::MAX) / 4).min(UNLIMITED_BUDGET_MAX),
         };
-        match self.bytes("maxmemory") {
+        match self.maxmemory {
             0 => default().max(BUDGET_MIN),
             bytes => bytes,
         }
@@ -518,10 +512,10 @@ impl Config {
     /// WAL buffers. It is at least a quarter, because the buffer limits are rarely reached and may
     /// be set high.
     pub fn engine_memory(&self) -> usize {
-        let budget = self.memory_budget();
-        let others = ["cache-bytes", "maxmemory-clients", "in-flight-bytes-max"];
-        let left = others.iter().fold(budget, |left, name| left.saturating_sub(self.bytes(name)));
-        usize::try_from(left.max(budget / 4)).unwrap_or(usize::MAX)
+        let budget = usize::try_from(self.memory_budget()).unwrap_or(usize::MAX);
+        let others = [self.cache_bytes, self.maxmemory_clients, self.in_flight_bytes_max];
+        let sizes = others.into_iter().map(|share| self.bytes_of(share));
+        sizes.fold(budget, usize::saturating_sub).max(budget / 4)
     }
 
     /// Returns the name, value and origin of every setting, in table order.
@@ -536,7 +530,7 @@ impl Config {
                 ("appendfsync", _) => "everysec",
                 (name, _) => self.get(name),
             };
-            (setting.name, value.to_owned(), self.origin(setting.name))
+            (setting.name, value.to_owned(), &self.texts[setting.name].1)
         })
     }
 
@@ -544,7 +538,7 @@ impl Config {
     pub fn without_effect(&self) -> Vec<&'static str> {
         let accepted = settings().filter(|setting| setting.effect == Effect::None);
         let names = accepted.map(|setting| setting.name);
-        names.filter(|name| *self.origin(name) != Origin::Default).collect()
+        names.filter(|name| self.texts[name].1 != Origin::Default).collect()
     }
 }
 

@@ -2,24 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use super::{Config, ConfigError, Kind};
+use super::{Kind, Rates};
 
-/// The commands and the bytes per second, by name. A rate of 0 means no limit.
-type Rates = BTreeMap<String, [u64; 2]>;
-
-impl Config {
-    /// Returns the limits in the setting `name`.
-    ///
-    /// # Errors
-    ///
-    /// If an entry is not `NAME=COMMANDS` or `NAME=COMMANDS/BYTES`, or a name appears twice.
-    pub(crate) fn rate_limits(&self, name: &'static str) -> Result<Rates, ConfigError> {
-        let reason = "expected NAME=COMMANDS[/BYTES] once for each name, as in 'app=1000/5mb'";
-        parse(self.get(name)).ok_or_else(|| self.invalid(name, reason))
-    }
-}
-
-fn parse(text: &str) -> Option<Rates> {
+/// Returns `None` unless each entry is `NAME=COMMANDS[/BYTES]` with a name of its own.
+pub(super) fn parse(text: &str) -> Option<Rates> {
     let mut limits = BTreeMap::new();
     for entry in text.split_whitespace() {
         let (name, rates) = entry.rsplit_once('=').filter(|(name, _)| !name.is_empty())?;

@@ -1,10 +1,23 @@
 //! The table of settings.
 //!
 //! This table is the only definition of a setting. The configuration files, the environment
-//! variables, the flags, `CONFIG`, `--help` and `docs/reference/configuration.md` all derive from
-//! it. A setting has Redis's name if Redis has one with the same meaning.
+//! variables, the flags, `CONFIG`, `--help`, `docs/reference/configuration.md` and the fields of
+//! [`Values`] all derive from it. A setting has Redis's name if Redis has one with the same meaning.
 
+use std::path::PathBuf;
+use std::time::Duration;
+
+use strandline_engine::Durability;
+use strandline_node::{CommitRule, Route};
+use strandline_redis::session::NotifyFlags;
+use strandline_wal::disk::SyncMethod;
+
+use super::OutputLimits;
 use super::deployment::Scope;
+use super::typed::{
+    AuthClients, ClusterRole, Compression, DebugAccess, FromText, LogFormat, LogLevel, Notified,
+    Permissions, Rates, Share,
+};
 use super::value::Kind::{
     self, Address, Bytes, BytesOrPercent, Choice, Events, Mode, Number, Path, Primary, Secret,
     Switch, Text,
@@ -89,271 +102,332 @@ const HOUR_MS: i64 = 3_600_000;
 const SYNC_METHODS: Kind =
     Choice(&["auto", "io_uring", "pwritev2", "direct-fdatasync", "buffered-fdatasync", "fsync"]);
 
-/// All settings, by section.
-pub static SECTIONS: &[Section] = &[
-    Section { title: "Process", settings: PROCESS },
-    Section { title: "Connections", settings: CONNECTIONS },
-    Section { title: "Security", settings: SECURITY },
-    Section { title: "Storage", settings: STORAGE },
-    Section { title: "Memory", settings: MEMORY },
-    Section { title: "Overload", settings: OVERLOAD },
-    Section { title: "Monitoring", settings: MONITORING },
-    Section { title: "REPLICAOF", settings: REPLICAOF },
-    Section { title: "Cluster", settings: CLUSTER },
-    Section { title: "Sharding", settings: SHARDING },
-    Section { title: "Backups", settings: BACKUPS },
-    Section { title: "Unsupported Redis settings", settings: UNSUPPORTED },
-    Section { title: "Redis settings without effect", settings: NO_EFFECT },
-];
+/// Defines [`SECTIONS`] and [`Values`] from the same rows. A row ends with the field that holds its
+/// value, unless it is a directive such as `include`.
+macro_rules! table {
+    ($($title:literal: $($row:expr $(=> $field:ident: $type:ty)?),+;)+) => {
+        /// All settings, by section.
+        pub static SECTIONS: &[Section] = &[
+            $(Section { title: $title, settings: &[$($row),+] },)+
+            Section { title: "Unsupported Redis settings", settings: UNSUPPORTED },
+            Section { title: "Redis settings without effect", settings: NO_EFFECT },
+        ];
+
+        /// The parsed value of each setting, in a field of the same name. An `Option` is `None` if
+        /// the setting is empty. It has no `Debug`, because some values are passwords.
+        #[derive(Clone)]
+        pub struct Values {
+            $($($(#[doc = concat!("`", stringify!($field), "`")] pub $field: $type,)?)+)+
+        }
+
+        impl Values {
+            /// Converts the normal forms, which `text` returns by the name of the setting.
+            pub(super) fn parse<'a>(text: impl Fn(&str) -> &'a str) -> Values {
+                Values {
+                    $($($($field: {
+                        debug_assert_eq!($row.name.replace('-', "_"), stringify!($field));
+                        FromText::from_text(text($row.name)).expect("the kind fits the type")
+                    },)?)+)+
+                }
+            }
+        }
+    };
+}
 
 /// Returns all settings.
 pub fn settings() -> impl Iterator<Item = &'static Setting> {
     SECTIONS.iter().flat_map(|section| section.settings)
 }
 
-#[rustfmt::skip]
-const PROCESS: &[Setting] = &[
+table! {
+    "Process":
     startup("include", Path, "",
         "Reads another configuration file at this point. Can be repeated."),
     startup("daemonize", Switch, "no",
-        "Runs in the background. The command returns once the server is ready."),
-    startup("pidfile", Path, "", "File that holds the process ID while the server runs."),
+        "Runs in the background. The command returns once the server is ready.") => daemonize: bool,
+    startup("pidfile", Path, "", "File that holds the process ID while the server runs.")
+        => pidfile: Option<PathBuf>,
     startup("logfile", Path, "",
-        "File for log messages, instead of standard error. SIGHUP reopens it."),
-    live("loglevel", Choice(&["debug", "verbose", "notice", "warning", "nothing"]), "notice",
-        "Lowest severity that is logged. SIGHUP reloads it."),
-    startup("log-format", Choice(&["text", "legacy", "json"]), "text",
-        "Format of log messages. `legacy` is Valkey's name for `text`."),
-];
+        "File for log messages, instead of standard error. SIGHUP reopens it.")
+        => logfile: Option<PathBuf>,
+    live("loglevel", Choice(LogLevel::WORDS), "notice",
+        "Lowest severity that is logged. SIGHUP reloads it.") => loglevel: LogLevel,
+    startup("log-format", Choice(LogFormat::WORDS), "text",
+        "Format of log messages. `legacy` is Valkey's name for `text`.") => log_format: LogFormat;
 
-#[rustfmt::skip]
-const CONNECTIONS: &[Setting] = &[
+    "Connections":
     startup("listen", Address, "", "Sets `bind` and `port` together."),
     startup("bind", Text, "127.0.0.1",
-        "Hosts to listen on. `*` and `::*` are wildcards, and a leading `-` makes one optional."),
+        "Hosts to listen on. `*` and `::*` are wildcards, and a leading `-` makes one optional.")
+        => bind: String,
     startup("port", PORT, "6379",
         "Port without TLS. 0 disables it if `tls-port` or `unixsocket` is set, and otherwise \
-         picks a free port."),
-    startup("unixsocket", Path, "", "Path of a Unix socket to listen on."),
-    startup("unixsocketperm", Mode, "700", "Permissions of the Unix socket."),
-    startup("io-threads", Number(0, 128), "0", "Connection threads. 0 uses half of the cores."),
-    live("maxclients", Number(1, 1_000_000), "10000", "Maximum number of connections."),
-    live("timeout", SECONDS, "0", "Seconds before an idle client is disconnected. 0 disables it."),
+         picks a free port.") => port: u16,
+    startup("unixsocket", Path, "", "Path of a Unix socket to listen on.")
+        => unixsocket: Option<PathBuf>,
+    startup("unixsocketperm", Mode, "700", "Permissions of the Unix socket.")
+        => unixsocketperm: Permissions,
+    startup("io-threads", Number(0, 128), "0", "Connection threads. 0 uses half of the cores.")
+        => io_threads: usize,
+    live("maxclients", Number(1, 1_000_000), "10000", "Maximum number of connections.")
+        => maxclients: usize,
+    live("timeout", SECONDS, "0", "Seconds before an idle client is disconnected. 0 disables it.")
+        => timeout: u64,
     live("stall-timeout-ms", Number(1, HOUR_MS), "60000",
-        "Time before a client that does not read its replies is disconnected."),
+        "Time before a client that does not read its replies is disconnected.")
+        => stall_timeout_ms: u64,
     live("proto-max-bulk-len", Bytes, "33554432",
-        "Maximum length of an argument, at least 1 MiB. A value above 32 MiB is lowered to that."),
-    live("tcp-keepalive", SECONDS, "300", "Seconds between keepalive probes. 0 disables them."),
-    startup("tcp-backlog", Number(1, 65535), "511", "Length of the accept queue."),
+        "Maximum length of an argument, at least 1 MiB. A value above 32 MiB is lowered to that.")
+        => proto_max_bulk_len: usize,
+    live("tcp-keepalive", SECONDS, "300", "Seconds between keepalive probes. 0 disables them.")
+        => tcp_keepalive: u64,
+    startup("tcp-backlog", Number(1, 65535), "511", "Length of the accept queue.")
+        => tcp_backlog: i32,
     live("slowlog-log-slower-than", ANY, "10000",
-        "Slow log threshold in microseconds. A negative value disables it."),
-    live("slowlog-max-len", COUNT, "128", "Number of slow log entries kept."),
+        "Slow log threshold in microseconds. A negative value disables it.")
+        => slowlog_log_slower_than: i64,
+    live("slowlog-max-len", COUNT, "128", "Number of slow log entries kept.")
+        => slowlog_max_len: usize,
     live("latency-monitor-threshold", COUNT, "0",
-        "Milliseconds from which `LATENCY` records a command. 0 disables that."),
+        "Milliseconds from which `LATENCY` records a command. 0 disables that.")
+        => latency_monitor_threshold: u64,
     live("tracking-table-max-keys", COUNT, "1000000",
-        "Keys that client tracking remembers before it invalidates some. 0 leaves only the limit of 256 MiB."),
+        "Keys that client tracking remembers before it invalidates some. 0 leaves only the limit of 256 MiB.")
+        => tracking_table_max_keys: usize,
     live("notify-keyspace-events", Events, "",
-        "Keyspace events published to this node's subscribers, in the letters of Redis."),
-];
+        "Keyspace events published to this node's subscribers, in the letters of Redis.")
+        => notify_keyspace_events: NotifyFlags;
 
-#[rustfmt::skip]
-const SECURITY: &[Setting] = &[
-    live("requirepass", Secret, "", "Password of the user `default`."),
-    startup("aclfile", Path, "", "File that defines users. `ACL LOAD` reads it again."),
+    "Security":
+    live("requirepass", Secret, "", "Password of the user `default`.")
+        => requirepass: Option<String>,
+    startup("aclfile", Path, "", "File that defines users. `ACL LOAD` reads it again.")
+        => aclfile: Option<PathBuf>,
     startup("user", Text, "", "Defines a user, like a line of `aclfile`. Can be repeated."),
     startup("rename-command", Text, "",
         "`NAME NEW` renames a command, and `NAME \"\"` disables it. Can be repeated."),
-    live("acllog-max-len", Number(0, 10_000), "128", "Number of `ACL LOG` entries kept."),
-    startup("insecure", Switch, "no", "Allows a non-loopback address without a password."),
-    live("protected-mode", Switch, "yes", "`no` has the same effect as `insecure yes`."),
-    startup("tls-port", PORT, "0", "Port for TLS clients. 0 disables it."),
+    live("acllog-max-len", Number(0, 10_000), "128", "Number of `ACL LOG` entries kept.")
+        => acllog_max_len: usize,
+    startup("insecure", Switch, "no", "Allows a non-loopback address without a password.")
+        => insecure: bool,
+    live("protected-mode", Switch, "yes", "`no` has the same effect as `insecure yes`.")
+        => protected_mode: bool,
+    startup("tls-port", PORT, "0", "Port for TLS clients. 0 disables it.") => tls_port: u16,
     startup("tls-cert-file", Path, "",
-        "Certificate chain presented to clients and servers, in PEM."),
-    startup("tls-key-file", Path, "", "Private key of that certificate, in PEM."),
+        "Certificate chain presented to clients and servers, in PEM.")
+        => tls_cert_file: Option<PathBuf>,
+    startup("tls-key-file", Path, "", "Private key of that certificate, in PEM.")
+        => tls_key_file: Option<PathBuf>,
     startup("tls-ca-cert-file", Path, "",
-        "Authorities that sign the certificates of clients and servers, in PEM."),
-    startup("tls-auth-clients", Choice(&["yes", "no", "optional"]), "yes",
-        "Whether TLS clients must present a certificate."),
+        "Authorities that sign the certificates of clients and servers, in PEM.")
+        => tls_ca_cert_file: Option<PathBuf>,
+    startup("tls-auth-clients", Choice(AuthClients::WORDS), "yes",
+        "Whether TLS clients must present a certificate.") => tls_auth_clients: AuthClients,
     startup("tls-protocols", Text, "TLSv1.2 TLSv1.3",
-        "Versions offered to clients. `TLSv1` and `TLSv1.1` are accepted, but never offered."),
-    startup("enable-debug-command", Choice(&["yes", "no", "local"]), "yes",
-        "Whether clients may run `DEBUG`."),
-];
+        "Versions offered to clients. `TLSv1` and `TLSv1.1` are accepted, but never offered.")
+        => tls_protocols: String,
+    startup("enable-debug-command", Choice(DebugAccess::WORDS), "yes",
+        "Whether clients may run `DEBUG`.") => enable_debug_command: DebugAccess;
 
-#[rustfmt::skip]
-const STORAGE: &[Setting] = &[
-    startup("dir", Path, "strandline-data", "Data directory. It is created if it is missing."),
+    "Storage":
+    startup("dir", Path, "strandline-data", "Data directory. It is created if it is missing.")
+        => dir: PathBuf,
     live("durability", Choice(&["disk", "memory"]), "disk",
-        "When writes are acknowledged. With `memory`, a crash loses acknowledged writes."),
-    startup("wal-sync-method", SYNC_METHODS, "auto", "How the WAL makes writes durable."),
-    startup("log-compression", Choice(&["no", "lz4"]), "no",
-        "Compresses a WAL group if that saves a block and an eighth of its size."),
+        "When writes are acknowledged. With `memory`, a crash loses acknowledged writes.")
+        => durability: Durability,
+    startup("wal-sync-method", SYNC_METHODS, "auto", "How the WAL makes writes durable.")
+        => wal_sync_method: Option<SyncMethod>,
+    startup("log-compression", Choice(Compression::WORDS), "no",
+        "Compresses a WAL group if that saves a block and an eighth of its size.")
+        => log_compression: Compression,
     live("write-timeout-ms", Number(1, HOUR_MS), "900",
-        "Time after which a write is answered with `UNKNOWN`. Scripts and blocking pops wait ten times as long."),
-    live("active-expire", Switch, "yes", "Deletes expired keys in the background."),
+        "Time after which a write is answered with `UNKNOWN`. Scripts and blocking pops wait ten times as long.")
+        => write_timeout_ms: u64,
+    live("active-expire", Switch, "yes", "Deletes expired keys in the background.")
+        => active_expire: bool,
     live("slot-move-rate", Bytes, "33554432",
-        "Bytes per second that each slot move copies, not counting rows that clients change meanwhile. 0 is unlimited."),
+        "Bytes per second that each slot move copies, not counting rows that clients change meanwhile. 0 is unlimited.")
+        => slot_move_rate: u64,
     startup("retention-bytes-max", Bytes, "1073741824",
-        "Log retained for lagging replicas and cluster nodes. The groups of a node share it."),
-];
+        "Log retained for lagging replicas and cluster nodes. The groups of a node share it.")
+        => retention_bytes_max: u64;
 
-#[rustfmt::skip]
-const MEMORY: &[Setting] = &[
+    "Memory":
     live("maxmemory", Bytes, "0",
         "Budget for memtables, caches and buffers; it does not limit the data. 0 derives it from \
-         the cgroup limit."),
+         the cgroup limit.") => maxmemory: u64,
     live("cache-bytes", BytesOrPercent, "12%",
-        "Cache for recently used values, in bytes or percent of the budget."),
+        "Cache for recently used values, in bytes or percent of the budget.") => cache_bytes: Share,
     live("maxmemory-clients", BytesOrPercent, "25%",
         "Buffers of clients. Above it, stalled clients that hold over 64 KiB are disconnected. 0 is \
-         unlimited."),
+         unlimited.") => maxmemory_clients: Share,
     live("client-output-buffer-limit", Text,
         "normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60",
-        "For each class of client: a hard limit, a soft limit and its seconds."),
+        "For each class of client: a hard limit, a soft limit and its seconds.")
+        => client_output_buffer_limit: OutputLimits,
     startup("in-flight-bytes-max", BytesOrPercent, "6%",
-        "Limit on pending writes. A write that finds no room in time gets `THROTTLED`."),
-];
+        "Limit on pending writes. A write that finds no room in time gets `THROTTLED`.")
+        => in_flight_bytes_max: Share;
 
-#[rustfmt::skip]
-const OVERLOAD: &[Setting] = &[
-    live("user-rate-limits", Text, "",
+    "Overload":
+    live("user-rate-limits", Kind::RateLimits, "",
         "Commands and bytes per second of ACL users on this node: `app=1000 etl=0/5mb`. 0 is \
-         unlimited."),
-    live("database-rate-limits", Text, "", "The same for databases, by number or name."),
+         unlimited.") => user_rate_limits: Rates,
+    live("database-rate-limits", Kind::RateLimits, "", "The same for databases, by number or name.")
+        => database_rate_limits: Rates,
     live("admission-target-ms", Number(0, 10_000), "20",
-        "Queueing time that an overloaded node maintains by shedding load. 0 disables shedding."),
-];
+        "Queueing time that an overloaded node maintains by shedding load. 0 disables shedding.")
+        => admission_target_ms: u64;
 
-// A client must not choose a program that the server runs, or a URL that it calls.
-#[rustfmt::skip]
-const MONITORING: &[Setting] = &[
-    startup("http", Address, "", "Address of the dashboard, the metrics and the probes."),
-    startup("notify-script", Path, "", "Program that is run for each alert."),
-    startup("notify-webhook", Secret, "", "URL to which each alert is posted as JSON."),
-    startup("notify-events", Choice(&["alerts", "all"]), "alerts",
-        "`all` also sends the events that need no attention, such as a new leader."),
-];
+    // A client must not choose a program that the server runs, or a URL that it calls.
+    "Monitoring":
+    startup("http", Address, "", "Address of the dashboard, the metrics and the probes.")
+        => http: Option<String>,
+    startup("notify-script", Path, "", "Program that is run for each alert.")
+        => notify_script: Option<PathBuf>,
+    startup("notify-webhook", Secret, "", "URL to which each alert is posted as JSON.")
+        => notify_webhook: Option<String>,
+    startup("notify-events", Choice(Notified::WORDS), "alerts",
+        "`all` also sends the events that need no attention, such as a new leader.")
+        => notify_events: Notified;
 
-#[rustfmt::skip]
-const BACKUPS: &[Setting] = &[
-    live("backup-to", Kind::BackupUrl, "",
-        "Directory or `s3://BUCKET/PREFIX` for scheduled backups and the log archive. Use the same \
-         value on all nodes."),
-    live("backup-every", Kind::Interval, "1d", "Interval between backups, such as `15m` or `6h`."),
-    live("backup-keep", Number(1, 100_000), "7",
-        "Backups that are kept. Any point after the oldest one can be restored."),
-];
-
-#[rustfmt::skip]
-const REPLICAOF: &[Setting] = &[
+    "REPLICAOF":
     startup("replicaof", Primary, "",
         "Primary to follow. If it is empty, the last `REPLICAOF` command applies.")
-        .only(Scope::REPLICAOF),
-    live("masterauth", Secret, "", "Password of the primary."),
-    live("masteruser", Text, "", "User on the primary, instead of `default`. It needs `+follow`."),
+        .only(Scope::REPLICAOF) => replicaof: String,
+    live("masterauth", Secret, "", "Password of the primary.") => masterauth: String,
+    live("masteruser", Text, "", "User on the primary, instead of `default`. It needs `+follow`.")
+        => masteruser: Option<String>,
     startup("tls-replication", Switch, "no",
         "Connects to the primary with TLS, using the `tls-*` files, and announces `tls-port`.")
-        .only(Scope::REPLICAOF_TLS),
+        .only(Scope::REPLICAOF_TLS) => tls_replication: bool,
     startup("replica-announce-ip", Text, "",
         "Host under which the primary lists this replica. The default is the address that it sees.")
-        .only(Scope::REPLICAOF_ADDRESS),
+        .only(Scope::REPLICAOF_ADDRESS) => replica_announce_ip: Option<String>,
     startup("replica-announce-port", PORT, "0", "Port under which it is listed. 0 means its own.")
-        .only(Scope::REPLICAOF_ADDRESS),
+        .only(Scope::REPLICAOF_ADDRESS) => replica_announce_port: u16,
     live("min-replicas-to-write", COUNT, "0",
         "Rejects writes while fewer replicas are connected.")
-        .only(Scope::REPLICAOF),
+        .only(Scope::REPLICAOF) => min_replicas_to_write: usize,
     live("min-replicas-max-lag", COUNT, "10",
-        "Seconds without an acknowledgement before a replica stops counting as connected."),
-    live("replica-serve-stale-data", Switch, "yes", "Lets a disconnected replica serve reads."),
-];
+        "Seconds without an acknowledgement before a replica stops counting as connected.")
+        => min_replicas_max_lag: u64,
+    live("replica-serve-stale-data", Switch, "yes", "Lets a disconnected replica serve reads.")
+        => replica_serve_stale_data: bool;
 
-#[rustfmt::skip]
-const CLUSTER: &[Setting] = &[
+    "Cluster":
     startup("cluster", Text, "",
-        "Advertised addresses of all nodes: `1=HOST:PORT@PEERPORT,2=...,3=...+witness`."),
-    startup("node-id", COUNT, "0", "ID of this node."),
-    startup("cluster-id", Number(1, i64::MAX), "1", "ID of the cluster, from `cluster init`."),
+        "Advertised addresses of all nodes: `1=HOST:PORT@PEERPORT,2=...,3=...+witness`.")
+        => cluster: Option<String>,
+    startup("node-id", COUNT, "0", "ID of this node.") => node_id: u64,
+    startup("cluster-id", Number(1, i64::MAX), "1", "ID of the cluster, from `cluster init`.")
+        => cluster_id: u64,
     startup("join", Switch, "no", "Waits to be added to a running cluster by `cluster add`.")
-        .only(Scope::LISTED),
+        .only(Scope::LISTED) => join: bool,
     startup("sentinel-port", PORT, "0",
-        "Port that accepts only Sentinel commands. 0 disables it; `port` answers them too."),
-    startup("sentinel-name", Text, "mymaster", "Master name under which Sentinel lists the default database."),
+        "Port that accepts only Sentinel commands. 0 disables it; `port` answers them too.")
+        => sentinel_port: u16,
+    startup("sentinel-name", Text, "mymaster", "Master name under which Sentinel lists the default database.")
+        => sentinel_name: String,
     startup("forward-port", PORT, "0",
-        "Port of the proxy, for clients that do not speak Redis Cluster. 0 disables it."),
+        "Port of the proxy, for clients that do not speak Redis Cluster. 0 disables it.")
+        => forward_port: u16,
     live("forward-split-mset", Switch, "no",
-        "Lets the proxy split an `MSET` whose keys are in several slots, which is not atomic."),
+        "Lets the proxy split an `MSET` whose keys are in several slots, which is not atomic.")
+        => forward_split_mset: bool,
     startup("zone", Text, "",
-        "Rack or data centre of this node. Copies are placed in different zones if possible."),
+        "Rack or data centre of this node. Copies are placed in different zones if possible.")
+        => zone: String,
     startup("groups-per-node", Number(1, 10), "1",
-        "Groups that each node leads in a sharded database. Use the same value on all nodes."),
+        "Groups that each node leads in a sharded database. Use the same value on all nodes.")
+        => groups_per_node: usize,
     startup("rebuild-after-ms", COUNT, "600000",
         "Time for which a node must be down before its replicas are rebuilt elsewhere. 0 disables \
-         it. It does not apply to the default database of a cluster that is not sharded."),
+         it. It does not apply to the default database of a cluster that is not sharded.")
+        => rebuild_after_ms: u64,
     startup("peer-listen", Address, "",
         "Address to listen on for peers. The default is the host in `bind` with the advertised \
          peer port.")
-        .only(Scope::CLUSTER),
+        .only(Scope::CLUSTER) => peer_listen: Option<String>,
     startup("cluster-secret-file", Path, "", "File with the secret that authenticates peers.")
-        .only(Scope::CLUSTER),
+        .only(Scope::CLUSTER) => cluster_secret_file: Option<PathBuf>,
     startup("cluster-other-secret-file", Path, "",
-        "File with a second secret that peers may present, while the secret is replaced."),
+        "File with a second secret that peers may present, while the secret is replaced.")
+        => cluster_other_secret_file: Option<PathBuf>,
     startup("cluster-tls-cert", Path, "", "Certificate presented to peers, in PEM.")
-        .only(Scope::CLUSTER),
-    startup("cluster-tls-key", Path, "", "Private key of that certificate, in PEM."),
-    startup("cluster-tls-ca", Path, "", "Authorities that sign the nodes' certificates, in PEM."),
+        .only(Scope::CLUSTER) => cluster_tls_cert: Option<PathBuf>,
+    startup("cluster-tls-key", Path, "", "Private key of that certificate, in PEM.")
+        => cluster_tls_key: Option<PathBuf>,
+    startup("cluster-tls-ca", Path, "", "Authorities that sign the nodes' certificates, in PEM.")
+        => cluster_tls_ca: Option<PathBuf>,
     startup("route", Choice(&["star", "chain"]), "star",
         "Path of writes from the leader in a new cluster. Change it later with `cluster set`.")
-        .only(Scope::CLUSTER),
+        .only(Scope::CLUSTER) => route: Route,
     startup("commit", Choice(&["majority", "all"]), "majority",
         "Nodes that must have a write in a new cluster. Change it later with `cluster set`.")
-        .only(Scope::CLUSTER),
+        .only(Scope::CLUSTER) => commit: CommitRule,
     startup("min-in-sync", Number(1, 32), "1",
         "Nodes in sync below which `commit all` refuses writes in a new cluster. Change it later \
          with `cluster set`.")
-        .only(Scope::CLUSTER),
+        .only(Scope::CLUSTER) => min_in_sync: u8,
     startup("election-ms", Number(150, 60_000), "150",
-        "Election timeout. Use the same value on all nodes."),
+        "Election timeout. Use the same value on all nodes.") => election_ms: u64,
     startup("stall-max-ms", Number(0, HOUR_MS), "500",
-        "Disk latency at which the leader transfers leadership. 0 disables it."),
+        "Disk latency at which the leader transfers leadership. 0 disables it.")
+        => stall_max_ms: u64,
     startup("memory-left-min", Bytes, "33554432",
-        "Free memory below which the leader transfers leadership. 0 disables it."),
-    startup("leases", Switch, "no", "Lets the leader serve reads under a lease."),
+        "Free memory below which the leader transfers leadership. 0 disables it.")
+        => memory_left_min: u64,
+    startup("leases", Switch, "no", "Lets the leader serve reads under a lease.") => leases: bool,
     startup("lease-drift-per-mille", Number(0, 500), "50",
-        "Assumed maximum difference in clock rates, in thousandths."),
+        "Assumed maximum difference in clock rates, in thousandths.") => lease_drift_per_mille: u16,
     live("stale-read-max-ms", Number(0, HOUR_MS), "500",
-        "Maximum staleness after `READONLY`. 0 makes all reads linearizable."),
+        "Maximum staleness after `READONLY`. 0 makes all reads linearizable.")
+        => stale_read_max_ms: u64,
     startup("scrub-rate", Bytes, "1048576",
-        "Bytes verified per second in the background, for all groups together. 0 disables it."),
-    startup("snapshot-rate", Bytes, "52428800", "Snapshot bytes sent per second."),
+        "Bytes verified per second in the background, for all groups together. 0 disables it.")
+        => scrub_rate: u64,
+    startup("snapshot-rate", Bytes, "52428800", "Snapshot bytes sent per second.")
+        => snapshot_rate: u64,
     startup("lag-bytes-max", Bytes, "0",
-        "Follower lag at which writes are throttled. 0 disables it."),
-];
+        "Follower lag at which writes are throttled. 0 disables it.") => lag_bytes_max: u64;
 
-#[rustfmt::skip]
-const SHARDING: &[Setting] = &[
+    "Sharding":
     startup("cluster-enabled", Switch, "no",
         "Divides the keys among the nodes, as Redis Cluster does. Without `cluster`, the node \
-         waits for `CLUSTER MEET`."),
+         waits for `CLUSTER MEET`.") => cluster_enabled: bool,
     startup("cluster-copies", Number(1, 9), "3",
-        "Replicas of each slot in a new cluster, and the default for `DATABASE CREATE`."),
+        "Replicas of each slot in a new cluster, and the default for `DATABASE CREATE`.")
+        => cluster_copies: u8,
     live("cluster-require-full-coverage", Switch, "yes",
-        "Refuses all keys while some slots are not assigned to a node."),
-    startup("cluster-role", Choice(&["data", "witness", "proxy"]), "data",
+        "Refuses all keys while some slots are not assigned to a node.")
+        => cluster_require_full_coverage: bool,
+    startup("cluster-role", Choice(ClusterRole::WORDS), "data",
         "Role of a node that joins by `CLUSTER MEET`. A witness only votes, and a proxy holds no \
          replicas.")
-        .only(Scope::MEETING),
+        .only(Scope::MEETING) => cluster_role: ClusterRole,
     startup("cluster-port", PORT, "0",
         "Peer port of a node that joins by `CLUSTER MEET`. 0 means `port` plus 10000.")
-        .only(Scope::MEETING),
+        .only(Scope::MEETING) => cluster_port: u16,
     startup("cluster-announce-ip", Text, "",
         "Host that such a node announces. The default is the address used for `CLUSTER MEET`.")
-        .only(Scope::MEETING),
+        .only(Scope::MEETING) => cluster_announce_ip: Option<String>,
     startup("cluster-announce-port", PORT, "0", "Client port that it announces. 0 means `port`.")
-        .only(Scope::MEETING),
+        .only(Scope::MEETING) => cluster_announce_port: u16,
     startup("cluster-announce-bus-port", PORT, "0",
         "Peer port that it announces. 0 means `cluster-port`.")
-        .only(Scope::MEETING),
-];
+        .only(Scope::MEETING) => cluster_announce_bus_port: u16;
+
+    "Backups":
+    live("backup-to", Kind::BackupUrl, "",
+        "Directory or `s3://BUCKET/PREFIX` for scheduled backups and the log archive. Use the same \
+         value on all nodes.") => backup_to: Option<String>,
+    live("backup-every", Kind::Interval, "1d", "Interval between backups, such as `15m` or `6h`.")
+        => backup_every: Duration,
+    live("backup-keep", Number(1, 100_000), "7",
+        "Backups that are kept. Any point after the oldest one can be restored.")
+        => backup_keep: usize;
+}
 
 #[rustfmt::skip]
 const UNSUPPORTED: &[Setting] = &[

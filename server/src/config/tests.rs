@@ -18,7 +18,24 @@ fn defaults_are_normalized_and_names_are_unique() {
     for setting in settings() {
         assert_eq!(setting.kind.normalize(setting.default).as_deref(), Ok(setting.default));
     }
-    assert_eq!(Config::default().values.len(), settings().count());
+    assert_eq!(Config::default().texts.len(), settings().count());
+}
+
+/// A field that is too narrow for its kind would let `CONFIG SET` panic the server.
+#[test]
+fn every_accepted_value_fits_the_type_of_its_field() {
+    let mut config = Config::default();
+    for setting in settings().filter(|one| matches!(one.effect, Effect::Live | Effect::Startup)) {
+        let values = match setting.kind {
+            Kind::Number(min, max) => vec![min.to_string(), max.to_string()],
+            Kind::Bytes | Kind::BytesOrPercent => vec![i64::MAX.to_string()],
+            Kind::Choice(words) => words.iter().map(ToString::to_string).collect(),
+            _ => Vec::new(),
+        };
+        for value in values {
+            config.set(setting.name, &value, Origin::Command).unwrap();
+        }
+    }
 }
 
 #[test]
@@ -26,10 +43,10 @@ fn later_sources_override_earlier_ones() {
     let mut config = parse("listen = \"127.0.0.1:7000\"\nmaxclients = 5\n").unwrap();
     config.apply_environment(environment(&[("STRANDLINE_MAXCLIENTS", "6")])).unwrap();
     config.set("port", "7001", Origin::Flag("port")).unwrap();
-    assert_eq!((config.get("port"), config.origin("port")), ("7001", &Origin::Flag("port")));
-    assert_eq!(config.origin("bind").to_string(), "test.conf line 1");
+    assert_eq!((config.port, &config.texts["port"].1), (7001, &Origin::Flag("port")));
+    assert_eq!(config.texts["bind"].1.to_string(), "test.conf line 1");
     assert_eq!(config.get("maxclients"), "6");
-    let origin = config.origin("maxclients").to_string();
+    let origin = config.texts["maxclients"].1.to_string();
     assert_eq!(origin, "environment variable STRANDLINE_MAXCLIENTS");
 }
 
@@ -58,6 +75,7 @@ fn errors_name_the_line_and_the_alternative() {
             "line 2: user cannot be '(redacted)': user alice is defined",
         ),
         ("user alice on >hunter2 +nothing", "user cannot be '(redacted)': Error in ACL"),
+        ("user-rate-limits app", "line 1: user-rate-limits cannot be 'app': expected NAME="),
         ("maxmemory 1mb", "at least 16mb"),
         ("maxmemory 100mb\ncache-bytes 1gb", "raise maxmemory"),
         ("join yes", "only to a node of a cluster"),
@@ -103,7 +121,7 @@ fn a_primary_is_a_host_and_a_port_under_either_name() {
     assert_eq!((config.get("replicaof"), config.get("masterauth")), ("db1 6379", "tide"));
     assert_eq!(parse("replicaof = [\"db2\", 7000]").unwrap().get("replicaof"), "db2 7000");
     assert_eq!(parse("replicaof NO ONE").unwrap().get("replicaof"), "");
-    assert_eq!(parse("min-slaves-to-write 2").unwrap().number("min-replicas-to-write"), 2);
+    assert_eq!(parse("min-slaves-to-write 2").unwrap().min_replicas_to_write, 2);
     for text in ["replicaof db1", "replicaof db1 70000", "slaveof a b c", "replica-read-only no"] {
         assert!(parse(text).is_err(), "{text}");
     }
@@ -154,8 +172,8 @@ fn variables_of_the_tests_are_not_settings() {
 #[test]
 fn percentages_refer_to_the_memory_budget() {
     let config = parse("maxmemory 100m\ncache-bytes 10%\nmaxmemory-clients 1mb").unwrap();
-    assert_eq!(config.bytes("cache-bytes"), 10_000_000);
-    assert_eq!(config.bytes("maxmemory-clients"), 1 << 20);
+    assert_eq!(config.bytes_of(config.cache_bytes), 10_000_000);
+    assert_eq!(config.bytes_of(config.maxmemory_clients), 1 << 20);
     assert_eq!(config.engine_memory(), 84_000_000 - (1 << 20));
 }
 

@@ -81,7 +81,7 @@ impl Config {
     /// Returns the users of the `user` settings and of `aclfile`, which is read now.
     pub(crate) fn read_users(&self) -> Result<BTreeMap<String, User>> {
         let mut definitions = self.definitions.clone();
-        let Some(path) = self.path("aclfile") else { return Ok(definitions.users) };
+        let Some(path) = &self.aclfile else { return Ok(definitions.users) };
 
         let text = read_text(path)?;
         let lines = (1..).zip(text.lines().map(str::trim));

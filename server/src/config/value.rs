@@ -2,7 +2,7 @@
 
 use strandline_redis::session::NotifyFlags;
 
-use crate::config::Target;
+use super::{Target, rate_limits};
 
 /// The values that a setting accepts.
 #[derive(Clone, Copy, Debug)]
@@ -35,6 +35,8 @@ pub enum Kind {
     Interval,
     /// A directory, `s3://BUCKET/PREFIX`, or empty.
     BackupUrl,
+    /// `NAME=COMMANDS[/BYTES] ...`
+    RateLimits,
 }
 
 impl Kind {
@@ -69,6 +71,11 @@ impl Kind {
             Kind::BackupUrl => strandline_backup::Target::check_url(value)
                 .map(|()| value.to_owned())
                 .map_err(|error| error.to_string()),
+            Kind::RateLimits => {
+                rate_limits::parse(value).map(|_| value.to_owned()).ok_or_else(|| {
+                    "expected NAME=COMMANDS[/BYTES] once for each name, as in 'app=1000/5mb'".into()
+                })
+            }
             Kind::Mode => match u32::from_str_radix(value, 8) {
                 Ok(mode @ ..=0o777) => Ok(format!("{mode:o}")),
                 _ => Err("argument must be octal permission bits, such as 770".into()),

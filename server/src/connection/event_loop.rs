@@ -267,7 +267,7 @@ impl EventLoop {
 
     /// Closes connections that have been idle for longer than the `timeout` setting.
     fn end_idle(&self) {
-        let timeout_s = self.server.live.timeout_s.load(Ordering::Relaxed);
+        let timeout_s = self.server.config().timeout;
         if timeout_s == 0 {
             return;
         }

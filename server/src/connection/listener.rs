@@ -79,7 +79,7 @@ pub(crate) fn listen(config: &Config) -> Result<Vec<Listener>> {
     config.validate()?;
     check_protection(config)?;
     let tls = ClientTls::load(config)?;
-    let backlog = i32::try_from(config.number("tcp-backlog")).expect("the table bounds it");
+    let backlog = config.tcp_backlog;
     let mut listeners = Vec::new();
     for endpoint in addresses::endpoints(config)? {
         let address = endpoint.address;
@@ -95,9 +95,8 @@ pub(crate) fn listen(config: &Config) -> Result<Vec<Listener>> {
             Err(source) => return Err(Error::Listen { address, source }),
         }
     }
-    if let Some(path) = config.path("unixsocket") {
-        let mode = u32::from_str_radix(config.get("unixsocketperm"), 8).expect("it is normalized");
-        let socket = bind_unix(path, mode, backlog)
+    if let Some(path) = &config.unixsocket {
+        let socket = bind_unix(path, config.unixsocketperm.0, backlog)
             .map_err(|error| config.invalid("unixsocket", format!("cannot listen: {error}")))?;
         listeners.push(Listener { socket, tls: None });
     }
@@ -169,7 +168,7 @@ impl Acceptor {
                 let (stream, remote) = listener.accept().await?;
                 let stream = stream.into_std()?;
                 stream.set_nodelay(true)?;
-                set_keepalive(&stream, server.live.keepalive_s.load(Ordering::Relaxed));
+                set_keepalive(&stream, server.config().tcp_keepalive);
                 let local = Address::Tcp(stream.local_addr()?);
                 Ok((Accepted::Tcp(stream, tls.clone()), Address::Tcp(remote), local))
             }
@@ -206,7 +205,7 @@ pub async fn accept(
                 continue;
             }
         };
-        let clients_max = clients_at_most(server.live.clients_max.load(Ordering::Relaxed));
+        let clients_max = clients_at_most(server.config().maxclients);
         match server.clients.admit(remote, local, clients_max, server.needs_password()) {
             Some(client) => {
                 server.stats.connections.fetch_add(1, Ordering::Relaxed);

@@ -206,11 +206,11 @@ impl Connection {
     ) -> Self {
         let mut state = State::default();
         state.login.refresh(&server.users, &client);
-        let is_on = |port| client.local_address.has_port(server.config().number(port));
+        let is_on = |port| client.local_address.has_port(port);
         state.route = Route::new(stream.is_tls());
         client.is_tls.store(stream.is_tls(), Ordering::Relaxed);
-        state.proxy = is_on("forward-port").then(Box::default);
-        state.is_sentinel = is_on("sentinel-port");
+        state.proxy = is_on(server.config().forward_port).then(Box::default);
+        state.is_sentinel = is_on(server.config().sentinel_port);
         Self {
             gate: Gate::new(server.overload.clone(), client.id),
             server,

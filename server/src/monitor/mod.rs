@@ -24,7 +24,7 @@ use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::MissedTickBehavior;
 
-use crate::config::Config;
+use crate::config::{AuthClients, Config};
 use crate::error;
 use crate::net::tls::ClientTls;
 use crate::state::Server;
@@ -56,7 +56,7 @@ impl Setup {
     /// If a setting is invalid or the port is in use.
     pub fn new(config: &Config) -> error::Result<Setup> {
         // Browsers and probes have no client certificates. The pages ask for a password instead.
-        let tls = ClientTls::with_client_auth(config, "no")?;
+        let tls = ClientTls::with_client_auth(config, AuthClients::No)?;
         Ok(Setup { channels: Channel::all(config)?, listener: http::bind(config)?, tls })
     }
 
@@ -113,7 +113,7 @@ async fn announce(server: Arc<Server>, mut events: Receiver<Record>) {
 
 /// Samples the node and reports its events. It never returns.
 async fn watch(server: &Arc<Server>) {
-    let mut watcher = Watcher::new(Duration::from_millis(server.config().bytes("election-ms")));
+    let mut watcher = Watcher::new(Duration::from_millis(server.config().election_ms));
     let (mut debounce, mut is_serving, mut reachable) = (mode::Debounce::default(), false, 1);
     let mut interval = tokio::time::interval(TICK);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -163,9 +163,14 @@ fn report_mode(server: &Server, snapshot: &Snapshot, debounce: &mut mode::Deboun
 /// that loads them for TLS reports those.
 #[cfg(feature = "tls")]
 fn certificates(config: &Config) -> Vec<Certificate> {
-    let names = ["tls-cert-file", "tls-ca-cert-file", "cluster-tls-cert", "cluster-tls-ca"];
+    let paths = [
+        &config.tls_cert_file,
+        &config.tls_ca_cert_file,
+        &config.cluster_tls_cert,
+        &config.cluster_tls_ca,
+    ];
     let paths: std::collections::BTreeSet<_> =
-        names.iter().flat_map(|it| config.path(it)).collect();
+        paths.into_iter().filter_map(Option::as_deref).collect();
     let read = |path| {
         let expires_s = strandline_node::transport::tls::expiry(path)?;
         Some(Certificate { path: path.display().to_string(), expires_s })

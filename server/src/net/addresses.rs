@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 
-use crate::config::{Config, Deployment, Result, split_address};
+use crate::config::{AuthClients, Config, Deployment, Result, split_address};
 
 /// A TCP address for clients.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ fn resolve(host: &str, port: u16) -> Option<SocketAddr> {
 /// Returns each distinct host in `bind` with `port`, and whether it is optional.
 fn bound_hosts(config: &Config, port: u16) -> Result<Vec<(SocketAddr, bool)>> {
     let mut hosts: Vec<(SocketAddr, bool)> = Vec::new();
-    for word in config.get("bind").split_whitespace() {
+    for word in config.bind.split_whitespace() {
         let is_optional = word.starts_with('-');
         match resolve(word.trim_start_matches('-'), port) {
             Some(address) if hosts.iter().any(|(other, _)| *other == address) => {}
@@ -46,14 +46,14 @@ fn bound_hosts(config: &Config, port: u16) -> Result<Vec<(SocketAddr, bool)>> {
 
 /// Returns the TCP addresses for clients, beginning with those of `port`.
 pub(crate) fn endpoints(config: &Config) -> Result<Vec<Endpoint>> {
-    let port = |name| u16::try_from(config.number(name)).expect("the table bounds it");
-    let (plain, tls) = (port("port"), port("tls-port"));
+    let (plain, tls) = (config.port, config.tls_port);
     // `port 0` is how Redis is restricted to TLS or to a Unix socket. Opening a random port instead
     // would bypass that restriction.
-    let has_plain = plain != 0 || (tls == 0 && config.path("unixsocket").is_none());
+    let has_plain = plain != 0 || (tls == 0 && config.unixsocket.is_none());
     let mut endpoints = Vec::new();
     let mut ports = vec![(plain, has_plain, false), (tls, false, tls != 0)];
-    for name in ["forward-port", "sentinel-port"].into_iter().filter(|name| port(name) != 0) {
+    let others = [("forward-port", config.forward_port), ("sentinel-port", config.sentinel_port)];
+    for (name, port) in others.into_iter().filter(|(_, port)| *port != 0) {
         if config.deployment() == Deployment::Standalone {
             return Err(
                 config.invalid(name, "only a cluster node has it; set cluster or cluster-enabled")
@@ -65,7 +65,7 @@ pub(crate) fn endpoints(config: &Config) -> Result<Vec<Endpoint>> {
             );
         }
         // These ports accept the kinds of connection that the client ports accept.
-        ports.push((port(name), !config.is_tls_only(), tls != 0));
+        ports.push((port, !config.is_tls_only(), tls != 0));
     }
     for (port, has_plain, has_tls) in ports {
         for (address, is_optional) in bound_hosts(config, port)? {
@@ -86,9 +86,8 @@ pub(crate) fn endpoints(config: &Config) -> Result<Vec<Endpoint>> {
 /// Fails if the host does not resolve, or if `peer-listen` would expose a peer port that has no
 /// authentication.
 pub fn peer_address(config: &Config, advertised: &str) -> Result<SocketAddr> {
-    let is_authenticated =
-        ["cluster-secret-file", "cluster-tls-cert"].iter().any(|name| config.path(name).is_some());
-    if let Some((host, port)) = split_address(config.get("peer-listen")) {
+    let is_authenticated = config.authenticates_peers();
+    if let Some((host, port)) = config.peer_listen.as_deref().and_then(split_address) {
         return match resolve(host, port) {
             None => Err(config.invalid("peer-listen", format!("{host} does not resolve"))),
             Some(address) if is_public(address.ip()) && !is_authenticated => Err(config.invalid(
@@ -127,14 +126,14 @@ pub fn peer_address(config: &Config, advertised: &str) -> Result<SocketAddr> {
 
 /// Returns whether the settings allow listening on a public address without a password.
 pub(crate) fn allows_open_access(config: &Config) -> bool {
-    config.is_on("insecure") || !config.is_on("protected-mode")
+    config.insecure || !config.protected_mode
 }
 
 /// Returns whether other machines can connect to `address` without a client certificate.
 pub(crate) fn is_reachable(config: &Config, address: SocketAddr) -> bool {
-    let is_tls = address.port() != 0 && i64::from(address.port()) == config.number("tls-port");
+    let is_tls = address.port() != 0 && address.port() == config.tls_port;
     let is_tls = is_tls || config.is_tls_only();
-    is_public(address.ip()) && !(is_tls && config.get("tls-auth-clients") == "yes")
+    is_public(address.ip()) && !(is_tls && config.tls_auth_clients == AuthClients::Yes)
 }
 
 #[cfg(test)]

@@ -24,8 +24,8 @@ pub enum Address {
 
 impl Address {
     /// Returns whether this is a TCP address with the given port.
-    pub fn has_port(&self, port: i64) -> bool {
-        matches!(self, Address::Tcp(address) if i64::from(address.port()) == port)
+    pub fn has_port(&self, port: u16) -> bool {
+        matches!(self, Address::Tcp(address) if address.port() == port)
     }
 
     /// Returns the IP address. A Unix socket counts as loopback.

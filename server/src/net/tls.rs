@@ -4,7 +4,7 @@ use std::io;
 
 use tokio::net::TcpStream;
 
-use crate::config::Config;
+use crate::config::{AuthClients, Config};
 use crate::error::{Error, Result};
 use crate::net::socket::Stream;
 
@@ -24,16 +24,19 @@ impl ClientTls {
     /// Loads the certificates, or returns `None` if `tls-port` is not set.
     pub(crate) fn load(config: &Config) -> Result<Option<Self>> {
         // A replica with unusable files must fail now, and not each time that it connects.
-        if config.is_on("tls-replication") {
+        if config.tls_replication {
             config.outgoing_tls().map_err(|error| Error::Tls(error.to_string()))?;
         }
 
-        Self::with_client_auth(config, config.get("tls-auth-clients"))
+        Self::with_client_auth(config, config.tls_auth_clients)
     }
 
     /// Like [`load`](Self::load), with `client_auth` in place of `tls-auth-clients`.
-    pub(crate) fn with_client_auth(config: &Config, client_auth: &str) -> Result<Option<Self>> {
-        (config.number("tls-port") != 0).then(|| Self::open(config, client_auth)).transpose()
+    pub(crate) fn with_client_auth(
+        config: &Config,
+        client_auth: AuthClients,
+    ) -> Result<Option<Self>> {
+        (config.tls_port != 0).then(|| Self::open(config, client_auth)).transpose()
     }
 
     /// Performs the handshake, unless it is optional and the client does not begin one.
@@ -54,26 +57,27 @@ impl ClientTls {
     /// The time that a client has to complete its handshake.
     const HANDSHAKE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
-    fn open(config: &Config, client_auth: &str) -> Result<Self> {
+    fn open(config: &Config, client_auth: AuthClients) -> Result<Self> {
         use strandline_node::transport::tls::{ClientAcceptor, ClientAuth, Versions};
-        let required = |name: &str, advice: &str| {
-            config.path(name).ok_or_else(|| Error::Tls(format!("tls-port needs {name}{advice}")))
+        let required = |path: &Option<std::path::PathBuf>, what: &str| {
+            path.clone().ok_or_else(|| Error::Tls(format!("tls-port needs {what}")))
         };
-        let (certificate, key) = (required("tls-cert-file", "")?, required("tls-key-file", "")?);
-        let authority =
-            || required("tls-ca-cert-file", " to verify clients, or tls-auth-clients no");
+        let certificate = required(&config.tls_cert_file, "tls-cert-file")?;
+        let key = required(&config.tls_key_file, "tls-key-file")?;
+        let advice = "tls-ca-cert-file to verify clients, or tls-auth-clients no";
+        let authority = || required(&config.tls_ca_cert_file, advice);
         let client_auth = match client_auth {
-            "no" => ClientAuth::None,
-            "optional" => ClientAuth::Optional(authority()?.into()),
-            _ => ClientAuth::Required(authority()?.into()),
+            AuthClients::No => ClientAuth::None,
+            AuthClients::Optional => ClientAuth::Optional(authority()?),
+            AuthClients::Yes => ClientAuth::Required(authority()?),
         };
-        let versions = match config.get("tls-protocols") {
+        let versions = match config.tls_protocols.as_str() {
             "TLSv1.2" => Versions::Tls12,
             "TLSv1.3" => Versions::Tls13,
             _ => Versions::Both,
         };
 
-        let acceptor = ClientAcceptor::load(certificate, key, client_auth, versions);
+        let acceptor = ClientAcceptor::load(&certificate, &key, client_auth, versions);
         let acceptor = acceptor.map_err(|error| Error::Tls(error.to_string()))?;
         Ok(Self { acceptor, is_optional: false })
     }
@@ -86,7 +90,7 @@ impl ClientTls {
 
 #[cfg(not(feature = "tls"))]
 impl ClientTls {
-    fn open(_: &Config, _: &str) -> Result<Self> {
+    fn open(_: &Config, _: AuthClients) -> Result<Self> {
         Err(Error::Tls("this program was built without TLS: remove tls-port".into()))
     }
 

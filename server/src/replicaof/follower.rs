@@ -226,12 +226,12 @@ fn follow(server: &Arc<Server>, assignment: &Assignment) -> Result<Never, Ended>
 }
 
 /// Returns the port at which the primary reaches this node after `FAILOVER`.
-fn announced_port(server: &Server) -> i64 {
-    let first = server.addresses().first().map_or(0, |address| address.port().into());
+fn announced_port(server: &Server) -> u16 {
+    let first = server.addresses().first().map_or(0, |address| address.port());
     let config = server.config();
-    match (config.number("replica-announce-port"), config.number("tls-port")) {
+    match (config.replica_announce_port, config.tls_port) {
         (port @ 1.., _) => port,
-        (_, port @ 1..) if config.is_on("tls-replication") => port,
+        (_, port @ 1..) if config.tls_replication => port,
         _ => first,
     }
 }
@@ -248,7 +248,7 @@ fn take_entries(
     let timeline = replication.history().at(before).map_or(0, |timeline| timeline.id);
     let node = replication.node().unwrap_or(0);
     let port = announced_port(server);
-    let host = server.config().get("replica-announce-ip").to_owned();
+    let host = server.config().replica_announce_ip.clone().unwrap_or_default();
     let request = [
         "FOLLOW",
         "FROM",

@@ -114,7 +114,7 @@ async fn follow(server: &Arc<Server>, target: Target, may_discard: bool) -> Resu
         replication.go();
         return Ok("OK Already connected to specified master".into());
     }
-    let typed = server.config().get("masterauth").to_owned();
+    let typed = server.config().masterauth.clone();
     if typed.len() > PASSWORD_LEN_MAX {
         return Err(format!("ERR masterauth has more than {PASSWORD_LEN_MAX} bytes"));
     }
@@ -263,8 +263,8 @@ async fn transfer_leadership(
 /// The password to present to a replica. All nodes normally share one.
 fn replica_password(server: &Server) -> String {
     let config = server.config();
-    let given = [config.get("masterauth"), config.get("requirepass")];
-    given.into_iter().find(|password| !password.is_empty()).unwrap_or("").to_owned()
+    let given = Some(&config.masterauth).filter(|password| !password.is_empty());
+    given.or(config.requirepass.as_ref()).cloned().unwrap_or_default()
 }
 
 /// Returns the node id and client address of the replica to promote.

@@ -85,8 +85,8 @@ impl Upstream {
     /// If the primary cannot be reached or rejects the password.
     pub fn connect(config: &Config, target: &Target, password: &str) -> Result<Self, Error> {
         let unreachable = |source| Error::Unreachable { target: target.clone(), source };
-        let tls = config.is_on("tls-replication").then(|| config.outgoing_tls());
-        let user = Some(config.get("masteruser")).filter(|user| !user.is_empty());
+        let tls = config.tls_replication.then(|| config.outgoing_tls());
+        let user = config.masteruser.as_deref();
         let login = Login { user: user.map(Vec::from), password: password.into() };
         let options = Options {
             tls: tls.transpose().map_err(io::Error::other).map_err(unreachable)?,

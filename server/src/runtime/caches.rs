@@ -52,7 +52,7 @@ impl CacheWatch {
             return true;
         }
         let then_ms = store.now_ms().saturating_sub(LAG_MAX.as_secs() * 1000);
-        server.live.active_expire.load(Ordering::Relaxed)
+        server.config().active_expire
             && !matches!(self.overdue.next_sweep(store.db(), store.redis(), then_ms), Ok(None))
     }
 }

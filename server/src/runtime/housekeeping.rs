@@ -217,7 +217,7 @@ fn retain_log(server: &Server, is_short: &mut bool) {
     let Some(needed) = replicas.needed() else { return db.keep_from(None) };
     let stats = db.log().stats();
     let times = if replicas.is_syncing() { FULL_SYNC_RETENTION_FACTOR } else { 1 };
-    let kept_max = server.live.retention_bytes_max.load(Ordering::Relaxed).saturating_mul(times);
+    let kept_max = server.config().retention_bytes_max.saturating_mul(times);
     let is_long = stats.live_bytes > kept_max;
     let lacks_room = matches!(stats.space, Space::Full | Space::Capped) && needed <= db.flushed();
     if !is_long && !lacks_room {
@@ -248,7 +248,7 @@ struct Cleanup {
 impl Cleanup {
     /// Deletes one slice of expired keys and one of flushed keys. Returns false if there were none.
     fn work(&mut self, server: &Server, store: &Store) -> Result<bool> {
-        let expires = server.live.active_expire.load(Ordering::Relaxed);
+        let expires = server.config().active_expire;
         let swept = expires && self.sweep(store)?;
         self.count(server, store);
         Ok(self.reclaim(store)? || swept)

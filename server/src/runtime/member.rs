@@ -32,9 +32,7 @@ pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     server.set_node(node.clone());
     crate::backup::serve(server, &node);
     let config = server.config().clone();
-    let has_credentials =
-        ["cluster-secret-file", "cluster-tls-cert"].iter().any(|name| config.path(name).is_some());
-    if server.needs_password() && !has_credentials {
+    if server.needs_password() && !config.authenticates_peers() {
         tracing::warn!(
             "passwords do not protect the peer port from other users of this machine; set \
              cluster-secret-file"
@@ -42,7 +40,7 @@ pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     }
 
     let options = start::group_options(&config);
-    if config.is_on("cluster-enabled") && !server.is_sharded(DEFAULT_DATABASE) {
+    if config.cluster_enabled && !server.is_sharded(DEFAULT_DATABASE) {
         let reason = "this cluster was created without sharding; create a new cluster and copy the \
              keys with a client, or add a sharded database with DATABASE CREATE";
         return Err(config.invalid("cluster-enabled", reason).into());
@@ -127,7 +125,7 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
         if holds_users {
             server.users.read_from(redis.clone());
         }
-        let dir = server.config().get("dir").into();
+        let dir = server.config().dir.clone();
         let (redis, database) = (redis.clone(), database.clone());
         let store = Store::of_replica(group.clone(), redis, database, disk.clone(), dir);
         let store = Arc::new(store);

@@ -13,10 +13,9 @@ use strandline_engine::{DbOptions, Index, MemoryBudget};
 use strandline_node::backup::Layout;
 use strandline_node::{GroupOptions, NodeList, NodeOptions};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE};
-use strandline_wal::disk::SyncMethod;
 
 use crate::cluster::{credentials, forming};
-use crate::config::{Config, Deployment};
+use crate::config::{Compression, Config, Deployment};
 use crate::connection::event_loop::{EventLoop, Inbox};
 use crate::connection::listener::{self, Listener};
 use crate::error::{Error, Result};
@@ -56,7 +55,7 @@ fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
     monitor::Setup::check(&config)?;
     let Some(member) = node_options(&config)? else {
         if config.deployment() == Deployment::Meeting {
-            ownership::refuse_restored_directory(Path::new(config.get("dir")))?;
+            ownership::refuse_restored_directory(&config.dir)?;
             let (listeners, state) =
                 (bind(&config, listeners)?, Forming::open(&config, member::attach)?);
             let server = Server::with_stores(Stores::default(), config);
@@ -76,20 +75,20 @@ fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
     drop(monitor::Setup::new(&config)?);
     prepare_directory(&config, address)?;
 
-    let member = strandline_node::Node::open(config.get("dir"), member)?;
+    let member = strandline_node::Node::open(&config.dir, member)?;
     let server = Server::with_stores(Stores::default(), config);
     serve(server, listeners, |server| member::attach(server, member))
 }
 
 /// Checks that a listed node can use its directory, and converts that of a standalone server.
 fn prepare_directory(config: &Config, peer_address: SocketAddr) -> Result<()> {
-    let dir = Path::new(config.get("dir"));
+    let dir = &config.dir;
     let is_standalone = ownership::is_standalone_with_data(dir)?;
     let is_unsharded = is_standalone
         || Layout::of_restored(dir)?.is_some_and(|layout| {
             layout.databases.get(DEFAULT_DATABASE).is_some_and(|database| !database.is_sharded)
         });
-    if is_unsharded && config.is_on("cluster-enabled") {
+    if is_unsharded && config.cluster_enabled {
         let reason = "the data in this directory is not sharded; create a sharded cluster in empty \
              directories, and copy the keys with `strandline import`";
         return Err(config.invalid("cluster-enabled", reason).into());
@@ -98,8 +97,8 @@ fn prepare_directory(config: &Config, peer_address: SocketAddr) -> Result<()> {
         return Ok(());
     }
 
-    let nodes = config.get("cluster");
-    if config.is_on("join") || nodes.contains(',') || nodes.contains("+witness") {
+    let nodes = config.cluster.as_deref().unwrap_or_default();
+    if config.join || nodes.contains(',') || nodes.contains("+witness") {
         let reason = "the directory holds the data of a standalone server, which the other nodes \
              would not have; list only this node, without join, and add the others once it runs";
         return Err(config.invalid("cluster", reason).into());
@@ -120,9 +119,13 @@ fn prepare_directory(config: &Config, peer_address: SocketAddr) -> Result<()> {
 }
 
 fn db_options(config: &Config) -> DbOptions {
-    let sync_method = parse_sync_method(config.get("wal-sync-method"));
-    let mut options = DbOptions { sync_method, wal: log_options(config), ..DbOptions::default() };
-    options.scrub_bytes_per_second = u64::try_from(config.size("scrub-rate")).unwrap_or(u64::MAX);
+    let compress = config.log_compression == Compression::Lz4;
+    let mut options = DbOptions {
+        sync_method: config.wal_sync_method,
+        wal: strandline_wal::Options { compress, ..strandline_wal::Options::default() },
+        scrub_bytes_per_second: config.scrub_rate,
+        ..DbOptions::default()
+    };
     options.engine.memory_budget = Some(MemoryBudget::new(config.engine_memory()));
     options
 }
@@ -141,42 +144,32 @@ pub fn check(config: &Config) -> Result<()> {
 
 /// The options of a cluster node, or `None` for a standalone server.
 fn node_options(config: &Config) -> Result<Option<NodeOptions>> {
-    let id = u64::try_from(config.number("node-id")).unwrap_or(0);
     if config.deployment() == Deployment::Meeting {
         return credentials::check(config).map(|()| None);
     }
-    if config.deployment() != Deployment::Listed {
-        return if id == 0 { Ok(None) } else { Err(Error::NoCluster) };
-    }
-    let mut nodes = NodeList::parse(id, config.get("cluster")).map_err(Error::Cluster)?;
-    nodes.cluster.0 = u64::try_from(config.number("cluster-id")).expect("it is positive");
-    let sharded = ClusterMap::founding_sharded(&nodes, forming::copies(config));
-    let mut options = NodeOptions::with_nodes(nodes).join(config.is_on("join")).mode(config.mode());
-    if config.is_on("cluster-enabled") {
+    let Some(list) = &config.cluster else {
+        return if config.node_id == 0 { Ok(None) } else { Err(Error::NoCluster) };
+    };
+    let mut nodes = NodeList::parse(config.node_id, list).map_err(Error::Cluster)?;
+    nodes.cluster.0 = config.cluster_id;
+    let sharded = ClusterMap::founding_sharded(&nodes, config.cluster_copies);
+    let mut options = NodeOptions::with_nodes(nodes).join(config.join).mode(config.mode());
+    if config.cluster_enabled {
         options = options.founding(sharded);
     }
     credentials::add(options, config).map(Some)
 }
 
-/// The options of the write-ahead log.
-fn log_options(config: &Config) -> strandline_wal::Options {
-    let compress = config.get("log-compression") == "lz4";
-    strandline_wal::Options { compress, ..strandline_wal::Options::default() }
-}
-
 pub(super) fn group_options(config: &Config) -> GroupOptions {
-    let bytes = |name| u64::try_from(config.size(name)).unwrap_or(u64::MAX);
-    let millis = |name| Duration::from_millis(u64::try_from(config.number(name)).unwrap_or(0));
-    let drift = u32::try_from(config.number("lease-drift-per-mille")).unwrap_or(u32::MAX);
     GroupOptions {
         db: db_options(config),
-        election_timeout: millis("election-ms"),
-        lease_drift_per_mille: config.is_on("leases").then_some(drift),
-        retention_bytes_max: bytes("retention-bytes-max"),
-        lag_bytes_max: Some(bytes("lag-bytes-max")).filter(|bound| *bound > 0),
-        snapshot_bytes_per_second: bytes("snapshot-rate"),
-        disk_stall_max: millis("stall-max-ms"),
-        memory_free_min: bytes("memory-left-min"),
+        election_timeout: Duration::from_millis(config.election_ms),
+        lease_drift_per_mille: config.leases.then_some(config.lease_drift_per_mille.into()),
+        retention_bytes_max: config.retention_bytes_max,
+        lag_bytes_max: Some(config.lag_bytes_max).filter(|bound| *bound > 0),
+        snapshot_bytes_per_second: config.snapshot_rate,
+        disk_stall_max: Duration::from_millis(config.stall_max_ms),
+        memory_free_min: config.memory_left_min,
         // The Redis machine has its own commands for numbered requests.
         ..GroupOptions::default()
     }
@@ -202,11 +195,11 @@ fn start_standalone(
     open: impl FnOnce(&Path) -> Result<Store>,
 ) -> Result<Node> {
     let listeners = bind(&config, listeners)?;
-    let store = open(Path::new(config.get("dir")))?;
+    let store = open(&config.dir)?;
     let last = Index(store.db().log().last().0);
     let state = if last.0 == 0 { "open, and empty" } else { "open" };
-    tracing::info!(dir = config.get("dir"), sync_method = %store.sync_method(), "the store is {state}");
-    let began = store.replication().begin(last, config.get("replicaof"), config.get("masterauth"));
+    tracing::info!(dir = &*config.dir.to_string_lossy(), sync_method = %store.sync_method(), "the store is {state}");
+    let began = store.replication().begin(last, &config.replicaof, &config.masterauth);
     serve(Server::new(store, config), listeners, |_| Ok(began?))
 }
 
@@ -216,7 +209,7 @@ fn serve(
     listeners: Vec<Listener>,
     prepare: impl FnOnce(&Arc<Server>) -> Result<()>,
 ) -> Result<Node> {
-    let threads = match server.config().size("io-threads") {
+    let threads = match server.config().io_threads {
         0 => (std::thread::available_parallelism().map_or(1, usize::from) / 2).max(1),
         threads => threads,
     };
@@ -243,12 +236,6 @@ fn serve(
         return Err(error);
     }
     Ok(node)
-}
-
-fn parse_sync_method(name: &str) -> Option<SyncMethod> {
-    use SyncMethod::{BufferedFdatasync, DirectFdatasync, IoUring, PortableFsync, Pwritev2};
-    let sync_methods = [IoUring, Pwritev2, DirectFdatasync, BufferedFdatasync, PortableFsync];
-    sync_methods.into_iter().find(|sync_method| sync_method.name() == name)
 }
 
 impl Node {

@@ -1,7 +1,5 @@
 //! Periodic health checks of a cluster node, run outside the Raft thread.
 
-use std::sync::atomic::Ordering;
-
 use strandline_node::ClusterStatus;
 use strandline_replication::{MemberRole, PeerStatus};
 
@@ -17,7 +15,7 @@ pub struct Watch {
 impl Watch {
     /// Warns once about a node that lags by more log than a witness retains.
     pub fn check(&mut self, server: &Server, cluster: &ClusterStatus) {
-        let kept_max = server.live.retention_bytes_max.load(Ordering::Relaxed);
+        let kept_max = server.config().retention_bytes_max;
         let lagging = lagging(&cluster.replica.peers, kept_max);
         if let Some(peer) = lagging.filter(|_| !self.is_short) {
             tracing::warn!(

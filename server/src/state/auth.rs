@@ -150,12 +150,12 @@ impl Users {
 
     /// Applies `requirepass`, `rename-command` and `acllog-max-len`.
     pub(crate) fn configure(&self, config: &Config) {
-        let password = Some(config.get("requirepass")).filter(|password| !password.is_empty());
+        let password = config.requirepass.as_deref();
         strandline_redis::commands::table::rename(config.new_names());
         self.change_local(|local| {
             local.password_rule =
                 password.map(|it| format!("#{}", acl::hash_password(it.as_bytes())));
-            local.log_len_max = config.size("acllog-max-len");
+            local.log_len_max = config.acllog_max_len;
         });
     }
 
@@ -282,7 +282,7 @@ fn is_open(user: &User) -> bool {
 /// invalid.
 pub(crate) fn allows_anonymous(config: &Config) -> Result<bool, ConfigError> {
     let is_open = config.read_users()?.get(DEFAULT_USER).is_none_or(is_open);
-    Ok(is_open && config.get("requirepass").is_empty())
+    Ok(is_open && config.requirepass.is_none())
 }
 
 /// The user of one connection.

@@ -6,12 +6,11 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering}
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, Weak};
 use std::time::{Duration, Instant};
 
-use strandline_engine::Durability;
 use strandline_node::clock::{self, Randomness};
 use strandline_node::{GroupId, Node};
 use strandline_redis::commands::table::COMMANDS;
 use strandline_redis::executor::{Executed, Sender};
-use strandline_redis::session::{Broker, NotifyFlags};
+use strandline_redis::session::Broker;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use tokio::sync::Semaphore;
 
@@ -48,16 +47,8 @@ const REDIRECT_TIME: Duration = Duration::from_millis(750);
 /// Atomic copies of the settings that are read on hot paths.
 #[derive(Debug, Default)]
 pub struct Live {
-    /// `maxclients`
-    pub clients_max: AtomicUsize,
-    /// The most log bytes retained for lagging replicas.
-    pub retention_bytes_max: AtomicU64,
     /// `proto-max-bulk-len`
     pub bulk_len_max: AtomicUsize,
-    /// `timeout`, in seconds.
-    pub timeout_s: AtomicU64,
-    /// `tcp-keepalive`, in seconds.
-    pub keepalive_s: AtomicU64,
     /// `write-timeout-ms`
     pub write_timeout_ms: AtomicU64,
     /// `stall-timeout-ms`
@@ -68,14 +59,6 @@ pub struct Live {
     pub slow_len_max: AtomicUsize,
     /// `latency-monitor-threshold`, in milliseconds.
     pub spike_ms: AtomicU64,
-    /// `active-expire`
-    pub active_expire: AtomicBool,
-    /// `min-replicas-to-write`
-    pub replicas_min: AtomicUsize,
-    /// `min-replicas-max-lag`, in seconds.
-    pub replica_lag_s: AtomicU64,
-    /// `replica-serve-stale-data`
-    pub serves_stale: AtomicBool,
     /// `client-output-buffer-limit`
     pub output_limits: RwLock<OutputLimits>,
     /// `cluster-require-full-coverage`
@@ -175,8 +158,8 @@ impl Server {
         let redis = stores.standalone().map(|store| store.redis().clone());
         let mut randomness = Randomness::new();
         let digits: String = (0..3).map(|_| format!("{:016x}", randomness.draw())).collect();
-        let permits =
-            (config.size("in-flight-bytes-max") / PERMIT_LEN).clamp(1, Semaphore::MAX_PERMITS);
+        let permits = (config.bytes_of(config.in_flight_bytes_max) / PERMIT_LEN)
+            .clamp(1, Semaphore::MAX_PERMITS);
         let server = Self {
             broker: redis.as_ref().map(|redis| redis.broker.clone()).unwrap_or_default(),
             brokers: Mutex::default(),
@@ -184,7 +167,7 @@ impl Server {
             stores,
             node: OnceLock::new(),
             forming: OnceLock::new(),
-            is_cluster_enabled: config.is_on("cluster-enabled"),
+            is_cluster_enabled: config.cluster_enabled,
             routing: Mutex::default(),
             hints: Mutex::default(),
             config: RwLock::new(config),
@@ -361,7 +344,7 @@ impl Server {
     pub fn stop(&self) {
         // A group cannot be handed over while its executor is busy.
         self.scripts.stop_slow(true);
-        let election_ms = u64::try_from(self.config().number("election-ms")).unwrap_or(0);
+        let election_ms = self.config().election_ms;
         let timeout = Duration::from_millis(2 * election_ms).max(HAND_OVER_TIMEOUT_MIN);
         if self.node().is_some_and(|node| node.hand_over(timeout)) {
             std::thread::sleep(REDIRECT_TIME);
@@ -385,7 +368,7 @@ impl Server {
         self.standalone()?.replication().follows()
     }
 
-    /// Returns the current settings.
+    /// Returns the current settings. `CONFIG SET` waits for the guard, so do not keep it.
     pub fn config(&self) -> RwLockReadGuard<'_, Config> {
         self.config.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -405,7 +388,7 @@ impl Server {
         if changes.iter().any(|(name, _)| {
             crate::config::find(name).is_some_and(|found| found.name == "masterauth")
         }) && let Some(store) = self.standalone()
-            && let Err(error) = store.replication().set_password(changed.get("masterauth"))
+            && let Err(error) = store.replication().set_password(&changed.masterauth)
         {
             return Err(ConfigError::Invalid {
                 name: "masterauth",
@@ -414,7 +397,7 @@ impl Server {
                 origin: Origin::Command,
             });
         }
-        let has_new_target = current.get("backup-to") != changed.get("backup-to");
+        let has_new_target = current.backup_to != changed.backup_to;
         *current = changed;
         self.take_effect(&current);
         drop(current);
@@ -432,8 +415,14 @@ impl Server {
         let replication = store.replication();
         // The disk may still be full.
         let _ = replication.save_deferred();
-        let wanted = self.live.replicas_min.load(Ordering::Relaxed);
-        let lag_s = self.live.replica_lag_s.load(Ordering::Relaxed);
+        let (wanted, lag_s, serves_stale) = {
+            let config = self.config();
+            (
+                config.min_replicas_to_write,
+                config.min_replicas_max_lag,
+                config.replica_serve_stale_data,
+            )
+        };
         let is_replica = replication.admission_flags() & admission_flags::READ_ONLY != 0;
         let replicas = store.replicas();
         let is_alone = !is_replica
@@ -443,41 +432,30 @@ impl Server {
         replication.set(admission_flags::NO_REPLICAS, is_alone);
         // A primary is also read-only during a failover, but its data is not stale.
         let is_stale = replication.follows().is_some()
-            && !self.live.serves_stale.load(Ordering::Relaxed)
+            && !serves_stale
             && !matches!(replication.link(), LinkState::Up { .. });
         replication.set(admission_flags::STALE, is_stale);
     }
 
-    /// Copies the frequently read settings into [`Live`].
+    /// Copies the frequently read settings into [`Live`], and passes the others on.
     fn take_effect(&self, config: &Config) {
         crate::config::logging::set_level(config);
         let live = &self.live;
-        let number = |name| u64::try_from(config.number(name)).unwrap_or(0);
-        live.clients_max.store(config.size("maxclients"), Ordering::Relaxed);
-        live.retention_bytes_max.store(number("retention-bytes-max"), Ordering::Relaxed);
-        live.timeout_s.store(number("timeout"), Ordering::Relaxed);
+        live.bulk_len_max.store(config.proto_max_bulk_len, Ordering::Relaxed);
+        live.write_timeout_ms.store(config.write_timeout_ms, Ordering::Relaxed);
+        live.stall_timeout_ms.store(config.stall_timeout_ms, Ordering::Relaxed);
+        live.slower_than_us.store(config.slowlog_log_slower_than, Ordering::Relaxed);
+        live.slow_len_max.store(config.slowlog_max_len, Ordering::Relaxed);
+        live.spike_ms.store(config.latency_monitor_threshold, Ordering::Relaxed);
+        live.needs_all_slots.store(config.cluster_require_full_coverage, Ordering::Relaxed);
+        live.tracked_keys_max.store(config.tracking_table_max_keys, Ordering::Relaxed);
+        live.splits_mset.store(config.forward_split_mset, Ordering::Relaxed);
+        live.stale_read_max_us.store(config.stale_read_max_ms * 1000, Ordering::Relaxed);
         *live.output_limits.write().unwrap_or_else(PoisonError::into_inner) =
-            config.output_limits();
-        self.client_memory.set_budget(config.size("maxmemory-clients"));
+            config.client_output_buffer_limit;
+
+        self.client_memory.set_budget(config.bytes_of(config.maxmemory_clients));
         self.brokers().iter().for_each(|(_, broker)| self.limit_queues(broker));
-        live.bulk_len_max.store(config.size("proto-max-bulk-len"), Ordering::Relaxed);
-        live.keepalive_s.store(number("tcp-keepalive"), Ordering::Relaxed);
-        live.write_timeout_ms.store(number("write-timeout-ms"), Ordering::Relaxed);
-        live.stall_timeout_ms.store(number("stall-timeout-ms"), Ordering::Relaxed);
-        live.slower_than_us.store(config.number("slowlog-log-slower-than"), Ordering::Relaxed);
-        live.slow_len_max.store(config.size("slowlog-max-len"), Ordering::Relaxed);
-        live.spike_ms.store(number("latency-monitor-threshold"), Ordering::Relaxed);
-        live.active_expire.store(config.is_on("active-expire"), Ordering::Relaxed);
-        let replicas_min = config.size("min-replicas-to-write");
-        live.replicas_min.store(replicas_min, Ordering::Relaxed);
-        live.replica_lag_s.store(number("min-replicas-max-lag"), Ordering::Relaxed);
-        let needs_all_slots = config.is_on("cluster-require-full-coverage");
-        live.needs_all_slots.store(needs_all_slots, Ordering::Relaxed);
-        live.serves_stale.store(config.is_on("replica-serve-stale-data"), Ordering::Relaxed);
-        let tracked_keys_max = usize::try_from(config.number("tracking-table-max-keys"));
-        live.tracked_keys_max.store(tracked_keys_max.unwrap_or(usize::MAX), Ordering::Relaxed);
-        live.splits_mset.store(config.is_on("forward-split-mset"), Ordering::Relaxed);
-        live.stale_read_max_us.store(number("stale-read-max-ms") * 1000, Ordering::Relaxed);
         self.users.configure(config);
         self.overload.configure(config);
         self.configure_stores(config);
@@ -485,26 +463,20 @@ impl Server {
 
     /// Applies the settings of the stores, which share the budgets.
     fn configure_stores(&self, config: &Config) {
-        let events = NotifyFlags::parse(config.get("notify-keyspace-events"));
-        let events = events.expect("the setting is normalized");
-        let durability = match config.get("durability") {
-            "memory" => Durability::Memory,
-            _ => Durability::Disk,
-        };
         let stores = self.stores();
         for store in &stores {
-            store.redis().cache.set_len_max(config.size("cache-bytes") / stores.len());
+            store.redis().cache.set_len_max(config.bytes_of(config.cache_bytes) / stores.len());
             if let Some(budget) = store.db().memory_budget() {
                 budget.set_limit(config.engine_memory());
             }
-            store.group().set_durability(durability);
-            store.redis().broker.set_flags(events);
+            store.group().set_durability(config.durability);
+            store.redis().broker.set_flags(config.notify_keyspace_events);
         }
     }
 
     /// Rejects a new `requirepass` that would have no effect or would leave the server open.
     fn check_requirepass(&self, config: &Config) -> Result<(), ConfigError> {
-        let reason = if config.get("requirepass").is_empty() {
+        let reason = if config.requirepass.is_none() {
             (self.is_exposed(config) && auth::allows_anonymous(config)?)
                 .then_some("other machines can connect: to allow that, set protected-mode no first")
         } else {
@@ -642,10 +614,10 @@ mod tests {
         let change = [("masterauth".to_owned(), "new".to_owned())];
         disk.set_full(true);
         assert!(server.change_config(&change).is_err());
-        assert_eq!((server.config().get("masterauth"), &*replication.password()), ("", "old"));
+        assert_eq!((&*server.config().masterauth, &*replication.password()), ("", "old"));
         disk.set_full(false);
         server.change_config(&change).unwrap();
-        assert_eq!((server.config().get("masterauth"), &*replication.password()), ("new", "new"));
+        assert_eq!((&*server.config().masterauth, &*replication.password()), ("new", "new"));
         server.sole_store().close().unwrap();
     }
 }

@@ -30,7 +30,7 @@ use strandline_replication::cluster::{
 
 use self::handshake::{Request, Response};
 use super::credentials;
-use crate::config::{Config, split_address};
+use crate::config::{ClusterRole, Config, split_address};
 use crate::error;
 use crate::net::{self, is_public};
 use crate::state::client::Client;
@@ -41,7 +41,7 @@ use crate::state::{Server, auth};
 pub(crate) use self::handshake::Challenge;
 
 /// As in Redis, the peer port is this much higher than the client port by default.
-const PEER_PORT_OFFSET: i64 = 10_000;
+const PEER_PORT_OFFSET: u32 = 10_000;
 /// How long `CLUSTER MEET` keeps trying while one of the nodes is busy with another one.
 const BUSY_MAX: Duration = Duration::from_secs(30);
 
@@ -83,7 +83,7 @@ pub(crate) fn resume(server: &Arc<Server>) -> error::Result<()> {
     }
     let options = credentials::add(options, &config)?;
     let listen = peer_listen(&config, &own.peer_address)?;
-    let node = Node::open(config.get("dir"), options.listen(listen.to_string()))?;
+    let node = Node::open(&config.dir, options.listen(listen.to_string()))?;
     let known = node.map().and_then(|map| Some(map.nodes.get(&own.id)?.info(own.id)));
     if let Some(known) = known.filter(|known| *known != own) {
         tracing::warn!(
@@ -95,9 +95,10 @@ pub(crate) fn resume(server: &Arc<Server>) -> error::Result<()> {
 }
 
 fn founding_map(config: &Config, nodes: &NodeList, membership: &Membership) -> ClusterMap {
-    let mut map = ClusterMap::founding_without_slots(nodes, copies(config));
+    let mut map = ClusterMap::founding_without_slots(nodes, config.cluster_copies);
     let entry = map.nodes.get_mut(&nodes.own).expect("the founder is listed");
-    (entry.name, entry.is_proxy) = (membership.name.clone(), config.get("cluster-role") == "proxy");
+    (entry.name, entry.is_proxy) =
+        (membership.name.clone(), config.cluster_role == ClusterRole::Proxy);
     if membership.slots.is_empty() {
         return map;
     }
@@ -108,36 +109,34 @@ fn founding_map(config: &Config, nodes: &NodeList, membership: &Membership) -> C
     ClusterMap { version: map.version, ..with_slots.unwrap_or(map) }
 }
 
-/// Returns the setting `cluster-copies`.
-pub(crate) fn copies(config: &Config) -> u8 {
-    u8::try_from(config.number("cluster-copies")).expect("the setting has a range")
-}
-
 /// Returns the address on which the node listens for peers. Its port can differ from the announced
 /// one, for example in a container.
 fn peer_listen(config: &Config, announced: &str) -> error::Result<SocketAddr> {
     let mut address = net::peer_address(config, announced)?;
-    if config.get("peer-listen").is_empty() && config.number("cluster-announce-bus-port") != 0 {
-        address.set_port(u16::try_from(peer_port(config, config.number("port"))).unwrap_or(0));
+    if config.peer_listen.is_none() && config.cluster_announce_bus_port != 0 {
+        address.set_port(u16::try_from(peer_port(config, config.port)).unwrap_or(0));
     }
     Ok(address)
 }
 
-fn peer_port(config: &Config, port: i64) -> i64 {
-    Some(config.number("cluster-port")).filter(|port| *port != 0).unwrap_or(port + PEER_PORT_OFFSET)
+/// Returns the peer port that goes with a client port. The default can be too high for a port.
+fn peer_port(config: &Config, port: u16) -> u32 {
+    match config.cluster_port {
+        0 => u32::from(port) + PEER_PORT_OFFSET,
+        given => given.into(),
+    }
 }
 
 /// Returns the entry under which this node announces itself. `host` is the address at which others
 /// reach it, unless the settings name one.
 pub(crate) fn own_entry(server: &Server, host: &str) -> Result<NodeEntry> {
     let config = server.config();
-    let announced =
-        |name, otherwise| Some(config.number(name)).filter(|n| *n != 0).unwrap_or(otherwise);
-    let host = Some(config.get("cluster-announce-ip")).filter(|ip| !ip.is_empty()).unwrap_or(host);
+    let announced = |given: u16, otherwise: u32| if given == 0 { otherwise } else { given.into() };
+    let host = config.cluster_announce_ip.as_deref().unwrap_or(host);
     let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
-    let bound = server.addresses().first().map_or(0, |address| address.port()).into();
-    let port = announced("cluster-announce-port", bound);
-    let peer_port = announced("cluster-announce-bus-port", peer_port(&config, bound));
+    let bound = server.addresses().first().map_or(0, |address| address.port());
+    let port = announced(config.cluster_announce_port, bound.into());
+    let peer_port = announced(config.cluster_announce_bus_port, peer_port(&config, bound));
     let info = NodeInfo::parse(&format!("1={host}:{port}@{peer_port}")).map_err(|_| {
         format!(
             "{host}:{port} with the peer port {peer_port} is not an address; set --cluster-port"
@@ -146,8 +145,8 @@ pub(crate) fn own_entry(server: &Server, host: &str) -> Result<NodeEntry> {
     Ok(NodeEntry {
         address: info.address,
         peer_address: info.peer_address,
-        is_witness: config.get("cluster-role") == "witness",
-        is_proxy: config.get("cluster-role") == "proxy",
+        is_witness: config.cluster_role == ClusterRole::Witness,
+        is_proxy: config.cluster_role == ClusterRole::Proxy,
         name: server.forming().map(|forming| forming.get().name).unwrap_or_default(),
         ..NodeEntry::default()
     })
@@ -172,11 +171,11 @@ fn secret(server: &Server) -> Result<Option<Secret>> {
 
 /// Returns the setting `node-id`. A node with a certificate needs it, because that names an id.
 fn fixed_id(config: &Config) -> Option<u64> {
-    Some(config.bytes("node-id")).filter(|id| *id != 0)
+    Some(config.node_id).filter(|id| *id != 0)
 }
 
 fn has_certificate(config: &Config) -> bool {
-    config.path("cluster-tls-cert").is_some()
+    config.cluster_tls_cert.is_some()
 }
 
 /// Runs `work` on a thread that may block. It finishes even if the client disconnects.

@@ -55,7 +55,7 @@ async fn manage(weak: Weak<Server>, store: Arc<Store>) {
     let mut manager = SlotManager::new(store.id(), store.redis().clone(), Randomness::new().draw());
     while is_responsible(&store)
         && let Some(map) = node.map()
-        && let Some(rate) = weak.upgrade().map(|server| server.config().bytes("slot-move-rate"))
+        && let Some(rate) = weak.upgrade().map(|server| server.config().slot_move_rate)
     {
         let own = store.clone();
         let stepped = spawn_blocking(move || {

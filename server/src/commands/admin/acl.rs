@@ -214,7 +214,7 @@ fn dry_run(users: &Users, args: Args<'_>, database: usize, reply: &mut Reply<'_>
 
 fn load(server: &Server) -> Result<()> {
     let config = server.config();
-    if config.path("aclfile").is_none() {
+    if config.aclfile.is_none() {
         return Err(error("This server is not configured to use an ACL file: set aclfile"));
     }
     if auth::allows_anonymous(&config).map_err(error)? && server.is_exposed(&config) {

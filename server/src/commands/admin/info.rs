@@ -128,9 +128,9 @@ fn server(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     let server = audience.server;
     let uptime_s = server.started.elapsed().as_secs();
     let port = if audience.is_forwarded {
-        server.config().number("forward-port")
+        server.config().forward_port
     } else {
-        server.addresses().first().map_or(0, |address| address.port().into())
+        server.addresses().first().map_or(0, |address| address.port())
     };
     write!(out, "redis_version:{REDIS_VERSION}\r\n")?;
     write!(out, "redis_git_sha1:00000000\r\nredis_git_dirty:0\r\nredis_build_id:0\r\n")?;

@@ -1,6 +1,7 @@
 //! The replication commands of a standalone server. See [`crate::replicaof`].
 
 use std::fmt::Write;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_engine::Index;
@@ -232,10 +233,11 @@ pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
     }
     let replicas = online(server);
     write!(out, "connected_slaves:{}\r\n", replicas.len())?;
-    let (wanted, lag_s) = (&server.live.replicas_min, &server.live.replica_lag_s);
-    let relaxed = std::sync::atomic::Ordering::Relaxed;
-    if wanted.load(relaxed) > 0 {
-        let responsive = store.replicas().responsive(Duration::from_secs(lag_s.load(relaxed)));
+    let config = server.config();
+    let (wanted, lag_s) = (config.min_replicas_to_write, config.min_replicas_max_lag);
+    drop(config);
+    if wanted > 0 {
+        let responsive = store.replicas().responsive(Duration::from_secs(lag_s));
         write!(out, "min_slaves_good_slaves:{responsive}\r\n")?;
     }
     let addresses: Vec<String> =
@@ -250,7 +252,7 @@ pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
         write!(out, "lag={lag},lag_entries={entries},lag_bytes={bytes},")?;
         write!(out, "lag_ms={}\r\n", time.as_millis())?;
     }
-    let state = match replication.catching_up.load(relaxed) {
+    let state = match replication.catching_up.load(Ordering::Relaxed) {
         true => "waiting-for-sync",
         false => "no-failover",
     };

@@ -4,6 +4,7 @@ use super::connection::REDIS_VERSION;
 use super::object::{help, subcommand_arity, unknown_subcommand};
 use super::{Next, numbers};
 use crate::commands::Context;
+use crate::config::DebugAccess;
 use crate::net::is_public;
 use strandline_node::clock;
 use strandline_redis::commands::functions;
@@ -156,9 +157,9 @@ fn write_histograms(reply: &mut Reply<'_>, histograms: &[(&str, Vec<(u64, u64)>)
 
 /// `DEBUG`: the subcommands that tests and tools use.
 pub(super) fn debug(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let is_allowed = match connection.server.config().get("enable-debug-command") {
-        "local" => !is_public(connection.client.address.ip()),
-        setting => setting == "yes",
+    let is_allowed = match connection.server.config().enable_debug_command {
+        DebugAccess::Local => !is_public(connection.client.address.ip()),
+        access => access == DebugAccess::All,
     };
     if !is_allowed {
         let text = "ERR DEBUG command not allowed. See the setting enable-debug-command.";

@@ -168,7 +168,7 @@ fn refuse_busy(slots: &SlotSet, assigned: &SlotSet) -> Result {
 async fn add_slots(server: &Arc<Server>, context: &Context<'_>, slots: SlotSet) -> Result {
     let database = context.state.route.database();
     if let Some((forming, turn)) = new_node(server).await {
-        if server.config().get("cluster-role") != "data" {
+        if server.config().cluster_role != crate::config::ClusterRole::Data {
             return Err(error("a witness or a proxy cannot own slots"));
         }
         let before = forming.get().slots;

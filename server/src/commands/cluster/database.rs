@@ -10,7 +10,6 @@ use strandline_replication::cluster::{ClusterMap, Database, DatabaseChange, MapC
 
 use super::change::settle;
 use super::{Result, change_map, error, member, text};
-use crate::cluster::forming;
 use crate::commands::Context;
 
 const HELP: &[&str] = &[
@@ -53,7 +52,7 @@ pub(super) async fn execute(
             return Ok(());
         }
         ("create", 3..) => {
-            let copies = forming::copies(&server.config());
+            let copies = server.config().cluster_copies;
             parse_create(&map, args, copies, node.liveness().suspected.clone())?
         }
         ("drop", 3) => DatabaseChange::Drop { name: existing()?, last_group: map.last_group },

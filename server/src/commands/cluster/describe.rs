@@ -101,7 +101,7 @@ impl Topology {
             master: None,
             slots: membership.slots,
         };
-        let copies = (forming::copies(&context.server.config()), 0);
+        let copies = (context.server.config().cluster_copies, 0);
         Ok(Topology { version: own.epoch, nodes: vec![own], is_ok: false, leaderless: 0, copies })
     }
 

@@ -36,7 +36,7 @@ pub(super) async fn publish(server: Weak<Server>) {
         tokio::time::sleep(INTERVAL).await;
         let Some(server) = server.upgrade() else { return };
         publish_changes(&server, false, &mut plain);
-        if server.config().number("tls-port") != 0 {
+        if server.config().tls_port != 0 {
             publish_changes(&server, true, &mut tls);
         }
     }

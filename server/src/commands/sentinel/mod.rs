@@ -73,7 +73,7 @@ impl View {
         let masters = unsharded.map(|(group, plan)| {
             let is_default = plan.database == DEFAULT_DATABASE;
             let name = match is_default {
-                true => server.config().get("sentinel-name").to_owned(),
+                true => server.config().sentinel_name.clone(),
                 false => plan.database.clone(),
             };
             let (leader, term) = leader_of(node, &liveness, *group);

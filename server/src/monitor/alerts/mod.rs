@@ -15,7 +15,7 @@ use strandline_node::clock;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
-use crate::config::{Config, ConfigError};
+use crate::config::{Config, ConfigError, Notified};
 use crate::state::events::Record;
 use crate::state::stats::AlertCounters;
 use script::Script;
@@ -56,7 +56,7 @@ impl Channel {
     pub fn all(config: &Config) -> Result<Vec<Channel>, ConfigError> {
         let script = Script::new(config)?.map(Destination::Script);
         let webhook = Webhook::new(config)?.map(Destination::Webhook);
-        let wants_all = config.get("notify-events") == "all";
+        let wants_all = config.notify_events == Notified::All;
         let channel = |destination| Channel { destination, wants_all, attempt_max: ATTEMPT_MAX };
         Ok(script.into_iter().chain(webhook).map(channel).collect())
     }

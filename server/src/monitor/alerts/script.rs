@@ -23,7 +23,7 @@ pub(super) struct Script(PathBuf);
 
 impl Script {
     pub(super) fn new(config: &Config) -> Result<Option<Script>, ConfigError> {
-        let Some(path) = config.path("notify-script") else { return Ok(None) };
+        let Some(path) = &config.notify_script else { return Ok(None) };
         // An absolute path is not searched for in `PATH`.
         let path = std::path::absolute(path).unwrap_or_else(|_| path.into());
         if !path.is_file() || rustix::fs::access(&path, rustix::fs::Access::EXEC_OK).is_err() {

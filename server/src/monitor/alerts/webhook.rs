@@ -16,10 +16,7 @@ pub(super) struct Webhook {
 
 impl Webhook {
     pub(super) fn new(config: &Config) -> Result<Option<Webhook>, ConfigError> {
-        let text = config.get("notify-webhook");
-        if text.is_empty() {
-            return Ok(None);
-        }
+        let Some(text) = &config.notify_webhook else { return Ok(None) };
         let invalid = |reason: String| config.invalid("notify-webhook", reason);
         let url = Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
         let url = url.ok_or_else(|| invalid("it must be an http or https URL".into()))?;

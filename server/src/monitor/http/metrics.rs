@@ -99,7 +99,7 @@ impl Metrics {
         self.gauge("disk_free_bytes", own.disk_free_bytes, "Free space in that file system.");
         self.counter("slow_commands", own.slow_commands, "Commands over slowlog-log-slower-than.");
         self.gauge("connections", own.clients, "Open client connections.");
-        self.gauge("connections_max", server.live.clients_max.load(Relaxed), "maxclients.");
+        self.gauge("connections_max", server.config().maxclients, "maxclients.");
         if let Some(backup) = &snapshot.backup {
             self.gauge("backup_last_success_timestamp_seconds", backup.last_backup_ms / 1000,
                 "Time of the newest backup of the group that is furthest behind.");

@@ -69,10 +69,8 @@ struct Site {
 
 /// Resolves `http`, and refuses a public address that no password would protect.
 pub(super) fn address(config: &Config) -> Result<Option<SocketAddr>> {
-    if config.get("http").is_empty() {
-        return Ok(None);
-    }
-    let resolved = config.get("http").to_socket_addrs().ok();
+    let Some(http) = &config.http else { return Ok(None) };
+    let resolved = http.to_socket_addrs().ok();
     let address = resolved.and_then(|all| all.min_by_key(SocketAddr::is_ipv6));
     let address = address.ok_or_else(|| config.invalid("http", "the host does not resolve"))?;
     if net::is_public(address.ip())

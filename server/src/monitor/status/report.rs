@@ -147,7 +147,7 @@ impl NodeReport {
         report.clients = server.clients.count();
         report.memory_bytes = crate::state::stats::figures::resident_bytes();
         report.slow_commands = server.stats.slow_commands.load(Ordering::Relaxed);
-        let dir = server.config().get("dir").to_owned();
+        let dir = server.config().dir.clone();
         if let Ok(disk) = rustix::fs::statvfs(dir) {
             report.disk_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
             report.disk_free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);

@@ -1,6 +1,5 @@
 //! The membership of a node that `CLUSTER MEET` puts into a cluster.
 
-use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use strandline_node::Node;
@@ -26,7 +25,7 @@ pub(crate) struct Forming {
 impl Forming {
     /// Reads or creates the state in the node's directory.
     pub(crate) fn open(config: &Config, attach: Attach) -> error::Result<Forming> {
-        let dir = Path::new(config.get("dir"));
+        let dir = &config.dir;
         let (file, membership) = MembershipFile::open(dir)
             .map_err(|source| error::Error::Membership { dir: dir.to_owned(), source })?;
         Ok(Forming { attach, file, membership: Mutex::new(membership), turn: Default::default() })

@@ -28,7 +28,7 @@ pub use memory::{ClientMemory, MemoryShare, UNCOUNTED_LEN};
 pub use rate_limit::RateLimits;
 use shedder::{Round, Shedder};
 
-use crate::config::Config;
+use crate::config::{Config, Rates};
 use crate::state::stats::histogram::AtomicHistogram;
 
 /// Each connection has a fixed rank below this number. The highest ranks are shed first.
@@ -69,7 +69,7 @@ pub struct Overload {
 #[derive(Debug, Default)]
 struct ConfiguredLimits {
     /// The settings from which the limits were made.
-    settings: [String; 2],
+    settings: [Rates; 2],
     limits: RateLimits,
 }
 
@@ -90,14 +90,14 @@ impl Default for Overload {
 }
 
 impl Overload {
-    /// Applies the settings, which must have been validated.
+    /// Applies the settings.
     pub fn configure(&self, config: &Config) {
-        self.target_us.store(config.bytes("admission-target-ms") * 1000, Relaxed);
-        let settings = ["user-rate-limits", "database-rate-limits"].map(|it| config.get(it).into());
+        self.target_us.store(config.admission_target_ms * 1000, Relaxed);
+        let settings = [config.user_rate_limits.clone(), config.database_rate_limits.clone()];
         let mut current = self.limits();
         // A change of another setting must not refill the buckets.
         if current.settings != settings {
-            let limits = RateLimits::new(config).expect("the settings were validated");
+            let limits = RateLimits::new(&config.user_rate_limits, &config.database_rate_limits);
             *current = ConfiguredLimits { settings, limits };
             self.limits_version.fetch_add(1, Relaxed);
         }

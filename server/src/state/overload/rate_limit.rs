@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::config::{Config, ConfigError};
+use crate::config::Rates;
 
 /// An idle client may send this much of its rate at once.
 const BURST_US: u64 = 100_000;
@@ -66,17 +66,12 @@ pub struct RateLimits {
 }
 
 impl RateLimits {
-    /// Reads the limits from the settings.
-    ///
-    /// # Errors
-    ///
-    /// If an entry is not `NAME=COMMANDS` or `NAME=COMMANDS/BYTES`, or a name appears twice.
-    pub fn new(config: &Config) -> Result<Self, ConfigError> {
-        let read = |name| -> Result<_, ConfigError> {
-            let rates = config.rate_limits(name)?.into_iter();
-            Ok(rates.map(|(name, rates)| (name, Arc::new(Limit::new(rates)))).collect())
+    /// Creates the limits with full buckets.
+    pub fn new(users: &Rates, databases: &Rates) -> Self {
+        let limits = |rates: &Rates| {
+            rates.iter().map(|(name, rates)| (name.clone(), Arc::new(Limit::new(*rates)))).collect()
         };
-        Ok(Self { users: read("user-rate-limits")?, databases: read("database-rate-limits")? })
+        Self { users: limits(users), databases: limits(databases) }
     }
 
     /// Returns the limits that apply to a command of `user` in `database`.

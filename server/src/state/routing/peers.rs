@@ -119,8 +119,8 @@ impl Peers {
 }
 
 fn own_ports(server: &Server) -> Ports {
-    let port = |name| u16::try_from(server.config().number(name)).expect("the table bounds it");
-    Ports { plain: port("port"), tls: port("tls-port") }
+    let config = server.config();
+    Ports { plain: config.port, tls: config.tls_port }
 }
 
 /// Starts to answer the other nodes, and to follow them.
@@ -203,8 +203,7 @@ async fn follow_all(server: Weak<Server>, node: Node) {
 /// Keeps what this node knows about `peer` up to date, until the peer leaves the cluster.
 async fn follow(server: Weak<Server>, node: Node, peer: NodeId) {
     // In a sharded database, only the forward port counts the subscribers of other nodes.
-    let wants_sharded =
-        server.upgrade().is_some_and(|one| one.config().number("forward-port") != 0);
+    let wants_sharded = server.upgrade().is_some_and(|one| one.config().forward_port != 0);
     let mut known = Version::default();
     // A broker exists only while it is used, and must not forget the peer's subscriptions.
     let mut brokers: Vec<Arc<Broker>> = Vec::new();

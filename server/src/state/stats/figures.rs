@@ -15,7 +15,7 @@ type Figure = (&'static str, fn(&Server) -> u64);
 /// The numbers of connections.
 pub(crate) const CLIENTS: &[Figure] = &[
     ("connected_clients", |server| server.clients.count() as u64),
-    ("maxclients", |server| server.live.clients_max.load(Ordering::Relaxed) as u64),
+    ("maxclients", |server| server.config().maxclients as u64),
     ("blocked_clients", |server| count_clients(server, |it| it.waiter.is_some())),
     ("tracking_clients", |server| count_clients(server, |it| it.tracking.is_some())),
 ];
