@@ -42,7 +42,8 @@ pub(super) fn run(command: &Command) -> Result<()> {
 
 fn check(config: &Config, json: bool) -> Result<()> {
     start::check(config)?;
-    let ignored = config.without_effect();
+    let mut ignored = config.without_effect();
+    ignored.extend(config.unused().map(|(name, _)| name));
     if json {
         outln!("{}", serde_json::json!({ "valid": true, "without_effect": ignored }));
     } else if ignored.is_empty() {

@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 
 use strandline_engine::Durability;
-use strandline_server::config::{self, Config, Kind, Origin};
+use strandline_server::config::{self, Config, Deployment, Kind, Origin};
 
 use crate::error::{Error, Result};
 
@@ -14,7 +14,8 @@ pub(super) fn run(config: &Config) -> Result<()> {
     if !ignored.is_empty() {
         tracing::info!("these Redis settings have no effect here: {}", ignored.join(", "));
     }
-    if config.durability == Durability::Memory {
+    config.warn_about_unused(&Config::default());
+    if config.durability == Durability::Memory && config.deployment() == Deployment::Standalone {
         tracing::warn!(
             "durability is memory: a crash of the process or the machine loses acknowledged writes"
         );

@@ -1,6 +1,10 @@
-//! The kinds of deployment, and the kinds to which a setting applies.
+//! The kinds of deployment, and the conditions under which a setting applies.
+//!
+//! Outside its [`Scope`], a setting is refused, because the server would not do what the operator
+//! relies on. A setting that only tunes an unused feature has a [`Need`] instead, and causes a
+//! warning, so that servers of several kinds can share one file.
 
-use super::Config;
+use super::{Config, settings};
 
 /// The way in which a server learns whether it belongs to a cluster, and to which.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +26,23 @@ impl Config {
             Deployment::Meeting
         } else {
             Deployment::Standalone
+        }
+    }
+
+    /// Returns the settings that differ from their defaults but are not used, each with the
+    /// condition that it lacks, such as `with tls-port`.
+    pub fn unused(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+        settings().filter_map(|setting| {
+            let need = setting.need.filter(|need| !(need.is_met)(self))?;
+            (self.get(setting.name) != setting.default).then_some((setting.name, need.condition))
+        })
+    }
+
+    /// Logs a warning for each of the [unused](Self::unused) settings, unless `before` had it too.
+    pub fn warn_about_unused(&self, before: &Config) {
+        let known: Vec<_> = before.unused().collect();
+        for (name, condition) in self.unused().filter(|unused| !known.contains(unused)) {
+            tracing::warn!("{name} is ignored: it applies only {condition}");
         }
     }
 }
@@ -76,6 +97,31 @@ impl Scope {
     }
 }
 
+/// A condition without which a setting is not used.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Need {
+    /// Completes "it applies only".
+    condition: &'static str,
+    is_met: fn(&Config) -> bool,
+}
+
+impl Need {
+    pub(super) const STANDALONE: Need =
+        Need::new("to a standalone server", |config| config.deployment() == Deployment::Standalone);
+    pub(super) const CLUSTER: Need =
+        Need::new("to a node of a cluster", |config| config.deployment() != Deployment::Standalone);
+    pub(super) const TLS_PORT: Need = Need::new("with tls-port", |config| config.tls_port != 0);
+    pub(super) const TLS: Need = Need::new("with tls-port or tls-replication", |config| {
+        config.tls_port != 0 || config.tls_replication
+    });
+    pub(super) const BACKUP_TO: Need =
+        Need::new("with backup-to", |config| config.backup_to.is_some());
+
+    pub(super) const fn new(condition: &'static str, is_met: fn(&Config) -> bool) -> Need {
+        Need { condition, is_met }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -100,6 +146,26 @@ mod tests {
                 config.validate().is_ok()
             });
             assert_eq!(accepted, expected, "{setting:?}");
+        }
+    }
+
+    #[test]
+    fn a_setting_is_reported_until_its_need_is_met() {
+        for (settings, expected) in [
+            ("tls-cert-file=a", "tls-cert-file"),
+            ("tls-cert-file=a,tls-port=1", ""),
+            ("tls-key-file=a,tls-auth-clients=no,tls-replication=yes", "tls-auth-clients"),
+            ("durability=memory,masterauth=a,zone=a", "zone"),
+            ("durability=memory,masterauth=a,zone=a,cluster-enabled=yes", "durability masterauth"),
+            ("durability=disk,cluster-enabled=yes,cluster-id=7", "cluster-id"),
+            ("backup-every=1h,unixsocketperm=770", "unixsocketperm backup-every"),
+        ] {
+            let mut config = Config::default();
+            for (name, value) in settings.split(',').filter_map(|pair| pair.split_once('=')) {
+                config.set(name, value, Origin::Command).unwrap();
+            }
+            let unused: Vec<_> = config.unused().map(|(name, _)| name).collect();
+            assert_eq!(unused.join(" "), expected, "{settings}");
         }
     }
 }

@@ -13,7 +13,7 @@ use strandline_redis::session::NotifyFlags;
 use strandline_wal::disk::SyncMethod;
 
 use super::OutputLimits;
-use super::deployment::Scope;
+use super::deployment::{Need, Scope};
 use super::typed::{
     AuthClients, ClusterRole, Compression, DebugAccess, FromText, LogFormat, LogLevel, Notified,
     Permissions, Rates, Share,
@@ -38,11 +38,17 @@ pub struct Setting {
     pub help: &'static str,
     /// The deployments in which it may differ from its default.
     pub(super) scope: Scope,
+    /// The condition under which it is used.
+    pub(super) need: Option<Need>,
 }
 
 impl Setting {
     const fn only(self, scope: Scope) -> Setting {
         Setting { scope, ..self }
+    }
+
+    const fn needs(self, need: Need) -> Setting {
+        Setting { need: Some(need), ..self }
     }
 }
 
@@ -72,26 +78,19 @@ pub struct Section {
 type Str = &'static str;
 
 const fn live(name: Str, kind: Kind, default: Str, help: Str) -> Setting {
-    Setting { name, kind, default, effect: Effect::Live, help, scope: Scope::ANY }
+    Setting { name, kind, default, effect: Effect::Live, help, scope: Scope::ANY, need: None }
 }
 
 const fn startup(name: Str, kind: Kind, default: Str, help: Str) -> Setting {
-    Setting { name, kind, default, effect: Effect::Startup, help, scope: Scope::ANY }
+    Setting { effect: Effect::Startup, ..live(name, kind, default, help) }
 }
 
 const fn unsupported(name: Str, kind: Kind, default: Str, help: Str) -> Setting {
-    Setting { name, kind, default, effect: Effect::Unsupported, help, scope: Scope::ANY }
+    Setting { effect: Effect::Unsupported, ..live(name, kind, default, help) }
 }
 
 const fn no_effect(name: Str, kind: Kind, default: Str) -> Setting {
-    Setting {
-        name,
-        kind,
-        default,
-        effect: Effect::None,
-        help: "Accepted, but has no effect.",
-        scope: Scope::ANY,
-    }
+    Setting { effect: Effect::None, ..live(name, kind, default, "Accepted, but has no effect.") }
 }
 
 const COUNT: Kind = Number(0, i64::MAX);
@@ -166,6 +165,7 @@ table! {
     startup("unixsocket", Path, "", "Path of a Unix socket to listen on.")
         => unixsocket: Option<PathBuf>,
     startup("unixsocketperm", Mode, "700", "Permissions of the Unix socket.")
+        .needs(Need::new("with unixsocket", |config| config.unixsocket.is_some()))
         => unixsocketperm: Permissions,
     startup("io-threads", Number(0, 128), "0", "Connection threads. 0 uses half of the cores.")
         => io_threads: usize,
@@ -215,17 +215,18 @@ table! {
     startup("tls-port", PORT, "0", "Port for TLS clients. 0 disables it.") => tls_port: u16,
     startup("tls-cert-file", Path, "",
         "Certificate chain presented to clients and servers, in PEM.")
-        => tls_cert_file: Option<PathBuf>,
+        .needs(Need::TLS) => tls_cert_file: Option<PathBuf>,
     startup("tls-key-file", Path, "", "Private key of that certificate, in PEM.")
-        => tls_key_file: Option<PathBuf>,
+        .needs(Need::TLS) => tls_key_file: Option<PathBuf>,
     startup("tls-ca-cert-file", Path, "",
         "Authorities that sign the certificates of clients and servers, in PEM.")
-        => tls_ca_cert_file: Option<PathBuf>,
+        .needs(Need::TLS) => tls_ca_cert_file: Option<PathBuf>,
     startup("tls-auth-clients", Choice(AuthClients::WORDS), "yes",
-        "Whether TLS clients must present a certificate.") => tls_auth_clients: AuthClients,
+        "Whether TLS clients must present a certificate.")
+        .needs(Need::TLS_PORT) => tls_auth_clients: AuthClients,
     startup("tls-protocols", Text, "TLSv1.2 TLSv1.3",
         "Versions offered to clients. `TLSv1` and `TLSv1.1` are accepted, but never offered.")
-        => tls_protocols: String,
+        .needs(Need::TLS_PORT) => tls_protocols: String,
     startup("enable-debug-command", Choice(DebugAccess::WORDS), "yes",
         "Whether clients may run `DEBUG`.") => enable_debug_command: DebugAccess;
 
@@ -234,7 +235,7 @@ table! {
         => dir: PathBuf,
     live("durability", Choice(&["disk", "memory"]), "disk",
         "When writes are acknowledged. With `memory`, a crash loses acknowledged writes.")
-        => durability: Durability,
+        .needs(Need::STANDALONE) => durability: Durability,
     startup("wal-sync-method", SYNC_METHODS, "auto", "How the WAL makes writes durable.")
         => wal_sync_method: Option<SyncMethod>,
     startup("log-compression", Choice(Compression::WORDS), "no",
@@ -247,7 +248,7 @@ table! {
         => active_expire: bool,
     live("slot-move-rate", Bytes, "33554432",
         "Bytes per second that each slot move copies, not counting rows that clients change meanwhile. 0 is unlimited.")
-        => slot_move_rate: u64,
+        .needs(Need::CLUSTER) => slot_move_rate: u64,
     startup("retention-bytes-max", Bytes, "1073741824",
         "Log retained for lagging replicas and cluster nodes. The groups of a node share it.")
         => retention_bytes_max: u64;
@@ -289,15 +290,18 @@ table! {
         => notify_webhook: Option<String>,
     startup("notify-events", Choice(Notified::WORDS), "alerts",
         "`all` also sends the events that need no attention, such as a new leader.")
-        => notify_events: Notified;
+        .needs(Need::new("with notify-script or notify-webhook", |config| {
+            config.notify_script.is_some() || config.notify_webhook.is_some()
+        })) => notify_events: Notified;
 
     "REPLICAOF":
     startup("replicaof", Primary, "",
         "Primary to follow. If it is empty, the last `REPLICAOF` command applies.")
         .only(Scope::REPLICAOF) => replicaof: String,
-    live("masterauth", Secret, "", "Password of the primary.") => masterauth: String,
+    live("masterauth", Secret, "", "Password of the primary.")
+        .needs(Need::STANDALONE) => masterauth: String,
     live("masteruser", Text, "", "User on the primary, instead of `default`. It needs `+follow`.")
-        => masteruser: Option<String>,
+        .needs(Need::STANDALONE) => masteruser: Option<String>,
     startup("tls-replication", Switch, "no",
         "Connects to the primary with TLS, using the `tls-*` files, and announces `tls-port`.")
         .only(Scope::REPLICAOF_TLS) => tls_replication: bool,
@@ -311,9 +315,9 @@ table! {
         .only(Scope::REPLICAOF) => min_replicas_to_write: usize,
     live("min-replicas-max-lag", COUNT, "10",
         "Seconds without an acknowledgement before a replica stops counting as connected.")
-        => min_replicas_max_lag: u64,
+        .needs(Need::STANDALONE) => min_replicas_max_lag: u64,
     live("replica-serve-stale-data", Switch, "yes", "Lets a disconnected replica serve reads.")
-        => replica_serve_stale_data: bool;
+        .needs(Need::STANDALONE) => replica_serve_stale_data: bool;
 
     "Cluster":
     startup("cluster", Text, "",
@@ -321,6 +325,7 @@ table! {
         => cluster: Option<String>,
     startup("node-id", COUNT, "0", "ID of this node.") => node_id: u64,
     startup("cluster-id", Number(1, i64::MAX), "1", "ID of the cluster, from `cluster init`.")
+        .needs(Need::new("with the setting cluster", |config| config.cluster.is_some()))
         => cluster_id: u64,
     startup("join", Switch, "no", "Waits to be added to a running cluster by `cluster add`.")
         .only(Scope::LISTED) => join: bool,
@@ -328,23 +333,24 @@ table! {
         "Port that accepts only Sentinel commands. 0 disables it; `port` answers them too.")
         => sentinel_port: u16,
     startup("sentinel-name", Text, "mymaster", "Master name under which Sentinel lists the default database.")
-        => sentinel_name: String,
+        .needs(Need::CLUSTER) => sentinel_name: String,
     startup("forward-port", PORT, "0",
         "Port of the proxy, for clients that do not speak Redis Cluster. 0 disables it.")
         => forward_port: u16,
     live("forward-split-mset", Switch, "no",
         "Lets the proxy split an `MSET` whose keys are in several slots, which is not atomic.")
+        .needs(Need::new("with forward-port", |config| config.forward_port != 0))
         => forward_split_mset: bool,
     startup("zone", Text, "",
         "Rack or data centre of this node. Copies are placed in different zones if possible.")
-        => zone: String,
+        .needs(Need::CLUSTER) => zone: String,
     startup("groups-per-node", Number(1, 10), "1",
         "Groups that each node leads in a sharded database. Use the same value on all nodes.")
-        => groups_per_node: usize,
+        .needs(Need::CLUSTER) => groups_per_node: usize,
     startup("rebuild-after-ms", COUNT, "600000",
         "Time for which a node must be down before its replicas are rebuilt elsewhere. 0 disables \
          it. It does not apply to the default database of a cluster that is not sharded.")
-        => rebuild_after_ms: u64,
+        .needs(Need::CLUSTER) => rebuild_after_ms: u64,
     startup("peer-listen", Address, "",
         "Address to listen on for peers. The default is the host in `bind` with the advertised \
          peer port.")
@@ -357,9 +363,9 @@ table! {
     startup("cluster-tls-cert", Path, "", "Certificate presented to peers, in PEM.")
         .only(Scope::CLUSTER) => cluster_tls_cert: Option<PathBuf>,
     startup("cluster-tls-key", Path, "", "Private key of that certificate, in PEM.")
-        => cluster_tls_key: Option<PathBuf>,
+        .needs(Need::CLUSTER) => cluster_tls_key: Option<PathBuf>,
     startup("cluster-tls-ca", Path, "", "Authorities that sign the nodes' certificates, in PEM.")
-        => cluster_tls_ca: Option<PathBuf>,
+        .needs(Need::CLUSTER) => cluster_tls_ca: Option<PathBuf>,
     startup("route", Choice(&["star", "chain"]), "star",
         "Path of writes from the leader in a new cluster. Change it later with `cluster set`.")
         .only(Scope::CLUSTER) => route: Route,
@@ -371,26 +377,30 @@ table! {
          with `cluster set`.")
         .only(Scope::CLUSTER) => min_in_sync: u8,
     startup("election-ms", Number(150, 60_000), "150",
-        "Election timeout. Use the same value on all nodes.") => election_ms: u64,
+        "Election timeout. Use the same value on all nodes.")
+        .needs(Need::CLUSTER) => election_ms: u64,
     startup("stall-max-ms", Number(0, HOUR_MS), "500",
         "Disk latency at which the leader transfers leadership. 0 disables it.")
-        => stall_max_ms: u64,
+        .needs(Need::CLUSTER) => stall_max_ms: u64,
     startup("memory-left-min", Bytes, "33554432",
         "Free memory below which the leader transfers leadership. 0 disables it.")
-        => memory_left_min: u64,
-    startup("leases", Switch, "no", "Lets the leader serve reads under a lease.") => leases: bool,
+        .needs(Need::CLUSTER) => memory_left_min: u64,
+    startup("leases", Switch, "no", "Lets the leader serve reads under a lease.")
+        .needs(Need::CLUSTER) => leases: bool,
     startup("lease-drift-per-mille", Number(0, 500), "50",
-        "Assumed maximum difference in clock rates, in thousandths.") => lease_drift_per_mille: u16,
+        "Assumed maximum difference in clock rates, in thousandths.")
+        .needs(Need::new("with leases yes", |config| config.leases)) => lease_drift_per_mille: u16,
     live("stale-read-max-ms", Number(0, HOUR_MS), "500",
         "Maximum staleness after `READONLY`. 0 makes all reads linearizable.")
-        => stale_read_max_ms: u64,
+        .needs(Need::CLUSTER) => stale_read_max_ms: u64,
     startup("scrub-rate", Bytes, "1048576",
         "Bytes verified per second in the background, for all groups together. 0 disables it.")
         => scrub_rate: u64,
     startup("snapshot-rate", Bytes, "52428800", "Snapshot bytes sent per second.")
-        => snapshot_rate: u64,
+        .needs(Need::CLUSTER) => snapshot_rate: u64,
     startup("lag-bytes-max", Bytes, "0",
-        "Follower lag at which writes are throttled. 0 disables it.") => lag_bytes_max: u64;
+        "Follower lag at which writes are throttled. 0 disables it.")
+        .needs(Need::CLUSTER) => lag_bytes_max: u64;
 
     "Sharding":
     startup("cluster-enabled", Switch, "no",
@@ -398,10 +408,10 @@ table! {
          waits for `CLUSTER MEET`.") => cluster_enabled: bool,
     startup("cluster-copies", Number(1, 9), "3",
         "Replicas of each slot in a new cluster, and the default for `DATABASE CREATE`.")
-        => cluster_copies: u8,
+        .needs(Need::CLUSTER) => cluster_copies: u8,
     live("cluster-require-full-coverage", Switch, "yes",
         "Refuses all keys while some slots are not assigned to a node.")
-        => cluster_require_full_coverage: bool,
+        .needs(Need::CLUSTER) => cluster_require_full_coverage: bool,
     startup("cluster-role", Choice(ClusterRole::WORDS), "data",
         "Role of a node that joins by `CLUSTER MEET`. A witness only votes, and a proxy holds no \
          replicas.")
@@ -423,10 +433,10 @@ table! {
         "Directory or `s3://BUCKET/PREFIX` for scheduled backups and the log archive. Use the same \
          value on all nodes.") => backup_to: Option<String>,
     live("backup-every", Kind::Interval, "1d", "Interval between backups, such as `15m` or `6h`.")
-        => backup_every: Duration,
+        .needs(Need::BACKUP_TO) => backup_every: Duration,
     live("backup-keep", Number(1, 100_000), "7",
         "Backups that are kept. Any point after the oldest one can be restored.")
-        => backup_keep: usize;
+        .needs(Need::BACKUP_TO) => backup_keep: usize;
 }
 
 #[rustfmt::skip]

@@ -397,6 +397,7 @@ impl Server {
                 origin: Origin::Command,
             });
         }
+        changed.warn_about_unused(&current);
         let has_new_target = current.backup_to != changed.backup_to;
         *current = changed;
         self.take_effect(&current);

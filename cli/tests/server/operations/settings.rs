@@ -51,6 +51,17 @@ fn weak_durability_is_announced_in_json_logs() {
 }
 
 #[test]
+fn ignored_settings_are_announced() {
+    let server = Server::start("--tls-cert-file server.pem --logfile log");
+    await_file(
+        &server.dir.sibling("log"),
+        "tls-cert-file is ignored: it applies only with tls-port",
+    );
+    assert_eq!(server.client().ask("config set stale-read-max-ms 7"), "OK");
+    await_file(&server.dir.sibling("log"), "stale-read-max-ms is ignored");
+}
+
+#[test]
 fn the_server_does_not_start_empty_next_to_the_data_of_redis() {
     for name in ["dump.rdb", "appendonly.aof", "appendonlydir"] {
         let dir = Directory::new();
