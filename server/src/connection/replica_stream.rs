@@ -18,8 +18,8 @@ use tokio::io::AsyncReadExt;
 use super::Connection;
 use super::io::write_all;
 use crate::replicaof::frame::{self, Frame};
+use crate::state::StandaloneStore;
 use crate::state::stores::replication::replicas::{Replicas, Request};
-use crate::state::{Server, Store};
 
 /// The longest interval between frames.
 const HEARTBEAT: Duration = Duration::from_secs(1);
@@ -50,12 +50,13 @@ impl Connection {
     pub(super) async fn stream_to_replica(&mut self, request: Request) {
         // A stream does not delay a shutdown. Its acknowledgements keep `timeout` from closing it.
         self.slot.idle.set(true);
-        let ended = match request {
-            Request::Entries { node, host, port, from, timeline } => {
-                self.stream_entries(node, host, port, from, timeline).await
+        let ended = match (request, self.server.standalone().cloned()) {
+            (Request::Entries { node, host, port, from, timeline }, Some(store)) => {
+                self.stream_entries(&store, node, host, port, from, timeline).await
             }
-            Request::FullSync { node } => self.stream_checkpoint(node).await,
-            Request::Rdb { is_psync, slots } => self.stream_rdb(is_psync, slots).await,
+            (Request::FullSync { node }, Some(store)) => self.stream_checkpoint(&store, node).await,
+            (Request::Rdb { is_psync, slots }, _) => self.stream_rdb(is_psync, slots).await,
+            (_, None) => Err("a cluster node has no REPLICAOF replicas".into()),
         };
         if let Err(reason) = ended {
             tracing::info!(client = %self.client.address, %reason, "stopped streaming to a replica");
@@ -69,14 +70,13 @@ impl Connection {
 
     async fn stream_entries(
         &mut self,
+        store: &StandaloneStore,
         node: u128,
         host: Option<String>,
         port: u16,
         from: Index,
         timeline: u128,
     ) -> Result<(), Ended> {
-        let server = self.server.clone();
-        let store = server.sole_store();
         let before = Index(from.0.saturating_sub(1));
         let known = store.replication().history().at(before).map_or(0, |one| one.id);
         let is_ours = from.0 > 0 && before <= store.db().durable();
@@ -91,7 +91,7 @@ impl Connection {
         let host = host.unwrap_or_else(|| self.client.address.ip().to_canonical().to_string());
         replicas.begin(self.client.id, node, host, port, before, store.db().durable());
         let _registration = Registration(replicas, self.client.id);
-        server.refresh_admission();
+        self.server.refresh_admission();
         tracing::info!(client = %self.client.address, port, %from, "streaming to a replica");
         let client = self.client.clone();
         let heard = |durable| {
@@ -100,26 +100,29 @@ impl Connection {
         };
         let (input, output) = tokio::io::split(&mut self.stream);
         tokio::select! {
-            ended = send_entries(&server, output, from, &feed) => ended,
+            ended = send_entries(store, output, from, &feed, self.server.stall_timeout()) => ended,
             ended = receive(input, heard) => ended,
         }
     }
 
-    async fn stream_checkpoint(&mut self, node: u128) -> Result<(), Ended> {
+    async fn stream_checkpoint(
+        &mut self,
+        store: &StandaloneStore,
+        node: u128,
+    ) -> Result<(), Ended> {
         self.accept("FULLSYNC").await?;
-        let server = self.server.clone();
-        let db = server.sole_store().db().clone();
+        let db = store.db().clone();
         // Flush first, so that the checkpoint is recent and the replica has less log to fetch
         // afterwards. If the disk is full, the older checkpoint will do.
         let mut flushing = tokio::task::spawn_blocking(move || db.flush());
         while tokio::time::timeout(HEARTBEAT, &mut flushing).await.is_err() {
             let mut beat = Vec::new();
-            Frame::Heartbeat { durable: server.sole_store().db().durable() }.encode(&mut beat);
-            write_all(&mut self.stream, &beat, server.stall_timeout()).await?;
+            Frame::Heartbeat { durable: store.db().durable() }.encode(&mut beat);
+            write_all(&mut self.stream, &beat, self.server.stall_timeout()).await?;
         }
-        let checkpoint = checkpoint_for(server.sole_store(), node);
+        let checkpoint = checkpoint_for(store, node);
         let index = checkpoint.index();
-        let history = server.sole_store().replication().history().until(index);
+        let history = store.replication().history().until(index);
         // If nothing has been flushed, everything is still in the log.
         let files = if index > Index(0) { checkpoint.files() } else { Vec::new() };
         let lens: Vec<u64> = files.iter().map(|file| file.len).collect();
@@ -132,8 +135,8 @@ impl Connection {
         let mut bytes = Vec::new();
         Frame::FullSync { index, history, files }.encode(&mut bytes);
         tracing::info!(client = %self.client.address, %index, "starting a full sync");
-        let stalled = server.stall_timeout();
-        let mut pacer = server.sole_store().db().pacer();
+        let stalled = self.server.stall_timeout();
+        let mut pacer = store.db().pacer();
         for (file, len) in lens.into_iter().enumerate() {
             let mut offset = 0;
             while offset < len {
@@ -163,7 +166,7 @@ impl Connection {
 }
 
 /// Pins a checkpoint, and retains the log after it for `node`, which will ask for that next.
-fn checkpoint_for(store: &Store, node: u128) -> Checkpoint {
+fn checkpoint_for(store: &StandaloneStore, node: u128) -> Checkpoint {
     let (db, replicas) = (store.db(), store.replicas());
     loop {
         let checkpoint = db.checkpoint();
@@ -179,12 +182,12 @@ fn checkpoint_for(store: &Store, node: u128) -> Checkpoint {
 
 /// Sends entries as they become durable, and the broadcasts between them.
 async fn send_entries(
-    server: &Server,
+    store: &StandaloneStore,
     mut output: impl tokio::io::AsyncWrite + Unpin,
     from: Index,
     feed: &ReplicaFeed,
+    stalled: Duration,
 ) -> Result<(), Ended> {
-    let (store, stalled) = (server.sole_store(), server.stall_timeout());
     let db = store.db();
     let mut reader = db.log().reader(Lsn(from.0));
     let mut bytes = Vec::new();
@@ -197,7 +200,7 @@ async fn send_entries(
         while bytes.len() < PIECE_LEN
             && let Some(records) = reader.next_records()?
         {
-            encode_records(server, &records, &mut bytes)?;
+            encode_records(store, &records, &mut bytes)?;
         }
         let has_more = bytes.len() >= PIECE_LEN;
 
@@ -232,7 +235,7 @@ fn pause(db: &Db) -> Duration {
 
 /// Encodes records as frames, and announces each timeline before its first entry.
 fn encode_records(
-    server: &Server,
+    store: &StandaloneStore,
     records: &strandline_wal::Records,
     bytes: &mut Vec<u8>,
 ) -> Result<(), Ended> {
@@ -241,7 +244,7 @@ fn encode_records(
         let (lsn, record) = record.map_err(|refusal| refusal.to_string())?;
         list.push((Index(lsn.0), record.payload));
     }
-    let history = server.sole_store().replication().history();
+    let history = store.replication().history();
     let mut rest = &list[..];
     while let Some((first, _)) = rest.first() {
         if let Some(timeline) = history.at(*first).filter(|one| one.first == *first) {
@@ -304,7 +307,8 @@ mod tests {
     #[test]
     fn entries_acknowledged_from_memory_are_polled_until_durable() {
         let disk = SimulatedDisk::new(1);
-        let store = Store::open_on(disk, Path::new("/node"), DbOptions::default()).unwrap();
+        let store =
+            StandaloneStore::open_on(disk, Path::new("/node"), DbOptions::default()).unwrap();
         let db = store.db();
         assert_eq!(pause(db), HEARTBEAT);
         let mut batch = Batch::new();

@@ -291,7 +291,7 @@ impl Connection {
             (timeout_ms > 0).then(|| Instant::now() + Duration::from_millis(timeout_ms));
         let mut known = None;
         loop {
-            known = Self::copies(&writes).await.or(known);
+            known = self.copies(&writes).await.or(known);
             let has_come =
                 |copies: Copies| copies.replicas >= wanted && (copies.on_leader || !on_leader);
             let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
@@ -320,11 +320,13 @@ impl Connection {
 
     /// Counts the copies of the least replicated of `writes`. Returns `None` if that is not known
     /// now.
-    async fn copies(writes: &[(Arc<Store>, LogId)]) -> Option<Copies> {
+    async fn copies(&self, writes: &[(Arc<Store>, LogId)]) -> Option<Copies> {
         let mut fewest = Copies { on_leader: true, replicas: usize::MAX };
         for (store, write) in writes {
             let copies = store.group().copies(*write).await?;
-            let replicas = copies.replicas + store.replicas().having(write.index);
+            let followers =
+                self.server.standalone().map(|store| store.replicas().having(write.index));
+            let replicas = copies.replicas + followers.unwrap_or(0);
             fewest.on_leader &= copies.on_leader;
             fewest.replicas = fewest.replicas.min(replicas);
         }

@@ -10,7 +10,6 @@
 //! The thread reconnects after any failure, at first quickly and then once a second. A full sync is
 //! expensive, so a failed one is retried with a longer backoff.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use strandline_engine::{Durability, Entry, EntryKind, Error, Index};
@@ -20,11 +19,11 @@ use strandline_replication::group::ROUND;
 use super::frame::{self, Frame};
 use super::upstream::{self, Hello, Upstream};
 use crate::config::Target;
-use crate::state::Server;
 use crate::state::stores::replication::full_sync::{self, Incoming};
 use crate::state::stores::replication::link_state::LinkState;
 use crate::state::stores::replication::state::Assignment;
 use crate::state::stores::replication::timeline::{Relation, TimelineHistory};
+use crate::state::{Server, StandaloneStore, Store};
 
 /// The first pause before reconnecting. It is short so that a restarted primary is found quickly.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -80,8 +79,8 @@ pub enum FollowError {
 }
 
 /// Returns whether any database has a key.
-pub fn has_keys(server: &Server) -> bool {
-    let directory = &server.sole_store().redis().directory;
+pub fn has_keys(store: &Store) -> bool {
+    let directory = &store.redis().directory;
     (0..DATABASE_COUNT).any(|number| directory.get(number).keys > 0)
 }
 
@@ -99,23 +98,24 @@ pub fn follows_here(target: &Target) -> String {
 ///
 /// If following would form a cycle or discard data.
 pub fn plan(
-    server: &Server,
+    store: &StandaloneStore,
+    run_id: &str,
     target: &Target,
     hello: &Hello,
     may_discard: bool,
 ) -> Result<Plan, FollowError> {
-    if hello.path.contains(&server.run_id) {
-        return Err(FollowError::Circle(match hello.path.first() == Some(&server.run_id) {
-            true => "that address is this node, which cannot follow itself".to_owned(),
-            false => follows_here(target),
+    if let Some(position) = hello.path.iter().position(|id| id == run_id) {
+        return Err(FollowError::Circle(match position {
+            0 => "that address is this node, which cannot follow itself".to_owned(),
+            _ => follows_here(target),
         }));
     }
-    let last = Index(server.sole_store().db().log().last().0);
-    let replication = server.sole_store().replication();
+    let last = Index(store.db().log().last().0);
+    let replication = store.replication();
     match replication.history().relation(last, &hello.history, hello.last) {
         Relation::Prefix if last.0 + 1 >= hello.first.0 => Ok(Plan::Entries(Index(last.0 + 1))),
         Relation::Prefix => Ok(Plan::FullSync { last }),
-        Relation::Diverged { .. } if may_discard || !has_keys(server) => Ok(Plan::Discard),
+        Relation::Diverged { .. } if may_discard || !has_keys(store) => Ok(Plan::Discard),
         Relation::Diverged { common } => {
             Err(FollowError::Diverged(refusal(target, common, last, hello)))
         }
@@ -164,15 +164,15 @@ fn full_sync_failed(target: &Target, error: Error) -> Ended {
 }
 
 /// Follows the assigned primary, whenever there is one, until the node stops.
-pub fn run(server: &Arc<Server>) {
-    let replication = server.sole_store().replication();
+pub fn run(server: &Server, store: &StandaloneStore) {
+    let replication = store.replication();
     let (mut pause, mut epoch) = (Duration::ZERO, u64::MAX);
     while let Some(assignment) = replication.wait_for_assignment() {
         if epoch != assignment.epoch {
             (epoch, pause) = (assignment.epoch, Duration::ZERO);
         }
         let began = Instant::now();
-        let ended = match follow(server, &assignment) {
+        let ended = match follow(server, store, &assignment) {
             Ok(never) => match never {},
             Err(ended) => ended,
         };
@@ -193,8 +193,12 @@ pub fn run(server: &Arc<Server>) {
 /// Following never succeeds; it only ends with a reason.
 enum Never {}
 
-fn follow(server: &Arc<Server>, assignment: &Assignment) -> Result<Never, Ended> {
-    let (replication, db) = (server.sole_store().replication(), server.sole_store().db());
+fn follow(
+    server: &Server,
+    store: &StandaloneStore,
+    assignment: &Assignment,
+) -> Result<Never, Ended> {
+    let (replication, db) = (store.replication(), store.db());
     let config = server.config().clone();
     let mut upstream = Upstream::connect(&config, &assignment.target, &assignment.password)?;
     let hello = upstream.hello(&server.run_id)?;
@@ -204,9 +208,15 @@ fn follow(server: &Arc<Server>, assignment: &Assignment) -> Result<Never, Ended>
     }
     // Only durable entries are compared and acknowledged.
     let last = Index(db.log().last().0);
-    server.sole_store().group().wait_durable(last)?;
+    store.group().wait_durable(last)?;
     let has = |discard_for| hello.history.list().iter().any(|timeline| timeline.id == discard_for);
-    let plan = plan(server, &assignment.target, &hello, assignment.discard_for.is_some_and(has));
+    let plan = plan(
+        store,
+        &server.run_id,
+        &assignment.target,
+        &hello,
+        assignment.discard_for.is_some_and(has),
+    );
     let plan = plan.map_err(|(FollowError::Circle(text) | FollowError::Diverged(text))| {
         Ended::Refused(text)
     })?;
@@ -214,13 +224,13 @@ fn follow(server: &Arc<Server>, assignment: &Assignment) -> Result<Never, Ended>
         return Err(Ended::Changed);
     }
     match plan {
-        Plan::Entries(from) => take_entries(server, assignment, &mut upstream, &hello, from),
-        Plan::FullSync { last } => full_sync_with(server, assignment, &mut upstream, last),
+        Plan::Entries(from) => take_entries(server, store, assignment, &mut upstream, &hello, from),
+        Plan::FullSync { last } => full_sync_with(server, store, assignment, &mut upstream, last),
         Plan::Discard => {
-            if has_keys(server) {
+            if has_keys(store) {
                 tracing::warn!(primary = %assignment.target, "discarding this node's data, as requested");
             }
-            full_sync_with(server, assignment, &mut upstream, Index(0))
+            full_sync_with(server, store, assignment, &mut upstream, Index(0))
         }
     }
 }
@@ -237,16 +247,17 @@ fn announced_port(server: &Server) -> u16 {
 }
 
 fn take_entries(
-    server: &Arc<Server>,
+    server: &Server,
+    store: &StandaloneStore,
     assignment: &Assignment,
     upstream: &mut Upstream,
     hello: &Hello,
     from: Index,
 ) -> Result<Never, Ended> {
-    let replication = server.sole_store().replication();
+    let replication = store.replication();
     let before = Index(from.0 - 1);
     let timeline = replication.history().at(before).map_or(0, |timeline| timeline.id);
-    let node = replication.node().unwrap_or(0);
+    let node = replication.node();
     let port = announced_port(server);
     let host = server.config().replica_announce_ip.clone().unwrap_or_default();
     let request = [
@@ -265,7 +276,7 @@ fn take_entries(
     server.refresh_admission();
     let mut ended = None;
     let result = upstream.take_frames(|answer, frame, more| {
-        match take_frame(server, assignment, answer, frame, more) {
+        match take_frame(store, assignment, answer, frame, more) {
             Ok(()) => Ok(None),
             Err(Ended::Link(error)) => Err(error),
             Err(other) => {
@@ -275,7 +286,7 @@ fn take_entries(
         }
     });
     // Make the appended entries durable even though they can no longer be acknowledged.
-    server.sole_store().group().drive();
+    store.group().drive();
     match (ended, result) {
         (Some(ended), _) => Err(ended),
         (None, Err(error)) if replication.is_current(assignment.epoch) => Err(error.into()),
@@ -284,13 +295,13 @@ fn take_entries(
 }
 
 fn take_frame(
-    server: &Arc<Server>,
+    store: &StandaloneStore,
     assignment: &Assignment,
     answer: &mut Vec<u8>,
     frame: Frame<'_>,
     more: bool,
 ) -> Result<(), Ended> {
-    let (replication, db) = (server.sole_store().replication(), server.sole_store().db());
+    let (replication, db) = (store.replication(), store.db());
     let malformed = |reason| Ended::Link(upstream::Error::Malformed(reason));
     match frame {
         Frame::Heartbeat { durable } => replication.heard(assignment.epoch, durable),
@@ -322,43 +333,41 @@ fn take_frame(
             let last = db.append_from_primary(&payloads, Durability::Disk)?;
             let count = u64::try_from(payloads.len()).unwrap_or(u64::MAX);
             assert_eq!(last.0 + 1, first.0 + count, "only this thread appends on a replica");
-            server.sole_store().group().drive();
+            store.group().drive();
             replication.heard(assignment.epoch, last);
         }
-        Frame::Broadcast(bytes) => server.sole_store().redis().receive_broadcast(bytes),
+        Frame::Broadcast(bytes) => store.redis().receive_broadcast(bytes),
         _ => return Err(malformed("an unexpected frame")),
     }
     if !more {
         let last = Index(db.log().last().0);
-        server.sole_store().group().wait_durable(last)?;
+        store.group().wait_durable(last)?;
         Frame::Durable(last).encode(answer);
     }
     Ok(())
 }
 
 fn full_sync_with(
-    server: &Arc<Server>,
+    server: &Server,
+    store: &StandaloneStore,
     assignment: &Assignment,
     upstream: &mut Upstream,
     last: Index,
 ) -> Result<Never, Ended> {
     // A failed save may have left the state file pointing to an earlier checkpoint. Rewrite the
     // file before that checkpoint is deleted.
-    server.sole_store().replication().settle()?;
-    let (disk, dir) = server.sole_store().location();
+    store.replication().settle()?;
+    let (disk, dir) = store.location();
     let discard = || full_sync::discard(&**disk, &strandline_engine::group_dir(dir));
-    let received = receive_checkpoint(server, assignment, upstream, last);
+    let received = receive_checkpoint(store, assignment, upstream, last);
     let (index, history) = received.inspect_err(|_| discard())?;
     // A failed save may still have reached the disk, so the files are kept unless it certainly has
     // not.
-    let staged =
-        server.sole_store().replication().stage(assignment.epoch, index, history).inspect_err(
-            |_| {
-                if server.sole_store().replication().is_saved() {
-                    discard();
-                }
-            },
-        );
+    let staged = store.replication().stage(assignment.epoch, index, history).inspect_err(|_| {
+        if store.replication().is_saved() {
+            discard();
+        }
+    });
     if staged? {
         tracing::info!(%index, "the full sync is complete; reopening the store");
         server.shutdown.ask_restart();
@@ -370,14 +379,14 @@ fn full_sync_with(
 
 /// Receives and verifies a checkpoint beside this node's own state.
 fn receive_checkpoint(
-    server: &Arc<Server>,
+    store: &StandaloneStore,
     assignment: &Assignment,
     upstream: &mut Upstream,
     last: Index,
 ) -> Result<(Index, TimelineHistory), Ended> {
-    let (replication, db) = (server.sole_store().replication(), server.sole_store().db());
-    let (disk, dir) = server.sole_store().location();
-    let node = format!("{:032x}", replication.node().unwrap_or(0));
+    let (replication, db) = (store.replication(), store.db());
+    let (disk, dir) = store.location();
+    let node = format!("{:032x}", replication.node());
     upstream.ask(&["FOLLOW", "COPY", &frame::VERSION.to_string(), &node])?;
     tracing::info!(primary = %assignment.target, "starting a full sync");
     replication.set_link(assignment.epoch, LinkState::Syncing(0, 0));

@@ -14,12 +14,12 @@ use tokio::sync::oneshot;
 
 use super::follower::{self, FollowError};
 use super::upstream::{Error, Hello, Upstream};
-use crate::config::Target;
-use crate::state::Server;
+use crate::config::{Config, Target};
 use crate::state::stores::replication::link_state::LinkState;
 use crate::state::stores::replication::replicas::ReplicaInfo;
 use crate::state::stores::replication::state::admission_flags;
 use crate::state::stores::replication::timeline::Relation;
+use crate::state::{Server, StandaloneStore};
 
 /// A requested change of role.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,22 +58,23 @@ type Requester = oneshot::Sender<Result<String, String>>;
 ///
 /// The error reply. The role is then unchanged, unless the reply says otherwise.
 pub async fn change_role(server: &Arc<Server>, change: RoleChange) -> Result<String, String> {
+    let store = server.standalone().ok_or("ERR a cluster elects its leaders")?.clone();
     let (requester, answer) = oneshot::channel();
     let server = server.clone();
     // `CLIENT KILL` can cancel the connection's task at any await point, and half a role change
     // would leave writes blocked. So the change runs in its own task.
     tokio::task::spawn_local(async move {
-        let _one = server.sole_store().replication().role_changes.lock().await;
+        let _one = store.replication().role_changes.lock().await;
         if requester.is_closed() {
             return;
         }
         let done = match change {
-            RoleChange::Lead => lead(&server).await,
+            RoleChange::Lead => lead(&server, &store).await,
             RoleChange::TransferLeadership { to, timeout } => {
-                transfer_leadership(&server, to, timeout, &requester).await
+                transfer_leadership(&server, &store, to, timeout, &requester).await
             }
             RoleChange::Follow { target, may_discard } => {
-                follow(&server, target, may_discard).await
+                follow(&server, &store, target, may_discard).await
             }
         };
         // The client may have disconnected.
@@ -82,20 +83,19 @@ pub async fn change_role(server: &Arc<Server>, change: RoleChange) -> Result<Str
     answer.await.unwrap_or_else(|_| Err(FAILED.to_owned()))
 }
 
-async fn lead(server: &Arc<Server>) -> Result<String, String> {
-    let replication = server.sole_store().replication();
+async fn lead(server: &Server, store: &Arc<StandaloneStore>) -> Result<String, String> {
+    let replication = store.replication();
     if replication.follows().is_none() {
         // Writes are still blocked if a failover was interrupted.
         replication.set(admission_flags::READ_ONLY, false);
         server.refresh_admission();
         return Ok("OK".into());
     }
-    let on = server.clone();
+    let on = store.clone();
     let led = blocking(move || {
-        let store = on.sole_store();
-        store.replication().lead(|| {
-            let last = Index(store.db().log().last().0);
-            store.group().wait_durable(last)?;
+        on.replication().lead(|| {
+            let last = Index(on.db().log().last().0);
+            on.group().wait_durable(last)?;
             Ok(last)
         })
     });
@@ -105,8 +105,13 @@ async fn lead(server: &Arc<Server>) -> Result<String, String> {
     Ok("OK".into())
 }
 
-async fn follow(server: &Arc<Server>, target: Target, may_discard: bool) -> Result<String, String> {
-    let replication = server.sole_store().replication();
+async fn follow(
+    server: &Server,
+    store: &Arc<StandaloneStore>,
+    target: Target,
+    may_discard: bool,
+) -> Result<String, String> {
+    let replication = store.replication();
     let follows = replication.follows();
     let is_down = matches!(replication.link(), LinkState::Down { .. });
     if follows.as_ref() == Some(&target) && !(may_discard && is_down) {
@@ -120,24 +125,23 @@ async fn follow(server: &Arc<Server>, target: Target, may_discard: bool) -> Resu
     }
     // The password of an earlier primary may also work for the new one.
     let password = if typed.is_empty() { replication.password() } else { typed };
-    let (on, asked, given) = (server.clone(), target.clone(), password.clone());
-    let hello = blocking(move || {
-        let config = on.config().clone();
-        Upstream::connect(&config, &asked, &given)?.hello(&on.run_id)
-    });
+    let (config, run_id) = (server.config().clone(), server.run_id.clone());
+    let (asked, given) = (target.clone(), password.clone());
+    let hello = blocking(move || Upstream::connect(&config, &asked, &given)?.hello(&run_id));
     let (hello, trouble) = match hello.await? {
         Ok(hello) => (Some(hello), None),
         Err(error @ (Error::Foreign(_) | Error::Refused(_))) => return Err(format!("ERR {error}")),
         // The target cannot be asked, perhaps for lack of a password, but it is a known replica of
         // this node.
-        Err(_) if replica_at(server, target.clone()).await?.is_some() => {
+        Err(_) if replica_at(store, target.clone()).await?.is_some() => {
             return Err(format!("ERR {}", follower::follows_here(&target)));
         }
         Err(error) => (None, Some(error.to_string())),
     };
     let was_blocked = replication.admission_flags() & admission_flags::READ_ONLY != 0;
     let kept =
-        block_writes_and_follow(server, &target, hello.as_ref(), may_discard, &password).await;
+        block_writes_and_follow(server, store, &target, hello.as_ref(), may_discard, &password)
+            .await;
     if kept.is_err() {
         replication.set(admission_flags::READ_ONLY, was_blocked);
     }
@@ -159,35 +163,36 @@ async fn follow(server: &Arc<Server>, target: Target, may_discard: bool) -> Resu
 
 /// Blocks writes, compares the logs once they are stable, and records the new primary.
 async fn block_writes_and_follow(
-    server: &Arc<Server>,
+    server: &Server,
+    store: &Arc<StandaloneStore>,
     target: &Target,
     hello: Option<&Hello>,
     may_discard: bool,
     password: &str,
 ) -> Result<(), String> {
-    block_writes(server).await?;
-    let on = server.clone();
+    block_writes(server, store).await?;
+    let (on, run_id) = (store.clone(), server.run_id.clone());
     let (target, hello, password) = (target.clone(), hello.cloned(), password.to_owned());
     blocking(move || {
         let timeline = |hello: &Hello| hello.history.at(hello.last).or(hello.history.newest());
         let discard_for =
             hello.as_ref().and_then(timeline).filter(|_| may_discard).map(|one| one.id);
         if let Some(hello) = hello {
-            let plan = follower::plan(&on, &target, &hello, discard_for.is_some());
+            let plan = follower::plan(&on, &run_id, &target, &hello, discard_for.is_some());
             plan.map_err(|refusal| match refusal {
                 FollowError::Circle(text) => format!("ERR {text}"),
                 FollowError::Diverged(text) => format!("DIVERGED {text}"),
             })?;
         }
-        let kept = on.sole_store().replication().follow(target, &password, discard_for);
+        let kept = on.replication().follow(target, &password, discard_for);
         kept.map_err(|error| format!("ERR {error}: nothing has changed"))
     })
     .await?
 }
 
 /// Refuses new writes, and waits until no client or housekeeping write is in flight.
-async fn block_writes(server: &Arc<Server>) -> Result<(), String> {
-    let replication = server.sole_store().replication();
+async fn block_writes(server: &Server, store: &Arc<StandaloneStore>) -> Result<(), String> {
+    let replication = store.replication();
     if replication.admission_flags() & admission_flags::READ_ONLY != 0 {
         return Ok(());
     }
@@ -200,27 +205,28 @@ async fn block_writes(server: &Arc<Server>) -> Result<(), String> {
         |_| "ERR writes are still waiting for the disk: nothing has changed; try again",
     )?);
     // Taking the append lock waits for a running housekeeping append. Later ones see the flag.
-    let on = server.clone();
-    blocking(move || drop(on.sole_store().replication().appending())).await
+    let on = store.clone();
+    blocking(move || drop(on.replication().appending())).await
 }
 
 /// Performs a planned failover. Writes are refused until the replica has caught up. The replica is
 /// then promoted, and this node follows it. Other replicas keep following this node.
 async fn transfer_leadership(
-    server: &Arc<Server>,
+    server: &Server,
+    store: &Arc<StandaloneStore>,
     to: Option<Target>,
     timeout: Duration,
     requester: &Requester,
 ) -> Result<String, String> {
-    let replication = server.sole_store().replication();
+    let replication = store.replication();
     if replication.follows().is_some() {
         return Err("ERR FAILOVER is not valid when server is a replica.".into());
     }
-    let (node, target) = choose(server, to).await?;
-    let (on, password) = (server.clone(), replica_password(server));
+    let (node, target) = choose(store, to).await?;
+    let (on, password) = (store.clone(), replica_password(&server.config()));
     let next = target.clone();
     replication.catching_up.store(true, Ordering::Release);
-    let caught_up = catch_up(server, node, &target, timeout, requester).await;
+    let caught_up = catch_up(server, store, node, &target, timeout, requester).await;
     // From here on, `FAILOVER ABORT` is too late.
     let is_wanted = replication.catching_up.swap(false, Ordering::AcqRel);
     let kept = match caught_up {
@@ -228,8 +234,7 @@ async fn transfer_leadership(
         // This node records its demotion first, so that no failure or crash can leave two
         // primaries.
         Ok(()) => {
-            let kept =
-                blocking(move || on.sole_store().replication().keep(next, &password, None)).await?;
+            let kept = blocking(move || on.replication().keep(next, &password, None)).await?;
             kept.map_err(|error| error.to_string())
         }
         Err(text) => Err(text),
@@ -239,9 +244,9 @@ async fn transfer_leadership(
         server.refresh_admission();
         return Err(format!("ERR {text}: nothing has changed, and this node is still the primary"));
     }
-    if let Err(text) = promote(server, target.clone()).await {
-        let on = server.clone();
-        let stayed = blocking(move || on.sole_store().replication().stay()).await?;
+    if let Err(text) = promote(server, store, target.clone()).await {
+        let on = store.clone();
+        let stayed = blocking(move || on.replication().stay()).await?;
         server.refresh_admission();
         return Err(match stayed {
             Ok(()) => {
@@ -261,30 +266,32 @@ async fn transfer_leadership(
 }
 
 /// The password to present to a replica. All nodes normally share one.
-fn replica_password(server: &Server) -> String {
-    let config = server.config();
+fn replica_password(config: &Config) -> String {
     let given = Some(&config.masterauth).filter(|password| !password.is_empty());
     given.or(config.requirepass.as_ref()).cloned().unwrap_or_default()
 }
 
 /// Returns the node id and client address of the replica to promote.
-async fn choose(server: &Arc<Server>, to: Option<Target>) -> Result<(u128, Target), String> {
+async fn choose(store: &StandaloneStore, to: Option<Target>) -> Result<(u128, Target), String> {
     let target = |replica: &ReplicaInfo| Target { host: replica.host.clone(), port: replica.port };
     let Some(to) = to else {
-        let nearest = server.sole_store().replicas().nearest();
+        let nearest = store.replicas().nearest();
         return nearest
             .map(|replica| (replica.node, target(&replica)))
             .ok_or_else(|| "ERR FAILOVER requires connected replicas.".to_owned());
     };
-    replica_at(server, to)
+    replica_at(store, to)
         .await?
         .map(|replica| (replica.node, target(&replica)))
         .ok_or_else(|| "ERR FAILOVER target HOST and PORT is not a replica.".to_owned())
 }
 
 /// Finds the connected replica whose client address is `target`.
-async fn replica_at(server: &Arc<Server>, target: Target) -> Result<Option<ReplicaInfo>, String> {
-    let mut replicas = server.sole_store().replicas().all();
+async fn replica_at(
+    store: &StandaloneStore,
+    target: Target,
+) -> Result<Option<ReplicaInfo>, String> {
+    let mut replicas = store.replicas().all();
     replicas.retain(ReplicaInfo::is_online);
     blocking(move || {
         let named = (target.host.as_str(), target.port).to_socket_addrs();
@@ -300,15 +307,15 @@ async fn replica_at(server: &Arc<Server>, target: Target) -> Result<Option<Repli
 
 /// Blocks writes, and waits until the replica has the whole log on disk.
 async fn catch_up(
-    server: &Arc<Server>,
+    server: &Server,
+    store: &Arc<StandaloneStore>,
     node: u128,
     target: &Target,
     timeout: Duration,
     requester: &Requester,
 ) -> Result<(), String> {
     let began = Instant::now();
-    block_writes(server).await.map_err(|text| text.trim_start_matches("ERR ").to_owned())?;
-    let store = server.sole_store();
+    block_writes(server, store).await.map_err(|text| text.trim_start_matches("ERR ").to_owned())?;
     store.group().drive();
     loop {
         let last = Index(store.db().log().last().0);
@@ -332,17 +339,21 @@ async fn catch_up(
 }
 
 /// Promotes a replica. An error means that it has certainly not been promoted.
-async fn promote(server: &Arc<Server>, target: Target) -> Result<(), String> {
-    let (server, password) = (server.clone(), replica_password(server));
+async fn promote(
+    server: &Server,
+    store: &Arc<StandaloneStore>,
+    target: Target,
+) -> Result<(), String> {
+    let (config, run_id) = (server.config().clone(), server.run_id.clone());
+    let (store, password) = (store.clone(), replica_password(&config));
     blocking(move || {
-        let config = server.config().clone();
         let mut replica =
             Upstream::connect(&config, &target, &password).map_err(|error| error.to_string())?;
         // The address may lead to a different node than the one that caught up.
-        let found = replica.hello(&server.run_id).map_err(|error| error.to_string())?;
-        let last = Index(server.sole_store().db().log().last().0);
-        let history = server.sole_store().replication().history();
-        let follows = found.path.get(1) == Some(&server.run_id);
+        let found = replica.hello(&run_id).map_err(|error| error.to_string())?;
+        let last = Index(store.db().log().last().0);
+        let history = store.replication().history();
+        let follows = found.path.get(1) == Some(&run_id);
         if !follows || history.relation(last, &found.history, found.last) != Relation::Prefix {
             return Err(format!(
                 "the node at {target} does not follow this one, or lacks some of its entries"

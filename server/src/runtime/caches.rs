@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use strandline_redis::executor::expiry::ActiveExpiry;
 
-use crate::state::{Server, Store};
+use crate::state::Store;
 
 /// A replica counts as behind when its state may be this old, or a key has been expired for this
 /// long. The caches are emptied whenever it has been behind for as long again.
@@ -23,7 +23,8 @@ pub(super) struct CacheWatch {
 }
 
 impl CacheWatch {
-    pub(super) fn check(&mut self, server: &Server, store: &Store) {
+    /// `keys_max` is `tracking-table-max-keys`, and `expires` is `active-expire`.
+    pub(super) fn check(&mut self, store: &Store, keys_max: usize, expires: bool) {
         let redis = store.redis();
         // No entry need follow a snapshot, and readers can use the old state until it is complete.
         let restores = redis.restores.load(Ordering::Acquire);
@@ -33,9 +34,9 @@ impl CacheWatch {
         }
 
         let tracking = redis.broker.tracking();
-        tracking.evict(server.live.tracked_keys_max.load(Ordering::Relaxed));
+        tracking.evict(keys_max);
         let is_tracked = tracking.counts().clients > 0 || !redis.relays.is_empty();
-        if !is_tracked || !self.is_behind(server, store) {
+        if !is_tracked || !self.is_behind(store, expires) {
             self.behind_since = None;
         } else if self.behind_since.get_or_insert_with(Instant::now).elapsed() >= LAG_MAX {
             self.behind_since = Some(Instant::now());
@@ -43,7 +44,7 @@ impl CacheWatch {
         }
     }
 
-    fn is_behind(&mut self, server: &Server, store: &Store) -> bool {
+    fn is_behind(&mut self, store: &Store, expires: bool) -> bool {
         // A witness has no keys to report.
         if !store.has_data() && store.key_count() == 0 {
             return false;
@@ -52,7 +53,6 @@ impl CacheWatch {
             return true;
         }
         let then_ms = store.now_ms().saturating_sub(LAG_MAX.as_secs() * 1000);
-        server.config().active_expire
-            && !matches!(self.overdue.next_sweep(store.db(), store.redis(), then_ms), Ok(None))
+        expires && !matches!(self.overdue.next_sweep(store.db(), store.redis(), then_ms), Ok(None))
     }
 }

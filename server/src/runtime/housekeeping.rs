@@ -21,8 +21,9 @@ use strandline_wal::Space;
 
 use crate::runtime::caches::CacheWatch;
 use crate::runtime::watch::Watch;
+use crate::state::stats::Stats;
 use crate::state::stores::replication::replicas::LogEnd;
-use crate::state::{Server, Store};
+use crate::state::{Server, StandaloneStore, Store};
 
 /// The interval between checks. Expired keys are hidden at once; deleting them only frees space.
 const PERIOD: Duration = Duration::from_millis(100);
@@ -96,7 +97,7 @@ pub fn run(server: &Arc<Server>) {
         std::thread::sleep(rest);
         server.refresh_admission();
         crate::backup::review(server);
-        rate.check(server);
+        rate.check(&server.stats);
         let mut known = std::mem::take(&mut all);
         for store in server.stores() {
             let position = known.iter().position(|duties| Arc::ptr_eq(&duties.store, &store));
@@ -147,8 +148,8 @@ impl Duties {
 
     /// Completes a failed save of the replication state, and scrubs its file whenever the store has
     /// scrubbed its own.
-    fn check_replication_state(&mut self) -> Result<()> {
-        let (replication, db) = (self.store.replication(), self.store.db());
+    fn check_replication_state(&mut self, store: &StandaloneStore) -> Result<()> {
+        let (replication, db) = (store.replication(), store.db());
         replication.settle()?;
 
         let passes = db.scrub_passes();
@@ -161,14 +162,17 @@ impl Duties {
 
     /// Performs one round, and returns the time to wait before the next.
     fn perform(&mut self, server: &Server) -> Duration {
-        if let Err(error) = self.check_replication_state() {
-            tracing::debug!(%error, "cannot save the replication state");
+        let kept_max = server.config().retention_bytes_max;
+        if let Some(store) = server.standalone() {
+            if let Err(error) = self.check_replication_state(store) {
+                tracing::debug!(%error, "cannot save the replication state");
+            }
+            retain_log(store, kept_max, &mut self.is_log_short);
         }
 
         let store = &*self.store;
-        match store.group().status().cluster {
-            Some(cluster) => self.watch.check(server, &cluster),
-            None => retain_log(server, &mut self.is_log_short),
+        if let Some(cluster) = store.group().status().cluster {
+            self.watch.check(&cluster, kept_max);
         }
         let db = store.db();
         let log = db.log().stats();
@@ -190,9 +194,14 @@ impl Duties {
         if std::mem::replace(&mut self.term, store.term()) != self.term {
             store.redis().waiters.wake_all();
         }
-        self.caches.check(server, store);
+        let expires = server.config().active_expire;
+        let tracked_keys_max = server.config().tracking_table_max_keys;
+        self.caches.check(store, tracked_keys_max, expires);
+
         let begun = Instant::now();
-        match self.cleanup.work(server, store) {
+        let worked = self.cleanup.work(store, expires);
+        server.stats.expired_keys.fetch_add(self.cleanup.newly_swept(store), Ordering::Relaxed);
+        match worked {
             // Leave clients as much time as the slice took.
             Ok(true) => begun.elapsed().min(PERIOD),
             Ok(false) => PERIOD,
@@ -211,14 +220,13 @@ const FULL_SYNC_RETENTION_FACTOR: u64 = 4;
 
 /// Retains the log that replicas need, up to a limit and only while the disk has space. A replica
 /// that falls further behind gets a full sync. `is_short` remembers that the warning was logged.
-fn retain_log(server: &Server, is_short: &mut bool) {
-    let (replicas, db) = (server.sole_store().replicas(), server.sole_store().db());
+fn retain_log(store: &StandaloneStore, kept_max: u64, is_short: &mut bool) {
+    let (replicas, db) = (store.replicas(), store.db());
     replicas.sample(LogEnd::of(db));
     let Some(needed) = replicas.needed() else { return db.keep_from(None) };
     let stats = db.log().stats();
     let times = if replicas.is_syncing() { FULL_SYNC_RETENTION_FACTOR } else { 1 };
-    let kept_max = server.config().retention_bytes_max.saturating_mul(times);
-    let is_long = stats.live_bytes > kept_max;
+    let is_long = stats.live_bytes > kept_max.saturating_mul(times);
     let lacks_room = matches!(stats.space, Space::Full | Space::Capped) && needed <= db.flushed();
     if !is_long && !lacks_room {
         *is_short = false;
@@ -247,10 +255,8 @@ struct Cleanup {
 
 impl Cleanup {
     /// Deletes one slice of expired keys and one of flushed keys. Returns false if there were none.
-    fn work(&mut self, server: &Server, store: &Store) -> Result<bool> {
-        let expires = server.config().active_expire;
+    fn work(&mut self, store: &Store, expires: bool) -> Result<bool> {
         let swept = expires && self.sweep(store)?;
-        self.count(server, store);
         Ok(self.reclaim(store)? || swept)
     }
 
@@ -261,11 +267,10 @@ impl Cleanup {
         Ok(entry.is_some_and(|entry| store.propose_housekeeping(&entry)))
     }
 
-    /// Adds the expired keys that this node's executor has deleted to the statistics.
-    fn count(&mut self, server: &Server, store: &Store) {
+    /// Returns how many expired keys this node's executor has deleted since the last call.
+    fn newly_swept(&mut self, store: &Store) -> u64 {
         let swept = store.redis().swept.load(Ordering::Relaxed);
-        let new = swept - std::mem::replace(&mut self.swept, swept);
-        server.stats.expired_keys.fetch_add(new, Ordering::Relaxed);
+        swept - std::mem::replace(&mut self.swept, swept)
     }
 
     /// Deletes one slice of the keys of flushed databases. Returns false like [`Self::sweep`].
@@ -283,15 +288,15 @@ struct Rate {
 }
 
 impl Rate {
-    fn check(&mut self, server: &Server) {
+    fn check(&mut self, stats: &Stats) {
         let elapsed = self.since.elapsed();
         if elapsed < Duration::from_secs(1) {
             return;
         }
-        let calls = server.stats.calls();
+        let calls = stats.calls();
         let lately = u128::from(calls.saturating_sub(self.calls)) * 1000 / elapsed.as_millis();
         let rate = u64::try_from(lately).unwrap_or(u64::MAX);
-        server.stats.calls_per_second.store(rate, Ordering::Relaxed);
+        stats.calls_per_second.store(rate, Ordering::Relaxed);
         *self = Self { since: Instant::now(), calls };
     }
 }
@@ -304,7 +309,6 @@ mod tests {
     use strandline_wal::disk::SimulatedDisk;
 
     use super::*;
-    use crate::config::Config;
     use strandline_redis::encoding::DATA;
     use strandline_redis::encoding::head::{Kind, header};
     use strandline_redis::encoding::key;
@@ -318,9 +322,8 @@ mod tests {
         let mut options = DbOptions::default();
         options.wal.segment_size = 256 << 10;
         options.wal.group_size_max = 16 << 10;
-        let store = Store::open_on(disk.clone(), Path::new("/node"), options).unwrap();
-        let server = Server::new(store, Config::default());
-        let (db, replicas) = (server.sole_store().db(), server.sole_store().replicas());
+        let store = StandaloneStore::open_on(disk.clone(), Path::new("/node"), options).unwrap();
+        let (db, replicas) = (store.db(), store.replicas());
         let write = || {
             let mut batch = Batch::new();
             let data_key = [&key::epoch_prefix(0)[..], b"hash, slot: key"].concat();
@@ -329,7 +332,7 @@ mod tests {
         };
         replicas.expect(1, Index(1));
         let mut is_short = false;
-        retain_log(&server, &mut is_short);
+        retain_log(&store, u64::MAX, &mut is_short);
         for _ in 0..100 {
             write().unwrap();
         }
@@ -339,24 +342,25 @@ mod tests {
             write().unwrap();
         }
         db.flush().unwrap();
-        retain_log(&server, &mut is_short);
+        retain_log(&store, u64::MAX, &mut is_short);
         assert!(!is_short && db.log().first().0 <= 2);
         disk.set_full(true);
         while write().is_ok() {}
-        retain_log(&server, &mut is_short);
+        retain_log(&store, u64::MAX, &mut is_short);
         assert_eq!((is_short, replicas.needed()), (true, Some(Index(there.0 + 1))));
         while write().is_err() {
             std::thread::sleep(Duration::from_millis(1));
         }
         assert!(db.log().first().0 > 2 && db.log().first().0 <= there.0 + 1);
-        server.sole_store().close().unwrap();
+        store.close().unwrap();
     }
 
     /// A long deletion must not starve the thread's other duties.
     #[test]
     fn each_housekeeping_step_deletes_one_slice() {
         let disk = SimulatedDisk::new(1);
-        let store = Store::open_on(disk, Path::new("/node"), DbOptions::default()).unwrap();
+        let store =
+            StandaloneStore::open_on(disk, Path::new("/node"), DbOptions::default()).unwrap();
         let mut batch = Batch::new();
         let count = 2 * SLICE_KEYS_MAX + 10;
         for number in 0..count {
@@ -366,14 +370,13 @@ mod tests {
             batch.put(DATA, &data_key, &header(Kind::String, None)).unwrap();
         }
         store.db().write(&batch, Durability::Disk).unwrap();
-        let server = Server::new(store, Config::default());
         let mut cleanup = Cleanup::default();
-        let left = || server.sole_store().view().range(DATA, Range::all()).count();
+        let left = || store.view().range(DATA, Range::all()).count();
         for slice in 1..=3 {
-            assert!(cleanup.work(&server, server.sole_store()).unwrap());
+            assert!(cleanup.work(&store, true).unwrap());
             assert_eq!(left(), count.saturating_sub(slice * SLICE_KEYS_MAX));
         }
-        assert!(!cleanup.work(&server, server.sole_store()).unwrap());
-        server.sole_store().close().unwrap();
+        assert!(!cleanup.work(&store, true).unwrap());
+        store.close().unwrap();
     }
 }

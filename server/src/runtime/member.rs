@@ -127,7 +127,7 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
         }
         let dir = server.config().dir.clone();
         let (redis, database) = (redis.clone(), database.clone());
-        let store = Store::of_replica(group.clone(), redis, database, disk.clone(), dir);
+        let store = Store::new(group.clone(), redis, database, disk.clone(), dir);
         let store = Arc::new(store);
         if is_sharded {
             store.redis().outlet.get_or_init(|| relay::outlet(Arc::downgrade(&server), &store));

@@ -23,7 +23,7 @@ use crate::replicaof::follower;
 use crate::runtime::{housekeeping, member};
 use crate::state::cluster::Forming;
 use crate::state::stores::ownership;
-use crate::state::{Server, Store, Stores};
+use crate::state::{Server, StandaloneStore, Stores};
 use crate::{monitor, net};
 
 /// A running node.
@@ -63,7 +63,7 @@ fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
             return serve(server, listeners, forming::resume);
         }
         let options = db_options(&config);
-        return start_standalone(config, listeners, |dir| Ok(Store::open(dir, options)?));
+        return start_standalone(config, listeners, |dir| Ok(StandaloneStore::open(dir, options)?));
     };
     let address = net::peer_address(&config, member.peer_address())?;
     let member = member.listen(address.to_string());
@@ -108,7 +108,7 @@ fn prepare_directory(config: &Config, peer_address: SocketAddr) -> Result<()> {
         source,
     })?;
 
-    let store = Store::open(dir, db_options(config))?;
+    let store = StandaloneStore::open(dir, db_options(config))?;
     if store.replication().follows().is_some() {
         store.close()?;
         let reason = "this server is a replica; run REPLICAOF NO ONE on it first";
@@ -180,7 +180,10 @@ pub(super) fn group_options(config: &Config) -> GroupOptions {
 /// # Errors
 ///
 /// As for [`start`].
-pub fn start_with(config: Config, open: impl FnOnce(&Path) -> Result<Store>) -> Result<Node> {
+pub fn start_with(
+    config: Config,
+    open: impl FnOnce(&Path) -> Result<StandaloneStore>,
+) -> Result<Node> {
     start_standalone(config, Vec::new(), open)
 }
 
@@ -192,7 +195,7 @@ fn bind(config: &Config, kept: Vec<Listener>) -> Result<Vec<Listener>> {
 fn start_standalone(
     config: Config,
     listeners: Vec<Listener>,
-    open: impl FnOnce(&Path) -> Result<Store>,
+    open: impl FnOnce(&Path) -> Result<StandaloneStore>,
 ) -> Result<Node> {
     let listeners = bind(&config, listeners)?;
     let store = open(&config.dir)?;
@@ -271,9 +274,9 @@ impl Node {
         let thread = std::thread::Builder::new().name("housekeeping".into());
         self.housekeeping = Some(thread.spawn(move || housekeeping::run(&server))?);
         let server = self.server.clone();
-        if server.standalone().is_some() {
+        if let Some(store) = server.standalone().cloned() {
             let thread = std::thread::Builder::new().name("follower".into());
-            self.follower = Some(thread.spawn(move || follower::run(&server))?);
+            self.follower = Some(thread.spawn(move || follower::run(&server, &store))?);
         }
         Ok(())
     }

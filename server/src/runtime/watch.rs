@@ -3,8 +3,6 @@
 use strandline_node::ClusterStatus;
 use strandline_replication::{MemberRole, PeerStatus};
 
-use crate::state::Server;
-
 /// The state that is kept between checks.
 #[derive(Debug, Default)]
 pub struct Watch {
@@ -14,8 +12,7 @@ pub struct Watch {
 
 impl Watch {
     /// Warns once about a node that lags by more log than a witness retains.
-    pub fn check(&mut self, server: &Server, cluster: &ClusterStatus) {
-        let kept_max = server.config().retention_bytes_max;
+    pub fn check(&mut self, cluster: &ClusterStatus, kept_max: u64) {
         let lagging = lagging(&cluster.replica.peers, kept_max);
         if let Some(peer) = lagging.filter(|_| !self.is_short) {
             tracing::warn!(

@@ -15,4 +15,4 @@ pub mod stats;
 pub mod stores;
 
 pub use server::Server;
-pub use stores::{Store, Stores};
+pub use stores::{StandaloneStore, Store, Stores};

@@ -29,7 +29,7 @@ use crate::state::stats::{Monitor, SlowCommand, SlowLog, Stats};
 use crate::state::stores::read_failures::ReadFailures;
 use crate::state::stores::replication::link_state::LinkState;
 use crate::state::stores::replication::state::admission_flags;
-use crate::state::{Store, Stores};
+use crate::state::{StandaloneStore, Store, Stores};
 
 /// The bytes that one permit of [`Server::in_flight`] represents.
 pub const PERMIT_LEN: usize = 1024;
@@ -149,7 +149,7 @@ pub struct Server {
 
 impl Server {
     /// Creates the shared state around an open store.
-    pub fn new(store: Store, config: Config) -> Self {
+    pub fn new(store: StandaloneStore, config: Config) -> Self {
         Self::with_stores(Stores::of(store), config)
     }
 
@@ -269,17 +269,8 @@ impl Server {
     }
 
     /// Returns the store if this is a standalone server.
-    pub fn standalone(&self) -> Option<&Arc<Store>> {
+    pub fn standalone(&self) -> Option<&Arc<StandaloneStore>> {
         self.stores.standalone()
-    }
-
-    /// Returns the store, for code that runs only on a standalone server.
-    ///
-    /// # Panics
-    ///
-    /// On a cluster node.
-    pub fn sole_store(&self) -> &Store {
-        self.standalone().expect("this is a standalone server")
     }
 
     /// Starts to serve from a replica that has been opened.
@@ -608,9 +599,11 @@ mod tests {
     #[test]
     fn masterauth_is_refused_if_it_cannot_be_saved() {
         let disk = SimulatedDisk::new(1);
-        let store = Store::open_on(disk.clone(), Path::new("/node"), DbOptions::default()).unwrap();
+        let store =
+            StandaloneStore::open_on(disk.clone(), Path::new("/node"), DbOptions::default())
+                .unwrap();
         let server = Server::new(store, Config::default());
-        let replication = server.sole_store().replication();
+        let replication = server.standalone().unwrap().replication();
         replication.follow(Target { host: "far".into(), port: 7 }, "old", None).unwrap();
         let change = [("masterauth".to_owned(), "new".to_owned())];
         disk.set_full(true);
@@ -619,6 +612,6 @@ mod tests {
         disk.set_full(false);
         server.change_config(&change).unwrap();
         assert_eq!((&*server.config().masterauth, &*replication.password()), ("new", "new"));
-        server.sole_store().close().unwrap();
+        server.standalone().unwrap().close().unwrap();
     }
 }

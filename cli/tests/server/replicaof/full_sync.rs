@@ -8,7 +8,7 @@ use std::sync::Arc;
 use strandline_engine::DbOptions;
 use strandline_server::config::{Config, Origin};
 use strandline_server::runtime::start::{Node, start_with};
-use strandline_server::state::Store;
+use strandline_server::state::StandaloneStore;
 use strandline_wal::disk::{RealDisk, SyncMethod};
 
 use super::harness::{Process, client_of};
@@ -28,7 +28,7 @@ fn short_log(dir: &Directory) -> Node {
         options.wal.group_size_max = 64 << 10;
         options.engine.memtable_size = 128 << 10;
         let disk = RealDisk::open(dir, Some(SyncMethod::BufferedFdatasync)).unwrap();
-        Ok(Store::open_on(Arc::new(disk), dir, options)?)
+        Ok(StandaloneStore::open_on(Arc::new(disk), dir, options)?)
     };
     start_with(config, open).unwrap()
 }
@@ -118,7 +118,7 @@ fn a_fully_flushed_node_is_not_empty_after_a_restart() {
     let dir = Directory::new();
     let node = short_log(&dir);
     assert_eq!(client_of(node.addresses()[0].port()).ask("set own 1"), "OK");
-    node.server().sole_store().db().flush().unwrap();
+    node.server().standalone().unwrap().db().flush().unwrap();
     node.finish().unwrap();
     let node = short_log(&dir);
     let mut client = client_of(node.addresses()[0].port());

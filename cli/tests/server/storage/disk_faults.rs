@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use strandline_engine::DbOptions;
 use strandline_server::config::{Config, Origin};
 use strandline_server::runtime::start::{Node, start_with};
-use strandline_server::state::Store;
+use strandline_server::state::StandaloneStore;
 use strandline_wal::Result;
 use strandline_wal::disk::{
     Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, SimulatedDisk, Submitted,
@@ -21,7 +21,7 @@ fn node(disk: Arc<dyn Disk>, write_timeout_ms: &str) -> Node {
 }
 
 fn node_with(disk: Arc<dyn Disk>, settings: &[(&str, &str)]) -> Node {
-    let open = |dir: &Path| Ok(Store::open_on(disk, dir, DbOptions::default())?);
+    let open = |dir: &Path| Ok(StandaloneStore::open_on(disk, dir, DbOptions::default())?);
     start_with(config(settings), open).unwrap()
 }
 
@@ -185,7 +185,7 @@ fn a_hung_disk_does_not_block_the_connection_thread() {
     let mut options = DbOptions::default();
     options.wal.group_size_max = 64 << 10;
     options.wal.pending_size_max = 64 << 10;
-    let open = |dir: &Path| Ok(Store::open_on(disk.clone(), dir, options.clone())?);
+    let open = |dir: &Path| Ok(StandaloneStore::open_on(disk.clone(), dir, options.clone())?);
     let node = start_with(config(&[("write-timeout-ms", "100")]), open).unwrap();
     let [mut writer, mut other] = [(); 2].map(|()| Client::new(&node));
     while writer.ask("set a 1") != "+OK" {}
@@ -215,7 +215,7 @@ fn a_waiting_client_holds_no_view() {
     assert_eq!(waits.line(), ":1");
     // Both clients share one thread, so this reply shows that the thread has reached the `WAIT`.
     assert_eq!(writes.ask("set a 1"), "+OK");
-    assert_eq!(node.server().sole_store().db().stats().0.views, 0);
+    assert_eq!(node.server().standalone().unwrap().db().stats().0.views, 0);
     drop(waits);
     node.finish().unwrap();
 }

@@ -11,10 +11,10 @@ use strandline_replication::cluster::{SLOT_COUNT, SlotSet};
 
 use super::Next;
 use crate::commands::Context;
-use crate::config::{Target, is_in_host};
+use crate::config::{Config, Target, is_in_host};
 use crate::replicaof::frame;
 use crate::replicaof::role_change::RoleChange;
-use crate::state::Server;
+use crate::state::StandaloneStore;
 use crate::state::stores::replication::link_state::LinkState;
 use crate::state::stores::replication::replicas::{Lag, LogEnd, ReplicaInfo, Request};
 
@@ -45,13 +45,13 @@ pub(super) fn follow(
     reply: &mut Reply<'_>,
 ) -> Result {
     let server = connection.server;
-    if server.standalone().is_none() {
+    let Some(store) = server.standalone() else {
         return Err(CommandError::other(
             "ERR a cluster node cannot have REPLICAOF replicas; add a node to the cluster \
              instead",
         )
         .into());
-    }
+    };
     let version = text(args, 2);
     if version != frame::VERSION.to_string() {
         let known = frame::VERSION;
@@ -60,15 +60,15 @@ pub(super) fn follow(
         return Err(CommandError::Other(text.into()).into());
     }
     if args.is(1, "hello") && args.len() == 4 {
-        let db = server.sole_store().db();
+        let db = store.db();
         let mut path = vec![server.run_id.clone()];
-        path.extend(server.sole_store().replication().path());
+        path.extend(store.replication().path());
         path.truncate(PATH_LEN_MAX);
         let (first, last) = (db.log().first(), db.durable());
         // Include the timeline of a primary that has written nothing yet, because `DISCARD` refers
         // to it.
         let known = last.max(Index(1));
-        let history = server.sole_store().replication().history().until(known).to_text();
+        let history = store.replication().history().until(known).to_text();
         reply.bulk(
             format!(
                 "path:{}\r\nfirst:{first}\r\nlast:{last}\r\nhistory:{history}\r\n",
@@ -172,11 +172,11 @@ pub(super) fn failover(
 }
 
 /// `ROLE`
-pub(super) fn role(server: &Server, reply: &mut Reply<'_>) -> Result {
-    let replication = server.sole_store().replication();
-    let applied = integer(server.sole_store().db().applied().0);
+pub(super) fn role(store: &StandaloneStore, reply: &mut Reply<'_>) -> Result {
+    let replication = store.replication();
+    let applied = integer(store.db().applied().0);
     let Some(target) = replication.follows() else {
-        let replicas = online(server);
+        let replicas = online(store);
         reply.array(3);
         reply.bulk(b"master");
         reply.integer(applied);
@@ -202,8 +202,8 @@ pub(super) fn role(server: &Server, reply: &mut Reply<'_>) -> Result {
     Ok(Next::Continue)
 }
 
-fn online(server: &Server) -> Vec<ReplicaInfo> {
-    let mut replicas = server.sole_store().replicas().all();
+fn online(store: &StandaloneStore) -> Vec<ReplicaInfo> {
+    let mut replicas = store.replicas().all();
     replicas.retain(ReplicaInfo::is_online);
     replicas
 }
@@ -217,8 +217,8 @@ fn seconds(time: Duration) -> u64 {
 }
 
 /// Writes the `replication` section of `INFO`.
-pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
-    let (store, replication) = (server.sole_store(), server.sole_store().replication());
+pub(super) fn info(store: &StandaloneStore, config: &Config, out: &mut String) -> std::fmt::Result {
+    let replication = store.replication();
     let (applied, last) = (store.db().applied(), store.db().log().last());
     match replication.follows() {
         None => write!(out, "role:master\r\n")?,
@@ -231,13 +231,11 @@ pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
             write!(out, "slave_priority:100\r\nslave_read_only:1\r\nreplica_announced:1\r\n")?;
         }
     }
-    let replicas = online(server);
+    let replicas = online(store);
     write!(out, "connected_slaves:{}\r\n", replicas.len())?;
-    let config = server.config();
-    let (wanted, lag_s) = (config.min_replicas_to_write, config.min_replicas_max_lag);
-    drop(config);
-    if wanted > 0 {
-        let responsive = store.replicas().responsive(Duration::from_secs(lag_s));
+    if config.min_replicas_to_write > 0 {
+        let responsive =
+            store.replicas().responsive(Duration::from_secs(config.min_replicas_max_lag));
         write!(out, "min_slaves_good_slaves:{responsive}\r\n")?;
     }
     let addresses: Vec<String> =
@@ -275,7 +273,7 @@ pub(super) fn info(server: &Server, out: &mut String) -> std::fmt::Result {
         "repl_backlog_histlen:{}\r\n",
         (last.0 + 1).saturating_sub(store.db().log().first().0)
     )?;
-    write!(out, "node:{:032x}\r\n", replication.node().unwrap_or(0))?;
+    write!(out, "node:{:032x}\r\n", replication.node())?;
     write!(out, "durable:{}\r\nlast:{last}\r\n", store.db().durable())
 }
 

@@ -32,7 +32,14 @@ pub(super) fn role(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<
         reply.raw(LONE_MASTER);
         return Ok(Next::Continue);
     }
-    let Some(status) = connection.state.route.get().map(|store| store.group().status()) else {
+    if let Some(store) = connection.server.standalone() {
+        return replicaof::role(store, reply);
+    }
+
+    let status = connection.state.route.get().map(|store| store.group().status());
+    let Some((applied, cluster)) =
+        status.and_then(|status| Some((status.applied, status.cluster?)))
+    else {
         // A sharded node without data is a master without slots. Any other node is waiting for its
         // replica, and must not attract the clients that look for the leader.
         reply.raw(if connection.state.route.is_sharded() {
@@ -42,8 +49,7 @@ pub(super) fn role(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<
         });
         return Ok(Next::Continue);
     };
-    let Some(cluster) = status.cluster else { return replicaof::role(connection.server, reply) };
-    let applied = integer_of(status.applied.0);
+    let applied = integer_of(applied.0);
     if cluster.replica.role != Role::Leader {
         let leader = leader(&cluster);
         let (host, port) = leader.map_or(("", 0), |node| endpoint(Audience::of(connection), node));
@@ -148,14 +154,9 @@ pub(super) fn failover(
         return Err(CommandError::other(text).into());
     }
     if args.len() == 2 && args.is(1, "abort") {
-        if !connection
-            .state
-            .route
-            .require()?
-            .replication()
-            .catching_up
-            .swap(false, Ordering::AcqRel)
-        {
+        let catching_up =
+            connection.server.standalone().map(|store| &store.replication().catching_up);
+        if !catching_up.is_some_and(|catching_up| catching_up.swap(false, Ordering::AcqRel)) {
             return Err(CommandError::other("ERR No failover in progress.").into());
         }
         reply.ok();
@@ -316,7 +317,13 @@ fn map_info(node: &Node, out: &mut String) -> std::fmt::Result {
 
 fn group_info(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     let server = audience.server;
-    let Some(store) = server.main_store() else {
+    if let Some(store) = server.standalone() {
+        return replicaof::info(store, &server.config(), out);
+    }
+
+    let found =
+        server.main_store().and_then(|store| Some((store.group().status().cluster?, store)));
+    let Some((cluster, store)) = found else {
         // As in `role`, only a sharded node is a master before it has a replica.
         let role = if server.is_sharded(DEFAULT_DATABASE) {
             "role:master"
@@ -326,7 +333,6 @@ fn group_info(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
         return write!(out, "{role}\r\nconnected_slaves:0\r\n");
     };
     let group = store.group();
-    let Some(cluster) = group.status().cluster else { return replicaof::info(server, out) };
     let (applied, status) = (group.db().applied(), &*cluster.replica);
     if status.role == Role::Leader {
         write!(out, "role:master\r\n")?;

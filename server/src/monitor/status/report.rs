@@ -14,7 +14,7 @@ use crate::state::events::Mode;
 use crate::state::stats::Certificate;
 use crate::state::stats::history::Sample;
 use crate::state::stores::replication::link_state::LinkState;
-use crate::state::{Server, Store};
+use crate::state::{Server, StandaloneStore, Store};
 
 /// A node's description of itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -159,7 +159,7 @@ impl NodeReport {
         report
     }
 
-    fn add_standalone(&mut self, store: &Store) {
+    fn add_standalone(&mut self, store: &StandaloneStore) {
         let own = store.db().durable().0;
         self.primary = store.replication().follows().map(|primary| {
             let (state, lag_entries) = match store.replication().link() {

@@ -3,6 +3,7 @@
 pub mod ownership;
 pub(super) mod read_failures;
 pub mod replication;
+mod standalone;
 mod store;
 
 use std::collections::BTreeMap;
@@ -11,26 +12,26 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use strandline_engine::View;
 use strandline_node::GroupId;
 
+pub use standalone::StandaloneStore;
 pub use store::Store;
 
 /// One store for each group of which this node has a replica. A cluster node may have none.
 #[derive(Debug, Default)]
 pub struct Stores {
     /// The store of a standalone server. It never changes, so hot paths reach it without a lock.
-    standalone: Option<Arc<Store>>,
+    standalone: Option<Arc<StandaloneStore>>,
     all: RwLock<BTreeMap<GroupId, Arc<Store>>>,
 }
 
 impl Stores {
-    /// Creates the set with one store.
-    pub fn of(store: Store) -> Self {
-        let store = Arc::new(store);
-        let standalone = store.is_standalone().then(|| store.clone());
-        Self { standalone, all: RwLock::new(BTreeMap::from([(store.id(), store)])) }
+    /// Creates the set of a standalone server.
+    pub fn of(store: StandaloneStore) -> Self {
+        let all = RwLock::new(BTreeMap::from([(store.id(), store.store().clone())]));
+        Self { standalone: Some(Arc::new(store)), all }
     }
 
     /// Returns the store of a standalone server.
-    pub fn standalone(&self) -> Option<&Arc<Store>> {
+    pub fn standalone(&self) -> Option<&Arc<StandaloneStore>> {
         self.standalone.as_ref()
     }
 

@@ -1,21 +1,17 @@
-//! One replica's data: a group that runs the Redis state machine, and the state of `REPLICAOF`.
+//! One replica's data: a group that runs the Redis state machine.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use strandline_engine::{Db, DbOptions, Result, View};
+use strandline_engine::{Db, View};
 use strandline_node::{Group, GroupId, MemberRole};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
-use strandline_redis::executor::machine::{RedisMachine, Shared};
-use strandline_replication::cluster::DEFAULT_DATABASE;
-use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
+use strandline_redis::executor::machine::Shared;
+use strandline_wal::disk::{Disk, SyncMethod};
 
-use crate::state::stores::ownership;
-use crate::state::stores::replication::replicas::Replicas;
-use crate::state::stores::replication::state::{self, admission_flags};
-use crate::state::stores::replication::state_file::StateFile;
-use crate::state::stores::replication::{ReplicationState, full_sync};
+use crate::state::stores::replication::ReplicationState;
+use crate::state::stores::replication::state::admission_flags;
 
 /// How long housekeeping waits for one of its entries before it attends to its other duties.
 const HOUSEKEEPING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,61 +21,28 @@ const HOUSEKEEPING_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Store {
     group: Group,
     database: String,
-    is_standalone: bool,
     redis: Arc<Shared>,
-    replication: ReplicationState,
-    replicas: Replicas,
+    /// The role of a standalone server, which decides whether it may clean up.
+    role: Option<Arc<ReplicationState>>,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
 }
 
 impl Store {
-    /// Opens a standalone store in `dir`.
-    ///
-    /// # Errors
-    ///
-    /// If the directory is in use, corrupt, unreadable, a cluster node's, or in an unknown format.
-    pub fn open(dir: &Path, options: DbOptions) -> Result<Store> {
-        let disk = RealDisk::open(dir, options.sync_method)?;
-        Store::open_on(strandline_engine::with_reserve(Arc::new(disk), dir), dir, options)
-    }
-
-    /// Opens a standalone store in `dir` on `disk`.
-    ///
-    /// # Errors
-    ///
-    /// As for [`open`](Store::open).
-    pub fn open_on(disk: Arc<dyn Disk>, dir: &Path, options: DbOptions) -> Result<Store> {
-        ownership::refuse_cluster_directory(&*disk, dir)?;
-        let restored = ownership::check_restored(&*disk, dir)?;
-        let mut file = StateFile::open(disk.clone(), dir, state::random_id())?;
-        full_sync::remove_replaced_store(&file, dir)?;
-        let redis = Arc::new(Shared::default());
-        let group =
-            Group::open_local(disk.clone(), dir, options, RedisMachine::new(redis.clone()))?;
-        full_sync::install_staged(&mut file, group.db())?;
-        if let Some(layout) = restored {
-            // The file marks the directory as standalone, so it can no longer found a cluster.
-            file.save(file.get().clone())?;
-            layout.forget(dir)?;
-        } else if group.db().log().last().0 > 0 {
-            file.must_exist()?;
-        }
-        let (replication, replicas) = (ReplicationState::new(Some(file)), Replicas::default());
-        let (database, dir) = (DEFAULT_DATABASE.to_owned(), dir.to_path_buf());
-        Ok(Store { group, database, is_standalone: true, redis, replication, replicas, disk, dir })
-    }
-
-    /// Wraps a cluster node's replica of a group of `database`. `dir` is the node's directory.
-    pub fn of_replica(
+    /// Wraps a group of `database`. `dir` is the node's directory.
+    pub fn new(
         group: Group,
         redis: Arc<Shared>,
         database: String,
         disk: Arc<dyn Disk>,
         dir: PathBuf,
     ) -> Store {
-        let (replication, replicas) = (ReplicationState::new(None), Replicas::default());
-        Store { group, database, is_standalone: false, redis, replication, replicas, disk, dir }
+        Store { group, database, redis, role: None, disk, dir }
+    }
+
+    /// Makes this the store of a standalone server with the given role.
+    pub(super) fn with_role(self, role: Arc<ReplicationState>) -> Store {
+        Store { role: Some(role), ..self }
     }
 
     /// The name of the database to which the group belongs.
@@ -132,7 +95,7 @@ impl Store {
 
     /// Whether this is a standalone server. Only those take part in `REPLICAOF` replication.
     pub fn is_standalone(&self) -> bool {
-        self.is_standalone
+        self.role.is_some()
     }
 
     /// The storage engine.
@@ -168,16 +131,6 @@ impl Store {
         &self.redis
     }
 
-    /// The primary that this node follows, if any, and the commands that it refuses as a result.
-    pub fn replication(&self) -> &ReplicationState {
-        &self.replication
-    }
-
-    /// The `REPLICAOF` replicas of this node.
-    pub fn replicas(&self) -> &Replicas {
-        &self.replicas
-    }
-
     /// The time by which keys expire, in milliseconds since the Unix epoch.
     pub fn now_ms(&self) -> u64 {
         self.group.now_ms()
@@ -200,21 +153,23 @@ impl Store {
 
     /// Whether this node may change data that no client has asked it to change.
     pub fn may_clean_up(&self) -> bool {
+        let Some(role) = &self.role else { return true };
+
         // A restarted primary can still become a replica of its successor as long as it has
         // appended nothing, so it leaves the first entry of its timeline to a client.
-        let newest = self.replication.history().newest();
+        let newest = role.history().newest();
         let is_unused = newest.is_some_and(|newest| newest.first.0 > self.db().log().last().0);
         // On a full disk, clients may be unable to write before housekeeping has freed space.
         let is_unused = is_unused && !self.is_disk_full();
         let blocking = admission_flags::READ_ONLY | admission_flags::NO_TIMELINE;
-        !is_unused && self.replication.admission_flags() & blocking == 0
+        !is_unused && role.admission_flags() & blocking == 0
     }
 
     /// Proposes a housekeeping request and waits for it. Returns false if it was not executed, or
     /// if another node is responsible for housekeeping.
     pub fn propose_housekeeping(&self, request: &[u8]) -> bool {
         // The executor appends later, so a change of role must wait for the outcome.
-        let _appending = self.replication.appending();
+        let _appending = self.role.as_ref().map(|role| role.appending());
         if !self.may_clean_up() || !self.group.status().is_leader {
             return false;
         }

@@ -48,8 +48,7 @@ pub struct Assignment {
 
 #[derive(Debug)]
 struct Inner {
-    /// `None` on a cluster node.
-    file: Option<StateFile>,
+    file: StateFile,
     /// Content to be saved once the disk has room. The primary accepts no writes until then.
     unsaved: Option<Content>,
     history: Arc<TimelineHistory>,
@@ -93,10 +92,9 @@ pub fn random_id() -> u128 {
 }
 
 impl ReplicationState {
-    /// Creates the state from its file, which is `None` on a cluster node.
-    pub fn new(file: Option<StateFile>) -> Self {
-        let history =
-            file.as_ref().map_or(TimelineHistory::default(), |file| file.get().history.clone());
+    /// Creates the state from its file.
+    pub fn new(file: StateFile) -> Self {
+        let history = file.get().history.clone();
         let inner = Inner {
             file,
             unsaved: None,
@@ -147,14 +145,14 @@ impl ReplicationState {
         self.lock().follows().cloned()
     }
 
-    /// Returns this node's id, or `None` on a cluster node.
-    pub fn node(&self) -> Option<u128> {
-        self.lock().file.as_ref().map(|file| file.get().node)
+    /// Returns this node's id.
+    pub fn node(&self) -> u128 {
+        self.lock().file.get().node
     }
 
     /// Returns the last password that was given for a primary.
     pub fn password(&self) -> String {
-        self.lock().file.as_ref().map_or(String::new(), |file| file.get().password.clone())
+        self.lock().file.get().password.clone()
     }
 
     /// Returns the timeline history of the log.
@@ -195,8 +193,7 @@ impl ReplicationState {
         let _appending = self.appending();
         let mut inner = self.lock();
         inner.check()?;
-        let Some(file) = &inner.file else { return Ok(()) };
-        let mut content = file.get().clone();
+        let mut content = inner.file.get().clone();
         if !password.is_empty() {
             password.clone_into(&mut content.password);
         }
@@ -215,7 +212,7 @@ impl ReplicationState {
 
     /// Whether the file is known to match the state in memory.
     pub fn is_saved(&self) -> bool {
-        self.lock().file.as_ref().is_none_or(StateFile::is_saved)
+        self.lock().file.is_saved()
     }
 
     /// Restores the file from memory if it is missing or corrupt. Returns whether it did.
@@ -224,9 +221,10 @@ impl ReplicationState {
     ///
     /// If the disk fails.
     pub fn scrub(&self) -> Result<bool> {
-        let mut inner = self.lock();
-        let damaged = inner.file.as_mut().filter(|file| file.is_saved() && file.is_damaged());
-        let Some(file) = damaged else { return Ok(false) };
+        let file = &mut self.lock().file;
+        if !file.is_saved() || !file.is_damaged() {
+            return Ok(false);
+        }
         file.save(file.get().clone())?;
         Ok(true)
     }
@@ -238,10 +236,11 @@ impl ReplicationState {
     /// If the disk fails.
     pub fn settle(&self) -> Result<()> {
         let mut inner = self.lock();
-        match inner.file.as_ref().filter(|file| !file.is_saved()).map(|file| file.get().clone()) {
-            Some(content) => inner.save(content),
-            None => Ok(()),
+        if inner.file.is_saved() {
+            return Ok(());
         }
+        let content = inner.file.get().clone();
+        inner.save(content)
     }
 
     /// Undoes [`keep`](ReplicationState::keep) before following has started. Nothing has been
@@ -252,8 +251,7 @@ impl ReplicationState {
     /// If the state file cannot be saved. This node then remains a replica.
     pub fn stay(&self) -> Result<()> {
         let mut inner = self.lock();
-        let Some(file) = &inner.file else { return Ok(()) };
-        let content = Content { follows: None, ..file.get().clone() };
+        let content = Content { follows: None, ..inner.file.get().clone() };
         inner.save(content)?;
         inner.end_epoch("this node is a primary");
         self.set(admission_flags::READ_ONLY, false);
@@ -272,8 +270,7 @@ impl ReplicationState {
         let last = last()?;
         let mut inner = self.lock();
         inner.check()?;
-        let Some(file) = &inner.file else { return Ok(()) };
-        let mut content = Content { follows: None, ..file.get().clone() };
+        let mut content = Content { follows: None, ..inner.file.get().clone() };
         content.history.keep_until(last);
         content.history.begin_after(last, random_id);
         inner.save(content)?;
@@ -290,11 +287,10 @@ impl ReplicationState {
     /// If the state file cannot be saved.
     pub fn set_password(&self, password: &str) -> Result<()> {
         let mut inner = self.lock();
-        let Some(file) = &inner.file else { return Ok(()) };
-        if file.get().follows.is_none() || file.get().password == password {
+        if inner.file.get().follows.is_none() || inner.file.get().password == password {
             return Ok(());
         }
-        let content = Content { password: password.to_owned(), ..file.get().clone() };
+        let content = Content { password: password.to_owned(), ..inner.file.get().clone() };
         inner.save(content)?;
         self.changed.notify_all();
         Ok(())
@@ -308,13 +304,11 @@ impl ReplicationState {
             if inner.is_stopping || inner.is_staged() {
                 return None;
             }
-            if let Some(file) = &inner.file
-                && let Some(target) = &file.get().follows
-            {
+            if let Some(target) = inner.follows() {
                 return Some(Assignment {
                     epoch: inner.epoch,
                     target: target.clone(),
-                    password: file.get().password.clone(),
+                    password: inner.file.get().password.clone(),
                     discard_for: inner.discard_for,
                 });
             }
@@ -392,8 +386,7 @@ impl ReplicationState {
     /// If the state file cannot be saved.
     pub fn begin_timeline(&self, timeline: Timeline) -> Result<()> {
         let mut inner = self.lock();
-        let Some(file) = &inner.file else { return Ok(()) };
-        let mut content = file.get().clone();
+        let mut content = inner.file.get().clone();
         content.history.begin(timeline);
         inner.save(content)
     }
@@ -430,8 +423,7 @@ impl ReplicationState {
         let content = Content { copy: Some(index), history, ..content };
         // The history in memory is kept, because this node streams its old log to its own replicas
         // until it reopens.
-        let Some(file) = &mut inner.file else { return Ok(false) };
-        file.save(content)?;
+        inner.file.save(content)?;
         inner.end_epoch("a checkpoint is being installed");
         Ok(true)
     }
@@ -452,11 +444,11 @@ impl Inner {
 
     /// Returns the file's content for modification, or `None` if the assignment has ended.
     fn content(&self, epoch: u64) -> Option<Content> {
-        self.file.as_ref().filter(|_| self.is_current(epoch)).map(|file| file.get().clone())
+        self.is_current(epoch).then(|| self.file.get().clone())
     }
 
     fn save(&mut self, content: Content) -> Result<()> {
-        let Some(file) = &mut self.file else { return Ok(()) };
+        let file = &mut self.file;
         if *file.get() == content && file.is_saved() {
             return Ok(());
         }
@@ -469,7 +461,7 @@ impl Inner {
 
     /// Whether a checkpoint waits to be installed at the next start.
     fn is_staged(&self) -> bool {
-        self.file.as_ref().is_some_and(|file| file.get().copy.is_some())
+        self.file.get().copy.is_some()
     }
 
     /// Refuses role changes while the node is about to reopen, because they would be lost.
@@ -478,7 +470,7 @@ impl Inner {
     }
 
     fn follows(&self) -> Option<&Target> {
-        self.file.as_ref()?.get().follows.as_ref()
+        self.file.get().follows.as_ref()
     }
 
     /// Ends the current assignment and its connection.

@@ -48,7 +48,7 @@ impl Node {
         options.wal.group_size_max = 16 << 10;
         let file = StateFile::open(process.clone(), Path::new(DIR), 7).unwrap();
         let db = Db::open_with(process, Path::new(DIR), options, Box::new(NoCommands)).unwrap();
-        let replication = ReplicationState::new(Some(file));
+        let replication = ReplicationState::new(file);
         replication.begin(Index(db.log().last().0), "", "").unwrap();
         Self { disk, db, replication }
     }

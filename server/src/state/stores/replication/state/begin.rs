@@ -17,8 +17,7 @@ impl ReplicationState {
     /// If the state file cannot be saved.
     pub fn begin(&self, last: Index, setting: &str, password: &str) -> Result<()> {
         let mut inner = self.lock();
-        let Some(file) = &inner.file else { return Ok(()) };
-        let mut content = file.get().clone();
+        let mut content = inner.file.get().clone();
         if content.setting != setting && !setting.is_empty() {
             content.follows = Target::parse(setting);
         }

@@ -9,7 +9,7 @@ use super::*;
 
 fn open(disk: &Arc<SimulatedDisk>, last: u64, setting: &str) -> ReplicationState {
     let file = StateFile::open(disk.clone(), Path::new("/node"), 7).unwrap();
-    let replication = ReplicationState::new(Some(file));
+    let replication = ReplicationState::new(file);
     replication.begin(Index(last), setting, "").unwrap();
     replication
 }
