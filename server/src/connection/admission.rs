@@ -64,7 +64,7 @@ impl Connection {
     /// Applies the rate limits and load shedding to the current request, which is the command at
     /// `place` in the table. Returns `None` if it may be executed now.
     pub(super) fn throttle(&mut self, place: usize) -> Option<Step> {
-        let len = self.parser.args(&self.input[self.taken..]).from(0).map(<[u8]>::len).sum();
+        let len = self.input.args().from(0).map(<[u8]>::len).sum();
         let user = self.state.login.user().map_or("", |user| user.name());
         let named_database = Some(self.state.route.database()).filter(|it| *it != DEFAULT_DATABASE);
         let account = Account { user, named_database, database: self.state.database };
@@ -83,7 +83,7 @@ impl Connection {
         let deadline = tokio::time::Instant::now() + delay;
         self.commit_batch().await;
         self.send_what_fits();
-        self.view = None;
+        self.reads.release_view();
         tokio::time::sleep_until(deadline).await;
         self.forget_state();
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
+use super::parts::{Input, READ_LEN};
 use super::{Connection, KEPT_LEN_MAX};
 use crate::config::OutputLimit;
 use crate::state::overload::UNCOUNTED_LEN;
@@ -92,15 +93,12 @@ impl Connection {
         self.commit_batch().await;
         self.take_invalidations();
         // A slow client must not keep an old view alive.
-        self.view = None;
+        self.reads.release_view();
         self.send().await?;
         yield_to_others().await;
         self.forget_state();
         // A client that keeps sending may never let the pipeline end, so compact the input here.
-        if 2 * self.taken > self.input.len() {
-            self.input.drain(..self.taken);
-            self.taken = 0;
-        }
+        self.input.compact();
         Ok(())
     }
 
@@ -130,7 +128,7 @@ impl Connection {
                 self.evict_subscriber();
                 return Err(ErrorKind::OutOfMemory.into());
             }
-            let reads = !has_ended && self.input.len() - self.taken < UNREAD_LEN_MAX;
+            let reads = !has_ended && self.input.pending_len() < UNREAD_LEN_MAX;
             if moved >= READ_LEN {
                 (moved, deadline) = (0, Instant::now() + stalled);
             }
@@ -140,7 +138,9 @@ impl Connection {
                 Ok(Ok(Transfer::Received(len))) => {
                     has_ended = len == 0;
                     moved += len;
-                    self.has_more |= len > 0;
+                    if len > 0 {
+                        self.input.note_arrival();
+                    }
                     self.count_input(len);
                 }
                 Ok(Err(error)) => return Err(error),
@@ -155,9 +155,9 @@ impl Connection {
     /// receives some input. Once all output is written, it flushes the stream instead.
     async fn transfer(&mut self, sent: usize, reads: bool) -> io::Result<Transfer> {
         if reads {
-            self.make_room();
+            self.input.make_room();
         }
-        let (stream, unsent, input) = (&mut self.stream, &self.output[sent..], &mut self.input);
+        let (stream, unsent, input) = (&mut self.stream, &self.output[sent..], self.input.buffer());
         std::future::poll_fn(|context| {
             let writer = Pin::new(&mut *stream);
             let written = match unsent {
@@ -180,7 +180,7 @@ impl Connection {
     /// Discards input for a while after the last reply. Closing a socket with unread input resets
     /// the connection, and the client could lose the error that explains why it was closed.
     pub(super) async fn part(&mut self) {
-        self.input = Vec::new();
+        self.input = Input::default();
         // Mark the connection idle, so that a server shutdown does not wait for it.
         self.slot.idle.set(true);
         if self.stream.shutdown().await.is_err() {
@@ -245,11 +245,6 @@ pub(super) async fn yield_to_others() {
     .await;
 }
 
-/// The minimum size of one read.
-pub(super) const READ_LEN: usize = 16 << 10;
-/// The input buffer grows to hold this many requests of a pipeline, up to [`KEPT_LEN_MAX`].
-const REQUESTS_AT_ONCE: usize = 16;
-
 impl Connection {
     /// Returns the bytes that the client's earlier requests still hold.
     fn held_len(&self) -> usize {
@@ -279,59 +274,17 @@ impl Connection {
 
     /// Waits for more input. Returns the number of bytes read, or 0 if the client has closed.
     pub(super) async fn receive(&mut self) -> std::io::Result<usize> {
-        self.make_room();
-        let mut len = self.stream.read_buf(&mut self.input).await?;
+        self.input.make_room();
+        let mut len = self.stream.read_buf(self.input.buffer()).await?;
         if len > 0 {
-            len += self.stream.read_more_records(&mut self.input);
+            len += self.stream.read_more_records(self.input.buffer());
         }
         self.count_input(len);
         Ok(len)
     }
 
-    pub(super) fn make_room(&mut self) {
-        if self.input.capacity() - self.input.len() < READ_LEN / 2 {
-            // Grow with the bytes received, never with the length that a request announces.
-            self.input.reserve(READ_LEN.max(self.input.len()));
-        }
-    }
-
-    /// Removes the executed requests from the input buffer.
-    pub(super) fn drop_taken(&mut self, requests: usize) {
-        let was_full = self.input.len() == self.input.capacity();
-        let wanted = room_for(self.taken, requests).max(self.gate.read_len());
-        self.input.drain(..self.taken);
-        self.taken = 0;
-        if self.input.is_empty() && self.input.capacity() > KEPT_LEN_MAX {
-            self.input = Vec::new();
-        } else if was_full && self.state.login.is_authenticated() {
-            self.input.reserve_exact(wanted.saturating_sub(self.input.len()));
-        }
-    }
-}
-
-/// Returns the input buffer size that fits [`REQUESTS_AT_ONCE`] requests of average size, given
-/// that the last `requests` requests took `len` bytes. It is at most [`KEPT_LEN_MAX`].
-fn room_for(len: usize, requests: usize) -> usize {
-    len.checked_div(requests).unwrap_or(0).saturating_mul(REQUESTS_AT_ONCE).min(KEPT_LEN_MAX)
-}
-
-impl Connection {
     pub(super) fn count_input(&self, len: usize) {
         let len = u64::try_from(len).unwrap_or(u64::MAX);
         self.server.stats.input_bytes.fetch_add(len, Ordering::Relaxed);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// With too small a buffer, each 16 KiB `SET` of a pipeline would wait for its own disk write.
-    #[test]
-    fn input_buffer_grows_only_for_long_requests() {
-        assert_eq!(room_for(4 * 4096, 4), 16 * 4096);
-        assert_eq!(room_for(17_000, 1), KEPT_LEN_MAX);
-        assert!(room_for(READ_LEN, 50) <= READ_LEN);
-        assert_eq!(room_for(5, 0), 0);
     }
 }

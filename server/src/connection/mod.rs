@@ -23,28 +23,28 @@ pub mod event_loop;
 mod io;
 pub mod listener;
 mod mailbox;
+mod parts;
 pub(crate) mod proposal;
 mod rdb_stream;
 mod replica_stream;
 pub mod session;
 mod waiting;
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use strandline_engine::{Error, View};
+use strandline_engine::Error;
+use strandline_node::LogId;
 use strandline_node::clock::{self, Randomness};
-use strandline_node::{GroupId, LogId};
-use strandline_redis::commands::{BlockingRequest, Command, Handler, ReadHandler, Trait, table};
+use strandline_redis::commands::{BlockingRequest, Command, Handler, Trait, table};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
-use strandline_redis::resp::{Args, Limits, Parsed, Parser, Reply};
+use strandline_redis::resp::{Args, Limits, Parsed, Reply};
 use strandline_redis::session::OwnedArgs;
 use strandline_redis::slots::Closed;
-use strandline_redis::state::reader::{Lookups, Reader, Source};
+use strandline_redis::state::reader::Lookups;
 
 use crate::commands::admin::{self, Next};
 use crate::commands::{Context, ReplyMode, State};
@@ -59,13 +59,12 @@ use crate::state::stores::replication::state::admission_flags::READ_ONLY;
 use crate::state::{Server, audit};
 use batch::{Batch, Role};
 use io::yield_to_others;
+use parts::{Input, LastWrites, Proposer, ReadOutcome, ReadState};
 
 /// Replies are sent once they reach this size. The output buffer exceeds it by at most one reply.
 const OUTPUT_LEN_MAX: usize = 256 << 10;
 /// Empty buffers above this capacity are freed.
 const KEPT_LEN_MAX: usize = 256 << 10;
-/// The clock is read again after commands have run for this long.
-const CLOCK_REFRESH_INTERVAL: Duration = Duration::from_millis(1);
 /// The interval at which a paused command checks whether the pause has ended.
 const PAUSE_SLICE: Duration = Duration::from_millis(5);
 
@@ -148,51 +147,24 @@ impl Outcome {
     }
 }
 
-/// The result of a read on the committed state.
-struct ReadOutcome {
-    result: Result<(), Failure>,
-    lookups: Lookups,
-    /// See [`Reader::needs_upkeep`].
-    needs_upkeep: bool,
-}
-
 /// A client connection and its buffers.
 pub struct Connection {
     server: Arc<Server>,
-    mailbox: Arc<Mailbox>,
     client: Arc<Client>,
     slot: Rc<Slot>,
     stream: socket::Stream,
     state: State,
     gate: Gate,
-    parser: Parser,
-    /// Received bytes. The requests before `taken` have been processed.
-    input: Vec<u8>,
-    taken: usize,
-    /// Whether more input arrived while replies were being sent or a command was blocked.
-    has_more: bool,
+    input: Input,
     /// Unsent replies.
     output: Vec<u8>,
     /// Since when they have exceeded the soft limit of `client-output-buffer-limit`.
     over_soft_limit_since: Option<Instant>,
     batch: Batch,
-    /// The log position of the last acknowledged write in each group.
-    last_writes: BTreeMap<GroupId, LogId>,
-    /// The number of the last write batch.
-    batch_number: u64,
-    /// The result of the last read confirmation. It is cleared together with the view.
-    readable: Option<std::result::Result<(), String>>,
-    /// The view that reads use. It keeps old data on disk, so it is dropped before any write or
-    /// wait and at the end of the pipeline.
-    view: Option<View>,
-    /// The count of database moves when the view was taken.
-    moves: u64,
-    /// The time at the last clock read.
-    now_ms: u64,
-    /// The time spent executing commands since the clock was last read.
-    since_clock_read: Duration,
+    proposer: Proposer,
+    last_writes: LastWrites,
+    reads: ReadState,
     randomness: Randomness,
-    scratch: Vec<u8>,
 }
 
 impl Connection {
@@ -211,37 +183,29 @@ impl Connection {
         client.is_tls.store(stream.is_tls(), Ordering::Relaxed);
         state.proxy = is_on(server.config().forward_port).then(Box::default);
         state.is_sentinel = is_on(server.config().sentinel_port);
+        let (in_flight, permits) = (server.in_flight.clone(), server.permits());
         Self {
             gate: Gate::new(server.overload.clone(), client.id),
+            proposer: Proposer::new(in_flight, permits, mailbox, slot.clone(), client.id),
             server,
-            mailbox,
             client,
             slot,
             stream,
             state,
-            parser: Parser::new(),
-            input: Vec::new(),
-            taken: 0,
-            has_more: false,
+            input: Input::default(),
             output: Vec::new(),
             over_soft_limit_since: None,
             batch: Batch::default(),
-            last_writes: BTreeMap::new(),
-            batch_number: 0,
-            readable: None,
-            view: None,
-            moves: 0,
-            now_ms: 0,
-            since_clock_read: Duration::ZERO,
+            last_writes: LastWrites::default(),
+            reads: ReadState::default(),
             randomness: Randomness::new(),
-            scratch: Vec::new(),
         }
     }
 
     /// Serves the client until either side closes the connection.
     pub async fn run(mut self) {
         loop {
-            if !std::mem::take(&mut self.has_more) {
+            if !self.input.take_arrival() {
                 self.slot.idle.set(true);
                 match self.receive_within_budget().await {
                     Ok(false) => return,
@@ -253,7 +217,7 @@ impl Connection {
                 }
                 self.slot.idle.set(false);
             }
-            self.gate.begin_round(clock::steady_us(), self.input.len() == self.input.capacity());
+            self.gate.begin_round(clock::steady_us(), self.input.is_full());
             let stays_open = self.execute_requests().await;
             yield_to_others().await;
             let pause = self.gate.end_round(clock::steady_us(), || self.stream.unread_len());
@@ -273,7 +237,7 @@ impl Connection {
     /// Executes every complete request received. Returns false if the connection must close.
     async fn execute_requests(&mut self) -> bool {
         self.state.route.begin(&self.server);
-        self.now_ms = self.state.route.now_ms();
+        self.reads.set_clock(self.state.route.now_ms());
         self.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
 
         let (mut stays_open, mut requests) = (self.take_messages(), 0);
@@ -289,11 +253,10 @@ impl Connection {
                 },
                 false => Limits::BEFORE_AUTH,
             };
-            let len = match self.parser.parse(&self.input[self.taken..], &limits) {
+            let len = match self.input.parse(&limits) {
                 Ok(Parsed::Incomplete) => break,
                 Ok(Parsed::Nothing(len)) => {
-                    self.taken += len;
-                    self.parser.reset();
+                    self.input.advance(len);
                     continue;
                 }
                 Ok(Parsed::Request(len)) => len,
@@ -313,10 +276,9 @@ impl Connection {
                 Outcome::Abandoned => return false,
             }
             self.end_tracked_request();
-            self.taken += len;
+            self.input.advance(len);
             self.gate.finish_request(len);
             requests += 1;
-            self.parser.reset();
         }
         self.commit_batch().await;
         match stays_open {
@@ -325,7 +287,11 @@ impl Connection {
         }
         self.forget_state();
         self.state.route.end();
-        self.drop_taken(requests);
+        self.input.end_pipeline(
+            requests,
+            self.state.login.is_authenticated(),
+            self.gate.read_len(),
+        );
         stays_open
     }
 
@@ -343,7 +309,7 @@ impl Connection {
                 }
             }
             Step::Block(request) => {
-                self.view = None;
+                self.reads.release_view();
                 return Outcome::after(Box::pin(self.read_blocking(request)).await);
             }
             Step::Next { next, is_muted } => {
@@ -354,9 +320,10 @@ impl Connection {
             Step::ConfirmFirst => {
                 self.send_what_fits();
                 // A view from before the confirmation may be stale.
-                self.view = None;
-                self.readable = Some(self.confirm_read().await);
-                self.now_ms = self.state.route.now_ms();
+                self.reads.release_view();
+                let confirmation = self.confirm_read().await;
+                self.reads.confirm(confirmation);
+                self.reads.set_clock(self.state.route.now_ms());
             }
             Step::Delay(delay) => self.wait_for_rate_limit(delay).await,
             Step::Wait => self.wait_for_route().await,
@@ -365,7 +332,7 @@ impl Connection {
                 self.commit_batch().await;
                 self.take_invalidations();
                 // A client that has left may have written again elsewhere. Do not overwrite that.
-                if self.send().await.is_err() || self.has_closed().await {
+                if self.send().await.is_err() || self.stream.has_closed().await {
                     return Outcome::Abandoned;
                 }
                 tokio::time::sleep(PAUSE_SLICE).await;
@@ -381,7 +348,7 @@ impl Connection {
             self.gate.skip_timing();
         }
         self.send_what_fits();
-        self.view = None;
+        self.reads.release_view();
 
         let before = self.output.len();
         let stays_open = self.perform(next).await;
@@ -395,12 +362,7 @@ impl Connection {
     /// Makes the next read take a new view and a new confirmation. This node may not yet have
     /// applied the client's latest writes.
     fn forget_state(&mut self) {
-        self.view = None;
-        self.readable = None;
-        // The next read may use another store.
-        self.moves = u64::MAX;
-        // Time has passed, so refresh the clock for the next command.
-        self.now_ms = self.state.route.now_ms();
+        self.reads.forget(self.state.route.now_ms());
     }
 
     /// Returns whether earlier requests wait in the batch, so that no later reply may be sent yet.
@@ -428,7 +390,7 @@ impl Connection {
             Err(step) => return step,
         };
         let command = &table::COMMANDS[place];
-        let lane = Lane::of(command, self.parser.args(&self.input[self.taken..]));
+        let lane = Lane::of(command, self.input.args());
 
         // Keep the order of the pipeline, choose the store and apply the rate limits.
         if let Some(step) = self.wait_for_turn(command, lane) {
@@ -453,7 +415,7 @@ impl Connection {
         }
         let writes = command.may_write()
             || self.state.session.commits_writes(command)
-            || command.changes_functions(self.parser.args(&self.input[self.taken..]));
+            || command.changes_functions(self.input.args());
         if self.server.is_paused(writes) && !command.has(Trait::IgnoresPause) {
             return Step::Paused;
         }
@@ -467,7 +429,7 @@ impl Connection {
         // Everything else that touches data joins the batch, and `commit_batch` gets its reply.
         self.count_call(place);
         if lane != Lane::Exec {
-            self.show_to_monitors(self.parser.args(&self.input[self.taken..]));
+            self.show_to_monitors(self.input.args());
         }
         match lane {
             Lane::Write if command.runs_script() => self.collect_script(command),
@@ -482,7 +444,7 @@ impl Connection {
     /// its position in the command table.
     #[expect(clippy::result_large_err, reason = "the caller returns the step as it is")]
     fn admit(&mut self) -> Result<usize, Step> {
-        let args = self.parser.args(&self.input[self.taken..]);
+        let args = self.input.args();
         let Some(place) = table::index_for_client(args.at(0)) else {
             return Err(match () {
                 () if admission::is_http(args) && self.is_collecting() => Step::CommitFirst,
@@ -515,7 +477,7 @@ impl Connection {
 
     /// Returns a step if the current request must wait for the batch or for this node to catch up.
     fn wait_for_turn(&self, command: &Command, lane: Lane) -> Option<Step> {
-        let args = self.parser.args(&self.input[self.taken..]);
+        let args = self.input.args();
         if self.is_collecting() {
             let session = &self.state.session;
             let joins = match lane {
@@ -539,13 +501,13 @@ impl Connection {
         // up continues with the users and the messages that it has.
         let must_catch_up = lane == Lane::Subscribe
             || lane == Lane::Barrier && self.server.users.needs_catch_up(command, args);
-        let is_behind = || self.readable.is_none() && !self.is_readable();
+        let is_behind = || self.reads.confirmation().is_none() && !self.is_readable();
         (must_catch_up && self.state.route.is_direct() && is_behind()).then_some(Step::ConfirmFirst)
     }
 
     /// Adds the current script to the batch. The cache that decides `NOSCRIPT` is this node's.
     fn collect_script(&mut self, command: &Command) -> Step {
-        let script = self.parser.args(&self.input[self.taken..]).at(1);
+        let script = self.input.args().at(1);
         if command.carries_script() {
             self.server.scripts.remember(script);
         } else if command.names_script() && !self.server.scripts.contains(script) {
@@ -565,16 +527,15 @@ impl Connection {
         let command = &table::COMMANDS[place];
         if audit::may_log(command) {
             let sender = Some((&*self.client, self.state.route.database()));
-            let args = self.parser.args(&self.input[self.taken..]);
+            let args = self.input.args();
             audit::log(&self.server, sender, command, args);
         }
     }
 
     /// Remembers the position of a write that the current store has acknowledged, for `WAIT`.
     fn note_write(&mut self, position: LogId) {
-        if let Some(store) = self.state.route.get().filter(|_| position != LogId::default()) {
-            let last = self.last_writes.entry(store.id()).or_default();
-            *last = last.max(position);
+        if let Some(store) = self.state.route.get() {
+            self.last_writes.note(store.id(), position);
         }
     }
 
@@ -582,7 +543,7 @@ impl Connection {
     fn execute(&mut self, place: usize) -> Step {
         let command = &table::COMMANDS[place];
         let (before, mode, started) = (self.output.len(), self.state.reply_mode, Instant::now());
-        let args = self.parser.args(&self.input[self.taken..]);
+        let args = self.input.args();
         let (server, state) = (&*self.server, &mut self.state);
         let mut reply = Reply::new(&mut self.output, state.protocol);
         let mut context = Context { server, client: &self.client, state };
@@ -610,10 +571,10 @@ impl Connection {
     fn read_now(&mut self, place: usize) -> Step {
         let command = &table::COMMANDS[place];
         let Handler::Read(handler) = command.handler else { unreachable!("it is a read") };
-        let args = self.parser.args(&self.input[self.taken..]);
+        let args = self.input.args();
         let blocking = BlockingRequest::parse(command, args);
         let is_single = command.key_positions(args).count() == 1;
-        match &self.readable {
+        match self.reads.confirmation() {
             _ if blocking.is_some() => {}
             None if !self.is_readable() => return Step::ConfirmFirst,
             Some(Err(text)) => return self.refuse(&text.clone()),
@@ -621,7 +582,10 @@ impl Connection {
         }
 
         let (before, started) = (self.output.len(), Instant::now());
-        let outcome = blocking.is_none().then(|| self.read(handler, is_single));
+        let outcome = blocking.is_none().then(|| {
+            let seed = self.randomness.draw();
+            self.reads.execute(&self.state, handler, args, is_single, seed, &mut self.output)
+        });
         match outcome.as_ref().map(|outcome| &outcome.result) {
             // The slot has left since the read was routed. Routing it again finds out where to.
             Some(Err(Failure::Refused(CommandError::Closed(_)))) => return Step::Wait,
@@ -634,7 +598,7 @@ impl Connection {
             return Step::Delay(MEMORY_PAUSE);
         }
         self.count_call(place);
-        self.show_to_monitors(self.parser.args(&self.input[self.taken..]));
+        self.show_to_monitors(self.input.args());
         let Some(ReadOutcome { result, lookups, needs_upkeep }) = outcome else {
             return Step::Block(blocking.expect("only a blocking read has not run"));
         };
@@ -656,10 +620,10 @@ impl Connection {
     /// be routed again.
     async fn read_cold(&mut self, place: usize) -> bool {
         self.send_what_fits();
-        self.view = None;
-        let command = OwnedArgs::new(self.parser.args(&self.input[self.taken..]).from(0));
+        self.reads.release_view();
+        let command = OwnedArgs::new(self.input.args().from(0));
         let reads = self.read_from_disk(&[(self.state.database, command.args())], false).await;
-        self.now_ms = self.state.route.now_ms();
+        self.reads.set_clock(self.state.route.now_ms());
         if Closed::parse(&reads.replies).is_some() {
             self.wait_for_route().await;
             return false;
@@ -697,7 +661,7 @@ impl Connection {
     ) -> Option<T> {
         let (done, elapsed) =
             (done.map_err(|it| session::into_error(&self.server, it)), started.elapsed());
-        let (args, error) = (self.parser.args(&self.input[self.taken..]), done.as_ref().err());
+        let (args, error) = (self.input.args(), done.as_ref().err());
         let sender = Sender::Client(self.client.id);
         self.server.record(&Executed { place, args, sender, elapsed, lookups, error });
         if let Some(error) = error {
@@ -705,52 +669,8 @@ impl Connection {
             self.answer_error(&error.to_string());
         }
 
-        self.since_clock_read += elapsed;
-        if self.since_clock_read >= CLOCK_REFRESH_INTERVAL {
-            (self.now_ms, self.since_clock_read) = (self.state.route.now_ms(), Duration::ZERO);
-        }
+        self.reads.count_time(elapsed, || self.state.route.now_ms());
         done.ok()
-    }
-
-    /// Executes a read. It is repeated if databases or slots moved meanwhile, because it may have
-    /// read the wrong rows.
-    fn read(&mut self, handler: ReadHandler, is_single: bool) -> ReadOutcome {
-        let (store, before) = (self.state.route.store(), self.output.len());
-        let args = self.parser.args(&self.input[self.taken..]);
-        let directory = &store.redis().directory;
-        loop {
-            let moves = directory.moves();
-            // A single-key read may be newer than the view, and later reads must not go back.
-            let has_moved = std::mem::replace(&mut self.moves, moves) != moves;
-            if has_moved || is_single {
-                self.view = None;
-            }
-            if has_moved {
-                store.wait_for_moves();
-            }
-            let database = directory.get(self.state.database);
-            let ownership = store.redis().slots.ownership();
-            let source = match is_single {
-                true => Source::Newest { cache: &store.redis().cache, db: store.db() },
-                false => {
-                    Source::View(self.view.get_or_insert_with(|| store.view().without_waiting()))
-                }
-            };
-            if !store.is_unmoved(moves) {
-                continue;
-            }
-            let seed = self.randomness.draw();
-            let mut reader = Reader::new(source, database, self.now_ms, seed, &mut self.scratch)
-                .owning(ownership)
-                .without_waiting();
-            let mut reply = Reply::new(&mut self.output, self.state.protocol);
-            let result = reader.execute(handler, args, &mut reply);
-            if !is_single || store.is_unmoved(moves) {
-                let needs_upkeep = reader.needs_upkeep();
-                return ReadOutcome { result, lookups: reader.lookups, needs_upkeep };
-            }
-            self.output.truncate(before);
-        }
     }
 
     /// Refuses the command at `place` in the table before it is executed.
@@ -763,7 +683,7 @@ impl Connection {
     fn refuse(&mut self, text: &str) -> Step {
         self.server.stats.count_error(text);
         self.state.proxy.iter_mut().for_each(|proxy| proxy.abort_transaction());
-        let args = self.parser.args(&self.input[self.taken..]);
+        let args = self.input.args();
         let replaced = self.state.session.abort(args, text, &self.client);
         self.respond(|reply| reply.error(replaced.as_deref().unwrap_or(text)))
     }

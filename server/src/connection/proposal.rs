@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_engine::{EntryHeader, EntryKind};
-use strandline_node::{Completion, Failure, LogId, Refusal, Tag, Waiter};
+use strandline_node::{Completion, Failure, Refusal};
 use strandline_redis::commands::{BlockingRequest, Command, Handler};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::{DISK_FULL, THROTTLED};
@@ -20,12 +20,6 @@ use super::waiting::UNCONFIRMED;
 use super::{Connection, OUTPUT_LEN_MAX, Step};
 use crate::state::routing::UNKNOWN;
 use crate::state::scripts::NO_SCRIPT;
-use crate::state::server::PERMIT_LEN;
-
-/// The timeout is split into this many waits, and at least [`WAIT_PARTS_MIN`] of them must pass. A
-/// busy thread thus gets enough turns to flush and apply the batch before it times out.
-const WAIT_PARTS: u32 = 16;
-const WAIT_PARTS_MIN: u32 = 6;
 
 /// How often a batch is proposed again after its whole round was refused for lack of disk space. A
 /// round that is simply too large for the remaining space would be refused for ever.
@@ -36,12 +30,6 @@ pub(super) const ELECTION_PAUSE: Duration = Duration::from_millis(5);
 
 const BUSY: &str = "BUSY the leader is running a slow script or command; the command was not \
                     executed. SCRIPT KILL on the leader stops a script.";
-
-/// Returns the completion of a proposal of which nothing is known to have been executed.
-fn failed(failure: Failure) -> Completion {
-    let (tag, last) = (Tag::default(), LogId::default());
-    Completion { tag, replies: Vec::new(), executed: 0, last, failure: Some(failure) }
-}
 
 /// Returns an `EVALSHA` or `EVALSHA_RO` with the `source` of its script in place of the digest.
 pub(super) fn with_source(args: Args<'_>, source: &[u8]) -> OwnedArgs {
@@ -58,7 +46,7 @@ impl Connection {
     pub(super) fn collect(&mut self, command: &Command) -> Step {
         let is_muted = self.state.take_muting();
         let seed = self.randomness.draw();
-        let args = self.parser.args(&self.input[self.taken..]);
+        let args = self.input.args();
         let role =
             match (BlockingRequest::parse(command, args), self.local_receivers(command, args)) {
                 (Some(BlockingRequest { timeout_ms, .. }), _) => {
@@ -259,7 +247,9 @@ impl Connection {
         let mut full_refusals = 0;
         loop {
             let wait = may_block.then(|| self.begin_wait());
-            let completion = self.propose_once(began, timeout).await;
+            let (group, protocol) = (self.state.route.store().group(), self.state.protocol);
+            let completion =
+                self.proposer.propose(group, &mut self.batch, protocol, began, timeout).await;
             let is_transient = match &completion.failure {
                 // The disk filled up while the round ran, so its deletions were refused too. The
                 // next round refuses only the requests that add data.
@@ -284,84 +274,10 @@ impl Connection {
 
             // A client that has timed out may send its requests again, so these must not run much
             // later.
-            if began.elapsed() > self.server.write_timeout() && self.has_closed().await {
+            if began.elapsed() > self.server.write_timeout() && self.stream.has_closed().await {
                 return (completion, None);
             }
         }
-    }
-
-    async fn propose_once(&mut self, began: Instant, timeout: Duration) -> Completion {
-        let len: usize = self.batch.requests().iter().map(|request| request.len()).sum();
-        // A batch larger than the in-flight limit takes all permits.
-        let cost = len.div_ceil(PERMIT_LEN).min(self.server.permits());
-        let cost = u32::try_from(cost).unwrap_or(u32::MAX);
-        // Waiting for permits may use half the timeout. A write that gets none is safely refused.
-        if !self.acquire_permits(cost, began + timeout / 2).await {
-            return failed(Failure::Refused(Refusal::Overloaded));
-        }
-
-        self.submit(cost);
-        self.finished(began + timeout, timeout).await.unwrap_or_else(|| {
-            self.state.route.store().group().report_timeout();
-            failed(Failure::Unknown)
-        })
-    }
-
-    /// Hands the batch to the group. The event loop returns the `cost` permits when the completion
-    /// arrives, even if this connection has stopped waiting.
-    fn submit(&mut self, cost: u32) {
-        self.batch_number += 1;
-        self.slot.expect(self.batch_number);
-        let waiter = Waiter {
-            tag: Tag { client: self.client.id, sequence: self.batch_number, cost },
-            format: self.state.protocol.format(),
-            replies: self.batch.take_buffer(),
-            sink: self.mailbox.clone(),
-        };
-        if self.state.route.store().group().submit(&self.batch.requests(), waiter) {
-            self.mailbox.request_flush();
-        }
-    }
-
-    /// Waits for the submitted batch. Returns `None` if it misses `deadline`, unless a slow request
-    /// has occupied the executor within the last `timeout`.
-    async fn finished(&self, deadline: Instant, timeout: Duration) -> Option<Completion> {
-        let group = self.state.route.store().group();
-        let part = deadline.saturating_duration_since(Instant::now()) / WAIT_PARTS;
-        for waited in 1_u32.. {
-            let part = part.max(Duration::from_millis(1));
-            if let Ok(run) = tokio::time::timeout(part, self.slot.finished()).await {
-                return Some(run);
-            }
-            // A long stall caused by another connection counts as only one wait.
-            let is_excused = group.since_busy().is_some_and(|elapsed| elapsed < timeout);
-            if waited >= WAIT_PARTS_MIN && Instant::now() >= deadline && !is_excused {
-                break;
-            }
-            // The thread that polls the log may be busy too.
-            group.drive();
-        }
-        None
-    }
-
-    /// Takes in-flight permits. Returns false if they are not free before `deadline`. Timed-out
-    /// writes keep their permits until they complete, so a hung disk cannot cause unbounded
-    /// buffering.
-    async fn acquire_permits(&self, cost: u32, deadline: Instant) -> bool {
-        let in_flight = &self.server.in_flight;
-        let permits = match in_flight.try_acquire_many(cost) {
-            Ok(permits) => Ok(permits),
-            Err(_) => match tokio::time::timeout_at(deadline, in_flight.acquire_many(cost)).await {
-                Ok(permits) if Instant::now() < deadline => permits,
-                // Permits that arrive this late leave no time for the write.
-                _ => return false,
-            },
-        };
-        // The semaphore is never closed.
-        if let Ok(permits) = permits {
-            permits.forget();
-        }
-        true
     }
 }
 

@@ -1,21 +1,20 @@
 //! Waits other than for writes: read confirmation, replicas, the disk and cluster commands.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use tokio::io::Interest;
 use tokio::time::timeout;
 
 use super::Connection;
 use super::proposal::{ELECTION_PAUSE, refusal_text};
-use crate::commands::admin::Next;
+use crate::commands::admin::{Next, recover};
+use crate::commands::sentinel;
 use crate::monitor::status::Snapshot;
 use crate::replicaof::role_change;
-use crate::state::Store;
 use crate::state::routing::NO_REPLICA;
+use crate::state::{Server, Store};
 use strandline_node::cluster::{ChangeError, MapChange};
-use strandline_node::{AdminCommand, Copies, LogId, Refusal};
+use strandline_node::{AdminCommand, Copies, Group, Refusal};
 use strandline_redis::resp::Reply;
 
 /// The reply to a read that no majority confirmed in time.
@@ -42,107 +41,65 @@ const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const NOT_TRANSFERRED: &str = "TRYAGAIN leadership has not been transferred within 3 s; the target \
      may be down, lagging or recovering: see 'strandline cluster status'";
 
-/// The interval between checks of the replicas' progress.
+/// The interval between checks of a leadership transfer.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl Connection {
     /// Performs the action that a command asked for. Returns false if the connection must close.
     pub(super) async fn perform(&mut self, next: Next) -> bool {
         match next {
-            Next::Continue | Next::Refresh => true,
-            Next::Exec => self.execute_transaction().await,
-            Next::Close => false,
-            Next::StartTracking => {
-                self.start_tracking().await;
-                true
-            }
+            Next::Continue | Next::Refresh => {}
+            Next::Exec => return self.execute_transaction().await,
+            Next::Close => return false,
+            Next::StartTracking => self.start_tracking().await,
             Next::Sleep(ms) => {
                 tokio::time::sleep(Duration::from_millis(ms)).await;
-                self.now_ms = self.state.route.now_ms();
-                true
+                self.reads.set_clock(self.state.route.now_ms());
             }
             Next::Sync => {
-                match self.wait_for_disk().await {
-                    Ok(()) => Reply::new(&mut self.output, self.state.protocol).ok(),
-                    Err(reason) => {
-                        self.answer_error(&format!("ERR not everything is on disk: {reason}"));
-                    }
-                }
-                true
+                let synced = wait_for_disk(&self.server).await;
+                self.answer_ok(
+                    synced.map_err(|why| format!("ERR not everything is on disk: {why}")),
+                );
             }
             Next::Replicas { wanted, local, timeout_ms } => {
-                match self.wait_for_replicas(wanted, local == Some(true), timeout_ms).await {
-                    Some(copies) => {
-                        let mut reply = Reply::new(&mut self.output, self.state.protocol);
-                        if local.is_some() {
-                            reply.array(2);
-                            reply.integer(i64::from(copies.on_leader));
-                        }
-                        reply.count(copies.replicas);
+                let wanted = Copies { replicas: wanted, on_leader: local == Some(true) };
+                let (store, stream) = (self.state.route.get(), &self.stream);
+                let copies = self.last_writes.wait(&self.server, store, wanted, timeout_ms, stream);
+                let copies = copies.await.ok_or_else(|| NO_LEADER.to_owned());
+                self.answer(copies, |reply, copies| {
+                    if local.is_some() {
+                        reply.array(2);
+                        reply.integer(i64::from(copies.on_leader));
                     }
-                    None => self.answer_error(NO_LEADER),
-                }
-                true
+                    reply.count(copies.replicas);
+                });
             }
             Next::Command(command) => {
-                match self.run_admin_command(command).await {
-                    Ok(()) => Reply::new(&mut self.output, self.state.protocol).ok(),
-                    Err(text) => self.answer_error(&text),
-                }
-                true
+                self.answer_ok(run_admin_command(self.state.route.store().group(), command).await);
             }
             Next::Recover(lost) => {
-                match crate::commands::admin::recover::run(&self.server, lost).await {
-                    Ok(json) => {
-                        Reply::new(&mut self.output, self.state.protocol).bulk(json.as_bytes())
-                    }
-                    Err(text) => self.answer_error(&text),
-                }
-                true
+                let plan = recover::run(self.server.node(), lost).await;
+                self.answer(plan, |reply, json| reply.bulk(json.as_bytes()));
             }
-            Next::ChangeMap(change) => {
-                match self.change_map(change).await {
-                    Ok(()) => Reply::new(&mut self.output, self.state.protocol).ok(),
-                    Err(text) => self.answer_error(&text),
-                }
-                true
-            }
+            Next::ChangeMap(change) => self.answer_ok(change_map(&self.server, change).await),
             Next::HandOver { group, leader } => {
-                match crate::commands::sentinel::fail_over(&self.server, group, leader).await {
-                    Ok(()) => Reply::new(&mut self.output, self.state.protocol).ok(),
-                    Err(text) => self.answer_error(&text),
-                }
-                true
+                self.answer_ok(sentinel::fail_over(&self.server, group, leader).await);
             }
             Next::Follow(change) => {
-                match role_change::change_role(&self.server, change).await {
-                    Ok(text) => {
-                        Reply::new(&mut self.output, self.state.protocol).simple(&text);
-                    }
-                    Err(text) => self.answer_error(&text),
-                }
-                true
+                let changed = role_change::change_role(&self.server, change).await;
+                self.answer(changed, |reply, text| reply.simple(&text));
             }
             Next::Stream(request) => {
                 self.stream_to_replica(request).await;
-                false
+                return false;
             }
-            Next::Propose { opcode, arguments } => {
-                self.change_users(opcode, &arguments).await;
-                true
-            }
-            Next::Cluster(args) => {
-                self.manage_cluster(args.args()).await;
-                true
-            }
-            Next::Everywhere(args) => {
-                self.execute_everywhere(args.args()).await;
-                true
-            }
+            Next::Propose { opcode, arguments } => self.change_users(opcode, &arguments).await,
+            Next::Cluster(args) => self.manage_cluster(args.args()).await,
+            Next::Everywhere(args) => self.execute_everywhere(args.args()).await,
             Next::Progress(node) => {
                 let left = crate::cluster::planner::progress(&self.server, node).await;
                 Reply::new(&mut self.output, self.state.protocol).bulk(left.as_bytes());
-                true
             }
             Next::Status => {
                 let mut status = Snapshot::gather(&self.server).await;
@@ -150,44 +107,31 @@ impl Connection {
                     let id = strandline_node::NodeId(node.id);
                     node.address = self.state.route.address(&self.server, id, &node.address);
                 }
-                let status = status.json();
-                Reply::new(&mut self.output, self.state.protocol).bulk(status.as_bytes());
-                true
+                Reply::new(&mut self.output, self.state.protocol).bulk(status.json().as_bytes());
             }
             Next::Shutdown => {
                 let server = self.server.clone();
                 let _ = tokio::task::spawn_blocking(move || server.stop()).await;
-                false
+                return false;
             }
+        }
+        true
+    }
+
+    /// Replies with the value in `result`, or with its error.
+    fn answer<T>(&mut self, result: Result<T, String>, write: impl FnOnce(&mut Reply<'_>, T)) {
+        match result {
+            Ok(value) => write(&mut Reply::new(&mut self.output, self.state.protocol), value),
+            Err(text) => self.answer_error(&text),
         }
     }
 
-    /// Waits, up to the write timeout, until everything applied so far is on disk.
-    async fn wait_for_disk(&self) -> std::result::Result<(), String> {
-        for store in self.server.stores() {
-            self.wait_for_store(&store).await?;
-        }
-        Ok(())
-    }
-
-    async fn wait_for_store(&self, store: &Store) -> std::result::Result<(), String> {
-        let wanted = store.db().applied();
-        let deadline = Instant::now() + self.server.write_timeout();
-        store.group().drive();
-        while store.db().durable() < wanted {
-            if let Some(reason) = store.group().failure() {
-                return Err(reason.to_string());
-            }
-            if Instant::now() >= deadline {
-                return Err("it takes longer than write-timeout-ms; try again".into());
-            }
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-        Ok(())
+    fn answer_ok(&mut self, result: Result<(), String>) {
+        self.answer(result, |reply, ()| reply.ok());
     }
 
     /// Waits until this node's state is recent enough for all reads received so far.
-    pub(super) async fn confirm_read(&self) -> std::result::Result<(), String> {
+    pub(super) async fn confirm_read(&self) -> Result<(), String> {
         let group = self.state.route.get().ok_or(NO_REPLICA)?.group();
         let mut error = None;
         let confirmed = async {
@@ -217,119 +161,75 @@ impl Connection {
         let max_age = Duration::from_micros(max_age_us);
         self.state.route.get().is_some_and(|store| store.group().is_readable(max_age))
     }
+}
 
-    async fn change_map(&self, change: MapChange) -> std::result::Result<(), String> {
-        let node = self.server.node().ok_or("ERR this node is not part of a cluster")?;
-        node.change_map(change).await.map(drop).map_err(|error| match error {
-            strandline_node::Error::Map(ChangeError::NoQuorum) => format!("CLUSTERDOWN {error}"),
-            strandline_node::Error::Map(ChangeError::Overloaded) => format!("TRYAGAIN {error}"),
-            strandline_node::Error::Map(ChangeError::Unknown) => format!("UNKNOWN {error}"),
-            error => format!("ERR {error}"),
-        })
+/// Waits, up to the write timeout, until everything applied so far is on disk.
+async fn wait_for_disk(server: &Server) -> Result<(), String> {
+    for store in server.stores() {
+        wait_for_store(&store, server.write_timeout()).await?;
     }
+    Ok(())
+}
 
-    /// Runs a cluster command. A leadership transfer succeeds only once the new leader is known.
-    async fn run_admin_command(&self, command: AdminCommand) -> std::result::Result<(), String> {
-        self.start_admin_command(command.clone()).await?;
-        let target = match command {
-            AdminCommand::Transfer(target) => Some(target),
-            AdminCommand::StepDown => None,
-        };
-        let started = Instant::now();
-        let mut requested = started;
-        loop {
-            let status = self.state.route.store().group().status();
-            if status.leader.is_some_and(|id| target.map_or(!status.is_leader, |to| to == id)) {
-                return Ok(());
-            }
-            if started.elapsed() >= TRANSFER_MAX {
-                return Err(NOT_TRANSFERRED.into());
-            }
-            if status.is_leader && requested.elapsed() >= TRANSFER_RETRY_INTERVAL {
-                requested = Instant::now();
-                // The request is refused if the earlier one has just succeeded.
-                let _ = self.start_admin_command(command.clone()).await;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+async fn wait_for_store(store: &Store, timeout: Duration) -> Result<(), String> {
+    let wanted = store.db().applied();
+    let deadline = Instant::now() + timeout;
+    store.group().drive();
+    while store.db().durable() < wanted {
+        if let Some(reason) = store.group().failure() {
+            return Err(reason.to_string());
         }
+        if Instant::now() >= deadline {
+            return Err("it takes longer than write-timeout-ms; try again".into());
+        }
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
+    Ok(())
+}
 
-    async fn start_admin_command(&self, command: AdminCommand) -> std::result::Result<(), String> {
-        let group = self.state.route.store().group();
-        let result =
-            timeout(COMMAND_MAX, group.admin(command)).await.map_err(|_| COMMAND_TIMED_OUT)?;
-        result.map_err(|refusal| match (&refusal, group.status().cluster) {
-            (Refusal::NotLeader(id), Some(cluster)) => match cluster.nodes.get(*id) {
-                Some(node) => format!("READONLY node {id} leads: ask {}", node.address),
-                None => refusal_text(&refusal),
-            },
-            _ => refusal_text(&refusal),
-        })
-    }
+async fn change_map(server: &Server, change: MapChange) -> Result<(), String> {
+    let node = server.node().ok_or("ERR this node is not part of a cluster")?;
+    node.change_map(change).await.map(drop).map_err(|error| match error {
+        strandline_node::Error::Map(ChangeError::NoQuorum) => format!("CLUSTERDOWN {error}"),
+        strandline_node::Error::Map(ChangeError::Overloaded) => format!("TRYAGAIN {error}"),
+        strandline_node::Error::Map(ChangeError::Unknown) => format!("UNKNOWN {error}"),
+        error => format!("ERR {error}"),
+    })
+}
 
-    /// Waits until enough replicas, and the leader if `on_leader`, have this client's writes and
-    /// everything applied so far. A `timeout_ms` of 0 means no timeout. Returns `None` if no leader
-    /// could be asked.
-    async fn wait_for_replicas(
-        &self,
-        wanted: usize,
-        on_leader: bool,
-        timeout_ms: u64,
-    ) -> Option<Copies> {
-        let written = self.last_writes.iter();
-        let mut writes: Vec<_> =
-            written.filter_map(|(id, write)| Some((self.server.store(*id)?, *write))).collect();
-        if writes.is_empty() {
-            writes.push((self.state.route.get()?.clone(), LogId::default()));
+/// Runs a cluster command. A leadership transfer succeeds only once the new leader is known.
+async fn run_admin_command(group: &Group, command: AdminCommand) -> Result<(), String> {
+    start_admin_command(group, command.clone()).await?;
+    let target = match command {
+        AdminCommand::Transfer(target) => Some(target),
+        AdminCommand::StepDown => None,
+    };
+    let started = Instant::now();
+    let mut requested = started;
+    loop {
+        let status = group.status();
+        if status.leader.is_some_and(|id| target.map_or(!status.is_leader, |to| to == id)) {
+            return Ok(());
         }
-        for (store, write) in &mut writes {
-            // Replicas are sent only durable entries.
-            store.group().drive();
-            *write = write.max(LogId { index: store.db().applied(), term: 0 });
+        if started.elapsed() >= TRANSFER_MAX {
+            return Err(NOT_TRANSFERRED.into());
         }
-        let mut deadline =
-            (timeout_ms > 0).then(|| Instant::now() + Duration::from_millis(timeout_ms));
-        let mut known = None;
-        loop {
-            known = self.copies(&writes).await.or(known);
-            let has_come =
-                |copies: Copies| copies.replicas >= wanted && (copies.on_leader || !on_leader);
-            let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
-            if known.is_some_and(has_come) || is_late || self.server.shutdown.is_asked() {
-                return known;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-            // A client that has closed its end may still read the reply, so wait a little longer.
-            let last = Instant::now() + self.server.write_timeout();
-            if deadline.is_none_or(|deadline| deadline > last) && self.has_closed().await {
-                deadline = Some(last);
-            }
+        if status.is_leader && requested.elapsed() >= TRANSFER_RETRY_INTERVAL {
+            requested = Instant::now();
+            // The request is refused if the earlier one has just succeeded.
+            let _ = start_admin_command(group, command.clone()).await;
         }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
 
-    /// Returns whether the client has closed its end, even if unread requests remain.
-    pub(super) async fn has_closed(&self) -> bool {
-        tokio::select! {
-            biased;
-            ready = self.stream.ready(Interest::READABLE) => {
-                ready.is_ok_and(|ready| ready.is_read_closed())
-            }
-            () = std::future::ready(()) => false,
-        }
-    }
-
-    /// Counts the copies of the least replicated of `writes`. Returns `None` if that is not known
-    /// now.
-    async fn copies(&self, writes: &[(Arc<Store>, LogId)]) -> Option<Copies> {
-        let mut fewest = Copies { on_leader: true, replicas: usize::MAX };
-        for (store, write) in writes {
-            let copies = store.group().copies(*write).await?;
-            let followers =
-                self.server.standalone().map(|store| store.replicas().having(write.index));
-            let replicas = copies.replicas + followers.unwrap_or(0);
-            fewest.on_leader &= copies.on_leader;
-            fewest.replicas = fewest.replicas.min(replicas);
-        }
-        Some(fewest)
-    }
+async fn start_admin_command(group: &Group, command: AdminCommand) -> Result<(), String> {
+    let result = timeout(COMMAND_MAX, group.admin(command)).await.map_err(|_| COMMAND_TIMED_OUT)?;
+    result.map_err(|refusal| match (&refusal, group.status().cluster) {
+        (Refusal::NotLeader(id), Some(cluster)) => match cluster.nodes.get(*id) {
+            Some(node) => format!("READONLY node {id} leads: ask {}", node.address),
+            None => refusal_text(&refusal),
+        },
+        _ => refusal_text(&refusal),
+    })
 }

@@ -80,6 +80,17 @@ pub enum Stream {
 }
 
 impl Stream {
+    /// Returns whether the other side has closed its end, even if unread requests remain.
+    pub(crate) async fn has_closed(&self) -> bool {
+        tokio::select! {
+            biased;
+            ready = self.ready(Interest::READABLE) => {
+                ready.is_ok_and(|ready| ready.is_read_closed())
+            }
+            () = std::future::ready(()) => false,
+        }
+    }
+
     /// Connects to the client port of another node.
     pub(crate) async fn connect(address: &str, tls: Option<Tls>) -> io::Result<Self> {
         let stream = TcpStream::connect(address).await?;

@@ -8,14 +8,13 @@
 use std::collections::BTreeSet;
 
 use serde_json::json;
-use strandline_node::NodeId;
 use strandline_node::cluster::{GroupRecovery, RecoveryPlan};
+use strandline_node::{Node, NodeId};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::Args;
 
 use super::Next;
 use super::member::id;
-use crate::state::Server;
 
 pub(super) fn parse(args: Args<'_>) -> Result<Next, Failure> {
     if args.len() == 2 {
@@ -29,8 +28,11 @@ pub(super) fn parse(args: Args<'_>) -> Result<Next, Failure> {
 }
 
 /// Plans a recovery, and carries it out if `lost` confirms it. Returns the plan or an error reply.
-pub(crate) async fn run(server: &Server, lost: Option<BTreeSet<NodeId>>) -> Result<String, String> {
-    let node = server.node().ok_or("ERR this node is standalone: it has no cluster")?;
+pub(crate) async fn run(
+    node: Option<&Node>,
+    lost: Option<BTreeSet<NodeId>>,
+) -> Result<String, String> {
+    let node = node.ok_or("ERR this node is standalone: it has no cluster")?;
     let plan = match lost {
         Some(lost) => node.recover(&lost).await,
         None => node.plan_recovery().await,

@@ -228,7 +228,7 @@ impl Connection {
     /// connection must close.
     pub(in crate::connection) async fn read_blocking(&mut self, request: BlockingRequest) -> bool {
         let id = self.draw_ticket();
-        let args = self.parser.args(&self.input[self.taken..]);
+        let args = self.input.args();
         let keys: Vec<_> = request.keys.clone().map(|at| args.at(at).to_vec()).collect();
         let words: Vec<_> = args.from(0).map(<[u8]>::to_vec).collect();
         // Registering before the first read makes sure that no change is missed.
@@ -332,14 +332,14 @@ impl Connection {
         deadline: Option<Instant>,
         input_len_max: usize,
     ) -> bool {
-        if !self.take_messages() || self.send().await.is_err() || self.has_closed().await {
+        if !self.take_messages() || self.send().await.is_err() || self.stream.has_closed().await {
             return false;
         }
         let check = Instant::now() + CHECK_INTERVAL;
         // Reading is the only prompt way to notice that the client has disconnected.
         let reads = self.input.len() < input_len_max;
         if reads {
-            self.make_room();
+            self.input.make_room();
         }
 
         // A shutdown does not wait for a blocked client.
@@ -348,7 +348,7 @@ impl Connection {
         let received = tokio::select! {
             biased;
             () = std::future::poll_fn(|context| ticket.poll_woken(context)) => None,
-            len = self.stream.read_buf(&mut self.input), if reads => Some(len.unwrap_or(0)),
+            len = self.stream.read_buf(self.input.buffer()), if reads => Some(len.unwrap_or(0)),
             () = self.state.session.message_ready() => None,
             () = invalidated => None,
             () = sleep_until(deadline.map_or(check, |deadline| deadline.min(check))) => None,
@@ -356,7 +356,7 @@ impl Connection {
         self.slot.idle.set(false);
         if let Some(len) = received {
             self.count_input(len);
-            self.has_more = true;
+            self.input.note_arrival();
         }
         received != Some(0)
     }

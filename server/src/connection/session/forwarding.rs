@@ -17,7 +17,7 @@ impl Connection {
     /// Adds the current request to the proxy's batch. Returns `None` if this node must execute or
     /// refuse it.
     pub(in crate::connection) fn step_proxy(&mut self) -> Option<Step> {
-        let args = self.parser.args(&self.input[self.taken..]);
+        let args = self.input.args();
         let proxy = self.state.proxy.as_deref()?;
         let place = table::index_for_client(args.at(0)).filter(|place| {
             let command = &table::COMMANDS[*place];

@@ -27,10 +27,10 @@ impl Connection {
                 () = invalidated => Ok(true),
             };
         }
-        self.make_room();
+        self.input.make_room();
         let len = tokio::select! {
             biased;
-            len = self.stream.read_buf(&mut self.input) => len?,
+            len = self.stream.read_buf(self.input.buffer()) => len?,
             () = self.state.session.message_ready() => return Ok(true),
             () = invalidated => return Ok(true),
         };
@@ -99,7 +99,7 @@ impl Connection {
     /// Executes the current `PUBLISH` or `SPUBLISH` on a `REPLICAOF` replica. As in Redis, the
     /// message reaches only the replica's own subscribers.
     pub(in crate::connection) fn publish_locally(&mut self) -> Step {
-        let args = self.parser.args(&self.input[self.taken..]);
+        let args = self.input.args();
         let broker = self.state.route.broker(&self.server);
         let count = broker.publish(topic_of(args).0, args.at(1), args.at(2));
         self.respond(|reply| reply.count(count))

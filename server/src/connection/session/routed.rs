@@ -54,7 +54,7 @@ impl Connection {
     /// now.
     pub(in crate::connection) fn route_request(&mut self, place: usize) -> Option<Step> {
         let command = &table::COMMANDS[place];
-        let args = self.parser.args(&self.input[self.taken..]);
+        let args = self.input.args();
         let is_collecting = self.is_collecting();
         let (route, in_transaction) = (&self.state.route, self.state.session.in_transaction());
         let is_broadcast = command.has(Trait::Publishes) && !command.has(Trait::ShardChannels);
@@ -154,7 +154,7 @@ impl Connection {
     /// Counts the current request, and leaves its execution to `next`.
     fn defer(&mut self, place: usize, next: Next) -> Step {
         self.count_call(place);
-        self.show_to_monitors(self.parser.args(&self.input[self.taken..]));
+        self.show_to_monitors(self.input.args());
         Step::Next { next, is_muted: self.state.take_muting() }
     }
 
@@ -170,7 +170,7 @@ impl Connection {
     /// Pauses a request that waits for its slot, and then looks at the cluster afresh.
     pub(in crate::connection) async fn wait_for_route(&mut self) {
         self.send_what_fits();
-        self.view = None;
+        self.reads.release_view();
         tokio::time::sleep(WAIT_SLICE).await;
         self.state.route.begin(&self.server);
         self.forget_state();

@@ -87,7 +87,7 @@ impl Connection {
         if self.batch.roles().last().is_some_and(|role| matches!(role, Role::Blocking { .. })) {
             return Some(Step::CommitFirst);
         }
-        let (args, login) = (self.parser.args(&self.input[self.taken..]), &self.state.login);
+        let (args, login) = (self.input.args(), &self.state.login);
         let command = table::find_for_client(args.at(0))?;
         let database = self.state.session.database(self.state.database);
         // An invalidation would tell the client about a key that it may not read.
@@ -125,7 +125,7 @@ impl Connection {
             _ => {
                 table.track(token, keys_of(command, args), keys_max);
                 // An older view could miss a change that was reported before the keys were entered.
-                self.view = None;
+                self.reads.release_view();
             }
         }
         None
@@ -136,7 +136,7 @@ impl Connection {
         if self.state.session.tracker.is_none() || self.is_in_transaction() {
             return;
         }
-        let args = self.parser.args(&self.input[self.taken..]);
+        let args = self.input.args();
         let Some(tracker) = &mut self.state.session.tracker else { return };
 
         // The invalidation of a read that has blocked may have left before its reply.

@@ -53,8 +53,7 @@ enum Delivery {
 impl Connection {
     /// Adds the current request to the open transaction.
     pub(in crate::connection) fn enqueue(&mut self, place: usize) -> Step {
-        let (command, args) =
-            (&table::COMMANDS[place], self.parser.args(&self.input[self.taken..]));
+        let (command, args) = (&table::COMMANDS[place], self.input.args());
         // The commands after `SELECT` would run in a database that the connection cannot enter.
         let leaves_group = command.has(Trait::Selects)
             && match numbers::database(args.at(1)) {
@@ -85,7 +84,7 @@ impl Connection {
     /// Adds the current request, which is `WATCH key [key ...]`, to the batch.
     pub(in crate::connection) fn collect_watch(&mut self) -> Step {
         let ticket = self.draw_ticket();
-        let args = self.parser.args(&self.input[self.taken..]);
+        let args = self.input.args();
         let (header, mut envelope) = self.request_start(OPCODE_WATCH, true, slot_of(args.at(1)), 0);
         let (watches, store) = (&mut self.state.session.watches, self.state.route.store());
         let size: usize = args.from(1).map(|key| key.len() + WATCH_OVERHEAD).sum();
@@ -119,7 +118,7 @@ impl Connection {
             self.server.stats.commands[*place].calls.fetch_add(1, Ordering::Relaxed);
             self.show_to_monitors(args.args());
         }
-        self.show_to_monitors(self.parser.args(&self.input[self.taken..]));
+        self.show_to_monitors(self.input.args());
         let is_muted = self.state.take_muting();
         self.push_transaction(&queue, watches, Delivery::Whole { is_muted });
         self.collected()

@@ -1,0 +1,120 @@
+//! The bytes that a client has sent, and the request among them that is being executed.
+
+use strandline_redis::resp::{Args, Limits, Parsed, Parser, ProtocolError};
+
+use crate::connection::KEPT_LEN_MAX;
+
+/// The minimum size of one read.
+pub(crate) const READ_LEN: usize = 16 << 10;
+/// The buffer grows to hold this many requests of a pipeline, up to [`KEPT_LEN_MAX`].
+const REQUESTS_AT_ONCE: usize = 16;
+
+/// The input buffer and its parser.
+#[derive(Default)]
+pub(crate) struct Input {
+    parser: Parser,
+    /// The requests before `taken` have been processed.
+    bytes: Vec<u8>,
+    taken: usize,
+    /// Whether more input arrived while replies were being sent or a command was blocked.
+    has_more: bool,
+}
+
+impl Input {
+    /// Parses the next request, which becomes the current one if it is complete.
+    pub(crate) fn parse(&mut self, limits: &Limits) -> Result<Parsed, ProtocolError> {
+        self.parser.parse(&self.bytes[self.taken..], limits)
+    }
+
+    /// Returns the current request.
+    pub(crate) fn args(&self) -> Args<'_> {
+        self.parser.args(&self.bytes[self.taken..])
+    }
+
+    /// Moves past the current request, which has `len` bytes.
+    pub(crate) fn advance(&mut self, len: usize) {
+        self.taken += len;
+        self.parser.reset();
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Returns the number of bytes that have not been processed.
+    pub(crate) fn pending_len(&self) -> usize {
+        self.bytes.len() - self.taken
+    }
+
+    pub(crate) fn capacity(&self) -> usize {
+        self.bytes.capacity()
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.bytes.len() == self.bytes.capacity()
+    }
+
+    /// Makes room for one more read.
+    pub(crate) fn make_room(&mut self) {
+        if self.bytes.capacity() - self.bytes.len() < READ_LEN / 2 {
+            // Grow with the bytes received, never with the length that a request announces.
+            self.bytes.reserve(READ_LEN.max(self.bytes.len()));
+        }
+    }
+
+    /// Returns the buffer, to append received bytes.
+    pub(crate) fn buffer(&mut self) -> &mut Vec<u8> {
+        &mut self.bytes
+    }
+
+    /// Notes that bytes were received outside the main loop, which must not wait for more.
+    pub(crate) fn note_arrival(&mut self) {
+        self.has_more = true;
+    }
+
+    /// Returns whether an arrival was noted since the last call.
+    pub(crate) fn take_arrival(&mut self) -> bool {
+        std::mem::take(&mut self.has_more)
+    }
+
+    /// Removes the processed requests if they take most of the buffer.
+    pub(crate) fn compact(&mut self) {
+        if 2 * self.taken > self.bytes.len() {
+            self.bytes.drain(..std::mem::take(&mut self.taken));
+        }
+    }
+
+    /// Removes the processed `requests` at the end of a pipeline. If they have filled the buffer
+    /// and it `may_grow`, it grows to at least `len_min`.
+    pub(crate) fn end_pipeline(&mut self, requests: usize, may_grow: bool, len_min: usize) {
+        let was_full = self.is_full();
+        let wanted = room_for(self.taken, requests).max(len_min);
+        self.bytes.drain(..std::mem::take(&mut self.taken));
+
+        if self.bytes.is_empty() && self.bytes.capacity() > KEPT_LEN_MAX {
+            self.bytes = Vec::new();
+        } else if was_full && may_grow {
+            self.bytes.reserve_exact(wanted.saturating_sub(self.bytes.len()));
+        }
+    }
+}
+
+/// Returns the input buffer size that fits [`REQUESTS_AT_ONCE`] requests of average size, given
+/// that the last `requests` requests took `len` bytes. It is at most [`KEPT_LEN_MAX`].
+fn room_for(len: usize, requests: usize) -> usize {
+    len.checked_div(requests).unwrap_or(0).saturating_mul(REQUESTS_AT_ONCE).min(KEPT_LEN_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// With too small a buffer, each 16 KiB `SET` of a pipeline would wait for its own disk write.
+    #[test]
+    fn input_buffer_grows_only_for_long_requests() {
+        assert_eq!(room_for(4 * 4096, 4), 16 * 4096);
+        assert_eq!(room_for(17_000, 1), KEPT_LEN_MAX);
+        assert!(room_for(READ_LEN, 50) <= READ_LEN);
+        assert_eq!(room_for(5, 0), 0);
+    }
+}

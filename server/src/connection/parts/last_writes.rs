@@ -1,0 +1,83 @@
+//! The positions of a client's writes, for which `WAIT` and `WAITAOF` count the copies.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use strandline_node::{Copies, GroupId, LogId};
+
+use crate::net::socket::Stream;
+use crate::state::{Server, Store};
+
+/// The interval between checks of the replicas' progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The log position of the last acknowledged write in each group.
+#[derive(Default)]
+pub(crate) struct LastWrites(BTreeMap<GroupId, LogId>);
+
+impl LastWrites {
+    pub(crate) fn note(&mut self, group: GroupId, position: LogId) {
+        if position != LogId::default() {
+            let last = self.0.entry(group).or_default();
+            *last = last.max(position);
+        }
+    }
+
+    /// Waits until there are `wanted` copies of the writes and of everything applied so far. A
+    /// client without writes waits for its `current` store. A `timeout_ms` of 0 means no timeout.
+    /// Returns `None` if no leader could be asked.
+    pub(crate) async fn wait(
+        &self,
+        server: &Server,
+        current: Option<&Arc<Store>>,
+        wanted: Copies,
+        timeout_ms: u64,
+        stream: &Stream,
+    ) -> Option<Copies> {
+        let written = self.0.iter();
+        let mut writes: Vec<_> =
+            written.filter_map(|(id, write)| Some((server.store(*id)?, *write))).collect();
+        if writes.is_empty() {
+            writes.push((current?.clone(), LogId::default()));
+        }
+        for (store, write) in &mut writes {
+            // Replicas are sent only durable entries.
+            store.group().drive();
+            *write = write.max(LogId { index: store.db().applied(), term: 0 });
+        }
+        let mut deadline =
+            (timeout_ms > 0).then(|| Instant::now() + Duration::from_millis(timeout_ms));
+        let mut known = None;
+        loop {
+            known = copies(server, &writes).await.or(known);
+            let has_come = |copies: Copies| {
+                copies.replicas >= wanted.replicas && (copies.on_leader || !wanted.on_leader)
+            };
+            let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
+            if known.is_some_and(has_come) || is_late || server.shutdown.is_asked() {
+                return known;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+            // A client that has closed its end may still read the reply, so wait a little longer.
+            let last = Instant::now() + server.write_timeout();
+            if deadline.is_none_or(|deadline| deadline > last) && stream.has_closed().await {
+                deadline = Some(last);
+            }
+        }
+    }
+}
+
+/// Counts the copies of the least replicated of `writes`. Returns `None` if that is not known
+/// now.
+async fn copies(server: &Server, writes: &[(Arc<Store>, LogId)]) -> Option<Copies> {
+    let mut fewest = Copies { on_leader: true, replicas: usize::MAX };
+    for (store, write) in writes {
+        let copies = store.group().copies(*write).await?;
+        let followers = server.standalone().map(|store| store.replicas().having(write.index));
+        let replicas = copies.replicas + followers.unwrap_or(0);
+        fewest.on_leader &= copies.on_leader;
+        fewest.replicas = fewest.replicas.min(replicas);
+    }
+    Some(fewest)
+}

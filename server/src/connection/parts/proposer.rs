@@ -1,0 +1,136 @@
+//! Hands one batch at a time to a group, within the limit on writes in flight.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use strandline_node::{Completion, Failure, Group, LogId, Refusal, Tag, Waiter};
+use strandline_redis::resp::Protocol;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use crate::connection::batch::Batch;
+use crate::connection::event_loop::Slot;
+use crate::connection::mailbox::Mailbox;
+use crate::state::server::PERMIT_LEN;
+
+/// The timeout is split into this many waits, and at least [`WAIT_PARTS_MIN`] of them must pass. A
+/// busy thread thus gets enough turns to flush and apply the batch before it times out.
+const WAIT_PARTS: u32 = 16;
+const WAIT_PARTS_MIN: u32 = 6;
+
+/// Returns the completion of a proposal of which nothing is known to have been executed.
+fn failed(failure: Failure) -> Completion {
+    let (tag, last) = (Tag::default(), LogId::default());
+    Completion { tag, replies: Vec::new(), executed: 0, last, failure: Some(failure) }
+}
+
+/// The path of a connection's batches to the executor, and of their completions back.
+pub(in crate::connection) struct Proposer {
+    mailbox: Arc<Mailbox>,
+    slot: Rc<Slot>,
+    client: u64,
+    /// The number of the last batch.
+    batch_number: u64,
+    in_flight: Arc<Semaphore>,
+    /// The total number of permits in `in_flight`.
+    permits: usize,
+}
+
+impl Proposer {
+    pub(crate) fn new(
+        in_flight: Arc<Semaphore>,
+        permits: usize,
+        mailbox: Arc<Mailbox>,
+        slot: Rc<Slot>,
+        client: u64,
+    ) -> Self {
+        Self { mailbox, slot, client, batch_number: 0, in_flight, permits }
+    }
+
+    /// Proposes `batch` once, and waits until `timeout` after `began` for its outcome.
+    pub(in crate::connection) async fn propose(
+        &mut self,
+        group: &Group,
+        batch: &mut Batch,
+        protocol: Protocol,
+        began: Instant,
+        timeout: Duration,
+    ) -> Completion {
+        let len: usize = batch.requests().iter().map(|request| request.len()).sum();
+        // A batch larger than the in-flight limit takes all permits.
+        let cost = len.div_ceil(PERMIT_LEN).min(self.permits);
+        let cost = u32::try_from(cost).unwrap_or(u32::MAX);
+        // Waiting for permits may use half the timeout. A write that gets none is safely refused.
+        if !self.acquire_permits(cost, began + timeout / 2).await {
+            return failed(Failure::Refused(Refusal::Overloaded));
+        }
+
+        self.submit(group, batch, protocol, cost);
+        self.finished(group, began + timeout, timeout).await.unwrap_or_else(|| {
+            group.report_timeout();
+            failed(Failure::Unknown)
+        })
+    }
+
+    /// Hands the batch to the group. The event loop returns the `cost` permits when the completion
+    /// arrives, even if this connection has stopped waiting.
+    fn submit(&mut self, group: &Group, batch: &mut Batch, protocol: Protocol, cost: u32) {
+        self.batch_number += 1;
+        self.slot.expect(self.batch_number);
+        let waiter = Waiter {
+            tag: Tag { client: self.client, sequence: self.batch_number, cost },
+            format: protocol.format(),
+            replies: batch.take_buffer(),
+            sink: self.mailbox.clone(),
+        };
+        if group.submit(&batch.requests(), waiter) {
+            self.mailbox.request_flush();
+        }
+    }
+
+    /// Waits for the submitted batch. Returns `None` if it misses `deadline`, unless a slow request
+    /// has occupied the executor within the last `timeout`.
+    async fn finished(
+        &self,
+        group: &Group,
+        deadline: Instant,
+        timeout: Duration,
+    ) -> Option<Completion> {
+        let part = deadline.saturating_duration_since(Instant::now()) / WAIT_PARTS;
+        for waited in 1_u32.. {
+            let part = part.max(Duration::from_millis(1));
+            if let Ok(run) = tokio::time::timeout(part, self.slot.finished()).await {
+                return Some(run);
+            }
+            // A long stall caused by another connection counts as only one wait.
+            let is_excused = group.since_busy().is_some_and(|elapsed| elapsed < timeout);
+            if waited >= WAIT_PARTS_MIN && Instant::now() >= deadline && !is_excused {
+                break;
+            }
+            // The thread that polls the log may be busy too.
+            group.drive();
+        }
+        None
+    }
+
+    /// Takes in-flight permits. Returns false if they are not free before `deadline`. Timed-out
+    /// writes keep their permits until they complete, so a hung disk cannot cause unbounded
+    /// buffering.
+    async fn acquire_permits(&self, cost: u32, deadline: Instant) -> bool {
+        let in_flight = &self.in_flight;
+        let permits = match in_flight.try_acquire_many(cost) {
+            Ok(permits) => Ok(permits),
+            Err(_) => match tokio::time::timeout_at(deadline, in_flight.acquire_many(cost)).await {
+                Ok(permits) if Instant::now() < deadline => permits,
+                // Permits that arrive this late leave no time for the write.
+                _ => return false,
+            },
+        };
+        // The semaphore is never closed.
+        if let Ok(permits) = permits {
+            permits.forget();
+        }
+        true
+    }
+}

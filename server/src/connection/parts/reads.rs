@@ -1,0 +1,123 @@
+//! The view, the clock and the confirmation that the reads of a pipeline share.
+
+use std::time::Duration;
+
+use strandline_engine::View;
+use strandline_redis::commands::ReadHandler;
+use strandline_redis::error::Failure;
+use strandline_redis::resp::{Args, Reply};
+use strandline_redis::state::reader::{Lookups, Reader, Source};
+
+use crate::commands::State;
+
+/// The clock is read again after commands have run for this long.
+const CLOCK_REFRESH_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The result of a read on the committed state.
+pub(crate) struct ReadOutcome {
+    pub(crate) result: Result<(), Failure>,
+    pub(crate) lookups: Lookups,
+    /// See [`Reader::needs_upkeep`].
+    pub(crate) needs_upkeep: bool,
+}
+
+/// The state with which a connection reads committed data.
+#[derive(Default)]
+pub(crate) struct ReadState {
+    /// The result of the last read confirmation.
+    confirmation: Option<Result<(), String>>,
+    /// It keeps old data on disk, so it is released before any write or wait and at the end of the
+    /// pipeline.
+    view: Option<View>,
+    /// The count of database moves when the view was taken.
+    moves: u64,
+    /// The time at the last clock read.
+    now_ms: u64,
+    /// The time spent executing commands since then.
+    since_clock_read: Duration,
+    scratch: Vec<u8>,
+}
+
+impl ReadState {
+    /// Makes the next read take a new view.
+    pub(crate) fn release_view(&mut self) {
+        self.view = None;
+    }
+
+    /// Makes the next read take a new view and a new confirmation, perhaps of another store.
+    pub(crate) fn forget(&mut self, now_ms: u64) {
+        self.view = None;
+        self.confirmation = None;
+        self.moves = u64::MAX;
+        self.now_ms = now_ms;
+    }
+
+    /// Returns whether the group has confirmed that reads are current, if it has been asked.
+    pub(crate) fn confirmation(&self) -> Option<&Result<(), String>> {
+        self.confirmation.as_ref()
+    }
+
+    pub(crate) fn confirm(&mut self, confirmation: Result<(), String>) {
+        self.confirmation = Some(confirmation);
+    }
+
+    /// Sets the time by which keys expire.
+    pub(crate) fn set_clock(&mut self, now_ms: u64) {
+        self.now_ms = now_ms;
+    }
+
+    /// Counts the time that a command took, and reads the clock again if enough has passed.
+    pub(crate) fn count_time(&mut self, elapsed: Duration, now_ms: impl FnOnce() -> u64) {
+        self.since_clock_read += elapsed;
+        if self.since_clock_read >= CLOCK_REFRESH_INTERVAL {
+            (self.now_ms, self.since_clock_read) = (now_ms(), Duration::ZERO);
+        }
+    }
+
+    /// Executes a read. It is repeated if databases or slots moved meanwhile, because it may have
+    /// read the wrong rows.
+    pub(crate) fn execute(
+        &mut self,
+        state: &State,
+        handler: ReadHandler,
+        args: Args<'_>,
+        is_single: bool,
+        seed: u64,
+        output: &mut Vec<u8>,
+    ) -> ReadOutcome {
+        let (store, before) = (state.route.store(), output.len());
+        let directory = &store.redis().directory;
+        loop {
+            let moves = directory.moves();
+            // A single-key read may be newer than the view, and later reads must not go back.
+            let has_moved = std::mem::replace(&mut self.moves, moves) != moves;
+            if has_moved || is_single {
+                self.view = None;
+            }
+            if has_moved {
+                store.wait_for_moves();
+            }
+            let database = directory.get(state.database);
+            let ownership = store.redis().slots.ownership();
+            let source = match is_single {
+                true => Source::Newest { cache: &store.redis().cache, db: store.db() },
+                false => {
+                    Source::View(self.view.get_or_insert_with(|| store.view().without_waiting()))
+                }
+            };
+            if !store.is_unmoved(moves) {
+                continue;
+            }
+            let mut reader = Reader::new(source, database, self.now_ms, seed, &mut self.scratch)
+                .owning(ownership)
+                .without_waiting();
+            let mut reply = Reply::new(output, state.protocol);
+            let result = reader.execute(handler, args, &mut reply);
+            if !is_single || store.is_unmoved(moves) {
+                let needs_upkeep = reader.needs_upkeep();
+                return ReadOutcome { result, lookups: reader.lookups, needs_upkeep };
+            }
+            output.truncate(before);
+        }
+    }
+}
