@@ -528,7 +528,7 @@ impl Connection {
         if audit::may_log(command) {
             let sender = Some((&*self.client, self.state.route.database()));
             let args = self.input.args();
-            audit::log(&self.server, sender, command, args);
+            audit::log(&self.server.stores, sender, command, args);
         }
     }
 

@@ -129,7 +129,7 @@ async fn watch(server: &Arc<Server>) {
             let certificates = certificates(&server.config().clone());
             server.monitor.observed().certificates = certificates;
         }
-        let totals = Totals::of(server);
+        let totals = Totals::of(&server.stats, &server.overload, &server.stores);
         server.monitor.observed().history.record(totals);
 
         let snapshot = Snapshot::local(server);

@@ -12,7 +12,6 @@ use super::start;
 use crate::cluster::relay;
 use crate::cluster::users::{stores_users, take_users, users_for_map};
 use crate::error::Result;
-use crate::state::cluster::Hints;
 use crate::state::stores::ownership;
 use crate::state::{Server, Store};
 
@@ -89,7 +88,7 @@ async fn follow_map(server: Weak<Server>, node: Node) {
         let _ = tokio::time::timeout(USERS_INTERVAL, maps.changed()).await;
         let Some(server) = server.upgrade() else { return };
         let Some(map) = node.map() else { continue };
-        known.replace(map.clone()).inspect(|before| Hints::of(&server).observe(before, &map));
+        known.replace(map.clone()).inspect(|before| server.hints().observe(before, &map));
         take_users(&server, &node, &map);
         let change = users_for_map(&server, &map);
         drop(server);

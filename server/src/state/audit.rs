@@ -4,7 +4,7 @@
 use strandline_redis::commands::{Command, Trait, numbered, table};
 use strandline_redis::resp::Args;
 
-use crate::state::Server;
+use crate::state::Stores;
 use crate::state::client::Client;
 
 /// The most words of a command that are logged, and the most bytes of each.
@@ -50,7 +50,7 @@ fn logged_words(command: &Command, args: Args<'_>) -> Option<Vec<usize>> {
 /// Logs a command that is about to run, if it is destructive or administrative. `sender` is the
 /// client and its database, or `None` for a script.
 pub(crate) fn log(
-    server: &Server,
+    stores: &Stores,
     sender: Option<(&Client, &str)>,
     command: &Command,
     args: Args<'_>,
@@ -69,7 +69,7 @@ pub(crate) fn log(
     let command = words.collect::<Vec<_>>().join(" ");
 
     // The command comes after these entries, so a restore to one of them does not contain it.
-    let mut stores = server.stores();
+    let mut stores = stores.all();
     stores.retain(|store| sender.is_none_or(|(_, database)| store.database() == database));
     let indexes = stores.iter().map(|store| format!("{}:{}", store.id(), store.db().applied()));
     let after_index = indexes.collect::<Vec<_>>().join(",");

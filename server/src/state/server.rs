@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, Weak};
 use std::time::{Duration, Instant};
 
 use strandline_node::clock::{self, Randomness};
@@ -84,7 +84,7 @@ pub struct Pause {
 #[derive(Debug)]
 pub struct Server {
     /// The data.
-    stores: Stores,
+    pub(crate) stores: Stores,
     /// Set once this server is a member of a cluster.
     node: OnceLock<Node>,
     /// Set if the server gets its node id from `CLUSTER MEET`.
@@ -94,7 +94,7 @@ pub struct Server {
     /// The last result of [`routing`](Self::routing).
     routing: Mutex<Arc<Routing>>,
     /// The state of the `CLUSTER` command.
-    pub(crate) hints: Mutex<Hints>,
+    hints: Mutex<Hints>,
     /// The subscriptions of this node's clients in the default database.
     pub broker: Arc<Broker>,
     /// The subscriptions in each of the other databases.
@@ -248,6 +248,11 @@ impl Server {
             *routing = Arc::new(Routing::new(map, liveness));
         }
         routing.clone()
+    }
+
+    /// Locks the state of the `CLUSTER` command.
+    pub(crate) fn hints(&self) -> MutexGuard<'_, Hints> {
+        self.hints.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns whether a database is sharded. Until there is a cluster map, the settings decide.
@@ -497,7 +502,7 @@ impl Server {
 
         // As in Redis, a script is reported as slow, but not the commands that it calls.
         if sender == Sender::Script {
-            crate::state::audit::log(self, None, &COMMANDS[place], args);
+            crate::state::audit::log(&self.stores, None, &COMMANDS[place], args);
             return;
         }
         error.inspect(|error| self.stats.count_error(&error.to_string()));

@@ -41,7 +41,7 @@ pub(super) fn member(
         return super::recover::parse(args);
     }
     if args.is(1, "mode") {
-        return super::mode::mode(connection.server, args, reply);
+        return super::mode::mode(connection.server.node(), args, reply);
     }
     let standalone = || CommandError::other("ERR this node is standalone: it has no cluster");
     connection.server.node().ok_or_else(standalone)?;

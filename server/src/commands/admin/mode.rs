@@ -11,21 +11,18 @@ use std::fmt::{Display, Write};
 use std::str::FromStr;
 
 use strandline_node::cluster::{GroupPlan, MapChange};
-use strandline_node::{GroupId, Hop, Mode, ModeChange, ModeStatus, NodeId};
+use strandline_node::{GroupId, Hop, Mode, ModeChange, ModeStatus, Node, NodeId};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 
 use super::Next;
-use crate::state::Server;
 
 pub(super) fn mode(
-    server: &Server,
+    node: Option<&Node>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<Next, Failure> {
-    let node = server
-        .node()
-        .ok_or(CommandError::other("ERR this node is standalone: it has no cluster"))?;
+    let node = node.ok_or(CommandError::other("ERR this node is standalone: it has no cluster"))?;
     if args.len() > 2 {
         return Ok(Next::ChangeMap(MapChange::SetMode(parse_change(args)?)));
     }

@@ -13,15 +13,15 @@ use strandline_replication::cluster::{
 use super::{Result, change_map, error, member, named_node, slot, text, unmatched};
 use crate::cluster::forming;
 use crate::commands::Context;
+use crate::state::cluster::Forming;
 use crate::state::cluster::membership_file::Membership;
-use crate::state::cluster::{Forming, Hints};
 use crate::state::{Server, Store};
 
 /// How long a command waits for the groups to follow a change that is already in the map.
 const SETTLE_MAX: Duration = Duration::from_secs(10);
 /// How long `FORGET` waits for the replicas of a node to be rebuilt elsewhere.
 const FORGET_MAX: Duration = Duration::from_secs(600);
-/// How long a command waits for this node, and its [`Hints`], to learn of a new map.
+/// How long a command waits for this node, and its hints, to learn of a new map.
 const LAG_MAX: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -247,7 +247,7 @@ async fn forget(server: &Server, args: Args<'_>) -> Result {
     let id = match named_node(server, args, 2) {
         Ok(id) => id,
         Err(unknown) => {
-            let is_forgotten = || Hints::of(server).forgotten.contains(&text(args, 2));
+            let is_forgotten = || server.hints().forgotten.contains(&text(args, 2));
             return wait_until(server, LAG_MAX, is_forgotten).await.then_some(()).ok_or(unknown);
         }
     };

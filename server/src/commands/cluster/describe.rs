@@ -16,7 +16,6 @@ use crate::cluster::forming;
 use crate::commands::Context;
 use crate::config::split_address;
 use crate::state::Store;
-use crate::state::cluster::Hints;
 use crate::state::stores::with_view;
 
 /// A node as Redis Cluster clients see it.
@@ -282,7 +281,7 @@ pub(super) async fn keys(context: &Context<'_>, args: Args<'_>, reply: &mut Repl
         return Err(error("Invalid slot or number of keys"));
     };
     // `redis-cli` migrates the listed keys one by one. With none, it goes on to `SETSLOT NODE`.
-    let is_migrating = Hints::of(context.server).migrating.contains(slot);
+    let is_migrating = context.server.hints().migrating.contains(slot);
     let store = if is_migrating { None } else { store_of(context, slot).await? };
     let keys = match store {
         None => Vec::new(),

@@ -20,7 +20,6 @@ use super::change::{give_slots, settle, wait_until};
 use super::{Result, change_map, error, map_failure, member, named_node, slot, text};
 use crate::cluster::moves::{is_overcommitted, move_slots, promised};
 use crate::state::Server;
-use crate::state::cluster::Hints;
 
 /// How long a node waits for the map with a promise that the target may just have made. Asking the
 /// acceptors instead would cost each of them an fsync.
@@ -34,7 +33,7 @@ pub(super) async fn execute(server: &Server, database: &str, args: Args<'_>) -> 
     let number = slot(args.at(2))?;
     let slots = SlotSet::range(number..=number);
     let clear_hints = || {
-        let mut hints = Hints::of(server);
+        let mut hints = server.hints();
         hints.importing = hints.importing.difference(&slots);
         hints.migrating = hints.migrating.difference(&slots);
     };
@@ -43,7 +42,7 @@ pub(super) async fn execute(server: &Server, database: &str, args: Args<'_>) -> 
         ("stable", 4) => clear_hints(),
         (action @ ("importing" | "migrating"), 5) => {
             named_node(server, args, 4)?;
-            let hints = &mut *Hints::of(server);
+            let hints = &mut *server.hints();
             let set =
                 if action == "importing" { &mut hints.importing } else { &mut hints.migrating };
             *set = set.union(&slots);
@@ -65,7 +64,7 @@ pub(super) async fn execute(server: &Server, database: &str, args: Args<'_>) -> 
 /// Waits a while for the moves that are promised now, so that a tool sees the slots where it has
 /// just put them.
 pub(super) async fn await_promised(server: &Server, database: &str) {
-    let Some(promised_at) = Hints::of(server).promised_at else { return };
+    let Some(promised_at) = server.hints().promised_at else { return };
     let unmoved = |map: &ClusterMap| {
         SlotSet::from_ranges(promised(map, database).flat_map(|one| one.slots.ranges()))
     };
@@ -98,7 +97,7 @@ impl Assignment<'_> {
                 return Err(error("Target node is not a master"));
             }
 
-            let is_importing = Hints::of(self.server).importing.contains(self.slot);
+            let is_importing = self.server.hints().importing.contains(self.slot);
             let is_assigned = if is_importing {
                 self.promise(node, &map).await?
             } else {
@@ -119,7 +118,7 @@ impl Assignment<'_> {
             ));
         }
         if self.promised_group(&map).is_some() {
-            Hints::of(self.server).promised_at = Some(Instant::now());
+            self.server.hints().promised_at = Some(Instant::now());
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use strandline_redis::session::OwnedArgs;
 
 use super::Site;
 use crate::net::addresses::allows_open_access;
-use crate::state::Server;
+use crate::state::auth::Users;
 
 /// Answers 401 unless the request may proceed.
 pub(super) async fn require(
@@ -26,7 +26,10 @@ pub(super) async fn require(
 ) -> Response {
     let (server, headers) = (&site.server, request.headers());
     let is_open = allows_open_access(&server.config()) && !server.needs_password();
-    if is_open || !site.is_public && names_this_machine(headers) || has_login(server, headers) {
+    if is_open
+        || !site.is_public && names_this_machine(headers)
+        || has_login(&server.users, headers)
+    {
         return next.run(request).await;
     }
     let text = "log in as a user who has a password and may run INFO, such as 'default' with \
@@ -44,11 +47,11 @@ fn names_this_machine(headers: &HeaderMap) -> bool {
     })
 }
 
-fn has_login(server: &Server, headers: &HeaderMap) -> bool {
+fn has_login(users: &Users, headers: &HeaderMap) -> bool {
     let Some((name, password)) = basic_credentials(headers) else { return false };
     let name = if name.is_empty() { DEFAULT_USER } else { &name };
     let info = table::find(b"info").expect("INFO is in the table");
-    server.users.get(name).is_some_and(|user| {
+    users.get(name).is_some_and(|user| {
         user.passwords().is_some()
             && user.accepts(&password)
             && table::client_name(info).is_some()

@@ -80,7 +80,7 @@ pub(in crate::monitor) async fn fetch_events(server: &Server) {
 pub(in crate::monitor) fn announce(server: &Server, record: Record) {
     let Some(node) = server.node() else { return };
     let request = encode(&Request::Event(record));
-    for peer in peers(server, node) {
+    for peer in peers(node) {
         node.notify(peer, service::STATUS, request.clone());
     }
 }
@@ -89,7 +89,7 @@ pub(in crate::monitor) fn announce(server: &Server, record: Record) {
 async fn ask_all<T: DeserializeOwned>(server: &Server, request: &Request) -> BTreeMap<u64, T> {
     let (mut replies, mut pending) = (BTreeMap::new(), JoinSet::new());
     let Some(node) = server.node() else { return replies };
-    for peer in peers(server, node) {
+    for peer in peers(node) {
         let (node, request) = (node.clone(), encode(request));
         pending.spawn(async move { (peer, node.request(peer, service::STATUS, request).await) });
     }
@@ -104,8 +104,8 @@ async fn ask_all<T: DeserializeOwned>(server: &Server, request: &Request) -> BTr
     replies
 }
 
-fn peers(server: &Server, node: &Node) -> Vec<NodeId> {
-    let Some(view) = View::of(server) else { return Vec::new() };
+fn peers(node: &Node) -> Vec<NodeId> {
+    let Some(view) = View::of(node) else { return Vec::new() };
     view.map.nodes.keys().copied().filter(|id| *id != node.id() && view.is_up(*id)).collect()
 }
 

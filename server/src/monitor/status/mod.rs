@@ -187,7 +187,7 @@ impl Snapshot {
             events: server.events.recent(),
             ..Snapshot::default()
         };
-        match View::of(server) {
+        match server.node().and_then(View::of) {
             Some(view) => snapshot.add_cluster(&view, &reports),
             None if server.standalone().is_some() => snapshot.add_standalone(&reports[&node_id]),
             None => {}

@@ -2,10 +2,8 @@
 
 use std::sync::Arc;
 
-use strandline_node::{GroupId, NodeId};
+use strandline_node::{GroupId, Node, NodeId};
 use strandline_replication::cluster::{ClusterMap, Health, Liveness};
-
-use crate::state::Server;
 
 /// The cluster map and the opinion of the failure detector.
 pub(super) struct View {
@@ -16,9 +14,8 @@ pub(super) struct View {
 }
 
 impl View {
-    /// Returns `None` if this server is not a member of a cluster.
-    pub(super) fn of(server: &Server) -> Option<View> {
-        let node = server.node()?;
+    /// Returns `None` if the node is not in its cluster map, or has none.
+    pub(super) fn of(node: &Node) -> Option<View> {
         let (map, liveness) = (node.map()?, node.liveness());
         map.nodes.get(&node.id())?;
         let heard = map.acceptors.keys().filter(|id| liveness.health(**id) == Health::Up);

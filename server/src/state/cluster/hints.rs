@@ -1,12 +1,9 @@
 //! The state of the `CLUSTER` command.
 
 use std::collections::VecDeque;
-use std::sync::{MutexGuard, PoisonError};
 use std::time::Instant;
 
 use strandline_replication::cluster::{ClusterMap, SlotSet};
-
-use crate::state::Server;
 
 /// The most names of removed nodes that are remembered.
 const FORGOTTEN_MAX: usize = 64;
@@ -29,10 +26,5 @@ impl Hints {
         let gone = before.nodes.iter().filter(|(id, _)| !after.nodes.contains_key(id));
         self.forgotten.extend(gone.map(|(_, node)| node.name.clone()));
         self.forgotten.drain(..self.forgotten.len().saturating_sub(FORGOTTEN_MAX));
-    }
-
-    /// Locks the hints of a server.
-    pub(crate) fn of(server: &Server) -> MutexGuard<'_, Hints> {
-        server.hints.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

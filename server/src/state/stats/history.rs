@@ -6,7 +6,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use serde::{Deserialize, Serialize};
 use strandline_node::clock;
 
-use crate::state::Server;
+use crate::state::Stores;
+use crate::state::overload::Overload;
+use crate::state::stats::Stats;
 use crate::state::stats::histogram::Histogram;
 
 const SAMPLES_MAX: usize = 300;
@@ -70,17 +72,17 @@ pub(crate) struct Totals {
 }
 
 impl Totals {
-    pub(crate) fn of(server: &Server) -> Totals {
-        let counters = &server.overload.counters;
+    pub(crate) fn of(stats: &Stats, overload: &Overload, stores: &Stores) -> Totals {
+        let counters = &overload.counters;
         let mut totals = Totals {
             time_s: clock::now_ms() / 1000,
             steady_ms: clock::steady_us() / 1000,
-            commands: server.stats.calls(),
+            commands: stats.calls(),
             throttled: counters.limited.load(Relaxed) + counters.shed.load(Relaxed),
-            latency: server.overload.latency.load(),
+            latency: overload.latency.load(),
             ..Totals::default()
         };
-        for store in server.stores() {
+        for store in stores.all() {
             let (log, durable) = (store.db().log(), store.db().durable().0);
             totals.syncs.add(&log.stats().sync_micros);
             if log.last().0 > durable && store.group().failure().is_none() {
