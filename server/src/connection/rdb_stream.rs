@@ -89,6 +89,8 @@ impl Connection {
             }
         };
 
+        self.server.stats.full_syncs.fetch_add(1, Ordering::Relaxed);
+
         // The size is not known in advance, so a random marker ends the file.
         let marker = format!("{:040x}", random_id());
         if is_psync {

@@ -81,11 +81,13 @@ impl Connection {
         let known = store.replication().history().at(before).map_or(0, |one| one.id);
         let is_ours = from.0 > 0 && before <= store.db().durable();
         if !is_ours || before > Index(0) && known != timeline {
+            self.server.stats.refused_syncs.fetch_add(1, Ordering::Relaxed);
             self.answer_error("ERR the log has changed meanwhile: ask again");
             self.send().await?;
             return Ok(());
         }
         let feed = ReplicaFeed::new(store.redis().broker.clone(), self.client.id);
+        self.server.stats.partial_syncs.fetch_add(1, Ordering::Relaxed);
         self.accept("STREAM").await?;
         let replicas = store.replicas();
         let host = host.unwrap_or_else(|| self.client.address.ip().to_canonical().to_string());
@@ -110,6 +112,7 @@ impl Connection {
         store: &StandaloneStore,
         node: u128,
     ) -> Result<(), Ended> {
+        self.server.stats.full_syncs.fetch_add(1, Ordering::Relaxed);
         self.accept("FULLSYNC").await?;
         let db = store.db().clone();
         // Flush first, so that the checkpoint is recent and the replica has less log to fetch

@@ -73,6 +73,11 @@ fn a_replica_that_is_too_far_behind_gets_a_full_sync() {
     }
     assert_eq!(client.ask("set last one"), "OK");
     assert_eq!(client.ask("wait 3 60000"), "3");
+    let stats = client.ask("info stats");
+    for field in ["sync_full:", "sync_partial_ok:"] {
+        let count = stats.lines().find_map(|line| line.strip_prefix(field)).unwrap();
+        assert!(count.parse::<u64>().unwrap() >= 3, "{stats}");
+    }
     for replica in &replicas {
         assert_eq!(replica.ask("dbsize"), "301");
         assert_eq!(replica.ask("auth alice secret"), "OK", "users are part of a full sync");

@@ -1,4 +1,7 @@
 //! `INFO`: server statistics, under the field names that Redis clients and tools expect.
+//!
+//! A field that is not measured is omitted, because a constant would keep an alert silent for ever.
+//! The remaining constants are either true, such as `evicted_keys:0`, or describe no condition.
 
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
@@ -15,6 +18,7 @@ use super::connection::REDIS_VERSION;
 use super::table::COMMANDS;
 use super::{Next, replication};
 use crate::commands::Context;
+use crate::state::stats::Stats;
 use crate::state::stats::figures::{self, CLIENTS, COUNTERS, Figures, MEMORY};
 use crate::state::{Server, Store};
 
@@ -151,8 +155,9 @@ fn clients(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     for (name, value) in figures::added_up(CLIENTS, audience.server, audience.others) {
         write!(out, "{name}:{value}\r\n")?;
     }
-    write!(out, "cluster_connections:0\r\nclient_recent_max_input_buffer:0\r\n")?;
-    write!(out, "client_recent_max_output_buffer:0\r\nclients_in_timeout_table:0\r\n")
+    let clients = audience.server.clients.all();
+    let unsent = clients.iter().map(|client| client.unsent_len.load(Ordering::Relaxed));
+    write!(out, "client_recent_max_output_buffer:{}\r\n", unsent.max().unwrap_or(0))
 }
 
 fn memory(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
@@ -160,8 +165,7 @@ fn memory(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     for (name, bytes) in figures::added_up(MEMORY, audience.server, audience.others) {
         write!(out, "{name}:{bytes}\r\n{name}_human:{}M\r\n", bytes >> 20)?;
     }
-    write!(out, "used_memory_lua:0\r\nmaxmemory_policy:noeviction\r\n")?;
-    write!(out, "mem_fragmentation_ratio:1.00\r\nmem_allocator:system\r\n")?;
+    write!(out, "maxmemory_policy:noeviction\r\n")?;
     write!(out, "active_defrag_running:0\r\nlazyfree_pending_objects:0\r\n")
 }
 
@@ -170,7 +174,6 @@ fn persistence(server: &Server, out: &mut String) -> std::fmt::Result {
     let status = if server.stores().iter().any(|store| is_failing(store)) { "err" } else { "ok" };
     write!(out, "loading:0\r\nasync_loading:0\r\nrdb_changes_since_last_save:0\r\n")?;
     backups(server, out)?;
-    write!(out, "rdb_current_bgsave_time_sec:-1\r\nrdb_saves:0\r\n")?;
     write!(out, "aof_enabled:1\r\naof_rewrite_in_progress:0\r\naof_rewrite_scheduled:0\r\n")?;
     write!(out, "aof_last_rewrite_time_sec:-1\r\naof_current_rewrite_time_sec:-1\r\n")?;
     write!(out, "aof_last_bgrewrite_status:ok\r\naof_last_write_status:{status}\r\n")?;
@@ -209,7 +212,7 @@ fn backups(server: &Server, out: &mut String) -> std::fmt::Result {
     )?;
     write!(out, "rdb_bgsave_in_progress:{}\r\n", u8::from(server.backups.is_job_running()))?;
     write!(out, "rdb_last_save_time:{}\r\n", last_backup_ms / 1000)?;
-    write!(out, "rdb_last_bgsave_status:{result}\r\nrdb_last_bgsave_time_sec:-1\r\n")
+    write!(out, "rdb_last_bgsave_status:{result}\r\n")
 }
 
 /// Writes the log's counters. Sizes are in bytes and times in microseconds.
@@ -253,8 +256,15 @@ fn stats(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
         tracked.keys, tracked.items
     )?;
     write!(out, "tracking_total_prefixes:{}\r\n", tracked.prefixes)?;
-    write!(out, "sync_full:0\r\nsync_partial_ok:0\r\nsync_partial_err:0\r\n")?;
-    write!(out, "expired_stale_perc:0.00\r\nexpire_cycle_cpu_milliseconds:0\r\n")?;
+    // The snapshots between the nodes of a cluster are not counted.
+    if server.standalone().is_some() {
+        let Stats { full_syncs, partial_syncs, refused_syncs, .. } = &server.stats;
+        for (name, counter) in
+            [("full", full_syncs), ("partial_ok", partial_syncs), ("partial_err", refused_syncs)]
+        {
+            write!(out, "sync_{name}:{}\r\n", counter.load(Ordering::Relaxed))?;
+        }
+    }
     let [channels, patterns, shards] = Topic::ALL.map(|topic| server.broker.name_count(topic));
     write!(out, "pubsub_channels:{channels}\r\npubsub_patterns:{patterns}\r\n")?;
     write!(out, "pubsubshard_channels:{shards}\r\nlatest_fork_usec:0\r\n")

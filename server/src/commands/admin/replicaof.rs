@@ -266,7 +266,7 @@ pub(super) fn info(store: &StandaloneStore, config: &Config, out: &mut String) -
         Some(own) => write!(out, "second_repl_offset:{}\r\n", own.first)?,
         None => write!(out, "second_repl_offset:-1\r\n")?,
     }
-    write!(out, "repl_backlog_active:1\r\nrepl_backlog_size:1048576\r\n")?;
+    write!(out, "repl_backlog_active:1\r\nrepl_backlog_size:{}\r\n", config.retention_bytes_max)?;
     write!(out, "repl_backlog_first_byte_offset:{}\r\n", store.db().log().first())?;
     write!(
         out,

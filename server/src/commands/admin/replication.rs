@@ -339,9 +339,10 @@ fn group_info(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     } else {
         let leader = leader(&cluster);
         let (host, port) = leader.map_or(("", 0), |node| endpoint(audience, node));
-        let link = if leader.is_some() { "up" } else { "down" };
+        // A follower forgets a leader that has been silent for an election timeout.
+        let (link, silent_s) = if leader.is_some() { ("up", 0) } else { ("down", -1) };
         write!(out, "role:slave\r\nmaster_host:{host}\r\nmaster_port:{port}\r\n")?;
-        write!(out, "master_link_status:{link}\r\nmaster_last_io_seconds_ago:0\r\n")?;
+        write!(out, "master_link_status:{link}\r\nmaster_last_io_seconds_ago:{silent_s}\r\n")?;
         write!(out, "master_sync_in_progress:{}\r\n", u8::from(status.receiving.is_some()))?;
         if let Some(transfer) = status.receiving {
             let (received, all) = (transfer.bytes, transfer.bytes_total);
@@ -380,8 +381,6 @@ fn group_info(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     write!(out, "master_failover_state:no-failover\r\n")?;
     write!(out, "master_replid:{}\r\nmaster_replid2:{}\r\n", server.run_id, "0".repeat(40))?;
     write!(out, "master_repl_offset:{applied}\r\nsecond_repl_offset:-1\r\n")?;
-    write!(out, "repl_backlog_active:0\r\nrepl_backlog_size:1048576\r\n")?;
-    write!(out, "repl_backlog_first_byte_offset:0\r\nrepl_backlog_histlen:0\r\n")?;
     write!(out, "cluster_id:{}\r\nnode_id:{}\r\n", cluster.nodes.cluster, cluster.nodes.own)?;
     write!(out, "leader_id:{}\r\n", status.leader.map_or(0, |id| NodeId::hosting(id).0))?;
     write!(out, "term:{}\r\ncommitted:{}\r\n", status.term, status.committed)?;

@@ -70,6 +70,12 @@ pub struct Stats {
     pub output_bytes: AtomicU64,
     /// Keys deleted because they expired.
     pub expired_keys: AtomicU64,
+    /// Full syncs and exports that this server has begun to send.
+    pub full_syncs: AtomicU64,
+    /// Requests of replicas for a stream of entries that were accepted.
+    pub partial_syncs: AtomicU64,
+    /// Those that were refused.
+    pub refused_syncs: AtomicU64,
     /// Error replies.
     pub errors: AtomicU64,
     /// Error replies, by their code.
@@ -96,6 +102,9 @@ impl Default for Stats {
             input_bytes: AtomicU64::new(0),
             output_bytes: AtomicU64::new(0),
             expired_keys: AtomicU64::new(0),
+            full_syncs: AtomicU64::new(0),
+            partial_syncs: AtomicU64::new(0),
+            refused_syncs: AtomicU64::new(0),
             errors: AtomicU64::new(0),
             error_codes: Mutex::default(),
             unknown_outcomes: AtomicU64::new(0),
@@ -118,6 +127,9 @@ impl Stats {
             &self.input_bytes,
             &self.output_bytes,
             &self.expired_keys,
+            &self.full_syncs,
+            &self.partial_syncs,
+            &self.refused_syncs,
             &self.errors,
             &self.unknown_outcomes,
         ];
