@@ -17,6 +17,27 @@ pub(super) enum Step {
     Read { key: u32, values: Vec<Value> },
 }
 
+/// A piece of the data of a soak test, which one command writes or reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Record {
+    /// Several long strings.
+    Strings(u32),
+    /// Many fields of a large hash.
+    Fields(u32),
+    /// A string that is written once, with a time to live.
+    Expiring(u32),
+}
+
+impl fmt::Display for Record {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Record::Strings(number) => write!(out, "string record {number}"),
+            Record::Fields(number) => write!(out, "hash record {number}"),
+            Record::Expiring(number) => write!(out, "expiring key {number}"),
+        }
+    }
+}
+
 /// A request. The fields that hold its result are filled in if it is [`Outcome::Done`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
@@ -36,6 +57,10 @@ pub(super) enum Action {
     Acquire { lock: u32, owner: Value, token: i64 },
     /// Ends the lease if `owner` still has it.
     Release { lock: u32, owner: Value },
+    /// Replaces a record.
+    Store { record: Record, version: Value },
+    /// Reads a record, whose version is `None` if it does not exist.
+    Fetch { record: Record, version: Option<Value> },
 }
 
 /// The effect of an operation, as far as its client knows.
@@ -139,6 +164,11 @@ impl Operation {
                 write!(out, "acquire lock {lock} for owner {owner} with token {token}")
             }
             Action::Release { lock, owner } => write!(out, "release lock {lock} of owner {owner}"),
+            Action::Store { record, version } => write!(out, "write version {version} of {record}"),
+            Action::Fetch { record, version: Some(version) } => {
+                write!(out, "read version {version} of {record}")
+            }
+            Action::Fetch { record, .. } => write!(out, "read {record}"),
         }
     }
 }

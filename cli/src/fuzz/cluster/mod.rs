@@ -14,6 +14,7 @@ mod load;
 mod nemesis;
 mod nodes;
 mod report;
+pub(super) mod soak;
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -27,10 +28,11 @@ use crate::harness::{progress_bar, require_free_space};
 use crate::report::ReportFile;
 use check::Anomaly;
 use history::History;
-use load::{Load, ROLES};
-use nemesis::{Fault, Nemesis, PATIENCE, Stalls, Stop};
-use nodes::{Endpoints, Nodes, Sandbox, Topology};
+use load::Load;
+use nemesis::{Fault, Nemesis, Stalls, Step, Stop};
+use nodes::{Endpoints, Nodes, Sandbox, Topology, watch_usage};
 use report::Report;
+use soak::SoakArgs;
 
 /// The history is kept in memory, at up to about 300 kB for each second.
 const SECONDS_MAX: u64 = 3600;
@@ -38,6 +40,29 @@ const SECONDS_MAX: u64 = 3600;
 const NODE_BYTES: u64 = 512 << 20;
 /// How long to try the final reads on a cluster that has already failed.
 const PATIENCE_AFTER_FAILURE: Duration = Duration::from_secs(10);
+/// A soak test measures the nodes this many times, but at most ten times a second.
+const SAMPLES: u32 = 720;
+const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// The speed of a run.
+#[derive(Clone, Copy, Debug)]
+struct Pace {
+    /// The longest pause of a client between two operations.
+    pause_max_ms: u64,
+    /// The time without faults before each fault.
+    calm: Duration,
+    /// The time limit for healing and for each administrative command.
+    patience: Duration,
+}
+
+impl Pace {
+    /// The pace of a run with little data.
+    const BRISK: Pace = Pace {
+        pause_max_ms: 20,
+        calm: Duration::from_millis(300),
+        patience: Duration::from_secs(60),
+    };
+}
 
 /// Flags of `fuzz cluster`.
 #[derive(Debug, Args)]
@@ -48,22 +73,30 @@ pub(crate) struct ClusterArgs {
     /// Start no further fault after this many seconds.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
     seconds: u64,
+    #[command(flatten)]
+    common: CommonArgs,
+    /// Switch on the deliberate bug with this number in the nodes.
+    #[cfg(feature = "canary")]
+    #[arg(long, value_name = "NUMBER")]
+    canary: Option<u8>,
+}
+
+/// Flags of both `fuzz cluster` and `fuzz soak`.
+#[derive(Clone, Debug, Args)]
+struct CommonArgs {
     /// The seed of the faults and the requests. The default is taken from the clock.
     #[arg(long)]
     seed: Option<u64>,
     /// The faults to inject, separated by commas. The default is all that the topology allows.
     #[arg(long, value_enum, value_delimiter = ',')]
     faults: Vec<Fault>,
-    /// Where to create the nodes' temporary directory. The default is the system's.
+    /// Where to create the nodes' temporary directory. The default is the system's, or the current
+    /// directory for a soak test.
     #[arg(long)]
     dir: Option<PathBuf>,
     /// Write a page that draws latency and faults on one timeline.
     #[arg(long, value_name = "FILE.html")]
     report: Option<PathBuf>,
-    /// Switch on the deliberate bug with this number in the nodes.
-    #[cfg(feature = "canary")]
-    #[arg(long, value_name = "NUMBER")]
-    canary: Option<u8>,
     /// Print one JSON object.
     #[arg(long)]
     json: bool,
@@ -72,12 +105,13 @@ pub(crate) struct ClusterArgs {
 impl ClusterArgs {
     fn faults(&self) -> Result<Vec<Fault>> {
         let applies = |fault: &&Fault| fault.applies_to(self.topology);
-        if let Some(fault) = self.faults.iter().find(|fault| !applies(fault)) {
+        let faults = &self.common.faults;
+        if let Some(fault) = faults.iter().find(|fault| !applies(fault)) {
             let (fault, topology) = (name(fault), name(&self.topology));
             let reason = format!("the topology {topology} has no fault {fault}; leave it out");
             return Err(Error::Usage { reason });
         }
-        let chosen = if self.faults.is_empty() { Fault::value_variants() } else { &self.faults };
+        let chosen = if faults.is_empty() { Fault::value_variants() } else { faults };
         Ok(chosen.iter().filter(applies).copied().collect())
     }
 
@@ -89,13 +123,12 @@ impl ClusterArgs {
     }
 
     /// Returns the command that repeats this run.
-    fn command(&self, seed: u64) -> String {
-        let (topology, seconds) = (name(&self.topology), self.seconds);
-        let mut command = format!(
-            "strandline fuzz cluster --topology {topology} --seconds {seconds} --seed {seed}"
-        );
-        if !self.faults.is_empty() {
-            let faults: Vec<String> = self.faults.iter().map(name).collect();
+    fn command(&self, soak: Option<&SoakArgs>, seed: u64) -> String {
+        let cluster = || format!("strandline fuzz cluster --topology {}", name(&self.topology));
+        let mut command = soak.map_or_else(cluster, SoakArgs::command);
+        command += &format!(" --seconds {} --seed {seed}", self.seconds);
+        if !self.common.faults.is_empty() {
+            let faults: Vec<String> = self.common.faults.iter().map(name).collect();
             command += &format!(" --faults {}", faults.join(","));
         }
         command.extend(self.canary().map(|number| format!(" --canary {number}")));
@@ -105,14 +138,19 @@ impl ClusterArgs {
 
 /// Returns whether the cluster has passed.
 pub(super) fn run(args: &ClusterArgs) -> Result<bool> {
-    let faults = args.faults()?;
-    let page = args.report.as_deref().map(ReportFile::prepare).transpose()?;
-    let parent = args.dir.clone().unwrap_or_else(std::env::temp_dir);
-    // A membership change needs room for one more node.
-    require_free_space(&parent, (args.topology.node_count() + 1) * NODE_BYTES)?;
+    run_with(args, None)
+}
 
-    let report = test(args, faults, &Sandbox::create(&parent)?)?;
-    match args.json {
+fn run_with(args: &ClusterArgs, soak: Option<&SoakArgs>) -> Result<bool> {
+    let faults = args.faults()?;
+    let page = args.common.report.as_deref().map(ReportFile::prepare).transpose()?;
+    let parent = args.common.dir.clone().unwrap_or_else(std::env::temp_dir);
+    // A membership change needs room for one more node.
+    let bytes = (args.topology.node_count() + 1) * NODE_BYTES;
+    require_free_space(&parent, soak.map_or(bytes, |soak| soak.space_needed(&faults)))?;
+
+    let report = test(args, soak, faults, &Sandbox::create(&parent)?)?;
+    match args.common.json {
         true => outln!("{}", report.json()),
         false => out!("{}", report.text()),
     }
@@ -122,8 +160,13 @@ pub(super) fn run(args: &ClusterArgs) -> Result<bool> {
     Ok(report.findings.is_empty())
 }
 
-fn test(args: &ClusterArgs, faults: Vec<Fault>, sandbox: &Sandbox) -> Result<Report> {
-    let bar = progress_bar(args.json).with_finish(indicatif::ProgressFinish::AndClear);
+fn test(
+    args: &ClusterArgs,
+    soak: Option<&SoakArgs>,
+    faults: Vec<Fault>,
+    sandbox: &Sandbox,
+) -> Result<Report> {
+    let bar = progress_bar(args.common.json).with_finish(indicatif::ProgressFinish::AndClear);
     bar.set_length(args.seconds);
     bar.set_message("starting the nodes");
     let endpoints = Endpoints::new(args.topology)?;
@@ -132,69 +175,115 @@ fn test(args: &ClusterArgs, faults: Vec<Fault>, sandbox: &Sandbox) -> Result<Rep
     let probe =
         File::create(&path).map_err(|source| Error::Path { operation: "create", path, source })?;
 
-    let seed = args.seed.unwrap_or_else(clock_seed);
-    let (history, stalls, mut random) = (History::new(), Stalls::default(), Random::new(seed));
-    let (history, stalls, load) = (&history, &stalls, &Load::new(&history, &endpoints));
+    let seed = args.common.seed.unwrap_or_else(clock_seed);
+    let (history, stalls, mut random) = (&History::new(), &Stalls::default(), Random::new(seed));
+    let (pace, records) = soak.map_or((Pace::BRISK, 0), |soak| (soak.pace(), soak.record_count()));
+    let load = &Load::new(history, &endpoints, pace.pause_max_ms, records);
     let mut nemesis = Nemesis {
         nodes,
         history,
         stalls,
         bar: &bar,
+        pace,
         faults,
         random: random.split(),
         events: vec![],
     };
-    let attacked = nemesis.await_health().and_then(|()| {
-        std::thread::scope(|scope| {
-            let _stop = StopOnDrop(load, stalls);
-            scope.spawn(|| stalls.watch(&probe));
-            for (role, random) in ROLES.map(|role| (role, random.split())) {
-                scope.spawn(move || load.run(role, random));
-            }
-            nemesis.attack(history.now() + Duration::from_secs(args.seconds))
-        })
+
+    let time = Duration::from_secs(args.seconds);
+    let (attacked, samples) = std::thread::scope(|scope| {
+        let (running, stop) = std::sync::mpsc::channel();
+        let interval = SAMPLE_INTERVAL_MIN.max(time / SAMPLES);
+        let watch = move || watch_usage(sandbox.path(), history, interval, &stop);
+        let watcher = soak.map(|_| scope.spawn(watch));
+
+        let attacked = attack(&mut nemesis, load, soak, time, &probe, &mut random);
+        drop(running);
+        (attacked, watcher.map(|it| it.join().expect("it does not panic")).unwrap_or_default())
     });
 
-    bar.set_message("reading everything and checking the history");
-    let failure = finish(&mut nemesis, load, attacked, random)?;
+    let ids = nemesis.nodes.ids();
+    let failure = finish(&mut nemesis, load, attacked, soak.is_some(), random)?;
     let operations = std::mem::take(&mut *history.operations());
     let mut findings = check::check(&operations);
     if let Some((anomaly, text)) = failure {
         findings.add(anomaly, text, &[]);
     }
 
-    let logged = nemesis.nodes.ids().into_iter().filter(|_| !findings.is_empty());
+    let logged = ids.into_iter().filter(|_| !findings.is_empty());
     Ok(Report {
         topology: args.topology,
         seed,
-        command: args.command(seed),
+        command: args.command(soak, seed),
         took: history.now(),
         stalls: stalls.count(),
         logs: logged.map(|id| (id, nemesis.nodes.log(id))).collect(),
         events: nemesis.events,
         operations,
+        samples,
         findings,
     })
 }
 
-/// Reads all data and compares the replicas. Returns the first failure of the cluster, if any.
+/// Prepares the cluster, and then runs the clients and injects faults for `time`.
+fn attack(
+    nemesis: &mut Nemesis<'_>,
+    load: &Load<'_>,
+    soak: Option<&SoakArgs>,
+    time: Duration,
+    probe: &File,
+    random: &mut Random,
+) -> Step {
+    nemesis.await_health()?;
+    if let Some(soak) = soak {
+        soak.fill(nemesis, load, random.split())?;
+    }
+
+    let (stalls, until) = (nemesis.stalls, nemesis.history.now() + time);
+    nemesis.bar.set_length(until.as_secs());
+    std::thread::scope(|scope| {
+        let _stop = StopOnDrop(load, stalls);
+        scope.spawn(|| stalls.watch(probe));
+        for (role, random) in load.roles().map(|role| (role, random.split())) {
+            scope.spawn(move || load.run(role, random));
+        }
+        match soak {
+            Some(soak) => soak.attack(nemesis, until),
+            None => nemesis.attack(until),
+        }
+    })
+}
+
+/// Reads all data, compares the replicas, and reads the data again from the backups if there are
+/// any. Returns the first failure of the cluster.
 fn finish(
     nemesis: &mut Nemesis<'_>,
     load: &Load<'_>,
-    attacked: std::result::Result<(), Stop>,
+    attacked: Step,
+    has_backups: bool,
     random: Random,
 ) -> Result<Option<(Anomaly, String)>> {
-    let finished = match attacked {
-        Ok(()) if load.read_everything(PATIENCE, random.clone())? => nemesis.await_agreement(),
-        Ok(()) => Err(Stop::Found(Anomaly::NotHealed, "the final reads keep failing".into())),
+    let read = |anomaly| match load.read_everything(Pace::BRISK.patience, random.clone())? {
+        true => Ok(()),
+        false => Err(Stop::Found(anomaly, "the final reads keep failing".into())),
+    };
+
+    nemesis.bar.set_message("reading everything and checking the history");
+    let mut finished = match attacked {
+        Ok(()) => read(Anomaly::NotHealed).and_then(|()| nemesis.await_agreement()),
         // The data shows whether the failure has also lost writes.
         Err(found @ Stop::Found(..)) => {
             nemesis.repair();
-            load.read_everything(PATIENCE_AFTER_FAILURE, random)?;
+            load.read_everything(PATIENCE_AFTER_FAILURE, random.clone())?;
             Err(found)
         }
         failed => failed,
     };
+    if has_backups && finished.is_ok() {
+        nemesis.bar.set_message("restoring the backup and reading everything again");
+        finished = nemesis.restore_backup().and_then(|()| read(Anomaly::BackupFailed));
+    }
+
     match finished {
         Ok(()) => Ok(None),
         Err(Stop::Found(anomaly, text)) => Ok(Some((anomaly, text))),

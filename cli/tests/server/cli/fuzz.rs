@@ -30,6 +30,17 @@ fn the_printed_command_replays_a_loss_on_a_disk_that_ignores_fsync() {
 }
 
 #[test]
+fn a_soak_test_checks_for_space_before_it_starts() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = clean_command(env!("CARGO_BIN_EXE_strandline"));
+    let output = command.args(["fuzz", "soak", "--mib", "100000000"]).current_dir(&dir);
+    let output = output.output().unwrap();
+
+    assert!(String::from_utf8_lossy(&output.stderr).contains("this run needs"), "{output:?}");
+    assert_eq!((output.status.code(), std::fs::read_dir(&dir).unwrap().count()), (Some(3), 0));
+}
+
+#[test]
 fn a_cluster_run_leaves_nothing_behind_however_it_is_stopped() {
     use rustix::process::{Pid, Signal, kill_process};
 

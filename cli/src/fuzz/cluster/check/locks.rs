@@ -4,14 +4,10 @@
 //! the owner asked for it. No lease with a higher token may be granted before then.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
-use super::{Anomaly, Findings};
+use super::{Anomaly, CLOCK_ERROR_MAX, Findings};
 use crate::fuzz::cluster::history::{Action, Operation};
 use crate::fuzz::cluster::load::LEASE;
-
-/// The server counts whole milliseconds on the wall clock, which can be slewed.
-const CLOCK_ERROR_MAX: Duration = Duration::from_millis(10);
 
 pub(super) fn check(operations: &[Operation], findings: &mut Findings) {
     let (mut grants, mut released_at) = (Vec::new(), HashMap::new());

@@ -8,15 +8,19 @@ mod graph;
 mod lists;
 mod locks;
 mod queue;
+mod records;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::time::Duration;
 
 use super::history::{Operation, Outcome, Value};
 
 /// One bug usually causes many anomalies, so only the first of each kind are kept.
 const EXAMPLES_MAX: usize = 2;
+/// The server counts whole milliseconds on the wall clock, which can be slewed.
+const CLOCK_ERROR_MAX: Duration = Duration::from_millis(10);
 
 /// A kind of failure, from the most to the least severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,6 +35,7 @@ pub(super) enum Anomaly {
     LockHeldTwice,
     NodeFailed,
     NotHealed,
+    BackupFailed,
     PlannedWorkFailed,
 }
 
@@ -47,6 +52,7 @@ impl Anomaly {
             Anomaly::LockHeldTwice => "lock held twice",
             Anomaly::NodeFailed => "node failed",
             Anomaly::NotHealed => "cluster did not heal",
+            Anomaly::BackupFailed => "backup failed",
             Anomaly::PlannedWorkFailed => "planned work failed",
         }
     }
@@ -91,6 +97,7 @@ pub(super) fn check(operations: &[Operation]) -> Findings {
     bank::check(operations, &mut findings);
     queue::check(operations, &mut findings);
     locks::check(operations, &mut findings);
+    records::check(operations, &mut findings);
 
     for operation in operations.iter().filter(|it| matches!(it.outcome, Outcome::Unexpected(_))) {
         findings.add(Anomaly::WrongAnswer, "the reply makes no sense".into(), &[operation]);

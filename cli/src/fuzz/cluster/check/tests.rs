@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::Anomaly::{self, *};
 use super::check;
-use crate::fuzz::cluster::history::{Action, Operation, Outcome, Step, Value};
+use crate::fuzz::cluster::history::{Action, Operation, Outcome, Record, Step, Value};
 
 fn done(begin: u64, end: u64, action: Action) -> Operation {
     let (begin, end) = (Duration::from_millis(begin), Duration::from_millis(end));
@@ -148,4 +148,37 @@ fn a_lock_is_granted_again_only_after_a_release_or_its_expiry() {
     expect(&[acquire(0, 1, 1), refused(5, release()), acquire(7, 2, 2)], &[LockHeldTwice]);
     expect(&[acquire(0, 1, 1), acquire(5000, 2, 1)], &[LockHeldTwice]);
     expect(&[acquire(0, 1, 2), acquire(5000, 2, 1)], &[LockHeldTwice]);
+}
+
+#[test]
+fn a_record_has_its_newest_acknowledged_version_or_one_whose_outcome_is_unknown() {
+    let record = Record::Strings(1);
+    let store = |version| Action::Store { record, version };
+    let history = |version| {
+        let read = done(10, 11, Action::Fetch { record, version });
+        let (first, second) = (done(2, 3, store(2)), done(4, 5, store(3)));
+        [unknown(0, store(1)), first, second, refused(6, store(4)), done(9, 12, store(5)), read]
+    };
+
+    for version in [1, 3, 5] {
+        expect(&history(Some(version)), &[]);
+    }
+    expect(&history(None), &[LostWrite]);
+    expect(&history(Some(2)), &[LostWrite]);
+    expect(&history(Some(4)), &[RefusedWriteApplied]);
+    expect(&history(Some(6)), &[WrongAnswer]);
+}
+
+#[test]
+fn an_expiring_key_exists_for_its_time_to_live_and_no_longer() {
+    let record = Record::Expiring(1);
+    let history = |at, version| {
+        let read = done(at, at + 1, Action::Fetch { record, version });
+        [done(0, 1, Action::Store { record, version: 1 }), read]
+    };
+
+    expect(&history(9_000, Some(1)), &[]);
+    expect(&history(9_000, None), &[LostWrite]);
+    expect(&history(11_000, None), &[]);
+    expect(&history(11_000, Some(1)), &[WrongAnswer]);
 }

@@ -43,6 +43,11 @@ impl<'a> Client<'a> {
         self.routes.clear();
     }
 
+    /// Sends the next request for one hash tag to a random node.
+    pub(super) fn forget_route(&mut self, tag: u32) {
+        self.routes.remove(&tag);
+    }
+
     /// Runs `request` on the node that serves a hash tag. Returns that node's id and the outcome.
     pub(super) fn call(
         &mut self,
@@ -107,6 +112,12 @@ pub(super) fn ask(connection: &mut Connection, command: &str) -> Answer<Reply> {
     successful(exchange(connection, 1)?.remove(0))
 }
 
+/// Sends a command whose words may contain any bytes.
+pub(super) fn ask_words(connection: &mut Connection, words: &[&[u8]]) -> Answer<Reply> {
+    connection.queue(words);
+    successful(exchange(connection, 1)?.remove(0))
+}
+
 /// Runs a script. The scripts return no errors of their own, so errors mean what they usually do.
 pub(super) fn eval(
     connection: &mut Connection,
@@ -116,8 +127,7 @@ pub(super) fn eval(
 ) -> Answer<Reply> {
     let start = ["EVAL".to_owned(), script.to_owned(), keys.len().to_string()];
     let words = start.iter().chain(keys).chain(arguments);
-    connection.queue(&words.map(|word| word.as_bytes()).collect::<Vec<_>>());
-    successful(exchange(connection, 1)?.remove(0))
+    ask_words(connection, &words.map(|word| word.as_bytes()).collect::<Vec<_>>())
 }
 
 /// Sends commands between `MULTI` and `EXEC`, and returns their results.

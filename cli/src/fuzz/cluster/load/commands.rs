@@ -7,7 +7,7 @@ use std::str::FromStr;
 use strandline_client::{Connection, Reply};
 
 use super::client::{Answer, ask, eval, transact, unexpected};
-use super::{ACCOUNTS, LEASE, OVERDRAFT_MAX, TAGS};
+use super::{ACCOUNTS, LEASE, OVERDRAFT_MAX, TAGS, records};
 use crate::fuzz::cluster::history::{Action, Outcome, Step};
 
 /// How long a consumer blocks, in seconds.
@@ -43,6 +43,9 @@ pub(super) fn tag_of(action: &Action) -> u32 {
             queue
         }
         Action::Acquire { lock, .. } | Action::Release { lock, .. } => lock,
+        Action::Store { record, .. } | Action::Fetch { record, .. } => {
+            return records::tag_of(*record);
+        }
     };
     number % TAGS
 }
@@ -92,6 +95,8 @@ pub(super) fn execute(to: &mut Connection, action: &mut Action, by_script: bool)
         Action::Release { lock, owner } => {
             granted(eval(to, RELEASE_SCRIPT, &[key_name(*lock, "owner")], &[owner.to_string()])?)?;
         }
+        Action::Store { record, version } => records::store(to, *record, *version)?,
+        Action::Fetch { record, version } => *version = records::fetch(to, *record)?,
     }
     Ok(())
 }

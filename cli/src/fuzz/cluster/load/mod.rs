@@ -5,18 +5,20 @@
 
 mod client;
 mod commands;
+mod records;
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use strandline_wal::disk::simulated::Random;
 
-use super::history::{Action, History, Outcome, Step, Value};
+use super::history::{Action, History, Outcome, Record, Step, Value};
 use super::nodes::Endpoints;
 use crate::error::Result;
 use crate::harness::interrupt;
 use client::Client;
 pub(super) use commands::key_name;
+pub(super) use records::{RECORD_LEN, TIME_TO_LIVE};
 
 /// The number of hash tags, each of which is a slot.
 pub(super) const TAGS: u32 = 6;
@@ -34,8 +36,12 @@ const ACTIVE_LISTS: u32 = 3;
 const APPENDS_PER_LIST: u32 = 16;
 const STEPS_MAX: usize = 4;
 const LISTS_PER_FINAL_READ: usize = 64;
+/// Reads choose among this many of the newest expiring keys, about half of which have expired.
+const RECENT_EXPIRING_KEYS: u32 = 400;
 
-const PAUSE_MAX_MS: u64 = 20;
+/// The number of clients that write the first data and read the last.
+const BULK_CLIENTS: usize = 8;
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Longer than the default `write-timeout-ms`, so that the server normally answers first.
 const TIMEOUT: Duration = Duration::from_secs(3);
 const READER_TIMEOUT: Duration = Duration::from_millis(200);
@@ -51,10 +57,14 @@ pub(super) enum Role {
     Producer,
     Consumer,
     LockUser,
+    /// Replaces and reads the records that do not expire.
+    Updater,
+    /// Writes and reads expiring keys.
+    Cacher,
 }
 
 /// The role of each client.
-pub(super) const ROLES: [Role; 15] = {
+const ROLES: [Role; 15] = {
     use Role::{Consumer, LockUser, Producer, Reader, Teller, Writer};
     [
         Writer, Writer, Writer, Writer, Writer, Writer, Reader, Reader, Teller, Teller, Producer,
@@ -62,10 +72,20 @@ pub(super) const ROLES: [Role; 15] = {
     ]
 };
 
+/// The additional clients if there are records.
+const RECORD_ROLES: [Role; 6] = {
+    use Role::{Cacher, Updater};
+    [Updater, Updater, Cacher, Cacher, Cacher, Cacher]
+};
+
 /// The state that the clients share.
 pub(super) struct Load<'a> {
     history: &'a History,
     endpoints: &'a Endpoints,
+    pause_max_ms: u64,
+    /// The number of records that do not expire.
+    records: u32,
+    expiring_keys: AtomicU32,
     last_value: AtomicU32,
     /// The number of appends so far to the lists of each hash tag.
     appends: [AtomicU32; TAGS as usize],
@@ -73,9 +93,35 @@ pub(super) struct Load<'a> {
 }
 
 impl<'a> Load<'a> {
-    pub(super) fn new(history: &'a History, endpoints: &'a Endpoints) -> Self {
-        let (last_value, appends, is_stopped) = Default::default();
-        Load { history, endpoints, last_value, appends, is_stopped }
+    pub(super) fn new(
+        history: &'a History,
+        endpoints: &'a Endpoints,
+        pause_max_ms: u64,
+        records: u32,
+    ) -> Self {
+        let (expiring_keys, last_value, appends, is_stopped) = Default::default();
+        Load {
+            history,
+            endpoints,
+            pause_max_ms,
+            records,
+            expiring_keys,
+            last_value,
+            appends,
+            is_stopped,
+        }
+    }
+
+    /// Returns the role of each client.
+    pub(super) fn roles(&self) -> impl Iterator<Item = Role> {
+        ROLES.into_iter().chain(RECORD_ROLES.into_iter().filter(|_| self.records > 0))
+    }
+
+    /// Writes every record. Returns false if a write keeps failing for `patience`.
+    pub(super) fn fill(&self, patience: Duration, random: Random) -> Result<bool> {
+        let store = |record| Action::Store { record, version: self.next_value() };
+        let actions: Vec<_> = (0..self.records).map(records::lasting).map(store).collect();
+        self.perform_all(&actions, patience, random)
     }
 
     /// Runs one client until [`stop`](Self::stop).
@@ -88,7 +134,7 @@ impl<'a> Load<'a> {
             }
             let action = self.next_action(role, &mut random);
             let result = self.perform(&mut client, role, action, random.chance(400));
-            std::thread::sleep(Duration::from_millis(random.below(PAUSE_MAX_MS)));
+            std::thread::sleep(Duration::from_millis(random.below(self.pause_max_ms)));
 
             // A few leases are left to expire.
             if let Some(Action::Acquire { lock, owner, .. }) = result
@@ -117,19 +163,46 @@ impl<'a> Load<'a> {
             actions.push(Action::Inspect { queue: number, taken: vec![], waiting: vec![] });
         }
 
-        let mut client = Client::new(self.endpoints, TIMEOUT, random);
-        for action in actions {
-            let began = Instant::now();
-            while self.perform(&mut client, Role::Writer, action.clone(), false).is_none() {
-                interrupt::check()?;
-                if began.elapsed() > patience {
-                    return Ok(false);
+        let expiring = (0..self.expiring_keys.load(Ordering::Relaxed)).map(Record::Expiring);
+        let records = expiring.chain((0..self.records).map(records::lasting));
+        actions.extend(records.map(|record| Action::Fetch { record, version: None }));
+        self.perform_all(&actions, patience, random)
+    }
+
+    /// Divides actions among several clients, which repeat each one until it is acknowledged.
+    fn perform_all(
+        &self,
+        actions: &[Action],
+        patience: Duration,
+        mut random: Random,
+    ) -> Result<bool> {
+        let perform_share = |first: usize, random: Random| -> Result<bool> {
+            let mut client = Client::new(self.endpoints, TIMEOUT, random);
+            for action in actions.iter().skip(first).step_by(BULK_CLIENTS) {
+                let began = Instant::now();
+                loop {
+                    interrupt::check()?;
+                    if self.perform(&mut client, Role::Writer, action.clone(), false).is_some() {
+                        break;
+                    } else if began.elapsed() > patience {
+                        return Ok(false);
+                    }
+                    client.forget_route(commands::tag_of(action));
+                    std::thread::sleep(RETRY_PAUSE);
                 }
-                client.forget_routes();
-                std::thread::sleep(Duration::from_millis(PAUSE_MAX_MS));
             }
-        }
-        Ok(true)
+            Ok(true)
+        };
+
+        std::thread::scope(|scope| {
+            let shares = (0..BULK_CLIENTS).map(|first| (first, random.split()));
+            let threads: Vec<_> = shares
+                .map(|(first, random)| scope.spawn(move || perform_share(first, random)))
+                .collect();
+            threads.into_iter().try_fold(true, |is_complete, thread| {
+                Ok(thread.join().expect("clients do not panic")? && is_complete)
+            })
+        })
     }
 
     /// Executes and records an action. Returns it with its result if it was acknowledged.
@@ -169,6 +242,22 @@ impl<'a> Load<'a> {
             Role::Producer => Action::Push { queue: number, job: self.next_value() },
             Role::Consumer => Action::Take { queue: number, job: 0 },
             Role::LockUser => Action::Acquire { lock: number, owner: self.next_value(), token: 0 },
+            Role::Updater => {
+                let record = records::lasting(below(random, self.records));
+                match random.chance(250) {
+                    true => Action::Store { record, version: self.next_value() },
+                    false => Action::Fetch { record, version: None },
+                }
+            }
+            Role::Cacher if random.chance(500) => {
+                let record = Record::Expiring(self.expiring_keys.fetch_add(1, Ordering::Relaxed));
+                Action::Store { record, version: self.next_value() }
+            }
+            Role::Cacher => {
+                let count = self.expiring_keys.load(Ordering::Relaxed);
+                let age = below(random, RECENT_EXPIRING_KEYS.min(count + 1));
+                Action::Fetch { record: Record::Expiring(count - age), version: None }
+            }
         }
     }
 

@@ -7,7 +7,7 @@ mod failures;
 mod planned;
 mod stalls;
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use clap::ValueEnum;
 use indicatif::ProgressBar;
@@ -15,6 +15,7 @@ use rustix::process::Signal;
 use strandline_redis::encoding::slot::slot_of;
 use strandline_wal::disk::simulated::Random;
 
+use super::Pace;
 use super::check::{self, Anomaly};
 use super::history::History;
 use super::load::{TAGS, below, key_name};
@@ -23,11 +24,7 @@ use crate::error::Error;
 use crate::harness::interrupt;
 pub(super) use stalls::Stalls;
 
-/// The time limit for healing and for each administrative command.
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The time without faults before each fault.
-const CALM: Duration = Duration::from_millis(300);
 /// The number of log lines that are shown for a node that has failed.
 const LOG_LINES: usize = 8;
 
@@ -60,6 +57,10 @@ impl Fault {
             Fault::Transfer => topology != Topology::Single && !topology.is_sharded(),
             Fault::Move => topology.is_sharded(),
         }
+    }
+
+    pub(super) fn ends_a_process(self) -> bool {
+        matches!(self, Fault::Kill | Fault::Wipe | Fault::Restart | Fault::Members)
     }
 
     pub(super) fn is_planned(self) -> bool {
@@ -98,13 +99,14 @@ impl From<Error> for Stop {
     }
 }
 
-type Step<T = ()> = Result<T, Stop>;
+pub(super) type Step<T = ()> = Result<T, Stop>;
 
 pub(super) struct Nemesis<'a> {
     pub(super) nodes: Nodes<'a>,
     pub(super) history: &'a History,
     pub(super) stalls: &'a Stalls,
     pub(super) bar: &'a ProgressBar,
+    pub(super) pace: Pace,
     pub(super) faults: Vec<Fault>,
     pub(super) random: Random,
     pub(super) events: Vec<Event>,
@@ -115,13 +117,16 @@ impl Nemesis<'_> {
     pub(super) fn attack(&mut self, time: Duration) -> Step {
         let (mut deck, mut checked) = (Vec::new(), 0);
         while self.history.now() < time {
+            if self.faults.is_empty() {
+                return self.sleep(time.saturating_sub(self.history.now()));
+            }
             if deck.is_empty() {
                 deck.clone_from(&self.faults);
             }
             match deck.swap_remove(self.random.index(deck.len())) {
                 fault if fault.is_planned() => self.do_planned_work(fault)?,
                 fault => {
-                    self.sleep(CALM)?;
+                    self.sleep(self.pace.calm)?;
                     self.fail(fault)?;
                     self.await_health()?;
                 }
@@ -157,6 +162,22 @@ impl Nemesis<'_> {
         self.wait(Anomaly::NotHealed, |nodes| nodes.check_digests())
     }
 
+    /// Waits until all writes are archived, and replaces the cluster with one node that is restored
+    /// from the backups.
+    pub(super) fn restore_backup(&mut self) -> Step {
+        let next_second = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() + 1;
+        self.wait(Anomaly::BackupFailed, |nodes| nodes.check_archived(next_second))?;
+
+        let (id, mut command) = self.nodes.restore()?;
+        self.wait(Anomaly::BackupFailed, |_| {
+            command.has_succeeded().map(drop).ok_or_else(|| "`restore` is not done".into())
+        })?;
+        match command.has_succeeded() {
+            Some(true) => Ok(self.nodes.start(id)?),
+            _ => Err(Stop::Found(Anomaly::BackupFailed, command.last_line())),
+        }
+    }
+
     /// Undoes a fault that a finding has cut short, as far as that is possible.
     pub(super) fn repair(&mut self) {
         self.nodes.network().heal(true);
@@ -179,8 +200,8 @@ impl Nemesis<'_> {
             self.sleep(POLL_INTERVAL)?;
             match condition(&mut self.nodes) {
                 Ok(()) => return Ok(()),
-                Err(reason) if began.elapsed() > PATIENCE => {
-                    let text = format!("after {} s, {reason}", PATIENCE.as_secs());
+                Err(reason) if began.elapsed() > self.pace.patience => {
+                    let text = format!("after {} s, {reason}", self.pace.patience.as_secs());
                     return Err(Stop::Found(anomaly, text));
                 }
                 Err(_) => {}

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use strandline_redis::encoding::slot::SLOT_COUNT;
 
-use super::{CALM, Fault, Nemesis, PATIENCE, POLL_INTERVAL, Step, Stop};
+use super::{Fault, Nemesis, POLL_INTERVAL, Step, Stop};
 use crate::fuzz::cluster::check::Anomaly;
 use crate::fuzz::cluster::history::{Operation, Outcome};
 use crate::harness::interrupt;
@@ -26,7 +26,7 @@ impl Nemesis<'_> {
         let mut examples = Vec::new();
         while examples.len() < ATTEMPTS {
             let stalls = self.stalls.count();
-            self.sleep(CALM)?;
+            self.sleep(self.pace.calm)?;
             let (index, begin) = (self.events.len(), self.history.now());
             let leaving = match fault {
                 Fault::Restart => Some(self.restart()?),
@@ -93,7 +93,7 @@ impl Nemesis<'_> {
                     Some(status) => {
                         return Err(this.node_failed(id, &format!("ended with {status}")));
                     }
-                    None if began.elapsed() > PATIENCE => {
+                    None if began.elapsed() > this.pace.patience => {
                         return Err(this.node_failed(id, "does not stop after SIGTERM"));
                     }
                     None => std::thread::sleep(POLL_INTERVAL),

@@ -112,8 +112,12 @@ impl Nodes<'_> {
     }
 
     fn ask(&self, id: u64, command: &str) -> Result<Reply, String> {
+        self.ask_words(id, &command.split(' ').collect::<Vec<_>>())
+    }
+
+    pub(super) fn ask_words(&self, id: u64, words: &[&str]) -> Result<Reply, String> {
         let options = Options { timeout: ANSWER_MAX, ..Options::default() };
-        let words: Vec<&[u8]> = command.split(' ').map(str::as_bytes).collect();
+        let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
         let address = self.endpoints.address(id, Port::Client).to_string();
         let reply = Connection::connect(&address, &options).and_then(|mut it| Ok(it.ask(&words)?));
         reply.map_err(|error| format!("node {id} does not answer: {error}"))

@@ -1,11 +1,14 @@
 //! The server processes of a run, and the network between them.
 
+mod backups;
 mod health;
 mod network;
 mod sandbox;
 mod topology;
+mod usage;
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -20,6 +23,7 @@ use crate::harness::process::{self, ServerProcess};
 pub(super) use network::{Link, Network};
 pub(super) use sandbox::Sandbox;
 pub(super) use topology::Topology;
+pub(super) use usage::{RESOURCES, Sample, watch_usage};
 
 /// Ports are below the range for outgoing connections, which could take that of a stopped node.
 const PORTS: std::ops::Range<u16> = 10_000..30_000;
@@ -99,6 +103,8 @@ pub(super) struct Nodes<'a> {
     sandbox: &'a Sandbox,
     endpoints: &'a Endpoints,
     canary: Option<u8>,
+    /// Flags for all nodes, beyond those of the topology.
+    settings: Vec<String>,
     network: Network,
     members: BTreeMap<u64, Node>,
     last_id: u64,
@@ -114,9 +120,18 @@ impl<'a> Nodes<'a> {
         endpoints: &'a Endpoints,
         canary: Option<u8>,
     ) -> Result<Self> {
-        let (network, members, starts) = Default::default();
-        let mut nodes =
-            Nodes { topology, sandbox, endpoints, canary, network, members, last_id: 0, starts };
+        let (settings, network, members, starts) = Default::default();
+        let mut nodes = Nodes {
+            topology,
+            sandbox,
+            endpoints,
+            canary,
+            settings,
+            network,
+            members,
+            last_id: 0,
+            starts,
+        };
         for id in 1..=topology.node_count() {
             nodes.create(topology == Topology::PrimaryBackup && id == topology.node_count())?;
         }
@@ -166,7 +181,10 @@ impl<'a> Nodes<'a> {
         if self.topology == Topology::Proxy {
             flags += &format!(" --forward-port {}", address(Port::Proxy).port());
         }
-        let flags: Vec<String> = flags.split_whitespace().map(str::to_owned).collect();
+        let mut flags: Vec<String> = flags.split_whitespace().map(str::to_owned).collect();
+        flags
+            .extend(["--pidfile".into(), self.dir(id).with_extension("pid").display().to_string()]);
+        flags.extend_from_slice(&self.settings);
 
         let (log, listen) = (self.log_path(self.starts.len()), address(Port::Client));
         self.starts.push(id);
@@ -224,14 +242,18 @@ impl<'a> Nodes<'a> {
 
     /// Starts `strandline cluster` with these arguments, connected to the node `through`.
     pub(super) fn administer(&self, arguments: &str, through: u64) -> Result<Administration> {
+        let node = self.endpoints.address(through, Port::Client);
+        self.spawn(format!("cluster {arguments} --node {node}").split(' '))
+    }
+
+    fn spawn(&self, arguments: impl IntoIterator<Item: AsRef<OsStr>>) -> Result<Administration> {
         let (program, path) = (process::program()?, self.sandbox.path().join("administration"));
         let failed = |source| Error::Path { operation: "create", path: path.clone(), source };
         let output = File::create(&path).map_err(failed)?;
 
         let mut command = process::command(&program);
         self.sandbox.adopt(&mut command);
-        let node = self.endpoints.address(through, Port::Client).to_string();
-        command.args(format!("cluster {arguments} --node {node}").split(' '));
+        command.args(arguments);
         command.stdin(Stdio::null()).stdout(output.try_clone().map_err(failed)?).stderr(output);
         let child = command.spawn().map_err(|source| Error::Spawn { program, source })?;
         Ok(Administration { child, output: path })
@@ -287,7 +309,7 @@ impl<'a> Nodes<'a> {
     }
 }
 
-/// A running `strandline cluster` command. Dropping it kills the command.
+/// A running `strandline` command. Dropping it kills the command.
 pub(super) struct Administration {
     child: Child,
     output: PathBuf,

@@ -23,20 +23,22 @@ pub(in crate::fuzz::cluster) enum Topology {
     Sharded,
     /// The same, with plain clients that use the proxy.
     Proxy,
+    /// Three sharded nodes with a memory budget of 256 MiB, as in the soak test.
+    Small,
 }
 
 impl Topology {
     pub(in crate::fuzz::cluster) fn node_count(self) -> u64 {
         match self {
             Self::Single => 1,
-            Self::Raft | Self::Leases | Self::WriteAll | Self::PrimaryBackup => 3,
+            Self::Raft | Self::Leases | Self::WriteAll | Self::PrimaryBackup | Self::Small => 3,
             Self::Sharded | Self::Proxy => 4,
             Self::Chain | Self::Pipeline => 5,
         }
     }
 
     pub(in crate::fuzz::cluster) fn is_sharded(self) -> bool {
-        matches!(self, Self::Sharded | Self::Proxy)
+        matches!(self, Self::Sharded | Self::Proxy | Self::Small)
     }
 
     /// Returns the flags that all of its nodes have.
@@ -48,6 +50,7 @@ impl Topology {
             Self::WriteAll | Self::PrimaryBackup => "--commit all",
             Self::Pipeline => "--route chain --commit all",
             Self::Sharded | Self::Proxy => "--cluster-enabled yes",
+            Self::Small => "--cluster-enabled yes --maxmemory 256mb",
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The result of a run, as text, as JSON and as a page.
 
+mod charts;
 mod timeline;
 
 use std::collections::BTreeMap;
@@ -8,10 +9,10 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::check::Findings;
-use super::history::{Action, Operation, Outcome};
+use super::history::{Action, Operation, Outcome, Record};
 use super::name;
 use super::nemesis::{Event, Fault};
-use super::nodes::Topology;
+use super::nodes::{RESOURCES, Sample, Topology};
 use crate::error::Result;
 use crate::report::{self as page, ReportFile, escape};
 
@@ -27,6 +28,8 @@ pub(super) struct Report {
     pub(super) stalls: u64,
     pub(super) operations: Vec<Operation>,
     pub(super) events: Vec<Event>,
+    /// The use of resources until the last fault had healed, if this was a soak test.
+    pub(super) samples: Vec<Sample>,
     pub(super) findings: Findings,
     /// The last lines of each node's log, if there are findings.
     pub(super) logs: Vec<(u64, Vec<String>)>,
@@ -38,9 +41,10 @@ const OUTCOMES: [&str; 4] = ["acknowledged", "declined", "refused", "unknown"];
 impl Report {
     pub(super) fn text(&self) -> String {
         let mut text = self.title() + "\n\n";
-        for table in [self.workload_table(), self.fault_table()] {
+        let usage = (!self.samples.is_empty()).then(|| self.usage_table());
+        for table in [self.workload_table(), self.fault_table()].into_iter().chain(usage) {
             for row in table {
-                let cells: String = row[1..].iter().map(|cell| format!("{cell:>16}")).collect();
+                let cells: String = row[1..].iter().map(|cell| format!("{cell:>17}")).collect();
                 text += format!("  {:<12}{cells}", row[0]).trim_end();
                 text.push('\n');
             }
@@ -77,6 +81,17 @@ impl Report {
         let findings = self.findings.iter().map(|(anomaly, finding)| {
             json!({ "kind": anomaly.name(), "count": finding.count, "examples": finding.examples })
         });
+        let samples = self.samples.iter().map(|Sample { time, owner, values }| {
+            let [memory_mib, disk_mib, descriptors, threads] = values;
+            json!({
+                "time_s": time.as_secs_f64(),
+                "of": owner,
+                "memory_mib": memory_mib,
+                "disk_mib": disk_mib,
+                "descriptors": descriptors,
+                "threads": threads,
+            })
+        });
         json!({
             "topology": name(&self.topology),
             "seed": self.seed,
@@ -86,6 +101,7 @@ impl Report {
             "machine_stalls": self.stalls,
             "workloads": workloads.collect::<BTreeMap<_, _>>(),
             "faults": faults.collect::<Vec<_>>(),
+            "usage": samples.collect::<Vec<_>>(),
             "findings": findings.collect::<Vec<_>>(),
             "replay": self.command,
         })
@@ -102,7 +118,14 @@ impl Report {
             body += &page::elements("pre", &finding.examples);
         }
 
-        body += "</div>\n<h2>Latency and faults</h2>\n<p>Each mark stands for the operations that \
+        body += "</div>\n";
+        if !self.samples.is_empty() {
+            body += "<h2>Resources</h2>\n";
+            body += &charts::draw(&self.samples, &self.operations, &self.events);
+            body += &page::table(&self.usage_table());
+        }
+
+        body += "<h2>Latency and faults</h2>\n<p>Each mark stands for the operations that \
                  began at that time and took that long. Faults are red, and planned work is green.\
                  </p>\n";
         body += &timeline::draw(&self.operations, &self.events, self.took);
@@ -119,7 +142,10 @@ impl Report {
 
     fn title(&self) -> String {
         let (topology, seconds) = (name(&self.topology), self.took.as_secs());
-        format!("Topology {topology}, {seconds} s under faults, seed {}", self.seed)
+        match self.samples.is_empty() {
+            true => format!("Topology {topology}, {seconds} s under faults, seed {}", self.seed),
+            false => format!("Soak test, {seconds} s in all, seed {}", self.seed),
+        }
     }
 
     /// Mentions errors during planned work that were too rare to fail the run.
@@ -140,6 +166,11 @@ impl Report {
                 Action::Transfer { .. } | Action::Audit { .. } => "transfers",
                 Action::Push { .. } | Action::Take { .. } | Action::Inspect { .. } => "queues",
                 Action::Acquire { .. } | Action::Release { .. } => "locks",
+                Action::Store { record, .. } | Action::Fetch { record, .. } => match record {
+                    Record::Strings(_) => "strings",
+                    Record::Fields(_) => "hashes",
+                    Record::Expiring(_) => "expiry",
+                },
             };
             let column = match operation.outcome {
                 Outcome::Done => 0,
@@ -172,6 +203,18 @@ impl Report {
             rows.push(row(&name(&fault), cells));
         }
         rows
+    }
+
+    fn usage_table(&self) -> Vec<Vec<String>> {
+        let mut peaks = BTreeMap::<&str, [Option<u64>; RESOURCES.len()]>::new();
+        for Sample { owner, values, .. } in &self.samples {
+            let peaks = peaks.entry(owner).or_default();
+            *peaks = std::array::from_fn(|at| peaks[at].max(values[at]));
+        }
+
+        let cell = |peak: Option<u64>| optional(peak.map(|peak| page::count(peak as f64)));
+        let rows = peaks.into_iter().map(|(owner, peaks)| row(owner, peaks.map(cell)));
+        [row("peak of", RESOURCES.map(str::to_owned))].into_iter().chain(rows).collect()
     }
 
     fn event_table(&self) -> Vec<Vec<String>> {

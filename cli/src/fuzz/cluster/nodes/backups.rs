@@ -1,0 +1,67 @@
+//! Schedules backups, and replaces the cluster with what they hold.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::{Administration, Nodes};
+use crate::error::Error;
+
+impl Nodes<'_> {
+    /// Turns scheduled backups on, in the running nodes and in those that start later.
+    pub(in crate::fuzz::cluster) fn start_backups(
+        &mut self,
+        every: Duration,
+    ) -> Result<(), String> {
+        let (every, target) =
+            (format!("{}s", every.as_secs()), self.backups().display().to_string());
+        for (name, value) in
+            [("backup-every", &*every), ("backup-keep", "1"), ("backup-to", &target)]
+        {
+            self.settings.extend([format!("--{name}"), value.into()]);
+            for id in self.ids() {
+                let reply = self.ask_words(id, &["CONFIG", "SET", name, value])?;
+                if !reply.is_ok() {
+                    return Err(format!("node {id} answers CONFIG SET {name} with {reply:?}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that every node reports all writes before this Unix time as archived.
+    pub(in crate::fuzz::cluster) fn check_archived(&self, time: u64) -> Result<(), String> {
+        for id in self.ids() {
+            let reply = self.ask_words(id, &["INFO", "persistence"])?;
+            let info = String::from_utf8_lossy(reply.bytes().unwrap_or_default());
+            let field = |name| info.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("");
+
+            let archived = field("backup_archived_time:").parse().unwrap_or(0);
+            if archived < time {
+                let error = field("backup_last_error:");
+                return Err(format!("node {id} has archived until {archived}, not {time} {error}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes all nodes, and starts to restore the directory of the only founder of a new cluster.
+    /// Returns its id.
+    pub(in crate::fuzz::cluster) fn restore(&mut self) -> Result<(u64, Administration), Error> {
+        let ids = self.ids();
+        ids.iter().try_for_each(|id| self.kill(*id))?;
+        ids[1..].iter().try_for_each(|id| self.discard(*id))?;
+
+        let (id, entry) = (ids[0], self.entry(ids[0]));
+        self.wipe(id)?;
+        let node = self.node(id);
+        (node.cluster, node.joins) = (entry, false);
+        self.settings = vec!["--cluster-id".into(), "2".into()];
+        self.announce(None);
+
+        Ok((id, self.spawn(["restore".into(), self.backups(), self.dir(id)])?))
+    }
+
+    fn backups(&self) -> PathBuf {
+        self.sandbox.path().join("backups")
+    }
+}
