@@ -1,32 +1,31 @@
-//! `strandline cluster add` and `remove`: change the membership one step at a time.
+//! `strandline cluster add` and `remove`: change the nodes of any kind of cluster.
 //!
-//! The next step is derived from the membership that the cluster reports, and every step is
-//! idempotent. The commands can therefore be interrupted and run again, and they tolerate leader
-//! changes.
+//! A command sends `MEMBER ADD` or `MEMBER REMOVE` to one node, which changes the cluster map, and
+//! then watches that node's snapshot until the data has followed. Repeating a request is harmless,
+//! so the commands can be interrupted and run again, and they turn to another node after a failure.
 
-use std::collections::VecDeque;
-use std::ops::ControlFlow;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use strandline_client::{Failure, Reply};
+use serde_json::json;
+use strandline_client::Reply;
 use strandline_node::NodeInfo;
+use strandline_server::monitor::status::{GroupStatus, NodeStatus, Snapshot};
 
-use super::rebalance::{self, Change, Outline};
-use super::view::{self, Member, members};
-use super::{Target, leader_address, leader_fields};
+use super::Target;
+use super::query::{has_planned_groups, refusal, unsharded_group};
+use super::status::member_line;
 use crate::error::{Error, Result};
 use crate::output;
 
 /// How often to poll the cluster.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How often to print progress.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// The reason for waiting when the queried node knows no leader.
-const NO_LEADER: &str = "the cluster has no leader";
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The least time between two lines of progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest timeout: one day.
 const SECONDS_MAX: u64 = 86_400;
-/// The reason for waiting when the change is in the cluster map.
+/// The reason for waiting when the change is in the cluster map, but not in the group.
 const NOT_FOLLOWED: &str = "the leader has not made the change yet; it waits until a majority of \
                             the resulting voters is running";
 
@@ -59,226 +58,225 @@ pub(crate) struct RemoveArgs {
     seconds: Option<u64>,
 }
 
-/// The next step of a membership change.
-enum Step {
-    /// The change is complete. Holds the message to print.
-    Done(String),
-    /// Send this command to the leader.
-    Ask(Vec<String>),
-    /// Wait, for the given reason.
-    Wait(String),
+/// A change of the cluster's nodes.
+struct Change<'a> {
+    /// The node that joins or leaves.
+    id: u64,
+    is_removal: bool,
+    /// The command that asks for the change.
+    request: &'a [&'a str],
+    /// The advice that is printed after a timeout.
+    hint: &'a str,
+    timeout: Duration,
 }
+
+/// The final message of a change that is complete, or else the reason for waiting.
+type Progress = ControlFlow<String, String>;
 
 pub(super) fn add(args: &AddArgs) -> Result<bool> {
     let node =
         NodeInfo::parse(&args.new).map_err(|error| Error::Usage { reason: error.to_string() })?;
-    let step = |members: &[Member]| add_step(&node, members);
-    let outline = Outline::of_cluster(&args.target)?;
-    let cluster = outline.cluster_id();
-    let hint = format!(
-        "is it running, as: strandline serve --node-id {} --cluster '{node}' --cluster-id \
-         {cluster} --join? Run the same command again to resume",
-        node.id
-    );
-    let (id, timeout) = (node.id.0, Duration::from_secs(args.seconds));
-    let words = ["ADD", &args.new, "PROXY"];
-    let (request, done) = match args.proxy {
-        true => (&words[..], format!("node {id} is a proxy")),
-        false if outline.is_sharded() => (&words[..2], format!("node {id} has joined")),
-        false => {
-            // A listed member needs this too: it cancels a removal, and updates the map's addresses.
-            let request = vec!["ADD".into(), node.to_string()];
-            return change(&args.target, timeout, id, &hint, Some(request), step);
-        }
-    };
-    let change = Change { id, request, done, is_balancing: !args.proxy, hint: &hint, timeout };
-    rebalance::run(&args.target, &outline, &change)
-}
+    let snapshot = args.target.cluster_snapshot()?;
 
-fn add_step(node: &NodeInfo, members: &[Member]) -> Step {
-    let id = node.id.to_string();
-    let Some(member) = members.iter().find(|member| member.get("id") == id) else {
-        return Step::Ask(vec!["ADD".into(), node.to_string()]);
+    let hint = format!(
+        "is it running, as: strandline serve --node-id {} --cluster '{node}' --cluster-id {} \
+         --join? Run the same command again to resume",
+        node.id,
+        snapshot.cluster_id.unwrap_or(1)
+    );
+    let words = ["MEMBER", "ADD", &args.new, "PROXY"];
+    let change = Change {
+        id: node.id.0,
+        is_removal: false,
+        request: if args.proxy { &words } else { &words[..3] },
+        hint: &hint,
+        timeout: Duration::from_secs(args.seconds),
     };
-    let is_there =
-        member.get("address") == node.address && member.get("peer_address") == node.peer_address;
-    match member.get("role") {
-        // A witness votes immediately, but it cannot replace a failed node until it has received
-        // the log.
-        "witness" if is_there && member.number("matched").is_none_or(|matched| matched == 0) => {
-            Step::Wait(member.to_string())
-        }
-        "voter" | "witness" if is_there => {
-            Step::Done(format!("node {id} is a {}", member.get("role")))
-        }
-        "learner" if is_there => Step::Wait(member.to_string()),
-        _ => Step::Ask(vec!["ADD".into(), node.to_string()]),
-    }
+    change.run(&args.target, &snapshot)
 }
 
 pub(super) fn remove(args: &RemoveArgs) -> Result<bool> {
-    let id = args.id.to_string();
-    let done = format!("node {id} is removed: stop it; its directory is no longer needed");
-    let hint = "run the same command again to resume";
-    let outline = Outline::of_cluster(&args.target)?;
-    if outline.is_sharded() || outline.has_several_groups() {
-        let (request, timeout) =
-            (&["REMOVE", &id], Duration::from_secs(args.seconds.unwrap_or(3600)));
-        let change = Change { id: args.id, request, done, is_balancing: false, hint, timeout };
-        return rebalance::run(&args.target, &outline, &change);
-    }
-    if members(&args.target)?.iter().all(|member| member.get("id") != id) {
-        // Let the leader decide whether the node was already removed or never existed.
-        ask(&args.target, &["REMOVE".into(), id.clone()])?;
-    }
-    let step = |members: &[Member]| {
-        if members.iter().any(|member| member.get("id") == id) {
-            return Step::Ask(vec!["REMOVE".into(), id.clone()]);
-        }
-        Step::Done(done.clone())
+    let snapshot = args.target.cluster_snapshot()?;
+
+    let default_seconds = if has_planned_groups(&snapshot) { 3600 } else { 60 };
+    let change = Change {
+        id: args.id,
+        is_removal: true,
+        request: &["MEMBER", "REMOVE", &args.id.to_string()],
+        hint: "run the same command again to resume",
+        timeout: Duration::from_secs(args.seconds.unwrap_or(default_seconds)),
     };
-    change(&args.target, Duration::from_secs(args.seconds.unwrap_or(60)), args.id, hint, None, step)
+    change.run(&args.target, &snapshot)
 }
 
-/// Sends `request` until it succeeds, and then takes steps until the change is complete. Returns false on timeout.
-fn change(
-    target: &Target,
-    time_max: Duration,
-    id: u64,
-    hint: &str,
-    mut request: Option<Vec<String>>,
-    step: impl Fn(&[Member]) -> Step,
-) -> Result<bool> {
-    let began = Instant::now();
-    let mut last_progress = Instant::now();
-    let mut why = String::new();
-    // An unreachable `--node` is the user's mistake. A node that fails later is not.
-    target.access.connect(&target.node)?;
-    // A removed node stops hearing from the leader, so keep the other addresses as fallbacks.
-    let mut nodes = VecDeque::from([target.node.clone()]);
-    let others = members(target)?.into_iter().map(|member| member.get("address").to_owned());
-    nodes.extend(others.filter(|address| !address.is_empty() && *address != target.node));
-    let mut target = target.clone();
-    while began.elapsed() < time_max {
-        let attempted = match request.as_deref().map(|words| ask(&target, words)) {
-            Some(Ok(Some(reason))) => Ok(ControlFlow::Continue(reason)),
-            Some(Err(error)) => Err(error),
-            Some(Ok(None)) | None => {
-                request = None;
-                attempt(&target, &step)
-            }
-        };
-        let is_lost = match &attempted {
-            Err(Error::Connection { .. }) => true,
-            Ok(ControlFlow::Continue(text)) => text == NO_LEADER || text.starts_with("CLUSTERDOWN"),
-            _ => false,
-        };
-        if is_lost {
-            nodes.rotate_left(1);
-            target.node.clone_from(&nodes[0]);
-        }
-        match attempted {
-            // Usually the leader has just failed, and another will be elected.
-            Err(error @ Error::Connection { .. }) => why = error.to_string(),
-            Err(error) => return Err(error),
-            Ok(ControlFlow::Break(text)) => {
-                let ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-                match target.json {
-                    true => {
-                        outln!("{}", serde_json::json!({ "id": id, "done": true, "ms": ms }))
-                    }
-                    false => outln!("{text}"),
+impl Change<'_> {
+    /// Requests the change and waits until it is complete. Returns false on timeout.
+    fn run(&self, target: &Target, before: &Snapshot) -> Result<bool> {
+        let began = Instant::now();
+        let mut addresses = self.addresses(target, before);
+        let mut is_requested = false;
+        let mut reason = String::new();
+        let mut printed = (began, String::new());
+
+        while began.elapsed() < self.timeout {
+            match self.poll(&target.through(&addresses[0]), &mut is_requested) {
+                Ok(Break(_)) if target.json => {
+                    let ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+                    outln!("{}", json!({ "id": self.id, "done": true, "ms": ms }));
+                    return Ok(true);
                 }
-                return Ok(true);
+                Ok(Break(message)) => {
+                    outln!("{message}");
+                    return Ok(true);
+                }
+                Ok(Continue(text)) => reason = text,
+                // The node has answered before, so this is not a mistake in `--node`.
+                Err(error @ Error::Connection { .. }) => {
+                    reason = error.to_string();
+                    is_requested = false;
+                }
+                Err(error) => return Err(error),
             }
-            Ok(ControlFlow::Continue(text)) => why = text,
+
+            // Repeating the request on the next node makes sure that its map contains the change.
+            if !is_requested {
+                addresses.rotate_left(1);
+            }
+            if !target.json && printed.0.elapsed() >= PROGRESS_INTERVAL && printed.1 != reason {
+                output::print_error(format_args!("{reason}"));
+                printed = (Instant::now(), reason.clone());
+            }
+            std::thread::sleep(POLL_INTERVAL);
         }
-        if last_progress.elapsed() > PROGRESS_INTERVAL && !target.json {
-            last_progress = Instant::now();
-            output::print_error(format_args!("{why}"));
+
+        if target.json {
+            outln!("{}", json!({ "id": self.id, "done": false, "reason": reason }));
+        } else {
+            outln!("not done in {} s: {reason}; {}", self.timeout.as_secs(), self.hint);
         }
-        std::thread::sleep(POLL_INTERVAL);
+        Ok(false)
     }
-    match target.json {
-        true => outln!("{}", serde_json::json!({ "id": id, "done": false, "reason": why })),
-        false => outln!("not done in {} s: {why}; {hint}", time_max.as_secs()),
+
+    /// Returns the addresses to ask. The node that changes is left out, because it has no map
+    /// before it joins and does not learn of its removal. A member that changes its address can be
+    /// asked, and may be the only one whose address is known.
+    fn addresses(&self, target: &Target, snapshot: &Snapshot) -> Vec<String> {
+        let others = snapshot.nodes.iter().filter(|node| node.id != self.id);
+        let mut addresses: Vec<String> = others.map(|node| node.address.clone()).collect();
+        addresses.retain(|address| !address.is_empty());
+
+        let is_moving = !self.is_removal && snapshot.map_version.is_some();
+        if snapshot.node_id != self.id || addresses.is_empty() || is_moving {
+            addresses.insert(0, target.node.clone());
+        }
+        addresses
     }
-    Ok(false)
+
+    /// Sends the request unless this node has accepted it, and finds out what is left to do.
+    /// Leaves `is_requested` false if another node should be asked.
+    fn poll(&self, target: &Target, is_requested: &mut bool) -> Result<Progress> {
+        if !*is_requested && let Some(reason) = self.request(target)? {
+            return Ok(Continue(reason));
+        }
+
+        // A node that knows no leader at all may be cut off from the others.
+        let snapshot = target.snapshot()?;
+        let is_led = |group: &GroupStatus| group.leadership.leader_id.is_some();
+        let is_cut_off = !snapshot.groups.is_empty() && !snapshot.groups.iter().any(is_led);
+        *is_requested = snapshot.map_version.is_some() && !is_cut_off;
+        if !*is_requested {
+            return Ok(Continue("the cluster has no leader".into()));
+        }
+
+        let id = self.id;
+        match (snapshot.node(id), unsharded_group(&snapshot)) {
+            (None, _) if self.is_removal => Ok(Break(format!(
+                "node {id} is removed: stop it; its directory is no longer needed"
+            ))),
+            // The planner removes only a node that it has drained. Any other needs a second
+            // request, once it has left the unsharded group.
+            (Some(node), _) if self.is_removal && !node.is_draining => {
+                Ok(Continue(self.request(target)?.unwrap_or_else(|| NOT_FOLLOWED.into())))
+            }
+            (Some(node), Some(group)) if !self.is_removal && !node.is_proxy => {
+                Ok(joining(group, node))
+            }
+            (Some(node), _) => Ok(match self.planned_work(target)? {
+                Some(work) => Continue(work),
+                None if self.is_removal => Continue(format!("node {id} is leaving")),
+                None if node.is_proxy => Break(format!("node {id} is a proxy")),
+                None => Break(format!("node {id} has joined, {}", balance(&target.snapshot()?))),
+            }),
+            // Somebody has removed it meanwhile, which the next request reports.
+            (None, _) => {
+                *is_requested = false;
+                Ok(Continue(format!("node {id} is not in the cluster map")))
+            }
+        }
+    }
+
+    /// Sends the request. Returns the refusal if it should be sent again.
+    fn request(&self, target: &Target) -> Result<Option<String>> {
+        let reply = target.ask(self.request)?;
+        if reply.is_ok() { Ok(None) } else { refusal(reply).map(Some) }
+    }
+
+    /// Describes the work that the planner has yet to do for the node, if there is any.
+    fn planned_work(&self, target: &Target) -> Result<Option<String>> {
+        match target.ask(&["MEMBER", "PROGRESS", &self.id.to_string()])? {
+            Reply::Bulk(text) if text.is_empty() => Ok(None),
+            Reply::Bulk(text) => Ok(Some(String::from_utf8_lossy(&text).into())),
+            reply => refusal(reply).map(Some),
+        }
+    }
 }
 
-/// Takes one step. Breaks with the final message, or continues with the reason for waiting.
-fn attempt(
-    target: &Target,
-    step: impl Fn(&[Member]) -> Step,
-) -> Result<ControlFlow<String, String>> {
-    let fields = leader_fields(target)?;
-    if fields.get("role").is_none_or(|role| role != "master") {
-        return Ok(ControlFlow::Continue(NO_LEADER.into()));
+/// Returns how far `node` is from being a full member of the unsharded group.
+fn joining(group: &GroupStatus, node: &NodeStatus) -> Progress {
+    // Until the leader reports a member, its role is only the one that the map wants.
+    let Some(member) = group.member(node.id).filter(|member| member.state != "unknown") else {
+        return Continue(NOT_FOLLOWED.into());
+    };
+
+    // A witness votes immediately, but it cannot replace a failed node until it has the log.
+    if member.role == "learner" || member.role == "witness" && member.matched == 0 {
+        return Continue(member_line(group, node));
     }
-    Ok(match step(&members(target)?) {
-        Step::Done(text) => ControlFlow::Break(text),
-        Step::Wait(text) => ControlFlow::Continue(text),
-        Step::Ask(asked) => {
-            ControlFlow::Continue(ask(target, &asked)?.unwrap_or_else(|| NOT_FOLLOWED.into()))
-        }
-    })
+    Break(format!("node {} is a {}", node.id, member.role))
 }
 
-/// Sends a command to the leader. Returns the error if the command should be retried.
-fn ask(target: &Target, words: &[String]) -> Result<Option<String>> {
-    let fields = view::fields(&target.node, &target.access)?;
-    let address = leader_address(&fields).unwrap_or_else(|| target.node.clone());
-    let mut connection = target.access.connect(&address)?;
-    let mut arguments: Vec<&[u8]> = vec![b"MEMBER"];
-    arguments.extend(words.iter().map(|word| word.as_bytes()));
-    let reply = connection.ask(&arguments);
-    match reply.map_err(|source| Error::Connection { address, source })? {
-        Reply::Error(text) => {
-            // Repeating a change of members is harmless, so an unknown outcome is retried too.
-            if Failure::of(&text) != Failure::Final {
-                return Ok(Some(text));
-            }
-            Err(match text.strip_prefix("ERR ") {
-                Some(text) => Error::Usage { reason: text.to_owned() },
-                None => Error::UnexpectedReply { command: "MEMBER", reply: text },
-            })
+/// Describes the balance once the planner has nothing left to do.
+fn balance(snapshot: &Snapshot) -> String {
+    match snapshot.nodes.iter().find(|node| !node.is_up) {
+        Some(NodeStatus { id, .. }) => {
+            format!(
+                "but node {id} is down; balancing continues when it is back or has been removed"
+            )
         }
-        reply if reply.is_ok() => Ok(None),
-        other => Err(Error::UnexpectedReply { command: "MEMBER", reply: format!("{other:?}") }),
+        None => "and the data is balanced".into(),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use strandline_server::monitor::status::Member;
+
     use super::*;
 
-    fn node() -> NodeInfo {
-        NodeInfo::parse("4=h:1@2").expect("a node")
-    }
-
-    fn asked(lines: &[&str]) -> String {
-        let members: Vec<Member> = lines.iter().map(|line| Member::read(line)).collect();
-        match add_step(&node(), &members) {
-            Step::Done(text) | Step::Wait(text) => text,
-            Step::Ask(words) => words.join(" "),
-        }
-    }
-
     #[test]
-    fn a_node_is_added_catches_up_and_is_promoted() {
-        let place = "id=4,address=h:1,peer_address=h:2";
-        let online = format!("{place},role=learner,state=online");
-        for (line, expected) in [
-            ("id=1,address=h:3".to_owned(), "ADD 4=h:1@2"),
-            (format!("{place},role=none"), "ADD 4=h:1@2"),
-            (format!("{online},lag_entries=1000000,lag_bytes=1,lag_ms=1"), "behind"),
-            (format!("{place},role=learner,state=snapshot,lag_entries=1"), "behind"),
-            (format!("{online},lag_entries=3"), "behind"),
-            (format!("{place},role=voter"), "node 4 is a voter"),
-            ("id=4,address=x:1,peer_address=h:2,role=voter".to_owned(), "ADD 4=h:1@2"),
+    fn a_node_has_joined_once_the_leader_reports_that_it_can_replace_another() {
+        let node = NodeStatus { id: 4, ..NodeStatus::default() };
+        for (role, state, matched, done) in [
+            ("voter", "unknown", 0, None),
+            ("learner", "online", 7, None),
+            ("witness", "offline", 0, None),
+            ("witness", "online", 7, Some("node 4 is a witness")),
+            ("voter", "online", 7, Some("node 4 is a voter")),
         ] {
-            let found = asked(&[&line]);
-            assert!(found.contains(expected), "{line}: {found}");
+            let (role, state) = (role.into(), state.into());
+            let member = Member { node: 4, role, state, matched, ..Member::default() };
+            let group = GroupStatus { members: vec![member], ..GroupStatus::default() };
+            assert_eq!(joining(&group, &node).break_value().as_deref(), done, "{group:?}");
         }
     }
 }

@@ -12,11 +12,12 @@ use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 use strandline_client::{Cause, Connection, Failure, Reply};
+use strandline_server::monitor::status::Snapshot;
 
 use super::load::{Check, value};
 use super::report::{self, Report};
 use super::{DemoArgs, TICK, progress_bar};
-use crate::cluster::slots::Layout;
+use crate::cluster::{decode_snapshot, slots_of};
 use crate::error::{Error, Result};
 use crate::harness::free_addresses;
 use crate::harness::process::ServerProcess;
@@ -180,12 +181,12 @@ impl Cluster<'_> {
         reply.map_err(|source| Error::Connection { address: address.to_string(), source })
     }
 
-    /// Waits until `find` returns something for the cluster's layout.
-    fn wait<T>(&self, step: &str, find: impl Fn(&Layout) -> Option<T>) -> Result<T> {
+    /// Waits until `find` returns something for the cluster's snapshot.
+    fn wait<T>(&self, step: &str, find: impl Fn(&Snapshot) -> Option<T>) -> Result<T> {
         let began = Instant::now();
         while began.elapsed() < STEP_MAX {
             interrupt::check()?;
-            if let Some(found) = find(&Layout::decode(self.ask(&[b"STATUS"])?)?) {
+            if let Some(found) = find(&decode_snapshot(&self.ask(&[b"STATUS"])?)?) {
                 return Ok(found);
             }
             std::thread::sleep(TICK / 5);
@@ -211,8 +212,8 @@ pub(super) fn show(args: &DemoArgs) -> Result<Report> {
     let mut cluster = Cluster { dir: temp.path(), addresses, names, processes, starts: 0 };
     bar.set_message("starting the nodes");
     (0..=count).try_for_each(|index| cluster.start(index))?;
-    cluster.wait("electing leaders", |layout| {
-        let led = layout.groups.iter().filter(|group| group.leader_id.is_some());
+    cluster.wait("electing leaders", |snapshot| {
+        let led = snapshot.groups.iter().filter(|group| group.leadership.leader_id.is_some());
         (led.count() == count).then_some(())
     })?;
 
@@ -261,11 +262,14 @@ fn grow(
     if !reply.is_ok() {
         return Err(Error::UnexpectedReply { command: "MEMBER ADD", reply: format!("{reply:?}") });
     }
-    let victim = cluster.wait("waiting for a slot move", |layout| {
+    let victim = cluster.wait("waiting for a slot move", |snapshot| {
         // If every move was too quick to be seen, any leader will do.
-        let source =
-            layout.moves.first().map(|one| one.from).or(even_shares(layout, count).map(|_| 1))?;
-        layout.groups.iter().find(|group| group.id == source)?.leader_id
+        let source = snapshot
+            .moves
+            .first()
+            .map(|one| one.from)
+            .or(even_shares(snapshot, count).map(|_| 1))?;
+        snapshot.groups.iter().find(|group| group.id == source)?.leadership.leader_id
     })?;
     bar.set_message(format!("kill -9 of node {victim}"));
     let (killed, index) = (Instant::now(), victim as usize - 1);
@@ -275,7 +279,7 @@ fn grow(
     let ready_after = killed.elapsed();
 
     bar.set_message("moving slots");
-    let shares = cluster.wait("moving slots", |layout| even_shares(layout, count))?;
+    let shares = cluster.wait("moving slots", |snapshot| even_shares(snapshot, count))?;
     let shares: Vec<String> = shares.iter().map(usize::to_string).collect();
     let details = vec![
         ("killed", format!("node {victim}")),
@@ -287,9 +291,9 @@ fn grow(
 }
 
 /// Returns the slots of each group, if there are `count` groups with about as many keys.
-fn even_shares(layout: &Layout, count: usize) -> Option<Vec<usize>> {
-    let keys: Vec<u64> = layout.groups.iter().map(|group| group.keys).collect::<Option<_>>()?;
+fn even_shares(snapshot: &Snapshot, count: usize) -> Option<Vec<usize>> {
+    let keys: Vec<u64> = snapshot.groups.iter().map(|group| group.keys).collect::<Option<_>>()?;
     let is_even = keys.iter().max()? * 10 <= keys.iter().min()? * 12;
-    let is_done = keys.len() == count && is_even && layout.moves.is_empty();
-    is_done.then(|| layout.groups.iter().map(|group| group.slots().len()).collect())
+    let is_done = keys.len() == count && is_even && snapshot.moves.is_empty();
+    is_done.then(|| snapshot.groups.iter().map(|group| slots_of(group).len()).collect())
 }

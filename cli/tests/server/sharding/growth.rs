@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use super::harness::{Node, assert_has};
 use crate::cluster::harness::{Cluster, strandline};
 use crate::common::directory::Directory;
-use crate::common::process::own_port;
+use crate::common::process::{await_answer, own_port};
 
 /// Returns the path and the length of every file below `dir`.
 fn files(dir: &Path) -> BTreeSet<(PathBuf, u64)> {
@@ -105,4 +105,19 @@ fn a_node_that_has_met_its_cluster_changes_its_address() {
     // A write needs both nodes.
     first.client().await_answer("set a 2", "OK");
     assert_has(first.ask("cluster nodes"), &format!("127.0.0.1:{port}@"));
+}
+
+#[test]
+fn a_node_without_replicas_of_named_databases_is_removed_from_the_map() {
+    let cluster = Cluster::start(3);
+    let mut client = cluster.client(0);
+    client.await_answer("database create orders nodes 1 2", "OK");
+
+    run(&format!("cluster remove 3 --node 127.0.0.1:{}", cluster.ports[0]));
+    let node_ids = || {
+        let status = cluster.try_client(0)?.ask("status");
+        let status: serde_json::Value = serde_json::from_str(&status).ok()?;
+        Some(status["nodes"].as_array()?.iter().map(|node| node["id"].to_string()).collect())
+    };
+    await_answer("two nodes", node_ids, |ids| ids == "12");
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! MEMBER LIST                              one line per node
 //! MEMBER ADD ID=HOST:PORT@PEERPORT[+witness] [PROXY]
-//! MEMBER REMOVE ID                         repeat it until the node is no longer listed
+//! MEMBER REMOVE ID                         repeat it until the node is no longer in `STATUS`
 //! MEMBER MOVE ... and MEMBER CANCEL ID     see the module `moves`
 //! MEMBER TRANSFER [HOST:PORT]              hands over the groups that this node leads
 //! MEMBER MODE ...                          see the module `mode`

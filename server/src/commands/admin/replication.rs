@@ -277,13 +277,6 @@ pub(super) fn info(audience: Audience<'_>, out: &mut String) -> std::fmt::Result
     // The forward port accepts every command, whichever nodes lead.
     if audience.is_forwarded {
         write!(out, "role:master\r\nconnected_slaves:0\r\nmaster_repl_offset:0\r\n")?;
-
-        // The `cluster` subcommands continue there.
-        let cluster = audience.server.main_store().and_then(|store| store.group().status().cluster);
-        if let Some(node) = cluster.as_ref().and_then(leader) {
-            let address = audience.server.peers.address(node.id, &node.address, audience.is_tls);
-            write!(out, "leader_address:{address}\r\n")?;
-        }
     } else {
         group_info(audience, out)?;
     }

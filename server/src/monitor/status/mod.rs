@@ -16,7 +16,7 @@ mod view;
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use strandline_node::{GroupId, NodeId, clock};
 use strandline_redis::moves::Progress;
 use strandline_replication::cluster::{
@@ -32,7 +32,11 @@ pub(crate) use report::peer_state;
 pub use report::{Link, Member, NodeReport, ReplicaReport};
 
 /// The state of the cluster as one node sees it.
-#[derive(Clone, Debug, Default, Serialize)]
+///
+/// The command line deserializes it. That skips the problems and the events, because a newer server
+/// may know more kinds of them, and the copy of the first group in each node.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Snapshot {
     /// The Unix time in milliseconds.
     pub time_ms: u64,
@@ -47,6 +51,7 @@ pub struct Snapshot {
     /// Whether all is well or what is wrong, in one sentence.
     pub summary: String,
     /// The conditions that need attention, most urgent first.
+    #[serde(skip_deserializing)]
     pub problems: Vec<Problem>,
     /// Whether there are groups and each has a leader.
     pub has_leader: bool,
@@ -62,11 +67,13 @@ pub struct Snapshot {
     /// The state of the backups, or `None` without `backup-to`.
     pub backup: Option<crate::state::backups::Status>,
     /// The newest events of all nodes, newest first.
+    #[serde(skip_deserializing)]
     pub events: Vec<Record>,
 }
 
 /// A node of the cluster.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct NodeStatus {
     /// Its id.
     pub id: u64,
@@ -78,6 +85,8 @@ pub struct NodeStatus {
     pub zone: String,
     /// Whether it is alive, according to the failure detector.
     pub is_up: bool,
+    /// Whether its heartbeats are missing, although it has not been declared down.
+    pub is_suspected: bool,
     /// Whether it only passes requests on, and holds no replicas.
     pub is_proxy: bool,
     /// Whether its replicas are being moved away.
@@ -85,14 +94,15 @@ pub struct NodeStatus {
     /// The number of groups that it leads.
     pub leads: usize,
     /// Its membership in the first group.
-    #[serde(flatten)]
+    #[serde(flatten, skip_deserializing)]
     pub first_group: Option<Member>,
     /// Its own description, if it was asked and has answered.
     pub report: Option<NodeReport>,
 }
 
 /// The leader of a group and its progress. The indexes are `None` without a report from the leader.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Leadership {
     /// The node that leads.
     pub leader_id: Option<u64>,
@@ -105,7 +115,8 @@ pub struct Leadership {
 }
 
 /// A replication group.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct GroupStatus {
     /// Its id.
     pub id: u64,
@@ -117,6 +128,10 @@ pub struct GroupStatus {
     pub commit: String,
     /// Under the commit rule `all`, the in-sync replicas that writes need. Otherwise 0.
     pub min_in_sync: u8,
+    /// The setting `min-in-sync`, whatever the commit rule is.
+    pub configured_min_in_sync: u8,
+    /// Whether some replicas have yet to confirm a change of the commit rule.
+    pub is_commit_pending: bool,
     /// Its leader.
     #[serde(flatten)]
     pub leadership: Leadership,
@@ -131,7 +146,7 @@ pub struct GroupStatus {
 }
 
 /// A move of slots between two groups.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MoveStatus {
     /// The number by which it can be cancelled.
     pub id: u64,
@@ -234,6 +249,7 @@ impl Snapshot {
             peer_address: entry.peer_address.clone(),
             zone: entry.zone.clone(),
             is_up: view.is_up(*id),
+            is_suspected: view.is_suspected(*id),
             is_proxy: entry.is_proxy,
             is_draining: entry.is_draining,
             ..NodeStatus::default()
@@ -300,6 +316,8 @@ impl GroupStatus {
             route: plan.route.to_string(),
             commit: plan.commit.to_string(),
             min_in_sync: if plan.commit == CommitRule::All { plan.min_in_sync } else { 0 },
+            configured_min_in_sync: plan.min_in_sync,
+            is_commit_pending: plan.commit_changed_in.is_some(),
             leadership,
             slots: owned_slots(&view.map, id, plan),
             keys: leader.map(|(_, replica)| replica.keys),

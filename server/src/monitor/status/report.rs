@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use strandline_node::{MemberRole, NodeId, PeerStatus, Status, TICK};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::moves::Progress;
-use strandline_replication::PeerState;
+use strandline_replication::{PeerState, RecoveryStatus};
 use strandline_wal::Space;
 
 use crate::state::events::Mode;
@@ -85,8 +85,10 @@ pub struct ReplicaReport {
     pub keys: u64,
     /// The size of the tables, the value files and the log.
     pub stored_bytes: u64,
-    /// Whether the replica is receiving a snapshot or recovering entries that it may have lost.
+    /// Whether the replica is receiving a snapshot.
     pub is_catching_up: bool,
+    /// Whether its log ended in a torn write, so that it may lack entries that it has acknowledged.
+    pub is_recovering_tail: bool,
     /// Whether the log cannot get more space.
     pub is_disk_full: bool,
     /// Whether this leader refuses to add data because too many followers have a full disk.
@@ -125,6 +127,10 @@ pub struct Member {
     pub hop_lag_bytes: u64,
     /// Under the commit rule `all`, whether it is in the in-sync set.
     pub is_in_sync: Option<bool>,
+    /// How much of a snapshot it has been sent, while it receives one.
+    pub snapshot_percent: Option<u64>,
+    /// Whether its state is corrupt and has not been replaced yet.
+    pub is_state_corrupt: bool,
 }
 
 impl NodeReport {
@@ -216,6 +222,7 @@ impl ReplicaReport {
         (self.term, self.committed) = (status.term.0, status.committed.0);
         self.min_match_index = status.min_match_index.0;
         self.is_catching_up = status.receiving.is_some();
+        self.is_recovering_tail = status.recovery_status == RecoveryStatus::RecoveringTail;
         self.is_disk_full |= status.lacks_room;
         self.is_quorum_full = status.is_quorum_full;
         self.repairs += status.repaired + status.states_replaced;
@@ -251,6 +258,8 @@ impl Member {
             upstream: Some(leader),
             hop_lag_bytes: peer.lag_bytes,
             is_in_sync: None,
+            snapshot_percent: peer.sending.map(|sent| sent.bytes * 100 / sent.bytes_total.max(1)),
+            is_state_corrupt: peer.is_corrupt,
         }
     }
 }

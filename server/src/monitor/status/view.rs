@@ -32,6 +32,10 @@ impl View {
         }
     }
 
+    pub(super) fn is_suspected(&self, node: NodeId) -> bool {
+        self.liveness.health(node) == Health::Suspected
+    }
+
     /// Returns the leader of a group and its term, unless that node is down.
     pub(super) fn leader(&self, group: GroupId) -> Option<(u64, u64)> {
         let leader = self.liveness.leaders.get(&group).filter(|leader| self.is_up(leader.node))?;

@@ -1,0 +1,99 @@
+//! Sends commands to a node, and reads its [`Snapshot`] of the cluster.
+
+use strandline_client::{Failure, Reply};
+use strandline_replication::cluster::{DEFAULT_DATABASE, SlotSet};
+use strandline_server::monitor::status::{GroupStatus, Snapshot};
+
+use super::Target;
+use crate::error::{Error, Result};
+
+impl Target {
+    /// Returns the same target with another node.
+    pub(super) fn through(&self, node: &str) -> Target {
+        Target { node: node.to_owned(), ..self.clone() }
+    }
+
+    /// Sends one command on a new connection.
+    pub(super) fn ask(&self, words: &[&str]) -> Result<Reply> {
+        let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
+        let reply = self.access.connect(&self.node)?.ask(&words);
+        reply.map_err(|source| Error::Connection { address: self.node.clone(), source })
+    }
+
+    /// Sends a command that must reply `OK`.
+    pub(super) fn order(&self, command: &'static str, arguments: &[&str]) -> Result<()> {
+        let words: Vec<&str> = command.split(' ').chain(arguments.iter().copied()).collect();
+        let reply = self.ask(&words)?;
+        if reply.is_ok() { Ok(()) } else { Err(unexpected(command, reply)) }
+    }
+
+    pub(super) fn snapshot(&self) -> Result<Snapshot> {
+        decode_snapshot(&self.ask(&["STATUS"])?)
+    }
+
+    /// Like [`snapshot`](Self::snapshot), for a command that cannot work on a standalone server.
+    pub(super) fn cluster_snapshot(&self) -> Result<Snapshot> {
+        let snapshot = self.snapshot()?;
+
+        // A node that waits for `CLUSTER MEET` has no cluster either, but it also has no data.
+        if snapshot.cluster_id.is_none() && !snapshot.groups.is_empty() {
+            let reason = format!(
+                "{} is a standalone server; restart it with --node-id and --cluster to make it the \
+                 first node of a cluster",
+                self.node
+            );
+            return Err(Error::Usage { reason });
+        }
+        Ok(snapshot)
+    }
+}
+
+/// Decodes the reply to `STATUS`.
+pub(crate) fn decode_snapshot(reply: &Reply) -> Result<Snapshot> {
+    let unexpected = |reply| Error::UnexpectedReply { command: "STATUS", reply };
+    let Reply::Bulk(json) = reply else { return Err(unexpected(format!("{reply:?}"))) };
+    serde_json::from_slice(json).map_err(|error| unexpected(format!("invalid JSON: {error}")))
+}
+
+/// Returns the group of a cluster's default database, unless that is sharded. Every node that is
+/// not a proxy has a replica of it.
+pub(super) fn unsharded_group(snapshot: &Snapshot) -> Option<&GroupStatus> {
+    snapshot.cluster_id?;
+    snapshot.groups.iter().find(|group| group.database == DEFAULT_DATABASE && group.slots.is_none())
+}
+
+/// Whether the cluster has shards or named databases, whose replicas the planner places.
+pub(super) fn has_planned_groups(snapshot: &Snapshot) -> bool {
+    let is_sharded = snapshot.map_version.is_some() && unsharded_group(snapshot).is_none();
+    is_sharded || snapshot.groups.len() > 1
+}
+
+/// Converts the first and last slots of ranges, as a snapshot lists them.
+pub(super) fn slot_set(ranges: &[[u16; 2]]) -> SlotSet {
+    SlotSet::from_ranges(ranges.iter().map(|[first, last]| *first..=*last))
+}
+
+/// Returns the slots of a group, which are none if its database is not sharded.
+pub(crate) fn slots_of(group: &GroupStatus) -> SlotSet {
+    slot_set(group.slots.as_deref().unwrap_or_default())
+}
+
+/// Returns the text of an error reply to `MEMBER` that justifies a retry, and fails for any other
+/// reply. Repeating that command is harmless, so an unknown outcome is retried too.
+pub(super) fn refusal(reply: Reply) -> Result<String> {
+    match reply {
+        Reply::Error(text) if Failure::of(&text) != Failure::Final => Ok(text),
+        other => Err(unexpected("MEMBER", other)),
+    }
+}
+
+/// Converts a reply that `command` should not have got. `ERR` means that the request is invalid.
+fn unexpected(command: &'static str, reply: Reply) -> Error {
+    match reply {
+        Reply::Error(text) => match text.strip_prefix("ERR ") {
+            Some(reason) => Error::Usage { reason: reason.to_owned() },
+            None => Error::UnexpectedReply { command, reply: text },
+        },
+        other => Error::UnexpectedReply { command, reply: format!("{other:?}") },
+    }
+}
