@@ -11,7 +11,7 @@ import contextlib
 import os
 import sys
 
-from redis_cluster import ask, harness, has_three_copies, wait_for_info, wait_for_masters, wait_until
+from redis_cluster import ask, harness, has_three_copies, wait_for_info, wait_for_masters
 
 try:
     import redis
@@ -39,7 +39,7 @@ def change_and_check(event, writer, readers, servers):
     """Changes every key, and waits until every reader has the new values in its cache."""
     value = event.encode()
     for key in KEYS:
-        wait_until(f"{key} is written after {event}", lambda: attempt(lambda: writer.set(key, value)))
+        harness.wait_for(f"{key} is written after {event}", lambda: attempt(lambda: writer.set(key, value)))
 
     for name, reader in readers.items():
         def is_current():
@@ -49,8 +49,8 @@ def change_and_check(event, writer, readers, servers):
             before = hits(servers)
             return is_current() and hits(servers) == before
 
-        wait_until(f"{name} has no stale value after {event}", is_current)
-        wait_until(f"{name} reads from its cache after {event}", is_cached)
+        harness.wait_for(f"{name} has no stale value after {event}", is_current)
+        harness.wait_for(f"{name} reads from its cache after {event}", is_cached)
     print(f"{event}: ok", flush=True)
 
 
@@ -61,7 +61,7 @@ def exercise(servers, forward_ports):
         ask(server, "CLUSTER", "MEET", "127.0.0.1", servers[0].port)
     wait_for_masters(servers, 3)
     wait_for_info(servers, "cluster_state:ok")
-    wait_until("every slot has three copies", lambda: has_three_copies(servers[0]))
+    harness.wait_for("every slot has three copies", lambda: has_three_copies(servers[0]))
 
     def connect(kind, port):
         return kind(host="127.0.0.1", port=port, protocol=3, cache_config=CacheConfig())
@@ -76,7 +76,7 @@ def exercise(servers, forward_ports):
     change_and_check("a write", writer, readers, servers)
 
     slot, target = ask(servers[0], "CLUSTER", "KEYSLOT", "b"), ask(servers[1], "CLUSTER", "MYID")
-    wait_until("the slot has moved", lambda: ask(servers[0], "CLUSTER", "SETSLOT", slot, "NODE", target) == "OK")
+    harness.wait_for("the slot has moved", lambda: ask(servers[0], "CLUSTER", "SETSLOT", slot, "NODE", target) == "OK")
     change_and_check("a slot move", writer, readers, servers)
 
     servers[1].kill9()

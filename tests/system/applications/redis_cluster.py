@@ -22,9 +22,9 @@ HERE = os.path.dirname(os.path.abspath(__file__))
 sys.path.insert(0, os.path.join(HERE, "..", "processes"))
 
 import harness
+from harness import WAIT_MAX_S, wait_for
 
 STEP_MAX_S = 3600
-WAIT_MAX_S = 120
 # For each client: its command, and a command that succeeds if it is installed.
 CLIENTS = {
     "redis-py": ([sys.executable, "redis_cluster_client.py"], [sys.executable, "-c", "import redis.cluster"]),
@@ -42,21 +42,9 @@ def ask(server, *command):
     return reply.decode() if isinstance(reply, bytes) else reply
 
 
-def wait_until(description, condition):
-    """Returns the first true result of `condition`."""
-    deadline = time.monotonic() + WAIT_MAX_S
-    while True:
-        # A node closes its connections when CLUSTER RESET restarts it.
-        with contextlib.suppress(ConnectionError):
-            if result := condition():
-                return result
-        assert time.monotonic() < deadline, f"timed out waiting until {description}"
-        time.sleep(0.05)
-
-
 def wait_for_info(servers, line):
     """Waits until CLUSTER INFO has this line on all of `servers`."""
-    wait_until(line, lambda: all(line in str(ask(server, "CLUSTER", "INFO")).split() for server in servers))
+    wait_for(line, lambda: all(line in str(ask(server, "CLUSTER", "INFO")).split() for server in servers))
 
 
 def groups(server):
@@ -87,7 +75,7 @@ def wait_for_masters(servers, count):
         views = [slot_counts(server) for server in servers]
         return len(views[0]) == count and all(view == views[0] for view in views)
 
-    wait_until(f"{count} nodes have slots", agree)
+    wait_for(f"{count} nodes have slots", agree)
 
 
 class Steps:
@@ -151,7 +139,7 @@ def exercise(parsed, servers, stack):
     steps, three = Steps(), servers[:3]
     steps.cluster("create", *map(address, three), expect="All 16384 slots covered")
     wait_for_info(three, "cluster_copies_placed:3")
-    wait_until("every slot has three copies", lambda: has_three_copies(servers[0]))
+    wait_for("every slot has three copies", lambda: has_three_copies(servers[0]))
     wait_for_masters(three, 3)
     steps.run("benchmark", "redis-benchmark", "--cluster", "-p", servers[0].port, "-n", 300, "-c", 6, "-r", 1000,
               "-t", "set,get,incr,lpush,sadd,hset,zadd,mset", "-q", expect="MSET")

@@ -13,7 +13,7 @@ import json
 import os
 import sys
 
-from redis_cluster import WAIT_MAX_S, Steps, address, ask, groups, harness, start_clients, wait_for_masters, wait_until
+from redis_cluster import WAIT_MAX_S, Steps, address, ask, groups, harness, start_clients, wait_for_masters
 
 BATCH_LEN = 500
 
@@ -57,7 +57,7 @@ def for_each_key(servers, keys, command):
                     replies.update(pair for pair in answers if not isinstance(pair[1], harness.ServerError))
         return len(replies) == len(keys)
 
-    wait_until("every key is served", is_complete)
+    harness.wait_for("every key is served", is_complete)
     return replies
 
 
@@ -72,7 +72,7 @@ def exercise(parsed, servers, new, forward_port, stack):
     steps.run("add", parsed.binary, "cluster", "add", new, "--node", address(servers[0]))
     wait_for_masters(servers, 4)
     moved = sum(one != other for one, other in zip(before, placement(servers[0], keys))) / len(keys)
-    counts = wait_until("every node leads a group", lambda: key_counts(servers))
+    counts = harness.wait_for("every node leads a group", lambda: key_counts(servers))
     steps.run("remove", parsed.binary, "cluster", "remove", 4, "--node", address(servers[0]))
     wait_for_masters(three, 3)
 

@@ -21,6 +21,7 @@ HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent / "processes"))
 
 import harness
+from harness import wait_for
 from harness.nodes import Cluster
 
 DEPLOY = HERE.parents[2] / "deploy" / "monitoring"
@@ -30,13 +31,6 @@ ABSENT = {"strandline_certificate_expiry_timestamp_seconds", "strandline_replica
           "strandline_backup_last_success_timestamp_seconds", "strandline_backup_failed"}
 MEMORY_BYTES_MAX = 1 << 30
 RATE_LIMIT = 200
-
-
-def wait_for(description, condition):
-    deadline = time.monotonic() + WAIT_MAX_S
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting for {description}"
-        time.sleep(0.1)
 
 
 def get(port, path):

@@ -22,22 +22,11 @@ import time
 import urllib.request
 
 import harness
-from harness import Server, ServerError, free_port, value_of
+from harness import Server, free_port, value_of, wait_for
+from harness.clients import Router
+from harness.nodes import Cluster
 
 SLOW = ["--election-ms", "1500"]
-ROUTE_MAX_S = 90
-
-
-def wait_for(condition, what, seconds=90):
-    deadline = time.monotonic() + seconds
-    while time.monotonic() < deadline:
-        try:
-            if result := condition():
-                return result
-        except OSError:
-            pass
-        time.sleep(0.05)
-    raise AssertionError(f"timed out waiting for {what}")
 
 
 class Run:
@@ -58,12 +47,13 @@ class Run:
         return server
 
     def cluster(self, count, *flags):
-        ports = [(free_port(), free_port()) for _ in range(count)]
-        nodes = ",".join(f"{n}=127.0.0.1:{port}@{peer}" for n, (port, peer) in enumerate(ports, 1))
-        servers = [self.serve(f"node-{n}", "--node-id", str(n), "--cluster", nodes, *SLOW, *flags, port=port)
-                   for n, (port, _) in enumerate(ports, 1)]
+        flags = [*SLOW, *flags, *harness.PATIENT_FLAGS]
+        nodes = Cluster(self.parsed.binary, self.path("cluster"), is_plain=True, flags=flags, count=count)
+        servers = list(nodes.servers.values())
+        self.servers += servers
+        nodes.start()
         for server in servers:
-            wait_for(lambda: isinstance(server.connect().ask("DBSIZE"), int), "a leader")
+            wait_for("a leader", lambda: isinstance(server.connect().ask("DBSIZE"), int))
         return servers
 
     def found(self, name, *flags):
@@ -72,7 +62,7 @@ class Run:
         first, second = (f"{n}=127.0.0.1:{port}@{peer}" for n, (port, peer) in enumerate(ports, 1))
         common = ["--cluster-id", "2", *SLOW, *flags]
         founder = self.serve(name, "--node-id", "1", "--cluster", first, *common, port=ports[0][0])
-        wait_for(lambda: isinstance(founder.connect().ask("DBSIZE"), int), "the new cluster")
+        wait_for("the new cluster", lambda: isinstance(founder.connect().ask("DBSIZE"), int))
         joiner = self.serve("joiner", "--node-id", "2", "--cluster", f"{first},{second}", "--join", "yes",
                             *common, port=ports[1][0])
         self.cli("cluster", "add", "--node", address(founder), second)
@@ -101,7 +91,7 @@ def address(server):
 
 def digest(server):
     client = server.connect()
-    wait_for(lambda: isinstance(client.ask("DBSIZE"), int), "a current state")
+    wait_for("a current state", lambda: isinstance(client.ask("DBSIZE"), int))
     return client.ask("DEBUG", "DIGEST")[-16:]
 
 
@@ -131,7 +121,7 @@ class Load(threading.Thread):
 
     def advance(self, steps):
         target = len(self.times) + steps
-        wait_for(lambda: len(self.times) >= target or self.error, "writes")
+        wait_for("writes", lambda: len(self.times) >= target or self.error)
 
     def stop(self):
         self.is_stopped = True
@@ -150,7 +140,7 @@ def start_s3(run):
                                       stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True)
     run.servers.append(server)
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    wait_for(lambda: opener.open(urllib.request.Request(f"{endpoint}/bucket", method="PUT")), "the S3 server")
+    wait_for("the S3 server", lambda: opener.open(urllib.request.Request(f"{endpoint}/bucket", method="PUT")))
     use_endpoint(endpoint)
     return "s3://bucket/prefix"
 
@@ -165,7 +155,7 @@ def cluster(run):
     nodes = run.cluster(3, "--backup-to", url, "--backup-keep", "100")
     create = lambda: run.cli("backup", "create", "--node", address(nodes[1]))
     client = nodes[2].connect()
-    wait_for(lambda: client.ask("LASTSAVE") > 0, "the first scheduled backup")
+    wait_for("the first scheduled backup", lambda: client.ask("LASTSAVE") > 0)
     fill(nodes[0], range(keys))
     data_bytes = create()["groups"][0]["table_bytes"]
     fill(nodes[0], run.random.sample(range(keys), keys // 100), version=1)
@@ -186,7 +176,7 @@ def cluster(run):
     # The last steps reach the target only through the log archive.
     stopped = time.time()
     archived = lambda: int(client.ask("INFO", "persistence").split(b"backup_archived_time:")[1].split()[0])
-    wait_for(lambda: archived() > stopped, "the log archive")
+    wait_for("the log archive", lambda: archived() > stopped)
     run.destroy(*nodes)
 
     run.cli("backup", "verify", url)
@@ -216,7 +206,7 @@ def cluster(run):
     assert joiner.connect().ask("SET", "new", "cluster") == "OK"
     founder.kill9()
     founder.start()
-    wait_for(lambda: founder.connect().ask("GET", "new") == b"cluster", "the restarted founder")
+    wait_for("the restarted founder", lambda: founder.connect().ask("GET", "new") == b"cluster")
     return {"target": url.partition(":")[0], "data_bytes": data_bytes, "points": run.parsed.points,
             "incremental_bytes": incremental["uploaded_bytes"], "writes_under_backup": len(load.times)}
 
@@ -268,11 +258,11 @@ def faults(run):
     client = server.connect()
     assert "reachable" in run.cli("backup", "create", "--node", address(server), code=3)
     assert client.ask("SET", "still", "writable") == "OK"
-    wait_for(lambda: b"backup-failed" in server.read_log(), "an event")
+    wait_for("an event", lambda: b"backup-failed" in server.read_log())
     assert b"rdb_last_bgsave_status:err" in client.ask("INFO", "persistence")
     assert client.ask("CONFIG", "SET", "backup-to", run.path("other")) == "OK"
     assert client.ask("BGSAVE") == "Background saving started"
-    wait_for(lambda: client.ask("LASTSAVE") > 0, "a backup")
+    wait_for("a backup", lambda: client.ask("LASTSAVE") > 0)
     return {"kills": 3 * run.parsed.kills, "flipped_objects": len(objects)}
 
 
@@ -284,34 +274,11 @@ def refusal(run, name, *flags):
     raise AssertionError(f"{name} was opened")
 
 
-class Router:
-    """A client that follows redirections."""
-
-    def __init__(self, server):
-        self.clients, self.last = {}, server.address
-
-    def ask(self, *arguments):
-        deadline = time.monotonic() + ROUTE_MAX_S
-        while time.monotonic() < deadline:
-            if self.last not in self.clients:
-                self.clients[self.last] = harness.Client(self.last)
-            reply = self.clients[self.last].ask(*arguments)
-            if not isinstance(reply, ServerError):
-                return reply
-            code, *rest = reply.text.split()
-            assert code in ("MOVED", "TRYAGAIN", "CLUSTERDOWN"), reply
-            if code == "MOVED":
-                self.last = ("127.0.0.1", int(rest[1].rpartition(":")[2]))
-            else:
-                time.sleep(0.02)
-        raise AssertionError(f"{arguments}: {reply}")
-
-
 def sharded(run):
     url, flags = run.path("backups"), ["--cluster-enabled", "yes"]
     nodes = run.cluster(3, *flags)
     harness.wait_for_slots(nodes)
-    router, clients = Router(nodes[0]), [node.connect() for node in nodes]
+    router, clients = Router.strict(nodes[0]), [node.connect() for node in nodes]
     load = Load(lambda n: router.ask("SET", f"{{tag{n % 8}}}{n}", n))
     slots = [clients[0].ask("CLUSTER", "KEYSLOT", f"tag{n}") for n in range(8)]
     names = [client.ask("CLUSTER", "MYID") for client in clients]
@@ -328,7 +295,7 @@ def sharded(run):
     assert len(restored) == len(created["groups"]) == 3
     assert "lists only this node" in refusal(run, "restored")
     founder, _ = run.found("restored", *flags)
-    router = Router(founder)
+    router = Router.strict(founder)
     for n in range(1, acknowledged + 1):
         assert router.ask("GET", f"{{tag{n % 8}}}{n}") == b"%d" % n, n
     assert all(router.ask("SET", f"new:{n}", n) == "OK" for n in range(50))
@@ -343,8 +310,8 @@ def layout(run):
     client = node.connect()
     assert client.ask("ACL", "SETUSER", "former", "on", ">secret") == "OK"
     assert client.ask("DATABASE", "CREATE", "scratch") == "OK"
-    wait_for(lambda: client.ask("LASTSAVE") > 0, "the first scheduled backup")
-    wait_for(lambda: len(glob.glob(f"{url}/*/*/backups/*.json")) >= 2, "a backup of both groups")
+    wait_for("the first scheduled backup", lambda: client.ask("LASTSAVE") > 0)
+    wait_for("a backup of both groups", lambda: len(glob.glob(f"{url}/*/*/backups/*.json")) >= 2)
     assert client.ask("DATABASE", "DROP", "scratch") == "OK"
     assert client.ask("ACL", "DELUSER", "former") == 1
     assert client.ask("ACL", "SETUSER", "current", "on", ">secret") == "OK"
@@ -355,7 +322,7 @@ def layout(run):
     assert len(run.cli("restore", url, run.path("restored"))["groups"]) == 1
     founder, _ = run.found("restored", *flags)
     users = lambda: sorted(founder.connect().ask("ACL", "USERS"))
-    wait_for(lambda: users() == [b"current", b"default"], "the users at the end of the archive")
+    wait_for("the users at the end of the archive", lambda: users() == [b"current", b"default"])
     return {}
 
 

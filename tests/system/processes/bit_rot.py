@@ -11,9 +11,8 @@ import glob
 import os
 import random
 import subprocess
-import time
 
-from harness import CannotRun, Server, ServerError, arguments, main, value_of
+from harness import CannotRun, Server, ServerError, arguments, main, value_of, wait_for
 from harness.nodes import Cluster
 
 KEYS = 20000
@@ -121,11 +120,8 @@ def single(binary, directory, chance, problems):
 
 
 def await_repair(server, problems):
-    deadline = time.monotonic() + REPAIRED_MAX_S
-    while read(server, problems):
-        if time.monotonic() > deadline:
-            raise CannotRun(f"{server.directory} is not repaired: {server.tail()}")
-        time.sleep(0.2)
+    wait_for(f"{server.directory} is repaired", lambda: not read(server, problems), REPAIRED_MAX_S, ignoring=(),
+             failure=lambda text: CannotRun(f"{text}: {server.tail()}"))
 
 
 def cluster_repairs_itself(binary, directory, chance, problems):

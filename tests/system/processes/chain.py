@@ -18,9 +18,10 @@ import subprocess
 import sys
 import time
 
-from harness import PATIENT_FLAGS, CannotRun, Client, Server, arguments, check_all, free_port, main, skip, value_of
+from harness import PATIENT_FLAGS, CannotRun, Server, arguments, check_all, free_port, main, skip, value_of, wait_for
 from harness.clients import Writer
 from harness.links import Links
+from harness.nodes import Nodes
 
 NODES = (1, 2, 3, 4, 5)
 VALUE_LEN = 1000
@@ -29,35 +30,17 @@ SPEEDUP_MIN = 3.0
 WAIT_MAX_S = 60
 
 
-class Group:
-    """The servers of one cluster, with the interface that `Writer` needs."""
-
-    def __init__(self, servers):
-        self.servers, self.nodes = servers, list(servers)
-
-    def client(self, node, timeout=5):
-        return Client(self.servers[node].address, timeout=timeout)
-
-    def info(self, node):
-        text = self.client(node, 2).ask("INFO", "replication").decode()
-        return dict(line.split(":", 1) for line in text.splitlines() if ":" in line)
+class Group(Nodes):
+    """A cluster whose chain is watched."""
 
     def wait(self, what, condition):
         """Returns the first true result of `condition`."""
-        deadline = time.monotonic() + WAIT_MAX_S
-        while time.monotonic() < deadline:
-            try:
-                if result := condition():
-                    return result
-            except OSError:
-                pass
-            time.sleep(0.05)
-        logs = " | ".join(server.tail()[-400:] for server in self.servers.values())
-        raise AssertionError(f"timed out waiting for {what}; last seen {self.layout()}: {logs}")
+        failure = lambda text: AssertionError(f"{text}; last seen {self.layout()}: {self.tails()}")
+        return wait_for(what, condition, WAIT_MAX_S, failure=failure)
 
     def layout(self):
         """Returns the leader, its hops as pairs of nodes, and the in-sync set."""
-        running = [(node, self.info(node)) for node in self.nodes if self.servers[node].is_running()]
+        running = [(node, self.info(node, 2)) for node in self.nodes if self.servers[node].is_running()]
         leaders = [(int(fields["term"]), node, fields) for node, fields in running if is_leader(fields)]
         if not leaders:
             return None, [], []
@@ -89,10 +72,6 @@ class Group:
         command = [binary, "cluster", "set", *flags, "--node", "{}:{}".format(*self.servers[1].address)]
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
         assert done.returncode == 0, f"cluster set {flags}: {done.stdout} {done.stderr}"
-
-    def stop(self):
-        for server in self.servers.values():
-            server.kill9()
 
 
 def is_leader(fields):
@@ -183,8 +162,7 @@ def test(parsed, directory):
 
     group = Group({node: server(node) for node in NODES})
     try:
-        for node in NODES:
-            group.servers[node].start()
+        group.start()
         measured, ratio = measure_traffic(group, links)
         check_tail(group)
 
@@ -241,8 +219,7 @@ def throughput(parsed, directory, spaces, route):
 
     group = Group({node: server(node) for node in NODES})
     try:
-        for node in NODES:
-            group.servers[node].start()
+        group.start()
         leader = group.wait("a leader", lambda: group.layout()[0])
         group.wait("all followers", lambda: group.client(leader).ask_all([("SET", "k", 1), ("WAIT", 4, 1000)])[1] == 4)
         writers = start_writers(group, route, [leader] * 8, pinned=True, value_len=4096)

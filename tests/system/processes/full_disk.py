@@ -16,12 +16,11 @@ import subprocess
 import sys
 import time
 
-from harness import PATIENT_FLAGS, Server, ServerError, arguments, main, skip, value_of, wait_for_slots
+from harness import PATIENT_FLAGS, Server, ServerError, arguments, main, skip, value_of, wait_for, wait_for_slots
 from harness.nodes import Cluster
 
 VALUE_LEN = 16 << 10
 PIPELINE = 16
-WAIT_MAX_S = 60
 # The batches that must be accepted after a round, and before another program fills the disk.
 RESUMED_BATCHES = 8
 PRELOADED_BATCHES = 80
@@ -46,13 +45,6 @@ def mounted(path, parsed):
         yield
     finally:
         subprocess.run(["umount", "-l", path], check=False)
-
-
-def wait_for(what, condition):
-    deadline = time.monotonic() + WAIT_MAX_S
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting until {what}"
-        time.sleep(0.1)
 
 
 def is_error(reply, codes):

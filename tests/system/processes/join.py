@@ -13,10 +13,11 @@ the meantime. The script also measures write latency before and during the trans
 import os
 import subprocess
 import sys
-import threading
 import time
 
-from harness import CannotRun, Client, Server, arguments, check_all, free_port, main, server_text, value_of
+from harness import SILENCE_MAX_S, arguments, check_all, main, server_text, value_of
+from harness.clients import Writer
+from harness.nodes import Cluster
 
 VALUE_LEN = 16 << 10
 PIPELINE = 64
@@ -26,43 +27,12 @@ JOIN_MAX_S = 1800.0
 SLACK = 16 << 20
 
 
-class Nodes:
-    """Four nodes; the last is not a member yet."""
-
-    def __init__(self, binary, directory, retention, rate):
-        self.binary = binary
-        self.entries = {node: f"{node}=127.0.0.1:{free_port()}@{free_port()}" for node in (1, 2, 3, 4)}
-        settings = os.path.join(directory, "settings")
-        with open(settings, "w") as file:
-            file.write(f"retention-bytes-max {retention}\nsnapshot-rate {rate}\n")
-        self.servers = {}
-        for node, entry in self.entries.items():
-            known = entry if node == 4 else ",".join(self.entries[other] for other in (1, 2, 3))
-            flags = ["--config", settings, "--node-id", str(node), "--cluster", known]
-            flags += ["--join"] if node == 4 else []
-            port = int(entry.split("@")[0].split(":")[1])
-            where = os.path.join(directory, f"node-{node}")
-            self.servers[node] = Server(binary, where, port, flags)
-
-    def client(self, node, timeout=60):
-        return Client(self.servers[node].address, timeout)
-
-    def leader(self):
-        deadline = time.monotonic() + 60
-        while time.monotonic() < deadline:
-            for node in (1, 2, 3):
-                try:
-                    client = self.client(node, 2)
-                    if b"role:master" in client.ask("INFO", "replication") and client.ask("GET", "x") is None:
-                        return node
-                except OSError:
-                    pass
-            time.sleep(0.05)
-        raise CannotRun("no leader")
-
-    def stop(self):
-        for server in self.servers.values():
-            server.kill9()
+def four_nodes(binary, directory, retention, rate):
+    """Returns a cluster of three nodes, with a fourth server that is not a member yet."""
+    flags = ["--retention-bytes-max", str(retention), "--snapshot-rate", str(rate)]
+    nodes = Cluster(binary, os.path.join(directory, "cluster"), is_plain=True, flags=flags)
+    nodes.servers[4] = nodes.server(4, ["--cluster", nodes.entry(4), "--join"])
+    return nodes
 
 
 def fill(client, gib, block):
@@ -83,50 +53,13 @@ def fill(client, gib, block):
     return count
 
 
-class Probe(threading.Thread):
-    """Writes one key at a time and records each latency."""
-
-    def __init__(self, client):
-        super().__init__(daemon=True)
-        self.client, self.times, self.acknowledged, self.stopped = client, [], [], False
-
-    def run(self):
-        number = 0
-        while not self.stopped:
-            key = f"probe:{number}"
-            began = time.monotonic()
-            reply = self.client.ask("SET", key, value_of(key))
-            self.times.append((began, time.monotonic() - began))
-            if reply == "OK":
-                self.acknowledged.append(key)
-            number += 1
-            time.sleep(0.002)
-
-
-class Load(threading.Thread):
-    """Writes small values, sixteen at a time, about a thousand times a second."""
-
-    def __init__(self, client):
-        super().__init__(daemon=True)
-        self.client, self.acknowledged, self.stopped = client, [], False
-
-    def run(self):
-        number = 0
-        while not self.stopped:
-            keys = [f"load:{number + index}" for index in range(16)]
-            number += 16
-            replies = self.client.ask_all([("SET", key, value_of(key)) for key in keys])
-            self.acknowledged += [key for key, reply in zip(keys, replies) if reply == "OK"]
-            time.sleep(0.016)
-
-
 def percentile(times, share):
     times = sorted(times)
     return round(times[min(int(len(times) * share), len(times) - 1)] * 1000, 2) if times else None
 
 
 def latencies(probe, start, end):
-    times = [took for began, took in probe.times if start <= began < end]
+    times = [done - sent for done, _, sent in probe.times if start <= sent < end]
     return {"writes": len(times), "p50_ms": percentile(times, 0.5), "p99_ms": percentile(times, 0.99),
             "p999_ms": percentile(times, 0.999), "max_ms": percentile(times, 1)}
 
@@ -146,14 +79,13 @@ def work(parsed, directory):
     block = os.urandom(2 * VALUE_LEN)
     retention = min(int(parsed.gib * (1 << 30) / 3), 1 << 30)
     rate = int(parsed.rate_mib * (1 << 20))
-    nodes = Nodes(parsed.binary, directory, retention, rate)
+    nodes = four_nodes(parsed.binary, directory, retention, rate)
     threads = []
     try:
-        for node in (1, 2, 3):
-            nodes.servers[node].start()
+        nodes.start()
         leader = nodes.leader()
         began = time.monotonic()
-        fill(nodes.client(leader), parsed.gib, block)
+        fill(nodes.client(leader, SILENCE_MAX_S), parsed.gib, block)
         filled = time.monotonic() - began
         print(f"filled in {filled:.0f} s", file=sys.stderr)
         state = server_text.state_dir(nodes.servers[leader].directory)
@@ -161,7 +93,10 @@ def work(parsed, directory):
         while size_of(state) != last and time.monotonic() < deadline:
             last = size_of(state)
             time.sleep(2)
-        threads = [Probe(nodes.client(leader)), Load(nodes.client(leader))]
+        # The first writer measures the latency. The second writes about a thousand keys a second.
+        common = {"pinned": True, "timeout": SILENCE_MAX_S}
+        threads = [Writer("probe", nodes, leader, pipeline=1, pause_s=0.002, **common),
+                   Writer("load", nodes, leader, pause_s=0.016, **common)]
         for thread in threads:
             thread.start()
         time.sleep(BEFORE_S)
@@ -169,8 +104,7 @@ def work(parsed, directory):
         new.start()
         joining = time.monotonic()
         add = subprocess.Popen(
-            [parsed.binary, "cluster", "add", nodes.entries[4],
-             "--node", nodes.entries[leader].split("=")[1].split("@")[0]],
+            [parsed.binary, "cluster", "add", nodes.entry(4), "--node", f"127.0.0.1:{nodes.ports[leader]}"],
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
         incoming = server_text.incoming_dir(new.directory)
         total, kills = size_of(state), []
@@ -196,7 +130,7 @@ def work(parsed, directory):
         for thread in threads:
             thread.join(timeout=60)
         keys = [key for thread in threads for key in thread.acknowledged]
-        _, lost, wrong, examples = check_all(nodes.client(4), ((key, value_of(key)) for key in keys))
+        _, lost, wrong, examples = check_all(nodes.client(4, SILENCE_MAX_S), ((key, value_of(key)) for key in keys))
         digests = {nodes.client(node, 600).ask("DEBUG", "DIGEST") for node in (1, 4)}
         resumed = all(kill["kept"] >= kill["had"] - SLACK for kill in kills)
         return {

@@ -27,7 +27,7 @@ import sys
 import threading
 import time
 
-from harness import Client, Server, ServerError, arguments, check_all, main, namespaces, value_of
+from harness import Client, Server, ServerError, arguments, check_all, main, namespaces, value_of, wait_for
 
 GUIDE = pathlib.Path(__file__).resolve().parents[3] / "docs/guides/scaling.md"
 WAIT_MAX_S = 90
@@ -64,14 +64,6 @@ def as_in_guide(text):
     for line in text.splitlines():
         assert shape(line) in guide, f"{GUIDE.name} does not show: {line}"
     return text
-
-
-def wait_for(goal, condition):
-    deadline = time.monotonic() + WAIT_MAX_S
-    while not (found := condition()):
-        assert time.monotonic() < deadline, f"timed out waiting for {goal}"
-        time.sleep(0.1)
-    return found
 
 
 class Machine(Server):

@@ -22,7 +22,9 @@ import time
 import traceback
 from typing import NamedTuple
 
+import harness
 from harness import Client, Server, ServerError, arguments, free_port, main, value_of
+from harness.clients import Router
 
 WAIT_MAX_S = 90
 USERS = "user default off\nuser admin on >tide ~* &* +@all\n"
@@ -48,16 +50,8 @@ TOPOLOGIES = {
 
 
 def wait_for(what, condition):
-    """Repeats `condition` until it is true. A failed assertion or connection counts as false."""
-    deadline, reason = time.monotonic() + WAIT_MAX_S, ""
-    while time.monotonic() < deadline:
-        try:
-            if found := condition():
-                return found
-        except (AssertionError, OSError) as error:
-            reason = f": {error}"
-        time.sleep(0.1)
-    raise TimeoutError(f"timed out waiting for {what}{reason}")
+    """Here a failed assertion counts as false too."""
+    return harness.wait_for(what, condition, WAIT_MAX_S, ignoring=(AssertionError, OSError))
 
 
 class Deployment:
@@ -140,6 +134,9 @@ class Deployment:
             raise
         return client
 
+    def router(self, database):
+        return Router(lambda port: self.connect(port, database), lambda: self.ports[self.data_nodes[-1]][0])
+
     def ask(self, node, *words):
         with contextlib.closing(self.connect(self.ports[node][0])) as client:
             reply = client.ask(*words)
@@ -183,39 +180,6 @@ class Deployment:
         return wait_for("the cluster to settle", settled)
 
 
-class Router:
-    """Sends idempotent commands to one database, follows redirections and repeats after errors."""
-
-    def __init__(self, site, database):
-        self.site, self.database, self.clients = site, database, {}
-
-    def ask_all(self, commands):
-        replies = {}
-        wait_for(f"database {self.database}", lambda: self.attempt(commands, replies))
-        return [replies[command] for command in commands]
-
-    def attempt(self, commands, replies):
-        batches = {self.site.ports[self.site.data_nodes[-1]][0]: [it for it in commands if it not in replies]}
-        error = None
-        for _ in range(2):
-            redirected = {}
-            for port, batch in batches.items():
-                for command, reply in zip(batch, self.send(port, batch)):
-                    if not isinstance(reply, ServerError):
-                        replies[command] = reply
-                    elif (error := reply.text).startswith("MOVED"):
-                        redirected.setdefault(int(error.rpartition(":")[2]), []).append(command)
-            batches = redirected
-        assert len(replies) == len(commands), error
-        return True
-
-    def send(self, port, batch):
-        client = self.clients.pop(port, None) or self.site.connect(port, self.database)
-        replies = client.ask_all(batch)
-        self.clients[port] = client
-        return replies
-
-
 class Writer(threading.Thread):
     """Writes numbered keys to every database. All below `count` have been acknowledged."""
 
@@ -225,11 +189,11 @@ class Writer(threading.Thread):
         self.has_finished = False
 
     def run(self):
-        routers = [Router(self.site, database) for database in self.site.databases]
+        routers = {database: self.site.router(database) for database in self.site.databases}
         while not self.is_stopping.wait(0.3):
             keys = [f"key:{self.count + number}" for number in range(2)]
-            for router in routers:
-                router.ask_all([("SET", key, value_of(router.database + key)) for key in keys])
+            for database, router in routers.items():
+                router.ask_all([("SET", key, value_of(database + key)) for key in keys])
             self.count += len(keys)
         self.has_finished = True
 
@@ -239,7 +203,7 @@ class Writer(threading.Thread):
         wait_for("a write", lambda: self.count > before or self.has_finished)
         keys = [f"key:{number}" for number in range(self.count)]
         for database in self.site.databases:
-            found = Router(self.site, database).ask_all([("GET", key) for key in keys])
+            found = self.site.router(database).ask_all([("GET", key) for key in keys])
             lost = [key for key, value in zip(keys, found) if value != value_of(database + key)]
             assert not lost, f"database {database} has lost {len(lost)} keys, such as {lost[:3]}"
 

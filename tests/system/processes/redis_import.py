@@ -15,8 +15,9 @@ import subprocess
 import time
 
 import harness
-from backup import Load, Router, Run, address, wait_for
-from harness import Client, ServerError, free_port
+from backup import Load, Run, address
+from harness import Client, ServerError, free_port, wait_for
+from harness.clients import Router
 
 # Keys of each type in their compact encodings, and every hundredth in its general encoding.
 POPULATE = """
@@ -115,7 +116,7 @@ def contents(client, key):
 
 
 def compare(source, server, run):
-    destination = Router(server)
+    destination = Router.strict(server)
     keys = [key for pattern in ("[^kb]*", "bits") for key in source.ask("KEYS", pattern)]
     keys += [f"key:{run.random.randrange(run.parsed.keys)}" for _ in range(300)]
     for key in keys:
@@ -130,7 +131,7 @@ def compare(source, server, run):
 
 def scenario(run, redis_port):
     parsed, sharded = run.parsed, ["--cluster-enabled", "yes"]
-    source = wait_for(lambda: Client(("127.0.0.1", redis_port)), "the source")
+    source = wait_for("the source", lambda: Client(("127.0.0.1", redis_port)))
     populate(source, parsed)
     source.ask("XGROUP", "CREATE", "events", "g", "$", "MKSTREAM")
     server = run.serve("node") if parsed.nodes == 1 else run.cluster(parsed.nodes, *sharded)[0]

@@ -19,8 +19,9 @@ import subprocess
 import time
 
 import harness
-from backup import Load, Router, Run, address, wait_for
-from harness import Client, ServerError, free_port
+from backup import Load, Run, address
+from harness import Client, ServerError, free_port, wait_for
+from harness.clients import Router
 from redis_import import contents, populate, write
 
 LIBRARY = "#!lua name=%s\nredis.register_function('%s', function() return 1 end)"
@@ -41,7 +42,7 @@ class Redis:
             [program, "--port", str(self.port), "--bind", "127.0.0.1", "--dir", self.directory, "--save", "",
              "--enable-debug-command", "yes", "--repl-diskless-sync-delay", "0", "--logfile", "log"])
         run.others.append(self.process)
-        wait_for(lambda: self.process.poll() is not None or self.connect().ask("PING") == "PONG", name, 600)
+        wait_for(name, lambda: self.process.poll() is not None or self.connect().ask("PING") == "PONG", 600)
         assert self.process.poll() is None, open(os.path.join(self.directory, "log")).read()
         self.ask = self.connect().ask
 
@@ -150,7 +151,7 @@ def round_trip(run, program):
     # The base file gets most keys, and the incremental file the rest.
     loaded.ask("CONFIG", "SET", "appendonly", "yes", "appendfsync", "always")
     is_done = lambda info: b"aof_rewrite_in_progress:0" in info and b"aof_rewrite_scheduled:0" in info
-    wait_for(lambda: is_done(loaded.ask("INFO", "persistence")), "the rewrite", 600)
+    wait_for("the rewrite", lambda: is_done(loaded.ask("INFO", "persistence")), 600)
     for n in range(1, 20):
         write(loaded.connect(), choices, parsed.keys, n)
     delete_unstable(loaded, 20)
@@ -174,9 +175,9 @@ def round_trip(run, program):
         slot, name = clients[0].ask("CLUSTER", "KEYSLOT", "counter"), clients[owners.index(False)].ask("CLUSTER", "MYID")
         assert clients[0].ask("CLUSTER", "SETSLOT", slot, "NODE", name) == "OK"
         await_following(process)
-        wait_for(lambda: clients[0].ask("FUNCTION", "LOAD", "REPLACE", LIBRARY % ("last", "three")) == b"last", "a load")
+        wait_for("a load", lambda: clients[0].ask("FUNCTION", "LOAD", "REPLACE", LIBRARY % ("last", "three")) == b"last")
 
-    target, router = Redis(run, program, "target"), Router(nodes[0])
+    target, router = Redis(run, program, "target"), Router.strict(nodes[0])
     load = Load(lambda n: write_to_cluster(router, choices, parsed.keys, n, has_field_expiry))
     exported = timed("back", lambda: follow(run, ["export", target.url, *node], load, move_a_slot))
     for key in target.ask("KEYS", "[^kb]*") + [f"key:{choices.randrange(parsed.keys)}" for _ in range(300)]:

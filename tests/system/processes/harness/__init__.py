@@ -25,6 +25,7 @@ GOOD, BAD, CANNOT, SKIPPED = 0, 1, 3, 77
 
 READY_MAX_S = 60.0
 SILENCE_MAX_S = 60.0
+WAIT_MAX_S = 120
 # The time that a killed process may take to exit.
 ENDED_MAX_S = 30
 # With these flags, a slow disk causes neither an UNKNOWN reply nor a leadership transfer.
@@ -36,6 +37,10 @@ _reserved_ports = set()
 
 class CannotRun(Exception):
     """The test could not run. This is not a correctness failure."""
+
+
+class NotYet(Exception):
+    """Raised by a condition of `wait_for` to say why it does not hold."""
 
 
 class ServerError:
@@ -242,14 +247,34 @@ class Server:
         return self.log.read().decode(errors="replace").strip()[-1500:]
 
 
+def wait_for(what, condition, seconds=WAIT_MAX_S, ignoring=(OSError,), failure=AssertionError):
+    """Returns the first true result of `condition`, or raises `failure` after `seconds`. The
+    exceptions in `ignoring` count as false.
+    """
+    deadline, pause_s, reason = time.monotonic() + seconds, 0.01, ""
+    while True:
+        try:
+            if result := condition():
+                return result
+        except (NotYet, *ignoring) as error:
+            reason = f": {error}"
+        if time.monotonic() > deadline:
+            raise failure(f"timed out waiting: {what}{reason}")
+        time.sleep(pause_s)
+        pause_s = min(2 * pause_s, 0.1)
+
+
 def wait_for_slots(servers):
     """Waits until each node of a sharded cluster has the map and knows a leader for every slot."""
-    deadline = time.monotonic() + READY_MAX_S
+
+    def is_ok(client):
+        if "cluster_state:ok" not in repr(info := client.ask("CLUSTER", "INFO")):
+            raise NotYet(info)
+        return True
+
     for server in servers:
         with contextlib.closing(server.connect()) as client:
-            while "cluster_state:ok" not in repr(info := client.ask("CLUSTER", "INFO")):
-                assert time.monotonic() < deadline, f"the cluster did not form: {info}"
-                time.sleep(0.02)
+            wait_for("the cluster forms", lambda: is_ok(client), READY_MAX_S, ignoring=())
 
 
 def free_port():

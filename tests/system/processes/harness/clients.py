@@ -3,24 +3,75 @@
 import threading
 import time
 
-from harness import ServerError, value_of
+from harness import Client, NotYet, ServerError, value_of, wait_for
 
 PIPELINE = 16
 # Error prefixes that mean that the command had no effect and can be retried.
 RETRIED = ("CLUSTERDOWN", "READONLY", "LOADING", "TRYAGAIN", "MASTERDOWN", "NOREPLICAS", "THROTTLED", "MISCONF")
 
 
+class Router:
+    """Follows redirections, and repeats commands after errors.
+
+    `connect(port)` opens a client, and `first_port()` names the node to ask first. A strict router
+    fails for a broken connection, and for any error but TRYAGAIN and CLUSTERDOWN. Any other may
+    execute a command twice.
+    """
+
+    def __init__(self, connect, first_port, is_strict=False):
+        self.connect, self.first_port, self.is_strict, self.clients = connect, first_port, is_strict, {}
+
+    @classmethod
+    def strict(cls, server):
+        """Returns a strict router that starts at `server`, on loopback and without a login."""
+        return cls(lambda port: Client(("127.0.0.1", port)), lambda: server.port, is_strict=True)
+
+    def ask(self, *command):
+        return self.ask_all([command])[0]
+
+    def ask_all(self, commands):
+        replies, ignoring = {}, () if self.is_strict else (AssertionError, OSError)
+        wait_for("replies without errors", lambda: self.attempt(commands, replies), ignoring=ignoring)
+        return [replies[at] for at in range(len(commands))]
+
+    def attempt(self, commands, replies):
+        batches, error = {self.first_port(): [at for at in range(len(commands)) if at not in replies]}, None
+        for _ in range(2):
+            redirected = {}
+            for port, batch in batches.items():
+                for at, reply in zip(batch, self.send(port, [commands[at] for at in batch])):
+                    if not isinstance(reply, ServerError):
+                        replies[at] = reply
+                    elif (error := reply.text).startswith("MOVED"):
+                        redirected.setdefault(int(error.rpartition(":")[2]), []).append(at)
+                    else:
+                        assert not self.is_strict or error.startswith(("TRYAGAIN", "CLUSTERDOWN")), error
+            batches = redirected
+        if len(replies) < len(commands):
+            raise NotYet(error)
+        return True
+
+    def send(self, port, batch):
+        # A connection that fails is not put back.
+        client = self.clients.pop(port, None) or self.connect(port)
+        replies = client.ask_all(batch)
+        self.clients[port] = client
+        return replies
+
+
 class Writer(threading.Thread):
     """Writes unique keys in pipelined batches.
 
     A `pinned` writer never leaves its node. The others move to the next node after a failure. If
-    `waits` is set, a write counts as acknowledged only when WAIT reports that many replicas.
+    `waits` is set, a write counts as acknowledged only when WAIT reports that many replicas. The
+    writer sleeps for `pause_s` after each batch.
     """
 
-    def __init__(self, name, cluster, node, pinned=False, waits=0, value_len=100):
+    def __init__(self, name, cluster, node, pinned=False, waits=0, value_len=100, pipeline=PIPELINE, pause_s=0, timeout=3):
         super().__init__(daemon=True)
         self.name, self.cluster, self.node = name, cluster, node
         self.pinned, self.waits, self.value_len = pinned, waits, value_len
+        self.pipeline, self.pause_s, self.timeout = pipeline, pause_s, timeout
         self.number = 0
         self.acknowledged = []
         self.unknown = self.refused = 0
@@ -30,10 +81,9 @@ class Writer(threading.Thread):
     def run(self):
         while not self.stopped:
             try:
-                client = self.cluster.client(self.node, timeout=3)
-                while not self.stopped:
-                    if not self.batch(client):
-                        break
+                client = self.cluster.client(self.node, self.timeout)
+                while not self.stopped and self.batch(client):
+                    time.sleep(self.pause_s)
             except OSError:
                 time.sleep(0.005)
             if not self.pinned:
@@ -42,8 +92,8 @@ class Writer(threading.Thread):
                 self.node = nodes[(at + 1) % len(nodes)]
 
     def batch(self, client):
-        keys = [f"{self.name}:{self.number + index}" for index in range(PIPELINE)]
-        self.number += PIPELINE
+        keys = [f"{self.name}:{self.number + index}" for index in range(self.pipeline)]
+        self.number += self.pipeline
         commands = [("SET", key, value_of(key, self.value_len)) for key in keys]
         if self.waits:
             commands.append(("WAIT", self.waits, 1000))

@@ -1,42 +1,115 @@
 """Starts, partitions and queries the processes of a cluster."""
 
+import contextlib
 import os
 import signal
 import subprocess
 import time
 
-from harness import CannotRun, Client, Server, free_port, server_text
+from harness import CannotRun, Client, NotYet, Server, free_port, server_text, wait_for
 from harness.proxy import Proxy
 
 NODES = (1, 2, 3)
 RESUME_MAX_S = 30.0
 
 
-class Cluster:
-    """Three nodes, with a proxy on each directed link.
+class Nodes:
+    """The servers of one cluster by node id. `nodes` lists the members."""
+
+    def __init__(self, servers):
+        self.servers, self.nodes = servers, list(servers)
+
+    def start(self, nodes=None):
+        for node in nodes or self.nodes:
+            self.servers[node].start()
+
+    def stop(self):
+        for server in self.servers.values():
+            if server.is_running():
+                os.killpg(server.process.pid, signal.SIGCONT)
+            server.kill9()
+
+    def client(self, node, timeout=5):
+        return Client(self.servers[node].address, timeout=timeout)
+
+    def info(self, node, timeout=5):
+        """The fields of INFO replication."""
+        text = self.client(node, timeout).ask("INFO", "replication").decode()
+        return dict(line.split(":", 1) for line in text.splitlines() if ":" in line)
+
+    def tails(self):
+        """Returns the ends of all logs."""
+        return " | ".join(server.tail()[-300:] for server in self.servers.values())
+
+    def leader(self, among=None):
+        """Waits for a node that reports the leader role and can serve a read."""
+
+        def find():
+            for node in among or self.nodes:
+                with contextlib.suppress(OSError):
+                    if self.info(node, 1).get("role") == "master" and self.client(node, 1).ask("GET", "nothing") is None:
+                        return node
+            return None
+
+        return self.expect("a leader", find)
+
+    def lead(self, node):
+        """Transfers leadership to this node."""
+
+        def leads():
+            if (leader := self.leader()) == node:
+                return True
+            self.client(leader).ask("FAILOVER", "TO", *self.servers[node].address)
+            time.sleep(0.2)
+            return False
+
+        self.expect(f"node {node} takes the lead", leads)
+
+    def wait_for(self, node):
+        self.expect(f"node {node} answers reads", lambda: self.client(node, 2).ask("GET", "nothing") is None)
+
+    def wait_until_caught_up(self):
+        """Waits until every node has the leader's whole log. Returns false on timeout."""
+
+        def is_caught_up():
+            fields = self.info(self.leader())
+            return fields[server_text.MIN_MATCH_INDEX] == fields[server_text.LAST]
+
+        with contextlib.suppress(NotYet):
+            return wait_for("all nodes have the log", is_caught_up, RESUME_MAX_S, ignoring=(), failure=NotYet)
+        return False
+
+    def expect(self, what, condition):
+        """Waits for a condition without which the test cannot run."""
+        return wait_for(what, condition, RESUME_MAX_S, failure=lambda text: CannotRun(f"{text}: {self.tails()}"))
+
+
+class Cluster(Nodes):
+    """`count` nodes on loopback, with a proxy on each directed link.
 
     If `is_plain` is set there are no proxies.
     """
 
-    def __init__(self, binary, directory, witness=0, tls=False, is_plain=False, flags=(), settings=None):
+    def __init__(self, binary, directory, witness=0, tls=False, is_plain=False, flags=(), settings=None, count=3):
         self.binary, self.directory, self.settings = binary, directory, settings
         os.makedirs(directory)
         self.witness, self.is_plain, self.more_flags = witness, is_plain, list(flags)
-        self.nodes = list(NODES)
-        self.ports = {node: free_port() for node in range(1, 6)}
-        self.peer_ports = {node: free_port() for node in range(1, 6)}
+        # Two more nodes can join later.
+        self.ports = {node: free_port() for node in range(1, count + 3)}
+        self.peer_ports = {node: free_port() for node in self.ports}
         self.proxies = {}
-        self.servers = {}
         self.certificates = None
         if tls:
             self.certificates = os.path.join(directory, "certificates")
-            command = [binary, "cluster", "certificates", "--dir", self.certificates, "--nodes", "1,2,3,4,5"]
+            ids = ",".join(map(str, self.ports))
+            command = [binary, "cluster", "certificates", "--dir", self.certificates, "--nodes", ids]
             made = subprocess.run(command, capture_output=True, text=True, check=False)
             if made.returncode != 0:
                 raise CannotRun(f"cluster certificates: {made.stderr.strip()}")
-        for node in NODES:
-            entries = [self.entry(other, node) for other in NODES]
-            self.servers[node] = self.server(node, ["--cluster", ",".join(entries)])
+
+        founders = range(1, count + 1)
+        listed = lambda node: ",".join(self.entry(other, node) for other in founders)
+        super().__init__({node: self.server(node, ["--cluster", listed(node)]) for node in founders})
 
     @property
     def data(self):
@@ -59,73 +132,9 @@ class Cluster:
         where = os.path.join(self.directory, f"node-{node}")
         return Server(self.binary, where, self.ports[node], flags, settings=self.settings)
 
-    def start(self, nodes=None):
-        for node in nodes or self.nodes:
-            self.servers[node].start()
-
-    def stop(self):
-        for server in self.servers.values():
-            if server.is_running():
-                os.killpg(server.process.pid, signal.SIGCONT)
-            server.kill9()
-
-    def client(self, node, timeout=5):
-        return Client(("127.0.0.1", self.ports[node]), timeout=timeout)
-
-    def info(self, node, timeout=5):
-        """The fields of INFO replication."""
-        text = self.client(node, timeout).ask("INFO", "replication").decode()
-        return dict(line.split(":", 1) for line in text.splitlines() if ":" in line)
-
-    def leader(self, among=None):
-        """Waits for a node that reports the leader role and can serve a read."""
-        deadline = time.monotonic() + RESUME_MAX_S
-        while time.monotonic() < deadline:
-            for node in among or self.nodes:
-                try:
-                    if self.info(node, 1).get("role") == "master" and self.client(node, 1).ask("GET", "nothing") is None:
-                        return node
-                except OSError:
-                    pass
-            time.sleep(0.02)
-        raise CannotRun("no leader: " + " | ".join(server.tail()[-300:] for server in self.servers.values()))
-
-    def lead(self, node):
-        """Transfers leadership to this node."""
-        deadline = time.monotonic() + RESUME_MAX_S
-        while time.monotonic() < deadline:
-            leader = self.leader()
-            if leader == node:
-                return
-            self.client(leader).ask("FAILOVER", "TO", "127.0.0.1", self.ports[node])
-            time.sleep(0.2)
-        raise CannotRun(f"node {node} does not take the lead")
-
     def wait_until_readable(self):
         for node in self.data:
             self.wait_for(node)
-
-    def wait_for(self, node):
-        deadline = time.monotonic() + RESUME_MAX_S
-        while True:
-            try:
-                if self.client(node, 2).ask("GET", "nothing") is None:
-                    return
-            except OSError:
-                pass
-            if time.monotonic() > deadline:
-                raise CannotRun(f"node {node} answers no reads: {self.servers[node].tail()}")
-            time.sleep(0.05)
-
-    def wait_until_caught_up(self):
-        """Waits until every node has the leader's whole log. Returns false on timeout."""
-        deadline = time.monotonic() + RESUME_MAX_S
-        while time.monotonic() < deadline:
-            fields = self.info(self.leader())
-            if fields[server_text.MIN_MATCH_INDEX] == fields[server_text.LAST]:
-                return True
-            time.sleep(0.05)
-        return False
 
     def isolate(self, node):
         for pair, proxy in self.proxies.items():
