@@ -1,12 +1,11 @@
 //! Range scans of 100 pairs from a random key: in the memtable, in one table, and merged from both.
 
 use std::hint::black_box;
-use std::ops::Bound;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
+use strandline::{Db, Durability};
 use strandline_benches::random::Random;
 use strandline_benches::workloads::writes::{Load, key};
-use strandline_engine::{Batch, Db, DbOptions, Direction, Durability, KeyspaceId, Range, Read};
 
 const KEYS: u64 = 100_000;
 const VALUE_LEN: usize = 256;
@@ -17,32 +16,27 @@ fn fill(db: &Db, seed: u64) {
     let mut load = Load::new(seed, VALUE_LEN);
     for number in 0..KEYS {
         let (_, value) = load.next_pair();
-        let mut batch = Batch::new();
-        batch.put(KeyspaceId::DEFAULT, &key(number), value).expect("the pair is within the limits");
-        db.write(&batch, Durability::Memory).expect("write failed");
+        db.put(key(number), value).expect("write failed");
     }
 }
 
 fn scan(criterion: &mut Criterion) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("cannot create a directory");
-    let db = Db::open(dir.path(), DbOptions::default()).expect("open failed");
+    let db = Db::options().durability(Durability::Memory).open(&dir).expect("open failed");
     let mut group = criterion.benchmark_group("scan");
     group.throughput(Throughput::Elements(u64::try_from(PAIRS).expect("small")));
     for name in ["memtable", "table", "both"] {
         match name {
             "memtable" => fill(&db, 1),
-            "table" => db.flush().expect("write failed"),
+            "table" => db.compact_range(..).expect("compaction failed"),
             _ => fill(&db, 2),
         }
-        let view = db.view();
         let mut random = Random::new(1);
         group.bench_function(name, |bencher| {
             bencher.iter(|| {
-                let start = Bound::Included(key(random.below(KEYS)).to_vec());
-                let end = Bound::Unbounded;
-                let range = Range { start, end, direction: Direction::Forward };
+                let start = key(random.below(KEYS));
                 // A scan near the last key returns fewer pairs.
-                for pair in view.range(KeyspaceId::DEFAULT, range).take(PAIRS) {
+                for pair in db.range(start..).take(PAIRS) {
                     black_box(pair.expect("read failed"));
                 }
             });
