@@ -27,7 +27,7 @@ pub(crate) fn run(only: &[u8], options: &Common) -> ExitCode {
     let mut missed = 0;
     for canary in CANARIES.iter().filter(|c| only.is_empty() || only.contains(&c.number)) {
         switch_on(canary.number);
-        let result = search(canary, options.from.unwrap_or(canary.first_seed()), options.threads);
+        let result = search(canary, options.from.unwrap_or(1), options.threads);
         switch_on(0);
         let checkers: Vec<&str> = canary.by.iter().map(|checker| checker.name()).collect();
         missed += u64::from(result.caught.is_none());

@@ -51,7 +51,7 @@ struct Cli {
 // Options that apply both to seeds and to canaries.
 #[derive(Debug, Args)]
 struct Common {
-    /// The first seed [default: derived from the time, or a fixed one for each canary].
+    /// The first seed [default: derived from the time, or 1 for canaries].
     #[arg(long, global = true, value_name = "SEED")]
     from: Option<u64>,
     /// The number of worker threads.

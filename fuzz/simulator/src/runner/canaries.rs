@@ -26,19 +26,6 @@ pub struct Canary {
     pub by: &'static [Checker],
 }
 
-impl Canary {
-    /// Returns the seed at which the search starts by default.
-    ///
-    /// A canary that few seeds catch starts at one that has caught it, which keeps the search
-    /// short. If a change to the simulator moves that seed, find another with `--from`.
-    pub fn first_seed(&self) -> u64 {
-        match self.number {
-            111 => 1308,
-            _ => 1,
-        }
-    }
-}
-
 /// The canaries that the simulator must find. The WAL's and the engine's own tests find the others.
 pub const CANARIES: &[Canary] = &[
     Canary {
@@ -341,7 +328,7 @@ pub const CANARIES: &[Canary] = &[
         number: 111,
         name: "a round is appended after its term has ended",
         seeds: 1000,
-        profile: "storm",
+        profile: "late-rounds",
         by: &[Checker::Agreement, Checker::Opening, Checker::Panic, Checker::Replies],
     },
     Canary {

@@ -269,6 +269,23 @@ pub const ALL: &[Profile] = &[
         },
     },
     Profile {
+        name: "late-rounds",
+        about: "leadership leaves a node and returns while its executor's rounds are delayed",
+        others: Bias::Off,
+        biases: &[
+            (FaultClass::SlowApply, Bias::Strong),
+            (FaultClass::Transfers, Bias::Strong),
+            (FaultClass::Campaigns, Bias::Strong),
+            (FaultClass::Delay, Bias::Free),
+            (FaultClass::Expiry, Bias::Free),
+            (FaultClass::Transactions, Bias::Free),
+        ],
+        shape: |shape| {
+            many_writes(shape);
+            shape.replicas = 3;
+        },
+    },
+    Profile {
         name: "stale-leader",
         about: "a paused leader resumes after a follower has lost its disk",
         others: Bias::Off,
