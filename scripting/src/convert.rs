@@ -92,8 +92,14 @@ impl Converter {
         if let Value::String(text) = table.raw_get(&self.err)? {
             reply.charge(text.as_bytes().len());
             let line = one_line(text);
-            host.note_returned_error(line.trim_start_matches('-'));
-            reply.error(line.trim_start_matches('-'));
+            let line = line.trim_start_matches('-');
+            host.note_returned_error(line);
+
+            // A proxy or a cluster client would follow a redirection, and run the script again.
+            match depth == 1 && line.split_ascii_whitespace().next() == Some("MOVED") {
+                true => reply.error(&format!("ERR {line}")),
+                false => reply.error(line),
+            }
         } else if let Value::String(text) = table.raw_get(&self.ok)? {
             reply.charge(text.as_bytes().len());
             reply.simple(&one_line(text));

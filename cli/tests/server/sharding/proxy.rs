@@ -134,6 +134,14 @@ fn transactions_and_scripts_run_on_one_shard(cluster: &Proxied) {
         for key in ["{a}2", "{b}2", "{c}2"] {
             assert_eq!(client.ask(&format!("evalsha {sha} 1 {key}")), "1");
         }
+
+        // Regression: the proxy followed a script's own `MOVED`, and repeated its writes.
+        let moved = format!("MOVED 1 127.0.0.1:{}", cluster.nodes[2].port);
+        for end in ["return {err = ARGV[1]}", "error({err = ARGV[1]})"] {
+            let script = format!("redis.call('incr', KEYS[1]) {end}");
+            assert_has(client.ask(&format!("eval \"{script}\" 1 {{a}}3 '{moved}'")), &moved);
+            assert_eq!(client.ask("getdel {a}3"), "1");
+        }
     }
 }
 

@@ -98,7 +98,7 @@ pub(super) struct Request {
     /// Whether executing it twice is harmless.
     pub(super) is_read: bool,
     pub(super) is_blocking: bool,
-    /// Whether it is a script, which can return any error after it has written.
+    /// Whether it is a script, which can return any error but `MOVED` after it has written.
     pub(super) is_script: bool,
     /// Whether it reads a stream from `$`. A second attempt would skip the entries in between.
     pub(super) waits_for_new_entries: bool,
@@ -122,7 +122,7 @@ impl Request {
         Self { is_read: !command.is_write() && !is_script, is_script, ..Self::write(slot, bytes) }
     }
 
-    fn judge(&self, replies: Vec<u8>, is_node: impl Fn(&str) -> bool) -> Outcome {
+    fn judge(&self, replies: Vec<u8>) -> Outcome {
         let parts = match self.reply_count {
             1 if !replies.starts_with(b"-") => return Outcome::Final(replies),
             count => split_replies(&replies, count).unwrap_or_default(),
@@ -132,9 +132,7 @@ impl Request {
         };
         // The other refusals go to the client, which must slow down or learn that writes fail.
         match Failure::of_encoded(first_error) {
-            Some(Failure::NotExecuted(Cause::Moved(to))) if !self.is_script || is_node(to) => {
-                Outcome::Moved(to.to_owned())
-            }
+            Some(Failure::NotExecuted(Cause::Moved(to))) => Outcome::Moved(to.to_owned()),
             Some(Failure::NotExecuted(Cause::Unavailable)) if !self.is_script => {
                 Outcome::Refused(first_error.to_vec())
             }
@@ -324,7 +322,7 @@ impl Forwarder {
                 return (outcomes, by_address.into_keys().next().map(str::to_owned));
             }
             let moved = pending.iter().filter_map(|at| match &outcomes[*at] {
-                // A script can invent this reply, and the client's password must go only to nodes.
+                // The client's password must go only to the addresses in the map.
                 Outcome::Moved(to) => {
                     Some((requests[*at].slot, routing.address(cluster.node_at(to)?)?.to_owned()))
                 }
@@ -404,7 +402,7 @@ impl Forwarder {
             .await;
         let mut replies = replies.into_iter();
         let outcome = |request: &&Request| match (replies.next(), &result) {
-            (Some(replies), _) => request.judge(replies, |to| cluster.node_at(to).is_some()),
+            (Some(replies), _) => request.judge(replies),
             (None, Err(cause)) if request.is_read && cause.kind() == ErrorKind::OutOfMemory => {
                 Outcome::Final(error(NO_MEMORY))
             }
@@ -496,15 +494,12 @@ mod tests {
     #[test]
     fn only_errors_that_prove_that_nothing_ran_lead_to_a_retry() {
         let (write, refusal) = (Request::write(1, Vec::new()), b"-TRYAGAIN later\r\n".to_vec());
-        assert_eq!(write.judge(refusal.clone(), |_| true), Outcome::Refused(refusal.clone()));
-        assert_eq!(write.judge(error(UNKNOWN), |_| true), Outcome::Final(error(UNKNOWN)));
+        assert_eq!(write.judge(refusal.clone()), Outcome::Refused(refusal.clone()));
+        assert_eq!(write.judge(error(UNKNOWN)), Outcome::Final(error(UNKNOWN)));
         let script = Request { is_script: true, ..Request::write(1, Vec::new()) };
-        assert_eq!(script.judge(refusal.clone(), |_| true), Outcome::Final(refusal));
-        let invented = error("MOVED 1 elsewhere");
-        assert_eq!(script.judge(invented.clone(), |_| false), Outcome::Final(invented));
+        assert_eq!(script.judge(refusal.clone()), Outcome::Final(refusal));
         let transaction = Request { reply_count: 3, ..write };
-        let moved =
-            transaction.judge(b"+OK\r\n-MOVED 1 host:7\r\n-EXECABORT\r\n".to_vec(), |_| true);
+        let moved = transaction.judge(b"+OK\r\n-MOVED 1 host:7\r\n-EXECABORT\r\n".to_vec());
         assert_eq!(moved, Outcome::Moved("host:7".into()));
     }
 }
