@@ -223,6 +223,10 @@ fn nodes_with_both_ports_keep_a_tls_client_on_tls() {
     for (port, other) in [(tls[0], tls[1]), (tls[1], tls[0])] {
         site.await_word(port, "status", &format!("127.0.0.1:{other}"));
     }
+    let members = site.connect(tls[0]).unwrap().ask(&[b"member", b"list"]).unwrap();
+    let [_, Reply::Bulk(second)] = members.items() else { panic!("{members:?}") };
+    let second = String::from_utf8_lossy(second);
+    assert!(second.starts_with(&format!("id=2,address=127.0.0.1:{},", tls[1])), "{second}");
     let (mut secure, mut open) =
         (site.connect(tls[0]).unwrap(), Client::connect(plain[0]).unwrap());
     secure.ask(&[b"subscribe", b"+switch-master"]).unwrap();

@@ -48,7 +48,9 @@ pub(super) fn member(
     if args.is(1, "list") && args.len() == 2 {
         let cluster = connection.state.route.require()?.group().status().cluster;
         let cluster = cluster.ok_or_else(standalone)?;
-        let lines = lines(&cluster.nodes, &cluster.replica);
+        let (server, route) = (connection.server, &connection.state.route);
+        let fit = |node: &NodeInfo| route.address(server, node.id, &node.address);
+        let lines = lines(&cluster.nodes, &cluster.replica, fit);
         reply.array(lines.len());
         lines.iter().for_each(|line| reply.bulk(line.as_bytes()));
         return Ok(Next::Continue);
@@ -87,8 +89,9 @@ pub(super) fn id(argument: &[u8]) -> Result<NodeId, CommandError> {
     }
 }
 
-/// Returns one `name=value,...` line for each member and each other known node.
-fn lines(nodes: &NodeList, status: &Status) -> Vec<String> {
+/// Returns one `name=value,...` line for each member and each other known node. `fit` returns the
+/// address at which the client reaches a node.
+fn lines(nodes: &NodeList, status: &Status, fit: impl Fn(&NodeInfo) -> String) -> Vec<String> {
     let mut ids: Vec<NodeId> = nodes.all().map(|node| node.id).collect();
     ids.extend(status.membership.members.iter().map(|member| NodeId::hosting(member.id)));
     ids.sort_unstable();
@@ -96,14 +99,20 @@ fn lines(nodes: &NodeList, status: &Status) -> Vec<String> {
     let line = |id: &NodeId| {
         let member = status.membership.on_node(*id);
         let peer = status.peers.iter().find(|peer| member.is_some_and(|it| it.id == peer.id));
-        line(*id, nodes.get(*id), status, peer)
+        let node = nodes.get(*id);
+        line(*id, node, &node.map(&fit).unwrap_or_default(), status, peer)
     };
     ids.iter().map(line).collect()
 }
 
-fn line(id: NodeId, node: Option<&NodeInfo>, status: &Status, peer: Option<&PeerStatus>) -> String {
-    let (address, peer_address) =
-        node.map_or(("", ""), |node| (node.address.as_str(), node.peer_address.as_str()));
+fn line(
+    id: NodeId,
+    node: Option<&NodeInfo>,
+    address: &str,
+    status: &Status,
+    peer: Option<&PeerStatus>,
+) -> String {
+    let peer_address = node.map_or("", |node| node.peer_address.as_str());
     let role = match status.membership.on_node(id).map(|member| member.role) {
         Some(MemberRole::Voter) => "voter",
         Some(MemberRole::Learner) => "learner",
