@@ -16,7 +16,7 @@ use std::task::{Context, Poll, Waker};
 use super::events::{EventClass, Events};
 use super::lock;
 
-/// The most bytes in the table, whatever the limit on its keys is.
+/// The most bytes in the table, whatever its other limits are.
 const TABLE_LEN_MAX: usize = 256 << 20;
 /// The most bytes in one queue of an inbox. A longer queue is replaced by [`Invalidation::All`].
 pub(super) const QUEUE_LEN_MAX: usize = 8 << 20;
@@ -101,6 +101,12 @@ impl Inbox {
         std::mem::take(&mut lock(&self.0).redirected).messages
     }
 
+    /// Returns the bytes that the waiting invalidations take.
+    pub fn queued_len(&self) -> usize {
+        let queues = lock(&self.0);
+        queues.own.len + queues.redirected.len
+    }
+
     /// Is ready when there is an invalidation of either kind.
     pub fn poll_ready(&self, context: &Context<'_>) -> Poll<()> {
         let mut queues = lock(&self.0);
@@ -133,6 +139,8 @@ struct Table {
     /// The number of pairs of a key and a reader, and their size.
     items: usize,
     len: usize,
+    /// Set by [`Tracking::limit`].
+    len_max: Option<usize>,
     /// The last key that was evicted. Eviction goes round the table in key order.
     evicted: Key,
 }
@@ -190,7 +198,8 @@ impl Table {
     }
 
     fn evict(&mut self, keys_max: usize) {
-        while self.len > TABLE_LEN_MAX || keys_max > 0 && self.readers.len() > keys_max {
+        let len_max = self.len_max.unwrap_or(TABLE_LEN_MAX);
+        while self.len > len_max || keys_max > 0 && self.readers.len() > keys_max {
             let after = (Bound::Excluded(&*self.evicted), Bound::Unbounded);
             let next = self.readers.range::<[u8], _>(after).chain(&self.readers).next();
             let key = next.expect("a table over its limit has a key").0.clone();
@@ -248,7 +257,7 @@ impl Tracking {
         lock(&self.0).leave(token);
     }
 
-    /// Enters keys that a client is about to read, and evicts as [`evict`](Self::evict) does.
+    /// Enters keys that a client is about to read, and evicts as [`limit`](Self::limit) does.
     pub fn track<'a>(&self, token: u64, keys: impl Iterator<Item = &'a [u8]>, keys_max: usize) {
         let mut table = lock(&self.0);
         for key in keys {
@@ -263,9 +272,13 @@ impl Tracking {
         keys.for_each(|key| table.invalidate(key, |reader, _| reader == token));
     }
 
-    /// Invalidates keys until at most `keys_max` remain, unless that is 0.
-    pub fn evict(&self, keys_max: usize) {
-        lock(&self.0).evict(keys_max);
+    /// Invalidates keys until at most `keys_max` remain, unless that is 0, and until they take at
+    /// most `len_max` bytes. The limit on the bytes stays in force. Returns the bytes that remain.
+    pub fn limit(&self, keys_max: usize, len_max: usize) -> usize {
+        let mut table = lock(&self.0);
+        table.len_max = Some(len_max.min(TABLE_LEN_MAX));
+        table.evict(keys_max);
+        table.len
     }
 
     /// Enters a key that a client's script has read without declaring it. `None` stands for keys that

@@ -192,7 +192,7 @@ table! {
         "Milliseconds from which `LATENCY` records a command. 0 disables that.")
         => latency_monitor_threshold: u64,
     live("tracking-table-max-keys", COUNT, "1000000",
-        "Keys that client tracking remembers before it invalidates some. 0 leaves only the limit of 256 MiB.")
+        "Keys that client tracking remembers before it invalidates some. 0 leaves only the limit of `maxmemory-clients`.")
         => tracking_table_max_keys: usize,
     live("notify-keyspace-events", Events, "",
         "Keyspace events published to this node's subscribers, in the letters of Redis.")

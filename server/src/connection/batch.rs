@@ -70,6 +70,11 @@ impl Batch {
         self.items.is_empty()
     }
 
+    /// Returns the bytes of the requests, and of the replies that are held back for them.
+    pub(super) fn held_len(&self) -> usize {
+        self.requests.len() + self.later_replies.len()
+    }
+
     pub(super) fn is_full(&self) -> bool {
         self.items.len() >= REQUESTS_MAX || self.requests.len() >= LEN_MAX
     }

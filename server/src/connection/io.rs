@@ -118,7 +118,8 @@ impl Connection {
             let queued = self.state.session.queued_len().unwrap_or(0);
             self.client.unsent_len.store(self.output.len() - sent + queued, Ordering::Relaxed);
             if !self.client.no_evict.load(Ordering::Relaxed) {
-                share.set(self.output.len() + self.input.capacity() + queued + self.held_len());
+                let unsent = self.output.len() + queued + self.client.inbox.queued_len();
+                share.set(unsent + self.input.capacity() + self.held_len());
             }
             if share.must_leave(progress.1.elapsed() < PROGRESS_INTERVAL) {
                 return Err(self.evict("maxmemory-clients"));
@@ -249,7 +250,30 @@ impl Connection {
     /// Returns the bytes that the client's earlier requests still hold.
     fn held_len(&self) -> usize {
         let forwarded = self.state.proxy.as_ref().map_or(0, |proxy| proxy.transaction_len());
-        self.state.session.held_len() + forwarded
+        self.state.session.held_len() + self.batch.held_len() + forwarded
+    }
+
+    /// Counts all that a blocked client holds against `maxmemory-clients`, for as long as the
+    /// returned future exists. The future ends when the client must be disconnected.
+    pub(super) fn count_while_blocked(&self) -> impl Future<Output = ()> + use<> {
+        let len = self.input.len() + self.held_len();
+        let is_counted = len > UNCOUNTED_LEN && !self.client.no_evict.load(Ordering::Relaxed);
+        let mut share = is_counted.then(|| self.server.client_memory.share());
+        share.iter_mut().for_each(|share| share.set(len));
+
+        async move {
+            let Some(share) = share else { return std::future::pending().await };
+            while !share.must_leave(false) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Disconnects a blocked client for which [`count_while_blocked`](Self::count_while_blocked)
+    /// has ended. It never returns.
+    pub(super) async fn evict_blocked(&self) {
+        self.evict("maxmemory-clients");
+        self.close().await;
     }
 
     /// Waits for input or for a message. Meanwhile, an incomplete request, an open transaction and

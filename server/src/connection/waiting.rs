@@ -66,7 +66,14 @@ impl Connection {
                 let wanted = Copies { replicas: wanted, on_leader: local == Some(true) };
                 let (store, stream) = (self.state.route.get(), &self.stream);
                 let copies = self.last_writes.wait(&self.server, store, wanted, timeout_ms, stream);
-                let copies = copies.await.ok_or_else(|| NO_LEADER.to_owned());
+                let copies = tokio::select! {
+                    biased;
+                    copies = copies => copies.ok_or_else(|| NO_LEADER.to_owned()),
+                    () = self.count_while_blocked() => {
+                        self.evict_blocked().await;
+                        return false;
+                    }
+                };
                 self.answer(copies, |reply, copies| {
                     if local.is_some() {
                         reply.array(2);

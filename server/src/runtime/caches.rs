@@ -8,11 +8,23 @@ use std::time::{Duration, Instant};
 
 use strandline_redis::executor::expiry::ActiveExpiry;
 
-use crate::state::Store;
+use crate::state::{Server, Store};
 
 /// A replica counts as behind when its state may be this old, or a key has been expired for this
 /// long. The caches are emptied whenever it has been behind for as long again.
 const LAG_MAX: Duration = Duration::from_secs(1);
+
+/// Applies the limits to the tracking tables of all databases, and counts them against
+/// `maxmemory-clients`. The tables that have clients get equal parts.
+pub(super) fn limit_tables(server: &Server) {
+    let brokers = server.brokers();
+    let tables = || brokers.iter().map(|(_, broker)| broker.tracking());
+    let in_use = tables().filter(|table| table.counts().clients > 0).count();
+
+    let keys_max = server.config().tracking_table_max_keys;
+    let len_max = server.client_memory.tracked_len_max() / in_use.max(1);
+    server.client_memory.set_tracked(tables().map(|table| table.limit(keys_max, len_max)).sum());
+}
 
 /// The state that is kept between the checks of one store.
 #[derive(Debug, Default)]
@@ -23,8 +35,8 @@ pub(super) struct CacheWatch {
 }
 
 impl CacheWatch {
-    /// `keys_max` is `tracking-table-max-keys`, and `expires` is `active-expire`.
-    pub(super) fn check(&mut self, store: &Store, keys_max: usize, expires: bool) {
+    /// `expires` is `active-expire`.
+    pub(super) fn check(&mut self, store: &Store, expires: bool) {
         let redis = store.redis();
         // No entry need follow a snapshot, and readers can use the old state until it is complete.
         let restores = redis.restores.load(Ordering::Acquire);
@@ -33,9 +45,7 @@ impl CacheWatch {
             redis.flush_caches();
         }
 
-        let tracking = redis.broker.tracking();
-        tracking.evict(keys_max);
-        let is_tracked = tracking.counts().clients > 0 || !redis.relays.is_empty();
+        let is_tracked = redis.broker.tracking().counts().clients > 0 || !redis.relays.is_empty();
         if !is_tracked || !self.is_behind(store, expires) {
             self.behind_since = None;
         } else if self.behind_since.get_or_insert_with(Instant::now).elapsed() >= LAG_MAX {

@@ -19,7 +19,7 @@ use strandline_node::clock;
 use strandline_redis::executor::expiry::ActiveExpiry;
 use strandline_wal::Space;
 
-use crate::runtime::caches::CacheWatch;
+use crate::runtime::caches::{self, CacheWatch};
 use crate::runtime::watch::Watch;
 use crate::state::stats::Stats;
 use crate::state::stores::replication::replicas::LogEnd;
@@ -97,6 +97,7 @@ pub fn run(server: &Arc<Server>) {
         std::thread::sleep(rest);
         server.refresh_admission();
         crate::backup::review(server);
+        caches::limit_tables(server);
         rate.check(&server.stats);
         let mut known = std::mem::take(&mut all);
         for store in server.stores() {
@@ -195,8 +196,7 @@ impl Duties {
             store.redis().waiters.wake_all();
         }
         let expires = server.config().active_expire;
-        let tracked_keys_max = server.config().tracking_table_max_keys;
-        self.caches.check(store, tracked_keys_max, expires);
+        self.caches.check(store, expires);
 
         let begun = Instant::now();
         let worked = self.cleanup.work(store, expires);

@@ -76,3 +76,47 @@ fn the_budget_covers_transactions_subscriptions_and_short_requests() {
 
     admin.await_word("info stats", "evicted_clients:4\r");
 }
+
+#[test]
+fn the_budget_covers_blocked_clients() {
+    let port = own_port();
+    let server = Server::start(&format!(
+        "--maxmemory-clients 200kb --cluster-enabled yes --cluster-port {} --forward-port {port}",
+        own_port()
+    ));
+    let mut admin = server.client();
+    assert_eq!(admin.ask("cluster addslotsrange 0 16383"), "OK");
+    admin.await_answer("set a 1", "OK");
+    let mut modest = server.client();
+    modest.send("blpop list 0");
+
+    // Each of these commands exceeds the budget alone.
+    let (long, keys) = ("x".repeat(60_000), "LONG LONG LONG LONG");
+    let encode = |line: &str| {
+        let words = line.split(' ').map(|word| word.replace("LONG", &long));
+        let words: Vec<_> = words.map(|word| format!("${}\r\n{word}", word.len())).collect();
+        format!("*{}\r\n{}", words.len(), words.join("\r\n"))
+    };
+    let pop = encode(&format!("blpop {keys} 0"));
+    let read = encode(&format!("xread block 0 streams {keys} 0 0 0 0"));
+    for request in [&pop, &read] {
+        let mut client = server.client();
+        client.send(request);
+        assert!(client.take().is_err());
+    }
+    let mut forwarded = Client::connect(port).unwrap();
+    forwarded.send(&pop);
+    assert!(forwarded.take().is_err());
+    admin.await_word("info stats", "evicted_clients:3\r");
+
+    assert_eq!(admin.ask("rpush list job"), "1");
+    assert_eq!(modest.take().unwrap(), "list job");
+}
+
+#[test]
+fn client_tracking_invalidates_keys_to_stay_within_the_budget() {
+    let server = Server::start("--maxmemory-clients 200kb");
+    let (mut client, long) = (server.client().tracking(""), "x".repeat(10_000));
+    (0..30).for_each(|number| client.read_tracked(&format!("{number}{long}")));
+    server.client().await_word("info stats", "tracking_total_keys:10\r");
+}

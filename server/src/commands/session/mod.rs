@@ -45,9 +45,11 @@ impl Session {
         self.subscriber.as_ref().is_some_and(Subscriber::is_subscribed)
     }
 
-    /// Returns the bytes that the transaction, the watches and the subscriptions hold.
+    /// Returns the bytes that the transaction, the watches, the subscriptions and the tracker hold.
     pub(crate) fn held_len(&self) -> usize {
-        self.transaction_len() + self.subscriber.as_ref().map_or(0, Subscriber::names_len)
+        self.transaction_len()
+            + self.subscriber.as_ref().map_or(0, Subscriber::names_len)
+            + self.tracker.as_ref().map_or(0, |tracker| tracker.held_len())
     }
 
     /// Returns whether the client has missed messages and must be disconnected.

@@ -20,6 +20,10 @@ use crate::state::routing::NO_REPLICA;
 const PREFIXES_MAX: usize = 1024;
 const PREFIX_LEN_MAX: usize = 4 << 10;
 
+/// The most bytes of keys that are remembered for a transaction. One that reads more invalidates
+/// everything.
+pub(crate) const QUEUED_LEN_MAX: usize = 8 << 20;
+
 /// The tracking of one connection. Dropping it removes the client from the table.
 #[derive(Debug)]
 pub(crate) struct Tracker {
@@ -27,6 +31,8 @@ pub(crate) struct Tracker {
     pub(crate) token: u64,
     pub(crate) options: TrackingOptions,
     pub(crate) prefixes: BTreeSet<Vec<u8>>,
+    /// The sum of their lengths.
+    prefixes_len: usize,
     /// Whether `CLIENT CACHING` applies to the next command or transaction.
     pub(crate) has_exception: bool,
     /// The keys that the open transaction will read, and their size.
@@ -47,6 +53,11 @@ impl Tracker {
 
     pub(crate) fn options(&self) -> TrackingOptions {
         self.options
+    }
+
+    /// Returns the bytes of the prefixes, of which the table has a copy, and of the queued keys.
+    pub(crate) fn held_len(&self) -> usize {
+        2 * self.prefixes_len + self.queued_len.min(QUEUED_LEN_MAX)
     }
 }
 
@@ -99,6 +110,7 @@ pub(crate) fn tracking(
             token: Randomness::new().draw().max(1),
             options,
             prefixes: BTreeSet::new(),
+            prefixes_len: 0,
             has_exception: false,
             queued: Vec::new(),
             queued_len: 0,
@@ -113,6 +125,7 @@ pub(crate) fn tracking(
         options.ignores_own,
         &prefixes,
     );
+    tracker.prefixes_len += prefixes.iter().map(Vec::len).sum::<usize>();
     tracker.prefixes.extend(prefixes);
     let token = (options.ignores_own || !options.is_broadcast).then_some(tracker.token);
     state.proxy.iter_mut().for_each(|proxy| proxy.set_tracking(args.at(0), token));

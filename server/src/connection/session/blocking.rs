@@ -344,13 +344,17 @@ impl Connection {
 
         // A shutdown does not wait for a blocked client.
         self.slot.idle.set(true);
-        let invalidated = self.invalidation_ready();
+        let (invalidated, over_budget) = (self.invalidation_ready(), self.count_while_blocked());
         let received = tokio::select! {
             biased;
             () = std::future::poll_fn(|context| ticket.poll_woken(context)) => None,
             len = self.stream.read_buf(self.input.buffer()), if reads => Some(len.unwrap_or(0)),
             () = self.state.session.message_ready() => None,
             () = invalidated => None,
+            () = over_budget => {
+                self.evict_blocked().await;
+                None
+            }
             () = sleep_until(deadline.map_or(check, |deadline| deadline.min(check))) => None,
         };
         self.slot.idle.set(false);

@@ -72,6 +72,7 @@ impl Connection {
                 () = server.shutdown.asked(), if !self.slot.idle.get() => self.slot.idle.set(true),
                 () = self.await_close() => break,
                 () = self.invalidation_ready() => {}
+                () = self.count_while_blocked() => self.evict_blocked().await,
             }
             self.take_invalidations();
             if self.send().await.is_err() {

@@ -18,12 +18,9 @@ use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_redis::session::Invalidation;
 
 use crate::cluster::feeds;
+use crate::commands::session::tracking::QUEUED_LEN_MAX;
 use crate::connection::batch::Role;
 use crate::connection::{Connection, Step};
-
-/// The most bytes of keys that are remembered for a transaction. One that reads more invalidates
-/// everything.
-const QUEUED_LEN_MAX: usize = 8 << 20;
 
 /// The channel on which a RESP2 client receives invalidations.
 const CHANNEL: &[u8] = b"__redis__:invalidate";

@@ -1,5 +1,5 @@
-//! Counts unsent replies and messages, incomplete requests, open transactions and subscriptions
-//! against `maxmemory-clients`.
+//! Counts unsent replies and messages, incomplete and blocked requests, open transactions,
+//! subscriptions and the tables of client tracking against `maxmemory-clients`.
 //!
 //! A reply may be larger than the whole budget, and a client that reads it promptly holds it only
 //! briefly. The pressure therefore has three steps:
@@ -9,6 +9,9 @@
 //! | more than the budget | Those that have stopped reading or sending are disconnected. |
 //! | twice the budget, by others | A large read waits. The proxy refuses the rest of a pipeline. |
 //! | four times the budget, by others | They are disconnected, even if they read. |
+//!
+//! A blocked client counts as one that has stopped. The tables of client tracking belong to no
+//! single client. They invalidate keys to stay within half of the budget.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -27,12 +30,28 @@ pub struct ClientMemory {
     holders: AtomicUsize,
     /// The part of `total` that is in [shares for gathering](Self::share_for_gathering).
     gathered: AtomicUsize,
+    /// The bytes in the tables of client tracking. They are not part of `total`, which decides who
+    /// is among the largest clients.
+    tracked: AtomicUsize,
 }
 
 impl ClientMemory {
     /// Sets the budget in bytes. 0 is no limit.
     pub fn set_budget(&self, bytes: usize) {
         self.budget.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the most bytes that the tables of client tracking may hold together.
+    pub fn tracked_len_max(&self) -> usize {
+        match self.budget.load(Ordering::Relaxed) {
+            0 => usize::MAX,
+            budget => budget / 2,
+        }
+    }
+
+    /// Sets the bytes that the tables of client tracking hold.
+    pub fn set_tracked(&self, len: usize) {
+        self.tracked.store(len, Ordering::Relaxed);
     }
 
     /// Returns an empty share for one client.
@@ -57,7 +76,8 @@ impl ClientMemory {
     /// Returns whether more than `times` the budget is held, apart from `own` bytes.
     fn exceeds(&self, times: usize, own: usize) -> bool {
         let budget = self.budget.load(Ordering::Relaxed);
-        let others = self.total.load(Ordering::Relaxed).saturating_sub(own);
+        let held = self.total.load(Ordering::Relaxed) + self.tracked.load(Ordering::Relaxed);
+        let others = held.saturating_sub(own);
         budget != 0 && others > budget.saturating_mul(times)
     }
 }
