@@ -1,7 +1,7 @@
 //! Logs destructive and administrative commands, so that an operator knows who has sent one and
 //! which point to restore.
 
-use strandline_redis::commands::{Command, Trait, numbered, table};
+use strandline_redis::commands::{Command, Trait, numbered};
 use strandline_redis::resp::Args;
 
 use crate::state::Stores;
@@ -32,6 +32,8 @@ fn logged_words(command: &Command, args: Args<'_>) -> Option<Vec<usize>> {
         }
         "function" if is_one_of(&["load", "restore"]) => return Some(vec![0, 1]),
         "function" => is_one_of(&["delete", "flush"]),
+        // It can copy all data to any target.
+        "backup" => is_one_of(&["create"]),
         "acl" => is_one_of(&["deluser", "load"]),
         "client" => is_one_of(&["kill", "pause"]),
         "cluster" => is_one_of(&["meet", "forget", "reset", "replicate", "failover"]),
@@ -55,12 +57,7 @@ pub(crate) fn log(
     command: &Command,
     args: Args<'_>,
 ) {
-    // `INSLOT` is how the proxy sends a command to each group.
-    let in_slot = (command.name == "inslot" && args.len() > 2).then(|| args.rest(2));
-    let in_slot = in_slot.and_then(|inner| Some((table::find(inner.at(0))?, inner)));
-    let inner = in_slot.or_else(|| numbered::inner_command(command, args));
-    let (command, args) = inner.unwrap_or((command, args));
-
+    let (command, args) = numbered::inner_command(command, args).unwrap_or((command, args));
     let Some(positions) = logged_words(command, args) else { return };
     let words = positions.into_iter().take(WORDS_MAX).map(|at| {
         let word = args.at(at);

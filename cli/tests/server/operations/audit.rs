@@ -1,6 +1,7 @@
 //! The log of destructive and administrative commands.
 
 use super::harness::{Server, await_file};
+use crate::common::process::own_port;
 
 #[test]
 fn a_flush_is_logged_with_its_user_and_the_index_to_restore() {
@@ -15,4 +16,23 @@ fn a_flush_is_logged_with_its_user_and_the_index_to_restore() {
     let log = await_file(&server.dir.sibling("log"), "command=\"flushall\" user=\"ann\"");
     assert!(log.contains("acl setuser ann") && log.contains("config set masterauth"), "{log}");
     assert!(log.contains("after_index=\"1:") && !log.contains("hidden"), "{log}");
+}
+
+/// Regression: a client without a password could forge the line of a `FLUSHALL`.
+#[test]
+fn a_flush_of_one_group_is_logged_only_if_it_is_allowed() {
+    let flags = "--logfile log --requirepass tide --cluster-enabled yes";
+    let server = Server::start(&format!("{flags} --cluster-port {}", own_port()));
+    let mut admin = server.client();
+    for line in ["auth tide", "cluster addslotsrange 0 16383"] {
+        assert_eq!(admin.ask(line), "OK");
+    }
+    admin.await_answer("set key value", "OK");
+
+    assert!(server.client().ask("inslot 0 flushall").starts_with("-NOAUTH"));
+    assert_eq!(admin.ask("inslot 0 flushdb"), "0 16383 OK");
+    admin.ask("backup create ftp://elsewhere");
+
+    let log = await_file(&server.dir.sibling("log"), "command=\"backup create ftp://elsewhere\"");
+    assert!(log.contains("command=\"flushdb\"") && !log.contains("flushall"), "{log}");
 }

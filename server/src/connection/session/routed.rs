@@ -21,8 +21,8 @@ use crate::commands::admin::Next;
 use crate::commands::{self, Context};
 use crate::connection::admission::READ_ONLY;
 use crate::connection::{Connection, Step};
-use crate::state::Store;
 use crate::state::routing::{Miss, NO_REPLICA, Need, slot_of_command};
+use crate::state::{Store, audit};
 
 /// The interval at which a waiting command looks for its slot again.
 const WAIT_SLICE: Duration = Duration::from_millis(2);
@@ -272,6 +272,10 @@ impl Connection {
         let moving =
             self.encode_reply(|it| it.error(&Closed { slot, is_sealed: true }.to_string()));
         let Some(before) = before else { return Err(moving) };
+
+        // Anyone can send `INSLOT`, so its command is logged only after it has passed the checks.
+        let sender = Some((&*self.client, self.state.route.database()));
+        audit::log(&self.server.stores, sender, command, args.rest(2));
         let result = match command.handler {
             Handler::Server => match self.execute_unsealed(store.clone(), args.rest(2)).await {
                 // The proxy must also visit the other groups after an error of the command itself.
