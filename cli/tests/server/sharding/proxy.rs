@@ -251,6 +251,19 @@ fn the_proxy_follows_a_failover_and_loses_a_watch_with_its_node() {
 }
 
 #[test]
+fn a_stopping_proxy_answers_instead_of_waiting_for_a_leader() {
+    let mut cluster = Proxied::start();
+    let (mut client, mut observer) = (cluster.client(), cluster.proxy.client());
+    expect(&mut client, &[("set a 1", "OK")]);
+    cluster.nodes.iter_mut().for_each(Node::kill);
+
+    client.send("get a");
+    observer.await_word("client list", "cmd=get");
+    cluster.proxy.terminate();
+    assert_has(client.take().unwrap(), "-CLUSTERDOWN");
+}
+
+#[test]
 fn clients_of_the_proxy_do_not_notice_planned_changes_of_leader() {
     let mut cluster = Proxied::start();
     let (mut writer, mut waiter) = (cluster.client(), cluster.client());

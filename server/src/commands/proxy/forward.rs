@@ -318,7 +318,10 @@ impl Forwarder {
             pending =
                 to_repeat(requests, &outcomes, &pending, routing.is_sharded(cluster.database));
             pending.retain(|at| !requests[*at].waits_for_new_entries);
-            if pending.is_empty() || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            // A stopping node has no time to wait for an election, but follows one redirection.
+            let is_late =
+                |deadline| Instant::now() >= deadline || cluster.server.shutdown.is_asked();
+            if pending.is_empty() || deadline.is_some_and(is_late) {
                 return (outcomes, by_address.into_keys().next().map(str::to_owned));
             }
             let moved = pending.iter().filter_map(|at| match &outcomes[*at] {
