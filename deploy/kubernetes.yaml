@@ -43,7 +43,7 @@ metadata:
   name: strandline
 spec:
   serviceName: strandline-peers
-  # Scaling does not change the members. Use `strandline cluster add` and `remove` for that.
+  # Scaling does not change the members. See docs/guides/deploying.md.
   replicas: 3
   # The ordinal of a pod is its node ID, and node IDs start at 1.
   ordinals:
@@ -66,6 +66,9 @@ spec:
         runAsGroup: 10001
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
+        # A namespace with the Pod Security level "restricted" refuses pods without it.
+        seccompProfile:
+          type: RuntimeDefault
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
