@@ -289,6 +289,16 @@ fn clients_of_the_proxy_do_not_notice_planned_changes_of_leader() {
     let transfer = format!("member transfer 127.0.0.1:{}", taker.port);
     await_answer(&transfer, || Some(giver.ask(&transfer)), |reply| !reply.starts_with("-TRYAGAIN"));
     taker.client().await_answer("mget b", "(nil)");
+
+    // A script must also reach a node that leads nothing, because it may be the next leader.
+    if cfg!(feature = "lua") {
+        writer.await_answer("mget b", "(nil)");
+        let exists = || {
+            let sha = writer.ask("script load 'return 7'");
+            Some(giver.ask(&format!("script exists {sha}")))
+        };
+        await_answer("script exists", exists, |reply| reply == "1");
+    }
 }
 
 #[cfg(feature = "lua")]

@@ -171,6 +171,12 @@ impl Visitor<'_> {
         let mut leaders = routing.leaders(self.cluster.database);
         // The client's writes and scripts go there, if this node has a replica.
         leaders.extend(self.cluster.own_replica(&routing).filter(|own| !leaders.contains(own)));
+        // After `NOSCRIPT`, clients load the script and try only once more, perhaps on a new leader.
+        if self.args.is(1, "load") {
+            leaders.extend(routing.holders(self.cluster.database));
+            leaders.sort_unstable();
+            leaders.dedup();
+        }
 
         let name = table::own_name(self.args.at(0));
         let is_function = name == "function";

@@ -89,4 +89,15 @@ impl Routing {
             groups.into_iter().flatten().filter_map(|group| self.owner(group)).collect();
         nodes.into_iter().filter_map(|node| self.address(node)).collect()
     }
+
+    /// Returns the addresses of the nodes that are up and have a copy of a part of a database.
+    pub fn holders(&self, database: &str) -> Vec<&str> {
+        let plans = self.map().into_iter().flat_map(|map| map.groups.values());
+        let replicas = plans.filter(|plan| plan.database == database).flat_map(|it| &it.replicas);
+        let nodes: BTreeSet<NodeId> =
+            replicas.filter(|replica| !replica.is_witness).map(|replica| replica.node()).collect();
+
+        let up = nodes.into_iter().filter(|node| self.liveness().health(*node) == Health::Up);
+        up.filter_map(|node| self.address(node)).collect()
+    }
 }
