@@ -24,6 +24,10 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 const TASKS_MAX: usize = 64;
 /// The number of jobs whose results are kept.
 const JOBS_MAX: usize = 8;
+/// How often a job is attempted while groups are being created.
+const ATTEMPTS_MAX: u64 = 5;
+/// The time that a new group gets to open its replicas.
+const NEW_GROUP_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Poll {
@@ -62,10 +66,31 @@ pub(crate) fn state(server: &Server, id: u64) -> Option<JobState> {
     jobs.iter().find(|(known, _)| *known == id).map(|(_, job)| job.clone())
 }
 
+/// Backs up all groups, and starts again if one is created meanwhile. The archives record the
+/// cluster's layout at their end, and cannot be restored if a group of that layout is missing.
 fn run(server: &Arc<Server>, job: u64, url: &str) -> Result<(), String> {
+    for attempt in 0..ATTEMPTS_MAX {
+        let before = groups(server);
+        run_tasks(server, job, job + attempt, &before, url)?;
+        if groups(server).iter().all(|group| before.contains(group)) {
+            return Ok(());
+        }
+        std::thread::sleep(NEW_GROUP_PAUSE);
+    }
+    Err("groups kept being created; try again when the cluster has settled".into())
+}
+
+/// Backs up `groups` for `job`. `round` tells these tasks from those of its earlier attempts.
+fn run_tasks(
+    server: &Arc<Server>,
+    job: u64,
+    round: u64,
+    groups: &[GroupId],
+    url: &str,
+) -> Result<(), String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
-    let placed = groups(server).into_iter().map(|group| Ok((group, place(server, group, url)?)));
+    let placed = groups.iter().map(|&group| Ok((group, place(server, group, url)?)));
     let placed = placed.collect::<Result<Vec<_>, String>>()?;
     if placed.is_empty() {
         return Err("this node knows no data yet; wait until the cluster has been formed".into());
@@ -74,7 +99,7 @@ fn run(server: &Arc<Server>, job: u64, url: &str) -> Result<(), String> {
     while !server.shutdown.is_asked() {
         let mut states = Vec::new();
         for (group, peer) in &placed {
-            let request = Poll { job, group: group.0, url: url.into(), may_finish };
+            let request = Poll { job: round, group: group.0, url: url.into(), may_finish };
             let state = match server.node().zip(*peer) {
                 None => poll(server, &request)?,
                 Some((node, peer)) => {

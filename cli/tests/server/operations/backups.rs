@@ -2,7 +2,7 @@
 
 use super::harness::{Server, strandline};
 use crate::common::directory::Directory;
-use crate::common::process::await_answer;
+use crate::common::process::{await_answer, own_port};
 
 #[test]
 fn a_backup_started_by_bgsave_restores_the_state_before_a_mistake() {
@@ -57,6 +57,26 @@ fn resp(lines: &str) -> String {
         format!("*{}\r\n{}", words.len(), words.concat())
     };
     lines.split(';').map(command).collect()
+}
+
+/// Regression: the backup succeeded without the new group, and could not be restored.
+#[test]
+fn a_backup_during_which_a_group_is_created_can_be_restored() {
+    let server = Server::start(&format!("--cluster-enabled yes --cluster-port {}", own_port()));
+    let (mut client, backups) = (server.client(), server.dir.sibling("backups"));
+    assert_eq!(client.ask("cluster addslotsrange 0 16383"), "OK");
+    client.await_answer("set key value", "OK");
+
+    client.send(&format!("backup create {}\r\ndatabase create late", backups.display()));
+    let status = format!("backup status {}", client.take().unwrap());
+    assert_eq!(client.take().unwrap(), "OK");
+    let parse = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
+    let is_finished = |text: &str| parse(text)["is_finished"] == true;
+    let job = parse(&await_answer(&status, || Some(client.ask(&status)), is_finished));
+
+    // On a slow machine the new group may not be ready in time, and then the job must say so.
+    let (code, output) = strandline(&server.dir, &format!("backup drill {}", backups.display()));
+    assert!(code == 0 || !job["error"].is_null(), "{job}: {output}");
 }
 
 #[test]
