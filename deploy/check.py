@@ -45,10 +45,10 @@ def wait_for(description, condition):
         time.sleep(0.2)
 
 
-def ask(host, command):
+def ask(host, command, port=6379):
     """Returns the first line of the reply, or None if the node is unreachable."""
     try:
-        with socket.create_connection((host, 6379), timeout=10) as connection:
+        with socket.create_connection((host, port), timeout=10) as connection:
             connection.sendall(f"AUTH {PASSWORD}\r\n{command}\r\n".encode())
             replies = connection.makefile()
             replies.readline()
@@ -79,7 +79,7 @@ def kubernetes_nodes(yaml):
         yield f"strandline-{ordinal}.{spec['serviceName']}", container["args"], environment, probe
 
 
-def check_cluster(binary, title, nodes, subnet, work):
+def check_cluster(binary, title, nodes, subnet, port, work):
     image = dict(re.findall(r"^ENV (\w+)=(.*)", (HERE / "Dockerfile").read_text(), re.MULTILINE))
     sh(f"ip link add bridge{subnet} type bridge && ip link set bridge{subnet} up")
     sh(f"ip address add 10.{subnet}.0.254/24 dev bridge{subnet}")
@@ -107,7 +107,7 @@ def check_cluster(binary, title, nodes, subnet, work):
         command = ["nsenter", "-t", str(process.pid), "-n", *probe]
         is_healthy = lambda: subprocess.run(command, env=environment, capture_output=True).returncode == 0
         wait_for(f"the health check of {host}", is_healthy)
-        wait_for(f"a write on {host}", lambda: ask(address, "SET key value") == "+OK")
+        wait_for(f"a write on {host}", lambda: ask(address, "SET key value", port) == "+OK")
     for host, _, process, *_ in running:
         server = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text()
         os.kill(int(server), signal.SIGTERM)
@@ -147,8 +147,9 @@ def main():
     with tempfile.TemporaryDirectory() as work:
         Path(work, "hosts").write_text("127.0.0.1 localhost\n")
         sh(f"ip link set lo up && mount --bind {work}/hosts /etc/hosts")
-        check_cluster(binary, "compose.yaml", compose_nodes(yaml), 1, work)
-        check_cluster(binary, "kubernetes.yaml", kubernetes_nodes(yaml), 2, work)
+        check_cluster(binary, "compose.yaml", compose_nodes(yaml), 1, 6379, work)
+        # The Service leads to the forward ports.
+        check_cluster(binary, "kubernetes.yaml", kubernetes_nodes(yaml), 2, 6380, work)
         check_unit(binary, work)
 
 
