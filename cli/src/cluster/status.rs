@@ -24,7 +24,7 @@ pub(crate) struct StatusArgs {
     target: Target,
 }
 
-/// Prints the status. Returns whether the groups that it describes have leaders.
+/// Prints the status. Returns whether every group has a leader.
 pub(super) fn run(args: &StatusArgs) -> Result<bool> {
     let reply = args.target.ask(&["STATUS"])?;
     let snapshot = decode_snapshot(&reply)?;
@@ -35,12 +35,11 @@ pub(super) fn run(args: &StatusArgs) -> Result<bool> {
         return Ok(snapshot.has_leader);
     }
 
-    let Some(group) = unsharded_group(&snapshot) else {
-        print_nodes(&snapshot);
-        return Ok(snapshot.has_leader);
-    };
-    print_members(&snapshot, group, &args.target.node);
-    Ok(group.leadership.leader_id.is_some())
+    match unsharded_group(&snapshot) {
+        Some(group) => print_members(&snapshot, group, &args.target.node),
+        None => print_nodes(&snapshot),
+    }
+    Ok(snapshot.has_leader)
 }
 
 /// Prints the status of a sharded cluster, or of a server that is in no cluster.
@@ -98,7 +97,7 @@ fn print_members(snapshot: &Snapshot, group: &GroupStatus, asked: &str) {
         print_groups(snapshot);
     }
     if leadership.leader_id.is_none() {
-        outln!("see docs/guides/troubleshooting.md");
+        outln!("see \"No leader is elected\" in docs/guides/cluster.md");
     }
 }
 

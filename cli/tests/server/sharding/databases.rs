@@ -1,7 +1,8 @@
 //! Clusters whose nodes are listed in their settings, and named databases.
 
 use super::harness::{Node, assert_has};
-use crate::cluster::harness::{Cluster, node_list};
+use crate::cluster::harness::{Cluster, node_list, strandline};
+use crate::common::process::await_answer;
 
 #[test]
 fn listed_nodes_share_the_slots_evenly() {
@@ -66,13 +67,20 @@ fn a_database_without_a_majority_does_not_affect_another() {
     assert_eq!(admin.ask("database drop orders"), "OK");
     orders.await_word("get b", "has been dropped");
     assert_has(admin.ask("database drop default"), "cannot be dropped");
+
+    // The status fails for the only copy of a shard, although the default database has a leader.
+    cluster.kill(2);
+    let node = format!("127.0.0.1:{}", cluster.ports[0]);
+    let status = || {
+        let output = strandline(&["cluster", "status", "--node", &node]);
+        (output.status.code() == Some(1)).then(|| String::from_utf8(output.stdout).unwrap())
+    };
+    await_answer("cluster status", status, |text| text.contains("\nleader      node "));
 }
 
 #[cfg(target_os = "linux")]
 #[test]
 fn idle_groups_give_up_their_threads_and_still_serve_and_elect() {
-    use crate::common::process::await_answer;
-
     const DATABASES: usize = 6;
     let mut nodes = super::harness::three_nodes();
     let await_threads = |node: &Node, most: usize| {
