@@ -1,8 +1,8 @@
 //! The server's backups: on a schedule, on demand, and restoring them.
 //!
-//! One node is responsible for each group: the first live node in the map that has a copy. The
-//! choice is stable, which keeps uploads small, and it needs no agreement, because two nodes that
-//! back up the same group at once do no harm.
+//! One node is responsible for each group: the live node with the oldest copy. The choice is
+//! stable, which keeps uploads small, and it needs no agreement, because two nodes that back up the
+//! same group at once do no harm.
 //!
 //! | module | work |
 //! |---|---|
@@ -100,7 +100,16 @@ fn candidates(node: &Node, group: GroupId) -> Vec<NodeId> {
     let (map, liveness) = (node.map(), node.liveness());
     let plan = map.as_ref().and_then(|map| map.groups.get(&group));
     let copies = plan.iter().flat_map(|plan| &plan.replicas).filter(|it| !it.is_witness);
-    copies.map(|it| it.node()).filter(|id| liveness.health(*id) != Health::Down).collect()
+
+    // A node that has lost its disk keeps its place in the plan, but gets a new generation. It can
+    // archive nothing until it is rebuilt, and its log then cannot continue the archive.
+    let mut copies: Vec<_> = copies.collect();
+    copies.sort_by_key(|it| it.replica.generation());
+    copies
+        .into_iter()
+        .map(|it| it.node())
+        .filter(|id| liveness.health(*id) != Health::Down)
+        .collect()
 }
 
 fn open_archiver(server: &Server, group: GroupId, url: &str) -> backup::Result<Archiver> {
