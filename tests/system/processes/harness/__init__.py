@@ -368,5 +368,5 @@ def main(work, parsed):
 
 def skip(reason):
     """Prints the reason and exits with the status for a skipped test."""
-    print(f"SKIPPED {os.path.basename(sys.argv[0])}: {reason}", file=sys.stderr)
+    print(f"skipped: {os.path.basename(sys.argv[0])}: {reason}", file=sys.stderr)
     sys.exit(SKIPPED)
