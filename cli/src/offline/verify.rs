@@ -11,6 +11,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use serde_json::{Value, json};
+use strandline_backup::RESTORED_FILE;
 use strandline_engine::{ENTRY_HEADER_LEN, inspect_manifest, keyspace_create_entry};
 use strandline_redis::state::apply::KEYSPACES;
 use strandline_server::state::stores::replication::state_file;
@@ -188,7 +189,9 @@ pub(crate) fn verify_store(store: &OfflineStore) -> Result<Report> {
             report.log_corruptions.push(Corruption::of(error)?);
         }
     }
-    if !is_replica && !state_path.exists() && report.last > 0 {
+    // The first server to open a restored directory creates the file.
+    let is_restored = dir.join(RESTORED_FILE).exists();
+    if !is_replica && !is_restored && !state_path.exists() && report.last > 0 {
         if is_server_store(&**disk, log, &state) {
             let found = "the file is missing, and no server starts without it".into();
             let file = state_path.display().to_string();
