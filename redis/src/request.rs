@@ -154,4 +154,16 @@ mod tests {
         }
         assert!(decode(&[request, b"x"].concat(), &mut spans).is_err());
     }
+
+    #[test]
+    fn a_request_has_the_documented_layout() {
+        let mut bytes = Vec::new();
+        let header = EntryHeader::of_kind(EntryKind::COMMAND);
+        let envelope = Envelope { opcode: 1024, is_brief: true, client: 8, ticket: 9, tracker: 7 };
+        encode(&mut bytes, &header, envelope, [&b"key"[..]].into_iter());
+
+        let start = [0, 4, FORMAT_VERSION, 1, 1, 0, 0, 0];
+        let ids = [8_u64, 9, 7].map(u64::to_le_bytes).concat();
+        assert_eq!(bytes[ENTRY_HEADER_LEN..], [&start[..], &ids, b"\x03\0\0\0key"].concat());
+    }
 }

@@ -173,3 +173,20 @@ fn record(server: &Server, group: GroupId, url: &str, report: Status) -> Status 
     status.error = report.error;
     status.clone()
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn messages_have_a_fixed_form() {
+        let status = json!({"last_backup_ms": 1, "last_archive_ms": 2, "error": null});
+        let messages = json!([
+            {"Status": {"group": 1, "url": "u", "status": status}},
+            {"Poll": {"job": 7, "group": 1, "url": "u", "may_finish": true}},
+        ]);
+        assert_eq!(json!(Vec::<Message>::deserialize(&messages).unwrap()), messages);
+    }
+}

@@ -112,4 +112,11 @@ mod tests {
         let delivered = sent.map(|position| is_new(&mut newest, position));
         assert_eq!(delivered, [true, true, false, false, true, true, true]);
     }
+
+    #[test]
+    fn a_message_has_the_documented_layout() {
+        let numbers = [1_u64, 2, 3, 2, 4].map(u64::to_le_bytes).concat();
+        let message = encode([1, 2, 3], [b"db", b"news", b"!"]);
+        assert_eq!(message, [&numbers[..], b"dbnews!"].concat());
+    }
 }

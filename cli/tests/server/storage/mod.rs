@@ -1,3 +1,4 @@
-//! The replies that clients get when the storage below a node fails.
+//! The storage below a node: its faults, and the files of earlier versions.
 
 mod disk_faults;
+mod earlier_versions;

@@ -166,6 +166,8 @@ pub(super) fn call(
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -180,5 +182,28 @@ mod tests {
         assert!(!challenge(b"2").verify(secret.as_ref(), "meet request", b"body", b""));
         assert!(!challenge(b"2").verify(other.as_ref(), "meet request", b"body", &tag));
         assert!(!challenge(b"2").verify(None, "meet request", b"body", &tag));
+    }
+
+    #[test]
+    fn bodies_have_the_documented_form() {
+        let requests = json!([
+            "Describe",
+            {"Admit": {"id": 2, "slots": [[0, 9]], "entry": {
+                "address": "a:1", "peer_address": "a:2", "has_moved": false, "is_witness": false,
+                "is_proxy": false, "zone": "", "is_draining": false, "name": "n", "replicates": 1,
+                "directory": 7,
+            }}},
+            {"Invite": {"address": "a:1"}},
+        ]);
+        assert_eq!(json!(Vec::<Request>::deserialize(&requests).unwrap()), requests);
+
+        let responses = json!([
+            {"Described": {"name": "n", "is_member": true, "id": null, "has_certificate": false}},
+            {"Admitted": {"node": 2, "cluster": 5, "nodes": "1=a:1@2", "is_founder": false}},
+            "Joined",
+            "Busy",
+            {"Refused": "no"},
+        ]);
+        assert_eq!(json!(Vec::<Response>::deserialize(&responses).unwrap()), responses);
     }
 }

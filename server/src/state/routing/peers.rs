@@ -301,3 +301,22 @@ pub(crate) async fn totals(server: &Server, database: &str) -> (KeyCounts, Figur
     }
     (sums, others)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_and_updates_have_a_fixed_encoding() {
+        let version = ("p".to_owned(), 7);
+        let follow = Request::Follow { known: version.clone(), wants_sharded: true };
+        let requests = [follow, Request::Clients, Request::Totals("d".into())];
+        assert_eq!(postcard::to_stdvec(&requests).unwrap(), b"\0\x01p\x07\x01\x01\x02\x01d");
+
+        let counts = [[(b"c".to_vec(), 3)].into(), BTreeMap::new(), BTreeMap::new()];
+        let subscriptions = Some([("d".to_owned(), counts)].into());
+        let update = Update { version, ports: Ports { plain: 5, tls: 6 }, subscriptions };
+        let expected = b"\x01p\x07\x05\x06\x01\x01\x01d\x01\x01c\x03\0\0";
+        assert_eq!(postcard::to_stdvec(&update).unwrap(), expected);
+    }
+}
