@@ -11,7 +11,7 @@ use crate::message::{Body, Message};
 use crate::step::applier::Applier;
 use crate::storage::hard_state::HardStateFile;
 use crate::storage::log::Log;
-use crate::{Envelope, Options, Output, RecoveryStatus, ReplicaId, Result};
+use crate::{Envelope, Options, Output, RecoveryStatus, ReplicaId, Result, election_rules};
 
 /// Raft with its durable state and its state machine.
 pub(crate) struct Core {
@@ -132,7 +132,7 @@ impl Core {
     /// After a restart this is false until the committed changes have been applied again.
     pub(crate) fn knows_membership(&self) -> bool {
         !self.applier.lacks_membership()
-            && self.applier.applied() >= self.hard_state.get().committed
+            && election_rules::has_applied_changes(&self.hard_state.get(), self.applier.applied())
     }
 
     /// Whether the log has lost a membership change that the hard state records as committed.

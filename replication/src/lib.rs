@@ -49,6 +49,7 @@
 pub mod cluster;
 mod consensus;
 mod core;
+pub mod election_rules;
 mod error;
 #[cfg(test)]
 mod golden;

@@ -1,8 +1,9 @@
 //! The election rules for replicas that lose data, in a group of three voters.
 //!
-//! The rules are stated in `replication/src/recovery/rejoin.rs`. The model is Raft with two kinds
-//! of fault: a replica restarts without any suffix of its log, or loses its disk. The cluster map
-//! gives a new disk a new id, so to this group of voters the replica is gone for ever.
+//! The rules are stated in `replication/src/recovery/rejoin.rs`, and the model calls the functions
+//! that a replica uses to apply them. The rest is Raft with two kinds of fault: a replica restarts
+//! without any suffix of its log, or loses its disk. The cluster map gives a new disk a new id, so
+//! to this group of voters the replica is gone for ever.
 //!
 //! A request and its effect on the recipient are one step, and the sender acts on the answers in a
 //! later one. A leader can therefore commit by an acknowledgement, and a candidate can win by a
@@ -10,6 +11,7 @@
 //! fixed; [`reconfiguration`](crate::reconfiguration) covers rules 3 and 4.
 
 use stateright::{Checker, HasDiscoveries, Model, Property};
+use strandline_replication::{HardState, Index, Term, election_rules as rules};
 
 const REPLICAS: [usize; 3] = [0, 1, 2];
 const ONE_LEADER: &str = "a term has at most one leader";
@@ -18,6 +20,7 @@ const COMPLETE: &str = "a leader has every entry that was committed in an earlie
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
     EmptyDiskKeepsItsId,
+    DiskLostDuringTheElectionCounts,
     ConditionalVoteCounts,
     AnyEarlierLeaderCountsTheVote,
     RecoveryEndsWithTheFirstAcknowledgement,
@@ -40,6 +43,10 @@ impl Log {
         self.0.checked_ilog2().map_or(0, |term| term as u8)
     }
 
+    fn last(self) -> Index {
+        Index(self.0.count_ones().into())
+    }
+
     fn up_to(self, term: u8) -> Log {
         Log(self.0 & ((2 << term) - 1))
     }
@@ -53,8 +60,12 @@ impl Log {
 enum Role {
     #[default]
     Follower,
-    /// For each voter that has granted its vote, whether the vote counts by itself.
-    Candidate([Option<bool>; 3]),
+    Candidate {
+        /// For each voter that has granted its vote, whether the vote counts by itself.
+        votes: [Option<bool>; 3],
+        /// Whether each voter had lost its disk when the election began.
+        was_gone: [bool; 3],
+    },
     /// Whether a follower has acknowledged this leader's entry.
     Leader(bool),
     Gone,
@@ -65,13 +76,17 @@ struct Replica {
     term: u8,
     has_voted: bool,
     log: Log,
-    /// 0 unless the replica is recovering.
+    /// The term in which the replica has lost entries, or 0 if it is not recovering.
     lost_in: u8,
     elected_in: u8,
     role: Role,
 }
 
 impl Replica {
+    fn hard_state(&self) -> HardState {
+        HardState { term: Term(self.lost_in.into()), ..HardState::default() }.without_tail()
+    }
+
     /// Returns false if a message of `term` is ignored.
     fn receives(&mut self, term: u8) -> bool {
         if self.role == Role::Gone || term < self.term {
@@ -125,27 +140,36 @@ impl Election {
 
     fn vote(&self, state: &mut State, candidate: usize, voter: usize) -> Option<()> {
         let asking = state.replicas[candidate];
-        let Role::Candidate(mut votes) = asking.role else { return None };
+        let Role::Candidate { mut votes, was_gone } = asking.role else { return None };
         let asked = &mut state.replicas[voter];
         let is_granted = asked.receives(asking.term)
             && !asked.has_voted
             && asking.log.last_term() >= asked.log.last_term();
         if is_granted {
             asked.has_voted = true;
-            let has_led = asked.lost_in <= asking.elected_in
-                || asking.elected_in > 0 && self.has(Bug::AnyEarlierLeaderCountsTheVote);
-            let counts = asking.lost_in == 0 && has_led || self.has(Bug::ConditionalVoteCounts);
+            let elected_in = match self.bug {
+                Some(Bug::AnyEarlierLeaderCountsTheVote) if asking.elected_in > 0 => asking.term,
+                _ => asking.elected_in,
+            };
+            let lost_in = asked.hard_state().lost_in;
+            let counts = rules::vote_counts(&asking.hard_state(), Term(elected_in.into()), lost_in)
+                || self.has(Bug::ConditionalVoteCounts);
             votes[voter] = Some(counts);
-            state.replicas[candidate].role = Role::Candidate(votes);
+            state.replicas[candidate].role = Role::Candidate { votes, was_gone };
         }
         Some(())
     }
 
-    fn win(state: &mut State, at: usize) -> Option<()> {
-        let Role::Candidate(votes) = state.replicas[at].role else { return None };
-        let agrees =
-            |id: usize| id == at || votes[id].is_some() || state.replicas[id].role == Role::Gone;
-        let is_unanimous = votes.iter().any(Option::is_some) && REPLICAS.into_iter().all(agrees);
+    fn win(&self, state: &mut State, at: usize) -> Option<()> {
+        let Role::Candidate { votes, was_gone } = state.replicas[at].role else { return None };
+        let has_granted = |id: usize| votes[id].is_some();
+        let term = Term(state.replicas[at].term.into());
+        let loss_known_in = |id: usize| {
+            let is_early = was_gone[id] || self.has(Bug::DiskLostDuringTheElectionCounts);
+            (state.replicas[id].role == Role::Gone).then_some(if is_early { Term(0) } else { term })
+        };
+        let is_unanimous = REPLICAS.into_iter().any(has_granted)
+            && rules::is_unanimous(at, term, REPLICAS, has_granted, loss_known_in);
         let has_majority = votes.contains(&Some(true));
         if !has_majority && !is_unanimous {
             return None;
@@ -167,7 +191,11 @@ impl Election {
         if !replica.log.contains(sent) {
             replica.log = sent;
         }
-        if sent == log || self.has(Bug::RecoveryEndsWithTheFirstAcknowledgement) {
+
+        let term = Term(term.into());
+        if rules::has_caught_up((term, log.last()), (term, sent.last()))
+            || self.has(Bug::RecoveryEndsWithTheFirstAcknowledgement)
+        {
             replica.lost_in = 0;
         }
         if sent == log {
@@ -193,7 +221,7 @@ impl Model for Election {
             match replica.role {
                 Role::Gone => continue,
                 Role::Follower => {}
-                Role::Candidate(_) => {
+                Role::Candidate { .. } => {
                     actions.extend(others.map(|voter| Action::Vote { candidate: at, voter }));
                     actions.push(Action::Win(at));
                 }
@@ -219,10 +247,11 @@ impl Model for Election {
             Action::Campaign(at) => {
                 let replica = &mut state.replicas[at];
                 (replica.term, replica.has_voted) = (replica.term + 1, true);
-                replica.role = Role::Candidate([None; 3]);
+                let was_gone = last.replicas.map(|replica| replica.role == Role::Gone);
+                replica.role = Role::Candidate { votes: [None; 3], was_gone };
             }
             Action::Vote { candidate, voter } => self.vote(&mut state, candidate, voter)?,
-            Action::Win(at) => Self::win(&mut state, at)?,
+            Action::Win(at) => self.win(&mut state, at)?,
             Action::Append { leader, follower, up_to } => {
                 self.append(&mut state, leader, follower, up_to)?;
             }
@@ -288,20 +317,20 @@ fn a_leader_has_every_committed_entry_that_survives() {
 }
 
 #[test]
-#[ignore = "explores millions of states"]
 fn the_rules_hold_with_more_terms_and_faults() {
     check(Election { term_max: 3, faults_max: 3, bug: None });
 }
 
 #[test]
 fn breaking_any_rule_is_found() {
-    for bug in [
-        Bug::EmptyDiskKeepsItsId,
-        Bug::ConditionalVoteCounts,
-        Bug::AnyEarlierLeaderCountsTheVote,
-        Bug::RecoveryEndsWithTheFirstAcknowledgement,
+    for (bug, faults_max) in [
+        (Bug::EmptyDiskKeepsItsId, 1),
+        (Bug::DiskLostDuringTheElectionCounts, 2),
+        (Bug::ConditionalVoteCounts, 1),
+        (Bug::AnyEarlierLeaderCountsTheVote, 1),
+        (Bug::RecoveryEndsWithTheFirstAcknowledgement, 1),
     ] {
-        let checker = Election { bug: Some(bug), ..ONE_FAULT }.checker();
+        let checker = Election { bug: Some(bug), faults_max, ..ONE_FAULT }.checker();
         let checker = checker.finish_when(HasDiscoveries::AnyFailures).spawn_dfs().join();
         let path = checker.discovery(COMPLETE).or_else(|| checker.discovery(ONE_LEADER));
         println!(

@@ -360,7 +360,6 @@ fn every_member_of_the_set_holds_every_committed_entry() {
 }
 
 #[test]
-#[ignore = "explores half a million states"]
 fn the_invariant_holds_with_more_copies_and_more_changes() {
     [THREE_COPIES, CHANGED_RULE].into_iter().for_each(|it| check(InSync { epoch_max: 3, ..it }));
 }

@@ -215,7 +215,6 @@ fn at_most_one_value_is_chosen() {
 }
 
 #[test]
-#[ignore = "explores many more states"]
 fn at_most_one_value_is_chosen_in_four_ballots() {
     check(Paxos { attempts: &[(1, 1, 1), (1, 2, 1), (2, 1, 1), (2, 2, 2)], bug: None });
 }

@@ -1,17 +1,22 @@
 //! The election rules for replicas that lose data while the membership changes.
 //!
-//! The rules are stated in `replication/src/recovery/rejoin.rs`. [`election`](crate::election)
-//! covers several terms with fixed voters. This model covers one leader that changes the voters,
-//! and the election that follows, which may start at any moment. It has the same two faults.
+//! The rules are stated in `replication/src/recovery/rejoin.rs`, and the model calls the functions
+//! that a replica uses to apply them. [`election`](crate::election) covers several terms with fixed
+//! voters. This model covers one leader that changes the voters, and the election that follows,
+//! which may start at any moment. It has the same two faults.
 //!
 //! The leader's log holds the membership changes and then one ordinary entry. It appends an entry
 //! only after the one before is committed. All entries have the same term, so a log is represented
 //! by its length.
 
 use stateright::{Checker, HasDiscoveries, Model, Property};
+use strandline_replication::election_rules::{self as rules, Admission, CandidateLog};
+use strandline_replication::{HardState, Index, Term};
 
 const REPLICAS: [usize; 4] = [0, 1, 2, 3];
 const LEADER: usize = 0;
+/// The term of the leader, and so of every entry.
+const TERM: Term = Term(1);
 const COMPLETE: &str = "the winner has every committed entry that a voter still holds";
 const WITHIN_LOG: &str = "a commit index is never beyond the end of the log";
 
@@ -40,10 +45,28 @@ struct Replica {
     saved: u8,
     /// The last index that the leader believes this replica to have.
     matched: u8,
+    /// The last index that it has acknowledged since it lost entries, while it is recovering.
+    acknowledged: Option<u8>,
     is_recovering: bool,
     /// Whether it has left the first term, and so ignores the leader.
     has_moved_on: bool,
     is_gone: bool,
+}
+
+impl Replica {
+    fn hard_state(&self) -> HardState {
+        let (committed, committed_in) = (index(self.saved), term_at(self.saved));
+        let state = HardState { term: TERM, committed, committed_in, ..HardState::default() };
+        if self.is_recovering { state.without_tail() } else { state }
+    }
+}
+
+fn index(number: u8) -> Index {
+    Index(number.into())
+}
+
+fn term_at(index: u8) -> Term {
+    if index == 0 { Term(0) } else { TERM }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -116,15 +139,23 @@ impl Reconfiguration {
         self.learn(replica, replica.len);
         replica.len += 1;
         replica.matched = replica.len;
-        replica.is_recovering &= replica.len < last;
+
+        // Rule 2.
+        replica.is_recovering &=
+            !rules::has_caught_up((TERM, index(last)), (TERM, index(replica.len)));
+        replica.acknowledged = replica.is_recovering.then_some(replica.len);
     }
 
     fn heartbeat(&self, state: &mut State, follower: usize) {
         let replica = &mut state.replicas[follower];
-        // Rule 4. A match index beyond the log was not acknowledged since the loss.
-        if replica.matched <= replica.len || self.has(Bug::HeartbeatIsTrusted) {
-            self.learn(replica, replica.matched.min(state.committed));
+        let mut committed = index(replica.matched.min(state.committed));
+
+        // Rule 4.
+        if replica.is_recovering && !self.has(Bug::HeartbeatIsTrusted) {
+            let acknowledged = replica.acknowledged.map(|last| (TERM, index(last)));
+            committed = rules::trusted_commit(TERM, committed, acknowledged);
         }
+        self.learn(replica, u8::try_from(committed.0).unwrap());
     }
 
     fn commit(&self, state: &mut State) -> Option<()> {
@@ -139,7 +170,8 @@ impl Reconfiguration {
     fn campaign(&self, state: &mut State, candidate: usize) -> Option<()> {
         let replica = &mut state.replicas[candidate];
         // Rule 3.
-        let knows_membership = replica.committed >= replica.saved;
+        let knows_membership =
+            rules::has_applied_changes(&replica.hard_state(), index(replica.committed));
         let is_voter = self.voters_at(replica.committed).any(|id| id == candidate);
         (knows_membership && is_voter).then_some(())?;
         replica.has_moved_on = true;
@@ -152,26 +184,45 @@ impl Reconfiguration {
     fn vote(&self, state: &mut State, voter: usize) -> Option<()> {
         let campaign = state.campaign.as_mut()?;
         let (asking, asked) = (state.replicas[campaign.candidate], &mut state.replicas[voter]);
+
         // Rule 3.
-        let knows_change = match self.bug {
-            Some(Bug::AnyCandidateGetsTheVote) => true,
-            Some(Bug::HoldingTheChangeIsEnough) => asking.len >= asked.saved,
-            _ => asking.committed >= asked.saved,
+        let log = CandidateLog {
+            last: index(asking.len),
+            last_term: term_at(asking.len),
+            committed: index(asking.committed),
         };
-        (knows_change || !asked.is_recovering).then_some(())?;
+        let is_admitted =
+            match rules::admit_candidate(&asked.hard_state(), asked.len >= asked.saved, log) {
+                Admission::Pass => true,
+                Admission::Inform if self.has(Bug::HoldingTheChangeIsEnough) => true,
+                Admission::Inform | Admission::Ignore => self.has(Bug::AnyCandidateGetsTheVote),
+            };
+        (is_admitted || !asked.is_recovering).then_some(())?;
+
         asked.has_moved_on = true;
         if asking.len >= asked.len {
-            campaign.votes[voter] = Some(!asking.is_recovering && !asked.is_recovering);
+            // Rule 1. A leader that has lost entries has restarted since its election.
+            let has_led = campaign.candidate == LEADER && !asking.is_recovering;
+            let elected_in = if has_led { TERM } else { Term(0) };
+            let lost_in = asked.hard_state().lost_in;
+            campaign.votes[voter] =
+                Some(rules::vote_counts(&asking.hard_state(), elected_in, lost_in));
         }
         Some(())
     }
 
-    /// Rule 1.
+    /// Rule 1. Every lost disk counts as known before the election, which allows more than the rule
+    /// does. The difference matters only with a further term.
     fn win(&self, state: &mut State) -> Option<()> {
         let campaign = state.campaign.as_mut()?;
         let (votes, applied) = (campaign.votes, state.replicas[campaign.candidate].committed);
-        let is_unanimous =
-            self.voters_at(applied).all(|id| votes[id].is_some() || state.replicas[id].is_gone);
+        let is_unanimous = rules::is_unanimous(
+            campaign.candidate,
+            Term(TERM.0 + 1),
+            self.voters_at(applied),
+            |id| votes[id].is_some(),
+            |id| state.replicas[id].is_gone.then_some(TERM),
+        );
         let counts = |id: usize| votes[id].is_some_and(|counts| counts || is_unanimous);
         campaign.is_won = self.is_quorum(applied, counts);
         Some(())
@@ -181,7 +232,7 @@ impl Reconfiguration {
         // An entry proves that the one before it is committed.
         let proven = keep.saturating_sub(1);
         replica.committed = if replica.saved <= keep { proven.max(replica.saved) } else { proven };
-        (replica.len, replica.is_recovering) = (keep, true);
+        (replica.len, replica.acknowledged, replica.is_recovering) = (keep, None, true);
     }
 }
 

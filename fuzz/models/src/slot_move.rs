@@ -295,7 +295,6 @@ fn a_slot_has_one_owner_and_loses_no_write() {
 }
 
 #[test]
-#[ignore = "explores 216,000 states"]
 fn the_invariants_hold_with_more_writes_and_crashes() {
     check(SlotMove { writes_max: 2, crashes_max: 2, ..THERE_AND_BACK });
 }

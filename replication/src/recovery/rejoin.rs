@@ -23,8 +23,9 @@
 //!    `Normal`. A candidate needs a quorum as usual, and counts a vote only if one of these holds:
 //!    - The candidate is `Normal`, and `lost_in` is at most the last term in which the candidate
 //!      was elected during this run (0 if none). It then has every entry committed up to that term.
-//!    - Every other voter has granted its vote in this election, or has lost its disk. The
-//!      candidate then has each committed entry that survives anywhere.
+//!    - Every other voter has granted its vote in this election, or was known to have lost its
+//!      disk before the election began. The candidate then has each committed entry that survives
+//!      anywhere.
 //!
 //! 2. **The end of recovery.** A replica becomes `Normal` when it is elected. It also does so when
 //!    it has durably acknowledged, to the leader of some term, every entry up to the last index in
@@ -50,7 +51,8 @@
 //!
 //! Under these rules a leader has every committed entry that at least one voter still holds.
 //! `election.rs` and `reconfiguration.rs` in `fuzz/models/src` check that exhaustively for small
-//! groups.
+//! groups. They share the functions in [`election_rules`](crate::election_rules) with this
+//! module.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,6 +61,7 @@ use strandline_wal::canary;
 
 use crate::consensus::Progress;
 use crate::core::Core;
+use crate::election_rules::{self as rules, Admission, CandidateLog};
 use crate::message::{Body, Message, VoteKind};
 use crate::{Output, RecoveryStatus, ReplicaId, Result, Term};
 
@@ -82,8 +85,8 @@ pub(crate) struct Rejoin {
     led_until_removed: Option<Term>,
     /// The run id and the tick of the last probe that each peer sent to this leader.
     probed_by: BTreeMap<ReplicaId, (u64, u64)>,
-    /// The members whose disks are known to be lost.
-    lost_disks: BTreeSet<ReplicaId>,
+    /// The members whose disks are known to be lost, and this replica's term when it learned that.
+    lost_disks: BTreeMap<ReplicaId, Term>,
     ticks: u64,
 }
 
@@ -125,16 +128,15 @@ fn admit_candidate(core: &Core, from: ReplicaId, request: &Message, output: &mut
         return true;
     };
     let saved = core.hard_state.get();
-    if committed >= saved.committed || canary::is_on(canary::REMOVED_CANDIDATE_GETS_VOTE) {
-        return true;
+    let has_change = core.log().term(saved.committed.0) == Some(saved.committed_in.0);
+    match rules::admit_candidate(&saved, has_change, CandidateLog { last, last_term, committed }) {
+        Admission::Pass => return true,
+        _ if canary::is_on(canary::REMOVED_CANDIDATE_GETS_VOTE) => return true,
+        Admission::Ignore => return false,
+        Admission::Inform if canary::is_on(canary::UNINFORMED_CANDIDATE_GETS_VOTE) => return true,
+        Admission::Inform => {}
     }
-    if last < saved.committed || last_term < saved.committed_in {
-        // If this log still has the change, Raft rejects the request as out of date.
-        return core.log().term(saved.committed.0) == Some(saved.committed_in.0);
-    }
-    if canary::is_on(canary::UNINFORMED_CANDIDATE_GETS_VOTE) {
-        return true;
-    }
+
     // The candidate would drop an answer from before its own term. A pre-vote asks for the next.
     let its_term = Term(request.term.0.saturating_sub(u64::from(kind == VoteKind::Pre)));
     let body = Body::VoteAnswer {
@@ -160,12 +162,13 @@ impl Rejoin {
         *self = Self { lost_disks, ..Self::new(self.run_id.wrapping_add(1)) };
     }
 
-    pub(crate) fn set_lost_disks(&mut self, members: BTreeSet<ReplicaId>) {
-        self.lost_disks = members;
+    pub(crate) fn set_lost_disks(&mut self, members: BTreeSet<ReplicaId>, term: Term) {
+        let known_in = |id| self.lost_disks.get(&id).copied().unwrap_or(term);
+        self.lost_disks = members.into_iter().map(|id| (id, known_in(id))).collect();
     }
 
     pub(crate) fn has_lost_disk(&self, member: ReplicaId) -> bool {
-        self.lost_disks.contains(&member)
+        self.lost_disks.contains_key(&member)
     }
 
     /// Probes all known peers at intervals, for as long as this replica needs their answers.
@@ -257,8 +260,7 @@ impl Rejoin {
                 self.candidate_run_ids.insert(from, run_id);
             }
             Body::Heartbeat { committed, .. } if is_recovering(core) => {
-                let acknowledged = self.acknowledged.filter(|(term, _)| *term == message.term);
-                *committed = acknowledged.map_or(Index(0), |(_, last)| last.min(*committed));
+                *committed = rules::trusted_commit(message.term, *committed, self.acknowledged);
             }
             _ => {}
         }
@@ -274,9 +276,7 @@ impl Rejoin {
 
     fn finish_if_caught_up(&self, core: &mut Core) -> Result<()> {
         match (self.target, self.acknowledged) {
-            (Some((target_term, target)), Some((term, last)))
-                if target_term == term && last >= target =>
-            {
+            (Some(target), Some(acknowledged)) if rules::has_caught_up(target, acknowledged) => {
                 finish_recovery(core)
             }
             _ => Ok(()),
@@ -317,22 +317,26 @@ impl Rejoin {
         if run_id != self.run_id {
             return Vec::new();
         }
-        let election = Some((kind, vote.term));
+        let term = vote.term;
+        let election = Some((kind, term));
         if self.votes.election != election {
             self.votes = Votes { election, ..Votes::default() };
         }
         self.votes.granted.insert(from);
         let mut counted = Vec::new();
-        let counts = !is_recovering(core) && lost_in <= self.elected_in;
+        let counts = rules::vote_counts(&core.hard_state.get(), self.elected_in, lost_in);
         if counts || canary::is_on(canary::CONDITIONAL_VOTE_COUNTED) {
             counted.push((from, vote));
         } else {
             self.votes.held.insert(from, vote);
         }
-        let mut voters = core.consensus.progress().into_iter().filter(|peer| peer.votes);
-        let agrees =
-            |id| id == core.id() || self.votes.granted.contains(&id) || self.has_lost_disk(id);
-        if voters.all(|peer| agrees(peer.id)) {
+
+        let voters = core.consensus.progress().into_iter().filter(|peer| peer.votes);
+        let voters = voters.map(|peer| peer.id);
+        let has_granted = |id| self.votes.granted.contains(&id);
+        // A restart of Raft takes back a term that was not saved. A pre-vote must succeed even then.
+        let loss_known_in = |id| Some(core.consensus.term().min(*self.lost_disks.get(&id)?));
+        if rules::is_unanimous(core.id(), term, voters, has_granted, loss_known_in) {
             counted.extend(std::mem::take(&mut self.votes.held));
         }
         counted

@@ -418,7 +418,7 @@ impl Replica {
             Event::Read { token } => self.reads.submit(core, token, output),
             Event::KeepFresh { age_us_max } => self.reads.keep_fresh(age_us_max),
             Event::Applied(result) => core.applier.finish(result),
-            Event::DisksLost(members) => self.rejoin.set_lost_disks(members),
+            Event::DisksLost(members) => self.rejoin.set_lost_disks(members, core.consensus.term()),
             Event::Transfer { to } => election::transfer(core, self.reads.lease_mut(), to),
             Event::Campaign => {
                 if !self.log_repair.is_log_corrupt()

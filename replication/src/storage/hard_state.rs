@@ -93,7 +93,7 @@ pub struct HardState {
 impl HardState {
     /// The state after the end of the log may have been lost. A replica that has seen no term has
     /// acknowledged nothing.
-    pub(crate) fn without_tail(self) -> Self {
+    pub fn without_tail(self) -> Self {
         match self.term {
             Term(0) => self,
             lost_in => Self { recovery_status: RecoveryStatus::RecoveringTail, lost_in, ..self },

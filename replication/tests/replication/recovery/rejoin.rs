@@ -33,6 +33,29 @@ fn a_node_that_still_acts_on_the_old_voters_is_not_elected_by_those_that_lost_da
     (1..=5).for_each(common::grown::campaign_with_old_voters);
 }
 
+/// The voter may have received entries from that disk after it voted, so its vote proves nothing
+/// about them. The candidate has to ask again.
+#[test]
+fn a_disk_that_is_lost_during_an_election_does_not_make_it_unanimous() {
+    let mut cluster = Cluster::new(3, 1);
+    let first = cluster.elect();
+    cluster.converge();
+    let (candidate, voter) = (first % 3 + 1, (first + 1) % 3 + 1);
+    cluster.crash(first, false);
+    cluster.step(voter, Event::Lost(ReplicaId(first)));
+    cluster.step(candidate, Event::Campaign);
+    while cluster.replica(candidate).status().role != Role::Candidate {
+        assert!(!cluster.queue.is_empty(), "the pre-vote has failed");
+        cluster.deliver_oldest();
+    }
+    let term = cluster.replica(candidate).status().term;
+
+    cluster.lose_log(voter);
+    cluster.step(candidate, Event::DisksLost([ReplicaId(first)].into()));
+    assert_eq!(cluster.elect(), candidate);
+    assert!(cluster.replica(candidate).status().term > term);
+}
+
 /// A voter helps to elect a second leader, is demoted, and loses its log. It must not help the
 /// first leader, which resumes, to commit anything.
 #[test]
