@@ -11,6 +11,15 @@
 //! that raft-rs generates, to start a term or end a joint membership, are empty. A proposed
 //! membership change is in raft-rs's own encoding. Both are converted before they are logged or
 //! sent.
+//!
+//! # A next index at or below the match index
+//!
+//! raft-rs 0.7.0 lacks the change tikv/raft-rs#557. A delayed rejection that reaches a leader while
+//! it probes a peer can therefore move the peer's next index to or below its match index. That is
+//! safe, because commitment, the commit gate and heartbeats use only the match index, and this crate
+//! never reads the next index. The leader sends entries that the peer already has, or a snapshot if
+//! they are trimmed. Each acknowledgement moves the next index forward again, at least to the peer's
+//! commit index, and each heartbeat resumes the probe. The cost is a delay for that one peer.
 
 mod commit_gate;
 mod members;
