@@ -2,6 +2,9 @@
 
 use std::path::Path;
 
+/// The version of the peer protocol, which covers the messages that have none of their own.
+pub(crate) const PEER_PROTOCOL: u16 = 4;
+
 /// Asserts that the file `name` of format `version` holds `samples`, one on each line.
 ///
 /// A difference means that the format has changed and needs a new version. `UPDATE_GOLDEN=1`

@@ -13,6 +13,16 @@ use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
 use crate::GroupId;
 
+/// The version of the file in a restored directory. In an archive, the archive's version applies.
+const RESTORED_VERSION: u32 = 1;
+
+/// The contents of the file in a restored directory.
+#[derive(Serialize, Deserialize)]
+struct Restored<T> {
+    version: u32,
+    layout: T,
+}
+
 /// The databases of a cluster or of a standalone store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
@@ -84,7 +94,7 @@ impl Layout {
         let path = dir.join(RESTORED_FILE);
         let read = match std::fs::read(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+            read => read.and_then(|bytes| Layout::decode(&bytes)),
         };
         read.map(Some).map_err(|error| strandline_engine::Error::Malformed {
             what: "restored directory",
@@ -106,7 +116,19 @@ impl Layout {
 
     /// Encodes the layout for a restored directory.
     pub fn encode(&self) -> Vec<u8> {
-        serde_json::json!(self).to_string().into_bytes()
+        let file = Restored { version: RESTORED_VERSION, layout: self };
+        serde_json::to_vec(&file).expect("a layout is plain data")
+    }
+
+    fn decode(bytes: &[u8]) -> std::io::Result<Layout> {
+        let Restored { version, layout } = serde_json::from_slice(bytes)?;
+        if version != RESTORED_VERSION {
+            return Err(std::io::Error::other(format!(
+                "it has format version {version}, but this program reads only version \
+                 {RESTORED_VERSION}"
+            )));
+        }
+        Ok(serde_json::from_value(layout)?)
     }
 
     /// Returns all groups, with their databases.
@@ -120,5 +142,24 @@ impl Layout {
     /// sharded.
     pub fn is_single(&self) -> bool {
         self.groups().all(|(id, database)| id == GroupId::FIRST && !database.is_sharded)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restored_layout_has_a_fixed_encoding_and_other_versions_are_refused() {
+        let text = concat!(
+            r#"{"version":1,"layout":{"cluster":null,"databases":{"default":{"is_sharded":false,"#,
+            r#""is_balanced":false,"copies":1,"groups":{"1":[[0,16383]]}}},"last_group":1,"#,
+            r#""users":[]}}"#,
+        );
+        assert_eq!(Layout::standalone().encode(), text.as_bytes());
+        assert_eq!(Layout::decode(text.as_bytes()).unwrap(), Layout::standalone());
+
+        let error = Layout::decode(br#"{"version":2,"layout":[]}"#).unwrap_err();
+        assert!(error.to_string().contains("format version 2"), "{error}");
     }
 }

@@ -207,3 +207,18 @@ async fn observe(node: &Node, liveness: &Liveness) -> Observations {
     seen.groups.extend(reports.into_iter().map(|(id, _, report)| (GroupId(id), report)));
     seen
 }
+
+#[cfg(test)]
+mod tests {
+    use strandline_replication::ReplicaId;
+
+    use super::*;
+
+    #[test]
+    fn statistics_have_a_fixed_encoding() {
+        let report = GroupReport { voters: [ReplicaId(3)].into(), slot_bytes: vec![(4, 300)] };
+        let statistics = Statistics { zone: "a".into(), groups: vec![(2, Term(5), report)] };
+        let expected = [1, b'a', 1, 2, 5, 1, 3, 1, 4, 0xac, 2];
+        assert_eq!(postcard::to_stdvec(&statistics).unwrap(), expected);
+    }
+}

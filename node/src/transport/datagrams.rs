@@ -241,4 +241,13 @@ mod tests {
         two.accept_from(NodeId(1), &[8; MAC_LEN]);
         assert_eq!((two.open(&bytes), two.stats().forged), (None, 1));
     }
+
+    /// The tag was computed with an independent HMAC implementation.
+    #[test]
+    fn a_datagram_has_the_documented_layout() {
+        let (_, bytes) = pair().0.seal(NodeId(2), b"payload").unwrap();
+        let (signed, tag) = bytes.split_at(bytes.len() - TAG_LEN);
+        assert_eq!(signed, b"SLD1\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0payload");
+        assert_eq!(tag, b"\xb7\xdf\x95\x06\x45\x79\x01\xa3\x65\xca\xbb\x9e\x8f\x0e\xc6\x20");
+    }
 }

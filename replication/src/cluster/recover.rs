@@ -179,3 +179,32 @@ fn rebuild(group: GroupId, plan: &GroupPlan, survivors: &[&Survivor]) -> Option<
         missing: missing.map(|id| NodeId::hosting(*id)).collect(),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::golden;
+
+    #[test]
+    fn a_report_matches_the_golden_file() {
+        let directory = DirectoryId(7);
+        let survivor = Survivor {
+            group: 2,
+            placement: Placement {
+                replica: ReplicaId(3),
+                is_witness: false,
+                directory: Some(directory),
+            },
+            last: (Term(4), 300),
+            committed: 299,
+            is_leader: true,
+            is_recovering: false,
+            is_corrupt: true,
+            voters: [vec![ReplicaId(1), ReplicaId(3)], vec![ReplicaId(5)]],
+        };
+        let report = NodeReport { directory, map_version: 9, replicas: vec![survivor] };
+
+        let encoded = [postcard::to_stdvec(&report).unwrap()];
+        golden::assert_matches(golden::PEER_PROTOCOL, "recovery-report.txt", &encoded);
+    }
+}

@@ -339,9 +339,9 @@ impl<'a> Input<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::golden;
 
-    #[test]
-    fn messages_round_trip_and_truncated_or_extended_ones_are_rejected() {
+    fn samples() -> Vec<PeerMessage> {
         let last = LogId { index: Index(9), term: 1 << 33 };
         let entries = vec![b"one".to_vec(), Vec::new(), b"three".to_vec()];
         let mut messages = vec![
@@ -371,7 +371,18 @@ mod tests {
             let replies = b"+OK\r\n".to_vec();
             messages.push(PeerMessage::ForwardReply { id: 7, executed: 1, last, failure, replies });
         }
-        for message in messages {
+        messages
+    }
+
+    #[test]
+    fn messages_match_the_golden_file() {
+        let encoded: Vec<_> = samples().iter().map(|message| message.encode(GroupId(5))).collect();
+        golden::assert_matches(golden::PEER_PROTOCOL, "group-messages.txt", &encoded);
+    }
+
+    #[test]
+    fn messages_round_trip_and_truncated_or_extended_ones_are_rejected() {
+        for message in samples() {
             let bytes = message.encode(GroupId(5));
             assert_eq!(PeerMessage::decode(bytes.clone()).unwrap(), (GroupId(5), message));
             for len in 0..bytes.len() {

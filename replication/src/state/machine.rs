@@ -212,3 +212,34 @@ impl StateMachine for ReplicatedMachine {
         self.inner.published(index);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Member, MemberRole, MembershipChange, ReplicaId, golden};
+
+    #[test]
+    fn the_saved_state_matches_the_golden_file() {
+        let member = |id, role| Member { id: ReplicaId(id), role };
+        let members = [member(1, MemberRole::Voter), member(2, MemberRole::Voter)];
+        let mut state = Replicated::default();
+        state.observe(Index(1), 1);
+        state.change_membership(MembershipEntry::Initial(members.to_vec()));
+        let initial = state.encode();
+
+        state.observe(Index(2), 3);
+        state.change_membership(MembershipEntry::Change(vec![
+            MembershipChange::Remove(ReplicaId(2)),
+            MembershipChange::Set(member(3, MemberRole::Witness)),
+            MembershipChange::Set(member(4, MemberRole::Learner)),
+        ]));
+        let joint = state.encode();
+        state.change_membership(MembershipEntry::Change(Vec::new()));
+
+        let samples = [initial, joint, state.encode()];
+        golden::assert_matches(STATE_VERSION, "replica-state.txt", &samples);
+        for bytes in samples {
+            assert_eq!(Replicated::decode(&bytes).unwrap().0.encode(), bytes);
+        }
+    }
+}

@@ -439,3 +439,21 @@ fn each_of_fifty_nodes_sends_a_few_kilobytes_of_heartbeats_per_second() {
 fn messages_match_the_golden_file() {
     crate::golden::assert_matches(codec::FORMAT, "control.txt", &samples());
 }
+
+#[test]
+fn the_record_in_the_file_matches_the_golden_file() {
+    let map = Box::new(founding(2));
+    let ballot = Ballot { round: 3, node: NodeId(2), nonce: 9 };
+    let value = Box::new(ClusterMap { version: 2, ..*map.clone() });
+    let mut acceptor = Acceptor::default();
+    acceptor.accept(Proposal { ballot, value });
+
+    let record = Record {
+        cluster: map.cluster,
+        node: NodeId(1),
+        directory: DirectoryId(7),
+        map: Some(map),
+        acceptor,
+    };
+    crate::golden::assert_matches(codec::FORMAT, "cluster-map.txt", &[codec::encode(&record)]);
+}

@@ -159,7 +159,7 @@ fn hop(input: &mut Input<'_>) -> Option<Hop> {
 mod tests {
     use super::*;
     use crate::group::GroupId;
-    use crate::{Index, Message};
+    use crate::{Index, Message, golden};
 
     fn envelope(body: Body) -> Envelope {
         let message = Message { term: Term(3), body };
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_round_trip_and_malformed_ones_are_rejected() {
+    fn messages_match_the_golden_file_and_malformed_ones_are_rejected() {
         let (previous, committed) = (Index(4), Index(2));
         let entries = vec![Bytes::from_static(b"entry")];
         let append =
@@ -175,12 +175,16 @@ mod tests {
         let ack = envelope(Body::Appended { last: previous, committed });
         let hop = Hop { from: NodeId(1), to: NodeId(2), lag_entries: 3, lag_bytes: 4, lag_ms: 5 };
         let encode = |message: &ModeMessage| PeerMessage::Mode(message.clone()).encode(GroupId(5));
-        for message in [
+        let samples = [
             ModeMessage::Relay { append: append.clone(), rest: vec![ReplicaId(7 << 32 | 3)] },
             ModeMessage::Acks(vec![RelayedAck { envelope: ack.clone(), hops: 2 }; 2]),
             ModeMessage::Layout { term: Term(3), hops: vec![hop] },
             ModeMessage::Report { term: Term(3), map_version: 9, suspected: vec![NodeId(4)] },
-        ] {
+        ];
+        let encoded = samples.each_ref().map(encode);
+        golden::assert_matches(golden::PEER_PROTOCOL, "mode-messages.txt", &encoded);
+
+        for message in samples {
             let bytes = encode(&message);
             assert!(
                 (0..bytes.len()).all(|len| PeerMessage::decode(bytes[..len].to_vec()).is_err())
