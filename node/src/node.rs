@@ -11,13 +11,14 @@ mod recover;
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use strandline_engine::{
     Db, KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry, with_reserve,
 };
 use strandline_replication::cluster::{
-    ClusterMap, ControlConfig, Controller, Liveness, MapChange, NODE_REPLICAS_MAX,
+    ClusterMap, ControlConfig, Controller, Health, Liveness, MapChange, NODE_REPLICAS_MAX,
 };
 use strandline_replication::group::{
     ClusterId, Failure, GroupConfig, GroupId, GroupReplica, Machine, NodeId, NodeList, Refusal,
@@ -57,6 +58,8 @@ struct Inner {
     dir: PathBuf,
     nodes: NodeList,
     joins: bool,
+    /// Set by [`Node::hand_over`].
+    is_stopping: AtomicBool,
     groups: watch::Sender<Groups>,
     /// Locked while a group is being opened and while the node is being closed.
     storage: Mutex<Storage>,
@@ -101,6 +104,7 @@ impl Node {
             dir,
             nodes,
             joins,
+            is_stopping: AtomicBool::new(false),
             groups: watch::Sender::default(),
             storage: Mutex::default(),
             host: Mutex::default(),
@@ -428,6 +432,7 @@ impl Node {
     ///
     /// Returns whether there was a group to pass on.
     pub fn hand_over(&self, timeout: std::time::Duration) -> bool {
+        self.inner.is_stopping.store(true, Ordering::Relaxed);
         let groups = self.groups();
         groups.values().for_each(Group::resign);
 
@@ -435,14 +440,29 @@ impl Node {
         let mut pending: Vec<&Group> = groups.values().collect();
         pending.retain(|group| {
             let status = group.status();
-            status.is_leader && status.cluster.is_some_and(|one| one.replica.successor().is_some())
+            status.is_leader
+                && status.cluster.is_some_and(|one| one.replica.successor().is_some())
+                && !self.has_given_up_on(group.id())
         });
         let has_led = !pending.is_empty();
         while !pending.is_empty() && began.elapsed() < timeout {
             std::thread::sleep(TICK);
             pending.retain(|group| group.status().leader.is_none_or(|leader| leader == self.id()));
+            pending.retain(|group| !self.has_given_up_on(group.id()));
         }
         has_led
+    }
+
+    /// Returns whether this node is stopping, and should not wait for a leader of `group` because
+    /// too many of its nodes are silent. That is usual when a whole cluster is being stopped.
+    pub(crate) fn has_given_up_on(&self, group: GroupId) -> bool {
+        let (map, liveness) = (self.map(), self.liveness());
+        let Some(plan) = map.as_ref().and_then(|map| map.groups.get(&group)) else { return false };
+
+        // Only a majority can declare a node down, so a suspicion must do.
+        let nodes = plan.replicas.iter().map(|replica| replica.node());
+        let silent = nodes.filter(|id| *id != self.id() && liveness.health(*id) != Health::Up);
+        self.inner.is_stopping.load(Ordering::Relaxed) && 2 * silent.count() >= plan.replicas.len()
     }
 
     /// Transfers leadership where this node has it, stops all groups and threads, and releases the

@@ -68,12 +68,19 @@ impl Source for GroupSource {
         if let Some(failure) = self.group.failure() {
             return Err(failure.into());
         }
+        let has_given_up = || self.node.iter().any(|node| node.has_given_up_on(self.group.id()));
+        if has_given_up() {
+            return Err("this node is stopping, and has no majority".into());
+        }
+
         let (mut deadline, mut reason) = (Delay::new(CONFIRM_TIMEOUT), "no leader answers".into());
         while let Some(answer) = pollster::block_on(until(&mut deadline, self.group.confirm_read()))
         {
             match answer {
                 Ok(()) => return Ok(()),
-                Err(refusal) if refusal.is_transient() => reason = refusal.to_string(),
+                Err(refusal) if refusal.is_transient() && !has_given_up() => {
+                    reason = refusal.to_string()
+                }
                 Err(refusal) => return Err(refusal.to_string()),
             }
             if pollster::block_on(until(&mut deadline, Delay::new(10 * POLL_INTERVAL))).is_none() {
