@@ -1,9 +1,9 @@
 //! The file that holds a node's newest map and its acceptor.
 //!
-//! The file is replaced atomically and holds the same record twice, in different pages, so one bad
-//! sector loses nothing. If both copies are lost, so are the acceptor's promises. The node then
-//! draws a new [`DirectoryId`], and no version of the map names it as an acceptor until it has
-//! registered that id.
+//! The file holds the same record twice, in different pages, so one bad sector loses nothing. A
+//! save overwrites and syncs one copy after the other, so a crash tears at most one. If both
+//! copies are lost, so are the acceptor's promises. The node then draws a new [`DirectoryId`], and
+//! no version of the map names it as an acceptor until it has registered that id.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,8 +41,9 @@ pub(super) struct MapFile {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     record: Record,
-    /// False until the first save, and after a save has failed.
-    is_durable: bool,
+    /// The length of each copy, if both are known to be durable. It is `None` until the first save,
+    /// and after a save has failed.
+    copy_len: Option<usize>,
     _lock: Box<dyn Lock>,
 }
 
@@ -63,13 +64,16 @@ impl MapFile {
             );
             return Err(Error::Identity { reason });
         }
-        let mut file = MapFile { disk, dir: dir.to_owned(), record, is_durable: false, _lock };
+        let mut file = MapFile { disk, dir: dir.to_owned(), record, copy_len: None, _lock };
         // The record may have come from the page cache after a failed or missing sync, and one of
         // its copies may be damaged. Writing it again settles both, but a full disk must not keep
         // the node from starting.
         if file.record.map.is_some() {
             match file.save(file.record.clone()) {
-                Err(error) if error.is_full() => file.disk.sync_dir(dir)?,
+                Err(error) if error.is_full() => {
+                    file.disk.open(&dir.join(MAP_FILE), OpenMode::Write)?.sync()?;
+                    file.disk.sync_dir(dir)?;
+                }
                 saved => saved?,
             }
         }
@@ -83,11 +87,23 @@ impl MapFile {
     /// Makes `record` durable. After an error the old record stays in effect. The disk then holds
     /// either of the two, which is safe because nothing was said about the new one.
     pub(super) fn save(&mut self, record: Record) -> Result<()> {
-        if !self.is_durable || record != self.record {
-            self.is_durable = false;
-            write(&*self.disk, &self.dir, &record)?;
-            (self.record, self.is_durable) = (record, true);
+        if self.copy_len.is_some() && record == self.record {
+            return Ok(());
         }
+
+        let mut copy = codec::encode(&record);
+        copy.resize(copy.len().next_multiple_of(PAGE_LEN), 0);
+
+        // Overwriting changes no metadata, and is several times cheaper than replacing the file. It
+        // relies on the other copy, so the file is replaced whenever its content is in doubt.
+        let path = self.dir.join(MAP_FILE);
+        if self.copy_len.take() == Some(copy.len()) {
+            overwrite(&*self.disk, &path, &copy)?;
+        } else {
+            replace_file(&*self.disk, &path, &copy.repeat(2))?;
+        }
+
+        (self.record, self.copy_len) = (record, Some(copy.len()));
         Ok(())
     }
 
@@ -97,10 +113,14 @@ impl MapFile {
     }
 }
 
-fn write(disk: &dyn Disk, dir: &Path, record: &Record) -> Result<()> {
-    let mut copy = codec::encode(record);
-    copy.resize(copy.len().next_multiple_of(PAGE_LEN), 0);
-    Ok(replace_file(disk, &dir.join(MAP_FILE), &copy.repeat(2))?)
+/// Overwrites both copies. The first is read first, so it must never be older than the second.
+fn overwrite(disk: &dyn Disk, path: &Path, copy: &[u8]) -> Result<()> {
+    let file = disk.open(path, OpenMode::Write)?;
+    for offset in [0, copy.len() as u64] {
+        file.write_at(copy, offset)?;
+        file.sync()?;
+    }
+    Ok(())
 }
 
 /// Returns the first intact copy, or `None` if there is none.
@@ -131,4 +151,42 @@ fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Record>> {
         }
     }
     Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_wal::disk::SimulatedDisk;
+    use strandline_wal::disk::simulated::Fault;
+
+    use super::*;
+
+    /// Returns a record that differs from the others only in its directory id.
+    fn record(serial: u64) -> Record {
+        Record {
+            cluster: ClusterId::DEFAULT,
+            node: NodeId(1),
+            directory: DirectoryId(serial),
+            map: None,
+            acceptor: Acceptor::default(),
+        }
+    }
+
+    #[test]
+    fn a_fault_at_any_point_of_a_save_leaves_the_old_record_or_the_new_one() {
+        let dir = Path::new("/node");
+        for (seed, fault) in (0..200).zip(Fault::ALL.into_iter().cycle()) {
+            let disk = SimulatedDisk::new(seed);
+            let mut file = MapFile::open(disk.mount(), dir, record(0)).unwrap();
+            file.save(record(1)).unwrap();
+
+            disk.fail_at(disk.operations() + 1 + seed / 5 % 6, fault);
+            let is_saved = file.save(record(2)).is_ok();
+            disk.clear_faults();
+            disk.restart();
+            disk.power_cut();
+
+            let found = read(&*disk.mount(), dir).unwrap().expect("one copy is intact");
+            assert!(found == record(2) || !is_saved && found == record(1), "seed {seed}");
+        }
+    }
 }

@@ -240,13 +240,21 @@ fn the_file_survives_damage_to_one_copy() {
 }
 
 #[test]
-fn an_acceptor_with_a_full_disk_does_not_answer() {
+fn an_acceptor_whose_syncs_fail_does_not_answer() {
     let mut cluster = Cluster::founded(3);
     cluster.crash(3);
-    cluster.disks[&2].set_full(true);
+    cluster.disks[&2].fail_writes_from(0, 1_000_000);
     assert_eq!(cluster.add(1, 4), Err(ChangeError::NoQuorum));
-    assert!(cluster.errors.iter().any(Error::is_full));
-    cluster.disks[&2].set_full(false);
+    assert!(!cluster.errors.is_empty());
+
+    cluster.disks[&2].clear_faults();
+    cluster.add(1, 4).unwrap();
+}
+
+#[test]
+fn a_change_that_fits_the_file_needs_no_free_space() {
+    let mut cluster = Cluster::founded(3);
+    cluster.disks.values().for_each(|disk| disk.set_full(true));
     cluster.add(1, 4).unwrap();
 }
 
