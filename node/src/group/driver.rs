@@ -144,6 +144,8 @@ pub(super) struct Driver {
     helpers: Arc<Helpers>,
     /// Whether the commit workers have been woken and not dismissed since.
     is_committing: bool,
+    /// Whether messages wait for those of the other idle drivers.
+    is_corked: bool,
     health: Health,
     election_timeout: Duration,
     /// The last tick that found work other than heartbeats.
@@ -200,6 +202,7 @@ impl Driver {
             tasks,
             helpers,
             is_committing: false,
+            is_corked: false,
             health: Health::new(options),
             election_timeout: options.election_timeout,
             busy_at: Instant::now(),
@@ -227,7 +230,7 @@ impl Driver {
                 self.shut_down();
                 return None;
             }
-            self.round(self.next_tick);
+            self.busy_round();
         }
 
         if std::mem::take(&mut self.is_committing) {
@@ -238,13 +241,17 @@ impl Driver {
 
     /// Runs on the shared thread, and so never waits for a request.
     fn idle_round(&mut self) {
+        self.is_corked = true;
+
         // These ticks come before the queued messages. A lease that a heartbeat starts is therefore
         // never shortened by time that had passed before the heartbeat was handled.
-        let now = Instant::now();
-        for _ in 0..missed_ticks(now.saturating_duration_since(self.next_tick)) {
+        for _ in 0..missed_ticks(self.next_tick.elapsed()) {
             self.step(Input::Tick);
         }
-        self.round(now);
+        self.round(self.requests.try_recv().ok());
+
+        self.is_corked = false;
+        self.site.network.flush_after_idle_rounds();
 
         if !self.is_idle() {
             self.mailbox.runner.wake();
@@ -257,9 +264,13 @@ impl Driver {
             && !self.mailbox.has_work.load(Ordering::Acquire)
     }
 
-    /// Waits for requests until `deadline`, handles them, and ticks if that is due.
-    fn round(&mut self, deadline: Instant) {
-        let mut next = self.requests.recv_deadline(deadline).ok();
+    /// Waits for a request or the next tick, and runs a round.
+    fn busy_round(&mut self) {
+        self.round(self.requests.recv_deadline(self.next_tick).ok());
+    }
+
+    /// Handles `next` and the requests that are queued behind it, and ticks if that is due.
+    fn round(&mut self, mut next: Option<Request>) {
         let mut handled = 0;
         while let Some(request) = next.take() {
             self.handle(request);
@@ -528,7 +539,8 @@ impl Driver {
             PeerMessage::ForwardReply { .. } => Frame::Reply(bytes),
             _ => Frame::Data(bytes),
         };
-        let is_queued = peers.send(to, frame);
+        let is_queued =
+            if self.is_corked { peers.send_corked(to, frame) } else { peers.send(to, frame) };
         self.bytes_sent += if is_queued { len } else { 0 };
         match (is_queued, message, append) {
             (false, PeerMessage::Forward { id, .. }, _) => return Some(*id),
@@ -570,7 +582,7 @@ impl Driver {
             {
                 break;
             }
-            self.round(self.next_tick);
+            self.busy_round();
         }
         self.replica.abandon_requests(&mut self.effects);
         self.perform_effects();

@@ -230,6 +230,19 @@ impl Peers {
         queues.get(&to).is_some_and(|outgoing| outgoing.push(frame))
     }
 
+    /// Like [`send`](Self::send), but the frame may wait for the next [`flush`](Self::flush), so
+    /// that many frames share one system call.
+    pub(crate) fn send_corked(&self, to: NodeId, frame: Frame) -> bool {
+        let queues = self.shared.outgoing.read().unwrap_or_else(PoisonError::into_inner);
+        queues.get(&to).is_some_and(|outgoing| outgoing.push_corked(frame))
+    }
+
+    /// Makes sure that all queued frames are sent.
+    pub(crate) fn flush(&self) {
+        let queues = self.shared.outgoing.read().unwrap_or_else(PoisonError::into_inner);
+        queues.values().for_each(|outgoing| outgoing.flush());
+    }
+
     /// Sends a datagram without blocking, if there is a connection to the peer. It may be lost or
     /// reordered, but arrives at most once.
     pub fn send_datagram(&self, to: NodeId, payload: &[u8]) {

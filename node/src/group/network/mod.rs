@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use strandline_replication::cluster::{ClusterMap, ControlInput, Controller};
 use strandline_replication::group::{GroupId, Input, NodeId, NodeList, PeerMessage};
+use strandline_wal::pool::{Job, Lane, Next};
 
 use crate::group::network::control::{Control, Unstarted};
 use crate::group::network::mailbox::Mailbox;
@@ -43,6 +44,8 @@ pub(crate) struct Network {
     routes: Arc<Routes>,
     services: Services,
     control: Arc<Control>,
+    /// Sends the frames that idle replicas have corked.
+    flusher: Job,
     links: Mutex<Option<JoinHandle<io::Result<()>>>>,
 }
 
@@ -72,10 +75,19 @@ impl Network {
         peers.set_event_hook(Box::new(move |peer, event| receiver.report(peer, event)));
         peers.set_end_hook(Box::new(move |peer, direction| dispatcher.end(peer, direction)));
         stored.into_iter().for_each(|nodes| peers.update(Arc::new(nodes)));
+
+        let corked = peers.clone();
+        let flush = move || {
+            corked.flush();
+            Next::WhenWoken
+        };
+        let flusher =
+            Job::new(Lane::Tick, flush).map_err(io::Error::other).inspect_err(|_| peers.stop())?;
+
         let services = Services::start(own, peers.clone(), exchange, requests)
             .inspect_err(|_| peers.stop())?;
         let links = Mutex::new(Some(links));
-        let network = Arc::new(Network { peers, routes, services, control, links });
+        let network = Arc::new(Network { peers, routes, services, control, flusher, links });
         unstarted.start(nodes, network.peers.clone(), network.routes.clone())?;
         Ok(network)
     }
@@ -86,6 +98,11 @@ impl Network {
 
     pub(crate) fn peers(&self) -> &Peers {
         &self.peers
+    }
+
+    /// Sends the corked frames after the other idle replicas that are due have had their turn.
+    pub(crate) fn flush_after_idle_rounds(&self) {
+        self.flusher.wake();
     }
 
     pub(crate) fn routes(&self) -> &Routes {
@@ -100,6 +117,7 @@ impl Network {
     pub(crate) fn stop(&self) -> Result<()> {
         let Some(links) = lock(&self.links).take() else { return Ok(()) };
         let services = self.services.stop().and(self.control.stop());
+        self.peers.flush();
         self.peers.drain(DRAIN_TIMEOUT);
         self.peers.stop();
         join(links)?.map_err(Error::System).and(services)

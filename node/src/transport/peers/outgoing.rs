@@ -18,7 +18,7 @@ pub const QUEUE_BYTES_MAX: usize = 64 << 20;
 #[derive(Debug, Default)]
 pub(crate) struct Outgoing {
     queue: Mutex<Queue>,
-    /// Notified when the queue stops being empty.
+    /// Notified when there are frames to send.
     filled: Notify,
 }
 
@@ -28,6 +28,8 @@ struct Queue {
     is_open: bool,
     /// In the order in which they were queued.
     frames: Vec<Frame>,
+    /// Whether the sender has been notified since it last took the frames.
+    is_announced: bool,
     /// The cost of the queued frames and of those that are being sent.
     cost: usize,
     /// The cost of all frames that have been sent or dropped.
@@ -59,18 +61,38 @@ impl Outgoing {
     pub(crate) fn push(&self, frame: Frame) -> bool {
         let mut queue = self.lock();
         let is_queued = queue.push(frame);
-        let is_first = queue.frames.len() == 1;
-        drop(queue);
-        if is_queued && is_first {
-            self.filled.notify_one();
-        }
+        self.announce(queue);
         is_queued
+    }
+
+    /// Like [`push`](Self::push), but the frame may wait for the next `push` or `flush`.
+    pub(crate) fn push_corked(&self, frame: Frame) -> bool {
+        self.lock().push(frame)
+    }
+
+    /// Makes sure that the queued frames are sent.
+    pub(crate) fn flush(&self) {
+        self.announce(self.lock());
+    }
+
+    fn announce(&self, mut queue: MutexGuard<'_, Queue>) {
+        if queue.frames.is_empty() || queue.is_announced {
+            return;
+        }
+
+        queue.is_announced = true;
+        drop(queue);
+        self.filled.notify_one();
     }
 
     /// Waits for frames and takes all of them. Dropping the future loses none.
     pub(crate) async fn take(&self) -> Vec<Frame> {
         loop {
-            let frames = std::mem::take(&mut self.lock().frames);
+            let frames = {
+                let mut queue = self.lock();
+                queue.is_announced = false;
+                std::mem::take(&mut queue.frames)
+            };
             if !frames.is_empty() {
                 return frames;
             }
@@ -132,6 +154,8 @@ impl Outgoing {
 
 #[cfg(test)]
 mod tests {
+    use std::task::{Context, Poll, Waker};
+
     use super::*;
     use crate::transport::link::{BODY_LEN_MAX, FRAME_COST, URGENT_LEN_MAX};
 
@@ -164,6 +188,29 @@ mod tests {
         outgoing.open();
         assert!(outgoing.push(frame()), "closing dropped the queued frames");
         assert_eq!(taken(&outgoing).len(), 1);
+    }
+
+    #[test]
+    fn corked_frames_wake_the_sender_only_with_a_flush_or_another_frame() {
+        let outgoing = Outgoing::default();
+        outgoing.open();
+        let frame = || Frame::Urgent(Vec::new());
+        let mut context = Context::from_waker(Waker::noop());
+
+        for is_flushed in [true, false, true] {
+            let mut take = std::pin::pin!(outgoing.take());
+            assert!(take.as_mut().poll(&mut context).is_pending());
+            assert!(outgoing.push_corked(frame()) && outgoing.push_corked(frame()));
+            assert!(take.as_mut().poll(&mut context).is_pending());
+
+            if is_flushed {
+                outgoing.flush();
+            } else {
+                assert!(outgoing.push(frame()));
+            }
+            let taken = take.poll(&mut context).map(|frames| frames.len());
+            assert_eq!(taken, Poll::Ready(if is_flushed { 2 } else { 3 }));
+        }
     }
 
     #[test]
