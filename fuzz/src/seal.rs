@@ -15,9 +15,6 @@ const RECORD_HEADER_LEN: usize = 12;
 
 /// The length of one separately checksummed part of a large payload.
 const PART_LEN: usize = 64 << 10;
-/// The flag of a compressed group, and the length of the preamble before its compressed block.
-const COMPRESSED: u8 = 2;
-const PREAMBLE_LEN: usize = 16;
 
 /// CRC-32 over several slices.
 fn crc(parts: &[&[u8]]) -> [u8; 4] {
@@ -61,22 +58,11 @@ pub(crate) fn records(mut bytes: &mut [u8]) {
 pub(crate) fn group(bytes: &mut [u8], log_id: u64) {
     let Some((header, rest)) = bytes.split_first_chunk_mut::<HEADER_LEN>() else { return };
     if let Some(body) = rest.get_mut(..u32_at(header, 36)) {
-        match header[6] {
-            COMPRESSED => preamble(body),
-            _ => records(body),
-        }
+        records(body);
         header[56..60].copy_from_slice(&crc(&[body]));
     }
     let sum = crc(&[&log_id.to_le_bytes(), &header[..HEADER_CRC_AT]]);
     header[HEADER_CRC_AT..].copy_from_slice(&sum);
-}
-
-/// Rewrites the checksum of a compressed group's preamble. The checksum of the uncompressed records
-/// is left unchanged.
-fn preamble(body: &mut [u8]) {
-    let Some(preamble) = body.first_chunk_mut::<PREAMBLE_LEN>() else { return };
-    let sum = crc(&[&preamble[..12]]);
-    preamble[12..].copy_from_slice(&sum);
 }
 
 /// Writes the checksum of the footer at the start of `bytes`.
@@ -181,12 +167,10 @@ mod tests {
         // A valid file, its sealing function and the offset of one checksum.
         type Case = (Vec<u8>, fn(&mut [u8]), usize);
         let truncated = crate::targets::segment::truncated().first_segment();
-        let compressed = crate::targets::segment::compressed().first_segment();
         let in_parts = crate::seeds::record_in_parts(&[3; 140_000]);
-        let files: [Case; 9] = [
+        let files: [Case; 8] = [
             (crate::targets::segment::short().first_segment(), segment, HEADER_CRC_AT),
             (truncated.clone(), segment, truncated.len() - BLOCK_LEN + HEADER_CRC_AT),
-            (compressed, segment, BLOCK_LEN + HEADER_LEN + 12),
             (crate::targets::manifest::sample(".table"), table, 28),
             (crate::targets::manifest::sample("MANIFEST-"), manifest, 36),
             (in_parts.clone(), records, 4),

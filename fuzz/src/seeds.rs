@@ -88,15 +88,15 @@ fn records() -> Vec<Vec<u8>> {
         let end = 4096 + 64 + usize::try_from(len).expect("a short body");
         after(&log_id.to_le_bytes(), &file[4096..end])
     };
-    let compressed = first_group(crate::targets::segment::compressed().first_segment());
+    let large = first_group(crate::targets::segment::large_groups().first_segment());
     vec![
         after(&[0, 0], &body),
         after(&[0, 1], &body),
         after(&[1, 0], &group),
         after(&[1, 1], &group),
         after(&[2, 1], &segment),
-        after(&[1, 0], &compressed),
-        after(&[1, 1], &compressed),
+        after(&[1, 0], &large),
+        after(&[1, 1], &large),
         after(&[0, 1], &[record_in_parts(&[7; 70_000]), record(b"behind it")].concat()),
     ]
 }
@@ -110,10 +110,10 @@ fn segments() -> Vec<Vec<u8>> {
     inputs.extend(programs(12, 60));
     let sealed = crate::targets::segment::truncated().first_segment();
     inputs.extend([after(&[0, 0], &sealed), after(&[0, 1], &sealed)]);
-    let compressed = crate::targets::segment::compressed().first_segment();
-    let end = compressed.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
-    inputs.extend([after(&[0, 0], &compressed[..end]), after(&[0, 1], &compressed[..end])]);
-    // Choice 5 selects the compressed log.
+    let large = crate::targets::segment::large_groups().first_segment();
+    let end = large.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
+    inputs.extend([after(&[0, 0], &large[..end]), after(&[0, 1], &large[..end])]);
+    // Choice 5 selects the log with large groups.
     inputs.extend(programs(6, 60).into_iter().map(|program| after(&[5], &program)));
     inputs
 }

@@ -64,10 +64,6 @@ pub struct Options {
     /// The limit on the total size of the log's files, in bytes. At the limit, appends fail with
     /// [`Error::Capped`] until the log is trimmed. The default, 0, means no limit.
     pub log_size_max: u64,
-    /// Compress a group with LZ4 if that saves at least one block and an eighth of its size. This
-    /// costs processor time under the log's lock. Compressed groups can be read regardless of this
-    /// setting. The default is `false`.
-    pub compress: bool,
     /// The id of the log, if a new one is created. The default is random.
     pub new_log_id: u64,
 }
@@ -90,7 +86,6 @@ impl Default for Options {
             background: true,
             events: false,
             log_size_max: 0,
-            compress: false,
             new_log_id: RandomState::new().hash_one(std::process::id()) | 1,
         }
     }

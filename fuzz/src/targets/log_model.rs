@@ -44,8 +44,6 @@ struct Model {
 struct Run<'a> {
     choices: Choices<'a>,
     disk: Arc<SimulatedDisk>,
-    /// True if groups are compressed.
-    compress: bool,
     wal: Wal,
     model: Model,
     /// A long-lived reader that lags behind the appends.
@@ -60,12 +58,11 @@ pub(crate) fn run(input: &[u8]) {
     let mut choices = Choices::new(input);
     let seed = choices.any::<u8>();
     let disk = SimulatedDisk::new(seed.into());
-    let compress = seed % 4 == 3;
     disk.set_stepped(choices.any());
-    let wal = open(&disk, compress).expect("a new log opens");
+    let wal = open(&disk).expect("a new log opens");
     let branches = vec![Vec::new()];
     let model = Model { branches, acknowledged: 0, fork: 0, trimmed: 0, number: 0 };
-    let mut run = Run { choices, disk, compress, wal, model, reader: None, may_hide: false };
+    let mut run = Run { choices, disk, wal, model, reader: None, may_hide: false };
     for _ in 0..STEPS_MAX {
         if run.choices.is_empty() {
             break;
@@ -81,9 +78,8 @@ pub(crate) fn run(input: &[u8]) {
     run.compare();
 }
 
-fn open(disk: &Arc<SimulatedDisk>, compress: bool) -> Result<Wal> {
+fn open(disk: &Arc<SimulatedDisk>) -> Result<Wal> {
     let options = Options {
-        compress,
         segment_size: 64 << 10,
         preallocated_segments: 1,
         group_size_max: 8 << 10,
@@ -264,7 +260,7 @@ impl Run<'_> {
             self.compare();
             return Ok(());
         }
-        self.wal = open(&self.disk, self.compress)?;
+        self.wal = open(&self.disk)?;
         self.compare_current()
     }
 
@@ -347,7 +343,7 @@ impl Run<'_> {
         self.disk.clear_faults();
         self.disk.set_full(false);
         self.reader = None;
-        self.wal = open(&self.disk, self.compress).expect("a log without corruption opens");
+        self.wal = open(&self.disk).expect("a log without corruption opens");
         let found = read(&self.wal).expect("a log without corruption can be read");
         let first = position(self.wal.first());
         let last = position(self.wal.last());

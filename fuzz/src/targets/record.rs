@@ -73,10 +73,8 @@ fn group(bytes: &mut [u8], is_sealed: bool) {
     let len = usize::try_from(header.body_len).unwrap_or(usize::MAX);
     if let Some(body) = body.get(..len)
         && header.check_body(body).is_ok()
-        && let Ok(decoded) = header.decode_body(body)
     {
-        assert!(decoded.len() <= 255 * body.len(), "the decompressed size is unbounded");
-        records(&decoded);
+        records(body);
     }
     assert!(header.len_on_disk() >= header.body_len.into());
     assert!(header.end() >= header.first);

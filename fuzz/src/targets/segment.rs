@@ -209,7 +209,7 @@ pub(crate) fn replace(disk: &SimulatedDisk, path: &Path, bytes: &[u8]) {
 /// Returns the valid logs, which are built once.
 fn logs() -> &'static [Log] {
     static LOGS: OnceLock<Vec<Log>> = OnceLock::new();
-    LOGS.get_or_init(|| vec![short(), torn(), long(), truncated(), compressed()])
+    LOGS.get_or_init(|| vec![short(), torn(), long(), truncated(), large_groups()])
 }
 
 fn append(wal: &Wal, count: usize, len: usize) {
@@ -224,12 +224,8 @@ fn append(wal: &Wal, count: usize, len: usize) {
 }
 
 fn written(write: impl Fn(&Wal), is_closed: bool) -> Log {
-    written_with(options(), write, is_closed)
-}
-
-fn written_with(options: Options, write: impl Fn(&Wal), is_closed: bool) -> Log {
     let disk = SimulatedDisk::new(1);
-    let opened = Wal::open(Arc::clone(&disk) as _, Path::new(DIR), options);
+    let opened = Wal::open(Arc::clone(&disk) as _, Path::new(DIR), options());
     let (wal, _) = opened.expect("a new log opens");
     write(&wal);
     wal.sync().expect("a disk without faults");
@@ -274,12 +270,12 @@ pub(crate) fn truncated() -> Log {
     written(write, true)
 }
 
-/// A cleanly closed log with several segments of compressed groups.
-pub(crate) fn compressed() -> Log {
+/// A cleanly closed log with several segments of groups that span several blocks.
+pub(crate) fn large_groups() -> Log {
     let write = |wal: &Wal| {
         append(wal, 8, 3000);
         wal.truncate(Lsn(7)).expect("it is in the log");
         append(wal, 9, 5000);
     };
-    written_with(Options { compress: true, ..options() }, write, true)
+    written(write, true)
 }

@@ -42,8 +42,11 @@ impl Program {
             ignores_fsync: false,
             reorders: choices.any(),
             has_tiny_files: !choices.once_in(5),
-            compresses_wal: choices.once_in(4),
-            has_cache: !choices.once_in(3),
+            has_cache: {
+                // The corpus has a choice here that no longer means anything.
+                choices.once_in(4);
+                !choices.once_in(3)
+            },
             commits_async: choices.once_in(4),
             memtable_size: choices.pick(&[8 << 10, 2 << 10, 32 << 10, 1 << 20]),
             retained_commits: choices.pick(&[0, 0, 20]),

@@ -173,7 +173,6 @@ fn options(setup: &Setup) -> Options {
         .memtable_size(setup.memtable_size)
         .retain_commits(setup.retained_commits);
     options.with_engine(|options| {
-        options.wal.compress = setup.compresses_wal;
         if setup.has_tiny_files {
             options.wal.segment_size = 64 << 10;
             options.wal.preallocated_segments = 1;

@@ -29,7 +29,6 @@ pub(crate) struct Setup {
     pub reorders: bool,
     /// Whether segments, tables and levels are so small that a few writes fill them.
     pub has_tiny_files: bool,
-    pub compresses_wal: bool,
     /// Without a block cache, every read sees what has happened to a table since the last one.
     pub has_cache: bool,
     /// Whether batches and transactions are committed by their async methods.
@@ -196,7 +195,6 @@ impl Display for Setup {
         )?;
         let traits = [
             (self.has_tiny_files, "tiny files"),
-            (self.compresses_wal, "a compressed WAL"),
             (!self.has_cache, "no block cache"),
             (self.commits_async, "async commits"),
             (self.retained_commits > 0, "retained commits"),

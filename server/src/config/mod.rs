@@ -37,8 +37,7 @@ pub use settings::{Effect, SECTIONS, Section, Setting, Values, settings};
 pub use shell::quoted;
 pub use target::Target;
 pub use typed::{
-    AuthClients, ClusterRole, Compression, DebugAccess, LogFormat, LogLevel, Notified, Permissions,
-    Rates, Share,
+    AuthClients, ClusterRole, DebugAccess, LogFormat, LogLevel, Notified, Permissions, Rates, Share,
 };
 pub(crate) use value::is_in_host;
 pub use value::{Kind, split_address};

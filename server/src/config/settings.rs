@@ -15,8 +15,8 @@ use strandline_wal::disk::SyncMethod;
 use super::OutputLimits;
 use super::deployment::{Need, Scope};
 use super::typed::{
-    AuthClients, ClusterRole, Compression, DebugAccess, FromText, LogFormat, LogLevel, Notified,
-    Permissions, Rates, Share,
+    AuthClients, ClusterRole, DebugAccess, FromText, LogFormat, LogLevel, Notified, Permissions,
+    Rates, Share,
 };
 use super::value::Kind::{
     self, Address, Bytes, BytesOrPercent, Choice, Events, Mode, Number, Path, Primary, Secret,
@@ -238,9 +238,6 @@ table! {
         .needs(Need::STANDALONE) => durability: Durability,
     startup("wal-sync-method", SYNC_METHODS, "auto", "How the WAL makes writes durable.")
         => wal_sync_method: Option<SyncMethod>,
-    startup("log-compression", Choice(Compression::WORDS), "no",
-        "Compresses a WAL group if that saves a block and an eighth of its size.")
-        => log_compression: Compression,
     live("write-timeout-ms", Number(1, HOUR_MS), "900",
         "Time after which a write is answered with `UNKNOWN`. Scripts and blocking pops wait ten times as long.")
         => write_timeout_ms: u64,

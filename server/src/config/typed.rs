@@ -102,8 +102,6 @@ choices! {
     AuthClients { Yes = "yes", No = "no", Optional = "optional" }
     /// The clients that may run `DEBUG`.
     DebugAccess { All = "yes", Nobody = "no", Local = "local" }
-    /// The compression of the WAL.
-    Compression { No = "no", Lz4 = "lz4" }
     /// The events that are sent to the alert channels.
     Notified { Alerts = "alerts", All = "all" }
     /// The role of a node that joins by `CLUSTER MEET`.

@@ -15,7 +15,7 @@ use strandline_node::{GroupOptions, NodeList, NodeOptions};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE};
 
 use crate::cluster::{credentials, forming};
-use crate::config::{Compression, Config, Deployment};
+use crate::config::{Config, Deployment};
 use crate::connection::event_loop::{EventLoop, Inbox};
 use crate::connection::listener::{self, Listener};
 use crate::error::{Error, Result};
@@ -119,10 +119,8 @@ fn prepare_directory(config: &Config, peer_address: SocketAddr) -> Result<()> {
 }
 
 fn db_options(config: &Config) -> DbOptions {
-    let compress = config.log_compression == Compression::Lz4;
     let mut options = DbOptions {
         sync_method: config.wal_sync_method,
-        wal: strandline_wal::Options { compress, ..strandline_wal::Options::default() },
         scrub_bytes_per_second: config.scrub_rate,
         ..DbOptions::default()
     };

@@ -207,7 +207,7 @@ impl Footer {
 }
 
 /// Whether a group that starts at `first` can be indexed. Entries store a 32-bit distance from the
-/// segment's first LSN, which highly compressed records can exceed.
+/// segment's first LSN, which a forged group header can exceed.
 pub(crate) fn can_index(header: &SegmentHeader, first: Lsn) -> bool {
     u32::try_from(first.0.saturating_sub(header.first.0)).is_ok()
 }
@@ -284,7 +284,6 @@ mod tests {
         }
     }
 
-    /// Regression: a segment of compressed empty records made encoding its footer panic.
     #[test]
     fn groups_too_far_from_the_first_record_are_not_indexed() {
         let far = 100 + u64::from(u32::MAX);

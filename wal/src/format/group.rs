@@ -5,10 +5,7 @@ use std::time::Duration;
 
 use crate::Lsn;
 use crate::disk::{ALIGNMENT_MAX, Buffer};
-use crate::format::compression;
-use crate::format::frame::{
-    FLAG_LZ4, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, len_on_disk,
-};
+use crate::format::frame::{GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, len_on_disk};
 use crate::format::parts::{self, Checksums, PART_LEN};
 use crate::format::record::{
     DecodeError, FORM_AT, Framing, Kind, RECORD_HEADER_LEN, Record, encode_header,
@@ -66,9 +63,6 @@ pub(crate) struct PendingGroup {
     pub new_segment: bool,
     /// The time at which a caller began to wait for it.
     pub wanted_at: Option<Duration>,
-    /// The header of an earlier, failed write of this group. The rewrite has the same form and
-    /// size.
-    pub failed: Option<GroupHeader>,
 }
 
 impl PendingGroup {
@@ -83,7 +77,6 @@ impl PendingGroup {
             count: 0,
             new_segment,
             wanted_at: None,
-            failed: None,
         }
     }
 
@@ -137,67 +130,30 @@ impl PendingGroup {
         self.buffer.len()
     }
 
-    /// The most space that the group takes on disk, in bytes.
+    /// The space that the group takes on disk, in bytes.
     pub(crate) fn len_on_disk(&self) -> u64 {
-        if let Some(failed) = &self.failed {
-            return failed.len_on_disk();
-        }
         let body_len = self.records_len();
         len_on_disk(u32::try_from(body_len).expect("a group fits into a segment"))
     }
 
     /// Assigns the group its location, fills in the header and pads it to whole blocks.
     pub(crate) fn seal(mut self, log_id: u64, location: GroupLocation) -> Group {
-        let records_len = self.records_len();
-        let header = self.header(&location, self.buffer.len(), self.crc.clone().finalize());
-        finish(&mut self.buffer, &header, log_id);
-        Group { header, records_len, bytes: Arc::new(self.buffer), encoded: None }
-    }
-
-    /// Like [`seal`](Self::seal), but compresses the records into `buffer` if that saves enough.
-    pub(crate) fn seal_compressed(
-        self,
-        log_id: u64,
-        location: GroupLocation,
-        buffer: Buffer,
-    ) -> Group {
-        let raw_crc = self.crc.clone().finalize();
-        let records = &self.buffer[GROUP_HEADER_LEN..];
-        let Some(mut buffer) = compression::compress(records, raw_crc, buffer) else {
-            return self.seal(log_id, location);
-        };
-        let body_crc = crc32fast::hash(&buffer[GROUP_HEADER_LEN..]);
-        let location = GroupLocation { flags: location.flags | FLAG_LZ4, ..location };
-        let header = self.header(&location, buffer.len(), body_crc);
-        finish(&mut buffer, &header, log_id);
-        Group {
-            header,
-            records_len: records.len(),
-            bytes: Arc::new(self.buffer),
-            encoded: Some(Arc::new(buffer)),
-        }
-    }
-
-    /// Builds the header for a group of `len` bytes, including the header itself.
-    fn header(&self, location: &GroupLocation, len: usize, body_crc: u32) -> GroupHeader {
-        GroupHeader {
+        let header = GroupHeader {
             flags: location.flags,
             sequence: location.sequence,
             offset: location.offset,
             first: self.first,
             count: self.count,
-            body_len: u32::try_from(len - GROUP_HEADER_LEN).expect("a group fits into a segment"),
+            body_len: u32::try_from(self.records_len()).expect("a group fits into a segment"),
             durable: location.durable,
             chain: location.chain,
-            body_crc,
-        }
-    }
-}
+            body_crc: self.crc.finalize(),
+        };
 
-/// Fills in the header and pads to whole blocks.
-fn finish(buffer: &mut Buffer, header: &GroupHeader, log_id: u64) {
-    buffer.as_mut_slice()[..GROUP_HEADER_LEN].copy_from_slice(&header.encode(log_id));
-    buffer.pad_to(ALIGNMENT_MAX);
+        self.buffer.as_mut_slice()[..GROUP_HEADER_LEN].copy_from_slice(&header.encode(log_id));
+        self.buffer.pad_to(ALIGNMENT_MAX);
+        Group { header, bytes: Arc::new(self.buffer) }
+    }
 }
 
 /// The header fields that are known only when a group is submitted.
@@ -214,34 +170,25 @@ pub(crate) struct GroupLocation {
 pub(crate) struct Group {
     /// The header as stored on disk.
     pub header: GroupHeader,
-    /// The uncompressed size of the records, in bytes.
-    records_len: usize,
-    /// Space for the header, followed by the records. Unless the group is compressed, this is the
-    /// complete padded group.
+    /// The complete padded group.
     pub bytes: Arc<Buffer>,
-    /// The complete padded group, while a compressed group is being written.
-    pub encoded: Option<Arc<Buffer>>,
 }
 
 impl Group {
-    /// The uncompressed records.
+    /// The records.
     pub(crate) fn body(&self) -> &[u8] {
-        &self.bytes[GROUP_HEADER_LEN..GROUP_HEADER_LEN + self.records_len]
+        let len = usize::try_from(self.header.body_len).expect("it is in memory");
+        &self.bytes[GROUP_HEADER_LEN..GROUP_HEADER_LEN + len]
     }
 
-    /// The uncompressed size of the records, in bytes.
+    /// The size of the records, in bytes.
     pub(crate) fn records_len(&self) -> u64 {
-        u64::try_from(self.records_len).expect("it is in memory")
+        self.header.body_len.into()
     }
 
     /// The approximate memory use, in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.bytes.len().next_multiple_of(ALIGNMENT_MAX)
-    }
-
-    /// The bytes to write.
-    pub(crate) fn on_disk(&self) -> &Arc<Buffer> {
-        self.encoded.as_ref().unwrap_or(&self.bytes)
     }
 
     /// Turns the group back into a pending one, so that it can be written elsewhere.
@@ -256,8 +203,7 @@ impl Group {
         });
         buffer.resize(len);
         let GroupHeader { first, count, .. } = self.header;
-        let failed = Some(self.header);
-        PendingGroup { buffer, crc, first, count, new_segment, wanted_at: None, failed }
+        PendingGroup { buffer, crc, first, count, new_segment, wanted_at: None }
     }
 }
 
@@ -297,10 +243,7 @@ pub(crate) fn check_records(body: &[u8], count: u32) -> Result<(), GroupDecodeEr
 ///
 /// [`GroupDecodeError::BodyChecksum`] or [`GroupDecodeError::Part`].
 pub(crate) fn check_body(header: &GroupHeader, body: &[u8]) -> Result<(), GroupDecodeError> {
-    header.check_body(body).map_err(|error| match header.is_compressed() || header.is_encrypted() {
-        false => corrupt_part(header, body).unwrap_or(error),
-        true => error,
-    })
+    header.check_body(body).map_err(|error| corrupt_part(header, body).unwrap_or(error))
 }
 
 /// Finds the first corrupt part in a corrupt body, provided that the records before it are intact.

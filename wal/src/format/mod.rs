@@ -1,6 +1,5 @@
 //! On-disk formats: records, groups, segment headers and footers. See `docs/format/log.md`.
 
-pub(crate) mod compression;
 pub(crate) mod footer;
 pub mod frame;
 pub(crate) mod group;

@@ -1,10 +1,8 @@
 //! Reads durable records in order, and follows the log as it grows.
 //!
 //! Recent groups are read from the buffers that they were written from. Older groups are read from
-//! their files with [read-ahead](super::read_ahead), and verified each time. Compressed groups are
-//! decompressed into new memory.
+//! their files with [read-ahead](super::read_ahead), and verified each time.
 
-use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -124,7 +122,7 @@ impl Reader {
     ///
     /// - [`Error::OutOfRange`] if the next LSN has been trimmed.
     /// - [`Error::Corruption`] or [`Error::Io`] if the group is corrupt or unreadable.
-    /// - [`Error::RemovedFeature`] if an earlier version encrypted it.
+    /// - [`Error::RemovedFeature`] if an earlier version compressed or encrypted it.
     /// - [`Error::Closed`] if the log is closed and the reader would have to enter another segment.
     pub fn next_records(&mut self) -> Result<Option<Records>> {
         let (source, durable) = {
@@ -299,25 +297,14 @@ impl Reader {
         Ok(records)
     }
 
-    /// Wraps a group body from disk as records, and decompresses it if necessary.
+    /// Wraps a group body from disk as records.
     fn decoded(&self, group: &LoadedGroup, path: &std::path::Path) -> Result<Records> {
-        let LoadedGroup { header, bytes: owner, body } = group;
-        let bytes = &owner[body.clone()];
-        let decoded = match header.decode_body(bytes) {
-            Ok(Cow::Borrowed(_)) => None,
-            Ok(Cow::Owned(records)) => Some(records),
-            Err(error) => {
-                let unsupported = error.unsupported(path, header.offset);
-                return Err(unsupported.unwrap_or_else(|| corrupt(path, header.offset, &error)));
-            }
-        };
-        Ok(match decoded {
-            None => self.records(Arc::<Vec<u8>>::clone(owner), body.clone(), header),
-            Some(records) => {
-                let all = 0..records.len();
-                self.records(Arc::new(records), all, header)
-            }
-        })
+        let LoadedGroup { header, bytes, body } = group;
+        header.check_plain().map_err(|error| {
+            let unsupported = error.unsupported(path, header.offset);
+            unsupported.unwrap_or_else(|| corrupt(path, header.offset, &error))
+        })?;
+        Ok(self.records(Arc::<Vec<u8>>::clone(bytes), body.clone(), header))
     }
 
     fn records(

@@ -297,7 +297,8 @@ fn read_body(
     let bytes = window.bytes(segment, offset, GROUP_HEADER_LEN + body_len);
     let body = bytes.get(GROUP_HEADER_LEN..).unwrap_or(&[]);
     group::check_body(&group, body)?;
-    group::check_records(&group.decode_body(body)?, group.count)?;
+    group.check_plain()?;
+    group::check_records(body, group.count)?;
     Ok(group)
 }
 

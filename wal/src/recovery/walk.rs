@@ -5,7 +5,6 @@
 
 use std::path::Path;
 
-use crate::format::compression::{PREAMBLE_LEN, Preamble};
 use crate::format::footer::Footer;
 use crate::format::frame::{BLOCK_LEN, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader};
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
@@ -44,8 +43,6 @@ pub(crate) struct Gap {
     pub end: Lsn,
     /// The header of the group, if only its body is corrupt.
     pub group: Option<GroupHeader>,
-    /// The preamble of that group, if it was compressed and the preamble is intact.
-    pub preamble: Option<Preamble>,
     /// The hash chain after the gap, if it is known.
     pub chain_after: Option<u64>,
     /// The reason why the first block is not a valid group.
@@ -124,7 +121,6 @@ impl Walk {
             first: before.next,
             end,
             group: None,
-            preamble: None,
             chain_after: None,
             error,
         };
@@ -134,7 +130,6 @@ impl Walk {
             gap.end = self.next.min(end);
             gap.chain_after = Some(self.chain);
             gap.group = Some(group);
-            gap.preamble = preamble(segment, &group, window);
             return gap;
         }
         let mut offset = before.offset + BLOCK_LEN;
@@ -167,12 +162,4 @@ impl Walk {
         let room = segment.groups_end().saturating_sub(self.offset);
         (group.len_on_disk() <= room).then_some(group)
     }
-}
-
-/// The preamble of a compressed group, if it is intact.
-fn preamble(segment: &Segment, group: &GroupHeader, window: &mut Window) -> Option<Preamble> {
-    let bytes = window.bytes(segment, group.offset, GROUP_HEADER_LEN + PREAMBLE_LEN);
-    let body =
-        bytes.get(GROUP_HEADER_LEN..).filter(|_| group.is_compressed() && !group.is_encrypted())?;
-    Preamble::decode(body)
 }

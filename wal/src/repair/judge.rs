@@ -1,7 +1,7 @@
 //! Verifies that the records supplied for a repair match the originals.
 //!
-//! A valid group is compared record by record. A corrupt group is checked against its header, its
-//! preamble or the hash chain that follows it.
+//! A valid group is compared record by record. A corrupt group is checked against its header or the
+//! hash chain that follows it.
 
 use super::online::Supplied;
 use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
@@ -38,13 +38,7 @@ pub(super) fn verify_group(
     };
     let len = usize::try_from(group.body_len).expect("a group was in memory");
     let bytes = window.bytes(segment, group.offset, GROUP_HEADER_LEN + len);
-    let body = bytes.get(GROUP_HEADER_LEN..).unwrap_or(&[]);
-    let body = group.decode_body(body);
-    let body = body.map_err(|error| {
-        let unsupported = error.unsupported(&segment.path, group.offset);
-        unsupported.unwrap_or_else(|| corrupt(&error))
-    })?;
-    let mut rest = &body[..];
+    let mut rest = bytes.get(GROUP_HEADER_LEN..).unwrap_or(&[]);
     for lsn in group.first.0..common.end {
         let (stored, len) = record::decode(rest).map_err(|error| corrupt(&error))?;
         rest = &rest[len..];
@@ -71,52 +65,27 @@ pub(super) fn verify_gap(
     supplied: &Supplied<'_>,
     in_use: &LiveSegment,
 ) -> Result<bool> {
-    let sealed = |compress| {
-        let place =
-            GroupLocation { flags: 0, sequence: 0, offset: gap.offset, durable: Lsn(0), chain };
-        let log_id = in_use.header.log_id;
-        supplied.group((gap.first, gap.end), log_id, place, compress).header
-    };
-    let raw = sealed(false);
+    let place = GroupLocation { flags: 0, sequence: 0, offset: gap.offset, durable: Lsn(0), chain };
+    let built = supplied.group((gap.first, gap.end), in_use.header.log_id, place).header;
     let Some(group) = &gap.group else {
         // The chain can confirm a single group, possibly with a marker before or after it.
-        let marker = |chain| GroupHeader { first: gap.end, count: 0, body_crc: 0, chain, ..raw };
-        let before = GroupHeader { first: gap.first, count: 0, body_crc: 0, ..raw };
-        let is_after = |sealed: GroupHeader| {
-            let after = [
-                sealed.chain_after(),
-                marker(sealed.chain_after()).chain_after(),
-                GroupHeader { chain: before.chain_after(), ..sealed }.chain_after(),
-            ];
-            gap.chain_after.is_some_and(|chain| after.contains(&chain))
-        };
-        return Ok(is_after(raw) || is_after(sealed(true)));
+        let marker = |chain| GroupHeader { first: gap.end, count: 0, body_crc: 0, chain, ..built };
+        let before = GroupHeader { first: gap.first, count: 0, body_crc: 0, ..built };
+        let after = [
+            built.chain_after(),
+            marker(built.chain_after()).chain_after(),
+            GroupHeader { chain: before.chain_after(), ..built }.chain_after(),
+        ];
+        return Ok(gap.chain_after.is_some_and(|chain| after.contains(&chain)));
     };
     // The end of this group was truncated, so its checksum covers records that were not supplied.
     if group.end() > gap.end {
         return Ok(false);
     }
-    // Another compressor may produce different bytes from the same records, so prefer the preamble.
-    let expected = match (group.is_compressed(), gap.preamble) {
-        (false, _) => (group.body_len, group.body_crc),
-        (true, Some(preamble)) => (preamble.raw_len, preamble.raw_crc),
-        (true, None) => {
-            let compressed = sealed(true);
-            return Ok(
-                (compressed.body_len, compressed.body_crc) == (group.body_len, group.body_crc)
-            );
-        }
-    };
-    if expected == (raw.body_len, raw.body_crc) {
+    if (group.body_len, group.body_crc) == (built.body_len, built.body_crc) {
         return Ok(true);
     }
-    Err(mismatch(gap, expected, &raw))
-}
-
-fn mismatch(gap: &Gap, expected: (u32, u32), found: &GroupHeader) -> Error {
-    Error::Mismatch {
-        lsn: gap.first.0,
-        expected: format!("{} bytes, checksum {:#010x}", expected.0, expected.1),
-        found: format!("{} bytes, checksum {:#010x}", found.body_len, found.body_crc),
-    }
+    let describe =
+        |one: &GroupHeader| format!("{} bytes, checksum {:#010x}", one.body_len, one.body_crc);
+    Err(Error::Mismatch { lsn: gap.first.0, expected: describe(group), found: describe(&built) })
 }

@@ -42,7 +42,7 @@ enum Piece {
     /// A valid group that is copied.
     Valid(GroupHeader),
     /// A new group with the supplied records `first..end`.
-    New { first: Lsn, end: Lsn, compress: bool },
+    New { first: Lsn, end: Lsn },
 }
 
 /// The records supplied for a repair.
@@ -75,15 +75,10 @@ impl Supplied<'_> {
         (first, end): (Lsn, Lsn),
         log_id: u64,
         place: GroupLocation,
-        compress: bool,
     ) -> Group {
         let mut pending = PendingGroup::new(Buffer::with_capacity(1 << 16), first, false);
         self.framed(first, end).iter().for_each(|record| pending.push(record));
-        let buffer = Buffer::with_capacity(0);
-        match compress {
-            true => pending.seal_compressed(log_id, place, buffer),
-            false => pending.seal(log_id, place),
-        }
+        pending.seal(log_id, place)
     }
 }
 
@@ -93,13 +88,11 @@ pub(crate) fn repair(shared: &Shared, first: Lsn, records: &[Record<'_>]) -> Res
     let supplied = Supplied { first, records };
     let mut done = Repaired::default();
     seal_before(shared, supplied.end())?;
-    let compress;
     let sealed: Vec<Arc<LiveSegment>> = {
         let state = shared.lock();
         if let Some(Error::Closed) = state.core.failure() {
             return Err(Error::Closed);
         }
-        compress = state.core.options().compress;
         let active = state.core.segments().active().header.first;
         if first < state.core.first() || supplied.end() > active {
             return Err(Error::OutOfRange {
@@ -117,7 +110,7 @@ pub(crate) fn repair(shared: &Shared, first: Lsn, records: &[Record<'_>]) -> Res
     let mut plans = Vec::new();
     for in_use in &sealed {
         let is_missing = !shared.disk.exists(&in_use.segment.path)?;
-        plans.push(plan(in_use, &supplied, is_missing, compress, &mut done)?);
+        plans.push(plan(in_use, &supplied, is_missing, &mut done)?);
     }
     for (in_use, pieces) in sealed.iter().zip(plans) {
         if let Some(pieces) = pieces {
@@ -191,12 +184,12 @@ fn write_replacement(
     for piece in pieces {
         let (group, bytes) = match piece {
             Piece::Valid(group) => relocate(old, *group, log_id, offset, chain, &mut window)?,
-            Piece::New { first, end, compress } => {
+            Piece::New { first, end } => {
                 let sequence = header.sequence;
                 let place = GroupLocation { flags: 0, sequence, offset, durable: Lsn(0), chain };
                 let range = (*first, *end);
-                let group = supplied.group(range, log_id, place, *compress);
-                (group.header, group.on_disk().to_vec())
+                let group = supplied.group(range, log_id, place);
+                (group.header, group.bytes.to_vec())
             }
         };
         if offset + group.len_on_disk() > new.groups_end() {
@@ -219,14 +212,10 @@ fn write_replacement(
 }
 
 /// Plans the content of the repaired segment. Returns `None` if there is nothing to repair.
-///
-/// Restored records are compressed if the log or the existing groups use compression, because they
-/// might not fit otherwise.
 fn plan(
     in_use: &LiveSegment,
     supplied: &Supplied<'_>,
     is_missing: bool,
-    mut compress: bool,
     done: &mut Repaired,
 ) -> Result<Option<Vec<Piece>>> {
     let (segment, header) = (&in_use.segment, &in_use.header);
@@ -242,13 +231,11 @@ fn plan(
         match step {
             Step::Group(group) => {
                 verify_group(&group, supplied, in_use, &mut window)?;
-                compress |= group.is_compressed();
                 pieces.push(Piece::Valid(group));
             }
             Step::Gap(gap) => {
-                if gap.error == GroupDecodeError::Encrypted {
-                    let path = segment.path.clone();
-                    return Err(Error::RemovedFeature { path, feature: "encryption" });
+                if let GroupDecodeError::RemovedFeature(feature) = gap.error {
+                    return Err(Error::RemovedFeature { path: segment.path.clone(), feature });
                 }
                 let (first, behind) = (gap.first, gap.end);
                 if first < supplied.first || behind > supplied.end() {
@@ -270,8 +257,7 @@ fn plan(
                 done.records += behind.0 - first.0;
                 done.proven += if proven { behind.0 - first.0 } else { 0 };
                 if first < behind {
-                    compress |= gap.group.is_some_and(|group| group.is_compressed());
-                    pieces.push(Piece::New { first, end: behind, compress });
+                    pieces.push(Piece::New { first, end: behind });
                 }
             }
         }

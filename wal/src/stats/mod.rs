@@ -32,7 +32,7 @@ pub struct Stats {
     pub syncs: u64,
     /// Bytes of groups submitted to the disk, including padding.
     pub device_bytes: u64,
-    /// Bytes of records before compression, including their headers.
+    /// Bytes of records, including their headers.
     pub payload_bytes: u64,
     /// Segments started.
     pub segments: u64,

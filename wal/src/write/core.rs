@@ -365,11 +365,7 @@ impl Core {
             SubmitReason::Age => self.counters.submitted_age += 1,
         }
         self.commit_delay.submitted(group.count);
-        let write = self.submit_group(group, 0);
-        if self.pending.has_unplanned_room() {
-            self.pending.use_unplanned_room(self.room(), self.in_flight.group_bytes());
-        }
-        Some(write)
+        Some(self.submit_group(group, 0))
     }
 
     /// The reason to submit the next group now, if there is one.
@@ -437,16 +433,10 @@ impl Core {
         let SegmentHeader { log_id, sequence, .. } = self.segments.active().header;
         let Cursor { offset, chain } = self.cursor;
         let location = GroupLocation { flags, sequence, offset, durable: self.lsns.durable, chain };
-        let planned = group.len_on_disk();
-        let group = match self.options.compress {
-            false => group.seal(log_id, location),
-            true => group.seal_compressed(log_id, location, self.buffers.take(0)),
-        };
+        let group = group.seal(log_id, location);
         let len = group.header.len_on_disk();
-        assert!(len <= planned, "a group takes no more space than was planned");
         assert!(len <= self.room(), "the plan keeps groups within their segment");
         assert!(self.hints_allow(len), "no group ends beyond the scan limit");
-        self.pending.return_room(planned - len);
         self.cursor = Cursor { offset: offset + len, chain: group.header.chain_after() };
         self.lsns.recorded = self.lsns.recorded.max(self.lsns.durable);
         if group.header.count > 0 {
@@ -457,7 +447,7 @@ impl Core {
         self.counters.group_bytes.record(len);
         self.counters.device_bytes += len;
         self.counters.payload_bytes += group.records_len();
-        let bytes = group.on_disk().clone();
+        let bytes = group.bytes.clone();
         self.submit(WriteKind::Group(group), offset, bytes)
     }
 
@@ -472,7 +462,6 @@ impl Core {
     fn submit_header(&mut self, header: SegmentHeader) -> DurableWrite {
         self.cursor.offset = GROUPS_START;
         self.hints.restart();
-        self.pending.segment_started();
         self.fence = Fence { is_needed: self.fence.is_needed, ..Fence::default() };
         // A segment header implies that everything before it was durable.
         self.lsns.recorded = self.lsns.recorded.max(self.lsns.durable);
@@ -534,7 +523,7 @@ impl Core {
     fn advance_durable(&mut self) -> (u64, u32) {
         let (mut bytes, mut records) = (0, 0_u32);
         while let Some(kind) = self.in_flight.pop_durable() {
-            let WriteKind::Group(mut group) = kind else {
+            let WriteKind::Group(group) = kind else {
                 self.fence.is_needed = false;
                 self.segments.header_written();
                 continue;
@@ -543,10 +532,6 @@ impl Core {
             records = records.saturating_add(group.header.count);
             if !canary::is_on(canary::WATERMARK_STANDS_STILL) {
                 self.lsns.durable = self.lsns.durable.max(Lsn(group.header.end().0 - 1));
-            }
-            // Readers use the uncompressed records.
-            if let Some(encoded) = group.encoded.take() {
-                self.buffers.put(encoded);
             }
             if group.header.count > 0 {
                 self.hints.group_written(self.segments.active(), group.header);

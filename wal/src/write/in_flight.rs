@@ -82,11 +82,6 @@ impl InFlightWrites {
         self.writes.iter().map(|write| write.len).sum()
     }
 
-    /// The space that the groups in flight take in their segment, in bytes.
-    pub(super) fn group_bytes(&self) -> u64 {
-        self.writes.iter().filter_map(Write::group).map(|group| group.header.len_on_disk()).sum()
-    }
-
     /// Whether the header of the active segment is still being written.
     pub(super) fn has_header(&self) -> bool {
         matches!(self.writes.front(), Some(Write { kind: WriteKind::SegmentHeader, .. }))

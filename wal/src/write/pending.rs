@@ -1,13 +1,7 @@
 //! Groups that have been accepted but not submitted yet, and their planned place on disk.
 //!
-//! Records are planned when they are appended, at their uncompressed size. The compressed size of a
-//! group is known only when it is submitted. The saved space goes straight back to the plan if the
-//! plan is still in the same segment. Otherwise the waiting groups are planned again just before
-//! the first of them would start a new segment. More space never increases the number of segments
-//! needed.
-//!
-//! A group whose write failed keeps its size when it is rewritten. Everything that was in flight in
-//! one segment therefore fits into the reserve segment.
+//! Records are planned when they are appended. After a failed write, everything is planned again
+//! from a new segment. Whatever was in flight in one segment fits into the reserve segment.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -30,13 +24,11 @@ pub(super) struct PendingGroups {
     /// The size of all waiting records, in bytes.
     size: usize,
     plan: Plan,
-    /// Space that compression saved in the active segment after the plan had moved past it.
-    unplanned_room: u64,
 }
 
 impl PendingGroups {
     pub(super) fn new(plan: Plan) -> Self {
-        Self { full: VecDeque::new(), filling: None, size: 0, plan, unplanned_room: 0 }
+        Self { full: VecDeque::new(), filling: None, size: 0, plan }
     }
 
     pub(super) fn size(&self) -> usize {
@@ -73,7 +65,7 @@ impl PendingGroups {
         self.iter().filter(|group| group.new_segment).count()
     }
 
-    /// The most space that the next group takes in the active segment, in bytes.
+    /// The space that the next group takes in the active segment, in bytes.
     pub(super) fn next_len(&self) -> u64 {
         self.front().filter(|group| !group.new_segment).map_or(0, PendingGroup::len_on_disk)
     }
@@ -155,52 +147,15 @@ impl PendingGroups {
             self.size += group.body().len();
             self.full.push_front(group.unseal(false));
         }
+
         self.plan.end_segment();
-        self.unplanned_room = 0;
-        self.replan();
-    }
-
-    /// Records that a submitted group takes `len` bytes less than planned.
-    pub(super) fn return_room(&mut self, len: u64) {
-        match self.segments_planned() > 0 {
-            true => self.unplanned_room += len,
-            false => self.plan.return_room(len),
-        }
-    }
-
-    /// Whether the next group is planned for a new segment although compression has left more room
-    /// in the active one than the plan assumed.
-    pub(super) fn has_unplanned_room(&self) -> bool {
-        self.unplanned_room > 0 && self.front().is_some_and(|group| group.new_segment)
-    }
-
-    /// Plans the waiting groups again, with `room` bytes left in the active segment and `in_flight`
-    /// bytes of groups being written to it.
-    pub(super) fn use_unplanned_room(&mut self, room: u64, in_flight: u64) {
-        let planned = self.segments_planned();
-        self.unplanned_room = 0;
-        self.plan.restart(room, in_flight);
-        self.replan();
-        assert!(self.segments_planned() <= planned, "replanning needs no further segment");
-    }
-
-    fn replan(&mut self) {
         for group in self.full.iter_mut().chain(&mut self.filling) {
             self.plan.close_group();
-            let placement = match &group.failed {
-                Some(failed) => self.plan.place_group(failed.len_on_disk()),
-                None => self.plan.place(group.records_len()),
-            };
-            group.new_segment = placement == Placement::NewSegment;
+            group.new_segment = self.plan.place(group.records_len()) == Placement::NewSegment;
         }
         if self.filling.is_none() {
             self.plan.close_group();
         }
-    }
-
-    /// Records that a planned segment has become the active one.
-    pub(super) fn segment_started(&mut self) {
-        self.unplanned_room = 0;
     }
 
     pub(super) fn plan(&self) -> &Plan {

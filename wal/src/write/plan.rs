@@ -40,7 +40,7 @@ impl Plan {
     pub(super) fn new(room: u64, group_size_max: usize, capacity: u64) -> Self {
         let group_size_max = u64::try_from(group_size_max).unwrap_or(u64::MAX);
         let mut plan = Self { group_len: 0, room: 0, group_size_max, capacity };
-        plan.restart(room, 0);
+        plan.restart(room);
         plan
     }
 
@@ -62,14 +62,9 @@ impl Plan {
                 return Placement::Extend;
             }
         }
-        let placement = self.place_group((HEADER_LEN + len).next_multiple_of(BLOCK_LEN));
-        self.group_len = HEADER_LEN + len;
-        placement
-    }
 
-    /// Places a finished group of `size` bytes, a multiple of the block size.
-    pub(super) fn place_group(&mut self, size: u64) -> Placement {
-        self.group_len = 0;
+        self.group_len = HEADER_LEN + len;
+        let size = self.group_len.next_multiple_of(BLOCK_LEN);
         if size <= self.room {
             self.room -= size;
             return Placement::NewGroup;
@@ -86,30 +81,24 @@ impl Plan {
 
     /// Continues at the start of an empty segment.
     pub(super) fn begin_segment(&mut self) {
-        self.restart(self.capacity, 0);
+        self.restart(self.capacity);
     }
 
     /// Makes the next record start a segment.
     pub(super) fn end_segment(&mut self) {
-        self.restart(0, 0);
+        self.restart(0);
     }
 
-    /// Continues with `room` bytes left in a segment that has `in_flight` bytes not yet durable.
-    pub(super) fn restart(&mut self, room: u64, in_flight: u64) {
+    /// Continues with `room` bytes left in the segment.
+    fn restart(&mut self, room: u64) {
         self.group_len = 0;
-        self.room = (room - room % BLOCK_LEN).min(self.capacity.saturating_sub(in_flight));
+        self.room = (room - room % BLOCK_LEN).min(self.capacity);
     }
 
     /// Changes the capacity of future segments.
     pub(super) fn set_capacity(&mut self, capacity: u64) {
         self.capacity = capacity;
         self.room = self.room.min(capacity);
-    }
-
-    /// Takes back planned space that was not needed.
-    pub(super) fn return_room(&mut self, len: u64) {
-        debug_assert!(len.is_multiple_of(BLOCK_LEN), "groups take whole blocks");
-        self.room += len;
     }
 
     /// Takes a block for a marker. Returns `false` if the segment has none left.

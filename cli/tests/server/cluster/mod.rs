@@ -1,7 +1,6 @@
 //! Clusters of real processes on loopback, including leader failures under load.
 
 mod backups;
-mod compression;
 mod formation;
 pub(crate) mod harness;
 mod missing_directory;

@@ -10,23 +10,14 @@ pub(crate) struct Process {
     pub(crate) dir: Directory,
     pub(crate) port: u16,
     flags: Vec<String>,
-    /// Its environment variables.
-    settings: Vec<(&'static str, &'static str)>,
     child: Option<Child>,
 }
 
 impl Process {
     /// Starts a node with an empty directory.
     pub(crate) fn start(flags: &[&str]) -> Self {
-        Self::start_with(flags, &[])
-    }
-
-    /// Like `start`, with environment variables.
-    pub(crate) fn start_with(flags: &[&str], settings: &[(&'static str, &'static str)]) -> Self {
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-        let settings = settings.to_vec();
-        let mut process =
-            Self { dir: Directory::new(), port: own_port(), flags, settings, child: None };
+        let mut process = Self { dir: Directory::new(), port: own_port(), flags, child: None };
         process.restart();
         process
     }
@@ -38,8 +29,7 @@ impl Process {
                 .args(["--listen", &format!("127.0.0.1:{}", self.port), "--dir"])
                 .arg(&self.dir.0)
                 .args(&self.flags)
-                .env("STRANDLINE_WRITE_TIMEOUT_MS", "60000")
-                .envs(self.settings.iter().copied());
+                .env("STRANDLINE_WRITE_TIMEOUT_MS", "60000");
         }));
     }
 
@@ -49,12 +39,6 @@ impl Process {
             child.kill().unwrap();
             child.wait().unwrap();
         }
-    }
-
-    /// Starts the process again with different environment variables.
-    pub(crate) fn restart_with(&mut self, settings: &[(&'static str, &'static str)]) {
-        self.settings = settings.to_vec();
-        self.restart();
     }
 
     /// Deletes the data directory, as if the disk had been replaced.

@@ -1,7 +1,6 @@
 //! `REPLICAOF` replication between real processes.
 
 mod commands;
-mod compression;
 mod full_sync;
 pub(crate) mod harness;
 mod link_faults;

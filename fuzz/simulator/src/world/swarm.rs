@@ -13,6 +13,9 @@ use strandline_wal::disk::simulated::Random;
 use crate::hash::Hash;
 use crate::world::profiles::{Bias, Profile};
 
+/// The position of a class that no longer exists. Skipping it keeps the meaning of recorded seeds.
+const REMOVED_CLASS: u64 = 35;
+
 macro_rules! classes {
     ($($(#[$doc:meta])* $class:ident $name:literal,)*) => {
         /// A class of faults, or a configuration that varies between runs.
@@ -106,8 +109,6 @@ classes! {
     Leases "leases",
     /// A replica is wrongly notified that its connection to the leader is lost.
     LostLinks "lost-links",
-    /// WAL compression is enabled on all nodes, or on those with an odd ID.
-    CompressedLogs "compressed-logs",
     /// Tables and manifests are corrupted, deleted or unreadable.
     StateRot "state-rot",
     /// A paused leader resumes after a follower has lost its disk.
@@ -190,7 +191,8 @@ impl Swarm {
     /// Generates the configuration for a seed and a profile.
     pub fn generate(seed: u64, profile: &Profile) -> Swarm {
         let mut strengths = BTreeMap::new();
-        for (number, class) in (0_u64..).zip(FaultClass::ALL) {
+        let numbers = (0_u64..).filter(|number| *number != REMOVED_CLASS);
+        for (number, class) in numbers.zip(FaultClass::ALL) {
             let mut random = stream(seed, number);
             let chance = match profile.bias(*class) {
                 Bias::Free => 300 + u32::try_from(random.below(401)).unwrap_or(400),

@@ -127,14 +127,12 @@ fn the_disk_cannot_fill_behind_a_dead_follower() {
     cluster.converge();
 }
 
-/// A lagging follower catches up from segment files. Two replicas compress their logs and one does
-/// not.
+/// A lagging follower catches up from segment files.
 #[test]
-fn a_follower_catches_up_from_compressed_segments() {
+fn a_follower_catches_up_from_segment_files() {
     let mut cluster = Cluster::empty(4);
     for id in 1..=3 {
         let mut options = options(id, &voters(&[1, 2, 3]), 4);
-        options.db.wal.compress = id != 3;
         options.message_len_max = 16 << 10;
         cluster.add(options);
     }
@@ -146,18 +144,10 @@ fn a_follower_catches_up_from_compressed_segments() {
         let leader = if leader == away { cluster.elect() } else { leader };
         let before = cluster.replica(leader).status().last.0;
         for _ in 0..20 {
-            // A group is compressed only if it exceeds one block.
             let commands: Vec<[u8; 1000]> = (0..7).map(|number| [number; 1000]).collect();
             let commands: Vec<&[u8]> = commands.iter().map(|command| &command[..]).collect();
             let token = cluster.propose(leader, &commands);
             cluster.until("it is acknowledged", |cluster| cluster.acknowledged.contains(&token));
-        }
-        let is_compressed = |id: u64| {
-            let stats = cluster.replica(id).db().log().stats();
-            stats.device_bytes < stats.payload_bytes
-        };
-        for id in &others {
-            assert_eq!(is_compressed(*id), *id != 3, "node {id}, {away} is away");
         }
         assert!(cluster.replica(leader).status().last.0 > before + 100);
         // Restarting discards the cached entries.

@@ -58,8 +58,6 @@ thread_local! {
 static RESIZING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
     /// See [`Options::depth_max`].
     static DEPTH_MAX: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
-    /// See [`Options::compress`].
-    static COMPRESS: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
     /// See [`Options::tail_hint_interval`]. The default gives several tail hints per segment.
     static TAIL_HINT_INTERVAL: std::cell::Cell<u64> = const { std::cell::Cell::new(8 << 10) };
 }
@@ -75,11 +73,6 @@ pub(crate) fn hold_oldest(wal: &Wal, count: usize) -> Vec<Reader> {
         reader
     };
     (0..count).map(reader_in).collect()
-}
-
-/// Sets whether the logs that this thread opens use compression.
-pub(crate) fn set_compress(compress: bool) {
-    COMPRESS.set(compress);
 }
 
 /// Lets the logs of this thread resize their segments, and adds large records and idle periods to
@@ -107,7 +100,6 @@ pub(crate) fn options() -> Options {
         background: false,
         new_log_id: 77,
         depth_max: DEPTH_MAX.get(),
-        compress: COMPRESS.get(),
         ..Options::default()
     }
 }
@@ -204,9 +196,7 @@ fn append(wal: &Wal, random: &mut Random, model: &mut Model) -> Result<(), Error
         .map(|_| {
             let is_large = RESIZING.get() && random.below(16) == 0;
             let mut payload = vec![0; random.index(if is_large { 120_000 } else { 3000 })];
-            // With compression, make half of each payload compressible.
-            let noise = if COMPRESS.get() { payload.len() / 2 } else { payload.len() };
-            random.fill(&mut payload[..noise]);
+            random.fill(&mut payload);
             payload
         })
         .collect();

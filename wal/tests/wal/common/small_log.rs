@@ -37,7 +37,6 @@ pub(crate) fn payload(lsn: u64, turn: u8) -> Vec<u8> {
         7 => 12_000,
         other => usize::try_from(other * 13).unwrap(),
     };
-    // Half of the payload is random, so that even compressed groups span several blocks.
     let mut payload = vec![u8::try_from(lsn).unwrap() ^ turn; len];
     Random::new(lsn << 8 | u64::from(turn)).fill(&mut payload[..len / 2]);
     payload

@@ -25,7 +25,7 @@ use strandline_wal::{Options, Tail, Wal};
 
 use crate::common::small_log::{End, Log, written};
 use crate::common::sweep::stride;
-use crate::common::{DIR, options, set_compress};
+use crate::common::{DIR, options};
 
 const BLOCK: usize = 4096;
 
@@ -56,13 +56,6 @@ const GROUP_FIELDS: [(&str, usize, usize); 12] = [
     ("chain", 48, 8),
     ("body_crc", 56, 4),
     ("crc32", 60, 4),
-];
-
-const PREAMBLE_FIELDS: [(&str, usize, usize); 4] = [
-    ("preamble.raw_len", 0, 4),
-    ("preamble.raw_crc", 4, 4),
-    ("preamble.reserved", 8, 4),
-    ("preamble.crc32", 12, 4),
 ];
 
 const FOOTER_FIELDS: [(&str, usize, usize); 10] = [
@@ -216,12 +209,8 @@ fn places(log: &Log) -> Vec<Field> {
                 |from: usize| u32::from_le_bytes(content[from..from + 4].try_into().unwrap());
             let (count, body_len) = (number(at + 32), number(at + 36));
             push(if count == 0 { "marker." } else { "group." }, &GROUP_FIELDS, at);
-            let is_compressed = content[at + 6] == 2;
-            if is_compressed {
-                push("", &PREAMBLE_FIELDS, at + 64);
-            }
             let mut record = at + 64;
-            for _ in 0..if is_compressed { 0 } else { count } {
+            for _ in 0..count {
                 push("", &RECORD_FIELDS, record);
                 record += 12 + usize::try_from(number(record)).unwrap();
             }
@@ -256,16 +245,6 @@ fn print(end: End, matrix: &Matrix) {
 
 #[test]
 fn every_bit_of_every_header_field() {
-    every_bit(&[]);
-}
-
-#[test]
-fn every_bit_of_every_header_field_of_a_compressed_log() {
-    set_compress(true);
-    every_bit(&PREAMBLE_FIELDS);
-}
-
-fn every_bit(more: &[(&str, usize, usize)]) {
     for end in [End::Closed, End::Idle, End::Killed] {
         let log = written(end);
         let mut matrix = Matrix::new();
@@ -277,7 +256,7 @@ fn every_bit(more: &[(&str, usize, usize)]) {
         for (name, ..) in GROUP_FIELDS {
             assert!(has(&format!("group.{name}")) && has(&format!("marker.{name}")), "{name}");
         }
-        for (name, ..) in RECORD_FIELDS.iter().chain(&FOOTER_FIELDS).chain(more) {
+        for (name, ..) in RECORD_FIELDS.iter().chain(&FOOTER_FIELDS) {
             assert!(has(name), "{name}");
         }
         let bits = places
@@ -308,18 +287,7 @@ fn every_bit(more: &[(&str, usize, usize)]) {
 #[test]
 fn every_byte_of_a_small_log() {
     let distance = std::env::var("STRANDLINE_MATRIX_DISTANCE");
-    every_byte(distance.map_or(1, |distance| distance.parse().expect("a number of bytes")));
-}
-
-#[test]
-fn every_eleventh_byte_of_a_small_compressed_log() {
-    set_compress(true);
-    // Headers and padding are the same as in the uncompressed log, and this stride still hits every
-    // body.
-    every_byte(11);
-}
-
-fn every_byte(at_least: usize) {
+    let at_least = distance.map_or(1, |distance| distance.parse().expect("a number of bytes"));
     for end in [End::Closed, End::Idle, End::Killed] {
         let log = written(end);
         let mut matrix = Matrix::new();
@@ -342,16 +310,6 @@ fn every_byte(at_least: usize) {
 /// file.
 #[test]
 fn every_block_and_every_file() {
-    every_block();
-}
-
-#[test]
-fn every_block_and_every_file_of_a_compressed_log() {
-    set_compress(true);
-    every_block();
-}
-
-fn every_block() {
     for end in [End::Closed, End::Killed] {
         let log = written(end);
         let mut matrix = Matrix::new();

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
-use strandline_wal::{Error, Lsn, Recovery, Tail, Wal};
+use strandline_wal::{Error, Lsn, Options, Recovery, Tail, Wal};
 
 use crate::common::{DIR, options};
 
@@ -283,4 +283,38 @@ fn a_closed_poisoned_log_does_not_touch_its_directory() {
     drop(new);
     let (again, _) = open(&disk).unwrap();
     assert_eq!(contents(&again).get(&last.0).unwrap(), b"acknowledged");
+}
+
+/// The active segment is from an earlier run, and larger than the reserve that has to take all of
+/// its groups in flight.
+#[test]
+fn failed_groups_of_a_larger_segment_are_rewritten_into_one_segment() {
+    let payload = |lsn: u64| vec![lsn.to_le_bytes()[0]; 9000];
+    let disk = SimulatedDisk::new(6);
+    let open = |segment_size| {
+        let segment_size_min = segment_size;
+        let options =
+            Options { segment_size, segment_size_min, tail_hint_interval: 0, ..options() };
+        Wal::open(disk.mount(), Path::new(DIR), options).unwrap().0
+    };
+    open(1 << 20).close().unwrap();
+
+    let wal = open(64 << 10);
+    disk.set_stepped(true);
+    disk.fail_writes_from(disk.operations() + 1, 1);
+    // Submit in pairs, so that at some point the second record is planned for the next segment.
+    while let Some(last) = wal.try_append_all(&[&payload(wal.last().0 + 1)]).unwrap() {
+        if !last.0.is_multiple_of(2) {
+            wal.submit_due().unwrap();
+        }
+    }
+    assert!(disk.in_flight().len() > 1, "{:?}", disk.in_flight());
+    wal.sync().unwrap();
+    assert_eq!(wal.stats().rewrites, 1);
+
+    let last = wal.last().0;
+    disk.set_survival(Survival::NOTHING);
+    disk.power_cut();
+    let found = crate::common::read_back::read(&open(64 << 10), Lsn(1), payload).unwrap();
+    assert_eq!(found, (1..=last).collect::<Vec<_>>());
 }

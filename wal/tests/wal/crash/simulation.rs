@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use crate::common::sweep::{extent, stride};
-use crate::common::{Family, Model, check, flip, misdirect, run, set_compress, set_resizing, work};
+use crate::common::{Family, Model, check, flip, misdirect, run, set_resizing, work};
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 
 fn number(name: &str, otherwise: u64) -> u64 {
@@ -19,7 +19,6 @@ fn random_faults_lose_no_acknowledged_record() {
         (number("STRANDLINE_SEED", 1), number("STRANDLINE_SEEDS", extent(40, 100)));
     let (mut acknowledged, mut crashes) = (0, 0);
     for seed in first..first + count {
-        set_compress(seed.is_multiple_of(3));
         set_resizing(seed % 5 < 2);
         match run(seed) {
             Ok(outcome) => {
@@ -40,7 +39,6 @@ fn random_faults_lose_no_acknowledged_record() {
 #[test]
 fn a_seed_is_deterministic() {
     for seed in 1..20 {
-        set_compress(seed > 10);
         set_resizing(seed % 5 == 0);
         let once = run(seed).unwrap().event_hash;
         assert_eq!(once, run(seed).unwrap().event_hash, "seed {seed}");
@@ -51,12 +49,6 @@ fn a_seed_is_deterministic() {
 #[test]
 fn every_fault_at_every_operation_of_a_workload() {
     every_fault_at_every_operation(stride(67, 13));
-}
-
-#[test]
-fn every_fault_at_every_operation_of_a_compressed_workload() {
-    set_compress(true);
-    every_fault_at_every_operation(stride(131, 41));
 }
 
 #[test]

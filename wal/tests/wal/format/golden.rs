@@ -6,8 +6,7 @@
 //! the files byte for byte.
 //!
 //! Subdirectories hold a log with a multi-part record, a compressed log and an encrypted log. The
-//! compressed log is only read, because another compressor version may produce different bytes. The
-//! encrypted log must be rejected.
+//! last two must be refused.
 //!
 //! `cargo test -p strandline-wal --test wal golden -- --ignored` writes missing files. It never
 //! overwrites one, because a changed file requires a new format version.
@@ -24,7 +23,7 @@ const DIR: &str = "/log";
 const DUMP: &str = "log.txt";
 /// The golden log with a multi-part record.
 const IN_PARTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v1/parts");
-/// The golden log with compressed groups.
+/// A log written with the removed compression feature.
 const COMPRESSED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v1/compressed");
 /// A log written with the removed encryption feature.
 const ENCRYPTED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v1/encrypted");
@@ -94,20 +93,6 @@ fn written() -> Arc<SimulatedDisk> {
         append(&wal, 1, 2);
     }
     wal.prepare(true).unwrap();
-    wal.close().unwrap();
-    disk
-}
-
-/// Writes a log in which some groups are compressed.
-fn written_compressed() -> Arc<SimulatedDisk> {
-    let disk = SimulatedDisk::new(1);
-    let options = Options { compress: true, ..options() };
-    let (wal, _) = Wal::open(disk.clone(), Path::new(DIR), options).unwrap();
-    for count in [1, 5, 1, 3, 1] {
-        append(&wal, count, 1);
-    }
-    wal.prepare(true).unwrap();
-    append(&wal, 3, 1);
     wal.close().unwrap();
     disk
 }
@@ -188,8 +173,8 @@ fn the_golden_log_with_a_large_payload_is_readable() {
 }
 
 #[test]
-fn the_compressed_golden_log_is_readable() {
-    assert_dump_matches(COMPRESSED);
+fn a_compressed_log_is_refused_and_left_unchanged() {
+    assert_refused(&disk_with(COMPRESSED), "compression");
 }
 
 #[test]
@@ -267,9 +252,8 @@ fn assert_bytes_match(disk: &SimulatedDisk, dir: &str) {
 #[ignore = "writes golden files that are missing"]
 fn write_missing() {
     write_missing_of(GOLDEN, &written(), |_| true);
-    // Preallocated segments are left out of these logs.
+    // Preallocated segments are left out of this log.
     write_missing_of(IN_PARTS, &written_in_parts(), |content| content[6] == 2);
-    write_missing_of(COMPRESSED, &written_compressed(), |content| content[6] == 2);
 }
 
 fn write_missing_of(dir: &str, disk: &Arc<SimulatedDisk>, is_kept: fn(&[u8]) -> bool) {

@@ -15,7 +15,7 @@ const GROUP: usize = 8192;
 const PAYLOAD: usize = GROUP + 64 + RECORD_HEADER_LEN;
 const LEN: usize = 4 * PART_LEN + 5000;
 
-fn options(compress: bool) -> Options {
+fn options() -> Options {
     Options {
         segment_size: 1 << 20,
         segment_size_min: 1 << 20,
@@ -23,13 +23,12 @@ fn options(compress: bool) -> Options {
         group_size_max: 512 << 10,
         background: false,
         new_log_id: 77,
-        compress,
         ..Options::default()
     }
 }
 
-fn open(disk: &Arc<SimulatedDisk>, compress: bool) -> Wal {
-    Wal::open(disk.mount(), Path::new(DIR), options(compress)).unwrap().0
+fn open(disk: &Arc<SimulatedDisk>) -> Wal {
+    Wal::open(disk.mount(), Path::new(DIR), options()).unwrap().0
 }
 
 /// Returns the payload of a record. Only the second one is large.
@@ -41,9 +40,9 @@ fn payload(lsn: u64) -> Vec<u8> {
 }
 
 /// Writes three groups. The middle one holds the large record and a small one.
-fn written(compress: bool) -> (Arc<SimulatedDisk>, Wal) {
+fn written() -> (Arc<SimulatedDisk>, Wal) {
     let disk = SimulatedDisk::new(1);
-    let wal = open(&disk, compress);
+    let wal = open(&disk);
     for group in [&[1][..], &[2, 3], &[4]] {
         let payloads: Vec<_> = group.iter().map(|lsn| payload(*lsn)).collect();
         let slices: Vec<&[u8]> = payloads.iter().map(Vec::as_slice).collect();
@@ -71,24 +70,22 @@ fn first() -> PathBuf {
 
 #[test]
 fn large_records_are_read_back() {
-    for compress in [false, true] {
-        let (disk, wal) = written(compress);
-        assert_eq!(read(&wal, 1).unwrap(), [1, 2, 3, 4]);
-        wal.close().unwrap();
-        drop(wal);
-        let wal = open(&disk, compress);
-        assert_eq!(read(&wal, 1).unwrap(), [1, 2, 3, 4]);
-        assert_eq!(read(&wal, 3).unwrap(), [3, 4]);
-        assert_eq!(verify(&*disk, Path::new(DIR)).unwrap().corruptions.len(), 0);
-    }
+    let (disk, wal) = written();
+    assert_eq!(read(&wal, 1).unwrap(), [1, 2, 3, 4]);
+    wal.close().unwrap();
+    drop(wal);
+    let wal = open(&disk);
+    assert_eq!(read(&wal, 1).unwrap(), [1, 2, 3, 4]);
+    assert_eq!(read(&wal, 3).unwrap(), [3, 4]);
+    assert_eq!(verify(&*disk, Path::new(DIR)).unwrap().corruptions.len(), 0);
 }
 
 /// The largest allowed payload leaves room for its table of checksums.
 #[test]
 fn the_largest_payload_fits() {
     let disk = SimulatedDisk::new(2);
-    let wal = open(&disk, false);
-    let len = options(false).payload_len_max();
+    let wal = open(&disk);
+    let len = options().payload_len_max();
     let largest = vec![9; len];
     wal.wait(wal.append(&largest).unwrap()).unwrap();
     let more = vec![9; len + 1];
@@ -102,7 +99,7 @@ fn the_largest_payload_fits() {
 /// large payload.
 #[test]
 fn verify_says_which_part_of_which_record_is_corrupt() {
-    let (disk, wal) = written(false);
+    let (disk, wal) = written();
     wal.close().unwrap();
     drop(wal);
     for at in (PAYLOAD - 20..PAYLOAD + LEN + 200).step_by(4999) {
@@ -135,34 +132,31 @@ fn verify_says_which_part_of_which_record_is_corrupt() {
 
 #[test]
 fn an_open_log_finds_the_part_and_is_repaired() {
-    for compress in [false, true] {
-        let (disk, wal) = written(compress);
-        wal.close().unwrap();
-        drop(wal);
-        let wal = open(&disk, compress);
-        disk.flip_bit(&first(), u64::try_from(8 * (PAYLOAD + 2 * PART_LEN + 5)).unwrap());
-        let step = wal.scrub(8 << 20).unwrap();
-        assert_eq!(step.corruptions.len(), 1, "{step:?}");
-        let corruption = &step.corruptions[0];
-        assert_eq!((corruption.first, corruption.end), (Lsn(2), Lsn(4)));
-        // Compressed groups are not divided into parts.
-        assert_eq!(corruption.found.contains("part 2 of 5"), !compress, "{}", corruption.found);
-        let error = read(&wal, 2).unwrap_err().to_string();
-        assert_eq!(error.contains("part 2 of 5"), !compress, "{error}");
-        assert_eq!(read(&wal, 4).unwrap(), [4]);
-        let payloads = [payload(2), payload(3)];
-        let records = payloads.each_ref().map(|payload| Record { kind: Kind::ENTRY, payload });
-        let done = wal.repair(Lsn(2), &records).unwrap();
-        assert_eq!((done.records, done.proven), (2, 2));
-        assert_eq!(read(&wal, 1).unwrap(), [1, 2, 3, 4]);
-    }
+    let (disk, wal) = written();
+    wal.close().unwrap();
+    drop(wal);
+    let wal = open(&disk);
+    disk.flip_bit(&first(), u64::try_from(8 * (PAYLOAD + 2 * PART_LEN + 5)).unwrap());
+    let step = wal.scrub(8 << 20).unwrap();
+    assert_eq!(step.corruptions.len(), 1, "{step:?}");
+    let corruption = &step.corruptions[0];
+    assert_eq!((corruption.first, corruption.end), (Lsn(2), Lsn(4)));
+    assert!(corruption.found.contains("part 2 of 5"), "{}", corruption.found);
+    let error = read(&wal, 2).unwrap_err().to_string();
+    assert!(error.contains("part 2 of 5"), "{error}");
+    assert_eq!(read(&wal, 4).unwrap(), [4]);
+    let payloads = [payload(2), payload(3)];
+    let records = payloads.each_ref().map(|payload| Record { kind: Kind::ENTRY, payload });
+    let done = wal.repair(Lsn(2), &records).unwrap();
+    assert_eq!((done.records, done.proven), (2, 2));
+    assert_eq!(read(&wal, 1).unwrap(), [1, 2, 3, 4]);
 }
 
 /// In a killed log, a last group that is cut at any byte is a torn tail.
 #[test]
 fn a_large_record_cut_at_any_byte_is_a_torn_tail() {
     let disk = SimulatedDisk::new(3);
-    let wal = open(&disk, false);
+    let wal = open(&disk);
     for lsn in 1..=2 {
         wal.wait(wal.append(&payload(lsn)).unwrap()).unwrap();
     }
@@ -173,7 +167,7 @@ fn a_large_record_cut_at_any_byte_is_a_torn_tail() {
     for at in inner.chain(end - 22..end) {
         let cut = disk.fork(1);
         cut.corrupt(&first(), u64::try_from(at).unwrap(), &vec![0; end + 4096 - at]);
-        let (wal, recovery) = Wal::open(cut.mount(), Path::new(DIR), options(false)).unwrap();
+        let (wal, recovery) = Wal::open(cut.mount(), Path::new(DIR), options()).unwrap();
         let is_zero = |byte: usize| disk.visible_content(&first()).unwrap()[byte] == 0;
         if (at..end).all(is_zero) {
             continue;

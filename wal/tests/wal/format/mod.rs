@@ -1,6 +1,5 @@
 //! The on-disk format and its optional structures.
 
-mod compression;
 mod footers;
 mod golden;
 mod large_records;

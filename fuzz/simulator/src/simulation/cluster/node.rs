@@ -597,10 +597,6 @@ fn options(id: ReplicaId, swarm: &Swarm) -> Options {
             pending_size_max: 64 << 10,
             background: false,
             new_log_id: 1000 + id.0,
-            compress: match swarm.strength(FaultClass::CompressedLogs) {
-                Some(strength) => strength > 500 || id.0 % 2 == 1,
-                None => false,
-            },
             ..strandline_wal::Options::default()
         },
         engine: engine_options(swarm),
