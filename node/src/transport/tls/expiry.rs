@@ -4,8 +4,8 @@ use std::path::Path;
 
 use super::files::read_certificates;
 
+/// The tag of a certificate's optional version.
 const EXPLICIT_VERSION: u8 = 0xa0;
-const UTC_TIME: u8 = 0x17;
 
 /// Returns the Unix time at which the first certificate in a PEM file expires, or `None` if the
 /// file cannot be read or parsed.
@@ -15,41 +15,21 @@ pub fn expiry(path: &Path) -> Option<u64> {
 
 /// Finds `tbsCertificate.validity.notAfter` (RFC 5280, section 4.1).
 fn not_after(der: &[u8]) -> Option<u64> {
-    let (_, certificate) = elements(der).next()?;
-    let (_, signed) = elements(certificate).next()?;
+    let signed = elements(elements(der)?.first()?)?;
     // The serial number, the signature algorithm and the issuer come first.
-    let (_, validity) = elements(signed).filter(|(tag, _)| *tag != EXPLICIT_VERSION).nth(3)?;
-    let (tag, time) = elements(validity).nth(1)?;
-    let (year, rest) = str::from_utf8(time).ok()?.split_at_checked(time.len().checked_sub(11)?)?;
-    let year = match (tag, year.parse().ok()?) {
-        (UTC_TIME, year @ 0..50) => 2000 + year,
-        (UTC_TIME, year @ 50..100) => 1900 + year,
-        (_, year) => year,
-    };
-    let field = |at: usize| rest.get(at..at + 2)?.parse::<u8>().ok();
-    let time = rcgen::date_time_ymd(2000, 1, 1).replace_year(year).ok()?;
-    let time = time.replace_month(field(0)?.try_into().ok()?).ok()?.replace_day(field(2)?).ok()?;
-    let seconds =
-        [4, 6, 8].iter().try_fold(0, |sum, at| Some(sum * 60 + u64::from(field(*at)?)))?;
-    Some(u64::try_from(time.unix_timestamp()).ok()? + seconds)
+    let validity = signed.iter().filter(|field| !field.starts_with(&[EXPLICIT_VERSION])).nth(3)?;
+    let end = elements(validity)?.pop()?;
+
+    // The format changes with the year 2050.
+    let time = yasna::parse_der(&end, |time| Ok(*time.read_utctime()?.datetime()))
+        .or_else(|_| yasna::parse_der(&end, |time| Ok(*time.read_generalized_time()?.datetime())));
+    u64::try_from(time.ok()?.unix_timestamp()).ok()
 }
 
-/// Iterates over the tags and contents of consecutive DER elements, up to the first malformed one.
-fn elements(mut der: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
-    std::iter::from_fn(move || {
-        let ([tag, first], rest) = der.split_first_chunk()?;
-        let (len, rest) = match first.checked_sub(0x80) {
-            None => (usize::from(*first), rest),
-            Some(count @ 1..=3) => {
-                let (digits, rest) = rest.split_at_checked(count.into())?;
-                (digits.iter().fold(0, |len, digit| len << 8 | usize::from(*digit)), rest)
-            }
-            Some(_) => return None,
-        };
-        let (content, rest) = rest.split_at_checked(len)?;
-        der = rest;
-        Some((*tag, content))
-    })
+/// Splits a DER sequence into its encoded elements.
+fn elements(der: &[u8]) -> Option<Vec<Vec<u8>>> {
+    yasna::parse_der(der, |sequence| sequence.collect_sequence_of(|element| element.read_der()))
+        .ok()
 }
 
 #[cfg(test)]
