@@ -144,9 +144,16 @@ class Run:
         self.batches = [keys for keys in self.batches if keys not in batches]
 
     def flush_all(self):
-        for server in self.servers if self.is_sharded else self.servers[:1]:
-            reply = self.ask_all([("FLUSHALL",)], server.port)
-            assert reply == ["OK"], reply
+        def flush_every_node():
+            # A full node may get its slots back only after the nodes that lead them have flushed.
+            replies = [client.ask("FLUSHALL") for client in self.clients.values()]
+            assert all(reply == "OK" or is_error(reply, RETRIED) for reply in replies), replies
+            return all(reply == "OK" for reply in replies)
+
+        if self.is_sharded:
+            wait_for("every node accepts FLUSHALL", flush_every_node)
+        else:
+            assert (reply := self.ask_all([("FLUSHALL",)])) == ["OK"], reply
         self.batches = []
 
     def check(self):
