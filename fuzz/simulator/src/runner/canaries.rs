@@ -40,7 +40,8 @@ pub const CANARIES: &[Canary] = &[
         name: "follower acknowledges before its sync",
         seeds: 500,
         profile: "crashes",
-        by: &[Durability, Agreement, Linearizability],
+        // The in-sync checker compares a follower's disk with what it has acknowledged.
+        by: &[Durability, Agreement, Linearizability, Checker::InSync],
     },
     Canary {
         number: 3,
