@@ -84,7 +84,7 @@ impl SoakArgs {
     pub(super) fn space_needed(&self, faults: &[Fault]) -> u64 {
         let bytes = self.bytes();
         let nodes = Topology::Small.node_count() + u64::from(faults.contains(&Fault::Members));
-        nodes * (bytes + bytes / 4 + bytes.min(RESERVE_AND_LOG_BYTES) + NODE_BYTES) + bytes * 3 / 2
+        nodes * (bytes + bytes / 4 + bytes.min(RESERVE_AND_LOG_BYTES) + NODE_BYTES) + 2 * bytes
     }
 
     /// Writes the data, and then starts the backups, which would otherwise archive all of it twice.
