@@ -37,7 +37,11 @@ fn clusters_without_faults_serve_and_agree() {
 fn clusters_with_faults_keep_their_promises() {
     let stats = run("default", 1..8);
     assert!(stats.power_cuts > 0 && stats.kills > 0 && stats.acknowledged > 0);
-    assert!(stats.forwards > 0 && stats.delayed_applies > 0 && stats.sweeps > 0, "{stats:?}");
+    assert!(stats.forwards > 0 && stats.delayed_applies > 0, "{stats:?}");
+
+    // Only some seeds leave a key to active expiry, and any change to the simulator moves them.
+    assert!((8..100).any(|seed| run("default", seed..seed + 1).sweeps > 0), "no seed sweeps");
+
     run("reads", 1..3);
     run("snapshots", 1..3);
 }
