@@ -95,7 +95,7 @@ impl MapFile {
         copy.resize(copy.len().next_multiple_of(PAGE_LEN), 0);
 
         // Overwriting changes no metadata, and is several times cheaper than replacing the file. It
-        // relies on the other copy, so the file is replaced whenever its content is in doubt.
+        // relies on the other copy, so the file is replaced unless both are known to be intact.
         let path = self.dir.join(MAP_FILE);
         if self.copy_len.take() == Some(copy.len()) {
             overwrite(&*self.disk, &path, &copy)?;
