@@ -31,6 +31,8 @@ pub mod commands;
 pub mod config;
 pub mod connection;
 pub mod error;
+#[cfg(test)]
+mod golden;
 pub mod monitor;
 pub mod net;
 pub mod replicaof;

@@ -112,3 +112,18 @@ fn peers(node: &Node) -> Vec<NodeId> {
 fn encode(request: &Request) -> Vec<u8> {
     serde_json::to_vec(request).expect("a request is plain data")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::golden::assert_json;
+
+    #[test]
+    fn the_golden_messages_are_read_and_written() {
+        let golden = include_str!("../../../testdata/format/v4/status-service.txt");
+        assert_json::<Request>(golden, "request");
+        assert_json::<NodeReport>(golden, "report-reply");
+        assert_json::<Vec<Sample>>(golden, "history-reply");
+        assert_json::<Vec<Record>>(golden, "events-reply");
+    }
+}
