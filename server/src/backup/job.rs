@@ -13,7 +13,7 @@ use strandline_node::backup::{self, Error, Progress, Target};
 use strandline_node::clock::Randomness;
 use strandline_node::{GroupId, NodeId, service};
 
-use super::{Message, back_up, candidates, configured_url, groups, open_archiver};
+use super::{Message, back_up, candidates, configured_url, groups, open_archiver, schedule};
 use crate::state::Server;
 use crate::state::backups::{JobState, Summary, Task, TaskState, lock};
 
@@ -67,17 +67,19 @@ pub(crate) fn state(server: &Server, id: u64) -> Option<JobState> {
 }
 
 /// Backs up all groups, and starts again if one is created meanwhile. The archives record the
-/// cluster's layout at their end, and cannot be restored if a group of that layout is missing.
+/// cluster's layout at their end, and cannot be restored if a group of that layout is missing. It
+/// also starts again if it has failed while a group was removed.
 fn run(server: &Arc<Server>, job: u64, url: &str) -> Result<(), String> {
     for attempt in 0..ATTEMPTS_MAX {
         let before = groups(server);
-        run_tasks(server, job, job + attempt, &before, url)?;
-        if groups(server).iter().all(|group| before.contains(group)) {
-            return Ok(());
+        let result = run_tasks(server, job, job + attempt, &before, url);
+        let after = groups(server);
+        if after == before || result.is_ok() && after.iter().all(|group| before.contains(group)) {
+            return result;
         }
         std::thread::sleep(NEW_GROUP_PAUSE);
     }
-    Err("groups kept being created; try again when the cluster has settled".into())
+    Err("groups kept being created or removed; try again when the cluster has settled".into())
 }
 
 /// Backs up `groups` for `job`. `round` tells these tasks from those of its earlier attempts.
@@ -126,12 +128,15 @@ fn run_tasks(
 }
 
 /// Chooses the node that backs up a group, or `None` for this one. The configured target has the
-/// tables of the responsible node. For any other target, the node that was asked is preferred.
+/// tables of the node that archives the group. For any other target, the node that was asked is
+/// preferred.
 fn place(server: &Server, group: GroupId, url: &str) -> Result<Option<NodeId>, String> {
     let Some(node) = server.node() else { return Ok(None) };
     let candidates = candidates(node, group);
     let first = *candidates.first().ok_or(format!("all nodes of group {group} are down"))?;
     let is_scheduled = configured_url(server).as_deref() == Some(url);
+    let reporters = lock(&server.backups.reporters);
+    let first = reporters.get(&group).and_then(|it| it.latest_among(&candidates)).unwrap_or(first);
     let is_own = first == node.id() || !is_scheduled && candidates.contains(&node.id());
     Ok((!is_own).then_some(first))
 }
@@ -180,9 +185,11 @@ impl Task {
         thread.map(|_| task).map_err(|error| format!("cannot start a thread: {error}"))
     }
 
-    fn run(&self, server: &Server, group: GroupId, url: &str) -> backup::Result<()> {
-        let mut archiver = open_archiver(server, group, url)?;
-        let created = back_up(server, &mut archiver, url, &self.progress)?;
+    fn run(&self, server: &Arc<Server>, group: GroupId, url: &str) -> backup::Result<()> {
+        let shared = schedule::archiver_of(server, group, url).unwrap_or_default();
+        let mut slot = lock(&shared.archiver);
+        let archiver = open_archiver(server, &mut slot, group, url)?;
+        let created = back_up(server, &shared, archiver, url, &self.progress)?;
         lock(&self.state).backup = Some(Summary {
             group: group.0,
             url: archiver.archive().store_url().into(),
@@ -192,10 +199,14 @@ impl Task {
             table_bytes: created.backup.table_bytes(),
             uploaded_bytes: created.uploaded_bytes,
         });
+
+        // The schedule keeps archiving the log while the other groups are backed up.
+        drop(slot);
         loop {
             let (polled, may_finish) = *lock(&self.polled);
             if may_finish {
-                return archiver.archive_log();
+                return open_archiver(server, &mut lock(&shared.archiver), group, url)?
+                    .archive_log();
             } else if polled.elapsed() > ABANDONED_AFTER || server.shutdown.is_asked() {
                 return Err(Error::Cancelled);
             }

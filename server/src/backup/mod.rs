@@ -2,7 +2,8 @@
 //!
 //! One node is responsible for each group: the live node with the oldest copy. The choice is
 //! stable, which keeps uploads small, and it needs no agreement, because two nodes that back up the
-//! same group at once do no harm.
+//! same group at once do no harm. The next node stands in while the responsible one reports no
+//! progress, and stops only when that one has archived again.
 //!
 //! | module | work |
 //! |---|---|
@@ -15,6 +16,8 @@ pub mod restore;
 mod schedule;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use strandline_node::backup::{self, Archiver, Created, Error, Progress, Target};
@@ -22,7 +25,7 @@ use strandline_node::{GroupId, Node, NodeId, service};
 use strandline_replication::cluster::Health;
 
 use crate::state::Server;
-use crate::state::backups::{Status, lock};
+use crate::state::backups::{Reporters, SharedArchiver, Status, lock};
 use crate::state::events::Event;
 use job::Poll;
 
@@ -65,10 +68,10 @@ pub(crate) fn start(server: &Arc<Server>) {
 /// Registers the handler for other nodes' backup status reports and polls of backup tasks.
 pub(crate) fn serve(server: &Arc<Server>, node: &Node) {
     let server = Arc::downgrade(server);
-    node.serve(service::BACKUP, move |_, bytes| {
+    node.serve(service::BACKUP, move |from, bytes| {
         let answer = match (server.upgrade(), serde_json::from_slice(&bytes)) {
             (Some(server), Ok(Message::Status { group, url, status })) => {
-                record(&server, GroupId(group), &url, status);
+                record(&server, Some(from), GroupId(group), &url, status);
                 Ok(Vec::new())
             }
             (Some(server), Ok(Message::Poll(poll))) => job::poll(&server, &poll)
@@ -112,35 +115,69 @@ fn candidates(node: &Node, group: GroupId) -> Vec<NodeId> {
         .collect()
 }
 
-fn open_archiver(server: &Server, group: GroupId, url: &str) -> backup::Result<Archiver> {
+/// Returns the archiver in `slot`, after opening it if there is none.
+fn open_archiver<'a>(
+    server: &Server,
+    slot: &'a mut Option<Archiver>,
+    group: GroupId,
+    url: &str,
+) -> backup::Result<&'a mut Archiver> {
+    if let Some(archiver) = slot {
+        return Ok(archiver);
+    }
+
     let absent = || Error::Unavailable(format!("this node has no replica of group {group}"));
     let store = server.store(group).ok_or_else(absent)?;
     let dir = server.config().dir.clone();
     let node = server.node();
-    backup::archiver(node, store.group(), &dir, PROGRAM, &Target::open(url)?)
+    Ok(slot.insert(backup::archiver(node, store.group(), &dir, PROGRAM, &Target::open(url)?)?))
 }
 
-/// Takes a backup. If `url` is the configured target, also reports it and applies the retention.
+/// Takes a backup with the `archiver` in `shared`. If `url` is the configured target, also reports
+/// it and applies the retention.
 fn back_up(
     server: &Server,
+    shared: &SharedArchiver,
     archiver: &mut Archiver,
     url: &str,
     progress: &Progress,
 ) -> backup::Result<Created> {
-    let created = archiver.backup(progress)?;
-    if configured_url(server).as_deref() == Some(url) {
-        let archive = archiver.archive();
-        let (group, name) = (archive.group().0, created.backup.name());
-        server.events.emit(Event::BackupCompleted { group, name });
-        publish(server, archiver, url, None);
-        let keep = server.config().backup_keep;
-        match archive.prune(keep, false, &Progress::default()) {
-            // The next backup prunes again.
-            Ok(_) | Err(Error::Busy { .. }) => {}
-            Err(error) => tracing::warn!(group, %error, "old backups were not pruned"),
+    shared.is_backing_up.store(true, Ordering::Relaxed);
+    let created = archiver.backup(progress).inspect(|created| {
+        if configured_url(server).as_deref() == Some(url) {
+            let (group, name) = (archiver.archive().group().0, created.backup.name());
+            server.events.emit(Event::BackupCompleted { group, name });
+            publish(server, archiver, url, None);
+            prune(server, shared, archiver);
         }
+    });
+    shared.is_backing_up.store(false, Ordering::Relaxed);
+    created
+}
+
+/// Deletes the expired backups.
+///
+/// If slots have moved, a restore needs one moment that all archives cover. The previous backup is
+/// therefore kept until the other groups have been archived up to the newest.
+fn prune(server: &Server, shared: &SharedArchiver, archiver: &Archiver) {
+    let keep = server.config().backup_keep;
+    let needs_spare = keep == 1 && !have_others_caught_up(server, archiver);
+    shared.has_spare_backup.store(needs_spare, Ordering::Relaxed);
+
+    let (archive, group) = (archiver.archive(), archiver.archive().group().0);
+    match archive.prune(keep + usize::from(needs_spare), false, &Progress::default()) {
+        // The next backup prunes again.
+        Ok(_) | Err(Error::Busy { .. }) => {}
+        Err(error) => tracing::warn!(group, %error, "old backups were not pruned"),
     }
-    Ok(created)
+}
+
+/// Returns whether all other groups are archived up to the newest backup of `archiver`.
+fn have_others_caught_up(server: &Server, archiver: &Archiver) -> bool {
+    let Some((backup_ms, _)) = archiver.times_ms() else { return false };
+    let (groups, known) = (groups(server), lock(&server.backups.groups));
+    let mut others = groups.iter().filter(|group| **group != archiver.archive().group());
+    others.all(|group| known.get(group).is_some_and(|it| it.last_archive_ms >= backup_ms))
 }
 
 /// Tells this node and all others how far a group is backed up.
@@ -151,7 +188,11 @@ fn publish(server: &Server, archiver: &Archiver, url: &str, error: Option<String
 }
 
 fn publish_status(server: &Server, group: GroupId, url: &str, status: Status) {
-    let status = record(server, group, url, status);
+    // The archived time stays this node's own, because it tells the others who is at work.
+    let last_archive_ms = status.last_archive_ms;
+    let merged = record(server, server.node().map(Node::id), group, url, status);
+    let status = Status { last_archive_ms, ..merged };
+
     let Some((node, map)) = server.node().and_then(|node| node.map().map(|map| (node, map))) else {
         return;
     };
@@ -161,11 +202,24 @@ fn publish_status(server: &Server, group: GroupId, url: &str, status: Status) {
     }
 }
 
-/// Merges a report into the status of a group, and returns the result.
-fn record(server: &Server, group: GroupId, url: &str, report: Status) -> Status {
+/// Merges a report into the status of a group, and returns the result. `from` is `None` on a
+/// standalone server.
+fn record(
+    server: &Server,
+    from: Option<NodeId>,
+    group: GroupId,
+    url: &str,
+    report: Status,
+) -> Status {
     if configured_url(server).as_deref() != Some(url) {
         return report;
     }
+
+    if let Some(from) = from {
+        let (now, mut reporters) = (Instant::now(), lock(&server.backups.reporters));
+        reporters.entry(group).or_insert_with(|| Reporters::new(now)).note(from, &report, now);
+    }
+
     let mut groups = lock(&server.backups.groups);
     let status = groups.entry(group).or_default();
     status.last_backup_ms = status.last_backup_ms.max(report.last_backup_ms);
@@ -176,17 +230,14 @@ fn record(server: &Server, group: GroupId, url: &str, report: Status) -> Status 
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
+    use crate::golden::assert_json;
+    use crate::state::backups::TaskState;
 
     #[test]
-    fn messages_have_a_fixed_form() {
-        let status = json!({"last_backup_ms": 1, "last_archive_ms": 2, "error": null});
-        let messages = json!([
-            {"Status": {"group": 1, "url": "u", "status": status}},
-            {"Poll": {"job": 7, "group": 1, "url": "u", "may_finish": true}},
-        ]);
-        assert_eq!(json!(Vec::<Message>::deserialize(&messages).unwrap()), messages);
+    fn the_golden_messages_are_read_and_written() {
+        let golden = include_str!("../../testdata/format/v4/backup-service.txt");
+        assert_json::<Message>(golden, "request");
+        assert_json::<TaskState>(golden, "poll-reply");
     }
 }

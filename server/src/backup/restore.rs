@@ -2,7 +2,8 @@
 //!
 //! The groups of a sharded database are archived independently, so their latest states are a few
 //! seconds apart. If a slot moved in between, it is in two groups or in none. All groups are then
-//! restored again, to the last moment that every archive covers.
+//! restored again, to the last moment that every archive covers. The cluster may have had other
+//! groups then.
 //!
 //! A move may be in progress at that moment. Its slots go to the target if that has opened them,
 //! and otherwise stay with the source. One more log entry in each group records the result.
@@ -51,17 +52,15 @@ pub fn run(
         None => archives.iter().take(1).collect(),
     };
     let restore = Restore::begin(Arc::new(RealDisk::open(dir, None)?), dir)?;
-    let attempt =
-        |point: &Point| restore_groups(&restore, &wanted, layout.as_ref(), point, progress);
-    let (mut groups, mut states) = attempt(point)?;
+    let (groups, states) = restore_groups(&restore, &wanted, layout.as_ref(), point, progress)?;
     let Some(mut settled) = layout.clone() else {
         return restore.finish(None).map(|()| Outcome { groups, layout: None });
     };
-    let mut result = settle(&mut settled, &owners(&states));
+    let result = settle(&mut settled, &owners(&states));
     if result.is_err() && *point == Point::Latest {
-        let common_ms = groups.iter().map(|group| group.time_ms).min().unwrap_or(0);
-        (groups, states) = attempt(&Point::Time(common_ms))?;
-        result = settle(&mut settled, &owners(&states));
+        drop(restore);
+        let earliest_ms = groups.iter().map(|group| group.time_ms).min().unwrap_or(0);
+        return run(archives, dir, &Point::Time(common_time(archives, earliest_ms)?), progress);
     }
     result.map_err(|slots| {
         let time = format_time(groups.iter().map(|group| group.time_ms).min().unwrap_or(0));
@@ -85,6 +84,26 @@ pub fn run(
     }
     restore.finish(Some(&settled.encode()))?;
     Ok(Outcome { groups, layout: Some(settled) })
+}
+
+/// Returns the last time up to `time_ms` until which all groups that existed then are archived. The
+/// archive of a removed group ends shortly before the first layout without it.
+fn common_time(archives: &[Archive], mut time_ms: u64) -> Result<u64> {
+    loop {
+        let point = Point::Time(time_ms);
+        let Some(layout) = Layout::at(archives, &point)? else { return Ok(time_ms) };
+
+        let mut covered_ms = time_ms;
+        for archive in select(archives, &layout, &point)? {
+            let catalog = archive.catalog()?;
+            let until_ms = catalog.latest().map(|backup| catalog.archived_until(backup).1);
+            covered_ms = covered_ms.min(until_ms.unwrap_or(u64::MAX));
+        }
+        if covered_ms == time_ms {
+            return Ok(time_ms);
+        }
+        time_ms = covered_ms;
+    }
 }
 
 /// Opens the groups of a database that has been restored into `dir`, to read their keys.

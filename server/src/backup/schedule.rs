@@ -5,6 +5,7 @@
 //! the target, so restarts do not postpone it.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -13,8 +14,11 @@ use strandline_node::backup::{self, Archiver, Error, Progress};
 use strandline_node::breaker::CircuitBreaker;
 use strandline_node::{GroupId, clock};
 
-use super::{back_up, candidates, configured_url, open_archiver, publish};
-use crate::state::backups::{Status, Worker, lock};
+use super::{
+    back_up, candidates, configured_url, have_others_caught_up, open_archiver, prune, publish,
+    publish_status,
+};
+use crate::state::backups::{Reporters, SharedArchiver, Status, Worker, lock};
 use crate::state::events::Event;
 use crate::state::{Server, Store};
 
@@ -29,22 +33,60 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Starts and stops workers as the settings and the cluster change. Housekeeping calls this.
 pub(crate) fn review(server: &Arc<Server>) {
-    let url = configured_url(server);
-    let is_responsible = |store: &Arc<Store>| {
-        server.node().is_none_or(|node| candidates(node, store.id()).first() == Some(&node.id()))
-    };
-    let stores: Vec<_> =
-        url.iter().flat_map(|_| server.stores()).filter(|store| is_responsible(store)).collect();
+    // `stop` takes the workers under this lock, so none is started after it.
     let mut workers = lock(&server.backups.workers);
+    if server.shutdown.is_asked() {
+        return;
+    }
+    let Some(url) = configured_url(server) else { return workers.clear() };
+
+    let mut stores = server.stores();
     workers.retain(|_, worker| {
-        Some(&worker.url) == url.as_ref()
+        worker.url == url
             && stores.iter().any(|store| Arc::as_ptr(store) == worker.store.as_ptr())
             && worker.thread.as_ref().is_some_and(|thread| !thread.is_finished())
     });
-    let Some(url) = url else { return };
+    stores.retain(|store| is_due(server, store.id(), workers.get(&store.id())));
+    workers.retain(|group, _| stores.iter().any(|store| store.id() == *group));
+
     for store in stores {
         let worker = workers.entry(store.id()).or_insert_with(|| start(server, &store, &url));
-        check_overdue(server, store.id(), worker.started_ms);
+        announce_backup(server, store.id(), worker);
+        check_overdue(server, store.id(), worker.started);
+    }
+}
+
+/// Returns the archiver with which this node's schedule writes a group to `url`, if it does.
+pub(super) fn archiver_of(
+    server: &Arc<Server>,
+    group: GroupId,
+    url: &str,
+) -> Option<Arc<SharedArchiver>> {
+    // The target may have been set a moment ago.
+    review(server);
+    let workers = lock(&server.backups.workers);
+    workers.get(&group).filter(|worker| worker.url == url).map(|worker| worker.archiver.clone())
+}
+
+/// Returns whether this node must have a worker for a group.
+fn is_due(server: &Server, group: GroupId, worker: Option<&Worker>) -> bool {
+    let Some(node) = server.node() else { return true };
+    let candidates = candidates(node, group);
+    let Some(rank) = candidates.iter().position(|id| *id == node.id()) else { return false };
+
+    let (now, mut reporters) = (Instant::now(), lock(&server.backups.reporters));
+    let reporters = reporters.entry(group).or_insert_with(|| Reporters::new(now));
+    reporters.is_due(&candidates[..rank], worker.map(|worker| worker.started), now)
+}
+
+/// A worker reports nothing during a backup, and other nodes would stand in for it.
+fn announce_backup(server: &Server, group: GroupId, worker: &mut Worker) {
+    if !worker.archiver.is_backing_up.load(Ordering::Relaxed) {
+        worker.announced = Instant::now();
+    } else if worker.announced.elapsed() >= Archiver::LOG_INTERVAL {
+        worker.announced = Instant::now();
+        let error = lock(&server.backups.groups).get(&group).and_then(|it| it.error.clone());
+        publish_status(server, group, &worker.url, Status { error, ..Status::default() });
     }
 }
 
@@ -61,29 +103,32 @@ pub(crate) fn stop(server: &Server) {
 
 fn start(server: &Arc<Server>, store: &Arc<Store>, url: &str) -> Worker {
     let ((stop, stopped), progress) = (mpsc::channel(), Arc::<Progress>::default());
+    let (archiver, started) = (Arc::<SharedArchiver>::default(), Instant::now());
     let schedule = Schedule {
         server: server.clone(),
         group: store.id(),
         url: url.into(),
         progress: progress.clone(),
-        archiver: None,
+        shared: archiver.clone(),
         archived: None,
     };
     let thread = std::thread::Builder::new().name("backup".into());
     // If no thread can be started, the next review tries again.
     let thread = thread.spawn(move || schedule.run(&stopped)).ok();
     let (url, store) = (url.into(), Arc::downgrade(store));
-    Worker { url, store, started_ms: clock::now_ms(), progress, thread, _stop: stop }
+    Worker { url, store, archiver, started, announced: started, progress, thread, _stop: stop }
 }
 
 /// This is checked outside the worker, which may be stuck.
-fn check_overdue(server: &Server, group: GroupId, started_ms: u64) {
+fn check_overdue(server: &Server, group: GroupId, started: Instant) {
     let last_ms = lock(&server.backups.groups).get(&group).map_or(0, |it| it.last_backup_ms);
-    let age = |since_ms| Duration::from_millis(clock::now_ms().saturating_sub(since_ms));
-    let since_ms = if last_ms == 0 { started_ms } else { last_ms };
+    let age = match last_ms {
+        0 => started.elapsed(),
+        _ => Duration::from_millis(clock::now_ms().saturating_sub(last_ms)),
+    };
     let limit = server.config().backup_every * 3 / 2 + OVERDUE_GRACE;
-    if age(since_ms) > limit && age(started_ms) > OVERDUE_GRACE {
-        server.events.emit(Event::BackupOverdue { group: group.0, age_s: age(since_ms).as_secs() });
+    if age > limit && started.elapsed() > OVERDUE_GRACE {
+        server.events.emit(Event::BackupOverdue { group: group.0, age_s: age.as_secs() });
     }
 }
 
@@ -92,7 +137,7 @@ struct Schedule {
     group: GroupId,
     url: String,
     progress: Arc<Progress>,
-    archiver: Option<Archiver>,
+    shared: Arc<SharedArchiver>,
     /// When the log was last archived.
     archived: Option<Instant>,
 }
@@ -118,7 +163,8 @@ impl Schedule {
                 break;
             }
         }
-        if let Some(archiver) = self.archiver.as_mut().filter(|it| it.times_ms().is_some())
+        if let Some(archiver) =
+            lock(&self.shared.archiver).as_mut().filter(|it| it.times_ms().is_some())
             && let Err(error) = archiver.archive_log()
         {
             tracing::warn!(group = self.group.0, %error, "the last log entries were not archived");
@@ -127,10 +173,14 @@ impl Schedule {
 
     /// Does whatever is due, and returns whether there was anything.
     fn work(&mut self) -> backup::Result<bool> {
-        let archiver = match &mut self.archiver {
-            Some(archiver) => archiver,
-            none => none.insert(open_archiver(&self.server, self.group, &self.url)?),
-        };
+        let mut slot = lock(&self.shared.archiver);
+        let archiver = open_archiver(&self.server, &mut slot, self.group, &self.url)?;
+        if self.shared.has_spare_backup.load(Ordering::Relaxed)
+            && have_others_caught_up(&self.server, archiver)
+        {
+            prune(&self.server, &self.shared, archiver);
+        }
+
         let every = self.server.config().backup_every;
         let is_backup_due = |archiver: &Archiver| {
             let age_ms =
@@ -139,7 +189,7 @@ impl Schedule {
         };
         let is_log_due = self.archived.is_none_or(|at| at.elapsed() >= Archiver::LOG_INTERVAL);
         if is_backup_due(archiver) {
-            // An earlier run of this node, another node or `BGSAVE` may have taken one.
+            // An earlier run of this node or another node may have taken one.
             archiver.resume()?;
         } else if !is_log_due {
             return Ok(false);
@@ -155,7 +205,7 @@ impl Schedule {
         }
         self.archived = None;
         if is_backup_due(archiver) {
-            back_up(&self.server, archiver, &self.url, &self.progress)?;
+            back_up(&self.server, &self.shared, archiver, &self.url, &self.progress)?;
         }
         self.archived = Some(started);
         Ok(true)
@@ -170,11 +220,11 @@ impl Schedule {
             None if had_failed => self.server.events.emit(Event::BackupResumed { group }),
             None => {}
         }
-        match &self.archiver {
+        match &*lock(&self.shared.archiver) {
             Some(archiver) => publish(&self.server, archiver, &self.url, error),
             None => {
                 let status = Status { error, ..Status::default() };
-                super::publish_status(&self.server, self.group, &self.url, status);
+                publish_status(&self.server, self.group, &self.url, status);
             }
         }
     }

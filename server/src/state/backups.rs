@@ -1,14 +1,15 @@
 //! The state of a server's backups. [`backup`](crate::backup) takes them.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::JoinHandle;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use strandline_node::GroupId;
-use strandline_node::backup::Progress;
+use strandline_node::backup::{Archiver, Progress};
+use strandline_node::{GroupId, NodeId};
 
 use super::{Server, Store};
 
@@ -20,6 +21,8 @@ pub struct Backups {
     pub(crate) workers: Mutex<BTreeMap<GroupId, Worker>>,
     /// The status of each group in the configured target, as the responsible nodes report it.
     pub(crate) groups: Mutex<BTreeMap<GroupId, Status>>,
+    /// The nodes that have reported on each group.
+    pub(crate) reporters: Mutex<BTreeMap<GroupId, Reporters>>,
     pub(crate) jobs: Jobs,
 }
 
@@ -44,7 +47,74 @@ impl Backups {
     /// Discards the status, because `backup-to` has changed.
     pub(crate) fn forget_status(&self) {
         lock(&self.groups).clear();
+        lock(&self.reporters).clear();
     }
+}
+
+/// The nodes that archive one group, as far as their reports show. Other nodes stand in for one
+/// that is up but does not archive, for example because it is still catching up.
+#[derive(Debug)]
+pub(crate) struct Reporters {
+    /// When any node was last known to be at work, or else when this one began to listen.
+    heard: Instant,
+    /// The archived time that each node has reported last, and when that has changed.
+    archived: BTreeMap<NodeId, (u64, Instant)>,
+}
+
+impl Reporters {
+    /// The silence after which the next node stands in. It is three intervals of the log archive.
+    const SILENCE_MAX: Duration = Duration::from_secs(30);
+
+    pub(crate) fn new(now: Instant) -> Self {
+        Reporters { heard: now, archived: BTreeMap::new() }
+    }
+
+    /// Notes a report. A node that is behind repeats its archived time, which does not count as
+    /// work. One that reports no time is taking a backup, and an error has its own alert.
+    pub(crate) fn note(&mut self, node: NodeId, report: &Status, now: Instant) {
+        let (time_ms, known) = (report.last_archive_ms, self.archived.get(&node));
+        let has_archived = time_ms != 0 && known.is_none_or(|(known_ms, _)| *known_ms != time_ms);
+        if has_archived {
+            self.archived.insert(node, (time_ms, now));
+        }
+        if has_archived || time_ms == 0 || report.error.is_some() {
+            self.heard = now;
+        }
+    }
+
+    /// Returns whether this node must archive the group. `preferred` has the live nodes that come
+    /// before it, and `started` is the time since which it has been archiving, if it is.
+    pub(crate) fn is_due(
+        &self,
+        preferred: &[NodeId],
+        started: Option<Instant>,
+        now: Instant,
+    ) -> bool {
+        match started {
+            Some(started) => {
+                let mut reports = preferred.iter().filter_map(|node| self.archived.get(node));
+                reports.all(|(_, changed)| *changed < started)
+            }
+            None => now - self.heard >= Self::SILENCE_MAX * preferred.len() as u32,
+        }
+    }
+
+    /// Returns the one of `nodes` that has archived the group last.
+    pub(crate) fn latest_among(&self, nodes: &[NodeId]) -> Option<NodeId> {
+        let known = self.archived.iter().filter(|(node, _)| nodes.contains(node));
+        known.max_by_key(|(_, (_, changed))| *changed).map(|(node, _)| *node)
+    }
+}
+
+/// The archiver of one group and target. A requested backup borrows that of the schedule, so that
+/// both write one timeline and neither prunes the backup that the other continues.
+#[derive(Debug, Default)]
+pub(crate) struct SharedArchiver {
+    /// It is `None` until it has been opened.
+    pub(crate) archiver: Mutex<Option<Archiver>>,
+    pub(crate) is_backing_up: AtomicBool,
+    /// Whether a backup that has expired is still kept for the sake of other groups.
+    pub(crate) has_spare_backup: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -126,7 +196,10 @@ impl Jobs {
 pub(crate) struct Worker {
     pub(crate) url: String,
     pub(crate) store: Weak<Store>,
-    pub(crate) started_ms: u64,
+    pub(crate) archiver: Arc<SharedArchiver>,
+    pub(crate) started: Instant,
+    /// When the other nodes were last told that a backup is still running, or none was running.
+    pub(crate) announced: Instant,
     pub(crate) progress: Arc<Progress>,
     pub(crate) thread: Option<JoinHandle<()>>,
     pub(crate) _stop: Sender<()>,
@@ -140,4 +213,39 @@ impl Drop for Worker {
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_stands_in_until_a_preferred_one_has_archived() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let report = |last_archive_ms| Status { last_archive_ms, ..Status::default() };
+        let (nodes, mut reporters) = ([NodeId(1), NodeId(2)], Reporters::new(start));
+        let due = |reporters: &Reporters, now| {
+            [0, 1, 2].map(|rank| reporters.is_due(&nodes[..rank], None, at(now)))
+        };
+        assert_eq!(due(&reporters, 0), [true, false, false]);
+
+        // Node 1 archives, takes a long backup, and then falls behind.
+        reporters.note(nodes[0], &report(5), at(10));
+        reporters.note(nodes[0], &report(0), at(20));
+        reporters.note(nodes[0], &report(5), at(40));
+        assert_eq!(due(&reporters, 49), [true, false, false]);
+        assert_eq!(due(&reporters, 50), [true, true, false]);
+        assert_eq!(due(&reporters, 80), [true, true, true]);
+
+        // Node 2 stands in, also while node 1 takes the backup that starts its timeline.
+        reporters.note(nodes[1], &report(6), at(51));
+        reporters.note(nodes[0], &report(0), at(55));
+        assert!(reporters.is_due(&nodes[..1], Some(at(50)), at(56)));
+        assert_eq!(reporters.latest_among(&nodes), Some(nodes[1]));
+
+        reporters.note(nodes[0], &report(7), at(60));
+        assert!(!reporters.is_due(&nodes[..1], Some(at(50)), at(60)));
+        assert_eq!(due(&reporters, 60), [true, false, false]);
+    }
 }

@@ -1,9 +1,12 @@
-//! The choice of the node that backs up a group.
+//! Backups while the nodes and the groups of a cluster change.
 
 use std::fs;
+use std::path::{Path, PathBuf};
 
-use super::harness::Cluster;
-use crate::common::process::await_answer;
+use super::harness::{Cluster, strandline};
+use crate::common::directory::Directory;
+use crate::common::process::{await_answer, clean_command};
+use crate::sharding::harness::Node;
 
 /// Regression: the node stayed responsible, so nothing was archived while it was being rebuilt.
 #[test]
@@ -30,4 +33,99 @@ fn a_node_that_has_lost_its_disk_leaves_the_backups_to_an_older_replica() {
 
     let log = fs::read_to_string(log).unwrap();
     assert!(log.contains("CONFIG SET backup-to") && !log.contains("backup-completed"), "{log}");
+}
+
+/// Regression: the other node stopped as soon as the responsible one was up again.
+#[test]
+fn a_node_that_returns_is_relied_on_only_once_it_archives() {
+    let mut cluster = Cluster::start(3);
+    let target = cluster.dir.0.join("backups");
+    cluster.kill(0);
+    for index in 1..3 {
+        let command = format!("CONFIG SET backup-every 1s backup-to {}", target.display());
+        assert_eq!(cluster.client(index).ask(&command), "OK");
+    }
+    let mut client = cluster.client(2);
+    let mut await_backup = || {
+        let before = client.ask("lastsave");
+        await_answer("lastsave", || Some(client.ask("lastsave")), |time| time != before);
+    };
+    await_backup();
+
+    // Without a target, the node archives as little as one that is catching up.
+    cluster.restart(0);
+    cluster.leader();
+    await_backup();
+    await_backup();
+}
+
+/// Returns the directory of a group's archive.
+fn archive(target: &Path, group: u64) -> PathBuf {
+    let cluster = fs::read_dir(target).unwrap().next().unwrap().unwrap();
+    cluster.path().join(format!("group-{group}"))
+}
+
+fn run(arguments: &[&str]) -> String {
+    let output = strandline(arguments);
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Regression: the restore went back to before the move, but still asked for the new group.
+#[test]
+fn a_restore_goes_back_to_before_a_new_group_if_an_archive_ends_before_its_move() {
+    let (dir, nodes) = (Directory::new(), [Node::start(""), Node::start("")]);
+    let (target, early) = (dir.sibling("backups"), dir.sibling("early"));
+    let (address, url) = (format!("127.0.0.1:{}", nodes[0].port), target.to_str().unwrap());
+    nodes[0].run("cluster addslotsrange 0 16383");
+    nodes[0].client().await_answer("set key value", "OK");
+    run(&["backup", "create", "--node", &address, "--to", url]);
+    let copied = clean_command("cp").arg("-r").arg(archive(&target, 1)).arg(&early).status();
+    assert!(copied.unwrap().success());
+
+    assert_eq!(nodes[1].meet(&nodes[0]), "OK");
+    let step = format!("cluster setslot 0 node {}", nodes[1].name());
+    nodes[0].client().await_answer(&step, "OK");
+    // This key is in slot 0.
+    nodes[1].client().await_answer("set 3560 value", "OK");
+    run(&["backup", "create", "--node", &address, "--to", url]);
+
+    fs::remove_dir_all(archive(&target, 1)).unwrap();
+    fs::rename(early, archive(&target, 1)).unwrap();
+    let output = run(&["backup", "drill", url]);
+    assert!(output.contains("group 1") && !output.contains("group 2"), "{output}");
+}
+
+/// Regression: if a slot had just moved, no moment was left to which all groups could be restored.
+#[test]
+fn the_previous_backup_is_kept_until_all_groups_are_archived_up_to_the_next() {
+    let (dir, node) = (Directory::new(), Node::start("--backup-keep 1"));
+    let target = dir.sibling("backups");
+    node.run("cluster addslotsrange 0 16383");
+    node.client().await_answer("database create other", "OK");
+    node.run(&format!("config set backup-to {}", target.display()));
+    await_answer("lastsave", || Some(node.ask("lastsave")), |time| time != "0");
+    let backups = || {
+        let entries = fs::read_dir(archive(&target, 1).join("backups")).unwrap();
+        let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        names.filter(|name| name.ends_with(".json")).collect::<Vec<_>>()
+    };
+    let await_backups = |is_wanted: &dyn Fn(&[String]) -> bool| {
+        await_answer("backups", || Some(backups().join(" ")), |_| is_wanted(&backups()));
+    };
+
+    // The second group cannot be archived while a file has the name of its directory of manifests.
+    let (blocked, aside) = (archive(&target, 2).join("backups"), dir.sibling("aside"));
+    fs::rename(&blocked, &aside).unwrap();
+    fs::write(&blocked, "").unwrap();
+    node.run("config set backup-every 1s");
+
+    // A second backup shows that the pruning after the first one has ended.
+    for _ in 0..2 {
+        let newest = backups().into_iter().max();
+        await_backups(&|names| names.iter().max() > newest.as_ref());
+    }
+    node.run("config set backup-every 1d");
+    node.client().await_word("info persistence", "rdb_last_bgsave_status:err");
+    assert!(backups().len() > 1);
 }
