@@ -14,9 +14,12 @@ use strandline_client::{Cause, Connection, Failure, Reply};
 use strandline_engine::VALUE_LEN_MAX;
 use strandline_redis::commands::table;
 use strandline_redis::encoding::databases::DATABASE_COUNT;
-use strandline_redis::encoding::key::USER_KEY_LEN_MAX;
+use strandline_redis::encoding::key::{
+    CURSOR_MAX, USER_KEY_LEN_MAX, cursor_of_slot, slot_of_cursor,
+};
 use strandline_redis::encoding::slot::{SLOT_COUNT, slot_of};
 use strandline_redis::rdb::{Family, Record};
+use strandline_redis::resp::parse_unsigned;
 use strandline_redis::session::OwnedArgs;
 use strandline_redis::types::STRING_LEN_MAX;
 use strandline_replication::cluster::SlotSet;
@@ -308,7 +311,47 @@ impl Destination {
     pub(super) fn write_everywhere(&mut self, command: &Command) -> Result<()> {
         self.flush()?;
         let arguments: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
-        self.nodes()?.iter().try_for_each(|node| self.ask_node(node, &arguments).map(drop))
+        let nodes = self.nodes()?;
+        // A sharded server has one database, and explains that best itself.
+        if !self.has_groups() || command[0].eq_ignore_ascii_case(b"swapdb") {
+            return nodes.iter().try_for_each(|node| self.ask_node(node, &arguments).map(drop));
+        }
+
+        let mut remaining: SlotSet = self.routes.keys().copied().collect();
+        loop {
+            let Some(slot) = remaining.iter().next() else { return Ok(()) };
+            remaining = remaining.difference(&self.ask_group(slot, &arguments)?.1);
+        }
+    }
+
+    /// Whether this is a sharded Strandline. Its leaders and slots move by themselves, so a command
+    /// that is sent to one node after another can miss some slots.
+    fn has_groups(&self) -> bool {
+        self.is_sharded && self.is_strandline()
+    }
+
+    /// Runs a command without keys in the group that has `slot`. Returns the reply, and the slots
+    /// that it has covered, which include `slot`.
+    fn ask_group(&mut self, slot: u16, arguments: &[&[u8]]) -> Result<(Reply, SlotSet)> {
+        let name = String::from_utf8_lossy(arguments[0]);
+        let wrapped = [command(&[b"INSLOT", slot.to_string().as_bytes()]), command(arguments)];
+        let request = Request { slot, commands: vec![wrapped.concat()] };
+        let reply = successful(&name, self.execute(&[request])?.remove(0).remove(0))?;
+
+        let unexpected =
+            || Error::UnexpectedReply { command: "INSLOT", reply: format!("{reply:?}") };
+        let [bounds, inner] = reply.items() else { return Err(unexpected()) };
+        let ranges = bounds.items().chunks(2).filter_map(|pair| match pair {
+            [Reply::Integer(first), Reply::Integer(last)] => {
+                Some(u16::try_from(*first).ok()?..=u16::try_from(*last).ok()?)
+            }
+            _ => None,
+        });
+        let slots = SlotSet::from_ranges(ranges);
+        if !slots.contains(slot) {
+            return Err(unexpected());
+        }
+        Ok((successful(&name, inner.clone())?, slots))
     }
 
     /// Deletes all keys. Many servers have `FLUSHALL` disabled.
@@ -370,7 +413,12 @@ impl Destination {
         &mut self,
         mut each: impl FnMut(&mut Destination, &[Vec<u8>]) -> Result<()>,
     ) -> Result<()> {
-        for node in self.nodes()? {
+        let nodes = self.nodes()?;
+        if self.has_groups() {
+            return self.scan_slots(each);
+        }
+
+        for node in nodes {
             let mut next = Some(b"0".to_vec());
             while let Some(cursor) = next {
                 let reply = self.ask_node(&node, &[b"SCAN", &cursor, b"COUNT", SCAN_COUNT])?;
@@ -378,6 +426,30 @@ impl Destination {
                 (next, keys) = scanned(&reply)?;
                 each(self, &keys)?;
             }
+        }
+        self.flush()
+    }
+
+    /// Scans in the order of the slots, wherever each one is by then. A cursor starts with a slot,
+    /// so it means the same in every group.
+    fn scan_slots(
+        &mut self,
+        mut each: impl FnMut(&mut Destination, &[Vec<u8>]) -> Result<()>,
+    ) -> Result<()> {
+        let mut cursor = 0;
+        while cursor <= CURSOR_MAX
+            && let Some((&slot, _)) = self.routes.range(slot_of_cursor(cursor)..).next()
+        {
+            let from = cursor.max(cursor_of_slot(slot)).to_string();
+            let (reply, slots) =
+                self.ask_group(slot, &[b"SCAN", from.as_bytes(), b"COUNT", SCAN_COUNT])?;
+
+            // The page is cut off before the next slot of another group.
+            let last = slots.ranges().find(|it| it.contains(&slot)).map_or(slot, |it| *it.end());
+            let ((next, mut keys), end) = (scanned(&reply)?, cursor_of_slot(last + 1));
+            keys.retain(|key| slot_of(key) <= last);
+            cursor = next.and_then(|next| parse_unsigned(&next)).map_or(end, |next| next.min(end));
+            each(self, &keys)?;
         }
         self.flush()
     }

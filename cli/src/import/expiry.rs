@@ -7,17 +7,19 @@
 //!
 //! The switch recognizes the postponed time of a key by its range. Other times stay as they are:
 //! those that are too distant to need postponing, and those of the keys that `--merge` found.
+//! A time that the switch could not restore exactly is refused.
 
+use std::cell::Cell;
 use std::ops::Range;
 
 use strandline_client::Reply;
 use strandline_redis::encoding::head::FIELD_EXPIRE_MS_MAX;
-use strandline_redis::rdb::{Family, Value};
+use strandline_redis::rdb::{Family, Record};
 use strandline_redis::resp::parse_integer;
 
-use super::destination::{Command, Destination, SCAN_COUNT, command, scanned, successful};
-use super::now_ms;
-use crate::error::Result;
+use super::destination::{Command, Destination, SCAN_COUNT, command, quote, scanned, successful};
+use super::{now_ms, refused};
+use crate::error::{Error, Result};
 
 /// The times of keys are postponed up to this one, which is in the year 5138.
 const DISTANT_MS: i64 = 100_000_000_000_000;
@@ -37,13 +39,31 @@ pub(super) fn has_passed(expire_ms: i64) -> bool {
     expire_ms <= now_ms()
 }
 
-pub(super) fn postpone(expire_ms: i64) -> i64 {
+/// Returns the time that stands for `expire_ms` until the switch.
+pub(super) fn postpone(key: &[u8], expire_ms: i64) -> Result<i64> {
+    // A relative time just below the range would end up in it.
+    let ambiguous = POSTPONED_MS.start - DISTANT_MS..POSTPONED_MS.end;
     match expire_ms {
-        ..DISTANT_MS => POSTPONED_MS.start + expire_ms.max(0),
-        // The switch would take this time for a postponed one, and the key would expire early.
-        _ if POSTPONED_MS.contains(&expire_ms) => POSTPONED_MS.end,
-        _ => expire_ms,
+        ..DISTANT_MS => Ok(POSTPONED_MS.start + expire_ms.max(0)),
+        _ if ambiguous.contains(&expire_ms) => {
+            Err(too_distant(key, "it expires between 7.6542e18 and 7.6545e18 ms"))
+        }
+        _ => Ok(expire_ms),
     }
+}
+
+fn too_distant(key: &[u8], problem: &str) -> Error {
+    refused(format!(
+        "cannot import key {}: {problem}, which --follow and append-only files do not support; \
+         change that time in the source, or import an RDB file",
+        quote(key)
+    ))
+}
+
+/// Checks that all times of a key in a snapshot can be postponed.
+pub(super) fn check_record(record: &Record<'_>) -> Result<()> {
+    record.expire_ms.map(|expire_ms| postpone(&record.key, expire_ms)).transpose()?;
+    postpone_fields(record).map(drop)
 }
 
 /// Returns the real expiry time if this one has been postponed.
@@ -51,8 +71,14 @@ pub(super) fn original(expire_ms: i64) -> Option<i64> {
     POSTPONED_MS.contains(&expire_ms).then(|| expire_ms - POSTPONED_MS.start)
 }
 
-/// Postpones the expiry time in a replicated command. Relative and absolute times shift alike.
-pub(super) fn postpone_in(command: &mut Command) {
+/// Postpones all expiry times in a replicated command, and returns whether hash fields have any.
+pub(super) fn postpone_in(command: &mut Command) -> Result<bool> {
+    postpone_key_in(command)?;
+    postpone_fields_in(command)
+}
+
+/// Postpones the expiry time of a key. Relative and absolute times shift alike.
+fn postpone_key_in(command: &mut Command) -> Result<()> {
     let is = |at: usize, word: &str| command[at].eq_ignore_ascii_case(word.as_bytes());
     let is_any = |at: usize, words: &[&str]| words.iter().any(|word| is(at, word));
     let option = |words: &[&str]| (3..command.len()).find(|at| is(0, "set") && is_any(*at, words));
@@ -67,27 +93,43 @@ pub(super) fn postpone_in(command: &mut Command) {
     } else if let Some(at) = option(&["px", "pxat"]) {
         (at + 1, 1)
     } else {
-        return;
+        return Ok(());
     };
-    let Some(argument) = command.get_mut(at) else { return };
+    let Some(argument) = command.get(at) else { return Ok(()) };
     if let Some(time_ms) = parse_integer(argument).and_then(|time| time.checked_mul(unit_ms)) {
-        *argument = (postpone(time_ms) / unit_ms).to_string().into_bytes();
+        command[at] = (postpone(&command[1], time_ms)? / unit_ms).to_string().into_bytes();
+    }
+    Ok(())
+}
+
+/// All times of fields shift alike, because a source replicates conditions such as `GT` for them.
+/// The latest ones therefore have no room.
+fn postpone_field(key: &[u8], expire_ms: u64) -> Result<u64> {
+    match expire_ms.saturating_add(FIELDS_POSTPONED_BY_MS) {
+        postponed @ ..=FIELD_EXPIRE_MS_MAX => Ok(postponed),
+        _ => Err(too_distant(key, "one of its fields expires after the year 3084")),
     }
 }
 
-fn postpone_field(expire_ms: u64) -> u64 {
-    expire_ms.saturating_add(FIELDS_POSTPONED_BY_MS).min(FIELD_EXPIRE_MS_MAX)
-}
+/// Returns a payload with postponed times, if the key is a hash with expiring fields.
+pub(super) fn postpone_fields(record: &Record<'_>) -> Result<Option<Vec<u8>>> {
+    if !record.value.has_field_times() {
+        return Ok(None);
+    }
 
-/// Returns a payload with postponed times, if the value is a hash with expiring fields.
-pub(super) fn postpone_fields(value: Value<'_>) -> Result<Option<Vec<u8>>> {
-    let postponed = || value.with_field_times(Family::Redis, postpone_field);
-    Ok(value.has_field_times().then(postponed).transpose()?)
+    let failure = Cell::new(None);
+    let payload = record.value.with_field_times(Family::Redis, |expire_ms| {
+        postpone_field(&record.key, expire_ms).unwrap_or_else(|error| {
+            failure.set(Some(error));
+            expire_ms
+        })
+    })?;
+    failure.take().map_or(Ok(Some(payload)), Err)
 }
 
 /// Postpones the times of hash fields in a replicated command, and returns whether it has any. Both
 /// servers replicate only absolute times in milliseconds.
-pub(super) fn postpone_fields_in(command: &mut Command) -> Result<bool> {
+fn postpone_fields_in(command: &mut Command) -> Result<bool> {
     let is = |at: usize, word: &str| {
         command.get(at).is_some_and(|argument| argument.eq_ignore_ascii_case(word.as_bytes()))
     };
@@ -95,8 +137,8 @@ pub(super) fn postpone_fields_in(command: &mut Command) -> Result<bool> {
 
     let mut at = 2;
     if is(0, "restore") {
-        let value = command.get(3).and_then(|payload| Value::from_payload(payload));
-        let Some(payload) = value.map(postpone_fields).transpose()?.flatten() else {
+        let record = command.get(3).and_then(|it| Record::of_payload(0, &command[1], None, it));
+        let Some(payload) = record.as_ref().map(postpone_fields).transpose()?.flatten() else {
             return Ok(false);
         };
         command[3] = payload;
@@ -113,7 +155,7 @@ pub(super) fn postpone_fields_in(command: &mut Command) -> Result<bool> {
     }
 
     let Some(expire_ms) = number(at) else { return Ok(false) };
-    command[at] = postpone_field(expire_ms).to_string().into_bytes();
+    command[at] = postpone_field(&command[1], expire_ms)?.to_string().into_bytes();
     Ok(true)
 }
 
@@ -160,6 +202,7 @@ mod tests {
 
     #[test]
     fn the_switch_restores_near_times_and_leaves_distant_ones() {
+        let postpone = |time| postpone(b"k", time).unwrap();
         for time in [0, 1, DISTANT_MS - 1] {
             assert_eq!(original(postpone(time)), Some(time));
         }
@@ -167,7 +210,14 @@ mod tests {
             assert_eq!((postpone(time), original(time)), (time, None));
         }
         assert_eq!(original(postpone(-5)), Some(0));
-        assert_eq!(original(postpone(POSTPONED_MS.start)), None);
+    }
+
+    #[test]
+    fn times_that_cannot_be_restored_are_refused() {
+        assert!(postpone(b"k", POSTPONED_MS.start).is_err());
+        assert!(postpone(b"k", POSTPONED_MS.end - 1).is_err());
+        assert_eq!(postpone_field(b"k", 1 << 45).unwrap(), FIELD_EXPIRE_MS_MAX);
+        assert!(postpone_field(b"k", (1 << 45) + 1).is_err());
     }
 
     #[test]
@@ -187,8 +237,7 @@ mod tests {
             ("HSET k f px 5 v", "HSET k f px 5 v"),
         ] {
             let mut command = words(line);
-            postpone_in(&mut command);
-            postpone_fields_in(&mut command).unwrap();
+            postpone_in(&mut command).unwrap();
             assert_eq!(command, words(expected));
         }
     }

@@ -12,6 +12,7 @@ use strandline_redis::rdb::aof::{self, AofError, Commands};
 use strandline_redis::resp::parse_integer;
 
 use super::destination::{Command, Destination, command, keys_of, quote};
+use super::expiry;
 use super::follow::{self, Follower};
 use super::translate::translate;
 use super::{Options, Report, Snapshot, copy, load, load_libraries, refuse_unsupported, refused};
@@ -33,8 +34,10 @@ pub(super) fn import(args: &Options, path: &Path, destination: &mut Destination)
 
     let (mut unsupported, mut start, mut libraries) = (Unsupported::new(), 0, Vec::new());
     if let Some(base) = base {
+        let mut too_distant = None;
         let file = base.read("checking", args, |record| {
             let Some(feature) = record.unsupported else {
+                too_distant = too_distant.take().or(expiry::check_record(&record).err());
                 return destination.check_record(&record);
             };
             unsupported
@@ -45,6 +48,9 @@ pub(super) fn import(args: &Options, path: &Path, destination: &mut Destination)
         if files.iter().map(|file| file.bytes.len()).sum::<usize>() == start {
             return copy(args, &files[..1], destination);
         }
+
+        // Times are postponed only if commands follow.
+        too_distant.map_or(Ok(()), Err)?;
     }
     let log = Log { files: &files, start };
     check(args, &log, &mut unsupported, destination)?;
@@ -167,7 +173,10 @@ fn check(
         let key = keys_of(&command).first().map(|key| key.to_vec());
         match (translate(command), key) {
             (Ok(all), _) => {
-                all.iter().try_for_each(|it| destination.check_command(database, it))?
+                for mut command in all {
+                    destination.check_command(database, &command)?;
+                    expiry::postpone_in(&mut command)?;
+                }
             }
             (Err(_), Some(key)) => {
                 let reason = || format!("is written by {}", name.escape_ascii());

@@ -211,8 +211,7 @@ impl Follower<'_> {
                 destination.select(self.database)?;
                 for mut command in translate(command)? {
                     if self.args.postpones {
-                        expiry::postpone_in(&mut command);
-                        report.has_postponed_fields |= expiry::postpone_fields_in(&mut command)?;
+                        report.has_postponed_fields |= expiry::postpone_in(&mut command)?;
                     }
                     if let Some(record) = restored(self.database, &command) {
                         destination.check_record(&record)?;

@@ -315,7 +315,8 @@ fn load(
             return Ok(());
         }
         if args.postpones {
-            record.expire_ms = record.expire_ms.map(expiry::postpone);
+            let postpone = |expire_ms| expiry::postpone(&record.key, expire_ms);
+            record.expire_ms = record.expire_ms.map(postpone).transpose()?;
         }
         if record.expire_ms.is_some_and(expiry::has_passed) {
             report.expired += 1;
@@ -328,7 +329,7 @@ fn load(
         }
         report.keys += 1;
 
-        let payload = if args.postpones { expiry::postpone_fields(record.value)? } else { None };
+        let payload = if args.postpones { expiry::postpone_fields(&record)? } else { None };
         report.has_postponed_fields |= payload.is_some();
         let value = payload.as_deref().and_then(Value::from_payload).unwrap_or(record.value);
         keys::write(&Record { value, ..record }, destination)
@@ -341,7 +342,12 @@ fn load(
 fn check(args: &Options, snapshot: &Snapshot, destination: &Destination) -> Result<Vec<Vec<u8>>> {
     let (mut count, mut named) = (0, Vec::new());
     let file = snapshot.read("checking", args, |record| {
-        let Some(feature) = record.unsupported else { return destination.check_record(&record) };
+        let Some(feature) = record.unsupported else {
+            if args.postpones {
+                expiry::check_record(&record)?;
+            }
+            return destination.check_record(&record);
+        };
         count += 1;
         if named.len() < NAMED_KEYS_MAX {
             named.push(format!("{} has {feature}", quote(&record.key)));

@@ -105,6 +105,57 @@ fn a_hangup_does_not_switch_over_and_nohup_ignores_it() {
     export.end(Signal::INT, 0);
 }
 
+/// Returns an append-only file with these commands.
+fn encode(commands: &[String]) -> String {
+    let command = |line: &String| {
+        let words: Vec<_> =
+            line.split(' ').map(|it| format!("${}\r\n{it}\r\n", it.len())).collect();
+        format!("*{}\r\n{}", words.len(), words.concat())
+    };
+    commands.iter().map(command).collect()
+}
+
+/// Regression: the switch scanned one node after another. The keys of a slot that moved meanwhile
+/// kept their postponed times, and never expired.
+#[test]
+fn an_import_sets_the_expiry_times_of_slots_that_move() {
+    const TIME: &str = "4102444800000";
+    let mut nodes = [Node::start(""), Node::start("")];
+    // The nodes were scanned in the order of their addresses.
+    nodes.sort_by_key(|node| node.port);
+    nodes[0].run("cluster addslotsrange 0 16382");
+    nodes[1].run("cluster addslots 16383");
+    assert_eq!(nodes[1].meet(&nodes[0]), "OK");
+    // This key is in slot 0.
+    nodes[0].client().await_answer("set 3560 v", "OK");
+    let step = |node: &Node| format!("cluster setslot 0 node {}", node.name());
+    nodes[0].client().await_answer(&step(&nodes[1]), "OK");
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let mut commands = vec!["flushall".to_owned(), format!("set 3560 v pxat {TIME}")];
+    commands.extend((0..10_000).map(|number| format!("set {{a}}{number} v pxat {TIME}")));
+    commands.push(format!("set b v pxat {TIME}"));
+    std::fs::write(&file, encode(&commands)).unwrap();
+    let (path, node) = (file.path().to_str().unwrap(), format!("127.0.0.1:{}", nodes[0].port));
+    nodes[1].client().await_answer("del 3560", "1");
+
+    std::thread::scope(|scope| {
+        let import = scope.spawn(|| strandline(&["import", path, "--node", &node]));
+        // `b` is in an earlier slot than the many keys, so the scan has only begun at this point.
+        let is_ready = |time: &str| time == TIME || import.is_finished();
+        await_answer("pexpiretime b", || Some(nodes[0].ask("pexpiretime b")), is_ready);
+        nodes[0].client().await_answer(&step(&nodes[0]), "OK");
+
+        let output = import.join().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    });
+    let is_time = |reply: &str| !reply.starts_with('-');
+    for key in ["3560", "b", "{a}0", "{a}9999"] {
+        let line = format!("pexpiretime {key}");
+        assert_eq!(await_answer(&line, || Some(nodes[0].ask(&line)), is_time), TIME, "{key}");
+    }
+}
+
 #[test]
 fn an_import_keeps_distant_expiry_times() {
     let (target, file) = (standalone(), tempfile::NamedTempFile::new().unwrap());
@@ -116,12 +167,7 @@ fn an_import_keeps_distant_expiry_times() {
         commands.push(format!("set raised:{time} v pxat 4000000000000"));
         commands.push(format!("pexpireat raised:{time} {time} gt"));
     }
-    let encode = |line: &String| {
-        let words: Vec<_> =
-            line.split(' ').map(|it| format!("${}\r\n{it}\r\n", it.len())).collect();
-        format!("*{}\r\n{}", words.len(), words.concat())
-    };
-    std::fs::write(&file, commands.iter().map(encode).collect::<String>()).unwrap();
+    std::fs::write(&file, encode(&commands)).unwrap();
 
     let (path, node) = (file.path().to_str().unwrap(), format!("127.0.0.1:{}", target.port));
     let output = strandline(&["import", path, "--merge", "--node", &node]);

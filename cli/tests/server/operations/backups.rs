@@ -160,3 +160,51 @@ fn expiring_fields_are_exported_in_the_encoding_of_the_target() {
         assert_eq!(client.ask("hpexpiretime h fields 2 stays f"), times);
     }
 }
+
+/// Regression: these times were changed without a word.
+#[test]
+fn times_that_an_append_only_file_cannot_carry_are_refused_before_any_write() {
+    let server = Server::start("");
+    let mut client = server.client();
+    let run =
+        |line: &str| strandline(&server.dir, &format!("{line} --node 127.0.0.1:{}", server.port));
+
+    for write in ["SET k v PXAT 7654300000000000001", "HSETEX k PXAT 70000000000000 FIELDS 1 f v"] {
+        assert!(!client.ask(write).starts_with('-'));
+        assert_eq!(run("export base.rdb").0, 0);
+        assert_eq!(client.ask("flushall"), "OK");
+
+        // The time is either in the snapshot or in a command.
+        let base = std::fs::read(server.dir.sibling("base.rdb")).unwrap();
+        let in_base = [base, resp("SET a 1").into()].concat();
+        for file in [in_base, resp(&format!("SET a 1;SELECT 1;{write}")).into()] {
+            std::fs::write(server.dir.sibling("in.aof"), file).unwrap();
+            let (code, output) = run("import in.aof");
+            assert!(code == 3 && output.contains("cannot import key 'k'"), "{output}");
+            assert_eq!(client.ask("dbsize"), "0");
+        }
+
+        assert_eq!(run("import base.rdb").0, 0);
+        assert_eq!(client.ask("del k"), "1");
+    }
+}
+
+/// Regression: `BGSAVE` started a second timeline and pruned the one that the archive continued.
+#[test]
+fn bgsave_on_an_empty_store_does_not_interrupt_the_log_archive() {
+    let mut server = Server::start("--backup-to backups --backup-keep 1");
+    let mut client = server.client();
+    await_answer("lastsave", || Some(client.ask("lastsave")), |time| time != "0");
+    let (code, output) =
+        strandline(&server.dir, &format!("backup create --node 127.0.0.1:{}", server.port));
+    assert_eq!(code, 0, "{output}");
+
+    assert_eq!(client.ask("set key value"), "OK");
+    server.signal(rustix::process::Signal::TERM);
+    assert!(server.child.wait().unwrap().success());
+
+    let (url, restored) = (server.dir.sibling("backups"), Directory::new());
+    let (code, output) = strandline(&restored, &format!("restore {} data", url.display()));
+    assert_eq!(code, 0, "{output}");
+    assert_eq!(Server::start_in(restored, "", |_| {}).client().ask("get key"), "value");
+}
