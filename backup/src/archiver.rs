@@ -139,6 +139,9 @@ struct Timeline {
     head: Head,
     /// The time of its newest backup. Without one, the timeline cannot be restored.
     backup_time_ms: Option<u64>,
+    /// The head that this archiver last wrote while its store was current. As long as the target
+    /// has the same one, no other archiver has added to the timeline.
+    written: Option<Head>,
 }
 
 /// The tables of a backup that is being taken.
@@ -207,7 +210,7 @@ impl Archiver {
         if let Some(timeline) = self.timeline.as_mut().filter(|timeline| timeline.id == id) {
             timeline.backup_time_ms = backup_time_ms;
         } else if head.fingerprint != 0 && self.fingerprint(head.index)? == head.fingerprint {
-            self.timeline = Some(Timeline { id, head: *head, backup_time_ms });
+            self.timeline = Some(Timeline { id, head: *head, backup_time_ms, written: None });
             self.set_head(*head);
         }
         Ok(())
@@ -227,6 +230,13 @@ impl Archiver {
         let view = self.source.db().view();
         let (index, time_ms) = (view.index().0, self.source.now_ms());
 
+        // A restore takes these for the details at `time_ms`, however long the backup runs. If the
+        // archived ones differ, they must be written again even if the change is undone meanwhile.
+        let details = self.source.details();
+        if details != self.details {
+            self.details = serde_json::Value::Null;
+        }
+
         let mut lease = Lease::take(&self.archive, Holder::Backup, progress)?;
         let pacer = self.source.db().pacer();
         let digest = view.digest_paced(pacer, || self.keep_up(&mut lease, progress, 0))?;
@@ -240,7 +250,7 @@ impl Archiver {
         };
         self.archive_entries(&mut || lease.keep(progress))?;
         let timeline = self.timeline.as_ref().ok_or(Error::Gap(Index(index)))?.id.clone();
-        let (program, details) = (self.source.program().to_owned(), self.source.details());
+        let program = self.source.program().to_owned();
         let manifest = Manifest { program, details, timeline, time_ms, index, digest, base };
         lease.keep(progress)?;
         // The objects may have been pruned before the lease was taken, or while it had expired.
@@ -268,7 +278,8 @@ impl Archiver {
             let index = checkpoint.index().0;
             let head =
                 Head { index, fingerprint: self.fingerprint(index)?, time_ms: 0, details_ms: 0 };
-            self.timeline = Some(Timeline { id: random_id(), head, backup_time_ms: None });
+            self.timeline =
+                Some(Timeline { id: random_id(), head, backup_time_ms: None, written: None });
         }
         Ok(Tables::Local(checkpoint))
     }
@@ -384,13 +395,37 @@ impl Archiver {
 
     fn archive_entries(&mut self, before_upload: &mut dyn FnMut() -> Result<()>) -> Result<()> {
         self.archived_at = Instant::now();
-        let Some(Timeline { id, mut head, .. }) = self.timeline.clone() else {
+        let Some(Timeline { id, mut head, written, .. }) = self.timeline.clone() else {
             return Err(Error::Gap(self.source.db().applied()));
         };
+
+        // The target is read first, so that a store which is current has applied all that is in it.
+        let stored = unless_damaged(self.archive.read_head(&id))?;
+        let is_alone = stored.is_some() && stored == written;
+        let foreign = if is_alone { None } else { self.last_entry_after(&id, head.index)? };
+
         // A node that is cut off still archives what it has, but it cannot claim to be current.
         let started_ms = self.source.now_ms();
         let is_current = self.source.confirm().is_ok();
         let applied = self.source.db().applied().0;
+        self.set_written(None);
+
+        // It must not replace the head of a node that has taken over.
+        let reached = foreign.map(|(index, _)| index).max(stored.map(|stored| stored.index));
+        if !is_current && reached >= Some(applied) {
+            return Ok(());
+        }
+
+        // After the recovery from a lost majority, the store can lack entries that another node has
+        // archived. Appending its own would leave two histories, and neither could be restored.
+        if let Some((index, fingerprint)) = foreign {
+            self.await_committed(head.index + 1, applied)?;
+            if Some(self.fingerprint(index)?) != fingerprint {
+                self.timeline = None;
+                return Err(Error::Gap(Index(head.index)));
+            }
+        }
+
         while head.index != applied {
             let entries = self.read_entries(head, applied);
             let entries = entries.inspect_err(|error| {
@@ -410,7 +445,24 @@ impl Archiver {
         }
         self.archive.target.put(&format!("{HEADS}/{id}.json"), format::encode_json(&head))?;
         self.set_head(head);
+        self.set_written(is_current.then_some(head));
         Ok(())
+    }
+
+    /// Returns the index of a timeline's last entry if that is after `index`, and its fingerprint
+    /// if it is readable. The head does not tell, because it is written after the segments.
+    fn last_entry_after(&self, timeline: &str, index: u64) -> Result<Option<(u64, Option<u64>)>> {
+        let segments = self.archive.segments()?.0.into_iter();
+        let later = segments.filter(|name| name.timeline == timeline && name.last > index);
+        let Some(name) = later.max_by_key(|name| name.last) else { return Ok(None) };
+
+        let mut buffer = Vec::new();
+        let segment = unless_damaged(self.archive.read_segment(&name, &mut buffer))?;
+        Ok(Some((name.last, segment.and_then(|segment| segment.fingerprint_at(name.last)))))
+    }
+
+    fn set_written(&mut self, written: Option<Head>) {
+        self.timeline.iter_mut().for_each(|timeline| timeline.written = written);
     }
 
     fn set_head(&mut self, head: Head) {
@@ -423,14 +475,9 @@ impl Archiver {
     /// Reads one segment's worth of the entries after `head`, at least one and at most up to
     /// `last`.
     fn read_entries(&self, head: Head, last: u64) -> Result<Vec<Vec<u8>>> {
-        let (log, started) = (self.source.db().log(), Instant::now());
         let gap = || Error::Gap(Index(head.index));
-        while self.source.committed().0 < last && log.first().0 <= head.index + 1 {
-            if started.elapsed() > COMMIT_TIMEOUT {
-                return Err(Error::Unavailable("its log does not become durable".into()));
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
+        self.await_committed(head.index + 1, last)?;
+
         // A full sync from another primary replaces the history of a standalone store.
         let fingerprints = [head.fingerprint, self.fingerprint(head.index)?];
         if last < head.index || !fingerprints.contains(&0) && fingerprints[0] != fingerprints[1] {
@@ -439,6 +486,18 @@ impl Archiver {
         Some(read_log(self.source.db(), head.index + 1, last)?)
             .filter(|entries| !entries.is_empty())
             .ok_or_else(gap)
+    }
+
+    /// Waits until the applied entries `first..=last` can be read, or `first` has been trimmed.
+    fn await_committed(&self, first: u64, last: u64) -> Result<()> {
+        let (log, started) = (self.source.db().log(), Instant::now());
+        while self.source.committed().0 < last && log.first().0 <= first {
+            if started.elapsed() > COMMIT_TIMEOUT {
+                return Err(Error::Unavailable("its log does not become durable".into()));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
     }
 
     fn put_segment(&mut self, timeline: &str, head: Head, entries: &[Vec<u8>]) -> Result<Head> {
@@ -493,6 +552,14 @@ fn read_log(db: &Db, first: u64, last: u64) -> Result<Vec<Vec<u8>>> {
                 return Ok(entries);
             }
         }
+    }
+}
+
+/// Turns a corrupt or missing object into `None`.
+fn unless_damaged<T>(read: Result<T>) -> Result<Option<T>> {
+    match read {
+        Err(error) if error.is_damage() => Ok(None),
+        read => read.map(Some),
     }
 }
 

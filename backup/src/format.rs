@@ -47,6 +47,10 @@ pub(crate) fn checksum_mismatch() -> Invalid {
     corrupt("its SHA-256 checksum does not match")
 }
 
+pub(crate) fn other_history() -> Invalid {
+    corrupt("it continues another history; two copies of a store have used this archive")
+}
+
 /// Returns the SHA-256 hash of `bytes` in hexadecimal.
 pub(crate) fn hash(bytes: &[u8]) -> String {
     Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
@@ -192,6 +196,19 @@ pub(crate) struct Segment<'a> {
 }
 
 impl<'a> Segment<'a> {
+    /// Returns the [`fingerprint`] of one of the entries or of the one before them, if it is known.
+    pub(crate) fn fingerprint_at(&self, index: u64) -> Option<u64> {
+        match index.checked_sub(self.first) {
+            Some(at) => self.entries.get(usize::try_from(at).ok()?).map(|entry| fingerprint(entry)),
+            None => (index + 1 == self.first && self.previous != 0).then_some(self.previous),
+        }
+    }
+
+    /// Returns whether the segment has another entry at `index` than the one with this fingerprint.
+    pub(crate) fn contradicts(&self, index: u64, fingerprint: u64) -> bool {
+        fingerprint != 0 && self.fingerprint_at(index).is_some_and(|own| own != fingerprint)
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = [*SEGMENT_MAGIC, VERSION.to_le_bytes()].concat();
         for number in [self.first, self.previous, self.time_ms] {

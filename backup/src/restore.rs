@@ -16,7 +16,7 @@ use strandline_engine::{
 };
 use strandline_wal::disk::{Disk, Lock, OpenMode, replace_file};
 
-use crate::format::{self, Base, Invalid, Manifest, Segment, SegmentName};
+use crate::format::{self, Base, Invalid, Manifest, SegmentName};
 use crate::lease::{Holder, Lease};
 use crate::{Archive, Backup, Catalog, EMBEDDED, Error, Progress, Result, format_time, to_ms};
 
@@ -403,7 +403,9 @@ impl<'a> Replay<'a> {
             let segment = self.archive.read_segment(name, &mut buffer)?;
             let skipped =
                 usize::try_from(applied + 1 - name.first).expect("the entries are in memory");
-            self.check_continues(name, &segment, skipped)?;
+            if segment.contradicts(applied, self.fingerprint) {
+                return Err(self.archive.invalid(&name.key(), format::other_history()));
+            }
             let wanted = usize::try_from(last - applied).unwrap_or(usize::MAX);
             let entries = &segment.entries[skipped..];
             self.append(&entries[..wanted.min(entries.len())], segment.time_ms, until_ms)?;
@@ -413,19 +415,6 @@ impl<'a> Replay<'a> {
             self.progress.advance(name.len)?;
         }
         Ok(())
-    }
-
-    /// Detects segments from two copies of a store that have diverged.
-    fn check_continues(&self, name: &SegmentName, segment: &Segment, skipped: usize) -> Result<()> {
-        let previous = match skipped.checked_sub(1) {
-            Some(at) => format::fingerprint(segment.entries[at]),
-            None => segment.previous,
-        };
-        if previous == 0 || self.fingerprint == 0 || previous == self.fingerprint {
-            return Ok(());
-        }
-        let reason = "it continues another history; two copies of a store have used this archive";
-        Err(self.archive.invalid(&name.key(), Invalid::Corrupt(reason.into())))
     }
 
     fn append(&mut self, entries: &[&[u8]], archived_ms: u64, until_ms: u64) -> Result<()> {

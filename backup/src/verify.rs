@@ -1,8 +1,8 @@
 //! Checks every object of an archive, without restoring anything.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::format::{CHUNKS, HEADS};
+use crate::format::{self, CHUNKS, HEADS, SegmentName};
 use crate::lease::{Holder, Lease};
 use crate::{Archive, Backup, Error, Progress, Result};
 
@@ -59,9 +59,10 @@ impl Archive {
             step()?;
             verified.record(self.read_chunk(hash))?;
         }
+        let mut ends = BTreeMap::new();
         for name in &segments.0 {
             step()?;
-            verified.record(self.read_segment(name, &mut Vec::new()))?;
+            verified.record(self.check_segment(name, &mut ends))?;
         }
         for timeline in timelines {
             verified.record(self.read_head(timeline))?;
@@ -76,5 +77,24 @@ impl Archive {
         }
         verified.problems.extend(gaps.into_iter().map(|last| self.missing_log(last)));
         Ok(verified)
+    }
+
+    /// Checks a segment, and that it agrees with the earlier ones. `ends` has the fingerprints of
+    /// their last entries, by timeline and index.
+    fn check_segment<'a>(
+        &self,
+        name: &'a SegmentName,
+        ends: &mut BTreeMap<(&'a str, u64), u64>,
+    ) -> Result<()> {
+        let (timeline, mut buffer) = (name.timeline.as_str(), Vec::new());
+        let segment = self.read_segment(name, &mut buffer)?;
+
+        let mut shared =
+            ends.range((timeline, name.first.saturating_sub(1))..=(timeline, name.last));
+        if shared.any(|((_, index), fingerprint)| segment.contradicts(*index, *fingerprint)) {
+            return Err(self.invalid(&name.key(), format::other_history()));
+        }
+        ends.extend(segment.fingerprint_at(name.last).map(|last| ((timeline, name.last), last)));
+        Ok(())
     }
 }

@@ -4,6 +4,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use strandline_backup::{
     Archive, Archiver, Backup, Embedded, Error, Point, Progress, Restore, Restored, Result, Source,
@@ -11,7 +12,7 @@ use strandline_backup::{
 };
 use strandline_engine::{Batch, Db, DbOptions, Durability, GroupId, Index, KeyspaceId, Range};
 use strandline_wal::disk::simulated::Fault;
-use strandline_wal::disk::{Disk, SimulatedDisk};
+use strandline_wal::disk::{Disk, SimulatedDisk, replace_file};
 
 const DIR: &str = "/store";
 
@@ -189,6 +190,141 @@ fn details_that_change_after_a_backup_are_restored_too() {
     archives[0].prune(1, false, &Progress::default()).unwrap();
     assert_eq!(target.list(dir).unwrap().len(), 1);
     assert_eq!(details_at(&archives, &Point::Latest).unwrap(), Some(4.into()));
+}
+
+/// A store that is written to whenever a backup has read the clock.
+struct Busy(Described);
+
+impl Source for Busy {
+    fn db(&self) -> &Db {
+        self.0.db()
+    }
+
+    fn program(&self) -> &str {
+        self.0.program()
+    }
+
+    fn committed(&self) -> Index {
+        self.0.committed()
+    }
+
+    fn details(&self) -> serde_json::Value {
+        self.0.details()
+    }
+
+    fn now_ms(&self) -> u64 {
+        write(self.db(), 0..1)
+    }
+}
+
+/// Regression: a restore to a time during a backup lacked a database that was dropped after it.
+#[test]
+fn a_backup_has_the_details_of_its_start() {
+    let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
+    let mut archiver = Archiver::new(Busy(Described(Embedded(db))), archive(&target));
+    let time_ms = archiver.backup(&Progress::default()).unwrap().backup.time_ms();
+    let details = details_at(&[archive(&target)], &Point::Time(time_ms)).unwrap();
+    assert_eq!(details, Some(time_ms.into()));
+}
+
+/// A replica that is cut off from its group while the flag is set.
+struct Replica(Embedded, Arc<AtomicBool>);
+
+impl Source for Replica {
+    fn db(&self) -> &Db {
+        self.0.db()
+    }
+
+    fn program(&self) -> &str {
+        self.0.program()
+    }
+
+    fn committed(&self) -> Index {
+        self.0.committed()
+    }
+
+    fn confirm(&self) -> std::result::Result<(), String> {
+        if self.1.load(Ordering::Relaxed) { Err("it is cut off".into()) } else { Ok(()) }
+    }
+}
+
+/// Regression: after `cluster recover`, the survivor appended to the log that the lost nodes had
+/// archived, and no later backup could be restored.
+#[test]
+fn a_survivor_that_lacks_archived_entries_starts_a_new_timeline() {
+    // The survivor's log may be shorter or longer, and the lost node may not have written its head.
+    for (new_entries, is_head_written) in [(1, true), (3, true), (1, false), (3, false)] {
+        let [survivor, lost] = [1, 2].map(|seed| open(&SimulatedDisk::new(seed)));
+        let (target, is_cut_off) = (SimulatedDisk::new(3), Arc::new(AtomicBool::new(false)));
+        let (archive, progress) = (archive(&target), Progress::default());
+        let replica = Replica(Embedded(survivor.clone()), is_cut_off.clone());
+        let mut first = Archiver::new(replica, archive.clone());
+        assert_eq!(write(&survivor, 0..40), write(&lost, 0..40));
+        let backup = first.backup(&progress).unwrap().backup;
+        let heads = Path::new("/backups/store-1/group-1/heads");
+        let head = heads.join(&target.list(heads).unwrap()[0]);
+        let old_head = target.visible_content(&head).unwrap();
+
+        is_cut_off.store(true, Ordering::Relaxed);
+        let mut second = archiver(&lost, &target);
+        second.resume().unwrap();
+        (0..2).for_each(|key| _ = write(&lost, key..key + 1));
+        second.archive_log().unwrap();
+        first.archive_log().unwrap();
+        assert_eq!(archive.catalog().unwrap().archived_until(&backup).0, lost.applied());
+        if !is_head_written {
+            replace_file(&*target, &head, &old_head).unwrap();
+        }
+
+        is_cut_off.store(false, Ordering::Relaxed);
+        (0..new_entries).for_each(|key| _ = write(&survivor, key + 10..key + 11));
+        assert!(matches!(first.archive_log(), Err(Error::Gap(_))));
+        let name = first.backup(&progress).unwrap().backup.name();
+        assert_eq!(restore(&archive, &Point::Backup(name)).unwrap(), survivor.digest().unwrap());
+        assert!(archive.verify(&progress).unwrap().problems.is_empty());
+    }
+}
+
+#[test]
+fn two_replicas_share_a_timeline() {
+    let replicas = [1, 2].map(|seed| open(&SimulatedDisk::new(seed)));
+    let target = SimulatedDisk::new(3);
+    let mut archivers = replicas.each_ref().map(|db| archiver(db, &target));
+    for round in 0..6 {
+        replicas.iter().for_each(|db| _ = write(db, round..round + 2));
+        match &mut archivers[round as usize % 2] {
+            archiver if round < 2 => drop(archiver.backup(&Progress::default()).unwrap()),
+            archiver => archiver.archive_log().unwrap(),
+        }
+    }
+
+    assert_eq!(target.list(Path::new("/backups/store-1/group-1/heads")).unwrap().len(), 1);
+    assert!(archive(&target).verify(&Progress::default()).unwrap().problems.is_empty());
+    assert_eq!(restore(&archive(&target), &Point::Latest).unwrap(), replicas[0].digest().unwrap());
+}
+
+#[test]
+fn segments_of_two_histories_are_reported() {
+    let [one, other] = [1, 2].map(|seed| open(&SimulatedDisk::new(seed)));
+    assert_eq!(write(&one, 0..1), write(&other, 0..1));
+    let target = SimulatedDisk::new(3);
+    archiver(&one, &target).backup(&Progress::default()).unwrap();
+
+    // Each store continues its own copy of the archive, and the copies are then merged.
+    let copy = target.fork(4);
+    for (db, target, keys) in [(&one, &target, 1..2), (&other, &copy, 2..4)] {
+        let mut archiver = archiver(db, target);
+        archiver.resume().unwrap();
+        keys.for_each(|key| _ = write(db, key..key + 1));
+        archiver.archive_log().unwrap();
+    }
+    let log = Path::new("/backups/store-1/group-1/log");
+    for path in copy.list(log).unwrap().iter().map(|name| log.join(name)) {
+        replace_file(&*target, &path, &copy.visible_content(&path).unwrap()).unwrap();
+    }
+
+    assert!(matches!(restore(&archive(&target), &Point::Latest), Err(Error::Corrupt { .. })));
+    assert_eq!(archive(&target).verify(&Progress::default()).unwrap().problems.len(), 1);
 }
 
 #[test]
