@@ -3,7 +3,7 @@
 //! ```text
 //! 0        2         3       4       8        16       24        32
 //! +--------+---------+-------+-------+--------+--------+---------+--------+----------+
-//! | opcode | version | brief | count | client | ticket | tracker | length | argument |   repeated
+//! | opcode | version | flags | count | client | ticket | tracker | length | argument |   repeated
 //! +--------+---------+-------+-------+--------+--------+---------+--------+----------+
 //! ```
 //!
@@ -14,12 +14,16 @@ use strandline_engine::{ENTRY_HEADER_LEN, EntryHeader, Error, Result};
 use crate::encoding::databases::{FORMAT_VERSION, check_version};
 use crate::resp::Span;
 
-const BRIEF_AT: usize = 3;
+const FLAGS_AT: usize = 3;
 const CLIENT_AT: usize = 8;
 const TICKET_AT: usize = 16;
 const TRACKER_AT: usize = 24;
 const HEADER_LEN: usize = 32;
 const LENGTH_LEN: usize = 4;
+
+// The flags.
+const BRIEF: u8 = 1;
+const PROXIED: u8 = 2;
 
 /// The fixed part of a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,6 +32,8 @@ pub struct Envelope {
     pub opcode: u16,
     /// Whether it takes so little time that an event loop may execute it.
     pub is_brief: bool,
+    /// Whether its client uses a sharded database through the proxy, and takes it for one server.
+    pub is_proxied: bool,
     /// The id of the client on its node, or 0.
     pub client: u64,
     /// The random id of the wait or the watch that the request concerns, or 0.
@@ -54,9 +60,11 @@ pub fn encode<'a>(
     let (count, body_len) = arguments.clone().fold((0_u32, 0), sizes);
     into.reserve(ENTRY_HEADER_LEN + HEADER_LEN + body_len);
 
+    let flag = |is_set: bool, bit: u8| if is_set { bit } else { 0 };
+    let flags = flag(envelope.is_brief, BRIEF) | flag(envelope.is_proxied, PROXIED);
     into.extend_from_slice(&header.encode());
     into.extend_from_slice(&envelope.opcode.to_le_bytes());
-    into.extend_from_slice(&[FORMAT_VERSION, envelope.is_brief.into()]);
+    into.extend_from_slice(&[FORMAT_VERSION, flags]);
     into.extend_from_slice(&count.to_le_bytes());
     into.extend_from_slice(&envelope.client.to_le_bytes());
     into.extend_from_slice(&envelope.ticket.to_le_bytes());
@@ -80,7 +88,7 @@ pub(crate) fn has_opcode(request: &[u8], opcode: u16) -> bool {
 
 /// Returns [`Envelope::is_brief`] of a request that [`encode`] has written.
 pub(crate) fn is_brief(request: &[u8]) -> bool {
-    request.get(ENTRY_HEADER_LEN + BRIEF_AT) == Some(&1)
+    request.get(ENTRY_HEADER_LEN + FLAGS_AT).is_some_and(|flags| flags & BRIEF != 0)
 }
 
 /// Decodes the bytes after the entry header. `spans` receives an empty span, which stands for a
@@ -96,13 +104,14 @@ pub fn decode(request: &[u8], spans: &mut Vec<Span>) -> Result<Envelope> {
         return Err(malformed(0, "the header is truncated"));
     };
     check_version(header[2].into())?;
-    if header[BRIEF_AT] > 1 {
-        return Err(malformed(BRIEF_AT, "a flag is unknown"));
+    if header[FLAGS_AT] & !(BRIEF | PROXIED) != 0 {
+        return Err(malformed(FLAGS_AT, "a flag is unknown"));
     }
     let word = |at: usize| u64::from_le_bytes(*header[at..].first_chunk().expect("it is in range"));
     let envelope = Envelope {
         opcode: u16::from_le_bytes([header[0], header[1]]),
-        is_brief: header[BRIEF_AT] == 1,
+        is_brief: header[FLAGS_AT] & BRIEF != 0,
+        is_proxied: header[FLAGS_AT] & PROXIED != 0,
         client: word(CLIENT_AT),
         ticket: word(TICKET_AT),
         tracker: word(TRACKER_AT),
@@ -140,7 +149,14 @@ mod tests {
     fn a_request_round_trips_and_truncated_ones_are_rejected() {
         let mut bytes = Vec::new();
         let header = EntryHeader::of_kind(EntryKind::COMMAND);
-        let envelope = Envelope { opcode: 7, is_brief: true, client: 8, ticket: 0, tracker: 6 };
+        let envelope = Envelope {
+            opcode: 7,
+            is_brief: true,
+            is_proxied: true,
+            client: 8,
+            ticket: 0,
+            tracker: 6,
+        };
         encode(&mut bytes, &header, envelope, [&b"key"[..], b"", b"value"].into_iter());
         set_ticket(&mut bytes, 9);
         assert!(is_brief(&bytes));
@@ -159,10 +175,17 @@ mod tests {
     fn a_request_has_the_documented_layout() {
         let mut bytes = Vec::new();
         let header = EntryHeader::of_kind(EntryKind::COMMAND);
-        let envelope = Envelope { opcode: 1024, is_brief: true, client: 8, ticket: 9, tracker: 7 };
+        let envelope = Envelope {
+            opcode: 1024,
+            is_brief: true,
+            is_proxied: true,
+            client: 8,
+            ticket: 9,
+            tracker: 7,
+        };
         encode(&mut bytes, &header, envelope, [&b"key"[..]].into_iter());
 
-        let start = [0, 4, FORMAT_VERSION, 1, 1, 0, 0, 0];
+        let start = [0, 4, FORMAT_VERSION, 3, 1, 0, 0, 0];
         let ids = [8_u64, 9, 7].map(u64::to_le_bytes).concat();
         assert_eq!(bytes[ENTRY_HEADER_LEN..], [&start[..], &ids, b"\x03\0\0\0key"].concat());
     }

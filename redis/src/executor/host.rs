@@ -116,6 +116,8 @@ pub struct Calls<'r, 'a, 'c> {
     pub(super) reads: Option<&'r mut UndeclaredReads>,
     /// Whether the running script may only read.
     pub is_read_only: bool,
+    /// Whether the client takes a sharded database for one server.
+    is_proxied: bool,
     /// The last error of a command of the running script. It is not counted yet, because it must
     /// count only once if the script passes it on.
     uncounted_error: Option<String>,
@@ -126,13 +128,25 @@ impl<'r, 'a, 'c> Calls<'r, 'a, 'c> {
         apply: &'r mut Apply<'a, 'c>,
         host: &'r dyn Host,
         reads: Option<&'r mut UndeclaredReads>,
+        is_proxied: bool,
     ) -> Self {
-        Calls { apply, host, user: None, reads, is_read_only: false, uncounted_error: None }
+        Calls {
+            apply,
+            host,
+            user: None,
+            reads,
+            is_read_only: false,
+            is_proxied,
+            uncounted_error: None,
+        }
     }
 
     /// Returns the same context with the user whose permissions apply to scripts.
     pub(super) fn with_user<'u>(&'u mut self, user: Option<&'u User>) -> Calls<'u, 'a, 'c> {
-        Calls { user, ..Calls::new(self.apply, self.host, self.reads.as_deref_mut()) }
+        Calls {
+            user,
+            ..Calls::new(self.apply, self.host, self.reads.as_deref_mut(), self.is_proxied)
+        }
     }
 
     /// Executes and times a command or script. An error that does not abort the request becomes the
@@ -236,6 +250,11 @@ impl<'r, 'a, 'c> Calls<'r, 'a, 'c> {
         }
         if let Some(user) = self.user {
             user.check(command, args, self.apply.database)?;
+        }
+        if self.is_proxied && command.has(Trait::SpansSlots) {
+            return Err(CommandError::other(
+                "ERR a script runs on one shard, so send this command outside of it",
+            ));
         }
         if self.is_read_only && command.is_write() {
             return Err(CommandError::other(

@@ -155,6 +155,8 @@ struct Draft {
     is_disk_full: bool,
     /// The [tracker](Envelope::tracker) of the request that is being executed.
     tracker: u64,
+    /// Whether that request [is proxied](Envelope::is_proxied).
+    is_proxied: bool,
 }
 
 impl Draft {
@@ -183,7 +185,7 @@ impl Draft {
         let mut reads = (self.tracker != 0).then(UndeclaredReads::default);
         apply.atomically(reply, |apply, reply| {
             let reads = reads.as_mut();
-            action(&mut Calls::new(apply, host, reads), reply)?;
+            action(&mut Calls::new(apply, host, reads, self.is_proxied), reply)?;
             if may_write {
                 expired = apply.delete_expired(Hash::delete_expired_in_passing)?;
                 for (database, name) in apply.take_long_strings() {
@@ -248,6 +250,7 @@ impl RedisExecutor {
                 publications: 0,
                 is_disk_full: false,
                 tracker: 0,
+                is_proxied: false,
             },
             ended: None,
             serial: 0,
@@ -340,9 +343,10 @@ impl RedisExecutor {
             let result = decoded.ok_or_else(malformed_request).and_then(|request| {
                 let must_wait = work.must_wait && position == 0 || !request.can_be_repeated();
                 self.draft.tracker = request.envelope.tracker;
+                self.draft.is_proxied = request.envelope.is_proxied;
                 self.execute_request(if must_wait { base } else { in_memory }, request, bytes)
             });
-            self.draft.tracker = 0;
+            (self.draft.tracker, self.draft.is_proxied) = (0, false);
             let stop = match result {
                 Ok(stop) => stop,
                 Err(Failure::Refused(CommandError::Closed(closed))) => Some(Stop::Closed(closed)),

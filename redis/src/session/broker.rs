@@ -44,6 +44,11 @@ pub fn check_channel(name: &[u8]) -> Result<(), CommandError> {
     Err(CommandError::Other(text.into()))
 }
 
+/// Returns the most bytes that a name and its count take when [`Counts`] are sent to another node.
+pub fn listed_len(name: &[u8]) -> usize {
+    name.len() + 8
+}
+
 /// The kind of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Topic {
@@ -79,6 +84,8 @@ struct Queue {
     frames: VecDeque<Arc<[u8]>>,
     len: usize,
     has_overflowed: bool,
+    /// Whether this node has stopped receiving the messages of the database.
+    is_cut_off: bool,
     /// The shard channels whose slots have left, and whose subscriptions must be cancelled.
     moved: BTreeSet<Vec<u8>>,
     waker: Option<Waker>,
@@ -134,6 +141,8 @@ fn encode(parts: &[&[u8]]) -> Arc<[u8]> {
 struct Registry {
     /// For each [`Topic`], the subscribers of each name. No name has an empty list.
     topics: [BTreeMap<Vec<u8>, Recipients>; 3],
+    /// The sum of the [`listed_len`] of those names.
+    names_len: usize,
     flags: NotifyFlags,
     queue_len_max: Option<usize>,
     replica_queue_len_max: Option<usize>,
@@ -251,6 +260,11 @@ impl Broker {
         lock(&self.registry).topics[topic as usize].len()
     }
 
+    /// Returns the sum of the [`listed_len`] of the names that have a subscriber.
+    pub fn names_len(&self) -> usize {
+        lock(&self.registry).names_len
+    }
+
     /// Returns the names that have a subscriber.
     pub fn names(&self, topic: Topic) -> Vec<Vec<u8>> {
         lock(&self.registry).topics[topic as usize].keys().cloned().collect()
@@ -345,6 +359,19 @@ impl Broker {
                 if let Some(waker) = queue.waker.take() {
                     waker.wake();
                 }
+            }
+        }
+    }
+
+    /// Marks all subscribers as [cut off](Subscriber::is_cut_off), because this node no longer
+    /// receives the messages of the database.
+    pub fn cut_off(&self) {
+        let registry = lock(&self.registry);
+        for queue in registry.topics.iter().flat_map(BTreeMap::values).flat_map(BTreeMap::values) {
+            let mut queue = lock(queue);
+            queue.is_cut_off = true;
+            if let Some(waker) = queue.waker.take() {
+                waker.wake();
             }
         }
     }
@@ -500,8 +527,12 @@ impl Subscriber {
     pub fn subscribe(&mut self, topic: Topic, name: &[u8]) {
         if self.names[topic as usize].insert(name.to_vec()) {
             self.names_len += name.len() + OVERHEAD;
-            let names = &mut lock(&self.broker.registry).topics[topic as usize];
-            names.entry(name.to_vec()).or_default().insert(self.id, self.queue.clone());
+            let Registry { topics, names_len, .. } = &mut *lock(&self.broker.registry);
+            let recipients = topics[topic as usize].entry(name.to_vec()).or_default();
+            if recipients.is_empty() {
+                *names_len += listed_len(name);
+            }
+            recipients.insert(self.id, self.queue.clone());
             self.broker.report_change();
         }
     }
@@ -512,11 +543,13 @@ impl Subscriber {
             return;
         }
         self.names_len -= name.len() + OVERHEAD;
-        let names = &mut lock(&self.broker.registry).topics[topic as usize];
+        let Registry { topics, names_len, .. } = &mut *lock(&self.broker.registry);
+        let names = &mut topics[topic as usize];
         if let Some(recipients) = names.get_mut(name) {
             recipients.remove(&self.id);
             if recipients.is_empty() {
                 names.remove(name);
+                *names_len -= listed_len(name);
             }
         }
         self.broker.report_change();
@@ -542,10 +575,17 @@ impl Subscriber {
         lock(&self.queue).has_overflowed
     }
 
-    /// Is ready when a message is queued or the queue has overflowed.
+    /// Returns whether the client has taken the last message that it will ever get. It must then be
+    /// disconnected, or it would wait for ever.
+    pub fn is_cut_off(&self) -> bool {
+        let queue = lock(&self.queue);
+        queue.is_cut_off && queue.frames.is_empty()
+    }
+
+    /// Is ready when a message is queued, the queue has overflowed or the client is cut off.
     pub fn poll_ready(&self, context: &Context<'_>) -> Poll<()> {
         let mut queue = lock(&self.queue);
-        if queue.len > 0 || !queue.moved.is_empty() {
+        if queue.len > 0 || !queue.moved.is_empty() || queue.is_cut_off {
             return Poll::Ready(());
         }
         queue.waker = Some(context.waker().clone());

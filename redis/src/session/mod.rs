@@ -15,7 +15,8 @@ mod tracking;
 mod waiters;
 
 pub use broker::{
-    Broker, CHANNEL_LEN_MAX, Counts, Message, Outlet, ReplicaFeed, Subscriber, Topic, check_channel,
+    Broker, CHANNEL_LEN_MAX, Counts, Message, Outlet, ReplicaFeed, Subscriber, Topic,
+    check_channel, listed_len,
 };
 pub use notifications::NotifyFlags;
 pub use owned::OwnedArgs;

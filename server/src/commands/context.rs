@@ -42,6 +42,8 @@ pub struct State {
     pub session: Session,
     /// The proxy, for a client of `forward-port`.
     pub proxy: Option<Box<Proxy>>,
+    /// Whether a proxy has opened this connection for one of its clients, and has sent `PROXIED`.
+    pub is_proxied: bool,
     /// Whether the client is connected to `sentinel-port`.
     pub is_sentinel: bool,
     /// The arguments of `AUTH` on a sharded node, which `CLUSTER MEET` presents to the other node.

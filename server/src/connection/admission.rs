@@ -57,7 +57,9 @@ pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<
         return Err(CommandError::CommandTooLarge);
     }
     // In a transaction, invalid arguments are an error of the command and do not abort the others.
-    if state.session.in_transaction() { Ok(()) } else { check(args) }
+    let is_queued = state.session.in_transaction()
+        || state.proxy.as_ref().is_some_and(|proxy| proxy.in_transaction());
+    if is_queued { Ok(()) } else { check(args) }
 }
 
 impl Connection {

@@ -83,7 +83,8 @@ impl Connection {
         let header =
             EntryHeader { database, slot, seed, ..EntryHeader::of_kind(EntryKind::COMMAND) };
         let (client, tracker) = (self.client.id, self.tracking_token());
-        (header, Envelope { opcode, is_brief, client, ticket: 0, tracker })
+        let is_proxied = self.state.is_proxied && self.state.route.is_sharded();
+        (header, Envelope { opcode, is_brief, is_proxied, client, ticket: 0, tracker })
     }
 
     /// Executes the collected requests, and appends their replies to the output.

@@ -63,6 +63,12 @@ impl Connection {
                 );
             }
             Next::Replicas { wanted, local, timeout_ms } => {
+                // The client of a proxy may have written through a connection that is gone.
+                if self.state.is_proxied {
+                    let stores = self.server.serving(self.state.route.database());
+                    stores.iter().for_each(|store| self.last_writes.include(store.id()));
+                }
+
                 let wanted = Copies { replicas: wanted, on_leader: local == Some(true) };
                 let (store, stream) = (self.state.route.get(), &self.stream);
                 let copies = self.last_writes.wait(&self.server, store, wanted, timeout_ms, stream);

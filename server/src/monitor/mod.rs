@@ -12,6 +12,7 @@
 pub mod alerts;
 pub mod http;
 mod mode;
+mod ports;
 pub mod status;
 mod watcher;
 
@@ -85,6 +86,9 @@ impl Setup {
             for (channel, queue) in channels {
                 let server = server.clone();
                 runtime.spawn(async move { channel.deliver(queue, &server.monitor.alerts).await });
+            }
+            if server.config().forward_port != 0 {
+                runtime.spawn(ports::watch(server.clone()));
             }
             runtime.spawn(announce(server.clone(), own_events));
             runtime.block_on(async {

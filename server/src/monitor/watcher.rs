@@ -83,7 +83,7 @@ impl Watcher {
             // A `REPLICAOF` link has no failure detector, and is down while it connects.
             Event::NodeDown { node: 0, .. } => HOLD_QUORUM,
             Event::NodeDown { .. } | Event::NodeUp { .. } => HOLD_NODE,
-            Event::QuorumLost { .. } => self.hold_quorum,
+            Event::QuorumLost { .. } | Event::PortUnreachable { .. } => self.hold_quorum,
             Event::ReplicaLagging { .. }
             | Event::ReplicaCaughtUp { .. }
             | Event::CopiesMissing { .. }

@@ -81,14 +81,19 @@ async fn await_users(server: Weak<Server>, node: Node) {
     }
 }
 
-/// Keeps the server's users and hints in step with the map.
+/// Keeps the server's users, hints and subscribers in step with the map.
 async fn follow_map(server: Weak<Server>, node: Node) {
     let (mut maps, mut known) = (node.watch_map(), node.map());
     loop {
         let _ = tokio::time::timeout(USERS_INTERVAL, maps.changed()).await;
         let Some(server) = server.upgrade() else { return };
         let Some(map) = node.map() else { continue };
-        known.replace(map.clone()).inspect(|before| server.hints().observe(before, &map));
+        if let Some(before) = known.replace(map.clone()) {
+            server.hints().observe(&before, &map);
+            for name in before.databases.keys().filter(|name| !map.databases.contains_key(*name)) {
+                server.broker_of(name).cut_off();
+            }
+        }
         take_users(&server, &node, &map);
         let change = users_for_map(&server, &map);
         drop(server);
@@ -118,7 +123,11 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
         let Some(group) = group else {
             server.remove_store(id);
             redis.flush_caches();
-            redis.slots.ownership().inspect(|slots| redis.broker.evict_slots(&slots.held()));
+            // Only in a sharded database do messages reach a node without a replica.
+            match redis.slots.ownership() {
+                Some(slots) => redis.broker.evict_slots(&slots.held()),
+                None => redis.broker.cut_off(),
+            }
             return;
         };
         if holds_users {

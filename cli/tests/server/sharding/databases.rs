@@ -1,5 +1,7 @@
 //! Clusters whose nodes are listed in their settings, and named databases.
 
+use std::io::ErrorKind;
+
 use super::harness::{Node, assert_has};
 use crate::cluster::harness::{Cluster, node_list, strandline};
 use crate::common::process::await_answer;
@@ -76,6 +78,63 @@ fn a_database_without_a_majority_does_not_affect_another() {
         (output.status.code() == Some(1)).then(|| String::from_utf8(output.stdout).unwrap())
     };
     await_answer("cluster status", status, |text| text.contains("\nleader      node "));
+}
+
+/// Starts two nodes that have formed a cluster.
+fn two_nodes() -> [Node; 2] {
+    let [first, second] = ["", ""].map(Node::start);
+    first.run("cluster addslotsrange 0 16383");
+    assert_eq!(second.meet(&first), "OK");
+    [first, second]
+}
+
+#[test]
+fn a_client_waits_for_a_replica_to_open_and_a_subscriber_is_disconnected_when_it_closes() {
+    let [first, second] = two_nodes();
+    first.run("database create orders nodes 1");
+    first.run("database create carts sharded nodes 1");
+    let subscribers = ["orders", "carts"].map(|name| {
+        let mut client = first.client();
+        assert_eq!(client.ask(&format!("select {name}")), "OK");
+        client.await_answer("set a 1", "OK");
+        assert_eq!(client.ask("subscribe news"), "subscribe news 1");
+        client
+    });
+
+    let mut client = second.client();
+    client.await_answer("select orders", "OK");
+    assert_eq!(client.ask("config set write-timeout-ms 200000"), "OK");
+    first.run("database nodes orders 2");
+    // The nodes of this database are the end of the list.
+    await_answer("database list", || Some(client.ask("database list")), |it| it.ends_with(" 2"));
+    assert_eq!(client.ask("get a"), "1");
+
+    first.run("database drop carts");
+    for mut subscriber in subscribers {
+        assert_eq!(subscriber.take().unwrap_err().kind(), ErrorKind::UnexpectedEof);
+    }
+}
+
+#[test]
+fn other_nodes_count_all_the_subscriptions_that_a_node_accepts() {
+    let nodes = two_nodes();
+    nodes[0].run("database create chat");
+    let [mut subscriber, mut publisher] = nodes.each_ref().map(|node| {
+        let mut client = node.client();
+        client.await_answer("select chat", "OK");
+        client.await_answer("get a", "(nil)");
+        client
+    });
+    let name = |number: usize| format!("{number:06}{}", "x".repeat(4090));
+    let subscribe = |numbers: std::ops::Range<usize>| {
+        let header = format!("*{}\r\n$9\r\nsubscribe", numbers.len() + 1);
+        numbers.fold(header, |text, number| text + "\r\n$4096\r\n" + &name(number))
+    };
+
+    subscriber.send(&subscribe(0..2300));
+    (0..2300).for_each(|_| assert_has(subscriber.take().unwrap(), "subscribe"));
+    publisher.await_answer(&format!("publish {} hello", name(7)), "1");
+    assert_has(nodes[0].ask(&subscribe(2300..16_500)), "too many different channels");
 }
 
 #[cfg(target_os = "linux")]

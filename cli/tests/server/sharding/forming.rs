@@ -101,6 +101,27 @@ fn changes_that_could_lose_data_are_refused() {
 }
 
 #[test]
+fn a_node_that_has_rejoined_under_its_name_can_be_forgotten_again() {
+    let [one, other] = ["--cluster-copies 1", ""].map(Node::start);
+    one.run("cluster addslotsrange 0 16383");
+    let name = other.name();
+    let join_and_leave = || {
+        await_answer("cluster meet", || Some(one.meet(&other)), |reply| reply == "OK");
+        assert_has(one.ask("cluster nodes"), &name);
+        one.run(&format!("cluster forget {name}"));
+        assert_has(one.ask("cluster info"), "cluster_known_nodes:1");
+        // `redis-cli` repeats the command on every node, so the name is remembered.
+        one.client().await_answer(&format!("cluster forget {name}"), "OK");
+    };
+
+    join_and_leave();
+    other.client().await_answer("cluster reset", "OK");
+    let info = || Client::connect(other.port).map(|mut client| client.ask("cluster info"));
+    await_answer("cluster info", info, |info| info.contains("cluster_slots_assigned:0"));
+    join_and_leave();
+}
+
+#[test]
 fn a_node_with_a_certificate_keeps_its_id_and_cannot_take_that_of_another() {
     let dir = Directory::new();
     let tls = dir.sibling("tls").display().to_string();

@@ -1,6 +1,9 @@
 //! Plain clients on `forward-port`. The keys `b`, `c` and `a` belong to three different nodes.
 
 use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::net::TcpListener;
+use std::time::Duration;
 
 use strandline_redis::encoding::slot::slot_of;
 
@@ -109,6 +112,10 @@ fn transactions_and_scripts_run_on_one_shard(cluster: &Proxied) {
             ("incr {a}1", "QUEUED"),
             ("nonsense", "-ERR"),
             ("exec", "-EXECABORT"),
+            ("multi", "OK"),
+            ("set {a}1 x ex never", "QUEUED"),
+            ("exec", "-ERR value is not an integer"),
+            ("watch a b", "-CROSSSLOT"),
             ("watch {a}1", "OK"),
             ("get {a}1", "2"),
         ],
@@ -134,6 +141,13 @@ fn transactions_and_scripts_run_on_one_shard(cluster: &Proxied) {
         for key in ["{a}2", "{b}2", "{c}2"] {
             assert_eq!(client.ask(&format!("evalsha {sha} 1 {key}")), "1");
         }
+
+        for call in ["'dbsize'", "'keys', '*'", "'scan', 0", "'randomkey'", "'flushall'"] {
+            let script = format!("eval \"return redis.call({call})\" 1 a");
+            assert_has(client.ask(&script), "a script runs on one shard");
+        }
+        let count = cluster.nodes[2].ask("eval \"return redis.call('dbsize')\" 1 a");
+        assert_eq!(count, cluster.nodes[2].ask("dbsize"), "a cluster client expects one shard");
 
         // Regression: the proxy followed a script's own `MOVED`, and repeated its writes.
         let moved = format!("MOVED 1 127.0.0.1:{}", cluster.nodes[2].port);
@@ -163,6 +177,78 @@ fn waiting_clients_delay_nobody_else(cluster: &Proxied) {
     expect(&mut client, &[("set b fast", "OK"), ("get a", "(nil)")]);
     owner.run("client unpause");
     assert_eq!(waiter.take().unwrap(), "OK");
+}
+
+fn a_pause_holds_back_the_clients_of_the_proxy(cluster: &Proxied) {
+    let [mut writer, mut committer, mut client] = [(); 3].map(|()| cluster.client());
+    expect(&mut client, &[("client pause 600000 write", "OK")]);
+    // Earlier replies are sent when a command begins to wait.
+    writer.send("ping\r\nset {c}paused 1");
+    committer.send("multi\r\nset {c}paused 2\r\nexec");
+    assert_eq!(writer.take().unwrap(), "PONG");
+    assert_eq!([committer.take().unwrap(), committer.take().unwrap()], ["OK", "QUEUED"]);
+    expect(&mut client, &[("get {c}paused", "(nil)"), ("client unpause", "OK")]);
+    assert_eq!([writer.take().unwrap(), committer.take().unwrap()], ["OK", "OK"]);
+}
+
+fn a_watch_that_fails_makes_its_transaction_fail(cluster: &Proxied) {
+    let (mut client, mut admin) = (cluster.client(), cluster.nodes[1].client());
+    assert_eq!(admin.ask("config set requirepass word"), "OK");
+    assert_has(client.ask("watch c"), "-NOAUTH");
+    assert_eq!(admin.ask("config set requirepass ''"), "OK");
+    let attempt = |result| [("multi", "OK"), ("set c 1", "QUEUED"), ("exec", result)];
+    expect(&mut client, &[attempt("(nil)"), attempt("OK")].concat());
+}
+
+fn a_node_without_a_replica_publishes_but_refuses_subscriptions(cluster: &Proxied) {
+    let (mut client, mut subscriber) = (cluster.client(), cluster.nodes[0].client());
+    assert_has(client.ask("psubscribe __keyevent@0__:*"), "cannot report the keyspace events");
+    assert_has(client.ask("ssubscribe a"), "-ERR this node has no replica");
+
+    cluster.proxy.run("database create jobs nodes 1 2 3");
+    subscriber.await_answer("select jobs", "OK");
+    subscriber.await_answer("subscribe done", "subscribe done 1");
+    expect(&mut client, &[("select jobs", "OK"), ("subscribe done", "-ERR this node has no")]);
+    client.await_answer("publish done 7", "1");
+    assert_eq!(subscriber.take().unwrap(), "message done 7");
+
+    cluster.proxy.run("database drop jobs");
+    client.await_answer("get a", "-ERR database jobs has been dropped");
+}
+
+fn a_blocked_client_follows_its_slot_however_long_it_waits(cluster: &Proxied) {
+    let mut client = cluster.client();
+    let move_to = |node: &Node| {
+        let order = format!("cluster setslot {} node {}", slot_of(b"c"), node.name());
+        node.client().await_answer(&order, "OK");
+    };
+    cluster.proxy.run("config set write-timeout-ms 150");
+    // The short timeout can fail an attempt on a loaded machine.
+    let attempt = || {
+        client.send("blpop {c}list 0");
+        move_to(&cluster.nodes[0]);
+        // The proxy repeats a command for ten write timeouts.
+        std::thread::sleep(Duration::from_millis(1600));
+        move_to(&cluster.nodes[1]);
+        cluster.nodes[1].client().await_answer("rpush {c}list job", "1");
+        let reply = client.take().ok();
+        cluster.nodes[1].ask("del {c}list");
+        reply
+    };
+    await_answer("blpop", attempt, |reply| reply == "{c}list job");
+    cluster.proxy.run("config set write-timeout-ms 20000");
+}
+
+fn a_proxy_without_a_map_does_not_take_one_shard_for_all(cluster: &Proxied) {
+    let port = own_port();
+    let new = Node::start(&format!("--forward-port {port} --cluster-role proxy"));
+    let mut client = Client::connect(port).unwrap();
+    client.send("dbsize");
+    new.client().await_word("client list", "cmd=dbsize");
+    assert_eq!(new.meet(&cluster.nodes[0]), "OK");
+    assert_eq!(client.take().unwrap(), cluster.client().ask("dbsize"));
+
+    expect(&mut cluster.nodes[0].client(), &[("proxied", "OK"), ("dbsize", "-ERR the proxy")]);
 }
 
 fn a_stream_reader_follows_its_slot_and_misses_no_entry(cluster: &Proxied) {
@@ -229,10 +315,30 @@ fn a_plain_client_uses_all_shards() {
     commands_are_routed_split_and_gathered(&cluster);
     transactions_and_scripts_run_on_one_shard(&cluster);
     waiting_clients_delay_nobody_else(&cluster);
+    a_pause_holds_back_the_clients_of_the_proxy(&cluster);
+    a_watch_that_fails_makes_its_transaction_fail(&cluster);
     the_port_describes_one_standalone_master(&cluster);
     permissions_apply_on_every_node(&cluster);
     select_leaves_the_database_of_the_login(&cluster);
+    a_node_without_a_replica_publishes_but_refuses_subscriptions(&cluster);
     a_stream_reader_follows_its_slot_and_misses_no_entry(&cluster);
+    a_blocked_client_follows_its_slot_however_long_it_waits(&cluster);
+    a_proxy_without_a_map_does_not_take_one_shard_for_all(&cluster);
+}
+
+#[test]
+fn the_status_reports_a_client_port_that_the_proxy_cannot_reach() {
+    let announced = own_port();
+    let node =
+        Node::start(&format!("--forward-port {} --cluster-announce-port {announced}", own_port()));
+    node.run("cluster addslotsrange 0 16383");
+    node.client().await_word("status", &format!("on node 1 cannot reach 127.0.0.1:{announced}"));
+
+    let listener = TcpListener::bind(("127.0.0.1", announced)).unwrap();
+    let (mut stream, _) = listener.accept().unwrap();
+    stream.read_exact(&mut [0; b"PROXIED\r\n".len()]).unwrap();
+    stream.write_all(b"+OK\r\n").unwrap();
+    node.client().await_word("status", "\"problems\":[]");
 }
 
 #[test]

@@ -48,6 +48,7 @@ pub(super) fn reset(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply
     connection.state.protocol = Protocol::Resp2;
     connection.state.reply_mode = ReplyMode::On;
     connection.state.reads_stale = false;
+    connection.state.is_proxied = false;
     connection.state.session.reset(connection.client);
     connection.select_named(DEFAULT_DATABASE)?;
     connection.log_out();
@@ -62,6 +63,14 @@ pub(super) fn asking(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Repl
     if !connection.state.route.is_sharded() {
         return Err(CommandError::other("ERR This instance has cluster support disabled").into());
     }
+    reply.ok();
+    Ok(Next::Continue)
+}
+
+/// `PROXIED`, with which a proxy begins each connection. The node then refuses commands that would
+/// cover only its own part of a sharded database.
+pub(super) fn proxied(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    connection.state.is_proxied = true;
     reply.ok();
     Ok(Next::Continue)
 }

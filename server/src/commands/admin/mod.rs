@@ -131,6 +131,7 @@ fn by_name(name: &str) -> Option<Handler> {
         "readonly" => replication::readonly,
         "readwrite" => replication::readwrite,
         "asking" => connection::asking,
+        "proxied" => connection::proxied,
         "cluster" | "database" | "handshake" => {
             |_, args, _| Ok(Next::Cluster(OwnedArgs::new(args.from(0))))
         }

@@ -11,15 +11,16 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use strandline_client::{Cause, Failure, split_replies};
 use strandline_node::NodeId;
-use strandline_redis::commands::Command;
+use strandline_redis::commands::{Command, Trait};
 use strandline_redis::resp::Protocol;
 use strandline_replication::cluster::{DEFAULT_DATABASE, Health};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::OK;
 use super::plan::error;
 use super::upstream::Upstream;
 use crate::state::Server;
-use crate::state::routing::{Routing, UNKNOWN};
+use crate::state::routing::{Routing, UNKNOWN, dial};
 
 /// The pause before a request is repeated. The first `MOVED` is followed without one.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
@@ -50,7 +51,16 @@ impl Cluster<'_> {
     }
 
     pub(super) fn is_sharded(&self) -> bool {
-        self.routing().is_sharded(self.database)
+        self.server.is_sharded(self.database)
+    }
+
+    /// Returns the outcome of a request for a slot whose leader is not known.
+    fn without_leader(&self, routing: &Routing) -> Outcome {
+        let name = self.database;
+        if name != DEFAULT_DATABASE && routing.database(name).is_none() {
+            return Outcome::Final(error(&format!("ERR database {name} has been dropped")));
+        }
+        Outcome::Refused(error(NO_LEADER))
     }
 
     fn node_at(&self, address: &str) -> Option<NodeId> {
@@ -100,6 +110,8 @@ pub(super) struct Request {
     pub(super) is_blocking: bool,
     /// Whether it is a script, which can return any error but `MOVED` after it has written.
     pub(super) is_script: bool,
+    /// Whether it is `WATCH`, whose failure can make the next transaction of a connection fail.
+    pub(super) is_watch: bool,
     /// Whether it reads a stream from `$`. A second attempt would skip the entries in between.
     pub(super) waits_for_new_entries: bool,
 }
@@ -113,13 +125,15 @@ impl Request {
             is_read: false,
             is_blocking: false,
             is_script: false,
+            is_watch: false,
             waits_for_new_entries: false,
         }
     }
 
     pub(super) fn of(command: &Command, slot: u16, bytes: Vec<u8>) -> Self {
         let is_script = command.is_scripting();
-        Self { is_read: !command.is_write() && !is_script, is_script, ..Self::write(slot, bytes) }
+        let (is_read, is_watch) = (!command.is_write() && !is_script, command.has(Trait::Watches));
+        Self { is_read, is_script, is_watch, ..Self::write(slot, bytes) }
     }
 
     fn judge(&self, replies: Vec<u8>) -> Outcome {
@@ -249,7 +263,11 @@ impl Forwarder {
         let (mut outcomes, address) = self.persist(cluster, &[request]).await;
         let reply = outcomes.remove(0).into_reply();
         match (&self.watch, address.filter(|_| !reply.starts_with(b"-"))) {
-            (_, None) => {}
+            // The client may not look at the reply before it sends `EXEC`.
+            (_, None) => {
+                self.unwatch();
+                self.watch = Some(Watch::Lost);
+            }
             (None, Some(address)) => self.watch = Some(Watch::At(address)),
             (Some(Watch::At(earlier)), Some(address)) if *earlier == address => {}
             (Some(_), Some(_)) => self.disconnect(),
@@ -306,14 +324,23 @@ impl Forwarder {
                 let redirect = redirects.get(&slot).map(String::as_str);
                 match redirect.or(own).or_else(|| routing.address_of(cluster.database, slot)) {
                     Some(address) => by_address.entry(address).or_default().push(at),
-                    None => outcomes[at] = Outcome::Refused(error(NO_LEADER)),
+                    None => outcomes[at] = cluster.without_leader(&routing),
                 }
             }
             let batches = by_address.iter().map(|(address, positions)| {
                 (*address, positions.iter().map(|at| requests[*at]).collect())
             });
+            let began = Instant::now();
             let attempted = self.attempt(cluster, batches.collect()).await.into_iter().flatten();
             by_address.values().flatten().zip(attempted).for_each(|(at, it)| outcomes[*at] = it);
+
+            // The time for which a node has kept a command blocked is not time spent on retries.
+            let was_evicted = |at: &usize| {
+                requests[*at].is_blocking && matches!(outcomes[*at], Outcome::Moved(_))
+            };
+            if pending.iter().any(was_evicted) && began.elapsed() > cluster.server.write_timeout() {
+                deadline = None;
+            }
 
             pending =
                 to_repeat(requests, &outcomes, &pending, routing.is_sharded(cluster.database));
@@ -412,27 +439,25 @@ impl Forwarder {
             (None, Err(cause)) if request.is_read => unreachable_node(address, cause),
             (None, _) => Outcome::Final(error(UNKNOWN)),
         };
-        let outcomes = requests.iter().map(outcome).collect();
-        (result.is_ok().then_some(upstream), outcomes)
+        let outcomes: Vec<Outcome> = requests.iter().map(outcome).collect();
+
+        let has_failed_watch = requests.iter().zip(&outcomes).any(|(request, outcome)| {
+            request.is_watch && !matches!(outcome, Outcome::Final(reply) if reply == OK)
+        });
+        ((result.is_ok() && !has_failed_watch).then_some(upstream), outcomes)
     }
 
     /// Opens a connection. Its error is the outcome of the requests that needed it.
     async fn connect(&self, cluster: &Cluster<'_>, address: &str) -> Result<Upstream, Outcome> {
         let server = cluster.server;
-        if !server.proxy_breakers.allows(address) {
+        // The password and the data of a client with TLS must not travel on without it.
+        let is_tls = cluster.is_tls || server.config().is_tls_only();
+        if !server.proxy_breakers.allows(address, is_tls) {
             return Err(unreachable_node(address, &"it has failed repeatedly"));
         }
         let mut replies = Vec::new();
         let connecting = async {
-            // The password and the data of a client with TLS must not travel on without it.
-            let is_tls = cluster.is_tls || server.config().is_tls_only();
-            let tls = is_tls.then(|| server.config().outgoing_tls());
-            let tls = tls.transpose().map_err(std::io::Error::other)?;
-            let fitting =
-                cluster.node_at(address).map(|id| server.peers.address(id, address, is_tls));
-            let mut upstream =
-                Upstream::connect(fitting.as_deref().unwrap_or(address), tls).await?;
-
+            let mut upstream = Upstream::new(dial(server, address, is_tls).await?);
             let (bytes, counts) = (self.handshake.concat(), self.handshake.iter().map(|_| 1));
             upstream
                 .exchange(
@@ -447,7 +472,7 @@ impl Forwarder {
         };
         let connected = timeout(server.write_timeout(), connecting).await;
         let connected = connected.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        server.proxy_breakers.record(address, connected.is_ok());
+        server.proxy_breakers.record(address, is_tls, connected.is_ok());
         let upstream = connected.map_err(|cause| unreachable_node(address, &cause))?;
         match replies.into_iter().find(|reply| reply.starts_with(b"-")) {
             Some(refusal) => Err(Outcome::Final(refusal)),

@@ -54,6 +54,7 @@ struct Transaction {
     count: usize,
     /// The slot of the first key of each command.
     slots: BTreeSet<u16>,
+    has_writes: bool,
     has_failed: bool,
 }
 
@@ -89,14 +90,23 @@ impl Proxy {
     }
 
     /// Returns whether the proxy executes this command, and not the client's own node.
-    pub fn handles(&self, command: &Command) -> bool {
+    pub fn handles(&self, command: &Command, is_sharded: bool) -> bool {
         match command.name {
             "quit" | "reset" => false,
             _ if self.transaction.is_some() => true,
-            "publish" => false,
+            // In a sharded database, any node can send a message to all others.
+            "publish" => !is_sharded,
             "wait" | "waitaof" => true,
             _ if command.is_scripting() || command.group == "transactions" => true,
             _ => !matches!(command.handler, Handler::Server),
+        }
+    }
+
+    /// Returns whether a command may write, or `None` if it only joins a transaction.
+    pub fn writes(&self, command: &Command, args: Args<'_>) -> Option<bool> {
+        match &self.transaction {
+            Some(transaction) => (command.name == "exec").then_some(transaction.has_writes),
+            None => Some(command.may_write() || command.changes_functions(args)),
         }
     }
 
@@ -180,11 +190,8 @@ impl Proxy {
                 self.exec(cluster, request).await
             }
             [Plan::Watch(request)] => {
-                let reply = self.forwarder.watch(cluster, request).await;
-                if !reply.starts_with(b"-") {
-                    self.watched.insert(request.slot);
-                }
-                reply
+                self.watched.insert(request.slot);
+                self.forwarder.watch(cluster, request).await
             }
             [Plan::Unwatch(reply)] => {
                 self.watched.clear();
@@ -251,7 +258,7 @@ impl Proxy {
 
     /// Returns the commands that give a new connection the state of the client's.
     fn handshake(&self, cluster: &Cluster<'_>) -> Vec<Vec<u8>> {
-        let mut commands = Vec::new();
+        let mut commands = vec![encode([&b"proxied"[..]])];
         if let Some((user, password)) = &self.credentials {
             commands.push(encode([&b"auth"[..], user, password]));
         }
@@ -288,6 +295,7 @@ impl Transaction {
                 self.slots.extend(slot_of_command(command, args));
                 self.commands.extend_from_slice(&bytes);
                 self.count += 1;
+                self.has_writes |= command.may_write() || command.changes_functions(args);
                 return b"+QUEUED\r\n".to_vec();
             }
         };

@@ -12,6 +12,7 @@ use strandline_redis::session::OwnedArgs;
 
 use super::forward::{Cluster, Request};
 use super::gather::Gather;
+use crate::state::routing::CROSS_SLOT;
 
 const NOT_SPLIT: &str = "CROSSSLOT the keys of MSET are in different slots, so it cannot be atomic; \
      give them one hash tag, or set forward-split-mset yes";
@@ -80,6 +81,7 @@ impl Plan {
         match merge.filter(|_| spans_slots()) {
             Some(Merge::Ok) if !splits_mset() => Self::Reply(error(NOT_SPLIT)),
             Some(merge) => Self::split(merge, command, args),
+            None if command.has(Trait::Watches) && spans_slots() => Self::Reply(error(CROSS_SLOT)),
             None => {
                 let mut request = Request::of(command, slot, encode(args.from(0)));
                 let blocking = BlockingRequest::parse(command, args);
@@ -87,7 +89,7 @@ impl Plan {
                 request.waits_for_new_entries = request.is_blocking
                     && command.name == "xread"
                     && args.from(1).any(|it| it == b"$");
-                if command.has(Trait::Watches) {
+                if request.is_watch {
                     Self::Watch(request)
                 } else if let Some(blocking) = blocking.filter(|_| request.waits_for_new_entries) {
                     Self::Tail(request, OwnedArgs::new(args.from(0)), blocking.keys)

@@ -4,7 +4,7 @@
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use strandline_client::{Scanner, Tls};
+use strandline_client::Scanner;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
@@ -27,8 +27,8 @@ pub(super) struct Upstream {
 }
 
 impl Upstream {
-    pub(super) async fn connect(address: &str, tls: Option<Tls>) -> io::Result<Self> {
-        Ok(Self { stream: Stream::connect(address, tls).await?, input: Vec::new() })
+    pub(super) fn new(stream: Stream) -> Self {
+        Self { stream, input: Vec::new() }
     }
 
     /// Returns whether the node has closed an idle connection. A write sent on it would needlessly

@@ -3,15 +3,52 @@
 use std::task::Poll;
 
 use strandline_redis::commands::{describe_subscribers, table};
-use strandline_redis::error::Result;
+use strandline_redis::error::{CommandError, Result};
 use strandline_redis::resp::{Args, Reply};
-use strandline_redis::session::{Subscriber, Topic};
+use strandline_redis::session::{Subscriber, Topic, listed_len};
 
 use super::Session;
 use crate::commands::Context;
 use crate::commands::admin::Next;
+use crate::state::routing::peers::NAMES_LEN_MAX;
+
+/// The reply to a client of the proxy whose node does not get the messages of its channels.
+pub(crate) const NO_MESSAGES: &str =
+    "ERR this node has no replica that receives these messages; subscribe on a node that has one";
+
+const NO_EVENTS: &str = "ERR the proxy cannot report the keyspace events of a sharded database; \
+     subscribe on the client port of every node";
+
+/// The beginnings of the channels and patterns that ask for keyspace events.
+const EVENT_PREFIXES: [&[u8]; 3] = [b"__keyspace", b"__keyevent", b"__key*"];
 
 impl Context<'_> {
+    /// Refuses subscriptions that would miss messages, or that the other nodes could not count.
+    fn check_subscriptions(&self, topic: Topic, args: Args<'_>) -> Result {
+        let route = &self.state.route;
+        if self.state.proxy.is_some() {
+            let is_event = |name: &[u8]| EVENT_PREFIXES.iter().any(|start| name.starts_with(start));
+            if route.is_sharded() && topic != Topic::Shard && args.from(1).any(is_event) {
+                return Err(CommandError::other(NO_EVENTS).into());
+            }
+            if !route.is_sharded() && route.get().is_none_or(|store| !store.has_data()) {
+                return Err(CommandError::other(NO_MESSAGES).into());
+            }
+        }
+
+        if self.server.standalone().is_none() {
+            let broker = route.broker(self.server);
+            let new = args.from(1).filter(|name| broker.subscribers(topic, name) == 0);
+            let all = self.server.brokers();
+            let lengths = all.iter().map(|(_, one)| one.names_len()).chain(new.map(listed_len));
+            if lengths.sum::<usize>() > NAMES_LEN_MAX {
+                let text = "ERR the clients of this node subscribe to too many different channels";
+                return Err(CommandError::other(text).into());
+            }
+        }
+        Ok(())
+    }
+
     fn subscriber(&mut self) -> &mut Subscriber {
         let (broker, id) = (self.state.route.broker(self.server), self.client.id);
         self.state.session.subscriber.get_or_insert_with(|| Subscriber::new(broker.clone(), id))
@@ -42,7 +79,10 @@ pub(crate) fn subscribe(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<Next> {
-    let ((topic, command), subscriber) = (topic_of(args), context.subscriber());
+    let (topic, command) = topic_of(args);
+    context.check_subscriptions(topic, args)?;
+
+    let subscriber = context.subscriber();
     subscriber.check_room(args.from(1))?;
     for name in args.from(1) {
         subscriber.subscribe(topic, name);

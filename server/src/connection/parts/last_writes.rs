@@ -24,6 +24,11 @@ impl LastWrites {
         }
     }
 
+    /// Makes [`wait`](Self::wait) cover a group, even if no write to it was noted.
+    pub(crate) fn include(&mut self, group: GroupId) {
+        self.0.entry(group).or_default();
+    }
+
     /// Waits until there are `wanted` copies of the writes and of everything applied so far. A
     /// client without writes waits for its `current` store. A `timeout_ms` of 0 means no timeout.
     /// Returns `None` if no leader could be asked.

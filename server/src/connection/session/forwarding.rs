@@ -21,7 +21,7 @@ impl Connection {
         let proxy = self.state.proxy.as_deref()?;
         let place = table::index_for_client(args.at(0)).filter(|place| {
             let command = &table::COMMANDS[*place];
-            proxy.handles(command)
+            proxy.handles(command, self.state.route.is_sharded())
                 && admission::admit(command, args, &self.state).is_ok()
                 && self.state.login.check(command, args, self.state.database).is_ok()
                 && self.state.refused_while_listening(command).is_none()
@@ -32,6 +32,10 @@ impl Connection {
         if self.is_collecting() || runs_alone && proxy.has_batch() {
             return Some(Step::CommitFirst);
         }
+        if proxy.writes(command, args).is_some_and(|writes| self.server.is_paused(writes)) {
+            return Some(Step::Paused);
+        }
+
         self.client.last_command.store(place + 1, Ordering::Relaxed);
         let mut proxy = self.state.proxy.take()?;
         proxy.add(&self.cluster(), command, args);

@@ -39,7 +39,8 @@ impl Connection {
     }
 
     /// Moves queued messages to the output. Returns false if the connection must close, because it
-    /// has missed messages or has lost the permission for a channel or for `MONITOR`.
+    /// has missed messages, will get no more, or has lost the permission for a channel or for
+    /// `MONITOR`.
     pub(in crate::connection) fn take_messages(&mut self) -> bool {
         self.take_invalidations();
         let State { session, login, protocol, .. } = &mut self.state;
@@ -66,7 +67,7 @@ impl Connection {
             }
         }
         subscriber.take(&mut Reply::new(&mut self.output, *protocol), OUTPUT_LEN_MAX);
-        true
+        !subscriber.is_cut_off()
     }
 
     /// Reports that the client is being disconnected because its queue has overflowed.

@@ -18,6 +18,7 @@ use strandline_replication::cluster::DEFAULT_DATABASE;
 use super::error_text;
 use crate::cluster::relay;
 use crate::commands::admin::Next;
+use crate::commands::session::pubsub::NO_MESSAGES;
 use crate::commands::{self, Context};
 use crate::connection::admission::READ_ONLY;
 use crate::connection::{Connection, Step};
@@ -26,6 +27,9 @@ use crate::state::{Store, audit};
 
 /// The interval at which a waiting command looks for its slot again.
 const WAIT_SLICE: Duration = Duration::from_millis(2);
+
+const ONLY_ONE_SHARD: &str =
+    "ERR the proxy did not know yet that the database is sharded; repeat the command";
 
 /// The store that a request needs.
 enum Target {
@@ -57,6 +61,12 @@ impl Connection {
         let args = self.input.args();
         let is_collecting = self.is_collecting();
         let (route, in_transaction) = (&self.state.route, self.state.session.in_transaction());
+        // A proxy wraps these commands in `INSLOT`, unless it took the database for unsharded.
+        let needs_all_groups = || spans_slots(command) || command.changes_functions(args);
+        if self.state.is_proxied && route.is_sharded() && needs_all_groups() {
+            return Some(self.refuse(ONLY_ONE_SHARD));
+        }
+
         let is_broadcast = command.has(Trait::Publishes) && !command.has(Trait::ShardChannels);
         let is_wide = route.is_sharded() && (spans_slots(command) || is_broadcast);
         let complete = match is_wide && spans_slots(command) {
@@ -100,7 +110,9 @@ impl Connection {
                 if command.has(Trait::Commits) {
                     self.state.session.discard(&self.client);
                 }
-                Some(self.refuse(&text))
+                // The proxy leaves only subscriptions to its node, and its clients cannot follow.
+                let is_stranded = self.state.proxy.is_some() && text.starts_with("MOVED");
+                Some(self.refuse(if is_stranded { NO_MESSAGES } else { &text }))
             }
         }
     }

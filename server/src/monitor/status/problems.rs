@@ -47,6 +47,11 @@ pub(in crate::monitor) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Pr
         }
         if let Some(report) = &node.report {
             of_node(node.id, report, snapshot.time_ms, &mut events);
+            // A dead node has its own event.
+            events.extend(report.unreachable.iter().filter_map(|(target, reason)| {
+                let address = snapshot.node(*target).filter(|target| target.is_up)?.address.clone();
+                Some(Event::PortUnreachable { node: node.id, address, reason: reason.clone() })
+            }));
         }
     }
 

@@ -44,6 +44,8 @@ pub struct NodeReport {
     pub slow_sync_ms: Option<u64>,
     /// The certificates that the node presents.
     pub certificates: Vec<Certificate>,
+    /// The nodes whose client ports its proxy cannot reach, each with the error.
+    pub unreachable: BTreeMap<u64, String>,
     /// The node's replicas.
     pub replicas: Vec<ReplicaReport>,
     /// The progress of the slot moves that the node is carrying out, by their ids.
@@ -146,6 +148,7 @@ impl NodeReport {
             activity: observed.history.last(),
             slow_sync_ms: observed.history.slow_sync_ms(),
             certificates: observed.certificates.clone(),
+            unreachable: observed.unreachable.clone(),
             ..NodeReport::default()
         };
         drop(observed);

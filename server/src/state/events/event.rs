@@ -13,6 +13,10 @@ pub enum Event {
     NodeDown { node: u64, address: String },
     /// A node answers again, or has been removed from the cluster.
     NodeUp { node: u64, address: String },
+    /// The proxy on `node` cannot connect to the client port of a node that is up.
+    PortUnreachable { node: u64, address: String, reason: String },
+    /// That is no longer so.
+    PortReachable { node: u64, address: String },
     /// A node has become the leader of a group.
     LeaderChanged { group: u64, node: u64, term: u64 },
     /// A group has no leader and accepts no writes.
@@ -132,6 +136,7 @@ impl Event {
     pub fn severity(&self) -> Severity {
         match self {
             Event::QuorumLost { .. }
+            | Event::PortUnreachable { .. }
             | Event::DiskFull { .. }
             | Event::StorageFailed { .. }
             | Event::CorruptionFound { .. } => Severity::Critical,
@@ -157,6 +162,9 @@ impl Event {
                 format!("down/{address}")
             }
             NodeDown { node, .. } | NodeUp { node, .. } => format!("down/node-{node}"),
+            PortUnreachable { node, address, .. } | PortReachable { node, address } => {
+                format!("port/node-{node}/{address}")
+            }
             QuorumLost { group } | QuorumRestored { group } => format!("quorum/group-{group}"),
             ReplicaLagging { group, node, .. } | ReplicaCaughtUp { group, node } => {
                 format!("lag/group-{group}/node-{node}")
@@ -191,6 +199,7 @@ impl Event {
         use Event::*;
         Some(match self.clone() {
             NodeDown { node, address } => NodeUp { node, address },
+            PortUnreachable { node, address, .. } => PortReachable { node, address },
             QuorumLost { group } => QuorumRestored { group },
             ReplicaLagging { group, node, .. } => ReplicaCaughtUp { group, node },
             CopiesMissing { group, .. } => CopiesRestored { group },
@@ -211,6 +220,9 @@ impl Event {
                 "Restart it, or promote a replica: `REPLICAOF NO ONE`."
             }
             Event::NodeDown { .. } => "Restart it, or replace it with `strandline cluster add`.",
+            Event::PortUnreachable { .. } => {
+                "Check the firewall, and the `bind` setting and the announced address of that node."
+            }
             Event::QuorumLost { .. } => "Start a majority of its nodes, or restore their network.",
             Event::ReplicaLagging { .. } => "Check that node's disk and network.",
             Event::CopiesMissing { .. } => {
@@ -248,6 +260,12 @@ impl fmt::Display for Event {
             NodeUp { node: 0, address } => write!(out, "{address} is no longer unreachable"),
             NodeDown { node, address } => write!(out, "node {node} at {address} is down"),
             NodeUp { node, address } => write!(out, "node {node} at {address} is no longer down"),
+            PortUnreachable { node, address, reason } => {
+                write!(out, "the proxy on node {node} cannot reach {address}: {reason}")
+            }
+            PortReachable { node, address } => {
+                write!(out, "the proxy on node {node} no longer fails to reach {address}")
+            }
             LeaderChanged { group, node, term } => {
                 write!(out, "node {node} leads group {group} in term {term}")
             }

@@ -19,6 +19,7 @@ mod route;
 mod table;
 
 pub use breakers::Breakers;
+pub(crate) use breakers::dial;
 pub use route::{CROSS_SLOT, Miss, NO_REPLICA, Need, Route, slot_of_command};
 pub use table::Routing;
 

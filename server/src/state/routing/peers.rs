@@ -30,8 +30,9 @@ use crate::state::stats::figures::{self, Figures};
 const POLL_MAX: Duration = Duration::from_secs(5);
 /// The pause before a peer that has not answered is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// A node reports no subscriptions of a database whose names take more bytes than this.
-const NAMES_LEN_MAX: usize = 8 << 20;
+/// The most bytes of different names that the clients of a node may subscribe to. They must fit
+/// into one response.
+pub(crate) const NAMES_LEN_MAX: usize = 64 << 20;
 /// A node pauses this long for each name that it has received, which bounds the cost of following
 /// a peer whose many subscriptions keep changing.
 const PAUSE_PER_NAME: Duration = Duration::from_micros(20);
@@ -164,11 +165,7 @@ fn update(server: &Server, known: &Version, wants_sharded: bool) -> Update {
     let subscriptions = (version != *known).then(|| {
         let brokers = server.brokers().into_iter();
         let wanted = brokers.filter(|(name, _)| wants_sharded || !server.is_sharded(name));
-        let counts = wanted.map(|(name, broker)| (name, broker.counts()));
-        let len = |counts: &Counts| -> usize {
-            counts.iter().flat_map(BTreeMap::keys).map(Vec::len).sum()
-        };
-        counts.filter(|(_, counts)| len(counts) <= NAMES_LEN_MAX).collect()
+        wanted.map(|(name, broker)| (name, broker.counts())).collect()
     });
     Update { version, ports: own_ports(server), subscriptions }
 }

@@ -361,12 +361,11 @@ fn redirect(
     // A leader that this node does not hear is probably about to be replaced.
     let is_suspected = routing.liveness().suspected.contains(&leader);
     // The clients of an unsharded database may not follow redirections, so they wait for a replica
-    // that the map has given to this node to be opened.
+    // that the map has given to this node to be opened and to become a voter.
     let placement =
         routing.map().zip(own).and_then(|(map, own)| map.groups.get(&owner)?.placement_on(own));
-    let is_opening = !database.is_sharded
-        && server.store(owner).is_none()
-        && placement.is_some_and(|placement| !placement.is_witness);
+    let is_opening =
+        !database.is_sharded && placement.is_some_and(|placement| !placement.is_witness);
     let lacks_port = route.is_tls && !server.peers.knows(leader);
     let text = moved(slot, &route.address(server, leader, address));
     Miss { text, is_transient: is_suspected || is_opening || lacks_port }

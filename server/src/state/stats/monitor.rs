@@ -1,6 +1,6 @@
 //! The observations of the [monitor](crate::monitor) thread, which other threads read.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::ThreadId;
@@ -28,6 +28,8 @@ pub(crate) struct Observed {
     pub(crate) mode: (Mode, String),
     pub(crate) history: History,
     pub(crate) certificates: Vec<Certificate>,
+    /// The nodes whose client ports the proxy cannot reach, each with the error.
+    pub(crate) unreachable: BTreeMap<u64, String>,
     /// When each connection thread last ran.
     heartbeats: HashMap<ThreadId, Instant>,
 }
