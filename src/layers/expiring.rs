@@ -80,7 +80,7 @@ impl Expiring {
 
         let (key, deadline) = (key.as_ref(), after(ttl));
         transact(self.0.store(), |tx| {
-            self.remove(tx, key)?;
+            self.remove_from_index(tx, key)?;
             tx.put(&self.0, index_key(deadline, key), "")?;
             tx.put(&self.0, data_key(key), [&deadline[..], value.as_ref()].concat())
         })
@@ -88,8 +88,12 @@ impl Expiring {
 
     /// Deletes `key`. It is not an error if the key does not exist.
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Result<()> {
-        self.0.store().writer()?.check_writable()?;
-        transact(self.0.store(), |tx| self.remove(tx, key.as_ref()))
+        transact(self.0.store(), |tx| {
+            self.remove_from_index(tx, key.as_ref())?;
+            // Even a missing key is deleted. Only a write keeps a put whose outcome is unknown from
+            // taking effect afterwards.
+            tx.delete(&self.0, data_key(key.as_ref()))
+        })
     }
 
     /// Deletes all expired keys now, and returns their number.
@@ -123,11 +127,10 @@ impl Expiring {
         })
     }
 
-    fn remove(&self, tx: &mut Transaction, key: &[u8]) -> Result<()> {
+    fn remove_from_index(&self, tx: &mut Transaction, key: &[u8]) -> Result<()> {
         let Some(row) = tx.get(&self.0, data_key(key))? else { return Ok(()) };
         let deadline = row.first_chunk().ok_or_else(|| self.foreign())?;
-        tx.delete(&self.0, index_key(*deadline, key))?;
-        tx.delete(&self.0, data_key(key))
+        tx.delete(&self.0, index_key(*deadline, key))
     }
 
     fn live_value(&self, row: &[u8]) -> Result<Option<Value>> {

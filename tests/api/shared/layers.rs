@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use strandline::{Error, Expiring, Typed};
+use strandline::{Error, Expiring, Position, Typed};
 
 use super::open;
+use crate::changes::drain;
 use crate::keys;
 
 #[test]
@@ -24,6 +25,15 @@ fn an_expired_key_is_invisible_and_is_purged_unless_it_was_renewed() {
 
     let rows: Vec<_> = db.iter().map(|row| row.unwrap().0).collect();
     assert_eq!(rows, [&b"drenewed"[..], b"i\xff\xff\xff\xff\xff\xff\xff\xffrenewed"]);
+    assert_eq!(db.get("drenewed").unwrap().unwrap(), b"\xff\xff\xff\xff\xff\xff\xff\xffnew");
+}
+
+/// Regression: nothing was written, so a put with an unknown outcome could still follow.
+#[test]
+fn deleting_an_expiring_key_that_is_missing_is_a_write() {
+    let (_place, db) = open();
+    Expiring::new((*db).clone()).delete("missing").unwrap();
+    assert_eq!(drain(db.changes(Position::START).unwrap()).len(), 1);
 }
 
 #[test]
