@@ -290,7 +290,7 @@ mod tests {
 
         fn send(&self, (session, number): (u64, u64), time_ms: u64, body: &Body<'_>) -> Reply {
             let header = EntryHeader { time_ms, ..EntryHeader::of_kind(REQUEST) };
-            let mut entry = request_prefix(header, Request { session, number }, 0);
+            let mut entry = request_prefix(header, Request { session, number }, 7);
             body.encode_into(&mut entry);
             Reply::decode_all(&self.append(&entry).replies).unwrap().remove(0)
         }
@@ -304,6 +304,44 @@ mod tests {
         fn value(&self) -> crate::Value {
             self.db.get(KeyspaceId::DEFAULT, b"key").unwrap().unwrap()
         }
+    }
+
+    /// Returns the key and the value of each paragraph of the golden file.
+    fn golden() -> Vec<(Vec<u8>, Vec<u8>)> {
+        let pair = |paragraph: &str| {
+            let (mut key, mut value) = (Vec::new(), Vec::new());
+            for line in paragraph.lines().skip(1) {
+                let (name, digits) = line.trim().split_once(' ').unwrap();
+                let (digits, out) =
+                    (digits.trim(), if name.starts_with("key") { &mut key } else { &mut value });
+                let byte = |at: usize| u8::from_str_radix(&digits[at..at + 2], 16).unwrap();
+                out.extend((0..digits.len()).step_by(2).map(byte));
+            }
+            (key, value)
+        };
+        let text = include_str!("../../tests/testdata/format/v1/library-state.txt");
+        text.split("\n\n").skip(1).map(pair).collect()
+    }
+
+    #[test]
+    fn the_saved_state_and_the_internal_rows_match_the_golden_file() {
+        let log = Log::open(&SimulatedDisk::new(1));
+        let session = log.session();
+        log.send((session, 1), 0, &Body::Upgrade(MachineId { name: "m".into(), versions: 8..=9 }));
+        assert_eq!(log.put((session, 2), 0, &[0; 32], "").outcome, Outcome::Conflict);
+        log.send((session, 3), 1000, &Body::Lease(100));
+        log.db.flush().unwrap();
+
+        let mut golden = golden();
+        let (_, state) = golden.remove(0);
+        assert_eq!(log.db.machine_state()[..], [&b"SLG3"[..], &state].concat());
+        let view = log.db.view();
+        let rows = view.range(INTERNAL, engine::Range::all()).map(Result::unwrap);
+        assert_eq!(rows.map(|(key, value)| (key, value.to_vec())).collect::<Vec<_>>(), golden);
+
+        let mut restored = Applier::new(None).unwrap();
+        group::Machine::restore(&mut restored, &state).unwrap();
+        assert_eq!(group::Machine::state(&restored), state);
     }
 
     #[test]
