@@ -234,27 +234,31 @@ impl ChangeFeed {
             return match replica.executed(entry, self.position)? {
                 Some(Body::Write { batch, .. }) => self.decode_batch(batch),
                 Some(Body::Command { command, .. }) => Ok(vec![Change::Command(command.to_vec())]),
+                Some(Body::Keyspace(command)) => {
+                    self.decode_keyspace_entry(&Entry { command, ..*entry })
+                }
                 _ => Ok(Vec::new()),
             };
         }
 
         match entry.header.kind {
             EntryKind::BATCH => self.decode_batch(entry.command),
-            EntryKind::KEYSPACE => {
-                // Several nodes may have proposed the same change, and only the first had an
-                // effect.
-                let changed = self.store.engine()?.keyspace_changed_by(entry)?;
-                let Some(name) = changed.filter(|name| name != INTERNAL_KEYSPACE) else {
-                    return Ok(Vec::new());
-                };
-                Ok(vec![match engine::decode_keyspace_command(entry.command)? {
-                    KeyspaceCommand::Create(_) => Change::CreateKeyspace(name),
-                    KeyspaceCommand::Drop(_) => Change::DropKeyspace(name),
-                }])
-            }
+            EntryKind::KEYSPACE => self.decode_keyspace_entry(entry),
             EntryKind::NOOP => Ok(Vec::new()),
             EntryKind(kind) => Err(malformed(format!("unexpected kind {kind}"))),
         }
+    }
+
+    fn decode_keyspace_entry(&self, entry: &Entry<'_>) -> Result<Vec<Change>> {
+        // Several nodes may have proposed the same change, and only the first had an effect.
+        let changed = self.store.engine()?.keyspace_changed_by(entry)?;
+        let Some(name) = changed.filter(|name| name != INTERNAL_KEYSPACE) else {
+            return Ok(Vec::new());
+        };
+        Ok(vec![match engine::decode_keyspace_command(entry.command)? {
+            KeyspaceCommand::Create(_) => Change::CreateKeyspace(name),
+            KeyspaceCommand::Drop(_) => Change::DropKeyspace(name),
+        }])
     }
 
     fn decode_batch(&self, batch: &[u8]) -> Result<Vec<Change>> {

@@ -62,8 +62,7 @@ pub enum Error {
     #[error("the request was not executed: {0}")]
     Unavailable(String),
     /// A replicated store could not find out in time whether the write was committed. It takes
-    /// effect at most once, and never after a later write through this `Db`. That order does not
-    /// hold if either write creates or drops a keyspace.
+    /// effect at most once, and never after a later write through this `Db`.
     #[error("the write may or may not take effect; once a later write succeeds, read to find out")]
     Unknown,
     /// The command was executed once, but its reply was lost in a failover because it is too long

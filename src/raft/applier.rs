@@ -13,7 +13,7 @@
 use std::sync::{Arc, OnceLock};
 
 use strandline_engine as engine;
-use strandline_engine::{Changes, Entry, KeyspaceId, OpKind, Read};
+use strandline_engine::{Changes, Entry, KeyspaceCommand, KeyspaceId, OpKind, Read};
 use strandline_replication::group::{self, ReplyBuffer, ReplyCache, RequestState};
 
 use super::format::{
@@ -89,6 +89,7 @@ impl Applier {
             }
             Body::Upgrade(machine) => adopt(&machine, true, changes)?.1,
             Body::Lease(length_ms) => lease(request.session, length_ms, entry, changes)?,
+            Body::Keyspace(command) => change_keyspaces(command, changes)?,
         };
         let reply = reply(outcome, detail);
         self.replies.record(request, owner, &reply, changes)?;
@@ -144,6 +145,15 @@ fn write(proof: &[u8], batch: &[u8], changes: &mut Changes<'_>) -> engine::Resul
         }
     }
     changes.put_batch(batch).map(|()| DONE)
+}
+
+fn change_keyspaces(command: &[u8], changes: &mut Changes<'_>) -> engine::Result<Verdict> {
+    if let KeyspaceCommand::Drop(keyspace) = engine::decode_keyspace_command(command)?
+        && !changes.has_keyspace(keyspace)
+    {
+        return Ok((Outcome::NoKeyspace, keyspace.0.to_le_bytes().into()));
+    }
+    changes.change_keyspaces(command).map(|()| DONE)
 }
 
 /// Checks the machine of a request's sender, and returns the machine that is in force. The sender's
@@ -208,6 +218,9 @@ impl group::Machine for Applier {
         Box::new(|entry| match decode_request(entry.command) {
             Ok((_, _, Body::Write { batch, .. })) => {
                 engine::Batch::decode(batch).flatten().any(|op| matches!(op.kind, OpKind::Put(_)))
+            }
+            Ok((_, _, Body::Keyspace(command))) => {
+                matches!(engine::decode_keyspace_command(command), Ok(KeyspaceCommand::Create(_)))
             }
             Ok((_, _, body)) => matches!(body, Body::Command { .. }),
             Err(_) => entry.header.kind != OPEN_SESSION,
@@ -301,6 +314,10 @@ mod tests {
             self.send(request, time_ms, &Body::Write { proof, batch: batch.encoded() })
         }
 
+        fn change_keyspaces(&self, request: (u64, u64), entry: &[u8]) -> Outcome {
+            self.send(request, 0, &Body::Keyspace(&entry[engine::ENTRY_HEADER_LEN..])).outcome
+        }
+
         fn value(&self) -> crate::Value {
             self.db.get(KeyspaceId::DEFAULT, b"key").unwrap().unwrap()
         }
@@ -370,6 +387,35 @@ mod tests {
         log.put((session, 1 + group::SESSION_WINDOW), 0, b"", "later");
         assert_eq!(log.put((session, 1), 0, b"", "given up").outcome, Outcome::Expired);
         assert_eq!(log.value(), "later");
+    }
+
+    #[test]
+    fn keyspaces_change_once_and_in_order_with_other_writes_also_after_a_power_cut() {
+        for is_flushed in [false, true] {
+            let disk = SimulatedDisk::new(1);
+            let log = Log::open(&disk);
+            let session = log.session();
+            let create = |name| engine::keyspace_create_entry(name).unwrap();
+            let remove = |id| engine::keyspace_drop_entry(KeyspaceId(id));
+            for (number, entry) in (1..).zip([create("gone"), create("kept"), remove(2)]) {
+                assert_eq!(log.change_keyspaces((session, number), &entry), Outcome::Done);
+            }
+            if is_flushed {
+                log.db.flush().unwrap();
+            }
+            disk.power_cut();
+
+            // A late retry does not bring a keyspace back.
+            let log = Log::open(&disk);
+            assert_eq!(log.change_keyspaces((session, 1), &create("gone")), Outcome::Done);
+            assert_eq!(log.change_keyspaces((session, 4), &remove(2)), Outcome::NoKeyspace);
+            assert_eq!(log.db.keyspace("gone"), None);
+
+            // A removal that was given up does not take later writes with it.
+            log.put((session, 5 + group::SESSION_WINDOW), 0, b"", "later");
+            assert_eq!(log.change_keyspaces((session, 5), &remove(3)), Outcome::Expired);
+            assert_eq!(log.db.keyspace("kept"), Some(KeyspaceId(3)));
+        }
     }
 
     #[test]

@@ -38,6 +38,7 @@ const TAG_WRITE: u8 = 1;
 const TAG_COMMAND: u8 = 2;
 const TAG_UPGRADE: u8 = 3;
 const TAG_LEASE: u8 = 4;
+const TAG_KEYSPACE: u8 = 5;
 
 /// Returns the key of the slot for `index`.
 pub(crate) fn skipped_key(index: Index) -> [u8; 4] {
@@ -97,6 +98,8 @@ pub(crate) enum Body<'a> {
     Upgrade(MachineId),
     /// Takes the lease for this many milliseconds, or gives it up if that is 0.
     Lease(u32),
+    /// Creates or drops a keyspace, like a `KEYSPACE` entry with this command.
+    Keyspace(&'a [u8]),
 }
 
 impl<'a> Body<'a> {
@@ -120,6 +123,10 @@ impl<'a> Body<'a> {
                 out.push(TAG_LEASE);
                 out.extend_from_slice(&length_ms.to_le_bytes());
             }
+            Body::Keyspace(command) => {
+                out.push(TAG_KEYSPACE);
+                out.extend_from_slice(command);
+            }
         }
     }
 
@@ -135,6 +142,10 @@ impl<'a> Body<'a> {
             [TAG_COMMAND] => Body::Command { machine: input.machine()?, command: input.0 },
             [TAG_UPGRADE] => Body::Upgrade(input.machine()?),
             [TAG_LEASE] => Body::Lease(input.u32()?),
+            [TAG_KEYSPACE] => {
+                engine::decode_keyspace_command(input.0)?;
+                Body::Keyspace(input.0)
+            }
             [tag] => return Err(malformed(format!("a request has the unknown tag {tag}"))),
         })
     }
@@ -361,7 +372,7 @@ mod tests {
     #[test]
     fn requests_and_replies_have_a_fixed_encoding() {
         let machine = MachineId { name: "m".into(), versions: 1..=2 };
-        let golden: [(Body<'_>, &[u8]); 4] = [
+        let golden: [(Body<'_>, &[u8]); 5] = [
             (Body::Write { proof: b"p", batch: b"b" }, b"\x01\x01\0\0\0pb"),
             (
                 Body::Command { machine: machine.clone(), command: b"c" },
@@ -369,6 +380,7 @@ mod tests {
             ),
             (Body::Upgrade(machine), b"\x03\x01\0\0\0\x02\0\0\0\x01\0\0\0m"),
             (Body::Lease(9), b"\x04\x09\0\0\0"),
+            (Body::Keyspace(b"\x02\x08\0\0\0"), b"\x05\x02\x08\0\0\0"),
         ];
         let request = Request { session: 5, number: 6 };
         let prefix = request_prefix(EntryHeader::of_kind(REQUEST), request, 7);

@@ -11,7 +11,7 @@ use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
 use strandline_engine as engine;
-use strandline_engine::{Index, KeyspaceId};
+use strandline_engine::{ENTRY_HEADER_LEN, Index, KeyspaceId};
 use strandline_node as node;
 use strandline_node::{Completion, CompletionSink, Failure, Refusal, Tag, Waiter};
 use strandline_replication::group::SESSION_WINDOW;
@@ -58,13 +58,6 @@ struct Job {
     write: Arc<Write>,
     submitted: Instant,
     reply: mpsc::SyncSender<Result<Done>>,
-}
-
-impl Job {
-    /// The engine executes changes to the keyspaces itself. They are idempotent and have no number.
-    fn is_numbered(&self) -> bool {
-        matches!(self.write.action, Action::Batch(_) | Action::Request(_))
-    }
 }
 
 /// A write that has its place in the order.
@@ -141,15 +134,12 @@ impl Proposer {
         let waiting = self.arrived.wait_while(lock(&self.waiting), is_idle);
         let mut waiting = waiting.unwrap_or_else(PoisonError::into_inner);
 
-        // The group recognizes a retry only within its window. An entry without a number goes
-        // alone, because a lease would not hold it back together with the others.
+        // The group recognizes a retry only within its window.
         let mut jobs = vec![waiting.jobs.pop_front()?];
         let mut size = jobs[0].write.size();
         while let Some(next) = waiting.jobs.front()
             && (jobs.len() as u64) < SESSION_WINDOW
             && size + next.write.size() <= ROUND_SIZE
-            && jobs[0].is_numbered()
-            && next.is_numbered()
         {
             size += next.write.size();
             jobs.extend(waiting.jobs.pop_front());
@@ -265,9 +255,6 @@ impl Round<'_> {
         let index = done.last.index;
         self.proposer.wait_for_apply(|db| db.applied() >= index);
 
-        if !jobs[0].is_numbered() && done.executed > 0 {
-            self.outcomes.push(Ok(Done::at(index.0)));
-        }
         let (replies, interruption) = self.session.finish_attempt(&done)?;
         for reply in replies {
             self.outcomes.push(self.outcome(reply));
@@ -287,8 +274,14 @@ impl Round<'_> {
                 Body::Write { proof, batch: batch.encoded() }.encode_into(&mut entry);
             }
             Action::Request(body) => entry.extend_from_slice(body),
-            Action::CreateKeyspace(name) => entry = engine::keyspace_create_entry(name)?,
-            Action::DropKeyspace(keyspace) => entry = engine::keyspace_drop_entry(*keyspace),
+            Action::CreateKeyspace(name) => {
+                let enclosed = engine::keyspace_create_entry(name)?;
+                Body::Keyspace(&enclosed[ENTRY_HEADER_LEN..]).encode_into(&mut entry);
+            }
+            Action::DropKeyspace(keyspace) => {
+                let enclosed = engine::keyspace_drop_entry(*keyspace);
+                Body::Keyspace(&enclosed[ENTRY_HEADER_LEN..]).encode_into(&mut entry);
+            }
         }
         Ok(entry)
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use crate::types::key::{FullRange, KEYSPACE_LEN, full_key, successor};
+use crate::types::keyspace_entry;
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::{Batch, Direction, Index, KeyspaceId, OpKind, Pair, Range, Read, Result, Value};
 
@@ -47,6 +48,8 @@ pub struct Changes<'a> {
     /// Ranges without a visible key, oldest first. Without them, an entry that repeatedly pops the
     /// first key of a range would step over all its earlier deletions each time.
     dead_runs: RefCell<Vec<FullRange>>,
+    /// The argument of [`change_keyspaces`](Changes::change_keyspaces).
+    keyspace_command: Option<Vec<u8>>,
 }
 
 /// A point in an entry's writes that [`Changes::rollback`] can return to.
@@ -90,7 +93,7 @@ impl<'a> Changes<'a> {
     pub fn new(base: &'a dyn Read, batch: &'a mut Batch) -> Self {
         let start = Savepoint { count: batch.len(), len: batch.encoded().len() };
         let overlay = RefCell::new(Overlay { indexed_len: start.len, ..Overlay::default() });
-        Self { base, batch, start, overlay, dead_runs: RefCell::default() }
+        Self { base, batch, start, overlay, dead_runs: RefCell::default(), keyspace_command: None }
     }
 
     /// Sets `key` to `value`.
@@ -138,6 +141,30 @@ impl<'a> Changes<'a> {
         let start = self.savepoint();
         let added = Batch::decode(encoded).try_for_each(|op| self.batch.push(op?));
         added.inspect_err(|_| self.rollback(start))
+    }
+
+    /// Creates or drops a keyspace, given the command of a `KEYSPACE` entry. This is only for
+    /// [`StateMachine::apply`](crate::StateMachine::apply).
+    ///
+    /// The change takes effect together with the entry's writes, which must not delete a range. The
+    /// entry's own reads do not see it, and a rollback does not undo it.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Malformed`](crate::Error::Malformed) if the command is invalid.
+    ///
+    /// # Panics
+    ///
+    /// On a second call for one entry.
+    pub fn change_keyspaces(&mut self, command: &[u8]) -> Result<()> {
+        assert!(self.keyspace_command.is_none(), "an entry changes at most one keyspace");
+        keyspace_entry::check(command)?;
+        self.keyspace_command = Some(command.to_vec());
+        Ok(())
+    }
+
+    pub(crate) fn into_keyspace_command(self) -> Option<Vec<u8>> {
+        self.keyspace_command
     }
 
     /// Returns the number of operations so far. A key that was written twice counts twice.

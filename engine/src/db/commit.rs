@@ -423,6 +423,14 @@ impl Applier {
                 let base = AtApplied::new(engine);
                 let mut changes = Changes::new(&base, &mut self.batch);
                 catch_panic(index, || self.machine.apply(&entry, &mut changes))??;
+
+                if let Some(command) = changes.into_keyspace_command().filter(|_| self.keeps_state)
+                {
+                    // The change of the catalogue makes the index visible, so the writes go first.
+                    engine.stage(index, &self.batch);
+                    self.batch.clear();
+                    apply_keyspace_entry(engine, index, &command)?;
+                }
             }
         }
         if !self.keeps_state {

@@ -241,18 +241,33 @@ impl Engine {
         let mut scratch = self.applier.lock().expect("an earlier apply panicked");
         let is_new = index > self.applied() || index == self.applied() && ops.is_empty();
         assert!(is_new, "entries are applied in order, each once");
-        if !ops.is_empty() {
-            let state = self.state();
-            state.dead_ranges.invalidate(index, ops);
-            let ops = ops.ops().filter(|op| state.keyspaces.is_live(op.keyspace));
-            if ops.clone().any(|op| matches!(op.kind, OpKind::DeleteRange { .. })) {
-                self.apply_with_ranges(index, ops, &mut scratch);
-            } else {
-                state.active.insert(index, ops, &mut scratch);
-            }
-        }
+        self.insert(index, ops, &mut scratch);
         self.applied.store(index.0, Ordering::Release);
         Ok(())
+    }
+
+    /// Inserts the puts and deletions of the entry at `index`, which stay invisible until that entry
+    /// has changed a keyspace or has been applied.
+    pub(crate) fn stage(&self, index: Index, ops: &Batch) {
+        let mut scratch = self.applier.lock().expect("an earlier apply panicked");
+        assert!(index > self.applied(), "entries are applied in order, each once");
+        let is_point = |op: Op<'_>| !matches!(op.kind, OpKind::DeleteRange { .. });
+        assert!(ops.ops().all(is_point), "a range deletion would be visible at once");
+        self.insert(index, ops, &mut scratch);
+    }
+
+    fn insert(&self, index: Index, ops: &Batch, scratch: &mut Scratch) {
+        if ops.is_empty() {
+            return;
+        }
+        let state = self.state();
+        state.dead_ranges.invalidate(index, ops);
+        let ops = ops.ops().filter(|op| state.keyspaces.is_live(op.keyspace));
+        if ops.clone().any(|op| matches!(op.kind, OpKind::DeleteRange { .. })) {
+            self.apply_with_ranges(index, ops, scratch);
+        } else {
+            state.active.insert(index, ops, scratch);
+        }
     }
 
     /// Applies a batch with range deletions.
