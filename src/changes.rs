@@ -141,8 +141,8 @@ impl ChangeFeed {
     ///
     /// # Errors
     ///
-    /// [`Error::ChangesTrimmed`], [`Error::Corruption`], [`Error::Closed`], or the error that has
-    /// stopped the store. The feed does not advance after an error.
+    /// [`Error::ChangesTrimmed`], [`Error::Corruption`], [`Error::Closed`], [`Error::Removed`], or
+    /// the error that has stopped the store. The feed does not advance after an error.
     pub fn try_next(&mut self) -> Result<Option<Commit>> {
         self.store.lifecycle().check()?;
         loop {

@@ -1,5 +1,6 @@
 //! The error type of the embedded store.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use strandline_engine::Error as EngineError;
@@ -65,6 +66,16 @@ pub enum Error {
     /// effect at most once, and never after a later write through this `Db`.
     #[error("the write may or may not take effect; once a later write succeeds, read to find out")]
     Unknown,
+    /// This node no longer belongs to the replicated store. Use another node.
+    #[error(
+        "this node was removed from the store; before it is added again, close the store and \
+         delete {}. A node that has left all stores needs a new id and an empty directory",
+        dir.display()
+    )]
+    Removed {
+        /// The directory of this node's obsolete replica.
+        dir: PathBuf,
+    },
     /// The command was executed once, but its reply was lost in a failover because it is too long
     /// to be kept.
     #[error("the command was executed, but its reply was lost in a failover")]

@@ -19,8 +19,8 @@ use crate::{Batch, Error, Iter, KeyRange, Result, Value};
 /// Reads fail with [`Error::Corruption`] if they need a corrupt file. Writes fail with
 /// [`Error::InvalidArgument`] if a [limit](crate#limits) is exceeded, and with [`Error::ReadOnly`],
 /// [`Error::DiskFull`] or [`Error::Storage`]. Both fail with [`Error::KeyspaceDropped`],
-/// [`Error::Closed`] or [`Error::Forked`]. A replicated store adds [`Error::Unavailable`], and
-/// [`Error::Unknown`] for writes.
+/// [`Error::Closed`] or [`Error::Forked`]. A replicated store adds [`Error::Unavailable`],
+/// [`Error::Removed`], and [`Error::Unknown`] for writes.
 #[derive(Clone)]
 pub struct Keyspace {
     store: Arc<Store>,

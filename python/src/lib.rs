@@ -45,7 +45,7 @@ impl From<Failure> for PyErr {
         let class = match error {
             Error::InvalidArgument(reason) => return PyValueError::new_err(reason),
             Error::Conflict => "ConflictError",
-            Error::Closed | Error::KeyspaceDropped { .. } => "ClosedError",
+            Error::Closed | Error::KeyspaceDropped { .. } | Error::Removed { .. } => "ClosedError",
             Error::Forked => "ForkedError",
             Error::ReadOnly => "ReadOnlyError",
             Error::Locked(_) => "LockedError",

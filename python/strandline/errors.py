@@ -10,7 +10,7 @@ class ConflictError(Error):
 
 
 class ClosedError(Error, ValueError):
-    """The store is closed, the keyspace was dropped, or the batch or transaction has ended."""
+    """The store is closed, the keyspace was dropped, the node was removed, or the batch or transaction has ended."""
 
 
 class ForkedError(Error):

@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError, mpsc};
 use std::time::{Duration, Instant};
@@ -35,6 +36,8 @@ const APPLY_WAIT: Duration = Duration::from_millis(500);
 /// The queue between the writers and the thread.
 pub(crate) struct Proposer {
     pub group: node::Group,
+    /// The directory of the group's files.
+    dir: PathBuf,
     pub machine: Option<MachineId>,
     /// Why the replica has stopped, if that was the fault of its machine.
     mismatch: Arc<OnceLock<String>>,
@@ -72,12 +75,14 @@ impl Ticket {
 impl Proposer {
     pub(crate) fn new(
         group: node::Group,
+        node_dir: &Path,
         machine: Option<MachineId>,
         mismatch: Arc<OnceLock<String>>,
         timeout: Duration,
     ) -> Self {
         let (waiting, arrived, settled, has_settled) = Default::default();
-        Self { group, machine, mismatch, timeout, waiting, arrived, settled, has_settled }
+        let dir = group.id().dir(node_dir);
+        Self { group, dir, machine, mismatch, timeout, waiting, arrived, settled, has_settled }
     }
 
     /// Queues a write, and calls `then` with its sequence number before any other is queued.
@@ -189,6 +194,9 @@ impl Proposer {
     pub(crate) fn failure(&self) -> Option<Error> {
         if self.group.is_closed() {
             return Some(Error::Closed);
+        }
+        if self.group.is_removed() {
+            return Some(Error::Removed { dir: self.dir.clone() });
         }
         let mismatch = self.mismatch.get().cloned().map(Error::MachineMismatch);
         let stopped = |reason: &str| engine::Error::Stopped { reason: reason.into() }.into();
@@ -314,12 +322,15 @@ impl Round<'_> {
             Failure::Refused(refusal) => refusal,
             Failure::Unknown => Refusal::NoQuorum,
         };
-        // A stopped replica will never learn of a leader.
+        // A stopped or removed replica will never learn of a leader.
         let group = &self.proposer.group;
         let has_stopped = group.status().cluster.is_some_and(|cluster| cluster.has_stopped);
         let refusal = if has_stopped { Refusal::Stopped } else { refusal };
 
-        if !refusal.is_transient() || Instant::now() + RETRY_PAUSE >= self.deadline {
+        if !refusal.is_transient()
+            || group.is_removed()
+            || Instant::now() + RETRY_PAUSE >= self.deadline
+        {
             return Err(self.proposer.explain(group.explain(refusal)));
         }
         std::thread::sleep(RETRY_PAUSE);

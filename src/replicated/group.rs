@@ -109,7 +109,7 @@ impl Group {
     }
 
     /// Removes another node from this group. Once it is in no group, the node leaves the cluster,
-    /// and its id cannot be used again.
+    /// and its id cannot be used again. Its requests and feeds fail with [`Error::Removed`].
     ///
     /// # Errors
     ///

@@ -147,7 +147,7 @@ impl Node {
         };
         let group = group.map_err(explain)?;
         let (id, engine) = (group.id(), group.db().clone());
-        let proposer = Proposer::new(group, machine.clone(), mismatch, timeout);
+        let proposer = Proposer::new(group, node.dir(), machine.clone(), mismatch, timeout);
         let replica = Replica::start(proposer, node.clone(), owns_node)?;
 
         // A corrupt state is about to be replaced, and the applier checks every command anyway.

@@ -1,8 +1,9 @@
 //! The directories and addresses of a cluster in this process.
 
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use strandline::replicated::{Node, NodeOptions};
@@ -53,4 +54,47 @@ impl Cluster {
     pub(crate) fn node(&self, id: u64) -> Node {
         Node::open(self.dir(id), self.options(id)).unwrap()
     }
+}
+
+/// Passes the TCP connections for one address on to another, and can cut them.
+pub(crate) struct Relay {
+    pub destination: SocketAddr,
+    /// The connections so far, or `None` while the relay is cut.
+    streams: Arc<Mutex<Option<Vec<TcpStream>>>>,
+}
+
+impl Relay {
+    pub(crate) fn new(address: &str) -> Self {
+        let (listener, destination) = (TcpListener::bind(address).unwrap(), unused_address());
+        let streams = Arc::new(Mutex::new(Some(Vec::new())));
+
+        let shared = Arc::clone(&streams);
+        std::thread::spawn(move || {
+            for near in listener.incoming().flatten() {
+                let mut streams = shared.lock().unwrap();
+                let Some(streams) = streams.as_mut() else { continue };
+                let Ok(far) = TcpStream::connect(destination) else { continue };
+                copy_in_background(&near, &far);
+                copy_in_background(&far, &near);
+                streams.extend([near, far]);
+            }
+        });
+        Self { destination, streams }
+    }
+
+    pub(crate) fn set_cut(&self, is_cut: bool) {
+        let mut streams = self.streams.lock().unwrap();
+        for stream in std::mem::replace(&mut *streams, (!is_cut).then(Vec::new)).iter().flatten() {
+            let _ = stream.shutdown(Shutdown::Both);
+        }
+    }
+}
+
+fn copy_in_background(from: &TcpStream, to: &TcpStream) {
+    let [mut from, mut to] = [from, to].map(|stream| stream.try_clone().unwrap());
+    to.set_nodelay(true).unwrap();
+    std::thread::spawn(move || {
+        let _ = std::io::copy(&mut from, &mut to);
+        let _ = to.shutdown(Shutdown::Both);
+    });
 }

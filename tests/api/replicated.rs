@@ -8,7 +8,7 @@ use strandline::replicated::{self, Command, Machine, Node, NodeOptions};
 use strandline::{Change, Db, Error, Position, Result, Value};
 
 use crate::changes::drain;
-use crate::cluster::{Cluster, unused_address};
+use crate::cluster::{Cluster, Relay, unused_address};
 use crate::{PATIENCE, keys, wait_for};
 
 fn number(value: Option<Value>) -> u64 {
@@ -340,6 +340,89 @@ fn membership_calls_change_only_their_own_store() {
     orders[0].group().unwrap().remove_node(3).unwrap();
     assert_eq!((voters(&first[0]), voters(&orders[0])), (vec![1, 2, 3], vec![1, 2, 4]));
     first[2].put("key", "").unwrap();
+}
+
+/// Regression: requests waited for their timeout, and the feed for ever.
+#[test]
+fn a_node_that_has_left_the_cluster_says_so() {
+    let cluster = Cluster::new(3);
+    let nodes = [1, 2, 3].map(|id| cluster.open(id, &Db::options()));
+    let mut feed = nodes[2].changes(Position::START).unwrap();
+
+    let waited = std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| feed.next_timeout(PATIENCE));
+        nodes[0].group().unwrap().remove_node(3).unwrap();
+        waiting.join().unwrap()
+    });
+    assert_removed(waited);
+    assert_removed(nodes[2].get("key"));
+    assert_removed(nodes[2].put("key", ""));
+    assert!(nodes[2].group().unwrap().status().unwrap().failure.is_some());
+
+    nodes[2].clone().close().unwrap();
+    assert_removed(cluster.open(3, &Db::options()).get("key"));
+}
+
+#[track_caller]
+fn assert_removed<T: std::fmt::Debug>(result: Result<T>) {
+    assert!(matches!(result, Err(Error::Removed { .. })), "{result:?}");
+}
+
+#[test]
+fn a_node_that_has_left_one_store_returns_with_an_empty_directory() {
+    let cluster = Cluster::new(3);
+    let nodes = [1, 2, 3].map(|id| cluster.node(id));
+    let open = |node: &Node| node.store("orders", &Db::options()).unwrap();
+    let [first, _second, third] = nodes.each_ref().map(open);
+    third.put("key", "").unwrap();
+
+    let group = first.group().unwrap();
+    group.remove_node(3).unwrap();
+    let dir = wait_for(|| match third.get("key") {
+        Err(Error::Removed { dir }) => Some(dir),
+        _ => None,
+    });
+    third.close().unwrap();
+    std::fs::remove_dir_all(dir).unwrap();
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| group.add_node(&cluster.peers[2]).unwrap());
+        let third = open(&nodes[2]);
+        assert_eq!(keys(third.iter()), "key");
+
+        third.checkpoint(cluster.dir(0)).unwrap();
+        assert_eq!(keys(Db::open(cluster.dir(0)).unwrap().iter()), "key");
+    });
+}
+
+/// Regression: the feed noticed the gap only after the next write.
+#[test]
+fn a_waiting_feed_learns_that_a_snapshot_has_skipped_its_commits() {
+    let cluster = Cluster::new(3);
+    let relay = Relay::new(cluster.peers[2].strip_prefix("3=").unwrap());
+    let open = |id, node: NodeOptions| {
+        Db::options().replicated(node.retention_bytes(1)).open(cluster.dir(id)).unwrap()
+    };
+    let nodes = [1, 2].map(|id| open(id, cluster.options(id)));
+    let third = open(3, cluster.options(3).listen(relay.destination.to_string()));
+    let group = third.group().unwrap();
+    wait_for(|| (leader(&third) != 3 || group.transfer_leadership(1).is_ok()).then_some(()));
+    let mut feed = third.changes(Position::START).unwrap();
+
+    relay.set_cut(true);
+    wait_for(|| {
+        (0..10).for_each(|_| nodes[0].put("key", [1; 100_000]).unwrap());
+        let is_trimmed = |db: &Db| {
+            db.compact_range(..).unwrap();
+            let feed = db.changes(Position(third.position().0 + 10));
+            matches!(feed, Err(Error::ChangesTrimmed { .. }))
+        };
+        (nodes.each_ref().map(is_trimmed) == [true; 2]).then_some(())
+    });
+
+    relay.set_cut(false);
+    let waited = feed.next_timeout(PATIENCE).map(|commit| commit.map(|commit| commit.position));
+    assert!(matches!(waited, Err(Error::ChangesTrimmed { .. })), "{waited:?}");
 }
 
 #[test]

@@ -27,7 +27,9 @@ use strandline_replication::group::{
     Copies, Effects, Failure, GroupId, GroupReplica, Input, ModeStatus, NodeId, Now, PeerMessage,
     Refusal,
 };
-use strandline_replication::{ApplyTask, Body, Error, Event, Index, Outcome, Role, Status, Term};
+use strandline_replication::{
+    ApplyTask, Body, Error, Event, Index, Outcome, Participation, Role, Status, Term,
+};
 use strandline_wal::pool::{Lane, Next};
 use tokio::sync::oneshot;
 
@@ -158,6 +160,8 @@ pub(super) struct Driver {
     is_handing_over: bool,
     /// The result of [`is_next_to_leave`](Self::is_next_to_leave) at the last tick or map.
     is_leaving: bool,
+    /// The first index of the log and the replica's participation at the last tick.
+    announced: Option<(Index, Participation)>,
     next_tick: Instant,
     last_token: u64,
     /// The reads of this round. They share one confirmation.
@@ -210,6 +214,7 @@ impl Driver {
             has_resigned: false,
             is_handing_over: false,
             is_leaving: false,
+            announced: None,
             next_tick: Instant::now() + TICK,
             last_token: 0,
             new_reads: Vec::new(),
@@ -339,7 +344,14 @@ impl Driver {
             self.is_handing_over = false;
         }
         self.publish_mode();
+        let current = (status.first, status.participation);
         *lock(&self.mailbox.status) = (Arc::new(status), self.replica.nodes().clone());
+
+        // A reader of the log must learn that a snapshot has replaced the entries that it waits
+        // for, or that none will come, although no entry is applied.
+        if self.announced.replace(current) != Some(current) {
+            self.mailbox.progress.notify_waiters();
+        }
     }
 
     /// Whether this node is leaving the cluster, and no other replica has to be filled before this

@@ -24,11 +24,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use strandline_engine::{Checkpoint, Db, DbOptions, Durability, Index};
-use strandline_replication::Status;
 use strandline_replication::group::{
     AdminCommand, Copies, GroupId, GroupMachine, GroupReplica, LogId, Machine, NodeId, NodeList,
     Refusal, Shared, Waiter,
 };
+use strandline_replication::{Participation, Status};
 use strandline_wal::Tail;
 use strandline_wal::disk::Disk;
 use tokio::sync::Notify;
@@ -53,7 +53,7 @@ struct Inner {
     id: GroupId,
     db: Db,
     shared: Arc<Shared>,
-    /// Notified when entries have been applied, and when the group stops.
+    /// See [`Group::progress`].
     progress: Arc<Notify>,
     applied_at_open: Index,
     limits: Limits,
@@ -144,7 +144,7 @@ impl Group {
         let limits = Limits::new(options, keyspaces, has_commands);
         let applied_at_open = db.applied();
         let id = site.group;
-        let kind = Kind::Replicated(Replicated::start(replica, site, options)?);
+        let kind = Kind::Replicated(Replicated::start(replica, site, options, progress.clone())?);
         Ok(Group {
             inner: Arc::new(Inner { id, db, shared, progress, applied_at_open, limits, kind }),
         })
@@ -303,7 +303,8 @@ impl Group {
         self.replicated().map(Replicated::control).ok_or_else(standalone)
     }
 
-    /// Completes the next time that entries are applied. Create the future before checking the
+    /// Completes the next time that entries are applied, the start of a replica's log moves, or the
+    /// replica stops or [is removed](Self::is_removed). Create the future before checking the
     /// state, so that no notification is missed.
     pub fn progress(&self) -> Notified<'_> {
         self.inner.progress.notified()
@@ -392,6 +393,12 @@ impl Group {
             Kind::Local(local) => local.is_closed(),
             Kind::Replicated(replicated) => replicated.is_closed(),
         }
+    }
+
+    /// Whether the cluster map no longer lists this replica. It then serves no more requests.
+    pub fn is_removed(&self) -> bool {
+        let status = self.replicated().map(Replicated::status);
+        status.is_some_and(|status| status.replica.participation == Participation::Fenced)
     }
 
     /// Whether this replica votes without holding data.

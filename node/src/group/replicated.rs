@@ -15,7 +15,7 @@ use strandline_replication::group::{
     AdminCommand, Copies, Failure, GroupReplica, Input, LogId, ModeStatus, Proposal, Refusal,
     Waiter,
 };
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use super::ClusterStatus;
 use super::driver::{Driver, Helpers, Runner, Site};
@@ -62,7 +62,12 @@ struct Running {
 }
 
 impl Replicated {
-    pub(super) fn start(replica: GroupReplica, site: Site, options: &GroupOptions) -> Result<Self> {
+    pub(super) fn start(
+        replica: GroupReplica,
+        site: Site,
+        options: &GroupOptions,
+        progress: Arc<Notify>,
+    ) -> Result<Self> {
         let (db, nodes) = (replica.replica().db().clone(), replica.nodes().clone());
         let (requests, received) = channel::unbounded();
         let mailbox = Arc::new(Mailbox {
@@ -73,6 +78,7 @@ impl Replicated {
             queries: AtomicUsize::new(0),
             status: Mutex::new((Arc::new(replica.replica().status()), nodes.clone())),
             mode: Mutex::new(replica.mode_status()),
+            progress,
             fresh_us: AtomicU64::new(0),
             max_age_us: AtomicU64::new(0),
             clock_offset_ms: AtomicI64::new(OWN_CLOCK),

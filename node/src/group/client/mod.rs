@@ -211,9 +211,12 @@ impl Group {
         if !refusal.is_transient() {
             return Err(refusal.into());
         }
-        // A stopped replica will never learn of a leader, so a retry cannot help.
+        // A stopped or removed replica will never learn of a leader, so a retry cannot help.
         if self.status().cluster.is_some_and(|cluster| cluster.has_stopped) {
             return Err(Refusal::Stopped.into());
+        }
+        if self.is_removed() {
+            return Err(Refusal::Leaving.into());
         }
         // The deadline is polled first, so that no attempt starts after it.
         match until(&mut Delay::new(RETRY_PAUSE), &mut *deadline).await {

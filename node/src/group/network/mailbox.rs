@@ -8,7 +8,7 @@ use strandline_replication::Status;
 use strandline_replication::group::{
     AdminCommand, Copies, Input, LogId, ModeStatus, NodeId, NodeList, PeerMessage, Refusal,
 };
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use crate::group::driver::Runner;
 use crate::transport::Frame;
@@ -59,6 +59,8 @@ pub(crate) struct Mailbox {
     pub(crate) queries: AtomicUsize,
     pub(crate) status: Mutex<(Arc<Status>, Arc<NodeList>)>,
     pub(crate) mode: Mutex<ModeStatus>,
+    /// See [`Group::progress`](crate::Group::progress).
+    pub(crate) progress: Arc<Notify>,
     /// See [`GroupReplica::fresh_us`]. It is 0 if unknown.
     pub(crate) fresh_us: AtomicU64,
     /// The staleness bound that a reader has asked for since the last tick, or 0.
