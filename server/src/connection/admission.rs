@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use strandline_engine::BATCH_LEN_MAX;
 use strandline_node::clock;
-use strandline_redis::commands::{Command, Handler, Trait};
+use strandline_redis::commands::{Command, Handler, Trait, table};
 use strandline_redis::encoding::head::PAYLOAD_LEN_MAX;
 use strandline_redis::error::{CommandError, DISK_FULL};
 use strandline_redis::resp::Args;
@@ -17,6 +17,7 @@ use strandline_replication::cluster::DEFAULT_DATABASE;
 use super::{Connection, Step};
 use crate::commands::State;
 use crate::config;
+use crate::state::audit;
 use crate::state::overload::{Account, Verdict};
 use crate::state::stores::replication::state::admission_flags;
 
@@ -26,6 +27,10 @@ const OPERATION_LEN: usize = 100;
 
 /// The reply to any command other than the handshake before authentication.
 pub(super) const NO_AUTH: &str = "NOAUTH Authentication required.";
+
+/// The reply to an administrative command on a node that does not know the users yet.
+const NO_USERS: &str = "CLUSTERDOWN this node has not received the cluster's users yet; the \
+     command was not executed. Try again, or log in as a user from aclfile.";
 
 /// Checks a request as far as is possible without reading data.
 pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<(), CommandError> {
@@ -63,6 +68,20 @@ pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<
 }
 
 impl Connection {
+    /// Holds back an administrative command, at `place` in the table, while the node cannot know
+    /// whether its sender needs a password. Such a node has no store, so data commands wait anyway.
+    pub(super) fn wait_for_users(&mut self, place: usize) -> Option<Step> {
+        let command = &table::COMMANDS[place];
+        let must_wait = self.state.login.is_assumed(&self.server.users)
+            && audit::is_logged(command, self.input.args())
+            // An operator must be able to stop a node that never finds its cluster.
+            && command.name != "shutdown";
+        must_wait.then(|| match self.state.route.may_wait(&self.server) {
+            true => Step::Wait,
+            false => self.reject(place, NO_USERS),
+        })
+    }
+
     /// Applies the rate limits and load shedding to the current request, which is the command at
     /// `place` in the table. Returns `None` if it may be executed now.
     pub(super) fn throttle(&mut self, place: usize) -> Option<Step> {

@@ -245,7 +245,10 @@ impl Connection {
             if self.output.len() > OUTPUT_LEN_MAX && self.send_in_between().await.is_err() {
                 return false;
             }
-            self.state.login.refresh(&self.server.users, &self.client);
+            // This can close the connection, which must not cost the last request its reply.
+            if self.input.pending_len() > 0 {
+                self.state.login.refresh(&self.server.users, &self.client);
+            }
             let limits = match self.state.login.is_authenticated() {
                 true => Limits {
                     bulk_len_max: self.server.live.bulk_len_max.load(Ordering::Relaxed),
@@ -389,6 +392,11 @@ impl Connection {
             Ok(place) => place,
             Err(step) => return step,
         };
+        if self.state.login.is_early()
+            && let Some(step) = self.wait_for_users(place)
+        {
+            return step;
+        }
         let command = &table::COMMANDS[place];
         let lane = Lane::of(command, self.input.args());
 
@@ -501,7 +509,10 @@ impl Connection {
         // up continues with the users and the messages that it has.
         let must_catch_up = lane == Lane::Subscribe
             || lane == Lane::Barrier && self.server.users.needs_catch_up(command, args);
-        let is_behind = || self.reads.confirmation().is_none() && !self.is_readable();
+        let is_behind = || {
+            self.reads.confirmation().is_none()
+                && (self.state.login.is_early() || !self.is_readable())
+        };
         (must_catch_up && self.state.route.is_direct() && is_behind()).then_some(Step::ConfirmFirst)
     }
 

@@ -145,8 +145,8 @@ impl Connection {
 
     /// Waits until this node's state is recent enough for all reads received so far.
     pub(super) async fn confirm_read(&self) -> Result<(), String> {
-        let group = self.state.route.get().ok_or(NO_REPLICA)?.group();
-        let mut error = None;
+        let store = self.state.route.get().ok_or(NO_REPLICA)?;
+        let (group, mut error) = (store.group(), None);
         let confirmed = async {
             loop {
                 match group.confirm_read().await {
@@ -158,10 +158,16 @@ impl Connection {
                 tokio::time::sleep(ELECTION_PAUSE).await;
             }
         };
-        match timeout(self.server.write_timeout(), confirmed).await {
+        let result = match timeout(self.server.write_timeout(), confirmed).await {
             Ok(result) => result.map_err(|refusal| refusal_text(&refusal)),
             Err(_) => Err(error.map_or(UNCONFIRMED.into(), |refusal| refusal_text(&refusal))),
+        };
+
+        // The next command must see the replica's own users, and not the copy in the map.
+        if result.is_ok() && self.state.login.is_early() {
+            self.server.users.note_confirmed(store.redis());
         }
+        result
     }
 
     /// Whether a read needs no confirmation. After `READONLY`, a state of bounded age is enough.

@@ -10,7 +10,7 @@ use strandline_wal::disk::{Disk, RealDisk};
 
 use super::start;
 use crate::cluster::relay;
-use crate::cluster::users::{stores_users, take_users, users_for_map};
+use crate::cluster::users::{catch_up, take_users, users_for_map};
 use crate::error::Result;
 use crate::state::stores::ownership;
 use crate::state::{Server, Store};
@@ -18,7 +18,7 @@ use crate::state::{Server, Store};
 /// The interval at which the users in the map are compared with those in the first group.
 const USERS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The interval at which a starting node checks whether it has the current users.
+/// The interval at which a node whose users may be old checks whether it has caught up.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Makes `server` a member of the cluster of `node`, and starts everything that needs the node.
@@ -28,6 +28,7 @@ const CATCH_UP_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// If the directory holds a standalone store, or none of its replicas can be opened.
 pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
+    server.users.join_cluster();
     server.set_node(node.clone());
     crate::backup::serve(server, &node);
     let config = server.config().clone();
@@ -51,8 +52,6 @@ pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     let weak = Arc::downgrade(server);
     node.host_groups(options, move |id, map| host(&weak, &disk, id, map))?;
     node.map().inspect(|map| take_users(server, &node, map));
-    server.users.set_catching_up(true);
-    node.spawn(await_users(Arc::downgrade(server), node.clone()));
     node.spawn(follow_map(Arc::downgrade(server), node.clone()));
     relay::listen(server, &node);
     crate::cluster::feeds::serve(server, &node);
@@ -63,29 +62,12 @@ pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     Ok(())
 }
 
-/// Ends the catch-up once this node has a map and, if it stores the users, has confirmed a read.
-async fn await_users(server: Weak<Server>, node: Node) {
-    loop {
-        tokio::time::sleep(CATCH_UP_INTERVAL).await;
-        let Some(server) = server.upgrade() else { return };
-        let Some(map) = node.map() else { continue };
-        take_users(&server, &node, &map);
-        if stores_users(&server, &map, node.id()) {
-            let Some(group) = node.hosted(GroupId::FIRST) else { continue };
-            let confirmed = tokio::time::timeout(USERS_INTERVAL, group.confirm_read()).await;
-            if !matches!(confirmed, Ok(Ok(()))) {
-                continue;
-            }
-        }
-        return server.users.set_catching_up(false);
-    }
-}
-
 /// Keeps the server's users, hints and subscribers in step with the map.
 async fn follow_map(server: Weak<Server>, node: Node) {
     let (mut maps, mut known) = (node.watch_map(), node.map());
+    let mut interval = CATCH_UP_INTERVAL;
     loop {
-        let _ = tokio::time::timeout(USERS_INTERVAL, maps.changed()).await;
+        let _ = tokio::time::timeout(interval, maps.changed()).await;
         let Some(server) = server.upgrade() else { return };
         let Some(map) = node.map() else { continue };
         if let Some(before) = known.replace(map.clone()) {
@@ -95,7 +77,17 @@ async fn follow_map(server: Weak<Server>, node: Node) {
             }
         }
         take_users(&server, &node, &map);
-        let change = users_for_map(&server, &map);
+
+        if server.users.is_catching_up() {
+            // A newer map can have newer users, which must not wait for a leader.
+            tokio::select! {
+                () = catch_up(&server) => {}
+                _ = maps.changed() => maps.mark_changed(),
+            }
+        }
+        interval = if server.users.is_catching_up() { CATCH_UP_INTERVAL } else { USERS_INTERVAL };
+
+        let change = users_for_map(&server, &map).await;
         drop(server);
         if let Some(change) = change
             && let Err(error) = node.change_map(change).await
@@ -112,6 +104,8 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
     let mut redis = if is_sharded { Shared::sharded(id) } else { Shared::default() };
     let holds_users = database == DEFAULT_DATABASE && !is_sharded;
     if let Some(server) = server.upgrade() {
+        // No client may reach a store before the users of the map apply.
+        server.node().inspect(|node| take_users(&server, node, map));
         redis.broker = server.broker_of(&database);
         redis.users = server.users.new_table();
         super::host::attach(&server, &redis, &database);

@@ -18,6 +18,11 @@ pub(crate) fn may_log(command: &Command) -> bool {
         || matches!(command.name, "flushall" | "flushdb" | "swapdb")
 }
 
+/// Returns whether a command is destructive or administrative.
+pub(crate) fn is_logged(command: &Command, args: Args<'_>) -> bool {
+    logged_words(command, args).is_some()
+}
+
 /// Returns the positions of the words to log, or `None` if the command is not logged. Values of
 /// settings and rules of users are left out, because they can be passwords.
 fn logged_words(command: &Command, args: Args<'_>) -> Option<Vec<usize>> {

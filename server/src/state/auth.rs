@@ -9,9 +9,12 @@
 //! 3. For `default` only, a built-in user that may do everything.
 //!
 //! `requirepass` adds a password to `default`, unless `ACL SETUSER` has set that user's passwords.
+//!
+//! A replica that has just been opened holds the users of its last flush, which may be none. The
+//! map of an unsharded cluster therefore has a copy, which applies until the replica has caught up.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use strandline_node::clock;
@@ -37,8 +40,6 @@ pub struct Users {
     version: Arc<AtomicU64>,
     /// The version at which the connections of deleted users were last closed.
     swept_version: AtomicU64,
-    /// Whether this is a cluster node that may not have received the replicated users yet.
-    is_catching_up: AtomicBool,
     log: Mutex<VecDeque<Denial>>,
 }
 
@@ -47,13 +48,55 @@ pub struct Users {
 struct Local {
     /// The state machine that holds the replicated table.
     machine: Option<Arc<Shared>>,
-    /// The table in the cluster map with its encoding, if that replaces the machine's.
-    from_map: Option<(Vec<u8>, UserTable)>,
-    map_version: u64,
+    /// Whether `machine` has caught up with its leader since it was opened.
+    is_machine_current: bool,
+    map: Option<MapUsers>,
+    /// The version of [`Users`] at which the server became a cluster node, or 0 if it is none.
+    joined_version: u64,
     file: FileUsers,
     /// The rule that adds the hash of `requirepass`, if that is set.
     password_rule: Option<String>,
     log_len_max: usize,
+}
+
+/// The users in the latest cluster map.
+#[derive(Debug)]
+struct MapUsers {
+    version: u64,
+    encoded: Vec<u8>,
+    table: UserTable,
+    /// Whether this node has the original, in its replica of the first group.
+    is_copy: bool,
+}
+
+/// How well a node knows the replicated users.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Knowledge {
+    /// It is a cluster node that has not received a map yet.
+    Missing,
+    /// Its replica of the first group has not caught up yet.
+    Old,
+    #[default]
+    Current,
+}
+
+impl Local {
+    fn knowledge(&self) -> Knowledge {
+        match &self.map {
+            None if self.joined_version != 0 => Knowledge::Missing,
+            Some(map) if map.is_copy && !self.is_machine_current => Knowledge::Old,
+            _ => Knowledge::Current,
+        }
+    }
+
+    /// Returns the users that `ACL SETUSER` has created.
+    fn table(&self) -> UserTable {
+        // An empty copy may not have been made yet, as when a standalone store founds a cluster.
+        let applies =
+            |map: &&MapUsers| !map.is_copy || !self.is_machine_current && !map.encoded.is_empty();
+        let from_map = self.map.as_ref().filter(applies).map(|map| map.table.clone());
+        from_map.or_else(|| Some(self.machine.as_ref()?.users.table())).unwrap_or_default()
+    }
 }
 
 /// An entry of `ACL LOG`. Repeated denials share one entry.
@@ -76,13 +119,7 @@ impl Users {
         // Version 0 is reserved for a connection that has not looked up its user yet.
         version.fetch_add(1, Ordering::Release);
         let local = Mutex::new(Local { machine, ..Local::default() });
-        Self {
-            local,
-            version,
-            swept_version: AtomicU64::new(0),
-            is_catching_up: AtomicBool::new(false),
-            log: Mutex::default(),
-        }
+        Self { local, version, swept_version: AtomicU64::new(0), log: Mutex::default() }
     }
 
     /// Returns the table for a state machine that will be passed to [`read_from`](Self::read_from).
@@ -90,41 +127,60 @@ impl Users {
         SharedUsers::counting(self.version.clone())
     }
 
-    /// Takes the replicated users from this state machine from now on.
+    /// Takes the replicated users from this state machine, once it has caught up.
     pub(crate) fn read_from(&self, machine: Arc<Shared>) {
-        self.change_local(|local| local.machine = Some(machine));
+        self.change_local(|local| {
+            (local.machine, local.is_machine_current) = (Some(machine), false)
+        });
     }
 
-    /// Records whether the replicated users may be missing or out of date since the node started.
-    pub(crate) fn set_catching_up(&self, is_catching_up: bool) {
-        self.change_local(|_| self.is_catching_up.store(is_catching_up, Ordering::Release));
+    /// Records that the server is becoming a cluster node. Its clients so far have logged in
+    /// without regard to the cluster's users.
+    pub(crate) fn join_cluster(&self) {
+        self.change_local(|local| local.joined_version = self.version() + 1);
     }
 
-    /// Returns the users that `ACL SETUSER` has created.
-    fn table(&self) -> UserTable {
-        let local = self.local();
-        let from_map = local.from_map.as_ref().map(|(_, table)| table.clone());
-        from_map.or_else(|| Some(local.machine.as_ref()?.users.table())).unwrap_or_default()
+    /// Returns whether the replicated users may be missing or out of date.
+    pub(crate) fn is_catching_up(&self) -> bool {
+        self.local().knowledge() != Knowledge::Current
     }
 
-    /// Takes the replicated users from a `version` of the cluster map, or with `None` from the
-    /// state machine again.
-    pub(crate) fn follow_map(&self, version: u64, encoded: Option<&Vec<u8>>) {
+    /// Records that the group of `machine` has confirmed a read. That ends the catch-up if it is
+    /// the machine with the users.
+    pub(crate) fn note_confirmed(&self, machine: &Arc<Shared>) {
         let mut local = self.local();
-        if version <= local.map_version {
-            return;
+        let has_users = local.machine.as_ref().is_some_and(|own| Arc::ptr_eq(own, machine));
+        if has_users && local.knowledge() == Knowledge::Old {
+            local.is_machine_current = true;
+            self.version.fetch_add(1, Ordering::Release);
         }
-        local.map_version = version;
-        if local.from_map.as_ref().map(|(known, _)| known) == encoded {
-            return;
+    }
+
+    fn table(&self) -> UserTable {
+        self.local().table()
+    }
+
+    /// Takes the `encoded` users of a `version` of the cluster map. `is_copy` says whether that map
+    /// gives this node a replica with the original.
+    pub(crate) fn follow_map(&self, version: u64, encoded: &[u8], is_copy: bool) {
+        let mut local = self.local();
+        match &mut local.map {
+            Some(known) if version <= known.version => return,
+            Some(known) if known.encoded == encoded && known.is_copy == is_copy => {
+                known.version = version;
+                return;
+            }
+            _ => {}
         }
-        match encoded
-            .map(|bytes| UserTable::decode(bytes).map(|it| (bytes.clone(), it.0)))
-            .transpose()
-        {
-            Ok(from_map) => local.from_map = from_map,
-            Err(error) => tracing::error!(%error, "the users in the cluster map are ignored"),
-        }
+
+        let table = match UserTable::decode(encoded) {
+            Ok((table, _)) => table,
+            Err(error) => {
+                return tracing::error!(%error, "the users in the cluster map are ignored");
+            }
+        };
+        local.map = Some(MapUsers { version, encoded: encoded.to_vec(), table, is_copy });
+        local.is_machine_current &= is_copy;
         self.version.fetch_add(1, Ordering::Release);
     }
 
@@ -240,6 +296,18 @@ impl Users {
         self.get(user.name()).filter(|current| current.created() == user.created())
     }
 
+    /// Returns whether a client that has logged in as `old`, before this node knew the replicated
+    /// users, could also log in as `new`.
+    fn confirms_login(&self, old: &User, new: &User) -> bool {
+        if self.is_from_file(new.name()) || self.table().get(new.name()).is_none() {
+            return true;
+        }
+        let is_kept = |new: &[String]| {
+            old.passwords().is_some_and(|old| old.iter().all(|it| new.contains(it)))
+        };
+        new.is_enabled() && new.passwords().is_none_or(is_kept)
+    }
+
     /// Closes the connections of deleted users. This reaches idle and blocked connections, which do
     /// not look up their user.
     pub(crate) fn disconnect_deleted(&self, clients: &Clients) {
@@ -295,6 +363,8 @@ pub struct Login {
     /// Whether the login outlasts a change of passwords. One that was accepted before the node had
     /// caught up does not, because the node may not have known of any password.
     is_verified: bool,
+    /// How well the node knew the replicated users at `version`.
+    knowledge: Knowledge,
     /// The description of `user`, once a script has needed it.
     description: OnceLock<String>,
 }
@@ -319,6 +389,18 @@ impl Login {
     /// Returns whether the connection has authenticated, or does not need to.
     pub fn is_authenticated(&self) -> bool {
         self.user.is_some()
+    }
+
+    /// Returns whether the node had not caught up when the user was looked up.
+    pub(crate) fn is_early(&self) -> bool {
+        self.knowledge != Knowledge::Current
+    }
+
+    /// Returns whether the user is only assumed to be as it is, because the node has none of the
+    /// replicated users yet.
+    pub(crate) fn is_assumed(&self, users: &Users) -> bool {
+        self.knowledge == Knowledge::Missing
+            && self.user.as_ref().is_some_and(|user| !users.is_from_file(user.name()))
     }
 
     /// Checks that the user may run a command, whose number of arguments is valid, in a numbered
@@ -353,14 +435,19 @@ impl Login {
     /// has not authenticated becomes `default` if that needs no password.
     pub(crate) fn refresh(&mut self, users: &Users, client: &Client) {
         let version = users.version();
-        if std::mem::replace(&mut self.version, version) == version {
+        let previous = std::mem::replace(&mut self.version, version);
+        if previous == version {
             return;
         }
-        let was_verified = self.is_verified;
-        self.is_verified |= !users.is_catching_up.load(Ordering::Acquire);
-        let is_valid = |old: &User, new: &User| {
-            was_verified || new.is_enabled() && old.passwords() == new.passwords()
-        };
+
+        // This comes before the lookup, so the user is at least as current as it says.
+        let local = users.local();
+        let was_verified = self.is_verified && previous >= local.joined_version;
+        self.knowledge = local.knowledge();
+        drop(local);
+        self.is_verified = was_verified || !self.is_early();
+
+        let is_valid = |old: &User, new: &User| was_verified || users.confirms_login(old, new);
         let user = match &self.user {
             None => users.anonymous(),
             Some(user) => users.current(user).filter(|new| is_valid(user, new)).or_else(|| {

@@ -6,6 +6,7 @@ use super::harness::{Server, is_available, run, strandline};
 use crate::cluster::harness::{Cluster, node_list};
 use crate::common::directory::Directory;
 use crate::common::process::{Client, await_answer, check};
+use crate::sharding::harness::Node;
 
 const CREATE_ALICE: &str = "acl setuser alice on >wonder-land ~app:* +@read +set +acl|whoami";
 
@@ -42,24 +43,83 @@ fn a_user_is_restricted_on_every_node_and_after_a_restart() {
     }
 }
 
+/// Waits until the server has closed a connection.
+fn await_closed(client: &mut Client) {
+    client.await_word("ping", "no answer");
+}
+
 #[test]
-fn a_witness_and_a_node_with_a_new_disk_require_the_password_too() {
-    let (ports, list) = node_list(4);
-    let mut cluster = Cluster::launch_nodes((ports, list + "+witness"), &[], |_| "");
-    let mut admin = cluster.client(0);
+fn a_witness_requires_the_password_too() {
+    let (ports, list) = node_list(3);
+    let cluster = Cluster::launch_nodes((ports, list + "+witness"), &[], |_| "");
+    cluster.client(0).await_answer("acl setuser default >secret", "OK");
+    await_answer("the witness", || Some(cluster.client(2).ask("ping")), |it| it.contains("NOAUTH"));
+}
+
+/// Regression: such a node executed the writes of any client until it had caught up.
+#[test]
+fn a_node_that_restarts_or_has_a_new_disk_is_not_open_to_everybody() {
+    let mut cluster = Cluster::start(3);
+    let (mut admin, dir) = (cluster.client(2), cluster.dir.0.join("node-3"));
+    let map_version = |admin: &mut Client| {
+        let info = admin.ask("info replication");
+        info.lines().find(|line| line.starts_with("map_version:")).map(str::to_owned)
+    };
+    let before = map_version(&mut admin);
     admin.await_answer("acl setuser default >secret", "OK");
-    admin.await_answer("set key 1", "OK");
-    await_answer("the witness", || Some(cluster.client(3).ask("ping")), |it| it.contains("NOAUTH"));
+    await_answer("the copy", || map_version(&mut admin), |it| Some(it) != before.as_deref());
+
+    // Without a leader, the node cannot apply the change from its log.
+    (0..3).for_each(|index| cluster.kill(index));
+    cluster.restart(2);
+    assert!(cluster.client(2).ask("ping").starts_with("-NOAUTH"));
 
     cluster.kill(2);
-    fs::remove_dir_all(cluster.dir.0.join("node-3")).unwrap();
+    fs::remove_dir_all(dir).unwrap();
     cluster.restart(2);
-    let mut early = cluster.client(2);
-    let ping = || {
-        early.send("ping");
-        Some(early.take().unwrap_or_else(|_| "closed".into()))
-    };
-    await_answer("the early connection", ping, |reply| reply != "PONG");
+    let mut early = ["set key 1", "config set maxclients 77"].map(|line| {
+        let mut client = cluster.client(2);
+        assert_eq!(client.ask("ping"), "PONG");
+        client.send(line);
+        client
+    });
+    (0..2).for_each(|index| cluster.restart(index));
+    for client in &mut early {
+        assert_ne!(client.take().ok().as_deref(), Some("OK"));
+        await_closed(client);
+    }
+}
+
+#[test]
+fn an_early_login_ends_with_default_off_even_after_a_failed_setuser() {
+    let mut cluster = Cluster::start(3);
+    cluster.client(2).await_answer("get key", "(nil)");
+    cluster.kill(2);
+    cluster.leader();
+    cluster.client(0).await_answer("acl setuser default off", "OK");
+    (0..2).for_each(|index| cluster.kill(index));
+
+    cluster.restart(2);
+    let (mut idle, mut changer) = (cluster.client(2), cluster.client(2));
+    assert_eq!(idle.ask("config set write-timeout-ms 100"), "OK");
+    assert!(changer.ask("acl setuser eve").starts_with('-'));
+
+    (0..2).for_each(|index| cluster.restart(index));
+    await_closed(&mut idle);
+    await_closed(&mut changer);
+}
+
+#[test]
+fn a_login_from_before_cluster_meet_ends_if_it_lacks_the_password() {
+    let (member, new) = (Node::start(""), Node::start(""));
+    member.run("cluster addslotsrange 0 16383");
+    member.client().await_answer("acl setuser default >secret", "OK");
+    let (mut early, mut admin) = (new.client(), new.client());
+    assert_eq!(early.ask("ping"), "PONG");
+
+    assert_eq!(admin.ask("auth default secret"), "OK");
+    assert_eq!(admin.ask(&format!("cluster meet 127.0.0.1 {}", member.port)), "OK");
+    await_closed(&mut early);
 }
 
 #[test]

@@ -20,8 +20,14 @@ fn listed_nodes_share_the_slots_evenly() {
 #[test]
 fn a_node_without_a_map_does_not_claim_to_be_empty() {
     let (_, list) = node_list(2);
-    let node = Node::start_with(|_, port, _| {
-        format!("--port {port} --cluster-enabled yes --node-id 1 --cluster {list}")
+    let node = Node::start_with(|dir, port, _| {
+        // Only the users of the file may administer a node without a map.
+        let users = dir.sibling("users");
+        std::fs::write(&users, "user default on nopass ~* +@all").unwrap();
+        let users = users.display();
+        format!(
+            "--port {port} --cluster-enabled yes --node-id 1 --cluster {list} --aclfile {users}"
+        )
     });
     node.run("config set write-timeout-ms 100");
     for command in ["dbsize", "keys *", "flushall"] {

@@ -233,7 +233,7 @@ impl Connection {
         self.output.extend_from_slice(&reply);
         // The leader can reply before this node has applied the change. Wait for that, so a revoked
         // permission is already gone here. A failure does not undo the change.
-        if self.confirm_read().await.is_ok() {
+        if self.confirm_read().await.is_ok() && !reply.starts_with(b"-") {
             self.state.login.mark_verified();
         }
         self.state.route.begin(&self.server);
