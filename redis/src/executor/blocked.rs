@@ -4,6 +4,7 @@
 //! that is served is remembered until its round is installed. If the round is dropped instead, the
 //! waiter returns to its place.
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
@@ -32,6 +33,8 @@ pub(super) struct Waiter {
     pub(super) request: BlockingRequest,
     /// The serial number of the round in which it began to wait.
     pub(super) serial: u64,
+    /// Counts the waiter against the memory of clients, if no connection on this node does.
+    pub(super) _reservation: Option<Box<dyn Any + Send + Sync>>,
 }
 
 impl Waiter {

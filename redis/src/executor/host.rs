@@ -1,5 +1,6 @@
 //! The interfaces of the executor to the server and to scripts.
 
+use std::any::Any;
 use std::time::Duration;
 
 use strandline_engine::Read;
@@ -36,6 +37,16 @@ pub trait Host: Send + Sync {
     /// Returns whether `EVALSHA` would find the script with this digest.
     fn has_script(&self, _sha: &[u8]) -> bool {
         true
+    }
+
+    /// Reserves `len` bytes for the blocked command of another node's client, until the returned
+    /// value is dropped.
+    ///
+    /// # Errors
+    ///
+    /// If clients hold too much memory already.
+    fn reserve_for_waiter(&self, _len: usize) -> Result<Option<Box<dyn Any + Send + Sync>>> {
+        Ok(None)
     }
 
     /// Executes `INFO` or `COMMAND` for a script.

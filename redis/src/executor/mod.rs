@@ -501,6 +501,12 @@ impl RedisExecutor {
             return Ok(None);
         };
         replies.truncate(start);
+
+        // The keys are kept a second time, to find the waiters of each.
+        let keys_len: usize = blocking.keys.clone().map(|at| args.at(at).len()).sum();
+        let (host, args) = (Draft::host(&self.draft.shared), OwnedArgs::new(args.from(0)));
+        let reservation = request.origin.map(|_| host.reserve_for_waiter(args.size() + keys_len));
+        let reservation = reservation.transpose()?.flatten();
         self.blocked.add(Waiter {
             ticket,
             origin: request.origin,
@@ -509,9 +515,10 @@ impl RedisExecutor {
             protocol: request.protocol,
             database: request.header.database.into(),
             command,
-            args: OwnedArgs::new(args.from(0)),
+            args,
             request: blocking,
             serial: self.serial,
+            _reservation: reservation,
         });
         Ok(Some(Stop::Blocked))
     }

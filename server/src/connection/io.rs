@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
 use super::parts::{Input, READ_LEN};
-use super::{Connection, KEPT_LEN_MAX};
+use super::{Connection, KEPT_LEN_MAX, PAUSE_SLICE};
 use crate::config::OutputLimit;
 use crate::state::overload::UNCOUNTED_LEN;
 
@@ -274,6 +274,14 @@ impl Connection {
     pub(super) async fn evict_blocked(&self) {
         self.evict("maxmemory-clients");
         self.close().await;
+    }
+
+    /// Waits for a moment of `CLIENT PAUSE`, during which the client counts as blocked.
+    pub(super) async fn sit_out_pause(&self) {
+        tokio::select! {
+            () = tokio::time::sleep(PAUSE_SLICE) => {}
+            () = self.count_while_blocked() => self.evict_blocked().await,
+        }
     }
 
     /// Waits for input or for a message. Meanwhile, an incomplete request, an open transaction and

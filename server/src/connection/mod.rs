@@ -338,7 +338,7 @@ impl Connection {
                 if self.send().await.is_err() || self.stream.has_closed().await {
                     return Outcome::Abandoned;
                 }
-                tokio::time::sleep(PAUSE_SLICE).await;
+                Box::pin(self.sit_out_pause()).await;
                 self.forget_state();
             }
         }

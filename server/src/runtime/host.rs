@@ -1,5 +1,6 @@
 //! Gives the executors of a server its clock, its scripts, its statistics and its restrictions.
 
+use std::any::Any;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -13,8 +14,11 @@ use strandline_redis::resp::{Args, Reply};
 use crate::commands::admin::{Audience, describe_commands, info_text};
 use crate::connection::admission;
 use crate::state::Server;
+use crate::state::overload::UNCOUNTED_LEN;
 
 const SHUTTING_DOWN: &str = "TRYAGAIN this node is shutting down; the command was not executed";
+const NO_ROOM: &str =
+    "OOM the command cannot block, because the leader is at its maxmemory-clients";
 
 struct ServerHost {
     server: Weak<Server>,
@@ -60,6 +64,14 @@ impl Host for ServerHost {
 
     fn has_script(&self, sha: &[u8]) -> bool {
         self.server.upgrade().is_some_and(|server| server.scripts.contains(sha))
+    }
+
+    fn reserve_for_waiter(&self, len: usize) -> Result<Option<Box<dyn Any + Send + Sync>>> {
+        let Some(server) = self.server.upgrade().filter(|_| len > UNCOUNTED_LEN) else {
+            return Ok(None);
+        };
+        let reservation = server.client_memory.reserve(len).ok_or(CommandError::other(NO_ROOM))?;
+        Ok(Some(Box::new(reservation)))
     }
 
     fn describe(&self, command: &Command, args: Args<'_>, reply: &mut Reply<'_>) -> Result {

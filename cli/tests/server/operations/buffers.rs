@@ -1,7 +1,22 @@
 //! The limits on the memory that clients can make the server hold.
 
 use super::harness::Server;
+use crate::cluster::harness::Cluster;
 use crate::common::process::{Client, own_port};
+
+/// Starts a node that has all slots and this `maxmemory-clients`. Returns it with a client and its
+/// forward port.
+fn start_with_proxy(budget: &str) -> (Server, Client, u16) {
+    let port = own_port();
+    let server = Server::start(&format!(
+        "--maxmemory-clients {budget} --cluster-enabled yes --cluster-port {} --forward-port {port}",
+        own_port()
+    ));
+    let mut admin = server.client();
+    assert_eq!(admin.ask("cluster addslotsrange 0 16383"), "OK");
+    admin.await_answer("set a 1", "OK");
+    (server, admin, port)
+}
 
 #[test]
 fn each_class_of_client_has_its_output_limit() {
@@ -33,14 +48,8 @@ fn each_class_of_client_has_its_output_limit() {
 
 #[test]
 fn the_budget_drops_stalled_clients_but_not_a_prompt_reader() {
-    let port = own_port();
-    let server = Server::start(&format!(
-        "--maxmemory-clients 8mb --cluster-enabled yes --cluster-port {} --forward-port {port}",
-        own_port()
-    ));
-    let mut admin = server.client();
-    assert_eq!(admin.ask("cluster addslotsrange 0 16383"), "OK");
-    admin.await_answer("setrange large 11999999 x", "12000000");
+    let (server, mut admin, port) = start_with_proxy("8mb");
+    assert_eq!(admin.ask("setrange large 11999999 x"), "12000000");
     assert_eq!(admin.ask("get large").len(), 12_000_000);
 
     // One client never completes its request, and one never reads its reply from the proxy.
@@ -54,14 +63,7 @@ fn the_budget_drops_stalled_clients_but_not_a_prompt_reader() {
 
 #[test]
 fn the_budget_covers_transactions_subscriptions_and_short_requests() {
-    let port = own_port();
-    let server = Server::start(&format!(
-        "--maxmemory-clients 200kb --cluster-enabled yes --cluster-port {} --forward-port {port}",
-        own_port()
-    ));
-    let mut admin = server.client();
-    assert_eq!(admin.ask("cluster addslotsrange 0 16383"), "OK");
-    admin.await_answer("set a 1", "OK");
+    let (server, mut admin, port) = start_with_proxy("200kb");
 
     // Each of these clients exceeds the budget alone, and then falls silent.
     let (long, forwarded) = ("x".repeat(4000), Client::connect(port).unwrap());
@@ -79,14 +81,7 @@ fn the_budget_covers_transactions_subscriptions_and_short_requests() {
 
 #[test]
 fn the_budget_covers_blocked_clients() {
-    let port = own_port();
-    let server = Server::start(&format!(
-        "--maxmemory-clients 200kb --cluster-enabled yes --cluster-port {} --forward-port {port}",
-        own_port()
-    ));
-    let mut admin = server.client();
-    assert_eq!(admin.ask("cluster addslotsrange 0 16383"), "OK");
-    admin.await_answer("set a 1", "OK");
+    let (server, mut admin, port) = start_with_proxy("200kb");
     let mut modest = server.client();
     modest.send("blpop list 0");
 
@@ -111,6 +106,39 @@ fn the_budget_covers_blocked_clients() {
 
     assert_eq!(admin.ask("rpush list job"), "1");
     assert_eq!(modest.take().unwrap(), "list job");
+}
+
+#[test]
+fn the_budget_covers_paused_clients() {
+    let server = Server::start("--maxmemory-clients 200kb");
+    let (mut admin, mut modest, mut large) = (server.client(), server.client(), server.client());
+    assert_eq!(admin.ask("client pause 600000 write"), "OK");
+    modest.send("set a 1");
+    large.send(&format!("*3\r\n$3\r\nset\r\n$1\r\nb\r\n$300000\r\n{}", "x".repeat(300_000)));
+    admin.await_word("info stats", "evicted_clients:1\r");
+
+    assert_eq!(admin.ask("client unpause"), "OK");
+    assert_eq!(modest.take().unwrap(), "OK");
+    assert_eq!(admin.ask("exists b"), "0");
+}
+
+#[test]
+fn the_budget_of_a_leader_covers_the_blocked_clients_of_other_nodes() {
+    let cluster = Cluster::start(3);
+    let (leader, key) = (cluster.leader(), "x".repeat(60_000));
+    assert_eq!(cluster.client(leader).ask("config set maxmemory-clients 200kb"), "OK");
+    let [mut first, mut second] = [(); 2].map(|()| cluster.client((leader + 1) % 3));
+
+    // The leader keeps each key twice, so it has room for one of these commands.
+    let brief = format!("blpop {key} 0.01");
+    first.send(&format!("blpop {key} 0"));
+    second.await_word("info clients", "blocked_clients:1\r");
+    assert!(second.ask(&brief).starts_with("-OOM"));
+    assert_eq!(second.ask("blpop short 0.01"), "(nil)");
+
+    assert_eq!(second.ask(&format!("rpush {key} job")), "1");
+    assert!(first.take().unwrap().ends_with(" job"));
+    second.await_answer(&brief, "(nil)");
 }
 
 #[test]

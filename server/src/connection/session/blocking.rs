@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use crate::commands::session::Claim;
 use crate::connection::batch::Role;
 use crate::connection::proposal::ELECTION_PAUSE;
-use crate::connection::{Connection, PAUSE_SLICE, admission};
+use crate::connection::{Connection, admission};
 use crate::state::routing::UNKNOWN;
 use crate::state::stores::replication::state::admission_flags;
 
@@ -143,7 +143,7 @@ impl Connection {
         }
         wait.claim.forget();
         while !self.batch.is_empty() && self.server.is_paused(true) {
-            sleep(PAUSE_SLICE).await;
+            self.sit_out_pause().await;
         }
     }
 
@@ -288,7 +288,7 @@ impl Connection {
         let mut input_len_max = None;
         loop {
             while self.server.is_paused(false) {
-                sleep(PAUSE_SLICE).await;
+                self.sit_out_pause().await;
             }
             let end = self.reason_to_end(ticket, command, deadline);
             if let Some(End::Error(text)) = end {

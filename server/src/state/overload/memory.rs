@@ -10,8 +10,9 @@
 //! | twice the budget, by others | A large read waits. The proxy refuses the rest of a pipeline. |
 //! | four times the budget, by others | They are disconnected, even if they read. |
 //!
-//! A blocked client counts as one that has stopped. The tables of client tracking belong to no
-//! single client. They invalidate keys to stay within half of the budget.
+//! A blocked or paused client counts as one that has stopped. The tables of client tracking belong
+//! to no single client. They invalidate keys to stay within half of the budget. A leader cannot
+//! disconnect the clients of other nodes, so it refuses their blocking commands above the budget.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -33,6 +34,8 @@ pub struct ClientMemory {
     /// The bytes in the tables of client tracking. They are not part of `total`, which decides who
     /// is among the largest clients.
     tracked: AtomicUsize,
+    /// The bytes in [reservations](Self::reserve), which are not part of `total` either.
+    reserved: AtomicUsize,
 }
 
 impl ClientMemory {
@@ -52,6 +55,13 @@ impl ClientMemory {
     /// Sets the bytes that the tables of client tracking hold.
     pub fn set_tracked(&self, len: usize) {
         self.tracked.store(len, Ordering::Relaxed);
+    }
+
+    /// Reserves `len` bytes for a client of another node, unless that exceeds the budget.
+    pub(crate) fn reserve(self: &Arc<Self>, len: usize) -> Option<Reservation> {
+        self.reserved.fetch_add(len, Ordering::Relaxed);
+        let reservation = Reservation { memory: self.clone(), len };
+        (!self.exceeds(1, 0)).then_some(reservation)
     }
 
     /// Returns an empty share for one client.
@@ -76,9 +86,23 @@ impl ClientMemory {
     /// Returns whether more than `times` the budget is held, apart from `own` bytes.
     fn exceeds(&self, times: usize, own: usize) -> bool {
         let budget = self.budget.load(Ordering::Relaxed);
-        let held = self.total.load(Ordering::Relaxed) + self.tracked.load(Ordering::Relaxed);
+        let sums = [&self.total, &self.tracked, &self.reserved];
+        let held: usize = sums.iter().map(|sum| sum.load(Ordering::Relaxed)).sum();
         let others = held.saturating_sub(own);
         budget != 0 && others > budget.saturating_mul(times)
+    }
+}
+
+/// The memory that a client of another node holds here. Dropping it releases the bytes.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    memory: Arc<ClientMemory>,
+    len: usize,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.memory.reserved.fetch_sub(self.len, Ordering::Relaxed);
     }
 }
 
