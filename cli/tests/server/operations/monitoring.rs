@@ -79,6 +79,11 @@ fn a_public_port_needs_a_user_who_may_run_info() {
     assert_eq!(logins.map(code), [200, 200, 401, 401, 401, 401]);
     let paths = ["/", "/status.json", "/history.json", "/livez", "/readyz"];
     assert_eq!(paths.map(|path| get(http, path, "").0), [401, 401, 401, 200, 200]);
+
+    // Guessing is throttled, which affects neither the probes nor a later login.
+    await_answer("a guess", || Some(code(logins[2]).to_string()), |code| code == "429");
+    assert_eq!(get(http, "/livez", "").0, 200);
+    await_answer("a login", || Some(code(logins[0]).to_string()), |code| code == "200");
 }
 
 #[test]

@@ -5,10 +5,9 @@ mod metrics;
 
 use std::collections::VecDeque;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use axum::Router;
 use axum::extract::State;
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS,
@@ -17,6 +16,7 @@ use axum::http::{StatusCode, Uri};
 use axum::middleware::{from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use axum::{Extension, Router};
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
@@ -65,6 +65,7 @@ struct Site {
     /// Whether other machines can reach the port.
     is_public: bool,
     gathers: Semaphore,
+    penalties: Mutex<access::Penalties>,
 }
 
 /// Resolves `http`, and refuses a public address that no password would protect.
@@ -99,7 +100,8 @@ pub(super) async fn serve(server: Arc<Server>, listener: TcpListener, tls: Optio
         tracing::info!("the dashboard is at http://{address}/");
     }
     let is_public = address.is_none_or(|address| net::is_public(address.ip()));
-    let router = router(Arc::new(Site { server, is_public, gathers: Semaphore::new(GATHERS_MAX) }));
+    let (gathers, penalties) = (Semaphore::new(GATHERS_MAX), Mutex::default());
+    let router = router(Arc::new(Site { server, is_public, gathers, penalties }));
     let mut connections: VecDeque<JoinHandle<()>> = VecDeque::new();
     loop {
         let Ok((stream, remote)) = listener.accept().await else {
@@ -110,7 +112,7 @@ pub(super) async fn serve(server: Arc<Server>, listener: TcpListener, tls: Optio
         if connections.len() >= CONNECTIONS_MAX {
             connections.pop_front().inspect(|oldest| oldest.abort());
         }
-        let service = TowerToHyperService::new(router.clone());
+        let service = TowerToHyperService::new(router.clone().layer(Extension(remote.ip())));
         let mut tls = tls.clone();
         let allows_plain = !is_tls_only || !net::is_public(remote.ip());
         tls.iter_mut().for_each(|tls| tls.is_optional = allows_plain);
