@@ -206,7 +206,8 @@ pub async fn accept(
             }
         };
         let clients_max = clients_at_most(server.config().maxclients);
-        match server.clients.admit(remote, local, clients_max, server.needs_password()) {
+        let is_known = !server.needs_password() && !matches!(socket, Accepted::Tcp(_, Some(_)));
+        match server.clients.admit(remote, local, clients_max, is_known) {
             Some(client) => {
                 server.stats.connections.fetch_add(1, Ordering::Relaxed);
                 threads.next().expect("there is a connection thread").connect(socket, client);

@@ -202,21 +202,21 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Registers a client unless `count_max` are connected. If authentication is required, the
-    /// oldest unauthenticated client is evicted to make room, so that unauthenticated clients
-    /// cannot lock others out.
+    /// Registers a client unless `count_max` are connected. The oldest client that has yet to
+    /// present a password or complete a TLS handshake is evicted to make room, so that those cannot
+    /// lock others out. `is_known` says that the new one needs to do neither.
     pub fn admit(
         &self,
         address: Address,
         local_address: Address,
         count_max: usize,
-        needs_password: bool,
+        is_known: bool,
     ) -> Option<Arc<Client>> {
         let mut by_id = lock(&self.by_id);
         if by_id.len() >= count_max {
             let is_unauthenticated =
                 |client: &&Arc<Client>| !client.is_known.load(Ordering::Relaxed);
-            let evicted_id = by_id.values().find(is_unauthenticated).filter(|_| needs_password)?.id;
+            let evicted_id = by_id.values().find(is_unauthenticated)?.id;
             by_id.remove(&evicted_id)?.kill();
         }
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
@@ -237,7 +237,7 @@ impl Clients {
             identity: Mutex::default(),
             activity: Mutex::default(),
             abort: Mutex::default(),
-            is_known: AtomicBool::new(false),
+            is_known: AtomicBool::new(is_known),
         });
         by_id.insert(id, client.clone());
         Some(client)

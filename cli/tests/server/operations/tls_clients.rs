@@ -100,6 +100,16 @@ fn tls_protocols_selects_the_versions_that_clients_may_use() {
 }
 
 #[test]
+fn connections_without_a_certificate_cannot_use_up_maxclients() {
+    let (site, port) = (Site::new(), own_port());
+    let _server = Server::start(&format!("{} --maxclients 4", site.flags(port)));
+    let _silent = [(); 4].map(|()| TcpStream::connect(("127.0.0.1", port)).unwrap());
+    let arguments = format!("cluster status --node 127.0.0.1:{port} --tls {FILES}");
+    let (code, output) = strandline(&site.0, &arguments);
+    assert_eq!(code, 0, "{output}");
+}
+
+#[test]
 fn every_subcommand_connects_with_tls_and_a_user() {
     let site = Site::new();
     let server = site.start("");
