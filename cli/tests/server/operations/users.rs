@@ -260,6 +260,9 @@ fn a_renamed_command_has_only_its_new_name() {
         ],
     );
     assert!(client.ask("TIDE get port").starts_with("port"));
+    assert_eq!(client.ask("tide set slowlog-log-slower-than 0 masterauth hidden"), "OK");
+    let slow = client.ask("slowlog get");
+    assert!(slow.contains("(redacted)") && !slow.contains("hidden"), "{slow}");
     assert_eq!(client.ask("put a 1"), "OK");
     assert_eq!(client.ask("eval \"return redis.call('put', 'a', 2, 'get')\" 0"), "1");
 

@@ -246,11 +246,14 @@ impl SlowLog {
         let secret = ["requirepass", "masterauth", "primaryauth"]
             .iter()
             .any(|name| (2..all.len()).any(|at| is(at, name)));
-        let shown = match () {
-            () if is(0, "auth") => 1,
-            () if is(0, "hello") || is(0, "acl") => 2,
-            () if is(0, "config") && secret => 2,
-            () => all.len(),
+        let shown = match all
+            .first()
+            .map_or("", |name| strandline_redis::commands::table::own_name(name))
+        {
+            "auth" => 1,
+            "hello" | "acl" => 2,
+            "config" if secret => 2,
+            _ => all.len(),
         };
         let hidden = all.iter().skip(shown).map(|_| &b"(redacted)"[..]);
         let kept: Vec<&[u8]> = all.iter().take(shown).copied().chain(hidden).collect();
