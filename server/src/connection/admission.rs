@@ -4,6 +4,7 @@
 //! fits into a log entry and a write batch. A command refused here was never proposed, so it is
 //! safe to retry.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use strandline_engine::BATCH_LEN_MAX;
@@ -144,8 +145,12 @@ pub(crate) fn write_refused(flags: u8) -> Option<&'static str> {
 /// Returns whether the request is a line of HTTP. A web page can make a browser send such a request
 /// with commands in its body, so the connection is closed without a reply, as in Redis.
 pub(super) fn is_http(args: Args<'_>) -> bool {
+    /// The minute of the last warning. Anyone can cause one, and must not fill the disk that way.
+    static WARNED: AtomicU64 = AtomicU64::new(0);
+
     let is_http = [&b"post"[..], b"host:"].iter().any(|name| args.at(0).eq_ignore_ascii_case(name));
-    if is_http {
+    let is_first_of = |minute| WARNED.swap(minute, Ordering::Relaxed) != minute;
+    if is_http && is_first_of(clock::now_ms() / 60_000) {
         tracing::warn!(
             "closed a connection that sent HTTP: this may be an attack through a browser"
         );

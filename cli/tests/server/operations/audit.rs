@@ -36,3 +36,11 @@ fn a_flush_of_one_group_is_logged_only_if_it_is_allowed() {
     let log = await_file(&server.dir.sibling("log"), "command=\"backup create ftp://elsewhere\"");
     assert!(log.contains("command=\"flushdb\"") && !log.contains("flushall"), "{log}");
 }
+
+#[test]
+fn a_client_without_a_password_cannot_flood_the_log() {
+    let server = Server::start("--logfile log --requirepass tide");
+    (0..50).for_each(|_| assert!(server.client().ask("POST / HTTP/1.1").contains("no answer")));
+    let log = await_file(&server.dir.sibling("log"), "sent HTTP");
+    assert!(log.matches("sent HTTP").count() < 50, "{log}");
+}
