@@ -26,6 +26,9 @@ use crate::state::Server;
 /// until connections close.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
+/// How often `port 0` looks for a port that is free on all hosts of `bind`.
+const FREE_PORT_ATTEMPTS: usize = 16;
+
 /// A listening socket.
 #[derive(Debug)]
 pub struct Listener {
@@ -79,29 +82,55 @@ pub(crate) fn listen(config: &Config) -> Result<Vec<Listener>> {
     config.validate()?;
     check_protection(config)?;
     let tls = ClientTls::load(config)?;
-    let backlog = config.tcp_backlog;
-    let mut listeners = Vec::new();
-    for endpoint in addresses::endpoints(config)? {
-        let address = endpoint.address;
-        match bind_tcp(address, backlog) {
-            Ok(socket) => {
-                let mut tls = tls.clone().filter(|_| endpoint.has_tls);
-                tls.iter_mut().for_each(|tls| tls.is_optional = endpoint.has_plain);
-                listeners.push(Listener { socket, tls });
-            }
-            Err(error) if is_skipped(&error, endpoint.is_optional) => {
-                tracing::warn!(%error, "not listening on {address}");
-            }
-            Err(source) => return Err(Error::Listen { address, source }),
+
+    // The port that `port 0` has found on one host can be in use on the next.
+    let mut bound = listen_on_tcp(config, tls.as_ref());
+    for _ in 1..FREE_PORT_ATTEMPTS {
+        match &bound {
+            Err(Error::Listen { source, .. })
+                if config.port == 0 && source.kind() == ErrorKind::AddrInUse => {}
+            _ => break,
         }
+        bound = listen_on_tcp(config, tls.as_ref());
     }
+
+    let mut listeners = bound?;
     if let Some(path) = &config.unixsocket {
-        let socket = bind_unix(path, config.unixsocketperm.0, backlog)
+        let socket = bind_unix(path, config.unixsocketperm.0, config.tcp_backlog)
             .map_err(|error| config.invalid("unixsocket", format!("cannot listen: {error}")))?;
         listeners.push(Listener { socket, tls: None });
     }
     if listeners.is_empty() {
         return Err(config.invalid("bind", "none of these addresses is available").into());
+    }
+    Ok(listeners)
+}
+
+/// Binds the TCP sockets. With `port 0`, all hosts get the free port that the first one finds.
+fn listen_on_tcp(config: &Config, tls: Option<&ClientTls>) -> Result<Vec<Listener>> {
+    let mut listeners: Vec<Listener> = Vec::new();
+    let mut free_port = 0;
+    for endpoint in addresses::endpoints(config)? {
+        let (mut address, is_any_port) = (endpoint.address, endpoint.address.port() == 0);
+        if is_any_port {
+            address.set_port(free_port);
+        }
+
+        let socket = match bind_tcp(address, config.tcp_backlog) {
+            Ok(socket) => socket,
+            Err(error) if is_skipped(&error, endpoint.is_optional) => {
+                tracing::warn!(%error, "not listening on {address}");
+                continue;
+            }
+            Err(source) => return Err(Error::Listen { address, source }),
+        };
+        let mut tls = tls.filter(|_| endpoint.has_tls).cloned();
+        tls.iter_mut().for_each(|tls| tls.is_optional = endpoint.has_plain);
+        let listener = Listener { socket, tls };
+        if is_any_port {
+            free_port = listener.local_addr().map_err(Error::System)?.port();
+        }
+        listeners.push(listener);
     }
     Ok(listeners)
 }

@@ -3,7 +3,7 @@
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 
-use super::harness::{Server, is_available, strandline};
+use super::harness::{Server, await_file, is_available, strandline};
 use crate::common::directory::Directory;
 use crate::common::process::own_port;
 
@@ -19,6 +19,18 @@ fn both_wildcards_can_be_bound_and_an_optional_address_may_be_missing() {
     assert!(reply.contains("other machines can connect"), "{reply}");
     let (code, output) = strandline(&server.dir, "serve --port 0 --bind 203.0.113.1 --insecure");
     assert!(code == 3 && output.contains("cannot listen"), "{output}");
+}
+
+#[test]
+fn port_0_is_the_same_free_port_on_every_host() {
+    let server = Server::start("--port 0 --bind 127.0.0.1 127.0.0.3 --logfile log");
+    let log = await_file(&server.dir.sibling("log"), "accepting connections on 127.0.0.3:");
+    let ports: Vec<_> = log
+        .lines()
+        .filter(|line| line.contains("accepting connections on"))
+        .map(|line| line.rsplit(':').next())
+        .collect();
+    assert!(ports.len() == 2 && ports[0] == ports[1], "{log}");
 }
 
 #[test]
