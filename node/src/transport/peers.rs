@@ -345,11 +345,11 @@ async fn run(
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => {
+                Ok((stream, remote)) => {
                     let number = incoming.number();
                     let (shared, inbox) = (shared.clone(), inbox.clone());
                     let task = accept::answer(shared, incoming.clone(), number, stream, inbox);
-                    incoming.admit(number, tasks.spawn(task));
+                    incoming.admit(number, remote.ip(), tasks.spawn(task));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a peer connection");

@@ -1,6 +1,8 @@
 //! Accepts peer connections, limits pending handshakes, and keeps one connection per node.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -12,8 +14,8 @@ use super::failures::Subject;
 use super::{Direction, Inbox, Shared};
 use crate::transport::link::Link;
 
-/// The most pending handshakes. A new connection closes the oldest one, because a real node
-/// authenticates within milliseconds.
+/// The most pending handshakes. A new connection closes the oldest one of the address that has the
+/// most, so a flood from one machine does not interrupt the handshake of a node on another.
 pub(super) const UNAUTHENTICATED_MAX: usize = 64;
 
 /// The accepted connections.
@@ -26,10 +28,29 @@ pub(super) struct Incoming {
 
 #[derive(Debug, Default)]
 struct Calls {
-    /// By connection number, so the first is the oldest.
-    unauthenticated: BTreeMap<u64, AbortHandle>,
+    /// By connection number, so the first is the oldest, with the remote address.
+    unauthenticated: BTreeMap<u64, (IpAddr, AbortHandle)>,
     /// By peer, with the connection number.
     authenticated: BTreeMap<NodeId, (u64, AbortHandle)>,
+}
+
+impl Calls {
+    /// Closes the oldest pending handshake of the address that has the most.
+    fn evict(&mut self) {
+        let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
+        for (address, _) in self.unauthenticated.values() {
+            *counts.entry(*address).or_default() += 1;
+        }
+
+        let pending = self.unauthenticated.iter();
+        let evicted =
+            pending.map(|(number, (address, _))| (Reverse(counts[address]), *number)).min();
+        if let Some((_, task)) =
+            evicted.and_then(|(_, number)| self.unauthenticated.remove(&number))
+        {
+            task.abort();
+        }
+    }
 }
 
 impl Incoming {
@@ -39,14 +60,12 @@ impl Incoming {
     }
 
     /// Registers a connection that has not authenticated yet.
-    pub(super) fn admit(&self, number: u64, task: AbortHandle) {
+    pub(super) fn admit(&self, number: u64, address: IpAddr, task: AbortHandle) {
         let mut calls = self.lock();
-        if calls.unauthenticated.len() >= UNAUTHENTICATED_MAX
-            && let Some((_, longest)) = calls.unauthenticated.pop_first()
-        {
-            longest.abort();
+        if calls.unauthenticated.len() >= UNAUTHENTICATED_MAX {
+            calls.evict();
         }
-        calls.unauthenticated.insert(number, task);
+        calls.unauthenticated.insert(number, (address, task));
     }
 
     /// Records that a connection has authenticated as `peer`, and closes that peer's older
@@ -54,7 +73,8 @@ impl Incoming {
     fn prove(&self, number: u64, peer: NodeId) {
         let mut calls = self.lock();
         // An evicted connection's task was aborted, so it cannot get here.
-        let task = calls.unauthenticated.remove(&number).expect("every caller is admitted first");
+        let (_, task) =
+            calls.unauthenticated.remove(&number).expect("every caller is admitted first");
         if let Some((_, older)) = calls.authenticated.insert(peer, (number, task)) {
             older.abort();
         }
@@ -126,11 +146,15 @@ mod tests {
     use super::*;
 
     /// Registers a connection whose task runs until it is aborted.
-    fn connect(incoming: &Incoming) -> (u64, JoinHandle<()>) {
+    fn connect_from(incoming: &Incoming, host: u8) -> (u64, JoinHandle<()>) {
         let number = incoming.number();
         let task = tokio::spawn(std::future::pending());
-        incoming.admit(number, task.abort_handle());
+        incoming.admit(number, IpAddr::from([10, 0, 0, host]), task.abort_handle());
         (number, task)
+    }
+
+    fn connect(incoming: &Incoming) -> (u64, JoinHandle<()>) {
+        connect_from(incoming, 1)
     }
 
     fn in_runtime(test: impl Future<Output = ()>) {
@@ -151,6 +175,17 @@ mod tests {
             let more = [connect(&incoming), connect(&incoming)];
             tokio::task::yield_now().await;
             assert!(calls.iter().chain(&more).all(|(_, task)| !task.is_finished()));
+        });
+    }
+
+    #[test]
+    fn a_flood_does_not_evict_the_handshake_from_another_address() {
+        in_runtime(async {
+            let incoming = Incoming::default();
+            let (number, _) = connect_from(&incoming, 2);
+            (0..2 * UNAUTHENTICATED_MAX).for_each(|_| drop(connect(&incoming)));
+            assert_eq!(incoming.lock().unauthenticated.len(), UNAUTHENTICATED_MAX);
+            assert!(incoming.lock().unauthenticated.contains_key(&number));
         });
     }
 
