@@ -333,7 +333,7 @@ impl Report {
         for corruption in self.log_corruptions.iter().chain(&self.other_corruptions) {
             text += &corruption.line();
         }
-        // A footer is written, without a sync, only after the next segment has started.
+        // The newest segment has no footer.
         let lacking = self.segments.saturating_sub(self.footers + 1);
         if lacking > 0 {
             text +=

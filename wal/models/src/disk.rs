@@ -3,6 +3,7 @@
 //! - Only one thread at a time waits for completions.
 //! - A segment is activated only when no write is in flight, and receives groups only after its
 //!   header is durable.
+//! - A footer is written only when no other write is in flight.
 //! - No byte of a segment is written twice before the segment is recycled.
 //! - Acknowledged records are never invalidated.
 //!
@@ -114,7 +115,9 @@ impl ModelDisk {
         let range = write.offset..end;
         let is_alone = state.in_flight.is_empty();
         let file = &mut state.files[number(&write)];
-        if write.offset == 0 {
+        if is_footer(&write) {
+            assert!(is_alone, "a footer is written while other writes are in flight");
+        } else if write.offset == 0 {
             let header = SegmentHeader::decode(&write.bytes, Path::new("model"));
             let header = header.expect("the header is valid").expect("it is a header");
             assert!(is_alone, "a segment begins while writes are in flight");
@@ -151,7 +154,7 @@ impl ModelDisk {
             state.files[number].has_begun = true;
             assert!(header.first.0 > state.acknowledged, "acknowledged records are invalidated");
             state.durable.retain(|lsn, _| *lsn < header.first.0);
-        } else {
+        } else if !is_footer(&write) {
             state.durable.extend(records(&write.bytes, &header, write.offset));
         }
         Completion { id, result: Ok(()) }
@@ -166,6 +169,10 @@ impl ModelDisk {
         };
         next.map(|write| write.id)
     }
+}
+
+fn is_footer(write: &DurableWrite) -> bool {
+    write.bytes.starts_with(b"SLSF")
 }
 
 fn number(write: &DurableWrite) -> usize {

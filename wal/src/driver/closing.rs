@@ -14,7 +14,9 @@ impl Shared {
     /// Writes a marker after the last group if one is due. A `closing` log always gets one.
     pub(super) fn write_marker(&self, closing: bool) -> Result<()> {
         if closing {
-            self.write_footers();
+            while self.lock_idle()?.core.segments().is_footer_due() {
+                self.write_footers();
+            }
             if self.lock().core.marker_lacks_segment() {
                 // On a full disk the log is closed without a marker.
                 let _ = self.preallocate_all();

@@ -101,8 +101,6 @@ impl Throttle {
                 }
             }
             std::thread::sleep(POLL_INTERVAL);
-            // The worker is busy here, and recovery is slower for segments without a footer.
-            shared.write_footers();
         }
     }
 

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use super::throttle::Throttle;
 use super::{Shared, State};
 use crate::pool::{Job, Lane, Next};
-use crate::segments::FooterWrite;
 use crate::segments::create::unthrottled;
 use crate::{Lsn, Result};
 
@@ -95,7 +94,7 @@ impl Worker {
         // The tail hint comes first, because commits may be about to reach the scan limit.
         let mut has_written = shared.write_tail_hint();
         // Footers come before preallocation, which can take seconds.
-        shared.write_footers();
+        has_written |= shared.write_footers();
 
         // The throttle sleeps, which must not keep other logs from getting their segments.
         let mut throttle = Throttle::default();
@@ -129,7 +128,8 @@ impl Worker {
         let core = &state.core;
         self.must_reap &= core.has_writes_in_flight();
         // The marker is still due if a tail hint had to be written first.
-        let watches = is_busy || core.needs_marker() || state.loop_awaits_segment || self.must_reap;
+        let is_write_due = core.needs_marker() || core.segments().is_footer_due();
+        let watches = is_busy || is_write_due || state.loop_awaits_segment || self.must_reap;
         let next = match () {
             () if has_more => Next::Now,
             () if watches => Next::After(MARKER_DELAY),
@@ -190,18 +190,14 @@ impl Shared {
         true
     }
 
-    /// Writes the footers that are due. Footers are optional, so they are not synced and errors are
-    /// ignored.
-    pub(super) fn write_footers(&self) {
+    /// Starts the writes of footers that no commit has written, and returns whether it did. The
+    /// core handles a failure.
+    pub(super) fn write_footers(&self) -> bool {
+        let mut has_written = false;
         loop {
-            let next = {
-                let core = &mut self.lock().core;
-                if core.failure().is_some() { None } else { core.next_footer() }
-            };
-            let Some(FooterWrite { footer, file, offset }) = next else { return };
-            if file.write_at(&footer.encode(), offset).is_ok() {
-                self.lock().core.footer_written();
-            }
+            let Some(write) = self.lock_now().core.footer() else { return has_written };
+            let _ = self.perform_and_leave(write);
+            has_written = true;
         }
     }
 }

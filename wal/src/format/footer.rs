@@ -1,8 +1,7 @@
 //! The last block of a segment, which holds a footer or a tail hint.
 //!
-//! A **footer** is a sparse index of a finished segment. It is written off the commit path and is
-//! not synced, so it may be missing, torn or left over from an earlier use of the file. It is only
-//! advisory:
+//! A **footer** is a sparse index of a finished segment. A crash or a failed write can leave it
+//! missing, torn or left over from an earlier use of the file. As an index it is only advisory:
 //!
 //! - It is used only if its checksum is valid, it names the current use of the file, and it matches
 //!   the next segment.
@@ -10,7 +9,7 @@
 //!   first group.
 //!
 //! A footer does prove that a later segment existed. If the newest segment has one, a file has been
-//! lost. It must therefore not be written before the next header is durable.
+//! lost. It is therefore written durably between the next segment's header and its first record.
 //!
 //! A **tail hint** has the same format and is written durably into the active segment from time to
 //! time. It makes two promises: the last group that it names was durable, and no group ends beyond

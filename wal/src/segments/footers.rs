@@ -1,7 +1,8 @@
 //! Tracks which finished segments still need a footer.
 //!
 //! A footer proves that a later segment exists, so it may be written only after the header of that
-//! later segment is durable.
+//! later segment is durable. It must be written before that segment gets a record, whose loss
+//! together with the file would otherwise go unnoticed.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -10,6 +10,9 @@
 //!
 //! A record is durable only when all groups up to its own are durable.
 //!
+//! A segment gets its first group only after two other writes, one after the other: its header, and
+//! the footer of the previous segment. That footer reveals the loss of the new file.
+//!
 //! **A failed write is never retried in place**, because a later fsync can succeed without writing
 //! the data. The core stops submitting and waits for the other writes in flight. It then writes
 //! every group from the failed one on into a new segment, from memory. The new header names the
@@ -352,6 +355,9 @@ impl Core {
             }
             return None;
         };
+        if let Some(footer) = self.footer() {
+            return Some(footer);
+        }
         if !self.hints_allow(self.pending.next_len()) {
             return self.tail_hint();
         }
@@ -374,6 +380,10 @@ impl Core {
         if !self.may_submit() || !self.tuner.has_room(depth) {
             return None;
         }
+        // A footer that is due goes first, and is written alone.
+        if self.segments.is_footer_due() && !self.in_flight.is_empty() {
+            return None;
+        }
         let next = self.pending.front()?;
         if !self.has_full_group() && next.first > self.lsns.wanted {
             return None;
@@ -394,10 +404,11 @@ impl Core {
     }
 
     /// Whether any further write may start. Recovery relies on a segment's header being durable
-    /// before anything else is written to it.
+    /// before anything else is written to it, and on the previous footer coming before any record.
     fn may_submit(&self) -> bool {
         self.is_running()
             && !self.in_flight.has_header()
+            && !self.in_flight.has_footer()
             && self.in_flight.len() < self.tuner.depth_max()
     }
 
@@ -485,6 +496,18 @@ impl Core {
     pub(crate) fn completed(&mut self, id: u64, result: Result<()>) {
         let write = self.in_flight.get_mut(id);
         let (is_hint, took) = (write.is_tail_hint(), self.now.saturating_sub(write.submitted_at()));
+        self.counters.syncs += 1;
+        self.counters.sync_micros.record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+
+        if write.is_footer() {
+            // A failed footer is left out. It is in another file than the records, and only a
+            // second fault would make it matter.
+            write.complete(true);
+            self.counters.footers += u64::from(result.is_ok());
+            self.in_flight.pop_durable().expect("a footer is written alone");
+            return;
+        }
+
         let is_ignored = canary::is_on(canary::SYNC_ERROR_IGNORED) && !is_hint;
         let error = result.err().filter(|_| !is_ignored);
         write.complete(error.is_none());
@@ -506,8 +529,6 @@ impl Core {
             Some(_) => {}
         }
         let (bytes, records) = self.advance_durable();
-        self.counters.syncs += 1;
-        self.counters.sync_micros.record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
         if !is_hint {
             self.tuner.completed(self.now, took, bytes, records);
             if self.in_flight.is_empty() {
@@ -711,12 +732,15 @@ impl Core {
         self.segments.replace(segment, index, is_header_durable);
     }
 
-    pub(crate) fn next_footer(&mut self) -> Option<FooterWrite> {
-        self.segments.next_footer()
-    }
-
-    pub(crate) fn footer_written(&mut self) {
-        self.counters.footers += 1;
+    /// The write of the next footer, if one is due and no other write is in flight.
+    pub(crate) fn footer(&mut self) -> Option<DurableWrite> {
+        if !self.is_running() || !self.in_flight.is_empty() {
+            return None;
+        }
+        let FooterWrite { footer, file, offset } = self.segments.next_footer()?;
+        let bytes = Arc::new(footer.encode());
+        let id = self.in_flight.push(WriteKind::Footer, bytes.len(), self.now);
+        Some(DurableWrite { id, file, offset, bytes })
     }
 
     /// Refuses further appends, so that closing can make everything accepted so far durable.

@@ -13,6 +13,8 @@ use crate::format::group::Group;
 #[derive(Debug)]
 pub(super) enum WriteKind {
     SegmentHeader,
+    /// The footer of an earlier segment.
+    Footer,
     TailHint,
     Group(Group),
 }
@@ -40,10 +42,14 @@ impl Write {
         matches!(self.kind, WriteKind::TailHint)
     }
 
+    pub(super) fn is_footer(&self) -> bool {
+        matches!(self.kind, WriteKind::Footer)
+    }
+
     pub(super) fn group(&self) -> Option<&Group> {
         match &self.kind {
             WriteKind::Group(group) => Some(group),
-            WriteKind::SegmentHeader | WriteKind::TailHint => None,
+            WriteKind::SegmentHeader | WriteKind::Footer | WriteKind::TailHint => None,
         }
     }
 
@@ -85,6 +91,11 @@ impl InFlightWrites {
     /// Whether the header of the active segment is still being written.
     pub(super) fn has_header(&self) -> bool {
         matches!(self.writes.front(), Some(Write { kind: WriteKind::SegmentHeader, .. }))
+    }
+
+    /// Whether a footer is being written. It is then the only write.
+    pub(super) fn has_footer(&self) -> bool {
+        self.writes.front().is_some_and(Write::is_footer)
     }
 
     /// Whether the disk has yet to report on some write.

@@ -50,8 +50,6 @@ fn written() -> Arc<SimulatedDisk> {
     let disk = SimulatedDisk::new(3);
     let wal = open(&disk).unwrap();
     append(&wal, RECORDS);
-    assert_eq!(wal.stats().footers, 0, "appends do not write footers");
-    wal.prepare(false).unwrap();
     let sealed = u64::try_from(wal.stats().segments_in_use).unwrap() - 1;
     assert!(sealed >= 3, "a few segments");
     assert_eq!(wal.stats().footers, sealed, "each one has its footer");
@@ -294,14 +292,12 @@ fn a_footer_that_cannot_be_written_is_left_out() {
     let disk = SimulatedDisk::new(3);
     let wal = open(&disk).unwrap();
     append(&wal, RECORDS);
-    let due = wal.stats().segments_in_use - 1;
-    for _ in 0..due {
-        disk.fail_at(disk.operations() + 1, Fault::Eio);
-    }
-    wal.prepare(false).unwrap();
-    disk.clear_faults();
-    assert!(wal.stats().footers < u64::try_from(due).unwrap(), "one could not be written");
+    wal.seal().unwrap();
+    let footers = wal.stats().footers;
+    disk.fail_at(disk.operations() + 1, Fault::Eio);
     append(&wal, 10);
+    let stats = wal.stats();
+    assert_eq!((disk.counters().faults, stats.footers, stats.rewrites), (1, footers, 0));
     disk.power_cut();
     drop(wal);
     disk.restart();
@@ -321,6 +317,8 @@ fn the_background_worker_writes_footers() {
     };
     let (wal, _) = Wal::open(disk, Path::new(DIR), options).unwrap();
     append(&wal, RECORDS);
+    // No commit follows that would write the last footer.
+    wal.seal().unwrap();
     let sealed = u64::try_from(wal.stats().segments_in_use).unwrap() - 1;
     let since = std::time::Instant::now();
     while wal.stats().footers < sealed {
@@ -373,6 +371,29 @@ fn the_previous_footer_reveals_a_lost_newest_segment() {
     }
 }
 
+/// Regression test: the footer was written late and without a sync. Until then, the newest file
+/// could be lost with acknowledged records, and the log opened without them.
+#[test]
+fn a_lost_file_is_detected_from_its_first_acknowledged_record_on() {
+    for is_stepped in [false, true] {
+        let disk = SimulatedDisk::new(3);
+        disk.set_survival(Survival::NOTHING);
+        disk.set_stepped(is_stepped);
+        let wal = open(&disk).unwrap();
+        for count in 2..5 {
+            while wal.stats().segments_in_use < count {
+                wal.wait(wal.append(&[7; 100_000]).unwrap()).unwrap();
+            }
+
+            let lost = disk.fork(1);
+            lost.power_cut();
+            lost.lose(segments(&lost).last().unwrap());
+            let opened = open(&lost).map(|wal| wal.last());
+            assert!(matches!(opened, Err(Error::Corruption { .. })), "{count}: {opened:?}");
+        }
+    }
+}
+
 /// A footer must not be written before the next segment's header is durable. Here that header fails
 /// twice, and then a repair makes a footer due.
 #[test]
@@ -406,7 +427,8 @@ fn a_footer_waits_for_a_header_that_failed() {
 fn a_footer_that_a_crash_prevented_is_written_after_reopening() {
     let disk = SimulatedDisk::new(8);
     let wal = open(&disk).unwrap();
-    append(&wal, RECORDS);
+    append(&wal, 8);
+    wal.seal().unwrap();
     assert_eq!(wal.stats().footers, 0);
     disk.kill();
     drop(wal);
@@ -414,7 +436,6 @@ fn a_footer_that_a_crash_prevented_is_written_after_reopening() {
     let disk = disk.mount();
     let wal = open(&disk).unwrap();
     append(&wal, 8);
-    wal.prepare(false).unwrap();
     assert_eq!(wal.stats().footers, 1);
     wal.close().unwrap();
     disk.lose(&segments(&disk).pop().unwrap());
@@ -440,13 +461,12 @@ fn a_lost_file_is_detected_after_a_segment_without_live_records() {
         let mut disk = written();
         let mut wal = open(&disk).unwrap();
         drop_some(&wal);
-        append(&wal, 3);
         if case >= 3 {
-            // Kill the process before any footer is written.
+            // Kill the process before the footer of a reset is written.
             disk = killed(&disk, wal);
             wal = open(&disk).unwrap();
         }
-        wal.prepare(false).unwrap();
+        append(&wal, 3);
         let disk = killed(&disk, wal);
         disk.remove(segments(&disk).last().unwrap()).unwrap();
         let opened = open(&disk).map(|wal| wal.last());
@@ -457,8 +477,8 @@ fn a_lost_file_is_detected_after_a_segment_without_live_records() {
 /// The same applies after a segment whose first group failed and was rewritten in the lost one.
 #[test]
 fn a_lost_file_is_detected_after_a_failed_segment() {
-    // Fail each of the writes that activate a segment and write its first group.
-    for nth in 0..3 {
+    // Fail the header of a new segment or its first group. The footer comes between them.
+    for nth in [1, 3] {
         let disk = written();
         let wal = open(&disk).unwrap();
         wal.truncate(Lsn(RECORDS - 1)).unwrap();
