@@ -76,7 +76,8 @@ impl Shared {
     /// event loop is woken, because it may have left the work to this thread.
     fn leave<'a>(&'a self, mut state: MutexGuard<'a, State>) {
         let next_leader = self.next_leader(&mut state);
-        let has_work = state.core.can_write() || state.waiters.queued > 0;
+        let has_work =
+            state.core.can_write() || state.core.lacks_segment() || state.waiters.queued > 0;
         let has_loop = state.core.options().events;
         drop(state);
         match next_leader {
@@ -102,6 +103,12 @@ impl Shared {
             if let Some(error) = state.core.failure() {
                 self.wake_next_leader(state);
                 return Err(error);
+            }
+            if state.core.lacks_segment() {
+                drop(state);
+                self.supply_segment();
+                state = self.lock_now();
+                continue;
             }
             let delay = lsn.and_then(|_| state.core.delay_until());
             if let Some(until) = delay.filter(|_| !state.waiters.is_delaying) {
@@ -320,7 +327,7 @@ impl Shared {
         let reaps = state.waiters.queued > 0
             && !state.waiters.is_reaping
             && !canary::is_on(canary::REAPER_NOT_REPLACED);
-        if !writes && !reaps {
+        if !writes && !reaps && !state.core.lacks_segment() {
             return None;
         }
         let durable = state.core.durable();
@@ -396,6 +403,16 @@ impl Shared {
             let mut state = self.lock_now();
             if let Some(error) = state.core.failure() {
                 return Err(error);
+            }
+            if state.core.lacks_segment() {
+                // An event loop must not wait for the disk, so the worker creates the segment.
+                if state.core.options().events && state.worker.is_running() {
+                    state.loop_awaits_segment = true;
+                } else {
+                    drop(state);
+                    self.supply_segment();
+                    continue;
+                }
             }
             let last = state.core.last();
             state.core.want(last);

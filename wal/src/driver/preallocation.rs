@@ -8,6 +8,7 @@ use std::sync::TryLockError;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use super::waiters::WakeReason;
 use super::{Shared, lock};
 use crate::format::segment::{SegmentId, unfinished};
 use crate::segments::create::{Pace, create_segment, unthrottled};
@@ -177,6 +178,16 @@ impl Shared {
         Ok(())
     }
 
+    /// Creates the segment that a rewrite [lacks](crate::write::Core::lacks_segment), or poisons
+    /// the log.
+    pub(super) fn supply_segment(&self) {
+        let mut files = lock(&self.preallocator.files);
+        while self.lock().core.lacks_segment() {
+            // A failure poisons the log, which ends the loop.
+            let _ = self.preallocate_locked(&mut files, &mut unthrottled);
+        }
+    }
+
     /// Creates the reserve segment of a log that is being opened. A log without a worker gets its
     /// whole pool.
     pub(super) fn preallocate_at_open(&self, has_worker: bool) -> Result<()> {
@@ -218,6 +229,18 @@ impl Shared {
             let is_failing = !error.is_full() && state.core.failure().is_none();
             state.core.pool_mut().set_failing(is_failing);
         }
+
+        if result.is_err() && state.core.lacks_segment() {
+            state.core.abandon_rewrite();
+            let (waiters, has_loop) = (state.waiters.take_all(), state.core.options().events);
+            drop(state);
+            waiters.wake(WakeReason::Retry);
+            if has_loop {
+                self.queue.notify();
+            }
+            return result;
+        }
+
         // An event loop with nothing in flight gets no other wake-up. It learns of a full disk when
         // it retries. After any other error it keeps waiting, and the worker tries again.
         let is_news = result.as_ref().map_or_else(Error::is_full, |_| true);

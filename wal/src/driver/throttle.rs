@@ -87,7 +87,8 @@ impl Throttle {
                 let is_idle = std::mem::replace(&mut self.seen, written) == written
                     && !core.has_writes_in_flight();
                 // A disk that was full is reported as full until the pool is complete again.
-                if pool.is_awaited() || pool.is_full() || shared.preallocator.has_waiters() {
+                let is_awaited = pool.is_awaited() || core.lacks_segment();
+                if is_awaited || pool.is_full() || shared.preallocator.has_waiters() {
                     self.spent = Some(written);
                     return Ok(SLICE_LEN_MAX);
                 }

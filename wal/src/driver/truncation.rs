@@ -30,6 +30,7 @@ impl Shared {
         let _layout = self.lock_layout();
         let mut old = Vec::new();
         let mut attempts = 0;
+        let failed = || Error::Poisoned { reason: "the log could not be reset".into() };
         let mut state = loop {
             let mut state = self.lock_quiescent()?;
             if attempts > 0 && state.core.last() >= first {
@@ -40,6 +41,8 @@ impl Shared {
             let Some((write, sealed)) = state.core.reset(first) else {
                 drop(state);
                 self.preallocate_all().map_err(|error| match error.is_full() {
+                    // The first attempt has already dropped the records.
+                    _ if attempts > 0 => failed(),
                     true => Error::Full { path: self.dir.clone() },
                     false => error,
                 })?;
@@ -57,7 +60,7 @@ impl Shared {
             }
             attempts += 1;
             if attempts == HEADER_ATTEMPTS {
-                return Err(Error::Poisoned { reason: "the log could not be reset".into() });
+                return Err(failed());
             }
         };
         state.core.finish_reset(old);

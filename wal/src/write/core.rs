@@ -17,7 +17,8 @@
 //! the data. The core stops submitting and waits for the other writes in flight. It then writes
 //! every group from the failed one on into a new segment, from memory. The new header names the
 //! first of these groups, which invalidates whatever the failed writes left in the old segment. If
-//! a rewritten group fails too, the log is poisoned.
+//! the pool has no segment left, the groups wait for the driver to create one. If that fails, or a
+//! rewritten group fails too, the log is poisoned.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,6 +84,8 @@ pub(crate) struct Core {
     pending: PendingGroups,
     in_flight: InFlightWrites,
     retries: RetryBudget,
+    /// The error that caused the last rewrite.
+    write_error: Option<Error>,
     recent: RecentGroups,
     buffers: BufferPool,
     tuner: IoDepthTuner,
@@ -116,6 +119,7 @@ impl Core {
             pending: PendingGroups::new(plan),
             in_flight: InFlightWrites::default(),
             retries: RetryBudget::default(),
+            write_error: None,
             recent: RecentGroups::default(),
             buffers: BufferPool::default(),
             tuner: IoDepthTuner::new(depth_max, options.depth),
@@ -394,6 +398,7 @@ impl Core {
             self.tuner.is_due(self.now, depth, next.len(), next.wanted_at.unwrap_or(self.now))?
         };
         let may_start = match next.new_segment {
+            true if self.pool.len() == 0 => false,
             // Recovery relies on a segment being durable to its end before the next one starts.
             true => self.in_flight.is_empty() || canary::is_on(canary::SEGMENT_BEGINS_EARLY),
             // A group may pass the scan limit only if a tail hint is due. The submitting thread
@@ -572,7 +577,7 @@ impl Core {
         self.segments.write_failed(failed.first().map(|group| group.header.first));
         // Continuing in another segment would leave a gap where the vanished one was.
         let has_vanished = matches!(error, Error::Vanished { .. });
-        if has_vanished || !self.retries.try_again(&failed) || self.pool.len() == 0 {
+        if has_vanished || !self.retries.try_again(&failed) {
             self.status = Status::Poisoned(error);
             return;
         }
@@ -580,9 +585,24 @@ impl Core {
         // The write that recorded the durable LSN may be among those that failed.
         self.lsns.recorded = Lsn(0);
         self.pending.requeue(failed);
-        if self.pending.segments_planned() > self.pool.len() {
-            self.status = Status::Poisoned(error);
-        }
+        self.write_error = Some(error);
+    }
+
+    /// Whether the next group waits for a segment to be created. Only a rewrite can cause this,
+    /// because an append is accepted only if its segments exist.
+    pub(crate) fn lacks_segment(&self) -> bool {
+        self.is_running()
+            && self.pool.len() == 0
+            && self.in_flight.is_empty()
+            && self.pending.front().is_some_and(|group| group.new_segment)
+    }
+
+    /// Poisons the log, because the segment that it [lacks](Self::lacks_segment) cannot be created.
+    /// Waiting for free space would block the callers for as long as the disk stays full.
+    pub(crate) fn abandon_rewrite(&mut self) {
+        assert!(self.lacks_segment(), "a rewrite is abandoned only for lack of a segment");
+        let error = self.write_error.take().expect("only a rewrite lacks a segment");
+        self.status = Status::Poisoned(error);
     }
 }
 

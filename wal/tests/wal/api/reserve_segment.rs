@@ -156,8 +156,8 @@ fn a_full_log_resumes_for_a_nonblocking_caller() {
     }
 }
 
-/// A write that fails without a reserve segment poisons the log. Nothing is lost, and the log works
-/// again after reopening.
+/// A write that fails without a reserve segment poisons the log if there is no space for another.
+/// Nothing is lost, and the log works again after reopening.
 #[test]
 fn a_fault_while_using_the_reserve_loses_nothing() {
     let mut stopped = 0;
@@ -190,6 +190,74 @@ fn a_fault_while_using_the_reserve_loses_nothing() {
         }
     }
     assert!(stopped > 0, "no fault hit the log while it had no reserve");
+}
+
+/// Opens a log, and lets a failed write use up one of its two preallocated segments.
+fn open_after_a_failed_write(disk: &Arc<SimulatedDisk>) -> Wal {
+    let small = Options { segment_size: SEGMENT, preallocated_segments: 1, ..Options::default() };
+    let options = Options { background: false, ..small };
+    let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options).unwrap();
+    disk.fail_writes_from(disk.operations() + 1, 1);
+    wal.wait(wal.append(&payload(1)).unwrap()).unwrap();
+    assert_eq!(wal.stats().preallocated_segments, 1);
+    wal
+}
+
+/// Regression test: the log stopped if failed writes had emptied the pool.
+#[test]
+fn a_failed_write_gets_a_new_segment_if_the_pool_is_empty() {
+    let drivers: [fn(&Wal); 2] = [|wal| wal.sync().unwrap(), |wal| wal.pump().unwrap()];
+    for drive in drivers {
+        let disk = SimulatedDisk::new(1);
+        let wal = open_after_a_failed_write(&disk);
+
+        // The group fails, and then the header of the last segment.
+        disk.fail_writes_from(disk.operations() + 1, 2);
+        wal.append(&payload(2)).unwrap();
+        drive(&wal);
+        assert_eq!((wal.durable(), wal.stats().rewrites), (Lsn(2), 3));
+
+        disk.set_survival(Survival::NOTHING);
+        disk.power_cut();
+        let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), Options::default()).unwrap();
+        assert_eq!(read(&wal, Lsn(1), payload).unwrap(), [1, 2]);
+    }
+}
+
+#[test]
+fn all_waiters_learn_that_no_segment_can_be_created_for_a_failed_write() {
+    let disk = SimulatedDisk::new(1);
+    let wal = open_after_a_failed_write(&disk);
+    disk.set_full(true);
+    disk.fail_writes_from(disk.operations() + 1, 2);
+
+    let lsn = wal.append(&payload(2)).unwrap();
+    std::thread::scope(|scope| {
+        for _ in 0..3 {
+            scope.spawn(|| assert!(matches!(wal.wait(lsn), Err(Error::Poisoned { .. }))));
+        }
+    });
+}
+
+/// An event loop leaves the creation of the segment to the worker.
+#[test]
+fn the_worker_creates_the_segment_for_a_failed_write_of_an_event_loop() {
+    let disk = SimulatedDisk::new(1);
+    let small = Options { segment_size: SEGMENT, preallocated_segments: 1, ..Options::default() };
+    let options = Options { events: true, ..small };
+    let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options).unwrap();
+    wal.prepare(false).unwrap();
+
+    // The group fails, and then the headers of both preallocated segments. The worker may refill
+    // the pool in between, or meet one of the faults itself and try again.
+    wal.append(&payload(1)).unwrap();
+    disk.fail_writes_from(disk.operations() + 1, 3);
+    let began = Instant::now();
+    while wal.durable() < Lsn(1) {
+        assert!(began.elapsed() < Duration::from_secs(60), "{:?}", wal.stats());
+        wal.pump().unwrap();
+        std::thread::yield_now();
+    }
 }
 
 /// Regression test: the first preallocation was left to the background worker, so a write that
