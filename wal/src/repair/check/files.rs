@@ -49,6 +49,31 @@ impl Files {
         Ok(files)
     }
 
+    /// Rebuilds the header of the newest segment if no valid header says "in use".
+    ///
+    /// The free segments have the id of the log, and the checksum of the first group confirms it.
+    /// How far the log was trimmed is lost, so the earlier records count as missing.
+    pub(super) fn rebuild_newest_header(&mut self, found: &mut Check, window: &mut Window) {
+        let Some(free) = self.free.iter().find_map(|segment| segment.read_header().ok()?) else {
+            return;
+        };
+        let all = self.headerless.iter().map(|(segment, ..)| segment).chain(&self.free);
+        let rebuilt = all.filter_map(|segment| {
+            let group = GroupHeader::decode_anywhere(&first_group(segment), free.log_id)?;
+            Some((segment.clone(), self.rebuild_header(segment, group.sequence, free, window)?))
+        });
+        let Some((segment, header)) = rebuilt.max_by_key(|(_, header)| header.sequence) else {
+            return;
+        };
+
+        self.free.retain(|other| other.id != segment.id);
+        let lost = self.headerless.extract_if(.., |(other, ..)| other.id == segment.id).next();
+        let error = lost.and_then(|(_, error, _)| error);
+        found.corruptions.push(error.unwrap_or_else(|| lost_header(&segment, header.sequence)));
+        found.sequence = header.sequence;
+        self.headed.push((segment, header, true));
+    }
+
     /// Among files with the same sequence number, keeps the one whose first group matches its
     /// header.
     pub(super) fn resolve_duplicates(&mut self, found: &mut Check, window: &mut Window) {
@@ -142,12 +167,7 @@ impl Files {
                 }
                 continue;
             }
-            found.corruptions.push(error.unwrap_or_else(|| Error::Corruption {
-                path: segment.path.clone(),
-                offset: 0,
-                expected: format!("the header of a segment of sequence {sequence}"),
-                found: "no header, or an older one".into(),
-            }));
+            found.corruptions.push(error.unwrap_or_else(|| lost_header(&segment, sequence)));
             match self.rebuild_header(&segment, sequence, newest, window) {
                 Some(header) => {
                     let at = self.headed.partition_point(|one| one.1.sequence < sequence);
@@ -202,6 +222,16 @@ impl Files {
         });
         header.previous = proven.map_or(0, |(_, one, _)| one.sequence);
         Some(header)
+    }
+}
+
+/// The error for a file whose groups have this sequence number, but whose header does not.
+fn lost_header(segment: &Segment, sequence: u64) -> Error {
+    Error::Corruption {
+        path: segment.path.clone(),
+        offset: 0,
+        expected: format!("the header of a segment of sequence {sequence}"),
+        found: "no header, or an older one".into(),
     }
 }
 

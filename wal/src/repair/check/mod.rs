@@ -4,7 +4,8 @@
 //! continues:
 //!
 //! - A lost segment header is rebuilt from the first group, which has the sequence number, the
-//!   first LSN and the hash chain. The predecessor is the segment that ends with that chain.
+//!   first LSN and the hash chain. The predecessor is the segment that ends with that chain. If no
+//!   other segment is in use, a free one supplies the id of the log.
 //! - Of two headers with the same sequence number, the one that matches its groups is used.
 //! - A missing file becomes a [`Hole`], and the check continues with the next older segment.
 //! - Every group of every segment is read, and each invalid range becomes a hole.
@@ -130,6 +131,9 @@ pub(crate) fn check(disk: &dyn Disk, dir: &Path) -> Result<Option<Check>> {
 fn check_segments(disk: &dyn Disk, dir: &Path, found: &mut Check) -> Result<()> {
     let mut window = Window::new();
     let mut files = Files::read(disk, dir, found)?;
+    if files.headed.is_empty() {
+        files.rebuild_newest_header(found, &mut window);
+    }
     let Some((_, newest, _)) = files.headed.last() else {
         found.without_headers(&files);
         return Ok(());

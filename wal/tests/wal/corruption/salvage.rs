@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
 use strandline_wal::disk::{Disk, OpenMode};
-use strandline_wal::{Lsn, Positions, Salvage, Wal, verify};
+use strandline_wal::{Lsn, Options, Positions, Salvage, Wal, verify};
 
 use crate::common::small_log::{End, Log, payload as small_payload, written};
 use crate::common::sweep::{extent, stride};
@@ -254,6 +254,45 @@ fn corruption_in_two_places_is_salvaged() {
                 let what = format!("{number}: {} {at}, {} {to}", one.display(), other.display());
                 repair(&log, &disk.fork(1), needed, &what);
             }
+        }
+    }
+}
+
+/// Writes and closes a log whose only segment in use starts at `first` and has `count` records.
+fn with_one_segment(first: u64, count: u64) -> Log {
+    let disk = SimulatedDisk::new(1);
+    let open = |options| Wal::open(disk.mount(), Path::new(DIR), options).unwrap().0;
+    // Segments of another size are removed and not recycled, so none keeps an older header.
+    open(Options { segment_size: 128 << 10, ..options() }).close().unwrap();
+    let wal = open(options());
+    wal.reset(Lsn(first)).unwrap();
+    wal.prepare(false).unwrap();
+    let records: BTreeMap<_, _> =
+        (first..first + count).map(|lsn| (lsn, small_payload(lsn, 2))).collect();
+    records.values().for_each(|payload| wal.wait(wal.append(payload).unwrap()).unwrap());
+    wal.close().unwrap();
+
+    let in_use: Vec<_> = contents(&disk).into_iter().filter(|(_, bytes)| bytes[6] == 2).collect();
+    let [(newest, _)] = &in_use[..] else { panic!("{} segments are in use", in_use.len()) };
+    Log { disk, records, newest: newest.clone(), unproven: None }
+}
+
+/// Regression test: without another header in use, nothing identified the log.
+#[test]
+fn the_header_of_the_only_segment_is_rebuilt() {
+    for (first, count, needed) in [(1, 5, 1), (20, 5, 20), (20, 5, 25), (20, 0, 20), (20, 5, 10)] {
+        let log = with_one_segment(first, count);
+        let free = contents(&log.disk).into_values().find(|bytes| bytes[6] == 1).unwrap();
+        for block in [Some(&[0; BLOCK][..]), Some(&[0xff; BLOCK]), Some(&free[..BLOCK]), None] {
+            let disk = log.disk.fork(1);
+            match block {
+                Some(block) => disk.corrupt(&log.newest, 0, block),
+                None => disk.make_unreadable(&log.newest, 0),
+            }
+
+            let what = format!("{count} from {first}, {needed} on, {:?}", block.map(|it| it[0]));
+            let plan = repair(&log, &disk, needed, &what).expect(&what);
+            assert_eq!(plan.cut.is_some(), needed < first, "{what}: {plan:?}");
         }
     }
 }
