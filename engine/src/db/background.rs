@@ -9,7 +9,7 @@
 //! [I/O budget](strandline_wal::disk::IoBudget) requires. They stop pausing as soon as a backlog
 //! builds up, long before writers would have to wait. Callers that run slices never pause.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -48,6 +48,8 @@ pub(crate) struct Background {
     pub(crate) holds: LogHolds,
     /// The number of most recent durable entries that are retained as well.
     retained_entries: u64,
+    /// Whether entries wait for a sync of the WAL that no writer may ever ask for.
+    is_sync_due: AtomicBool,
     state: Mutex<State>,
     pub(super) scrubber: Scrubber,
     /// Empty in a store whose owner drives the work.
@@ -97,6 +99,7 @@ impl Background {
             kept,
             holds,
             retained_entries,
+            is_sync_due: AtomicBool::new(false),
             state: Mutex::default(),
             scrubber: Scrubber::default(),
             jobs: OnceLock::new(),
@@ -203,6 +206,11 @@ impl Background {
     fn flush_turn(&self, pacer: &mut Pacer, poll: &mut Poll) -> Next {
         if Instant::now() >= poll.due {
             self.poll(poll);
+        }
+
+        // An error can be ignored here, because writers get it too.
+        if self.is_sync_due.swap(false, Ordering::AcqRel) {
+            let _ = self.wal.sync();
         }
 
         let has_work = !self.engine.state().sealed.is_empty();
@@ -320,6 +328,12 @@ impl Background {
     pub(crate) fn wake(&self) {
         self.jobs.get().iter().for_each(|jobs| jobs.flush.wake());
         self.wake_compactions();
+    }
+
+    /// Makes the job for flushes sync the WAL.
+    pub(crate) fn request_sync(&self) {
+        self.is_sync_due.store(true, Ordering::Release);
+        self.jobs.get().iter().for_each(|jobs| jobs.flush.wake());
     }
 
     fn wake_compactions(&self) {
@@ -457,9 +471,13 @@ mod tests {
 
     /// Opens a store without background threads.
     fn store(memtable_size: usize, machine: impl StateMachine + 'static) -> Db {
+        open(memtable_size, false, machine)
+    }
+
+    fn open(memtable_size: usize, background: bool, machine: impl StateMachine + 'static) -> Db {
         let options = DbOptions {
             engine: Options { memtable_size, ..Options::default() },
-            background: false,
+            background,
             ..DbOptions::default()
         };
         let disk: Arc<SimulatedDisk> = SimulatedDisk::new(1);
@@ -501,6 +519,37 @@ mod tests {
         assert!(stats.sealed_bytes < 2 << 20, "{stats:?}");
         for number in 0..200 {
             assert!(db.get(KeyspaceId::DEFAULT, &[number]).unwrap().is_some());
+        }
+    }
+
+    /// Regression: once the earlier write was durable, all of the queued entries were applied,
+    /// although they could not be flushed.
+    #[test]
+    fn memory_is_bounded_when_unsynced_entries_are_queued_behind_a_synced_one() {
+        for background in [false, true] {
+            let db = open(64 << 10, background, Amplifying);
+            let header = EntryHeader::of_kind(EntryKind::COMMAND).encode();
+            let entries: Vec<Vec<u8>> =
+                (0..200).map(|number| [&header[..], &[number]].concat()).collect();
+            let entries: Vec<&[u8]> = entries.iter().map(Vec::as_slice).collect();
+
+            // The first entry fills a group, so its sync does not cover the others.
+            let noop =
+                [&EntryHeader::of_kind(EntryKind::NOOP).encode()[..], &[0; 1 << 20]].concat();
+            let first = db.log().append(&noop).unwrap();
+            let last = db.append(&entries, Durability::Memory).unwrap();
+            db.log().wait(first).unwrap();
+            let stats = db.stats().0;
+            assert!(stats.sealed_bytes < 2 << 20, "{stats:?}");
+
+            if !background {
+                db.wait(last).unwrap();
+            }
+            crate::tree::tests::returns(move || {
+                while db.applied() < last {
+                    std::thread::sleep(super::PAUSE);
+                }
+            });
         }
     }
 }

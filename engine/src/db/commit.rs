@@ -11,6 +11,9 @@
 //! An entry written at [`Durability::Memory`](crate::Durability) is committed as soon as all
 //! earlier entries are. Such an *early* entry is queued under the WAL's lock, which keeps the queue
 //! in log order. It is applied by whichever thread applies the entry before it.
+//!
+//! The hook cannot sync the WAL, so it cannot flush early entries. While the memtables are far over
+//! their limit, it therefore holds them back until they are durable.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -75,6 +78,8 @@ struct Applier {
     log_len: usize,
     /// Whether a memtable was sealed since this flag was last cleared.
     sealed: bool,
+    /// Whether early entries were held back since this flag was last cleared.
+    has_held_back: bool,
     /// Whether the state machine has started an entry that has not taken effect. Its state then
     /// matches no index and must not be saved.
     is_mid_entry: bool,
@@ -108,6 +113,7 @@ impl Committer {
             early: Arc::clone(&early),
             log_len: 0,
             sealed: false,
+            has_held_back: false,
             is_mid_entry: false,
             failed: None,
         };
@@ -244,8 +250,8 @@ impl Committer {
     /// Applies every durable entry. Returns whether a memtable was sealed.
     ///
     /// A short entry can write a lot of data, so `relieve` is called whenever the memtables are far
-    /// over their limit.
-    pub(crate) fn apply_durable(&self, relieve: &mut dyn FnMut()) -> bool {
+    /// over their limit. `request_sync` is called if early entries have been held back.
+    pub(crate) fn apply_durable(&self, relieve: &mut dyn FnMut(), request_sync: &dyn Fn()) -> bool {
         loop {
             let mut applier = self.lock();
             if applier.check_appended().is_err() {
@@ -261,6 +267,9 @@ impl Committer {
                     let memtable_size = self.engine.options.memtable_size;
                     if applier.log_len / LOG_PER_MEMTABLE >= memtable_size {
                         applier.seal(&self.engine);
+                    }
+                    if std::mem::take(&mut applier.has_held_back) {
+                        request_sync();
                     }
                     return std::mem::take(&mut applier.sealed);
                 }
@@ -351,7 +360,7 @@ impl Applier {
         };
         let Some(records) = records else {
             let before = engine.applied();
-            let is_overrun = self.apply_early(engine)?;
+            let is_overrun = self.apply_early_if_room(engine)?;
             if engine.applied() > before {
                 self.machine.published(engine.applied());
             }
@@ -381,9 +390,25 @@ impl Applier {
         if is_overrun || records.end().0 > self.limit.0.saturating_add(1) {
             self.unfinished = Some(records);
         }
-        self.apply_early(engine)?;
+        // If these must wait for room, the next call finds that out.
+        if !self.awaits_room(engine) {
+            self.apply_early(engine)?;
+        }
         self.machine.published(engine.applied());
         Ok(true)
+    }
+
+    /// Like [`apply_early`](Applier::apply_early), but applies nothing and returns false if the
+    /// memtables are already over their limit.
+    fn apply_early_if_room(&mut self, engine: &Engine) -> Result<bool> {
+        self.has_held_back = self.awaits_room(engine);
+        if self.has_held_back { Ok(false) } else { self.apply_early(engine) }
+    }
+
+    /// Whether there are early entries while the memtables are over their limit.
+    fn awaits_room(&self, engine: &Engine) -> bool {
+        let is_empty = self.early.lock().unwrap_or_else(PoisonError::into_inner).is_empty();
+        !is_empty && engine.is_overrun()
     }
 
     /// Applies the early entries that are next in log order. Returns true if it stopped because the

@@ -222,7 +222,7 @@ impl Db {
     /// [`EntryHeader`](crate::EntryHeader) followed by a command.
     ///
     /// This method does not wait for the disk. At [`Durability::Memory`] the entries are applied as
-    /// soon as all earlier entries are, which may be before it returns.
+    /// soon as all earlier entries are and the memtables have room, which may be before it returns.
     ///
     /// # Errors
     ///

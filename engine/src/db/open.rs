@@ -206,7 +206,8 @@ impl Db {
 fn on_durable(committer: &Weak<Committer>, background: &Weak<Background>, durable: Index) {
     let Some(committer) = committer.upgrade() else { return };
     let mut relieve = || background.upgrade().iter().for_each(|background| background.relieve());
-    let apply = AssertUnwindSafe(|| committer.apply_durable(&mut relieve));
+    let request_sync = || background.upgrade().iter().for_each(|it| it.request_sync());
+    let apply = AssertUnwindSafe(|| committer.apply_durable(&mut relieve, &request_sync));
     // The hook runs inside the WAL's group commit. A panic must not unwind into it, or the waiting
     // writers would never be woken.
     let has_sealed = catch_unwind(apply).unwrap_or_else(|_| {
