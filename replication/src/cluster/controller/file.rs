@@ -3,7 +3,8 @@
 //! The file holds the same record twice, in different pages, so one bad sector loses nothing. A
 //! save overwrites and syncs one copy after the other, so a crash tears at most one. If both
 //! copies are lost, so are the acceptor's promises. The node then draws a new [`DirectoryId`], and
-//! no version of the map names it as an acceptor until it has registered that id.
+//! no version of the map names it as an acceptor until it has registered that id. A node that
+//! would found a cluster alone refuses to start instead.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -49,35 +50,62 @@ pub(super) struct MapFile {
 
 impl MapFile {
     /// Reads the file, or starts from `empty` if it is missing or lost.
-    pub(super) fn open(disk: Arc<dyn Disk>, dir: &Path, empty: Record) -> Result<MapFile> {
+    ///
+    /// A lost file is an error if the node `founds_alone`. It would not ask a peer for the map, and
+    /// would silently return to version 1.
+    pub(super) fn open(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        empty: Record,
+        founds_alone: bool,
+    ) -> Result<MapFile> {
         let (cluster, node) = (empty.cluster, empty.node);
         disk.create_dir_all(dir)?;
         let _lock = disk.lock(&dir.join(LOCK_FILE))?;
-        let record = read(&*disk, dir)?.unwrap_or(empty);
+
+        let (path, found) = (dir.join(MAP_FILE), read(&*disk, dir)?);
+        if found.is_none() && founds_alone && disk.exists(&path)? {
+            let reason = "both of its copies are damaged; if the cluster has other nodes, start \
+                          this one as a joining node, and otherwise restore a backup";
+            return Err(Error::Corruption { path, reason: reason.into() });
+        }
+
+        let record = found.unwrap_or(empty);
         if (record.cluster, record.node) != (cluster, node) {
             let reason = format!(
                 "{} belongs to node {} of cluster {}, but the options name node {node} of cluster \
                  {cluster}",
-                dir.join(MAP_FILE).display(),
+                path.display(),
                 record.node,
                 record.cluster
             );
             return Err(Error::Identity { reason });
         }
+
         let mut file = MapFile { disk, dir: dir.to_owned(), record, copy_len: None, _lock };
         // The record may have come from the page cache after a failed or missing sync, and one of
         // its copies may be damaged. Writing it again settles both, but a full disk must not keep
         // the node from starting.
         if file.record.map.is_some() {
             match file.save(file.record.clone()) {
-                Err(error) if error.is_full() => {
-                    file.disk.open(&dir.join(MAP_FILE), OpenMode::Write)?.sync()?;
-                    file.disk.sync_dir(dir)?;
-                }
+                Err(error) if error.is_full() => file.settle_in_place()?,
                 saved => saved?,
             }
         }
         Ok(file)
+    }
+
+    /// Makes both copies hold the record that was read, without using free space. An interrupted
+    /// save may have left the second one older, and corruption of the first would then bring it back.
+    fn settle_in_place(&self) -> Result<()> {
+        // An intact copy of this record gets the same bytes again, so a torn write cannot harm it.
+        let path = self.dir.join(MAP_FILE);
+        match overwrite(&*self.disk, &path, &encode(&self.record)) {
+            // A copy-on-write file system needs space even for that.
+            Err(error) if error.is_full() => self.disk.open(&path, OpenMode::Write)?.sync()?,
+            written => written?,
+        }
+        Ok(self.disk.sync_dir(&self.dir)?)
     }
 
     pub(super) fn get(&self) -> &Record {
@@ -91,8 +119,7 @@ impl MapFile {
             return Ok(());
         }
 
-        let mut copy = codec::encode(&record);
-        copy.resize(copy.len().next_multiple_of(PAGE_LEN), 0);
+        let copy = encode(&record);
 
         // Overwriting changes no metadata, and is several times cheaper than replacing the file. It
         // relies on the other copy, so the file is replaced unless both are known to be intact.
@@ -111,6 +138,13 @@ impl MapFile {
     pub(super) fn set_without_saving(&mut self, record: Record) {
         self.record = record;
     }
+}
+
+/// Returns one copy of `record`, padded to whole pages.
+fn encode(record: &Record) -> Vec<u8> {
+    let mut copy = codec::encode(record);
+    copy.resize(copy.len().next_multiple_of(PAGE_LEN), 0);
+    copy
 }
 
 /// Overwrites both copies. The first is read first, so it must never be older than the second.
@@ -156,19 +190,80 @@ fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Record>> {
 #[cfg(test)]
 mod tests {
     use strandline_wal::disk::SimulatedDisk;
-    use strandline_wal::disk::simulated::Fault;
+    use strandline_wal::disk::simulated::{Fault, Survival};
 
     use super::*;
+    use crate::cluster::ClusterMap;
+    use crate::cluster::nodes::NodeList;
 
-    /// Returns a record that differs from the others only in its directory id.
+    /// Returns a record that differs from the others in its directory id, and has several sectors.
     fn record(serial: u64) -> Record {
+        let host = serial.to_string().repeat(60);
+        let peers: Vec<_> = (1..=20).map(|id| format!("{id}={host}:{id}")).collect();
+        let map = ClusterMap::founding(&NodeList::parse_peers(1, &peers.join(",")).unwrap());
         Record {
             cluster: ClusterId::DEFAULT,
             node: NodeId(1),
             directory: DirectoryId(serial),
-            map: None,
+            map: Some(Box::new(map)),
             acceptor: Acceptor::default(),
         }
+    }
+
+    /// Returns a disk on which record 2 has been saved, after record 1, and the open file.
+    fn saved(seed: u64, dir: &Path) -> (Arc<SimulatedDisk>, MapFile) {
+        let disk = SimulatedDisk::new(seed);
+        let mut file = MapFile::open(disk.mount(), dir, record(1), false).unwrap();
+        file.save(record(2)).unwrap();
+        (disk, file)
+    }
+
+    fn corrupt_copy(disk: &SimulatedDisk, dir: &Path, copy: u64) {
+        let len = u64::try_from(encode(&record(2)).len()).unwrap();
+        disk.flip_bit(&dir.join(MAP_FILE), copy * len * 8 + 100);
+    }
+
+    #[test]
+    fn a_crash_while_one_copy_is_corrupt_never_brings_back_an_older_record() {
+        let (dir, mut losses) = (Path::new("/node"), 0);
+        for seed in 0..120 {
+            let (disk, mut file) = saved(seed, dir);
+            corrupt_copy(&disk, dir, seed % 2);
+            disk.set_survival(Survival::of(500));
+            disk.fail_at(disk.operations() + 1 + seed / 2 % 6, Fault::PowerCut);
+            let is_saved = file.save(record(3)).is_ok();
+            disk.clear_faults();
+            disk.restart();
+            disk.power_cut();
+
+            // A node with peers gets a new directory id, and one without them gets an error.
+            let open = |founds_alone| MapFile::open(disk.fork(1), dir, record(4), founds_alone);
+            let found = open(false).unwrap().record;
+            if found == record(4) {
+                assert!(!is_saved, "seed {seed}");
+                assert!(matches!(open(true), Err(Error::Corruption { .. })), "seed {seed}");
+                losses += 1;
+            } else {
+                assert!(found == record(3) || !is_saved && found == record(2), "seed {seed}");
+                assert_eq!(open(true).unwrap().record, found, "seed {seed}");
+            }
+        }
+        assert!(losses > 0, "no crash tore the only intact copy");
+    }
+
+    /// Regression: on a full disk the second copy stayed older than the record that the node used.
+    #[test]
+    fn an_interrupted_save_is_completed_on_a_full_disk() {
+        let dir = Path::new("/node");
+        let (disk, file) = saved(1, dir);
+        drop(file);
+        disk.corrupt(&dir.join(MAP_FILE), 0, &encode(&record(3)));
+        disk.set_full(true);
+
+        let open = || MapFile::open(disk.mount(), dir, record(4), false).unwrap().record;
+        assert_eq!(open(), record(3));
+        corrupt_copy(&disk, dir, 0);
+        assert_eq!(open(), record(3));
     }
 
     #[test]
@@ -176,7 +271,7 @@ mod tests {
         let dir = Path::new("/node");
         for (seed, fault) in (0..200).zip(Fault::ALL.into_iter().cycle()) {
             let disk = SimulatedDisk::new(seed);
-            let mut file = MapFile::open(disk.mount(), dir, record(0)).unwrap();
+            let mut file = MapFile::open(disk.mount(), dir, record(0), false).unwrap();
             file.save(record(1)).unwrap();
 
             disk.fail_at(disk.operations() + 1 + seed / 5 % 6, fault);

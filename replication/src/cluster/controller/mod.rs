@@ -190,14 +190,16 @@ impl Controller {
     ///
     /// # Errors
     ///
-    /// [`Error::Identity`] if the directory belongs to another node or cluster. Also fails if the
+    /// [`Error::Identity`] if the directory belongs to another node or cluster, and
+    /// [`Error::Corruption`] if the map is lost and the node is the only founder. Also fails if the
     /// directory is in use or the disk fails.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, config: ControlConfig) -> Result<Controller> {
         let mut random = Random::new(config.seed);
         let (directory, nonce) = (DirectoryId(random.next_u64()), random.next_u64());
         let (cluster, node) = (config.cluster, config.own);
         let empty = Record { cluster, node, directory, map: None, acceptor: Acceptor::default() };
-        let file = MapFile::open(disk, dir, empty)?;
+        let founds_alone = config.founding.as_ref().is_some_and(|map| map.nodes.len() == 1);
+        let file = MapFile::open(disk, dir, empty, founds_alone)?;
         let mut controller = Controller {
             map: file.get().map.clone().map(Arc::from),
             file,

@@ -239,6 +239,32 @@ fn the_file_survives_damage_to_one_copy() {
     }
 }
 
+/// Regression: the node founded the cluster again, and so returned to version 1 of the map.
+#[test]
+fn the_only_founder_must_join_after_both_copies_are_damaged() {
+    let mut cluster = Cluster::founded(1);
+    for id in [2, 3] {
+        cluster.start(id);
+        cluster.add(1, id).unwrap();
+    }
+    cluster.run(1000);
+    cluster.crash(1);
+    for copy in 0..2 {
+        cluster.disks[&1].flip_bit(&Path::new(DIR).join(MAP_FILE), copy * 4096 * 8 + 100);
+    }
+
+    let (own, founding) = (NodeId(1), Some(founding(1)));
+    let config =
+        ControlConfig { cluster: ClusterId::DEFAULT, own, founding, tick_us: TICK_US, seed: 99 };
+    let opened = Controller::open(cluster.disks[&1].mount(), DIR.as_ref(), config);
+    assert!(matches!(opened, Err(Error::Corruption { .. })), "{opened:?}");
+
+    cluster.founders = 0;
+    cluster.start(1);
+    cluster.run(5000);
+    assert_eq!(cluster.map(1).nodes.len(), 3);
+}
+
 #[test]
 fn an_acceptor_whose_syncs_fail_does_not_answer() {
     let mut cluster = Cluster::founded(3);
