@@ -205,10 +205,10 @@ impl Salvage {
     /// Decides where the log is cut at both ends, and plans the steps.
     fn decide(&mut self, found: &Check, needed: Lsn) {
         let extent = Extent::new(found, needed);
-        for (at, part) in found.parts.iter().enumerate() {
+        for at in 0..found.parts.len() {
             match extent.keeps(at) {
                 true => self.keep(found, &extent, at),
-                false if extent.is_new() => self.keep_copy(&part.segment),
+                false if extent.is_new() => self.discard(found, at),
                 false => {}
             }
         }
@@ -253,6 +253,26 @@ impl Salvage {
         } else if Some(at) == extent.base && extent.is_new() && extent.end < part.end {
             // The records after the cut will be overwritten when the segment is recycled.
             self.keep_copy(&part.segment);
+        }
+    }
+
+    /// Plans a segment that leaves the log.
+    fn discard(&mut self, found: &Check, at: usize) {
+        let part = &found.parts[at];
+        self.keep_copy(&part.segment);
+
+        // Recovery reads the header of every file, so an unreadable one is restored all the same.
+        // This goes first, because the cut may take its hash chain from the last rewrite.
+        if part.needs_rewrite && matches!(part.segment.read_header(), Err(Error::Io { .. })) {
+            let rewrite = Rewrite {
+                segment: part.segment.clone(),
+                header: part.header,
+                old: part.header,
+                end: part.end,
+                is_repacked: false,
+                holes: found.holes_of(at).map(|hole| (hole.first, hole.end)).collect(),
+            };
+            self.steps.rewrites.insert(0, rewrite);
         }
     }
 

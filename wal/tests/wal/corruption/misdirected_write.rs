@@ -77,9 +77,10 @@ fn a_misdirected_last_write_is_detected() {
         let last = wal.append(&vec![7; len]).unwrap();
         loop {
             wal.pump().unwrap();
-            let is_header = disk.in_flight().iter().any(|write| write.offset == 0);
+            // A segment's header and the previous footer come before the group.
+            let is_group = disk.in_flight().iter().all(|it| ![0, 60 << 10].contains(&it.offset));
             disk.complete_one().unwrap();
-            if !is_header {
+            if is_group {
                 break;
             }
         }
