@@ -543,6 +543,7 @@ mod tests {
             assert!(stats.sealed_bytes < 2 << 20, "{stats:?}");
 
             if !background {
+                assert!(db.applied() < last && db.durable() < last, "some entries are held back");
                 db.wait(last).unwrap();
             }
             crate::tree::tests::returns(move || {
