@@ -166,6 +166,9 @@ pub(super) struct Registry {
     /// Whether fewer replicas are in sync than `min-in-sync` demands. Writes that were accepted
     /// earlier are still committed, but on too few replicas to be acknowledged.
     has_too_few_in_sync: AtomicBool,
+    /// Whether only the leader can tell that a committed entry is on enough replicas. This node may
+    /// apply an entry before it learns that the in-sync set has shrunk.
+    needs_leaders_reply: AtomicBool,
 }
 
 impl Registry {
@@ -176,6 +179,10 @@ impl Registry {
 
     pub(super) fn set_too_few_in_sync(&self, is_too_few: bool) {
         self.has_too_few_in_sync.store(is_too_few, Ordering::Release);
+    }
+
+    pub(super) fn set_needs_leaders_reply(&self, is_needed: bool) {
+        self.needs_leaders_reply.store(is_needed, Ordering::Release);
     }
 
     pub(super) fn has_unfinished(&self) -> bool {
@@ -272,7 +279,11 @@ impl Matcher {
             }
         }
         let found = self.registry.with_forwarded(|all| {
-            all.get(&seed).filter(|sent| sent.is_traceable && sent.term == entry.term)?;
+            let sent = all.get_mut(&seed).filter(|it| it.is_traceable && it.term == entry.term)?;
+            if self.registry.needs_leaders_reply.load(Ordering::Acquire) {
+                sent.is_traceable = false;
+                return None;
+            }
             all.remove(&seed)
         });
         if let Some(Forwarded { waiter, count, .. }) = found {
@@ -286,13 +297,14 @@ impl Matcher {
         if forwarded.is_empty() || self.registry.forwarded_len.load(Ordering::Acquire) == 0 {
             return;
         }
+        let may_answer = !self.registry.needs_leaders_reply.load(Ordering::Acquire);
         self.registry.with_forwarded(|all| {
             for ForwardedReply { id, executed, replies } in forwarded {
                 let Some(sent) = all.get_mut(id).filter(|sent| sent.term == entry.term) else {
                     continue;
                 };
-                let Some(replies) = replies else {
-                    // It was executed, but only the leader has its replies.
+                let Some(replies) = replies.filter(|_| may_answer) else {
+                    // It was executed, but only the leader can answer.
                     sent.is_traceable = false;
                     continue;
                 };
@@ -531,5 +543,20 @@ mod tests {
         fixture.matcher.abandon();
         fixture.apply(3, 9, 0);
         assert_eq!(fixture.completed(), []);
+    }
+
+    /// The client would otherwise repeat a script that has run.
+    #[test]
+    fn a_forwarded_proposal_that_only_the_leader_can_answer_is_not_refused() {
+        for (replies, needs_leaders_reply) in [(None, false), (Some(&b"ok"[..]), true)] {
+            let mut fixture = Fixture::new();
+            fixture.matcher.registry.set_needs_leaders_reply(needs_leaders_reply);
+            fixture.forward(77, 2, 1);
+            fixture.apply(2, 1, 0);
+            let reply = ForwardedReply { id: 77, executed: 1, replies };
+            fixture.matcher.answer_forwarded(LogId { index: Index(1), term: 2 }, &[reply]);
+            fixture.apply(3, 2, 0);
+            assert_eq!(fixture.completed(), []);
+        }
     }
 }

@@ -870,6 +870,7 @@ impl GroupReplica {
         if self.map.as_ref().is_none_or(|known| known.version < map.version) {
             self.mode.set_map(&map);
             self.shared.registry.set_too_few_in_sync(self.mode.check_in_sync().is_err());
+            self.shared.registry.set_needs_leaders_reply(self.mode.needs_leaders_reply());
             self.mode.review(&mut self.replica, effects);
             self.nodes = Arc::new(self.nodes.after(&map));
             self.map = Some(map);

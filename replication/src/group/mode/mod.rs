@@ -34,7 +34,7 @@ pub use self::message::{ModeMessage, RelayedAck};
 use self::relay::Relay;
 pub use self::status::{Hop, ModeStatus};
 use super::{Effects, GroupId, NodeId, PeerMessage, Refusal};
-use crate::cluster::{ClusterMap, GroupPlan, InSyncChange, MapChange};
+use crate::cluster::{ClusterMap, CommitRule, GroupPlan, InSyncChange, MapChange};
 use crate::{Body, Envelope, Replica, Term};
 
 /// The replica's logical time.
@@ -244,6 +244,13 @@ impl ModeLayer {
         }
         let in_sync = u8::try_from(self.plan.in_sync.len()).unwrap_or(u8::MAX);
         Err(Refusal::TooFewInSync { in_sync, min: self.plan.min_in_sync })
+    }
+
+    /// Whether `min_in_sync` demands more copies than a follower can be sure of when it applies an
+    /// entry. Those are its own, and that of the leader unless a witness can lead.
+    pub(super) fn needs_leaders_reply(&self) -> bool {
+        let has_witness = self.plan.replicas.iter().any(|placement| placement.is_witness);
+        self.plan.commit == CommitRule::All && self.plan.min_in_sync > 2 - u8::from(has_witness)
     }
 
     pub(super) fn status(&self, replica: &Replica) -> ModeStatus {

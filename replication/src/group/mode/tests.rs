@@ -8,7 +8,7 @@ use strandline_engine::{DbOptions, EntryHeader, EntryKind};
 use strandline_wal::disk::SimulatedDisk;
 
 use super::*;
-use crate::cluster::{CommitRule, Mode, ModeChange, Route};
+use crate::cluster::{Mode, ModeChange, Route};
 use crate::group::proposals::lock;
 use crate::group::replica::tests::Echo;
 use crate::group::{
@@ -32,6 +32,10 @@ struct Cluster {
     down: BTreeSet<u64>,
     cut: Vec<(u64, u64)>,
     is_map_available: bool,
+    /// Nodes that learn of no newer map.
+    without_maps: BTreeSet<u64>,
+    /// Whether the leader's replies to forwarded proposals are lost.
+    loses_replies: bool,
     sent_by_first: usize,
     completions: Arc<Mutex<Vec<Completion>>>,
 }
@@ -65,6 +69,8 @@ impl Cluster {
             down: BTreeSet::new(),
             cut: Vec::new(),
             is_map_available: true,
+            without_maps: BTreeSet::new(),
+            loses_replies: false,
             sent_by_first: 0,
             completions: Arc::default(),
         };
@@ -97,7 +103,8 @@ impl Cluster {
         for (NodeId(to), message) in effects.messages {
             let bytes = message.encode(GroupId::FIRST);
             self.sent_by_first += if id == 1 { bytes.len() } else { 0 };
-            if !self.cut.contains(&(id, to)) && !self.cut.contains(&(to, id)) {
+            let is_lost = self.loses_replies && matches!(message, PeerMessage::ForwardReply { .. });
+            if !is_lost && !self.cut.contains(&(id, to)) && !self.cut.contains(&(to, id)) {
                 let message = PeerMessage::decode(bytes).unwrap().1;
                 self.queue.push_back((to, Input::Received(NodeId(id), message)));
             }
@@ -116,7 +123,10 @@ impl Cluster {
         for _ in 0..ticks {
             self.now.steady_us += TICK_US;
             for id in self.ids() {
-                self.queue.extend([(id, Input::Map(self.map.clone())), (id, Input::Tick)]);
+                if !self.without_maps.contains(&id) {
+                    self.queue.push_back((id, Input::Map(self.map.clone())));
+                }
+                self.queue.push_back((id, Input::Tick));
             }
             while self.deliver() {}
         }
@@ -252,6 +262,20 @@ fn no_write_is_acknowledged_while_too_few_replicas_are_in_sync() {
     cluster.down.clear();
     cluster.run(2 * ELECTION_TICKS);
     assert_eq!(cluster.write(1, 1), ACKNOWLEDGED);
+}
+
+#[test]
+fn a_follower_with_an_old_map_acknowledges_no_write_that_has_too_few_copies() {
+    let mode = Mode { commit: CommitRule::All, min_in_sync: 3, ..Mode::default() };
+    let mut cluster = Cluster::start("1=a:1,2=b:1,3=c:1", mode, 256);
+    cluster.down.insert(3);
+    cluster.without_maps.insert(2);
+    cluster.loses_replies = true;
+    assert_eq!(cluster.write(2, 8), None);
+    assert_eq!(cluster.in_sync(), [1, 2]);
+
+    cluster.queue.push_back((2, Input::Interrupted(NodeId(1))));
+    assert_eq!(cluster.outcome(3), Some(Some(Failure::Unknown)));
 }
 
 #[test]
