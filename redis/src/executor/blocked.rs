@@ -7,6 +7,7 @@
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use strandline_replication::group::NodeId;
 use strandline_wal::canary;
@@ -35,6 +36,9 @@ pub(super) struct Waiter {
     pub(super) serial: u64,
     /// Counts the waiter against the memory of clients, if no connection on this node does.
     pub(super) _reservation: Option<Box<dyn Any + Send + Sync>>,
+    /// Whether it must never take an element. This outlasts the round that sends it back, which
+    /// may be dropped.
+    pub(super) is_evicted: AtomicBool,
 }
 
 impl Waiter {
@@ -187,8 +191,14 @@ impl Blocked {
 
     /// Marks waiters that must be sent back to their nodes without an element.
     pub(super) fn evict(&mut self, must_leave: impl Fn(&Waiter) -> bool) {
-        let leaving = self.waiters.iter().filter(|(_, waiter)| must_leave(waiter));
-        self.evicted.extend(leaving.map(|(arrival, _)| *arrival));
+        for (arrival, waiter) in self.waiters.iter().filter(|(_, waiter)| must_leave(waiter)) {
+            waiter.is_evicted.store(true, Ordering::Relaxed);
+            self.evicted.insert(*arrival);
+        }
+        // These return if their rounds are dropped.
+        for Served { waiter, .. } in self.served.iter().filter(|it| must_leave(&it.waiter)) {
+            waiter.is_evicted.store(true, Ordering::Relaxed);
+        }
     }
 
     pub(super) fn next_evicted(&self) -> Option<Arc<Waiter>> {

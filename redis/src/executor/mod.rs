@@ -28,6 +28,7 @@ mod watches;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use strandline_engine::{Db, Entry, EntryHeader, EntryKind, Error, Index, Miss, Read, View};
 use strandline_replication::group::{Executor, Listener, NodeId, Progress, ReplyBuffer, Work};
@@ -64,6 +65,10 @@ use crate::types::{ByteString, Hash};
 
 /// A proposal stops once its replies have this many bytes.
 const REPLIES_LEN_MAX: usize = 1 << 20;
+
+/// A proposal stops after a slow request once it has run for this long. A pipeline of scripts would
+/// otherwise keep the other clients waiting until they are refused.
+const PROPOSAL_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// The reply to a waiter is logged. If it is longer, the waiter's node sends the command again.
 const DELIVERY_LEN_MAX: usize = 1 << 20;
@@ -322,6 +327,7 @@ impl RedisExecutor {
         let (mut progress, mut spans) = (Progress::default(), std::mem::take(&mut self.spans));
         let protocol = Protocol::from_format(format);
         self.time_ms = work.time_ms;
+        let began = Draft::host(&self.draft.shared).elapsed();
         for (position, request) in work.requests.iter().enumerate() {
             let before = self.draft.changes;
             let decoded = Entry::decode(Index(0), request).ok().and_then(|entry| {
@@ -340,6 +346,7 @@ impl RedisExecutor {
                     protocol,
                 })
             });
+            let is_brief = decoded.is_some_and(|request| request.envelope.is_brief);
             let result = decoded.ok_or_else(malformed_request).and_then(|request| {
                 let must_wait = work.must_wait && position == 0 || !request.can_be_repeated();
                 self.draft.tracker = request.envelope.tracker;
@@ -365,7 +372,9 @@ impl RedisExecutor {
                 stop.push(bytes);
                 break;
             }
-            if self.is_full() || bytes.len() >= REPLIES_LEN_MAX {
+            let is_late =
+                !is_brief && Draft::host(&self.draft.shared).elapsed() >= began + PROPOSAL_TIME_MAX;
+            if self.is_full() || bytes.len() >= REPLIES_LEN_MAX || is_late {
                 break;
             }
         }
@@ -519,6 +528,7 @@ impl RedisExecutor {
             request: blocking,
             serial: self.serial,
             _reservation: reservation,
+            is_evicted: false.into(),
         });
         Ok(Some(Stop::Blocked))
     }
@@ -675,6 +685,11 @@ impl RedisExecutor {
             // An element that is taken for a client that has left would be lost.
             if waiter.origin.is_none() && !self.draft.shared.waiters.contains(waiter.ticket) {
                 self.blocked.discard(waiter.ticket);
+                continue;
+            }
+            // The round that had sent it back was dropped.
+            if waiter.is_evicted.load(Ordering::Relaxed) {
+                self.deliver(&waiter, &[]);
                 continue;
             }
             match self.serve(base, &waiter)? {

@@ -507,6 +507,14 @@ impl Execution {
         if pipeline.term.is_some() && !pipeline.lost_nodes.contains(&node) {
             pipeline.lost_nodes.push(node);
         }
+
+        // Its queued requests would run after the executor has been told, so a blocking one would
+        // wait for ever and take an element. If the node is alive, it proposes them again.
+        let queue = std::mem::take(&mut pipeline.queue);
+        let (refused, kept) = queue.into_iter().partition(|queued| queued.origin == Some(node));
+        pipeline.queue = kept;
+        drop(pipeline);
+        refuse(refused, &Refusal::NoLeader);
     }
 
     /// Notes whether too many followers have a full disk for the data to grow.
@@ -958,5 +966,76 @@ fn refuse(queue: impl IntoIterator<Item = Queued>, reason: &Refusal) {
 fn complete(released: Released) {
     for (answers, outcome) in released {
         answers.into_iter().for_each(|answer| answer.complete(&outcome));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A blocking command used to start its wait after the executor had forgotten its node, and
+    /// then took an element for nobody.
+    #[test]
+    fn the_queued_proposals_of_a_failed_node_are_refused() {
+        let execution = Execution::new(Box::new(Idle));
+        execution.lead(Some(1), &Refusal::NoLeader);
+        let sink = Arc::<Mutex<Vec<Completion>>>::default();
+        for (client, origin) in (1..).zip([None, Some(NodeId(2)), Some(NodeId(3))]) {
+            let tag = Tag { client, ..Tag::default() };
+            let waiter = Waiter { tag, format: 0, replies: Vec::new(), sink: sink.clone() };
+            execution.submit(Proposal { entries: vec![Vec::new()], waiter }, origin, 1);
+        }
+
+        execution.forget(NodeId(2));
+        let done: Vec<_> = lock(&sink).drain(..).map(|it| (it.tag.client, it.failure)).collect();
+        assert_eq!(done, [(2, Some(Failure::Refused(Refusal::NoLeader)))]);
+        assert_eq!(lock(&execution.pipeline).queue.len(), 2);
+    }
+
+    /// An executor that is never run.
+    struct Idle;
+
+    impl Executor for Idle {
+        fn restart(&mut self, _: Option<u64>) {}
+
+        fn forget(&mut self, _: NodeId) {}
+
+        fn set_disk_full(&mut self, _: bool) {}
+
+        fn begin_round(&mut self, db: &Db, _: u64, _: u64) -> Result<View> {
+            Ok(db.view())
+        }
+
+        fn execute(&mut self, _: &View, _: Work<'_>, _: ReplyBuffer<'_>) -> Result<Progress> {
+            Ok(Progress::default())
+        }
+
+        fn is_full(&self) -> bool {
+            false
+        }
+
+        fn write_part(&mut self, _: &mut Vec<u8>) -> bool {
+            false
+        }
+
+        fn take_broadcast(&mut self) -> Option<Vec<u8>> {
+            None
+        }
+
+        fn listener(&self) -> Listener {
+            Box::new(|_| {})
+        }
+
+        fn end_round(&mut self, _: &mut Vec<u8>) -> bool {
+            false
+        }
+
+        fn has_work(&self) -> bool {
+            false
+        }
+
+        fn is_brief(&self, _: &[u8]) -> bool {
+            false
+        }
     }
 }
