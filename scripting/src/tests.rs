@@ -148,6 +148,12 @@ fn scripts_cannot_leave_the_sandbox() {
         ("return unpack({1, 2, 3}, 2^31, 2^31 - 1)", "too many results"),
         ("return unpack({}, 0, -2^31 - 1)", "too many results"),
         ("table.insert({}, 2^31, 1)", "position out of bounds"),
+        // This sparse table has a length of 2^25.
+        (
+            "local s = '' for i = 0, 25 do s = s .. '[' .. 2^i .. '] = 1,' end \
+             table.remove(loadstring('return {' .. s .. '}')(), 1)",
+            "position out of bounds",
+        ),
         ("return ('a'):rep(1e6):match(('a?'):rep(1e6))", "pattern too complex"),
         ("local function f() return f() + 1 end f()", "stack overflow"),
         ("local t = {} t[1] = t return cjson.encode(t)", "excessive nesting"),
