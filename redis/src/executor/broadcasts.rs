@@ -37,6 +37,11 @@ impl Broadcasts {
         }
     }
 
+    pub(super) fn clear(&mut self) {
+        self.queue.clear();
+        self.len = 0;
+    }
+
     /// Moves the messages that follow the rounds up to `last` to `messages`, where they come after
     /// `position` keyspace events.
     pub(super) fn take(&mut self, last: u64, position: usize, messages: &mut Vec<Message>) {

@@ -91,6 +91,12 @@ impl Shared {
         self.deliver(&Events::default(), &messages);
     }
 
+    /// Drops the broadcasts that wait for rounds of a primary whose stream has ended. Those rounds
+    /// may never arrive, and all later messages would wait behind them.
+    pub fn drop_waiting_broadcasts(&self) {
+        lock(&self.broadcasts).clear();
+    }
+
     fn deliver(&self, events: &Events, messages: &[Message]) {
         match self.outlet.get() {
             Some(outlet) => outlet.deliver(&self.broker, events, messages),

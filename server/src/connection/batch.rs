@@ -33,7 +33,9 @@ pub(super) enum Role {
     /// A command that may block for `timeout_ms`, which ends at `deadline` once it has begun.
     Blocking { timeout_ms: u64, deadline: Option<Instant> },
     /// A `PUBLISH`, and the number of this node's subscribers, which replaces that of the leader.
-    Publish(usize),
+    Publish(Option<usize>),
+    /// A `PUBLISH` that a failed leader may have executed. It must not be proposed again.
+    Doubtful,
     /// A `WATCH`. It holds its claim, so that the end of the watch cannot overtake it.
     Watch { claim: Arc<Claim>, is_first: bool },
     /// A transaction, with its watch and with the position and the receivers of each `PUBLISH`.
@@ -97,9 +99,19 @@ impl Batch {
         self.items.iter().map(|item| &item.role)
     }
 
-    /// Returns the encoded requests.
+    /// Returns the encoded requests that can be proposed next.
     pub(super) fn requests(&self) -> Vec<&[u8]> {
-        self.items.iter().map(|item| &self.requests[item.bytes.clone()]).collect()
+        let items = self.items.iter().take_while(|item| !matches!(item.role, Role::Doubtful));
+        items.map(|item| &self.requests[item.bytes.clone()]).collect()
+    }
+
+    /// Marks each `PUBLISH` as doubtful, and returns whether there was one.
+    pub(super) fn doubt_messages(&mut self) -> bool {
+        let mut has_any = false;
+        for item in self.items.iter_mut().filter(|item| matches!(item.role, Role::Publish(_))) {
+            (item.role, has_any) = (Role::Doubtful, true);
+        }
+        has_any
     }
 
     /// Makes the blocking commands wait under `ticket`. The executor stops at the first that does.
@@ -113,7 +125,7 @@ impl Batch {
     pub(super) fn forget_receivers(&mut self) {
         for item in &mut self.items {
             match &mut item.role {
-                Role::Publish(_) => item.role = Role::Write,
+                Role::Publish(receivers) => *receivers = None,
                 Role::Transaction { receivers, .. } => receivers.clear(),
                 _ => {}
             }
@@ -177,7 +189,7 @@ impl Batch {
             let Item { role, is_muted, .. } = &mut self.items[0];
             match role {
                 _ if *is_muted => {}
-                Role::Publish(receivers) => append_reply(output, reply, Some(*receivers)),
+                Role::Publish(receivers) => append_reply(output, reply, *receivers),
                 Role::Transaction { receivers, .. } if !receivers.is_empty() => {
                     append_transaction(output, reply, receivers);
                 }

@@ -52,7 +52,7 @@ impl Connection {
                 (Some(BlockingRequest { timeout_ms, .. }), _) => {
                     Role::Blocking { timeout_ms, deadline: None }
                 }
-                (_, Some(receivers)) => Role::Publish(receivers),
+                (_, Some(receivers)) => Role::Publish(Some(receivers)),
                 _ if command.runs_script() => Role::Script,
                 _ if matches!(command.handler, Handler::Read(_)) => Role::Read,
                 _ => Role::Write,
@@ -133,6 +133,10 @@ impl Connection {
 
     /// Proposes the batch, and deals with the request at which the executor has stopped.
     async fn advance(&mut self) {
+        if matches!(self.batch.first_role(), Role::Doubtful) {
+            return self.fail_as_unknown();
+        }
+
         let (Completion { mut replies, executed, last, failure, .. }, wait) = self.propose().await;
         self.note_write(last);
         let stop = Stop::take(&mut replies);
@@ -193,6 +197,12 @@ impl Connection {
         self.batch.answer(1, &reply, &mut self.output);
     }
 
+    /// Answers the first request, which may or may not have been executed.
+    pub(super) fn fail_as_unknown(&mut self) {
+        self.server.stats.unknown_outcomes.fetch_add(1, Ordering::Relaxed);
+        self.fail_first(UNKNOWN);
+    }
+
     /// Executes the first request, which is a read, on the committed state.
     async fn read_first(&mut self) {
         if !self.is_readable()
@@ -220,12 +230,10 @@ impl Connection {
         for _ in 0..count.min(self.batch.roles().count()) {
             match (self.batch.first_role(), failure) {
                 (Role::Read, _) if can_read => self.read_first().await,
+                (Role::Doubtful, _) => self.fail_as_unknown(),
                 (_, Failure::Refused(refusal)) => self.fail_first(&refusal_text(refusal)),
                 (Role::Read | Role::Watch { .. }, Failure::Unknown) => self.fail_first(UNCONFIRMED),
-                (_, Failure::Unknown) => {
-                    self.server.stats.unknown_outcomes.fetch_add(1, Ordering::Relaxed);
-                    self.fail_first(UNKNOWN);
-                }
+                (_, Failure::Unknown) => self.fail_as_unknown(),
             }
         }
         delivery.into_iter().for_each(|delivery| self.accept_delivery(&delivery, 0));
@@ -251,6 +259,17 @@ impl Connection {
             let (group, protocol) = (self.state.route.store().group(), self.state.protocol);
             let completion =
                 self.proposer.propose(group, &mut self.batch, protocol, began, timeout).await;
+
+            // A follower concludes from its log that a proposal was lost with the leader. Messages
+            // are not logged, so they may have been delivered all the same.
+            let has_doubts = completion.failure == Some(Failure::Refused(Refusal::Overwritten))
+                && !self.state.route.store().is_standalone()
+                && self.batch.doubt_messages();
+            if has_doubts && !wait.as_ref().is_some_and(Wait::is_served) {
+                let failure = Some(Failure::Refused(Refusal::Deferred));
+                return (Completion { failure, ..completion }, wait);
+            }
+
             let is_transient = match &completion.failure {
                 // The disk filled up while the round ran, so its deletions were refused too. The
                 // next round refuses only the requests that add data.

@@ -100,9 +100,10 @@ impl Connection {
             client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
             replicas.heard(client.id, durable)
         };
+        let (run_id, stalled) = (&self.server.run_id, self.server.stall_timeout());
         let (input, output) = tokio::io::split(&mut self.stream);
         tokio::select! {
-            ended = send_entries(store, output, from, &feed, self.server.stall_timeout()) => ended,
+            ended = send_entries(store, run_id, output, from, &feed, stalled) => ended,
             ended = receive(input, heard) => ended,
         }
     }
@@ -186,6 +187,7 @@ fn checkpoint_for(store: &StandaloneStore, node: u128) -> Checkpoint {
 /// Sends entries as they become durable, and the broadcasts between them.
 async fn send_entries(
     store: &StandaloneStore,
+    run_id: &str,
     mut output: impl tokio::io::AsyncWrite + Unpin,
     from: Index,
     feed: &ReplicaFeed,
@@ -193,13 +195,22 @@ async fn send_entries(
 ) -> Result<(), Ended> {
     let db = store.db();
     let mut reader = db.log().reader(Lsn(from.0));
-    let mut bytes = Vec::new();
+    let (mut bytes, mut sent_path) = (Vec::new(), String::new());
     loop {
         let moved = store.group().progress();
         tokio::pin!(moved);
         // Register for notification before reading the log, so that no entry is missed.
         moved.as_mut().enable();
         bytes.clear();
+
+        // A server above may have restarted or changed its role. The replica needs to know that to
+        // recognize a cycle.
+        let path = store.replication().path(run_id);
+        if path != sent_path {
+            Frame::Path(&path).encode(&mut bytes);
+            sent_path = path;
+        }
+
         while bytes.len() < PIECE_LEN
             && let Some(records) = reader.next_records()?
         {

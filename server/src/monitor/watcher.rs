@@ -81,7 +81,7 @@ impl Watcher {
     fn hold(&self, event: &Event) -> Duration {
         match event {
             // A `REPLICAOF` link has no failure detector, and is down while it connects.
-            Event::NodeDown { node: 0, .. } => HOLD_QUORUM,
+            Event::NodeDown { node: 0, .. } | Event::ReplicaDown { .. } => HOLD_QUORUM,
             Event::NodeDown { .. } | Event::NodeUp { .. } => HOLD_NODE,
             Event::QuorumLost { .. } | Event::PortUnreachable { .. } => self.hold_quorum,
             Event::ReplicaLagging { .. }
@@ -251,7 +251,14 @@ mod tests {
     #[test]
     fn each_lasting_problem_of_a_node_begins_and_ends_once() {
         type Fault = fn(&mut NodeReport, &mut Member);
-        let faults: [(Fault, _); 8] = [
+        let faults: [(Fault, _); 9] = [
+            (
+                |own, _| {
+                    let (address, state) = ("far:7".into(), "offline".into());
+                    own.followers.push(Link { address, state, lag_entries: 0 });
+                },
+                "replica-down replica-up",
+            ),
             (|own, _| own.disk_bytes = 1 << 30, "disk-low disk-no-longer-low"),
             (|own, _| own.slow_sync_ms = Some(900), "disk-slow disk-recovered"),
             (|own, _| own.replicas[0].is_disk_full = true, "disk-full disk-space-available"),

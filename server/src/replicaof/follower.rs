@@ -92,6 +92,23 @@ pub fn follows_here(target: &Target) -> String {
     )
 }
 
+/// Returns the error message if this node is on the `path` of the node at `target`.
+fn cycle(path: &[String], run_id: &str, target: &Target) -> Option<String> {
+    Some(match path.iter().position(|id| id == run_id)? {
+        0 => "that address is this node, which cannot follow itself".to_owned(),
+        _ => follows_here(target),
+    })
+}
+
+/// Whether the node that has sent `hello` follows this one directly, and has all of its entries and
+/// no others.
+pub fn can_take_over(store: &StandaloneStore, run_id: &str, hello: &Hello) -> bool {
+    let (last, history) = (Index(store.db().log().last().0), store.replication().history());
+    hello.path.get(1).is_some_and(|id| id == run_id)
+        && hello.last == last
+        && history.relation(last, &hello.history, hello.last) == Relation::Prefix
+}
+
 /// Decides how to follow the primary at `target`. Nothing may be appended during the call.
 ///
 /// # Errors
@@ -104,11 +121,8 @@ pub fn plan(
     hello: &Hello,
     may_discard: bool,
 ) -> Result<Plan, FollowError> {
-    if let Some(position) = hello.path.iter().position(|id| id == run_id) {
-        return Err(FollowError::Circle(match position {
-            0 => "that address is this node, which cannot follow itself".to_owned(),
-            _ => follows_here(target),
-        }));
+    if let Some(text) = cycle(&hello.path, run_id, target) {
+        return Err(FollowError::Circle(text));
     }
     let last = Index(store.db().log().last().0);
     let replication = store.replication();
@@ -201,7 +215,11 @@ fn follow(
     let (replication, db) = (store.replication(), store.db());
     let config = server.config().clone();
     let mut upstream = Upstream::connect(&config, &assignment.target, &assignment.password)?;
-    let hello = upstream.hello(&server.run_id)?;
+    let mut hello = upstream.hello(&server.run_id)?;
+    if assignment.hands_over && can_take_over(store, &server.run_id, &hello) {
+        complete_failover(store, assignment, &mut upstream)?;
+        hello = upstream.hello(&server.run_id)?;
+    }
     let handle = upstream.handle().map_err(upstream::Error::Lost)?;
     if !replication.connected(assignment.epoch, handle, &hello.path) {
         return Err(Ended::Changed);
@@ -209,6 +227,13 @@ fn follow(
     // Only durable entries are compared and acknowledged.
     let last = Index(db.log().last().0);
     store.group().wait_durable(last)?;
+    {
+        let _appending = replication.appending();
+        if !replication.is_current(assignment.epoch) {
+            return Err(Ended::Changed);
+        }
+        store.redis().drop_waiting_broadcasts();
+    }
     let has = |discard_for| hello.history.list().iter().any(|timeline| timeline.id == discard_for);
     let plan = plan(
         store,
@@ -233,6 +258,24 @@ fn follow(
             full_sync_with(server, store, assignment, &mut upstream, Index(0))
         }
     }
+}
+
+/// Promotes the replica that `FAILOVER` had chosen when a crash or a lost request interrupted it.
+/// Both nodes would otherwise follow each other for ever.
+fn complete_failover(
+    store: &StandaloneStore,
+    assignment: &Assignment,
+    upstream: &mut Upstream,
+) -> Result<(), Ended> {
+    // Another role change could make this node a primary again, and then there would be two.
+    let _one = store.replication().role_changes.blocking_lock();
+    if !store.replication().is_current(assignment.epoch) {
+        return Err(Ended::Changed);
+    }
+
+    upstream.ask(&["REPLICAOF", "NO", "ONE"])?;
+    tracing::info!(primary = %assignment.target, "completed an interrupted failover");
+    Ok(())
 }
 
 /// Returns the port at which the primary reaches this node after `FAILOVER`.
@@ -276,7 +319,7 @@ fn take_entries(
     server.refresh_admission();
     let mut ended = None;
     let result = upstream.take_frames(|answer, frame, more| {
-        match take_frame(store, assignment, answer, frame, more) {
+        match take_frame(store, &server.run_id, assignment, answer, frame, more) {
             Ok(()) => Ok(None),
             Err(Ended::Link(error)) => Err(error),
             Err(other) => {
@@ -296,6 +339,7 @@ fn take_entries(
 
 fn take_frame(
     store: &StandaloneStore,
+    run_id: &str,
     assignment: &Assignment,
     answer: &mut Vec<u8>,
     frame: Frame<'_>,
@@ -336,7 +380,20 @@ fn take_frame(
             store.group().drive();
             replication.heard(assignment.epoch, last);
         }
-        Frame::Broadcast(bytes) => store.redis().receive_broadcast(bytes),
+        Frame::Broadcast(bytes) => {
+            // A promotion drops the waiting broadcasts under this lock, and none may come after.
+            let _appending = replication.appending();
+            if !replication.is_current(assignment.epoch) {
+                return Err(Ended::Changed);
+            }
+            store.redis().receive_broadcast(bytes);
+        }
+        Frame::Path(path) => {
+            let path: Vec<String> = path.split(',').map(str::to_owned).collect();
+            let refusal = cycle(&path, run_id, &assignment.target);
+            replication.set_path(assignment.epoch, path);
+            refusal.map_or(Ok(()), |text| Err(Ended::Refused(text)))?;
+        }
         _ => return Err(malformed("an unexpected frame")),
     }
     if !more {

@@ -17,7 +17,7 @@ pub const HEADER_LEN: usize = 12;
 /// The longest body. An entry is never split, and is much shorter than this.
 pub const BODY_LEN_MAX: usize = 97 << 20;
 /// The version of the `FOLLOW` commands and the frames. Both sides must use the same one.
-pub const VERSION: u64 = 3;
+pub const VERSION: u64 = 4;
 /// The most files in a checkpoint.
 const FILES_MAX: usize = 1 << 20;
 
@@ -28,6 +28,7 @@ const FULL_SYNC: u8 = 4;
 const PART: u8 = 5;
 const FULL_SYNC_END: u8 = 6;
 const BROADCAST: u8 = 7;
+const PATH: u8 = 8;
 const DURABLE: u8 = 16;
 
 /// A frame of the replication stream.
@@ -69,6 +70,8 @@ pub enum Frame<'a> {
     FullSyncEnd,
     /// Published messages that are not in the log.
     Broadcast(&'a [u8]),
+    /// The run ids of the primary and of the servers above it, separated by commas.
+    Path(&'a str),
     /// The replica's acknowledgement: its log is durable up to this index.
     Durable(Index),
 }
@@ -176,6 +179,11 @@ impl Frame<'_> {
                 out.extend_from_slice(bytes);
                 start
             }
+            Frame::Path(path) => {
+                let start = begin(out, PATH);
+                put(out, path.as_bytes());
+                start
+            }
             Frame::Durable(index) => {
                 let start = begin(out, DURABLE);
                 out.extend_from_slice(&index.0.to_le_bytes());
@@ -238,6 +246,7 @@ pub fn decode(frame: &[u8]) -> Result<Frame<'_>, Reason> {
         }
         FULL_SYNC_END => Frame::FullSyncEnd,
         BROADCAST => Frame::Broadcast(std::mem::take(&mut rest)),
+        PATH => Frame::Path(text(&mut rest)?),
         DURABLE => Frame::Durable(index(&mut rest)?),
         _ => return Err("a frame of an unknown kind"),
     };
@@ -291,9 +300,10 @@ mod tests {
             Frame::Part { file: 1, offset: 5, bytes: b"part" },
             Frame::FullSyncEnd,
             Frame::Broadcast(b"news"),
+            Frame::Path("ab,cd"),
             Frame::Durable(Index(9)),
         ];
-        let golden = include_str!("../../testdata/format/v3/replication-stream.txt");
+        let golden = include_str!("../../testdata/format/v4/replication-stream.txt");
         let lines: Vec<&str> = golden.lines().filter(|line| !line.starts_with('#')).collect();
         assert_eq!(lines.len(), frames.len());
         for (line, frame) in lines.into_iter().zip(frames) {
@@ -322,6 +332,7 @@ mod tests {
             Frame::Part { file: 1, offset: 1 << 33, bytes: b"part" },
             Frame::FullSyncEnd,
             Frame::Broadcast(b"news"),
+            Frame::Path("ab,cd"),
             Frame::Durable(Index(u64::MAX)),
         ];
         for frame in frames {

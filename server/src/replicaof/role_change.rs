@@ -13,12 +13,12 @@ use strandline_engine::Index;
 use tokio::sync::oneshot;
 
 use super::follower::{self, FollowError};
+use super::frame;
 use super::upstream::{Error, Hello, Upstream};
 use crate::config::{Config, Target};
 use crate::state::stores::replication::link_state::LinkState;
 use crate::state::stores::replication::replicas::ReplicaInfo;
 use crate::state::stores::replication::state::admission_flags;
-use crate::state::stores::replication::timeline::Relation;
 use crate::state::{Server, StandaloneStore};
 
 /// A requested change of role.
@@ -68,6 +68,7 @@ pub async fn change_role(server: &Arc<Server>, change: RoleChange) -> Result<Str
         if requester.is_closed() {
             return;
         }
+        let (before, password) = (store.replication().follows(), store.replication().password());
         let done = match change {
             RoleChange::Lead => lead(&server, &store).await,
             RoleChange::TransferLeadership { to, timeout } => {
@@ -77,10 +78,28 @@ pub async fn change_role(server: &Arc<Server>, change: RoleChange) -> Result<Str
                 follow(&server, &store, target, may_discard).await
             }
         };
+        if let Some(old) = before.filter(|old| store.replication().follows().as_ref() != Some(old))
+        {
+            leave(server.config().clone(), old, password, store.replication().node());
+        }
+
         // The client may have disconnected.
         let _ = requester.send(done);
     });
     answer.await.unwrap_or_else(|_| Err(FAILED.to_owned()))
+}
+
+/// Tells a former primary not to report this node as dead. That primary has often failed, so
+/// nothing waits for it.
+fn leave(config: Config, primary: Target, password: String, node: u128) {
+    let tell = move || {
+        let request = ["FOLLOW", "LEAVE", &frame::VERSION.to_string(), &format!("{node:032x}")];
+        let connected = Upstream::connect(&config, &primary, &password);
+        if let Err(error) = connected.and_then(|mut upstream| upstream.ask(&request)) {
+            tracing::debug!(%error, "cannot tell the former primary that this node has left");
+        }
+    };
+    let _ = std::thread::Builder::new().name("leave".into()).spawn(tell);
 }
 
 async fn lead(server: &Server, store: &Arc<StandaloneStore>) -> Result<String, String> {
@@ -96,6 +115,7 @@ async fn lead(server: &Server, store: &Arc<StandaloneStore>) -> Result<String, S
         on.replication().lead(|| {
             let last = Index(on.db().log().last().0);
             on.group().wait_durable(last)?;
+            on.redis().drop_waiting_broadcasts();
             Ok(last)
         })
     });
@@ -232,9 +252,9 @@ async fn transfer_leadership(
     let kept = match caught_up {
         Ok(()) if !is_wanted => Err(ABORTED.to_owned()),
         // This node records its demotion first, so that no failure or crash can leave two
-        // primaries.
+        // primaries. If the promotion is interrupted, the follower thread completes it.
         Ok(()) => {
-            let kept = blocking(move || on.replication().keep(next, &password, None)).await?;
+            let kept = blocking(move || on.replication().hand_over(next, &password)).await?;
             kept.map_err(|error| error.to_string())
         }
         Err(text) => Err(text),
@@ -351,10 +371,7 @@ async fn promote(
             Upstream::connect(&config, &target, &password).map_err(|error| error.to_string())?;
         // The address may lead to a different node than the one that caught up.
         let found = replica.hello(&run_id).map_err(|error| error.to_string())?;
-        let last = Index(store.db().log().last().0);
-        let history = store.replication().history();
-        let follows = found.path.get(1) == Some(&run_id);
-        if !follows || history.relation(last, &found.history, found.last) != Relation::Prefix {
+        if !follower::can_take_over(&store, &run_id, &found) {
             return Err(format!(
                 "the node at {target} does not follow this one, or lacks some of its entries"
             ));

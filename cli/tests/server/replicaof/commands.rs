@@ -51,7 +51,7 @@ fn killing_the_failover_client_unblocks_writes() {
     assert_eq!(primary.ask("set first one"), "OK");
     // A fake replica that never catches up.
     let mut replica = primary.client();
-    assert_eq!(replica.ask("follow from 3 1 1 1 0"), "STREAM");
+    assert_eq!(replica.ask("follow from 4 1 1 1 0"), "STREAM");
     let mut operator = primary.client();
     let id = operator.ask("client id");
     operator.send("failover to 127.0.0.1 1 timeout 3600000");
@@ -69,7 +69,7 @@ fn a_failover_can_be_aborted() {
     assert_eq!(primary.ask("failover abort"), "-ERR No failover in progress.");
     // A fake replica that never catches up.
     let mut replica = primary.client();
-    assert_eq!(replica.ask("follow from 3 1 1 1 0"), "STREAM");
+    assert_eq!(replica.ask("follow from 4 1 1 1 0"), "STREAM");
     let mut operator = primary.client();
     operator.send("failover to 127.0.0.1 1 timeout 3600000");
     primary.await_answer("info replication", "master_failover_state:waiting-for-sync");

@@ -145,7 +145,7 @@ fn the_log_is_retained_during_a_full_sync() {
     let mut client = client_of(port);
     fill(&mut client, "before");
     let mut replica = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    replica.write_all(b"FOLLOW COPY 3 1\r\n").unwrap();
+    replica.write_all(b"FOLLOW COPY 4 1\r\n").unwrap();
     // Read the reply, a frame header and the index of the checkpoint.
     let mut bytes = [0; 11 + 12 + 8];
     replica.read_exact(&mut bytes).unwrap();

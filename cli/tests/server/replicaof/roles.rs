@@ -1,6 +1,7 @@
 //! Promotion, failover and restarts of a primary and its replicas.
 
 use super::harness::{Process, client_of};
+use crate::common::process::{await_answer, own_port};
 
 pub(super) fn follow(replica: &Process, primary: &Process) -> String {
     replica.ask(&format!("replicaof {}", primary.address()))
@@ -312,4 +313,82 @@ fn replication_settings_refuse_commands_without_side_effects() {
     let shown = replica.ask("config get replicaof");
     assert_eq!(shown, format!("replicaof {}", primary.address()));
     assert!(replica.ask("config set slaveof no\\ one").starts_with("-ERR"));
+}
+
+/// Waits until the path that `node` tells its replicas consists of the run ids of `chain`.
+fn await_path(node: &Process, chain: &[&Process]) {
+    let run_id = |node: &&Process| {
+        let info = node.ask("info server");
+        info.lines().find_map(|line| line.strip_prefix("run_id:")).unwrap().to_owned()
+    };
+    let path = chain.iter().map(run_id).collect::<Vec<_>>().join(",");
+    node.await_answer("follow hello 4 0", &format!("path:{path}\r"));
+}
+
+/// The end of a chain used to remember the servers above it as they were when it connected. It then
+/// let a cycle form, or refused a node that was no longer above it.
+#[test]
+fn cycle_detection_follows_restarts_and_promotions_higher_up_the_chain() {
+    let [mut first, middle, last] = [(); 3].map(|()| Process::start(&[]));
+    assert_eq!(follow(&middle, &first), "OK");
+    assert_eq!(follow(&last, &middle), "OK");
+    first.ask("set first one");
+    last.await_answer("get first", "one");
+
+    first.kill();
+    first.restart();
+    await_path(&last, &[&last, &middle, &first]);
+    let refused = follow(&first, &last);
+    assert!(refused.contains("follows this one"), "{refused}");
+
+    assert_eq!(middle.ask("replicaof no one"), "OK");
+    await_path(&last, &[&last, &middle]);
+    assert_eq!(follow(&first, &last), "OK");
+}
+
+/// Both nodes used to follow each other until an operator promoted one.
+#[test]
+fn a_failover_that_a_crash_has_interrupted_is_completed() {
+    // `FAILOVER` is directed to a socket that never answers, so it stops before the promotion.
+    let silent = std::net::TcpListener::bind(("127.0.0.1", own_port())).unwrap();
+    let port = silent.local_addr().unwrap().port();
+    let mut old = Process::start(&[]);
+    let mut new = Process::start(&["--replica-announce-port", &port.to_string()]);
+    assert_eq!(follow(&new, &old), "OK");
+    old.ask("set first one");
+    old.await_answer("wait 1 60000", "1");
+
+    let mut operator = old.client();
+    operator.send("failover timeout 60000");
+    let request = silent.accept().unwrap();
+    old.kill();
+    new.kill();
+    drop((request, silent));
+
+    new.port = port;
+    new.restart();
+    old.restart();
+    new.await_answer("set second two", "OK");
+    old.await_answer("mget first second", "one two");
+}
+
+#[test]
+fn a_primary_reports_a_dead_replica_but_not_one_that_has_left() {
+    let [primary, mut dead, promoted] = [(); 3].map(|()| Process::start(&[]));
+    for replica in [&dead, &promoted] {
+        assert_eq!(follow(replica, &primary), "OK");
+    }
+    primary.await_answer("info replication", "connected_slaves:2");
+    dead.kill();
+    assert_eq!(promoted.ask("replicaof no one"), "OK");
+
+    let is_reported = |status: &str, node: &Process| {
+        status.contains(&format!("the replica at 127.0.0.1:{} is down", node.port))
+    };
+    primary.await_answer("info replication", "connected_slaves:0");
+    await_answer(
+        "the status",
+        || Some(primary.ask("status")),
+        |status| is_reported(status, &dead) && !is_reported(status, &promoted),
+    );
 }

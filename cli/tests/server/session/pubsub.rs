@@ -1,6 +1,10 @@
 //! Subscriptions, keyspace notifications and `MONITOR`.
 
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+
 use super::{Ports, everywhere, primary_and_replica};
+use crate::cluster::harness::Cluster;
 use crate::common::process::Client;
 use crate::replicaof::harness::Process;
 
@@ -167,4 +171,90 @@ fn a_script_can_ask_about_the_server_and_its_subscribers() {
     subscriber.check(&[("subscribe c", "subscribe c 1")]);
     assert_eq!(node.ask(r#"eval "return redis.call('pubsub', 'numsub', 'c')" 0"#), "c 1");
     assert!(node.ask(r#"eval "return redis.call('info')" 0"#).contains("redis_version:"));
+}
+
+/// The follower used to repeat the command, although the leader might have sent the message.
+#[test]
+fn a_message_whose_leader_has_failed_is_not_published_again() {
+    let cluster = Cluster::start(3);
+    // On a loaded machine, the election can be over before the commands are forwarded.
+    let is_unknown = |attempt: u64| {
+        let leader = cluster.leader();
+        let mut client = cluster.client((leader + 1) % 3);
+        client.await_answer("set n 0", "OK");
+        cluster.signal(leader, "-STOP");
+        client.send(&format!("incr n\r\npublish c {attempt}\r\nincr n"));
+        let [before, message, after] = [(); 3].map(|()| client.take().unwrap());
+        cluster.signal(leader, "-CONT");
+
+        assert_eq!([before, after], ["1", "2"]);
+        message.starts_with("-UNKNOWN")
+    };
+    assert!((0..5).any(is_unknown));
+}
+
+/// The message of a round that never arrived used to hold back all later ones.
+#[test]
+fn messages_do_not_wait_for_the_lost_writes_of_a_failed_primary() {
+    for is_promoted in [true, false] {
+        let (primary, replica) = primary_and_replica();
+        let mut subscriber = replica.client();
+        subscriber.check(&[("subscribe c", "subscribe c 1")]);
+
+        // The frame comes from a server that is further ahead.
+        let ahead = Process::start(&[]);
+        ahead.ask("set k v");
+        let frame = broadcast_frame(&ahead);
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let server = std::thread::spawn(move || pose_as_primary(&listener, &frame));
+        assert_eq!(replica.ask(&format!("replicaof 127.0.0.1 {port}")), "OK");
+        server.join().unwrap();
+
+        let publisher = if is_promoted { &replica } else { &primary };
+        let address = if is_promoted { "no one".into() } else { primary.address() };
+        assert_eq!(replica.ask(&format!("replicaof {address}")), "OK");
+        if !is_promoted {
+            replica.await_link();
+        }
+        publisher.ask("publish c new");
+        subscriber.receives(&["message c new"]);
+    }
+}
+
+/// Returns the frame in which `primary` sends a message to its replicas.
+fn broadcast_frame(primary: &Process) -> Vec<u8> {
+    let mut stream = TcpStream::connect(("127.0.0.1", primary.port)).unwrap();
+    stream.write_all(b"follow from 4 1 1 1 0\r\n").unwrap();
+    stream.read_exact(&mut [0; b"+STREAM\r\n".len()]).unwrap();
+    primary.ask("publish c old");
+    loop {
+        let mut frame = vec![0; 12];
+        stream.read_exact(&mut frame).unwrap();
+        frame.resize(12 + u32::from_le_bytes(*frame.first_chunk().unwrap()) as usize, 0);
+        stream.read_exact(&mut frame[12..]).unwrap();
+        if frame[4] == 7 {
+            return frame;
+        }
+    }
+}
+
+/// Acts as an empty primary until a replica has acknowledged `frame`.
+fn pose_as_primary(listener: &TcpListener, frame: &[u8]) {
+    let hello = "path:0\r\nfirst:1\r\nlast:0\r\nhistory:\r\n";
+    for stream in listener.incoming() {
+        let mut stream = BufReader::new(stream.unwrap());
+        let mut line = String::new();
+        while stream.read_line(&mut line).is_ok_and(|len| len > 0) {
+            if line == "HELLO\r\n" {
+                write!(stream.get_mut(), "${}\r\n{hello}\r\n", hello.len()).unwrap();
+            } else if line == "FROM\r\n" {
+                stream.get_mut().write_all(&[&b"+STREAM\r\n"[..], frame].concat()).unwrap();
+                // The rest of the request is text, and 16 is the kind of an acknowledgement.
+                stream.skip_until(16).unwrap();
+                return;
+            }
+            line.clear();
+        }
+    }
 }

@@ -37,7 +37,7 @@ pub(super) fn parse_role_change(args: Args<'_>) -> std::result::Result<RoleChang
     Ok(RoleChange::Follow { target, may_discard: args.len() == 4 })
 }
 
-/// `FOLLOW HELLO | FROM | COPY`, which a replica sends to its primary. See
+/// `FOLLOW HELLO | FROM | COPY | LEAVE`, which a replica sends to its primary. See
 /// `docs/format/replication-stream.md`.
 pub(super) fn follow(
     connection: &mut Context<'_>,
@@ -61,20 +61,15 @@ pub(super) fn follow(
     }
     if args.is(1, "hello") && args.len() == 4 {
         let db = store.db();
-        let mut path = vec![server.run_id.clone()];
-        path.extend(store.replication().path());
-        path.truncate(PATH_LEN_MAX);
+        let path = store.replication().path(&server.run_id);
         let (first, last) = (db.log().first(), db.durable());
         // Include the timeline of a primary that has written nothing yet, because `DISCARD` refers
         // to it.
         let known = last.max(Index(1));
         let history = store.replication().history().until(known).to_text();
         reply.bulk(
-            format!(
-                "path:{}\r\nfirst:{first}\r\nlast:{last}\r\nhistory:{history}\r\n",
-                path.join(",")
-            )
-            .as_bytes(),
+            format!("path:{path}\r\nfirst:{first}\r\nlast:{last}\r\nhistory:{history}\r\n")
+                .as_bytes(),
         );
         return Ok(Next::Continue);
     }
@@ -95,6 +90,14 @@ pub(super) fn follow(
         && let Some(node) = node
     {
         return Ok(Next::Stream(Request::FullSync { node }));
+    }
+    if args.is(1, "leave")
+        && args.len() == 4
+        && let Some(node) = node
+    {
+        store.replicas().leave(node);
+        reply.ok();
+        return Ok(Next::Continue);
     }
     Err(CommandError::other(
         "ERR FOLLOW is an internal command; run REPLICAOF host port on the replica",
@@ -131,9 +134,6 @@ pub(super) fn replconf(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_
     reply.ok();
     Ok(Next::Continue)
 }
-
-/// Cycles are detected in chains of up to this many replicas.
-const PATH_LEN_MAX: usize = 16;
 
 /// The default timeout of `FAILOVER`.
 const CATCH_UP_MAX: Duration = Duration::from_secs(10);

@@ -22,7 +22,6 @@ use crate::commands::session::Claim;
 use crate::connection::batch::Role;
 use crate::connection::proposal::ELECTION_PAUSE;
 use crate::connection::{Connection, admission};
-use crate::state::routing::UNKNOWN;
 use crate::state::stores::replication::state::admission_flags;
 
 /// The interval at which a blocked client checks its permissions and the role of the node.
@@ -121,10 +120,7 @@ impl Connection {
 
         match (wait.ticket.take_delivery(), end) {
             (Some(delivery), _) => self.accept_delivery(&delivery, term),
-            _ if !is_settled => {
-                self.server.stats.unknown_outcomes.fetch_add(1, Ordering::Relaxed);
-                return self.fail_first(UNKNOWN);
-            }
+            _ if !is_settled => return self.fail_as_unknown(),
             (None, Some(End::Timeout)) => {
                 let reply = self.encode_reply(|reply| reply.null_array());
                 self.batch.answer(1, &reply, &mut self.output);

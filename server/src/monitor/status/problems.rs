@@ -90,6 +90,8 @@ fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>)
     if let Some(primary) = report.primary.as_ref().filter(|link| link.state == "offline") {
         events.push(Event::NodeDown { node: 0, address: primary.address.clone() });
     }
+    let dead = report.followers.iter().filter(|link| link.state == "offline");
+    events.extend(dead.map(|link| Event::ReplicaDown { address: link.address.clone() }));
     if report.replicas.iter().any(|replica| replica.is_disk_full) {
         events.push(Event::DiskFull { node });
     }

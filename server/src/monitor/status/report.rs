@@ -178,10 +178,10 @@ impl NodeReport {
             };
             Link { address: primary.to_string(), state: state.into(), lag_entries }
         });
-        let followers = store.replicas().all().into_iter().filter(|replica| replica.port != 0);
+        let followers = store.replicas().expected().into_iter();
         self.followers.extend(followers.map(|replica| Link {
             address: format!("{}:{}", replica.host, replica.port),
-            state: if replica.is_online() { "online" } else { "offline" }.into(),
+            state: if replica.is_alive() { "online" } else { "offline" }.into(),
             lag_entries: own.saturating_sub(replica.durable.0),
         }));
     }

@@ -17,6 +17,10 @@ pub enum Event {
     PortUnreachable { node: u64, address: String, reason: String },
     /// That is no longer so.
     PortReachable { node: u64, address: String },
+    /// A `REPLICAOF` replica of this server is disconnected or silent.
+    ReplicaDown { address: String },
+    /// It follows again, or this server no longer expects it.
+    ReplicaUp { address: String },
     /// A node has become the leader of a group.
     LeaderChanged { group: u64, node: u64, term: u64 },
     /// A group has no leader and accepts no writes.
@@ -141,6 +145,7 @@ impl Event {
             | Event::StorageFailed { .. }
             | Event::CorruptionFound { .. } => Severity::Critical,
             Event::NodeDown { .. }
+            | Event::ReplicaDown { .. }
             | Event::ReplicaLagging { .. }
             | Event::CopiesMissing { .. }
             | Event::DiskSlow { .. }
@@ -165,6 +170,7 @@ impl Event {
             PortUnreachable { node, address, .. } | PortReachable { node, address } => {
                 format!("port/node-{node}/{address}")
             }
+            ReplicaDown { address } | ReplicaUp { address } => format!("replica/{address}"),
             QuorumLost { group } | QuorumRestored { group } => format!("quorum/group-{group}"),
             ReplicaLagging { group, node, .. } | ReplicaCaughtUp { group, node } => {
                 format!("lag/group-{group}/node-{node}")
@@ -200,6 +206,7 @@ impl Event {
         Some(match self.clone() {
             NodeDown { node, address } => NodeUp { node, address },
             PortUnreachable { node, address, .. } => PortReachable { node, address },
+            ReplicaDown { address } => ReplicaUp { address },
             QuorumLost { group } => QuorumRestored { group },
             ReplicaLagging { group, node, .. } => ReplicaCaughtUp { group, node },
             CopiesMissing { group, .. } => CopiesRestored { group },
@@ -223,6 +230,7 @@ impl Event {
             Event::PortUnreachable { .. } => {
                 "Check the firewall, and the `bind` setting and the announced address of that node."
             }
+            Event::ReplicaDown { .. } => "Restart it, or see `INFO replication` there.",
             Event::QuorumLost { .. } => "Start a majority of its nodes, or restore their network.",
             Event::ReplicaLagging { .. } => "Check that node's disk and network.",
             Event::CopiesMissing { .. } => {
@@ -265,6 +273,10 @@ impl fmt::Display for Event {
             }
             PortReachable { node, address } => {
                 write!(out, "the proxy on node {node} no longer fails to reach {address}")
+            }
+            ReplicaDown { address } => write!(out, "the replica at {address} is down"),
+            ReplicaUp { address } => {
+                write!(out, "the replica at {address} is back, or is no longer expected")
             }
             LeaderChanged { group, node, term } => {
                 write!(out, "node {node} leads group {group} in term {term}")

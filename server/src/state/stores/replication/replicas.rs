@@ -18,6 +18,9 @@ pub const REPLICAS_MAX: usize = 64;
 /// A replica counts as responsive if it has sent an acknowledgement within this time.
 const RESPONSIVE_WITHIN: Duration = Duration::from_secs(5);
 
+/// A replica counts as dead after this much silence, even if its connection is still open.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+
 /// The most samples of the log's end. Beyond that, every second one is dropped.
 const SAMPLES_MAX: usize = 1024;
 
@@ -67,12 +70,19 @@ pub struct ReplicaInfo {
     goal: Index,
     /// The id of its connection, or `None` while it is disconnected.
     connection: Option<u64>,
+    /// Whether it has said that it no longer follows this node.
+    pub has_left: bool,
 }
 
 impl ReplicaInfo {
     /// Whether it is connected.
     pub fn is_online(&self) -> bool {
         self.connection.is_some()
+    }
+
+    /// Whether it is connected and not silent. A connection outlives a power failure for a while.
+    pub fn is_alive(&self) -> bool {
+        self.is_responsive(Instant::now(), SILENCE_MAX)
     }
 
     /// Whether it is connected and has acknowledged within `lag_max`. The comparison is in whole
@@ -173,6 +183,7 @@ impl Replicas {
             heard: Instant::now(),
             goal,
             connection,
+            has_left: false,
         });
     }
 
@@ -188,6 +199,7 @@ impl Replicas {
             heard: Instant::now(),
             goal,
             connection: None,
+            has_left: false,
         });
     }
 
@@ -224,6 +236,26 @@ impl Replicas {
         for replica in list.iter_mut().filter(|replica| replica.connection == Some(connection)) {
             replica.connection = None;
         }
+    }
+
+    /// Records that a replica no longer follows this node. Its log stays, in case it returns.
+    pub fn leave(&self, node: u128) {
+        let mut list = self.lock();
+        list.iter_mut().filter(|it| it.node == node).for_each(|it| it.has_left = true);
+    }
+
+    /// Returns the replicas that are alive or should be. One that came back with an empty disk has
+    /// a new id, so only the latest at each address counts.
+    pub fn expected(&self) -> Vec<ReplicaInfo> {
+        let all = self.all();
+        let is_replaced = |old: &ReplicaInfo| {
+            all.iter()
+                .any(|it| (&it.host, it.port) == (&old.host, old.port) && it.heard > old.heard)
+        };
+        // A replica has no address until its full sync has ended.
+        let is_expected =
+            |it: &&ReplicaInfo| it.port != 0 && (it.is_alive() || !it.has_left && !is_replaced(it));
+        all.iter().filter(is_expected).cloned().collect()
     }
 
     /// Whether a replica is in a full sync, or still lacks the writes made during one.
@@ -409,5 +441,22 @@ mod tests {
         let all = replicas.all();
         assert_eq!(all.len(), REPLICAS_MAX);
         assert!(all.iter().all(|replica| replica.node != 1));
+    }
+
+    #[test]
+    fn a_dead_replica_is_expected_until_it_has_left_or_was_replaced() {
+        let replicas = Replicas::default();
+        let expected = || -> Vec<_> {
+            replicas.expected().iter().map(|replica| (replica.node, replica.is_alive())).collect()
+        };
+        begin(&replicas, 1, 100, 5);
+        replicas.lock()[0].heard = Instant::now().checked_sub(2 * SILENCE_MAX).unwrap();
+        assert_eq!(expected(), [(100, false)]);
+
+        begin(&replicas, 2, 200, 5);
+        replicas.end(2);
+        assert_eq!(expected(), [(200, false)]);
+        replicas.leave(200);
+        assert_eq!(expected(), []);
     }
 }

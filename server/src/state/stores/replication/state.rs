@@ -33,6 +33,9 @@ pub mod admission_flags {
     pub const NO_TIMELINE: u8 = 8;
 }
 
+/// Cycles are detected in chains of up to this many replicas.
+const PATH_LEN_MAX: usize = 16;
+
 /// The primary that the follower thread is to follow.
 #[derive(Clone, Debug)]
 pub struct Assignment {
@@ -44,6 +47,8 @@ pub struct Assignment {
     pub password: String,
     /// The replica may discard diverged data if the primary's history contains this timeline.
     pub discard_for: Option<u128>,
+    /// See [`Content::hands_over`].
+    pub hands_over: bool,
 }
 
 #[derive(Debug)]
@@ -165,9 +170,21 @@ impl ReplicationState {
         self.lock().link.clone()
     }
 
-    /// Returns the run ids of the primary and of the servers above it, as far as they are known.
-    pub fn path(&self) -> Vec<String> {
-        self.lock().path.clone()
+    /// Returns this node's `run_id` and those of the servers above it, as far as they are known,
+    /// separated by commas.
+    pub fn path(&self, run_id: &str) -> String {
+        let inner = self.lock();
+        let above = inner.path.iter().map(String::as_str);
+        std::iter::once(run_id).chain(above).take(PATH_LEN_MAX).collect::<Vec<_>>().join(",")
+    }
+
+    /// Records the run ids of the primary and of the servers above it, if the assignment is
+    /// current.
+    pub fn set_path(&self, epoch: u64, path: Vec<String>) {
+        let mut inner = self.lock();
+        if inner.is_current(epoch) {
+            inner.path = path;
+        }
     }
 
     /// Durably makes this node a replica of `target`. The caller must already have blocked writes
@@ -177,18 +194,28 @@ impl ReplicationState {
     ///
     /// If the state file cannot be saved. Nothing has changed then.
     pub fn follow(&self, target: Target, password: &str, discard_for: Option<u128>) -> Result<()> {
-        self.keep(target, password, discard_for)?;
+        self.record_primary(target, password, discard_for, false)?;
         self.go();
         Ok(())
     }
 
-    /// The first half of [`follow`](ReplicationState::follow): records the new role, but does not
-    /// wake the follower.
+    /// Like [`follow`](ReplicationState::follow), for a replica that `FAILOVER` is about to
+    /// promote. It does not wake the follower.
     ///
     /// # Errors
     ///
     /// If the state file cannot be saved. Nothing has changed then.
-    pub fn keep(&self, target: Target, password: &str, discard_for: Option<u128>) -> Result<()> {
+    pub fn hand_over(&self, target: Target, password: &str) -> Result<()> {
+        self.record_primary(target, password, None, true)
+    }
+
+    fn record_primary(
+        &self,
+        target: Target,
+        password: &str,
+        discard_for: Option<u128>,
+        hands_over: bool,
+    ) -> Result<()> {
         self.save_deferred()?;
         let _appending = self.appending();
         let mut inner = self.lock();
@@ -197,7 +224,7 @@ impl ReplicationState {
         if !password.is_empty() {
             password.clone_into(&mut content.password);
         }
-        content.follows = Some(target);
+        (content.follows, content.hands_over) = (Some(target), hands_over);
         inner.save(content)?;
         inner.discard_for = discard_for;
         inner.end_epoch("not tried yet");
@@ -205,7 +232,7 @@ impl ReplicationState {
         Ok(())
     }
 
-    /// The second half: wakes the follower thread.
+    /// Wakes the follower thread.
     pub fn go(&self) {
         self.changed.notify_all();
     }
@@ -243,15 +270,15 @@ impl ReplicationState {
         inner.save(content)
     }
 
-    /// Undoes [`keep`](ReplicationState::keep) before following has started. Nothing has been
-    /// appended on any node since, so the timeline continues.
+    /// Undoes [`hand_over`](ReplicationState::hand_over) before following has started. Nothing has
+    /// been appended on any node since, so the timeline continues.
     ///
     /// # Errors
     ///
     /// If the state file cannot be saved. This node then remains a replica.
     pub fn stay(&self) -> Result<()> {
         let mut inner = self.lock();
-        let content = Content { follows: None, ..inner.file.get().clone() };
+        let content = Content { follows: None, hands_over: false, ..inner.file.get().clone() };
         inner.save(content)?;
         inner.end_epoch("this node is a primary");
         self.set(admission_flags::READ_ONLY, false);
@@ -270,7 +297,7 @@ impl ReplicationState {
         let last = last()?;
         let mut inner = self.lock();
         inner.check()?;
-        let mut content = Content { follows: None, ..inner.file.get().clone() };
+        let mut content = Content { follows: None, hands_over: false, ..inner.file.get().clone() };
         content.history.keep_until(last);
         content.history.begin_after(last, random_id);
         inner.save(content)?;
@@ -310,6 +337,7 @@ impl ReplicationState {
                     target: target.clone(),
                     password: inner.file.get().password.clone(),
                     discard_for: inner.discard_for,
+                    hands_over: inner.file.get().hands_over,
                 });
             }
             inner = self.changed.wait(inner).unwrap_or_else(PoisonError::into_inner);
@@ -386,7 +414,7 @@ impl ReplicationState {
     /// If the state file cannot be saved.
     pub fn begin_timeline(&self, timeline: Timeline) -> Result<()> {
         let mut inner = self.lock();
-        let mut content = inner.file.get().clone();
+        let mut content = Content { hands_over: false, ..inner.file.get().clone() };
         content.history.begin(timeline);
         inner.save(content)
     }
@@ -420,7 +448,7 @@ impl ReplicationState {
         let _appending = self.appending();
         let mut inner = self.lock();
         let Some(content) = inner.content(epoch) else { return Ok(false) };
-        let content = Content { copy: Some(index), history, ..content };
+        let content = Content { copy: Some(index), history, hands_over: false, ..content };
         // The history in memory is kept, because this node streams its old log to its own replicas
         // until it reopens.
         inner.file.save(content)?;

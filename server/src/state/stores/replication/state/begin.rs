@@ -19,7 +19,7 @@ impl ReplicationState {
         let mut inner = self.lock();
         let mut content = inner.file.get().clone();
         if content.setting != setting && !setting.is_empty() {
-            content.follows = Target::parse(setting);
+            (content.follows, content.hands_over) = (Target::parse(setting), false);
         }
         setting.clone_into(&mut content.setting);
         if !password.is_empty() {

@@ -78,15 +78,21 @@ fn a_failover_demotes_the_primary_before_promoting_the_replica() {
     let replication = open(&disk, 0, "");
     let history = replication.history();
     disk.set_full(true);
-    replication.keep(target("b 2"), "", None).unwrap_err();
+    replication.hand_over(target("b 2"), "").unwrap_err();
     assert_eq!((replication.follows(), replication.admission_flags()), (None, 0));
     disk.set_full(false);
-    replication.keep(target("b 2"), "", None).unwrap();
+    replication.hand_over(target("b 2"), "").unwrap();
     let again = open(&disk.fork(2), 0, "");
     assert_eq!(
         (again.follows(), again.admission_flags()),
         (Some(target("b 2")), admission_flags::READ_ONLY)
     );
+    assert!(again.wait_for_assignment().unwrap().hands_over);
+    // An entry of the new primary shows that it was promoted.
+    let timeline = Timeline { id: 9, first: Index(1) };
+    again.begin_timeline(timeline).unwrap();
+    assert!(!again.wait_for_assignment().unwrap().hands_over);
+
     // The replica refuses the promotion.
     replication.stay().unwrap();
     assert_eq!((replication.follows(), replication.admission_flags()), (None, 0));
