@@ -375,16 +375,20 @@ pub(super) fn allocated_bytes(dir: &Path) -> std::io::Result<u64> {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
-    use std::sync::Mutex;
+    use std::path::PathBuf;
+    use std::sync::{Arc, Mutex};
 
     use super::*;
 
     /// An in-memory map that can be made to ignore deletions.
-    #[derive(Default)]
+    #[derive(Clone, Default)]
     struct Memory {
-        pairs: Mutex<BTreeMap<Vec<u8>, Vec<u8>>>,
+        pairs: Arc<Mutex<BTreeMap<Vec<u8>, Vec<u8>>>>,
         ignores_deletes: bool,
     }
+
+    /// The map of each directory, because some scenarios reopen their store.
+    static MAPS: Mutex<BTreeMap<PathBuf, Memory>> = Mutex::new(BTreeMap::new());
 
     impl OrderedMap for Memory {
         fn write(&self, changes: &[Change<'_>], _: bool) -> Result<(), StoreError> {
@@ -414,9 +418,15 @@ mod tests {
 
     #[test]
     fn each_scenario_returns_one_result_per_workload() {
-        let opener = MapOpener { name: "memory", open: |_, _| Ok(Box::new(Memory::default())) };
-        let dir = tempfile::tempdir().unwrap();
+        let opener = MapOpener {
+            name: "memory",
+            open: |dir, _| {
+                Ok(Box::new(MAPS.lock().unwrap().entry(dir.into()).or_default().clone()))
+            },
+        };
+
         for scenario in SCENARIOS.into_iter().chain([OVERWRITE_SCENARIO]) {
+            let dir = tempfile::tempdir().unwrap();
             let turns = (scenario.run)(opener, dir.path(), SETTINGS).unwrap();
             assert_eq!(turns.len(), scenario.workloads.len());
             for (turn, workload) in turns.iter().zip(scenario.workloads) {
