@@ -79,7 +79,7 @@ pub(crate) struct TableMeta {
     pub size: u64,
     /// The CRC-32 of the whole file. It detects corruption but does not distinguish intact tables.
     pub checksum: u32,
-    /// The [`digest`], which distinguishes intact tables. It is 0 in manifests of format version 1.
+    /// The [`digest`], which distinguishes intact tables.
     pub digest: u64,
     /// The full key of its first cell.
     pub smallest: Vec<u8>,
