@@ -33,6 +33,13 @@ release=(
     --config 'profile.release.package.strandline-cli.opt-level=1'
 )
 
+# For short tests that cannot reuse what `cargo test` has built, optimisation costs more than it saves.
+unoptimised=(
+    --config 'profile.dev.package.strandline-wal.opt-level=0'
+    --config 'profile.dev.package.strandline-engine.opt-level=0'
+    --config 'profile.dev.package.strandline-replication.opt-level=0'
+)
+
 # Naming a test makes cargo choose the same features as for `test_simulators`.
 build_release() {
     cargo build "${release[@]}" --bins --test seeds
