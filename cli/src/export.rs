@@ -44,7 +44,7 @@ pub(crate) struct ExportArgs {
     #[arg(long)]
     valkey: bool,
     /// Export the backup in this directory or at s3://BUCKET/PREFIX, instead of --node.
-    #[arg(long, value_name = "URL", conflicts_with_all = ["follow", "node"])]
+    #[arg(long, value_name = "URL", conflicts_with_all = ["follow", "node", "user"])]
     backup: Option<String>,
     /// The state of the backup, as for `strandline restore`. The default is the latest.
     #[arg(long, value_name = "TIME|INDEX|BACKUP", requires = "backup")]

@@ -13,7 +13,6 @@ use strandline_redis::error::CommandError;
 use strandline_redis::rdb::{Element, Record, Value};
 
 use super::destination::{Destination, quote, successful};
-use super::expiry::FIELDS_POSTPONED_BY_MS;
 use super::source::Endpoint;
 use super::{Options, Snapshot, now_ms, refused};
 use crate::error::Result;
@@ -295,8 +294,7 @@ fn digest(value: Value<'_>) -> Result<Digest> {
             Element::ListElement(bytes) => (position, bytes).hash(out),
             Element::HashField(field, value, None) => (field, value).hash(out),
             Element::HashField(field, value, Some(time)) => {
-                // Later times do not survive being postponed.
-                (field, value, time.min(FIELDS_POSTPONED_BY_MS)).hash(out);
+                (field, value, time).hash(out);
                 digest.expiring.push((time, hasher.finish()));
                 return Ok(());
             }

@@ -144,6 +144,16 @@ impl Destination {
         Ok(nodes.iter().map(part).collect())
     }
 
+    /// Returns the slots in which a Redis or Valkey can have keys. Outside a cluster, these are all.
+    pub(super) fn replicated_slots(&mut self) -> Result<SlotSet> {
+        if self.field("cluster_enabled") != Some("1") {
+            return Ok(SlotSet::all());
+        }
+
+        let reply = text_of(&self.ask_node(&self.seed.to_string(), &[b"CLUSTER", b"NODES"])?);
+        own_slots(&reply).ok_or(Error::UnexpectedReply { command: "CLUSTER NODES", reply })
+    }
+
     /// Returns the addresses of the nodes of a Strandline cluster. This node may be among them.
     pub(super) fn members(&mut self) -> Result<BTreeSet<String>> {
         if self.is_sharded {
@@ -173,6 +183,7 @@ impl Destination {
         for probe in probes {
             let words: Vec<&[u8]> = probe.split(' ').map(str::as_bytes).collect();
             let reply = self.connection(&address)?.ask(&words).map_err(broken(&address))?;
+            self.follow_database(&reply);
             if let Reply::Error(text) = reply
                 && (text.contains("to run") || text.contains("unknown"))
             {
@@ -499,6 +510,21 @@ impl Destination {
         true
     }
 
+    /// Whether this is an unsharded database of Strandline, which may be on other nodes than the seed.
+    fn has_one_group(&self) -> bool {
+        !self.is_sharded && self.is_strandline()
+    }
+
+    /// Learns from a redirection which node has an unsharded database. Its requests all use slot 0.
+    fn follow_database(&mut self, reply: &Reply) {
+        if self.has_one_group()
+            && let Reply::Error(text) = reply
+            && let Failure::NotExecuted(Cause::Moved(address)) = Failure::of(text)
+        {
+            self.routes.insert(0, address.to_owned());
+        }
+    }
+
     fn connection(&mut self, address: &str) -> Result<&mut Connection> {
         if !self.connections.contains_key(address) {
             let connection = self.seed.at(address).connect()?;
@@ -515,7 +541,12 @@ impl Destination {
     fn ask_node(&mut self, address: &str, arguments: &[&[u8]]) -> Result<Reply> {
         let started = Instant::now();
         loop {
-            match self.connection(address)?.ask(arguments).map_err(broken(address))? {
+            let moved = self.routes.get(&0).filter(|_| self.has_one_group()).cloned();
+            let address = moved.as_deref().unwrap_or(address);
+            let reply = self.connection(address)?.ask(arguments).map_err(broken(address))?;
+            self.follow_database(&reply);
+
+            match reply {
                 Reply::Error(text)
                     if matches!(Failure::of(&text), Failure::NotExecuted(_))
                         && started.elapsed() < RETRY_TIMEOUT =>
@@ -599,6 +630,23 @@ pub(super) fn text_of(reply: &Reply) -> String {
 fn databases_in(info: &Reply) -> Vec<u64> {
     let number = |line: &str| line.strip_prefix("db")?.split_once(':')?.0.parse().ok();
     text_of(info).lines().filter_map(number).collect()
+}
+
+/// Returns the slots of the node that has sent this reply to `CLUSTER NODES`, or of its primary.
+fn own_slots(nodes: &str) -> Option<SlotSet> {
+    // A line has the id, the address, the flags, the primary, four other fields and the slots.
+    let mut lines = nodes.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let own = lines.clone().find(|line| line.get(2).is_some_and(|it| it.contains("myself")))?;
+    let primary = lines.find(|line| line.first() == own.get(3)).unwrap_or(own);
+
+    // A slot that is being moved, such as `[7-<-id]`, can have keys on both nodes.
+    let range = |text: &&str| {
+        let mut numbers = text.trim_start_matches('[').split('-').map(|it| it.parse::<u16>().ok());
+        let first = numbers.next()??;
+        let last = numbers.next().flatten().unwrap_or(first);
+        (first <= last && last < SLOT_COUNT).then_some(first..=last)
+    };
+    primary.get(8..)?.iter().map(range).collect::<Option<Vec<_>>>().map(SlotSet::from_ranges)
 }
 
 /// The next cursor, unless the scan has ended, and the keys.

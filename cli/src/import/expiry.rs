@@ -7,15 +7,19 @@
 //!
 //! The switch recognizes the postponed time of a key by its range. Other times stay as they are:
 //! those that are too distant to need postponing, and those of the keys that `--merge` found.
-//! A time that the switch could not restore exactly is refused.
+//! A time that the switch could not restore exactly is refused, whether the source has it or the
+//! destination. The primaries of a Redis Cluster are imported at once, so each import checks and
+//! restores only the keys of its own slots.
 
 use std::cell::Cell;
 use std::ops::Range;
 
 use strandline_client::Reply;
 use strandline_redis::encoding::head::FIELD_EXPIRE_MS_MAX;
+use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::rdb::{Family, Record};
 use strandline_redis::resp::parse_integer;
+use strandline_replication::cluster::SlotSet;
 
 use super::destination::{Command, Destination, SCAN_COUNT, command, quote, scanned, successful};
 use super::{now_ms, refused};
@@ -29,7 +33,7 @@ const DISTANT_MS: i64 = 100_000_000_000_000;
 const POSTPONED_MS: Range<i64> =
     7_654_300_000_000_000_000..7_654_300_000_000_000_000 + 2 * DISTANT_MS;
 /// About 1,100 years. The times of hash fields have a smaller range.
-pub(super) const FIELDS_POSTPONED_BY_MS: u64 = FIELD_EXPIRE_MS_MAX / 2;
+const FIELDS_POSTPONED_BY_MS: u64 = FIELD_EXPIRE_MS_MAX / 2;
 
 /// The commands of [`restore_fields`], in a form that changes nothing.
 pub(super) const RESTORE_FIELDS_PROBES: [&str; 4] =
@@ -67,7 +71,7 @@ pub(super) fn check_record(record: &Record<'_>) -> Result<()> {
 }
 
 /// Returns the real expiry time if this one has been postponed.
-pub(super) fn original(expire_ms: i64) -> Option<i64> {
+fn original(expire_ms: i64) -> Option<i64> {
     POSTPONED_MS.contains(&expire_ms).then(|| expire_ms - POSTPONED_MS.start)
 }
 
@@ -159,8 +163,75 @@ fn postpone_fields_in(command: &mut Command) -> Result<bool> {
     Ok(true)
 }
 
+/// Checks that the switch would change no key that the destination already has in `slots`.
+/// `has_fields` says whether the source can have hash fields with an expiry time.
+pub(super) fn check_merged(
+    destination: &mut Destination,
+    slots: &SlotSet,
+    has_fields: bool,
+) -> Result<()> {
+    let refuse = |key: &[u8], problem: &str| {
+        refused(format!(
+            "nothing was written, because the destination has the key {}, {problem}; --follow and \
+             append-only files would shorten that time, so change it or import an RDB file, and if \
+             another import has written the key, wait until that has ended",
+            quote(key)
+        ))
+    };
+
+    let has_fields = has_fields && destination.has_field_expiry();
+    for database in destination.databases()? {
+        destination.select(database)?;
+        destination.scan(|destination, keys| {
+            let keys = in_slots(keys, slots);
+            if let Some((key, _)) = postponed_keys(destination, &keys)?.first() {
+                return Err(refuse(key, "which expires between 7.6543e18 and 7.6545e18 ms"));
+            }
+            if has_fields {
+                visit_postponed_fields(destination, &keys, |_, key, _, _| {
+                    Err(refuse(key, "one of whose fields expires after the year 3084"))
+                })?;
+            }
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+/// Returns those `keys` that are in `slots`.
+pub(super) fn in_slots(keys: &[Vec<u8>], slots: &SlotSet) -> Vec<Vec<u8>> {
+    keys.iter().filter(|key| slots.contains(slot_of(key))).cloned().collect()
+}
+
+/// Returns those `keys` whose time has been postponed, each with its real time.
+pub(super) fn postponed_keys(
+    destination: &mut Destination,
+    keys: &[Vec<u8>],
+) -> Result<Vec<(Vec<u8>, i64)>> {
+    let mut postponed = Vec::new();
+    for (key, time) in keys.iter().zip(destination.read(b"PEXPIRETIME", keys)?) {
+        let Reply::Integer(time) = time else {
+            return Err(refused(format!("cannot read an expiry time: {time:?}")));
+        };
+        postponed.extend(original(time).map(|time| (key.clone(), time)));
+    }
+    Ok(postponed)
+}
+
 /// Restores the real expiry times of the fields of those `keys` that are hashes.
 pub(super) fn restore_fields(destination: &mut Destination, keys: &[Vec<u8>]) -> Result<()> {
+    visit_postponed_fields(destination, keys, |destination, key, field, time| {
+        let time = time.to_string().into_bytes();
+        destination.write(command(&[b"HPEXPIREAT", key, &time, b"FIELDS", b"1", field]), 0)
+    })
+}
+
+/// Passes the key, the name and the real time of each postponed field of `keys` to `visit`.
+fn visit_postponed_fields(
+    destination: &mut Destination,
+    keys: &[Vec<u8>],
+    mut visit: impl FnMut(&mut Destination, &[u8], &[u8], i64) -> Result<()>,
+) -> Result<()> {
     let types = keys.iter().zip(destination.read(b"TYPE", keys)?);
     let hashes = types.filter(|(_, kind)| matches!(kind, Reply::Status(name) if name == "hash"));
     let mut cursors: Vec<_> = hashes.map(|(key, _)| (key, b"0".to_vec())).collect();
@@ -185,10 +256,7 @@ pub(super) fn restore_fields(destination: &mut Destination, keys: &[Vec<u8>]) ->
                 if let Reply::Integer(time) = time
                     && let original @ 0.. = time - FIELDS_POSTPONED_BY_MS.cast_signed()
                 {
-                    let time = original.to_string().into_bytes();
-                    let restore =
-                        command(&[b"HPEXPIREAT", &query[1], &time, b"FIELDS", b"1", field]);
-                    destination.write(restore, 0)?;
+                    visit(destination, &query[1], field, original)?;
                 }
             }
         }

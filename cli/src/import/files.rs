@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use strandline_redis::rdb::aof::{self, AofError, Commands};
 use strandline_redis::resp::parse_integer;
+use strandline_replication::cluster::SlotSet;
 
 use super::destination::{Command, Destination, command, keys_of, quote};
 use super::expiry;
@@ -54,6 +55,9 @@ pub(super) fn import(args: &Options, path: &Path, destination: &mut Destination)
     }
     let log = Log { files: &files, start };
     check(args, &log, &mut unsupported, destination)?;
+    if args.merge {
+        expiry::check_merged(destination, &SlotSet::all(), true)?;
+    }
     for ((_, key), reason) in &unsupported {
         print_error(format_args!("skipped key {}, which {reason}", quote(key)));
     }
@@ -74,7 +78,7 @@ pub(super) fn import(args: &Options, path: &Path, destination: &mut Destination)
         }
     })?;
     destination.flush()?;
-    follow::restore_times(args, None, destination, &report)?;
+    follow::restore_times(args, None, &SlotSet::all(), destination, &report)?;
     Ok(report)
 }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use strandline_client::{REPLY_LEN_MAX, Reply, Scanner};
 use strandline_redis::rdb::Record;
 use strandline_redis::resp::parse_integer;
+use strandline_replication::cluster::SlotSet;
 
 use super::compare::Client;
 use super::destination::{Command, Destination, broken, command, text_of};
@@ -243,10 +244,12 @@ fn restored(database: u64, command: &Command) -> Option<Record<'_>> {
     Record::of_payload(database, key, Some(time).filter(|time| *time != 0), payload)
 }
 
-/// Restores the real expiry times. `source` is the server that was followed, if there is one.
+/// Restores the real expiry times in `slots`. `source` is the server that was followed, if there is
+/// one.
 pub(super) fn restore_times(
     args: &Options,
     source: Option<&Endpoint>,
+    slots: &SlotSet,
     destination: &mut Destination,
     report: &Report,
 ) -> Result<()> {
@@ -258,22 +261,20 @@ pub(super) fn restore_times(
         old.iter_mut().try_for_each(|client| client.0.select(database))?;
         destination.select(database)?;
         destination.scan(|destination, keys| {
+            let keys = expiry::in_slots(keys, slots);
+            let (postponed, times): (Vec<_>, Vec<_>) =
+                expiry::postponed_keys(destination, &keys)?.into_iter().unzip();
             let asked = match &mut old {
-                Some(client) => client.expiry_times(keys)?,
-                None => vec![None; keys.len()],
+                Some(client) => client.expiry_times(&postponed)?,
+                None => vec![None; postponed.len()],
             };
-            let times = destination.read(b"PEXPIRETIME", keys)?;
-            for ((key, time), asked) in keys.iter().zip(times).zip(asked) {
-                let Reply::Integer(time) = time else {
-                    return Err(refused(format!("cannot read an expiry time: {time:?}")));
-                };
-                if let Some(time) = expiry::original(time) {
-                    let time = asked.unwrap_or(time).to_string();
-                    destination.write(command(&[b"PEXPIREAT", key, time.as_bytes()]), 0)?;
-                }
+            for ((key, time), asked) in postponed.iter().zip(times).zip(asked) {
+                let time = asked.unwrap_or(time).to_string();
+                destination.write(command(&[b"PEXPIREAT", key, time.as_bytes()]), 0)?;
             }
+
             if report.has_postponed_fields {
-                expiry::restore_fields(destination, keys)?;
+                expiry::restore_fields(destination, &keys)?;
             }
             bar.tick();
             Ok(())

@@ -36,6 +36,7 @@ use strandline_node::clock;
 use strandline_redis::commands::functions;
 use strandline_redis::error::CommandError;
 use strandline_redis::rdb::{File, FileError, Record, Value};
+use strandline_replication::cluster::SlotSet;
 
 use super::cluster::Target;
 use super::error::{self, Error, Result};
@@ -181,8 +182,15 @@ pub(crate) fn copy_server(
     // Strandline sends a whole key for each change, which repairs an early expiry.
     let is_strandline = Destination::of_source(source)?.is_strandline();
     let args = &Options { postpones: !is_strandline, ..args.clone() };
-    if args.postpones && Destination::of_source(source)?.has_field_expiry() {
+    let has_fields = Destination::of_source(source)?.has_field_expiry();
+    if args.postpones && has_fields {
         destination.check_allowed(&expiry::RESTORE_FIELDS_PROBES, "")?;
+    }
+
+    let mut slots = SlotSet::all();
+    if args.postpones && args.merge {
+        slots = Destination::of_source(source)?.replicated_slots()?;
+        expiry::check_merged(destination, &slots, has_fields)?;
     }
 
     let (mut nodes, mut is_stale) = (Nodes::new(source), false);
@@ -217,7 +225,7 @@ pub(crate) fn copy_server(
         // A node that sends no stream can have failed unnoticed.
         let source = nodes.reachable()?;
         if args.postpones {
-            follow::restore_times(args, Some(source), destination, &report)?;
+            follow::restore_times(args, Some(source), &slots, destination, &report)?;
         }
         if !args.no_compare {
             report.comparison = Some(compare::with_source(args, source, destination)?);

@@ -15,7 +15,7 @@ use std::{fmt, fs};
 
 use indicatif::ProgressBar;
 use percent_encoding::percent_decode_str;
-use strandline_client::{Connection, Failure, Login, Options};
+use strandline_client::{Cause, Connection, Failure, Login, Options};
 use url::Url;
 
 use super::destination::{Destination, broken};
@@ -239,7 +239,19 @@ impl Part {
     pub(super) fn download(&self, path: &Path, bar: &ProgressBar) -> Result<Link> {
         bar.set_message("waiting for the snapshot");
         let Part { node, slots, is_strandline } = self;
-        let (mut stream, line) = node.synchronize("?", "-1", slots)?;
+        let mut node = node.clone();
+        let (mut stream, mut line) = node.synchronize("?", "-1", slots)?;
+
+        // An unsharded database may be on other nodes than the one that was named.
+        if *is_strandline
+            && slots.is_empty()
+            && let Failure::NotExecuted(Cause::Moved(address)) =
+                Failure::of(line.trim_start_matches('-'))
+        {
+            node = node.at(address);
+            (stream, line) = node.synchronize("?", "-1", slots)?;
+        }
+
         let unexpected = |line: &str| {
             let reason = format!("{node} replied to PSYNC with '{line}'");
             match Failure::of(line.trim_start_matches('-')) {
@@ -279,7 +291,7 @@ impl Part {
         }
         file.set_len(received - marker.map_or(0, str::len) as u64).map_err(failed)?;
         bar.finish_and_clear();
-        Ok(Link { source: node.clone(), is_strandline: *is_strandline, stream, id, offset })
+        Ok(Link { source: node, is_strandline: *is_strandline, stream, id, offset })
     }
 }
 

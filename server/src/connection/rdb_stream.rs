@@ -124,12 +124,13 @@ impl Connection {
             (slots.unwrap_or_else(SlotSet::all), vec![], vec![]);
         loop {
             let Some(slot) = left.iter().next() else { return Ok((stores, feeds)) };
-            let store = match route.is_sharded() {
-                true => route.find(&self.server, slot, Need::Leader).map_err(|miss| miss.text)?,
-                false => {
-                    route.get().filter(|it| !it.group().is_witness()).ok_or(NO_REPLICA)?.clone()
-                }
+            let store = match route.get().filter(|_| !route.is_sharded()) {
+                Some(store) => store.clone(),
+                None => route.find(&self.server, slot, Need::Leader).map_err(|miss| miss.text)?,
             };
+            if store.group().is_witness() {
+                return Err(NO_REPLICA.into());
+            }
             self.catch_up(&store).await?;
 
             // Including `slot` makes the feed fail if that has just left.

@@ -173,6 +173,46 @@ def scenario(run, redis_port):
             "switch_s": round(switched - copied, 1)}
 
 
+def merge_primary(run):
+    """Merges one primary of a Redis Cluster, which must not touch the expiry times in other slots."""
+    port, time_ms, postponed_ms = free_port(), 4102444800000, 7654300000000000001
+    # Without PEXPIRETIME the source counts as older than Redis 7.0, and is asked for the time of each key.
+    command = [run.parsed.source, "--port", str(port), "--bind", "127.0.0.1", "--dir", run.directory, "--save", "",
+               "--dbfilename", "primary.rdb", "--cluster-enabled", "yes", "--cluster-port", str(free_port()),
+               "--cluster-require-full-coverage", "no", "--repl-diskless-sync-delay", "0",
+               "--rename-command", "PEXPIRETIME", ""]
+    redis = subprocess.Popen(command, stdout=subprocess.DEVNULL)
+    try:
+        # The keys with the tag {b} are in slot 3300, and the key a is in slot 15495.
+        source = wait_for("the primary", lambda: Client(("127.0.0.1", port)))
+        assert source.ask("CLUSTER", "ADDSLOTSRANGE", 0, 8191) == "OK"
+        wait_for("the slots", lambda: source.ask("SET", "{b}new", 1, "PXAT", time_ms) == "OK")
+        server = run.serve("merged")
+        destination = server.connect()
+        for key in ("a", "{b}old"):
+            assert destination.ask("SET", key, 1, "PXAT", postponed_ms) == "OK"
+
+        arguments = "import", f"redis://127.0.0.1:{port}", "--node", address(server), "--follow", "--merge"
+        for is_refused in (True, False):
+            process = run.spawn(*arguments, "--temp-dir", run.directory)
+            try:
+                line = process.stderr.readline()
+                assert ("has the key '{b}old'" if is_refused else "following") in line, line
+                if not is_refused:
+                    process.send_signal(signal.SIGINT)
+                output = process.communicate()
+            finally:
+                process.kill()
+            assert process.returncode == (3 if is_refused else 0), output
+            destination.ask("DEL", "{b}old")
+
+        assert destination.ask("PEXPIRETIME", "a") == postponed_ms
+        assert abs(destination.ask("PEXPIRETIME", "{b}new") - time_ms) < 60_000
+    finally:
+        redis.kill()
+        redis.wait()
+
+
 def work(parsed, directory):
     if not shutil.which(parsed.source):
         harness.skip(f"{parsed.source} is not installed")
@@ -181,6 +221,7 @@ def work(parsed, directory):
                "--repl-diskless-sync", parsed.diskless, "--repl-diskless-sync-delay", "0"]
     redis = subprocess.Popen(command, stdout=subprocess.DEVNULL)
     try:
+        merge_primary(run)
         return scenario(run, port)
     finally:
         redis.kill()

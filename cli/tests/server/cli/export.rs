@@ -93,6 +93,35 @@ fn a_sharded_export_is_compared_through_another_node() {
     export.end(Signal::INT, 0);
 }
 
+/// Regression: both commands waited for a minute and then failed.
+#[test]
+fn a_named_database_is_copied_through_a_node_that_does_not_hold_it() {
+    let (cluster, file) = (Cluster::start(3), tempfile::NamedTempFile::new().unwrap());
+    cluster.leader();
+    let mut client = cluster.client(0);
+    client.await_answer("database create orders copies 1 nodes 1", "OK");
+    client.await_answer("select orders", "OK");
+    client.await_answer("set a 1", "OK");
+    cluster.client(1).await_answer("select orders", "OK");
+
+    let (path, node) = (file.path().to_str().unwrap(), format!("127.0.0.1:{}", cluster.ports[1]));
+    let run = |subcommand| {
+        strandline(&[subcommand, path, "--node", &node, "--user", "default@orders"]).status.code()
+    };
+    assert_eq!(run("export"), Some(0));
+    assert_eq!(run("import"), Some(3), "the keys are on another node");
+    assert_eq!(client.ask("del a"), "1");
+    assert_eq!(run("import"), Some(0));
+    assert_eq!(client.ask("get a"), "1");
+}
+
+/// Regression: the default database was exported.
+#[test]
+fn the_database_in_a_backup_cannot_be_named_by_a_user() {
+    let output = strandline(&["export", "x.rdb", "--backup", "x", "--user", "default@orders"]);
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
+}
+
 #[test]
 fn a_hangup_does_not_switch_over_and_nohup_ignores_it() {
     let (source, target) = (standalone(), standalone());

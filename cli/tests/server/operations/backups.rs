@@ -189,6 +189,29 @@ fn times_that_an_append_only_file_cannot_carry_are_refused_before_any_write() {
     }
 }
 
+/// Regression: the switch took these times for postponed ones, and shortened them.
+#[test]
+fn a_merge_that_would_shorten_a_time_in_the_destination_is_refused_before_any_write() {
+    let server = Server::start("");
+    let mut client = server.client();
+    std::fs::write(server.dir.sibling("in.aof"), resp("HSETEX a PXAT 4102444800000 FIELDS 1 f v"))
+        .unwrap();
+    let line = format!("import in.aof --merge --node 127.0.0.1:{}", server.port);
+
+    for write in ["SET k v PXAT 7654300000000000001", "HSETEX k PXAT 70000000000000 FIELDS 1 f v"] {
+        assert_eq!(client.ask("select 1"), "OK");
+        assert!(!client.ask(write).starts_with('-'));
+        let (code, output) = strandline(&server.dir, &line);
+        assert!(code == 3 && output.contains("the destination has the key 'k'"), "{output}");
+        assert_eq!(["del k", "select 0", "dbsize"].map(|it| client.ask(it)), ["1", "OK", "0"]);
+    }
+
+    assert!(!client.ask("HSETEX k PXAT 30000000000000 FIELDS 1 f v").starts_with('-'));
+    assert_eq!(strandline(&server.dir, &line).0, 0);
+    assert_eq!(client.ask("hpexpiretime k fields 1 f"), "30000000000000");
+    assert_eq!(client.ask("hpexpiretime a fields 1 f"), "4102444800000");
+}
+
 /// Regression: `BGSAVE` started a second timeline and pruned the one that the archive continued.
 #[test]
 fn bgsave_on_an_empty_store_does_not_interrupt_the_log_archive() {
