@@ -402,7 +402,11 @@ impl Archiver {
         // The target is read first, so that a store which is current has applied all that is in it.
         let stored = unless_damaged(self.archive.read_head(&id))?;
         let is_alone = stored.is_some() && stored == written;
-        let foreign = if is_alone { None } else { self.last_entry_after(&id, head.index)? };
+        let in_segment = if is_alone { None } else { self.last_entry_after(&id, head.index)? };
+
+        // If the other archiver has pruned its segments, only its head names their last entry.
+        let in_head = stored.filter(|it| it.index > head.index);
+        let foreign = in_segment.or(in_head.map(|it| (it.index, Some(it.fingerprint))));
 
         // A node that is cut off still archives what it has, but it cannot claim to be current.
         let started_ms = self.source.now_ms();

@@ -285,6 +285,28 @@ fn a_survivor_that_lacks_archived_entries_starts_a_new_timeline() {
     }
 }
 
+/// Regression: a restore silently applied the survivor's entries to the lost node's tables.
+#[test]
+fn a_survivor_starts_a_new_timeline_if_the_entries_that_it_lacks_have_been_pruned() {
+    let [survivor, lost] = [1, 2].map(|seed| open(&SimulatedDisk::new(seed)));
+    let (target, progress) = (SimulatedDisk::new(3), Progress::default());
+    let (archive, mut first) = (archive(&target), archiver(&survivor, &target));
+    assert_eq!(write(&survivor, 0..1), write(&lost, 0..1));
+    first.backup(&progress).unwrap();
+
+    let mut second = archiver(&lost, &target);
+    second.resume().unwrap();
+    write(&lost, 0..40);
+    second.backup(&progress).unwrap();
+    archive.prune(1, false, &progress).unwrap();
+    assert!(target.list(Path::new("/backups/store-1/group-1/log")).unwrap().is_empty());
+
+    (50..52).for_each(|key| _ = write(&survivor, key..key + 1));
+    assert!(matches!(first.archive_log(), Err(Error::Gap(_))));
+    let name = first.backup(&progress).unwrap().backup.name();
+    assert_eq!(restore(&archive, &Point::Backup(name)).unwrap(), survivor.digest().unwrap());
+}
+
 #[test]
 fn two_replicas_share_a_timeline() {
     let replicas = [1, 2].map(|seed| open(&SimulatedDisk::new(seed)));
