@@ -31,7 +31,7 @@ pub struct Session {
 pub enum Interruption {
     /// Another session holds the lease that this reply describes. Try again when it has ended.
     Busy(Reply),
-    /// The session was evicted, and it is no longer known what it has executed. Give up the round.
+    /// The session was evicted or lost, and it may have executed requests. Give up the round.
     Forgotten,
 }
 
@@ -81,18 +81,21 @@ impl Session {
         &mut self,
         done: &Completion,
     ) -> engine::Result<(Vec<Reply>, Option<Interruption>)> {
-        let was_uncertain = self.may_be_executed;
         let is_uncertain = done.failure == Some(Failure::Unknown);
         self.may_be_executed |= is_uncertain;
 
         let mut finished = Vec::new();
-        for reply in Reply::decode_all(&done.replies)? {
+        let mut replies = Reply::decode_all(&done.replies)?.into_iter();
+        while let Some(reply) = replies.next() {
             match reply.outcome {
                 Outcome::Busy => return Ok((finished, Some(Interruption::Busy(reply)))),
                 Outcome::Expired => {
                     // Only what the session certainly never executed can be sent in a new one.
+                    // After a forced recovery, another session can have the same id. The numbers
+                    // that it has used are then refused, but the later ones are executed.
+                    self.may_be_executed |= replies.any(|later| later.outcome != Outcome::Expired);
                     self.next = None;
-                    return Ok((finished, was_uncertain.then_some(Interruption::Forgotten)));
+                    return Ok((finished, self.may_be_executed.then_some(Interruption::Forgotten)));
                 }
                 _ => finished.push(reply),
             }
