@@ -33,7 +33,7 @@ pub mod protocol;
 
 pub use crate::raft::machine::{Command, Machine};
 pub use group::{Group, Status};
-pub use node::{Node, restore};
+pub use node::{Node, Recovery, restore};
 pub use options::NodeOptions;
 #[cfg(feature = "tls")]
 pub use strandline_node::Tls;

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 use strandline_node as node;
 use strandline_node::backup::Layout;
-use strandline_node::{GroupId, GroupOptions};
-use strandline_replication::cluster::DEFAULT_DATABASE;
+use strandline_node::{GroupId, GroupOptions, NodeId};
+use strandline_replication::cluster::{DEFAULT_DATABASE, RecoveryPlan};
 use strandline_wal::disk::{RealDisk, SyncMethod};
 
 use super::{Machine, ModeChange, NodeOptions};
@@ -19,7 +20,8 @@ use crate::raft::proposer::Proposer;
 use crate::raft::replica::Replica;
 use crate::store::{Lifecycle, Store, is_of_node};
 use crate::write::lock;
-use crate::{Db, Error, Options, Result};
+use crate::write::waiting::block_on;
+use crate::{Db, Error, Options, Position, Result};
 
 /// The service that answers a group's id with the node's [`MachineId`] for it.
 pub(super) const MACHINE_SERVICE: u8 = 128;
@@ -55,6 +57,35 @@ struct Inner {
 struct Hosted {
     store: Weak<Store>,
     machine: Option<MachineId>,
+}
+
+/// The steps that bring a cluster back into service. See [`Node::recover`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Recovery {
+    /// Whether there is anything to do.
+    pub is_needed: bool,
+    /// The nodes that do not answer, in ascending order.
+    pub silent_nodes: Vec<u64>,
+    /// The [id](super::Status::id) of each store that cannot elect a leader, and the end of its
+    /// newest surviving copy. Later commits are lost, and their positions are used again.
+    pub rebuilt_stores: Vec<(u64, Position)>,
+    /// The ids of the stores of which no intact copy survives.
+    pub stores_without_copy: Vec<u64>,
+}
+
+impl Recovery {
+    /// Waits for a plan, whose steps have their own timeouts.
+    fn wait_for(plan: impl Future<Output = node::Result<RecoveryPlan>>) -> Result<Self> {
+        let plan = block_on(Duration::MAX, plan).ok_or(Error::Unknown)??;
+        let rebuilt = plan.groups.iter().map(|it| (it.group.0, Position(it.last.index.0)));
+        Ok(Self {
+            is_needed: !plan.is_empty(),
+            silent_nodes: plan.silent.iter().map(|node| node.0).collect(),
+            rebuilt_stores: rebuilt.collect(),
+            stores_without_copy: plan.without_copy.iter().map(|group| group.0).collect(),
+        })
+    }
 }
 
 impl std::fmt::Debug for Node {
@@ -171,6 +202,34 @@ impl Node {
     pub fn set_mode(&self, change: ModeChange) -> Result<()> {
         self.0.lifecycle.check()?;
         Ok(self.0.node.set_mode(change)?)
+    }
+
+    /// Returns what [`recover`](Node::recover) would do, and changes nothing. It waits up to 10
+    /// seconds for the other nodes.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Unavailable`] if a node that answers has not opened all its stores, or if this node
+    /// does not have the newest list of members.
+    pub fn plan_recovery(&self) -> Result<Recovery> {
+        self.0.lifecycle.check()?;
+        Recovery::wait_for(self.0.node.plan_recovery())
+    }
+
+    /// Brings the cluster back into service after it has lost a majority for good, and returns what
+    /// was done. **Acknowledged writes can be lost.** Each store that cannot elect a leader
+    /// continues from its newest surviving copy. It is safe to call this again.
+    ///
+    /// `lost` confirms the nodes that do not answer. They must stay stopped, or come back empty.
+    ///
+    /// # Errors
+    ///
+    /// As for [`plan_recovery`](Node::plan_recovery), [`Error::InvalidArgument`] if `lost` differs
+    /// from the nodes that do not answer, or [`Error::Unknown`].
+    pub fn recover(&self, lost: &[u64]) -> Result<Recovery> {
+        self.0.lifecycle.check()?;
+        let lost = lost.iter().copied().map(NodeId).collect();
+        Recovery::wait_for(self.0.node.recover(&lost))
     }
 
     /// Closes all stores, transfers leadership where this node has it, and releases the directory

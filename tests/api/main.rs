@@ -12,6 +12,7 @@ mod full_disk;
 mod local;
 mod maintenance;
 mod model;
+mod recovery;
 mod replicated;
 
 use std::time::{Duration, Instant};
