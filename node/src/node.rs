@@ -111,6 +111,15 @@ impl Node {
             network,
         });
         let node = Node { inner };
+
+        // A restored directory has founded its cluster now, and must not do so again if it loses
+        // the map.
+        if node.map().is_some()
+            && let Some(layout) = Layout::of_restored(node.dir())?
+        {
+            layout.forget(node.dir())?;
+        }
+
         let weak = node.downgrade();
         node.serve(service::PROPOSE, move |_, request| proposals::serve(weak.clone(), request));
         let weak = node.downgrade();
@@ -651,7 +660,10 @@ fn open_controller(
     Db::refuse_incomplete_restore(&*disk, dir)?;
     match Layout::of_restored(dir)? {
         Some(layout) => founding::open_controller(&disk, dir, nodes, layout, founding, open),
-        None => open(founding),
+        None => {
+            founding::refuse_second_founding(&*disk, dir, founding.as_ref())?;
+            open(founding)
+        }
     }
 }
 

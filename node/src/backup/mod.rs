@@ -23,6 +23,7 @@
 //! let node = Node::open(new, NodeOptions::new(1, &peers)?.cluster_id(2))?;
 //! let orders = node.group(GroupOptions::default())?;
 //! assert!(orders.read()?.get(KeyspaceId::DEFAULT, b"order:1")?.is_some());
+//! # assert!(!node.dir().join("RESTORED").exists());
 //! # node.close()?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```

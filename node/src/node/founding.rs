@@ -11,11 +11,37 @@ use std::sync::Arc;
 use strandline_replication::cluster::{
     ClusterMap, Controller, Database, GroupPlan, MAP_FILE, Placement,
 };
-use strandline_replication::{ReplicaId, found_group};
+use strandline_replication::{ReplicaId, found_group, stored_replica};
 use strandline_wal::disk::Disk;
 
 use super::layout::Layout;
 use crate::{Error, GroupId, NodeList, Result};
+
+/// Refuses to found a cluster alone in a directory whose replicas have run before. Such a node has
+/// lost its map, and would silently return to version 1 without asking any peer.
+pub(crate) fn refuse_second_founding(
+    disk: &dyn Disk,
+    dir: &Path,
+    founding: Option<&ClusterMap>,
+) -> Result<()> {
+    let exists = |path: &Path| disk.exists(path).map_err(strandline_engine::Error::from);
+    let path = dir.join(MAP_FILE);
+    if founding.is_none_or(|map| map.nodes.len() > 1) || exists(&path)? {
+        return Ok(());
+    }
+
+    // A sole founder saves the first map before it opens any log. A replica that was only prepared
+    // has no log yet, and a standalone store has no replica.
+    for group in GroupId::stored_in(dir).map_err(Error::System)? {
+        if exists(&group.log_dir(dir))? && stored_replica(disk, dir, group)?.is_some() {
+            let reason = "it is missing; if the cluster has other nodes, start this one as a \
+                          joining node, and otherwise restore a backup";
+            let error = strandline_replication::Error::Corruption { path, reason: reason.into() };
+            return Err(error.into());
+        }
+    }
+    Ok(())
+}
 
 /// Opens the controller of a restored directory with `open`, which takes the first map to propose.
 pub(crate) fn open_controller(

@@ -160,3 +160,19 @@ fn a_replica_serves_nothing_after_a_panic_during_replay() {
     cluster.start_all(|_, options| options);
     assert_eq!(get(&cluster.groups[0], "count"), Some(vec![1]));
 }
+
+/// Regression: the node founded its cluster again, and so returned to version 1 of the map.
+#[test]
+fn the_only_founder_does_not_start_after_its_map_was_deleted() {
+    let mut cluster = Cluster::start(1);
+    cluster.groups[0].write(&batch("key", b"value")).unwrap();
+    cluster.groups.clear();
+
+    let dir = cluster.dir.path().join("1");
+    std::fs::remove_file(dir.join("cluster-map")).unwrap();
+    let error = Node::open(&dir, cluster.node_options(1)).unwrap_err().to_string();
+    assert!(error.contains("cluster-map") && error.contains("it is missing"), "{error}");
+
+    let joining = Node::open(&dir, cluster.node_options(1).join(true)).unwrap();
+    assert!(joining.map().is_none());
+}
