@@ -354,6 +354,10 @@ fn the_proxy_follows_a_failover_and_loses_a_watch_with_its_node() {
         &[("multi", "OK"), ("incr a", "QUEUED"), ("exec", "(nil)"), ("incr a", "2")],
     );
     assert_has(client.ask("keys *"), "a");
+
+    // The new leader has two groups, and the dead node lacks a write of only the second. `UNWATCH`
+    // closes the connection that made this write, but `WAIT` must still count its copies.
+    expect(&mut client, &[("watch a", "OK"), ("unwatch", "OK"), ("wait 1 0", "1")]);
 }
 
 #[test]
