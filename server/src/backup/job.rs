@@ -9,11 +9,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use strandline_node::backup::{self, Error, Progress, Target};
+use strandline_node::backup::{self, Error, Progress};
 use strandline_node::clock::Randomness;
 use strandline_node::{GroupId, NodeId, service};
 
 use super::{Message, back_up, candidates, configured_url, groups, open_archiver, schedule};
+use crate::config::backup_url;
 use crate::state::Server;
 use crate::state::backups::{JobState, Summary, Task, TaskState, lock};
 
@@ -40,7 +41,7 @@ pub(super) struct Poll {
 
 /// Starts backing up all groups to `url`, and returns the id of the job.
 pub(crate) fn start(server: &Server, url: String) -> Result<u64, String> {
-    Target::check_url(&url).map_err(|error| error.to_string())?;
+    backup_url::check(&url)?;
     let mut jobs = lock(&server.backups.jobs.jobs);
     if jobs.iter().any(|(_, job)| !job.is_finished) {
         return Err("Background save already in progress".into());

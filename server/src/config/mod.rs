@@ -8,6 +8,7 @@
 //! Other code never looks a setting up by name. It reads the typed fields of [`Values`], such as
 //! `config.tls_port`, which are parsed from the text whenever that changes.
 
+pub(crate) mod backup_url;
 mod deployment;
 mod file;
 pub mod logging;
@@ -200,6 +201,14 @@ pub fn is_setting(name: &str) -> bool {
     find(name).is_some()
 }
 
+/// Returns whether logs must not show the value of the setting with this name.
+pub(crate) fn is_secret(name: &str) -> bool {
+    // The rules of `user` can contain passwords, and a command's new name is a secret.
+    find(name).is_some_and(|setting| {
+        matches!(setting.kind, Kind::Secret) || matches!(setting.name, "user" | "rename-command")
+    })
+}
+
 /// All settings. It dereferences to their [`Values`].
 #[derive(Clone)]
 pub struct Config {
@@ -291,12 +300,10 @@ impl Config {
         let Some(setting) = find(name) else {
             return Err(ConfigError::Unknown { name: name.to_owned(), origin });
         };
-        // The rules of `user` can contain passwords, and a command's new name is a secret.
-        let is_secret = matches!(setting.kind, Kind::Secret)
-            || matches!(setting.name, "user" | "rename-command");
+        let shown = if is_secret(name) { "(redacted)" } else { value };
         let invalid = |expected| ConfigError::Invalid {
             name: setting.name,
-            value: if is_secret { "(redacted)" } else { value }.to_owned(),
+            value: String::from_utf8_lossy(&backup_url::redact(shown.as_bytes())).into_owned(),
             expected,
             origin: origin.clone(),
         };

@@ -2,7 +2,7 @@
 
 use strandline_redis::session::NotifyFlags;
 
-use super::{Target, rate_limits};
+use super::{Target, backup_url, rate_limits};
 
 /// The values that a setting accepts.
 #[derive(Clone, Copy, Debug)]
@@ -68,9 +68,7 @@ impl Kind {
                 .map(|_| value.to_owned())
                 .ok_or_else(|| "argument must be a time such as 90s, 15m, 6h or 1d".into()),
             Kind::BackupUrl if value.is_empty() => Ok(String::new()),
-            Kind::BackupUrl => strandline_backup::Target::check_url(value)
-                .map(|()| value.to_owned())
-                .map_err(|error| error.to_string()),
+            Kind::BackupUrl => backup_url::check(value).map(|()| value.to_owned()),
             Kind::RateLimits => {
                 rate_limits::parse(value).map(|_| value.to_owned()).ok_or_else(|| {
                     "expected NAME=COMMANDS[/BYTES] once for each name, as in 'app=1000/5mb'".into()

@@ -4,6 +4,7 @@
 use strandline_redis::commands::{Command, Trait, numbered};
 use strandline_redis::resp::Args;
 
+use crate::config::backup_url;
 use crate::state::Stores;
 use crate::state::client::Client;
 
@@ -65,7 +66,7 @@ pub(crate) fn log(
     let (command, args) = numbered::inner_command(command, args).unwrap_or((command, args));
     let Some(positions) = logged_words(command, args) else { return };
     let words = positions.into_iter().take(WORDS_MAX).map(|at| {
-        let word = args.at(at);
+        let word = backup_url::redact(args.at(at));
         word[..word.len().min(WORD_LEN_MAX)].escape_ascii().to_string()
     });
     let command = words.collect::<Vec<_>>().join(" ");

@@ -1,6 +1,6 @@
 //! The log of destructive and administrative commands.
 
-use super::harness::{Server, await_file};
+use super::harness::{Server, await_file, strandline};
 use crate::common::process::own_port;
 
 #[test]
@@ -16,6 +16,32 @@ fn a_flush_is_logged_with_its_user_and_the_index_to_restore() {
     let log = await_file(&server.dir.sibling("log"), "command=\"flushall\" user=\"ann\"");
     assert!(log.contains("acl setuser ann") && log.contains("config set masterauth"), "{log}");
     assert!(log.contains("after_index=\"1:") && !log.contains("hidden"), "{log}");
+}
+
+#[test]
+fn credentials_in_a_url_are_refused_and_not_logged() {
+    let server = Server::start("--logfile log --slowlog-log-slower-than 0");
+    let mut client = server.client();
+    for url in [
+        "s3://key:hidden@bucket/prefix",
+        "s3://key:is/hidden@bucket",
+        "s3://bucket/prefix?secret=hidden",
+        "https://hidden@host/bucket",
+    ] {
+        for command in ["backup create", "config set backup-to"] {
+            let reply = client.ask(&format!("{command} {url}"));
+            assert!(reply.contains("contain credentials") && !reply.contains("hidden"), "{reply}");
+        }
+    }
+    assert!(client.ask("config set notify-webhook https://host/hidden").starts_with("-ERR"));
+
+    let slow = client.ask("slowlog get 100");
+    assert!(slow.contains("create s3://(redacted)") && !slow.contains("hidden"), "{slow}");
+    let log = await_file(&server.dir.sibling("log"), "config set notify-webhook");
+    assert!(log.contains("create s3://(redacted)") && !log.contains("hidden"), "{log}");
+
+    let (code, output) = strandline(&server.dir, "serve --backup-to s3://key:hidden@bucket");
+    assert!(code != 0 && output.contains("credentials") && !output.contains("hidden"), "{output}");
 }
 
 /// Regression: a client without a password could forge the line of a `FLUSHALL`.

@@ -8,15 +8,17 @@ mod monitor;
 
 pub use monitor::{AlertCounters, Certificate, Monitor};
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use strandline_redis::commands::table::COMMANDS;
+use strandline_redis::commands::table::{COMMANDS, own_name};
 use strandline_redis::state::reader::Lookups;
 
 use self::latency::{Histogram, Spikes};
+use crate::config::{self, backup_url};
 
 /// The most error codes that are counted separately, as in Redis. Scripts can invent any number.
 const ERROR_CODES_MAX: usize = 128;
@@ -240,24 +242,24 @@ impl SlowLog {
     /// Prepares arguments for the slow log: truncates them and redacts passwords.
     pub fn keep<'a>(arguments: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
         let all: Vec<&[u8]> = arguments.collect();
-        let is = |at: usize, name: &str| {
-            all.get(at).is_some_and(|argument| argument.eq_ignore_ascii_case(name.as_bytes()))
-        };
-        let secret = ["requirepass", "masterauth", "primaryauth"]
-            .iter()
-            .any(|name| (2..all.len()).any(|at| is(at, name)));
-        let shown = match all
-            .first()
-            .map_or("", |name| strandline_redis::commands::table::own_name(name))
-        {
+        let name = all.first().map_or("", |name| own_name(name));
+        let names_secret = |word: &&[u8]| std::str::from_utf8(word).is_ok_and(config::is_secret);
+        let shown = match name {
             "auth" => 1,
             "hello" | "acl" => 2,
-            "config" if secret => 2,
+            "config" if all.iter().skip(2).any(names_secret) => 2,
             _ => all.len(),
         };
-        let hidden = all.iter().skip(shown).map(|_| &b"(redacted)"[..]);
-        let kept: Vec<&[u8]> = all.iter().take(shown).copied().chain(hidden).collect();
-        Self::shorten(kept.into_iter())
+
+        let takes_url = matches!(name, "backup" | "config");
+        let kept: Vec<Cow<'_, [u8]>> = (all.into_iter().enumerate())
+            .map(|(at, word)| match () {
+                () if at >= shown => Cow::Borrowed(&b"(redacted)"[..]),
+                () if takes_url => backup_url::redact(word),
+                () => Cow::Borrowed(word),
+            })
+            .collect();
+        Self::shorten(kept.iter().map(|word| &word[..]))
     }
 
     /// Truncates the argument list and each argument.
