@@ -188,3 +188,78 @@ impl Store {
         self.group.close()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::sync::mpsc::{Sender, channel};
+
+    use strandline_engine::{
+        Batch, Changes, DbOptions, Durability, Entry, InstallProgress, KeyspaceId, Result,
+    };
+    use strandline_redis::executor::RedisExecutor;
+    use strandline_replication::group::{Executor, Machine, ReplyBuffer};
+    use strandline_wal::disk::{SimulatedDisk, replace_file};
+
+    use super::*;
+
+    /// Sends a handle when it is to be restored, and waits until that is dropped.
+    struct Paused(Sender<Sender<()>>);
+
+    impl Machine for Paused {
+        fn apply(&mut self, _: &Entry<'_>, _: &mut Changes<'_>, _: ReplyBuffer<'_>) -> Result<()> {
+            Ok(())
+        }
+
+        fn restore(&mut self, _: &[u8]) -> Result<()> {
+            let (resume, resumed) = channel();
+            self.0.send(resume).unwrap();
+            let _ = resumed.recv();
+            Ok(())
+        }
+    }
+
+    /// A reader used to combine the rows of a snapshot with the databases from before it.
+    #[test]
+    fn readers_wait_while_a_snapshot_is_being_installed() {
+        let (paused, pauses) = channel();
+        let [source, store] = [1, 2].map(|seed| {
+            let (disk, dir) = (SimulatedDisk::new(seed), Path::new("/node"));
+            let machine = Paused(paused.clone());
+            let group = Group::open_local(disk.clone(), dir, DbOptions::default(), machine);
+            Store::new(group.unwrap(), Arc::default(), String::new(), disk, dir.into())
+        });
+        let mut batch = Batch::new();
+        batch.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
+        source.db().write(&batch, Durability::Disk).unwrap();
+        source.db().flush().unwrap();
+
+        let (checkpoint, staging, db) = (source.db().checkpoint(), Path::new("/new"), store.db());
+        store.disk.create_dir_all(staging).unwrap();
+        for (place, file) in checkpoint.files().iter().enumerate() {
+            let bytes = checkpoint.read(place, 0, usize::try_from(file.len).unwrap());
+            replace_file(&*store.disk, &staging.join(&file.name), &bytes.unwrap().unwrap())
+                .unwrap();
+        }
+        let (mut install, mut checked) = (db.begin_install(staging).unwrap(), BTreeSet::new());
+        while matches!(db.continue_install(&mut install, &mut checked), Ok(InstallProgress::Part)) {
+        }
+
+        std::thread::scope(|scope| {
+            scope.spawn(|| db.install(&install).unwrap());
+            let resume = pauses.recv().unwrap();
+            let connection =
+                scope.spawn(|| assert!(store.is_unmoved(store.redis.directory.moves())));
+            let executor = scope.spawn(|| {
+                RedisExecutor::new(store.redis.clone()).begin_round(db, 1, 0).unwrap();
+            });
+
+            // This gives a reader that does not wait the time to finish.
+            std::thread::sleep(Duration::from_millis(100));
+            assert!(!connection.is_finished() && !executor.is_finished());
+            drop(resume);
+        });
+        drop(checkpoint);
+        [source, store].iter().for_each(|store| store.close().unwrap());
+    }
+}
