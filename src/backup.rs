@@ -44,13 +44,16 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// If the store's name, which is chosen for its first backup, cannot be read or saved.
+    /// If the store's name, which is chosen for its first backup, cannot be read or saved. In a
+    /// cluster, also if this node has never opened its replica of the store `default`. A restore
+    /// needs a backup of every store, and that one always exists.
     pub fn archiver(&self, target: &Target) -> Result<Archiver> {
         let writer =
             self.store().writer().map_err(|error| Error::Unavailable(error.to_string()))?;
         writer.check_writable().map_err(|error| Error::Unavailable(error.to_string()))?;
         #[cfg(feature = "replicated")]
         if let Some(replica) = writer.replica() {
+            check_default_store(replica.node())?;
             return replica.node().archiver(replica.group(), target);
         }
 
@@ -58,6 +61,19 @@ impl Db {
         let archive = target.archive(&standalone_name(disk, dir)?, GroupId::FIRST);
         Ok(Archiver::new(Embedded(writer.engine().clone()), archive))
     }
+}
+
+/// A program that uses only named stores would take backups that cannot be restored.
+#[cfg(feature = "replicated")]
+fn check_default_store(node: &strandline_node::Node) -> Result<()> {
+    let is_member = node.map().is_some_and(|map| map.hosts(GroupId::FIRST, node.id()));
+    let is_missing = GroupId::stored_in(node.dir()).is_ok_and(|ids| !ids.contains(&GroupId::FIRST));
+    if is_member && is_missing {
+        let reason = "a restore needs a backup of every store, including the store `default`; \
+                      open that store on every node, and back it up too";
+        return Err(Error::InvalidInput(reason.into()));
+    }
+    Ok(())
 }
 
 /// Restores the store that is backed up in `target` into the empty directory `dir`, which can then

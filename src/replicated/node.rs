@@ -283,7 +283,7 @@ fn check_options(options: &Options) -> Result<()> {
 
 /// Restores the cluster that is backed up in `target` into the empty directory `dir`. Open the
 /// directory as the only node of a cluster with a new [id](NodeOptions::cluster_id), and then add
-/// the other nodes.
+/// the other nodes. `target` must have a backup of every store, including `default`.
 ///
 /// `machine` returns the state machine, if any, of the store with a given [id](super::Status::id).
 ///

@@ -425,6 +425,34 @@ fn a_waiting_feed_learns_that_a_snapshot_has_skipped_its_commits() {
     assert!(matches!(waited, Err(Error::ChangesTrimmed { .. })), "{waited:?}");
 }
 
+/// Regression: the backups of a program that had only named stores could not be restored.
+#[test]
+fn a_named_store_is_backed_up_together_with_the_default_store() {
+    let cluster = Cluster::new(1);
+    let target = Target::open(cluster.dir(0).to_str().unwrap()).unwrap();
+    let back_up = |db: &Db| db.archiver(&target)?.backup(&Progress::default()).map(drop);
+    let restore = || replicated::restore(&target, cluster.dir(2), &Point::Latest, |_| None);
+
+    let node = cluster.node(1);
+    let orders = node.store("orders", &Db::options()).unwrap();
+    orders.put("order:1", "paid").unwrap();
+    let error = back_up(&orders).unwrap_err();
+    assert!(error.to_string().contains("the store `default`"), "{error}");
+
+    let default = node.store("default", &Db::options()).unwrap();
+    back_up(&orders).unwrap();
+    let error = restore().unwrap_err();
+    assert!(error.to_string().contains("no backup of group 1"), "{error}");
+    assert_eq!(keys(default.iter()), "");
+    back_up(&default).unwrap();
+    node.close().unwrap();
+
+    restore().unwrap();
+    let node = Node::open(cluster.dir(2), cluster.options(1).cluster_id(2)).unwrap();
+    let orders = node.store("orders", &Db::options()).unwrap();
+    assert_eq!(orders.get("order:1").unwrap().unwrap(), "paid");
+}
+
 #[test]
 fn a_backup_is_restored_as_a_new_cluster() {
     let cluster = Cluster::new(1);
