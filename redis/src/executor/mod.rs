@@ -6,7 +6,8 @@
 //! [command](crate::state::round) that lists what has changed. The group decides when a round runs
 //! and when its replies may leave; see [`Execution`](strandline_replication::group::Execution).
 //!
-//! A round that has only published messages is not logged. They travel as a broadcast instead.
+//! A round that has only published messages is not logged, unless a forwarded script or transaction
+//! has published one. They travel as a broadcast instead.
 //!
 //! A request is atomic. If it exceeds its budget, panics, is killed or needs the disk, it is undone
 //! and the other requests of the round are not affected.
@@ -140,6 +141,14 @@ impl Request<'_> {
         }
     }
 
+    /// Whether its messages need an entry. When the leader fails, a follower repeats the requests
+    /// that its log does not show. It leaves out a `PUBLISH`, but cannot tell what a script did.
+    fn must_log_messages(&self) -> bool {
+        let command = self.args.get(2).filter(|_| self.envelope.opcode == OPCODE_COMMAND);
+        let is_publish = command.and_then(table::find).is_some_and(|it| it.has(Trait::Publishes));
+        self.origin.is_some() && !is_publish
+    }
+
     fn sender(&self) -> Sender {
         self.origin.map_or(Sender::Client(self.envelope.client), |_| Sender::Peer)
     }
@@ -155,7 +164,7 @@ struct Draft {
     effects: Effects,
     /// The number of requests of the current round that have changed anything.
     changes: u64,
-    /// The number of those that have only published messages.
+    /// The number of those that have only published messages which need no entry.
     publications: u64,
     is_disk_full: bool,
     /// The [tracker](Envelope::tracker) of the request that is being executed.
@@ -329,7 +338,7 @@ impl RedisExecutor {
         self.time_ms = work.time_ms;
         let began = Draft::host(&self.draft.shared).elapsed();
         for (position, request) in work.requests.iter().enumerate() {
-            let before = self.draft.changes;
+            let (before, publications) = (self.draft.changes, self.draft.publications);
             let decoded = Entry::decode(Index(0), request).ok().and_then(|entry| {
                 let Entry { header, command, .. } = entry;
                 let envelope = request::decode(command, &mut spans).ok()?;
@@ -366,6 +375,11 @@ impl RedisExecutor {
             };
             progress.executed += 1;
             progress.has_written |= before != self.draft.changes;
+            if self.draft.publications != publications
+                && decoded.is_some_and(|request| request.must_log_messages())
+            {
+                self.draft.publications = publications;
+            }
 
             self.serve_waiters(base)?;
             if let Some(stop) = stop {

@@ -172,6 +172,82 @@ fn a_panic_undoes_only_its_request() {
     check(&mut fixture, &[("get n", "$1 2")]);
 }
 
+/// Its only script publishes a message.
+struct Publishing;
+
+impl Host for Publishing {
+    fn eval(
+        &self,
+        calls: &mut Calls<'_, '_, '_>,
+        _: &Command,
+        _: Args<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result {
+        calls.call(OwnedArgs::new([&b"publish"[..], b"c", b"m"]).args(), reply)?;
+        Ok(())
+    }
+}
+
+/// A follower used to repeat such a request after a failover, because its log did not show it.
+#[test]
+fn the_messages_of_a_forwarded_script_or_transaction_are_logged() {
+    let publish = command_request(0, "publish c m");
+    let cases = [
+        (vec![publish.clone()], false),
+        (vec![transaction_request(0, &["publish c m"])], true),
+        (vec![command_request(0, "eval x 0"), publish], true),
+    ];
+    for (requests, is_logged_if_forwarded) in &cases {
+        for origin in [None, Some(NodeId(2))] {
+            let Fixture { map, mut executor, shared, now_ms: time_ms, .. } = Fixture::new();
+            shared.host.set(Box::new(Publishing)).unwrap();
+            executor.begin(&map, shared.published.counters(), 1, time_ms).unwrap();
+            let work = Work { requests, origin, time_ms, must_wait: true };
+            executor
+                .work([&map, &map], work, ReplyBuffer { bytes: &mut vec![], format: 0 })
+                .unwrap();
+
+            let is_logged = *is_logged_if_forwarded && origin.is_some();
+            assert_eq!(executor.take_broadcast().is_none(), is_logged);
+            assert_eq!(executor.end_round(&mut Vec::new()), is_logged);
+        }
+    }
+}
+
+/// Each of its scripts takes 20 ms.
+#[derive(Default)]
+struct Slow(std::sync::atomic::AtomicU64);
+
+impl Host for Slow {
+    fn elapsed(&self) -> Duration {
+        Duration::from_millis(self.0.load(Ordering::Relaxed))
+    }
+
+    fn eval(
+        &self,
+        _: &mut Calls<'_, '_, '_>,
+        _: &Command,
+        _: Args<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Result {
+        self.0.fetch_add(20, Ordering::Relaxed);
+        reply.ok();
+        Ok(())
+    }
+}
+
+#[test]
+fn a_pipeline_of_slow_scripts_lets_other_clients_take_turns() {
+    let mut fixture = Fixture::new();
+    fixture.shared.host.set(Box::new(Slow::default())).unwrap();
+    let mut script = Vec::new();
+    let envelope = Envelope { is_brief: false, ..Envelope::internal(OPCODE_COMMAND) };
+    let words = ["", "eval", "x", "0"].map(str::as_bytes).into_iter();
+    crate::request::encode(&mut script, &EntryHeader::of_kind(EntryKind::COMMAND), envelope, words);
+
+    assert_eq!(flatten(&fixture.round(&vec![script; 10]).0), "+OK +OK +OK");
+}
+
 fn block(fixture: &mut Fixture, id: u64, line: &str) -> Ticket {
     let ticket = fixture.shared.waiters.register(id);
     let mut replies = fixture.submit(&[command_request(id, line)]);
@@ -225,6 +301,25 @@ fn a_waiter_keeps_its_place_if_the_round_that_served_it_is_dropped() {
     check(&mut fixture, &[("rpush q a b c", ":3"), ("llen q", ":1")]);
     let replies = [&first, &second, &late].map(|ticket| delivered(ticket).unwrap_or_default());
     assert_eq!(replies, ["*2 $1 q $1 a", "*2 $1 q $1 b", ""]);
+}
+
+#[test]
+fn the_waiter_of_a_failed_node_takes_nothing_after_a_dropped_round() {
+    for is_served_first in [false, true] {
+        let mut fixture = Fixture::new();
+        fixture.origin = Some(NodeId(2));
+        let remote = block(&mut fixture, 1, "blpop q 0");
+        fixture.origin = None;
+        if is_served_first {
+            fixture.round(&[command_request(0, "rpush q lost")]);
+        }
+        fixture.executor.forget(NodeId(2));
+        fixture.round(&[command_request(0, "ping")]);
+        fixture.executor.restart(Some(2));
+
+        check(&mut fixture, &[("rpush q a", ":1"), ("llen q", ":1")]);
+        assert_eq!(delivered(&remote), Some(String::new()));
+    }
 }
 
 #[test]
