@@ -166,6 +166,8 @@ struct Queued {
     proposal: Proposal,
     origin: Option<NodeId>,
     parkings: u32,
+    /// The pipeline's count of `losses` when it was first queued.
+    losses: Option<u64>,
 }
 
 /// A proposal whose replies are written but not released.
@@ -304,6 +306,8 @@ struct Pipeline {
     /// The round whose parts are being written.
     open: Option<Round>,
     lost_nodes: Vec<NodeId>,
+    /// How often a node was reported as lost.
+    losses: u64,
     executor_has_work: bool,
     last_serial: u64,
     /// The start of the running round on the steady clock.
@@ -488,15 +492,20 @@ impl Execution {
     /// Queues a proposal, or refuses it unless this node leads in `term`. `origin` is the node that
     /// forwarded it. The caller must then call [`run`](Self::run) or [`wake`](Self::wake).
     pub fn submit(&self, proposal: Proposal, origin: Option<NodeId>, term: u64) {
-        self.enqueue(Queued { proposal, origin, parkings: 0 }, term);
+        self.enqueue(Queued { proposal, origin, parkings: 0, losses: None }, term);
     }
 
-    fn enqueue(&self, queued: Queued, term: u64) {
+    fn enqueue(&self, mut queued: Queued, term: u64) {
         let mut pipeline = lock(&self.pipeline);
-        if pipeline.term == Some(term) {
+        let losses = *queued.losses.get_or_insert(pipeline.losses);
+        let reason = if pipeline.term != Some(term) {
+            pipeline.refusal.clone().unwrap_or(Refusal::NoLeader)
+        } else if queued.origin.is_some() && losses != pipeline.losses {
+            // Its node may have failed while it was parked, where `forget` could not find it.
+            Refusal::NoLeader
+        } else {
             return pipeline.queue.push_back(queued);
-        }
-        let reason = pipeline.refusal.clone().unwrap_or(Refusal::NoLeader);
+        };
         drop(pipeline);
         refuse([queued], &reason);
     }
@@ -504,6 +513,7 @@ impl Execution {
     /// Tells the executor that the clients of `node` are probably gone.
     pub(super) fn forget(&self, node: NodeId) {
         let mut pipeline = lock(&self.pipeline);
+        pipeline.losses += 1;
         if pipeline.term.is_some() && !pipeline.lost_nodes.contains(&node) {
             pipeline.lost_nodes.push(node);
         }
@@ -976,20 +986,24 @@ mod tests {
     /// A blocking command used to start its wait after the executor had forgotten its node, and
     /// then took an element for nobody.
     #[test]
-    fn the_queued_proposals_of_a_failed_node_are_refused() {
+    fn the_queued_and_parked_proposals_of_a_failed_node_are_refused() {
         let execution = Execution::new(Box::new(Idle));
         execution.lead(Some(1), &Refusal::NoLeader);
         let sink = Arc::<Mutex<Vec<Completion>>>::default();
-        for (client, origin) in (1..).zip([None, Some(NodeId(2)), Some(NodeId(3))]) {
+        for (client, origin) in (1..).zip([None, Some(2), None, Some(2), Some(3)]) {
             let tag = Tag { client, ..Tag::default() };
             let waiter = Waiter { tag, format: 0, replies: Vec::new(), sink: sink.clone() };
-            execution.submit(Proposal { entries: vec![Vec::new()], waiter }, origin, 1);
+            let proposal = Proposal { entries: vec![Vec::new()], waiter };
+            execution.submit(proposal, origin.map(NodeId), 1);
         }
 
+        let parked: Vec<_> = lock(&execution.pipeline).queue.drain(..2).collect();
         execution.forget(NodeId(2));
+        parked.into_iter().for_each(|queued| execution.enqueue(queued, 1));
+
         let done: Vec<_> = lock(&sink).drain(..).map(|it| (it.tag.client, it.failure)).collect();
-        assert_eq!(done, [(2, Some(Failure::Refused(Refusal::NoLeader)))]);
-        assert_eq!(lock(&execution.pipeline).queue.len(), 2);
+        assert_eq!(done, [4, 2].map(|client| (client, Some(Failure::Refused(Refusal::NoLeader)))));
+        assert_eq!(lock(&execution.pipeline).queue.len(), 3);
     }
 
     /// An executor that is never run.
