@@ -147,10 +147,15 @@ fn publishing_alone_logs_nothing(mut publisher: Client, mut subscriber: Client) 
     publisher.check(&[("set n 1", "OK")]);
     let before = applied(&mut publisher);
     publisher.ask("publish c one");
+    subscriber.receives(&["message c one"]);
+    assert_eq!(applied(&mut publisher), before);
+
+    // A follower needs an entry to know whether it may repeat these after a failover.
+    let is_forwarded = !publisher.ask("info replication").contains("role:master");
     publisher.transact(&["get n", "publish c two"]);
     publisher.ask(r#"eval "return redis.call('publish', 'c', 'three')" 0"#);
-    subscriber.receives(&["message c one", "message c two", "message c three"]);
-    assert_eq!(applied(&mut publisher), before);
+    subscriber.receives(&["message c two", "message c three"]);
+    assert_eq!(applied(&mut publisher) != before, is_forwarded);
 }
 
 #[test]
