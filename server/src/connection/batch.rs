@@ -35,7 +35,7 @@ pub(super) enum Role {
     /// A `PUBLISH`, and the number of this node's subscribers, which replaces that of the leader.
     Publish(Option<usize>),
     /// A `PUBLISH` that a failed leader may have executed. It must not be proposed again.
-    Doubtful,
+    MaybePublished,
     /// A `WATCH`. It holds its claim, so that the end of the watch cannot overtake it.
     Watch { claim: Arc<Claim>, is_first: bool },
     /// A transaction, with its watch and with the position and the receivers of each `PUBLISH`.
@@ -101,15 +101,15 @@ impl Batch {
 
     /// Returns the encoded requests that can be proposed next.
     pub(super) fn requests(&self) -> Vec<&[u8]> {
-        let items = self.items.iter().take_while(|item| !matches!(item.role, Role::Doubtful));
+        let items = self.items.iter().take_while(|item| !matches!(item.role, Role::MaybePublished));
         items.map(|item| &self.requests[item.bytes.clone()]).collect()
     }
 
-    /// Marks each `PUBLISH` as doubtful, and returns whether there was one.
-    pub(super) fn doubt_messages(&mut self) -> bool {
+    /// Marks each `PUBLISH` as one that must not be repeated, and returns whether there was one.
+    pub(super) fn mark_maybe_published(&mut self) -> bool {
         let mut has_any = false;
         for item in self.items.iter_mut().filter(|item| matches!(item.role, Role::Publish(_))) {
-            (item.role, has_any) = (Role::Doubtful, true);
+            (item.role, has_any) = (Role::MaybePublished, true);
         }
         has_any
     }

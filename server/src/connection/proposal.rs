@@ -133,7 +133,7 @@ impl Connection {
 
     /// Proposes the batch, and deals with the request at which the executor has stopped.
     async fn advance(&mut self) {
-        if matches!(self.batch.first_role(), Role::Doubtful) {
+        if matches!(self.batch.first_role(), Role::MaybePublished) {
             return self.fail_as_unknown();
         }
 
@@ -230,7 +230,7 @@ impl Connection {
         for _ in 0..count.min(self.batch.roles().count()) {
             match (self.batch.first_role(), failure) {
                 (Role::Read, _) if can_read => self.read_first().await,
-                (Role::Doubtful, _) => self.fail_as_unknown(),
+                (Role::MaybePublished, _) => self.fail_as_unknown(),
                 (_, Failure::Refused(refusal)) => self.fail_first(&refusal_text(refusal)),
                 (Role::Read | Role::Watch { .. }, Failure::Unknown) => self.fail_first(UNCONFIRMED),
                 (_, Failure::Unknown) => self.fail_as_unknown(),
@@ -262,10 +262,11 @@ impl Connection {
 
             // A follower concludes from its log that a proposal was lost with the leader. Messages
             // are not logged, so they may have been delivered all the same.
-            let has_doubts = completion.failure == Some(Failure::Refused(Refusal::Overwritten))
+            let may_have_published = completion.failure
+                == Some(Failure::Refused(Refusal::Overwritten))
                 && !self.state.route.store().is_standalone()
-                && self.batch.doubt_messages();
-            if has_doubts && !wait.as_ref().is_some_and(Wait::is_served) {
+                && self.batch.mark_maybe_published();
+            if may_have_published && !wait.as_ref().is_some_and(Wait::is_served) {
                 let failure = Some(Failure::Refused(Refusal::Deferred));
                 return (Completion { failure, ..completion }, wait);
             }
