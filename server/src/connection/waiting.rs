@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
 use super::Connection;
+use super::parts::LastWrites;
 use super::proposal::{ELECTION_PAUSE, refusal_text};
-use crate::commands::admin::{Next, recover};
+use crate::commands::admin::{Next, Wait, recover};
 use crate::commands::sentinel;
 use crate::monitor::status::Snapshot;
 use crate::replicaof::role_change;
-use crate::state::routing::NO_REPLICA;
+use crate::state::routing::{NO_REPLICA, Need};
 use crate::state::{Server, Store};
 use strandline_node::cluster::{ChangeError, MapChange};
 use strandline_node::{AdminCommand, Copies, Group, Refusal};
@@ -20,6 +21,10 @@ use strandline_redis::resp::Reply;
 /// The reply to a read that no majority confirmed in time.
 pub(super) const UNCONFIRMED: &str =
     "CLUSTERDOWN no majority of the nodes answers in time, so the read was not executed; try again";
+
+/// The reply to a proxy that sends a command for all groups without `INSLOT`.
+pub(super) const ONLY_ONE_SHARD: &str =
+    "ERR the proxy did not know yet that the database is sharded; repeat the command";
 
 /// The reply to `WAIT` when the leader is unknown or does not respond.
 const NO_LEADER: &str = "CLUSTERDOWN the leader cannot be reached to count replicas: try again";
@@ -62,31 +67,12 @@ impl Connection {
                     synced.map_err(|why| format!("ERR not everything is on disk: {why}")),
                 );
             }
-            Next::Replicas { wanted, local, timeout_ms } => {
-                // The client of a proxy may have written through a connection that is gone.
-                if self.state.is_proxied {
-                    let stores = self.server.serving(self.state.route.database());
-                    stores.iter().for_each(|store| self.last_writes.include(store.id()));
-                }
-
-                let wanted = Copies { replicas: wanted, on_leader: local == Some(true) };
-                let (store, stream) = (self.state.route.get(), &self.stream);
-                let copies = self.last_writes.wait(&self.server, store, wanted, timeout_ms, stream);
-                let copies = tokio::select! {
-                    biased;
-                    copies = copies => copies.ok_or_else(|| NO_LEADER.to_owned()),
-                    () = self.count_while_blocked() => {
-                        self.evict_blocked().await;
-                        return false;
-                    }
+            Next::Replicas(wait) => {
+                let counted = match self.state.is_proxied {
+                    true => self.count_copies_for_proxy(wait).await,
+                    false => self.count_copies(wait, &self.last_writes).await,
                 };
-                self.answer(copies, |reply, copies| {
-                    if local.is_some() {
-                        reply.array(2);
-                        reply.integer(i64::from(copies.on_leader));
-                    }
-                    reply.count(copies.replicas);
-                });
+                self.answer(counted, |reply, bytes| reply.raw(&bytes));
             }
             Next::Command(command) => {
                 self.answer_ok(run_admin_command(self.state.route.store().group(), command).await);
@@ -129,6 +115,46 @@ impl Connection {
             }
         }
         true
+    }
+
+    /// Waits for copies of `writes`, and returns the encoded reply to `WAIT` or `WAITAOF`.
+    pub(super) async fn count_copies(
+        &self,
+        wait: Wait,
+        writes: &LastWrites,
+    ) -> Result<Vec<u8>, String> {
+        let wanted = Copies { replicas: wait.replicas, on_leader: wait.local == Some(true) };
+        let store = self.state.route.get();
+        let copies = tokio::select! {
+            biased;
+            copies = writes.wait(&self.server, store, wanted, wait.timeout_ms, &self.stream) => copies,
+            () = self.count_while_blocked() => {
+                self.evict_blocked().await;
+                None
+            }
+        };
+
+        let copies = copies.ok_or(NO_LEADER)?;
+        Ok(self.encode_reply(|reply| {
+            if wait.local.is_some() {
+                reply.array(2);
+                reply.integer(i64::from(copies.on_leader));
+            }
+            reply.count(copies.replicas);
+        }))
+    }
+
+    /// The client of a proxy may have written through a connection that is gone, so the positions
+    /// of its writes are not known. All that the group has acknowledged is counted instead.
+    async fn count_copies_for_proxy(&mut self, wait: Wait) -> Result<Vec<u8>, String> {
+        if self.state.route.is_sharded() {
+            return Err(ONLY_ONE_SHARD.into());
+        }
+
+        let store = self.state.route.find(&self.server, 0, Need::Replica).map_err(|it| it.text)?;
+        self.enter(store, None);
+        self.confirm_read().await?;
+        self.count_copies(wait, &LastWrites::default()).await
     }
 
     /// Replies with the value in `result`, or with its error.

@@ -75,7 +75,8 @@ fn commands_are_routed_split_and_gathered(cluster: &Proxied) {
             ("keys b*", "b"),
             ("del a b missing", "2"),
             ("randomkey", "c"),
-            ("wait 0 0", ""),
+            ("wait 2 0", "2"),
+            ("wait 2 -1", "-ERR timeout is negative"),
             ("flushall", "OK"),
             ("dbsize", "0"),
             ("randomkey", "(nil)"),
@@ -248,7 +249,20 @@ fn a_proxy_without_a_map_does_not_take_one_shard_for_all(cluster: &Proxied) {
     assert_eq!(new.meet(&cluster.nodes[0]), "OK");
     assert_eq!(client.take().unwrap(), cluster.client().ask("dbsize"));
 
-    expect(&mut cluster.nodes[0].client(), &[("proxied", "OK"), ("dbsize", "-ERR the proxy")]);
+    expect(
+        &mut cluster.nodes[0].client(),
+        &[("proxied", "OK"), ("dbsize", "-ERR the proxy"), ("wait 0 0", "-ERR the proxy")],
+    );
+}
+
+fn a_client_that_leaves_during_wait_is_forgotten(cluster: &Proxied) {
+    let (mut waiter, mut observer) = (cluster.client(), cluster.proxy.client());
+    let id = waiter.ask("client id");
+    waiter.send("wait 9 0");
+    observer.await_word(&format!("client list id {id}"), "cmd=wait");
+
+    drop(waiter);
+    observer.await_answer(&format!("client list id {id}"), "");
 }
 
 fn a_stream_reader_follows_its_slot_and_misses_no_entry(cluster: &Proxied) {
@@ -305,6 +319,7 @@ fn permissions_apply_on_every_node(cluster: &Proxied) {
             ("get a", "-NOPERM"),
             ("dbsize", "1"),
             ("inslot 0 flushall", "-NOPERM"),
+            ("inslot 0 wait 0 0", "-NOPERM"),
         ],
     );
 }
@@ -315,6 +330,7 @@ fn a_plain_client_uses_all_shards() {
     commands_are_routed_split_and_gathered(&cluster);
     transactions_and_scripts_run_on_one_shard(&cluster);
     waiting_clients_delay_nobody_else(&cluster);
+    a_client_that_leaves_during_wait_is_forgotten(&cluster);
     a_pause_holds_back_the_clients_of_the_proxy(&cluster);
     a_watch_that_fails_makes_its_transaction_fail(&cluster);
     the_port_describes_one_standalone_master(&cluster);
@@ -345,10 +361,17 @@ fn the_status_reports_a_client_port_that_the_proxy_cannot_reach() {
 fn the_proxy_follows_a_failover_and_loses_a_watch_with_its_node() {
     let mut cluster = Proxied::start();
     let mut client = cluster.client();
-    expect(&mut client, &[("set a 1", "OK"), ("watch a", "OK")]);
+    let mut waiter = cluster.client();
+    expect(&mut waiter, &[("set a 1", "OK"), ("wait 2 0", "2")]);
+    expect(&mut client, &[("watch a", "OK")]);
     cluster.nodes[2].kill();
-    // A read is repeated until another node leads, so the client sees no error.
+
+    // A read is repeated until another node leads, so the client sees no error. `WAIT` is too,
+    // because it must not leave out the group that has no leader.
+    waiter.send("wait 1 0");
     expect(&mut client, &[("get a", "1")]);
+    assert_eq!(waiter.take().unwrap(), "1");
+    expect(&mut waiter, &[("waitaof 1 2 30", "1 1")]);
     expect(
         &mut client,
         &[("multi", "OK"), ("incr a", "QUEUED"), ("exec", "(nil)"), ("incr a", "2")],

@@ -36,6 +36,17 @@ pub(crate) use info::{Audience, info_text};
 /// Executes a connection or administration command.
 pub type Handler = fn(&mut Context<'_>, Args<'_>, &mut Reply<'_>) -> Result<Next, Failure>;
 
+/// The arguments of `WAIT` or `WAITAOF`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Wait {
+    /// The number of replicas to wait for.
+    pub replicas: usize,
+    /// For `WAITAOF`, whether to wait for the leader's disk too. `None` for `WAIT`.
+    pub local: Option<bool>,
+    /// The timeout, or 0 to wait forever.
+    pub timeout_ms: u64,
+}
+
 /// The connection's next action after a connection or administration command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
@@ -58,14 +69,7 @@ pub enum Next {
     /// Waits until all acknowledged writes are on disk.
     Sync,
     /// Waits until enough replicas have the client's writes, and replies with their number.
-    Replicas {
-        /// The number of replicas to wait for.
-        wanted: usize,
-        /// For `WAITAOF`, whether to wait for the leader's disk too. `None` for `WAIT`.
-        local: Option<bool>,
-        /// The timeout, or 0 to wait forever.
-        timeout_ms: u64,
-    },
+    Replicas(Wait),
     /// Sends a command to the cluster and replies with its result.
     Command(strandline_node::AdminCommand),
     /// Plans a recovery from a lost majority, and carries it out if the lost nodes are given.
@@ -162,8 +166,9 @@ fn by_name(name: &str) -> Option<Handler> {
         "replconf" => replicaof::replconf,
         "failover" => replication::failover,
         "member" => member::member,
-        "wait" => replication::wait,
-        "waitaof" => replication::waitaof,
+        "wait" | "waitaof" => {
+            |context, args, _| Ok(Next::Replicas(replication::parse_wait(context.server, args)?))
+        }
         "script" => |context, args, reply| {
             context.server.scripts.manage(args, reply).map(|()| Next::Continue)
         },

@@ -11,11 +11,12 @@ use strandline_redis::resp::{Args, Reply};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_replication::{PeerStatus, RecoveryStatus, Role, Status};
 
-use super::{Audience, Next, numbers, replicaof};
+use super::{Audience, Next, Wait, numbers, replicaof};
 use crate::commands::Context;
 use crate::config::Target;
 use crate::monitor::status::peer_state;
 use crate::replicaof::role_change::RoleChange;
+use crate::state::Server;
 
 type Result = std::result::Result<Next, Failure>;
 
@@ -196,42 +197,29 @@ pub(super) fn readwrite(
     Ok(Next::Continue)
 }
 
-/// `WAIT replicas timeout`: counts the replicas that have this client's acknowledged writes.
-pub(super) fn wait(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let wanted = numbers::integer(args.at(1))?;
-    let timeout_ms = timeout(args.at(2))?;
-    let _ = reply;
-    refuse_on_replica(connection, "WAIT")?;
-    let wanted = usize::try_from(wanted).unwrap_or(0);
-    Ok(Next::Replicas { wanted, local: None, timeout_ms })
-}
-
-/// `WAITAOF local replicas timeout`: like `WAIT`, but also reports on the leader's disk.
-pub(super) fn waitaof(
-    connection: &mut Context<'_>,
+/// Parses `WAIT replicas timeout`, which counts the replicas that have a client's acknowledged
+/// writes, or `WAITAOF local replicas timeout`, which also reports on the leader's disk.
+pub(crate) fn parse_wait(
+    server: &Server,
     args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result {
-    let local = numbers::integer(args.at(1))?;
-    if !(0..=1).contains(&local) {
-        return Err(
-            CommandError::other("ERR value is out of range, must be between 0 and 1").into()
-        );
-    }
-    let wanted = numbers::integer(args.at(2))?;
-    let timeout_ms = timeout(args.at(3))?;
-    let _ = reply;
-    refuse_on_replica(connection, "WAITAOF")?;
-    let wanted = usize::try_from(wanted).unwrap_or(0);
-    Ok(Next::Replicas { wanted, local: Some(local == 1), timeout_ms })
+) -> std::result::Result<Wait, CommandError> {
+    let local = match (args.len() == 4).then(|| numbers::integer(args.at(1))).transpose()? {
+        None => None,
+        Some(local @ 0..=1) => Some(local == 1),
+        Some(_) => {
+            return Err(CommandError::other("ERR value is out of range, must be between 0 and 1"));
+        }
+    };
+    let replicas = usize::try_from(numbers::integer(args.at(args.len() - 2))?).unwrap_or(0);
+    let timeout_ms = timeout(args.at(args.len() - 1))?;
+
+    refuse_on_replica(server, if local.is_some() { "WAITAOF" } else { "WAIT" })?;
+    Ok(Wait { replicas, local, timeout_ms })
 }
 
 /// A replica accepts no writes, so there is nothing to wait for.
-fn refuse_on_replica(
-    connection: &Context<'_>,
-    name: &str,
-) -> std::result::Result<(), CommandError> {
-    if connection.server.primary().is_none() {
+fn refuse_on_replica(server: &Server, name: &str) -> std::result::Result<(), CommandError> {
+    if server.primary().is_none() {
         return Ok(());
     }
     Err(CommandError::Other(

@@ -4,12 +4,14 @@
 //! therefore wraps the command in `INSLOT`, which directs it to one group and reports the slots that
 //! the group had. It continues until the reported slots cover the whole database.
 
+use std::time::Instant;
+
 use strandline_client::split_array;
 use strandline_node::clock::Randomness;
 use strandline_redis::commands::{Command, functions, table};
 use strandline_redis::encoding::key::{CURSOR_MAX, cursor_of_slot, slot_of_cursor};
 use strandline_redis::encoding::slot::slot_of;
-use strandline_redis::resp::{Args, Protocol, Reply};
+use strandline_redis::resp::{Args, Protocol, Reply, parse_integer};
 use strandline_replication::cluster::SlotSet;
 
 use super::OK;
@@ -40,7 +42,9 @@ pub(super) enum Gather {
     Flush,
     /// `FUNCTION` changes the libraries of every group, and reads those of one.
     Functions,
-    /// `SCRIPT`, `WAIT` and `WAITAOF` go to every leader, and return the lowest numbers.
+    /// `WAIT` and `WAITAOF` return the lowest counts. The groups share the timeout.
+    Wait,
+    /// `SCRIPT` goes to every leader, and returns the lowest numbers.
     Broadcast,
 }
 
@@ -53,7 +57,8 @@ impl Gather {
             "randomkey" => Self::RandomKey,
             "flushdb" | "flushall" => Self::Flush,
             "function" => Self::Functions,
-            "script" | "wait" | "waitaof" => Self::Broadcast,
+            "wait" | "waitaof" => Self::Wait,
+            "script" => Self::Broadcast,
             _ => return None,
         })
     }
@@ -70,7 +75,8 @@ impl Gather {
         args: Args<'_>,
     ) -> Vec<u8> {
         let is_write = self == Self::Flush || self == Self::Functions && functions::is_change(args);
-        let mut visitor = Visitor { forwarder, cluster, args, is_read: !is_write };
+        let waits_since = (self == Self::Wait).then(Instant::now);
+        let mut visitor = Visitor { forwarder, cluster, args, is_read: !is_write, waits_since };
         let result = match self {
             Self::Scan => visitor.scan().await,
             Self::Functions if is_write => visitor.visit_all().await.map(combine),
@@ -97,6 +103,9 @@ impl Gather {
                 let chosen = (Randomness::new().draw() as usize).checked_rem(keys.len());
                 chosen.map_or(&replies[0], |at| keys[at]).clone()
             }
+            Self::Wait => {
+                replies.iter().fold(replies[0].clone(), |left, right| lowest(&left, right))
+            }
             _ => OK.to_vec(),
         }
     }
@@ -108,20 +117,33 @@ struct Visitor<'a> {
     cluster: &'a Cluster<'a>,
     args: Args<'a>,
     is_read: bool,
+    /// The start of a command whose last argument is a timeout in milliseconds.
+    waits_since: Option<Instant>,
 }
 
 impl Visitor<'_> {
     /// Executes the command on the group of `slot`. Returns its reply and the slots that it covered.
     async fn visit(&mut self, slot: u16) -> Result<(Vec<u8>, SlotSet)> {
-        let number = slot.to_string();
-        let bytes = encode([b"inslot", number.as_bytes()].into_iter().chain(self.args.from(0)));
-        let request = Request { is_read: self.is_read, ..Request::write(slot, bytes) };
+        let (number, time_left) = (slot.to_string(), self.time_left_ms().map(|ms| ms.to_string()));
+        let unchanged = self.args.from(0).take(self.args.len() - usize::from(time_left.is_some()));
+        let words = unchanged.chain(time_left.iter().map(String::as_bytes));
+        let bytes = encode([b"inslot", number.as_bytes()].into_iter().chain(words));
+
+        let (is_read, is_blocking) = (self.is_read, self.waits_since.is_some());
+        let request = Request { is_read, is_blocking, ..Request::write(slot, bytes) };
         let reply = self.forwarder.execute(self.cluster, &[&request]).await.remove(0);
         let visited = split_array(&reply).and_then(|parts| {
             let slots = reported_slots(parts.first()?).filter(|slots| slots.contains(slot))?;
             Some((parts.get(1)?.to_vec(), slots))
         });
         visited.ok_or(reply)
+    }
+
+    /// Returns the rest of the command's timeout, if it has one. It is never 0, which means none.
+    fn time_left_ms(&self) -> Option<u128> {
+        let elapsed = self.waits_since?.elapsed();
+        let timeout = parse_integer(self.args.at(self.args.len() - 1)).filter(|ms| *ms > 0)?;
+        Some(u128::from(timeout.unsigned_abs()).saturating_sub(elapsed.as_millis()).max(1))
     }
 
     /// Returns the replies of groups that together covered each slot exactly once.
@@ -178,11 +200,8 @@ impl Visitor<'_> {
             leaders.dedup();
         }
 
-        let name = table::own_name(self.args.at(0));
-        let is_function = name == "function";
-        let is_blocking = name != "script" && !is_function;
-        let request =
-            Request { is_read: true, is_blocking, ..Request::write(0, encode(self.args.from(0))) };
+        let is_function = table::own_name(self.args.at(0)) == "function";
+        let request = Request { is_read: true, ..Request::write(0, encode(self.args.from(0))) };
         let replies = self.forwarder.broadcast(self.cluster, &leaders, &request).await;
         let (errors, replies): (Vec<_>, Vec<_>) =
             replies.into_iter().partition(|it| it.starts_with(b"-"));

@@ -85,7 +85,8 @@ impl Plan {
             None => {
                 let mut request = Request::of(command, slot, encode(args.from(0)));
                 let blocking = BlockingRequest::parse(command, args);
-                request.is_blocking = blocking.is_some();
+                request.is_blocking =
+                    blocking.is_some() || Gather::of(command) == Some(Gather::Wait);
                 request.waits_for_new_entries = request.is_blocking
                     && command.name == "xread"
                     && args.from(1).any(|it| it == b"$");
@@ -115,7 +116,11 @@ impl Plan {
     }
 
     pub(super) fn is_blocking(&self) -> bool {
-        matches!(self, Self::Single(request) | Self::Tail(request, ..) if request.is_blocking)
+        match self {
+            Self::Single(request) | Self::Tail(request, ..) => request.is_blocking,
+            Self::Gather(gather, _) => *gather == Gather::Wait,
+            _ => false,
+        }
     }
 
     /// Returns the requests of a command that shares its batch with others.

@@ -24,11 +24,6 @@ impl LastWrites {
         }
     }
 
-    /// Makes [`wait`](Self::wait) cover a group, even if no write to it was noted.
-    pub(crate) fn include(&mut self, group: GroupId) {
-        self.0.entry(group).or_default();
-    }
-
     /// Waits until there are `wanted` copies of the writes and of everything applied so far. A
     /// client without writes waits for its `current` store. A `timeout_ms` of 0 means no timeout.
     /// Returns `None` if no leader could be asked.
@@ -55,6 +50,11 @@ impl LastWrites {
             (timeout_ms > 0).then(|| Instant::now() + Duration::from_millis(timeout_ms));
         let mut known = None;
         loop {
+            // A replica that has left this node learns nothing more about the others.
+            if writes.iter().any(|(store, _)| store.group().is_removed()) {
+                return None;
+            }
+
             known = copies(server, &writes).await.or(known);
             let has_come = |copies: Copies| {
                 copies.replicas >= wanted.replicas && (copies.on_leader || !wanted.on_leader)

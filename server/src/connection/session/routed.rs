@@ -11,25 +11,25 @@ use strandline_redis::error::CommandError;
 use strandline_redis::executor::OPCODE_COMMAND;
 use strandline_redis::resp::{Args, Reply, parse_unsigned};
 use strandline_redis::session::OwnedArgs;
-use strandline_redis::slots::Closed;
+use strandline_redis::slots::{Closed, Ownership};
 use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
-use strandline_replication::cluster::DEFAULT_DATABASE;
+use strandline_replication::cluster::{DEFAULT_DATABASE, SlotSet};
 
 use super::error_text;
 use crate::cluster::relay;
 use crate::commands::admin::Next;
+use crate::commands::admin::replication::parse_wait;
 use crate::commands::session::pubsub::NO_MESSAGES;
 use crate::commands::{self, Context};
 use crate::connection::admission::READ_ONLY;
+use crate::connection::parts::LastWrites;
+use crate::connection::waiting::ONLY_ONE_SHARD;
 use crate::connection::{Connection, Step};
 use crate::state::routing::{Miss, NO_REPLICA, Need, slot_of_command};
 use crate::state::{Store, audit};
 
 /// The interval at which a waiting command looks for its slot again.
 const WAIT_SLICE: Duration = Duration::from_millis(2);
-
-const ONLY_ONE_SHARD: &str =
-    "ERR the proxy did not know yet that the database is sharded; repeat the command";
 
 /// The store that a request needs.
 enum Target {
@@ -45,6 +45,20 @@ enum Target {
 /// Returns whether a command concerns all keys of the node in a sharded database.
 fn spans_slots(command: &Command) -> bool {
     command.has(Trait::SpansSlots)
+}
+
+/// Returns whether a command counts copies, which `INSLOT` does for one group.
+fn is_wait(command: &Command) -> bool {
+    matches!(command.name, "wait" | "waitaof")
+}
+
+/// Returns the slots of a store, if they include `slot` and none is being handed over.
+fn settled_slots(store: &Store, slot: u16) -> Option<Arc<Ownership>> {
+    store.redis().slots.ownership().filter(|it| it.sealed.is_empty() && it.open.contains(slot))
+}
+
+fn moving_text(slot: u16) -> String {
+    Closed { slot, is_sealed: true }.to_string()
 }
 
 /// Returns the contents of a bulk string.
@@ -197,7 +211,7 @@ impl Connection {
     pub(in crate::connection) async fn wait_for_slot(&mut self, slot: u16) -> Result<(), String> {
         loop {
             if !self.state.route.may_wait(&self.server) {
-                return Err(Closed { slot, is_sealed: true }.to_string());
+                return Err(moving_text(slot));
             }
             tokio::time::sleep(WAIT_SLICE).await;
             let route = &self.state.route;
@@ -279,11 +293,13 @@ impl Connection {
         let (command, slot, store) = self
             .check_in_slot(args)
             .map_err(|text| self.encode_reply(|reply| reply.error(&text)))?;
-        let slots = &store.redis().slots;
-        let before = slots.ownership().filter(|it| it.sealed.is_empty() && it.open.contains(slot));
-        let moving =
-            self.encode_reply(|it| it.error(&Closed { slot, is_sealed: true }.to_string()));
-        let Some(before) = before else { return Err(moving) };
+        if is_wait(command) {
+            let counted = self.wait_in_slot(slot, store, args.rest(2)).await;
+            return counted.map_err(|text| self.encode_reply(|reply| reply.error(&text)));
+        }
+
+        let moving = self.encode_reply(|reply| reply.error(&moving_text(slot)));
+        let Some(before) = settled_slots(&store, slot) else { return Err(moving) };
 
         // Anyone can send `INSLOT`, so its command is logged only after it has passed the checks.
         let sender = Some((&*self.client, self.state.route.database()));
@@ -299,16 +315,40 @@ impl Connection {
             Handler::Write { .. } => self.flush_stores(vec![store.clone()], args.rest(2)).await?,
             _ => self.read_store(store.clone(), args.rest(2)).await?,
         };
-        if !slots.ownership().is_some_and(|after| Arc::ptr_eq(&before, &after)) {
+        if !store.redis().slots.ownership().is_some_and(|after| Arc::ptr_eq(&before, &after)) {
             return Err(moving);
         }
-        Ok(self.encode_reply(|reply| {
+        Ok(self.with_slots(&before.open, &result))
+    }
+
+    /// Counts the copies of all writes that were acknowledged for the slots of one group.
+    async fn wait_in_slot(
+        &mut self,
+        slot: u16,
+        store: Arc<Store>,
+        args: Args<'_>,
+    ) -> Result<Vec<u8>, String> {
+        let wait = parse_wait(&self.server, args).map_err(|error| error.to_string())?;
+
+        // After the confirmation, this replica has applied every earlier write to the slots that it
+        // owns, whichever leader or group took it. Later moves therefore do not matter.
+        self.enter(store.clone(), None);
+        self.confirm_read().await?;
+        let covered = settled_slots(&store, slot).ok_or_else(|| moving_text(slot))?;
+
+        let counted = self.count_copies(wait, &LastWrites::default()).await?;
+        Ok(self.with_slots(&covered.open, &counted))
+    }
+
+    /// Encodes the reply of `INSLOT`.
+    fn with_slots(&self, slots: &SlotSet, result: &[u8]) -> Vec<u8> {
+        self.encode_reply(|reply| {
             reply.array(2);
-            reply.array(2 * before.open.ranges().count());
-            let bounds = before.open.ranges().flat_map(|range| [*range.start(), *range.end()]);
+            reply.array(2 * slots.ranges().count());
+            let bounds = slots.ranges().flat_map(|range| [*range.start(), *range.end()]);
             bounds.for_each(|slot| reply.integer(slot.into()));
-            reply.raw(&result);
-        }))
+            reply.raw(result);
+        })
     }
 
     /// Every user may send `INSLOT`, so the permissions of its inner command are checked here.
@@ -317,7 +357,8 @@ impl Connection {
         let is_function =
             table::own_name(inner.at(0)) == "function" && functions::needs_executor(inner);
         let command = table::find_for_client(inner.at(0));
-        let command = command.filter(|it| (spans_slots(it) || is_function) && route.is_sharded());
+        let is_wide = |command: &&Command| spans_slots(command) || is_wait(command) || is_function;
+        let command = command.filter(is_wide).filter(|_| route.is_sharded());
         let slot = parse_unsigned(args.at(1)).and_then(|slot| u16::try_from(slot).ok());
         let (command, slot) = command.zip(slot).ok_or(
             "ERR INSLOT needs a sharded database, a slot, and a command such as SCAN that has no keys",

@@ -20,7 +20,7 @@ use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 
 use super::{error_text, into_error};
 use crate::commands::Context;
-use crate::commands::admin::{self, Next};
+use crate::commands::admin::{self, Next, Wait};
 use crate::commands::session::Claim;
 use crate::commands::session::transaction::{DISCARDED, Queue, Watches, selected_by};
 use crate::connection::batch::{Role, append_reply};
@@ -290,7 +290,7 @@ impl Connection {
                 continue;
             }
             let next = match self.run_server_command(*place, args.args()) {
-                Next::Replicas { local, .. } => Next::Replicas { wanted: 0, local, timeout_ms: 1 },
+                Next::Replicas(wait) => Next::Replicas(Wait { replicas: 0, timeout_ms: 1, ..wait }),
                 next => next,
             };
             stays_open &= Box::pin(self.perform(next)).await;
