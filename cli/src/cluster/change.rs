@@ -11,7 +11,7 @@ use clap::Args;
 use serde_json::json;
 use strandline_client::Reply;
 use strandline_node::NodeInfo;
-use strandline_server::monitor::status::{GroupStatus, NodeStatus, Snapshot};
+use strandline_server::monitor::status::{GroupStatus, Member, NodeStatus, Snapshot};
 
 use super::Target;
 use super::query::{has_planned_groups, refusal, unsharded_group};
@@ -234,7 +234,8 @@ impl Change<'_> {
 /// Returns how far `node` is from being a full member of the unsharded group.
 fn joining(group: &GroupStatus, node: &NodeStatus) -> Progress {
     // Until the leader reports a member, its role is only the one that the map wants.
-    let Some(member) = group.member(node.id).filter(|member| member.state != "unknown") else {
+    let is_known = |member: &&Member| !matches!(member.state.as_str(), "unknown" | "missing");
+    let Some(member) = group.member(node.id).filter(is_known) else {
         return Continue(NOT_FOLLOWED.into());
     };
 
@@ -259,8 +260,6 @@ fn balance(snapshot: &Snapshot) -> String {
 
 #[cfg(test)]
 mod tests {
-    use strandline_server::monitor::status::Member;
-
     use super::*;
 
     #[test]

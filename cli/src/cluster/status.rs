@@ -117,15 +117,18 @@ pub(super) fn member_line(group: &GroupStatus, node: &NodeStatus) -> String {
     let mut line = format!("node {:<6} {role:<10} {}", node.id, node.address);
 
     if let Some(member) = member.filter(|member| member.state != "unknown") {
-        line += &format!(" {}, {}", member.state, describe_lag(member, &Member::default()));
+        line += &format!(" {}", member.state);
+        if member.state != "missing" {
+            line += &format!(", {}", describe_lag(member, &Member::default()));
+        }
         line.extend(member.snapshot_percent.map(|percent| format!(", snapshot {percent}%")));
         if member.is_state_corrupt {
             line += ", its state is corrupt";
         }
     }
 
-    let mut replicas = node.report.iter().flat_map(|report| &report.replicas);
-    if replicas.any(|replica| replica.group == group.id && replica.is_recovering_tail) {
+    let replica = node.report.as_ref().and_then(|report| report.replica(group.id));
+    if replica.is_some_and(|replica| replica.is_recovering_tail) {
         line += ", recovering_tail";
     }
     line

@@ -38,19 +38,17 @@ fn await_plan(cluster: &Cluster, index: usize, words: &str) {
 fn wiped_nodes_rejoin_by_themselves() {
     let mut cluster = start();
     cluster.client(0).await_answer("set kept 1", "OK");
+    cluster.client(0).await_word("status", "All is well");
     // In the end, no disk that acknowledged the write is left.
     for index in 0..3 {
-        // A write is accepted only when the previous promotion has finished.
-        cluster.client(index).await_answer("set other 1", "OK");
         wipe(&mut cluster, index);
-        cluster.client(index).await_answer("get kept", "1");
-        let own = format!("id={},", index + 1);
-        let is_voter = |list: &str| {
-            list.split("id=")
-                .any(|line| format!("id={line}").starts_with(&own) && line.contains("role=voter"))
-        };
-        await_answer("a voter", || Some(cluster.client(index).ask("member list")), is_voter);
+
+        // The next disk is wiped as soon as another node allows it. That node's first answers can
+        // be given before the leader has noticed the loss.
+        let status = || Some(cluster.try_client((index + 1) % 3)?.ask("status"));
+        await_answer("a healthy cluster", status, |json| json.contains("All is well"));
         await_three_voters(&cluster, index);
+        cluster.client(index).await_answer("get kept", "1");
     }
 }
 

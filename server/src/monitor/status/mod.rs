@@ -132,6 +132,9 @@ pub struct GroupStatus {
     pub configured_min_in_sync: u8,
     /// Whether some replicas have yet to confirm a change of the commit rule.
     pub is_commit_pending: bool,
+    /// Whether a membership change is incomplete on some replica. Until then, the old members are
+    /// needed for an election too.
+    pub is_changing_members: bool,
     /// Its leader.
     #[serde(flatten)]
     pub leadership: Leadership,
@@ -288,16 +291,16 @@ impl GroupStatus {
 
     /// Returns the number of replicas that have been filled and vote.
     pub fn copies(&self) -> usize {
-        self.members.iter().filter(|member| member.role != "learner").count()
+        self.members.iter().filter(|it| it.role != "learner" && it.state != "missing").count()
     }
 
     fn of(id: GroupId, view: &View, reports: &BTreeMap<u64, NodeReport>) -> GroupStatus {
         let plan = &view.map.groups[&id];
-        let replicas = reports.iter().filter_map(|(node, report)| {
-            Some((*node, report.replicas.iter().find(|replica| replica.group == id.0)?))
-        });
+        let replicas =
+            || reports.iter().filter_map(|(node, report)| Some((*node, report.replica(id.0)?)));
+
         // A deposed leader may not know it yet, so the highest term counts.
-        let leaders = replicas.filter(|(node, replica)| replica.leader == Some(*node));
+        let leaders = replicas().filter(|(node, replica)| replica.leader == Some(*node));
         let heard = view.leader(id);
         let leader = leaders
             .max_by_key(|(_, replica)| replica.term)
@@ -318,6 +321,7 @@ impl GroupStatus {
             min_in_sync: if plan.commit == CommitRule::All { plan.min_in_sync } else { 0 },
             configured_min_in_sync: plan.min_in_sync,
             is_commit_pending: plan.commit_changed_in.is_some(),
+            is_changing_members: replicas().any(|(_, replica)| replica.is_changing_members),
             leadership,
             slots: owned_slots(&view.map, id, plan),
             keys: leader.map(|(_, replica)| replica.keys),
@@ -326,18 +330,38 @@ impl GroupStatus {
                 .databases
                 .get(&plan.database)
                 .map_or(0, |one| one.copies.into()),
-            members: members(plan, leader.map_or(&[], |(_, replica)| &replica.members)),
+            members: members(id, plan, leader.map(|(_, replica)| replica), reports),
         }
     }
 }
 
-/// Returns the replicas in the plan, with what the leader has `reported` about them.
-fn members(plan: &GroupPlan, reported: &[Member]) -> Vec<Member> {
+/// Returns the replicas in the plan, with what their `leader` and their own nodes report.
+fn members(
+    group: GroupId,
+    plan: &GroupPlan,
+    leader: Option<&ReplicaReport>,
+    reports: &BTreeMap<u64, NodeReport>,
+) -> Vec<Member> {
     let members = plan.replicas.iter().map(|placement| {
-        let NodeId(node) = placement.node();
-        let role = if placement.is_witness { "witness" } else { "voter" }.into();
-        let unknown = Member { node, role, state: "unknown".into(), ..Member::default() };
-        let member = reported.iter().find(|member| member.node == node).cloned().unwrap_or(unknown);
+        // The leader may still list the replica that a node had before it lost its disk, so members
+        // are matched by their replica ids. One that the leader does not know has no vote yet.
+        let (NodeId(node), replica) = (placement.node(), placement.replica.0);
+        let reported = leader.and_then(|it| it.members.iter().find(|it| it.replica == replica));
+        let role = match leader {
+            Some(_) => "learner",
+            None if placement.is_witness => "witness",
+            None => "voter",
+        };
+        let (role, state) = (role.into(), "unknown".into());
+        let unknown = Member { node, replica, role, state, ..Member::default() };
+        let mut member = reported.cloned().unwrap_or(unknown);
+
+        // Until that node has claimed a new id, neither the leader nor the map knows of the loss.
+        let own_id = |report: &NodeReport| report.replica(group.0).and_then(|it| it.id);
+        if reports.get(&node).is_some_and(|report| own_id(report) != Some(replica)) {
+            member.state = "missing".into();
+        }
+
         let has_in_sync_set = plan.commit == CommitRule::All && !placement.is_witness;
         let is_in_sync = has_in_sync_set.then(|| plan.in_sync.contains(&placement.replica));
         Member { is_in_sync, ..member }
@@ -352,4 +376,41 @@ fn owned_slots(map: &ClusterMap, id: GroupId, plan: &GroupPlan) -> Option<Vec<[u
 
 fn ranges(slots: &SlotSet) -> Vec<[u16; 2]> {
     slots.ranges().map(|range| [*range.start(), *range.end()]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_node::NodeList;
+
+    use super::*;
+
+    #[test]
+    fn a_replica_whose_disk_is_lost_does_not_count_as_a_copy() {
+        let nodes = NodeList::parse_peers(1, "1=a:1,2=b:1").unwrap();
+        let (group, plan) = ClusterMap::founding(&nodes).groups.pop_first().unwrap();
+        let old = plan.replicas[1].replica.0;
+        let new = old + NodeId::MAX.0 + 1;
+
+        // The columns are the replica on node 2 according to the map, the leader and the node.
+        for (planned, listed, own, expected) in [
+            (old, old, Some(old), "voter online, 1"),
+            (old, old, None, "voter missing, 0"),
+            (old, old, Some(new), "voter missing, 0"),
+            (new, old, Some(new), "learner unknown, 0"),
+        ] {
+            let mut plan = GroupPlan { replicas: vec![plan.replicas[1]], ..plan.clone() };
+            plan.replicas[0].replica.0 = planned;
+            let NodeId(node) = plan.replicas[0].node();
+            let (role, state) = ("voter".into(), "online".into());
+            let listed = Member { node, replica: listed, role, state, ..Member::default() };
+            let leader = ReplicaReport { members: vec![listed], ..ReplicaReport::default() };
+            let own = ReplicaReport { group: group.0, id: own, ..ReplicaReport::default() };
+            let reports = [(node, NodeReport { replicas: vec![own], ..NodeReport::default() })];
+
+            let members = members(group, &plan, Some(&leader), &reports.into());
+            let status = GroupStatus { members, ..GroupStatus::default() };
+            let Member { role, state, .. } = &status.members[0];
+            assert_eq!(format!("{role} {state}, {}", status.copies()), expected);
+        }
+    }
 }

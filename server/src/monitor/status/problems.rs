@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use strandline_replication::cluster::SLOT_COUNT;
 
-use super::{NodeReport, Snapshot};
+use super::{NodeReport, NodeStatus, Snapshot};
 use crate::state::events::{Event, Mode, Record, Severity};
 
 /// A replica that lacks this many bytes lags. Ordinary bursts stay far below it.
@@ -129,8 +129,8 @@ pub(super) fn summary(snapshot: &Snapshot) -> String {
         let (first, rest) = problem.description.split_at(1);
         return format!("{}{rest}.", first.to_uppercase());
     }
-    if let Some(shortfall) = shortfall(snapshot) {
-        return shortfall;
+    if let Some(sentence) = shortfall(snapshot).or_else(|| transition(snapshot)) {
+        return sentence;
     }
 
     let nodes = snapshot.nodes.len();
@@ -168,6 +168,21 @@ fn shortfall(snapshot: &Snapshot) -> Option<String> {
         group.copies(),
         group.copies_wanted
     ))
+}
+
+/// Describes a passing state in which the cluster may not survive the failure of one more node.
+/// Operators wait for "All is well" before they stop the next one.
+fn transition(snapshot: &Snapshot) -> Option<String> {
+    for NodeStatus { id, report, .. } in &snapshot.nodes {
+        let Some(report) = report else { return Some(format!("Node {id} has not answered.")) };
+        if let Some(replica) = report.replicas.iter().find(|it| it.is_recovering_tail) {
+            let group = replica.group;
+            return Some(format!("Node {id} is recovering the end of the log of group {group}."));
+        }
+    }
+
+    let group = snapshot.groups.iter().find(|group| group.is_changing_members)?;
+    Some(format!("Group {} is changing its members.", group.id))
 }
 
 impl Snapshot {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use strandline_node::{MemberRole, NodeId, PeerStatus, Status, TICK};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::moves::Progress;
-use strandline_replication::{PeerState, RecoveryStatus};
+use strandline_replication::{Participation, PeerState, RecoveryStatus};
 use strandline_wal::Space;
 
 use crate::state::events::Mode;
@@ -73,6 +73,8 @@ pub struct Link {
 pub struct ReplicaReport {
     /// The group's id.
     pub group: u64,
+    /// The replica's id, if it takes part in Raft. One with an empty directory does not yet.
+    pub id: Option<u64>,
     /// The leader that this replica knows. On a standalone server it is node 0.
     pub leader: Option<u64>,
     /// The Raft term.
@@ -89,6 +91,8 @@ pub struct ReplicaReport {
     pub stored_bytes: u64,
     /// Whether the replica is receiving a snapshot.
     pub is_catching_up: bool,
+    /// Whether it knows of a membership change that it has not seen completed.
+    pub is_changing_members: bool,
     /// Whether its log ended in a torn write, so that it may lack entries that it has acknowledged.
     pub is_recovering_tail: bool,
     /// Whether the log cannot get more space.
@@ -111,9 +115,12 @@ pub struct ReplicaReport {
 pub struct Member {
     /// The node that hosts it.
     pub node: u64,
+    /// The id of its replica. A node that has lost its disk gets a new one.
+    pub replica: u64,
     /// `voter`, `learner` or `witness`.
     pub role: String,
-    /// `online`, `snapshot`, `offline`, or `unknown` if no leader has reported.
+    /// `online`, `snapshot`, `offline`, `unknown` if no leader has reported it, or `missing` if the
+    /// node itself reports that it does not run this replica.
     pub state: String,
     /// The last entry that is on its disk.
     pub matched: u64,
@@ -166,6 +173,11 @@ impl NodeReport {
             report.add_standalone(store);
         }
         report
+    }
+
+    /// Returns the node's replica of a group.
+    pub fn replica(&self, group: u64) -> Option<&ReplicaReport> {
+        self.replicas.iter().find(|replica| replica.group == group)
     }
 
     fn add_standalone(&mut self, store: &StandaloneStore) {
@@ -222,9 +234,11 @@ impl ReplicaReport {
     }
 
     fn add_raft(&mut self, status: &Status, is_leader: bool) {
+        self.id = (status.participation == Participation::Active).then_some(status.id.0);
         (self.term, self.committed) = (status.term.0, status.committed.0);
         self.min_match_index = status.min_match_index.0;
         self.is_catching_up = status.receiving.is_some();
+        self.is_changing_members = status.is_changing;
         self.is_recovering_tail = status.recovery_status == RecoveryStatus::RecoveringTail;
         self.is_disk_full |= status.lacks_room;
         self.is_quorum_full = status.is_quorum_full;
@@ -236,8 +250,8 @@ impl ReplicaReport {
         if is_leader {
             let node = NodeId::hosting(status.id).0;
             let (role, state) = ("voter".into(), "online".into());
-            let matched = status.durable.0;
-            self.members.push(Member { node, role, state, matched, ..Member::default() });
+            let (replica, matched) = (status.id.0, status.durable.0);
+            self.members.push(Member { node, replica, role, state, matched, ..Member::default() });
             self.members.extend(status.peers.iter().map(|peer| Member::of(peer, node)));
         }
     }
@@ -252,6 +266,7 @@ impl Member {
         };
         Member {
             node: NodeId::hosting(peer.id).0,
+            replica: peer.id.0,
             role: role.into(),
             state: peer_state(peer).into(),
             matched: peer.matched.0,

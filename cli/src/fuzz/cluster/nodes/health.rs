@@ -24,6 +24,7 @@ pub(in crate::fuzz::cluster) struct Group {
     pub(in crate::fuzz::cluster) id: u64,
     pub(in crate::fuzz::cluster) leader_id: Option<u64>,
     slots: Option<Vec<(u16, u16)>>,
+    is_changing_members: bool,
     members: Vec<Member>,
 }
 
@@ -90,6 +91,9 @@ impl Nodes<'_> {
         let copies = if self.topology.is_sharded() { COPIES } else { self.ids().len() };
         if group.leader_id.is_none() {
             return Err("has no leader".into());
+        }
+        if group.is_changing_members {
+            return Err("is changing its members".into());
         }
         if group.members.len() != copies {
             return Err(format!("has {} members", group.members.len()));

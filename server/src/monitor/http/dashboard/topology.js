@@ -25,6 +25,7 @@ function membersOf(status, group) {
     const role = isDown ? "down" : isLeader ? "leader" : member.role === "voter" ? "follower" : member.role;
     const lag = isDown || member.state === "offline" ? "no contact"
       : member.state === "snapshot" ? "copying"
+      : member.state === "missing" ? "missing"
       : member.state === "unknown" ? "?"
       : member.is_in_sync === false ? "out of sync"
       : member.hop_lag_bytes ? bytes(member.hop_lag_bytes) : "no lag";
