@@ -67,18 +67,30 @@ pub(crate) fn state(server: &Server, id: u64) -> Option<JobState> {
     jobs.iter().find(|(known, _)| *known == id).map(|(_, job)| job.clone())
 }
 
+fn run(server: &Arc<Server>, job: u64, url: &str) -> Result<(), String> {
+    let back_up = |attempt, groups: &[GroupId]| {
+        if attempt > 0 {
+            std::thread::sleep(NEW_GROUP_PAUSE);
+        }
+        run_tasks(server, job, job + attempt, groups, url)
+    };
+    back_up_all(|| groups(server), back_up)
+}
+
 /// Backs up all groups, and starts again if one is created meanwhile. The archives record the
 /// cluster's layout at their end, and cannot be restored if a group of that layout is missing. It
 /// also starts again if it has failed while a group was removed.
-fn run(server: &Arc<Server>, job: u64, url: &str) -> Result<(), String> {
+fn back_up_all(
+    groups: impl Fn() -> Vec<GroupId>,
+    mut back_up: impl FnMut(u64, &[GroupId]) -> Result<(), String>,
+) -> Result<(), String> {
     for attempt in 0..ATTEMPTS_MAX {
-        let before = groups(server);
-        let result = run_tasks(server, job, job + attempt, &before, url);
-        let after = groups(server);
+        let before = groups();
+        let result = back_up(attempt, &before);
+        let after = groups();
         if after == before || result.is_ok() && after.iter().all(|group| before.contains(group)) {
             return result;
         }
-        std::thread::sleep(NEW_GROUP_PAUSE);
     }
     Err("groups kept being created or removed; try again when the cluster has settled".into())
 }
@@ -212,6 +224,35 @@ impl Task {
                 return Err(Error::Cancelled);
             }
             std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[test]
+    fn a_job_starts_again_if_the_groups_have_changed_under_it() {
+        // The cluster has two groups, and `later` once the first attempt has begun.
+        for (later, is_first_ok, expected) in [
+            (2, true, (true, vec![2])),
+            (2, false, (false, vec![2])),
+            (3, true, (true, vec![2, 3])),
+            (1, true, (true, vec![2])),
+            (1, false, (true, vec![2, 1])),
+        ] {
+            let (count, mut attempts) = (Cell::new(2), Vec::new());
+            let groups = || (1..=count.get()).map(GroupId).collect();
+            let result = back_up_all(groups, |attempt, groups| {
+                attempts.push(groups.len());
+                count.set(later);
+                (is_first_ok || attempt > 0).then_some(()).ok_or("it has failed".into())
+            });
+
+            assert_eq!((result.is_ok(), attempts), expected, "{later} groups, {is_first_ok}");
         }
     }
 }

@@ -59,3 +59,18 @@ pub(crate) async fn dial(server: &Server, address: &str, is_tls: bool) -> io::Re
     let fitting = node.map(|id| server.peers.address(id, address, is_tls));
     Stream::connect(fitting.as_deref().unwrap_or(address), tls).await
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_plain_port_and_the_tls_port_of_a_node_fail_separately() {
+        let breakers = Breakers::default();
+        (0..10).for_each(|_| breakers.record("node:6379", true, false));
+        assert!(breakers.allows("node:6379", false) && !breakers.has_failed("node:6379", false));
+
+        breakers.record("node:6379", false, true);
+        assert!(breakers.has_failed("node:6379", true));
+    }
+}

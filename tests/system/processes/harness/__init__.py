@@ -93,7 +93,8 @@ class Client:
             length = int(rest)
             return None if length < 0 else self._exactly(length + 2)[:-2]
         if kind == b"*":
-            return [self.reply() for _ in range(max(int(rest), 0))]
+            count = int(rest)
+            return None if count < 0 else [self.reply() for _ in range(count)]
         raise ConnectionError(f"not the Redis protocol: {line!r}")
 
     def _fill(self):
