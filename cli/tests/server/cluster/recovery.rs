@@ -84,6 +84,9 @@ fn a_recovery_continues_from_the_survivor_and_fences_the_old_members() {
         await_three_voters(&cluster, index);
     }
     await_plan(&cluster, 1, "nothing to recover");
+
+    // Three voters are listed while the old members are still needed for an election.
+    cluster.client(1).await_word("status", "All is well");
     cluster.kill(0);
     cluster.client(1).await_answer("set after 1", "OK");
 }

@@ -67,7 +67,18 @@ fn a_node_that_restarts_or_has_a_new_disk_is_not_open_to_everybody() {
     };
     let before = map_version(&mut admin);
     admin.await_answer("acl setuser default >secret", "OK");
-    await_answer("the copy", || map_version(&mut admin), |it| Some(it) != before.as_deref());
+    let is_new = |version: &str| Some(version) != before.as_deref();
+    let copied = await_answer("the copy", || map_version(&mut admin), is_new);
+
+    // An empty disk gets its map from one of the other nodes, so they need the copy too.
+    for index in 0..2 {
+        let version = || {
+            let mut peer = cluster.client(index);
+            peer.ask("auth default secret");
+            map_version(&mut peer)
+        };
+        await_answer("the copy", version, |version| version == copied);
+    }
 
     // Without a leader, the node cannot apply the change from its log.
     (0..3).for_each(|index| cluster.kill(index));

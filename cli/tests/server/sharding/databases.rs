@@ -42,8 +42,9 @@ fn a_database_without_a_majority_does_not_affect_another() {
     assert_has(admin.ask("cluster info"), "ERR This instance has cluster support disabled");
     assert_has(admin.ask("select orders"), "does not exist");
     assert_has(admin.ask("database create orders copies 3 nodes 1 2"), "cannot keep 3 copies");
-    assert_eq!(admin.ask("database create orders nodes 1 2"), "OK");
-    assert_eq!(admin.ask("database create carts sharded copies 1 nodes 1 3"), "OK");
+    // A node that is suspected for a moment gets no replica, so the command can be refused.
+    admin.await_answer("database create orders nodes 1 2", "OK");
+    admin.await_answer("database create carts sharded copies 1 nodes 1 3", "OK");
     assert_has(admin.ask("database create orders"), "already exists");
     assert_has(admin.ask("database list"), "name orders sharded no balanced no copies 2 groups 2");
 
@@ -124,7 +125,7 @@ fn a_client_waits_for_a_replica_to_open_and_a_subscriber_is_disconnected_when_it
 #[test]
 fn other_nodes_count_all_the_subscriptions_that_a_node_accepts() {
     let nodes = two_nodes();
-    nodes[0].run("database create chat");
+    nodes[0].client().await_answer("database create chat", "OK");
     let [mut subscriber, mut publisher] = nodes.each_ref().map(|node| {
         let mut client = node.client();
         client.await_answer("select chat", "OK");
@@ -166,7 +167,7 @@ fn idle_groups_give_up_their_threads_and_still_serve_and_elect() {
 
     let most = nodes[1].thread_count() + DATABASES;
     for number in 0..DATABASES {
-        nodes[0].run(&format!("database create idle{number}"));
+        nodes[0].client().await_answer(&format!("database create idle{number}"), "OK");
     }
     write_to_all(&nodes, 1);
     await_threads(&nodes[1], most);

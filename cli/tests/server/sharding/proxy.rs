@@ -206,7 +206,7 @@ fn a_node_without_a_replica_publishes_but_refuses_subscriptions(cluster: &Proxie
     assert_has(client.ask("psubscribe __keyevent@0__:*"), "cannot report the keyspace events");
     assert_has(client.ask("ssubscribe a"), "-ERR this node has no replica");
 
-    cluster.proxy.run("database create jobs nodes 1 2 3");
+    cluster.proxy.client().await_answer("database create jobs nodes 1 2 3", "OK");
     subscriber.await_answer("select jobs", "OK");
     subscriber.await_answer("subscribe done", "subscribe done 1");
     expect(&mut client, &[("select jobs", "OK"), ("subscribe done", "-ERR this node has no")]);
@@ -301,7 +301,7 @@ fn the_port_describes_one_standalone_master(cluster: &Proxied) {
 }
 
 fn select_leaves_the_database_of_the_login(cluster: &Proxied) {
-    cluster.proxy.run("database create orders");
+    cluster.proxy.client().await_answer("database create orders", "OK");
     let mut client = cluster.client();
     assert_eq!(client.ask("auth default@orders any"), "OK");
     client.await_answer("set b other", "OK");
