@@ -337,7 +337,7 @@ impl Sender {
     /// Serves the queued requests round-robin until the tick's budget is used up, or the disk's
     /// I/O budget asks for a pause.
     fn send_chunks(&mut self, core: &mut Core, output: &mut Output) {
-        let pacer = self.pacer.get_or_insert_with(|| core.db().pacer());
+        let pacer = self.pacer.get_or_insert_with(|| core.db().pacer().urgent());
         while self.budget > 0
             && pacer.pause().is_none()
             && self.transfers.values().any(|transfer| !transfer.queue.is_empty())

@@ -142,7 +142,7 @@ impl Staging {
         let progress = begin_progress(&*disk, dir, &files)?;
         let reused = files.iter().map(|file| file.here).sum();
         let (dir, note_every) = (dir.to_path_buf(), NOTE_EVERY);
-        let pacer = Pacer::new(&*disk);
+        let pacer = Pacer::new(&*disk).urgent();
         Ok(Self { disk, dir, files, progress, pacer, reused, note_every })
     }
 

@@ -140,7 +140,7 @@ impl Connection {
         Frame::FullSync { index, history, files }.encode(&mut bytes);
         tracing::info!(client = %self.client.address, %index, "starting a full sync");
         let stalled = self.server.stall_timeout();
-        let mut pacer = store.db().pacer();
+        let mut pacer = store.db().pacer().urgent();
         for (file, len) in lens.into_iter().enumerate() {
             let mut offset = 0;
             while offset < len {

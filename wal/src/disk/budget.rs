@@ -13,6 +13,9 @@
 //!
 //! The pauses of all users of a device follow each other on one timeline. More users therefore do
 //! not cause more I/O, and each of them gets its turn. While the logs are idle there are no pauses.
+//!
+//! A snapshot transfer is the exception, because its group lacks a copy until it ends. It is
+//! [urgent](Pacer::urgent): its pauses are shorter, and do not follow those of the others.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -23,6 +26,8 @@ use std::time::{Duration, Instant};
 use super::Disk;
 
 const PAUSE_FACTOR: u32 = 16;
+/// An urgent user takes at most a quarter of the device's time.
+const URGENT_PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Shorter pauses are added up, because a replica cannot wait for less than one tick.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -77,6 +82,26 @@ impl IoBudget {
     /// Charges a slice of `len` bytes that ended `now`. Returns when its user may continue.
     fn charge(&self, len: u64, took: Duration, now: Instant) -> Instant {
         let mut timeline = self.timeline.lock().unwrap_or_else(PoisonError::into_inner);
+        let pause = self.pause(&mut timeline, len, took * PAUSE_FACTOR, now);
+        timeline.end = pause.map_or(now, |pause| timeline.end.max(now) + pause);
+        timeline.end
+    }
+
+    /// Charges a slice of an urgent user, whose last pause ends at `end`.
+    fn charge_urgent(&self, len: u64, took: Duration, now: Instant, end: Instant) -> Instant {
+        let mut timeline = self.timeline.lock().unwrap_or_else(PoisonError::into_inner);
+        let pause = self.pause(&mut timeline, len, took * URGENT_PAUSE_FACTOR, now);
+        pause.map_or(now, |pause| end.max(now) + pause)
+    }
+
+    /// Returns the pause after a slice, up to `limit`, or `None` if the logs are idle.
+    fn pause(
+        &self,
+        timeline: &mut Timeline,
+        len: u64,
+        limit: Duration,
+        now: Instant,
+    ) -> Option<Duration> {
         let committed = self.committed.load(Ordering::Relaxed);
         if now >= timeline.samples[1].0 + WINDOW {
             timeline.samples = [timeline.samples[1], (now, committed)];
@@ -84,15 +109,12 @@ impl IoBudget {
 
         let (since, before) = timeline.samples[0];
         if committed == before {
-            timeline.end = now;
-            return now;
+            return None;
         }
 
         let seconds_per_byte = (now - since).as_secs_f64() / (committed - before) as f64;
         let catch_up = Duration::try_from_secs_f64(seconds_per_byte * len as f64);
-        let pause = catch_up.unwrap_or(PAUSE_MAX).min(took * PAUSE_FACTOR).min(PAUSE_MAX);
-        timeline.end = timeline.end.max(now) + pause;
-        timeline.end
+        Some(catch_up.unwrap_or(PAUSE_MAX).min(limit).min(PAUSE_MAX))
     }
 }
 
@@ -102,6 +124,7 @@ impl IoBudget {
 pub struct Pacer {
     budget: Option<Arc<IoBudget>>,
     resume_at: Option<Instant>,
+    is_urgent: bool,
 }
 
 impl Pacer {
@@ -110,7 +133,13 @@ impl Pacer {
 
     /// Creates a pacer for I/O on `disk`.
     pub fn new(disk: &dyn Disk) -> Pacer {
-        Pacer { budget: disk.io_budget().cloned(), resume_at: None }
+        Pacer { budget: disk.io_budget().cloned(), resume_at: None, is_urgent: false }
+    }
+
+    /// Gives this pacer a larger share of the device, for work that restores a missing copy.
+    #[must_use]
+    pub fn urgent(self) -> Pacer {
+        Pacer { is_urgent: true, ..self }
     }
 
     /// Returns how long the caller should wait before its next slice, if at all.
@@ -126,8 +155,11 @@ impl Pacer {
 
         let began = Instant::now();
         let result = slice();
-        let now = Instant::now();
-        self.resume_at = Some(budget.charge(len as u64, now - began, now));
+        let (len, now) = (len as u64, Instant::now());
+        self.resume_at = Some(match self.is_urgent {
+            true => budget.charge_urgent(len, now - began, now, self.resume_at.unwrap_or(now)),
+            false => budget.charge(len, now - began, now),
+        });
         result
     }
 
@@ -162,6 +194,19 @@ mod tests {
         assert_eq!(pauses(1000, 2), [32, 64], "small commits get most of the device");
         assert_eq!(pauses(128 * MIB, 2), [7, 15], "a bulk load must not outrun it");
         assert_eq!(pauses(1000, 60_000), [100, 200], "a slice that hung");
+    }
+
+    #[test]
+    fn urgent_io_pauses_less_and_does_not_wait_for_the_others() {
+        let budget = IoBudget::default();
+        let now = budget.timeline.lock().unwrap().end + Duration::from_secs(1);
+        budget.note_commit(1000);
+        let took = Duration::from_millis(2);
+        budget.charge(MIB, took, now);
+
+        let first = budget.charge_urgent(MIB, took, now, now);
+        let second = budget.charge_urgent(MIB, took, now, first);
+        assert_eq!([first, second].map(|end| (end - now).as_millis()), [6, 12]);
     }
 
     #[test]
