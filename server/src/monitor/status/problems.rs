@@ -181,6 +181,15 @@ fn transition(snapshot: &Snapshot) -> Option<String> {
         }
     }
 
+    // A node can be up and yet be cut off from a leader. Without a report from the leader, the
+    // state of all members is unknown.
+    for group in &snapshot.groups {
+        if let Some(member) = group.members.iter().find(|member| member.state != "online") {
+            let (group, node) = (group.id, member.node);
+            return Some(format!("The leader of group {group} has not confirmed node {node}."));
+        }
+    }
+
     let group = snapshot.groups.iter().find(|group| group.is_changing_members)?;
     Some(format!("Group {} is changing its members.", group.id))
 }
@@ -208,5 +217,37 @@ impl Snapshot {
             ("data", fails(is_copying, "this node is copying its data or has lost its primary")),
             ("membership", fails(own.mode == Mode::Draining, "this node is leaving")),
         ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::monitor::status::{GroupStatus, Member, ReplicaReport};
+
+    #[test]
+    fn all_is_well_only_if_any_node_may_be_stopped() {
+        let replicas = vec![ReplicaReport::default()];
+        let report = Some(NodeReport { replicas, ..NodeReport::default() });
+        let members = vec![Member { state: "online".into(), ..Member::default() }];
+        let healthy = Snapshot {
+            nodes: vec![NodeStatus { report, ..NodeStatus::default() }],
+            groups: vec![GroupStatus { members, ..GroupStatus::default() }],
+            ..Snapshot::default()
+        };
+        assert!(summary(&healthy).starts_with("All is well"));
+
+        let changes: [fn(&mut Snapshot); 5] = [
+            |it| it.nodes.push(NodeStatus { id: 1, ..NodeStatus::default() }),
+            |it| it.nodes[0].report.as_mut().unwrap().replicas[0].is_recovering_tail = true,
+            |it| it.groups[0].members[0].state = "offline".into(),
+            |it| it.groups[0].members[0].state = "unknown".into(),
+            |it| it.groups[0].is_changing_members = true,
+        ];
+        for (number, change) in changes.into_iter().enumerate() {
+            let mut snapshot = healthy.clone();
+            change(&mut snapshot);
+            assert!(!summary(&snapshot).starts_with("All is well"), "change {number}");
+        }
     }
 }
