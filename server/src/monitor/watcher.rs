@@ -64,6 +64,7 @@ impl Watcher {
         let beginnings = present.iter().filter(|it| !is_open(it) && self.may_begin(it, snapshot));
         let ended = open.iter().filter(|record| !is_present(record) && may_end(record, snapshot));
         let endings = ended.filter_map(|record| record.event.ending());
+        let endings = endings.chain(open.iter().filter_map(|it| abandoned_backup(it, snapshot)));
         let changes: Vec<Event> = beginnings.cloned().chain(endings).collect();
         let before = std::mem::take(&mut self.pending);
         for event in changes {
@@ -161,6 +162,19 @@ fn may_end(record: &Record, snapshot: &Snapshot) -> bool {
         }
         _ => record.reporter == own || is_removed(record.reporter) && is_reporter(snapshot),
     }
+}
+
+/// Returns the ending of a backup problem that no later backup will end, because the group has been
+/// removed or its backups have been turned off.
+fn abandoned_backup(record: &Record, snapshot: &Snapshot) -> Option<Event> {
+    let (Event::BackupFailed { group, .. } | Event::BackupOverdue { group, .. }) = record.event
+    else {
+        return None;
+    };
+
+    let is_removed = snapshot.map_version.is_some() && leads(snapshot, group).is_none();
+    let is_turned_off = record.reporter == snapshot.node_id && snapshot.backup.is_none();
+    (is_removed && is_reporter(snapshot) || is_turned_off).then_some(Event::BackupResumed { group })
 }
 
 #[cfg(test)]
@@ -303,6 +317,19 @@ mod tests {
     #[test]
     fn a_node_without_replicas_that_hears_nobody_reports_nothing() {
         assert_eq!(Cluster::new().run(60, None, &[1, 2, 3, 4]), [""; 0]);
+    }
+
+    #[test]
+    fn a_backup_problem_ends_with_its_group_or_with_the_backups() {
+        // Only group 1 exists, node 1 leads it, and nodes 1 to 5 take no backups.
+        for (group, reporter, expected) in
+            [(1, 6, ""), (7, 6, "1 backup-resumed"), (1, 2, "2 backup-resumed")]
+        {
+            let mut cluster = Cluster::new();
+            cluster.events.set_reporter(reporter);
+            cluster.events.emit(Event::BackupOverdue { group, age_s: 600 });
+            assert_eq!(cluster.run(1, Some(1), &[]).join(" "), expected);
+        }
     }
 
     #[test]

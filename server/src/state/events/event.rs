@@ -332,7 +332,7 @@ impl fmt::Display for Event {
             BackupCompleted { group, name } => {
                 write!(out, "backup {name} of group {group} is complete")
             }
-            BackupResumed { group } => write!(out, "group {group} is being backed up again"),
+            BackupResumed { group } => write!(out, "group {group} no longer has a backup problem"),
             CertificateExpiring { node, path, days_left: ..0 } => {
                 write!(out, "certificate {path} of {} has expired", name(node))
             }
