@@ -134,14 +134,17 @@ impl Connection {
             }
         };
 
-        let copies = copies.ok_or(NO_LEADER)?;
-        Ok(self.encode_reply(|reply| {
+        Ok(self.encode_copies(wait, copies.ok_or(NO_LEADER)?))
+    }
+
+    pub(super) fn encode_copies(&self, wait: Wait, copies: Copies) -> Vec<u8> {
+        self.encode_reply(|reply| {
             if wait.local.is_some() {
                 reply.array(2);
                 reply.integer(i64::from(copies.on_leader));
             }
             reply.count(copies.replicas);
-        }))
+        })
     }
 
     /// The client of a proxy may have written through a connection that is gone, so the positions

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
-use std::net::TcpListener;
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::time::Duration;
 
 use strandline_redis::encoding::slot::slot_of;
@@ -255,16 +255,6 @@ fn a_proxy_without_a_map_does_not_take_one_shard_for_all(cluster: &Proxied) {
     );
 }
 
-fn a_client_that_leaves_during_wait_is_forgotten(cluster: &Proxied) {
-    let (mut waiter, mut observer) = (cluster.client(), cluster.proxy.client());
-    let id = waiter.ask("client id");
-    waiter.send("wait 9 0");
-    observer.await_word(&format!("client list id {id}"), "cmd=wait");
-
-    drop(waiter);
-    observer.await_answer(&format!("client list id {id}"), "");
-}
-
 fn a_stream_reader_follows_its_slot_and_misses_no_entry(cluster: &Proxied) {
     let [target, _, owner] = &cluster.nodes;
     let mut reader = cluster.client();
@@ -330,7 +320,6 @@ fn a_plain_client_uses_all_shards() {
     commands_are_routed_split_and_gathered(&cluster);
     transactions_and_scripts_run_on_one_shard(&cluster);
     waiting_clients_delay_nobody_else(&cluster);
-    a_client_that_leaves_during_wait_is_forgotten(&cluster);
     a_pause_holds_back_the_clients_of_the_proxy(&cluster);
     a_watch_that_fails_makes_its_transaction_fail(&cluster);
     the_port_describes_one_standalone_master(&cluster);
@@ -381,6 +370,35 @@ fn the_proxy_follows_a_failover_and_loses_a_watch_with_its_node() {
     // The new leader has two groups, and the dead node lacks a write of only the second. `UNWATCH`
     // closes the connection that made this write, but `WAIT` must still count its copies.
     expect(&mut client, &[("watch a", "OK"), ("unwatch", "OK"), ("wait 1 0", "1")]);
+}
+
+#[test]
+fn wait_ends_despite_unassigned_slots_and_clients_that_leave() {
+    let (port, owner) = (own_port(), Node::start("--cluster-require-full-coverage no"));
+    let node = Node::start(&format!("--forward-port {port} --cluster-role proxy"));
+    owner.run("cluster addslotsrange 0 8000");
+    assert_eq!(node.meet(&owner), "OK");
+    let mut client = Client::connect(port).unwrap();
+    client.await_answer("set b 1", "OK");
+    expect(&mut client, &[("wait 0 0", "0")]);
+    expect(
+        &mut client,
+        &[("multi", "OK"), ("incr b", "QUEUED"), ("wait 1 0", "QUEUED"), ("exec", "2 0")],
+    );
+
+    let (mut piped, mut reply) = (TcpStream::connect(("127.0.0.1", port)).unwrap(), String::new());
+    piped.write_all(b"wait 1 50\r\n").unwrap();
+    piped.shutdown(Shutdown::Write).unwrap();
+    piped.read_to_string(&mut reply).unwrap();
+    assert_eq!(reply, ":0\r\n");
+
+    // A client that has left is forgotten after the write timeout.
+    node.run("config set write-timeout-ms 300");
+    let list = format!("client list id {}", client.ask("client id"));
+    client.send("wait 1 0");
+    node.client().await_word(&list, "cmd=wait");
+    drop(client);
+    node.client().await_answer(&list, "");
 }
 
 #[test]

@@ -4,7 +4,8 @@
 //! therefore wraps the command in `INSLOT`, which directs it to one group and reports the slots that
 //! the group had. It continues until the reported slots cover the whole database.
 
-use std::time::Instant;
+use std::borrow::Cow;
+use std::time::{Duration, Instant};
 
 use strandline_client::split_array;
 use strandline_node::clock::Randomness;
@@ -21,6 +22,10 @@ use crate::commands::functions::combine;
 
 /// The number of times that moving slots may force a command to start again.
 const RESTARTS_MAX: usize = 100;
+
+/// The time that a group gets for `WAIT` after others have used up the timeout. It must also copy
+/// the writes that other clients have made meanwhile.
+const WAIT_GRACE: Duration = Duration::from_millis(200);
 
 const UNSETTLED: &str = "TRYAGAIN slots kept moving while the command visited the shards";
 
@@ -75,8 +80,8 @@ impl Gather {
         args: Args<'_>,
     ) -> Vec<u8> {
         let is_write = self == Self::Flush || self == Self::Functions && functions::is_change(args);
-        let waits_since = (self == Self::Wait).then(Instant::now);
-        let mut visitor = Visitor { forwarder, cluster, args, is_read: !is_write, waits_since };
+        let countdown = (self == Self::Wait).then(Countdown::start);
+        let mut visitor = Visitor { forwarder, cluster, args, is_read: !is_write, countdown };
         let result = match self {
             Self::Scan => visitor.scan().await,
             Self::Functions if is_write => visitor.visit_all().await.map(combine),
@@ -111,45 +116,96 @@ impl Gather {
     }
 }
 
+/// Shares the timeout of `WAIT` or `WAITAOF` among the groups, which are asked one after another.
+struct Countdown {
+    started: Instant,
+    /// The lowest counts so far, in the order of the command's arguments.
+    counts: [i64; 2],
+}
+
+impl Countdown {
+    fn start() -> Self {
+        Self { started: Instant::now(), counts: [i64::MAX; 2] }
+    }
+
+    fn note(&mut self, reply: &[u8]) {
+        let parts = split_array(reply).unwrap_or_else(|| vec![reply]);
+        for (lowest, count) in self.counts.iter_mut().zip(parts.into_iter().filter_map(integer)) {
+            *lowest = count.min(*lowest);
+        }
+    }
+
+    /// Returns the command for the next group. It waits for no more copies than an earlier group
+    /// has, because they would not change the reply. The node reports an invalid argument.
+    fn next_command<'a>(&self, args: Args<'a>) -> Vec<Cow<'a, [u8]>> {
+        let mut words: Vec<_> = args.from(0).map(Cow::Borrowed).collect();
+        let [_, wanted @ .., timeout] = &mut words[..] else { return words };
+
+        for (word, lowest) in wanted.iter_mut().zip(self.counts) {
+            if parse_integer(word).is_some_and(|wanted| wanted > lowest) {
+                *word = lowest.to_string().into_bytes().into();
+            }
+        }
+
+        // A timeout of 0 means none, and stays as it is.
+        if let Some(ms) = parse_integer(timeout).filter(|ms| *ms > 0) {
+            let elapsed = self.started.elapsed();
+            let left = Duration::from_millis(ms.unsigned_abs()).saturating_sub(elapsed);
+            let is_first = self.counts[0] == i64::MAX;
+            let least = if is_first { Duration::from_millis(1) } else { WAIT_GRACE };
+            *timeout = left.max(least).as_millis().to_string().into_bytes().into();
+        }
+        words
+    }
+}
+
 /// Executes one command on several groups.
 struct Visitor<'a> {
     forwarder: &'a mut Forwarder,
     cluster: &'a Cluster<'a>,
     args: Args<'a>,
     is_read: bool,
-    /// The start of a command whose last argument is a timeout in milliseconds.
-    waits_since: Option<Instant>,
+    countdown: Option<Countdown>,
 }
 
 impl Visitor<'_> {
     /// Executes the command on the group of `slot`. Returns its reply and the slots that it covered.
     async fn visit(&mut self, slot: u16) -> Result<(Vec<u8>, SlotSet)> {
-        let (number, time_left) = (slot.to_string(), self.time_left_ms().map(|ms| ms.to_string()));
-        let unchanged = self.args.from(0).take(self.args.len() - usize::from(time_left.is_some()));
-        let words = unchanged.chain(time_left.iter().map(String::as_bytes));
-        let bytes = encode([b"inslot", number.as_bytes()].into_iter().chain(words));
+        let words = match &self.countdown {
+            Some(countdown) => countdown.next_command(self.args),
+            None => self.args.from(0).map(Cow::Borrowed).collect(),
+        };
+        let number = slot.to_string();
+        let wrapper = [b"inslot", number.as_bytes()];
+        let bytes = encode(wrapper.into_iter().chain(words.iter().map(|word| &word[..])));
 
-        let (is_read, is_blocking) = (self.is_read, self.waits_since.is_some());
+        let (is_read, is_blocking) = (self.is_read, self.countdown.is_some());
         let request = Request { is_read, is_blocking, ..Request::write(slot, bytes) };
         let reply = self.forwarder.execute(self.cluster, &[&request]).await.remove(0);
         let visited = split_array(&reply).and_then(|parts| {
             let slots = reported_slots(parts.first()?).filter(|slots| slots.contains(slot))?;
             Some((parts.get(1)?.to_vec(), slots))
         });
-        visited.ok_or(reply)
+        let (reply, slots) = visited.ok_or(reply)?;
+
+        self.countdown.iter_mut().for_each(|countdown| countdown.note(&reply));
+        Ok((reply, slots))
     }
 
-    /// Returns the rest of the command's timeout, if it has one. It is never 0, which means none.
-    fn time_left_ms(&self) -> Option<u128> {
-        let elapsed = self.waits_since?.elapsed();
-        let timeout = parse_integer(self.args.at(self.args.len() - 1)).filter(|ms| *ms > 0)?;
-        Some(u128::from(timeout.unsigned_abs()).saturating_sub(elapsed.as_millis()).max(1))
+    /// Returns the slots that `WAIT` leaves out. This client cannot have written to a slot that the
+    /// proxy knows as unassigned. Another client can, so other commands need all slots.
+    fn skipped_slots(&self) -> SlotSet {
+        let routing = self.cluster.routing();
+        let database = routing.database(self.cluster.database).filter(|_| self.countdown.is_some());
+        let assigned = database.map(|it| it.slots.assigned()).filter(|slots| !slots.is_empty());
+        assigned.map(|slots| slots.complement()).unwrap_or_default()
     }
 
     /// Returns the replies of groups that together covered each slot exactly once.
     async fn visit_all(&mut self) -> Result<Vec<Vec<u8>>> {
         let (mut replies, mut covered, mut restarts) = (Vec::new(), SlotSet::default(), 0);
-        while let Some(slot) = covered.complement().iter().next() {
+        let skipped = self.skipped_slots();
+        while let Some(slot) = covered.union(&skipped).complement().iter().next() {
             let (reply, slots) = self.visit(slot).await.map_err(|refusal| {
                 let is_partial = !self.is_read && !covered.is_empty();
                 let name = table::own_name(self.args.at(0));
@@ -253,4 +309,28 @@ fn array<'a>(elements: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     reply.array(elements.len());
     elements.into_iter().for_each(|element| reply.raw(element));
     bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_redis::session::OwnedArgs;
+
+    use super::*;
+
+    #[test]
+    fn a_group_after_the_timeout_gets_time_to_match_the_earlier_ones() {
+        for (command, reply, expected) in [
+            ("wait 2 0", ":1\r\n", "wait 1 0"),
+            ("wait 2 1", ":1\r\n", "wait 1 200"),
+            ("waitaof 1 1 1", "*2\r\n:0\r\n:2\r\n", "waitaof 0 1 200"),
+            ("wait x -1", ":1\r\n", "wait x -1"),
+        ] {
+            let args = OwnedArgs::new(command.split(' ').map(str::as_bytes));
+            let mut countdown = Countdown::start();
+            assert_eq!(countdown.next_command(args.args()).join(&b' '), command.as_bytes());
+
+            countdown.note(reply.as_bytes());
+            assert_eq!(countdown.next_command(args.args()).join(&b' '), expected.as_bytes());
+        }
+    }
 }

@@ -69,6 +69,8 @@ pub struct Proxy {
     /// The commands that will be forwarded together, and their size in bytes.
     batch: Vec<Plan>,
     batch_len: usize,
+    /// Whether the last command of the batch is `WAIT` or `WAITAOF`.
+    is_counting_copies: bool,
     /// The mean length of the replies to the previous batch.
     reply_len: Option<usize>,
     transaction: Option<Transaction>,
@@ -142,6 +144,11 @@ impl Proxy {
         self.batch.last().is_some_and(Plan::is_blocking)
     }
 
+    /// Returns whether the batch ends with `WAIT` or `WAITAOF`, which block but remove nothing.
+    pub fn is_counting_copies(&self) -> bool {
+        self.is_counting_copies
+    }
+
     /// Returns whether a command must be the only one in its batch.
     pub fn runs_alone(&self, command: &Command, args: Args<'_>) -> bool {
         match self.transaction {
@@ -176,6 +183,7 @@ impl Proxy {
             (_, None) => Plan::new(cluster, command, args),
         };
         self.batch_len += args.from(0).map(<[u8]>::len).sum::<usize>();
+        self.is_counting_copies = Gather::of(command) == Some(Gather::Wait);
         self.batch.push(plan);
     }
 
@@ -277,7 +285,8 @@ impl Proxy {
 impl Transaction {
     /// Adds a command and returns its reply.
     fn queue(&mut self, cluster: &Cluster<'_>, command: &Command, args: Args<'_>) -> Vec<u8> {
-        let needs_all_keys = Gather::of(command).is_some_and(|it| it != Gather::Broadcast);
+        let needs_all_keys =
+            !matches!(Gather::of(command), None | Some(Gather::Broadcast | Gather::Wait));
         let bytes = encode(args.from(0));
         let refusal = match command.name {
             "multi" => return error("ERR MULTI calls can not be nested"),

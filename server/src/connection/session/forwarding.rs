@@ -64,6 +64,9 @@ impl Connection {
         let (server, database) = (self.server.clone(), self.state.route.database().to_owned());
         let Cluster { number, protocol, is_tls, .. } = self.cluster();
         let cluster = Cluster { server: &server, database: &database, number, protocol, is_tls };
+
+        // A client that has closed its end may still read the reply of `WAIT`.
+        let linger = proxy.is_counting_copies().then(|| server.write_timeout());
         let mut forwarding = Box::pin(proxy.forward(&cluster));
         loop {
             tokio::select! {
@@ -74,7 +77,7 @@ impl Connection {
                 }
                 // A shutdown closes idle connections, and must not wait for a blocked client.
                 () = server.shutdown.asked(), if !self.slot.idle.get() => self.slot.idle.set(true),
-                () = self.await_close() => break,
+                () = self.await_close(linger) => break,
                 () = self.invalidation_ready() => {}
                 () = self.count_while_blocked() => self.evict_blocked().await,
             }
@@ -90,9 +93,12 @@ impl Connection {
         vec![self.encode_reply(|reply| reply.error(UNKNOWN))]
     }
 
-    async fn await_close(&self) {
+    async fn await_close(&self, linger: Option<Duration>) {
         while self.stream.ready(Interest::READABLE).await.is_ok_and(|it| !it.is_read_closed()) {
             tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+        if let Some(linger) = linger {
+            tokio::time::sleep(linger).await;
         }
     }
 

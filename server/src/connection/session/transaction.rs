@@ -290,6 +290,12 @@ impl Connection {
                 continue;
             }
             let next = match self.run_server_command(*place, args.args()) {
+                // A transaction cannot wait, and this shard knows nothing about the others.
+                Next::Replicas(wait) if self.state.is_proxied && self.state.route.is_sharded() => {
+                    let none = self.encode_copies(wait, strandline_node::Copies::default());
+                    self.output.extend_from_slice(&none);
+                    Next::Continue
+                }
                 Next::Replicas(wait) => Next::Replicas(Wait { replicas: 0, timeout_ms: 1, ..wait }),
                 next => next,
             };
