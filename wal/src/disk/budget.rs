@@ -14,8 +14,8 @@
 //! The pauses of all users of a device follow each other on one timeline. More users therefore do
 //! not cause more I/O, and each of them gets its turn. While the logs are idle there are no pauses.
 //!
-//! A snapshot transfer is the exception, because its group lacks a copy until it ends. It is
-//! [urgent](Pacer::urgent): its pauses are shorter, and do not follow those of the others.
+//! Snapshot transfers are [urgent](Pacer::urgent), because a group lacks a copy until its transfer
+//! ends. They have shorter pauses, on a timeline of their own.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 use super::Disk;
 
 const PAUSE_FACTOR: u32 = 16;
-/// An urgent user takes at most a quarter of the device's time.
+/// All urgent users together take at most a quarter of the device's time.
 const URGENT_PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Shorter pauses are added up, because a replica cannot wait for less than one tick.
@@ -48,12 +48,14 @@ struct Timeline {
     samples: [(Instant, u64); 2],
     /// The end of the last pause.
     end: Instant,
+    /// The same for urgent users.
+    urgent_end: Instant,
 }
 
 impl Default for IoBudget {
     fn default() -> Self {
         let now = Instant::now();
-        let timeline = Timeline { samples: [(now, 0); 2], end: now };
+        let timeline = Timeline { samples: [(now, 0); 2], end: now, urgent_end: now };
         Self { committed: AtomicU64::new(0), timeline: Mutex::new(timeline) }
     }
 }
@@ -80,41 +82,28 @@ impl IoBudget {
     }
 
     /// Charges a slice of `len` bytes that ended `now`. Returns when its user may continue.
-    fn charge(&self, len: u64, took: Duration, now: Instant) -> Instant {
+    fn charge(&self, len: u64, took: Duration, now: Instant, is_urgent: bool) -> Instant {
         let mut timeline = self.timeline.lock().unwrap_or_else(PoisonError::into_inner);
-        let pause = self.pause(&mut timeline, len, took * PAUSE_FACTOR, now);
-        timeline.end = pause.map_or(now, |pause| timeline.end.max(now) + pause);
-        timeline.end
-    }
-
-    /// Charges a slice of an urgent user, whose last pause ends at `end`.
-    fn charge_urgent(&self, len: u64, took: Duration, now: Instant, end: Instant) -> Instant {
-        let mut timeline = self.timeline.lock().unwrap_or_else(PoisonError::into_inner);
-        let pause = self.pause(&mut timeline, len, took * URGENT_PAUSE_FACTOR, now);
-        pause.map_or(now, |pause| end.max(now) + pause)
-    }
-
-    /// Returns the pause after a slice, up to `limit`, or `None` if the logs are idle.
-    fn pause(
-        &self,
-        timeline: &mut Timeline,
-        len: u64,
-        limit: Duration,
-        now: Instant,
-    ) -> Option<Duration> {
         let committed = self.committed.load(Ordering::Relaxed);
         if now >= timeline.samples[1].0 + WINDOW {
             timeline.samples = [timeline.samples[1], (now, committed)];
         }
 
         let (since, before) = timeline.samples[0];
+        let (end, factor) = match is_urgent {
+            true => (&mut timeline.urgent_end, URGENT_PAUSE_FACTOR),
+            false => (&mut timeline.end, PAUSE_FACTOR),
+        };
         if committed == before {
-            return None;
+            *end = now;
+            return now;
         }
 
         let seconds_per_byte = (now - since).as_secs_f64() / (committed - before) as f64;
         let catch_up = Duration::try_from_secs_f64(seconds_per_byte * len as f64);
-        Some(catch_up.unwrap_or(PAUSE_MAX).min(limit).min(PAUSE_MAX))
+        let pause = catch_up.unwrap_or(PAUSE_MAX).min(took * factor).min(PAUSE_MAX);
+        *end = now.max(*end) + pause;
+        *end
     }
 }
 
@@ -155,11 +144,8 @@ impl Pacer {
 
         let began = Instant::now();
         let result = slice();
-        let (len, now) = (len as u64, Instant::now());
-        self.resume_at = Some(match self.is_urgent {
-            true => budget.charge_urgent(len, now - began, now, self.resume_at.unwrap_or(now)),
-            false => budget.charge(len, now - began, now),
-        });
+        let now = Instant::now();
+        self.resume_at = Some(budget.charge(len as u64, now - began, now, self.is_urgent));
         result
     }
 
@@ -185,7 +171,7 @@ mod tests {
         budget.note_commit(committed_per_second);
 
         let took = Duration::from_millis(took_ms);
-        [(); 2].map(|()| (budget.charge(MIB, took, now) - now).as_millis())
+        [(); 2].map(|()| (budget.charge(MIB, took, now, false) - now).as_millis())
     }
 
     #[test]
@@ -202,11 +188,9 @@ mod tests {
         let now = budget.timeline.lock().unwrap().end + Duration::from_secs(1);
         budget.note_commit(1000);
         let took = Duration::from_millis(2);
-        budget.charge(MIB, took, now);
 
-        let first = budget.charge_urgent(MIB, took, now, now);
-        let second = budget.charge_urgent(MIB, took, now, first);
-        assert_eq!([first, second].map(|end| (end - now).as_millis()), [6, 12]);
+        let ends = [false, true, true, false].map(|urgent| budget.charge(MIB, took, now, urgent));
+        assert_eq!(ends.map(|end| (end - now).as_millis()), [32, 6, 12, 64]);
     }
 
     #[test]
@@ -217,7 +201,7 @@ mod tests {
 
         let pauses = [1, 2, 3].map(|windows| {
             let now = start + windows * WINDOW;
-            budget.charge(MIB, WINDOW, now) - now
+            budget.charge(MIB, WINDOW, now, false) - now
         });
         assert_eq!(pauses, [PAUSE_MAX, Duration::ZERO, Duration::ZERO]);
     }
