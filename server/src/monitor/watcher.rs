@@ -88,6 +88,7 @@ impl Watcher {
             Event::ReplicaLagging { .. }
             | Event::ReplicaCaughtUp { .. }
             | Event::CopiesMissing { .. }
+            | Event::BackupResumed { .. }
             | Event::DiskLow { .. }
             | Event::DiskNoLongerLow { .. }
             | Event::DiskSlow { .. }
@@ -173,7 +174,7 @@ fn abandoned_backup(record: &Record, snapshot: &Snapshot) -> Option<Event> {
     };
 
     let is_removed = snapshot.map_version.is_some() && leads(snapshot, group).is_none();
-    let is_turned_off = record.reporter == snapshot.node_id && snapshot.backup.is_none();
+    let is_turned_off = snapshot.backup.is_none() && may_end(record, snapshot);
     (is_removed && is_reporter(snapshot) || is_turned_off).then_some(Event::BackupResumed { group })
 }
 
@@ -321,14 +322,18 @@ mod tests {
 
     #[test]
     fn a_backup_problem_ends_with_its_group_or_with_the_backups() {
-        // Only group 1 exists, node 1 leads it, and nodes 1 to 5 take no backups.
-        for (group, reporter, expected) in
-            [(1, 6, ""), (7, 6, "1 backup-resumed"), (1, 2, "2 backup-resumed")]
-        {
+        // Only group 1 exists, and node 1 leads it. Node 5 is down, node 6 has been removed, and
+        // the others take no backups.
+        for (group, reporter, expected) in [
+            (1, 5, None),
+            (7, 5, Some("1 backup-resumed")),
+            (1, 2, Some("2 backup-resumed")),
+            (1, 6, Some("1 backup-resumed")),
+        ] {
             let mut cluster = Cluster::new();
             cluster.events.set_reporter(reporter);
             cluster.events.emit(Event::BackupOverdue { group, age_s: 600 });
-            assert_eq!(cluster.run(1, Some(1), &[]).join(" "), expected);
+            assert_eq!(cluster.run(11, Some(1), &[5]), Vec::from_iter(expected));
         }
     }
 

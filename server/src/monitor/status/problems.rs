@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use strandline_replication::cluster::SLOT_COUNT;
 
-use super::{NodeReport, NodeStatus, Snapshot};
+use super::{Member, NodeReport, NodeStatus, Snapshot};
 use crate::state::events::{Event, Mode, Record, Severity};
 
 /// A replica that lacks this many bytes lags. Ordinary bursts stay far below it.
@@ -184,7 +184,8 @@ fn transition(snapshot: &Snapshot) -> Option<String> {
     // A node can be up and yet be cut off from a leader. Without a report from the leader, the
     // state of all members is unknown.
     for group in &snapshot.groups {
-        if let Some(member) = group.members.iter().find(|member| member.state != "online") {
+        let is_away = |it: &&Member| it.state != "online" || it.is_in_sync == Some(false);
+        if let Some(member) = group.members.iter().find(is_away) {
             let (group, node) = (group.id, member.node);
             return Some(format!("The leader of group {group} has not confirmed node {node}."));
         }
@@ -223,10 +224,10 @@ impl Snapshot {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::monitor::status::{GroupStatus, Member, ReplicaReport};
+    use crate::monitor::status::{GroupStatus, ReplicaReport};
 
     #[test]
-    fn all_is_well_only_if_any_node_may_be_stopped() {
+    fn all_is_well_only_if_every_replica_is_at_work() {
         let replicas = vec![ReplicaReport::default()];
         let report = Some(NodeReport { replicas, ..NodeReport::default() });
         let members = vec![Member { state: "online".into(), ..Member::default() }];
@@ -237,11 +238,12 @@ mod tests {
         };
         assert!(summary(&healthy).starts_with("All is well"));
 
-        let changes: [fn(&mut Snapshot); 5] = [
+        let changes: [fn(&mut Snapshot); 6] = [
             |it| it.nodes.push(NodeStatus { id: 1, ..NodeStatus::default() }),
             |it| it.nodes[0].report.as_mut().unwrap().replicas[0].is_recovering_tail = true,
             |it| it.groups[0].members[0].state = "offline".into(),
             |it| it.groups[0].members[0].state = "unknown".into(),
+            |it| it.groups[0].members[0].is_in_sync = Some(false),
             |it| it.groups[0].is_changing_members = true,
         ];
         for (number, change) in changes.into_iter().enumerate() {
