@@ -125,15 +125,18 @@ impl Connection {
     ) -> Result<Vec<u8>, String> {
         let wanted = Copies { replicas: wait.replicas, on_leader: wait.local == Some(true) };
         let store = self.state.route.get();
+        let counting = writes.wait(&self.server, store, wanted, wait.timeout_ms, &self.stream);
         let copies = tokio::select! {
             biased;
-            copies = writes.wait(&self.server, store, wanted, wait.timeout_ms, &self.stream) => copies,
+            copies = counting => copies,
             () = self.count_while_blocked() => {
                 self.evict_blocked().await;
                 None
             }
         };
 
+        // A shutdown ends the wait early, but a proxy can continue it on the next leader.
+        let copies = copies.filter(|_| !(self.state.is_proxied && self.server.shutdown.is_asked()));
         Ok(self.encode_copies(wait, copies.ok_or(NO_LEADER)?))
     }
 

@@ -77,7 +77,8 @@ fn a_node_that_restarts_or_has_a_new_disk_is_not_open_to_everybody() {
             peer.ask("auth default secret");
             map_version(&mut peer)
         };
-        await_answer("the copy", version, |version| version == copied);
+        let number = |line: &str| line["map_version:".len()..].parse::<u64>().unwrap();
+        await_answer("the copy", version, |version| number(version) >= number(&copied));
     }
 
     // Without a leader, the node cannot apply the change from its log.

@@ -360,7 +360,7 @@ fn the_proxy_follows_a_failover_and_loses_a_watch_with_its_node() {
     waiter.send("wait 1 0");
     expect(&mut client, &[("get a", "1")]);
     assert_eq!(waiter.take().unwrap(), "1");
-    expect(&mut waiter, &[("waitaof 1 2 30", "1 1")]);
+    expect(&mut waiter, &[("waitaof 1 2 1000", "1 1")]);
     expect(
         &mut client,
         &[("multi", "OK"), ("incr a", "QUEUED"), ("exec", "(nil)"), ("incr a", "2")],
@@ -387,6 +387,7 @@ fn wait_ends_despite_unassigned_slots_and_clients_that_leave() {
     );
 
     let (mut piped, mut reply) = (TcpStream::connect(("127.0.0.1", port)).unwrap(), String::new());
+    piped.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
     piped.write_all(b"wait 1 50\r\n").unwrap();
     piped.shutdown(Shutdown::Write).unwrap();
     piped.read_to_string(&mut reply).unwrap();

@@ -213,7 +213,8 @@ impl Visitor<'_> {
                 let partial = || error(&format!("UNKNOWN only some shards were {change}"));
                 if is_partial { partial() } else { refusal }
             })?;
-            if self.is_read && !slots.is_disjoint(&covered) {
+            // A slot that is visited twice would change a sum or a list, but not the lowest count.
+            if self.is_read && self.countdown.is_none() && !slots.is_disjoint(&covered) {
                 (replies, covered, restarts) = (Vec::new(), SlotSet::default(), restarts + 1);
             }
             if restarts > RESTARTS_MAX {
