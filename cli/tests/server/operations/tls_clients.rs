@@ -192,6 +192,8 @@ fn every_port_has_tls_and_redirections_fit_the_connection() {
 
     site.await_word(forward, "set a 1", "OK");
     site.await_word(forward, "get a", "1");
+    let copies = site.ask(forward, "wait 0 0");
+    assert!(copies.starts_with("Integer"), "{copies}");
     assert_eq!(site.ask(sentinel, "ping"), "PONG");
     for port in [forward, sentinel] {
         let (mut socket, mut reply) =
@@ -217,6 +219,7 @@ fn nodes_with_both_ports_keep_a_tls_client_on_tls() {
         site.start(&format!("{common} --node-id 2 --port {}", plain[1])),
     ];
     site.await_word(forward, "set a 1", "OK");
+    assert_eq!(site.ask(forward, "wait 1 0"), "Integer(1)");
 
     // The proxy's connection is the one that has last run `GET` on a client port.
     let mut proxied = site.connect(forward).unwrap();

@@ -212,6 +212,7 @@ fn a_node_without_a_replica_publishes_but_refuses_subscriptions(cluster: &Proxie
     expect(&mut client, &[("select jobs", "OK"), ("subscribe done", "-ERR this node has no")]);
     client.await_answer("publish done 7", "1");
     assert_eq!(subscriber.take().unwrap(), "message done 7");
+    client.await_answer("wait 2 0", "2");
 
     cluster.proxy.run("database drop jobs");
     client.await_answer("get a", "-ERR database jobs has been dropped");
@@ -400,6 +401,22 @@ fn wait_ends_despite_unassigned_slots_and_clients_that_leave() {
     node.client().await_word(&list, "cmd=wait");
     drop(client);
     node.client().await_answer(&list, "");
+}
+
+#[test]
+fn a_stopping_leader_lets_the_proxy_repeat_wait() {
+    let node = Node::start("");
+    node.run("cluster addslotsrange 0 16383");
+    let mut waiter = node.client();
+    waiter.await_answer("set a 1", "OK");
+    let list = format!("client list id {}", waiter.ask("client id"));
+    assert_eq!(waiter.ask("proxied"), "OK");
+
+    // The proxy would pass a count on to its client, which has asked to wait without a limit.
+    waiter.send("inslot 0 wait 1 0");
+    node.client().await_word(&list, "cmd=inslot");
+    node.terminate();
+    assert_has(waiter.take().unwrap(), "-CLUSTERDOWN");
 }
 
 #[test]
