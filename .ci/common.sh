@@ -4,8 +4,6 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 export CARGO_INCREMENTAL=0 CARGO_TERM_COLOR=never RUST_BACKTRACE=1
-# These make release builds about a third faster to compile, and the programs a little slower.
-export CARGO_PROFILE_RELEASE_OPT_LEVEL=2 CARGO_PROFILE_RELEASE_LTO=off
 
 have() {
     command -v "$1" >/dev/null 2>&1
@@ -26,11 +24,10 @@ first_seed() {
 }
 
 # The server, the simulator and the protocol models share one release build. It contains the
-# canaries, which are off unless they are named. The command line's own code is not worth optimising.
+# canaries, which are off unless they are named.
 release=(
     --locked --release -p strandline-cli -p strandline-simulator -p strandline-models
     --features strandline-cli/canary,strandline-simulator/canary
-    --config 'profile.release.package.strandline-cli.opt-level=1'
 )
 
 # For short tests that cannot reuse what `cargo test` has built, optimisation costs more than it saves.
