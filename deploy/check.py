@@ -69,14 +69,14 @@ def kubernetes_nodes(yaml):
     documents = yaml.safe_load_all((HERE / "kubernetes.yaml").read_text())
     spec = next(one for one in documents if one["kind"] == "StatefulSet")["spec"]
     container = spec["template"]["spec"]["containers"][0]
-    node_id, password = (variable["name"] for variable in container["env"])
+    pod_name, password = (variable["name"] for variable in container["env"])
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     requests = [container[f"{kind}Probe"]["httpGet"] for kind in ("startup", "liveness", "readiness")]
     urls = [f"http://127.0.0.1:{ports[request['port']]}{request['path']}" for request in requests]
     probe = ["curl", "--fail", "--fail-early", *urls]
-    for ordinal in range(spec["ordinals"]["start"], spec["ordinals"]["start"] + spec["replicas"]):
-        environment = {node_id: str(ordinal), password: PASSWORD}
-        yield f"strandline-{ordinal}.{spec['serviceName']}", container["args"], environment, probe
+    for pod in (f"strandline-{ordinal}" for ordinal in range(spec["replicas"])):
+        arguments = [argument.replace(f"$({pod_name})", pod) for argument in container["args"]]
+        yield f"{pod}.{spec['serviceName']}", arguments, {pod_name: pod, password: PASSWORD}, probe
 
 
 def check_cluster(binary, title, nodes, subnet, port, work):

@@ -12,7 +12,7 @@ x-node: &node
     interval: 10s
 
 x-settings: &settings
-  STRANDLINE_CLUSTER: 1=node1:6379@16379,2=node2:6379@16379,3=node3:6379@16379
+  STRANDLINE_JOIN: node1:6379,node2:6379,node3:6379
   STRANDLINE_CLUSTER_SECRET_FILE: /run/secrets/cluster-secret
   STRANDLINE_HTTP: 0.0.0.0:9121
   STRANDLINE_REQUIREPASS: ${PASSWORD:?set PASSWORD to the password for clients}
@@ -24,21 +24,21 @@ services:
     <<: *node
     environment:
       <<: *settings
-      STRANDLINE_NODE_ID: "1"
+      STRANDLINE_CLUSTER_ANNOUNCE_IP: node1
     ports: ["127.0.0.1:7001:6379", "127.0.0.1:8001:9121"]
     volumes: ["data1:/data"]
   node2:
     <<: *node
     environment:
       <<: *settings
-      STRANDLINE_NODE_ID: "2"
+      STRANDLINE_CLUSTER_ANNOUNCE_IP: node2
     ports: ["127.0.0.1:7002:6379", "127.0.0.1:8002:9121"]
     volumes: ["data2:/data"]
   node3:
     <<: *node
     environment:
       <<: *settings
-      STRANDLINE_NODE_ID: "3"
+      STRANDLINE_CLUSTER_ANNOUNCE_IP: node3
     ports: ["127.0.0.1:7003:6379", "127.0.0.1:8003:9121"]
     volumes: ["data3:/data"]
 

@@ -1,4 +1,4 @@
-# A three-node cluster for Kubernetes 1.31 or later. It needs a Secret named strandline with the keys
+# A three-node cluster for Kubernetes. It needs a Secret named strandline with the keys
 # password and cluster-secret. See docs/guides/deploying.md.
 apiVersion: v1
 kind: Service
@@ -43,12 +43,9 @@ metadata:
   name: strandline
 spec:
   serviceName: strandline-peers
-  # Scaling does not change the members. See docs/guides/deploying.md.
+  # A new pod joins by itself. Before you lower this number, see docs/guides/deploying.md.
   replicas: 3
-  # The ordinal of a pod is its node ID, and node IDs start at 1.
-  ordinals:
-    start: 1
-  # The first election needs all nodes, so they must not wait for each other.
+  # Founding the cluster needs all listed nodes, so they must not wait for each other.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -82,17 +79,18 @@ spec:
           args:
             - serve
             - --dir=/data/node
-            - --cluster=1=strandline-1.strandline-peers:6379@16379,2=strandline-2.strandline-peers:6379@16379,3=strandline-3.strandline-peers:6379@16379
+            - --join=strandline-0.strandline-peers:6379,strandline-1.strandline-peers:6379,strandline-2.strandline-peers:6379
+            - --cluster-announce-ip=$(POD_NAME).strandline-peers
             - --cluster-secret-file=/run/secrets/cluster-secret
             - --election-ms=1000
             - --forward-port=6380
             - --http=0.0.0.0:9121
             - --log-format=json
           env:
-            - name: STRANDLINE_NODE_ID
+            - name: POD_NAME
               valueFrom:
                 fieldRef:
-                  fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
+                  fieldPath: metadata.name
             - name: STRANDLINE_REQUIREPASS
               valueFrom:
                 secretKeyRef:

@@ -39,9 +39,9 @@ fn transfer(db: &Db) -> strandline::Result<()> {
 }
 
 /// Runs one node, which answers the commands `deposit`, `transfer`, `audit` and `leader` on stdin.
-fn run_node(id: u64, peers: &str, dir: &str) -> Result<()> {
+fn run_node(address: &str, peers: &str, dir: &str) -> Result<()> {
     // This is the only line that differs from a program with a local store.
-    let db = Db::options().replicated(NodeOptions::new(id, peers)).open(dir)?;
+    let db = Db::options().replicated(NodeOptions::new(address, peers)).open(dir)?;
 
     for line in stdin().lines() {
         match line?.as_str() {
@@ -76,8 +76,10 @@ struct Process {
 
 impl Process {
     fn start(id: u64, peers: &str, dir: &std::path::Path) -> Result<Self> {
+        // The founders get their ids in the order of the list.
+        let address = peers.split(',').nth(usize::try_from(id)? - 1).ok_or("no such node")?;
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg(id.to_string()).arg(peers).arg(dir.join(format!("node-{id}")));
+        command.arg(address).arg(peers).arg(dir.join(format!("node-{id}")));
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let output = BufReader::new(child.stdout.take().ok_or("no stdout")?);
         Ok(Self { id, child, output })
@@ -110,14 +112,14 @@ impl Drop for Process {
 }
 
 fn main() -> Result<()> {
-    if let [id, peers, dir] = &std::env::args().skip(1).collect::<Vec<_>>()[..] {
-        return run_node(id.parse()?, peers, dir);
+    if let [address, peers, dir] = &std::env::args().skip(1).collect::<Vec<_>>()[..] {
+        return run_node(address, peers, dir);
     }
     let dir = tempfile::tempdir()?;
     let (mut peers, mut reserved) = (Vec::new(), Vec::new());
-    for id in 1..=3 {
+    for _ in 0..3 {
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        peers.push(format!("{id}={}", listener.local_addr()?));
+        peers.push(listener.local_addr()?.to_string());
         reserved.push(listener);
     }
     drop(reserved);

@@ -41,16 +41,21 @@ impl Machine for TicketOffice {
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
     let (mut peers, mut reserved) = (Vec::new(), Vec::new());
-    for id in 1..=3 {
+    for _ in 0..3 {
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        peers.push(format!("{id}={}", listener.local_addr()?));
+        peers.push(listener.local_addr()?.to_string());
         reserved.push(listener);
     }
     drop(reserved);
+
+    // A new cluster forms once all of its nodes are open, and `store_with` waits for that.
+    let mut nodes = Vec::new();
+    for (number, address) in peers.iter().enumerate() {
+        let options = NodeOptions::new(address, &peers.join(","));
+        nodes.push(Node::open(dir.path().join(number.to_string()), options)?);
+    }
     let mut offices = Vec::new();
-    for id in 1..=3 {
-        let options = NodeOptions::new(id, &peers.join(","));
-        let node = Node::open(dir.path().join(format!("node-{id}")), options)?;
+    for node in nodes {
         offices.push(node.store_with("default", &Db::options(), TicketOffice)?);
     }
     let tickets = offices[2].keyspace("tickets")?;

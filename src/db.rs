@@ -83,8 +83,20 @@ impl Db {
                 return Ok(Keyspace::new(Arc::clone(self.store()), id, name));
             }
             engine::keyspace_create_entry(name)?;
+            self.reserve_internal_keyspace()?;
             self.store().commit(Write::durable(Action::CreateKeyspace(name.into())))?;
         }
+    }
+
+    /// A replicated store keeps its own rows in the first keyspace after the default one. A local store
+    /// leaves that place empty, so that it can become a replicated one.
+    fn reserve_internal_keyspace(&self) -> Result<()> {
+        let is_missing = self.store().engine()?.keyspace(INTERNAL_KEYSPACE).is_none();
+        if is_missing && self.store().writer()?.is_local() {
+            self.store()
+                .commit(Write::durable(Action::CreateKeyspace(INTERNAL_KEYSPACE.into())))?;
+        }
+        Ok(())
     }
 
     /// Lists the names of all keyspaces in order of creation, starting with `default`.

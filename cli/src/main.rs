@@ -55,7 +55,7 @@ enum Command {
     /// Every setting can also be given in the configuration file, or in the environment as
     /// STRANDLINE_NAME. Flags override the environment, which overrides the file.
     Serve(SettingFlags),
-    /// Create, inspect and change a cluster.
+    /// Inspect and change a cluster.
     #[command(subcommand)]
     Cluster(cluster::Command),
     /// Take, list, check and expire backups.

@@ -33,7 +33,9 @@ pub(super) fn run(Command::Test { json, settings }: &Command) -> Result<bool> {
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|source| Error::System { what: "an event loop", source })?;
-    let record = Record::new(Event::Test, config.node_id);
+
+    // The event comes from no node.
+    let record = Record::new(Event::Test, 0);
     let (mut results, mut is_good) = (Vec::new(), true);
     for channel in channels {
         let (name, error) = (channel.name(), runtime.block_on(channel.send(&record)).err());

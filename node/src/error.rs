@@ -54,7 +54,7 @@ pub enum Error {
         /// The peer.
         peer: NodeId,
     },
-    /// No leader was found, and this peer has a different list of nodes, cluster id or version.
+    /// No leader was found, and this peer belongs to another cluster or has another version.
     #[error("cannot connect to node {peer}: {reason}")]
     WrongPeer {
         /// The peer.
@@ -63,21 +63,26 @@ pub enum Error {
         reason: String,
     },
     /// The directory belongs to another node, cluster or program.
-    #[error(
-        "{} is not this node's directory: {reason}; check the directory, the node id and the \
-         cluster id",
-        dir.display()
-    )]
+    #[error("{} is not this node's directory: {reason}", dir.display())]
     WrongDirectory {
         /// The directory.
         dir: PathBuf,
         /// A description of the existing contents.
         reason: String,
     },
+    /// The node belongs to no cluster yet. The text says for whom or for what it is waiting.
+    #[error("this node has no cluster yet: {0}")]
+    Waiting(String),
+    /// The node was stopped while it waited, or could not save or open its place in the cluster.
+    #[error("this node could not join its cluster: {0}")]
+    NotJoined(String),
+    /// The node has evidence that its directory must not be used, and has stopped serving.
+    #[error("this node is fenced: {0}")]
+    Fenced(String),
     /// The address for peers cannot be bound.
     #[error(
         "cannot listen on {address} for peers: {source}; stop the program that uses the port, or \
-         choose another port in the list of nodes"
+         choose another peer port"
     )]
     Listen {
         /// The address.

@@ -35,6 +35,7 @@
 //! | apply | busy group | runs the state machine and delivers replies |
 //! | commit, twice | busy group | writes and syncs the log |
 //! | `control` | node | decides the cluster map with the other nodes, and sends heartbeats |
+//! | `joining` | node without a cluster | calls the listed nodes until it has founded or joined one |
 //! | `links` | node | sends and receives on all peer connections |
 //! | `host` | node | opens and removes replicas as the cluster map says |
 //! | `services` | node | handles requests from other nodes |
@@ -51,6 +52,8 @@ pub mod clock;
 pub mod disk_reads;
 mod error;
 mod group;
+mod introduction;
+mod joining;
 #[doc(hidden)]
 pub mod memory;
 mod node;
@@ -63,7 +66,8 @@ pub use error::{Error, Result};
 pub use group::client::{Proposed, WRITE_LEN_MAX};
 pub use group::network::services::{REQUEST_LEN_MAX, RequestError, service};
 pub use group::{ClusterStatus, Group, GroupStatus, TICK};
-pub use node::{Groups, Hosted, Node, PlannerOptions};
+pub use joining::Joining;
+pub use node::{Groups, Hosted, Node, check_zone};
 pub use options::{GroupOptions, NodeOptions};
 pub use strandline_engine::{
     Batch, Changes, DbOptions, Direction, Entry, EntryHeader, Error as StorageError, Index,

@@ -1,12 +1,12 @@
 //! [`Node`]: one process's membership in a cluster.
 
-mod founding;
 mod host;
 pub(crate) mod layout;
 mod named;
 mod planner;
 mod proposals;
 mod recover;
+mod upkeep;
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -14,32 +14,32 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
-use strandline_engine::{
-    Db, KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry, with_reserve,
-};
+use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry, with_reserve};
+use strandline_replication::cluster::joining::{Answer, ClusterSettings, Purpose};
 use strandline_replication::cluster::{
-    ClusterMap, ControlConfig, Controller, Health, Liveness, MapChange, NODE_REPLICAS_MAX,
+    ClusterMap, Controller, DEFAULT_DATABASE, Health, Liveness, MapChange, NODE_REPLICAS_MAX,
+    NodeEntry,
 };
 use strandline_replication::group::{
     ClusterId, Failure, GroupConfig, GroupId, GroupReplica, Machine, NodeId, NodeList, Refusal,
 };
 use strandline_replication::{Options, ReplicaId, SetAside};
-use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
+use strandline_wal::disk::{Disk, RealDisk};
 use tokio::sync::{oneshot, watch};
 
 use crate::clock::Randomness;
 use crate::group::Site;
 use crate::group::client::NoCommands;
+use crate::group::network::Network;
 use crate::group::network::services::{RequestError, service};
-use crate::group::network::{Network, control};
-use crate::node::layout::Layout;
+use crate::introduction::Caller;
 use crate::sync::lock;
-use crate::transport::DatagramStats;
-use crate::{Error, Group, GroupOptions, Mode, ModeChange, NodeOptions, Result, TICK};
+use crate::transport::{DatagramStats, link};
+use crate::{Error, Group, GroupOptions, ModeChange, NodeOptions, Result, TICK};
 use host::HostThread;
 
 pub use host::Hosted;
-pub use planner::PlannerOptions;
+pub use planner::check_zone;
 
 /// The groups that are open on a node.
 pub type Groups = Arc<BTreeMap<GroupId, Group>>;
@@ -57,7 +57,6 @@ pub struct Node {
 struct Inner {
     dir: PathBuf,
     nodes: NodeList,
-    joins: bool,
     /// Set by [`Node::hand_over`].
     is_stopping: AtomicBool,
     groups: watch::Sender<Groups>,
@@ -75,35 +74,33 @@ struct Storage {
 }
 
 impl Node {
-    /// Loads the secret, binds the port for peers and starts connecting to them. The port number is
-    /// used for both TCP and UDP.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Secret`], [`Error::Unauthenticated`], [`Error::Listen`],
-    /// [`Error::WrongDirectory`], [`Error::System`], or a storage error.
-    pub fn open(dir: impl AsRef<Path>, options: NodeOptions) -> Result<Node> {
-        let security = options.load_security()?;
-        let founding = options.founding_map()?;
-        let NodeOptions { nodes, listen, joins, mode, .. } = options;
-        let address = listen.unwrap_or_else(|| nodes.own().peer_address.clone());
-        let listener =
-            TcpListener::bind(&address).map_err(|source| Error::Listen { address, source })?;
-        // Groups are opened later, when the working directory may be another.
-        let dir = std::path::absolute(dir).map_err(Error::System)?;
-        let controller = open_controller(&dir, &nodes, founding)?;
-        if let Some(current) = controller.map().map(|map| map.default_mode)
-            && mode != current
-            && mode != Mode::default()
-        {
-            tracing::warn!(%current, "the configured replication mode applies only to a new cluster");
+    /// Starts the node of a directory that has a cluster map.
+    pub(crate) fn start(
+        dir: &Path,
+        options: &NodeOptions,
+        caller: Arc<Caller>,
+        listener: TcpListener,
+        controller: Controller,
+    ) -> Result<Node> {
+        let own = controller.own();
+        let map = controller.map().clone();
+        compare_settings(&options.settings, &map);
+        if let Some(known) = map.nodes.get(&own) {
+            check_role(&options.entry, known)?;
+            caller.resume_host(known);
+            caller.update(|entry| entry.name.clone_from(&known.name));
         }
-        let network =
-            Network::start(nodes.clone(), listener, security, controller).map_err(Error::System)?;
+        caller.update(|entry| entry.directory = Some(controller.directory()));
+
+        let nodes = NodeList::alone(map.cluster, caller.entry().info(own)).after(&map);
+        if !caller.security().is_authenticated() && !nodes.is_loopback() {
+            return Err(Error::Unauthenticated);
+        }
+        let network = Network::start(dir, nodes.clone(), listener, caller, controller);
+        let network = network.map_err(Error::System)?;
         let inner = Arc::new(Inner {
-            dir,
+            dir: dir.to_owned(),
             nodes,
-            joins,
             is_stopping: AtomicBool::new(false),
             groups: watch::Sender::default(),
             storage: Mutex::default(),
@@ -112,14 +109,7 @@ impl Node {
         });
         let node = Node { inner };
 
-        // A restored directory has founded its cluster now, and must not do so again if it loses
-        // the map.
-        if node.map().is_some()
-            && let Some(layout) = Layout::of_restored(node.dir())?
-        {
-            layout.forget(node.dir())?;
-        }
-
+        upkeep::start(&node);
         let weak = node.downgrade();
         node.serve(service::PROPOSE, move |_, request| proposals::serve(weak.clone(), request));
         let weak = node.downgrade();
@@ -142,8 +132,13 @@ impl Node {
         &self.inner.dir
     }
 
-    /// The newest cluster map that this node knows. It is `None` until all founders of a new cluster
-    /// have met, or until a joining node has been added.
+    /// Returns why this node has stopped serving, if it has found evidence that its directory must
+    /// not be used. Its groups are then closed, and it does not open again.
+    pub fn fenced(&self) -> Option<&str> {
+        self.inner.network.control().fenced()
+    }
+
+    /// The newest cluster map that this node knows, or `None` if the node is [fenced](Self::fenced).
     pub fn map(&self) -> Option<Arc<ClusterMap>> {
         self.inner.network.control().map()
     }
@@ -251,8 +246,8 @@ impl Node {
     }
 
     /// Like [`group`](Node::group), for one of several independent groups on the same nodes. The
-    /// first call in a cluster creates the group with a replica on every node, which needs a
-    /// majority. Every node must open the group.
+    /// first call in a cluster creates the group with a replica on every node, and a node that has
+    /// joined later adds its own. Both need a majority. Every node must open the group.
     ///
     /// A name starts with a letter and has up to 64 letters, digits, hyphens and underscores. Each
     /// group has its own caches, unless the options share a
@@ -274,8 +269,7 @@ impl Node {
     /// # Errors
     ///
     /// [`Error::Map`] if the name is invalid or the group cannot be created within the request
-    /// timeout. [`Error::InvalidInput`] if this node has not been added to the group by then.
-    /// Otherwise as for [`group`](Node::group).
+    /// timeout. Otherwise as for [`group`](Node::group).
     pub fn named_group(&self, name: &str, options: GroupOptions) -> Result<Group> {
         self.group(self.select(name, options)?)
     }
@@ -325,25 +319,28 @@ impl Node {
     /// `slot_bytes` returns the approximate size of each slot that is not empty, for a group that
     /// this node leads. It must not block. The result matters only for sharded databases.
     ///
+    /// `zone` is this node's rack or data centre. The copies of a group are placed in different
+    /// zones if possible. The other settings are in [`ClusterMap::balancing`].
+    ///
     /// # Errors
     ///
-    /// As for [`PlannerOptions::validate`].
+    /// As for [`check_zone`].
     pub fn start_planner(
         &self,
-        options: PlannerOptions,
+        zone: String,
         slot_bytes: impl Fn(GroupId) -> Vec<(u16, u64)> + Send + Sync + 'static,
     ) -> Result<()> {
-        options.validate()?;
-        planner::start(self, options, slot_bytes);
+        check_zone(&zone)?;
+        planner::start(self, zone, slot_bytes);
         Ok(())
     }
 
     /// Asks all nodes, and describes in one line the work that the planner has left after `node` was
     /// added or began to drain. Returns `None` if there is none, or if the node has been removed.
-    pub async fn planner_progress(&self, options: &PlannerOptions, node: NodeId) -> Option<String> {
-        let (own, options, (sender, description)) =
-            (self.clone(), options.clone(), oneshot::channel());
-        self.spawn(async move { drop(sender.send(planner::describe(&own, &options, node).await)) });
+    pub async fn planner_progress(&self, node: NodeId) -> Option<String> {
+        let own = self.clone();
+        let (sender, description) = oneshot::channel();
+        self.spawn(async move { drop(sender.send(planner::describe(&own, node).await)) });
         description.await.unwrap_or_else(|_| Some(Refusal::Closed.to_string()))
     }
 
@@ -481,6 +478,26 @@ impl Node {
     ///
     /// As for [`Group::close`].
     pub fn close(&self) -> Result<()> {
+        let closed = self.close_groups();
+        closed.and(self.inner.network.stop())
+    }
+
+    /// Calls the node at a peer address, and blocks until it answers. Returns `None` if this node is
+    /// closed.
+    pub(crate) fn call(
+        &self,
+        address: &str,
+        purpose: Purpose,
+        within: std::time::Duration,
+    ) -> Option<link::Result<Answer>> {
+        let calls = self.inner.network.calls().clone();
+        let address = address.to_owned();
+        let (sender, answer) = oneshot::channel();
+        self.spawn(async move { drop(sender.send(calls.call(&address, purpose, within).await)) });
+        pollster::block_on(answer).ok()
+    }
+
+    fn close_groups(&self) -> Result<()> {
         let host = lock(&self.inner.host).take().map(HostThread::stop);
         let mut storage = lock(&self.inner.storage);
         *storage = Storage { disk: None, is_closed: true };
@@ -489,7 +506,7 @@ impl Node {
         groups.values().for_each(Group::begin_close);
         let closed: Vec<Result<()>> = groups.values().map(Group::close).collect();
         drop(storage);
-        closed.into_iter().chain(host).chain([self.inner.network.stop()]).collect()
+        closed.into_iter().chain(host).collect()
     }
 
     /// Makes `options` refer to the group called `name`.
@@ -528,25 +545,15 @@ impl Node {
             let reason = format!("a node is limited to {NODE_REPLICAS_MAX} open groups");
             return Err(Error::InvalidInput(reason));
         }
-        // A witness that the others count as a copy would hide that the data has one copy less.
-        let own = self.inner.nodes.own();
-        let is_witness = self.map().and_then(|map| Some(map.nodes.get(&own.id)?.is_witness));
-        if is_witness.is_some_and(|is_witness| is_witness != own.is_witness) {
-            return Err(Error::InvalidInput(format!(
-                "the settings of node {} and the cluster map disagree on whether it is a witness; \
-                 correct the settings, or remove the node and add it again",
-                own.id
-            )));
-        }
+        let map = self.current_map()?;
         let replica_options = options.replica_options()?;
         let has_commands = machine.is_some();
         let machine = machine.unwrap_or_else(|| Box::new(NoCommands));
         let keyspaces = machine.keyspaces().to_vec();
         check_keyspaces(&keyspaces)?;
         let disk = storage.disk(dir, options)?;
-        let nodes = self.map().map(|map| self.inner.nodes.after(&map));
         let config = GroupConfig {
-            nodes: nodes.unwrap_or_else(|| self.inner.nodes.clone()),
+            nodes: self.inner.nodes.after(&map),
             tick_us: u64::from(TICK.subsec_micros()),
         };
         let replica_options = self.identify(replica_options);
@@ -572,10 +579,12 @@ impl Node {
         if let Some((name, _)) = keyspaces.iter().find(is_misplaced) {
             return Err(self.wrong_directory(format!("its keyspace {name} has another id")));
         }
-        if self.inner.joins && replica.replica().status().membership.members.is_empty() {
-            let node = self.inner.nodes.own();
-            tracing::info!(%node, "this node is waiting to be added to a cluster");
-        }
+
+        // The replica must not vote or answer before it is known to have all that it has promised.
+        network.calls().positions().note_opened(id, &replica.replica().status());
+        network.calls().fence_if_rolled_back();
+        self.current_map()?;
+
         let site = Site {
             group: id,
             network: network.clone(),
@@ -607,6 +616,10 @@ impl Node {
         }
     }
 
+    fn current_map(&self) -> Result<Arc<ClusterMap>> {
+        self.map().ok_or_else(|| Error::Fenced(self.fenced().unwrap_or_default().to_owned()))
+    }
+
     fn wrong_directory(&self, reason: String) -> Error {
         Error::WrongDirectory { dir: self.inner.dir.clone(), reason }
     }
@@ -626,43 +639,37 @@ impl Storage {
     }
 }
 
-/// Reads the node's map and acceptor from its directory.
-fn open_controller(
-    dir: &Path,
-    nodes: &NodeList,
-    founding: Option<ClusterMap>,
-) -> Result<Controller> {
-    let wrong_directory = |reason| Error::WrongDirectory { dir: dir.to_owned(), reason };
-    let disk = RealDisk::open(dir, Some(SyncMethod::PortableFsync));
-    let disk = with_reserve(Arc::new(disk.map_err(strandline_engine::Error::from)?), dir);
-    // A directory can belong to a node before it has a map, and must not be given another's.
-    if let Ok(Some((cluster, node))) = strandline_replication::identity(&*disk, dir)
-        && (ClusterId(cluster), node) != (nodes.cluster, nodes.own)
+/// A witness that the others count as a copy would hide that the data has one copy less.
+fn check_role(configured: &NodeEntry, known: &NodeEntry) -> Result<()> {
+    let name = if configured.is_witness != known.is_witness {
+        "witness"
+    } else if configured.is_proxy != known.is_proxy {
+        "proxy-only"
+    } else {
+        return Ok(());
+    };
+
+    Err(Error::InvalidInput(format!(
+        "the setting {name} differs from the role that this node has in its cluster; correct it, or \
+         remove the node and let it join again with an empty directory"
+    )))
+}
+
+/// Warns about each setting for new clusters that was given a value which the cluster does not have.
+fn compare_settings(configured: &ClusterSettings, map: &ClusterMap) {
+    let sharded = map.databases.get(DEFAULT_DATABASE).filter(|database| database.is_sharded);
+    let current = ClusterSettings {
+        copies: sharded.map_or(configured.copies, |database| database.copies),
+        mode: map.default_mode,
+        balancing: map.balancing,
+        ..*configured
+    };
+
+    let others = current.named().into_iter().zip(ClusterSettings::default().named());
+    for ((name, given), ((_, current), (_, default))) in configured.named().into_iter().zip(others)
     {
-        return Err(wrong_directory(format!(
-            "it belongs to node {} of cluster {cluster}, but the options name node {} of cluster {}",
-            node, nodes.own, nodes.cluster
-        )));
-    }
-    let config = |founding| ControlConfig {
-        cluster: nodes.cluster,
-        own: nodes.own,
-        founding,
-        tick_us: u64::from(control::CONTROL_TICK.subsec_micros()),
-        seed: Randomness::new().draw(),
-    };
-    let open = |founding| {
-        Controller::open(disk.clone(), dir, config(founding)).map_err(|error| match error {
-            strandline_replication::Error::Identity { reason } => wrong_directory(reason),
-            error => error.into(),
-        })
-    };
-    Db::refuse_incomplete_restore(&*disk, dir)?;
-    match Layout::of_restored(dir)? {
-        Some(layout) => founding::open_controller(&disk, dir, nodes, layout, founding, open),
-        None => {
-            founding::refuse_second_founding(&*disk, dir, founding.as_ref())?;
-            open(founding)
+        if given != current && given != default {
+            tracing::warn!("{name} {given} is ignored: the cluster map has {name} {current}");
         }
     }
 }

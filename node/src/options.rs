@@ -1,11 +1,14 @@
 //! The settings of a node and of its group.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_engine::DbOptions;
-use strandline_replication::cluster::{ClusterMap, MapChange, Mode, ModeChange};
-use strandline_replication::group::{ClusterId, NodeList};
+use strandline_replication::cluster::joining::ClusterSettings;
+use strandline_replication::cluster::{Mode, NodeEntry, SlotSet};
+use strandline_replication::group::NodeId;
+use strandline_replication::group::nodes::Listed;
 use strandline_replication::{LeaseOptions, Options};
 
 use crate::transport::{Secret, Security};
@@ -18,50 +21,129 @@ const HEARTBEATS_PER_ELECTION: u32 = 5;
 /// which a leader with leases relies on, whatever this node's own settings are.
 const QUIET_TICKS: u32 = 15;
 
-/// Identifies a node and its peers, and says how they authenticate each other.
+/// How long a node waits for its cluster by default. It leaves time to start the nodes by hand.
+const JOIN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
+
+/// The addresses of a node and of its peers, and how they authenticate each other.
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
-    pub(crate) nodes: NodeList,
+    pub(crate) entry: NodeEntry,
+    pub(crate) is_host_unknown: bool,
+    /// The peer addresses of the listed nodes.
+    pub(crate) join: Vec<String>,
     secret_file: Option<PathBuf>,
     security: Security,
     pub(crate) listen: Option<String>,
-    pub(crate) joins: bool,
-    founding: Option<ClusterMap>,
-    pub(crate) mode: Mode,
+    pub(crate) settings: ClusterSettings,
+    pub(crate) slots: SlotSet,
+    pub(crate) local_data: Option<LocalData>,
+    pub(crate) must_init: bool,
+    pub(crate) join_timeout: Duration,
+}
+
+type Convert = dyn Fn(&Path) -> Result<()> + Send + Sync;
+
+/// The owner's way to prepare a store that is not replicated for the founding of a cluster.
+#[derive(Clone)]
+pub(crate) struct LocalData(Arc<Convert>);
+
+impl LocalData {
+    pub(crate) fn convert(&self, dir: &Path) -> Result<()> {
+        self.0(dir)
+    }
+}
+
+impl std::fmt::Debug for LocalData {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("LocalData").finish_non_exhaustive()
+    }
 }
 
 impl NodeOptions {
-    /// Creates the options of node `id`. `peers` lists all nodes, including this one, as
-    /// `ID=HOST:PORT` separated by commas. `+witness` after a node makes it vote without holding
-    /// data.
+    /// Creates the options of the node that peers reach at `address`, written as `HOST:PORT`. `join`
+    /// lists nodes in that form, separated by commas, and is the same on all nodes.
     ///
-    /// All initial members need the same list, and all must be running for the first election.
+    /// A node with an empty directory joins the cluster of a listed node. If all listed nodes answer
+    /// that they have none, they found one. The cluster gives each node its id.
     ///
     /// # Errors
     ///
-    /// [`Error::PeerList`] if the list is malformed or lacks `id`.
-    pub fn new(id: u64, peers: &str) -> Result<Self> {
-        Ok(Self::with_nodes(NodeList::parse_peers(id, peers)?))
+    /// [`Error::PeerList`] if an address is malformed or is listed twice.
+    pub fn new(address: &str, join: &str) -> Result<Self> {
+        let [own] = &Listed::parse_peers(address)?[..] else {
+            return Err(Error::InvalidInput(format!("a node has one address, not {address}")));
+        };
+        let entry = NodeEntry { peer_address: own.peer_address.clone(), ..NodeEntry::default() };
+        Ok(Self::of_entry(entry, &Listed::parse_peers(join)?))
     }
 
-    /// Creates options from a list that is already parsed.
-    pub fn with_nodes(nodes: NodeList) -> Self {
+    /// Creates the options of a node with the addresses, role and name in `entry`. With an empty
+    /// list, the node waits until it [meets](crate::Joining::meet) another.
+    pub fn of_entry(entry: NodeEntry, join: &[Listed]) -> Self {
         Self {
-            nodes,
+            entry,
+            is_host_unknown: false,
+            join: join.iter().map(|node| node.peer_address.clone()).collect(),
             secret_file: None,
             security: Security::default(),
             listen: None,
-            joins: false,
-            founding: None,
-            mode: Mode::default(),
+            settings: ClusterSettings::default(),
+            slots: SlotSet::default(),
+            local_data: None,
+            must_init: false,
+            join_timeout: JOIN_TIMEOUT_DEFAULT,
         }
     }
 
-    /// Sets the cluster id, which is 1 by default. Give each cluster its own, so that a wrong
-    /// address or directory is detected.
+    /// Lets a node that listens on all addresses replace its loopback host by the one that its first
+    /// connection to another machine uses.
     #[must_use]
-    pub fn cluster_id(mut self, id: u64) -> Self {
-        self.nodes.cluster = ClusterId(id);
+    pub fn unknown_host(mut self, is_unknown: bool) -> Self {
+        self.is_host_unknown = is_unknown;
+        self
+    }
+
+    /// Makes the node vote without holding data.
+    #[must_use]
+    pub fn witness(mut self, is_witness: bool) -> Self {
+        self.entry.is_witness = is_witness;
+        self
+    }
+
+    /// Makes a node without a cluster call [`Joining::init`](crate::Joining::init) by itself.
+    #[must_use]
+    pub fn init(mut self, must_init: bool) -> Self {
+        self.must_init = must_init;
+        self
+    }
+
+    /// Sets how long [`Node::open`](crate::Node::open) waits for a cluster. The default is 5 minutes.
+    #[must_use]
+    pub fn join_timeout(mut self, timeout: Duration) -> Self {
+        self.join_timeout = timeout;
+        self
+    }
+
+    /// Returns the [join timeout](Self::join_timeout).
+    pub fn time_to_join(&self) -> Duration {
+        self.join_timeout
+    }
+
+    /// Declares that the directory holds a store that is not replicated. `convert` is called only if
+    /// the node founds a cluster, and must call [`prepare_founder`](crate::backup::prepare_founder).
+    #[must_use]
+    pub fn local_data(
+        mut self,
+        convert: impl Fn(&Path) -> Result<()> + Send + Sync + 'static,
+    ) -> Self {
+        self.local_data = Some(LocalData(Arc::new(convert)));
+        self
+    }
+
+    /// Sets the slots that the node has [claimed](crate::Joining::claim_slots) in an earlier run.
+    #[must_use]
+    pub fn slots(mut self, slots: SlotSet) -> Self {
+        self.slots = slots;
         self
     }
 
@@ -88,7 +170,7 @@ impl NodeOptions {
         self
     }
 
-    /// Listens for peers on this `HOST:PORT` in place of the node's address in the list, for
+    /// Listens for peers on this `HOST:PORT` in place of the node's address, for
     /// example inside a container.
     #[must_use]
     pub fn listen(mut self, address: impl Into<String>) -> Self {
@@ -96,19 +178,10 @@ impl NodeOptions {
         self
     }
 
-    /// Makes a node with an empty directory wait until a running cluster adds it, in place of
-    /// forming a new cluster. See [`Group::add_node`](crate::Group::add_node).
+    /// Sets all settings of a new cluster, including its [mode](Self::mode).
     #[must_use]
-    pub fn join(mut self, joins: bool) -> Self {
-        self.joins = joins;
-        self
-    }
-
-    /// Proposes `map` as version 1 if the cluster is new, in place of [`ClusterMap::founding`]. All
-    /// founders should be given the same map, because any of their proposals can win.
-    #[must_use]
-    pub fn founding(mut self, map: ClusterMap) -> Self {
-        self.founding = Some(map);
+    pub fn settings(mut self, settings: ClusterSettings) -> Self {
+        self.settings = settings;
         self
     }
 
@@ -117,13 +190,8 @@ impl NodeOptions {
     /// [`Node::set_mode`](crate::Node::set_mode) changes.
     #[must_use]
     pub fn mode(mut self, mode: Mode) -> Self {
-        self.mode = mode;
+        self.settings.mode = mode;
         self
-    }
-
-    /// The address at which peers reach this node, according to the list.
-    pub fn peer_address(&self) -> &str {
-        &self.nodes.own().peer_address
     }
 
     /// Checks the options without opening a node.
@@ -132,21 +200,11 @@ impl NodeOptions {
     ///
     /// [`Error::Secret`], [`Error::Unauthenticated`], or [`Error::InvalidInput`] for the mode.
     pub fn validate(&self) -> Result<()> {
-        self.founding_map()?;
-        self.load_security().map(drop)
-    }
-
-    /// The map to propose as version 1, unless this node joins a running cluster.
-    pub(crate) fn founding_map(&self) -> Result<Option<ClusterMap>> {
-        if self.joins {
-            return Ok(None);
+        self.entry.check_addresses()?;
+        if self.settings.mode.min_in_sync == 0 {
+            return Err(Error::InvalidInput("min-in-sync must be at least 1".into()));
         }
-        let map = self.founding.clone().unwrap_or_else(|| ClusterMap::founding(&self.nodes));
-        let minimum =
-            ModeChange { min_in_sync: Some(self.mode.min_in_sync), ..ModeChange::default() };
-        map.apply(&MapChange::SetMode(minimum))
-            .map_err(|error| Error::InvalidInput(error.to_string()))?;
-        Ok(Some(map.with_mode(self.mode)))
+        self.load_security().map(drop)
     }
 
     pub(crate) fn load_security(&self) -> Result<Security> {
@@ -154,13 +212,16 @@ impl NodeOptions {
         if let Some(path) = &self.secret_file {
             security.secret = Some(Secret::load(path)?);
         }
+
         let is_loopback = |address: &String| {
-            address.parse::<std::net::SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
+            let node = NodeEntry { peer_address: address.clone(), ..NodeEntry::default() };
+            node.info(NodeId(0)).is_loopback()
         };
-        let is_private = self.nodes.is_loopback() && self.listen.as_ref().is_none_or(is_loopback);
-        match is_private || security.is_authenticated() {
-            true => Ok(security),
-            false => Err(Error::Unauthenticated),
+        let mut addresses = self.join.iter().chain([&self.entry.peer_address]).chain(&self.listen);
+        if addresses.all(is_loopback) || security.is_authenticated() {
+            Ok(security)
+        } else {
+            Err(Error::Unauthenticated)
         }
     }
 }

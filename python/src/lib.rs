@@ -101,14 +101,13 @@ struct Node(NodeOptions);
 impl Node {
     #[new]
     fn new(
-        id: u64,
-        peers: &str,
-        cluster_id: u64,
+        address: &str,
+        join: &str,
         secret_file: Option<PathBuf>,
-        joins: bool,
+        init: bool,
         request_timeout: f64,
     ) -> Result<Self> {
-        let mut node = NodeOptions::new(id, peers).cluster_id(cluster_id).join(joins);
+        let mut node = NodeOptions::new(address, join).init(init);
         if let Some(path) = secret_file {
             node = node.secret_file(path);
         }
@@ -245,10 +244,6 @@ impl Store {
 
     fn leader(&self, py: Python<'_>) -> Result<Option<u64>> {
         run(py, || Ok(self.group()?.status()?.leader))
-    }
-
-    fn add_node(&self, py: Python<'_>, node: &str) -> Result<()> {
-        run(py, || self.group()?.add_node(node))
     }
 
     fn remove_node(&self, py: Python<'_>, id: u64) -> Result<()> {

@@ -233,10 +233,6 @@ class Db(Keyspace):
         """Returns the id of a replicated store's leader, if one is known."""
         return self._source.leader()
 
-    def add_node(self, node: str) -> None:
-        """Adds the node `ID=HOST:PORT`, which was opened with `join=True`, to a replicated store."""
-        self._source.add_node(node)
-
     def remove_node(self, id: int) -> None:
         self._source.remove_node(id)
 
@@ -246,22 +242,24 @@ class Db(Keyspace):
 
 
 class Node:
-    """Identifies one node of a replicated store. `peers` lists all nodes as `ID=HOST:PORT,...`.
+    """One node of a replicated store. `address` is its `HOST:PORT`, and `join` lists the nodes as `HOST:PORT,...`.
+
+    The first `open` waits until the node has joined their cluster, or until all of them run and have founded one.
+    With `init=True` the node founds a cluster alone, unless a listed node belongs to one.
 
     Nodes that other machines can reach need the same `secret_file`. `request_timeout` is in seconds.
     """
 
     def __init__(
         self,
-        id: int,
-        peers: str,
+        address: str,
+        join: str,
         *,
-        cluster_id: int = 1,
         secret_file: str | PathLike[str] | None = None,
-        join: bool = False,
+        init: bool = False,
         request_timeout: float = 10.0,
     ) -> None:
-        self._node = _native.Node(id, peers, cluster_id, secret_file, join, request_timeout)
+        self._node = _native.Node(address, join, secret_file, init, request_timeout)
 
 
 def open(

@@ -153,10 +153,16 @@ for number in itertools.count():
 
     def test_a_replicated_store_survives_its_leader(self):
         listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
-        peers = ",".join(f"{id}=127.0.0.1:{one.getsockname()[1]}" for id, one in enumerate(listeners, 1))
+        addresses = [f"127.0.0.1:{one.getsockname()[1]}" for one in listeners]
         for listener in listeners:
             listener.close()
-        nodes = {id: self.open(replicated=strandline.Node(id, peers, request_timeout=60)) for id in (1, 2, 3)}
+
+        # The first open of each founder waits for the others.
+        def open_node(address):
+            return self.open(replicated=strandline.Node(address, ",".join(addresses), request_timeout=60))
+
+        with ThreadPoolExecutor(3) as pool:
+            nodes = dict(enumerate(pool.map(open_node, addresses), 1))
 
         nodes[1][b"before"] = b""
         while (leader := nodes[1].leader()) is None:

@@ -23,8 +23,6 @@ pub(crate) struct Core {
     /// The driver's monotonic clock, in microseconds.
     now_us: u64,
     leaderless_ticks: u64,
-    /// See [`Core::wire_cluster`].
-    pub(crate) origin: u64,
 }
 
 impl Core {
@@ -44,7 +42,6 @@ impl Core {
             applier,
             now_us: 0,
             leaderless_ticks: 0,
-            origin: 0,
         })
     }
 
@@ -67,12 +64,6 @@ impl Core {
 
     pub(crate) fn id(&self) -> ReplicaId {
         self.options.id
-    }
-
-    /// The cluster as messages name it. Empty nodes can found a second cluster with the same cluster
-    /// id and the same replica ids, so the origin of the cluster map is mixed in.
-    pub(crate) fn wire_cluster(&self) -> u64 {
-        self.options.cluster ^ self.origin
     }
 
     pub(crate) fn db(&self) -> &Db {
@@ -154,7 +145,7 @@ impl Core {
         output.messages.push(Envelope {
             from: self.id(),
             to,
-            cluster: self.wire_cluster(),
+            cluster: self.options.cluster,
             message,
         });
     }

@@ -2,8 +2,6 @@
 
 use std::path::PathBuf;
 
-use crate::ids::NodeId;
-
 /// The result of an operation on a replica.
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -45,20 +43,6 @@ pub enum Error {
     Identity {
         /// The expected identity and what was found instead.
         reason: String,
-    },
-    /// [`prepare`](crate::prepare) was called on a directory that already belongs to a replica.
-    #[error(
-        "the directory already belongs to node {id} of cluster {cluster} (see {}) and was not \
-         overwritten; choose another directory",
-        path.display()
-    )]
-    AlreadyInitialized {
-        /// The file that records the identity.
-        path: PathBuf,
-        /// The cluster to which the directory belongs.
-        cluster: u64,
-        /// The node to which the directory belongs.
-        id: NodeId,
     },
     /// An earlier error has stopped the replica. Its applied state can still be read.
     #[error("the replica has stopped and must be reopened: {reason}")]

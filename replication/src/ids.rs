@@ -8,12 +8,12 @@ use crate::{Index, ReplicaId};
 
 pub use strandline_engine::GroupId;
 
-/// Identifies a cluster. Nodes of different clusters refuse to talk to each other.
+/// Identifies a cluster. Its founder draws the id at random. Nodes of different clusters refuse to talk to each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub u64);
 
 impl ClusterId {
-    /// The id of a cluster that was not given one.
+    /// The id of the cluster in a parsed [`NodeList`](crate::group::NodeList).
     pub const DEFAULT: ClusterId = ClusterId(1);
 }
 

@@ -75,7 +75,7 @@ pub use message::{Body, Envelope, FileOffer, Message, SnapshotBody, VoteKind};
 pub use options::{LeaseOptions, Options};
 pub use replica::Replica;
 pub use replica::found::{found_group, replication_state_len};
-pub use replica::open::{SetAside, identity, prepare, set_aside};
+pub use replica::open::{SetAside, identity, set_aside};
 pub use snapshot::staging::{Staging, Wrote};
 pub use state::membership::{Member, MemberRole, Membership, MembershipChange};
 pub use step::applier::{Applied, ApplyTask};

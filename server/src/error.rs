@@ -36,9 +36,6 @@ pub enum Error {
         /// The system's error.
         source: std::io::Error,
     },
-    /// `cluster` is malformed, or does not list `node-id`.
-    #[error("--cluster: {0}")]
-    Cluster(strandline_replication::group::nodes::Error),
     /// The directory of a node that joins by `CLUSTER MEET` cannot be used.
     #[error("cannot use {} for a node with cluster-enabled yes: {source}", dir.display())]
     Membership {
@@ -47,9 +44,6 @@ pub enum Error {
         /// The reason.
         source: std::io::Error,
     },
-    /// `node-id` is set without `cluster`.
-    #[error("node-id is set but no nodes are named: set cluster too, or leave node-id out")]
-    NoCluster,
     /// The nodes are reachable from other machines, but have neither a secret nor TLS.
     #[error(
         "the nodes of the cluster can be reached from other machines, so they must authenticate \

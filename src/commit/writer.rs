@@ -338,6 +338,10 @@ impl Writer {
         closed
     }
 
+    pub(crate) fn is_local(&self) -> bool {
+        matches!(self.log, Log::Local(_))
+    }
+
     fn close_journal(&self) {
         if let Log::Local(journal) = &self.log {
             lock(journal).close(&self.engine);

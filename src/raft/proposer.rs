@@ -192,6 +192,9 @@ impl Proposer {
 
     /// Returns the reason why this replica serves no more requests, if there is one.
     pub(crate) fn failure(&self) -> Option<Error> {
+        if let Some(cause) = self.group.fenced() {
+            return Some(node::Error::Fenced(cause.to_owned()).into());
+        }
         if self.group.is_closed() {
             return Some(Error::Closed);
         }

@@ -188,9 +188,11 @@ impl From<node::Error> for Error {
             | Node::InvalidInput(_) => return Error::InvalidArgument(error.to_string()),
             Node::Refused(refusal) => return Error::Unavailable(refusal.to_string()),
             Node::Map(error) => return Error::Unavailable(error.to_string()),
-            Node::WrongSecret { .. } | Node::WrongPeer { .. } | Node::WrongDirectory { .. } => {
-                Error::Incompatible
-            }
+            Node::Waiting(_) => return Error::Unavailable(error.to_string()),
+            Node::WrongSecret { .. }
+            | Node::WrongPeer { .. }
+            | Node::WrongDirectory { .. }
+            | Node::Fenced(_) => Error::Incompatible,
             _ => Error::Storage,
         };
         variant(StorageError::new(error))

@@ -98,24 +98,20 @@ impl Group {
         Ok(Snapshot::new(Arc::clone(&self.0), Ok(Arc::new(self.0.engine()?.view()))))
     }
 
-    /// Adds a node, written as `ID=HOST:PORT`, to this group, and waits until it has the data and
-    /// votes. Start the node with [`join`](super::NodeOptions::join), and open the store there.
-    ///
-    /// # Errors
-    ///
-    /// After [`Error::Unknown`] the cluster may still finish the work; call again to keep waiting.
-    pub fn add_node(&self, node: &str) -> Result<()> {
-        Ok(self.replica()?.group().add_node(node)?)
-    }
-
     /// Removes another node from this group. Once it is in no group, the node leaves the cluster,
     /// and its id cannot be used again. Its requests and feeds fail with [`Error::Removed`].
     ///
     /// # Errors
     ///
-    /// As for [`add_node`](Self::add_node).
+    /// [`Error::InvalidArgument`] if the group would lose its running majority or its last spare copy.
+    /// After [`Error::Unknown`] the cluster may still finish the work; call again to keep waiting.
     pub fn remove_node(&self, id: u64) -> Result<()> {
-        Ok(self.replica()?.group().remove_node(NodeId(id))?)
+        Ok(self.replica()?.group().remove_node(NodeId(id), false)?)
+    }
+
+    /// Like [`remove_node`](Self::remove_node), but refuses only to remove the last copy.
+    pub fn force_remove_node(&self, id: u64) -> Result<()> {
+        Ok(self.replica()?.group().remove_node(NodeId(id), true)?)
     }
 
     /// Makes the voter `to` the leader without losing a write. Call this on the leader.

@@ -21,11 +21,13 @@
 //! [`Db::group`](crate::Db::group) leads to the members and the leader. A [`Node`] hosts several
 //! independent stores, or runs your own state [`Machine`].
 //!
-//! Opening does not wait for the other nodes. Requests wait for a leader, for about the
+//! A node waits for the others only at its first start, until it has founded or joined its cluster.
+//! Requests wait for a leader, for about the
 //! [request timeout](NodeOptions::request_timeout). Each read, snapshot and transaction starts with
 //! a round trip to a majority, which blocks. The store needs no async runtime.
 
 mod group;
+mod local_data;
 mod node;
 mod options;
 #[doc(hidden)]

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, Once, Weak};
 use std::time::Duration;
 
 use strandline_node as node;
-use strandline_node::backup::Layout;
-use strandline_node::{GroupId, GroupOptions, NodeId};
+use strandline_node::{GroupId, GroupOptions, Joining, NodeId};
 use strandline_replication::cluster::{DEFAULT_DATABASE, RecoveryPlan};
 use strandline_wal::disk::{RealDisk, SyncMethod};
 
+use super::local_data::bring_local_store;
 use super::{Machine, ModeChange, NodeOptions};
 use crate::backup::{self, Point, Restored, Target};
 use crate::commit::writer::Log;
@@ -18,7 +18,7 @@ use crate::raft::applier::{Applier, describe_mismatch, machine_in_force};
 use crate::raft::format::MachineId;
 use crate::raft::proposer::Proposer;
 use crate::raft::replica::Replica;
-use crate::store::{Lifecycle, Store, is_of_node};
+use crate::store::{Lifecycle, Store};
 use crate::write::lock;
 use crate::write::waiting::block_on;
 use crate::{Db, Error, Options, Position, Result};
@@ -48,7 +48,11 @@ pub(super) const MACHINE_SERVICE: u8 = 128;
 pub struct Node(Arc<Inner>);
 
 struct Inner {
-    node: node::Node,
+    /// It is shared so that a forked child can keep it from being dropped.
+    joining: Arc<Joining>,
+    join_timeout: Duration,
+    /// Whether the node answers for the machines of its stores.
+    serves_machines: Once,
     options: NodeOptions,
     stores: Arc<Mutex<BTreeMap<GroupId, Hosted>>>,
     lifecycle: Lifecycle,
@@ -90,33 +94,48 @@ impl Recovery {
 
 impl std::fmt::Debug for Node {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_tuple("Node").field(&self.0.node.id()).finish()
+        out.debug_tuple("Node").field(&self.0.joining.entry().peer_address).finish()
     }
 }
 
 impl Node {
-    /// Binds the port for peers, for both TCP and UDP, and starts connecting to them. The node runs
-    /// until it is closed, or until it and all its stores have been dropped.
+    /// Binds the port for peers, for both TCP and UDP, and starts connecting to them. It does not wait
+    /// for them. The node runs until it is closed, or until it and all its stores have been dropped.
     ///
     /// # Errors
     ///
     /// [`Error::InvalidArgument`] for invalid options, [`Error::Incompatible`] if the directory
-    /// belongs to another node or cluster, or [`Error::Storage`] if the port is in use.
+    /// belongs to another program or is fenced, or [`Error::Storage`] if the port is in use.
     pub fn open(dir: impl AsRef<Path>, options: NodeOptions) -> Result<Node> {
-        let node_options = options.of_node()?;
-        refuse_local_store(dir.as_ref())?;
-        let node = node::Node::open(dir, node_options)?;
-        let stores = Arc::<Mutex<BTreeMap<GroupId, Hosted>>>::default();
+        let node_options = bring_local_store(options.of_node()?, dir.as_ref())?;
+        let join_timeout = node_options.time_to_join();
+        Ok(Node(Arc::new(Inner {
+            joining: Arc::new(Joining::start(dir, node_options)?),
+            join_timeout,
+            serves_machines: Once::new(),
+            options,
+            stores: Arc::default(),
+            lifecycle: Lifecycle::new(),
+        })))
+    }
 
-        let hosted = Arc::clone(&stores);
-        node.serve(MACHINE_SERVICE, move |_, group| {
-            let hosted = lock(&hosted);
-            let found = hosted.iter().find(|(id, _)| id.0.to_le_bytes()[..] == group[..]);
-            let machine = found.map(|(_, hosted)| hosted.machine.as_ref());
-            let answer = machine.map(|machine| machine.map(MachineId::encode).unwrap_or_default());
-            std::future::ready(answer.ok_or_else(|| "the store is not open there".into()))
+    /// Waits until the node belongs to a cluster.
+    fn member(&self) -> Result<node::Node> {
+        self.0.lifecycle.check()?;
+        let node = self.0.joining.wait(self.0.join_timeout)?;
+
+        let hosted = Arc::clone(&self.0.stores);
+        self.0.serves_machines.call_once(|| {
+            node.serve(MACHINE_SERVICE, move |_, group| {
+                let hosted = lock(&hosted);
+                let found = hosted.iter().find(|(id, _)| id.0.to_le_bytes()[..] == group[..]);
+                let machine = found.map(|(_, hosted)| hosted.machine.as_ref());
+                let answer =
+                    machine.map(|machine| machine.map(MachineId::encode).unwrap_or_default());
+                std::future::ready(answer.ok_or_else(|| "the store is not open there".into()))
+            });
         });
-        Ok(Node(Arc::new(Inner { node, options, stores, lifecycle: Lifecycle::new() })))
+        Ok(node)
     }
 
     /// Implements [`Options::replicated`].
@@ -129,13 +148,14 @@ impl Node {
     /// Opens this node's replica of the store `name`. Every member of the store must open it.
     ///
     /// The store `default` is the one that [`Options::replicated`] opens. Any other is created by
-    /// the first call in the cluster, with a replica on every node, which needs a majority. A name
-    /// starts with a letter and has up to 64 letters, digits, hyphens and underscores.
+    /// the first call in the cluster, with a replica on every node, and a node that joins later adds
+    /// its own. Both need a majority. A name starts with a letter and has up to 64 letters, digits, hyphens and underscores.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidArgument`] if the name is invalid, the store is already open, or this node
-    /// has not been [added](super::Group::add_node) to it within the request timeout.
+    /// [`Error::InvalidArgument`] if the name is invalid or the store is already open.
+    /// [`Error::Unavailable`] says what a new node is still waiting for at its
+    /// [join timeout](NodeOptions::join_timeout).
     /// [`Error::MachineMismatch`] if the store has a state machine. Otherwise as for [`Db::open`].
     pub fn store(&self, name: &str, options: &Options) -> Result<Db> {
         self.start(name, options, None, false)
@@ -158,9 +178,9 @@ impl Node {
         machine: Option<Box<dyn Machine>>,
         owns_node: bool,
     ) -> Result<Db> {
-        let Inner { node, stores, lifecycle, .. } = &*self.0;
-        lifecycle.check()?;
         check_options(options)?;
+        let node = self.member()?;
+        let stores = &self.0.stores;
         let applier = Applier::new(machine)?;
         let (machine, mismatch) = (applier.machine_id().cloned(), Arc::clone(applier.mismatch()));
         let disk = Arc::new(RealDisk::open(node.dir(), Some(SyncMethod::PortableFsync))?);
@@ -200,8 +220,7 @@ impl Node {
     ///
     /// [`Error::InvalidArgument`], [`Error::Unavailable`] or [`Error::Unknown`].
     pub fn set_mode(&self, change: ModeChange) -> Result<()> {
-        self.0.lifecycle.check()?;
-        Ok(self.0.node.set_mode(change)?)
+        Ok(self.member()?.set_mode(change)?)
     }
 
     /// Returns what [`recover`](Node::recover) would do, and changes nothing. It waits up to 10
@@ -212,8 +231,7 @@ impl Node {
     /// [`Error::Unavailable`] if a node that answers has not opened all its stores, or if this node
     /// does not have the newest list of members.
     pub fn plan_recovery(&self) -> Result<Recovery> {
-        self.0.lifecycle.check()?;
-        Recovery::wait_for(self.0.node.plan_recovery())
+        Recovery::wait_for(self.member()?.plan_recovery())
     }
 
     /// Brings the cluster back into service after it has lost a majority for good, and returns what
@@ -227,9 +245,8 @@ impl Node {
     /// As for [`plan_recovery`](Node::plan_recovery), [`Error::InvalidArgument`] if `lost` differs
     /// from the nodes that do not answer, or [`Error::Unknown`].
     pub fn recover(&self, lost: &[u64]) -> Result<Recovery> {
-        self.0.lifecycle.check()?;
         let lost = lost.iter().copied().map(NodeId).collect();
-        Recovery::wait_for(self.0.node.recover(&lost))
+        Recovery::wait_for(self.member()?.recover(&lost))
     }
 
     /// Closes all stores, transfers leadership where this node has it, and releases the directory
@@ -243,7 +260,7 @@ impl Node {
         let hosted = std::mem::take(&mut *lock(&self.0.stores));
         let stores = hosted.values().filter_map(|hosted| hosted.store.upgrade());
         let closed: Vec<_> = stores.map(|store| store.close()).collect();
-        closed.into_iter().chain([self.0.node.close().map_err(Error::from)]).collect()
+        closed.into_iter().chain([self.0.joining.close().map_err(Error::from)]).collect()
     }
 }
 
@@ -251,23 +268,9 @@ impl Drop for Inner {
     fn drop(&mut self) {
         if self.lifecycle.is_forked() {
             // The node's threads do not exist in this process, so they cannot be joined.
-            std::mem::forget(self.node.clone());
+            std::mem::forget(Arc::clone(&self.joining));
         }
     }
-}
-
-/// The other nodes would not get the data of a local store. It is refused before anything is
-/// written into its directory.
-fn refuse_local_store(dir: &Path) -> Result<()> {
-    if !strandline_engine::state_dir(dir).exists()
-        || is_of_node(&RealDisk::open(dir, Some(SyncMethod::PortableFsync))?, dir)?
-        || Layout::of_restored(dir)?.is_some()
-    {
-        return Ok(());
-    }
-    let expected = "a node's directory or an empty one, into which the data can be copied".into();
-    let found = "a store that is not replicated".into();
-    Err(strandline_wal::Error::Foreign { path: dir.into(), expected, found }.into())
 }
 
 fn check_options(options: &Options) -> Result<()> {
@@ -282,8 +285,7 @@ fn check_options(options: &Options) -> Result<()> {
 }
 
 /// Restores the cluster that is backed up in `target` into the empty directory `dir`. Open the
-/// directory as the only node of a cluster with a new [id](NodeOptions::cluster_id), and then add
-/// the other nodes. `target` must have a backup of every store, including `default`.
+/// directory as one founder of a new cluster, whose other founders are empty. `target` must have a backup of every store, including `default`.
 ///
 /// `machine` returns the state machine, if any, of the store with a given [id](super::Status::id).
 ///

@@ -8,8 +8,8 @@ use strandline_node::{self as node, GroupOptions};
 use super::{Mode, Secret};
 use crate::{Options, Result};
 
-/// Identifies a node and its peers, and says how they talk to each other. The settings are checked
-/// when the node is opened.
+/// The addresses of a node and of its peers, and how they talk to each other. The settings are
+/// checked when the node is opened.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct NodeOptions {
@@ -18,13 +18,14 @@ pub struct NodeOptions {
 }
 
 impl NodeOptions {
-    /// Creates the options of node `id`. `peers` lists all nodes, including this one, as
-    /// `ID=HOST:PORT` separated by commas. `+witness` after a node makes it vote without holding
-    /// data.
+    /// Creates the options of the node that its peers reach at `address`, written as `HOST:PORT`.
+    /// `join` lists nodes in that form, separated by commas, and is the same on all nodes.
     ///
-    /// All initial members need the same list, and all must be running for the first election.
-    pub fn new(id: u64, peers: &str) -> Self {
-        let node = node::NodeOptions::new(id, peers).map_err(Into::into);
+    /// A node with an empty directory joins the cluster of a listed node, and replaces the member that
+    /// had its address, if there was one. If all listed nodes, at least two, answer that they have no
+    /// cluster, they found one. One of them may bring the data of a local store, in place.
+    pub fn new(address: &str, join: &str) -> Self {
+        let node = node::NodeOptions::new(address, join).map_err(Into::into);
         Self { node, group: GroupOptions::default() }
     }
 
@@ -32,10 +33,23 @@ impl NodeOptions {
         Self { node: self.node.map(change), ..self }
     }
 
-    /// Sets the cluster id, which is 1 by default. Give each cluster its own, so that a wrong
-    /// address or directory is detected.
-    pub fn cluster_id(self, id: u64) -> Self {
-        self.with(|node| node.cluster_id(id))
+    /// Makes the node vote without holding data.
+    pub fn witness(self, is_witness: bool) -> Self {
+        self.with(|node| node.witness(is_witness))
+    }
+
+    /// Makes a node without a cluster found one alone, unless a listed node answers that it has one.
+    ///
+    /// Pass `true` only for one start, for example from a flag of your program. A node that has lost
+    /// its disk and reaches nobody would otherwise found a second, empty cluster.
+    pub fn init(self, must_init: bool) -> Self {
+        self.with(|node| node.init(must_init))
+    }
+
+    /// Sets how long opening a store waits for the node to found or join its cluster, which happens
+    /// only at its first start. The default is 5 minutes.
+    pub fn join_timeout(self, timeout: Duration) -> Self {
+        self.with(|node| node.join_timeout(timeout))
     }
 
     /// Authenticates peers with the shared secret in this file. Traffic is not encrypted. A secret
@@ -55,16 +69,10 @@ impl NodeOptions {
         self.with(|node| node.tls(tls))
     }
 
-    /// Listens for peers on this `HOST:PORT` in place of the node's address in the list, for
+    /// Listens for peers on this `HOST:PORT` in place of the node's address, for
     /// example inside a container.
     pub fn listen(self, address: impl Into<String>) -> Self {
         self.with(|node| node.listen(address))
-    }
-
-    /// Makes a node with an empty directory wait until a running cluster adds it, in place of
-    /// forming a new cluster. See [`Group::add_node`](super::Group::add_node).
-    pub fn join(self, joins: bool) -> Self {
-        self.with(|node| node.join(joins))
     }
 
     /// Sets the replication mode of a new cluster. Give all founders the same mode. An existing

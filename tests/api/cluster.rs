@@ -9,11 +9,11 @@ use std::time::Duration;
 use strandline::replicated::{Node, NodeOptions};
 use strandline::{Db, Options};
 
-use crate::PATIENCE;
+use crate::{PATIENCE, wait_for};
 
 pub(crate) struct Cluster {
     dir: tempfile::TempDir,
-    /// The `ID=HOST:PORT` of each founder.
+    /// The `HOST:PORT` of each founder, in the order of their ids.
     pub peers: Vec<String>,
 }
 
@@ -32,8 +32,21 @@ pub(crate) fn unused_address() -> SocketAddr {
 }
 
 impl Cluster {
+    /// Returns a cluster whose nodes are stopped, and open without waiting for each other.
     pub(crate) fn new(size: u64) -> Self {
-        let peers = (1..=size).map(|id| format!("{id}={}", unused_address())).collect();
+        let cluster = Self::unfounded(size);
+        if size > 1 {
+            let nodes: Vec<_> = (1..=size).map(|id| cluster.node(id)).collect();
+            let is_member = |id| cluster.dir(id).join("cluster-map").exists();
+            wait_for(|| (1..=size).all(is_member).then_some(()));
+            nodes.into_iter().for_each(|node| node.close().unwrap());
+        }
+        cluster
+    }
+
+    /// Only chooses the addresses. A cluster of one is founded when its node first opens.
+    pub(crate) fn unfounded(size: u64) -> Self {
+        let peers = (1..=size).map(|_| unused_address().to_string()).collect();
         Self { dir: tempfile::tempdir().unwrap(), peers }
     }
 
@@ -42,7 +55,13 @@ impl Cluster {
     }
 
     pub(crate) fn options(&self, id: u64) -> NodeOptions {
-        NodeOptions::new(id, &self.peers.join(","))
+        self.options_at(&self.peers[id as usize - 1]).init(self.peers.len() == 1)
+    }
+
+    /// Returns the options of a node that need not be a founder.
+    pub(crate) fn options_at(&self, address: &str) -> NodeOptions {
+        NodeOptions::new(address, &self.peers.join(","))
+            .join_timeout(PATIENCE)
             .request_timeout(PATIENCE)
             .election_timeout(Duration::from_millis(600))
     }

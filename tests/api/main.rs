@@ -8,6 +8,7 @@ mod cluster;
 mod crash_test;
 mod directory;
 mod follower;
+mod forming;
 mod full_disk;
 mod local;
 mod maintenance;

@@ -92,22 +92,12 @@ fn without_a_majority_requests_fail_and_say_whether_they_may_have_an_effect() {
 fn invalid_settings_are_reported_by_open() {
     let cluster = Cluster::new(1);
     let open = |node| Db::options().replicated(node).open(cluster.dir(1));
-    for peers in ["", "2=host:1", "1=10.0.0.1:7101"] {
-        assert!(matches!(open(NodeOptions::new(1, peers)), Err(Error::InvalidArgument(_))));
+    for [address, join] in [["", ""], ["127.0.0.1:1", "host"], ["10.0.0.1:7101"; 2]] {
+        assert!(matches!(open(NodeOptions::new(address, join)), Err(Error::InvalidArgument(_))));
     }
     open(cluster.options(1)).unwrap().put("key", "").unwrap();
-    assert!(matches!(open(cluster.options(1).cluster_id(7)), Err(Error::Incompatible(_))));
     assert!(matches!(Db::open(cluster.dir(1)), Err(Error::Incompatible(_))));
     assert_eq!(keys(open(cluster.options(1)).unwrap().iter()), "key");
-}
-
-#[test]
-fn the_directory_of_a_local_store_is_not_opened_as_a_replica() {
-    let cluster = Cluster::new(1);
-    Db::open(cluster.dir(1)).unwrap().put("key", "").unwrap();
-    let opened = Db::options().replicated(cluster.options(1)).open(cluster.dir(1));
-    assert!(matches!(opened, Err(Error::Incompatible(_))), "{opened:?}");
-    assert_eq!(keys(Db::open(cluster.dir(1)).unwrap().iter()), "key");
 }
 
 /// Regression: an empty local store was created beside the node's stores.
@@ -131,9 +121,9 @@ fn the_group_of_a_closed_store_reports_it() {
 
 #[test]
 fn a_witness_writes_but_serves_no_reads() {
-    let mut cluster = Cluster::new(2);
-    cluster.peers[1].push_str("+witness");
-    let [db, witness] = [1, 2].map(|id| cluster.open(id, &Db::options()));
+    let cluster = Cluster::unfounded(2);
+    let nodes = [1, 2].map(|id| Node::open(cluster.dir(id), cluster.options(id).witness(id == 2)));
+    let [db, witness] = nodes.map(|node| node.unwrap().store("default", &Db::options()).unwrap());
     witness.put("key", "").unwrap();
     assert_eq!(keys(db.iter()), "key");
     assert!(matches!(witness.get("key"), Err(Error::Unavailable(_))));
@@ -249,11 +239,9 @@ fn an_empty_node_needs_no_version_that_is_out_of_force() {
     assert_eq!(add(&nodes[0]).unwrap(), 3);
     assert_eq!(number(nodes[2].get("sum").unwrap()), 3);
 
-    let address = format!("4={}", unused_address());
-    let options = NodeOptions::new(4, &address).join(true).request_timeout(PATIENCE);
+    let options = cluster.options_at(&unused_address().to_string());
     let fourth = Node::open(cluster.dir(4), options).unwrap();
     let fourth = fourth.store_with("default", &Db::options(), Counter(2, 2)).unwrap();
-    nodes[0].group().unwrap().add_node(&address).unwrap();
     assert_eq!(add(&fourth).unwrap(), 5);
 }
 
@@ -327,14 +315,9 @@ fn membership_calls_change_only_their_own_store() {
     orders[0].put("key", "").unwrap();
     let voters = |db: &Db| db.group().unwrap().status().unwrap().voters;
 
-    let address = format!("4={}", unused_address());
-    let options = NodeOptions::new(4, &address).join(true).request_timeout(PATIENCE);
+    let options = cluster.options_at(&unused_address().to_string());
     let fourth = Node::open(cluster.dir(4), options).unwrap();
-    let joined = std::thread::scope(|scope| {
-        let joined = scope.spawn(|| fourth.store("orders", &Db::options()).unwrap());
-        orders[0].group().unwrap().add_node(&address).unwrap();
-        joined.join().unwrap()
-    });
+    let joined = fourth.store("orders", &Db::options()).unwrap();
     assert_eq!(keys(joined.iter()), "key");
 
     orders[0].group().unwrap().remove_node(3).unwrap();
@@ -385,21 +368,18 @@ fn a_node_that_has_left_one_store_returns_with_an_empty_directory() {
     third.close().unwrap();
     std::fs::remove_dir_all(dir).unwrap();
 
-    std::thread::scope(|scope| {
-        scope.spawn(|| group.add_node(&cluster.peers[2]).unwrap());
-        let third = open(&nodes[2]);
-        assert_eq!(keys(third.iter()), "key");
+    let third = open(&nodes[2]);
+    assert_eq!(keys(third.iter()), "key");
 
-        third.checkpoint(cluster.dir(0)).unwrap();
-        assert_eq!(keys(Db::open(cluster.dir(0)).unwrap().iter()), "key");
-    });
+    third.checkpoint(cluster.dir(0)).unwrap();
+    assert_eq!(keys(Db::open(cluster.dir(0)).unwrap().iter()), "key");
 }
 
 /// Regression: the feed noticed the gap only after the next write.
 #[test]
 fn a_waiting_feed_learns_that_a_snapshot_has_skipped_its_commits() {
     let cluster = Cluster::new(3);
-    let relay = Relay::new(cluster.peers[2].strip_prefix("3=").unwrap());
+    let relay = Relay::new(&cluster.peers[2]);
     let open = |id, node: NodeOptions| {
         Db::options().replicated(node.retention_bytes(1)).open(cluster.dir(id)).unwrap()
     };
@@ -448,7 +428,7 @@ fn a_named_store_is_backed_up_together_with_the_default_store() {
     node.close().unwrap();
 
     restore().unwrap();
-    let node = Node::open(cluster.dir(2), cluster.options(1).cluster_id(2)).unwrap();
+    let node = Node::open(cluster.dir(2), cluster.options(1)).unwrap();
     let orders = node.store("orders", &Db::options()).unwrap();
     assert_eq!(orders.get("order:1").unwrap().unwrap(), "paid");
 }
@@ -467,7 +447,7 @@ fn a_backup_is_restored_as_a_new_cluster() {
 
     let machine = |_| Some(Box::new(Counter(1, 1)) as _);
     replicated::restore(&target, cluster.dir(2), &Point::Latest, machine).unwrap();
-    let node = Node::open(cluster.dir(2), cluster.options(1).cluster_id(2)).unwrap();
+    let node = Node::open(cluster.dir(2), cluster.options(1)).unwrap();
     assert_eq!(
         add(&node.store_with("default", &Db::options(), Counter(1, 1)).unwrap()).unwrap(),
         3

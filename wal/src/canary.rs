@@ -188,6 +188,20 @@ pub const ACCEPTED_VALUE_IGNORED: u8 = 74;
 pub const ACCEPTOR_NOT_SAVED: u8 = 75;
 /// A node that has lost its directory answers as the acceptor that it was before.
 pub const WIPED_ACCEPTOR_ANSWERS: u8 = 76;
+/// A cluster is founded although a listed node has not answered.
+pub const FOUNDED_WITHOUT_ALL_NODES: u8 = 150;
+/// `cluster init` founds a cluster although a listed node belongs to one.
+pub const FOUNDED_BESIDE_A_CLUSTER: u8 = 151;
+/// A node with the data of a standalone store joins an existing cluster.
+pub const NODE_WITH_DATA_JOINS: u8 = 152;
+/// A node keeps serving after it has met an older cluster under the same addresses.
+pub const YOUNGER_CLUSTER_SERVES: u8 = 153;
+/// A node that is left over from a dead cluster fences the cluster that has replaced it.
+pub const DEAD_CLUSTER_FENCES: u8 = 154;
+/// A node takes part although a peer has seen its directory further on.
+pub const ROLLBACK_IGNORED: u8 = 155;
+/// A node accepts a second process with the identity of a running peer.
+pub const CLONE_IS_LINKED: u8 = 156;
 /// A block of a table is verified only the first time that it is read from its file.
 pub const BLOCK_VERIFIED_ONLY_ONCE: u8 = 90;
 /// Compactions of adjacent levels run together although their key ranges overlap.

@@ -51,10 +51,9 @@ pub(super) fn run(args: &RestoreArgs) -> Result<bool> {
         if layout.is_single() {
             outln!("to run it as a single server:\n  {serve}");
         }
-        let id = layout.cluster.map_or(1, |id| id % (i64::MAX as u64) + 1);
         outln!(
-            "to found a new cluster, to which `strandline cluster add` adds empty nodes:\n  \
-             {serve} --node-id 1 --cluster 1=127.0.0.1:6379@16379 --cluster-id {id}"
+            "to found a new cluster, start the other nodes with empty directories and the same \
+             list:\n  {serve} --join HOST:PORT,HOST:PORT,HOST:PORT"
         );
     }
     Ok(true)

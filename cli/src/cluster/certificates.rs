@@ -1,5 +1,5 @@
-//! `strandline cluster certificates`: generates a certificate authority and one certificate per
-//! node.
+//! `strandline cluster certificates`: generates a certificate authority and a certificate that
+//! the nodes can share.
 
 use std::path::{Path, PathBuf};
 
@@ -7,51 +7,61 @@ use clap::Args;
 
 use crate::error::{Error, Result};
 
-/// Generate a test certificate authority and a TLS certificate for each node.
+/// Generate a certificate authority and a TLS certificate for the nodes.
 #[derive(Debug, Args)]
 pub(crate) struct CertificatesArgs {
     /// The output directory. An existing certificate authority in it is reused.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// The node IDs.
-    #[arg(long, value_name = "ID,ID,...", value_delimiter = ',', required = true,
-          value_parser = clap::value_parser!(u64).range(1..))]
-    nodes: Vec<u64>,
+    /// The name of the certificate's files. All nodes can use the same certificate.
+    #[arg(long, default_value = "node", value_parser = parse_name)]
+    name: String,
     /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
+/// Accepts a name that stays in the directory and does not overwrite the authority.
+fn parse_name(name: &str) -> Result<String> {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_".contains(letter);
+    if name.is_empty() || name == "authority" || !name.chars().all(is_plain) {
+        let reason = "use letters, digits, - and _, and another name than authority".into();
+        return Err(Error::Usage { reason });
+    }
+    Ok(name.to_owned())
+}
+
 pub(super) fn make(args: &CertificatesArgs) -> Result<bool> {
-    let made = make_in(&args.dir, &args.nodes)?;
+    let made = make_in(&args.dir, &args.name)?;
     let names: Vec<String> = made.iter().map(|path| path.display().to_string()).collect();
     if args.json {
         outln!("{}", serde_json::json!({ "files": names }));
         return Ok(true);
     }
+
     names.iter().for_each(|name| outln!("{name}"));
-    let dir = args.dir.display();
+    let (dir, name) = (args.dir.display(), &args.name);
     outln!(
-        "start node N with: --cluster-tls-cert {dir}/node-N.pem --cluster-tls-key {dir}/node-N.key \
+        "start the nodes with: --cluster-tls-cert {dir}/{name}.pem --cluster-tls-key {dir}/{name}.key \
          --cluster-tls-ca {dir}/authority.pem"
     );
     outln!("keep {dir}/authority.key secret: anyone who has it can impersonate any node");
     Ok(true)
 }
 
-/// Generates certificates for `nodes` in `dir` and returns the paths of the files.
+/// Generates the certificate `name` in `dir` and returns the paths of the files.
 #[cfg(feature = "tls")]
-pub(super) fn make_in(dir: &Path, nodes: &[u64]) -> Result<Vec<PathBuf>> {
+fn make_in(dir: &Path, name: &str) -> Result<Vec<PathBuf>> {
     let refused =
         |source| Error::Path { operation: "create directory", path: dir.to_owned(), source };
     std::fs::create_dir_all(dir).map_err(refused)?;
     let now_s = strandline_node::clock::now_ms() / 1000;
-    let made = strandline_node::transport::tls::make_certificates(dir, nodes, now_s);
+    let made = strandline_node::transport::tls::make_certificates(dir, name, now_s);
     made.map_err(|error| Error::Refused { reason: error.to_string() })
 }
 
 /// Fails, because this build has no TLS support.
 #[cfg(not(feature = "tls"))]
-pub(super) fn make_in(_: &Path, _: &[u64]) -> Result<Vec<PathBuf>> {
+fn make_in(_: &Path, _: &str) -> Result<Vec<PathBuf>> {
     Err(Error::Refused { reason: "this program was built without TLS".into() })
 }

@@ -1,11 +1,10 @@
-//! `strandline cluster`: creates a cluster, and inspects or changes a running one through any of
-//! its nodes.
+//! `strandline cluster`: inspects or changes a running cluster through any of its nodes.
 
 mod certificates;
-mod change;
 mod init;
 mod query;
 mod recover;
+mod remove;
 mod set;
 mod slots;
 mod status;
@@ -18,27 +17,27 @@ use clap::{Args, Subcommand};
 use super::error;
 use super::harness::access::Access;
 
-pub(crate) use init::{ClusterSpec, prepare};
 pub(crate) use query::{decode_snapshot, slots_of};
+
+/// The longest timeout: one day.
+const SECONDS_MAX: u64 = 86_400;
 
 /// The subcommands of `strandline cluster`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Add a node: it catches up as a learner and then becomes a voter.
-    Add(change::AddArgs),
-    /// Create a cluster: a data directory and a configuration file for each node.
+    /// Found a cluster on a waiting node, without the other nodes in its `join` setting.
     Init(init::InitArgs),
     /// Move slots to another group, or cancel a move.
     Move(slots::MoveArgs),
     /// Rebuild a cluster that has lost a majority for good. Acknowledged writes can be lost.
     Recover(recover::RecoverArgs),
     /// Remove a node. A leader transfers its leadership first.
-    Remove(change::RemoveArgs),
-    /// Generate a test certificate authority and a TLS certificate for each node.
+    Remove(remove::RemoveArgs),
+    /// Generate a certificate authority and a TLS certificate for the nodes.
     Certificates(certificates::CertificatesArgs),
-    /// Change the route, the commit rule or the minimum of replicas in sync.
+    /// Change the replication mode, or a setting that all nodes share.
     Set(set::SetArgs),
-    /// Show the leader, the followers and their replication lag.
+    /// Show whether all is well, the nodes, the leaders and the replication lag.
     Status(status::StatusArgs),
     /// Transfer leadership to another node without losing writes.
     Transfer(transfer::TransferArgs),
@@ -60,14 +59,13 @@ pub(crate) struct Target {
 /// Runs a subcommand. Exits with 0 on success and 1 if the cluster has no leader.
 pub(crate) fn run(command: &Command) -> ExitCode {
     match command {
-        Command::Add(args) => error::exit("cluster add", change::add(args)),
         Command::Certificates(args) => {
             error::exit("cluster certificates", certificates::make(args))
         }
-        Command::Init(args) => error::exit("cluster init", init::init(args)),
+        Command::Init(args) => error::exit("cluster init", init::run(args)),
         Command::Move(args) => error::exit("cluster move", slots::run(args)),
         Command::Recover(args) => error::exit("cluster recover", recover::recover(args)),
-        Command::Remove(args) => error::exit("cluster remove", change::remove(args)),
+        Command::Remove(args) => error::exit("cluster remove", remove::run(args)),
         Command::Set(args) => error::exit("cluster set", set::set(args)),
         Command::Status(args) => error::exit("cluster status", status::run(args)),
         Command::Transfer(args) => error::exit("cluster transfer", transfer::run(args)),

@@ -35,29 +35,52 @@ impl Target {
     pub(super) fn cluster_snapshot(&self) -> Result<Snapshot> {
         let snapshot = self.snapshot()?;
 
-        // A node that waits for `CLUSTER MEET` has no cluster either, but it also has no data.
+        // A node that waits to form a cluster has none either, but it also has no groups.
         if snapshot.cluster_id.is_none() && !snapshot.groups.is_empty() {
             let reason = format!(
-                "{} is a standalone server; restart it with --node-id and --cluster to make it the \
-                 first node of a cluster",
+                "{} is a standalone server; restart it with --join to make it a node of a cluster",
                 self.node
             );
             return Err(Error::Usage { reason });
         }
         Ok(snapshot)
     }
+
+    /// Like [`snapshot`](Self::snapshot), for a command that needs a node with a cluster map.
+    pub(super) fn member_snapshot(&self) -> Result<Snapshot> {
+        let snapshot = self.cluster_snapshot()?;
+        if snapshot.map_version.is_none() {
+            let (node, summary) = (&self.node, &snapshot.summary);
+            let reason = format!("{node} is not a working member of a cluster. {summary}");
+            return Err(Error::Refused { reason });
+        }
+        Ok(snapshot)
+    }
+}
+
+/// Whether an error can mean that the node is still starting.
+pub(super) fn is_transient(error: &Error) -> bool {
+    match error {
+        Error::Connection { .. } => true,
+        Error::UnexpectedReply { reply, .. } => Failure::of(reply) != Failure::Final,
+        _ => false,
+    }
 }
 
 /// Decodes the reply to `STATUS`.
 pub(crate) fn decode_snapshot(reply: &Reply) -> Result<Snapshot> {
     let unexpected = |reply| Error::UnexpectedReply { command: "STATUS", reply };
-    let Reply::Bulk(json) = reply else { return Err(unexpected(format!("{reply:?}"))) };
+    let json = match reply {
+        Reply::Bulk(json) => json,
+        Reply::Error(text) => return Err(unexpected(text.clone())),
+        other => return Err(unexpected(format!("{other:?}"))),
+    };
     serde_json::from_slice(json).map_err(|error| unexpected(format!("invalid JSON: {error}")))
 }
 
 /// Returns the group of a cluster's default database, unless that is sharded. Every node that is
 /// not a proxy has a replica of it.
-pub(super) fn unsharded_group(snapshot: &Snapshot) -> Option<&GroupStatus> {
+fn unsharded_group(snapshot: &Snapshot) -> Option<&GroupStatus> {
     snapshot.cluster_id?;
     snapshot.groups.iter().find(|group| group.database == DEFAULT_DATABASE && group.slots.is_none())
 }

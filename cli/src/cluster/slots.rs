@@ -34,7 +34,7 @@ pub(crate) struct MoveArgs {
 /// Starts or cancels moves, and waits until they have ended. Returns whether they ended as asked.
 pub(super) fn run(args: &MoveArgs) -> Result<bool> {
     let target = &args.target;
-    let snapshot = target.cluster_snapshot()?;
+    let snapshot = target.member_snapshot()?;
     let (slots, to, database) = match (args.cancel, &args.slots, args.to) {
         (None, Some(slots), Some(to)) => (slots.clone(), to, start(target, &snapshot, slots, to)?),
         (id, ..) => {

@@ -1,123 +1,177 @@
 //! `strandline cluster status`: prints a node's snapshot of the cluster.
 //!
-//! A cluster whose default database is not sharded is described by that group, with one line for
-//! each member. Any other is described by one line for each node and each group.
+//! Every kind of node has the same layout: the summary, the problems, the cluster, one line for each
+//! node, and each group with its members. A part that a node lacks is left out.
+
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use indicatif::HumanBytes;
+use serde::Deserialize;
 use strandline_client::Reply;
 use strandline_redis::moves::Progress;
 use strandline_replication::cluster::SlotSet;
 use strandline_server::monitor::status::{GroupStatus, Member, MoveStatus, NodeStatus, Snapshot};
 
 use super::Target;
-use super::query::{decode_snapshot, slot_set, slots_of, unsharded_group};
+use super::query::{decode_snapshot, is_transient, slot_set, slots_of};
 use crate::error::Result;
 
 /// More ranges than this are left out of a line.
 const RANGES_SHOWN_MAX: usize = 6;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Show the leader, the followers and their replication lag.
+/// Show whether all is well, the nodes, the leaders and the replication lag.
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
     target: Target,
+    /// Wait until the node is running and all is well.
+    #[arg(long)]
+    wait: bool,
+    /// How long to wait, in seconds.
+    #[arg(long, default_value_t = 300, requires = "wait",
+          value_parser = clap::value_parser!(u64).range(1..=super::SECONDS_MAX))]
+    seconds: u64,
 }
 
-/// Prints the status. Returns whether every group has a leader.
+/// The problems in a reply to `STATUS`. [`Snapshot`] skips them, because their kinds may be unknown.
+#[derive(Default, Deserialize)]
+struct Problems {
+    problems: Vec<Problem>,
+}
+
+#[derive(Deserialize)]
+struct Problem {
+    description: String,
+    advice: String,
+}
+
+/// Prints the status. Returns whether every group has a leader, or with `--wait`, whether all is
+/// well.
 pub(super) fn run(args: &StatusArgs) -> Result<bool> {
-    let reply = args.target.ask(&["STATUS"])?;
-    let snapshot = decode_snapshot(&reply)?;
+    let (reply, snapshot) = if args.wait { wait(args)? } else { ask(&args.target)? };
 
     // The original text also has the fields that only a newer server knows.
-    if let (true, Reply::Bulk(json)) = (args.target.json, &reply) {
+    let json = reply.bytes().unwrap_or_default();
+    if args.target.json {
         outln!("{}", String::from_utf8_lossy(json));
-        return Ok(snapshot.has_leader);
-    }
-
-    match unsharded_group(&snapshot) {
-        Some(group) => print_members(&snapshot, group, &args.target.node),
-        None => print_nodes(&snapshot),
-    }
-    Ok(snapshot.has_leader)
-}
-
-/// Prints the status of a sharded cluster, or of a server that is in no cluster.
-fn print_nodes(snapshot: &Snapshot) {
-    outln!("{}", snapshot.summary);
-    if snapshot.cluster_id.is_none() {
-        let keys: u64 = snapshot.groups.iter().filter_map(|group| group.keys).sum();
-        for NodeStatus { address, .. } in &snapshot.nodes {
-            outln!("{address} belongs to no cluster, and has {keys} keys");
-        }
-        return;
-    }
-
-    for NodeStatus { id, address, is_up, is_draining, .. } in &snapshot.nodes {
-        let state = if *is_up { "up" } else { "down" };
-        outln!("node {id:<4} {address} {state}{}", if *is_draining { ", leaving" } else { "" });
-    }
-    print_groups(snapshot);
-}
-
-/// Prints the status of a cluster whose default database is `group`, as the node `asked` sees it.
-fn print_members(snapshot: &Snapshot, group: &GroupStatus, asked: &str) {
-    let known = |number: Option<u64>| number.map_or("unknown".into(), |number| number.to_string());
-    let leadership = &group.leadership;
-    if let Some(leader) = leadership.leader_id {
-        outln!("cluster     {}", known(snapshot.cluster_id));
-        outln!("leader      node {leader} in term {}", known(leadership.term));
-        outln!("committed   {}", known(leadership.committed));
-        outln!("on all nodes {}", known(leadership.min_match_index));
-        outln!("mode        {}", describe_mode(group));
-        // In a star, the hops would repeat the lines of the nodes.
-        if group.route == "chain" {
-            hop_lines(group).iter().for_each(|line| outln!("hop         {line}"));
-        }
     } else {
-        outln!("{asked} knows no leader: is a majority of the nodes running?");
+        let Problems { problems } = serde_json::from_slice(json).unwrap_or_default();
+        lines(&snapshot, &problems).iter().for_each(|line| outln!("{line}"));
     }
+    Ok(if args.wait { is_well(&snapshot) } else { snapshot.has_leader })
+}
 
-    let acceptors = join(snapshot.acceptors.iter().copied(), ",");
-    outln!("map         version {}, acceptors {acceptors}", known(snapshot.map_version));
-    let print_health = |health: &str, has_it: fn(&&NodeStatus) -> bool| {
-        let ids = join(snapshot.nodes.iter().filter(has_it).map(|node| node.id), ",");
-        if !ids.is_empty() {
-            outln!("{health:<11} {ids}");
+fn ask(target: &Target) -> Result<(Reply, Snapshot)> {
+    let reply = target.ask(&["STATUS"])?;
+    let snapshot = decode_snapshot(&reply)?;
+    Ok((reply, snapshot))
+}
+
+/// Returns the first answer in which all is well, or the last one when the time is up.
+fn wait(args: &StatusArgs) -> Result<(Reply, Snapshot)> {
+    let deadline = Instant::now() + Duration::from_secs(args.seconds);
+    loop {
+        let answer = ask(&args.target);
+        let is_final = match &answer {
+            Ok((_, snapshot)) => is_well(snapshot),
+            Err(error) => !is_transient(error),
+        };
+        if is_final || Instant::now() >= deadline {
+            return answer;
         }
-    };
-    print_health("suspected", |node| node.is_up && node.is_suspected);
-    print_health("down", |node| !node.is_up);
-    if !snapshot.summary.starts_with("All is well") {
-        outln!("attention   {}", snapshot.summary);
-    }
-
-    snapshot.nodes.iter().for_each(|node| outln!("{}", member_line(group, node)));
-    if snapshot.groups.len() > 1 {
-        print_groups(snapshot);
-    }
-    if leadership.leader_id.is_none() {
-        outln!("see \"No leader is elected\" in docs/guides/cluster.md");
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn print_groups(snapshot: &Snapshot) {
-    snapshot.groups.iter().for_each(|group| outln!("{}", group_line(group)));
-    snapshot.moves.iter().for_each(|one| outln!("{}", move_line(one)));
+fn is_well(snapshot: &Snapshot) -> bool {
+    snapshot.summary.starts_with("All is well")
 }
 
-/// Describes a node's role in `group`, and how far it is behind.
-pub(super) fn member_line(group: &GroupStatus, node: &NodeStatus) -> String {
-    let member = group.member(node.id);
-    let role = match member {
-        _ if group.leadership.leader_id == Some(node.id) => "leader",
-        Some(member) => &member.role,
-        None => "non-member",
-    };
-    let mut line = format!("node {:<6} {role:<10} {}", node.id, node.address);
+fn lines(snapshot: &Snapshot, problems: &[Problem]) -> Vec<String> {
+    let mut lines = vec![snapshot.summary.clone()];
+    let mut add = |label: &str, text: &str| lines.push(format!("{label:<11} {text}"));
 
-    if let Some(member) = member.filter(|member| member.state != "unknown") {
-        line += &format!(" {}", member.state);
+    for Problem { description, advice } in problems {
+        add("problem", description);
+        if !advice.is_empty() {
+            add("  advice", advice);
+        }
+    }
+
+    add("cluster", &snapshot.cluster_id.map_or("none".into(), |id| id.to_string()));
+    if let Some(version) = snapshot.map_version {
+        let acceptors = join(snapshot.acceptors.iter().copied(), ",");
+        add("map", &format!("version {version}, acceptors {acceptors}"));
+        add("settings", &describe_settings(snapshot));
+    }
+    for node in &snapshot.nodes {
+        add(&format!("node {}", node.id), &describe_node(node));
+    }
+
+    for group in &snapshot.groups {
+        add(&format!("group {}", group.id), &describe_group(group));
+        if !group.members.is_empty() {
+            add("  mode", &describe_mode(group));
+        }
+        for member in &group.members {
+            add(&format!("  node {}", member.node), &describe_member(snapshot, group, member));
+        }
+        // In a star, the hops would repeat the lines of the members.
+        if group.route == "chain" {
+            hop_lines(group).iter().for_each(|line| add("  hop", line));
+        }
+    }
+
+    lines.extend(snapshot.moves.iter().map(move_line));
+    lines
+}
+
+/// Describes the settings in the cluster map.
+pub(super) fn describe_settings(snapshot: &Snapshot) -> String {
+    let known = |number: Option<u64>| number.map_or("unknown".into(), |number| number.to_string());
+    let groups_per_node = known(snapshot.groups_per_node.map(u64::from));
+    let rebuild_after_ms = known(snapshot.rebuild_after_ms);
+    format!("groups-per-node {groups_per_node}, rebuild-after-ms {rebuild_after_ms}")
+}
+
+fn describe_node(node: &NodeStatus) -> String {
+    let mut line = format!("{} {}", node.address, if node.is_up { "up" } else { "down" });
+    for (applies, note) in [
+        (node.is_up && node.is_suspected, ", suspected"),
+        (node.is_proxy, ", proxy only"),
+        (node.is_draining, ", being removed"),
+    ] {
+        if applies {
+            line += note;
+        }
+    }
+    line
+}
+
+fn describe_group(group: &GroupStatus) -> String {
+    let leadership = &group.leadership;
+    let mut parts = vec![match leadership.leader_id {
+        Some(node) => format!("led by node {node}"),
+        None => "no leader".to_owned(),
+    }];
+
+    parts.extend(leadership.term.map(|term| format!("term {term}")));
+    parts.extend(leadership.committed.map(|index| format!("committed {index}")));
+    parts.extend(leadership.min_match_index.map(|index| format!("on all nodes {index}")));
+    parts.extend(group.keys.map(|keys| format!("{keys} keys")));
+    parts.extend(group.slots.is_some().then(|| describe_slots(&slots_of(group))));
+    format!("{}: {}", group.database, parts.join(", "))
+}
+
+/// Describes a member's role in `group`, and how far it is behind.
+fn describe_member(snapshot: &Snapshot, group: &GroupStatus, member: &Member) -> String {
+    let leads = group.leadership.leader_id == Some(member.node);
+    let mut line = if leads { "leader".to_owned() } else { member.role.clone() };
+
+    if member.state != "unknown" {
+        line += &format!(", {}", member.state);
         if member.state != "missing" {
             line += &format!(", {}", describe_lag(member, &Member::default()));
         }
@@ -127,7 +181,8 @@ pub(super) fn member_line(group: &GroupStatus, node: &NodeStatus) -> String {
         }
     }
 
-    let replica = node.report.as_ref().and_then(|report| report.replica(group.id));
+    let report = snapshot.node(member.node).and_then(|node| node.report.as_ref());
+    let replica = report.and_then(|report| report.replica(group.id));
     if replica.is_some_and(|replica| replica.is_recovering_tail) {
         line += ", recovering_tail";
     }
@@ -187,24 +242,6 @@ pub(super) fn in_sync(group: &GroupStatus) -> Vec<u64> {
     nodes
 }
 
-fn group_line(group: &GroupStatus) -> String {
-    let label = |member: &Member| match (member.role.as_str(), member.state.as_str()) {
-        ("voter", "online" | "unknown") => member.node.to_string(),
-        (role, "online" | "unknown") => format!("{}({role})", member.node),
-        (_, state) => format!("{}({state})", member.node),
-    };
-    let copies: Vec<String> = group.members.iter().map(label).collect();
-
-    let mut parts = vec![match group.leadership.leader_id {
-        Some(node) => format!("led by node {node}"),
-        None => "no leader".to_owned(),
-    }];
-    parts.push(format!("copies on {}", copies.join(" ")));
-    parts.extend(group.keys.map(|keys| format!("{keys} keys")));
-    parts.extend(group.slots.is_some().then(|| describe_slots(&slots_of(group))));
-    format!("group {:<3} {}: {}", group.id, group.database, parts.join(", "))
-}
-
 pub(super) fn move_line(status: &MoveStatus) -> String {
     let state = match status.progress {
         _ if status.is_cancelled => "being cancelled".to_owned(),
@@ -216,7 +253,7 @@ pub(super) fn move_line(status: &MoveStatus) -> String {
         }
     };
     let MoveStatus { id, from, to, slots, .. } = status;
-    format!("move {id:<4} group {from} to {to}, {}: {state}", describe_slots(&slot_set(slots)))
+    format!("move {id:<6} group {from} to {to}, {}: {state}", describe_slots(&slot_set(slots)))
 }
 
 pub(super) fn describe_slots(slots: &SlotSet) -> String {

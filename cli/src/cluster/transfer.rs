@@ -27,7 +27,7 @@ pub(crate) struct TransferArgs {
 
 /// Returns whether leadership has moved.
 pub(super) fn run(args: &TransferArgs) -> Result<bool> {
-    let snapshot = args.target.cluster_snapshot()?;
+    let snapshot = args.target.member_snapshot()?;
     if has_planned_groups(&snapshot) {
         transfer_groups(args)
     } else {

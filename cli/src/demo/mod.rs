@@ -114,6 +114,12 @@ pub(crate) fn run(args: DemoArgs) -> ExitCode {
 }
 
 fn show(args: &DemoArgs, count: u32) -> Result<Report> {
+    if count == 2 {
+        let reason = "one of two nodes is no majority, so writes cannot resume after the kill; \
+                      use --nodes 1, or 3 or more";
+        return Err(Error::Usage { reason: reason.into() });
+    }
+
     under_load(args, count, &[], |nodes, progress, bar| {
         kill_and_restart(args, nodes, progress, bar, Nodes::leader, |_| Ok(()))
     })

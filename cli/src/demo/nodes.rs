@@ -5,13 +5,11 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use strandline_client::{Connection, Reply};
-use strandline_server::config::{Config, Origin};
 use tempfile::TempDir;
 
-use crate::cluster;
 use crate::error::{Error, Result};
 use crate::harness::process::ServerProcess;
-use crate::harness::{free_addresses, interrupt};
+use crate::harness::{free_addresses, interrupt, join_list};
 
 /// How long to wait for an election.
 const ELECTION_MAX: Duration = Duration::from_secs(30);
@@ -24,8 +22,8 @@ pub(super) struct Nodes {
     /// The processes in node ID order. `None` means that the node is down.
     list: Vec<Option<ServerProcess>>,
     addresses: Vec<SocketAddr>,
-    /// Each node's configuration file. Empty for a single node.
-    configs: Vec<PathBuf>,
+    /// The flags that all nodes have. Empty for a single node.
+    flags: Vec<String>,
     dir: PathBuf,
     /// The number of processes started so far, used to give each its own log file.
     started: usize,
@@ -46,14 +44,17 @@ impl Nodes {
         let count = usize::try_from(count).expect("there are few nodes");
         let addresses = free_addresses(2 * count)?;
         let (clients, peers) = addresses.split_at(count);
-        let configs = match count {
-            1 => Vec::new(),
-            _ => prepare(temp, clients, peers, settings)?,
-        };
+
+        let mut flags = Vec::new();
+        if count > 1 {
+            flags.extend(["--join".to_owned(), join_list(clients, peers)]);
+            flags.extend(settings.iter().map(|(name, value)| format!("--{name}={value}")));
+        }
+
         let mut nodes = Nodes {
             list: (0..count).map(|_| None).collect(),
             addresses: clients.to_vec(),
-            configs,
+            flags,
             dir: temp.path().to_path_buf(),
             started: 0,
         };
@@ -74,11 +75,7 @@ impl Nodes {
         let dir = self.dir.join(format!("node-{}", index + 1));
         self.started += 1;
         let log = self.dir.join(format!("log-{}", self.started));
-        let settings = match self.configs.get(index) {
-            Some(config) => vec!["--config".to_owned(), config.display().to_string()],
-            None => Vec::new(),
-        };
-        let node = ServerProcess::start(&dir, self.addresses[index], &settings, &log)?;
+        let node = ServerProcess::start(&dir, self.addresses[index], &self.flags, &log)?;
         self.list[index] = Some(node);
         Ok(())
     }
@@ -131,27 +128,4 @@ impl Nodes {
     fn leads(&self, index: usize) -> bool {
         self.info(index, "role").is_some_and(|role| role == "master")
     }
-}
-
-/// Prepares a cluster like `cluster init`, and returns each node's configuration file.
-fn prepare(
-    temp: &TempDir,
-    clients: &[SocketAddr],
-    peers: &[SocketAddr],
-    changes: &[(&'static str, &str)],
-) -> Result<Vec<PathBuf>> {
-    let mut settings = Config::default();
-    for (name, value) in changes {
-        settings.set(name, value, Origin::Flag(name)).expect("the demo's settings are valid");
-    }
-    let pairs = clients.iter().zip(peers).zip(1..);
-    let nodes: Vec<String> =
-        pairs.map(|((client, peer), id)| format!("{id}={client}@{}", peer.port())).collect();
-    let prepared = cluster::prepare(cluster::ClusterSpec {
-        dir: temp.path().to_path_buf(),
-        nodes: nodes.join(","),
-        settings,
-        tls: false,
-    })?;
-    Ok(prepared.nodes.into_iter().map(|node| node.config).collect())
 }

@@ -5,8 +5,8 @@
 //!   -> restart them -> all nodes reach the same version -> no version ever had two values
 //! ```
 //!
-//! Each change gives another address to a spare node that is never started. After each change, the
-//! proposer's version and checksum are compared with all that were seen before.
+//! Each change sets `rebuild-after-ms` to another value. After each change, the proposer's version
+//! and checksum are compared with all that were seen before.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -33,6 +33,9 @@ const CONNECT_MAX: Duration = Duration::from_secs(2);
 /// The changes that must succeed while the acceptors are down.
 const CHANGES_WHILE_DOWN: u64 = 10;
 
+/// The least value that is proposed: one day, so that no replica is ever rebuilt.
+const REBUILD_AFTER_MS_MIN: usize = 86_400_000;
+
 /// The results of the proposers.
 #[derive(Debug, Default)]
 struct Contest {
@@ -52,14 +55,14 @@ struct Shown {
 
 impl Contest {
     /// Proposes changes through the node at `address` until the contest is over.
-    fn compete(&self, address: SocketAddr, own: usize, spare: usize) {
-        let mut attempt = 0_u16;
+    fn compete(&self, address: SocketAddr, own: usize) {
+        let mut attempt = 0;
         while !self.is_over.load(Ordering::Relaxed) {
-            // Nothing listens on these ports of this loopback address, and each change differs from
-            // the one before.
+            // Each change differs from the one before, and from those of the other nodes.
             attempt = attempt % 1000 + 1;
-            let node = format!("{spare}=127.0.0.2:{}@{own}", 1000 + attempt);
-            if ask(address, &[b"MEMBER", b"ADD", node.as_bytes()]).is_some_and(|it| it.is_ok()) {
+            let value = (REBUILD_AFTER_MS_MIN + 1000 * own + attempt).to_string();
+            let reply = ask(address, &[b"MEMBER", b"SET", b"rebuild-after-ms", value.as_bytes()]);
+            if reply.is_some_and(|reply| reply.is_ok()) {
                 self.changes.fetch_add(1, Ordering::Relaxed);
             }
             self.observe(address);
@@ -111,8 +114,8 @@ fn run_contest(
     let (contest, addresses) = (Contest::default(), nodes.addresses());
     let mut report = std::thread::scope(|scope| {
         for (own, address) in (1..).zip(&addresses) {
-            let (contest, spare) = (&contest, addresses.len() + 1);
-            scope.spawn(move || contest.compete(*address, own, spare));
+            let contest = &contest;
+            scope.spawn(move || contest.compete(*address, own));
         }
         let report = kill_acceptors(args, nodes, progress, bar, &contest);
         contest.is_over.store(true, Ordering::Relaxed);

@@ -19,9 +19,8 @@ use super::report::{self, Report};
 use super::{DemoArgs, TICK, progress_bar};
 use crate::cluster::{decode_snapshot, slots_of};
 use crate::error::{Error, Result};
-use crate::harness::free_addresses;
 use crate::harness::process::ServerProcess;
-use crate::harness::{interrupt, temp_dir};
+use crate::harness::{free_addresses, interrupt, join_list, temp_dir};
 
 const WRITERS: usize = 8;
 const BATCH_LEN: u64 = 16;
@@ -152,20 +151,20 @@ impl Load {
 struct Cluster<'a> {
     dir: &'a Path,
     addresses: Vec<SocketAddr>,
-    /// Each node as `ID=HOST:PORT@PEERPORT`.
-    names: Vec<String>,
+    peers: Vec<SocketAddr>,
     processes: Vec<Option<ServerProcess>>,
     starts: usize,
 }
 
 impl Cluster<'_> {
     fn start(&mut self, index: usize) -> Result<()> {
-        let (new, founders) = self.names.split_last().expect("there are several nodes");
-        let joins = index == founders.len();
-        let list = if joins { new.clone() } else { founders.join(",") };
-        let (id, join) = (index + 1, if joins { "yes" } else { "no" });
-        let flags = format!("--cluster-enabled yes --node-id {id} --cluster {list} --join {join}");
+        // The last node has the same list as the founders, although it is not in it.
+        let (id, founders) = (index + 1, self.addresses.len() - 1);
+        let list = join_list(&self.addresses[..founders], &self.peers);
+        let peer_port = self.peers[index].port();
+        let flags = format!("--cluster-enabled yes --join {list} --cluster-port {peer_port}");
         let flags: Vec<String> = flags.split(' ').map(str::to_owned).collect();
+
         self.starts += 1;
         let (dir, log) =
             (self.dir.join(format!("node-{id}")), self.dir.join(format!("log-{}", self.starts)));
@@ -205,13 +204,10 @@ pub(super) fn show(args: &DemoArgs) -> Result<Report> {
     let (temp, bar) = (temp_dir(None, "demo")?, progress_bar(args.json));
     let mut addresses = free_addresses(2 * (count + 1))?;
     let peers = addresses.split_off(count + 1);
-    let names = addresses.iter().zip(peers).zip(1..);
-    let names =
-        names.map(|((client, peer), id)| format!("{id}={client}@{}", peer.port())).collect();
     let processes = (0..=count).map(|_| None).collect();
-    let mut cluster = Cluster { dir: temp.path(), addresses, names, processes, starts: 0 };
+    let mut cluster = Cluster { dir: temp.path(), addresses, peers, processes, starts: 0 };
     bar.set_message("starting the nodes");
-    (0..=count).try_for_each(|index| cluster.start(index))?;
+    (0..count).try_for_each(|index| cluster.start(index))?;
     cluster.wait("electing leaders", |snapshot| {
         let led = snapshot.groups.iter().filter(|group| group.leadership.leader_id.is_some());
         (led.count() == count).then_some(())
@@ -243,7 +239,7 @@ fn grow(
     load: &Load,
     bar: &ProgressBar,
 ) -> Result<Report> {
-    let (began, count) = (Instant::now(), cluster.names.len());
+    let (began, count) = (Instant::now(), cluster.addresses.len());
     while began.elapsed().as_secs() < args.seconds {
         interrupt::check()?;
         std::thread::sleep(TICK);
@@ -258,10 +254,7 @@ fn grow(
 
     bar.set_message(format!("adding node {count}"));
     let added = Instant::now();
-    let reply = cluster.ask(&[b"MEMBER", b"ADD", cluster.names[count - 1].as_bytes()])?;
-    if !reply.is_ok() {
-        return Err(Error::UnexpectedReply { command: "MEMBER ADD", reply: format!("{reply:?}") });
-    }
+    cluster.start(count - 1)?;
     let victim = cluster.wait("waiting for a slot move", |snapshot| {
         // If every move was too quick to be seen, any leader will do.
         let source = snapshot

@@ -47,9 +47,6 @@ pub(crate) enum Error {
     Connection { address: String, source: io::Error },
     #[error("the server replied to {command} with {reply}")]
     UnexpectedReply { command: &'static str, reply: String },
-    /// A path to be created exists. `found` names an entry in it, or is empty for a file.
-    #[error("{} already exists{}: choose another --dir", path.display(), labeled(" and contains ", found))]
-    Occupied { path: PathBuf, found: String },
     #[error("cannot obtain {what}: {source}")]
     System { what: &'static str, source: io::Error },
     #[error("interrupted; all temporary files were removed")]
@@ -100,8 +97,7 @@ impl Error {
             | Error::Config(_)
             | Error::Start(
                 StartError::Public(_)
-                | StartError::Cluster(_)
-                | StartError::NoCluster
+                | StartError::Node(strandline_node::Error::Unauthenticated)
                 | StartError::Unauthenticated
                 | StartError::Tls(_),
             ) => EXIT_USAGE,

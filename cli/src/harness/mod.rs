@@ -70,6 +70,12 @@ pub(super) fn free_addresses(count: usize) -> Result<Vec<SocketAddr>> {
     listeners.iter().map(|listener| listener.local_addr().map_err(taken)).collect()
 }
 
+/// Returns the `join` setting for nodes with these client addresses and peer addresses.
+pub(super) fn join_list(clients: &[SocketAddr], peers: &[SocketAddr]) -> String {
+    let entry = |(client, peer): (&SocketAddr, &SocketAddr)| format!("{client}@{}", peer.port());
+    clients.iter().zip(peers).map(entry).collect::<Vec<_>>().join(",")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! cargo run -p strandline-gluesql -- data
-//! cargo run -p strandline-gluesql -- data1 1 1=127.0.0.1:7101,2=127.0.0.1:7102,3=127.0.0.1:7103
+//! cargo run -p strandline-gluesql -- data1 127.0.0.1:7101 127.0.0.1:7101,127.0.0.1:7102
 //! ```
 //!
 //! The line `.leader` prints the id of the leader, or 0 if none is known.
@@ -15,10 +15,10 @@ use strandline_gluesql::Storage;
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let db = match &std::env::args().skip(1).collect::<Vec<_>>()[..] {
         [dir] => Db::open(dir)?,
-        [dir, id, peers] => {
-            Db::options().replicated(NodeOptions::new(id.parse()?, peers)).open(dir)?
+        [dir, address, join] => {
+            Db::options().replicated(NodeOptions::new(address, join)).open(dir)?
         }
-        _ => return Err("usage: gluesql DIRECTORY [ID PEERS]".into()),
+        _ => return Err("usage: gluesql DIRECTORY [ADDRESS JOIN]".into()),
     };
     let mut glue = Glue::new(Storage::new(db.clone())?);
 

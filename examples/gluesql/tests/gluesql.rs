@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use gluesql_core::prelude::Glue;
 use strandline::Db;
-use strandline::replicated::NodeOptions;
+use strandline::replicated::{Node, NodeOptions};
 use strandline_gluesql::Storage;
 
 /// Returns the list of three new nodes. Each process has its own loopback address, and the ports
@@ -19,7 +19,11 @@ fn peers() -> String {
     static CLUSTERS: AtomicU32 = AtomicU32::new(0);
     let port = 7100 + 10 * CLUSTERS.fetch_add(1, Ordering::Relaxed);
     let [low, middle, high, _] = std::process::id().to_le_bytes();
-    [1, 2, 3].map(|id| format!("{id}=127.{}.{middle}.{low}:{}", high + 1, port + id)).join(",")
+    [1, 2, 3].map(|id| format!("127.{}.{middle}.{low}:{}", high + 1, port + id)).join(",")
+}
+
+fn address(peers: &str, id: usize) -> &str {
+    peers.split(',').nth(id - 1).unwrap()
 }
 
 /// A session on a local store, or on a follower of three.
@@ -39,9 +43,11 @@ impl<const IS_REPLICATED: bool> gluesql_test_suite::Tester<Storage> for Session<
 
         let peers = peers();
         let nodes = [1, 2, 3].map(|id| {
-            let node = NodeOptions::new(id, &peers).request_timeout(Duration::from_secs(60));
-            Db::options().replicated(node).open(dir.path().join(id.to_string())).unwrap()
+            let options = NodeOptions::new(address(&peers, id), &peers);
+            let options = options.request_timeout(Duration::from_secs(60));
+            Node::open(dir.path().join(id.to_string()), options).unwrap()
         });
+        let nodes = nodes.map(|node| node.store("default", &Db::options()).unwrap());
         // A read waits for the election.
         nodes[0].get("").unwrap();
         let leader = nodes[0].group().unwrap().status().unwrap().leader;
@@ -88,7 +94,7 @@ struct Shell {
 impl Shell {
     fn start(dir: &Path, id: usize, peers: &str) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_gluesql"));
-        command.arg(dir.join(id.to_string())).arg(id.to_string()).arg(peers);
+        command.arg(dir.join(id.to_string())).arg(address(peers, id)).arg(peers);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         Self { output: BufReader::new(child.stdout.take().unwrap()), child }
     }

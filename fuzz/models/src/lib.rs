@@ -5,6 +5,7 @@
 #![cfg(test)]
 
 mod election;
+mod founding;
 mod in_sync;
 mod paxos;
 mod reconfiguration;

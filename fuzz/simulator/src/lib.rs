@@ -11,6 +11,7 @@
 //! | [`simulation`] | the simulation of one group: its nodes, clients, faults and checkers |
 //! | [`sharded`] | a separate simulation of several groups that move slots |
 //! | [`library`] | a separate simulation of transactions in the library's replicated store |
+//! | [`forming`] | a separate simulation of founding and joining a cluster |
 //! | [`runner`] | running many seeds, minimizing failures, and canaries |
 //!
 //! ```text
@@ -22,6 +23,7 @@
 //!                                           +---> oracle (executed) --+
 //! ```
 
+pub mod forming;
 pub mod hash;
 pub mod library;
 pub mod runner;

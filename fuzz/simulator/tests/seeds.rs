@@ -60,6 +60,12 @@ fn the_librarys_transfers_keep_their_total_while_leaders_are_killed() {
 }
 
 #[test]
+fn nodes_end_in_one_cluster_despite_an_operators_mistakes() {
+    let stats = run("forming", 1..7);
+    assert!(stats.clusters_founded > stats.seeds && stats.fenced > 0, "{stats:?}");
+}
+
+#[test]
 fn a_run_is_determined_by_its_seed() {
     let hash = |seed| {
         let swarm = Swarm::generate(seed, profiles::named("votes").unwrap());

@@ -36,10 +36,10 @@ mod source;
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_backup::Restore;
-use strandline_engine::StateMachine;
+use strandline_backup::{RESTORED_FILE, Restore};
+use strandline_engine::{Db, Index, StateMachine};
 use strandline_replication::group::GroupMachine;
-use strandline_wal::disk::RealDisk;
+use strandline_wal::disk::{RealDisk, SyncMethod, replace_file};
 
 use crate::group::client::NoCommands;
 use crate::{Group, GroupId, GroupOptions, Machine, Node};
@@ -63,14 +63,14 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`] on a witness, or if the cluster has not been formed yet.
+    /// [`Error::Unavailable`] on a witness, or if the node is fenced.
     pub fn archiver(&self, group: &Group, target: &Target) -> Result<Archiver> {
         archiver(Some(self), group, self.dir(), REPLICATED, target)
     }
 }
 
 /// Restores the cluster that is backed up in `target` into the empty directory `dir`. Open the
-/// directory as the only node of a cluster with a new [id](crate::NodeOptions::cluster_id).
+/// directory as one founder of a new cluster, whose other founders are empty.
 ///
 /// `options` must be those of the groups, and `machine` must return each group's state machine, or
 /// `None` for a group that is written in batches.
@@ -111,6 +111,21 @@ pub fn restore(
         return Err(Error::NoBackup(format!("{} has no backup of group {id}", target.url())));
     }
     restore.finish(Some(&layout.encode())).map(|()| restored)
+}
+
+/// Leaves the directory `dir` of the standalone store `db` as a restore would, ready to found a
+/// cluster. The caller closes the store. Until the cluster is founded, it can be opened as before.
+///
+/// # Errors
+///
+/// If the disk fails.
+pub fn prepare_founder(db: &Db, dir: &Path) -> strandline_engine::Result<()> {
+    // A group is founded from tables alone, because these entries have no terms.
+    db.flush()?;
+    db.reset_log(Index(db.applied().0 + 1))?;
+
+    let disk = RealDisk::open(dir, Some(SyncMethod::PortableFsync))?;
+    Ok(replace_file(&disk, &dir.join(RESTORED_FILE), &Layout::standalone().encode())?)
 }
 
 /// Wraps a machine so that it can replay a group's entries outside of any group.

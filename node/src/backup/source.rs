@@ -34,9 +34,8 @@ pub fn archiver(
         return Err(Error::Unavailable("this node is a witness and holds no data".into()));
     }
     let name = match node.map(Node::map) {
-        // The origin tells apart two clusters that were given the same id.
-        Some(Some(map)) => format!("cluster-{}-{}", map.cluster.0, map.origin),
-        Some(None) => return Err(Error::Unavailable("the cluster has not been formed yet".into())),
+        Some(Some(map)) => format!("cluster-{}", map.cluster),
+        Some(None) => return Err(Error::Unavailable("this node is fenced".into())),
         None => standalone_name(&RealDisk::open(dir, Some(SyncMethod::PortableFsync))?, dir)?,
     };
     let source = GroupSource { node: node.cloned(), group: group.clone(), program };

@@ -401,6 +401,11 @@ impl Group {
         status.is_some_and(|status| status.replica.participation == Participation::Fenced)
     }
 
+    /// Returns why this replica's node has stopped serving, if it is [fenced](crate::Node::fenced).
+    pub fn fenced(&self) -> Option<&str> {
+        self.replicated()?.fenced()
+    }
+
     /// Whether this replica votes without holding data.
     pub fn is_witness(&self) -> bool {
         self.replicated().is_some_and(Replicated::is_witness)

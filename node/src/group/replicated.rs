@@ -213,6 +213,10 @@ impl Replicated {
         })
     }
 
+    pub(super) fn fenced(&self) -> Option<&str> {
+        self.control.fenced()
+    }
+
     pub(super) fn control(&self) -> &Control {
         &self.control
     }

@@ -18,25 +18,14 @@ use crate::{Error, Result};
 pub(super) async fn find_or_create(node: &Node, name: &str, timeout: Duration) -> Result<GroupId> {
     // The timer cannot represent a deadline centuries away.
     let mut deadline = Delay::new(timeout.min(Duration::from_secs(365 * 24 * 3600)));
-    let mut maps = node.watch_map();
     loop {
-        let map = maps.borrow_and_update().clone();
-        let mut error = Error::Map(ChangeError::NoQuorum);
-        if let Some(map) = map {
-            match find(&map, name, node.id())? {
-                Some((group, true)) => return Ok(group),
-                Some(_) => {
-                    let reason = format!("group {name} has no replica here; see Group::add_node");
-                    error = Error::InvalidInput(reason);
-                }
-                None => {
-                    let created = until(&mut deadline, node.change_map(create(&map, name))).await;
-                    created.ok_or(Error::Map(ChangeError::Unknown))??;
-                    continue;
-                }
-            }
-        }
-        until(&mut deadline, maps.changed()).await.and_then(|changed| changed.ok()).ok_or(error)?;
+        let map = node.current_map()?;
+        let change = match find(&map, name, node.id())? {
+            Some((group, true)) => return Ok(group),
+            Some((group, false)) => MapChange::JoinGroup(group, node.id()),
+            None => create(&map, name),
+        };
+        until(&mut deadline, node.change_map(change)).await.ok_or(ChangeError::Unknown)??;
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use strandline_replication::cluster::planner::{GroupReport, Observations, next_step, progress};
-use strandline_replication::cluster::{ClusterMap, Health, Liveness, MapChange, NODE_REPLICAS_MAX};
+use strandline_replication::cluster::{ClusterMap, Health, Liveness, MapChange};
 use strandline_replication::group::{GroupId, NodeId};
 use strandline_replication::{Role, Term};
 use tokio::task::JoinSet;
@@ -36,43 +36,17 @@ const ROUND_STEPS_MAX: usize = 64;
 /// The longest name of a zone, in bytes.
 const ZONE_LEN_MAX: usize = 64;
 
-/// The settings of automatic repair and balancing. See [`Node::start_planner`].
-#[derive(Clone, Debug)]
-pub struct PlannerOptions {
-    /// This node's rack or data centre, in at most 64 bytes. The copies of a group are placed in
-    /// different zones if possible. The default is the empty string.
-    pub zone: String,
-    /// The number of groups that each node leads in a sharded database, from 1 to 32. The default is
-    /// 1. Use the same value on all nodes.
-    pub groups_per_node: usize,
-    /// How long a node must be down before its replicas are rebuilt on other nodes, or `None` for
-    /// never. The default is 10 minutes. Use the same value on all nodes.
-    pub rebuild_after: Option<Duration>,
-}
-
-impl Default for PlannerOptions {
-    fn default() -> Self {
-        let rebuild_after = Some(Duration::from_secs(600));
-        Self { zone: String::new(), groups_per_node: 1, rebuild_after }
+/// Checks the name of a zone.
+///
+/// # Errors
+///
+/// [`Error::InvalidInput`] if it has more than 64 bytes.
+pub fn check_zone(zone: &str) -> Result<()> {
+    if zone.len() > ZONE_LEN_MAX {
+        let reason = format!("the name of a zone has at most {ZONE_LEN_MAX} bytes");
+        return Err(Error::InvalidInput(reason));
     }
-}
-
-impl PlannerOptions {
-    /// Checks the limits of the fields.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::InvalidInput`] names the field.
-    pub fn validate(&self) -> Result<()> {
-        let reason = if self.zone.len() > ZONE_LEN_MAX {
-            format!("the name of a zone has at most {ZONE_LEN_MAX} bytes")
-        } else if !(1..=NODE_REPLICAS_MAX).contains(&self.groups_per_node) {
-            format!("groups_per_node must be from 1 to {NODE_REPLICAS_MAX}")
-        } else {
-            return Ok(());
-        };
-        Err(Error::InvalidInput(reason))
-    }
+    Ok(())
 }
 
 /// The response of [`service::STATISTICS`].
@@ -85,33 +59,29 @@ struct Statistics {
 
 pub(super) fn start(
     node: &Node,
-    options: PlannerOptions,
+    zone: String,
     slot_bytes: impl Fn(GroupId) -> Vec<(u16, u64)> + Send + Sync + 'static,
 ) {
-    let (weak, zone) = (node.downgrade(), options.zone.clone());
+    let weak = node.downgrade();
     node.serve(service::STATISTICS, move |_, _| {
         let groups = Node::upgrade(&weak).map(|node| node.groups()).unwrap_or_default();
         let groups = groups.values().filter_map(|group| report(group, &slot_bytes)).collect();
         let encoded = postcard::to_stdvec(&Statistics { zone: zone.clone(), groups });
         std::future::ready(encoded.map_err(|error| error.to_string()))
     });
-    node.spawn(Driver { options, down_since: BTreeMap::new() }.run(node.downgrade()));
+    node.spawn(Driver { down_since: BTreeMap::new() }.run(node.downgrade()));
 }
 
-pub(super) async fn describe(
-    node: &Node,
-    options: &PlannerOptions,
-    subject: NodeId,
-) -> Option<String> {
+pub(super) async fn describe(node: &Node, subject: NodeId) -> Option<String> {
     let liveness = node.liveness();
     let mut seen = observe(node, &liveness).await;
-    let Some(map) = node.map() else { return Some("this node has no cluster map yet".into()) };
+    let Some(map) = node.map() else { return Some("this node is fenced".into()) };
     // The planner does not wait for a node whose replicas it has already rebuilt.
     let is_lost = |id: &&NodeId| !seen.running.contains_key(id) && map.replica_count(**id) == 0;
     seen.lost = map.nodes.keys().filter(is_lost).copied().collect();
 
     let down = map.nodes.keys().copied().filter(|id| liveness.health(*id) == Health::Down);
-    progress(&map, &seen, &down.collect(), options.groups_per_node, subject)
+    progress(&map, &seen, &down.collect(), map.balancing.groups_per_node.into(), subject)
 }
 
 fn report(
@@ -126,7 +96,6 @@ fn report(
 }
 
 struct Driver {
-    options: PlannerOptions,
     /// When this node first saw each node that is down.
     down_since: BTreeMap<NodeId, Instant>,
 }
@@ -145,7 +114,7 @@ impl Driver {
             let is_due = changed.elapsed() < IDLE_AFTER || planned.elapsed() >= IDLE_INTERVAL;
             if is_due && planning_node(&map, &liveness) == Some(node.id()) {
                 planned = Instant::now();
-                self.round(&node, &liveness).await;
+                self.round(&node, &liveness, map.balancing.rebuild_after_ms).await;
             }
         }
     }
@@ -157,16 +126,18 @@ impl Driver {
         }
     }
 
-    async fn round(&self, node: &Node, liveness: &Liveness) {
+    async fn round(&self, node: &Node, liveness: &Liveness, rebuild_after_ms: u64) {
         let mut seen = observe(node, liveness).await;
         let is_lost = |since: &Instant| {
-            self.options.rebuild_after.is_some_and(|wait| since.elapsed() >= wait)
+            rebuild_after_ms > 0 && since.elapsed() >= Duration::from_millis(rebuild_after_ms)
         };
         seen.lost
             .extend(self.down_since.iter().filter(|(_, since)| is_lost(since)).map(|(id, _)| *id));
         for _ in 0..ROUND_STEPS_MAX {
             let Some(map) = node.map() else { return };
-            let Some(step) = next_step(&map, &seen, self.options.groups_per_node) else { return };
+            let Some(step) = next_step(&map, &seen, map.balancing.groups_per_node.into()) else {
+                return;
+            };
             tracing::info!(version = map.version, "the planner proposes to {step}");
             if let Err(error) =
                 node.change_map(MapChange::Planned { version: map.version, step }).await

@@ -115,9 +115,7 @@ impl Node {
 
     async fn survey(&self) -> Result<(Arc<ClusterMap>, RecoveryPlan)> {
         let not_ready = |reason: &str| Error::Refused(Refusal::NotReady(reason.to_owned()));
-        let map = self.map().ok_or_else(|| {
-            not_ready("this node has no cluster map; ask a node that has kept its data")
-        })?;
+        let map = self.map().ok_or_else(|| not_ready("this node is fenced; ask another one"))?;
         let ask = |peer: &NodeId| {
             let (node, peer, (sender, answer)) = (self.clone(), *peer, oneshot::channel());
             self.spawn(async move {

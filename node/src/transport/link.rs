@@ -39,7 +39,7 @@ pub(crate) use frame::PIECE_LEN;
 pub use frame::{BODY_LEN_MAX, CONTROL_LEN_MAX, Frame, URGENT_LEN_MAX};
 use frame::{Opener, Sealer};
 use handshake::{
-    ANSWER_LEN, HELLO_LEN, Hello, HelloStatus, NONCE_LEN, PROOF_LEN, Role, Transcript,
+    ANSWER_LEN, HELLO_LEN, Hello, HelloStatus, NO_CLUSTER, NONCE_LEN, PROOF_LEN, Role, Transcript,
 };
 pub(crate) use handshake::{Identity, VERSION};
 use stream::Stream;
@@ -70,6 +70,8 @@ pub(crate) struct Link {
     stream: Stream,
     /// The node at the other end.
     pub(crate) peer: NodeId,
+    /// Whether the connection is a [call](super::calls), whose peer is only a claim.
+    pub(crate) is_call: bool,
     /// The key of the datagrams from the dialer to the acceptor.
     pub(crate) datagram_key: [u8; MAC_LEN],
     role: Role,
@@ -89,8 +91,7 @@ impl Link {
         called: NodeId,
     ) -> Result<Link> {
         stream.set_nodelay(true).map_err(io_error("set up the connection"))?;
-        let mut stream =
-            in_time("negotiate TLS", Stream::dialled(stream, identity, called)).await?;
+        let mut stream = in_time("negotiate TLS", Stream::dialled(stream, identity)).await?;
         let own = identity.hello(Role::Dialer, called, HelloStatus::Accepted, nonce()?);
         let dialer = own.encode();
         write(&mut stream, &dialer, "send a hello").await?;
@@ -104,7 +105,8 @@ impl Link {
         let (status, proof) = handshake::decode_answer(&answer)?;
         status.check(identity.own)?;
         transcript.verify(secret, Role::Acceptor, &proof)?;
-        Ok(Link::new(stream, secret, called, Role::Dialer, &transcript))
+        let is_call = identity.cluster == NO_CLUSTER;
+        Ok(Link { is_call, ..Link::new(stream, secret, called, Role::Dialer, &transcript) })
     }
 
     /// Performs the acceptor's handshake. `caller` is set to the node that the dialer claims to be,
@@ -121,10 +123,12 @@ impl Link {
         stream.set_nodelay(true).map_err(io_error("set up the connection"))?;
         let mut stream = in_time("negotiate TLS", Stream::accepted(stream, identity)).await?;
         let dialer: [u8; HELLO_LEN] = read(&mut stream, "read a hello").await?;
+        let mut is_call = false;
         let checked = Hello::decode(&dialer, Role::Dialer).and_then(|hello| {
+            is_call = hello.cluster == NO_CLUSTER;
             *caller = identity.nodes.get().get(hello.from).map(|node| node.id);
             identity.check_dialer(&hello)?;
-            stream.check_certificate(hello.from)?;
+            stream.check_certificate()?;
             Ok(hello.from)
         });
         let checked = match checked {
@@ -134,7 +138,12 @@ impl Link {
         };
         let status = checked.as_ref().err().map_or(HelloStatus::Accepted, HelloStatus::of);
         let called_by = checked.as_ref().ok().copied().or(*caller).unwrap_or_default();
-        let acceptor = identity.hello(Role::Acceptor, called_by, status, nonce()?).encode();
+        let mut hello = identity.hello(Role::Acceptor, called_by, status, nonce()?);
+        if is_call {
+            hello.cluster = NO_CLUSTER;
+            hello.from = NodeId(0);
+        }
+        let acceptor = hello.encode();
         write(&mut stream, &acceptor, "send a hello").await?;
         let peer = checked?;
         let transcript = Transcript { dialer, acceptor };
@@ -155,7 +164,7 @@ impl Link {
         };
         write(&mut stream, &answer, "answer a proof").await?;
         verified?;
-        Ok(Link::new(stream, secret, peer, Role::Acceptor, &transcript))
+        Ok(Link { is_call, ..Link::new(stream, secret, peer, Role::Acceptor, &transcript) })
     }
 
     fn new(
@@ -174,7 +183,42 @@ impl Link {
         let secret = secret.filter(|_| matches!(stream, Stream::Plain(_)));
         let sealer = Sealer::new(transcript.key(secret, role));
         let opener = Opener::new(transcript.key(secret, other));
-        Link { stream, peer, datagram_key, role, sealer, opener }
+        Link { stream, peer, is_call: false, datagram_key, role, sealer, opener }
+    }
+
+    /// Sends the request or the response of a call.
+    pub(crate) async fn send_message(&mut self, message: Vec<u8>) -> Result<()> {
+        let frame = Frame::Control(message);
+        let sealed = self.sealer.seal(&frame, frame.body());
+        let bytes = [&sealed.header[..], frame.body(), sealed.tag()].concat();
+        write(&mut self.stream, &bytes, "send a call").await
+    }
+
+    /// Waits for the request or the response of a call.
+    pub(crate) async fn receive_message(&mut self, within: Duration) -> Result<Vec<u8>> {
+        let operation = "read the other side of a call";
+        let deadline = tokio::time::Instant::now() + within;
+        let mut buffer = Vec::new();
+        loop {
+            if let Some(opened) = self.opener.open(&buffer)? {
+                let Some(Frame::Control(message)) = opened.frame else { break };
+                return Ok(message);
+            }
+            if buffer.len() > 2 * CONTROL_LEN_MAX {
+                break;
+            }
+
+            let read = tokio::time::timeout_at(deadline, self.stream.read_buf(&mut buffer)).await;
+            match read.map_err(|_| Error::Timeout { operation })? {
+                Ok(0) => return Err(Error::Closed { operation }),
+                Ok(_) => {}
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                    return Err(Error::Closed { operation });
+                }
+                Err(source) => return Err(Error::Io { operation, source }),
+            }
+        }
+        Err(Error::Frame { number: 0, reason: "a call consists of one control frame" })
     }
 
     /// Sends the queued frames until the connection ends.

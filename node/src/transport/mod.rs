@@ -1,5 +1,6 @@
 //! Authenticated connections between the nodes of a cluster.
 
+pub(crate) mod calls;
 mod datagrams;
 pub mod link;
 pub mod peers;
@@ -7,6 +8,7 @@ pub mod secret;
 #[cfg(feature = "tls")]
 pub mod tls;
 
+pub use calls::{Greeter, Greeting};
 pub use datagrams::DatagramStats;
 pub use link::Frame;
 pub use peers::{Inbox, Peers, Security};

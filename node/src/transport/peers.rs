@@ -13,6 +13,7 @@
 //! overtake others. When a connection breaks, its queued frames are dropped and its last sent
 //! frames may be lost.
 //!
+//! The node's [`Greeter`] approves each link before it is dialed, and answers the peers' calls.
 //! [`Peers::update`] changes the set of peers. The same port number also serves
 //! [datagrams](Peers::send_datagram), which are received on the same thread.
 
@@ -27,30 +28,25 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use socket2::SockRef;
 use strandline_replication::group::NodeId;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
+use super::calls::{self, Greeter};
 use super::datagrams::{DatagramStats, Datagrams};
 use super::link::{Error, Frame, Identity, Link};
 use super::secret::Secret;
 use crate::clock::Randomness;
 use accept::Incoming;
+pub(crate) use accept::answer_calls;
 pub(crate) use failures::PeerFault;
 use failures::{FailureLog, Subject};
 pub(super) use outgoing::Outgoing;
 pub use outgoing::QUEUE_BYTES_MAX;
 use strandline_replication::group::nodes::{NodeInfo, NodeList};
 
-/// The timeout for connecting. It allows for several lost packets.
-const CONNECT_MAX: Duration = Duration::from_secs(3);
-/// Limits the unsent bytes in the kernel's socket buffer, where urgent frames cannot overtake. With
-/// the default of several megabytes, a 10 MB/s link would delay heartbeats beyond the election
-/// timeout.
-const UNSENT_LEN_MAX: u32 = 128 << 10;
 /// The first pause before redialing. It is short so that a restarted node is reached quickly.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// The longest pause before redialing.
@@ -187,6 +183,7 @@ impl Peers {
         listener: std::net::TcpListener,
         security: Security,
         inbox: Inbox,
+        greeter: Arc<dyn Greeter>,
     ) -> io::Result<(Peers, JoinHandle<io::Result<()>>)> {
         if !security.is_authenticated() && !nodes.is_loopback() {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, crate::Error::Unauthenticated));
@@ -213,7 +210,7 @@ impl Peers {
         let thread = std::thread::Builder::new().name("links".into()).spawn(move || {
             // Close the queues however the thread ends, so that senders notice.
             let closing = Closing(shared.clone());
-            let ended = runtime.block_on(run(&shared, listener, &inbox));
+            let ended = runtime.block_on(run(&shared, listener, &inbox, &greeter));
             // A pending DNS lookup must not delay the shutdown.
             runtime.shutdown_background();
             drop(closing);
@@ -335,20 +332,21 @@ async fn run(
     shared: &Arc<Shared>,
     listener: std::net::TcpListener,
     inbox: &Inbox,
+    greeter: &Arc<dyn Greeter>,
 ) -> io::Result<()> {
     let listener = TcpListener::from_std(listener)?;
     let mut tasks = JoinSet::new();
     let mut calls = BTreeMap::new();
     let incoming = Arc::new(Incoming::default());
-    dial_all(shared, &mut tasks, &mut calls);
+    dial_all(shared, greeter, &mut tasks, &mut calls);
     tasks.spawn(receive_datagrams(shared.clone()));
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, remote)) => {
                     let number = incoming.number();
-                    let (shared, inbox) = (shared.clone(), inbox.clone());
-                    let task = accept::answer(shared, incoming.clone(), number, stream, inbox);
+                    let owners = (inbox.clone(), greeter.clone());
+                    let task = accept::answer(shared.clone(), incoming.clone(), number, stream, owners);
                     incoming.admit(number, remote.ip(), tasks.spawn(task));
                 }
                 Err(error) => {
@@ -358,7 +356,7 @@ async fn run(
             },
             Some(ended) = tasks.join_next() => pass_on_panic(ended),
             () = shared.changed.notified() => {
-                dial_all(shared, &mut tasks, &mut calls);
+                dial_all(shared, greeter, &mut tasks, &mut calls);
                 let nodes = shared.identity.nodes.get();
                 let is_gone = |peer| !nodes.may_connect(peer);
                 incoming.dismiss(is_gone);
@@ -381,7 +379,12 @@ async fn receive_datagrams(shared: Arc<Shared>) {
 type Calls = BTreeMap<NodeId, (Arc<Outgoing>, AbortHandle)>;
 
 /// Starts a dialing task for each new queue, and stops the tasks whose queue is gone.
-fn dial_all(shared: &Arc<Shared>, tasks: &mut JoinSet<()>, calls: &mut Calls) {
+fn dial_all(
+    shared: &Arc<Shared>,
+    greeter: &Arc<dyn Greeter>,
+    tasks: &mut JoinSet<()>,
+    calls: &mut Calls,
+) {
     let queues = shared.queues();
     calls.retain(|peer, (queue, task)| {
         let is_kept = queues.get(peer).is_some_and(|kept| Arc::ptr_eq(kept, queue));
@@ -399,8 +402,8 @@ fn dial_all(shared: &Arc<Shared>, tasks: &mut JoinSet<()>, calls: &mut Calls) {
         }
         // An even newer list may have dropped the node. Another notification follows in that case.
         let Some(node) = nodes.get(*peer).cloned() else { continue };
-        let given = nodes.given_elsewhere(*peer).cloned();
-        let task = tasks.spawn(keep_connected(shared.clone(), node, given, queue.clone()));
+        let task =
+            tasks.spawn(keep_connected(shared.clone(), greeter.clone(), node, queue.clone()));
         calls.insert(*peer, (queue.clone(), task));
     }
 }
@@ -414,22 +417,19 @@ fn pass_on_panic(ended: Result<(), JoinError>) {
     }
 }
 
-/// Keeps a connection to one node. If the configured address, `given`, differs from the recorded
-/// one, both are tried in turn: when most nodes have moved, no majority could update the map.
+/// Keeps a connection to one node.
 async fn keep_connected(
     shared: Arc<Shared>,
-    known: NodeInfo,
-    given: Option<NodeInfo>,
+    greeter: Arc<dyn Greeter>,
+    node: NodeInfo,
     outgoing: Arc<Outgoing>,
 ) {
-    let subject = Subject::To(known.id);
-    let (mut node, mut other) = ((known, CONNECT_MAX), given.map(|given| (given, PAUSE_MAX)));
+    let subject = Subject::To(node.id);
     let mut randomness = Randomness::new();
     let mut pause = PAUSE_MIN;
     loop {
-        let error = match connect(&shared.identity, &node.0, node.1).await {
-            Ok((link, address)) => {
-                let node = &node.0;
+        match connect(&shared.identity, greeter.clone(), &node).await {
+            Ok(Some((link, address))) => {
                 tracing::info!(peer = %node.id, address = node.peer_address, "linked");
                 shared.failures.clear(subject);
                 let began = Instant::now();
@@ -438,43 +438,39 @@ async fn keep_connected(
                     datagrams.start_sending(node.id, address, &link.datagram_key);
                 }
                 shared.report(node.id, PeerEvent::Connected);
+
                 let error = link.send_from(&outgoing).await;
                 outgoing.close();
                 shared.has_ended(node.id, Direction::To);
+                shared.failures.report(subject, &error);
+
                 // Keep backing off if the connection ended at once.
                 if began.elapsed() > PAUSE_MAX {
                     pause = PAUSE_MIN;
                 }
-                error
             }
-            Err(error) => {
-                if let Some(other) = &mut other {
-                    std::mem::swap(&mut node, other);
-                }
-                error
-            }
-        };
-        shared.failures.report(subject, &error);
+            Ok(None) => {}
+            Err(error) => shared.failures.report(subject, &error),
+        }
+
         sleep(jittered(pause, &mut randomness)).await;
         pause = (2 * pause).min(PAUSE_MAX);
     }
 }
 
-/// Returns the connection, and the address to which the node's name was resolved.
+/// Returns the connection, and the address to which the node's name was resolved, unless the
+/// greeter objects.
 async fn connect(
     identity: &Identity,
+    greeter: Arc<dyn Greeter>,
     node: &NodeInfo,
-    within: Duration,
-) -> Result<(Link, SocketAddr), Error> {
-    let operation = "connect";
-    let stream = timeout(within, TcpStream::connect(node.peer_address.as_str())).await;
-    let stream = stream
-        .map_err(|_| Error::Timeout { operation })?
-        .map_err(|source| Error::Io { operation, source })?;
-    // Without this option, large values on slow links can still delay heartbeats.
-    let _ = SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_LEN_MAX);
-    let address = stream.peer_addr().map_err(|source| Error::Io { operation, source })?;
-    Ok((Link::dial(stream, identity, node.id).await?, address))
+) -> Result<Option<(Link, SocketAddr)>, Error> {
+    if !greeter.approve(node.clone()).await? {
+        return Ok(None);
+    }
+
+    let (stream, address) = calls::connect(&node.peer_address).await?;
+    Ok(Some((Link::dial(stream, identity, node.id).await?, address)))
 }
 
 /// Returns between half and all of `pause`, so that nodes do not redial in step.

@@ -1,8 +1,8 @@
 //! TLS between nodes, and the server side of TLS for clients.
 //!
 //! Both ends of a peer connection present a certificate signed by the cluster's authority. The
-//! certificate names `node-ID.strandline` instead of a host, so nodes can move, and a stolen key
-//! impersonates only one node. If a shared secret is also configured, both checks must pass.
+//! certificate names `node.strandline` instead of a host or an id, so nodes can move, and can get
+//! their certificates before they join. If a shared secret is also configured, both checks must pass.
 //!
 //! Changed certificate files take effect at the next handshake, without a restart.
 //!
@@ -21,13 +21,15 @@ use rustls::pki_types::ServerName;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, ServerConfig};
-use strandline_replication::group::NodeId;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 pub use certificates::make as make_certificates;
 pub use expiry::expiry;
 use files::{Reloading, read_authorities, read_certificates, read_key};
+
+/// The name in the certificate of every node.
+const NODE_NAME: &str = "node.strandline";
 
 /// The reason why TLS cannot be set up.
 #[derive(Debug, thiserror::Error)]
@@ -99,16 +101,12 @@ impl Tls {
         Ok(Tls(Arc::new(configs?)))
     }
 
-    /// Performs the client handshake and verifies that the other end is node `to`.
-    pub(super) async fn connect(
-        &self,
-        stream: TcpStream,
-        to: NodeId,
-    ) -> io::Result<TlsStream<TcpStream>> {
-        Ok(TlsConnector::from(self.0.get().0).connect(name_of(to), stream).await?.into())
+    /// Performs the client handshake and verifies that the other end is a node.
+    pub(super) async fn connect(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+        Ok(TlsConnector::from(self.0.get().0).connect(node_name(), stream).await?.into())
     }
 
-    /// Performs the server handshake. The caller must check the peer's identity with [`is_from`].
+    /// Performs the server handshake. The caller must check the peer's identity with [`is_from_node`].
     pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         Ok(TlsAcceptor::from(self.0.get().1).accept(stream).await?.into())
     }
@@ -225,22 +223,18 @@ fn provider() -> Result<Arc<rustls::crypto::CryptoProvider>, Error> {
     }
 }
 
-/// Returns whether the other end presented the certificate of `node`.
-pub(super) fn is_from(stream: &TlsStream<TcpStream>, node: NodeId) -> bool {
+/// Returns whether the other end presented the certificate of a node. The authority may also sign
+/// those of clients.
+pub(super) fn is_from_node(stream: &TlsStream<TcpStream>) -> bool {
     let (_, state) = stream.get_ref();
     let presented = state.peer_certificates().and_then(|chain| chain.first());
     presented.is_some_and(|certificate| {
         ParsedCertificate::try_from(certificate).is_ok_and(|certificate| {
-            rustls::client::verify_server_name(&certificate, &name_of(node)).is_ok()
+            rustls::client::verify_server_name(&certificate, &node_name()).is_ok()
         })
     })
 }
 
-fn name_of(node: NodeId) -> ServerName<'static> {
-    ServerName::try_from(name_text(node.0)).expect("it is a valid DNS name")
-}
-
-/// Returns the name in a node's certificate.
-fn name_text(node: u64) -> String {
-    format!("node-{node}.strandline")
+fn node_name() -> ServerName<'static> {
+    ServerName::try_from(NODE_NAME).expect("it is a valid DNS name")
 }

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use strandline_node::{
-    Batch, Changes, Entry, Group, GroupOptions, KeyspaceId, Machine, Node, NodeOptions, Read,
-    ReplyBuffer, StorageError,
+    Batch, Changes, Entry, Group, GroupOptions, Joining, KeyspaceId, Machine, Node, NodeOptions,
+    Read, ReplyBuffer, StorageError,
 };
 use tempfile::TempDir;
 
@@ -34,7 +34,7 @@ impl Machine for Counter {
 
 pub(crate) struct Cluster {
     pub(crate) dir: TempDir,
-    /// The `ID=HOST:PORT` of each node, and of one more that can join.
+    /// The `HOST:PORT` of each node, and of one more that can join.
     pub(crate) peers: Vec<String>,
     pub(crate) options: GroupOptions,
     pub(crate) groups: Vec<Group>,
@@ -57,7 +57,7 @@ pub(crate) fn unused_address() -> SocketAddr {
 impl Cluster {
     /// Chooses addresses for `size` nodes and starts none of them.
     pub(crate) fn new(size: usize) -> Self {
-        let peers = (1..=size + 1).map(|id| format!("{id}={}", unused_address())).collect();
+        let peers = (0..=size).map(|_| unused_address().to_string()).collect();
         let mut options = GroupOptions {
             request_timeout: PATIENCE,
             election_timeout: Duration::from_millis(600),
@@ -77,15 +77,39 @@ impl Cluster {
 
     pub(crate) fn start_all(&mut self, change: impl Fn(u64, NodeOptions) -> NodeOptions) {
         self.groups.clear();
-        for id in (1..).take(self.peers.len() - 1) {
-            let group = self.open(id, change(id, self.node_options(id))).expect("the node opens");
+        for node in self.open_nodes(change) {
+            let group = node.group_with(self.options.clone(), Counter).expect("the group opens");
             self.groups.push(group);
         }
     }
 
+    /// Starts all founders, and does not wait for them to form a cluster.
+    pub(crate) fn start_joining(
+        &self,
+        change: impl Fn(u64, NodeOptions) -> NodeOptions,
+    ) -> Vec<Joining> {
+        let start = |id: u64| {
+            let options = change(id, self.node_options(id));
+            Joining::start(self.dir.path().join(id.to_string()), options).expect("the node starts")
+        };
+        (1..).take(self.peers.len() - 1).map(start).collect()
+    }
+
+    /// Opens all founders, without their groups.
+    pub(crate) fn open_nodes(&self, change: impl Fn(u64, NodeOptions) -> NodeOptions) -> Vec<Node> {
+        let wait = |joining: Joining| joining.wait(PATIENCE).expect("the cluster forms");
+        self.start_joining(change).into_iter().map(wait).collect()
+    }
+
+    pub(crate) fn address(&self, id: u64) -> &str {
+        &self.peers[usize::try_from(id).expect("it is small") - 1]
+    }
+
     pub(crate) fn node_options(&self, id: u64) -> NodeOptions {
-        let members = self.peers[..self.peers.len() - 1].join(",");
-        NodeOptions::new(id, &members).expect("the list is valid")
+        let founders = &self.peers[..self.peers.len() - 1];
+        let options = NodeOptions::new(self.address(id), &founders.join(","));
+        let founds_alone = founders.len() == 1 && id == 1;
+        options.expect("the list is valid").init(founds_alone).join_timeout(PATIENCE)
     }
 
     pub(crate) fn open(&self, id: u64, options: NodeOptions) -> strandline_node::Result<Group> {

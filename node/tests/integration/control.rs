@@ -11,39 +11,35 @@ use strandline_node::{Error, GroupId, Node, NodeId, NodeInfo, NodeOptions, Secre
 use crate::cluster::{Cluster, wait_for};
 use crate::slow_link::start_slow_proxy;
 
-fn open(cluster: &Cluster, id: u64, options: NodeOptions) -> Node {
-    let options = options.secret(Secret::new(b"the secret of these tests").unwrap());
+fn with_secret(options: NodeOptions) -> NodeOptions {
+    options.secret(Secret::new(b"the secret of these tests").unwrap())
+}
+
+fn open(cluster: &Cluster, id: u64) -> Node {
+    let options = with_secret(cluster.node_options(id));
     Node::open(cluster.dir.path().join(id.to_string()), options).unwrap()
 }
 
-fn start(size: u64) -> (Cluster, Vec<Node>) {
-    let cluster = Cluster::new(size.try_into().unwrap());
-    let nodes: Vec<Node> =
-        (1..=size).map(|id| open(&cluster, id, cluster.node_options(id))).collect();
-    nodes.iter().for_each(|node| drop(wait_for(|| node.map())));
+fn start(size: usize) -> (Cluster, Vec<Node>) {
+    let cluster = Cluster::new(size);
+    let nodes = cluster.open_nodes(|_, options| with_secret(options));
     (cluster, nodes)
 }
 
-fn add(peer: &str) -> MapChange {
-    MapChange::add_node(&NodeInfo::parse_peer(peer).unwrap())
-}
-
-fn address(peer: &str) -> &str {
-    peer.split_once('=').unwrap().1
+fn add(id: u64, address: &str) -> MapChange {
+    MapChange::add_node(&NodeInfo::parse_peer(&format!("{id}={address}")).unwrap())
 }
 
 #[test]
 fn a_joining_node_and_a_wiped_node_learn_the_map_from_their_peers() {
     let (cluster, nodes) = start(3);
-    let joining = open(&cluster, 4, NodeOptions::new(4, &cluster.peers[3]).unwrap().join(true));
-    assert_eq!(joining.map(), None);
-    block_on(nodes[1].change_map(add(&cluster.peers[3]))).unwrap();
+    let _joined = open(&cluster, 4);
     wait_for(|| nodes[0].map()?.nodes.get(&NodeId(4))?.directory);
 
     let lost = nodes[2].map().unwrap().nodes[&NodeId(3)].directory;
     nodes[2].close().unwrap();
     std::fs::remove_dir_all(nodes[2].dir()).unwrap();
-    let wiped = open(&cluster, 3, cluster.node_options(3));
+    let wiped = open(&cluster, 3);
     let map = wait_for(|| wiped.map().filter(|map| map.nodes[&NodeId(3)].directory != lost));
     assert_eq!((map.nodes.len(), map.acceptors.len()), (4, 3));
     assert!(map.acceptors.values().all(|directory| Some(*directory) != lost));
@@ -52,28 +48,29 @@ fn a_joining_node_and_a_wiped_node_learn_the_map_from_their_peers() {
 #[test]
 fn a_removed_node_learns_of_its_removal() {
     let (cluster, nodes) = start(1);
-    let joining = open(&cluster, 2, NodeOptions::new(2, &cluster.peers[1]).unwrap().join(true));
-    block_on(nodes[0].change_map(add(&cluster.peers[1]))).unwrap();
+    let joining = open(&cluster, 2);
     wait_for(|| joining.map()?.nodes[&NodeId(2)].directory);
-    block_on(nodes[0].change_map(MapChange::RemoveNode(NodeId(2)))).unwrap();
+    let (group, node) = (GroupId::FIRST, NodeId(2));
+    block_on(nodes[0].change_map(MapChange::RemoveReplica { group, node })).unwrap();
+    block_on(nodes[0].change_map(MapChange::RemoveNode(node))).unwrap();
     wait_for(|| joining.map().filter(|map| map.nodes.len() == 1));
 }
 
 #[test]
 fn the_map_survives_a_restart_and_its_directory_is_locked() {
     let (cluster, nodes) = start(1);
-    let map = block_on(nodes[0].change_map(add(&cluster.peers[1]))).unwrap();
+    let map = block_on(nodes[0].change_map(add(2, cluster.address(2)))).unwrap();
     let second = Node::open(nodes[0].dir(), cluster.node_options(1).listen("127.0.0.1:0"));
     assert!(second.unwrap_err().to_string().contains("is locked"));
     nodes[0].close().unwrap();
-    assert_eq!(open(&cluster, 1, cluster.node_options(1)).map(), Some(map));
+    assert_eq!(open(&cluster, 1).map(), Some(map));
 }
 
 #[test]
 fn a_node_on_another_machine_cannot_be_added_without_authentication() {
     let cluster = Cluster::new(1);
     let node = Node::open(cluster.dir.path(), cluster.node_options(1)).unwrap();
-    let error = block_on(node.change_map(add("2=10.0.0.2:7101"))).unwrap_err();
+    let error = block_on(node.change_map(add(2, "10.0.0.2:7101"))).unwrap_err();
     assert!(matches!(error, Error::Map(ChangeError::Refused(_))), "{error}");
 }
 
@@ -96,10 +93,13 @@ fn every_node_learns_the_leader_and_that_a_closed_node_is_down() {
 #[test]
 fn forged_replayed_and_malformed_datagrams_are_counted_and_have_no_effect() {
     let cluster = Cluster::new(2);
-    let public = address(&cluster.peers[1]);
+    let public = cluster.address(2);
     let (hidden, socket) = (start_slow_proxy(public).unwrap(), UdpSocket::bind(public).unwrap());
-    let one = open(&cluster, 1, cluster.node_options(1));
-    let two = open(&cluster, 2, cluster.node_options(2).listen(hidden.to_string()));
+    let nodes = cluster.open_nodes(|id, options| match id {
+        2 => with_secret(options).listen(hidden.to_string()),
+        _ => with_secret(options),
+    });
+    let [one, two] = &nodes[..] else { panic!("there are two founders") };
     let mut buffer = [0; 2000];
     socket.set_read_timeout(Some(crate::cluster::PATIENCE)).unwrap();
     let len = socket.recv(&mut buffer).unwrap();

@@ -13,10 +13,10 @@ use crate::cluster::{Cluster, Counter, batch, get, wait_for};
 
 #[test]
 fn a_malformed_or_unprotected_list_of_nodes_is_rejected() {
-    for peers in ["", "1=host", "1=host:1@2", "2=host:1", "1=a:1,1=b:1"] {
-        assert!(matches!(NodeOptions::new(1, peers), Err(Error::PeerList(_))), "{peers}");
+    for join in ["", "host", "host:0x", "1=host:1", "a:1,a:1"] {
+        assert!(matches!(NodeOptions::new("a:1", join), Err(Error::PeerList(_))), "{join}");
     }
-    let public = NodeOptions::new(1, "1=10.0.0.1:7101").unwrap();
+    let public = NodeOptions::new("10.0.0.1:7101", "10.0.0.1:7101").unwrap();
     assert!(matches!(Node::open("unused", public.clone()), Err(Error::Unauthenticated)));
     assert!(matches!(Node::open("unused", public.secret_file("/missing")), Err(Error::Secret(_))));
 }
@@ -25,6 +25,7 @@ fn a_malformed_or_unprotected_list_of_nodes_is_rejected() {
 fn a_wrong_secret_is_named_as_the_reason_for_having_no_leader() {
     let mut cluster = Cluster::new(2);
     cluster.options.request_timeout = Duration::from_millis(100);
+    cluster.start_all(|_, options| options);
     cluster.start_all(|id, options| {
         options.secret(Secret::new(format!("the secret of node {id}").as_bytes()).unwrap())
     });
@@ -36,25 +37,40 @@ fn a_wrong_secret_is_named_as_the_reason_for_having_no_leader() {
 }
 
 #[test]
-fn a_peer_of_another_cluster_is_named_as_the_reason_for_having_no_leader() {
-    let mut cluster = Cluster::new(2);
-    cluster.options.request_timeout = Duration::from_millis(100);
-    cluster.start_all(|id, options| options.cluster_id(id));
-    let reason = wait_for(|| match cluster.groups[0].read() {
-        Err(Error::WrongPeer { peer: NodeId(2), reason }) => Some(reason),
-        _ => None,
+fn a_wrong_secret_is_named_as_the_reason_for_waiting() {
+    let cluster = Cluster::new(2);
+    let joining = cluster.start_joining(|id, options| {
+        options.secret(Secret::new(format!("the secret of node {id}").as_bytes()).unwrap())
     });
-    assert!(reason.contains("cluster 2"), "{reason}");
+    wait_for(|| match joining[0].wait(Duration::ZERO) {
+        Err(Error::Waiting(reason)) => reason.contains("secret").then_some(()),
+        other => panic!("{other:?}"),
+    });
 }
 
 #[test]
-fn the_directory_of_another_cluster_is_rejected_and_left_intact() {
-    let mut cluster = Cluster::start(1);
-    cluster.groups.remove(0).write(&batch("key", b"value")).unwrap();
-    let error = cluster.open(1, cluster.node_options(1).cluster_id(7)).unwrap_err();
-    assert!(matches!(error, Error::WrongDirectory { .. }), "{error}");
-    cluster.start_all(|_, options| options);
-    assert_eq!(get(&cluster.groups[0], "key"), Some(b"value".to_vec()));
+fn a_younger_cluster_at_the_address_of_a_member_is_fenced_and_left_intact() {
+    let mut cluster = Cluster::start(3);
+    cluster.groups[0].write(&batch("key", b"value")).unwrap();
+    assert!(cluster.groups.iter().all(|group| get(group, "key").is_some()));
+    cluster.groups.clear();
+
+    // While the others are down, the third node founds a cluster in another directory.
+    let dir = cluster.dir.path().join("other");
+    let options = cluster.node_options(3).init(true);
+    let stranger = Node::open(&dir, options.clone()).unwrap();
+    let group = stranger.group(cluster.options.clone()).unwrap();
+    group.write(&batch("key", b"other")).unwrap();
+
+    let members = [1, 2].map(|id| cluster.open(id, cluster.node_options(id)).unwrap());
+    let cause = wait_for(|| stranger.fenced().map(str::to_owned));
+    assert!(cause.contains("cluster"), "{cause}");
+    assert!(group.write(&batch("key", b"late")).is_err());
+    assert_eq!(get(&members[0], "key"), Some(b"value".to_vec()));
+
+    drop((group, stranger));
+    assert!(Node::open(&dir, options).unwrap_err().to_string().contains(&cause));
+    assert!(strandline_node::GroupId::FIRST.dir(&dir).exists());
 }
 
 #[test]
@@ -172,7 +188,4 @@ fn the_only_founder_does_not_start_after_its_map_was_deleted() {
     std::fs::remove_file(dir.join("cluster-map")).unwrap();
     let error = Node::open(&dir, cluster.node_options(1)).unwrap_err().to_string();
     assert!(error.contains("cluster-map") && error.contains("it is missing"), "{error}");
-
-    let joining = Node::open(&dir, cluster.node_options(1).join(true)).unwrap();
-    assert!(joining.map().is_none());
 }

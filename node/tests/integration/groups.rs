@@ -12,12 +12,6 @@ use crate::cluster::{Cluster, Counter, PATIENCE, batch, get, term, wait_for};
 
 const ECHO: u8 = 128;
 
-fn open_nodes(cluster: &Cluster) -> Vec<Node> {
-    let open =
-        |id: u64| Node::open(cluster.dir.path().join(id.to_string()), cluster.node_options(id));
-    (1..).take(cluster.peers.len() - 1).map(|id| open(id).unwrap()).collect()
-}
-
 /// Opens the group with this name on all nodes, and waits until each replica has taken part in it.
 fn open_group(cluster: &Cluster, nodes: &[Node], name: &str) -> Vec<Group> {
     let open = |node: &Node| node.named_group_with(name, cluster.options.clone(), Counter).unwrap();
@@ -33,7 +27,7 @@ fn command(text: &[u8]) -> Vec<u8> {
 #[test]
 fn groups_on_the_same_nodes_are_independent() {
     let cluster = Cluster::new(3);
-    let nodes = open_nodes(&cluster);
+    let nodes = cluster.open_nodes(|_, options| options);
     let [first, second] = ["default", "second"].map(|name| open_group(&cluster, &nodes, name));
     first[0].write(&batch("key", b"first")).unwrap();
     second[1].write(&batch("key", b"second")).unwrap();
@@ -52,7 +46,7 @@ fn groups_on_the_same_nodes_are_independent() {
 #[test]
 fn a_node_without_a_replica_proposes_through_its_peers() {
     let cluster = Cluster::new(3);
-    let nodes = open_nodes(&cluster);
+    let nodes = cluster.open_nodes(|_, options| options);
     open_group(&cluster, &nodes, "default")[2].close().unwrap();
     let reply = wait_for(|| match block_on(nodes[2].propose_to(GroupId(1), &command(b"count"))) {
         Err(Failure::Refused(refusal)) if refusal.is_transient() => None,
@@ -66,7 +60,7 @@ fn a_node_without_a_replica_proposes_through_its_peers() {
 #[test]
 fn requests_are_answered_and_notifications_arrive_in_order() {
     let cluster = Cluster::new(2);
-    let nodes = open_nodes(&cluster);
+    let nodes = cluster.open_nodes(|_, options| options);
     let (peer, (sender, seen)) = (NodeId(2), mpsc::channel());
     let ask = |body: &[u8]| block_on(nodes[0].request(peer, ECHO, body.to_vec()));
     wait_for(|| (ask(b"") == Err(RequestError::NoService(peer))).then_some(()));

@@ -4,12 +4,12 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use pollster::block_on;
-use strandline_node::cluster::{DatabaseChange, MapChange};
+use strandline_node::cluster::joining::ClusterSettings;
+use strandline_node::cluster::{Balancing, DatabaseChange, MapChange};
 use strandline_node::{
-    Changes, Entry, Error, Group, GroupId, Hosted, Machine, Node, NodeId, PlannerOptions,
+    Changes, Entry, Error, Group, GroupId, Hosted, Machine, Node, NodeId,
     ReplyBuffer, StorageError,
 };
 
@@ -19,13 +19,10 @@ fn open(cluster: &Cluster, id: u64) -> Node {
     Node::open(cluster.dir.path().join(id.to_string()), cluster.node_options(id)).unwrap()
 }
 
-/// Opens a node that hosts the groups of the map and takes part in repairs.
-fn open_host(cluster: &Cluster, id: u64) -> Node {
-    let node = open(cluster, id);
+/// Makes a node host the groups of the map and take part in repairs.
+fn host(cluster: &Cluster, node: Node) -> Node {
     node.host_groups(cluster.options.clone(), |_, _| Hosted::new(Counter)).unwrap();
-    let rebuild_after = Some(Duration::from_secs(1));
-    node.start_planner(PlannerOptions { rebuild_after, ..Default::default() }, |_| Vec::new())
-        .unwrap();
+    node.start_planner(String::new(), |_| Vec::new()).unwrap();
     node
 }
 
@@ -49,10 +46,9 @@ fn wait_for_voters(group: &Group, absent: NodeId) -> Vec<NodeId> {
 #[test]
 fn named_groups_are_separate_and_reopen_without_a_majority() {
     let cluster = Cluster::new(2);
-    let nodes = [1, 2].map(|id| open(&cluster, id));
+    let nodes = cluster.open_nodes(|_, options| options);
     let named = |node: &Node, name| node.named_group(name, cluster.options.clone()).unwrap();
-    let [orders, users] =
-        ["orders", "users"].map(|name| nodes.each_ref().map(|node| named(node, name)));
+    let [orders, users] = ["orders", "users"].map(|name| [0, 1].map(|at| named(&nodes[at], name)));
     orders[0].write(&batch("key", b"order")).unwrap();
     users[1].write(&batch("key", b"user")).unwrap();
     assert_eq!(get(&orders[1], "key"), Some(b"order".to_vec()));
@@ -67,7 +63,10 @@ fn named_groups_are_separate_and_reopen_without_a_majority() {
 #[test]
 fn a_dead_nodes_replica_is_rebuilt_elsewhere_and_deleted_when_it_returns() {
     let cluster = Cluster::new(4);
-    let mut nodes: Vec<Node> = (1..=4).map(|id| open_host(&cluster, id)).collect();
+    let balancing = Balancing { rebuild_after_ms: 1000, ..Balancing::default() };
+    let settings = ClusterSettings { balancing, ..ClusterSettings::default() };
+    let nodes = cluster.open_nodes(|_, options| options.settings(settings));
+    let mut nodes: Vec<Node> = nodes.into_iter().map(|node| host(&cluster, node)).collect();
     let id = create_database(&nodes[0], "orders", 3);
     let group = wait_for(|| nodes[1].hosted(id));
     group.write(&batch("key", b"value")).unwrap();
@@ -83,7 +82,7 @@ fn a_dead_nodes_replica_is_rebuilt_elsewhere_and_deleted_when_it_returns() {
 
     let dir = id.dir(nodes[0].dir());
     assert!(dir.exists());
-    nodes[0] = open_host(&cluster, 1);
+    nodes[0] = host(&cluster, open(&cluster, 1));
     wait_for(|| (!dir.exists() && nodes[0].hosted(id).is_none()).then_some(()));
 
     // A drained node hands its replica on, leaves the cluster and keeps its files.

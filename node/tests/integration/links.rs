@@ -5,7 +5,7 @@
 mod proxy;
 
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{IpAddr, TcpListener, TcpStream};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver};
 use std::sync::{Arc, Condvar, Mutex};
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use proxy::{Proxy, Tampering};
 use strandline_node::transport::peers::QUEUE_BYTES_MAX;
-use strandline_node::transport::{Frame, Inbox, Peers, Secret, Security};
+use strandline_node::transport::{Frame, Greeter, Greeting, Inbox, Peers, Secret, Security, link};
 use strandline_replication::cluster::{ClusterMap, MapChange};
 use strandline_replication::group::NodeId;
 use strandline_replication::group::{NodeInfo, NodeList};
@@ -25,6 +25,19 @@ const THREE: NodeId = NodeId(3);
 const SECRET: &str = "the secret of these tests";
 
 type Started = (Peers, JoinHandle<std::io::Result<()>>);
+
+/// Approves every link without a call.
+struct Welcoming;
+
+impl Greeter for Welcoming {
+    fn answer(self: Arc<Self>, _: Vec<u8>, _: IpAddr) -> Greeting<Option<Vec<u8>>> {
+        Box::pin(std::future::ready(None))
+    }
+
+    fn approve(self: Arc<Self>, _: NodeInfo) -> Greeting<Result<bool, link::Error>> {
+        Box::pin(std::future::ready(Ok(true)))
+    }
+}
 
 /// A node's transport and the frames that it has received.
 struct Running {
@@ -37,7 +50,13 @@ impl Running {
     fn start(nodes: NodeList, listener: TcpListener, secret: Option<&str>) -> Running {
         let secret = secret.map(|secret| Secret::new(secret.as_bytes()).unwrap());
         Running::from(|take| {
-            Peers::start(nodes, listener, Security { secret, ..Security::default() }, take)
+            Peers::start(
+                nodes,
+                listener,
+                Security { secret, ..Security::default() },
+                take,
+                Arc::new(Welcoming),
+            )
         })
     }
 
@@ -55,8 +74,7 @@ impl Running {
     fn start_with_tls(nodes: NodeList, listener: TcpListener) -> Running {
         use std::os::unix::fs::PermissionsExt;
         let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/tls");
-        let [certificate, key] =
-            ["pem", "key"].map(|kind| dir.join(format!("node-{}.{kind}", nodes.own)));
+        let [certificate, key] = ["pem", "key"].map(|kind| dir.join(format!("node.{kind}")));
         // Git does not preserve this mode.
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
         let tls = strandline_node::transport::tls::Tls::load(
@@ -65,7 +83,7 @@ impl Running {
             &dir.join("authority.pem"),
         );
         let security = Security { secret: None, tls: Some(tls.unwrap()) };
-        Running::from(|take| Peers::start(nodes, listener, security, take))
+        Running::from(|take| Peers::start(nodes, listener, security, take, Arc::new(Welcoming)))
     }
 
     fn stop(self) -> Vec<(NodeId, Frame)> {
@@ -288,7 +306,9 @@ fn the_queue_for_a_node_that_does_not_read_is_bounded() {
         let open = behind.0.lock().unwrap();
         drop(behind.1.wait_while(open, |open| !*open).unwrap());
     });
-    let (peers, thread) = Peers::start(nodes(2, &ports), two, Security::default(), inbox).unwrap();
+    let (peers, thread) =
+        Peers::start(nodes(2, &ports), two, Security::default(), inbox, Arc::new(Welcoming))
+            .unwrap();
     let frame = Frame::Data(vec![7; 1 << 20]);
     one.send(TWO, &frame);
     let mut accepted = frame.body().len();
@@ -338,7 +358,8 @@ fn unknown_callers_do_not_keep_nodes_out() {
 fn without_a_secret_there_are_no_links_beyond_this_machine() {
     let nodes = NodeList::parse(1, "1=127.0.0.1:1@2,2=192.0.2.1:1@2").unwrap();
     let inbox: Inbox = Arc::new(|_, _| {});
-    let refused = Peers::start(nodes, listener(), Security::default(), inbox).unwrap_err();
+    let refused = Peers::start(nodes, listener(), Security::default(), inbox, Arc::new(Welcoming))
+        .unwrap_err();
     assert!(refused.to_string().contains("cluster secret"), "{refused}");
 }
 
@@ -349,7 +370,9 @@ fn a_panic_in_the_inbox_ends_the_thread_and_closes_the_queues() {
     let [one, two] = listeners;
     let one = Running::start(nodes(1, &ports), one, None);
     let inbox: Inbox = Arc::new(|_, _| panic!("on purpose"));
-    let (peers, thread) = Peers::start(nodes(2, &ports), two, Security::default(), inbox).unwrap();
+    let (peers, thread) =
+        Peers::start(nodes(2, &ports), two, Security::default(), inbox, Arc::new(Welcoming))
+            .unwrap();
     wait_for(|| peers.is_connected(ONE));
     one.send(TWO, &message("the last one"));
     assert!(thread.join().is_err());
@@ -367,18 +390,15 @@ fn a_new_node_is_admitted_and_a_removed_node_is_disconnected() {
     let before = nodes(1, &ports[..2]);
     let one = Running::start(before.clone(), one, Some(SECRET));
     let two = Running::start(nodes(2, &ports[..2]), two, Some(SECRET));
-    // The new node knows only itself.
     let own = NodeInfo::parse(&format!("3=127.0.0.1:3@{}", ports[2])).unwrap();
-    let alone = NodeList::parse(3, &own.to_string()).unwrap();
-    let joins = Running::start(alone.clone(), three, Some(SECRET));
     one.send(TWO, &message("two are there"));
     assert_eq!(two.next(), (ONE, message("two are there")));
 
     let mut map = ClusterMap::founding(&before).apply(&MapChange::add_node(&own)).unwrap().unwrap();
     one.peers.update(Arc::new(before.after(&map)));
+    let joins = Running::start(nodes(3, &ports).after(&map), three, Some(SECRET));
     one.send(THREE, &message("welcome"));
     assert_eq!(joins.next(), (ONE, message("welcome")));
-    joins.peers.update(Arc::new(alone.after(&map)));
     joins.send(TWO, &message("from who joined"));
     // Node 2 does not know node 3 yet, but admits it because its id is higher than all known ids.
     assert_eq!(two.next(), (THREE, message("from who joined")));

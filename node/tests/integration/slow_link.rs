@@ -52,8 +52,7 @@ fn a_32_mib_value_on_a_slow_link_causes_no_election() {
     cluster.options.db.wal.segment_size = 64 << 20;
     let peers = cluster.peers.clone();
     cluster.start_all(|id, options| {
-        let prefix = format!("{id}=");
-        let public = peers.iter().find_map(|peer| peer.strip_prefix(&prefix)).unwrap();
+        let public = &peers[usize::try_from(id).unwrap() - 1];
         options.listen(start_slow_proxy(public).unwrap().to_string())
     });
     for group in &cluster.groups {

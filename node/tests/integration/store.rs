@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use strandline_node::cluster::ClusterMap;
 use strandline_node::{
-    CommitRule, Error, Group, GroupId, KeyspaceId, Mode, NodeId, NodeList, NodeOptions, Read,
-    Refusal, Route,
+    CommitRule, Error, Group, KeyspaceId, Mode, NodeId, Read, Refusal, Route,
 };
 
 use crate::cluster::{Cluster, PATIENCE, batch, get, term, wait_for};
@@ -46,18 +44,16 @@ fn every_node_writes_and_reads_and_the_data_survives_a_restart() {
 
 #[test]
 fn a_group_keeps_its_files_in_the_directory_of_its_id() {
-    let mut cluster = Cluster::new(2);
-    cluster.options.db.group = GroupId(7);
-    let mut map =
-        ClusterMap::founding(&NodeList::parse_peers(1, &cluster.peers[..2].join(",")).unwrap());
-    map.groups = map.groups.into_values().map(|plan| (GroupId(7), plan)).collect();
-    map.last_group = 7;
-    cluster.start_all(|_, options| options.founding(map.clone()));
-    cluster.groups[0].write(&batch("key", b"value")).unwrap();
-    cluster.start_all(|_, options| options);
-    assert_eq!(get(&cluster.groups[1], "key"), Some(b"value".to_vec()));
+    let cluster = Cluster::new(2);
+    let open = || {
+        let nodes = cluster.open_nodes(|_, options| options);
+        [0, 1].map(|at| nodes[at].named_group("second", cluster.options.clone()).unwrap())
+    };
+    open()[0].write(&batch("key", b"value")).unwrap();
+    assert_eq!(get(&open()[1], "key"), Some(b"value".to_vec()));
+
     let groups = cluster.dir.path().join("1/groups");
-    assert!(["log", "state", "hard-state"].iter().all(|name| groups.join("7").join(name).exists()));
+    assert!(["log", "state", "hard-state"].iter().all(|name| groups.join("2").join(name).exists()));
     assert!(!groups.join("1").exists());
 }
 
@@ -117,22 +113,22 @@ fn closing_a_leader_without_a_quorum_releases_its_pending_writes() {
 }
 
 #[test]
-fn a_node_is_added_takes_over_leadership_and_removes_another() {
+fn a_node_joins_takes_over_leadership_and_removes_another() {
     let cluster = Cluster::start(3);
     cluster.groups[0].write(&batch("key", b"value")).unwrap();
     let position = cluster.leader();
     let (leader, follower) = (&cluster.groups[position], &cluster.groups[(position + 1) % 3]);
-    let new = cluster.open(4, NodeOptions::new(4, &cluster.peers[3]).unwrap().join(true)).unwrap();
+    let new = cluster.open(4, cluster.node_options(4)).unwrap();
     get(follower, "key");
     let refused = follower.transfer_leadership(NodeId(1));
     assert!(matches!(refused, Err(Error::Refused(Refusal::NotLeader(at))) if at == id(position)));
 
-    follower.add_node(&cluster.peers[3]).unwrap();
     assert_eq!(get(&new, "key"), Some(b"value".to_vec()));
+    wait_for(|| (leader.status().cluster?.replica.membership.voters().len() == 4).then_some(()));
     leader.transfer_leadership(NodeId(4)).unwrap();
     wait_for(|| new.status().is_leader.then_some(()));
     new.write(&batch("key", b"new")).unwrap();
-    new.remove_node(id(position)).unwrap();
+    new.remove_node(id(position), false).unwrap();
     assert_eq!(new.status().cluster.unwrap().nodes.all().count(), 3);
     assert_eq!(get(follower, "key"), Some(b"new".to_vec()));
 }
@@ -142,8 +138,8 @@ fn a_node_is_added_takes_over_leadership_and_removes_another() {
 fn nodes_replicate_over_tls() {
     let mut cluster = Cluster::new(3);
     let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/tls");
-    cluster.start_all(|id, options| {
-        let [certificate, key] = ["pem", "key"].map(|kind| dir.join(format!("node-{id}.{kind}")));
+    cluster.start_all(|_, options| {
+        let [certificate, key] = ["pem", "key"].map(|kind| dir.join(format!("node.{kind}")));
         options.tls(
             strandline_node::Tls::load(&certificate, &key, &dir.join("authority.pem")).unwrap(),
         )

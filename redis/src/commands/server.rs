@@ -29,7 +29,6 @@ pub(super) const COMMANDS: &[Command] = commands! {
     "asking" 1 ANY_FAST NO_KEYS "cluster" Server, Immediate;
     "cluster" -2 ADMIN NO_KEYS "cluster" Server;
     "database" -2 ADMIN NO_KEYS "cluster" Server;
-    "handshake" -3 HANDSHAKE NO_KEYS "cluster" Server, NoMulti, ClientPortOnly;
     "command" -1 ANY NO_KEYS "server" Server, DescribesServer;
     "config" -2 ADMIN NO_KEYS "server" Server;
     "info" -1 ANY NO_KEYS "server" Server, DescribesServer;

@@ -58,6 +58,4 @@ pub enum Trait {
     SpansSlots,
     /// It is refused in a sharded database.
     UnshardedOnly,
-    /// It is refused on `forward-port`.
-    ClientPortOnly,
 }

@@ -14,11 +14,12 @@
 //!
 //! A [`Controller`] is one node's part in this. It has no clock, thread or socket. The `node` crate
 //! drives it with TCP and UDP, and the simulator drives it with a virtual network.
-//! `docs/internals/cluster-map.md` explains the rules.
+//! `docs/internals/cluster-map.md` explains the rules. A node gets its first map by [`joining`].
 
 mod change;
 mod controller;
 mod detector;
+pub mod joining;
 mod map;
 pub mod nodes;
 pub mod paxos;
@@ -29,12 +30,12 @@ pub use change::in_sync::{InSyncChange, Mode, ModeChange};
 pub use change::{DatabaseChange, MapChange, MapError, RoleChange};
 pub use controller::{
     ChangeError, ControlConfig, ControlEffects, ControlInput, Controller, DATAGRAM_PAYLOAD_MAX,
-    MAP_FILE, MESSAGE_LEN_MAX,
+    MAP_FILE, MAP_LOCK_FILE, MESSAGE_LEN_MAX,
 };
 pub use detector::{Health, Leader, Liveness};
 pub use map::slots::{SLOT_COUNT, SlotSet, SlotTable};
 pub use map::{
-    ClusterMap, CommitRule, DEFAULT_DATABASE, Database, GroupPlan, Leaving, MAP_LEN_MAX,
+    Balancing, ClusterMap, CommitRule, DEFAULT_DATABASE, Database, GroupPlan, Leaving, MAP_LEN_MAX,
     MoveIntent, NODE_REPLICAS_MAX, NodeEntry, Placement, Recovery, Route, SlotMove,
 };
 pub use recover::{GroupRecovery, NodeReport, RecoveryPlan, Survivor};

@@ -1,23 +1,77 @@
-//! The list of a cluster's nodes and their addresses.
+//! The addresses of a cluster's nodes.
 //!
 //! ```text
-//! 1=HOST:PORT@PEERPORT,2=HOST:PORT@PEERPORT,3=HOST:PORT@PEERPORT+witness    servers
-//! 1=HOST:PEERPORT,2=HOST:PEERPORT,3=HOST:PEERPORT+witness                   embedded nodes
+//! HOST:PORT[@PEERPORT],...              the setting `join` of a server
+//! HOST:PEERPORT,...                     the same for an embedded node
+//! 1=HOST:PORT@PEERPORT[+witness],...    a `NodeList`, with the ids that the cluster has assigned
 //! ```
 //!
 //! A host is a name, an IPv4 address, or an IPv6 address in brackets. Names are resolved for each
-//! connection, so a node can move. Every founder starts with the same list. From then on, the
-//! [`ClusterMap`] says which nodes belong to the cluster.
+//! connection, so a node can move. The [`ClusterMap`] says which nodes belong to the cluster.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 
-use crate::cluster::{ClusterMap, NodeEntry};
+use crate::cluster::ClusterMap;
 use crate::ids::{ClusterId, NodeId};
 
 /// The most nodes in a cluster. Every node connects and sends heartbeats to every other one.
 pub const NODES_MAX: usize = 512;
+
+/// As in Redis Cluster, a server's peer port is this much higher than its client port by default.
+pub const PEER_PORT_OFFSET: u16 = 10_000;
+
+/// The addresses of one node in the setting `join`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Listed {
+    /// `HOST:PORT` for clients, or an empty string for an embedded node.
+    pub address: String,
+    /// `HOST:PEERPORT` for the other nodes.
+    pub peer_address: String,
+}
+
+impl Listed {
+    /// Parses a list of servers, each written as `HOST:PORT` or `HOST:PORT@PEERPORT`.
+    ///
+    /// ```
+    /// use strandline_replication::group::nodes::Listed;
+    ///
+    /// let nodes = Listed::parse_servers("a.example:6379, [::1]:6379@7379")?;
+    /// assert_eq!(nodes[0].peer_address, "a.example:16379");
+    /// assert_eq!(nodes[1].peer_address, "[::1]:7379");
+    /// # Ok::<(), strandline_replication::group::nodes::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error`] says what is wrong and how to correct it.
+    pub fn parse_servers(text: &str) -> Result<Vec<Listed>, Error> {
+        Self::parse_all(text, "HOST:PORT or HOST:PORT@PEERPORT", parse_server)
+    }
+
+    /// Parses a list of nodes that serve no clients, each written as `HOST:PORT`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`] says what is wrong and how to correct it.
+    pub fn parse_peers(text: &str) -> Result<Vec<Listed>, Error> {
+        Self::parse_all(text, "HOST:PORT", parse_peer)
+    }
+
+    fn parse_all(
+        text: &str,
+        syntax: &'static str,
+        parse: fn(&str) -> Result<Listed, &'static str>,
+    ) -> Result<Vec<Listed>, Error> {
+        let parse = |text: &str| {
+            parse(text).map_err(|reason| Error::Node { text: text.into(), reason, syntax })
+        };
+        let list = split_list(text)?.map(parse).collect::<Result<Vec<Listed>, Error>>()?;
+        check_distinct(list.iter().flat_map(|node| [&node.address, &node.peer_address]))?;
+        Ok(list)
+    }
+}
 
 /// One node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,14 +103,12 @@ pub struct NodeList {
     pub own: NodeId,
     /// The cluster that the nodes form.
     pub cluster: ClusterId,
-    /// The version of the map that the list comes from, or 0 if it was configured.
+    /// The version of the map that the list comes from, or 0 if it comes from none.
     pub version: u64,
     /// The highest node id that is known to have been used.
     pub id_last: u64,
     /// Sorted by id, without duplicates. It always contains `own`.
     list: Vec<NodeInfo>,
-    /// The configured list. It gives a second address to try for a node that has moved.
-    given: Vec<NodeInfo>,
 }
 
 impl fmt::Display for NodeInfo {
@@ -75,9 +127,7 @@ impl fmt::Display for NodeInfo {
 #[non_exhaustive]
 pub enum Error {
     /// One node cannot be parsed.
-    #[error(
-        "in \"{text}\" {reason}; write each node as {syntax}, followed by +witness for a witness"
-    )]
+    #[error("in \"{text}\" {reason}; write each node as {syntax}")]
     Node {
         /// Its text.
         text: String,
@@ -93,7 +143,7 @@ pub enum Error {
     #[error("{0} is named twice; give each port its own address")]
     SameAddress(String),
     /// This node is not in the list.
-    #[error("node {0} is not in the list; add it, or correct this node's id")]
+    #[error("node {0} is not in the list")]
     OwnMissing(NodeId),
     /// The list has more than [`NODES_MAX`] nodes.
     #[error("{0} nodes are listed, but the limit is {NODES_MAX}")]
@@ -119,55 +169,51 @@ impl NodeList {
         Self::new(own, parse_list(text, NodeInfo::parse_peer)?)
     }
 
+    /// Returns the list of a node that knows no other yet.
+    pub fn alone(cluster: ClusterId, own: NodeInfo) -> NodeList {
+        NodeList { own: own.id, cluster, version: 0, id_last: own.id.0, list: vec![own] }
+    }
+
+    /// Returns the list of `nodes`, which are sorted by id, as the first of them knows it.
+    pub(super) fn of(cluster: ClusterId, nodes: Vec<NodeInfo>) -> Result<NodeList, Error> {
+        check_distinct(nodes.iter().flat_map(|node| [&node.address, &node.peer_address]))?;
+        let first = nodes.first().map_or(1, |node| node.id.0);
+        Ok(NodeList { cluster, ..Self::new(first, nodes)? })
+    }
+
     fn new(own: u64, list: Vec<NodeInfo>) -> Result<NodeList, Error> {
         let own = NodeId(own);
         if !list.iter().any(|node| node.id == own) {
             return Err(Error::OwnMissing(own));
         }
+
         let id_last = list.last().map_or(0, |node| node.id.0);
-        Ok(NodeList {
-            own,
-            cluster: ClusterId::DEFAULT,
-            version: 0,
-            id_last,
-            given: list.clone(),
-            list,
-        })
+        Ok(NodeList { own, cluster: ClusterId::DEFAULT, version: 0, id_last, list })
     }
 
-    /// Returns the list of the nodes in `map`. This node keeps its own entry, even if it was removed.
-    ///
-    /// A node that has not [moved](NodeEntry::has_moved) keeps its configured address, because
-    /// nodes may reach each other by different addresses, for example through tunnels.
+    /// Returns the list of the nodes in `map`. This node stays in it, even if it was removed.
     #[must_use]
     pub fn after(&self, map: &ClusterMap) -> NodeList {
-        let info = |(id, entry): (&NodeId, &NodeEntry)| match self
-            .given
-            .iter()
-            .find(|given| given.id == *id && !entry.has_moved)
-        {
-            Some(given) => NodeInfo { is_witness: entry.is_witness, ..given.clone() },
-            None => entry.info(*id),
-        };
-        let mut list: Vec<NodeInfo> = map.nodes.iter().map(info).collect();
-        list.retain(|node| node.id != self.own);
-        list.push(self.own().clone());
-        list.sort_by_key(|node| node.id);
-        let (version, id_last) = (map.version, map.last_node.max(self.own.0));
-        NodeList { version, id_last, list, given: self.given.clone(), ..*self }
+        let mut list: Vec<NodeInfo> = map.nodes.iter().map(|(id, entry)| entry.info(*id)).collect();
+        if !map.nodes.contains_key(&self.own) {
+            list.push(self.own().clone());
+            list.sort_by_key(|node| node.id);
+        }
+
+        NodeList { version: map.version, id_last: map.last_node.max(self.own.0), list, ..*self }
     }
 
-    /// Returns a node's configured entry, if its address differs from the recorded one.
-    pub fn given_elsewhere(&self, id: NodeId) -> Option<&NodeInfo> {
-        let given = self.given.iter().find(|node| node.id == id)?;
-        self.get(id).filter(|known| known.peer_address != given.peer_address).map(|_| given)
+    /// Replaces the entry of a listed node that has announced other addresses.
+    pub fn relocate(&mut self, node: &NodeInfo) {
+        if let Some(known) = self.list.iter_mut().find(|known| known.id == node.id) {
+            known.clone_from(node);
+        }
     }
 
     /// Whether the node `id` may connect. It must be listed, or have a higher id than any known
-    /// here, which excludes removed nodes. A joining node knows only itself and accepts any peer.
+    /// here, which excludes removed nodes.
     pub fn may_connect(&self, id: NodeId) -> bool {
-        let joins = self.version == 0 && self.list.len() == 1;
-        id != self.own && (joins || self.get(id).is_some() || id.0 > self.id_last)
+        id != self.own && (self.get(id).is_some() || id.0 > self.id_last)
     }
 
     /// Returns all nodes, in order of id.
@@ -236,31 +282,42 @@ fn parse_list(
     text: &str,
     parse: fn(&str) -> Result<NodeInfo, Error>,
 ) -> Result<Vec<NodeInfo>, Error> {
-    let count = text.split(',').count();
-    if count > NODES_MAX {
-        return Err(Error::TooMany(count));
-    }
-    let mut list =
-        text.split(',').map(|part| parse(part.trim())).collect::<Result<Vec<NodeInfo>, Error>>()?;
+    let mut list = split_list(text)?.map(parse).collect::<Result<Vec<NodeInfo>, Error>>()?;
     list.sort_by_key(|node| node.id);
     if let Some(pair) = list.windows(2).find(|pair| pair[0].id == pair[1].id) {
         return Err(Error::SameId(pair[0].id));
     }
-    let mut addresses = BTreeSet::new();
-    for address in list.iter().flat_map(|node| [&node.address, &node.peer_address]) {
-        if !address.is_empty() && !addresses.insert(address) {
-            return Err(Error::SameAddress(address.clone()));
-        }
-    }
+
+    check_distinct(list.iter().flat_map(|node| [&node.address, &node.peer_address]))?;
     Ok(list)
 }
 
-/// Checks a list that may mix servers and embedded nodes.
-pub(crate) fn check_list(text: &str) -> Result<(), Error> {
-    parse_list(text, parse_either).map(|_| ())
+fn split_list(text: &str) -> Result<impl Iterator<Item = &str>, Error> {
+    let count = text.split(',').count();
+    if count > NODES_MAX {
+        return Err(Error::TooMany(count));
+    }
+    Ok(text.split(',').map(str::trim))
 }
 
-/// Parses one node, or describes the problem.
+/// Checks that no address appears twice. Empty ones do not count.
+fn check_distinct<'a>(addresses: impl Iterator<Item = &'a String>) -> Result<(), Error> {
+    let mut seen = BTreeSet::new();
+    let mut repeated = addresses.filter(|address| !address.is_empty() && !seen.insert(*address));
+    repeated.next().map_or(Ok(()), |address| Err(Error::SameAddress(address.clone())))
+}
+
+/// Checks the form of one `HOST:PORT`.
+pub(super) fn check_address(text: &str) -> Result<(), Error> {
+    let syntax = "HOST:PORT";
+    parse_address(text).map(drop).map_err(|reason| Error::Node {
+        text: text.into(),
+        reason,
+        syntax,
+    })
+}
+
+/// Parses one node with its id, or describes the problem.
 fn parse_node(text: &str, has_clients: bool) -> Result<NodeInfo, &'static str> {
     let (id, place) = text.split_once('=').ok_or("there is no '='")?;
     let id = match id.trim().parse() {
@@ -274,26 +331,38 @@ fn parse_node(text: &str, has_clients: bool) -> Result<NodeInfo, &'static str> {
         Some((place, "witness")) => (place, true),
         Some(_) => return Err("the suffix after '+' is not \"witness\""),
     };
-    if !has_clients {
-        let (host, port) = place.rsplit_once(':').ok_or("there is no port after the host")?;
-        let peer_address = format!("{host}:{}", parse_port(port)?);
-        check_host(host)?;
-        return Ok(NodeInfo { id, address: String::new(), peer_address, is_witness });
+
+    if has_clients && !place.contains('@') {
+        return Err("there is no '@' with the peer port");
     }
-    let (address, peer_port) = place.split_once('@').ok_or("there is no '@' with the peer port")?;
-    let (host, port) = address.rsplit_once(':').ok_or("there is no port after the host")?;
-    let (port, peer_port) = (parse_port(port)?, parse_port(peer_port)?);
-    check_host(host)?;
-    Ok(NodeInfo {
-        id,
-        address: format!("{host}:{port}"),
-        peer_address: format!("{host}:{peer_port}"),
-        is_witness,
-    })
+    let parse = if has_clients { parse_server } else { parse_peer };
+    let Listed { address, peer_address } = parse(place)?;
+    Ok(NodeInfo { id, address, peer_address, is_witness })
 }
 
-fn parse_either(text: &str) -> Result<NodeInfo, Error> {
-    if text.contains('@') { NodeInfo::parse(text) } else { NodeInfo::parse_peer(text) }
+fn parse_server(text: &str) -> Result<Listed, &'static str> {
+    let (address, peer_port) = match text.split_once('@') {
+        Some((address, peer_port)) => (address, Some(peer_port)),
+        None => (text, None),
+    };
+    let (host, port) = parse_address(address)?;
+    let peer_port = match peer_port {
+        Some(given) => parse_port(given)?,
+        None => port.checked_add(PEER_PORT_OFFSET).ok_or("the default peer port is above 65535")?,
+    };
+    Ok(Listed { address: format!("{host}:{port}"), peer_address: format!("{host}:{peer_port}") })
+}
+
+fn parse_peer(text: &str) -> Result<Listed, &'static str> {
+    let (host, port) = parse_address(text)?;
+    Ok(Listed { address: String::new(), peer_address: format!("{host}:{port}") })
+}
+
+fn parse_address(text: &str) -> Result<(&str, u16), &'static str> {
+    let (host, port) = text.rsplit_once(':').ok_or("there is no port after the host")?;
+    let port = parse_port(port)?;
+    check_host(host)?;
+    Ok((host, port))
 }
 
 fn parse_port(text: &str) -> Result<u16, &'static str> {
@@ -412,12 +481,10 @@ mod tests {
         assert_eq!(with.get(NodeId(4)).unwrap().peer_address, "d:2");
         assert!(!nodes.may_connect(NodeId(3)) && nodes.may_connect(NodeId(4)));
 
-        let tunnelled = NodeList::parse(3, "1=a:1@2,2=tunnel:1@2,3=c:1@2+witness").unwrap();
-        assert_eq!(tunnelled.after(&map).get(NodeId(2)).unwrap().peer_address, "tunnel:2");
-        let moved = tunnelled.after(&add(&map, "2=new:1@2"));
+        let [address, peer_address] = ["new:1", "new:2"].map(String::from);
+        let change = crate::cluster::MapChange::MoveNode { id: NodeId(2), address, peer_address };
+        let moved = with.after(&map.apply(&change).unwrap().unwrap());
         assert_eq!(moved.get(NodeId(2)).unwrap().peer_address, "new:2");
-        assert_eq!(moved.given_elsewhere(NodeId(2)).unwrap().peer_address, "tunnel:2");
-        assert!([1, 3, 4].iter().all(|id| moved.given_elsewhere(NodeId(*id)).is_none()));
 
         map.nodes.retain(|id, _| id.0 == 1);
         let without = with.after(&map);

@@ -31,7 +31,6 @@ use self::proposal::Proposals;
 use self::space::FullDisks;
 use crate::consensus::{Progress, Ready};
 use crate::core::Core;
-use crate::ids::DirectoryId;
 use crate::message::validate::{Recipient, validate};
 use crate::message::{Body, Message, READ_CONTEXT_LEN, SnapshotBody, batching};
 use crate::read::Reads;
@@ -248,11 +247,6 @@ impl Replica {
             self.leave_raft();
         }
         self.identity.is_fenced = is_fenced;
-    }
-
-    /// Sets the origin of the cluster map. Replicas with different origins reject each other.
-    pub(crate) fn set_origin(&mut self, origin: DirectoryId) {
-        self.core.origin = origin.0;
     }
 
     /// Offers the initial members to a replica that knows no membership.
@@ -590,7 +584,7 @@ impl Replica {
         }
         let recipient = Recipient {
             id: core.id(),
-            cluster: core.wire_cluster(),
+            cluster: core.options.cluster,
             term: core.consensus.term(),
             leader: core.consensus.leader(),
             is_leader: core.consensus.is_leader(),

@@ -14,7 +14,7 @@ use crate::state::machine::{ReplicatedMachine, Shared};
 use crate::step::applier::Applier;
 use crate::storage::hard_state::{HARD_STATE_FILE, HardState, HardStateFile};
 use crate::storage::log::Log;
-use crate::{Error, Membership, Options, ReplicaId, Result};
+use crate::{Error, Membership, Options, Result};
 
 /// The most obsolete directories of one group that are kept. A disk that produces more needs an
 /// operator.
@@ -132,29 +132,6 @@ pub(super) fn run_id(seed: u64, open_count: u64) -> u64 {
     seed.rotate_left(17) ^ open_count.wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// Assigns an empty or missing directory to the first group of `cluster` on `node`. It can then be
-/// opened only there, and starts [dormant](crate::Participation::Dormant).
-///
-/// # Errors
-///
-/// Returns [`Error::AlreadyInitialized`] if the directory already belongs to a replica. Also fails
-/// if the disk fails.
-pub fn prepare(disk: &dyn Disk, dir: &Path, cluster: u64, node: NodeId) -> Result<()> {
-    if let Some((path, state)) = HardStateFile::read(disk, &group_dir(dir))? {
-        return Err(Error::AlreadyInitialized {
-            path,
-            cluster: state.cluster,
-            id: NodeId::hosting(state.id),
-        });
-    }
-    let dir = group_dir(dir);
-    disk.create_dir_all(&dir)?;
-    // The directory's id is drawn when it is opened, so that copies of it get different ones.
-    let id = ReplicaId::new(node, 0);
-    let state = HardState { cluster, id, is_dormant: true, ..HardState::default() };
-    HardStateFile::create(disk, &dir, state).map(|_| ())
-}
-
 /// Returns the cluster and the node to which a directory's first group belongs, if any.
 ///
 /// # Errors
@@ -200,9 +177,6 @@ fn open_hard_state(
         _ => state,
     };
     found.is_dormant &= options.starts_dormant;
-    if found.directory == DirectoryId(0) {
-        found.directory = new_directory_id(options);
-    }
     if found != state {
         hard.save(found)?;
     }
@@ -244,10 +218,9 @@ fn create_hard_state(
 mod tests {
     use strandline_engine::{Changes, DbOptions, Entry, Error as EngineError};
     use strandline_wal::disk::SimulatedDisk;
-    use strandline_wal::disk::simulated::{Fault, Survival};
 
     use super::*;
-    use crate::{Participation, Replica};
+    use crate::{Participation, Replica, ReplicaId};
 
     struct Nothing;
 
@@ -271,51 +244,19 @@ mod tests {
     }
 
     #[test]
-    fn a_prepared_directory_has_one_owner_and_starts_dormant() {
+    fn a_directory_has_one_owner_and_starts_dormant() {
         let disk = SimulatedDisk::new(1);
         let dir = Path::new(DIR);
         assert_eq!(identity(&*disk, dir).unwrap(), None);
-        prepare(&*disk, dir, 77, NodeId(2)).unwrap();
+
+        drop(open(&disk, 77, 2).unwrap());
         disk.power_cut();
         assert_eq!(identity(&*disk, dir).unwrap(), Some((77, NodeId(2))));
-        let again = prepare(&*disk, dir, 78, NodeId(2)).unwrap_err();
-        assert!(
-            matches!(again, Error::AlreadyInitialized { cluster: 77, id: NodeId(2), .. }),
-            "{again}"
-        );
+
         for (cluster, id) in [(1, 2), (77, 1)] {
             let refused = open(&disk, cluster, id).unwrap_err();
             assert!(matches!(refused, Error::Identity { .. }), "{refused}");
         }
-        let replica = open(&disk, 77, 2).unwrap();
-        assert_eq!(replica.status().participation, Participation::Dormant);
-        drop(replica);
-        prepare(&*disk, dir, 77, NodeId(2)).unwrap_err();
-    }
-
-    #[test]
-    fn prepare_is_atomic_under_every_fault() {
-        let operations = {
-            let disk = SimulatedDisk::new(1);
-            prepare(&*disk, Path::new(DIR), 77, NodeId(2)).unwrap();
-            disk.operations()
-        };
-        for fault in Fault::ALL {
-            for at in 1..=operations {
-                for survival in [Survival::NOTHING, Survival::of(500), Survival::EVERYTHING] {
-                    let disk = SimulatedDisk::new(at);
-                    disk.set_survival(survival);
-                    disk.fail_at(at, fault);
-                    let prepared = prepare(&*disk, Path::new(DIR), 77, NodeId(2));
-                    disk.clear_faults();
-                    if disk.restart().is_none() {
-                        disk.power_cut();
-                    }
-                    let found = identity(&*disk, Path::new(DIR)).unwrap();
-                    assert!(found.is_none_or(|found| found == (77, NodeId(2))));
-                    assert!(prepared.is_err() || found.is_some(), "{fault:?} at {at}");
-                }
-            }
-        }
+        assert_eq!(open(&disk, 77, 2).unwrap().status().participation, Participation::Dormant);
     }
 }

@@ -22,15 +22,6 @@ pub(crate) fn add(mut options: NodeOptions, config: &Config) -> Result<NodeOptio
     }
 }
 
-/// Checks the certificates of a node that needs them only once it has met its cluster.
-pub(crate) fn check(config: &Config) -> Result<()> {
-    match tls_files(config)? {
-        #[cfg(feature = "tls")]
-        Some(files) => load_tls(files).map(drop),
-        _ => Ok(()),
-    }
-}
-
 /// Returns the certificate, its key and the authority, if TLS between the nodes is configured.
 fn tls_files(config: &Config) -> Result<Option<[&Path; 3]>> {
     let files = [&config.cluster_tls_cert, &config.cluster_tls_key, &config.cluster_tls_ca];

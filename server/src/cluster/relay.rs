@@ -5,7 +5,7 @@
 //! leader when the entry is applied. Two successive leaders can both apply that entry, so it carries
 //! its position, and a node ignores positions that it has passed.
 //!
-//! See `docs/format/cluster-meet.md` for the encoding.
+//! See `docs/format/joining.md` for the encoding.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};

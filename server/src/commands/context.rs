@@ -6,7 +6,6 @@ use strandline_redis::resp::Protocol;
 
 use super::proxy::Proxy;
 use super::session::Session;
-use crate::cluster::forming::Challenge;
 use crate::state::client::Client;
 use crate::state::routing::Route;
 use crate::state::{Server, auth};
@@ -46,10 +45,6 @@ pub struct State {
     pub is_proxied: bool,
     /// Whether the client is connected to `sentinel-port`.
     pub is_sentinel: bool,
-    /// The arguments of `AUTH` on a sharded node, which `CLUSTER MEET` presents to the other node.
-    pub(crate) credentials: Option<strandline_client::Login>,
-    /// Set between the two `HANDSHAKE` commands of another node.
-    pub(crate) challenge: Option<Challenge>,
 }
 
 impl State {
@@ -140,10 +135,6 @@ impl Context<'_> {
         }
         self.state.login.set(Some(user), self.client);
         self.state.proxy.iter_mut().for_each(|proxy| proxy.log_in(name, password));
-        if self.server.is_sharded(strandline_replication::cluster::DEFAULT_DATABASE) {
-            let (user, password) = (Some(name.to_vec()), password.to_vec());
-            self.state.credentials = Some(strandline_client::Login { user, password });
-        }
         Ok(())
     }
 
@@ -151,6 +142,5 @@ impl Context<'_> {
     pub(crate) fn log_out(&mut self) {
         self.state.login.set(self.server.users.anonymous(), self.client);
         self.state.proxy.iter_mut().for_each(|proxy| **proxy = Default::default());
-        self.state.credentials = None;
     }
 }

@@ -6,24 +6,20 @@
 
 use super::{Config, settings};
 
-/// The way in which a server learns whether it belongs to a cluster, and to which.
+/// Whether a server belongs to a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deployment {
     /// It belongs to no cluster. It can take part in `REPLICAOF` replication.
     Standalone,
-    /// The setting `cluster` lists the nodes.
-    Listed,
-    /// It gets its cluster and its id from `CLUSTER MEET`.
-    Meeting,
+    /// It belongs to a cluster, or waits for one.
+    Cluster,
 }
 
 impl Config {
     /// Returns the kind of deployment that the settings describe.
     pub fn deployment(&self) -> Deployment {
-        if self.cluster.is_some() {
-            Deployment::Listed
-        } else if self.cluster_enabled {
-            Deployment::Meeting
+        if self.join.is_some() || self.cluster_enabled {
+            Deployment::Cluster
         } else {
             Deployment::Standalone
         }
@@ -51,48 +47,36 @@ impl Config {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Scope {
     standalone: Option<&'static str>,
-    listed: Option<&'static str>,
-    meeting: Option<&'static str>,
+    cluster: Option<&'static str>,
 }
 
-const NOT_WITH_MEET: &str = "it does not apply to a node that joins its cluster by CLUSTER MEET";
-const ONLY_WITH_MEET: &str =
-    "it applies only with cluster-enabled yes, and without the setting cluster";
-const OTHER_ADDRESS: &str = "it applies only to REPLICAOF; use cluster or cluster-announce-ip";
-
 impl Scope {
-    pub(super) const ANY: Scope = Scope { standalone: None, listed: None, meeting: None };
+    pub(super) const ANY: Scope = Scope { standalone: None, cluster: None };
 
     pub(super) const CLUSTER: Scope = Scope {
-        standalone: Some("it applies only to a node of a cluster: set cluster and node-id too"),
-        ..Scope::ANY
+        standalone: Some("it applies only to a node of a cluster: set join too"),
+        cluster: None,
     };
 
-    pub(super) const LISTED: Scope = Scope { meeting: Some(NOT_WITH_MEET), ..Scope::CLUSTER };
+    pub(super) const REPLICAOF: Scope =
+        Scope::standalone("it does not apply to a node of a cluster, which commits on a majority");
 
-    pub(super) const MEETING: Scope =
-        Scope { standalone: Some(ONLY_WITH_MEET), listed: Some(ONLY_WITH_MEET), meeting: None };
-
-    pub(super) const REPLICAOF: Scope = Scope {
-        standalone: None,
-        listed: Some("it does not apply to a node of a cluster, which commits on a majority"),
-        meeting: Some(NOT_WITH_MEET),
-    };
-
-    pub(super) const REPLICAOF_TLS: Scope = Scope {
-        listed: Some("it applies only to REPLICAOF; use cluster-tls-cert between cluster nodes"),
-        ..Scope::REPLICAOF
-    };
+    pub(super) const REPLICAOF_TLS: Scope = Scope::standalone(
+        "it applies only to REPLICAOF; use cluster-tls-cert between cluster nodes",
+    );
 
     pub(super) const REPLICAOF_ADDRESS: Scope =
-        Scope { standalone: None, listed: Some(OTHER_ADDRESS), meeting: Some(OTHER_ADDRESS) };
+        Scope::standalone("it applies only to REPLICAOF; use cluster-announce-ip");
+
+    const fn standalone(reason: &'static str) -> Scope {
+        Scope { standalone: None, cluster: Some(reason) }
+    }
 
     /// Returns why the setting must keep its default in `deployment`, or `None` if it applies.
     pub(super) fn refusal(self, deployment: Deployment) -> Option<&'static str> {
         match deployment {
             Deployment::Standalone => self.standalone,
-            Deployment::Listed => self.listed,
-            Deployment::Meeting => self.meeting,
+            Deployment::Cluster => self.cluster,
         }
     }
 }
@@ -129,14 +113,14 @@ mod tests {
 
     #[test]
     fn a_setting_is_refused_where_it_does_not_apply() {
-        let deployments = [("port", "1"), ("cluster", "1=a:1@2"), ("cluster-enabled", "yes")];
+        let deployments = [("port", "1"), ("join", "a:1"), ("cluster-enabled", "yes")];
         for (setting, expected) in [
             (("replicaof", "a 1"), [true, false, false]),
             (("tls-replication", "yes"), [true, false, false]),
             (("replica-announce-port", "1"), [true, false, false]),
             (("route", "chain"), [false, true, true]),
-            (("join", "yes"), [false, true, false]),
-            (("cluster-port", "1"), [false, false, true]),
+            (("witness", "yes"), [false, true, true]),
+            (("cluster-port", "1"), [false, true, true]),
         ] {
             let accepted = deployments.map(|deployment| {
                 let mut config = Config::default();
@@ -157,7 +141,6 @@ mod tests {
             ("tls-key-file=a,tls-auth-clients=no,tls-replication=yes", "tls-auth-clients"),
             ("durability=memory,masterauth=a,zone=a", "zone"),
             ("durability=memory,masterauth=a,zone=a,cluster-enabled=yes", "durability masterauth"),
-            ("durability=disk,cluster-enabled=yes,cluster-id=7", "cluster-id"),
             ("backup-every=1h,unixsocketperm=770", "unixsocketperm backup-every"),
         ] {
             let mut config = Config::default();

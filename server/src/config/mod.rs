@@ -38,7 +38,7 @@ pub use settings::{Effect, SECTIONS, Section, Setting, Values, settings};
 pub use shell::quoted;
 pub use target::Target;
 pub use typed::{
-    AuthClients, ClusterRole, DebugAccess, LogFormat, LogLevel, Notified, Permissions, Rates, Share,
+    AuthClients, DebugAccess, LogFormat, LogLevel, Notified, Permissions, Rates, Share,
 };
 pub(crate) use value::is_in_host;
 pub use value::{Kind, split_address};
@@ -407,10 +407,10 @@ impl Config {
             }
         }
 
-        if deployment == Deployment::Meeting && is_changed("cluster-tls-cert") && self.node_id == 0
-        {
-            let reason = "set node-id too, to the id that the certificate names";
-            return Err(self.invalid("cluster-tls-cert", reason));
+        if self.witness && self.proxy_only {
+            return Err(
+                self.invalid("proxy-only", "a proxy has no replicas, so it cannot be a witness")
+            );
         }
         if is_changed("cluster-other-secret-file") && !is_changed("cluster-secret-file") {
             return Err(self.invalid("cluster-other-secret-file", "set cluster-secret-file too"));

@@ -15,8 +15,7 @@ use strandline_wal::disk::SyncMethod;
 use super::OutputLimits;
 use super::deployment::{Need, Scope};
 use super::typed::{
-    AuthClients, ClusterRole, DebugAccess, FromText, LogFormat, LogLevel, Notified, Permissions,
-    Rates, Share,
+    AuthClients, DebugAccess, FromText, LogFormat, LogLevel, Notified, Permissions, Rates, Share,
 };
 use super::value::Kind::{
     self, Address, Bytes, BytesOrPercent, Choice, Events, Mode, Number, Path, Primary, Secret,
@@ -317,15 +316,14 @@ table! {
         .needs(Need::STANDALONE) => replica_serve_stale_data: bool;
 
     "Cluster":
-    startup("cluster", Text, "",
-        "Advertised addresses of all nodes: `1=HOST:PORT@PEERPORT,2=...,3=...+witness`.")
-        => cluster: Option<String>,
-    startup("node-id", COUNT, "0", "ID of this node.") => node_id: u64,
-    startup("cluster-id", Number(1, i64::MAX), "1", "ID of the cluster, from `cluster init`.")
-        .needs(Need::new("with the setting cluster", |config| config.cluster.is_some()))
-        => cluster_id: u64,
-    startup("join", Switch, "no", "Waits to be added to a running cluster by `cluster add`.")
-        .only(Scope::LISTED) => join: bool,
+    startup("join", Text, "",
+        "Nodes of the cluster, as `HOST:PORT[@PEERPORT],...`. Use the same value on all nodes. The \
+         peer port is the port plus 10000 by default.")
+        => join: Option<String>,
+    startup("witness", Switch, "no", "Makes this node vote without holding data.")
+        .only(Scope::CLUSTER) => witness: bool,
+    startup("proxy-only", Switch, "no", "Makes this node pass requests on without holding replicas.")
+        .only(Scope::CLUSTER) => proxy_only: bool,
     startup("sentinel-port", PORT, "0",
         "Port that accepts only Sentinel commands. 0 disables it; `port` answers them too.")
         => sentinel_port: u16,
@@ -342,11 +340,13 @@ table! {
         "Rack or data centre of this node. Copies are placed in different zones if possible.")
         .needs(Need::CLUSTER) => zone: String,
     startup("groups-per-node", Number(1, 10), "1",
-        "Groups that each node leads in a sharded database. Use the same value on all nodes.")
-        .needs(Need::CLUSTER) => groups_per_node: usize,
+        "Groups that each node leads in a sharded database of a new cluster. Change it later with \
+         `cluster set`.")
+        .needs(Need::CLUSTER) => groups_per_node: u8,
     startup("rebuild-after-ms", COUNT, "600000",
         "Time for which a node must be down before its replicas are rebuilt elsewhere. 0 disables \
-         it. It does not apply to the default database of a cluster that is not sharded.")
+         it. It does not apply to the default database of a cluster that is not sharded. Change it \
+         later with `cluster set`.")
         .needs(Need::CLUSTER) => rebuild_after_ms: u64,
     startup("peer-listen", Address, "",
         "Address to listen on for peers. The default is the host in `bind` with the advertised \
@@ -401,7 +401,7 @@ table! {
 
     "Sharding":
     startup("cluster-enabled", Switch, "no",
-        "Divides the keys among the nodes, as Redis Cluster does. Without `cluster`, the node \
+        "Divides the keys among the nodes, as Redis Cluster does. Without `join`, the node \
          waits for `CLUSTER MEET`.") => cluster_enabled: bool,
     startup("cluster-copies", Number(1, 9), "3",
         "Replicas of each slot in a new cluster, and the default for `DATABASE CREATE`.")
@@ -409,21 +409,17 @@ table! {
     live("cluster-require-full-coverage", Switch, "yes",
         "Refuses all keys while some slots are not assigned to a node.")
         .needs(Need::CLUSTER) => cluster_require_full_coverage: bool,
-    startup("cluster-role", Choice(ClusterRole::WORDS), "data",
-        "Role of a node that joins by `CLUSTER MEET`. A witness only votes, and a proxy holds no \
-         replicas.")
-        .only(Scope::MEETING) => cluster_role: ClusterRole,
     startup("cluster-port", PORT, "0",
-        "Peer port of a node that joins by `CLUSTER MEET`. 0 means `port` plus 10000.")
-        .only(Scope::MEETING) => cluster_port: u16,
+        "Peer port. 0 means the one in `join`, or else `port` plus 10000.")
+        .only(Scope::CLUSTER) => cluster_port: u16,
     startup("cluster-announce-ip", Text, "",
-        "Host that such a node announces. The default is the address used for `CLUSTER MEET`.")
-        .only(Scope::MEETING) => cluster_announce_ip: Option<String>,
+        "Host that this node announces. The default is its host in `join`, or else its own address.")
+        .only(Scope::CLUSTER) => cluster_announce_ip: Option<String>,
     startup("cluster-announce-port", PORT, "0", "Client port that it announces. 0 means `port`.")
-        .only(Scope::MEETING) => cluster_announce_port: u16,
+        .only(Scope::CLUSTER) => cluster_announce_port: u16,
     startup("cluster-announce-bus-port", PORT, "0",
         "Peer port that it announces. 0 means `cluster-port`.")
-        .only(Scope::MEETING) => cluster_announce_bus_port: u16;
+        .only(Scope::CLUSTER) => cluster_announce_bus_port: u16;
 
     "Backups":
     live("backup-to", Kind::BackupUrl, "",

@@ -104,6 +104,4 @@ choices! {
     DebugAccess { All = "yes", Nobody = "no", Local = "local" }
     /// The events that are sent to the alert channels.
     Notified { Alerts = "alerts", All = "all" }
-    /// The role of a node that joins by `CLUSTER MEET`.
-    ClusterRole { Data = "data", Witness = "witness", Proxy = "proxy" }
 }

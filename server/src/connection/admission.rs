@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use strandline_engine::BATCH_LEN_MAX;
 use strandline_node::clock;
-use strandline_redis::commands::{Command, Handler, Trait, table};
+use strandline_redis::commands::{Command, Handler, table};
 use strandline_redis::encoding::head::PAYLOAD_LEN_MAX;
 use strandline_redis::error::{CommandError, DISK_FULL};
 use strandline_redis::resp::Args;
@@ -42,11 +42,6 @@ pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<
     {
         return Err(CommandError::other("ERR this is the Sentinel port; use the client port"));
     }
-    if state.proxy.is_some() && command.has(Trait::ClientPortOnly) {
-        return Err(CommandError::other(
-            "ERR this is the forward port; nodes meet on the client port",
-        ));
-    }
     command.check_shape(args)?;
     let Handler::Write { check, .. } = command.handler else { return Ok(()) };
     // A write batch has a size limit. A key may be written twice, once for its expiry.
@@ -75,8 +70,9 @@ impl Connection {
         let command = &table::COMMANDS[place];
         let must_wait = self.state.login.is_assumed(&self.server.users)
             && audit::is_logged(command, self.input.args())
-            // An operator must be able to stop a node that never finds its cluster.
-            && command.name != "shutdown";
+            // An operator must be able to stop a node that finds no cluster, or to found one on it.
+            && command.name != "shutdown"
+            && !(command.name == "member" && self.input.args().is(1, "init"));
         must_wait.then(|| match self.state.route.may_wait(&self.server) {
             true => Step::Wait,
             false => self.reject(place, NO_USERS),

@@ -56,7 +56,7 @@ pub(crate) fn endpoints(config: &Config) -> Result<Vec<Endpoint>> {
     for (name, port) in others.into_iter().filter(|(_, port)| *port != 0) {
         if config.deployment() == Deployment::Standalone {
             return Err(
-                config.invalid(name, "only a cluster node has it; set cluster or cluster-enabled")
+                config.invalid(name, "only a cluster node has it; set join or cluster-enabled")
             );
         }
         if !has_plain && tls == 0 && name == "forward-port" {
@@ -97,7 +97,11 @@ pub fn peer_address(config: &Config, advertised: &str) -> Result<SocketAddr> {
             Some(address) => Ok(address),
         };
     }
-    let (host, port) = split_address(advertised).expect("the node list was parsed");
+    let Some((host, port)) = split_address(advertised) else {
+        return Err(
+            config.invalid("cluster-announce-ip", "it must be a host name or an IP address")
+        );
+    };
     let localhost = IpAddr::from(Ipv4Addr::LOCALHOST);
     let own = host.parse().ok().or(host.eq_ignore_ascii_case("localhost").then_some(localhost));
     // Prefer the advertised address itself, then one that peers can reach, then the same family.

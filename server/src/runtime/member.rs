@@ -21,13 +21,39 @@ const USERS_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval at which a node whose users may be old checks whether it has caught up.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The interval at which a server without a cluster checks whether it should stop.
+const SHUTDOWN_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Attaches a node that has belonged to a cluster before this start.
+pub(super) fn begin(server: &Arc<Server>) -> Result<()> {
+    // A node without a list is set up by commands, which cannot wait for the cluster's users.
+    if server.config().join.is_some() {
+        server.users.join_cluster();
+    }
+
+    let forming = server.forming().expect("the server is a cluster node");
+    forming.joining.wait(Duration::ZERO).map_or(Ok(()), |node| attach(server, node))
+}
+
+/// Waits until the node has a cluster, and attaches it. After an error, the server stops.
+pub(super) fn attach_when_joined(server: &Arc<Server>) -> Result<()> {
+    let forming = server.forming().expect("the server is a cluster node");
+    while !server.shutdown.is_asked() {
+        let attached = match forming.joining.wait(SHUTDOWN_INTERVAL) {
+            Err(strandline_node::Error::Waiting(_)) => continue,
+            joined => joined.map_err(Into::into).and_then(|node| attach(server, node)),
+        };
+        return attached.inspect_err(|_| server.shutdown.ask());
+    }
+    Ok(())
+}
+
 /// Makes `server` a member of the cluster of `node`, and starts everything that needs the node.
-/// This happens at start-up, or later after `CLUSTER MEET`.
 ///
 /// # Errors
 ///
 /// If the directory holds a standalone store, or none of its replicas can be opened.
-pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
+fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     server.users.join_cluster();
     server.set_node(node.clone());
     crate::backup::serve(server, &node);
@@ -40,9 +66,13 @@ pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     }
 
     let options = start::group_options(&config);
-    if config.cluster_enabled && !server.is_sharded(DEFAULT_DATABASE) {
-        let reason = "this cluster was created without sharding; create a new cluster and copy the \
-             keys with a client, or add a sharded database with DATABASE CREATE";
+    if config.cluster_enabled != server.is_sharded(DEFAULT_DATABASE) {
+        let reason = if config.cluster_enabled {
+            "this cluster was created without sharding; create a new cluster and copy the keys \
+             with `strandline import`, or add a sharded database with DATABASE CREATE"
+        } else {
+            "this cluster is sharded; set it to yes"
+        };
         return Err(config.invalid("cluster-enabled", reason).into());
     }
     let disk = RealDisk::open(node.dir(), options.db.sync_method);
@@ -50,7 +80,11 @@ pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     ownership::refuse_standalone_directory(&*disk, node.dir())
         .map_err(strandline_node::Error::from)?;
     let weak = Arc::downgrade(server);
-    node.host_groups(options, move |id, map| host(&weak, &disk, id, map))?;
+    let hosted = node.host_groups(options, move |id, map| host(&weak, &disk, id, map));
+    // A fenced node stays up without its groups, so that its status can name the cause.
+    if node.fenced().is_none() {
+        hosted?;
+    }
     node.map().inspect(|map| take_users(server, &node, map));
     node.spawn(follow_map(Arc::downgrade(server), node.clone()));
     relay::listen(server, &node);

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use strandline_engine::{DbOptions, Index, MemoryBudget};
 use strandline_node::backup::Layout;
-use strandline_node::{GroupOptions, NodeList, NodeOptions};
-use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE};
+use strandline_node::{GroupOptions, Joining, NodeOptions, check_zone};
+use strandline_replication::cluster::DEFAULT_DATABASE;
 
-use crate::cluster::{credentials, forming};
+use crate::cluster::forming;
 use crate::config::{Config, Deployment};
 use crate::connection::event_loop::{EventLoop, Inbox};
 use crate::connection::listener::{self, Listener};
@@ -22,6 +22,7 @@ use crate::error::{Error, Result};
 use crate::replicaof::follower;
 use crate::runtime::{housekeeping, member};
 use crate::state::cluster::Forming;
+use crate::state::cluster::membership_file::MembershipFile;
 use crate::state::stores::ownership;
 use crate::state::{Server, StandaloneStore, Stores};
 use crate::{monitor, net};
@@ -36,6 +37,8 @@ pub struct Node {
     housekeeping: Option<JoinHandle<()>>,
     /// The thread that follows a primary after `REPLICAOF`.
     follower: Option<JoinHandle<()>>,
+    /// The thread that waits until the server has a cluster.
+    forming: Option<JoinHandle<Result<()>>>,
     /// The listening sockets, kept for a restart.
     listeners: Vec<Listener>,
 }
@@ -53,69 +56,76 @@ pub fn start(config: Config) -> Result<Node> {
 fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
     config.validate()?;
     monitor::Setup::check(&config)?;
-    let Some(member) = node_options(&config)? else {
-        if config.deployment() == Deployment::Meeting {
-            ownership::refuse_restored_directory(&config.dir)?;
-            let (listeners, state) =
-                (bind(&config, listeners)?, Forming::open(&config, member::attach)?);
-            let server = Server::with_stores(Stores::default(), config);
-            server.set_forming(state);
-            return serve(server, listeners, forming::resume);
-        }
+    if config.deployment() == Deployment::Standalone {
         let options = db_options(&config);
         return start_standalone(config, listeners, |dir| Ok(StandaloneStore::open(dir, options)?));
-    };
-    let address = net::peer_address(&config, member.peer_address())?;
-    let member = member.listen(address.to_string());
+    }
 
-    // Opening the node writes to the directory, so whatever can refuse the start comes first.
-    member.validate()?;
-    crate::cluster::planner::options(&config).validate()?;
+    // Joining writes to the directory, so whatever can refuse the start comes first.
     let listeners = bind(&config, listeners)?;
+    let bound = addresses_of(&listeners);
+    check_node(&config, &bound)?;
     drop(monitor::Setup::new(&config)?);
-    prepare_directory(&config, address)?;
+    let has_local_data = check_directory(&config)?;
 
-    let member = strandline_node::Node::open(&config.dir, member)?;
+    let dir = config.dir.clone();
+    let saved = config.join.is_none().then(|| MembershipFile::open(&dir)).transpose();
+    let saved = saved.map_err(|source| Error::Membership { dir: dir.clone(), source })?;
+    let membership = saved.as_ref().map(|(_, membership)| membership.clone());
+    let (name, slots) = membership.map(|saved| (saved.name, saved.slots)).unwrap_or_default();
+
+    let mut options = forming::options(&config, &bound, name)?.slots(slots);
+    if has_local_data {
+        options = with_standalone_store(options, db_options(&config));
+    }
+    let forming = Forming::new(Joining::start(&dir, options)?, saved);
+
     let server = Server::with_stores(Stores::default(), config);
-    serve(server, listeners, |server| member::attach(server, member))
+    server.set_forming(forming);
+    serve(server, listeners, member::begin)
 }
 
-/// Checks that a listed node can use its directory, and converts that of a standalone server.
-fn prepare_directory(config: &Config, peer_address: SocketAddr) -> Result<()> {
+/// Checks that a cluster node can use its directory, and returns whether that holds the data of a
+/// standalone server. It changes nothing.
+fn check_directory(config: &Config) -> Result<bool> {
     let dir = &config.dir;
     let is_standalone = ownership::is_standalone_with_data(dir)?;
-    let is_unsharded = is_standalone
-        || Layout::of_restored(dir)?.is_some_and(|layout| {
-            layout.databases.get(DEFAULT_DATABASE).is_some_and(|database| !database.is_sharded)
-        });
-    if is_unsharded && config.cluster_enabled {
-        let reason = "the data in this directory is not sharded; create a sharded cluster in empty \
-             directories, and copy the keys with `strandline import`";
+    let layout = Layout::of_restored(dir)?.or(is_standalone.then(Layout::standalone));
+    let database = layout.as_ref().and_then(|layout| layout.databases.get(DEFAULT_DATABASE));
+    if let Some(database) = database.filter(|data| data.is_sharded != config.cluster_enabled) {
+        let reason = if database.is_sharded {
+            "the data in this directory is sharded; set it to yes"
+        } else {
+            "the data in this directory is not sharded; create a sharded cluster in empty \
+             directories, and copy the keys with `strandline import`"
+        };
         return Err(config.invalid("cluster-enabled", reason).into());
     }
+    if layout.is_some() && (config.witness || config.proxy_only) {
+        let name = if config.witness { "witness" } else { "proxy-only" };
+        return Err(config
+            .invalid(name, "such a node holds no data, but its directory does")
+            .into());
+    }
     if !is_standalone {
-        return Ok(());
+        return Ok(false);
     }
-
-    let nodes = config.cluster.as_deref().unwrap_or_default();
-    if config.join || nodes.contains(',') || nodes.contains("+witness") {
-        let reason = "the directory holds the data of a standalone server, which the other nodes \
-             would not have; list only this node, without join, and add the others once it runs";
-        return Err(config.invalid("cluster", reason).into());
-    }
-    std::net::TcpListener::bind(peer_address).map_err(|source| strandline_node::Error::Listen {
-        address: peer_address.to_string(),
-        source,
-    })?;
 
     let store = StandaloneStore::open(dir, db_options(config))?;
-    if store.replication().follows().is_some() {
-        store.close()?;
+    let is_replica = store.replication().follows().is_some();
+    store.close()?;
+    if is_replica {
         let reason = "this server is a replica; run REPLICAOF NO ONE on it first";
-        return Err(config.invalid("cluster", reason).into());
+        return Err(config.invalid("join", reason).into());
     }
-    tracing::info!("the standalone store becomes the first node of a cluster");
-    ownership::convert_to_founder(&store, dir)
+    Ok(true)
+}
+
+fn with_standalone_store(node: NodeOptions, options: DbOptions) -> NodeOptions {
+    node.local_data(move |dir| {
+        tracing::info!("the standalone store becomes the data of a new cluster");
+        ownership::convert_to_founder(StandaloneStore::open(dir, options.clone())?.store(), dir)
+    })
 }
 
 fn db_options(config: &Config) -> DbOptions {
@@ -135,27 +145,23 @@ fn db_options(config: &Config) -> DbOptions {
 /// The first problem found.
 pub fn check(config: &Config) -> Result<()> {
     listener::check(config)?;
-    crate::cluster::planner::options(config).validate()?;
     monitor::Setup::check(config)?;
-    node_options(config)?.map_or(Ok(()), |node| Ok(node.validate()?))
+    if config.deployment() == Deployment::Standalone {
+        return Ok(());
+    }
+
+    let endpoints = net::addresses::endpoints(config)?;
+    check_node(config, &endpoints.iter().map(|endpoint| endpoint.address).collect::<Vec<_>>())
 }
 
-/// The options of a cluster node, or `None` for a standalone server.
-fn node_options(config: &Config) -> Result<Option<NodeOptions>> {
-    if config.deployment() == Deployment::Meeting {
-        return credentials::check(config).map(|()| None);
-    }
-    let Some(list) = &config.cluster else {
-        return if config.node_id == 0 { Ok(None) } else { Err(Error::NoCluster) };
-    };
-    let mut nodes = NodeList::parse(config.node_id, list).map_err(Error::Cluster)?;
-    nodes.cluster.0 = config.cluster_id;
-    let sharded = ClusterMap::founding_sharded(&nodes, config.cluster_copies);
-    let mut options = NodeOptions::with_nodes(nodes).join(config.join).mode(config.mode());
-    if config.cluster_enabled {
-        options = options.founding(sharded);
-    }
-    credentials::add(options, config).map(Some)
+/// Checks the settings of a cluster node that listens for clients on `bound`.
+fn check_node(config: &Config, bound: &[SocketAddr]) -> Result<()> {
+    check_zone(&config.zone)?;
+    forming::options(config, bound, String::new()).map(drop)
+}
+
+fn addresses_of(listeners: &[Listener]) -> Vec<SocketAddr> {
+    listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect()
 }
 
 pub(super) fn group_options(config: &Config) -> GroupOptions {
@@ -217,13 +223,13 @@ fn serve(
     let server = Arc::new(server);
     crate::backup::start(&server);
     server.refresh_admission();
-    let bound = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
-    server.set_addresses(bound);
+    server.set_addresses(addresses_of(&listeners));
     let mut node = Node {
         server,
         serving: Vec::new(),
         housekeeping: None,
         follower: None,
+        forming: None,
         listeners: Vec::new(),
     };
     let spawned = prepare(&node.server)
@@ -275,6 +281,9 @@ impl Node {
         if let Some(store) = server.standalone().cloned() {
             let thread = std::thread::Builder::new().name("follower".into());
             self.follower = Some(thread.spawn(move || follower::run(&server, &store))?);
+        } else if server.node().is_none() {
+            let thread = std::thread::Builder::new().name("forming".into());
+            self.forming = Some(thread.spawn(move || member::attach_when_joined(&server))?);
         }
         Ok(())
     }
@@ -319,7 +328,10 @@ impl Node {
             store.replication().stop();
         }
         self.listeners.clear();
-        let mut first_error = None;
+        let joined = self.forming.map(JoinHandle::join);
+        let mut first_error = joined.and_then(|joined| {
+            joined.unwrap_or_else(|_| Err(Error::Panicked("forming".into()))).err()
+        });
         for thread in self.serving {
             let name = thread.thread().name().unwrap_or("?").to_owned();
             match thread.join() {
@@ -336,9 +348,12 @@ impl Node {
         }
         crate::backup::stop(&self.server);
         // A node closes its groups together, so that their leadership transfers overlap.
-        let mut closed: Vec<_> = self.server.node().iter().map(|node| node.close()).collect();
+        let mut closed: Vec<_> =
+            self.server.forming().iter().map(|forming| forming.joining.close()).collect();
         closed.extend(self.server.stores().iter().map(|store| store.close()));
-        self.server.forming().inspect(|forming| forming.close());
+        if let Some(forming) = self.server.forming() {
+            forming.unlock();
+        }
         let closed: strandline_node::Result<()> = closed.into_iter().collect();
         match (first_error, closed) {
             (Some(error), _) => Err(error),

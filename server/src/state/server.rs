@@ -87,7 +87,7 @@ pub struct Server {
     pub(crate) stores: Stores,
     /// Set once this server is a member of a cluster.
     node: OnceLock<Node>,
-    /// Set if the server gets its node id from `CLUSTER MEET`.
+    /// Set if the server belongs to a cluster, or waits for one.
     forming: OnceLock<Forming>,
     /// `cluster-enabled`
     is_cluster_enabled: bool,
@@ -247,6 +247,11 @@ impl Server {
         {
             *routing = Arc::new(Routing::new(map, liveness));
         }
+
+        // A fenced node must not send clients anywhere on the strength of its old map.
+        if routing.map().is_some() && self.node().is_some_and(|node| node.fenced().is_some()) {
+            *routing = Arc::default();
+        }
         routing.clone()
     }
 
@@ -263,12 +268,28 @@ impl Server {
         }
     }
 
-    /// Returns the state of a server that gets its node id from `CLUSTER MEET`.
+    /// Returns the state with which a server founds or joins its cluster, unless it is standalone.
     pub(crate) fn forming(&self) -> Option<&Forming> {
         self.forming.get()
     }
 
-    /// Makes this a server that gets its node id from `CLUSTER MEET`.
+    /// Returns why a cluster node serves nothing: it has no cluster yet, was removed or is fenced.
+    pub fn absence(&self) -> Option<String> {
+        let Some(node) = self.node() else {
+            let waited = self.forming()?.joining.wait(Duration::ZERO);
+            return Some(
+                waited.map_or_else(|error| error.to_string(), |_| "this node is starting".into()),
+            );
+        };
+
+        if let Some(cause) = node.fenced() {
+            return Some(format!("this node is fenced: {cause}"));
+        }
+        let is_removed = node.map().is_some_and(|map| !map.nodes.contains_key(&node.id()));
+        is_removed.then(|| "this node was removed from its cluster; stop it".into())
+    }
+
+    /// Makes this a server that belongs to a cluster, or waits for one.
     pub(crate) fn set_forming(&self, forming: Forming) {
         assert!(self.forming.set(forming).is_ok(), "this is set once, at start-up");
     }

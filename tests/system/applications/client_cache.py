@@ -88,7 +88,7 @@ def run(parsed, directory):
     with contextlib.ExitStack() as stack:
         servers, forward_ports = [], [harness.free_port() for _ in range(4)]
         for number, forward_port in enumerate(forward_ports):
-            flags = ["--cluster-enabled", "yes", "--cluster-port", str(harness.free_port()), "--stall-max-ms", "0",
+            flags = ["--cluster-enabled", "yes", "--stall-max-ms", "0",
                      "--forward-port", str(forward_port), "--election-ms", "1000", "--write-timeout-ms", "6000"]
             servers.append(harness.Server(parsed.binary, os.path.join(directory, str(number)), flags=flags))
             stack.callback(servers[-1].kill9)

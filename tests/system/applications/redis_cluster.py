@@ -164,7 +164,7 @@ def run(parsed, directory):
     with contextlib.ExitStack() as stack:
         servers = []
         for number in range(4):
-            flags = ["--cluster-enabled", "yes", "--cluster-port", str(harness.free_port()), "--stall-max-ms", "0",
+            flags = ["--cluster-enabled", "yes", "--stall-max-ms", "0",
                      "--election-ms", str(parsed.election_ms), "--write-timeout-ms", str(6 * parsed.election_ms)]
             servers.append(harness.Server(parsed.binary, os.path.join(directory, str(number)), flags=flags))
             stack.callback(servers[-1].kill9)

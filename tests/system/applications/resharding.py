@@ -12,6 +12,7 @@ import contextlib
 import json
 import os
 import sys
+import time
 
 from redis_cluster import WAIT_MAX_S, Steps, address, ask, groups, harness, start_clients, wait_for_masters
 
@@ -61,7 +62,7 @@ def for_each_key(servers, keys, command):
     return replies
 
 
-def exercise(parsed, servers, new, forward_port, stack):
+def exercise(parsed, servers, forward_port, stack):
     steps, three, keys = Steps(), servers[:3], [f"old:{number}" for number in range(parsed.keys)]
     harness.wait_for_slots(three)
     wait_for_masters(three, 3)
@@ -69,7 +70,10 @@ def exercise(parsed, servers, new, forward_port, stack):
     before = placement(servers[0], keys)
     clients = start_clients(stack, servers[0], forward_port)
 
-    steps.run("add", parsed.binary, "cluster", "add", new, "--node", address(servers[0]))
+    started = time.monotonic()
+    servers[3].start()
+    harness.wait_until_joined(lambda *words: ask(servers[0], *words), 4)
+    steps.seconds["join"] = round(time.monotonic() - started, 1)
     wait_for_masters(servers, 4)
     moved = sum(one != other for one, other in zip(before, placement(servers[0], keys))) / len(keys)
     counts = harness.wait_for("every node leads a group", lambda: key_counts(servers))
@@ -89,19 +93,19 @@ def exercise(parsed, servers, new, forward_port, stack):
 def run(parsed, directory):
     ports = [harness.free_port() for _ in range(4)]
     forward_port = harness.free_port()
-    names = [f"{number}=127.0.0.1:{port}@{harness.free_port()}" for number, port in enumerate(ports, 1)]
+    join = ",".join(f"127.0.0.1:{port}" for port in ports[:3])
     with contextlib.ExitStack() as stack:
         servers = []
         for number, port in enumerate(ports, 1):
-            nodes = ["--cluster", ",".join(names[:3])] if number < 4 else ["--cluster", names[3], "--join", "yes"]
-            flags = ["--cluster-enabled", "yes", "--node-id", str(number), *nodes, "--stall-max-ms", "0",
+            flags = ["--cluster-enabled", "yes", "--join", join, "--stall-max-ms", "0",
                      "--election-ms", str(parsed.election_ms), "--write-timeout-ms", str(6 * parsed.election_ms)]
             flags += ["--forward-port", str(forward_port)] if number == 1 else []
             servers.append(harness.Server(parsed.binary, os.path.join(directory, str(number)), port, flags))
             stack.callback(servers[-1].kill9)
-            servers[-1].start()
+        for server in servers[:3]:
+            server.start()
         try:
-            return exercise(parsed, servers, names[3], forward_port, stack)
+            return exercise(parsed, servers, forward_port, stack)
         except AssertionError as error:
             print(error, *(server.tail() for server in servers), sep="\n\n", file=sys.stderr)
             return {"good": False}

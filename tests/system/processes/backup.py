@@ -52,20 +52,19 @@ class Run:
         servers = list(nodes.servers.values())
         self.servers += servers
         nodes.start()
+        if count == 1:
+            self.cli("cluster", "init", "--node", address(servers[0]))
         for server in servers:
             wait_for("a leader", lambda: isinstance(server.connect().ask("DBSIZE"), int))
         return servers
 
     def found(self, name, *flags):
-        """Starts the restored directory `name` as a new cluster, and adds an empty node to it."""
-        ports = [(free_port(), free_port()) for _ in range(2)]
-        first, second = (f"{n}=127.0.0.1:{port}@{peer}" for n, (port, peer) in enumerate(ports, 1))
-        common = ["--cluster-id", "2", *SLOW, *flags]
-        founder = self.serve(name, "--node-id", "1", "--cluster", first, *common, port=ports[0][0])
-        wait_for("the new cluster", lambda: isinstance(founder.connect().ask("DBSIZE"), int))
-        joiner = self.serve("joiner", "--node-id", "2", "--cluster", f"{first},{second}", "--join", "yes",
-                            *common, port=ports[1][0])
-        self.cli("cluster", "add", "--node", address(founder), second)
+        """Founds a cluster of an empty node and the restored directory `name`."""
+        ports = [free_port(), free_port()]
+        common = ["--join", ",".join(f"127.0.0.1:{port}" for port in ports), *SLOW, *flags]
+        founder = self.serve(name, *common, port=ports[0])
+        joiner = self.serve("joiner", *common, port=ports[1])
+        harness.wait_until_joined(founder.connect().ask, 2)
         return founder, joiner
 
     def spawn(self, *arguments):

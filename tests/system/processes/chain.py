@@ -151,10 +151,10 @@ def check_tail(group):
 def test(parsed, directory):
     ports = {node: free_port() for node in NODES}
     links = Links({node: free_port() for node in NODES})
-    nodes = ",".join(f"{node}=127.0.0.1:{ports[node]}@{links.advertised[node]}" for node in NODES)
+    nodes = ",".join(f"127.0.0.1:{ports[node]}@{links.advertised[node]}" for node in NODES)
 
     def server(node):
-        flags = ["--node-id", str(node), "--cluster", nodes, "--peer-listen", f"127.0.0.1:{links.ports[node]}"]
+        flags = ["--join", nodes, "--peer-listen", f"127.0.0.1:{links.ports[node]}"]
         flags += ["--route", "chain", "--commit", "all", "--election-ms", str(parsed.election_ms)]
         # Removing a stopped tail can take four election timeouts, which exceeds the default write timeout.
         flags += PATIENT_FLAGS
@@ -209,10 +209,10 @@ def throughput(parsed, directory, spaces, route):
     secret = os.path.join(directory, "secret")
     with open(os.open(secret, os.O_WRONLY | os.O_CREAT, 0o600), "w", encoding="ascii") as file:
         file.write(os.urandom(32).hex())
-    nodes = ",".join(f"{node}=10.0.0.{node}:7000@7100" for node in NODES)
+    nodes = ",".join(f"10.0.0.{node}:7000@7100" for node in NODES)
 
     def server(node):
-        flags = ["--node-id", str(node), "--cluster", nodes, "--cluster-secret-file", secret, "--insecure", "yes"]
+        flags = ["--join", nodes, "--cluster-secret-file", secret, "--insecure", "yes"]
         flags += ["--route", route, "--commit", parsed.commit, "--election-ms", str(parsed.election_ms)]
         where, prefix = os.path.join(directory, f"{route}-{node}"), ["ip", "netns", "exec", spaces[node]]
         return Server(parsed.binary, where, 7000, flags, prefix, host=f"10.0.0.{node}")

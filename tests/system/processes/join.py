@@ -10,8 +10,8 @@ the meantime. The script also measures write latency before and during the trans
     join.py --gib 10     needs five times that much disk space and several minutes
 """
 
+import json
 import os
-import subprocess
 import sys
 import time
 
@@ -31,7 +31,7 @@ def four_nodes(binary, directory, retention, rate):
     """Returns a cluster of three nodes, with a fourth server that is not a member yet."""
     flags = ["--retention-bytes-max", str(retention), "--snapshot-rate", str(rate)]
     nodes = Cluster(binary, os.path.join(directory, "cluster"), is_plain=True, flags=flags)
-    nodes.servers[4] = nodes.server(4, ["--cluster", nodes.entry(4), "--join"])
+    nodes.servers[4] = nodes.server(4)
     return nodes
 
 
@@ -75,6 +75,11 @@ def size_of(directory):
     return total
 
 
+def is_voter(client, node):
+    members = json.loads(client.ask("STATUS"))["groups"][0]["members"]
+    return any((one["node"], one["role"], one["state"]) == (node, "voter", "online") for one in members)
+
+
 def work(parsed, directory):
     block = os.urandom(2 * VALUE_LEN)
     retention = min(int(parsed.gib * (1 << 30) / 3), 1 << 30)
@@ -103,12 +108,10 @@ def work(parsed, directory):
         new = nodes.servers[4]
         new.start()
         joining = time.monotonic()
-        add = subprocess.Popen(
-            [parsed.binary, "cluster", "add", nodes.entry(4), "--node", f"127.0.0.1:{nodes.ports[leader]}"],
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
         incoming = server_text.incoming_dir(new.directory)
         total, kills = size_of(state), []
-        while add.poll() is None and time.monotonic() - joining < JOIN_MAX_S:
+        asker, has_joined = nodes.client(leader, SILENCE_MAX_S), False
+        while not has_joined and time.monotonic() - joining < JOIN_MAX_S:
             here = size_of(incoming)
             if len(kills) < 2 and here > total * (len(kills) + 1) / 3:
                 new.kill9()
@@ -120,10 +123,9 @@ def work(parsed, directory):
                 kills.append({"had": before, "kept": size_of(incoming)})
                 print(f"killed with {before} bytes, resumes with {kills[-1]['kept']}", file=sys.stderr)
             time.sleep(0.05)
+            # STATUS asks every node, which would disturb the measurement during the transfer.
+            has_joined = size_of(server_text.state_dir(new.directory)) > 0 and is_voter(asker, 4)
         joined = time.monotonic()
-        if add.poll() is None:
-            add.kill()
-        output = add.communicate()[0].decode(errors="replace").strip()
         time.sleep(1)
         for thread in threads:
             thread.stopped = True
@@ -134,11 +136,11 @@ def work(parsed, directory):
         digests = {nodes.client(node, 600).ask("DEBUG", "DIGEST") for node in (1, 4)}
         resumed = all(kill["kept"] >= kill["had"] - SLACK for kill in kills)
         return {
-            "good": add.returncode == 0 and len(kills) == 2 and resumed and lost == wrong == 0
+            "good": has_joined and len(kills) == 2 and resumed and lost == wrong == 0
                     and len(digests) == 1,
             "gib": parsed.gib, "state_bytes": total, "fill_s": round(filled, 1),
             "join_s": round(joined - joining, 1), "kills": kills, "resumed": resumed,
-            "added": add.returncode, "output": output[-300:],
+            "joined": has_joined,
             "acknowledged": len(keys), "lost": lost, "wrong": wrong, "examples": examples,
             "digests_equal": len(digests) == 1,
             "before": latencies(threads[0], joining - BEFORE_S + 1, joining),

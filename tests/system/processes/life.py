@@ -53,8 +53,13 @@ EVERY_NODE = f"""\
 cluster-tls-cert node.pem
 cluster-tls-key node.key
 cluster-tls-ca authority.pem
-cluster-secret-file secret-1
 forward-port {FORWARD_PORT}"""
+
+SHARDED = f"cluster-enabled yes\nbackup-to {BACKUPS}"
+
+
+def join_line(machines):
+    return "join " + ",".join(f"{machine.host}:{PORT}" for machine in machines)
 
 
 def as_in_guide(text):
@@ -74,11 +79,9 @@ class Machine(Server):
         self.site, self.node = site, node
         self.interface = namespaces.Interface(f"machine{node}", self.host)
 
-        site.run(f"strandline cluster certificates --dir certificates --nodes {node}")
         self.directory.mkdir()
-        shutil.copy(site.directory / "certificates/authority.pem", self.directory)
-        for kind in ("pem", "key"):
-            shutil.copy(site.directory / f"certificates/node-{node}.{kind}", self.directory / f"node.{kind}")
+        for name in ("authority.pem", "node.pem", "node.key"):
+            shutil.copy(site.directory / "certificates" / name, self.directory)
         for secret in site.directory.glob("secret-*"):
             shutil.copy(secret, self.directory)
         self.configure(EVERY_MACHINE)
@@ -87,17 +90,9 @@ class Machine(Server):
         # The server shares the file's position, so reading must not move it.
         return pathlib.Path(f"/proc/self/fd/{self.log.fileno()}").read_bytes()
 
-    @property
-    def entry(self):
-        return f"{self.node}={self.host}:{PORT}@1{PORT}"
-
     def configure(self, lines):
         with open(self.directory / "strandline.conf", "a") as file:
             print(self.site.fill_in(as_in_guide(lines)), file=file)
-
-    def set_cluster(self, cluster_id, machines):
-        nodes = ",".join(machine.entry for machine in machines)
-        self.configure(f"{EVERY_NODE}\ncluster-id {cluster_id}\nnode-id {self.node}\ncluster {nodes}")
 
     def shell(self, command):
         """Returns the arguments that run a command of the guide on this machine."""
@@ -174,10 +169,12 @@ class Site:
         # The nodes of the current cluster, and the port that the application uses.
         self.serving, self.client_port = [], PORT
         self.errors = collections.Counter()
+        # The settings that all nodes of the current cluster have, beyond those of a single server.
+        self.settings = ""
 
-        self.new_secret("secret-1")
+        self.run("strandline cluster certificates --dir certificates")
         self.serving = [self.new_machine(1)]
-        # The certificates name nodes and not hosts.
+        # The certificates name no host.
         self.tls = ssl.create_default_context(cafile=self.directory / "certificates/authority.pem")
         self.tls.check_hostname = False
 
@@ -202,16 +199,16 @@ class Site:
         result = subprocess.run(words, capture_output=True, text=True, timeout=WAIT_MAX_S)
         assert result.returncode == 0, f"{command}: {result.stdout}{result.stderr}"
 
-    def join(self, node, cluster_id, settings=""):
-        machine = self.new_machine(node)
-        machine.set_cluster(cluster_id, [machine])
-        machine.configure(f"join yes\n{settings}")
-        machine.start()
-        self.add(machine)
-        self.serving = [*self.serving, machine]
+    def start_nodes(self, machines):
+        for machine in machines:
+            machine.configure(self.settings)
+            machine.start()
 
-    def add(self, machine):
-        self.serving[0].run(f"strandline cluster add {machine.entry} $ADMIN")
+    def join(self, node):
+        machine = self.new_machine(node)
+        self.start_nodes([machine])
+        wait_for(f"the id of machine {node}", lambda: machine.status()["node_id"])
+        self.serving = [*self.serving, machine]
 
     def restart_each(self, settings):
         for machine in self.serving:
@@ -221,13 +218,15 @@ class Site:
             self.wait_until_well(machine)
 
     def has_all_copies(self, status):
-        nodes = {machine.node for machine in self.serving}
+        addresses = {f"{machine.host}:{PORT}" for machine in self.serving}
+        nodes = {node["id"] for node in status["nodes"] if node["address"] in addresses}
 
         def is_whole(group):
             is_copy = lambda one: (one["role"], one["state"]) == ("voter", "online") and one["node"] in nodes
             return len(group["members"]) == min(3, len(nodes)) and all(map(is_copy, group["members"]))
 
-        return status["groups"] and not status["moves"] and all(map(is_whole, status["groups"]))
+        is_at_rest = status["groups"] and not status["moves"]
+        return len(nodes) == len(addresses) and is_at_rest and all(map(is_whole, status["groups"]))
 
     def is_balanced(self):
         status = self.serving[0].status()
@@ -236,11 +235,13 @@ class Site:
         return self.has_all_copies(status) and len(shares) == len(self.serving) and max(shares) <= 1.2 * min(shares)
 
     def wait_until_well(self, machine):
+        machine.run("strandline cluster status --wait $ADMIN")
+
         def is_well():
             status = machine.status()
             return status["summary"].startswith("All is well") and self.has_all_copies(status)
 
-        wait_for(f"node {machine.node} to report that all is well", is_well)
+        wait_for(f"machine {machine.node} to report that all is well", is_well)
 
     def wait_for_writes(self):
         for writer in (writer for writer in self.writers if not writer.is_stopping.is_set()):
@@ -270,29 +271,23 @@ def one_server(site):
 
 
 def three_nodes(site):
-    (first,) = site.serving
+    first, *new = machines = [*site.serving, site.new_machine(2), site.new_machine(3)]
+    site.settings = f"{join_line(machines)}\n{EVERY_NODE}"
+    site.start_nodes(new)
     first.stop()
-    first.set_cluster(1, [first])
-    first.start()
-    site.client_port = FORWARD_PORT
+    site.start_nodes([first])
 
-    for node in (2, 3):
-        site.join(node, 1)
+    site.serving, site.client_port = machines, FORWARD_PORT
     site.wait_until_well(first)
-    first.run("strandline cluster status $ADMIN")
-
-
-# Only this wait is shorter than by default, which is ten minutes.
-SHARDED = f"cluster-enabled yes\nbackup-to {BACKUPS}\nrebuild-after-ms 3000"
 
 
 def shards(site):
+    # This cluster also has a secret, which a later step replaces.
+    site.new_secret("secret-1")
     machines = [site.new_machine(node) for node in (4, 5, 6)]
-    for machine in machines:
-        machine.set_cluster(2, machines)
-        machine.configure(SHARDED)
-        machine.start()
-    wait_for("the sharded cluster", lambda: machines[0].status()["summary"].startswith("All is well"))
+    site.settings = f"{join_line(machines)}\n{EVERY_NODE}\n{SHARDED}\ncluster-secret-file secret-1"
+    site.start_nodes(machines)
+    machines[0].run("strandline cluster status --wait $ADMIN")
 
     log = site.directory / "import.log"
     command = machines[0].shell("strandline import rediss://admin:PASSWORD@10.0.0.1:6379 --follow $ADMIN")
@@ -318,22 +313,25 @@ def job_queue(site):
 
 
 def fourth_node(site):
-    site.join(7, 2, SHARDED)
+    site.join(7)
     wait_for("equal shares", site.is_balanced)
 
 
 def dead_node(site):
+    # Only this wait is shorter than by default, which is ten minutes.
+    site.serving[0].run("strandline cluster set --rebuild-after-ms 3000 $ADMIN")
     # The node with the lowest id also runs the planner.
     dead, *site.serving = site.serving
     dead.interface.unplug()
     dead.kill9()
     shutil.rmtree(dead.directory)
     wait_for("three copies and equal shares without an operator", site.is_balanced)
+    site.serving[0].run("strandline cluster set --rebuild-after-ms 600000 $ADMIN")
 
 
 def replacement(site):
-    site.join(8, 2, SHARDED)
-    site.serving[0].run("strandline cluster remove 4 $ADMIN")
+    site.join(8)
+    site.serving[0].run("strandline cluster remove 1 $ADMIN")
     wait_for("equal shares", site.is_balanced)
     site.wait_until_well(site.serving[0])
 
@@ -342,7 +340,7 @@ def rolling_restarts_for_a_new_secret(site):
     site.new_secret("secret-2")
     for machine in site.serving:
         shutil.copy(site.directory / "secret-2", machine.directory)
-    site.restart_each("cluster-other-secret-file secret-2\nrebuild-after-ms 600000")
+    site.restart_each("cluster-other-secret-file secret-2")
     site.restart_each("cluster-secret-file secret-2\ncluster-other-secret-file secret-1")
     site.restart_each('cluster-other-secret-file ""')
     for directory in [site.directory, *(machine.directory for machine in site.serving)]:
@@ -353,9 +351,7 @@ def one_new_address(site):
     machine = site.serving[-1]
     machine.stop()
     machine.move_to(f"10.0.1.{machine.node}")
-    machine.configure(f"cluster {machine.entry}")
     machine.start()
-    site.add(machine)
     site.wait_until_well(machine)
 
 
@@ -364,10 +360,8 @@ def all_new_addresses(site):
         machine.kill9()
         machine.move_to(f"10.0.2.{machine.node}")
     for machine in site.serving:
-        machine.configure("cluster " + ",".join(one.entry for one in site.serving))
+        machine.configure(join_line(site.serving))
         machine.start()
-    for machine in site.serving:
-        site.add(machine)
     site.wait_until_well(site.serving[0])
 
 
@@ -393,22 +387,18 @@ def flush_and_restore(site):
     for machine in site.serving:
         machine.kill9()
 
-    machine = site.new_machine(9)
-    machine.run(f"strandline restore {BACKUPS} data --at {before.isoformat(timespec='milliseconds')}Z")
-    machine.set_cluster(3, [machine])
-    settings = f"cluster-enabled yes\nbackup-to {BACKUPS}\ncluster-secret-file secret-2"
-    machine.configure(settings)
-    machine.start()
-    site.serving = [machine]
+    machines = [site.new_machine(node) for node in (9, 10, 11)]
+    machines[0].run(f"strandline restore {BACKUPS} data --at {before.isoformat(timespec='milliseconds')}Z")
+    site.settings = f"{join_line(machines)}\n{EVERY_NODE}\n{SHARDED}"
+    site.start_nodes(machines)
+    site.serving = machines
 
     # The writes after the point of the restore are gone on purpose.
     for writer in site.writers:
         kept = set(jobs if writer.database else keys)
         writer.acknowledged = [name for name in writer.acknowledged if name in kept]
     site.writers += [Writer(site, "e"), Writer(site, "later-job", "jobs")]
-    for node in (10, 11):
-        site.join(node, 3, settings)
-    site.wait_until_well(machine)
+    site.wait_until_well(machines[0])
 
 
 STEPS = [one_server, three_nodes, shards, job_queue, fourth_node, dead_node, replacement]
@@ -431,9 +421,9 @@ def work(parsed, directory):
     except BaseException:
         for machine in site.serving:
             with contextlib.suppress(OSError, ValueError, TypeError):
-                print(f"--- node {machine.node}: {machine.status()['summary']}", file=sys.stderr)
+                print(f"--- machine {machine.node}: {machine.status()['summary']}", file=sys.stderr)
             if machine.log:
-                print(f"--- node {machine.node}\n{machine.read_log()[-4000:].decode(errors='replace')}", file=sys.stderr)
+                print(f"--- machine {machine.node}\n{machine.read_log()[-4000:].decode(errors='replace')}", file=sys.stderr)
         raise
     finally:
         if site.importer:

@@ -31,7 +31,7 @@ USERS = "user default off\nuser admin on >tide ~* &* +@all\n"
 
 
 class Topology(NamedTuple):
-    # "alone", "listed" by `cluster init`, or "met" by CLUSTER MEET.
+    # "alone", "listed" in `join`, or "met" by CLUSTER MEET.
     formation: str
     is_sharded: bool = False
     witness: int = 0
@@ -60,9 +60,9 @@ class Deployment:
     def __init__(self, binary, directory, topology, is_secure):
         self.binary, self.directory, self.topology, self.is_secure = binary, directory, topology, is_secure
         self.databases = ["default", *topology.named]
-        self.ports = {node: (free_port(), free_port()) for node in range(1, 6)}
+        self.ports = {node: free_port() for node in range(1, 6)}
         self.servers, self.members, self.dead = {}, set(), set()
-        self.cluster_id, self.access, self.tls = None, [], None
+        self.access, self.tls = [], None
         self.writer = Writer(self)
         os.makedirs(directory)
 
@@ -70,11 +70,7 @@ class Deployment:
         return os.path.join(self.directory, name)
 
     def address(self, node):
-        return f"127.0.0.1:{self.ports[node][0]}"
-
-    def entry(self, node):
-        role = "+witness" if node == self.topology.witness else ""
-        return f"{node}={self.address(node)}@{self.ports[node][1]}{role}"
+        return f"127.0.0.1:{self.ports[node]}"
 
     @property
     def running(self):
@@ -85,21 +81,23 @@ class Deployment:
         return [node for node in self.running if node != self.topology.witness]
 
     def secure(self):
-        self.offline("cluster", "certificates", "--dir", self.path("tls"), "--nodes", "1,2,3,4,5,9")
+        self.offline("cluster", "certificates", "--dir", self.path("tls"))
+        self.offline("cluster", "certificates", "--dir", self.path("tls"), "--name", "operator")
         with open(self.path("users"), "w") as file:
             file.write(USERS)
-        authority, certificate, key = (self.path(f"tls/{it}") for it in ("authority.pem", "node-9.pem", "node-9.key"))
-        self.access = ["--tls", "--cacert", authority, "--cert", certificate, "--key", key, "--password", "tide"]
+        authority, certificate, key = map(self.path, ("tls/authority.pem", "tls/operator.pem", "tls/operator.key"))
+        self.access = ["--tls", "--cacert", authority, "--cert", certificate, "--key", key]
         self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self.tls.check_hostname = False
         self.tls.load_verify_locations(authority)
         self.tls.load_cert_chain(certificate, key)
 
     def start(self, node, *flags, directory=None):
-        port, flags = self.ports[node][0], [str(flag) for flag in flags]
+        port, flags = self.ports[node], [str(flag) for flag in flags]
         flags += ["--cluster-enabled", "yes"] if self.topology.is_sharded else []
+        flags += ["--witness", "yes"] if node == self.topology.witness else []
         if self.is_secure:
-            files = [self.path(f"tls/{it}") for it in (f"node-{node}.pem", f"node-{node}.key", "authority.pem")]
+            files = [self.path(f"tls/{it}") for it in ("node.pem", "node.key", "authority.pem")]
             flags += ["--tls-port", str(port), "--aclfile", self.path("users")]
             names = ["--tls-cert-file", "--tls-key-file", "--tls-ca-cert-file"]
             if self.topology.formation != "alone":
@@ -110,12 +108,9 @@ class Deployment:
         server.port = 0 if self.is_secure else port
         server.start()
 
-    def start_unmet(self, node):
-        """Starts a node for CLUSTER MEET. With a certificate, it must keep the id that this names."""
-        self.start(node, "--cluster-port", self.ports[node][1], *(["--node-id", node] if self.is_secure else []))
-
-    def start_joining(self, node):
-        self.start(node, "--node-id", node, "--cluster", self.entry(node), "--cluster-id", self.cluster_id, "--join")
+    def start_joining(self, node, directory=None):
+        """Every node gets the same list, whatever has become of the first three."""
+        self.start(node, "--join", ",".join(map(self.address, (1, 2, 3))), directory=directory)
 
     def kill(self, node):
         self.dead.add(node)
@@ -135,10 +130,10 @@ class Deployment:
         return client
 
     def router(self, database):
-        return Router(lambda port: self.connect(port, database), lambda: self.ports[self.data_nodes[-1]][0])
+        return Router(lambda port: self.connect(port, database), lambda: self.ports[self.data_nodes[-1]])
 
     def ask(self, node, *words):
-        with contextlib.closing(self.connect(self.ports[node][0])) as client:
+        with contextlib.closing(self.connect(self.ports[node])) as client:
             reply = client.ask(*words)
         assert not isinstance(reply, ServerError), f"{words} on node {node}: {reply}"
         return reply
@@ -146,7 +141,8 @@ class Deployment:
     def offline(self, *words, codes=(0,)):
         """Runs a subcommand once, and returns its output."""
         command = [self.binary, *map(str, words)]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_MAX_S + 10, check=False)
+        env = os.environ | ({"STRANDLINE_REQUIREPASS": "tide"} if self.is_secure else {})
+        done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=WAIT_MAX_S + 10, check=False)
         assert done.returncode in codes, f"{' '.join(command[1:])}: exit {done.returncode}: {done.stdout}{done.stderr}"
         return done.stdout + (done.stderr if done.returncode else "")
 
@@ -215,20 +211,19 @@ def form(site):
     if site.topology.formation == "alone":
         site.start(1)
     elif site.topology.formation == "listed":
-        site.offline("cluster", "init", ",".join(map(site.entry, (1, 2, 3))), "--dir", site.directory)
         for node in (1, 2, 3):
-            site.start(node, "--config", site.path(f"node-{node}.toml"))
+            site.start_joining(node)
     else:
         for node, slots in {1: (0, 5460), 2: (5461, 10922), 3: (10923, 16383)}.items():
-            site.start_unmet(node)
+            site.start(node)
             site.ask(node, "CLUSTER", "ADDSLOTSRANGE", *slots)
-        # Node ids that are not given follow the order of joining, and the node that is met founds.
-        for node, other in ((1, 2) if site.is_secure else (2, 1), (1, 3)):
-            site.ask(node, "CLUSTER", "MEET", "127.0.0.1", site.ports[other][0])
+        # Node ids follow the order of joining, and the node that is met founds.
+        for node, other in ((2, 1), (1, 3)):
+            site.ask(node, "CLUSTER", "MEET", "127.0.0.1", site.ports[other])
 
     site.members = set(site.servers)
     if site.topology.formation != "alone":
-        site.cluster_id = site.settle()["cluster_id"]
+        site.settle()
     for name, options in site.topology.named.items():
         site.ask(1, "DATABASE", "CREATE", name, *options)
     site.writer.start()
@@ -243,7 +238,7 @@ def status(site):
         if site.dead:
             assert "down" in text and "All is well" not in text + summary, text + summary
         else:
-            assert summary.startswith("All is well") and "down" not in text and "attention" not in text, text + summary
+            assert summary.startswith("All is well") and "All is well" in text and "down" not in text, text + summary
         assert all(site.address(member) in text for member in site.members), text
         return True
 
@@ -252,7 +247,7 @@ def status(site):
 
 
 def refuse_cluster_commands(site):
-    for words in (["add", site.entry(2)], ["remove", 1], ["transfer"], ["move", 0, "--to", 1], ["recover"],
+    for words in (["init"], ["remove", 1], ["transfer"], ["move", 0, "--to", 1], ["recover"],
                   ["set", "--route", "chain"]):
         output = site.run("cluster", *words, codes=(2, 3))
         assert "standalone" in output, f"{words}: {output}"
@@ -316,10 +311,9 @@ def export_and_import(site):
 def add(site):
     node = max(site.servers) + 1
     site.start_joining(node)
-    output = site.change("add", site.entry(node))
-    assert not site.dead or "is balanced" not in output, output
+    harness.wait_until_joined(lambda *words: site.ask(site.data_nodes[0], *words), node)
     site.members.add(node)
-    site.settle(lambda status: any(one["node"] == node for group in status["groups"] for one in group["members"]))
+    site.settle()
 
 
 def remove_running(site):
@@ -327,7 +321,7 @@ def remove_running(site):
     node, errors, is_removed = 1, [], threading.Event()
 
     def write(database):
-        with contextlib.closing(site.connect(site.ports[node][0], database)) as client:
+        with contextlib.closing(site.connect(site.ports[node], database)) as client:
             while not is_removed.is_set():
                 if isinstance(reply := client.ask("INCR", "counter"), ServerError):
                     errors.append(reply.text)
@@ -365,12 +359,12 @@ def kill(site):
 
 
 def heal(site):
-    """After a rolling restart with a short `rebuild-after-ms`, the dead node's copies are rebuilt."""
+    """After a rolling restart, and with a short `rebuild-after-ms`, the dead node's copies are rebuilt."""
     for node in site.running:
         site.servers[node].stop()
-        site.servers[node].flags += ["--rebuild-after-ms", "1000"]
         site.servers[node].start()
         site.settle()
+    site.run("cluster", "set", "--rebuild-after-ms", 1000)
 
     # The operator has chosen the nodes of the other databases that are not sharded.
     free = [name for name, options in site.topology.named.items() if "NODES" not in options]
@@ -402,7 +396,7 @@ def lose_majority(site):
     site.settle(lambda status: all(it["min_match_index"] == it["committed"] for it in status["groups"]))
     site.ask(5, "CONFIG", "SET", "write-timeout-ms", 3_600_000)
     with contextlib.ExitStack() as stack:
-        clients = [stack.enter_context(contextlib.closing(site.connect(site.ports[5][0]))) for _ in range(3)]
+        clients = [stack.enter_context(contextlib.closing(site.connect(site.ports[5]))) for _ in range(3)]
         site.kill(3)
         site.kill(4)
         wait_for("no leaders", lambda: not any(group["leader_id"] for group in site.status()["groups"]))
@@ -431,9 +425,9 @@ def restore(site):
     directory = site.path("restored")
     site.offline("restore", site.path("last"), directory)
     site.servers, site.members = {}, {1}
-    if site.cluster_id:
-        site.cluster_id += 1
-        site.start(1, "--node-id", 1, "--cluster", site.entry(1), "--cluster-id", site.cluster_id, directory=directory)
+    if is_cluster(site.topology):
+        site.start_joining(1, directory)
+        site.run("cluster", "init")
     else:
         site.start(1, directory=directory)
 

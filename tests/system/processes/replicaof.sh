@@ -151,10 +151,10 @@ one_replica_with_witness() {
     ports[b]=$(free_port); ports[w]=$(free_port)
     local pp bp wp nodes
     pp=$(free_port); bp=$(free_port "$pp"); wp=$(free_port "$pp" "$bp")
-    nodes="1=127.0.0.1:${ports[p]}@$pp,2=127.0.0.1:${ports[b]}@$bp,3=127.0.0.1:${ports[w]}@$wp+witness"
-    node p --node-id 1 --cluster "$nodes"
-    node b --node-id 2 --cluster "$nodes"
-    node w --node-id 3 --cluster "$nodes"
+    nodes="127.0.0.1:${ports[p]}@$pp,127.0.0.1:${ports[b]}@$bp,127.0.0.1:${ports[w]}@$wp"
+    node p --join "$nodes"
+    node b --join "$nodes"
+    node w --join "$nodes" --witness yes
     # On the replica. The reply is OK whether p already leads or leadership is transferred.
     until_is 'OK*' b SLAVEOF 127.0.0.1 "${ports[p]}"
     until_is '*role:master*' p INFO replication

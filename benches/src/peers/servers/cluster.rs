@@ -99,17 +99,15 @@ fn open_strandline(dir: &Path, count: usize) -> Result<Box<dyn Store>> {
     let program = PROGRAM.get().expect("the suite sets the program first");
     let addresses = free_addresses(2 * count)?;
     let (clients, peers) = addresses.split_at(count);
-    let members: Vec<String> = (1..)
-        .zip(clients.iter().zip(peers))
-        .map(|(id, (client, peer))| format!("{id}={client}@{}", peer.port()))
-        .collect();
+    let entry = |(client, peer): (&SocketAddr, &SocketAddr)| format!("{client}@{}", peer.port());
+    let members: Vec<String> = clients.iter().zip(peers).map(entry).collect();
     let mut nodes = Vec::new();
     for (id, client) in (1..).zip(clients) {
         let mut command = Command::new(program);
         command.arg("serve").arg("--dir").arg(dir.join(format!("node-{id}")));
         command.args(["--listen", &client.to_string()]);
         if count > 1 {
-            command.args(["--node-id", &id.to_string(), "--cluster", &members.join(",")]);
+            command.args(["--join", &members.join(",")]);
         }
         nodes.push(Process::start(command, &dir.join(format!("output-{id}")))?);
     }

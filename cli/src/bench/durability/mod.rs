@@ -177,13 +177,17 @@ fn open(common: &CommonArgs, level: Level, dir: &Path) -> Result<Vec<Db>> {
         Level::Replicated => {}
     }
 
-    let addresses = (1..).zip(free_addresses(3)?);
-    let peers: Vec<_> = addresses.map(|(id, address)| format!("{id}={address}")).collect();
-    let open = |id: u64| {
-        let node = NodeOptions::new(id, &peers.join(","));
-        options.clone().replicated(node).open(dir.join(id.to_string()))
+    // A store opens only once its cluster is founded, which needs all three nodes.
+    let addresses: Vec<String> = free_addresses(3)?.iter().map(ToString::to_string).collect();
+    let open = |index: usize| {
+        let node = NodeOptions::new(&addresses[index], &addresses.join(","));
+        options.clone().replicated(node).open(dir.join(index.to_string()))
     };
-    let mut replicas = (1..=3).map(open).collect::<strandline::Result<Vec<_>>>()?;
+    let mut replicas = std::thread::scope(|scope| {
+        let threads = [0, 1, 2].map(|index| scope.spawn(move || open(index)));
+        let opened = threads.map(|thread| thread.join().expect("opening a store does not panic"));
+        opened.into_iter().collect::<strandline::Result<Vec<_>>>()
+    })?;
 
     // A write waits for the election.
     replicas[0].put("first", "")?;

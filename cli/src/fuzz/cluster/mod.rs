@@ -145,7 +145,7 @@ fn run_with(args: &ClusterArgs, soak: Option<&SoakArgs>) -> Result<bool> {
     let faults = args.faults()?;
     let page = args.common.report.as_deref().map(ReportFile::prepare).transpose()?;
     let parent = args.common.dir.clone().unwrap_or_else(std::env::temp_dir);
-    // A membership change needs room for one more node.
+    // A membership change or a copy of a directory needs room for one more node.
     let bytes = (args.topology.node_count() + 1) * NODE_BYTES;
     require_free_space(&parent, soak.map_or(bytes, |soak| soak.space_needed(&faults)))?;
 

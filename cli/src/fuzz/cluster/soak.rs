@@ -83,7 +83,8 @@ impl SoakArgs {
     /// Estimates the disk space for the nodes, with their garbage, and for the backups.
     pub(super) fn space_needed(&self, faults: &[Fault]) -> u64 {
         let bytes = self.bytes();
-        let nodes = Topology::Small.node_count() + u64::from(faults.contains(&Fault::Members));
+        let needs_spare = faults.iter().any(|fault| fault.needs_a_directory());
+        let nodes = Topology::Small.node_count() + u64::from(needs_spare);
         nodes * (bytes + bytes / 4 + bytes.min(RESERVE_AND_LOG_BYTES) + NODE_BYTES) + 2 * bytes
     }
 

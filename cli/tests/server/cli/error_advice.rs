@@ -164,13 +164,21 @@ fn a_directory_without_a_store_is_reported() {
     assert!(code == Some(3) && output.contains("holds no store: name the directory"), "{output}");
 }
 
+/// Regression: the demo waited a minute for a majority, and then blamed the server.
+#[test]
+fn a_demo_that_would_kill_one_of_two_nodes_is_refused() {
+    let (code, output) = crate::cluster::harness::run_line("demo --nodes 2");
+    assert!(code == Some(2) && output.contains("no majority"), "{output}");
+}
+
 /// Incomplete cluster settings exit with 2, not with 3.
 #[test]
 fn incomplete_cluster_settings_are_a_usage_error() {
-    let nodes = "1=10.0.0.1:7001@17001,2=10.0.0.2:7001@17001,3=10.0.0.3:7001@17001";
+    let nodes = "10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001";
     for (arguments, missing) in [
-        (vec!["serve", "--node-id", "1"], "no nodes are named"),
-        (vec!["serve", "--node-id", "1", "--cluster", nodes], "--cluster-secret-file"),
+        (vec!["serve", "--witness", "yes"], "join"),
+        (vec!["serve", "--join", "1=127.0.0.1:7001@x"], "join"),
+        (vec!["serve", "--join", nodes], "--cluster-secret-file"),
     ] {
         let dir = Directory::new();
         let (code, output) = run(&[&arguments[..], &["--dir"]].concat(), &dir.0);

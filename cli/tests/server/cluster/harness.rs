@@ -1,11 +1,13 @@
-//! A cluster of processes created with `cluster init`, whose nodes can be killed, paused and
+//! A cluster of processes with the same `join` setting, whose nodes can be killed, paused and
 //! restarted.
 
-use std::fs::OpenOptions;
-use std::io::Write;
+use std::fs;
+use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
-use std::process::{Child, Output};
+use std::process::{Child, Output, Stdio};
 use std::time::{Duration, Instant};
+
+use serde_json::Value;
 
 use crate::common::directory::Directory;
 use crate::common::process::{Client, PATIENCE, await_answer, clean_command, own_port, serve};
@@ -18,14 +20,45 @@ pub(crate) fn strandline(args: &[&str]) -> Output {
     clean_command(env!("CARGO_BIN_EXE_strandline")).args(args).output().unwrap()
 }
 
-/// Reserves ports for `count` nodes. Returns the client ports and the `cluster` setting.
+/// Runs the binary with space-separated arguments, and returns its exit code and all output.
+pub(crate) fn run_line(line: &str) -> (Option<i32>, String) {
+    let Output { status, stdout, stderr } = strandline(&line.split(' ').collect::<Vec<_>>());
+    (status.code(), String::from_utf8([stdout, stderr].concat()).unwrap())
+}
+
+/// Returns the error message of a `serve` that must fail.
+#[track_caller]
+pub(crate) fn refused_start(args: &[&str]) -> String {
+    let mut command = clean_command(env!("CARGO_BIN_EXE_strandline"));
+    command.arg("serve").args(args).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+
+    // A server that does start would never exit.
+    let mut ready = String::new();
+    BufReader::new(child.stdout.take().unwrap()).read_line(&mut ready).unwrap();
+    if !ready.is_empty() {
+        child.kill().unwrap();
+    }
+
+    let output = child.wait_with_output().unwrap();
+    assert!(matches!(output.status.code(), Some(2 | 3)), "{ready} {output:?}");
+    String::from_utf8(output.stderr).unwrap()
+}
+
+/// Reserves ports for `count` nodes. Returns the client ports and the `join` setting.
 pub(crate) fn node_list(count: usize) -> (Vec<u16>, String) {
-    let ports: Vec<u16> = (0..2 * count).map(|_| own_port()).collect();
-    let (clients, peers) = ports.split_at(count);
-    let nodes: Vec<String> = (clients.iter().zip(peers).zip(1..))
-        .map(|((client, peer), id)| format!("{id}=127.0.0.1:{client}@{peer}"))
-        .collect();
-    (clients.to_vec(), nodes.join(","))
+    let ports: Vec<u16> = (0..count).map(|_| own_port()).collect();
+    let entry = |port| format!("127.0.0.1:{port}@{}", own_port());
+    let list = ports.iter().map(entry).collect::<Vec<_>>().join(",");
+    (ports, list)
+}
+
+/// Waits until the node at `port` belongs to a cluster.
+pub(crate) fn await_member(port: u16) {
+    let status = || Some(Client::connect(port)?.ask("status"));
+    await_answer("a cluster map", status, |json| {
+        serde_json::from_str::<Value>(json).is_ok_and(|status| status["map_version"].is_u64())
+    });
 }
 
 /// A running cluster. A node's index is its ID minus one.
@@ -33,6 +66,8 @@ pub(crate) struct Cluster {
     pub(crate) dir: Directory,
     pub(crate) ports: Vec<u16>,
     children: Vec<Option<Child>>,
+    /// The lines that the configuration files of all nodes have.
+    common: String,
 }
 
 impl Cluster {
@@ -57,7 +92,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a cluster with these options of `cluster init`, without waiting for a leader.
+    /// Starts a cluster without waiting for a leader. The only option is `--tls`.
     pub(crate) fn launch(
         count: usize,
         options: &[&str],
@@ -68,29 +103,76 @@ impl Cluster {
 
     /// Like `launch`, for the result of [`node_list`].
     pub(crate) fn launch_nodes(
+        nodes: (Vec<u16>, String),
+        options: &[&str],
+        settings: impl Fn(usize) -> &'static str,
+    ) -> Self {
+        let mut cluster = Self::prepare(nodes, options, settings);
+        (0..cluster.ports.len()).for_each(|index| cluster.restart(index));
+
+        if cluster.ports.len() == 1 {
+            cluster.run(0, "init");
+        }
+        cluster.ports.iter().copied().for_each(await_member);
+        cluster
+    }
+
+    /// Writes the configuration files, but starts no node.
+    pub(crate) fn prepare(
         (ports, list): (Vec<u16>, String),
         options: &[&str],
         settings: impl Fn(usize) -> &'static str,
     ) -> Self {
-        let (dir, count) = (Directory::new(), ports.len());
-        let mut args = vec!["cluster", "init", &list, "--dir", dir.0.to_str().unwrap()];
-        args.extend(options);
-        let made = strandline(&args);
-        assert!(made.status.success(), "{made:?}");
-        let children = (0..count).map(|_| None).collect();
-        let mut cluster = Self { dir, ports, children };
-        for index in 0..count {
-            let mut file = OpenOptions::new().append(true).open(cluster.settings(index)).unwrap();
-            writeln!(file, "{}", settings(index)).unwrap();
-            // These keep a loaded machine from causing elections.
-            for (name, value) in [("election-ms", 600), ("stall-max-ms", 0)] {
-                if !settings(index).contains(name) {
-                    writeln!(file, "{name} = {value}").unwrap();
-                }
+        let dir = Directory::new();
+        fs::create_dir(&dir.0).unwrap();
+
+        // These keep a loaded machine from causing elections.
+        let mut common = format!("join = \"{list}\"\nelection-ms = 600\nstall-max-ms = 0\n");
+        if !options.is_empty() {
+            assert_eq!(options, ["--tls"]);
+            let tls = dir.0.join("certificates").display().to_string();
+            let made = strandline(&["cluster", "certificates", "--dir", &tls]);
+            assert!(made.status.success(), "{made:?}");
+            for (name, file) in [("cert", "node.pem"), ("key", "node.key"), ("ca", "authority.pem")]
+            {
+                common += &format!("cluster-tls-{name} = \"{tls}/{file}\"\n");
             }
         }
-        (0..count).for_each(|index| cluster.restart(index));
+
+        let mut cluster = Self { dir, ports: Vec::new(), children: Vec::new(), common };
+        for (index, port) in ports.into_iter().enumerate() {
+            cluster.push(port);
+            cluster.configure(index, settings(index));
+        }
         cluster
+    }
+
+    /// Prepares another node with the same `join` setting, which does not list it. Returns its index.
+    pub(crate) fn prepare_another(&mut self) -> usize {
+        let index = self.push(own_port());
+        self.configure(index, &format!("cluster-port = {}", own_port()));
+        index
+    }
+
+    fn push(&mut self, port: u16) -> usize {
+        let index = self.ports.len();
+        self.ports.push(port);
+        self.children.push(None);
+
+        let (dir, common) = (self.data(index), &self.common);
+        let text = format!("dir = {dir:?}\nlisten = \"127.0.0.1:{port}\"\n{common}");
+        fs::write(self.settings(index), text).unwrap();
+        index
+    }
+
+    /// Adds lines to a node's configuration file, in place of earlier lines for the same settings.
+    pub(crate) fn configure(&self, index: usize, lines: &str) {
+        let name = |line: &str| line.split(' ').next().map(str::to_owned);
+        let old = fs::read_to_string(self.settings(index)).unwrap();
+        let kept = old.lines().filter(|line| lines.lines().all(|new| name(new) != name(line)));
+
+        let text: String = kept.chain(lines.lines()).flat_map(|line| [line, "\n"]).collect();
+        fs::write(self.settings(index), text).unwrap();
     }
 
     pub(crate) fn restart(&mut self, index: usize) {
@@ -106,16 +188,16 @@ impl Cluster {
     /// Assigns new ports to the given stopped nodes, in every node's configuration file.
     pub(crate) fn renumber(&mut self, indexes: &[usize]) {
         for index in indexes {
-            let settings = std::fs::read_to_string(self.settings(*index)).unwrap();
+            let settings = fs::read_to_string(self.settings(*index)).unwrap();
             let begins = format!("127.0.0.1:{}@", self.ports[*index]);
             let (_, peer) = settings.split_once(&begins).unwrap();
             let peer: String = peer.chars().take_while(char::is_ascii_digit).collect();
             let (own, others) = (self.ports[*index].to_string(), [own_port(), own_port()]);
             for any in 0..self.ports.len() {
                 let file = self.settings(any);
-                let text = std::fs::read_to_string(&file).unwrap();
+                let text = fs::read_to_string(&file).unwrap();
                 let text = text.replace(&peer, &others[1].to_string());
-                std::fs::write(&file, text.replace(&own, &others[0].to_string())).unwrap();
+                fs::write(&file, text.replace(&own, &others[0].to_string())).unwrap();
             }
             self.ports[*index] = others[0];
         }
@@ -124,6 +206,62 @@ impl Cluster {
     /// Returns the path of a node's configuration file.
     pub(crate) fn settings(&self, index: usize) -> PathBuf {
         self.dir.0.join(format!("node-{}.toml", index + 1))
+    }
+
+    /// Returns the path of a node's data directory.
+    pub(crate) fn data(&self, index: usize) -> PathBuf {
+        self.dir.0.join(format!("node-{}", index + 1))
+    }
+
+    /// Kills a node, and starts it with an empty directory.
+    pub(crate) fn wipe(&mut self, index: usize) {
+        self.kill(index);
+        fs::remove_dir_all(self.data(index)).unwrap();
+        self.restart(index);
+    }
+
+    /// Returns the error message of a node that must not start.
+    #[track_caller]
+    pub(crate) fn refused_start(&self, index: usize) -> String {
+        refused_start(&["--config", self.settings(index).to_str().unwrap()])
+    }
+
+    /// Runs `strandline cluster ...` through a node, and returns its exit code and output.
+    pub(crate) fn admin(&self, index: usize, words: &str) -> (Option<i32>, String) {
+        run_line(&format!("cluster {words} --node 127.0.0.1:{}", self.ports[index]))
+    }
+
+    /// Like `admin`, for a command that must succeed.
+    #[track_caller]
+    pub(crate) fn run(&self, index: usize, words: &str) -> String {
+        let (code, output) = self.admin(index, words);
+        assert_eq!(code, Some(0), "cluster {words}: {output}");
+        output
+    }
+
+    /// Waits until a node says that all is well.
+    #[track_caller]
+    pub(crate) fn await_well(&self, index: usize) {
+        self.run(index, &format!("status --wait --seconds {}", PATIENCE.as_secs()));
+    }
+
+    /// Waits until a node's summary contains `words`, and returns its status.
+    pub(crate) fn await_summary(&self, index: usize, words: &str) -> Value {
+        let status = || Some(self.try_client(index)?.ask("status"));
+        let has_words = |json: &str| {
+            let status: Value = serde_json::from_str(json).unwrap_or_default();
+            status["summary"].as_str().is_some_and(|summary| summary.contains(words))
+        };
+        serde_json::from_str(&await_answer(words, status, has_words)).unwrap()
+    }
+
+    pub(crate) fn status(&self, index: usize) -> Value {
+        self.await_summary(index, "")
+    }
+
+    /// Repeats a command on new connections until the reply equals `expected`.
+    pub(crate) fn await_answer(&self, index: usize, line: &str, expected: &str) {
+        await_answer(line, || Some(self.try_client(index)?.ask(line)), |reply| reply == expected);
     }
 
     /// Kills a node with SIGKILL.

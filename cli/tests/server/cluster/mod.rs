@@ -1,11 +1,14 @@
 //! Clusters of real processes on loopback, including leader failures under load.
 
 mod backups;
+mod fencing;
 mod formation;
 pub(crate) mod harness;
+mod joining;
 mod missing_directory;
 mod modes;
 mod recovery;
+mod removal;
 mod sentinel;
 mod sessions;
 mod stale_reads;

@@ -10,12 +10,6 @@ fn start() -> Cluster {
     Cluster::start_with(3, |_| "election-ms = 600")
 }
 
-fn wipe(cluster: &mut Cluster, index: usize) {
-    cluster.kill(index);
-    fs::remove_dir_all(cluster.dir.0.join(format!("node-{}", index + 1))).unwrap();
-    cluster.restart(index);
-}
-
 /// Waits until a node reports that all three nodes vote.
 fn await_three_voters(cluster: &Cluster, index: usize) {
     let members = || Some(cluster.try_client(index)?.ask("member list"));
@@ -41,7 +35,7 @@ fn wiped_nodes_rejoin_by_themselves() {
     cluster.client(0).await_word("status", "All is well");
     // In the end, no disk that acknowledged the write is left.
     for index in 0..3 {
-        wipe(&mut cluster, index);
+        cluster.wipe(index);
 
         // The next disk is wiped as soon as another node allows it. That node's first answers can
         // be given before the leader has noticed the loss.
@@ -113,7 +107,7 @@ fn two_wiped_disks_of_three_need_a_recovery() {
     cluster.client(0).await_answer("set kept 1", "OK");
     (0..3).for_each(|index| cluster.client(index).await_answer("get kept", "1"));
     [1, 2].into_iter().for_each(|index| cluster.kill(index));
-    [1, 2].into_iter().for_each(|index| wipe(&mut cluster, index));
+    [1, 2].into_iter().for_each(|index| cluster.wipe(index));
     await_plan(&cluster, 0, "missing voters: 2,3");
     await_plan(&cluster, 0, "nodes that do not answer: none");
     let (code, done) = recover(&cluster, 0, &["--accept-data-loss", "--json"]);

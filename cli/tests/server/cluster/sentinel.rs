@@ -49,7 +49,7 @@ fn sentinels_report_a_lost_quorum_and_refuse_to_be_configured() {
     let mut node = cluster.client(0);
     node.await_word("sentinel ckquorum mymaster", "OK 3 usable");
     assert!(node.ask("sentinel master other").contains("No such master"));
-    assert!(node.ask("sentinel monitor other 127.0.0.1 1 2").contains("cluster add"));
+    assert!(node.ask("sentinel monitor other 127.0.0.1 1 2").contains("join"));
     cluster.kill(1);
     cluster.kill(2);
     node.await_word("sentinel ckquorum mymaster", "NOQUORUM 1 usable");

@@ -61,9 +61,15 @@ fn a_node_starts_with_an_advertised_address_that_it_does_not_have() {
             true => format!("2 --peer-listen 127.0.0.1:{port}"),
             false => port.to_string(),
         };
-        let flags = format!("--node-id 1 --cluster-secret-file secret --cluster 1={host}:1@{peer}");
+        let flags = format!(
+            "--cluster-secret-file secret --cluster-announce-ip {host} --cluster-announce-port 1 \
+             --join {host}:1@{peer}"
+        );
         let server = Server::start_in(dir, &flags, |_| {});
         TcpStream::connect(("127.0.0.1", port)).unwrap();
+
+        let init = format!("cluster init --node 127.0.0.1:{}", server.port);
+        assert_eq!(strandline(&server.dir, &init).0, 0);
         server.client().await_answer("set a 1", "OK");
     }
 }

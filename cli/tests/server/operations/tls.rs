@@ -14,10 +14,10 @@ fn start(flags: &str) -> Option<(Server, String)> {
     }
     let (dir, port) = (Directory::new(), own_port());
     for name in ["tls", "new"] {
-        assert_eq!(strandline(&dir, &format!("cluster certificates --dir {name} --nodes 1")).0, 0);
+        assert_eq!(strandline(&dir, &format!("cluster certificates --dir {name}")).0, 0);
     }
     let flags = format!(
-        "--tls-port {port} --tls-cert-file tls/node-1.pem --tls-key-file tls/node-1.key \
+        "--tls-port {port} --tls-cert-file tls/node.pem --tls-key-file tls/node.key \
          --tls-ca-cert-file tls/authority.pem {flags}"
     );
     Some((Server::start_in(dir, &flags, |_| {}), format!("--tls -p {port}")))
@@ -28,8 +28,8 @@ fn clients_need_a_certificate_by_default() {
     let Some((server, tls)) = start("") else { return };
     let ping =
         |flags: &str| server.redis_cli(&format!("{tls} --cacert tls/authority.pem {flags} ping"));
-    assert_eq!(ping("--cert tls/node-1.pem --key tls/node-1.key"), "PONG");
-    assert_ne!(ping("--cert new/node-1.pem --key new/node-1.key"), "PONG");
+    assert_eq!(ping("--cert tls/node.pem --key tls/node.key"), "PONG");
+    assert_ne!(ping("--cert new/node.pem --key new/node.key"), "PONG");
     assert_ne!(ping(""), "PONG");
 }
 
@@ -57,9 +57,9 @@ fn a_renewed_client_certificate_is_used_once_both_files_match() {
         let [from, to] = ["new", "tls"].map(|dir| server.dir.sibling(dir).join(name));
         fs::rename(from, to).unwrap();
     };
-    renew("node-1.pem");
+    renew("node.pem");
     assert!(is_trusted("tls") && !is_trusted("new"), "the key is still the old one");
-    renew("node-1.key");
+    renew("node.key");
     assert!(is_trusted("new") && !is_trusted("tls"));
 }
 
@@ -68,7 +68,7 @@ fn running_nodes_accept_a_peer_after_all_certificates_are_replaced() {
     let mut cluster = Cluster::start_with_tls(3);
     cluster.kill(2);
     fs::remove_dir_all(cluster.dir.0.join("certificates")).unwrap();
-    let generate = "cluster certificates --dir data/certificates --nodes 1,2,3";
+    let generate = "cluster certificates --dir data/certificates";
     assert_eq!(strandline(&cluster.dir, generate).0, 0);
     cluster.client(0).await_answer("set a 1", "OK");
     cluster.restart(2);

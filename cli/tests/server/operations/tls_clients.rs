@@ -13,7 +13,7 @@ use super::harness::{Server, await_file, is_available, run, strandline};
 use crate::common::directory::Directory;
 use crate::common::process::{Client, await_answer, clean_command, own_port};
 
-const FILES: &str = "--cacert tls/authority.pem --cert tls/node-1.pem --key tls/node-1.key";
+const FILES: &str = "--cacert tls/authority.pem --cert tls/node.pem --key tls/node.key";
 const LOGIN: &str = "--user admin --password tide";
 
 /// A directory with the users, the certificates in `tls/`, and unrelated ones in `other/`.
@@ -23,8 +23,7 @@ impl Site {
     fn new() -> Site {
         let dir = Directory::new();
         for name in ["tls", "other"] {
-            let (code, _) =
-                strandline(&dir, &format!("cluster certificates --dir {name} --nodes 1"));
+            let (code, _) = strandline(&dir, &format!("cluster certificates --dir {name}"));
             assert_eq!(code, 0);
         }
         let users = "user default off\nuser admin on >tide ~* &* +@all\n\
@@ -37,8 +36,8 @@ impl Site {
     fn flags(&self, port: u16) -> String {
         let dir = self.0.sibling("").display().to_string();
         format!(
-            "--port 0 --tls-port {port} --tls-cert-file {dir}/tls/node-1.pem --tls-key-file \
-             {dir}/tls/node-1.key --tls-ca-cert-file {dir}/tls/authority.pem"
+            "--port 0 --tls-port {port} --tls-cert-file {dir}/tls/node.pem --tls-key-file \
+             {dir}/tls/node.key --tls-ca-cert-file {dir}/tls/authority.pem"
         )
     }
 
@@ -51,8 +50,8 @@ impl Site {
     }
 
     fn connect(&self, port: u16) -> Option<Connection> {
-        let [authorities, certificate, key] = ["authority.pem", "node-1.pem", "node-1.key"]
-            .map(|name| self.0.sibling("tls").join(name));
+        let [authorities, certificate, key] =
+            ["authority.pem", "node.pem", "node.key"].map(|name| self.0.sibling("tls").join(name));
         let files = TlsFiles {
             authorities: Some(&authorities),
             certificate: Some(&certificate),
@@ -172,17 +171,20 @@ fn a_replica_follows_and_takes_over_with_tls_and_a_user() {
 fn every_port_has_tls_and_redirections_fit_the_connection() {
     let site = Site::new();
     let [plain, forward, sentinel, http] = [(); 4].map(|()| own_port());
-    let node = |flags: String| {
+    let node = |peer_port: u16, flags: String| {
         let common = "--cluster-enabled yes --election-ms 1000 --stall-max-ms 0";
-        site.start(&format!("{common} --cluster-port {} {flags}", own_port()))
+        site.start(&format!("{common} --cluster-port {peer_port} {flags}"))
     };
     // The first node announces its plain port. The second has none.
-    let owner = node(format!("--port {plain}"));
-    let front = node(format!(
-        "--forward-port {forward} --sentinel-port {sentinel} --http 127.0.0.1:{http}"
-    ));
+    let peer_port = own_port();
+    let owner = node(peer_port, format!("--port {plain}"));
+    let front = node(
+        own_port(),
+        format!("--forward-port {forward} --sentinel-port {sentinel} --http 127.0.0.1:{http}"),
+    );
     assert_eq!(site.ask(owner.port, "cluster addslotsrange 0 16383"), "OK");
-    assert_eq!(site.ask(front.port, &format!("cluster meet 127.0.0.1 {}", owner.port)), "OK");
+    let meet = format!("cluster meet 127.0.0.1 {} {peer_port}", owner.port);
+    assert_eq!(site.ask(front.port, &meet), "OK");
 
     site.await_word(front.port, "get a", &format!("MOVED 15495 127.0.0.1:{}", owner.port));
     site.await_word(front.port, "cluster nodes", &format!("127.0.0.1:{}@", owner.port));
@@ -212,11 +214,11 @@ fn every_port_has_tls_and_redirections_fit_the_connection() {
 fn nodes_with_both_ports_keep_a_tls_client_on_tls() {
     let site = Site::new();
     let (plain, forward) = ([own_port(), own_port()], own_port());
-    let entry = |id: usize| format!("{id}=127.0.0.1:{}@{}", plain[id - 1], own_port());
-    let common = format!("--cluster {},{} --election-ms 1000 --stall-max-ms 0", entry(1), entry(2));
+    let entry = |id: usize| format!("127.0.0.1:{}@{}", plain[id - 1], own_port());
+    let common = format!("--join {},{} --election-ms 1000 --stall-max-ms 0", entry(1), entry(2));
     let nodes = [
-        site.start(&format!("{common} --node-id 1 --port {} --forward-port {forward}", plain[0])),
-        site.start(&format!("{common} --node-id 2 --port {}", plain[1])),
+        site.start(&format!("{common} --port {} --forward-port {forward}", plain[0])),
+        site.start(&format!("{common} --port {}", plain[1])),
     ];
     site.await_word(forward, "set a 1", "OK");
     assert_eq!(site.ask(forward, "wait 1 0"), "Integer(1)");
@@ -289,7 +291,7 @@ fn an_import_follows_redis_with_tls_and_a_user() {
     assert!(import.child.wait().unwrap().success(), "{:?}", fs::read_to_string(&log));
 
     // A URL can name its own files.
-    let query = "cacert=tls/authority.pem&cert=tls/node-1.pem&key=tls/node-1.key";
+    let query = "cacert=tls/authority.pem&cert=tls/node.pem&key=tls/node.key";
     let arguments = format!(
         "import {source}?{query} --cacert other/authority.pem --merge --node 127.0.0.1:{}",
         destination.port

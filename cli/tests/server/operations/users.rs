@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::harness::{Server, is_available, run, strandline};
-use crate::cluster::harness::{Cluster, node_list};
+use crate::cluster::harness::Cluster;
 use crate::common::directory::Directory;
 use crate::common::process::{Client, await_answer, check};
 use crate::sharding::harness::Node;
@@ -50,8 +50,7 @@ fn await_closed(client: &mut Client) {
 
 #[test]
 fn a_witness_requires_the_password_too() {
-    let (ports, list) = node_list(3);
-    let cluster = Cluster::launch_nodes((ports, list + "+witness"), &[], |_| "");
+    let cluster = Cluster::launch(3, &[], |index| if index == 2 { "witness = true" } else { "" });
     cluster.client(0).await_answer("acl setuser default >secret", "OK");
     await_answer("the witness", || Some(cluster.client(2).ask("ping")), |it| it.contains("NOAUTH"));
 }
@@ -130,7 +129,7 @@ fn a_login_from_before_cluster_meet_ends_if_it_lacks_the_password() {
     assert_eq!(early.ask("ping"), "PONG");
 
     assert_eq!(admin.ask("auth default secret"), "OK");
-    assert_eq!(admin.ask(&format!("cluster meet 127.0.0.1 {}", member.port)), "OK");
+    assert_eq!(admin.ask(&member.meeting()), "OK");
     await_closed(&mut early);
 }
 

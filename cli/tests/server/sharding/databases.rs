@@ -19,15 +19,14 @@ fn listed_nodes_share_the_slots_evenly() {
 
 #[test]
 fn a_node_without_a_map_does_not_claim_to_be_empty() {
-    let (_, list) = node_list(2);
-    let node = Node::start_with(|dir, port, _| {
+    let (_, other) = node_list(1);
+    let node = Node::start_with(|dir, port, peer_port| {
         // Only the users of the file may administer a node without a map.
         let users = dir.sibling("users");
         std::fs::write(&users, "user default on nopass ~* +@all").unwrap();
         let users = users.display();
-        format!(
-            "--port {port} --cluster-enabled yes --node-id 1 --cluster {list} --aclfile {users}"
-        )
+        let list = format!("127.0.0.1:{port}@{peer_port},{other}");
+        format!("--port {port} --cluster-enabled yes --join {list} --aclfile {users}")
     });
     node.run("config set write-timeout-ms 100");
     for command in ["dbsize", "keys *", "flushall"] {
@@ -84,7 +83,7 @@ fn a_database_without_a_majority_does_not_affect_another() {
         let output = strandline(&["cluster", "status", "--node", &node]);
         (output.status.code() == Some(1)).then(|| String::from_utf8(output.stdout).unwrap())
     };
-    await_answer("cluster status", status, |text| text.contains("\nleader      node "));
+    await_answer("cluster status", status, |text| text.contains("default: led by node "));
 }
 
 /// Starts two nodes that have formed a cluster.

@@ -51,7 +51,7 @@ fn a_master_and_its_replica_keep_their_data_when_both_are_killed() {
 #[test]
 fn a_witness_lets_the_replica_take_over_and_a_proxy_holds_nothing() {
     let [mut master, replica] = ["", ""].map(Node::start);
-    let [witness, proxy] = ["--cluster-role witness", "--cluster-role proxy"].map(Node::start);
+    let [witness, proxy] = ["--witness yes", "--proxy-only yes"].map(Node::start);
     master.run("cluster addslotsrange 0 16383");
     assert_has(witness.ask("cluster addslots 1"), "cannot own slots");
     for node in [&replica, &witness, &proxy] {
@@ -122,23 +122,26 @@ fn a_node_that_has_rejoined_under_its_name_can_be_forgotten_again() {
 }
 
 #[test]
-fn a_node_with_a_certificate_keeps_its_id_and_cannot_take_that_of_another() {
+fn only_a_node_with_a_certificate_of_the_same_authority_can_join() {
     let dir = Directory::new();
-    let tls = dir.sibling("tls").display().to_string();
-    let made = strandline(&["cluster", "certificates", "--dir", &tls, "--nodes", "2,5"]);
-    assert!(made.status.success(), "{made:?}");
-    let [low, high, twin] = [2, 5, 5].map(|id| {
-        Node::start(&format!(
-            "--node-id {id} --cluster-tls-cert {tls}/node-{id}.pem --cluster-tls-key \
-             {tls}/node-{id}.key --cluster-tls-ca {tls}/authority.pem"
-        ))
-    });
+    let flags = |authority: &str, name: &str| {
+        let tls = dir.sibling(authority).display().to_string();
+        let made = strandline(&["cluster", "certificates", "--dir", &tls, "--name", name]);
+        assert!(made.status.success(), "{made:?}");
+        format!(
+            "--cluster-tls-cert {tls}/{name}.pem --cluster-tls-key {tls}/{name}.key \
+             --cluster-tls-ca {tls}/authority.pem"
+        )
+    };
+    let (shared, own, foreign) = (flags("tls", "a"), flags("tls", "b"), flags("other", "a"));
+    let [first, second, third, stranger] = [&*shared, &shared, &own, &foreign].map(Node::start);
 
-    assert_has(Node::start("").meet(&low), "only one of the nodes");
-    assert_has(twin.meet(&high), "the same node-id");
-    assert_eq!(high.meet(&low), "OK");
-    assert_has(high.ask("status"), "\"node_id\":5");
-    assert_has(twin.meet(&low), "the next is 6");
+    assert_has(Node::start("").meet(&first), "TLS");
+    assert_has(stranger.meet(&first), "certificate");
+    for node in [&second, &third] {
+        assert_eq!(node.meet(&first), "OK");
+    }
+    assert_has(third.ask("status"), "\"node_id\":3");
 }
 
 #[test]
@@ -167,7 +170,7 @@ fn without_a_secret_a_node_joins_only_with_the_login_of_an_administrator() {
 
     let mut admin = owner.client();
     assert_eq!(admin.ask("auth word"), "OK");
-    assert_eq!(admin.ask(&format!("cluster meet 127.0.0.1 {}", other.port)), "OK");
+    assert_eq!(admin.ask(&other.meeting()), "OK");
     assert_has(stranger.meet(&other), "requires a password");
     assert_has(admin.ask("cluster info"), "cluster_known_nodes:2");
     admin.await_word("status", "No slots are assigned");

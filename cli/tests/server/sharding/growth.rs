@@ -5,8 +5,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use super::harness::{Node, assert_has};
-use crate::cluster::harness::{Cluster, strandline};
+use super::harness::{Node, assert_has, three_nodes};
+use crate::cluster::harness::{Cluster, await_member, refused_start, strandline};
 use crate::common::directory::Directory;
 use crate::common::process::{await_answer, own_port};
 
@@ -33,18 +33,19 @@ fn a_single_server_grows_into_a_cluster_and_gets_a_new_secret() {
     first.run("acl setuser app on >word +get ~*");
     first.kill();
 
-    let own = format!("1=127.0.0.1:{}@{}", first.port, own_port());
+    // Nothing is converted before a cluster is founded.
     let (before, dir) = (files(&first.dir.0), first.dir.0.display().to_string());
-    for flags in [
-        format!("--cluster {own},2=127.0.0.1:1@2"),
-        format!("--cluster {own} --join"),
-        format!("--cluster {own} --cluster-enabled yes"),
-        format!("--cluster {own} --cluster-secret-file missing"),
-    ] {
-        let line = format!("serve --dir {dir} --port {} --node-id 1 {flags}", first.port);
-        assert!(!strandline(&line.split(' ').collect::<Vec<_>>()).status.success(), "{flags}");
+    let own = format!("127.0.0.1:{}@{}", first.port, first.peer_port);
+    let founder = format!("--port {} --join {own}", first.port);
+    for flags in ["--cluster-secret-file missing", "--witness yes"] {
+        let line = format!("--dir {dir} {founder} {flags}");
+        refused_start(&line.split(' ').collect::<Vec<_>>());
         assert_eq!(files(&first.dir.0), before, "{flags}");
     }
+    first.restart_with(&format!("{founder},127.0.0.1:1@2"));
+    assert_has(first.ask("get key"), "-CLUSTERDOWN");
+    first.restart_with(&format!("--port {}", first.port));
+    assert_eq!(first.ask("get key"), "value");
 
     let secrets = Directory::new();
     let [old, new] = ["a", "b"].map(|letter| {
@@ -53,22 +54,20 @@ fn a_single_server_grows_into_a_cluster_and_gets_a_new_secret() {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
         path.display().to_string()
     });
-    let founder = format!("--port {} --node-id 1 --cluster {own}", first.port);
     first.restart_with(&format!(
         "{founder} --cluster-secret-file {old} --cluster-other-secret-file {new}"
     ));
+    first.init();
     first.client().await_answer("get key", "value");
 
     // Halfway through a rotation, the two nodes present different secrets.
-    let mut entry = String::new();
     let second = Node::start_with(|_, port, peer_port| {
-        entry = format!("2=127.0.0.1:{port}@{peer_port}");
         format!(
-            "--port {port} --node-id 2 --cluster {entry} --join --cluster-secret-file {new} \
+            "--port {port} --cluster-port {peer_port} --join {own} --cluster-secret-file {new} \
              --cluster-other-secret-file {old}"
         )
     });
-    run(&format!("cluster add {entry} --node 127.0.0.1:{}", first.port));
+    await_member(second.port);
     second.client().await_answer("get key", "value");
     second.client().await_answer("auth app word", "OK");
 }
@@ -81,11 +80,6 @@ fn all_nodes_of_a_sharded_cluster_change_their_addresses() {
     cluster.renumber(&[0, 1]);
     (0..2).for_each(|index| cluster.restart(index));
 
-    let settings = fs::read_to_string(cluster.settings(0)).unwrap();
-    let list = settings.lines().find_map(|line| line.strip_prefix("cluster = ")).unwrap();
-    for entry in list.trim_matches(['"', '\'']).split(',') {
-        run(&format!("cluster add {entry} --node 127.0.0.1:{}", cluster.ports[0]));
-    }
     let mut client = cluster.client(0);
     client.await_answer("get a", &format!("-MOVED 15495 127.0.0.1:{}", cluster.ports[1]));
     assert_has(client.ask("status"), "\"copies_wanted\":3");
@@ -101,10 +95,22 @@ fn a_node_that_has_met_its_cluster_changes_its_address() {
 
     let (port, peer_port) = (own_port(), own_port());
     second.restart_with(&format!("--port {port} --cluster-port {peer_port} --cluster-enabled yes"));
-    run(&format!("cluster add 2=127.0.0.1:{port}@{peer_port} --node 127.0.0.1:{}", first.port));
     // A write needs both nodes.
     first.client().await_answer("set a 2", "OK");
-    assert_has(first.ask("cluster nodes"), &format!("127.0.0.1:{port}@"));
+    first.client().await_word("cluster nodes", &format!("127.0.0.1:{port}@"));
+}
+
+#[test]
+fn a_node_that_returns_at_another_ip_address_announces_it() {
+    let [first, _second, mut third] = three_nodes();
+    let (port, peer_port) = (third.port, third.peer_port);
+    third.restart_with(&format!(
+        "--port {port} --cluster-port {peer_port} --cluster-enabled yes --bind 127.0.0.1 127.0.0.3 \
+         --cluster-announce-ip 127.0.0.3"
+    ));
+
+    first.client().await_word("cluster nodes", &format!("127.0.0.3:{port}@{peer_port}"));
+    third.client().await_answer("set a 1", "OK");
 }
 
 #[test]

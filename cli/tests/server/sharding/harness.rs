@@ -5,6 +5,7 @@ use std::process::Child;
 use rustix::process::{Pid, Signal, kill_process};
 use strandline_redis::encoding::slot::slot_of;
 
+use crate::cluster::harness::run_line;
 use crate::common::directory::Directory;
 use crate::common::process::{Client, own_port, serve};
 
@@ -12,6 +13,7 @@ use crate::common::process::{Client, own_port, serve};
 pub(crate) struct Node {
     pub(crate) dir: Directory,
     pub(crate) port: u16,
+    pub(crate) peer_port: u16,
     arguments: Vec<String>,
     child: Option<Child>,
 }
@@ -27,9 +29,10 @@ impl Node {
     /// Starts a node whose arguments depend on its directory, its port and its peer port.
     pub(crate) fn start_with(arguments: impl FnOnce(&Directory, u16, u16) -> String) -> Node {
         let (dir, port) = (Directory::new(), own_port());
-        let arguments = arguments(&dir, port, own_port());
+        let peer_port = own_port();
+        let arguments = arguments(&dir, port, peer_port);
         let arguments = arguments.split_whitespace().map(str::to_owned).collect();
-        let mut node = Node { dir, port, arguments, child: None };
+        let mut node = Node { dir, port, peer_port, arguments, child: None };
         node.restart();
         node
     }
@@ -89,7 +92,19 @@ impl Node {
     }
 
     pub(crate) fn meet(&self, other: &Node) -> String {
-        self.ask(&format!("cluster meet 127.0.0.1 {}", other.port))
+        self.ask(&other.meeting())
+    }
+
+    /// Returns the command with which another node meets this one.
+    pub(crate) fn meeting(&self) -> String {
+        format!("cluster meet 127.0.0.1 {} {}", self.port, self.peer_port)
+    }
+
+    /// Founds a cluster of one on a node with `join`.
+    #[track_caller]
+    pub(crate) fn init(&self) {
+        let (code, output) = run_line(&format!("cluster init --node 127.0.0.1:{}", self.port));
+        assert_eq!(code, Some(0), "{output}");
     }
 
     pub(crate) fn name(&self) -> String {

@@ -8,8 +8,8 @@ use serde_json::Value;
 use strandline_redis::encoding::slot::slot_of;
 
 use super::harness::{Node, assert_has, three_nodes};
-use crate::cluster::harness::{node_list, strandline};
-use crate::common::process::{PATIENCE, await_answer};
+use crate::cluster::harness::{await_member, node_list, strandline};
+use crate::common::process::{PATIENCE, await_answer, own_port};
 
 /// For each data type, a command that writes `#` to the new key `@`, and one that reads it.
 const TYPES: [(&str, &str); 6] = [
@@ -205,27 +205,24 @@ fn promised_slots_move_although_the_leader_of_their_source_is_killed() {
 #[test]
 fn a_cluster_grows_and_shrinks_under_load() {
     const KEYS: usize = 3000;
-    let (ports, list) = node_list(4);
-    let (founders, new) = list.rsplit_once(',').unwrap();
-    let nodes: Vec<Node> = (0..4)
-        .map(|at| {
-            let list = if at < 3 { founders.to_owned() } else { format!("{new} --join yes") };
-            let (id, port) = (at + 1, ports[at]);
-            let flags =
-                format!("--port {port} --cluster-enabled yes --node-id {id} --cluster {list}");
-            let mut node = Node::start_with(|_, _, _| flags);
-            node.port = port;
-            node
-        })
-        .collect();
+    let (ports, list) = node_list(3);
+    let start = |port: u16, flags: &str| {
+        let flags = format!("--port {port} --cluster-enabled yes --join {list} {flags}");
+        let mut node = Node::start_with(|_, _, _| flags);
+        node.port = port;
+        node
+    };
+    let nodes: Vec<Node> = ports.iter().map(|port| start(*port, "")).collect();
+    ports.iter().copied().for_each(await_member);
     nodes[..3].iter().for_each(|node| node.client().await_word("cluster info", "cluster_state:ok"));
     let before = await_status(&nodes[0], is_at_rest);
     ask_owners(&nodes[..3], KEYS, |number| format!("set old{number} {number}"));
 
     let seconds = PATIENCE.as_secs();
     under_load(connect(&nodes[..3]), "new", || {
-        let (code, text) = cluster(&nodes[0], &format!("add {new} --seconds {seconds}"));
-        assert_eq!(code, Some(0), "{text}");
+        let new = start(own_port(), &format!("--cluster-port {}", own_port()));
+        await_member(new.port);
+        new.client().await_answer("member progress 4", "");
         let keys = |status: &Value| -> Vec<u64> {
             status["groups"]
                 .as_array()

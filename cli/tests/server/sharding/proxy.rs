@@ -243,7 +243,7 @@ fn a_blocked_client_follows_its_slot_however_long_it_waits(cluster: &Proxied) {
 
 fn a_proxy_without_a_map_does_not_take_one_shard_for_all(cluster: &Proxied) {
     let port = own_port();
-    let new = Node::start(&format!("--forward-port {port} --cluster-role proxy"));
+    let new = Node::start(&format!("--forward-port {port} --proxy-only yes"));
     let mut client = Client::connect(port).unwrap();
     client.send("dbsize");
     new.client().await_word("client list", "cmd=dbsize");
@@ -376,7 +376,7 @@ fn the_proxy_follows_a_failover_and_loses_a_watch_with_its_node() {
 #[test]
 fn wait_ends_despite_unassigned_slots_and_clients_that_leave() {
     let (port, owner) = (own_port(), Node::start("--cluster-require-full-coverage no"));
-    let node = Node::start(&format!("--forward-port {port} --cluster-role proxy"));
+    let node = Node::start(&format!("--forward-port {port} --proxy-only yes"));
     owner.run("cluster addslotsrange 0 8000");
     assert_eq!(node.meet(&owner), "OK");
     let mut client = Client::connect(port).unwrap();

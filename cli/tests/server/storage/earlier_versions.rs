@@ -85,9 +85,7 @@ fn standalone_flags(port: u16, _peer_port: u16) -> String {
 
 /// The only node of a sharded cluster.
 fn cluster_flags(port: u16, peer_port: u16) -> String {
-    format!(
-        "--port {port} --cluster-enabled yes --node-id 1 --cluster 1=127.0.0.1:{port}@{peer_port}"
-    )
+    format!("--port {port} --cluster-enabled yes --join 127.0.0.1:{port}@{peer_port}")
 }
 
 fn await_writable(node: &Node) {
@@ -176,6 +174,9 @@ fn write_missing() {
         [(STANDALONE, standalone_flags), (CLUSTER_NODE, cluster_flags)];
     for (name, flags) in deployments {
         let mut node = Node::start_with(|_, port, peer_port| flags(port, peer_port));
+        if name == CLUSTER_NODE {
+            node.init();
+        }
         fill(&node);
         node.kill();
         pack(&node.dir.0, &version.join(name));

@@ -423,6 +423,55 @@ pub const CANARIES: &[Canary] = &[
         profile: "library",
         by: &[Linearizability],
     },
+    Canary {
+        number: 150,
+        name: "a cluster is founded although a listed node has not answered",
+        seeds: 200,
+        profile: "forming",
+        by: &[Checker::Split],
+    },
+    Canary {
+        number: 151,
+        name: "`cluster init` ignores a listed member",
+        seeds: 200,
+        profile: "forming",
+        by: &[Checker::Split],
+    },
+    Canary {
+        number: 152,
+        name: "a node with data joins a cluster",
+        seeds: 200,
+        profile: "forming",
+        by: &[Durability],
+    },
+    Canary {
+        number: 153,
+        name: "a node keeps serving after it has met an older cluster",
+        seeds: 200,
+        profile: "forming",
+        by: &[Checker::Split],
+    },
+    Canary {
+        number: 154,
+        name: "a node of a dead cluster fences its successor",
+        seeds: 200,
+        profile: "forming",
+        by: &[Checker::Fencing],
+    },
+    Canary {
+        number: 155,
+        name: "a rolled-back directory takes part",
+        seeds: 200,
+        profile: "forming",
+        by: &[Identity],
+    },
+    Canary {
+        number: 156,
+        name: "a second process of a running node is accepted",
+        seeds: 200,
+        profile: "forming",
+        by: &[Identity],
+    },
 ];
 
 /// The result of searching for one canary.

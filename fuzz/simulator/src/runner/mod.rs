@@ -55,6 +55,7 @@ pub fn run(swarm: &Swarm, is_traced: bool) -> RunResult {
     let ended = catch_unwind(AssertUnwindSafe(|| match swarm.profile {
         crate::world::profiles::SHARDED => crate::sharded::run(swarm, is_traced),
         crate::world::profiles::LIBRARY => crate::library::run(swarm, is_traced),
+        crate::world::profiles::FORMING => crate::forming::run(swarm, is_traced),
         _ => simulation::run(swarm.clone(), is_traced),
     }));
     ended.unwrap_or_else(|panic| {

@@ -258,7 +258,8 @@ impl Network {
         self.cut_between(some, &others)
     }
 
-    fn cut_between(&mut self, left: &[ReplicaId], right: &[ReplicaId]) -> u64 {
+    /// Separates two groups in both directions, and returns the ID of the partition.
+    pub fn cut_between(&mut self, left: &[ReplicaId], right: &[ReplicaId]) -> u64 {
         let pairs = left.iter().flat_map(|one| right.iter().map(move |other| (*one, *other)));
         self.cut_links(pairs.flat_map(|(one, other)| [(one, other), (other, one)]).collect())
     }

@@ -68,6 +68,9 @@ pub const SHARDED: &str = "sharded";
 /// The name of the profile that runs the [`library`](crate::library) simulation.
 pub const LIBRARY: &str = "library";
 
+/// The name of the profile that runs the [`forming`](crate::forming) simulation.
+pub const FORMING: &str = "forming";
+
 /// All profiles.
 pub const ALL: &[Profile] = &[
     Profile {
@@ -98,6 +101,19 @@ pub const ALL: &[Profile] = &[
             (FaultClass::Kills, Bias::On),
             (FaultClass::PowerCuts, Bias::Free),
             (FaultClass::SmallLogs, Bias::Free),
+        ],
+        shape: unchanged,
+    },
+    Profile {
+        name: FORMING,
+        about: "nodes found and join clusters while an operator empties, rolls back and clones them",
+        others: Bias::Off,
+        biases: &[
+            (FaultClass::Loss, Bias::Free),
+            (FaultClass::Delay, Bias::Free),
+            (FaultClass::Partitions, Bias::Free),
+            (FaultClass::Kills, Bias::Free),
+            (FaultClass::Wipes, Bias::On),
         ],
         shape: unchanged,
     },

@@ -67,6 +67,10 @@ stats! {
     departures,
     /// Membership changes requested.
     membership_changes,
+    /// Clusters founded in the profile `forming`.
+    clusters_founded,
+    /// Nodes that fenced themselves.
+    fenced,
     /// Terms that had a leader.
     elections,
     /// Distinct commands executed.

@@ -39,8 +39,12 @@ pub enum Checker {
     Liveness,
     /// A replica with a healthy disk opens and keeps running.
     Opening,
-    /// A replica ID is never used with two directories.
+    /// A replica ID is never used with two directories, and a peer links to no copy of one.
     Identity,
+    /// No cluster is founded beside a listed node's data, and clusters that meet do not both serve.
+    Split,
+    /// Only a node that is wrong is fenced.
+    Fencing,
     /// No assertion in the code under test fails.
     Panic,
     /// The same seed produces the same run.
@@ -69,6 +73,8 @@ impl Checker {
             Checker::Liveness => "liveness",
             Checker::Opening => "opening",
             Checker::Identity => "identity",
+            Checker::Split => "split",
+            Checker::Fencing => "fencing",
             Checker::Panic => "panic",
             Checker::Determinism => "determinism",
         }

@@ -4,9 +4,8 @@ use std::time::{Duration, Instant};
 
 use futures_timer::Delay;
 use pollster::block_on;
-use strandline_replication::MemberRole;
 use strandline_replication::cluster::{ChangeError, MapChange};
-use strandline_replication::group::{AdminCommand, NodeId, NodeInfo};
+use strandline_replication::group::{AdminCommand, NodeId};
 
 use crate::sync::until;
 use crate::{ClusterStatus, Error, Group, Result};
@@ -15,33 +14,18 @@ use crate::{ClusterStatus, Error, Group, Result};
 const REPEAT_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Group {
-    /// Adds a node, written as `ID=HOST:PORT`, to this group and waits until it has the data and is
-    /// a voter. Call this on any member, after starting the node with
-    /// [`join`](crate::NodeOptions::join).
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Map`]. With [`ChangeError::Unknown`], the request timeout has passed, but the
-    /// cluster may still finish the work; call again to keep waiting.
-    pub fn add_node(&self, node: &str) -> Result<()> {
-        let node = NodeInfo::parse_peer(node)?;
-        block_on(self.control()?.change(MapChange::JoinGroup(self.id(), node.clone())))?;
-        self.wait_until(|status| {
-            let member = status.replica.membership.on_node(node.id);
-            !status.replica.is_changing && member.is_some_and(|it| it.role != MemberRole::Learner)
-        })
-    }
-
     /// Removes a node from this group. If it is then in no group, it leaves the cluster, and its id
     /// cannot be used again. Call this on any other member. A leader transfers its leadership
     /// first, and the removal waits until a majority of the remaining voters is running.
     ///
     /// # Errors
     ///
-    /// As for [`add_node`](Self::add_node).
-    pub fn remove_node(&self, id: NodeId) -> Result<()> {
+    /// [`Error::Map`]. Unless `is_forced`, the removal is refused if the group would lose its running
+    /// majority or its last spare copy. With [`ChangeError::Unknown`], the request timeout has passed,
+    /// but the cluster may still finish the work; call again to keep waiting.
+    pub fn remove_node(&self, id: NodeId, is_forced: bool) -> Result<()> {
         let control = self.control()?;
-        block_on(control.change(MapChange::LeaveGroup(self.id(), id)))?;
+        block_on(control.change(MapChange::LeaveGroup { group: self.id(), node: id, is_forced }))?;
         self.wait_until(|_| control.map().is_some_and(|map| !map.hosts(self.id(), id)))?;
         self.wait_until(|status| {
             id == status.nodes.own || status.replica.membership.on_node(id).is_none()

@@ -208,8 +208,8 @@ impl Group {
 
     /// Waits before a retry, or fails if the refusal is permanent or the deadline passes.
     async fn pause_or_fail(&self, refusal: Refusal, deadline: &mut Delay) -> Result<()> {
-        if !refusal.is_transient() {
-            return Err(refusal.into());
+        if !refusal.is_transient() || self.fenced().is_some() {
+            return Err(self.explain(refusal));
         }
         // A stopped or removed replica will never learn of a leader, so a retry cannot help.
         if self.status().cluster.is_some_and(|cluster| cluster.has_stopped) {
@@ -225,8 +225,12 @@ impl Group {
         }
     }
 
-    /// Replaces the lack of a leader with its cause, if that is a misconfigured peer.
+    /// Replaces the lack of a leader with its cause, if that is a fence or a misconfigured peer.
     pub fn explain(&self, refusal: Refusal) -> Error {
+        if let Some(cause) = self.fenced() {
+            return Error::Fenced(cause.to_owned());
+        }
+
         let lacks_leader = matches!(
             refusal,
             Refusal::NoLeader | Refusal::NoQuorum | Refusal::LeaderUnreachable(_)

@@ -8,17 +8,19 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam::channel::{self, Receiver, Sender};
 use strandline_replication::cluster::{
     ChangeError, ClusterMap, ControlEffects, ControlInput, Controller, DirectoryId, Health,
-    Liveness, MapChange, MapError,
+    Liveness, MAP_LEN_MAX, MapChange, MapError,
 };
-use strandline_replication::group::NodeList;
+use strandline_replication::group::{NodeId, NodeInfo, NodeList};
+use strandline_wal::disk::{RealDisk, SyncMethod, replace_file};
 use tokio::sync::{oneshot, watch};
 
 use super::Routes;
@@ -28,6 +30,9 @@ use crate::transport::{Frame, Peers};
 
 /// The interval between the controller's ticks.
 pub(crate) const CONTROL_TICK: Duration = Duration::from_millis(20);
+
+/// The file that holds the cause for which a node was fenced. The node does not start while it exists.
+pub(crate) const FENCED_FILE: &str = "FENCED";
 
 /// The most bytes that wait for the thread, which can hang with its disk. Further messages and
 /// changes are dropped, and their senders repeat them.
@@ -49,6 +54,9 @@ enum Request {
     Step(ControlInput),
     Change(MapChange, oneshot::Sender<ChangeResult>),
     Force(Box<ClusterMap>, oneshot::Sender<ChangeResult>),
+    /// A peer has announced its addresses.
+    Locate(NodeInfo),
+    Fence,
     Stop,
 }
 
@@ -59,8 +67,11 @@ impl Request {
             Request::Step(ControlInput::Received(_, bytes) | ControlInput::Datagram(_, bytes)) => {
                 REQUEST_COST + bytes.len()
             }
-            Request::Step(ControlInput::Suggest(_)) | Request::Change(..) => REQUEST_COST,
-            Request::Step(_) | Request::Force(..) | Request::Stop => 0,
+            Request::Step(ControlInput::Learned(_)) => MAP_LEN_MAX,
+            Request::Step(ControlInput::Suggest(_)) | Request::Change(..) | Request::Locate(_) => {
+                REQUEST_COST
+            }
+            Request::Step(_) | Request::Force(..) | Request::Fence | Request::Stop => 0,
         }
     }
 }
@@ -72,6 +83,9 @@ pub(crate) struct Control {
     inbox_bytes: AtomicUsize,
     is_authenticated: bool,
     directory: DirectoryId,
+    /// Why the node has stopped serving.
+    fenced: OnceLock<String>,
+    /// `None` once the node is fenced.
     map: watch::Sender<Option<Arc<ClusterMap>>>,
     liveness: watch::Sender<Arc<Liveness>>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -79,24 +93,26 @@ pub(crate) struct Control {
 
 /// A control thread that has not started. Requests are queued until it does.
 pub(crate) struct Unstarted {
+    dir: PathBuf,
     control: Arc<Control>,
     controller: Controller,
     requests: Receiver<Request>,
 }
 
 impl Unstarted {
-    pub(crate) fn new(controller: Controller, is_authenticated: bool) -> Unstarted {
+    pub(crate) fn new(dir: &Path, controller: Controller, is_authenticated: bool) -> Unstarted {
         let (requests, received) = channel::unbounded();
         let control = Arc::new(Control {
             requests,
             inbox_bytes: AtomicUsize::new(0),
             is_authenticated,
             directory: controller.directory(),
-            map: watch::Sender::new(controller.map().cloned()),
+            fenced: OnceLock::new(),
+            map: watch::Sender::new(Some(controller.map().clone())),
             liveness: watch::Sender::default(),
             thread: Mutex::default(),
         });
-        Unstarted { control, controller, requests: received }
+        Unstarted { dir: dir.to_owned(), control, controller, requests: received }
     }
 
     pub(crate) fn control(&self) -> &Arc<Control> {
@@ -110,11 +126,11 @@ impl Unstarted {
         peers: Peers,
         routes: Arc<Routes>,
     ) -> io::Result<()> {
-        let Unstarted { control, controller, requests } = self;
-        if let Some(map) = controller.map() {
-            routes.publish_map(map);
-        }
+        let Unstarted { dir, control, controller, requests } = self;
+        routes.publish_map(controller.map());
         let mut driver = Driver {
+            dir,
+            located: BTreeMap::new(),
             controller,
             control: control.clone(),
             nodes: Arc::new(nodes),
@@ -124,7 +140,7 @@ impl Unstarted {
             last_token: 0,
             logged_at: None,
         };
-        // A cluster of one node is founded here, so its map exists once the node is open.
+        // The first step publishes the liveness, which the node must have once it is open.
         driver.step(ControlInput::Tick);
         let thread = std::thread::Builder::new().name("control".into());
         *lock(&control.thread) = Some(thread.spawn(move || driver.run(&requests))?);
@@ -138,10 +154,28 @@ impl Control {
         let _ = self.send(Request::Step(input));
     }
 
+    /// Makes the node dial a peer at the addresses that it has announced.
+    pub(crate) fn locate(&self, peer: NodeInfo) {
+        let _ = self.send(Request::Locate(peer));
+    }
+
+    /// Stops the node from serving, for good. The first cause is kept.
+    pub(crate) fn fence(&self, cause: String) {
+        if self.fenced.set(cause.clone()).is_ok() {
+            tracing::error!("this node is fenced: {cause}");
+            self.map.send_replace(None);
+            let _ = self.send(Request::Fence);
+        }
+    }
+
+    pub(crate) fn fenced(&self) -> Option<&str> {
+        self.fenced.get().map(String::as_str)
+    }
+
     pub(crate) async fn change(&self, change: MapChange) -> ChangeResult {
         let added = match &change {
             MapChange::AddNode { id, entry } => Some(entry.info(*id)),
-            MapChange::AddMember(node) | MapChange::JoinGroup(_, node) => Some(node.clone()),
+            MapChange::AddMember(node) => Some(node.clone()),
             _ => None,
         };
         if let Some(node) = added.filter(|node| !self.is_authenticated && !node.is_loopback()) {
@@ -199,6 +233,9 @@ impl Control {
 }
 
 struct Driver {
+    dir: PathBuf,
+    /// The peers that have announced other addresses than the map has for them.
+    located: BTreeMap<NodeId, NodeInfo>,
     controller: Controller,
     control: Arc<Control>,
     nodes: Arc<NodeList>,
@@ -225,6 +262,8 @@ impl Driver {
                         let token = self.register(responder);
                         self.step(ControlInput::Force { token, map });
                     }
+                    Request::Locate(peer) => self.locate(peer),
+                    Request::Fence => return self.isolate(),
                     Request::Stop => return,
                 }
             }
@@ -233,6 +272,43 @@ impl Driver {
                 next_tick = now + CONTROL_TICK;
                 self.step(ControlInput::Tick);
             }
+        }
+    }
+
+    fn locate(&mut self, peer: NodeInfo) {
+        if self.nodes.get(peer.id).is_some_and(|known| *known != peer) {
+            tracing::info!(
+                peer = peer.id.0,
+                address = peer.peer_address,
+                "a node has a new address"
+            );
+            self.located.insert(peer.id, peer);
+            self.update_peers();
+        }
+    }
+
+    /// Gives the transport the nodes of the newest map.
+    fn update_peers(&mut self) {
+        let mut nodes = self.nodes.after(self.controller.map());
+        self.located.retain(|id, peer| nodes.get(*id).is_some_and(|known| known != peer));
+        self.located.values().for_each(|peer| nodes.relocate(peer));
+
+        self.nodes = Arc::new(nodes);
+        self.peers.update(self.nodes.clone());
+    }
+
+    /// Closes all links of a fenced node, and keeps it from starting again.
+    fn isolate(self) {
+        let mut alone = NodeList::alone(self.nodes.cluster, self.nodes.own().clone());
+        alone.id_last = u64::MAX;
+        self.peers.update(Arc::new(alone));
+
+        let cause = format!("{}\n", self.control.fenced().unwrap_or_default());
+        let disk = RealDisk::open(&self.dir, Some(SyncMethod::PortableFsync));
+        let saved = disk
+            .and_then(|disk| replace_file(&disk, &self.dir.join(FENCED_FILE), cause.as_bytes()));
+        if let Err(error) = saved {
+            tracing::error!(%error, "cannot mark the directory as fenced; do not use it again");
         }
     }
 
@@ -282,10 +358,11 @@ impl Driver {
             tracing::warn!("this node has been removed from the cluster; stop it");
         }
         self.flush_to_removed_nodes(&map);
-        self.nodes = Arc::new(self.nodes.after(&map));
-        self.peers.update(self.nodes.clone());
+        self.update_peers();
         self.routes.publish_map(&map);
-        self.control.map.send_replace(Some(map));
+        self.control
+            .map
+            .send_if_modified(|current| current.as_mut().map(|old| *old = map).is_some());
     }
 
     /// Lets `map` reach the nodes that it removes, before their connections are closed for good.

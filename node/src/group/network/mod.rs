@@ -10,27 +10,34 @@
 //! Dispatching never blocks, and each destination has its own bounded queue. A busy group therefore
 //! cannot delay or displace the frames that have arrived for another.
 
+pub(crate) mod calls;
 pub(crate) mod control;
 pub(crate) mod mailbox;
+pub(crate) mod positions;
 pub(crate) mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::TcpListener;
+use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use strandline_replication::cluster::joining::Position;
 use strandline_replication::cluster::{ClusterMap, ControlInput, Controller};
 use strandline_replication::group::{GroupId, Input, NodeId, NodeList, PeerMessage};
 use strandline_wal::pool::{Job, Lane, Next};
 
+use crate::group::network::calls::Calls;
 use crate::group::network::control::{Control, Unstarted};
 use crate::group::network::mailbox::Mailbox;
+use crate::group::network::positions::Positions;
 use crate::group::network::services::{Exchange, Services};
+use crate::introduction::Caller;
 use crate::sync::{join, lock};
 use crate::transport::peers::{Direction, PeerEvent};
-use crate::transport::{Frame, Peers, Security};
+use crate::transport::{Frame, Peers};
 use crate::{Error, Result};
 
 /// At shutdown, the last messages are given this long to leave.
@@ -44,6 +51,7 @@ pub(crate) struct Network {
     routes: Arc<Routes>,
     services: Services,
     control: Arc<Control>,
+    calls: Arc<Calls>,
     /// Sends the frames that idle replicas have corked.
     flusher: Job,
     links: Mutex<Option<JoinHandle<io::Result<()>>>>,
@@ -52,29 +60,38 @@ pub(crate) struct Network {
 impl Network {
     /// Starts the links thread, the services thread and the control thread.
     pub(crate) fn start(
+        dir: &Path,
         nodes: NodeList,
         listener: TcpListener,
-        security: Security,
+        caller: Arc<Caller>,
         controller: Controller,
     ) -> io::Result<Arc<Network>> {
         let own = nodes.own;
-        let stored = controller.map().map(|map| nodes.after(map));
-        let unstarted = Unstarted::new(controller, security.is_authenticated());
+        let security = caller.security().clone();
+        let index = controller.map().version;
+        let map = Position { group: Position::MAP, directory: controller.directory(), index };
+        let unstarted = Unstarted::new(dir, controller, security.is_authenticated());
         let control = unstarted.control().clone();
+        let calls = Arc::new(Calls::new(own, caller, control.clone(), Positions::open(dir, map)));
+
         let routes = Arc::new(Routes::default());
         let (exchange, requests) = Exchange::new();
         let dispatcher = Arc::new(Dispatcher {
             routes: routes.clone(),
             exchange: exchange.clone(),
             control: control.clone(),
+            calls: calls.clone(),
         });
         let receiver = dispatcher.clone();
         let inbox = Arc::new(move |from, frame| receiver.receive(from, frame));
-        let (peers, links) = Peers::start(nodes.clone(), listener, security, inbox)?;
+
+        // The peers are added only after the hooks, which must not miss a connection.
+        let alone = NodeList::alone(nodes.cluster, nodes.own().clone());
+        let (peers, links) = Peers::start(alone, listener, security, inbox, calls.clone())?;
         let receiver = dispatcher.clone();
         peers.set_event_hook(Box::new(move |peer, event| receiver.report(peer, event)));
         peers.set_end_hook(Box::new(move |peer, direction| dispatcher.end(peer, direction)));
-        stored.into_iter().for_each(|nodes| peers.update(Arc::new(nodes)));
+        peers.update(Arc::new(nodes.clone()));
 
         let corked = peers.clone();
         let flush = move || {
@@ -87,13 +104,17 @@ impl Network {
         let services = Services::start(own, peers.clone(), exchange, requests)
             .inspect_err(|_| peers.stop())?;
         let links = Mutex::new(Some(links));
-        let network = Arc::new(Network { peers, routes, services, control, flusher, links });
+        let network = Arc::new(Network { peers, routes, services, control, calls, flusher, links });
         unstarted.start(nodes, network.peers.clone(), network.routes.clone())?;
         Ok(network)
     }
 
     pub(crate) fn control(&self) -> &Arc<Control> {
         &self.control
+    }
+
+    pub(crate) fn calls(&self) -> &Arc<Calls> {
+        &self.calls
     }
 
     pub(crate) fn peers(&self) -> &Peers {
@@ -196,13 +217,17 @@ struct Dispatcher {
     routes: Arc<Routes>,
     exchange: Arc<Exchange>,
     control: Arc<Control>,
+    calls: Arc<Calls>,
 }
 
 impl Dispatcher {
     fn receive(&self, from: NodeId, frame: Frame) {
         match frame {
             Frame::Data(_) | Frame::Reply(_) | Frame::Urgent(_) => self.routes.deliver(from, frame),
-            Frame::Control(bytes) => self.control.step(ControlInput::Received(from, bytes)),
+            Frame::Control(bytes) => {
+                self.calls.hear(from);
+                self.control.step(ControlInput::Received(from, bytes));
+            }
             Frame::Request(bytes) => _ = self.exchange.receive_request(from, bytes),
             Frame::Response(bytes) => self.exchange.receive_response(from, bytes),
         }
@@ -214,15 +239,19 @@ impl Dispatcher {
             Direction::From => Input::Interrupted(peer),
         });
         self.exchange.interrupt(peer);
-        if direction == Direction::To {
-            self.control.step(ControlInput::Disconnected(peer));
+        match direction {
+            Direction::To => self.control.step(ControlInput::Disconnected(peer)),
+            Direction::From => self.calls.disconnect(peer),
         }
     }
 
     fn report(&self, peer: NodeId, event: PeerEvent<'_>) {
         self.control.step(match event {
             PeerEvent::Connected => ControlInput::Connected(peer),
-            PeerEvent::Datagram(payload) => ControlInput::Datagram(peer, payload.to_vec()),
+            PeerEvent::Datagram(payload) => {
+                self.calls.hear(peer);
+                ControlInput::Datagram(peer, payload.to_vec())
+            }
         });
     }
 }

@@ -36,6 +36,8 @@ pub mod service {
     pub const PUBSUB: u8 = 4;
     /// Takes part in a backup.
     pub const BACKUP: u8 = 5;
+    /// Reports how far the sender's directory has come.
+    pub const POSITIONS: u8 = 6;
     /// Reports the logs of the receiving node's replicas, for a recovery.
     pub const RECOVERY: u8 = 7;
     /// Asks a group's leader to hand over, for `SENTINEL FAILOVER`.

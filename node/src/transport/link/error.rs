@@ -49,8 +49,8 @@ pub enum Error {
     },
     /// The peer belongs to another cluster.
     #[error(
-        "the peer belongs to cluster {found} and this node to cluster {expected}; check the \
-         list of nodes and the cluster id on both"
+        "the peer belongs to cluster {found} and this node to cluster {expected}; stop the \
+         one that is obsolete, and empty its directory"
     )]
     Cluster {
         /// Its cluster id.
@@ -59,10 +59,7 @@ pub enum Error {
         expected: u64,
     },
     /// A different node answers at a node's address.
-    #[error(
-        "node {found} answers at the address of node {expected}; check the list of nodes and \
-         the node ids"
-    )]
+    #[error("node {found} answers at the last known address of node {expected}")]
     Node {
         /// The node that answered.
         found: NodeId,
@@ -70,10 +67,7 @@ pub enum Error {
         expected: NodeId,
     },
     /// The acceptor's list of nodes does not allow the dialer.
-    #[error(
-        "node {found} is unknown to its peer: it was removed from the cluster, or the nodes \
-         have different lists"
-    )]
+    #[error("node {found} is unknown to its peer: it was removed from the cluster")]
     UnknownPeer {
         /// The dialer's id.
         found: NodeId,
@@ -87,15 +81,17 @@ pub enum Error {
     /// The nodes have different secrets.
     #[error("the peer has a different cluster secret; give both nodes the same one")]
     Secret,
-    /// The dialer's certificate does not match its id.
+    /// The dialer's certificate was not issued for a node.
     #[error(
-        "the peer claims to be node {claimed}, but its certificate names a different node; \
-         each node needs a certificate for node-ID.strandline"
+        "the caller's certificate lacks the name node.strandline, which every node's must have"
     )]
-    Certificate {
-        /// The id that it claims.
-        claimed: NodeId,
-    },
+    Certificate,
+    /// The peer is on another machine, and this node has no credential.
+    #[error("nodes on different machines must authenticate; give all a cluster secret or TLS")]
+    Unauthenticated,
+    /// The response to a call cannot be decoded.
+    #[error("{0}")]
+    Call(String),
     /// A handshake message is invalid.
     #[error("invalid handshake: {reason}")]
     Hello {

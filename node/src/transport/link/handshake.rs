@@ -16,7 +16,7 @@
 use std::sync::{Arc, PoisonError, RwLock};
 
 use hmac::Mac;
-use strandline_replication::group::NodeId;
+use strandline_replication::group::{ClusterId, NodeId, NodeInfo};
 
 use super::error::{Error, Result};
 use crate::transport::Security;
@@ -24,7 +24,7 @@ use crate::transport::secret::{self, MAC_LEN, Secret};
 use strandline_replication::group::nodes::NodeList;
 
 /// The newest version of the handshake, the frames and the group messages.
-pub(crate) const VERSION: u16 = 4;
+pub(crate) const VERSION: u16 = 5;
 /// The number of versions before [`VERSION`] that this release also speaks. Two nodes connect if they
 /// share a version, which lets a cluster run two releases during a rolling upgrade.
 const OLDER_VERSIONS: u8 = 0;
@@ -36,6 +36,9 @@ pub(crate) const ANSWER_LEN: usize = ANSWER_PROOF + MAC_LEN;
 pub(crate) const PROOF_LEN: usize = MAC_LEN;
 /// The length of a nonce, which makes a collision practically impossible.
 pub(crate) const NONCE_LEN: usize = 32;
+
+/// The cluster in the hellos of a [call](crate::transport::calls). No cluster has this id.
+pub(super) const NO_CLUSTER: u64 = 0;
 
 const MAGIC: [u8; 4] = *b"SLLK";
 const MAGIC_AT: usize = 0;
@@ -135,7 +138,7 @@ impl HelloStatus {
             Error::Node { .. } => HelloStatus::Node,
             Error::Protection { .. } => HelloStatus::Protection,
             Error::Secret => HelloStatus::Secret,
-            Error::Certificate { .. } => HelloStatus::Certificate,
+            Error::Certificate => HelloStatus::Certificate,
             _ => HelloStatus::UnknownPeer,
         }
     }
@@ -146,7 +149,7 @@ impl HelloStatus {
             HelloStatus::Accepted => Ok(()),
             HelloStatus::UnknownPeer => Err(Error::UnknownPeer { found: own }),
             HelloStatus::Secret => Err(Error::Secret),
-            HelloStatus::Certificate => Err(Error::Certificate { claimed: own }),
+            HelloStatus::Certificate => Err(Error::Certificate),
             _ => Err(Error::Hello { reason: "the peer rejects this node for no apparent reason" }),
         }
     }
@@ -223,11 +226,11 @@ impl Hello {
         let status = HelloStatus::from_number(bytes[STATUS])?;
         let from = NodeId(number_at(bytes, FROM));
         let to = NodeId(number_at(bytes, TO));
+        let cluster = number_at(bytes, CLUSTER);
         // A rejection may not know the dialer's id.
-        if status == HelloStatus::Accepted && (from.0 == 0 || to.0 == 0) {
+        if status == HelloStatus::Accepted && cluster != NO_CLUSTER && (from.0 == 0 || to.0 == 0) {
             return Err(Error::Hello { reason: "no node has the id 0" });
         }
-        let cluster = number_at(bytes, CLUSTER);
         let nonce = array_at(bytes, NONCE);
         Ok(Hello { version, older_versions, role, is_protected, status, cluster, from, to, nonce })
     }
@@ -244,6 +247,17 @@ impl Identity {
             #[cfg(feature = "tls")]
             tls: security.tls,
         }
+    }
+
+    /// The identity with which a node makes and answers calls.
+    pub(crate) fn without_cluster(own: NodeId, security: Security) -> Identity {
+        let own = NodeInfo {
+            id: own,
+            address: String::new(),
+            peer_address: String::new(),
+            is_witness: false,
+        };
+        Identity::new(&NodeList::alone(ClusterId(NO_CLUSTER), own), security)
     }
 
     /// Whether peers must authenticate.
@@ -278,6 +292,16 @@ impl Identity {
 
     /// Checks that the dialer means this node and is allowed to connect.
     pub(crate) fn check_dialer(&self, hello: &Hello) -> Result<()> {
+        if hello.cluster != NO_CLUSTER {
+            self.check_member(hello)?;
+        }
+        if hello.is_protected != self.secret.is_some() {
+            return Err(Error::Protection { is_ours: self.secret.is_some() });
+        }
+        Ok(())
+    }
+
+    fn check_member(&self, hello: &Hello) -> Result<()> {
         if hello.cluster != self.cluster {
             return Err(Error::Cluster { found: hello.cluster, expected: self.cluster });
         }
@@ -286,9 +310,6 @@ impl Identity {
         }
         if !self.nodes.get().may_connect(hello.from) {
             return Err(Error::UnknownPeer { found: hello.from });
-        }
-        if hello.is_protected != self.secret.is_some() {
-            return Err(Error::Protection { is_ours: self.secret.is_some() });
         }
         Ok(())
     }

@@ -4,7 +4,6 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use strandline_replication::group::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
@@ -22,7 +21,7 @@ pub(crate) enum Stream {
 
 #[cfg(not(feature = "tls"))]
 impl Stream {
-    pub(super) async fn dialled(stream: TcpStream, _: &Identity, _: NodeId) -> io::Result<Stream> {
+    pub(super) async fn dialled(stream: TcpStream, _: &Identity) -> io::Result<Stream> {
         Ok(Stream::Plain(stream))
     }
 
@@ -30,7 +29,7 @@ impl Stream {
         Ok(Stream::Plain(stream))
     }
 
-    pub(super) fn check_certificate(&self, _: NodeId) -> LinkResult<()> {
+    pub(super) fn check_certificate(&self) -> LinkResult<()> {
         Ok(())
     }
 }
@@ -38,13 +37,9 @@ impl Stream {
 #[cfg(feature = "tls")]
 impl Stream {
     /// Wraps a dialed connection, performing the TLS handshake if TLS is configured.
-    pub(super) async fn dialled(
-        stream: TcpStream,
-        identity: &Identity,
-        called: NodeId,
-    ) -> io::Result<Stream> {
+    pub(super) async fn dialled(stream: TcpStream, identity: &Identity) -> io::Result<Stream> {
         match &identity.tls {
-            Some(tls) => Ok(Stream::Tls(Box::new(tls.connect(stream, called).await?))),
+            Some(tls) => Ok(Stream::Tls(Box::new(tls.connect(stream).await?))),
             None => Ok(Stream::Plain(stream)),
         }
     }
@@ -57,12 +52,11 @@ impl Stream {
         }
     }
 
-    /// Checks that the peer's certificate, if TLS is used, belongs to the node that it claims to
-    /// be.
-    pub(super) fn check_certificate(&self, claimed: NodeId) -> LinkResult<()> {
+    /// Checks that the peer's certificate, if TLS is used, was issued for a node.
+    pub(super) fn check_certificate(&self) -> LinkResult<()> {
         match self {
-            Stream::Tls(stream) if !crate::transport::tls::is_from(stream, claimed) => {
-                Err(super::Error::Certificate { claimed })
+            Stream::Tls(stream) if !crate::transport::tls::is_from_node(stream) => {
+                Err(super::Error::Certificate)
             }
             _ => Ok(()),
         }

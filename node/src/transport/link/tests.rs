@@ -238,7 +238,7 @@ fn a_replayed_handshake_is_rejected() {
 
 /// Returns the sections of the golden file by title.
 fn golden() -> BTreeMap<&'static str, Vec<u8>> {
-    let text = include_str!("../../../testdata/format/v4/link.txt");
+    let text = include_str!("../../../testdata/format/v5/link.txt");
     let mut sections = BTreeMap::new();
     let mut title = "";
     for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
@@ -316,7 +316,7 @@ mod with_tls {
     }
 
     fn valid(own: u64) -> Identity {
-        certified(own, &format!("node-{own}"), "authority.pem")
+        certified(own, "node", "authority.pem")
     }
 
     #[test]
@@ -329,20 +329,15 @@ mod with_tls {
     }
 
     #[test]
-    fn a_certificate_is_valid_for_one_node_of_one_cluster() {
-        let posing = certified(1, "node-3", "authority.pem");
-        let one = NodeId(1);
-        assert_refused!(
-            handshake(&posing, 2, &valid(2)),
-            Error::Certificate { claimed } if claimed == one,
-            Error::Certificate { claimed } if claimed == one
-        );
-        let posing = certified(2, "node-3", "authority.pem");
+    fn a_certificate_is_valid_for_the_nodes_of_one_cluster() {
+        let posing = certified(1, "client", "authority.pem");
+        assert_refused!(handshake(&posing, 2, &valid(2)), Error::Certificate, Error::Certificate);
+        let posing = certified(2, "client", "authority.pem");
         assert_refused!(handshake(&valid(1), 2, &posing), Error::Io { .. }, Error::Io { .. });
-        let elsewhere = certified(1, "other-node-1", "other-authority.pem");
+        let elsewhere = certified(1, "other-node", "other-authority.pem");
         assert_refused!(handshake(&elsewhere, 2, &valid(2)), Error::Io { .. }, _);
         // This node trusts the acceptor's authority, but not the other way round.
-        let elsewhere = certified(1, "other-node-1", "authority.pem");
+        let elsewhere = certified(1, "other-node", "authority.pem");
         let (_, accepted) = handshake(&elsewhere, 2, &valid(2));
         assert!(matches!(accepted.err().unwrap(), Error::Io { .. }));
     }

@@ -7,12 +7,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use strandline_replication::group::NodeId;
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
 
-use super::failures::Subject;
-use super::{Direction, Inbox, Shared};
-use crate::transport::link::Link;
+use super::failures::{FailureLog, Subject};
+use super::{Direction, EXHAUSTED_PAUSE, Inbox, Security, Shared};
+use crate::transport::calls::{self, Greeter};
+use crate::transport::link::{self, Identity, Link};
 
 /// The most pending handshakes. A new connection closes the oldest one of the address that has the
 /// most, so a flood from one machine does not interrupt the handshake of a node on another.
@@ -118,11 +119,12 @@ pub(super) async fn answer(
     incoming: Arc<Incoming>,
     number: u64,
     stream: TcpStream,
-    inbox: Inbox,
+    (inbox, greeter): (Inbox, Arc<dyn Greeter>),
 ) {
     let mut caller = None;
-    let error = match Link::accept(stream, &shared.identity, &mut caller).await {
-        Ok(link) => {
+    let error = match accept_link(stream, &shared.identity, greeter, &mut caller).await {
+        Ok(None) => return incoming.forget(number),
+        Ok(Some(link)) => {
             let peer = link.peer;
             incoming.prove(number, peer);
             if let Some(datagrams) = &shared.datagrams {
@@ -137,6 +139,57 @@ pub(super) async fn answer(
     };
     incoming.forget(number);
     shared.failures.report(Subject::From(caller), &error);
+}
+
+/// Performs the handshake, and returns the link unless the connection was a call. A call counts as
+/// a pending handshake until it has been answered.
+async fn accept_link(
+    stream: TcpStream,
+    identity: &Identity,
+    greeter: Arc<dyn Greeter>,
+    caller: &mut Option<NodeId>,
+) -> link::Result<Option<Link>> {
+    let local = calls::local_ip(&stream)?;
+    let link = Link::accept(stream, identity, caller).await?;
+    if link.is_call {
+        calls::serve(link, local, greeter).await.map(|()| None)
+    } else {
+        Ok(Some(link))
+    }
+}
+
+/// Answers calls for a node that has no cluster, and so no links. It ends only with an error.
+pub(crate) async fn answer_calls(
+    listener: std::net::TcpListener,
+    security: Security,
+    greeter: Arc<dyn Greeter>,
+) -> std::io::Error {
+    let listener = listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener));
+    let listener = match listener {
+        Ok(listener) => listener,
+        Err(error) => return error,
+    };
+
+    let identity = Identity::without_cluster(NodeId(0), security);
+    let state = Arc::new((identity, Incoming::default(), FailureLog::default()));
+    loop {
+        let Ok((stream, remote)) = listener.accept().await else {
+            tokio::time::sleep(EXHAUSTED_PAUSE).await;
+            continue;
+        };
+
+        let number = state.1.number();
+        let shared = state.clone();
+        let greeter = greeter.clone();
+        let task = tokio::spawn(async move {
+            let (identity, incoming, failures) = &*shared;
+            if let Err(error) = accept_link(stream, identity, greeter, &mut None).await {
+                failures.report(Subject::From(None), &error);
+            }
+            incoming.forget(number);
+        });
+        state.1.admit(number, remote.ip(), task.abort_handle());
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Generates a certificate authority and one certificate per node, for testing TLS.
+//! Generates a certificate authority and certificates for the nodes.
 //!
 //! The authority's key is stored next to the certificates, and anyone who has it can impersonate
 //! any node. An existing authority is reused, so nodes can be added and certificates renewed later.
@@ -20,7 +20,7 @@ use rcgen::{
 use sha2::Digest;
 
 use super::files::{read_key, unreadable};
-use super::{Error, name_text, provider};
+use super::{Error, NODE_NAME, provider};
 
 const AUTHORITY_NAME: &str = "strandline authority";
 const DAY_S: u64 = 86_400;
@@ -33,13 +33,19 @@ const BUFFER_LEN: usize = 512;
 /// The length of an uncompressed P-256 point, which ends the SubjectPublicKeyInfo encoding.
 const POINT_LEN: usize = 65;
 
-/// Generates certificates for `nodes` in `dir`, and an authority if there is none. Existing node
-/// certificates are replaced. `now_s` is the Unix time. Returns the paths of the written files.
+/// Generates the node certificate `NAME.pem` with its key in `dir`, and an authority if there is none.
+/// An existing certificate is replaced. `now_s` is the Unix time. Returns the paths of the written files.
 ///
 /// # Errors
 ///
 /// Fails if a file cannot be read or written, or the processor is too old.
-pub fn make(dir: &Path, nodes: &[u64], now_s: u64) -> Result<Vec<PathBuf>, Error> {
+pub fn make(dir: &Path, name: &str, now_s: u64) -> Result<Vec<PathBuf>, Error> {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '-' | '_');
+    if name.is_empty() || name == "authority" || !name.chars().all(is_plain) {
+        let rule = "its name has letters, digits, hyphens and underscores, and is not `authority`";
+        return Err(Error::Generate(rule.into()));
+    }
+
     provider()?;
     let mut written = Vec::new();
     let key_path = dir.join("authority.key");
@@ -53,16 +59,15 @@ pub fn make(dir: &Path, nodes: &[u64], now_s: u64) -> Result<Vec<PathBuf>, Error
         written.extend(save(&dir.join("authority"), &certificate, &key)?);
     }
     let issuer = Issuer::new(params, key);
-    for node in nodes {
-        let (key, name) = (Key::generate()?, name_text(*node));
-        let mut params = key.params(&name, now_s, NODE_DAYS)?;
-        params.subject_alt_names = vec![rcgen::SanType::DnsName(name.try_into().map_err(failed)?)];
-        params.extended_key_usages =
-            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        params.use_authority_key_identifier_extension = true;
-        let certificate = params.signed_by(&key, &issuer).map_err(failed)?;
-        written.extend(save(&dir.join(format!("node-{node}")), &certificate, &key)?);
-    }
+
+    let key = Key::generate()?;
+    let mut params = key.params(NODE_NAME, now_s, NODE_DAYS)?;
+    params.subject_alt_names = vec![rcgen::SanType::DnsName(NODE_NAME.try_into().map_err(failed)?)];
+    params.extended_key_usages =
+        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params.use_authority_key_identifier_extension = true;
+    let certificate = params.signed_by(&key, &issuer).map_err(failed)?;
+    written.extend(save(&dir.join(name), &certificate, &key)?);
     Ok(written)
 }
 
@@ -162,14 +167,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let now_s = crate::clock::now_ms() / 1000;
-        assert_eq!(make(dir, &[1, 2], now_s).unwrap().len(), 6);
+        assert_eq!(make(dir, "node-1", now_s).unwrap().len(), 4);
         let authority = fs::read(dir.join("authority.pem")).unwrap();
-        assert_eq!(make(dir, &[3], now_s).unwrap().len(), 2);
+        assert_eq!(make(dir, "node-2", now_s).unwrap().len(), 2);
         assert_eq!(fs::read(dir.join("authority.pem")).unwrap(), authority);
         let load = |certificate: &str, key: &str| {
             Tls::load(&dir.join(certificate), &dir.join(key), &dir.join("authority.pem"))
         };
-        for id in 1..=3 {
+        for id in 1..=2 {
             load(&format!("node-{id}.pem"), &format!("node-{id}.key")).unwrap();
         }
         assert!(load("node-1.pem", "node-2.key").is_err());

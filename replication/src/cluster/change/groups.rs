@@ -95,6 +95,22 @@ pub(super) fn check_min_in_sync(
     Ok(())
 }
 
+pub(super) fn set_balancing(
+    map: &mut ClusterMap,
+    groups_per_node: Option<u8>,
+    rebuild_after_ms: Option<u64>,
+) -> Result<(), MapError> {
+    let balancing = &mut map.balancing;
+    balancing.groups_per_node = groups_per_node.unwrap_or(balancing.groups_per_node);
+    balancing.rebuild_after_ms = rebuild_after_ms.unwrap_or(balancing.rebuild_after_ms);
+
+    if !(1..=NODE_REPLICAS_MAX).contains(&balancing.groups_per_node.into()) {
+        let reason = format!("groups-per-node must be from 1 to {NODE_REPLICAS_MAX}");
+        return Err(MapError::Invalid(reason));
+    }
+    Ok(())
+}
+
 /// Carries out a step that was planned for the previous version, which justifies it.
 pub(super) fn perform(map: &mut ClusterMap, step: &Step) -> Result<(), MapError> {
     match step {

@@ -39,7 +39,7 @@ pub enum MapChange {
         after: Vec<u8>,
     },
 
-    /// Adds a node without replicas, or changes the addresses of a listed node.
+    /// Adds a node without replicas. It is refused if another node has the id or an address.
     AddNode {
         /// The node. A new id must be higher than all that were used before.
         id: NodeId,
@@ -51,14 +51,36 @@ pub enum MapChange {
     /// Adds a node as [`AddNode`](Self::AddNode) does. If the default database is not sharded, the
     /// node also gets a replica of it.
     AddMember(NodeInfo),
-    /// Takes the next step of removing a node. If the default database is not sharded, the first
-    /// step removes the node's replica. Once that has left its group, the change removes the node.
-    /// A node with other replicas is [drained](Self::Drain).
-    RemoveMember(NodeId),
-    /// Adds a node as [`AddNode`](Self::AddNode) does, and gives it a replica of one group.
-    JoinGroup(GroupId, NodeInfo),
+    /// Starts to remove a node. It is [drained](Self::Drain), and gives up its replica of an
+    /// unsharded default database. The planner, or a repetition, removes it once it has no replicas.
+    RemoveMember {
+        /// The node.
+        node: NodeId,
+        /// Whether to go ahead if a group would lose its running majority or its last spare copy.
+        is_forced: bool,
+    },
+    /// Cancels the removal of a node that has not left yet.
+    KeepMember(NodeId),
+    /// Records the addresses that a node announces.
+    MoveNode {
+        /// The node.
+        id: NodeId,
+        /// Its `HOST:PORT` for clients.
+        address: String,
+        /// Its `HOST:PORT` for the other nodes.
+        peer_address: String,
+    },
+    /// Gives a listed node a replica of one group, which then wants one copy more.
+    JoinGroup(GroupId, NodeId),
     /// Removes a node's replica of one group, which then wants one copy less.
-    LeaveGroup(GroupId, NodeId),
+    LeaveGroup {
+        /// The group.
+        group: GroupId,
+        /// The node.
+        node: NodeId,
+        /// As for [`RemoveMember`](Self::RemoveMember).
+        is_forced: bool,
+    },
     /// Records a node's current directory, which makes the node eligible as an acceptor.
     RegisterDirectory {
         /// The node.
@@ -71,6 +93,13 @@ pub enum MapChange {
 
     /// Changes the route, the commit rule or the minimum of replicas in sync.
     SetMode(ModeChange),
+    /// Changes [`ClusterMap::balancing`]. A field that is `None` keeps its value.
+    SetBalancing {
+        /// The number of groups that each node leads in a sharded database.
+        groups_per_node: Option<u8>,
+        /// How long a node must be down before its replicas are rebuilt, or 0 for never.
+        rebuild_after_ms: Option<u64>,
+    },
     /// Replaces a group's in-sync set. Only the group's leader may request this.
     SetInSync {
         /// The group.
@@ -202,7 +231,7 @@ pub enum MapError {
 }
 
 impl MapChange {
-    /// Returns the change that adds `node`, or changes its addresses.
+    /// Returns the change that adds `node`.
     pub fn add_node(node: &NodeInfo) -> MapChange {
         MapChange::AddNode { id: node.id, entry: nodes::unnamed_entry(node) }
     }
@@ -256,12 +285,20 @@ impl ClusterMap {
             MapChange::AddNode { id, entry } => nodes::add(self, *id, entry),
             MapChange::RemoveNode(id) => nodes::remove(self, *id),
             MapChange::AddMember(node) => nodes::add_member(self, node),
-            MapChange::RemoveMember(id) => nodes::remove_member(self, *id, suspected),
-            MapChange::JoinGroup(group, node) => {
-                nodes::add(self, node.id, &nodes::unnamed_entry(node))
-                    .and_then(|()| nodes::join_group(self, *group, node.id))
+            MapChange::RemoveMember { node, is_forced } => {
+                nodes::remove_member(self, *node, *is_forced, suspected)
             }
-            MapChange::LeaveGroup(group, id) => nodes::leave_group(self, *group, *id),
+            MapChange::KeepMember(id) => nodes::keep_member(self, *id),
+            MapChange::MoveNode { id, address, peer_address } => {
+                nodes::relocate(self, *id, address, peer_address)
+            }
+            MapChange::JoinGroup(group, id) => nodes::join_group(self, *group, *id),
+            MapChange::LeaveGroup { group, node, is_forced } => {
+                if !is_forced {
+                    nodes::check_spare(self, *group, *node, None, suspected)?;
+                }
+                nodes::leave_group(self, *group, *node)
+            }
             MapChange::RegisterDirectory { node, directory } => {
                 self.node_mut(*node).map(|node| node.directory = Some(*directory))
             }
@@ -271,6 +308,9 @@ impl ClusterMap {
             }
 
             MapChange::SetMode(change) => in_sync::set_mode(self, change),
+            MapChange::SetBalancing { groups_per_node, rebuild_after_ms } => {
+                groups::set_balancing(self, *groups_per_node, *rebuild_after_ms)
+            }
             MapChange::SetInSync { group, change } => {
                 self.plan_mut(*group).map(|plan| plan.set_in_sync(change))
             }

@@ -3,48 +3,53 @@
 use std::collections::BTreeSet;
 
 use super::{MapError, replicas};
-use crate::cluster::nodes::{self, NodeInfo};
+use crate::cluster::nodes::{NODES_MAX, NodeInfo};
 use crate::cluster::{ClusterMap, DEFAULT_DATABASE, NodeEntry};
 use crate::ids::{GroupId, NodeId};
 
 pub(super) fn add(map: &mut ClusterMap, id: NodeId, entry: &NodeEntry) -> Result<(), MapError> {
-    match map.nodes.get_mut(&id) {
-        Some(known) if known.is_witness != entry.is_witness => {
-            return Err(MapError::Invalid(format!(
-                "node {id} is already a member, and cannot change to or from a witness"
-            )));
+    let invalid = |reason: String| Err(MapError::Invalid(reason));
+    if let Some(known) = map.nodes.get(&id) {
+        // Anything but a repetition would take the id away from the node that has it.
+        if known.info(id) == entry.info(id) && known.is_proxy == entry.is_proxy {
+            return Ok(());
         }
-        Some(known) if entry.is_proxy && !known.is_proxy => {
-            return Err(MapError::Invalid(format!(
-                "node {id} is already a member, and cannot become a proxy"
-            )));
-        }
-        Some(known) => {
-            known.has_moved |=
-                (&known.address, &known.peer_address) != (&entry.address, &entry.peer_address);
-            known.address.clone_from(&entry.address);
-            known.peer_address.clone_from(&entry.peer_address);
-        }
-        None if id.0 <= map.last_node => {
-            return Err(MapError::Invalid(format!(
-                "node id {id} was used before; a node that was removed needs a new id, and the \
-                 next is {}",
-                map.last_node + 1
-            )));
-        }
-        None => {
-            let mut entry = entry.clone();
-            if entry.name.is_empty() {
-                entry.name = NodeEntry::default_name(map.cluster, id);
-            }
-            map.nodes.insert(id, entry);
-            map.last_node = id.0;
-            super::databases::replace_missing_nodes(map, &BTreeSet::new());
+        return invalid(format!("another node already has the id {id}"));
+    }
+
+    if id.0 <= map.last_node || id > NodeId::MAX {
+        return invalid(format!("node id {id} was used before; the next is {}", map.last_node + 1));
+    }
+    if map.nodes.len() >= NODES_MAX {
+        return invalid(format!("a cluster is limited to {NODES_MAX} nodes"));
+    }
+    entry.check_addresses().map_err(|error| MapError::Invalid(error.to_string()))?;
+    for (other, known) in &map.nodes {
+        let mut taken = [&known.address, &known.peer_address].into_iter();
+        let is_wanted = |address: &&String| [&entry.address, &entry.peer_address].contains(address);
+        if let Some(address) = taken.find(|address| !address.is_empty() && is_wanted(address)) {
+            return invalid(format!("{address} is the address of node {other}"));
         }
     }
-    // The rules of a configured list also apply here: valid ids and addresses, and no duplicates.
-    let list: Vec<String> = map.nodes.iter().map(|(id, node)| node.info(*id).to_string()).collect();
-    nodes::check_list(&list.join(",")).map_err(|error| MapError::Invalid(error.to_string()))
+
+    map.nodes.insert(id, entry.clone().named(map.cluster, id));
+    map.last_node = id.0;
+    super::databases::replace_missing_nodes(map, &BTreeSet::new());
+    Ok(())
+}
+
+/// Another node may still be listed at the same address, for example when two have swapped theirs.
+/// It announces its own when it returns.
+pub(super) fn relocate(
+    map: &mut ClusterMap,
+    id: NodeId,
+    address: &str,
+    peer_address: &str,
+) -> Result<(), MapError> {
+    let entry = map.node_mut(id)?;
+    entry.address = address.to_owned();
+    entry.peer_address = peer_address.to_owned();
+    entry.check_addresses().map_err(|error| MapError::Invalid(error.to_string()))
 }
 
 pub(super) fn remove(map: &mut ClusterMap, id: NodeId) -> Result<(), MapError> {
@@ -86,15 +91,21 @@ pub(super) fn unnamed_entry(node: &NodeInfo) -> NodeEntry {
 pub(super) fn add_member(map: &mut ClusterMap, node: &NodeInfo) -> Result<(), MapError> {
     let gains_capacity = !map.nodes.contains_key(&node.id) && !node.is_witness;
     add(map, node.id, &unnamed_entry(node))?;
-    map.node_mut(node.id)?.is_draining = false;
+
     // The operator expects the node to get its share, even if the slots were assigned by hand.
     if let Some(database) = map.databases.get_mut(DEFAULT_DATABASE) {
         database.is_balanced |= gains_capacity && database.is_sharded;
     }
-    if let Some(group) = ordinary_group(map).filter(|_| !map.nodes[&node.id].is_proxy) {
-        join_group(map, group, node.id)?;
-    }
-    Ok(())
+    keep_member(map, node.id)
+}
+
+pub(super) fn keep_member(map: &mut ClusterMap, id: NodeId) -> Result<(), MapError> {
+    let entry = map.node_mut(id)?;
+    entry.is_draining = false;
+
+    let is_proxy = entry.is_proxy;
+    let ordinary = ordinary_group(map).filter(|_| !is_proxy);
+    ordinary.map_or(Ok(()), |group| join_group(map, group, id))
 }
 
 pub(super) fn join_group(map: &mut ClusterMap, group: GroupId, id: NodeId) -> Result<(), MapError> {
@@ -106,16 +117,73 @@ pub(super) fn join_group(map: &mut ClusterMap, group: GroupId, id: NodeId) -> Re
 pub(super) fn remove_member(
     map: &mut ClusterMap,
     id: NodeId,
+    is_forced: bool,
     suspected: &BTreeSet<NodeId>,
 ) -> Result<(), MapError> {
     if map.replica_count(id) == 0 {
         return remove(map, id);
     }
     let ordinary = ordinary_group(map).filter(|group| map.hosts(*group, id));
+
+    // A repetition must not fail because of the progress that the removal has made.
+    if !is_forced && !map.node_mut(id)?.is_draining {
+        for (group, _) in map.placements_on(id) {
+            let successor = successor(map, group, suspected).filter(|_| Some(group) != ordinary);
+            check_spare(map, group, id, successor, suspected)?;
+        }
+    }
+
     if map.replica_count(id) > usize::from(ordinary.is_some()) {
         super::groups::drain(map, id, true, suspected)?;
     }
+    map.node_mut(id)?.is_draining = true;
     ordinary.map_or(Ok(()), |group| leave_group(map, group, id))
+}
+
+/// Returns a running node to which the planner can move a copy of `group`.
+fn successor(map: &ClusterMap, group: GroupId, suspected: &BTreeSet<NodeId>) -> Option<NodeId> {
+    let plan = &map.groups[&group];
+    map.nodes_for(&map.databases[&plan.database]).find(|id| {
+        plan.placement_on(*id).is_none() && !suspected.contains(id) && !map.nodes[id].is_witness
+    })
+}
+
+/// Checks that `group` keeps a running majority and a spare running copy without the node `id`.
+pub(super) fn check_spare(
+    map: &ClusterMap,
+    group: GroupId,
+    id: NodeId,
+    successor: Option<NodeId>,
+    suspected: &BTreeSet<NodeId>,
+) -> Result<(), MapError> {
+    let plan = map.groups.get(&group).ok_or(MapError::UnknownGroup(group))?;
+
+    // A node that is down contributes nothing that the group could lose.
+    let leaving = plan.placement_on(id).filter(|_| !suspected.contains(&id));
+    let Some(leaving) = leaving.filter(|_| successor.is_none()) else { return Ok(()) };
+
+    let staying = || plan.replicas.iter().filter(|placement| placement.node() != id);
+    let running = || staying().filter(|placement| !suspected.contains(&placement.node()));
+    let running_copies = running().filter(|placement| !placement.is_witness).count();
+    let loss = if staying().all(|placement| placement.is_witness) {
+        // The last copy is never removed, not even by force. The caller reports that.
+        return Ok(());
+    } else if 2 * running().count() <= staying().count() {
+        "no running majority"
+    } else if running_copies < 2 && !leaving.is_witness {
+        "no spare copy"
+    } else {
+        return Ok(());
+    };
+
+    let down = staying().find(|placement| suspected.contains(&placement.node()));
+    let remedy = match down {
+        Some(down) => format!("start or remove node {}, which is down,", down.node()),
+        None => "add a node".to_owned(),
+    };
+    Err(MapError::Invalid(format!(
+        "without node {id}, group {group} would have {loss}; {remedy} first, or force the removal"
+    )))
 }
 
 pub(super) fn leave_group(
@@ -161,10 +229,29 @@ mod tests {
         MapChange::AddMember(NodeInfo::parse_peer(node).unwrap())
     }
 
+    fn removal(id: u64, is_forced: bool) -> MapChange {
+        MapChange::RemoveMember { node: NodeId(id), is_forced }
+    }
+
+    #[test]
+    fn a_removal_that_costs_the_spare_copy_or_the_majority_must_be_forced() {
+        let four = three().apply(&add("4=d:1")).unwrap().unwrap();
+        for (map, down, expected) in
+            [(three(), &[][..], "no spare copy"), (four, &[3, 4], "no running majority")]
+        {
+            let suspected = down.iter().copied().map(NodeId).collect();
+            let refused = map.apply_avoiding(&removal(2, false), &suspected).unwrap_err();
+            assert!(refused.to_string().contains(expected), "{refused}");
+
+            let leaving = map.apply_avoiding(&removal(2, true), &suspected).unwrap().unwrap();
+            assert!(leaving.nodes[&NodeId(2)].is_draining);
+        }
+    }
+
     #[test]
     fn a_member_is_removed_only_after_its_replica_has_left() {
         let map = three().apply(&add("4=d:1")).unwrap().unwrap();
-        let (group, remove) = (GroupId::FIRST, MapChange::RemoveMember(NodeId(4)));
+        let (group, remove) = (GroupId::FIRST, removal(4, false));
         let replica = map.groups[&group].placement_on(NodeId(4)).unwrap().replica;
         assert_eq!(map.apply(&add("4=d:1")), Ok(None));
 
@@ -180,19 +267,20 @@ mod tests {
     fn a_member_that_min_in_sync_needs_is_not_removed() {
         let map =
             three().with_mode(Mode { commit: CommitRule::All, min_in_sync: 2, ..Mode::default() });
-        let refused = map.apply(&MapChange::RemoveMember(NodeId(2))).unwrap_err();
+        let refused = map.apply(&removal(2, true)).unwrap_err();
         assert!(refused.to_string().contains("min-in-sync"), "{refused}");
-        assert!(map.apply(&MapChange::RemoveMember(NodeId(3))).is_ok(), "a witness does not count");
+        assert!(map.apply(&removal(3, false)).is_ok(), "a witness does not count");
     }
 
     #[test]
     fn contradictory_changes_are_refused() {
-        let two = three().apply(&MapChange::RemoveMember(NodeId(2))).unwrap().unwrap();
+        let two = three().apply(&removal(2, true)).unwrap().unwrap();
         for (change, expected) in [
-            (add("4=a:1"), "a:1 is named twice"),
-            (add("3=c:1"), "cannot change to or from a witness"),
-            (MapChange::RemoveMember(NodeId(4)), "does not belong to this cluster"),
-            (MapChange::RemoveMember(NodeId(1)), "holds the last copy"),
+            (add("4=a:1"), "a:1 is the address of node 1"),
+            (add("3=c:1"), "already has the id 3"),
+            (add("1=e:1"), "already has the id 1"),
+            (removal(4, false), "does not belong to this cluster"),
+            (removal(1, true), "holds the last copy"),
             (MapChange::RemoveNode(NodeId(2)), "still holds a replica"),
         ] {
             let found = two.apply(&change).unwrap_err().to_string();

@@ -15,8 +15,6 @@ pub enum RoleChange {
     /// Adds a node, unless one with its name is listed. The node gets a replica of each
     /// group of the default database that has too few.
     Join {
-        /// The id that the node must have. The default is the next free one.
-        id: Option<NodeId>,
         /// The node.
         entry: NodeEntry,
         /// The unassigned slots of the default database that it claims.
@@ -53,7 +51,7 @@ pub enum RoleChange {
 
 pub(super) fn edit(map: &mut ClusterMap, change: &RoleChange) -> Result<(), MapError> {
     match change {
-        RoleChange::Join { id, entry, slots, avoid } => join(map, *id, entry, slots, avoid),
+        RoleChange::Join { entry, slots, avoid } => join(map, entry, slots, avoid),
         RoleChange::AddSlots { database, node, slots, avoid } => {
             add_slots(map, database, *node, slots, avoid)
         }
@@ -68,7 +66,6 @@ fn invalid(reason: impl Into<String>) -> Result<(), MapError> {
 
 fn join(
     map: &mut ClusterMap,
-    id: Option<NodeId>,
     entry: &NodeEntry,
     slots: &SlotSet,
     avoid: &BTreeSet<NodeId>,
@@ -77,15 +74,7 @@ fn join(
         return Ok(());
     }
 
-    // Adding a listed id would change the address of the node that has it.
-    let id = id.unwrap_or(NodeId(map.last_node + 1));
-    if id.0 <= map.last_node {
-        return invalid(format!(
-            "node id {id} is too low; nodes join in the order of their ids, and the next is {}",
-            map.last_node + 1
-        ));
-    }
-
+    let id = NodeId(map.last_node + 1);
     nodes::add(map, id, entry)?;
     let database = &map.databases[DEFAULT_DATABASE];
     if map.nodes_for(database).any(|other| other == id) {
@@ -204,7 +193,7 @@ mod tests {
     fn join(host: &str, slots: SlotSet) -> RoleChange {
         let (name, peer_address) = (host.to_owned(), format!("{host}:1"));
         let entry = NodeEntry { name, peer_address, ..NodeEntry::default() };
-        RoleChange::Join { id: None, entry, slots, avoid: BTreeSet::new() }
+        RoleChange::Join { entry, slots, avoid: BTreeSet::new() }
     }
 
     fn founded(slots: SlotSet) -> ClusterMap {

@@ -1,14 +1,10 @@
 //! One ballot of this node, from its first request until it succeeds or is rejected.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::codec::Value;
-use crate::cluster::DirectoryId;
 use crate::cluster::paxos::{Ballot, Learner, Proposer, Reply, Request};
 use crate::ids::NodeId;
-
-/// The directories of the acceptors that have answered.
-pub(super) type Answers = BTreeMap<NodeId, DirectoryId>;
 
 #[derive(Debug)]
 enum Phase {
@@ -21,8 +17,8 @@ pub(super) struct Attempt {
     phase: Phase,
     acceptors: BTreeSet<NodeId>,
     quorum: usize,
-    /// The answers in the current phase.
-    answers: Answers,
+    /// The acceptors that have answered in the current phase.
+    answers: BTreeSet<NodeId>,
 }
 
 /// The state of an attempt after a reply.
@@ -41,7 +37,7 @@ pub(super) enum Progress {
 impl Attempt {
     pub(super) fn new(ballot: Ballot, acceptors: BTreeSet<NodeId>, quorum: usize) -> Attempt {
         let phase = Phase::Prepare(Proposer::new(ballot, quorum));
-        Attempt { phase, acceptors, quorum, answers: Answers::new() }
+        Attempt { phase, acceptors, quorum, answers: BTreeSet::new() }
     }
 
     /// The request of the current phase, and the acceptors that have not answered it.
@@ -50,16 +46,16 @@ impl Attempt {
             Phase::Prepare(proposer) => Request::Prepare(proposer.ballot()),
             Phase::Accept(learner) => Request::Accept(learner.proposal().clone()),
         };
-        let silent = self.acceptors.iter().filter(|id| !self.answers.contains_key(id));
+        let silent = self.acceptors.iter().filter(|id| !self.answers.contains(id));
         (request, silent.copied().collect())
     }
 
     /// Handles a reply. `own` supplies this node's value if phase 1 leaves the choice open.
     pub(super) fn on_reply(
         mut self,
-        (from, directory): (NodeId, DirectoryId),
+        from: NodeId,
         reply: Reply<Value>,
-        own: impl FnOnce(&Answers) -> Option<Value>,
+        own: impl FnOnce() -> Option<Value>,
     ) -> Progress {
         let current = match &self.phase {
             Phase::Prepare(proposer) => proposer.ballot(),
@@ -74,19 +70,19 @@ impl Attempt {
         match (self.phase, reply) {
             (_, Reply::Rejected { promised, .. }) => Progress::Rejected(promised),
             (Phase::Prepare(mut proposer), Reply::Promise { accepted, .. }) => {
-                self.answers.insert(from, directory);
+                self.answers.insert(from);
                 proposer.on_promise(from, ballot, accepted);
                 if !proposer.is_prepared() {
                     return Progress::Waiting(Attempt { phase: Phase::Prepare(proposer), ..self });
                 }
-                let Some(proposal) = proposer.propose(|| own(&self.answers)) else {
+                let Some(proposal) = proposer.propose(own) else {
                     return Progress::Finished;
                 };
                 let phase = Phase::Accept(Learner::new(proposal, self.quorum));
-                Progress::Proposed(Attempt { phase, answers: Answers::new(), ..self })
+                Progress::Proposed(Attempt { phase, answers: BTreeSet::new(), ..self })
             }
             (Phase::Accept(mut learner), Reply::Accepted { .. }) => {
-                self.answers.insert(from, directory);
+                self.answers.insert(from);
                 learner.on_accepted(from, ballot);
                 match learner.chosen() {
                     Some(value) => Progress::Chosen(value.clone()),

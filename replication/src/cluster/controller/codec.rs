@@ -12,12 +12,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::detector::Heartbeat;
 use crate::cluster::paxos::{Reply, Request};
-use crate::cluster::{ClusterMap, DirectoryId, MAP_LEN_MAX};
+use crate::cluster::{ClusterMap, MAP_LEN_MAX};
 use crate::ids::NodeId;
 
 /// The version of the format. Postcard does not describe its fields, so any change to the types in
 /// this file or in the map needs a new version.
-pub(super) const FORMAT: u16 = 1;
+pub(in crate::cluster) const FORMAT: u16 = 2;
 
 const HEADER_LEN: usize = 10;
 
@@ -44,14 +44,14 @@ pub(super) enum Message {
     Heartbeat { heartbeat: Heartbeat, wants_reply: bool },
     /// A version of the map that has been chosen.
     Chosen(Value),
-    /// A request about the version that follows `base`, which is `None` for version 1.
-    Request { base: Option<Value>, request: Request<Value> },
-    /// A reply about `version`, from the acceptor in `directory`.
-    Reply { version: u64, directory: DirectoryId, reply: Reply<Value> },
+    /// A request about the version that follows `base`.
+    Request { base: Value, request: Request<Value> },
+    /// A reply about `version`.
+    Reply { version: u64, reply: Reply<Value> },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum DecodeError {
+pub(in crate::cluster) enum DecodeError {
     #[error("it is truncated, too long or has a wrong checksum")]
     Damaged,
     #[error("it has format version {0}, but this program uses version {FORMAT}")]
@@ -60,7 +60,7 @@ pub(super) enum DecodeError {
     Malformed,
 }
 
-pub(super) fn encode(body: &impl Serialize) -> Vec<u8> {
+pub(in crate::cluster) fn encode(body: &impl Serialize) -> Vec<u8> {
     let mut bytes = postcard::to_extend(body, vec![0; HEADER_LEN]).expect("a vector can grow");
     let len = u32::try_from(bytes.len() - HEADER_LEN).expect("the map is bounded");
     bytes[4..6].copy_from_slice(&FORMAT.to_le_bytes());
@@ -71,7 +71,7 @@ pub(super) fn encode(body: &impl Serialize) -> Vec<u8> {
 }
 
 /// Decodes the record at the start of `bytes`. Padding may follow it.
-pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+pub(in crate::cluster) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     let header = bytes.first_chunk::<HEADER_LEN>().ok_or(DecodeError::Damaged)?;
     let word = |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| header[at + byte]));
     let len = usize::try_from(word(6)).ok().filter(|len| *len <= MESSAGE_LEN_MAX - HEADER_LEN);
@@ -96,14 +96,12 @@ impl Envelope {
         let maps = match &envelope.message {
             Message::Chosen(map) => [Some(map), None],
             Message::Request { base, request: Request::Accept(proposal) } => {
-                if proposal.value.version.checked_sub(1)
-                    != Some(base.as_ref().map_or(0, |base| base.version))
-                {
+                if proposal.value.version.checked_sub(1) != Some(base.version) {
                     return Err(DecodeError::Malformed);
                 }
-                [base.as_ref(), Some(&proposal.value)]
+                [Some(base), Some(&proposal.value)]
             }
-            Message::Request { base, .. } => [base.as_ref(), None],
+            Message::Request { base, .. } => [Some(base), None],
             Message::Reply { reply: Reply::Promise { accepted, .. }, .. } => {
                 [accepted.as_ref().map(|proposal| &proposal.value), None]
             }

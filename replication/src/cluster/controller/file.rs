@@ -2,9 +2,8 @@
 //!
 //! The file holds the same record twice, in different pages, so one bad sector loses nothing. A
 //! save overwrites and syncs one copy after the other, so a crash tears at most one. If both
-//! copies are lost, so are the acceptor's promises. The node then draws a new [`DirectoryId`], and
-//! no version of the map names it as an acceptor until it has registered that id. A node that
-//! would found a cluster alone refuses to start instead.
+//! copies are lost, so are the acceptor's promises. The node then joins again with a new
+//! [`DirectoryId`], and no version of the map names it as an acceptor until it has registered that id.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,24 +14,23 @@ use strandline_wal::disk::{Disk, Lock, OpenMode, replace_file, twice};
 use super::codec::{self, DecodeError, MESSAGE_LEN_MAX, Value};
 use crate::cluster::DirectoryId;
 use crate::cluster::paxos::Acceptor;
-use crate::ids::{ClusterId, NodeId};
+use crate::ids::NodeId;
 use crate::{Error, Result};
 
 /// The name of the file in the node's directory.
 pub const MAP_FILE: &str = "cluster-map";
 
 /// Keeps a second process out. A node without replicas has no log whose lock would do so.
-const LOCK_FILE: &str = "cluster-map.lock";
+pub const MAP_LOCK_FILE: &str = "cluster-map.lock";
 
 const PAGE_LEN: usize = 4096;
 
 /// The durable state of a controller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
-    pub(super) cluster: ClusterId,
     pub(super) node: NodeId,
     pub(super) directory: DirectoryId,
-    pub(super) map: Option<Value>,
+    pub(super) map: Value,
     /// The acceptor of the version that follows `map`.
     pub(super) acceptor: Acceptor<Value>,
 }
@@ -49,49 +47,27 @@ pub(super) struct MapFile {
 }
 
 impl MapFile {
-    /// Reads the file, or starts from `empty` if it is missing or lost.
-    ///
-    /// A lost file is an error if the node `founds_alone`. It would not ask a peer for the map, and
-    /// would silently return to version 1.
-    pub(super) fn open(
-        disk: Arc<dyn Disk>,
-        dir: &Path,
-        empty: Record,
-        founds_alone: bool,
-    ) -> Result<MapFile> {
-        let (cluster, node) = (empty.cluster, empty.node);
-        disk.create_dir_all(dir)?;
-        let _lock = disk.lock(&dir.join(LOCK_FILE))?;
-
-        let (path, found) = (dir.join(MAP_FILE), read(&*disk, dir)?);
-        if found.is_none() && founds_alone && disk.exists(&path)? {
-            let reason = "both of its copies are damaged; if the cluster has other nodes, start \
-                          this one as a joining node, and otherwise restore a backup";
-            return Err(Error::Corruption { path, reason: reason.into() });
-        }
-
-        let record = found.unwrap_or(empty);
-        if (record.cluster, record.node) != (cluster, node) {
-            let reason = format!(
-                "{} belongs to node {} of cluster {}, but the options name node {node} of cluster \
-                 {cluster}",
-                path.display(),
-                record.node,
-                record.cluster
-            );
-            return Err(Error::Identity { reason });
-        }
-
+    /// Reads the file. Returns `None` if it is missing or lost.
+    pub(super) fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Option<MapFile>> {
+        let _lock = lock(&*disk, dir)?;
+        let Some(record) = read(&*disk, dir)? else { return Ok(None) };
         let mut file = MapFile { disk, dir: dir.to_owned(), record, copy_len: None, _lock };
+
         // The record may have come from the page cache after a failed or missing sync, and one of
         // its copies may be damaged. Writing it again settles both, but a full disk must not keep
         // the node from starting.
-        if file.record.map.is_some() {
-            match file.save(file.record.clone()) {
-                Err(error) if error.is_full() => file.settle_in_place()?,
-                saved => saved?,
-            }
+        match file.save(file.record.clone()) {
+            Err(error) if error.is_full() => file.settle_in_place()?,
+            saved => saved?,
         }
+        Ok(Some(file))
+    }
+
+    /// Creates the file, or replaces a lost one.
+    pub(super) fn create(disk: Arc<dyn Disk>, dir: &Path, record: Record) -> Result<MapFile> {
+        let _lock = lock(&*disk, dir)?;
+        let mut file = MapFile { disk, dir: dir.to_owned(), record, copy_len: None, _lock };
+        file.save(file.record.clone())?;
         Ok(file)
     }
 
@@ -138,6 +114,11 @@ impl MapFile {
     pub(super) fn set_without_saving(&mut self, record: Record) {
         self.record = record;
     }
+}
+
+fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn Lock>> {
+    disk.create_dir_all(dir)?;
+    Ok(disk.lock(&dir.join(MAP_LOCK_FILE))?)
 }
 
 /// Returns one copy of `record`, padded to whole pages.
@@ -202,10 +183,9 @@ mod tests {
         let peers: Vec<_> = (1..=20).map(|id| format!("{id}={host}:{id}")).collect();
         let map = ClusterMap::founding(&NodeList::parse_peers(1, &peers.join(",")).unwrap());
         Record {
-            cluster: ClusterId::DEFAULT,
             node: NodeId(1),
             directory: DirectoryId(serial),
-            map: Some(Box::new(map)),
+            map: Box::new(map),
             acceptor: Acceptor::default(),
         }
     }
@@ -213,7 +193,7 @@ mod tests {
     /// Returns a disk on which record 2 has been saved, after record 1, and the open file.
     fn saved(seed: u64, dir: &Path) -> (Arc<SimulatedDisk>, MapFile) {
         let disk = SimulatedDisk::new(seed);
-        let mut file = MapFile::open(disk.mount(), dir, record(1), false).unwrap();
+        let mut file = MapFile::create(disk.mount(), dir, record(1)).unwrap();
         file.save(record(2)).unwrap();
         (disk, file)
     }
@@ -236,17 +216,10 @@ mod tests {
             disk.restart();
             disk.power_cut();
 
-            // A node with peers gets a new directory id, and one without them gets an error.
-            let open = |founds_alone| MapFile::open(disk.fork(1), dir, record(4), founds_alone);
-            let found = open(false).unwrap().record;
-            if found == record(4) {
-                assert!(!is_saved, "seed {seed}");
-                assert!(matches!(open(true), Err(Error::Corruption { .. })), "seed {seed}");
-                losses += 1;
-            } else {
-                assert!(found == record(3) || !is_saved && found == record(2), "seed {seed}");
-                assert_eq!(open(true).unwrap().record, found, "seed {seed}");
-            }
+            let found = MapFile::open(disk.mount(), dir).unwrap().map(|file| file.record);
+            losses += usize::from(found.is_none());
+            let is_old_or_lost = found.as_ref().is_none_or(|found| *found == record(2));
+            assert!(found == Some(record(3)) || !is_saved && is_old_or_lost, "seed {seed}");
         }
         assert!(losses > 0, "no crash tore the only intact copy");
     }
@@ -260,7 +233,7 @@ mod tests {
         disk.corrupt(&dir.join(MAP_FILE), 0, &encode(&record(3)));
         disk.set_full(true);
 
-        let open = || MapFile::open(disk.mount(), dir, record(4), false).unwrap().record;
+        let open = || MapFile::open(disk.mount(), dir).unwrap().unwrap().record;
         assert_eq!(open(), record(3));
         corrupt_copy(&disk, dir, 0);
         assert_eq!(open(), record(3));
@@ -271,7 +244,7 @@ mod tests {
         let dir = Path::new("/node");
         for (seed, fault) in (0..200).zip(Fault::ALL.into_iter().cycle()) {
             let disk = SimulatedDisk::new(seed);
-            let mut file = MapFile::open(disk.mount(), dir, record(0), false).unwrap();
+            let mut file = MapFile::create(disk.mount(), dir, record(0)).unwrap();
             file.save(record(1)).unwrap();
 
             disk.fail_at(disk.operations() + 1 + seed / 5 % 6, fault);

@@ -2,14 +2,13 @@
 //!
 //! - Version n names the acceptors of version n + 1, each by node and directory. A node that has
 //!   lost its file has a new directory id, so it cannot break the promises that it has forgotten.
-//! - Version 1 has no predecessor. Its acceptors are the founders, and its quorum is all of them,
-//!   so one founder that remembers the version is enough to prevent a second value.
+//! - A node always has a map. It gets its first one by [joining](super::joining).
 //! - A request carries version n, which a lagging acceptor adopts first. An acceptor that knows a
 //!   later version answers with that map, so it needs to remember only one instance.
 //! - A message for a node that cannot be reached is handed to a node that hears both ends.
 
 mod attempt;
-mod codec;
+pub(super) mod codec;
 mod file;
 mod queue;
 #[cfg(test)]
@@ -23,18 +22,18 @@ use strandline_wal::canary;
 use strandline_wal::disk::Disk;
 use strandline_wal::disk::simulated::Random;
 
-use self::attempt::{Answers, Attempt, Progress};
+use self::attempt::{Attempt, Progress};
 use self::codec::{Envelope, Message, Value};
 use self::file::{MapFile, Record};
 use self::queue::Queue;
 use super::detector::{Detector, HEARTBEAT_US};
 use super::paxos::{Acceptor, Ballot, Reply, Request};
 use super::{ClusterMap, DirectoryId, Health, Liveness, MapChange, MapError};
-use crate::ids::{ClusterId, GroupId, NodeId};
+use crate::ids::{GroupId, NodeId};
 use crate::{Error, Result, Term};
 
 pub use self::codec::{DATAGRAM_PAYLOAD_MAX, MESSAGE_LEN_MAX};
-pub use self::file::MAP_FILE;
+pub use self::file::{MAP_FILE, MAP_LOCK_FILE};
 pub use self::queue::ChangeError;
 
 /// An unanswered request is sent again after this long.
@@ -59,13 +58,6 @@ const FORCED_VERSION_STEP: u64 = 1_000_000;
 /// The settings of a [`Controller`].
 #[derive(Clone, Debug)]
 pub struct ControlConfig {
-    /// The cluster to which the node belongs.
-    pub cluster: ClusterId,
-    /// This node.
-    pub own: NodeId,
-    /// The map to propose as version 1, usually from [`ClusterMap::founding`]. All its nodes must
-    /// agree. `None` makes a node without a map wait until a peer sends one.
-    pub founding: Option<ClusterMap>,
     /// The interval between ticks in microseconds, which should be at most 50 ms.
     pub tick_us: u64,
     /// A random number that must differ each time that any node starts.
@@ -86,6 +78,8 @@ pub enum ControlInput {
     Connected(NodeId),
     /// The connection to a peer has closed. The peer is suspected until it is connected again.
     Disconnected(NodeId),
+    /// A chosen map that has arrived in the answer to a [call](super::joining::Call).
+    Learned(Box<ClusterMap>),
     /// Proposes a change, for at most 10 s. The outcome appears in [`ControlEffects::results`].
     Change {
         /// Identifies the request.
@@ -141,27 +135,30 @@ struct Timers {
 ///
 /// ```
 /// use strandline_replication::cluster::{
-///     ClusterMap, ControlConfig, ControlEffects, ControlInput, Controller,
+///     ClusterMap, ControlConfig, ControlEffects, ControlInput, Controller, DirectoryId, MapChange,
 /// };
-/// use strandline_replication::group::NodeList;
+/// use strandline_replication::group::{NodeInfo, NodeList};
 /// use strandline_wal::disk::SimulatedDisk;
 ///
 /// let nodes = NodeList::parse_peers(1, "1=localhost:7101")?;
-/// let founding = Some(ClusterMap::founding(&nodes));
-/// let config =
-///     ControlConfig { cluster: nodes.cluster, own: nodes.own, founding, tick_us: 10_000, seed: 1 };
-/// let mut controller = Controller::open(SimulatedDisk::new(1), "/node".as_ref(), config)?;
-/// let mut effects = ControlEffects::default();
-/// controller.step(ControlInput::Tick, &mut effects)?;
-/// assert_eq!(effects.map.map(|map| map.version), Some(1));
+/// let directory = DirectoryId(7);
+/// let first = ClusterMap::founding(&nodes).with_directories([(nodes.own, directory)]);
+/// let config = ControlConfig { tick_us: 10_000, seed: 1 };
+/// let disk = SimulatedDisk::new(1);
+/// let mut controller = Controller::create(disk, "/node".as_ref(), config, nodes.own, directory, first)?;
+///
+/// let change = MapChange::add_node(&NodeInfo::parse_peer("2=localhost:7102")?);
+/// controller.step(ControlInput::Change { token: 1, change }, &mut ControlEffects::default())?;
+/// assert_eq!(controller.map().version, 2);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
 pub struct Controller {
     config: ControlConfig,
+    own: NodeId,
     file: MapFile,
     /// The map in `file`.
-    map: Option<Arc<ClusterMap>>,
+    map: Arc<ClusterMap>,
     detector: Detector,
     liveness: Arc<Liveness>,
     queue: Queue,
@@ -186,22 +183,46 @@ pub struct Controller {
 }
 
 impl Controller {
-    /// Locks `dir` against other controllers, and reads the node's map from it if there is one.
+    /// Locks `dir` against other controllers, and reads the node's map from it. Returns `None` if
+    /// the node has no map yet, or has lost it.
     ///
     /// # Errors
     ///
-    /// [`Error::Identity`] if the directory belongs to another node or cluster, and
-    /// [`Error::Corruption`] if the map is lost and the node is the only founder. Also fails if the
+    /// [`Error::Identity`] if another version of the program wrote the map. Also fails if the
     /// directory is in use or the disk fails.
-    pub fn open(disk: Arc<dyn Disk>, dir: &Path, config: ControlConfig) -> Result<Controller> {
+    pub fn open(disk: Arc<dyn Disk>, dir: &Path, config: ControlConfig) -> Result<Option<Self>> {
+        Ok(MapFile::open(disk, dir)?.map(|file| Self::new(file, config)))
+    }
+
+    /// Makes `dir` the directory of node `own`, by saving the first map that the node gets.
+    ///
+    /// `directory` must never have been saved before. An acceptor is named by it, and a new file
+    /// has none of the promises that an earlier one made.
+    ///
+    /// # Errors
+    ///
+    /// If the directory is in use or the disk fails.
+    pub fn create(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        config: ControlConfig,
+        own: NodeId,
+        directory: DirectoryId,
+        map: ClusterMap,
+    ) -> Result<Self> {
+        assert!(map.is_well_formed(), "a first map has acceptors");
+        let record =
+            Record { node: own, directory, map: map.into(), acceptor: Acceptor::default() };
+        Ok(Self::new(MapFile::create(disk, dir, record)?, config))
+    }
+
+    fn new(file: MapFile, config: ControlConfig) -> Self {
         let mut random = Random::new(config.seed);
-        let (directory, nonce) = (DirectoryId(random.next_u64()), random.next_u64());
-        let (cluster, node) = (config.cluster, config.own);
-        let empty = Record { cluster, node, directory, map: None, acceptor: Acceptor::default() };
-        let founds_alone = config.founding.as_ref().is_some_and(|map| map.nodes.len() == 1);
-        let file = MapFile::open(disk, dir, empty, founds_alone)?;
+        let nonce = random.next_u64();
+        let node = file.get().node;
         let mut controller = Controller {
-            map: file.get().map.clone().map(Arc::from),
+            own: node,
+            map: Arc::from(file.get().map.clone()),
             file,
             detector: Detector::new(node, nonce),
             liveness: Arc::default(),
@@ -221,12 +242,17 @@ impl Controller {
             config,
         };
         controller.watch_nodes();
-        Ok(controller)
+        controller
+    }
+
+    /// This node's id.
+    pub fn own(&self) -> NodeId {
+        self.own
     }
 
     /// The newest map that this node knows.
-    pub fn map(&self) -> Option<&Arc<ClusterMap>> {
-        self.map.as_ref()
+    pub fn map(&self) -> &Arc<ClusterMap> {
+        &self.map
     }
 
     /// This node's view of the other nodes, as of the last step.
@@ -259,7 +285,7 @@ impl Controller {
         }
         self.run_proposer(effects);
         while let Some(message) = self.local.pop_front() {
-            let own = self.config.own;
+            let own = self.own;
             result = result.and(self.deliver(own, own, message, effects));
             self.run_proposer(effects);
         }
@@ -286,6 +312,7 @@ impl Controller {
                 }
             }
             ControlInput::Disconnected(peer) => self.detector.set_connected(peer, false),
+            ControlInput::Learned(map) => return self.adopt(map, effects),
             ControlInput::Change { token, change } => {
                 self.queue.push(change, Some(token), self.now_us, &mut effects.results);
             }
@@ -342,16 +369,18 @@ impl Controller {
     }
 
     fn register_directory(&mut self) {
-        let (node, directory) = (self.config.own, self.directory());
-        let entry = self.map.as_ref().and_then(|map| map.nodes.get(&node));
+        let (node, directory) = (self.own, self.directory());
+        let entry = self.map.nodes.get(&node);
         if entry.is_some_and(|entry| entry.directory != Some(directory)) {
             self.suggest(MapChange::RegisterDirectory { node, directory });
         }
     }
 
     fn suggest(&mut self, change: MapChange) {
-        let Some(map) = self.map.as_ref().filter(|_| !self.queue.contains(&change)) else { return };
-        if matches!(map.apply_avoiding(&change, self.detector.suspected()), Ok(Some(_))) {
+        if self.queue.contains(&change) {
+            return;
+        }
+        if matches!(self.map.apply_avoiding(&change, self.detector.suspected()), Ok(Some(_))) {
             self.queue.push(change, None, self.now_us, &mut Vec::new());
         }
     }
@@ -361,7 +390,7 @@ impl Controller {
         mut map: Value,
         effects: &mut ControlEffects,
     ) -> std::result::Result<Arc<ClusterMap>, ChangeError> {
-        let (own, directory) = (self.config.own, self.directory());
+        let (own, directory) = (self.own, self.directory());
         if !map.nodes.contains_key(&own) {
             return Err(MapError::UnknownNode(own).into());
         }
@@ -383,7 +412,7 @@ impl Controller {
 
     fn receive(&mut self, peer: NodeId, bytes: Vec<u8>, out: &mut ControlEffects) -> Result<()> {
         let Envelope { from, to, message } = decode(&bytes)?;
-        if to == self.config.own {
+        if to == self.own {
             return self.deliver(from, peer, message, out);
         }
         // A message is relayed only once, so it cannot travel in a circle.
@@ -410,17 +439,17 @@ impl Controller {
             }
             Message::Chosen(map) => self.adopt(map, effects)?,
             Message::Request { base, request } => {
-                let version = base.as_ref().map_or(0, |base| base.version) + 1;
-                base.map_or(Ok(()), |base| self.adopt(base, effects))?;
+                let version = base.version + 1;
+                self.adopt(base, effects)?;
                 if self.version() >= version {
                     self.send_map(from, via, effects);
                 } else if self.is_acceptor() {
-                    let (reply, directory) = (self.answer(request)?, self.directory());
-                    self.send(from, via, Message::Reply { version, directory, reply }, effects);
+                    let reply = self.answer(request)?;
+                    self.send(from, via, Message::Reply { version, reply }, effects);
                 }
             }
-            Message::Reply { version, directory, reply } if version == self.version() + 1 => {
-                self.on_reply((from, directory), reply, effects)?;
+            Message::Reply { version, reply } if version == self.version() + 1 => {
+                self.on_reply(from, reply, effects)?;
             }
             Message::Reply { .. } => {}
         }
@@ -431,20 +460,17 @@ impl Controller {
     fn answer(&mut self, request: Request<Value>) -> Result<Reply<Value>> {
         let mut record = self.file.get().clone();
         let reply = record.acceptor.handle(request);
-        match canary::is_on(canary::ACCEPTOR_NOT_SAVED) && self.map.is_some() {
-            true => self.file.set_without_saving(record),
-            false => self.file.save(record)?,
+        if canary::is_on(canary::ACCEPTOR_NOT_SAVED) {
+            self.file.set_without_saving(record);
+        } else {
+            self.file.save(record)?;
         }
         Ok(reply)
     }
 
     /// Starts an attempt if one is needed, or repeats the requests that are unanswered.
     fn run_proposer(&mut self, effects: &mut ControlEffects) {
-        let has_work = match &self.map {
-            Some(_) => !self.queue.is_empty() || self.must_finish,
-            None => self.config.founding.is_some(),
-        };
-        if !has_work {
+        if self.queue.is_empty() && !self.must_finish {
             self.attempt = None;
             return;
         }
@@ -467,20 +493,20 @@ impl Controller {
         let seen = self.round.max(self.file.get().acceptor.promised().round);
         self.round = seen.max(self.losses.into()).saturating_add(1);
         self.attempt_serial = self.queue.last_serial();
-        let ballot = Ballot { round: self.round, node: self.config.own, nonce: self.nonce };
+        let ballot = Ballot { round: self.round, node: self.own, nonce: self.nonce };
         let acceptors = self.acceptors();
-        let quorum = if self.map.is_some() { acceptors.len() / 2 + 1 } else { acceptors.len() };
+        let quorum = acceptors.len() / 2 + 1;
         Attempt::new(ballot, acceptors, quorum)
     }
 
     fn on_reply(
         &mut self,
-        from: (NodeId, DirectoryId),
+        from: NodeId,
         reply: Reply<Value>,
         effects: &mut ControlEffects,
     ) -> Result<()> {
         let Some(attempt) = self.attempt.take() else { return Ok(()) };
-        match attempt.on_reply(from, reply, |answers| self.own_value(answers, effects)) {
+        match attempt.on_reply(from, reply, || self.own_value(effects)) {
             Progress::Waiting(attempt) => self.attempt = Some(attempt),
             Progress::Proposed(attempt) => {
                 (self.attempt, self.due.paxos) = (Some(attempt), self.now_us);
@@ -495,7 +521,7 @@ impl Controller {
             Progress::Chosen(map) => {
                 // A node that the map removes is told as well.
                 let known = self.detector.peers().chain(map.nodes.keys().copied());
-                for peer in known.filter(|id| *id != self.config.own).collect::<BTreeSet<_>>() {
+                for peer in known.filter(|id| *id != self.own).collect::<BTreeSet<_>>() {
                     let via = self.detector.next_hop(peer);
                     self.send(peer, via, Message::Chosen(map.clone()), effects);
                 }
@@ -507,19 +533,15 @@ impl Controller {
     }
 
     /// The value to propose when phase 1 has found none.
-    fn own_value(&mut self, answers: &Answers, effects: &mut ControlEffects) -> Option<Value> {
+    fn own_value(&mut self, effects: &mut ControlEffects) -> Option<Value> {
         let suspected = self.detector.suspected();
-        if let Some(map) = &self.map {
-            let (serial, results) = (self.attempt_serial, &mut effects.results);
-            return self.queue.next_version(map, serial, suspected, results).map(Box::new);
-        }
-        let mut first = Box::new(self.config.founding.clone()?);
-        for (id, node) in &mut first.nodes {
-            node.directory = answers.get(id).copied();
-        }
-        first.origin = self.directory();
-        first.acceptors = first.choose_acceptors(&BTreeSet::new());
-        Some(first)
+        let next = self.queue.next_version(
+            &self.map,
+            self.attempt_serial,
+            suspected,
+            &mut effects.results,
+        );
+        next.map(Box::new)
     }
 
     fn back_off(&mut self) {
@@ -530,22 +552,20 @@ impl Controller {
 
     /// Saves and publishes a chosen map, unless this node already knows it or a later one.
     fn adopt(&mut self, map: Value, effects: &mut ControlEffects) -> Result<()> {
-        let has_other_origin = self.map.as_ref().is_some_and(|own| own.origin != map.origin);
-        if map.cluster != self.config.cluster || has_other_origin {
-            let reason = "a peer has the map of a cluster that was founded separately; if this \
-                          node lost its data, empty its directory and start it as a joining node";
+        if map.cluster != self.map.cluster {
+            let reason = "a peer has sent the map of another cluster";
             return Err(Error::Identity { reason: reason.into() });
         }
         if map.version <= self.version() {
             return Ok(());
         }
-        let Record { cluster, node, directory, .. } = *self.file.get();
+        let Record { node, directory, .. } = *self.file.get();
         let acceptor = Acceptor::default();
-        self.file.save(Record { cluster, node, directory, map: Some(map.clone()), acceptor })?;
+        self.file.save(Record { node, directory, map: map.clone(), acceptor })?;
 
         let map = Arc::from(map);
         let was_competing = self.attempt.take().is_some();
-        if self.queue.on_chosen(&map, &mut effects.results) || self.map.is_none() {
+        if self.queue.on_chosen(&map, &mut effects.results) {
             (self.losses, self.due.paxos) = (0, self.now_us);
         } else if was_competing {
             self.back_off();
@@ -553,34 +573,30 @@ impl Controller {
         (self.round, self.must_finish, self.accepted_before) = (0, false, None);
         // The proposer has told every node. Repeating it at once would only add traffic.
         self.due.spread = self.due.spread.max(self.now_us + 2 * HEARTBEAT_US);
-        (self.map, effects.map) = (Some(Arc::clone(&map)), Some(map));
+        effects.map = Some(Arc::clone(&map));
+        self.map = map;
         self.watch_nodes();
         self.register_directory();
         Ok(())
     }
 
     fn version(&self) -> u64 {
-        self.map.as_ref().map_or(0, |map| map.version)
+        self.map.version
     }
 
     /// The nodes that decide the next version.
     fn acceptors(&self) -> BTreeSet<NodeId> {
-        match &self.map {
-            Some(map) => map.acceptors.keys().copied().collect(),
-            None => self.config.founding.iter().flat_map(|map| map.nodes.keys().copied()).collect(),
-        }
+        self.map.acceptors.keys().copied().collect()
     }
 
     fn is_acceptor(&self) -> bool {
-        let Some(map) = &self.map else { return self.config.founding.is_some() };
-        map.acceptors.get(&self.config.own).is_some_and(|directory| {
+        self.map.acceptors.get(&self.own).is_some_and(|directory| {
             *directory == self.directory() || canary::is_on(canary::WIPED_ACCEPTOR_ANSWERS)
         })
     }
 
     fn watch_nodes(&mut self) {
-        let map = self.map.as_deref().or(self.config.founding.as_ref());
-        let nodes = map.iter().flat_map(|map| map.nodes.keys().copied()).collect();
+        let nodes = self.map.nodes.keys().copied().collect();
         self.detector.watch(&nodes, self.version(), self.now_us);
     }
 
@@ -589,9 +605,7 @@ impl Controller {
             return;
         }
         let mut liveness = self.detector.liveness(&self.acceptors());
-        if let Some(map) = &self.map {
-            liveness.leaders.retain(|group, _| map.groups.contains_key(group));
-        }
+        liveness.leaders.retain(|group, _| self.map.groups.contains_key(group));
         if liveness != *self.liveness {
             self.liveness = Arc::new(liveness);
             effects.liveness = Some(self.liveness.clone());
@@ -600,7 +614,7 @@ impl Controller {
 
     fn send_heartbeats(&mut self, effects: &mut ControlEffects) {
         let heartbeat = self.detector.next_heartbeat();
-        let from = self.config.own;
+        let from = self.own;
         for to in self.detector.peers() {
             let encode = |wants_reply| {
                 let message = Message::Heartbeat { heartbeat: heartbeat.clone(), wants_reply };
@@ -623,13 +637,11 @@ impl Controller {
     }
 
     fn send_map(&mut self, to: NodeId, via: NodeId, effects: &mut ControlEffects) {
-        if let Some(map) = self.file.get().map.clone() {
-            self.send(to, via, Message::Chosen(map), effects);
-        }
+        self.send(to, via, Message::Chosen(self.file.get().map.clone()), effects);
     }
 
     fn send(&mut self, to: NodeId, via: NodeId, message: Message, effects: &mut ControlEffects) {
-        let from = self.config.own;
+        let from = self.own;
         match to == from {
             true => self.local.push_back(message),
             false => effects.messages.push((via, codec::encode(&Envelope { from, to, message }))),

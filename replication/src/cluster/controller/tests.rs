@@ -9,6 +9,7 @@ use crate::cluster::detector::Heartbeat;
 use crate::cluster::nodes::{NodeInfo, NodeList};
 use crate::cluster::paxos::Proposal;
 use crate::cluster::{Leader, MapError, SlotSet};
+use crate::ids::ClusterId;
 
 const DIR: &str = "/node";
 const TICK_US: u64 = 10_000;
@@ -19,7 +20,7 @@ type Outcome = std::result::Result<Arc<ClusterMap>, ChangeError>;
 type LossRule = Box<dyn Fn(u64, u64, &Message) -> bool>;
 
 struct Cluster {
-    founders: u64,
+    first: ClusterMap,
     disks: BTreeMap<u64, Arc<SimulatedDisk>>,
     running: BTreeMap<u64, Controller>,
     drops: LossRule,
@@ -37,12 +38,13 @@ fn info(id: u64) -> NodeInfo {
 fn founding(count: u64) -> ClusterMap {
     let list: Vec<String> = (1..=count).map(|id| info(id).to_string()).collect();
     ClusterMap::founding(&NodeList::parse_peers(1, &list.join(",")).unwrap())
+        .with_directories((1..=count).map(|id| (NodeId(id), DirectoryId(id))))
 }
 
 impl Cluster {
     fn stopped(founders: u64) -> Cluster {
         Cluster {
-            founders,
+            first: founding(founders),
             disks: BTreeMap::new(),
             running: BTreeMap::new(),
             drops: Box::new(|_, _, _| false),
@@ -56,32 +58,48 @@ impl Cluster {
 
     fn founded(founders: u64) -> Cluster {
         let mut cluster = Cluster::stopped(founders);
-        (1..=founders).for_each(|id| cluster.start(id));
+        (1..=founders).for_each(|id| cluster.create(id, DirectoryId(id), cluster.first.clone()));
         cluster.run(500);
         cluster
     }
 
-    fn start(&mut self, id: u64) {
+    fn config(&mut self) -> ControlConfig {
         self.counter += 1;
-        let config = ControlConfig {
-            cluster: ClusterId::DEFAULT,
-            own: NodeId(id),
-            founding: (id <= self.founders).then(|| founding(self.founders)),
-            tick_us: TICK_US,
-            seed: self.counter,
-        };
-        let disk = self.disks.entry(id).or_insert_with(|| SimulatedDisk::new(id));
-        self.running.insert(id, Controller::open(disk.mount(), DIR.as_ref(), config).unwrap());
+        ControlConfig { tick_us: TICK_US, seed: self.counter }
+    }
+
+    /// Starts a node on an empty disk.
+    fn create(&mut self, id: u64, directory: DirectoryId, map: ClusterMap) {
+        let disk = SimulatedDisk::new(id);
+        let created = Controller::create(
+            disk.mount(),
+            DIR.as_ref(),
+            self.config(),
+            NodeId(id),
+            directory,
+            map,
+        );
+        self.running.insert(id, created.unwrap());
+        self.disks.insert(id, disk);
+    }
+
+    /// Starts a node on an empty disk, with the map of node `via`.
+    fn admit(&mut self, via: u64, id: u64) {
+        self.create(id, DirectoryId(1000 + self.counter), ClusterMap::clone(&self.map(via)));
+    }
+
+    fn open(&mut self, id: u64) -> Option<Controller> {
+        Controller::open(self.disks[&id].mount(), DIR.as_ref(), self.config()).unwrap()
+    }
+
+    fn start(&mut self, id: u64) {
+        let controller = self.open(id).unwrap();
+        self.running.insert(id, controller);
     }
 
     fn crash(&mut self, id: u64) {
         self.disks[&id].power_cut();
         self.running.remove(&id);
-    }
-
-    fn wipe(&mut self, id: u64) {
-        self.disks.remove(&id);
-        self.start(id);
     }
 
     fn step(&mut self, id: u64, input: ControlInput) {
@@ -139,7 +157,7 @@ impl Cluster {
     }
 
     fn map(&self, id: u64) -> Arc<ClusterMap> {
-        self.running[&id].map().unwrap().clone()
+        self.running[&id].map().clone()
     }
 
     fn acceptors(&self, id: u64) -> Vec<u64> {
@@ -149,18 +167,6 @@ impl Cluster {
     fn health(&self, observer: u64, id: u64) -> Health {
         self.running[&observer].liveness().health(NodeId(id))
     }
-}
-
-#[test]
-fn version_1_needs_every_founder() {
-    let mut cluster = Cluster::stopped(3);
-    cluster.start(1);
-    cluster.start(2);
-    assert_eq!(cluster.add(1, 4), Err(ChangeError::NoQuorum));
-    assert!(cluster.chosen.is_empty());
-    cluster.start(3);
-    cluster.run(500);
-    assert_eq!((cluster.map(3).version, cluster.acceptors(3)), (1, vec![1, 2, 3]));
 }
 
 #[test]
@@ -214,7 +220,7 @@ fn a_change_that_was_proposed_without_an_answer_is_unknown() {
 fn a_wiped_acceptor_is_silent_until_the_map_names_its_new_directory() {
     let mut cluster = Cluster::founded(3);
     cluster.crash(2);
-    cluster.wipe(3);
+    cluster.admit(1, 3);
     assert_eq!(cluster.add(1, 4), Err(ChangeError::NoQuorum));
     assert_eq!(cluster.map(3).version, 1);
     cluster.start(2);
@@ -233,36 +239,9 @@ fn the_file_survives_damage_to_one_copy() {
         for copy in copies {
             cluster.disks[&1].flip_bit(&path, copy * 4096 * 8 + 100);
         }
-        cluster.start(1);
-        assert_eq!(cluster.running[&1].directory() == directory, is_kept);
-        assert_eq!(cluster.running[&1].map().is_some(), is_kept);
+        let opened = cluster.open(1);
+        assert_eq!(opened.as_ref().map(Controller::directory), is_kept.then_some(directory));
     }
-}
-
-/// Regression: the node founded the cluster again, and so returned to version 1 of the map.
-#[test]
-fn the_only_founder_must_join_after_both_copies_are_damaged() {
-    let mut cluster = Cluster::founded(1);
-    for id in [2, 3] {
-        cluster.start(id);
-        cluster.add(1, id).unwrap();
-    }
-    cluster.run(1000);
-    cluster.crash(1);
-    for copy in 0..2 {
-        cluster.disks[&1].flip_bit(&Path::new(DIR).join(MAP_FILE), copy * 4096 * 8 + 100);
-    }
-
-    let (own, founding) = (NodeId(1), Some(founding(1)));
-    let config =
-        ControlConfig { cluster: ClusterId::DEFAULT, own, founding, tick_us: TICK_US, seed: 99 };
-    let opened = Controller::open(cluster.disks[&1].mount(), DIR.as_ref(), config);
-    assert!(matches!(opened, Err(Error::Corruption { .. })), "{opened:?}");
-
-    cluster.founders = 0;
-    cluster.start(1);
-    cluster.run(5000);
-    assert_eq!(cluster.map(1).nodes.len(), 3);
 }
 
 #[test]
@@ -288,8 +267,8 @@ fn a_change_that_fits_the_file_needs_no_free_space() {
 fn the_acceptors_follow_the_nodes() {
     let mut cluster = Cluster::founded(1);
     for (id, count) in [(2, 1), (3, 3), (4, 3), (5, 5), (6, 5)] {
-        cluster.start(id);
         cluster.add(1, id).unwrap();
+        cluster.admit(1, id);
         cluster.run(1000);
         assert_eq!(cluster.acceptors(id).len(), count);
     }
@@ -337,14 +316,13 @@ fn a_forced_map_replaces_a_lost_majority() {
 #[test]
 fn maps_of_clusters_that_were_founded_separately_do_not_mix() {
     let mut cluster = Cluster::founded(1);
-    cluster.start(2);
     cluster.add(1, 2).unwrap();
+    cluster.admit(1, 2);
     cluster.run(1000);
-    cluster.chosen.clear();
-    cluster.wipe(1);
+    cluster.create(1, DirectoryId(1), ClusterMap { cluster: ClusterId(2), ..founding(1) });
     cluster.run(2000);
     assert_eq!((cluster.map(1).version, cluster.map(2).version), (1, 3));
-    assert!(cluster.errors[0].to_string().contains("founded separately"));
+    assert!(cluster.errors[0].to_string().contains("another cluster"));
 }
 
 #[test]
@@ -383,8 +361,7 @@ fn every_node_learns_of_a_new_leader_at_once() {
 
 /// One encoded message of each kind.
 fn samples() -> Vec<Vec<u8>> {
-    let mut first = Box::new(founding(2));
-    first.acceptors.insert(NodeId(1), DirectoryId(7));
+    let first = Box::new(founding(2));
     let second = Box::new(ClusterMap { version: 2, ..*first.clone() });
     let ballot = Ballot { round: 3, node: NodeId(2), nonce: 9 };
     let proposal = Proposal { ballot, value: second };
@@ -399,9 +376,9 @@ fn samples() -> Vec<Vec<u8>> {
     let messages = [
         Message::Heartbeat { heartbeat, wants_reply: true },
         Message::Chosen(first.clone()),
-        Message::Request { base: None, request: Request::Prepare(ballot) },
-        Message::Request { base: Some(first), request: Request::Accept(proposal) },
-        Message::Reply { version: 2, directory: DirectoryId(7), reply: promise },
+        Message::Request { base: first.clone(), request: Request::Prepare(ballot) },
+        Message::Request { base: first, request: Request::Accept(proposal) },
+        Message::Reply { version: 2, reply: promise },
     ];
     let encode = |message| codec::encode(&Envelope { from: NodeId(2), to: NodeId(1), message });
     messages.into_iter().map(encode).collect()
@@ -432,7 +409,7 @@ fn mutated_messages_with_valid_checksums_cause_no_panic() {
         }
         let checksum = crc32fast::hash(&bytes[4..]);
         bytes[..4].copy_from_slice(&checksum.to_le_bytes());
-        cluster.wipe(1);
+        cluster.create(1, DirectoryId(1), cluster.first.clone());
         let controller = cluster.running.get_mut(&1).unwrap();
         let inputs = [
             ControlInput::Datagram(NodeId(2), bytes.clone()),
@@ -443,7 +420,7 @@ fn mutated_messages_with_valid_checksums_cause_no_panic() {
         for input in inputs {
             let _ = controller.step(input, &mut ControlEffects::default());
         }
-        for database in controller.map().iter().flat_map(|map| map.databases.values()) {
+        for database in controller.map().databases.values() {
             assert!(database.slots.assigned().is_subset(&SlotSet::all()));
         }
     }
@@ -482,12 +459,6 @@ fn the_record_in_the_file_matches_the_golden_file() {
     let mut acceptor = Acceptor::default();
     acceptor.accept(Proposal { ballot, value });
 
-    let record = Record {
-        cluster: map.cluster,
-        node: NodeId(1),
-        directory: DirectoryId(7),
-        map: Some(map),
-        acceptor,
-    };
+    let record = Record { node: NodeId(1), directory: DirectoryId(7), map, acceptor };
     crate::golden::assert_matches(codec::FORMAT, "cluster-map.txt", &[codec::encode(&record)]);
 }

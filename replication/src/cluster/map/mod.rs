@@ -43,9 +43,9 @@ pub const NODE_REPLICAS_MAX: usize = 32;
 pub struct ClusterMap {
     /// The cluster that the map describes.
     pub cluster: ClusterId,
-    /// The directory of the node that proposed version 1. It tells apart two clusters that were
-    /// founded with the same id.
-    pub origin: DirectoryId,
+    /// When the cluster was founded, in milliseconds since the Unix epoch. It serves only to decide
+    /// which of two clusters yields.
+    pub founded_ms: u64,
     /// Starts at 1 and grows with every change.
     pub version: u64,
     /// The Paxos acceptors that decide the next version: one, three or five nodes.
@@ -68,6 +68,25 @@ pub struct ClusterMap {
     pub last_generation: u32,
     /// The mode of the first group of a new database.
     pub default_mode: Mode,
+    /// The settings of the planner.
+    pub balancing: Balancing,
+}
+
+/// The settings of automatic repair and balancing, which all nodes share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Balancing {
+    /// The number of groups that each node leads in a sharded database, from 1 to
+    /// [`NODE_REPLICAS_MAX`]. The default is 1.
+    pub groups_per_node: u8,
+    /// How long a node must be down before its replicas are rebuilt on other nodes, or 0 for never.
+    /// The default is 10 minutes.
+    pub rebuild_after_ms: u64,
+}
+
+impl Default for Balancing {
+    fn default() -> Self {
+        Self { groups_per_node: 1, rebuild_after_ms: 600_000 }
+    }
 }
 
 /// A node in the map.
@@ -77,9 +96,6 @@ pub struct NodeEntry {
     pub address: String,
     /// `HOST:PORT` for the other nodes, over both TCP and UDP.
     pub peer_address: String,
-    /// Whether the addresses were changed after the node was listed. They then take precedence over
-    /// each node's configured list.
-    pub has_moved: bool,
     /// Whether the node's replicas only vote and keep the recent log.
     pub is_witness: bool,
     /// Whether the node holds no replicas.
@@ -232,8 +248,8 @@ pub enum CommitRule {
 
 impl ClusterMap {
     /// Returns version 1 of an ordinary cluster: one unsharded database, whose group has a replica
-    /// on every node. It has no acceptors, because the founders' directories are not known until
-    /// they have answered the proposer.
+    /// on every node. It has no acceptors until it is given
+    /// [directories](Self::with_directories).
     pub fn founding(nodes: &NodeList) -> ClusterMap {
         let placement = |node: &NodeInfo| Placement {
             replica: ReplicaId::new(node.id, 0),
@@ -250,7 +266,7 @@ impl ClusterMap {
         let entry = |node: &NodeInfo| (node.id, NodeEntry::new(nodes.cluster, node));
         ClusterMap {
             cluster: nodes.cluster,
-            origin: DirectoryId::default(),
+            founded_ms: 0,
             version: 1,
             acceptors: BTreeMap::new(),
             nodes: nodes.all().map(entry).collect(),
@@ -261,7 +277,21 @@ impl ClusterMap {
             last_group: GroupId::FIRST.0,
             last_generation: 0,
             default_mode: Mode::default(),
+            balancing: Balancing::default(),
         }
+    }
+
+    /// Records the directories of the founders in a first map, and chooses its acceptors from them.
+    #[must_use]
+    pub fn with_directories(
+        mut self,
+        directories: impl IntoIterator<Item = (NodeId, DirectoryId)>,
+    ) -> ClusterMap {
+        for (id, directory) in directories {
+            self.nodes.entry(id).and_modify(|node| node.directory = Some(directory));
+        }
+        self.acceptors = self.choose_acceptors(&BTreeSet::new());
+        self
     }
 
     /// Returns the placements on `node`, with their groups.
@@ -300,6 +330,7 @@ impl ClusterMap {
         counters.iter().all(|counter| *counter < u64::MAX / 2)
             && self.last_generation < u32::MAX
             && self.version > 0
+            && self.balancing.groups_per_node > 0
             && !self.acceptors.is_empty()
             && self.acceptors.keys().all(|id| self.nodes.contains_key(id))
             && self.nodes.len() <= crate::cluster::nodes::NODES_MAX
@@ -325,14 +356,31 @@ impl NodeEntry {
             address: node.address.clone(),
             peer_address: node.peer_address.clone(),
             is_witness: node.is_witness,
-            name: Self::default_name(cluster, node.id),
             ..NodeEntry::default()
         }
+        .named(cluster, node.id)
     }
 
-    /// The id comes first, because tools abbreviate a name to its first digits.
-    pub(super) fn default_name(cluster: ClusterId, id: NodeId) -> String {
-        format!("{:08x}{:032x}", id.0, cluster.0)
+    /// Gives an entry without a name the one that derives from the cluster and the node's id.
+    pub(super) fn named(mut self, cluster: ClusterId, id: NodeId) -> NodeEntry {
+        if self.name.is_empty() {
+            // The id comes first, because tools abbreviate a name to its first digits.
+            self.name = format!("{:08x}{:032x}", id.0, cluster.0);
+        }
+        self
+    }
+
+    /// Checks the form of the addresses.
+    ///
+    /// # Errors
+    ///
+    /// The [error](super::nodes::Error) says what is wrong with them.
+    pub fn check_addresses(&self) -> Result<(), super::nodes::Error> {
+        let mut given = [&self.address, &self.peer_address].into_iter();
+        if self.address.is_empty() {
+            given.next();
+        }
+        given.try_for_each(|address| super::nodes::check_address(address))
     }
 
     /// Returns the entry in the form of a list of nodes.

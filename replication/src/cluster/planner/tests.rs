@@ -421,7 +421,7 @@ fn progress_is_reported_until_nothing_is_left_to_do() {
             assert!(model.round());
         }
         assert!(!model.round());
-        model.change(MapChange::RemoveMember(node));
+        model.change(MapChange::RemoveMember { node, is_forced: false });
     }
     assert!(!model.map.nodes.contains_key(&node));
 }

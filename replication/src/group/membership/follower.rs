@@ -103,7 +103,6 @@ impl PlanFollower {
         suspected: &BTreeSet<NodeId>,
         changes: &mut Vec<MapChange>,
     ) -> Result<Vec<Event>> {
-        replica.set_origin(map.origin);
         let status = replica.status();
         match identity::judge(map, self.group, &status) {
             Verdict::Wait => {}

@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex};
 use strandline_engine::{Changes, Entry, KeyspaceId, Read};
 use strandline_replication::cluster::{ClusterMap, GroupPlan, MapChange, Placement};
 use strandline_replication::group::{
-    AdminCommand, Completion, Effects, GroupConfig, GroupId, GroupReplica, Input, LogId, Machine,
-    NodeId, NodeInfo, NodeList, Now, PeerMessage, Proposal, ReplyBuffer, Tag, Waiter,
+    AdminCommand, ClusterId, Completion, Effects, GroupConfig, GroupId, GroupReplica, Input, LogId,
+    Machine, NodeId, NodeInfo, NodeList, Now, PeerMessage, Proposal, ReplyBuffer, Tag, Waiter,
 };
 use strandline_replication::{MemberRole, Options, Participation, Role, Status};
 use strandline_wal::disk::SimulatedDisk;
@@ -70,13 +70,19 @@ impl Groups {
     }
 
     pub fn open(&mut self, id: u64) {
+        self.open_in(self.map.cluster, id);
+    }
+
+    pub fn open_in(&mut self, cluster: ClusterId, id: u64) {
         self.opened += 1;
         let disk = self.disks.entry(id).or_insert_with(|| SimulatedDisk::new(self.opened));
         let list: Vec<_> = (1..=9).map(|id| format!("{id}=host:{id}")).collect();
-        let nodes = NodeList::parse_peers(id, &list.join(",")).unwrap();
+        let mut nodes = NodeList::parse_peers(id, &list.join(",")).unwrap();
+        nodes.cluster = cluster;
         let config = GroupConfig { nodes, tick_us: TICK_US };
         let is_witness = self.map.nodes.get(&NodeId(id)).is_some_and(|node| node.is_witness);
         let options = Options {
+            cluster: cluster.0,
             starts_dormant: true,
             replaces_unusable: true,
             is_witness,

@@ -5,8 +5,8 @@ use crate::common;
 use std::path::Path;
 
 use common::groups::{GROUP, Groups};
-use strandline_replication::cluster::{ClusterMap, DirectoryId, MapChange};
-use strandline_replication::group::{Input, NodeId};
+use strandline_replication::cluster::{ClusterMap, MapChange};
+use strandline_replication::group::{ClusterId, Input, NodeId};
 use strandline_replication::{MemberRole, Participation, RecoveryStatus};
 use strandline_wal::disk::Disk as _;
 
@@ -94,17 +94,19 @@ fn a_removed_node_cannot_form_a_second_cluster() {
     assert_eq!(groups.status(2).participation, Participation::Fenced);
 }
 
-/// Node 1 founded the cluster alone. With an empty disk and its old settings, it founds another one
+/// Node 1 founded the cluster alone. With an empty disk and `cluster init`, it founds another one
 /// in which it has the same replica id.
 #[test]
 fn a_cluster_that_is_founded_again_exchanges_no_messages_with_the_first() {
     let mut groups = Groups::start(1, &[]);
     let mut second =
-        ClusterMap { origin: DirectoryId(7), version: 100, ..ClusterMap::clone(&groups.map) };
+        ClusterMap { cluster: ClusterId(7), version: 100, ..ClusterMap::clone(&groups.map) };
     [2, 3].into_iter().for_each(|id| groups.add(id));
     groups.settle();
     groups.transfer(2);
-    groups.wipe(1);
+    groups.stop(1);
+    groups.disks.remove(&1);
+    groups.open_in(second.cluster, 1);
     let placement = &mut second.groups.get_mut(&GROUP).unwrap().replicas[0];
     placement.directory = Some(groups.status(1).directory);
     groups.step(1, Input::Map(second.into()));

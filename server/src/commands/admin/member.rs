@@ -2,8 +2,10 @@
 //!
 //! ```text
 //! MEMBER LIST                              one line per node
-//! MEMBER ADD ID=HOST:PORT@PEERPORT[+witness] [PROXY]
-//! MEMBER REMOVE ID                         repeat it until the node is no longer in `STATUS`
+//! MEMBER INIT                              founds a cluster on a node that is waiting for one
+//! MEMBER REMOVE ID [FORCE]                 starts a removal, which the cluster completes
+//! MEMBER KEEP ID                           cancels a removal
+//! MEMBER SET [GROUPS-PER-NODE count] [REBUILD-AFTER-MS time]
 //! MEMBER MOVE ... and MEMBER CANCEL ID     see the module `moves`
 //! MEMBER TRANSFER [HOST:PORT]              hands over the groups that this node leads
 //! MEMBER MODE ...                          see the module `mode`
@@ -15,7 +17,7 @@
 
 use std::fmt::Write;
 
-use strandline_node::cluster::{MapChange, NodeEntry};
+use strandline_node::cluster::MapChange;
 use strandline_node::{NodeId, NodeInfo, NodeList, TICK};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
@@ -25,7 +27,7 @@ use super::Next;
 use crate::commands::Context;
 use crate::monitor::status::peer_state;
 
-/// `MEMBER LIST | ADD node | REMOVE id | PROGRESS id`
+/// `MEMBER`
 pub(super) fn member(
     connection: &mut Context<'_>,
     args: Args<'_>,
@@ -34,8 +36,13 @@ pub(super) fn member(
     if (args.is(1, "move") || args.is(1, "cancel")) && connection.server.node().is_some() {
         return Ok(Next::ChangeMap(crate::cluster::moves::command::parse(args)?));
     }
-    if args.is(1, "transfer") && args.len() <= 3 {
+    if args.is(1, "transfer") && args.len() <= 3 || args.is(1, "init") && args.len() == 2 {
         return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
+    }
+    if let Some(absence) =
+        connection.server.absence().filter(|_| connection.server.routing().map().is_none())
+    {
+        return Err(CommandError::Other(format!("CLUSTERDOWN {absence}").into()).into());
     }
     if args.is(1, "recover") {
         return super::recover::parse(args);
@@ -56,29 +63,33 @@ pub(super) fn member(
         return Ok(Next::Continue);
     }
     let change = match args.len() {
-        3 if args.is(1, "add") => MapChange::AddMember(node(args.at(2))?),
-        4 if args.is(1, "add") && args.is(3, "proxy") => add_proxy(node(args.at(2))?)?,
         3 if args.is(1, "progress") => return Ok(Next::Progress(id(args.at(2))?)),
-        3 if args.is(1, "remove") => MapChange::RemoveMember(id(args.at(2))?),
+        3 | 4 if args.is(1, "remove") && (args.len() == 3 || args.is(3, "force")) => {
+            MapChange::RemoveMember { node: id(args.at(2))?, is_forced: args.len() == 4 }
+        }
+        3 if args.is(1, "keep") => MapChange::KeepMember(id(args.at(2))?),
+        4 | 6 if args.is(1, "set") => parse_balancing(args)?,
         _ => {
-            let text = "ERR MEMBER LIST | ADD ID=HOST:PORT@PEERPORT[+witness] [PROXY] | REMOVE ID | PROGRESS ID | TRANSFER [HOST:PORT] | MODE";
+            let text = "ERR MEMBER LIST | INIT | REMOVE ID [FORCE] | KEEP ID | PROGRESS ID | TRANSFER [HOST:PORT] | MODE | SET";
             return Err(CommandError::other(text).into());
         }
     };
     Ok(Next::ChangeMap(change))
 }
 
-fn node(argument: &[u8]) -> Result<NodeInfo, CommandError> {
-    let node = NodeInfo::parse(&String::from_utf8_lossy(argument));
-    node.map_err(|error| CommandError::Other(format!("ERR {error}").into()))
-}
-
-fn add_proxy(node: NodeInfo) -> Result<MapChange, CommandError> {
-    let NodeInfo { id, address, peer_address, is_witness: false } = node else {
-        return Err(CommandError::other("ERR a proxy has no replicas, so it cannot be a witness"));
-    };
-    let entry = NodeEntry { address, peer_address, is_proxy: true, ..NodeEntry::default() };
-    Ok(MapChange::AddNode { id, entry })
+fn parse_balancing(args: Args<'_>) -> Result<MapChange, CommandError> {
+    let mut groups_per_node = None;
+    let mut rebuild_after_ms = None;
+    for at in (2..args.len()).step_by(2) {
+        if args.is(at, "groups-per-node") {
+            groups_per_node = Some(super::mode::value(args, at)?);
+        } else if args.is(at, "rebuild-after-ms") {
+            rebuild_after_ms = Some(super::mode::value(args, at)?);
+        } else {
+            return Err(CommandError::Syntax);
+        }
+    }
+    Ok(MapChange::SetBalancing { groups_per_node, rebuild_after_ms })
 }
 
 pub(super) fn id(argument: &[u8]) -> Result<NodeId, CommandError> {

@@ -136,9 +136,7 @@ fn by_name(name: &str) -> Option<Handler> {
         "readwrite" => replication::readwrite,
         "asking" => connection::asking,
         "proxied" => connection::proxied,
-        "cluster" | "database" | "handshake" => {
-            |_, args, _| Ok(Next::Cluster(OwnedArgs::new(args.from(0))))
-        }
+        "cluster" | "database" => |_, args, _| Ok(Next::Cluster(OwnedArgs::new(args.from(0)))),
         "inslot" => |_, args, _| Ok(Next::Everywhere(OwnedArgs::new(args.from(0)))),
         "sentinel" => crate::commands::sentinel::sentinel,
         "command" => command::command,

@@ -26,9 +26,7 @@ pub(super) fn mode(
     if args.len() > 2 {
         return Ok(Next::ChangeMap(MapChange::SetMode(parse_change(args)?)));
     }
-    let map = node.map().ok_or(CommandError::other(
-        "CLUSTERDOWN the cluster has not been founded yet; start all of its first nodes",
-    ))?;
+    let map = node.map().ok_or(CommandError::other("CLUSTERDOWN this node is fenced"))?;
     reply.array(map.groups.len());
     map.groups.iter().for_each(|(id, plan)| reply.bulk(line(*id, plan).as_bytes()));
     Ok(Next::Continue)
@@ -49,7 +47,10 @@ fn parse_change(args: Args<'_>) -> Result<ModeChange, CommandError> {
 }
 
 /// Parses the value of the option at `at`.
-fn value<T: FromStr<Err: Display>>(args: Args<'_>, at: usize) -> Result<T, CommandError> {
+pub(super) fn value<T: FromStr<Err: Display>>(
+    args: Args<'_>,
+    at: usize,
+) -> Result<T, CommandError> {
     let [name, text] = [at, at + 1].map(|at| String::from_utf8_lossy(args.at(at)));
     text.parse().map_err(|error| CommandError::Other(format!("ERR invalid {name}: {error}").into()))
 }

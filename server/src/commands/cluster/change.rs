@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use strandline_node::{Node, NodeId};
+use strandline_node::{Joining, Node, NodeId};
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, parse_integer};
+use strandline_replication::cluster::nodes::PEER_PORT_OFFSET;
 use strandline_replication::cluster::{
     ClusterMap, DEFAULT_DATABASE, GroupPlan, MapChange, RoleChange, SLOT_COUNT, SlotSet,
 };
 
 use super::{Result, change_map, error, member, named_node, slot, text, unmatched};
-use crate::cluster::forming;
 use crate::commands::Context;
 use crate::state::cluster::Forming;
 use crate::state::cluster::membership_file::Membership;
@@ -42,7 +42,7 @@ pub(super) async fn execute(
         {
             Err(error("this changes the whole cluster; select the default database first"))
         }
-        ("meet", 4 | 5) => meet(server, context, args).await,
+        ("meet", 4 | 5) => meet(server, args).await,
         ("replicate", 3) => replicate(server, named_node(server, args, 2)?).await,
         ("failover", 2) => fail_over(server).await,
         ("failover", 3) if args.is(2, "force") || args.is(2, "takeover") => Err(error(
@@ -60,10 +60,10 @@ pub(super) async fn execute(
         ("set-config-epoch", 3) => {
             let epoch = parse_integer(args.at(2)).and_then(|epoch| u64::try_from(epoch).ok());
             let epoch = epoch.ok_or_else(|| error("Invalid config epoch specified"))?;
-            let (forming, _turn) = new_node(server).await.ok_or_else(|| {
+            let (forming, saved, _turn) = new_node(server).await.ok_or_else(|| {
                 error("The user can assign a config epoch only when the node does not know any other node.")
             })?;
-            forming.change(|membership| membership.epoch = epoch).map_err(error)
+            forming.set(Membership { epoch, ..saved }).map_err(error)
         }
         _ => Err(unmatched(args)),
     }
@@ -92,11 +92,56 @@ fn slots(args: Args<'_>) -> Result<SlotSet> {
     Ok((0..SLOT_COUNT).filter(|slot| is_named[usize::from(*slot)]).collect())
 }
 
-/// Returns the state of a node that has no cluster yet, and keeps it from joining one meanwhile.
-async fn new_node(server: &Server) -> Option<(&Forming, tokio::sync::MutexGuard<'_, ()>)> {
+/// Returns the saved state of a node that waits for `CLUSTER MEET`, and the turn to change it.
+async fn new_node(
+    server: &Server,
+) -> Option<(&Forming, Membership, tokio::sync::MutexGuard<'_, ()>)> {
     let forming = server.forming()?;
     let turn = forming.turn.lock().await;
-    forming.get().member.is_none().then_some((forming, turn))
+    Some((forming, forming.get().filter(|_| !forming.has_joined())?, turn))
+}
+
+/// Changes the slots that a new node brings into its cluster.
+fn claim(forming: &Forming, saved: Membership, slots: SlotSet) -> Result {
+    forming.set(Membership { slots: slots.clone(), ..saved.clone() }).map_err(error)?;
+    if forming.joining.claim_slots(slots) {
+        return Ok(());
+    }
+
+    forming.set(saved).map_err(error)?;
+    Err(CommandError::other("TRYAGAIN this node is just joining a cluster").into())
+}
+
+/// Runs `work` on a thread that may block, and then waits until the server uses its node. The work
+/// finishes even if the client disconnects.
+async fn join_by<T: Send + 'static>(
+    server: &Arc<Server>,
+    work: impl FnOnce(&Joining) -> strandline_node::Result<T> + Send + 'static,
+) -> Result<T> {
+    let shared = server.clone();
+    let done =
+        tokio::task::spawn_blocking(move || shared.forming().map(|forming| work(&forming.joining)));
+    let done = done
+        .await
+        .map_err(error)?
+        .ok_or_else(|| error("this node is standalone; start it with --join"))?;
+    let result = done.map_err(error)?;
+
+    wait_until(server, SETTLE_MAX, || server.node().is_some()).await;
+    member(server).map(|_| result)
+}
+
+/// `MEMBER INIT`: founds a cluster on a node that is waiting for one.
+pub(super) async fn init(server: &Arc<Server>, context: &Context<'_>) -> Result {
+    let local = context.client.local_address.ip();
+    join_by(server, move |joining| {
+        joining.note_address(local);
+        joining.init()
+    })
+    .await?;
+
+    settle(server, DEFAULT_DATABASE).await;
+    Ok(())
 }
 
 /// Waits until `is_done` holds. Returns false if `limit` passes first.
@@ -137,26 +182,30 @@ pub(super) async fn settle(server: &Server, database: &str) -> bool {
     wait_until(server, SETTLE_MAX, is_settled).await
 }
 
-async fn meet(server: &Arc<Server>, context: &Context<'_>, args: Args<'_>) -> Result {
-    let (host, port) = (text(args, 2), text(args, 3));
-    let port = port.parse::<u16>().ok().filter(|port| *port > 0);
-    let port =
-        port.ok_or_else(|| error(format!("Invalid TCP base port specified: {}", text(args, 3))))?;
-    // The other node reports its own peer port, so the third argument is not needed.
-    let address =
-        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-    let login = context.state.credentials.clone();
-    let name = forming::meet(server, address, login).await.map_err(error)?;
-    if server.node().is_some() {
-        let knows = || server.routing().map().is_some_and(|map| map.node_named(&name).is_some());
-        if !wait_until(server, SETTLE_MAX, knows).await {
-            return Err(error(
-                "the node has been admitted, but the two nodes cannot reach each other's peer \
-                 ports; check --cluster-port, --cluster-announce-ip and the firewall",
-            ));
-        }
-        settle(server, DEFAULT_DATABASE).await;
+async fn meet(server: &Arc<Server>, args: Args<'_>) -> Result {
+    let port = |at: usize, kind: &str| {
+        let port = text(args, at).parse::<u16>().ok().filter(|port| *port > 0);
+        port.ok_or_else(|| error(format!("Invalid TCP {kind} port specified: {}", text(args, at))))
+    };
+    let default = port(3, "base")?.checked_add(PEER_PORT_OFFSET);
+    let peer_port = if args.len() == 5 { Some(port(4, "bus")?) } else { default };
+    let peer_port = peer_port.ok_or_else(|| error("give the node's peer port after its port"))?;
+
+    let host = text(args, 2);
+    let address = if host.contains(':') {
+        format!("[{host}]:{peer_port}")
+    } else {
+        format!("{host}:{peer_port}")
+    };
+    let name = join_by(server, move |joining| joining.meet(&address)).await?;
+
+    let knows = || server.routing().map().is_some_and(|map| map.node_named(&name).is_some());
+    if !wait_until(server, SETTLE_MAX, knows).await {
+        return Err(error(
+            "the node has joined, but this one has not received the new cluster map",
+        ));
     }
+    settle(server, DEFAULT_DATABASE).await;
     Ok(())
 }
 
@@ -167,25 +216,24 @@ fn refuse_busy(slots: &SlotSet, assigned: &SlotSet) -> Result {
 
 async fn add_slots(server: &Arc<Server>, context: &Context<'_>, slots: SlotSet) -> Result {
     let database = context.state.route.database();
-    if let Some((forming, turn)) = new_node(server).await {
-        if server.config().cluster_role != crate::config::ClusterRole::Data {
+    if let Some((forming, saved, turn)) = new_node(server).await {
+        if server.config().witness || server.config().proxy_only {
             return Err(error("a witness or a proxy cannot own slots"));
         }
-        let before = forming.get().slots;
-        refuse_busy(&slots, &before)?;
-        let slots = slots.union(&before);
-        forming.change(|membership| membership.slots = slots.clone()).map_err(error)?;
+        refuse_busy(&slots, &saved.slots)?;
+
+        let slots = slots.union(&saved.slots);
+        let founds_cluster = slots == SlotSet::all();
+        if founds_cluster {
+            forming.joining.note_address(context.client.local_address.ip());
+        }
+        claim(forming, saved, slots)?;
         drop(turn);
-        if slots != SlotSet::all() {
+
+        if !founds_cluster {
             return Ok(());
         }
-        // If a `MEET` has the turn, it takes the slots into a cluster.
-        if let Err(reason) = forming::found(server, context.client.local_address.ip()).await {
-            if let Some((forming, _turn)) = new_node(server).await {
-                forming.change(|membership| membership.slots = before).map_err(error)?;
-            }
-            return Err(error(reason));
-        }
+        join_by(server, |joining| joining.wait(SETTLE_MAX)).await?;
     } else {
         let (node, map) = member(server)?;
         refuse_busy(
@@ -211,15 +259,15 @@ pub(super) async fn give_slots(
 
 /// `DELSLOTS`, or `FLUSHSLOTS` if `slots` is `None`.
 async fn delete_slots(server: &Server, slots: Option<SlotSet>) -> Result {
-    let (forming, _turn) = new_node(server).await.ok_or_else(|| {
+    let (forming, saved, _turn) = new_node(server).await.ok_or_else(|| {
         error("a slot of a cluster keeps its data and always has an owner; move it with CLUSTER SETSLOT slot NODE id")
     })?;
-    let claimed = forming.get().slots;
+    let claimed = saved.slots.clone();
     let slots = slots.unwrap_or_else(|| claimed.clone());
     if let Some(slot) = slots.difference(&claimed).iter().next() {
         return Err(error(format!("Slot {slot} is already unassigned")));
     }
-    forming.change(|membership| membership.slots = claimed.difference(&slots)).map_err(error)
+    claim(forming, saved, claimed.difference(&slots))
 }
 
 async fn replicate(server: &Server, primary: NodeId) -> Result {
@@ -268,7 +316,9 @@ async fn forget(server: &Server, args: Args<'_>) -> Result {
         }
     }
     let is_gone = || node.map().is_some_and(|map| !map.nodes.contains_key(&id));
-    if let Err(failure) = change_map(node, MapChange::Drain { node: id, is_draining: true }).await {
+    if let Err(failure) =
+        change_map(node, MapChange::RemoveMember { node: id, is_forced: false }).await
+    {
         // Another node may have completed the removal a moment ago.
         return wait_until(server, LAG_MAX, is_gone).await.then_some(()).ok_or(failure);
     }
@@ -284,8 +334,9 @@ async fn forget(server: &Server, args: Args<'_>) -> Result {
 
 /// Makes this node a new one, unless that could lose data.
 async fn reset(server: &Server, is_hard: bool) -> Result {
-    let forming = server.forming().ok_or_else(|| {
-        error("the setting cluster names this node's cluster; change it, and empty the directory")
+    let found = server.forming().and_then(|forming| Some((forming, forming.get()?)));
+    let (forming, saved) = found.ok_or_else(|| {
+        error("the setting join names this node's cluster; change it, and empty the directory")
     })?;
     let has_left = || {
         let Ok((node, map)) = member(server) else { return false };
@@ -293,7 +344,7 @@ async fn reset(server: &Server, is_hard: bool) -> Result {
         map.nodes.get(&node.id()).is_none_or(|own| own.is_draining && !hosts)
     };
     let _turn = forming.turn.lock().await;
-    let is_member = forming.get().member.is_some();
+    let is_member = forming.has_joined();
     let is_leaving = |(node, map): (&Node, Arc<ClusterMap>)| {
         map.nodes.get(&node.id()).is_some_and(|own| own.is_draining)
     };
@@ -326,14 +377,17 @@ async fn reset(server: &Server, is_hard: bool) -> Result {
     let mut fresh = Membership::new();
     fresh.is_resetting = is_member;
     if !is_hard {
-        fresh.name = forming.get().name;
+        fresh.name = saved.name;
     }
-    forming.change(|membership| *membership = fresh).map_err(error)?;
+    forming.set(fresh.clone()).map_err(error)?;
     if let Some(permits) = all_permits {
         permits.forget();
     }
-    if is_member {
+
+    if is_member || !forming.joining.claim_slots(fresh.slots) {
         server.shutdown.ask_restart();
+    } else {
+        forming.joining.rename(fresh.name);
     }
     Ok(())
 }

@@ -12,7 +12,6 @@ use strandline_redis::state::reader::{Reader, Source, keys_in_slot};
 use strandline_replication::cluster::{Health, NodeEntry, SLOT_COUNT, SlotSet};
 
 use super::{Result, error, member, slot};
-use crate::cluster::forming;
 use crate::commands::Context;
 use crate::config::split_address;
 use crate::state::Store;
@@ -88,17 +87,19 @@ impl Topology {
     }
 
     fn of_new_node(context: &Context<'_>) -> Result<Topology> {
-        let Some(membership) = context.server.forming().map(|forming| forming.get()) else {
+        let Some(forming) = context.server.forming().filter(|_| context.server.node().is_none())
+        else {
             return member(context.server).and(Err(error("the database has been dropped")));
         };
-        let host = context.client.local_address.ip().to_canonical().to_string();
+        let (epoch, slots) =
+            forming.get().map(|saved| (saved.epoch, saved.slots)).unwrap_or_default();
         let own = Shown {
-            entry: forming::own_entry(context.server, &host).map_err(error)?,
+            entry: forming.joining.entry(),
             is_own: true,
             health: Health::Up,
-            epoch: membership.epoch,
+            epoch,
             master: None,
-            slots: membership.slots,
+            slots,
         };
         let copies = (context.server.config().cluster_copies, 0);
         Ok(Topology { version: own.epoch, nodes: vec![own], is_ok: false, leaderless: 0, copies })

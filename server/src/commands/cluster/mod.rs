@@ -1,4 +1,4 @@
-//! The commands `CLUSTER`, `DATABASE` and `HANDSHAKE`, which may wait for other nodes.
+//! The commands `CLUSTER` and `DATABASE`, which may wait for other nodes.
 //!
 //! Redis Cluster's terms correspond to the cluster map as follows:
 //!
@@ -26,7 +26,6 @@ use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Protocol, Reply, parse_integer};
 use strandline_replication::cluster::{ChangeError, ClusterMap, MapChange, SLOT_COUNT};
 
-use crate::cluster::forming;
 use crate::cluster::users::take_users;
 use crate::commands::Context;
 use crate::state::Server;
@@ -53,9 +52,10 @@ fn slot(argument: &[u8]) -> Result<u16> {
 
 /// Returns this server's node and its map.
 fn member(server: &Server) -> Result<(&Node, Arc<ClusterMap>)> {
-    let node = server.node().ok_or_else(|| error("this node does not belong to a cluster"))?;
-    let waiting = "TRYAGAIN this node has not reached the other nodes of its cluster yet";
-    Ok((node, node.map().ok_or(CommandError::other(waiting))?))
+    let found = server.node().and_then(|node| Some((node, node.map()?)));
+    found.ok_or_else(|| {
+        error(server.absence().unwrap_or("this node does not belong to a cluster".into()))
+    })
 }
 
 /// Finds the node whose name is argument `at`.
@@ -93,7 +93,7 @@ pub(crate) async fn change_users(server: &Server, opcode: u16, args: Args<'_>) -
     Ok(bytes)
 }
 
-/// Executes `CLUSTER`, `DATABASE`, `HANDSHAKE`, or a form of another command that involves all nodes.
+/// Executes `CLUSTER`, `DATABASE`, or a form of another command that involves all nodes.
 pub(crate) async fn execute(
     server: &Arc<Server>,
     context: &mut Context<'_>,
@@ -101,14 +101,10 @@ pub(crate) async fn execute(
     reply: &mut Reply<'_>,
 ) -> Result {
     match strandline_redis::commands::table::own_name(args.at(0)) {
-        "handshake" => {
-            let caller = forming::Caller {
-                client: context.client,
-                login: &context.state.login,
-                credentials: context.state.credentials.clone(),
-                challenge: &mut context.state.challenge,
-            };
-            return forming::handshake(server, caller, args, reply).await.map_err(error);
+        "member" if args.is(1, "init") => {
+            change::init(server, context).await?;
+            reply.ok();
+            return Ok(());
         }
         "member" => return transfer::execute(server, args, reply).await,
         "database" => return database::execute(context, args, reply).await,

@@ -253,7 +253,7 @@ impl Connection {
         self.state.route.begin(&self.server);
     }
 
-    /// Executes `CLUSTER`, `DATABASE` or `HANDSHAKE`.
+    /// Executes `CLUSTER` or `DATABASE`.
     pub(in crate::connection) async fn manage_cluster(&mut self, args: Args<'_>) {
         let mut bytes = Vec::new();
         let mut reply = Reply::new(&mut bytes, self.state.protocol);

@@ -24,7 +24,7 @@ use strandline_replication::cluster::{
 };
 
 use crate::state::Server;
-use crate::state::events::Record;
+use crate::state::events::{Event, Record};
 use view::View;
 
 pub use problems::Problem;
@@ -48,6 +48,12 @@ pub struct Snapshot {
     pub map_version: Option<u64>,
     /// The nodes that decide the next version of the map.
     pub acceptors: Vec<u64>,
+    /// The number of groups that each node leads in a sharded database.
+    pub groups_per_node: Option<u8>,
+    /// How long a node must be down before its replicas are rebuilt elsewhere, or 0 for never.
+    pub rebuild_after_ms: Option<u64>,
+    /// Why this cluster node serves nothing: it has no cluster yet, was removed or is fenced.
+    pub absence: Option<String>,
     /// Whether all is well or what is wrong, in one sentence.
     pub summary: String,
     /// The conditions that need attention, most urgent first.
@@ -201,6 +207,7 @@ impl Snapshot {
             time_ms: clock::now_ms(),
             node_id,
             cluster_id: server.node().map(|node| node.cluster_id().0),
+            absence: server.absence(),
             backup: crate::backup::status(server),
             events: server.events.recent(),
             ..Snapshot::default()
@@ -226,6 +233,10 @@ impl Snapshot {
             first.is_some() && groups.iter().all(|group| group.leadership.leader_id.is_some());
         snapshot.first_group = first.map(|group| group.leadership.clone()).unwrap_or_default();
         snapshot.problems = problems::find(&snapshot, server.events.open());
+        if let Some(cause) = server.node().and_then(|node| node.fenced()) {
+            let event = Event::NodeFenced { node: node_id, cause: cause.to_owned() };
+            snapshot.problems.insert(0, event.into());
+        }
         snapshot.summary = problems::summary(&snapshot);
         snapshot
     }
@@ -245,6 +256,8 @@ impl Snapshot {
     fn add_cluster(&mut self, view: &View, reports: &BTreeMap<u64, NodeReport>) {
         let map = &view.map;
         self.map_version = Some(map.version);
+        self.groups_per_node = Some(map.balancing.groups_per_node);
+        self.rebuild_after_ms = Some(map.balancing.rebuild_after_ms);
         self.acceptors.extend(map.acceptors.keys().map(|id| id.0));
         self.nodes.extend(map.nodes.iter().map(|(id, entry)| NodeStatus {
             id: id.0,

@@ -125,9 +125,13 @@ fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>)
 
 /// Returns one sentence that says whether all is well.
 pub(super) fn summary(snapshot: &Snapshot) -> String {
-    if let Some(problem) = snapshot.problems.first() {
-        let (first, rest) = problem.description.split_at(1);
+    let problem = snapshot.problems.first().map(|problem| &problem.description);
+    if let Some(description) = snapshot.absence.as_ref().or(problem) {
+        let (first, rest) = description.split_at(1);
         return format!("{}{rest}.", first.to_uppercase());
+    }
+    if let Some(NodeStatus { id, .. }) = snapshot.nodes.iter().find(|node| node.is_draining) {
+        return format!("Node {id} is being removed; `cluster remove {id} --cancel` keeps it.");
     }
     if let Some(sentence) = shortfall(snapshot).or_else(|| transition(snapshot)) {
         return sentence;
@@ -135,7 +139,6 @@ pub(super) fn summary(snapshot: &Snapshot) -> String {
 
     let nodes = snapshot.nodes.len();
     match (&snapshot.groups[..], snapshot.first_group.leader_id, &snapshot.own().primary) {
-        ([], ..) if snapshot.map_version.is_none() => "This node waits to form a cluster.".into(),
         ([], ..) => "No slots are assigned yet.".into(),
         (.., Some(primary)) => format!("All is well: this server follows {}.", primary.address),
         ([_], Some(0), _) => "All is well: the server accepts reads and writes.".into(),
@@ -216,7 +219,11 @@ impl Snapshot {
             ("storage", fails(is_broken, "a replica on this node has stopped or is corrupt")),
             ("leader", fails(!has_leader, "this node knows no leader")),
             ("data", fails(is_copying, "this node is copying its data or has lost its primary")),
-            ("membership", fails(own.mode == Mode::Draining, "this node is leaving")),
+            (
+                "membership",
+                fails(self.absence.is_some(), "this node is not a working member")
+                    .or(fails(own.mode == Mode::Draining, "this node is leaving")),
+            ),
         ]
     }
 }

@@ -1,52 +1,51 @@
-//! The membership of a node that `CLUSTER MEET` puts into a cluster.
+//! The way of a server into its cluster.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
-use strandline_node::Node;
+use strandline_node::Joining;
 
 use super::membership_file::{Membership, MembershipFile};
-use crate::config::Config;
-use crate::error;
-use crate::state::Server;
 
-type Attach = fn(&Arc<Server>, Node) -> error::Result<()>;
-
-/// The state of a node that gets its node id from `CLUSTER MEET`.
+/// The state with which a server founds or joins a cluster.
 #[derive(Debug)]
 pub(crate) struct Forming {
-    /// Starts everything that needs the node, once this server has one.
-    pub(crate) attach: Attach,
-    file: MembershipFile,
-    membership: Mutex<Membership>,
-    /// Held while the membership is being changed.
+    pub(crate) joining: Joining,
+    /// What `CLUSTER` commands have set on a node without the setting `join`.
+    saved: Option<(MembershipFile, Mutex<Membership>)>,
+    /// Held while that is being changed.
     pub(crate) turn: tokio::sync::Mutex<()>,
 }
 
 impl Forming {
-    /// Reads or creates the state in the node's directory.
-    pub(crate) fn open(config: &Config, attach: Attach) -> error::Result<Forming> {
-        let dir = &config.dir;
-        let (file, membership) = MembershipFile::open(dir)
-            .map_err(|source| error::Error::Membership { dir: dir.to_owned(), source })?;
-        Ok(Forming { attach, file, membership: Mutex::new(membership), turn: Default::default() })
+    pub(crate) fn new(joining: Joining, saved: Option<(MembershipFile, Membership)>) -> Forming {
+        let saved = saved.map(|(file, membership)| (file, Mutex::new(membership)));
+        Forming { joining, saved, turn: Default::default() }
+    }
+
+    /// Returns whether the node has a cluster, even if the server has not started to use it yet.
+    pub(crate) fn has_joined(&self) -> bool {
+        self.joining.wait(Duration::ZERO).is_ok()
     }
 
     /// Releases the directory when the server has stopped.
-    pub(crate) fn close(&self) {
-        self.file.unlock();
+    pub(crate) fn unlock(&self) {
+        if let Some((file, _)) = &self.saved {
+            file.unlock();
+        }
     }
 
-    /// Returns a copy of the state.
-    pub(crate) fn get(&self) -> Membership {
-        self.membership.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    /// Returns a copy of the saved state, unless the node has the setting `join`.
+    pub(crate) fn get(&self) -> Option<Membership> {
+        let (_, membership) = self.saved.as_ref()?;
+        Some(membership.lock().unwrap_or_else(PoisonError::into_inner).clone())
     }
 
-    /// Changes the state durably. The caller holds [`turn`](Self::turn).
-    pub(crate) fn change(&self, change: impl FnOnce(&mut Membership)) -> Result<(), String> {
-        let mut membership = self.get();
-        change(&mut membership);
-        self.file.save(&membership).map_err(|error| format!("cannot save the change: {error}"))?;
-        *self.membership.lock().unwrap_or_else(PoisonError::into_inner) = membership;
+    /// Replaces the saved state durably. The caller holds [`turn`](Self::turn).
+    pub(crate) fn set(&self, changed: Membership) -> Result<(), String> {
+        let (file, membership) = self.saved.as_ref().expect("the caller has read the state");
+        file.save(&changed).map_err(|error| format!("cannot save the change: {error}"))?;
+        *membership.lock().unwrap_or_else(PoisonError::into_inner) = changed;
         Ok(())
     }
 }

@@ -1,5 +1,5 @@
-//! The file in which a node without the setting `cluster` remembers its name and its cluster. See
-//! `docs/format/cluster-meet.md`.
+//! The file in which a node without the setting `join` remembers its name, and what it was told before
+//! it had a cluster. See `docs/format/joining.md`.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,48 +12,36 @@ use strandline_wal::disk::{Disk, RealDisk, SyncMethod, replace_file};
 
 /// The name of the file in the node's directory.
 pub(crate) const MEMBERSHIP_FILE: &str = "membership.json";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 /// The number of random bytes in the name of a node.
-pub(crate) const NAME_LEN: usize = 20;
+const NAME_LEN: usize = 20;
 
 /// The contents of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Membership {
-    version: u32,
+    pub(crate) version: u32,
     /// The 40 hexadecimal digits of `CLUSTER MYID`.
     pub(crate) name: String,
     /// The slots that the node claims when it founds or joins a cluster.
     pub(crate) slots: SlotSet,
     /// The value of `CLUSTER SET-CONFIG-EPOCH`, which is shown until then.
     pub(crate) epoch: u64,
-    /// The node's place in a cluster, once it has one.
-    pub(crate) member: Option<Member>,
     /// Whether `CLUSTER RESET` has asked for the files of the former cluster to be deleted.
     pub(crate) is_resetting: bool,
-}
-
-/// The equivalents of the settings `node-id`, `cluster-id`, `cluster` and `join`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Member {
-    pub(crate) node: u64,
-    pub(crate) cluster: u64,
-    pub(crate) nodes: String,
-    pub(crate) is_founder: bool,
 }
 
 impl Membership {
     /// Creates the state of a new node.
     pub(crate) fn new() -> Self {
         let (name, slots) = (random_hex(NAME_LEN), SlotSet::default());
-        Self { version: VERSION, name, slots, epoch: 0, member: None, is_resetting: false }
+        Self { version: VERSION, name, slots, epoch: 0, is_resetting: false }
     }
 }
 
 /// The file, and the lock that keeps a second process out of a directory that has no replica yet.
 #[derive(Debug)]
-pub(super) struct MembershipFile {
+pub(crate) struct MembershipFile {
     dir: PathBuf,
     disk: RealDisk,
     lock: File,
@@ -61,7 +49,7 @@ pub(super) struct MembershipFile {
 
 impl MembershipFile {
     /// Reads the file in `dir`, or creates it. Finishes a `CLUSTER RESET`.
-    pub(super) fn open(dir: &Path) -> io::Result<(Self, Membership)> {
+    pub(crate) fn open(dir: &Path) -> io::Result<(Self, Membership)> {
         let disk =
             RealDisk::open(dir, Some(SyncMethod::PortableFsync)).map_err(io::Error::other)?;
         disk.create_dir_all(dir).map_err(io::Error::other)?;
@@ -80,14 +68,6 @@ impl MembershipFile {
             unless_missing(fs::remove_dir_all(GroupId::parent_dir(dir)))?;
             unless_missing(fs::remove_file(dir.join(MAP_FILE)))?;
             File::open(dir)?.sync_all()?;
-        }
-        let has_groups = !GroupId::stored_in(dir).unwrap_or_default().is_empty();
-        if membership.member.is_none() && (has_groups || dir.join(MAP_FILE).exists()) {
-            return Err(io::Error::other(
-                "it holds a standalone store, or a node that was started with --cluster; restore \
-                 the earlier settings, or use an empty directory and copy the keys with \
-                 `strandline import`",
-            ));
         }
         file.save(&membership)?;
         Ok((file, membership))
@@ -121,7 +101,7 @@ fn unless_missing(result: io::Result<()>) -> io::Result<()> {
 }
 
 /// Returns `len` unpredictable bytes in hexadecimal.
-pub(crate) fn random_hex(len: usize) -> String {
+fn random_hex(len: usize) -> String {
     let mut bytes = vec![0; len];
     rustix::rand::getrandom(&mut bytes[..], rustix::rand::GetRandomFlags::empty())
         .expect("a short request for random bytes does not fail");
@@ -134,11 +114,11 @@ mod tests {
 
     #[test]
     fn the_documented_file_is_read_and_other_versions_are_refused() {
-        let page = include_str!("../../../../docs/format/cluster-meet.md");
+        let page = include_str!("../../../../docs/format/joining.md");
         let text = page.split("```json\n").nth(1).unwrap().split("```").next().unwrap();
         let membership = decode(text.as_bytes()).unwrap();
-        assert_eq!((membership.slots.len(), membership.member.unwrap().node), (5461, 2));
-        assert!(decode(text.replace("\"version\": 1", "\"version\": 2").as_bytes()).is_err());
+        assert_eq!(membership.slots.len(), 5461);
+        assert!(decode(text.replace("\"version\": 2", "\"version\": 3").as_bytes()).is_err());
     }
 
     #[test]

@@ -13,6 +13,8 @@ pub enum Event {
     NodeDown { node: u64, address: String },
     /// A node answers again, or has been removed from the cluster.
     NodeUp { node: u64, address: String },
+    /// A node has found that its directory must not be used, and has stopped serving.
+    NodeFenced { node: u64, cause: String },
     /// The proxy on `node` cannot connect to the client port of a node that is up.
     PortUnreachable { node: u64, address: String, reason: String },
     /// That is no longer so.
@@ -140,6 +142,7 @@ impl Event {
     pub fn severity(&self) -> Severity {
         match self {
             Event::QuorumLost { .. }
+            | Event::NodeFenced { .. }
             | Event::PortUnreachable { .. }
             | Event::DiskFull { .. }
             | Event::StorageFailed { .. }
@@ -167,6 +170,7 @@ impl Event {
                 format!("down/{address}")
             }
             NodeDown { node, .. } | NodeUp { node, .. } => format!("down/node-{node}"),
+            NodeFenced { node, .. } => format!("fenced/node-{node}"),
             PortUnreachable { node, address, .. } | PortReachable { node, address } => {
                 format!("port/node-{node}/{address}")
             }
@@ -226,7 +230,10 @@ impl Event {
             Event::NodeDown { node: 0, .. } => {
                 "Restart it, or promote a replica: `REPLICAOF NO ONE`."
             }
-            Event::NodeDown { .. } => "Restart it, or replace it with `strandline cluster add`.",
+            Event::NodeDown { .. } => {
+                "Restart it, or start another and run `strandline cluster remove`."
+            }
+            Event::NodeFenced { .. } => "Stop it, move its directory away and start it again.",
             Event::PortUnreachable { .. } => {
                 "Check the firewall, and the `bind` setting and the announced address of that node."
             }
@@ -268,6 +275,7 @@ impl fmt::Display for Event {
             NodeUp { node: 0, address } => write!(out, "{address} is no longer unreachable"),
             NodeDown { node, address } => write!(out, "node {node} at {address} is down"),
             NodeUp { node, address } => write!(out, "node {node} at {address} is no longer down"),
+            NodeFenced { cause, .. } => write!(out, "this node is fenced: {cause}"),
             PortUnreachable { node, address, reason } => {
                 write!(out, "the proxy on node {node} cannot reach {address}: {reason}")
             }

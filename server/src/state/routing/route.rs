@@ -246,11 +246,7 @@ impl Route {
     pub fn find(&self, server: &Server, slot: u16, need: Need) -> Result<Arc<Store>, Miss> {
         let (routing, name) = (server.routing(), self.database());
         let Some(database) = routing.database(name) else {
-            return Err(match (&self.named, server.node()) {
-                (Some(_), _) => Miss::permanent(format!("ERR database {name} has been dropped")),
-                (None, Some(_)) => Miss::transient(NO_REPLICA),
-                (None, None) => Miss::permanent(NOT_SERVED),
-            });
+            return Err(self.miss_database(server));
         };
         // Another node may have assigned the slots a moment ago.
         let owner = database.slots.owner(slot).ok_or_else(|| Miss::transient(NOT_SERVED))?;
@@ -267,6 +263,27 @@ impl Route {
             }
             Some(store) => Ok(store),
             None => Err(redirect(self, server, &routing, database, slot, owner)),
+        }
+    }
+
+    /// Returns the miss for a database that this node's map does not have.
+    fn miss_database(&self, server: &Server) -> Miss {
+        let Some(absence) = server.absence() else {
+            return match &self.named {
+                Some(Named { name, .. }) => {
+                    Miss::permanent(format!("ERR database {name} has been dropped"))
+                }
+                None => Miss::transient(NO_REPLICA),
+            };
+        };
+
+        // A node with a list usually has its cluster a moment after its start.
+        match server.node() {
+            Some(_) => Miss::permanent(format!("CLUSTERDOWN {absence}")),
+            None if server.config().join.is_some() => {
+                Miss::transient(format!("CLUSTERDOWN {absence}"))
+            }
+            None => Miss::permanent(NOT_SERVED),
         }
     }
 
@@ -293,8 +310,11 @@ impl Route {
     /// node leads nothing but should, because the client probably knows an older topology.
     pub fn check_all(&self, server: &Server, is_write: bool) -> Result<(), Miss> {
         let (routing, name) = (server.routing(), self.database());
-        let Some(node) = server.node() else { return Ok(()) };
-        let map = routing.map().ok_or_else(|| Miss::transient(NO_REPLICA))?;
+        if server.node().is_none() && server.config().join.is_none() {
+            return Ok(());
+        }
+        let (node, map) =
+            server.node().zip(routing.map()).ok_or_else(|| self.miss_database(server))?;
         let groups = routing.database(name).map(|it| it.slots.groups()).unwrap_or_default();
         let is_led = |group: &GroupId| server.store(*group).is_some_and(|store| store.is_leader());
         let is_listed_here = |group: &&GroupId| routing.owner(**group) == Some(node.id());

@@ -2,11 +2,10 @@
 
 use std::path::Path;
 
-use strandline_backup::RESTORED_FILE;
-use strandline_engine::{Db, Error, Index, Result, group_dir, log_dir};
-use strandline_node::backup::Layout;
+use strandline_engine::{Db, Error, Result, group_dir, log_dir};
+use strandline_node::backup::{Layout, prepare_founder};
 use strandline_replication::cluster::MAP_FILE;
-use strandline_wal::disk::{Disk, RealDisk, SyncMethod, replace_file};
+use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
 use crate::state::Store;
 use crate::state::stores::replication::state_file::STATE_FILE;
@@ -22,12 +21,13 @@ pub fn refuse_cluster_directory(disk: &dyn Disk, dir: &Path) -> Result<()> {
     match strandline_replication::identity(disk, dir) {
         // A node need not have a replica of the first group.
         Ok(None) if disk.exists(&dir.join(MAP_FILE))? => Err(refused(
-            "it belongs to a node of a cluster: start it with its earlier settings".into(),
+            "it belongs to a node of a cluster: start it with --join, or its earlier settings"
+                .into(),
         )),
         Ok(None) => Ok(()),
         Ok(Some((cluster, node))) => Err(refused(format!(
-            "it belongs to node {node} of cluster {cluster}: start it with --node-id, --cluster \
-             and --cluster-id, with --cluster-enabled yes, or with its configuration file"
+            "it belongs to node {node} of cluster {cluster}: start it with --join, or its earlier \
+             settings"
         ))),
         Err(error) => Err(refused(error.to_string())),
     }
@@ -46,19 +46,9 @@ pub fn check_restored(disk: &dyn Disk, dir: &Path) -> Result<Option<Layout>> {
     }
 }
 
-/// Refuses a restored directory on a node that would wait for `CLUSTER MEET` as if it were empty.
-///
-/// # Errors
-///
-/// If the directory was restored and has not founded a cluster yet.
-pub fn refuse_restored_directory(dir: &Path) -> Result<()> {
-    Db::refuse_incomplete_restore(&RealDisk::open(dir, Some(SyncMethod::PortableFsync))?, dir)?;
-    Layout::of_restored(dir)?.map_or(Ok(()), |_| Err(must_found_cluster()))
-}
-
 fn must_found_cluster() -> Error {
-    let reason = "it was restored from a backup and must found a cluster: start it with --node-id, a \
-                  --cluster that lists only this node, and a new --cluster-id";
+    let reason = "it was restored from a backup and must found a cluster: start it with --join, beside \
+                  nodes with empty directories";
     Error::Malformed { what: "directory", offset: 0, reason: reason.into() }
 }
 
@@ -79,20 +69,16 @@ pub fn is_standalone_with_data(dir: &Path) -> Result<bool> {
 
 /// Closes a standalone store, and leaves its directory as a restore would, ready to found a cluster.
 /// After a crash at any step, the directory opens with all its data in either role.
-pub(crate) fn convert_to_founder(store: &Store, dir: &Path) -> crate::error::Result<()> {
-    // A group is founded from tables alone, because these entries have no terms.
-    let db = store.db();
-    db.flush()?;
-    db.reset_log(Index(db.applied().0 + 1))?;
+pub(crate) fn convert_to_founder(store: &Store, dir: &Path) -> strandline_node::Result<()> {
+    prepare_founder(store.db(), dir)?;
     store.close()?;
 
-    let mark = || -> Result<()> {
+    let unmark = || -> Result<()> {
         let disk = RealDisk::open(dir, Some(SyncMethod::PortableFsync))?;
-        replace_file(&disk, &dir.join(RESTORED_FILE), &Layout::standalone().encode())?;
         disk.remove(&group_dir(dir).join(STATE_FILE))?;
         Ok(disk.sync_dir(&group_dir(dir))?)
     };
-    Ok(mark()?)
+    Ok(unmark()?)
 }
 
 /// Refuses to open a standalone directory with data as a cluster node. The other nodes would not
@@ -116,17 +102,14 @@ pub fn refuse_standalone_directory(
     if strandline_wal::verify(disk, &log_dir(dir)).is_ok_and(|log| log.last.0 == 0) {
         return Ok(());
     }
-    let reason = format!(
-        "{} marks this store as standalone: start it without --cluster and --node-id; to make it \
-         the first node of a cluster, list only this node",
-        path.display()
-    );
+    let reason =
+        format!("{} marks this store as standalone: start it without --join", path.display());
     Err(strandline_replication::Error::Identity { reason })
 }
 
 #[cfg(test)]
 mod tests {
-    use strandline_wal::disk::SimulatedDisk;
+    use strandline_wal::disk::{SimulatedDisk, replace_file};
     use strandline_wal::{Options, Wal};
 
     use super::*;
@@ -141,6 +124,6 @@ mod tests {
         wal.wait(wal.append(b"record").unwrap()).unwrap();
         wal.close().unwrap();
         let refused = refuse_standalone_directory(&*disk, dir).unwrap_err().to_string();
-        assert!(refused.contains("without --cluster"), "{refused}");
+        assert!(refused.contains("without --join"), "{refused}");
     }
 }

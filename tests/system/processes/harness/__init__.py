@@ -30,6 +30,8 @@ WAIT_MAX_S = 120
 ENDED_MAX_S = 30
 # With these flags, a slow disk causes neither an UNKNOWN reply nor a leadership transfer.
 PATIENT_FLAGS = ("--write-timeout-ms", "30000", "--stall-max-ms", "0")
+# By default, a node listens for its peers this far above its client port.
+PEER_PORT_OFFSET = 10_000
 
 # The ports that `free_port` has returned. Their servers may not have bound them yet.
 _reserved_ports = set()
@@ -278,21 +280,34 @@ def wait_for_slots(servers):
             wait_for("the cluster forms", lambda: is_ok(client), READY_MAX_S, ignoring=())
 
 
+def wait_until_joined(ask, node):
+    """Waits until `node` has all replicas that it can get now. `ask(*words)` asks any member."""
+
+    def has_joined():
+        status = json.loads(ask("STATUS"))
+        own = [one for group in status["groups"] for one in group["members"] if one["node"] == node]
+        if not own or any(one["role"] == "learner" or one["state"] != "online" for one in own):
+            raise NotYet(status["summary"], own)
+        if work := ask("MEMBER", "PROGRESS", node):
+            raise NotYet(work)
+        return True
+
+    wait_for(f"node {node} has joined", has_joined)
+
+
 def free_port():
-    """Returns an unused port below the ephemeral range, so that a restarted server can bind it
-    again. No port is returned twice.
+    """Returns an unused port whose default peer port is unused too. Both are below the ephemeral
+    range, so that a restarted server can bind them again. No port is returned twice.
     """
     while True:
-        port = random.SystemRandom().randrange(10_000, 32_000)
+        port = random.SystemRandom().randrange(10_000, 10_000 + PEER_PORT_OFFSET)
         if port in _reserved_ports:
             continue
         _reserved_ports.add(port)
-        with socket.socket() as listener:
-            try:
-                listener.bind(("127.0.0.1", port))
-                return port
-            except OSError:
-                pass
+        with socket.socket() as clients, socket.socket() as peers, contextlib.suppress(OSError):
+            clients.bind(("127.0.0.1", port))
+            peers.bind(("127.0.0.1", port + PEER_PORT_OFFSET))
+            return port
 
 
 def value_of(key, length=100):

@@ -6,8 +6,8 @@ import signal
 import subprocess
 import time
 
-from harness import CannotRun, Client, NotYet, Server, free_port, server_text, wait_for
-from harness.proxy import Proxy
+from harness import PEER_PORT_OFFSET, CannotRun, Client, NotYet, Server, free_port, server_text, wait_for
+from harness.links import Links
 
 NODES = (1, 2, 3)
 RESUME_MAX_S = 30.0
@@ -85,72 +85,57 @@ class Nodes:
 
 
 class Cluster(Nodes):
-    """`count` nodes on loopback, with a proxy on each directed link.
+    """`count` nodes on loopback, whose ids follow the order of the `join` list.
 
-    If `is_plain` is set there are no proxies.
+    Peers reach each of them through `links`, unless `is_plain` is set.
     """
 
     def __init__(self, binary, directory, witness=0, tls=False, is_plain=False, flags=(), settings=None, count=3):
         self.binary, self.directory, self.settings = binary, directory, settings
         os.makedirs(directory)
-        self.witness, self.is_plain, self.more_flags = witness, is_plain, list(flags)
-        # Two more nodes can join later.
-        self.ports = {node: free_port() for node in range(1, count + 3)}
-        self.peer_ports = {node: free_port() for node in self.ports}
-        self.proxies = {}
-        self.certificates = None
+        self.witness, self.more_flags = witness, list(flags)
+        self.ports = {node: free_port() for node in range(1, count + 1)}
+
+        peer_ports = {node: port + PEER_PORT_OFFSET for node, port in self.ports.items()}
+        self.links = None if is_plain else Links(peer_ports, self.pids if tls else None)
+        advertised = self.links.advertised if self.links else peer_ports
+        self.join = ",".join(f"127.0.0.1:{port}@{advertised[node]}" for node, port in self.ports.items())
+
         if tls:
-            self.certificates = os.path.join(directory, "certificates")
-            ids = ",".join(map(str, self.ports))
-            command = [binary, "cluster", "certificates", "--dir", self.certificates, "--nodes", ids]
+            where = os.path.join(directory, "certificates")
+            command = [binary, "cluster", "certificates", "--dir", where]
             made = subprocess.run(command, capture_output=True, text=True, check=False)
             if made.returncode != 0:
                 raise CannotRun(f"cluster certificates: {made.stderr.strip()}")
+            for flag, name in (("cert", "node.pem"), ("key", "node.key"), ("ca", "authority.pem")):
+                self.more_flags += [f"--cluster-tls-{flag}", os.path.join(where, name)]
 
-        founders = range(1, count + 1)
-        listed = lambda node: ",".join(self.entry(other, node) for other in founders)
-        super().__init__({node: self.server(node, ["--cluster", listed(node)]) for node in founders})
+        super().__init__({node: self.server(node) for node in self.ports})
 
     @property
     def data(self):
         return tuple(node for node in self.nodes if node != self.witness)
 
-    def entry(self, other, seen_from=None):
-        peer_port = self.peer_ports[other]
-        if seen_from is not None and other != seen_from and not self.is_plain:
-            proxy = Proxy(("127.0.0.1", peer_port))
-            self.proxies[seen_from, other] = proxy
-            peer_port = proxy.port
-        role = "+witness" if other == self.witness else ""
-        return f"{other}=127.0.0.1:{self.ports[other]}@{peer_port}{role}"
+    def server(self, node):
+        """Returns the server of a founder, or of a node that joins when it is started."""
+        port = self.ports.get(node) or free_port()
+        flags = ["--join", self.join, *self.more_flags]
+        if node == self.witness:
+            flags += ["--witness", "yes"]
+        if self.links and node in self.links.ports:
+            flags += ["--peer-listen", f"127.0.0.1:{self.links.ports[node]}"]
+        return Server(self.binary, os.path.join(self.directory, f"node-{node}"), port, flags, settings=self.settings)
 
-    def server(self, node, flags):
-        flags = ["--node-id", str(node), *flags, *self.more_flags]
-        if self.certificates:
-            for flag, name in (("cert", f"node-{node}.pem"), ("key", f"node-{node}.key"), ("ca", "authority.pem")):
-                flags += [f"--cluster-tls-{flag}", os.path.join(self.certificates, name)]
-        where = os.path.join(self.directory, f"node-{node}")
-        return Server(self.binary, where, self.ports[node], flags, settings=self.settings)
+    def pids(self):
+        return {node: process.pid for node, server in self.servers.items() if (process := server.process)}
 
     def wait_until_readable(self):
         for node in self.data:
             self.wait_for(node)
 
     def isolate(self, node):
-        for pair, proxy in self.proxies.items():
-            if node in pair:
-                proxy.cut()
-
-    def slow(self, delay_s=0.0, bytes_per_s=0, to=None):
-        """Slows all links, or only those to the nodes in `to`."""
-        for (_, target), proxy in self.proxies.items():
-            if to is None or target in to:
-                proxy.slow(delay_s, bytes_per_s)
-
-    def heal(self):
-        for proxy in self.proxies.values():
-            if proxy.is_cut or proxy.delay_s or proxy.bytes_per_s:
-                proxy.heal()
+        for other in self.nodes:
+            self.links.cut(node, other)
 
     def leaders(self):
         """Returns the nodes that led in each term, according to their logs."""

@@ -62,7 +62,7 @@ def leader_cut_off(run):
     run.cut_at = time.monotonic()
     yield
     run.healed_at = time.monotonic()
-    run.cluster.heal()
+    run.cluster.links.heal()
 
 
 def leader_cut_off_wait_1(run):
@@ -77,35 +77,35 @@ def leader_killed_follower_lags(run):
     """The leader dies while a slow link keeps one follower far behind. The other follower must
     take over.
     """
-    run.cluster.slow(bytes_per_s=64 << 10, to=others(run.leader)[:1])
+    run.cluster.links.slow(bytes_per_s=64 << 10, to=others(run.leader)[:1])
     time.sleep(1.5)
     run.stats["lag_bytes"] = max(
         int(part.split("lag_bytes=")[1].split(",")[0])
         for name, part in run.cluster.info(run.leader).items() if name.startswith("slave"))
     run.began = time.monotonic()
     run.cluster.servers[run.leader].kill9()
-    run.cluster.slow()
+    run.cluster.links.slow()
     yield
     run.cluster.servers[run.leader].start()
 
 
 def slow_links(run):
     """Every link gets 50 ms of delay and a limit of 5 MB/s."""
-    run.cluster.slow(delay_s=0.05, bytes_per_s=5 << 20)
+    run.cluster.links.slow(delay_s=0.05, bytes_per_s=5 << 20)
     yield
-    run.cluster.heal()
+    run.cluster.links.heal()
 
 
 def large_value(key):
     """Derives 15 MiB from a key, in pieces. A single call would hold Python's interpreter lock,
-    and thereby stall the proxies, for longer than an election timeout.
+    and thereby stall the relays, for longer than an election timeout.
     """
     return b"".join(value_of(f"{key}:{piece}", 64 << 10) for piece in range(240))
 
 
 def large_values(run):
     """Each value occupies a 10 MB/s link for 1.5 seconds. This must not cause an election."""
-    run.cluster.slow(bytes_per_s=10 << 20)
+    run.cluster.links.slow(bytes_per_s=10 << 20)
     terms = set(run.cluster.leaders())
     client = run.cluster.client(run.leader, timeout=60)
     done = []
@@ -120,7 +120,7 @@ def large_values(run):
     run.stats["elections"] = len(set(run.cluster.leaders()) - terms)
     if run.stats["elections"] or len(done) < 6:
         run.problems.append(f"{len(done)} of 6 large values, {run.stats['elections']} elections")
-    run.cluster.slow()
+    run.cluster.links.slow()
     yield
     _, lost, wrong, examples = check_all(client, [(key, large_value(key)) for key in done], chunk=1)
     if lost or wrong:
@@ -138,7 +138,7 @@ def far_apart(run):
     run.cluster.servers[run.leader].start()
 
 
-far_apart.prepare = lambda cluster: cluster.slow(delay_s=0.1)
+far_apart.prepare = lambda cluster: cluster.links.slow(delay_s=0.1)
 far_apart.settings = {"election_ms": "1500"}
 
 

@@ -27,7 +27,7 @@ impl Nemesis<'_> {
                 this.sleep(time)?;
                 Ok(this.nodes.start(ids[0])?)
             }),
-            _ => unreachable!("{fault:?} is planned"),
+            _ => self.make_mistake(fault, &ids),
         }
     }
 

@@ -4,6 +4,7 @@
 //! The kinds of fault are drawn like cards from a deck, so a short run tries each of them.
 
 mod failures;
+mod mistakes;
 mod planned;
 mod stalls;
 
@@ -19,7 +20,7 @@ use super::Pace;
 use super::check::{self, Anomaly};
 use super::history::History;
 use super::load::{TAGS, below, key_name};
-use super::nodes::{Nodes, Topology};
+use super::nodes::{Administration, Nodes, Topology};
 use crate::error::Error;
 use crate::harness::interrupt;
 pub(super) use stalls::Stalls;
@@ -47,6 +48,16 @@ pub(super) enum Fault {
     Move,
     /// Add a node and remove another.
     Members,
+    /// Restart a node with an empty directory, and run `cluster init` on it.
+    Init,
+    /// Try to remove a running node that is needed for the majority.
+    Remove,
+    /// Restart a node with an earlier copy of its directory.
+    Rollback,
+    /// Start a copy of a running node at another address.
+    Clone,
+    /// Restart a node with the wrong value of `cluster-enabled`.
+    Misconfigure,
 }
 
 impl Fault {
@@ -56,11 +67,21 @@ impl Fault {
             Fault::Partition | Fault::Wipe | Fault::Members => topology != Topology::Single,
             Fault::Transfer => topology != Topology::Single && !topology.is_sharded(),
             Fault::Move => topology.is_sharded(),
+            Fault::Init | Fault::Rollback | Fault::Clone | Fault::Misconfigure => {
+                topology != Topology::Single
+            }
+            // With four nodes, the replicas could be rebuilt on the one that has none.
+            Fault::Remove => matches!(topology.node_count(), 3 | 5),
         }
     }
 
     pub(super) fn ends_a_process(self) -> bool {
-        matches!(self, Fault::Kill | Fault::Wipe | Fault::Restart | Fault::Members)
+        !matches!(self, Fault::Pause | Fault::Partition | Fault::Transfer | Fault::Move)
+    }
+
+    /// Whether it needs the disk space of one more node.
+    pub(super) fn needs_a_directory(self) -> bool {
+        matches!(self, Fault::Members | Fault::Rollback | Fault::Clone)
     }
 
     pub(super) fn is_planned(self) -> bool {
@@ -157,6 +178,16 @@ impl Nemesis<'_> {
         Ok(())
     }
 
+    /// Waits until a node that has just started has joined, and injects `failure` meanwhile.
+    fn await_admission(&mut self, id: u64, failure: Option<Fault>) -> Step {
+        if let Some(failure) = failure {
+            let delay = Duration::from_millis(self.random.below(500));
+            self.sleep(delay)?;
+            self.fail(failure)?;
+        }
+        self.wait(Anomaly::PlannedWorkFailed, |nodes| nodes.check_joined(id))
+    }
+
     /// Waits until the replicas of an idle cluster have the same data.
     pub(super) fn await_agreement(&mut self) -> Step {
         self.wait(Anomaly::NotHealed, |nodes| nodes.check_digests())
@@ -169,13 +200,25 @@ impl Nemesis<'_> {
         self.wait(Anomaly::BackupFailed, |nodes| nodes.check_archived(next_second))?;
 
         let (id, mut command) = self.nodes.restore()?;
-        self.wait(Anomaly::BackupFailed, |_| {
-            command.has_succeeded().map(drop).ok_or_else(|| "`restore` is not done".into())
-        })?;
-        match command.has_succeeded() {
-            Some(true) => Ok(self.nodes.start(id)?),
-            _ => Err(Stop::Found(Anomaly::BackupFailed, command.last_line())),
+        if !self.await_exit(Anomaly::BackupFailed, &mut command)? {
+            return Err(Stop::Found(Anomaly::BackupFailed, command.last_line()));
         }
+
+        self.nodes.start(id)?;
+        let mut command = self.nodes.administer("init", id)?;
+        if !self.await_exit(Anomaly::BackupFailed, &mut command)? {
+            return Err(Stop::Found(Anomaly::BackupFailed, command.last_line()));
+        }
+        Ok(())
+    }
+
+    /// Waits for the end of a command, and returns whether it has succeeded.
+    fn await_exit(&mut self, anomaly: Anomaly, command: &mut Administration) -> Step<bool> {
+        self.wait(anomaly, |_| {
+            let has_ended = command.has_succeeded().map(drop);
+            has_ended.ok_or_else(|| format!("a command is not done: {}", command.last_line()))
+        })?;
+        Ok(command.has_succeeded() == Some(true))
     }
 
     /// Undoes a fault that a finding has cut short, as far as that is possible.

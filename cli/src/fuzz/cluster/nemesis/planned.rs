@@ -137,7 +137,7 @@ impl Nemesis<'_> {
 
         self.record(Fault::Members, format!("replace node {old} with node {new}"), |this| {
             this.nodes.start(new)?;
-            this.administer(&format!("add {}", this.nodes.entry(new)), through, while_adding)?;
+            this.await_admission(new, while_adding)?;
             this.nodes.announce(Some(old));
             this.administer(&format!("remove {old}"), through, while_removing)?;
             Ok(this.nodes.discard(old)?)

@@ -51,11 +51,9 @@ impl Nodes<'_> {
         ids.iter().try_for_each(|id| self.kill(*id))?;
         ids[1..].iter().try_for_each(|id| self.discard(*id))?;
 
-        let (id, entry) = (ids[0], self.entry(ids[0]));
+        let id = ids[0];
         self.wipe(id)?;
-        let node = self.node(id);
-        (node.cluster, node.joins) = (entry, false);
-        self.settings = vec!["--cluster-id".into(), "2".into()];
+        self.settings.clear();
         self.announce(None);
 
         Ok((id, self.spawn(["restore".into(), self.backups(), self.dir(id)])?))

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use strandline_client::{Connection, Options, Reply};
+use strandline_server::monitor::status::Snapshot;
 
 use super::{Nodes, Port, Topology};
+use crate::cluster::decode_snapshot;
 use crate::fuzz::cluster::load::{TAGS, key_name};
 
 const ANSWER_MAX: Duration = Duration::from_secs(5);
@@ -73,6 +75,25 @@ impl Nodes<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Checks that a new node is a member under the expected id, and has its share of the data.
+    pub(in crate::fuzz::cluster) fn check_joined(&self, id: u64) -> Result<(), String> {
+        let snapshot = self.snapshot(id)?;
+        if snapshot.node_id != id {
+            return Err(format!("node {id} has the id {}: {}", snapshot.node_id, snapshot.summary));
+        }
+
+        match self.ask(id, &format!("MEMBER PROGRESS {id}"))? {
+            Reply::Bulk(work) if work.is_empty() => self.check_health(),
+            Reply::Bulk(work) => Err(String::from_utf8_lossy(&work).into()),
+            reply => Err(format!("node {id} answers MEMBER PROGRESS with {reply:?}")),
+        }
+    }
+
+    /// Returns the cluster as a node sees it.
+    pub(in crate::fuzz::cluster) fn snapshot(&self, id: u64) -> Result<Snapshot, String> {
+        decode_snapshot(&self.ask(id, "STATUS")?).map_err(|error| format!("node {id}: {error}"))
     }
 
     /// Checks that all nodes have the same data, unless they are meant to have different slots.

@@ -2,6 +2,7 @@
 
 mod backups;
 mod health;
+mod mistakes;
 mod network;
 mod sandbox;
 mod topology;
@@ -11,7 +12,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ExitStatus, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -20,6 +21,7 @@ use strandline_wal::disk::simulated::Random;
 
 use crate::error::{Error, Result};
 use crate::harness::process::{self, ServerProcess};
+pub(super) use mistakes::CLONE;
 pub(super) use network::{Link, Network};
 pub(super) use sandbox::Sandbox;
 pub(super) use topology::Topology;
@@ -92,9 +94,6 @@ struct Node {
     /// `None` while the node is down.
     process: Option<ServerProcess>,
     is_witness: bool,
-    /// The settings `cluster` and `join`.
-    cluster: String,
-    joins: bool,
 }
 
 /// The members of the cluster. Dropping it kills them.
@@ -136,17 +135,12 @@ impl<'a> Nodes<'a> {
             nodes.create(topology == Topology::PrimaryBackup && id == topology.node_count())?;
         }
 
-        let entries: Vec<String> = nodes.ids().into_iter().map(|id| nodes.entry(id)).collect();
-        for id in nodes.ids() {
-            let node = nodes.node(id);
-            (node.cluster, node.joins) = (entries.join(","), false);
-            nodes.start(id)?;
-        }
+        nodes.ids().into_iter().try_for_each(|id| nodes.start(id))?;
         nodes.announce(None);
         Ok(nodes)
     }
 
-    /// Prepares a node that waits to be added once it is started, and returns its id.
+    /// Prepares a node that joins once it is started, and returns the id that it will be given.
     pub(super) fn create(&mut self, is_witness: bool) -> Result<u64> {
         self.last_id += 1;
         let id = self.last_id;
@@ -154,9 +148,7 @@ impl<'a> Nodes<'a> {
         let relayed = self.network.relay(id, relay, peer);
         relayed.map_err(|source| Error::System { what: "a port for a relay", source })?;
 
-        let node = Node { process: None, is_witness, cluster: String::new(), joins: true };
-        self.members.insert(id, node);
-        self.node(id).cluster = self.entry(id);
+        self.members.insert(id, Node { process: None, is_witness });
         Ok(id)
     }
 
@@ -170,30 +162,45 @@ impl<'a> Nodes<'a> {
             return Ok(());
         }
 
-        let (address, Node { cluster, joins, .. }) =
-            (|port| self.endpoints.address(id, port), &self.members[&id]);
-        let mut flags = format!("--enable-debug-command local {}", self.topology.flags());
-        if self.topology != Topology::Single {
-            let (peer, join) = (address(Port::Peer), if *joins { "yes" } else { "no" });
-            flags +=
-                &format!(" --node-id {id} --cluster {cluster} --peer-listen {peer} --join {join}");
-        }
-        if self.topology == Topology::Proxy {
-            flags += &format!(" --forward-port {}", address(Port::Proxy).port());
-        }
-        let mut flags: Vec<String> = flags.split_whitespace().map(str::to_owned).collect();
+        let mut flags = self.flags(id, id);
         flags
             .extend(["--pidfile".into(), self.dir(id).with_extension("pid").display().to_string()]);
         flags.extend_from_slice(&self.settings);
 
-        let (log, listen) = (self.log_path(self.starts.len()), address(Port::Client));
-        self.starts.push(id);
-        let process = ServerProcess::start_with(&self.dir(id), listen, &flags, &log, |command| {
-            self.sandbox.adopt(command);
-            command.envs(self.canary.map(|it| (crate::serve::CANARY_VARIABLE, it.to_string())));
-        })?;
-        self.node(id).process = Some(process);
+        self.node(id).process = Some(self.launch(id, &self.dir(id), &flags)?);
         Ok(())
+    }
+
+    /// Returns the flags of the member `id`, for a process at the addresses of `place`.
+    fn flags(&self, id: u64, place: u64) -> Vec<String> {
+        let address = |port| self.endpoints.address(place, port);
+        let mut flags = format!("--enable-debug-command local {}", self.topology.flags());
+
+        if self.topology != Topology::Single {
+            let entries: Vec<String> = self.members.keys().map(|id| self.entry(*id)).collect();
+            flags +=
+                &format!(" --join {} --peer-listen {}", entries.join(","), address(Port::Peer));
+        }
+        if self.is_witness(id) {
+            flags += " --witness yes";
+        }
+        if self.topology == Topology::Proxy {
+            flags += &format!(" --forward-port {}", address(Port::Proxy).port());
+        }
+        flags.split_whitespace().map(str::to_owned).collect()
+    }
+
+    /// Starts a process at the client address of `place`.
+    fn launch(&mut self, place: u64, dir: &Path, flags: &[String]) -> Result<ServerProcess> {
+        let (log, listen) =
+            (self.log_path(self.starts.len()), self.endpoints.address(place, Port::Client));
+        self.starts.push(place);
+
+        ServerProcess::start_with(dir, listen, flags, &log, |command| {
+            self.sandbox.adopt(command);
+            let canary = self.canary.map(|number| number.to_string());
+            command.envs(canary.map(|number| (crate::serve::CANARY_VARIABLE, number)));
+        })
     }
 
     /// Kills a node with SIGKILL. Fails if it had exited by itself.
@@ -213,16 +220,8 @@ impl<'a> Nodes<'a> {
 
     /// Deletes the directory of a node that is down.
     pub(super) fn wipe(&mut self, id: u64) -> Result<()> {
-        let (path, has_changed) = (self.dir(id), self.last_id > self.topology.node_count());
-        let node = self.node(id);
-        assert!(node.process.is_none(), "node {id} is running");
-        // Its settings no longer describe the cluster.
-        node.joins |= has_changed;
-        std::fs::remove_dir_all(&path).map_err(|source| Error::Path {
-            operation: "remove",
-            path,
-            source,
-        })
+        assert!(self.node(id).process.is_none(), "node {id} is running");
+        remove_dir(self.dir(id))
     }
 
     /// Disposes of a node that has been removed from the cluster.
@@ -275,14 +274,10 @@ impl<'a> Nodes<'a> {
         self.members[&id].is_witness
     }
 
-    /// Returns a node as `ID=HOST:PORT@PEERPORT`.
-    pub(super) fn entry(&self, id: u64) -> String {
-        let [client, relay] = [Port::Client, Port::Relay].map(|it| self.endpoints.address(id, it));
-        format!(
-            "{id}={client}@{}{}",
-            relay.port(),
-            if self.is_witness(id) { "+witness" } else { "" }
-        )
+    /// Returns a node as `HOST:PORT@PEERPORT`.
+    fn entry(&self, id: u64) -> String {
+        let relay = self.endpoints.address(id, Port::Relay);
+        format!("{}@{}", self.endpoints.address(id, Port::Client), relay.port())
     }
 
     /// Returns the last lines that a node has logged, in all of its processes.
@@ -307,6 +302,14 @@ impl<'a> Nodes<'a> {
     fn log_path(&self, start: usize) -> PathBuf {
         self.sandbox.path().join(format!("log-{start}"))
     }
+}
+
+fn remove_dir(path: PathBuf) -> Result<()> {
+    std::fs::remove_dir_all(&path).map_err(|source| Error::Path {
+        operation: "remove",
+        path,
+        source,
+    })
 }
 
 /// A running `strandline` command. Dropping it kills the command.

@@ -2,7 +2,8 @@
 //!
 //! Each node advertises the address of its relay. The relay learns the sender from the handshake or
 //! from the datagram; see `docs/format/peer-protocol.md`. A cut link drops datagrams and holds TCP
-//! data back, as a real network does while the sender retransmits.
+//! data back, as a real network does while the sender retransmits. A node that has not joined yet
+//! has no id, so its calls are never cut.
 //!
 //! The threads are never joined. They end with their connections or with the process.
 

@@ -44,7 +44,7 @@ impl Maps {
     /// Fails if the acceptor has gone back on its version or its promise, or has made a promise
     /// although its map does not name its directory.
     pub fn observe(&mut self, node: NodeId, controller: &Controller) -> CheckResult {
-        let Some(map) = controller.map() else { return Ok(()) };
+        let map = controller.map();
         let (directory, now) = (controller.directory(), (map.version, controller.promised()));
         let before = self.promises.insert(directory, now).unwrap_or_default();
         let reason = if now < before {

@@ -3,7 +3,9 @@
 //! The controller shares the fate of the replica's process: it is paused and killed with it. Its
 //! work costs no simulated time, because it has its own thread in a real node.
 
-use strandline_replication::cluster::{ControlEffects, ControlInput, MapChange};
+use std::sync::Arc;
+
+use strandline_replication::cluster::{ClusterMap, ControlEffects, ControlInput, MapChange};
 use strandline_replication::group::{Input, NodeId, NodeInfo};
 use strandline_replication::{Error, ReplicaId};
 
@@ -14,10 +16,23 @@ use crate::world::time::SECOND;
 use crate::world::violation::{CheckResult, Checker, Violation};
 
 impl Simulation {
+    /// Returns the map with which a running node would admit `id` if its directory had none. The
+    /// map may be out of date, and each start asks another node.
+    pub(crate) fn map_for_admission(&self, id: ReplicaId) -> Option<Arc<ClusterMap>> {
+        let reachable = self.nodes.values().filter(|peer| !self.network.is_cut(peer.id, id));
+        let maps: Vec<_> = reachable
+            .filter_map(|peer| Some(peer.controller.as_ref()?.map()))
+            .filter(|map| map.nodes.contains_key(&NodeId::hosting(id)))
+            .collect();
+
+        let turn = usize::try_from(self.nodes[&id].lifetime).unwrap_or(0);
+        Some(maps[turn.checked_rem(maps.len())?].clone())
+    }
+
     /// Gives a replica that has just opened the map from its node's directory.
     pub(crate) fn start_control(&mut self, id: ReplicaId) -> CheckResult {
         let controller = self.nodes[&id].controller.as_ref();
-        let Some(map) = controller.and_then(|controller| controller.map()).cloned() else {
+        let Some(map) = controller.map(|controller| controller.map()).cloned() else {
             return Ok(());
         };
         self.maps.adopted(NodeId::hosting(id), &map)?;
@@ -110,7 +125,8 @@ impl Simulation {
             for _ in 0..=self.random.below(3) {
                 self.tokens += 1;
                 let address = format!("client-{}:1", self.tokens);
-                let change = MapChange::add_node(&NodeInfo { address, ..self.node_info(id) });
+                let NodeInfo { id: node, peer_address, .. } = self.node_info(id);
+                let change = MapChange::MoveNode { id: node, address, peer_address };
                 self.control(id, ControlInput::Suggest(change))?;
             }
         }

@@ -15,13 +15,14 @@ use strandline_engine::{DbOptions, Index, Range, Read};
 use strandline_redis::executor::expiry::ActiveExpiry;
 use strandline_redis::executor::machine::Shared;
 use strandline_redis::session::Ticket;
-use strandline_replication::cluster::{ClusterMap, ControlConfig, Controller};
+use strandline_replication::cluster::{ClusterMap, ControlConfig, Controller, DirectoryId};
 use strandline_replication::group::{
     Completion, Effects, GroupConfig, GroupReplica, Input, NodeId, NodeList, Now, PeerMessage,
     Round,
 };
 use strandline_replication::{Error, LeaseOptions, Options, Replica, ReplicaId, Result};
 use strandline_wal::canary;
+use strandline_wal::disk::Disk;
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk};
 
 use crate::hash::Digest;
@@ -217,12 +218,13 @@ impl Node {
         }
     }
 
-    /// Starts a new process.
+    /// Starts a new process. A node that has no map and is not a new founder joins with the map
+    /// `offered`. Without one, it stays down.
     ///
     /// # Errors
     ///
     /// Returns the replica's error, in which case the node stays down.
-    pub(crate) fn open(&mut self, swarm: &Swarm, catalog: Catalog) -> Result<()> {
+    pub(crate) fn open(&mut self, swarm: &Swarm, catalog: Catalog, offered: Option<Arc<ClusterMap>>) -> Result<()> {
         assert!(matches!(self.state, State::Down), "the node is already running");
         self.lifetime += 1;
         self.rewrites = 0;
@@ -240,25 +242,38 @@ impl Node {
         self.redis.cache.set_len_max([0, 1 << 20][self.random.index(2)]);
         let machine = RecordingMachine::new(self.redis.clone(), catalog, self.apply_log.clone());
         let (disk, config) = (self.disk.mount(), group_config(self.id, swarm));
-        let control = ControlConfig {
-            cluster: config.nodes.cluster,
-            own: config.nodes.own,
-            // If all founders were empty, they would found a second cluster.
-            founding: (!self.is_joining && (!self.health.is_corrupt || swarm.shape.replicas > 2))
-                .then(|| {
-                    ClusterMap::founding(&node_list(self.id, swarm.shape.replicas, swarm))
-                        .with_mode(swarm.mode())
-                }),
-            tick_us: swarm.shape.tick,
-            seed: self.random.next_u64(),
+        let Some(controller) = self.open_controller(disk.clone(), swarm, offered)? else {
+            self.crash(Fault::Kill);
+            return Ok(());
         };
-        let controller = Controller::open(disk.clone(), Path::new(DIR), control)?;
         let group = GroupReplica::open(disk, Path::new(DIR), options, config, Box::new(machine))?;
         self.controller = Some(controller);
         self.has_existed = true;
         self.health.refusals = 0;
         self.state = State::Up(Box::new(group));
         Ok(())
+    }
+
+    fn open_controller(
+        &mut self,
+        disk: Arc<dyn Disk>,
+        swarm: &Swarm,
+        offered: Option<Arc<ClusterMap>>,
+    ) -> Result<Option<Controller>> {
+        let dir = Path::new(DIR);
+        let seed = self.random.next_u64();
+        let config = ControlConfig { tick_us: swarm.shape.tick, seed };
+        if let Some(controller) = Controller::open(disk.clone(), dir, config.clone())? {
+            return Ok(Some(controller));
+        }
+
+        // A founder that has run before may have made promises, so it needs a new directory id.
+        let (directory, map) = match offered {
+            _ if !self.is_joining && !self.has_existed => (DirectoryId(self.id.0), first_map(swarm)),
+            Some(map) => (DirectoryId(seed), Arc::unwrap_or_clone(map)),
+            None => return Ok(None),
+        };
+        Controller::create(disk, dir, config, NodeId::hosting(self.id), directory, map).map(Some)
     }
 
     /// Returns the time on the clock that the process uses for leases, in microseconds.
@@ -551,6 +566,14 @@ fn group_config(id: ReplicaId, swarm: &Swarm) -> GroupConfig {
         None => swarm.shape.replicas,
     };
     GroupConfig { nodes: node_list(id, count, swarm), tick_us: swarm.shape.tick }
+}
+
+/// Returns the map on which the founders have agreed. Each first directory has the id of its node.
+fn first_map(swarm: &Swarm) -> ClusterMap {
+    let count = swarm.shape.replicas;
+    ClusterMap::founding(&node_list(ReplicaId(1), count, swarm))
+        .with_mode(swarm.mode())
+        .with_directories((1..=count).map(|id| (NodeId(id), DirectoryId(id))))
 }
 
 /// Returns the list of the first `count` nodes, as node `id` knows it.

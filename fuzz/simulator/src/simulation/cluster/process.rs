@@ -24,6 +24,9 @@ const REFUSALS_MAX: u32 = 3;
 /// The number of times that opening a replica tries a read before treating the data as unreadable.
 const READS: u64 = 2;
 
+/// The interval at which a node without a map looks for a node that admits it.
+const ADMISSION_RETRY: u64 = 50 * MILLISECOND;
+
 impl Simulation {
     /// Starts a new process on a node that is down.
     pub(crate) fn start_node(&mut self, id: ReplicaId) -> CheckResult {
@@ -31,11 +34,18 @@ impl Simulation {
             return Ok(());
         }
         let (swarm, catalog) = (self.swarm.clone(), self.catalog.clone());
+        let offered = self.map_for_admission(id);
         let node = self.node(id);
         let faults = node.disk.counters().faults;
-        let opened = node.open(&swarm, catalog);
+        let opened = node.open(&swarm, catalog, offered);
         let faults = node.disk.counters().faults - faults;
         let hit_fault = faults > 0;
+        if opened.is_ok() && !node.is_up() {
+            self.trace(|| format!("{id} waits for a node that admits it"));
+            self.queue.after(ADMISSION_RETRY, Event::Start { node: id });
+            return Ok(());
+        }
+
         self.trace(|| format!("{id} starts: {:?}", opened.as_ref().map(|_| "up")));
         match opened {
             Ok(()) if faults < READS && self.has_lost_its_state(id) => {

@@ -101,7 +101,7 @@ impl Simulation {
             let survivor = Survivor::of(GroupId::FIRST, &status, self.swarm.is_witness(node.id));
             let report = NodeReport {
                 directory: controller.directory(),
-                map_version: controller.map().map_or(0, |map| map.version),
+                map_version: controller.map().version,
                 replicas: Vec::from_iter(survivor),
             };
             Some((NodeId::hosting(node.id), report))
@@ -109,7 +109,7 @@ impl Simulation {
         let reports: BTreeMap<NodeId, NodeReport> =
             self.nodes.values().filter_map(report).collect();
         // The last version that was chosen may have been lost with the only node that knew of it.
-        let held = |node: &Node| Some((node.id, node.controller.as_ref()?.map()?.clone()));
+        let held = |node: &Node| Some((node.id, node.controller.as_ref()?.map().clone()));
         let newest = self.nodes.values().rev().filter_map(held).max_by_key(|(_, map)| map.version);
         let Some((via, map)) = newest else { return Ok(()) };
         // With all voters present, a missing leader is a bug that a recovery would hide.

@@ -1,0 +1,89 @@
+//! `cluster remove`, also with the wrong node.
+
+use super::harness::Cluster;
+use crate::common::process::await_answer;
+use crate::sharding::harness::assert_has;
+
+/// Starts three nodes, and kills the last once all is well.
+fn start_and_kill_one() -> Cluster {
+    let mut cluster = Cluster::start(3);
+    cluster.await_well(0);
+    cluster.kill(2);
+
+    cluster.await_answer(0, "set a 1", "OK");
+    let is_up = || Some(cluster.status(0)["nodes"][2]["is_up"].to_string());
+    await_answer("node 3 is down", is_up, |is_up| is_up == "false");
+    cluster
+}
+
+#[test]
+fn removing_the_leader_changes_the_map_and_its_acceptors() {
+    let cluster = Cluster::start(3);
+    let leader = cluster.leader();
+    let other = (leader + 1) % 3;
+    cluster.await_answer(other, "set a 1", "OK");
+    cluster.await_well(other);
+    let status = || Some(cluster.admin(other, "status").1);
+    await_answer("status", status, |text| text.contains(", acceptors 1,2,3\n"));
+
+    assert_has(cluster.run(other, &format!("remove {}", leader + 1)), "is removed");
+    let has_one_acceptor = |text: &str| {
+        let acceptors = text.lines().find_map(|line| line.split_once(", acceptors "));
+        acceptors.is_some_and(|(_, list)| list.len() == 1 && list != (leader + 1).to_string())
+    };
+    await_answer("status", status, has_one_acceptor);
+    cluster.await_answer(other, "set a 2", "OK");
+    assert!(!cluster.client(leader).ask("sentinel myid").is_empty());
+}
+
+#[test]
+fn a_removal_that_costs_the_majority_or_the_last_spare_copy_needs_force() {
+    let cluster = start_and_kill_one();
+    let assert_refused = || {
+        let (code, text) = cluster.admin(0, "remove 2");
+        assert!(code == Some(2) && text.contains("force"), "{text}");
+        assert_eq!(cluster.status(0)["nodes"][1]["is_draining"], false);
+    };
+
+    assert_refused();
+    cluster.run(0, "remove 3");
+    cluster.await_well(0);
+    assert_refused();
+
+    cluster.run(0, "remove 2 --force");
+    cluster.await_answer(0, "set a 2", "OK");
+}
+
+/// Regression: after a timeout the node kept no copy, and the status said that all was well.
+#[test]
+fn a_removal_that_times_out_is_shown_as_pending_and_can_be_cancelled() {
+    let cluster = start_and_kill_one();
+    let (code, text) = cluster.admin(0, "remove 2 --force --seconds 1");
+    assert!(code == Some(1) && text.contains("pending"), "{text}");
+    assert_has(text, "cluster remove 2 --cancel");
+    await_answer(
+        "status",
+        || Some(cluster.admin(0, "status").1),
+        |text| text.contains("being removed"),
+    );
+
+    cluster.run(0, "remove 2 --cancel");
+    cluster.run(0, "remove 3");
+    let status = cluster.await_summary(0, "All is well: 2 nodes");
+    assert_eq!(status["groups"][0]["members"].as_array().unwrap().len(), 2);
+    cluster.await_answer(1, "get a", "1");
+}
+
+#[test]
+fn a_node_that_was_removed_while_it_was_down_says_so_and_its_id_is_not_used_again() {
+    let mut cluster = start_and_kill_one();
+    cluster.run(0, "remove 3");
+
+    cluster.restart(2);
+    cluster.await_summary(2, "removed");
+    assert!(cluster.client(2).ask("get a").starts_with('-'));
+
+    cluster.wipe(2);
+    cluster.await_answer(2, "get a", "1");
+    assert_eq!(cluster.status(2)["node_id"], 4);
+}

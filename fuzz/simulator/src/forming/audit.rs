@@ -1,0 +1,145 @@
+//! The checks. They use what the simulator knows to have happened, not what the nodes believe.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use strandline_replication::cluster::joining::{Replies, Trigger};
+use strandline_replication::cluster::{ClusterMap, DirectoryId};
+use strandline_replication::group::{ClusterId, NodeId};
+
+use super::links::Link;
+use super::machine::LEADER_VALID;
+use super::{Host, LISTED, World};
+use crate::simulation::checkers::map::Maps;
+use crate::world::time::{MILLISECOND, SECOND, Time};
+use crate::world::violation::{CheckResult, Checker, Violation};
+
+/// On a healthy network, two clusters have heard of each other after this long.
+const HEARING_MAX: u64 = 5 * SECOND;
+
+/// No message is delayed for longer.
+const DELAY_MAX: u64 = SECOND;
+
+/// The evidence on which a node fences itself.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Cause {
+    OlderCluster(ClusterId),
+    Rollback,
+    Clone,
+    Replaced,
+}
+
+#[derive(Default)]
+pub(super) struct Audit {
+    maps: BTreeMap<ClusterId, Maps>,
+    last_writes: BTreeMap<ClusterId, Time>,
+    /// The directories that were rolled back or cloned.
+    copied: BTreeSet<DirectoryId>,
+    /// The directories that each cluster has had as acceptors.
+    acceptors: BTreeSet<(ClusterId, DirectoryId)>,
+    /// The time from which all clusters must have heard of each other.
+    heard_from: Option<Time>,
+}
+
+impl Audit {
+    pub(super) fn copied(&mut self, directory: DirectoryId) {
+        self.copied.insert(directory);
+    }
+
+    /// Records that the network is healthy, and that nobody interferes from now on.
+    pub(super) fn begin_calm(&mut self, now: Time) {
+        self.heard_from = Some(now.after(HEARING_MAX));
+    }
+
+    /// Checks that a version has one value. A copied acceptor can break that before it is noticed.
+    pub(super) fn adopted(&mut self, node: NodeId, map: &Arc<ClusterMap>) -> CheckResult {
+        self.acceptors.extend(map.acceptors.values().map(|directory| (map.cluster, *directory)));
+        if self.copied.iter().any(|copied| self.acceptors.contains(&(map.cluster, *copied))) {
+            return Ok(());
+        }
+        self.maps.entry(map.cluster).or_default().adopted(node, map)
+    }
+
+    pub(super) fn acknowledged(&mut self, cluster: ClusterId, now: Time) -> CheckResult {
+        self.last_writes.insert(cluster, now);
+        let Some(heard_from) = self.heard_from else { return Ok(()) };
+
+        let writing = self.last_writes.iter().filter(|(_, time)| **time >= heard_from);
+        let writing: Vec<_> = writing.map(|(cluster, _)| cluster.0).collect();
+        require(writing.len() < 2, Checker::Split, || {
+            format!("the clusters {writing:?} acknowledge writes although they reach each other")
+        })
+    }
+}
+
+impl World {
+    /// Checks that `host` may found a cluster after a round of calls that `began` at that time.
+    pub(super) fn check_founding(&self, host: Host, trigger: Trigger, began: Time, replies: &Replies) -> CheckResult {
+        for other in LISTED.into_iter().filter(|other| *other != host) {
+            let directory = &self.machines[&other].directory;
+            let has_history = directory.has_data || directory.cluster.is_some();
+
+            // An operator takes the responsibility for the nodes that do not answer.
+            let is_known = trigger == Trigger::Round || replies.contains_key(&super::address(other));
+            let is_excused = directory.is_fenced && trigger == Trigger::Init;
+            require(!has_history || directory.since >= began || !is_known || is_excused, Checker::Split, || {
+                format!("host {host} founds a cluster although host {other} has data or a map")
+            })?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_admission(&self, host: Host) -> CheckResult {
+        require(!self.machines[&host].directory.has_data, Checker::Durability, || {
+            format!("host {host} joins a cluster, and so discards its data")
+        })
+    }
+
+    /// Checks that the member on `from` is not behind what it has told the one on `to`.
+    pub(super) fn check_link(&self, from: Host, to: Host) -> CheckResult {
+        let member = self.machines[&from].member().expect("a link joins members");
+        let found = member.at_start;
+        let report = self.machines[&to].directory.reports.get(&member.controller.own());
+
+        let is_behind = report.is_some_and(|(run, told)| {
+            !self.is_running(from, *run) && told.directory == found.directory && told.index > found.index
+        });
+        require(!is_behind, Checker::Identity, || {
+            format!("host {from} links to host {to}, which has seen its directory further on")
+        })
+    }
+
+    /// Checks that a link which a second process of its sender takes over has fallen silent.
+    pub(super) fn check_displacement(&self, link: Link) -> CheckResult {
+        let is_alive = link.heard.is_some_and(|at| self.queue.now().since(at) < 300 * MILLISECOND);
+        require(!is_alive, Checker::Identity, || {
+            format!("node {} accepts a second process of the running node {}", link.to, link.from)
+        })
+    }
+
+    /// Checks that the member on `host` really is wrong.
+    pub(super) fn check_fencing(&self, host: Host, cause: Cause) -> CheckResult {
+        let member = self.machines[&host].member().expect("only a member is fenced");
+        let (cluster, node) = member.identity();
+        let is_copied = self.audit.copied.contains(&member.controller.directory());
+
+        let is_justified = match cause {
+            // The ids of clusters grow with time.
+            Cause::OlderCluster(other) => {
+                let last_write = self.audit.last_writes.get(&other);
+                let is_recent = |at: &Time| self.queue.now().since(*at) < LEADER_VALID + DELAY_MAX;
+                other < cluster && last_write.is_some_and(is_recent)
+            }
+            Cause::Rollback => is_copied,
+            Cause::Clone => member.has_twin,
+            Cause::Replaced => is_copied || member.has_twin,
+        };
+        require(is_justified, Checker::Fencing, || {
+            format!("the rightful node {node} of cluster {cluster} is fenced: {cause:?}")
+        })
+    }
+}
+
+fn require(holds: bool, checker: Checker, reason: impl FnOnce() -> String) -> CheckResult {
+    if holds { Ok(()) } else { Err(Violation::new(checker, reason())) }
+}

@@ -1,0 +1,269 @@
+//! The calls of waiting nodes and of members. Every decision is made by the real rules.
+
+use std::collections::BTreeSet;
+
+use strandline_replication::cluster::joining::{
+    Admission, Affiliation, Answer, Call, ClusterSettings, DUPLICATE_US, Decision,
+    FOUNDING_DELAY_US, Introduction, Purpose, Standing, Trigger, Verdict, admit, check_link, decide,
+    find_rollback, first_map, must_yield,
+};
+use strandline_replication::cluster::{ClusterMap, ControlInput, NodeEntry};
+use strandline_replication::group::ClusterId;
+
+use super::audit::Cause;
+use super::machine::{Stage, Waiting};
+use super::{Event, HOSTS, Host, LISTED, ProcessEvent, World, address, host_at};
+use crate::world::time::{MILLISECOND, SECOND, Time};
+use crate::world::violation::CheckResult;
+
+/// A call that is on its way.
+#[derive(Clone, Debug)]
+pub(super) struct Sent {
+    host: Host,
+    run: u64,
+    time: Time,
+    purpose: Purpose,
+}
+
+impl World {
+    pub(super) fn round(&mut self, host: Host) -> CheckResult {
+        let pause = 100 * MILLISECOND + self.random.below(300 * MILLISECOND);
+        self.schedule(host, pause, ProcessEvent::Round);
+
+        match self.process(host).stage {
+            Stage::Waiting(_) => self.wait(host),
+            Stage::Member(_) => {
+                self.dial(host);
+                self.keep_up(host)
+            }
+            Stage::Fenced => Ok(()),
+        }
+    }
+
+    pub(super) fn waiting(&mut self, host: Host) -> Option<&mut Waiting> {
+        match &mut self.machine(host).process.as_mut()?.stage {
+            Stage::Waiting(waiting) => Some(waiting),
+            _ => None,
+        }
+    }
+
+    /// Acts on the replies of the last round, and begins the next.
+    fn wait(&mut self, host: Host) -> CheckResult {
+        let now = self.queue.now();
+        let own = self.introduce(host);
+        let earliest = self.process(host).started.after(FOUNDING_DELAY_US);
+        let waiting = self.waiting(host).expect("the node waits");
+        let began = std::mem::replace(&mut waiting.round, now);
+        let replies = std::mem::take(&mut waiting.replies);
+        let contact = waiting.contact(now).map(|(contact, _)| contact);
+
+        let may_found = began >= earliest;
+        let is_init = may_found && std::mem::take(&mut waiting.must_init);
+        let trigger = if is_init { Trigger::Init } else { Trigger::Round };
+        match decide(&own, &replies, trigger) {
+            Decision::Found(founders) if may_found => {
+                self.check_founding(host, trigger, began, &replies)?;
+                return self.found(host, &founders);
+            }
+            Decision::Join(members) => {
+                let member = host_at(&members[self.random.index(members.len())]);
+                self.call(host, member, Purpose::Join);
+            }
+            _ => {}
+        }
+
+        for other in BTreeSet::from_iter(LISTED.into_iter().chain(contact)) {
+            self.call(host, other, Purpose::Look);
+        }
+        Ok(())
+    }
+
+    fn found(&mut self, host: Host, founders: &[NodeEntry]) -> CheckResult {
+        let cluster = ClusterId(self.next_serial());
+        let founded_ms = self.queue.now().0 / MILLISECOND;
+        let map = first_map(cluster, founded_ms, founders, &ClusterSettings::default());
+        let map = map.expect("the founders have different addresses");
+
+        let own = map.nodes.iter().find(|(_, entry)| entry.peer_address == address(host));
+        let own = *own.expect("the node is a founder").0;
+        self.stats.clusters_founded += 1;
+        self.save_map(host, own, map)
+    }
+
+    /// Asks each peer for a link unless there is one, and looks at the other listed addresses.
+    fn dial(&mut self, host: Host) {
+        let member = self.machines[&host].member().expect("the node is a member");
+        let peers = member.controller.map().nodes.iter().map(|(id, entry)| {
+            (member.located.get(id).copied().unwrap_or(host_at(&entry.peer_address)), *id)
+        });
+        let peers: Vec<_> = peers.filter(|(_, id)| *id != member.controller.own()).collect();
+
+        for (other, id) in &peers {
+            if self.links.get(&(host, *other)).is_none_or(|link| link.to != *id) {
+                self.call(host, *other, Purpose::Link(*id));
+            }
+        }
+        for other in HOSTS {
+            if LISTED.contains(&other) && peers.iter().all(|(peer, _)| *peer != other) {
+                self.call(host, other, Purpose::Look);
+            }
+        }
+    }
+
+    fn call(&mut self, host: Host, to: Host, purpose: Purpose) {
+        if to == host {
+            return;
+        }
+
+        let from = self.introduce(host);
+        let call = Sent { host, run: from.run, time: self.queue.now(), purpose: purpose.clone() };
+        let bytes = Call { from, purpose }.encode();
+        self.transmit(host, to, Event::Call { call, to, bytes });
+    }
+
+    pub(super) fn on_call(&mut self, call: Sent, host: Host, bytes: &[u8]) -> CheckResult {
+        // A call is a connection, so it needs both directions.
+        if self.machines[&host].process.is_none() || self.network.is_cut(host, call.host) {
+            return Ok(());
+        }
+
+        let Call { from, purpose } = Call::decode(bytes).expect("the call is intact");
+        self.yield_to(host, &from, matches!(purpose, Purpose::Link(_)))?;
+        let verdict = self.judge(host, &from, &purpose)?;
+        self.trace(|| format!("{} calls {host} for {purpose:?}: {:.60}", call.host, format!("{verdict:?}")));
+
+        let bytes = Answer { from: self.introduce(host), verdict }.encode();
+        let Sent { host: caller, run, .. } = call;
+        let event = ProcessEvent::Answer { call, from: host, bytes };
+        self.transmit(host, caller, Event::Process { host: caller, run, event });
+        Ok(())
+    }
+
+    fn judge(&mut self, host: Host, from: &Introduction, purpose: &Purpose) -> CheckResult<Verdict> {
+        let now = self.queue.now();
+        let caller = host_at(&from.entry.peer_address);
+        let Some(member) = self.member(host) else {
+            if let (Some(waiting), Some(place), Purpose::Link(id)) =
+                (self.waiting(host), from.affiliation(), purpose)
+            {
+                waiting.contact = Some((caller, (place.cluster, *id), now));
+            }
+            return Ok(Verdict::Noted);
+        };
+
+        let map = member.controller.map().clone();
+        match (&from.standing, purpose) {
+            (Standing::Member(place), Purpose::Link(_)) if place.cluster == map.cluster => {
+                check_link(&map, from, place).map_or_else(|| self.judge_link(host, from, place), Ok)
+            }
+            (Standing::Waiting(applicant), Purpose::Join) => {
+                let own = member.controller.own();
+                match admit(&map, &from.entry, applicant, purpose, &BTreeSet::new()) {
+                    Ok(Admission::Replace(node))
+                        if node != own && !member.processes.has_other(node, from.run, now.0) =>
+                    {
+                        Ok(Verdict::Admitted { node, map: Box::new(ClusterMap::clone(&map)) })
+                    }
+                    // The node asks again, and then finds itself in the map.
+                    Ok(Admission::Add(change)) => {
+                        self.control(host, ControlInput::Suggest(change)).map(|()| Verdict::Noted)
+                    }
+                    _ => Ok(Verdict::Noted),
+                }
+            }
+            _ => Ok(Verdict::Noted),
+        }
+    }
+
+    fn judge_link(&mut self, host: Host, from: &Introduction, place: &Affiliation) -> CheckResult<Verdict> {
+        let now = self.queue.now();
+        let caller = host_at(&from.entry.peer_address);
+        let member = self.member(host).expect("the node is a member");
+        if place.node == member.controller.own() || !member.processes.accept(place.node, from.run, now.0) {
+            return Ok(Verdict::Duplicate);
+        }
+        member.located.insert(place.node, caller);
+
+        self.displace_twin(caller, place.node, host)?;
+        Ok(Verdict::Linked(self.machines[&host].directory.positions.before_run(place.node, from.run)))
+    }
+
+    pub(super) fn on_answer(&mut self, call: Sent, peer: Host, bytes: &[u8]) -> CheckResult {
+        let host = call.host;
+        let Answer { from, verdict } = Answer::decode(bytes).expect("the answer is intact");
+        let Some(waiting) = self.waiting(host) else {
+            self.yield_to(host, &from, false)?;
+            return self.heed(&call, peer, &from, verdict);
+        };
+
+        match verdict {
+            _ if call.time != waiting.round => Ok(()),
+            Verdict::Admitted { node, map } => {
+                self.check_admission(host)?;
+                self.save_map(host, node, *map)
+            }
+            _ => {
+                waiting.replies.insert(address(peer), Ok(from));
+                Ok(())
+            }
+        }
+    }
+
+    /// Acts on the answer to a member's call.
+    fn heed(&mut self, call: &Sent, peer: Host, from: &Introduction, verdict: Verdict) -> CheckResult {
+        let now = self.queue.now();
+        let Some(member) = self.member(call.host) else { return Ok(()) };
+        let (cluster, _) = member.identity();
+        let Some(place) = from.affiliation().filter(|place| place.cluster == cluster) else {
+            return Ok(());
+        };
+        let Purpose::Link(id) = call.purpose else {
+            if member.controller.liveness().suspected.contains(&place.node) {
+                member.located.insert(place.node, peer);
+            }
+            return Ok(());
+        };
+
+        // A call that fails or gets another answer ends a series of refusals.
+        member.duplicates.retain(|other, (_, last)| {
+            now.since(*last) < SECOND && (*other != id || verdict == Verdict::Duplicate)
+        });
+        match verdict {
+            Verdict::Linked(_) if !member.duplicates.is_empty() => Ok(()),
+            Verdict::Linked(seen) if find_rollback(&[member.at_start], &seen).is_some() => {
+                self.fence(call.host, Cause::Rollback)
+            }
+            Verdict::Linked(_) if place.node == id => self.open_link(call.host, peer, from.run),
+            Verdict::Duplicate => {
+                let (first, last) = member.duplicates.entry(id).or_insert((now, now));
+                *last = now;
+                if call.time < first.after(DUPLICATE_US) {
+                    return Ok(());
+                }
+                self.fence(call.host, Cause::Clone)
+            }
+            Verdict::Replaced => self.fence(call.host, Cause::Replaced),
+            _ => Ok(()),
+        }
+    }
+
+    fn yield_to(&mut self, host: Host, other: &Introduction, is_listed: bool) -> CheckResult {
+        match other.affiliation() {
+            Some(older) if must_yield(&self.introduce(host), other, is_listed) => {
+                self.fence(host, Cause::OlderCluster(older.cluster))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn fence(&mut self, host: Host, cause: Cause) -> CheckResult {
+        self.trace(|| format!("{host} is fenced: {cause:?}"));
+        self.check_fencing(host, cause)?;
+        self.stats.fenced += 1;
+
+        self.close_links(host)?;
+        self.machine(host).directory.is_fenced = true;
+        self.process(host).stage = Stage::Fenced;
+        Ok(())
+    }
+}

@@ -1,0 +1,154 @@
+//! The links between members, and the controllers that talk over them.
+
+use strandline_replication::cluster::joining::Position;
+use strandline_replication::cluster::{ControlEffects, ControlInput, MapChange};
+use strandline_replication::group::NodeId;
+
+use super::machine::Member;
+use super::{Event, Host, ProcessEvent, TICK, World, address};
+use crate::world::time::Time;
+use crate::world::violation::CheckResult;
+
+/// One direction between two running members of a cluster.
+#[derive(Clone, Copy)]
+pub(super) struct Link {
+    pub(super) from: NodeId,
+    pub(super) to: NodeId,
+    /// When the last message arrived.
+    pub(super) heard: Option<Time>,
+}
+
+#[derive(Debug)]
+pub(super) enum Payload {
+    Control(Vec<u8>),
+    Datagram(Vec<u8>),
+    Report(Position),
+}
+
+impl World {
+    /// Opens a link that the process `run` on `to` has approved.
+    pub(super) fn open_link(&mut self, from: Host, to: Host, run: u64) -> CheckResult {
+        let is_new = self.is_running(to, run) && !self.links.contains_key(&(from, to));
+        let places = self.place(from).zip(self.place(to)).filter(|_| is_new);
+        let Some((sender, receiver)) = places else { return Ok(()) };
+
+        self.check_link(from, to)?;
+        self.links.insert((from, to), Link { from: sender.node, to: receiver.node, heard: None });
+        self.control(from, ControlInput::Connected(receiver.node))
+    }
+
+    /// Closes the link to `to` of any process of `node` that does not run on `caller`.
+    pub(super) fn displace_twin(&mut self, caller: Host, node: NodeId, to: Host) -> CheckResult {
+        let mut links = self.links.iter();
+        let found = links.find(|(ends, link)| ends.1 == to && ends.0 != caller && link.from == node);
+        let Some((&ends, &link)) = found else { return Ok(()) };
+
+        self.check_displacement(link)?;
+        self.links.remove(&ends);
+        self.control(ends.0, ControlInput::Disconnected(link.to))
+    }
+
+    pub(super) fn close_links(&mut self, host: Host) -> CheckResult {
+        let ends = self.links.keys().copied().filter(|(from, to)| *from == host || *to == host);
+        ends.collect::<Vec<_>>().into_iter().try_for_each(|ends| self.close_link(ends))
+    }
+
+    fn close_link(&mut self, (from, to): (Host, Host)) -> CheckResult {
+        let Some(link) = self.links.remove(&(from, to)) else { return Ok(()) };
+        if !self.network.is_cut(from, to) {
+            self.member(to).expect("a link joins members").processes.disconnect(link.from);
+        }
+        self.control(from, ControlInput::Disconnected(link.to))
+    }
+
+    pub(super) fn tick(&mut self, host: Host) -> CheckResult {
+        self.schedule(host, TICK, ProcessEvent::Tick);
+        self.control(host, ControlInput::Tick)
+    }
+
+    /// A member's periodic work: it reports its position, announces its address, and writes.
+    pub(super) fn keep_up(&mut self, host: Host) -> CheckResult {
+        let token = self.next_serial();
+        let member = self.member(host).expect("the node is a member");
+        let id = member.controller.own();
+        let position = Member::position(&member.controller);
+        let was_writing = std::mem::replace(&mut member.is_writing, true);
+
+        let links = self.links.iter().filter(|((from, _), _)| *from == host);
+        for (ends, link) in links.map(|(ends, link)| (*ends, *link)).collect::<Vec<_>>() {
+            self.send(host, link.to, Payload::Report(position));
+            // A connection across a partition times out after a while.
+            if self.network.is_cut(ends.0, ends.1) && self.random.chance(150) {
+                self.close_link(ends)?;
+            }
+        }
+
+        let announce = MapChange::MoveNode { id, address: String::new(), peer_address: address(host) };
+        self.control(host, ControlInput::Suggest(announce))?;
+        if was_writing {
+            return Ok(());
+        }
+
+        let change = MapChange::SetBalancing { groups_per_node: None, rebuild_after_ms: Some(token) };
+        self.control(host, ControlInput::Change { token, change })
+    }
+
+    /// Delivers one input to the controller on `host`, if there is one, and handles its effects.
+    pub(super) fn control(&mut self, host: Host, input: ControlInput) -> CheckResult {
+        let now = self.queue.now();
+        let Some(member) = self.member(host) else { return Ok(()) };
+        let (cluster, own) = member.identity();
+        let mut effects = ControlEffects::default();
+        member.controller.step(input, &mut effects).expect("links stay within a cluster");
+
+        member.is_writing &= effects.results.is_empty();
+        if effects.results.iter().any(|(_, result)| result.is_ok()) {
+            member.last_write = Some(now);
+            self.stats.acknowledged += 1;
+            self.audit.acknowledged(cluster, now)?;
+        }
+        if let Some(map) = effects.map {
+            self.audit.adopted(own, &map)?;
+            let located = &mut self.member(host).expect("the node is a member").located;
+            located.retain(|id, at| map.nodes.get(id).is_some_and(|one| one.peer_address != address(*at)));
+        }
+
+        for (to, bytes) in effects.messages {
+            self.send(host, to, Payload::Control(bytes));
+        }
+        for (to, bytes) in effects.datagrams {
+            self.send(host, to, Payload::Datagram(bytes));
+        }
+        Ok(())
+    }
+
+    fn send(&mut self, from: Host, node: NodeId, payload: Payload) {
+        let found = self.links.iter().find(|(ends, link)| ends.0 == from && link.to == node);
+        let Some((&(_, to), _)) = found else { return };
+
+        let event = ProcessEvent::Message { from, run: self.process(from).run, payload };
+        let run = self.process(to).run;
+        self.transmit(from, to, Event::Process { host: to, run, event });
+    }
+
+    pub(super) fn on_message(&mut self, (from, run): (Host, u64), host: Host, payload: Payload) -> CheckResult {
+        let now = self.queue.now();
+        let is_sender_running = self.is_running(from, run);
+        let link = self.links.get_mut(&(from, host)).filter(|_| is_sender_running);
+        let Some(link) = link else { return Ok(()) };
+        link.heard = Some(now);
+        let peer = link.from;
+        self.member(host).expect("a link joins members").processes.hear(peer, now.0);
+
+        match payload {
+            Payload::Control(bytes) => self.control(host, ControlInput::Received(peer, bytes)),
+            Payload::Datagram(bytes) => self.control(host, ControlInput::Datagram(peer, bytes)),
+            Payload::Report(position) => {
+                let directory = &mut self.machine(host).directory;
+                directory.positions.record(peer, run, &[position]);
+                directory.reports.insert(peer, (run, position));
+                Ok(())
+            }
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! The directories of the machines, and the start and the end of their processes.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use strandline_replication::cluster::joining::{
+    Affiliation, Applicant, Introduction, PeerPositions, Position, Processes, Replies, Standing,
+};
+use strandline_replication::cluster::{
+    ClusterMap, ControlConfig, Controller, DirectoryId, NodeEntry,
+};
+use strandline_replication::group::{ClusterId, NodeId};
+use strandline_wal::disk::SimulatedDisk;
+
+use super::{HOSTS, Host, LISTED, ProcessEvent, TICK, World, address};
+use crate::world::time::{MILLISECOND, SECOND, Time};
+use crate::world::violation::CheckResult;
+
+const DIR: &str = "/node";
+
+/// A member knows a leader for this long after it has acknowledged a write.
+pub(super) const LEADER_VALID: u64 = 1500 * MILLISECOND;
+
+/// A waiting node remembers a cluster that has called it for this long.
+const CONTACT_VALID: u64 = 5 * SECOND;
+
+/// A node's directory. Only the cluster map is on the simulated disk.
+#[derive(Clone)]
+pub(super) struct Directory {
+    pub(super) disk: Arc<SimulatedDisk>,
+    pub(super) id: DirectoryId,
+    /// Whether it holds a standalone store.
+    pub(super) has_data: bool,
+    /// The cluster whose map it holds.
+    pub(super) cluster: Option<ClusterId>,
+    /// The time since which it has been on its machine with these contents.
+    pub(super) since: Time,
+    pub(super) is_fenced: bool,
+    pub(super) positions: PeerPositions,
+    /// The audit's copy of `positions`: the last report of each peer, with its run.
+    pub(super) reports: BTreeMap<NodeId, (u64, Position)>,
+}
+
+impl Directory {
+    pub(super) fn empty(id: u64) -> Directory {
+        Directory {
+            disk: SimulatedDisk::new(id),
+            id: DirectoryId(id),
+            has_data: false,
+            cluster: None,
+            since: Time(0),
+            is_fenced: false,
+            positions: PeerPositions::default(),
+            reports: BTreeMap::new(),
+        }
+    }
+
+    /// Returns a snapshot, as a hypervisor takes it.
+    pub(super) fn copy(&self) -> Directory {
+        let disk = self.disk.fork(self.id.0);
+        disk.power_cut();
+        Directory { disk, ..self.clone() }
+    }
+}
+
+pub(super) struct Machine {
+    pub(super) directory: Directory,
+    pub(super) snapshot: Option<Directory>,
+    pub(super) process: Option<Process>,
+}
+
+pub(super) struct Process {
+    pub(super) run: u64,
+    pub(super) started: Time,
+    pub(super) stage: Stage,
+}
+
+pub(super) enum Stage {
+    Waiting(Waiting),
+    Member(Box<Member>),
+    Fenced,
+}
+
+#[derive(Default)]
+pub(super) struct Waiting {
+    /// When the current round of calls began. Answers to earlier calls have timed out.
+    pub(super) round: Time,
+    pub(super) replies: Replies,
+    /// The member that has last called, whom it expected here, and when.
+    pub(super) contact: Option<(Host, (ClusterId, NodeId), Time)>,
+    /// Whether an operator has run `cluster init`.
+    pub(super) must_init: bool,
+}
+
+impl Waiting {
+    pub(super) fn contact(&self, now: Time) -> Option<(Host, (ClusterId, NodeId))> {
+        let (host, expects, time) = self.contact?;
+        (now.since(time) < CONTACT_VALID).then_some((host, expects))
+    }
+}
+
+pub(super) struct Member {
+    pub(super) controller: Controller,
+    pub(super) at_start: Position,
+    pub(super) processes: Processes,
+    /// The peers that have called from another address than that in the map.
+    pub(super) located: BTreeMap<NodeId, Host>,
+    /// The first and the last time that each peer has called this node a duplicate.
+    pub(super) duplicates: BTreeMap<NodeId, (Time, Time)>,
+    pub(super) is_writing: bool,
+    pub(super) last_write: Option<Time>,
+    /// For the audit: whether another process has had the same identity at the same time.
+    pub(super) has_twin: bool,
+}
+
+impl Member {
+    pub(super) fn position(controller: &Controller) -> Position {
+        let index = controller.map().version;
+        Position { group: Position::MAP, directory: controller.directory(), index }
+    }
+
+    pub(super) fn identity(&self) -> (ClusterId, NodeId) {
+        (self.controller.map().cluster, self.controller.own())
+    }
+}
+
+impl Machine {
+    pub(super) fn new(directory: Directory) -> Machine {
+        Machine { directory, snapshot: None, process: None }
+    }
+
+    pub(super) fn member(&self) -> Option<&Member> {
+        match &self.process.as_ref()?.stage {
+            Stage::Member(member) => Some(member),
+            _ => None,
+        }
+    }
+
+    pub(super) fn describe(&self) -> String {
+        let Some(member) = self.member() else {
+            let Directory { has_data, is_fenced, .. } = self.directory;
+            return format!("no member (data: {has_data}, fenced: {is_fenced})");
+        };
+
+        let (cluster, node) = member.identity();
+        format!("node {node} of cluster {cluster}, last write at {:?}", member.last_write)
+    }
+}
+
+impl World {
+    pub(super) fn start(&mut self, host: Host) -> CheckResult {
+        if self.machines[&host].process.is_some() {
+            return Ok(());
+        }
+
+        let run = self.next_serial();
+        let started = self.queue.now();
+        let stage = Stage::Waiting(Waiting::default());
+        self.machine(host).process = Some(Process { run, started, stage });
+        self.schedule(host, TICK, ProcessEvent::Tick);
+        self.schedule(host, 0, ProcessEvent::Round);
+        self.trace(|| format!("{host} starts run {run}"));
+
+        let config = self.control_config();
+        let directory = &self.machines[&host].directory;
+        if directory.is_fenced {
+            self.process(host).stage = Stage::Fenced;
+            return Ok(());
+        }
+        let opened = Controller::open(directory.disk.mount(), Path::new(DIR), config);
+        opened.expect("the disk has no faults").map_or(Ok(()), |found| self.serve(host, found))
+    }
+
+    /// Makes a waiting node a member, by saving its first map.
+    pub(super) fn save_map(&mut self, host: Host, own: NodeId, map: ClusterMap) -> CheckResult {
+        self.trace(|| format!("{host} becomes node {own} of cluster {}", map.cluster));
+        let config = self.control_config();
+        let now = self.queue.now();
+        let directory = &mut self.machine(host).directory;
+        directory.has_data = false;
+        directory.cluster = Some(map.cluster);
+        directory.since = now;
+
+        let disk = directory.disk.mount();
+        let created = Controller::create(disk, Path::new(DIR), config, own, directory.id, map);
+        self.serve(host, created.expect("the disk has no faults"))
+    }
+
+    fn serve(&mut self, host: Host, controller: Controller) -> CheckResult {
+        self.audit.adopted(controller.own(), controller.map())?;
+        let mut member = Member {
+            at_start: Member::position(&controller),
+            controller,
+            processes: Processes::default(),
+            located: BTreeMap::new(),
+            duplicates: BTreeMap::new(),
+            is_writing: false,
+            last_write: None,
+            has_twin: false,
+        };
+
+        for other in HOSTS {
+            if let Some(twin) = self.member(other).filter(|one| one.identity() == member.identity()) {
+                twin.has_twin = true;
+                member.has_twin = true;
+            }
+        }
+        self.process(host).stage = Stage::Member(Box::new(member));
+        Ok(())
+    }
+
+    /// Cuts the power of a machine.
+    pub(super) fn stop(&mut self, host: Host) -> CheckResult {
+        self.close_links(host)?;
+        let machine = self.machine(host);
+        machine.directory.disk.power_cut();
+        machine.process = None;
+        Ok(())
+    }
+
+    pub(super) fn member(&mut self, host: Host) -> Option<&mut Member> {
+        match &mut self.machine(host).process.as_mut()?.stage {
+            Stage::Member(member) => Some(member),
+            _ => None,
+        }
+    }
+
+    /// Returns the place of the member that runs on `host`.
+    pub(super) fn place(&self, host: Host) -> Option<Affiliation> {
+        let member = self.machines[&host].member()?;
+        let map = member.controller.map();
+        Some(Affiliation {
+            cluster: map.cluster,
+            founded_ms: map.founded_ms,
+            node: member.controller.own(),
+            map_version: map.version,
+            has_leader: member.last_write.is_some_and(|at| self.queue.now().since(at) < LEADER_VALID),
+        })
+    }
+
+    pub(super) fn introduce(&self, host: Host) -> Introduction {
+        let Machine { directory, process, .. } = &self.machines[&host];
+        let process = process.as_ref().expect("the process runs");
+        let standing = match &process.stage {
+            Stage::Waiting(waiting) => Standing::Waiting(Applicant {
+                has_data: directory.has_data,
+                replaces: waiting.contact(self.queue.now()).map(|(_, expects)| expects),
+                ..Applicant::default()
+            }),
+            _ => self.place(host).map_or(Standing::Out, Standing::Member),
+        };
+
+        let directory = Some(directory.id);
+        let entry = NodeEntry { peer_address: address(host), directory, ..NodeEntry::default() };
+        Introduction { run: process.run, entry, join: LISTED.map(address).into(), standing }
+    }
+
+    fn control_config(&mut self) -> ControlConfig {
+        ControlConfig { tick_us: TICK, seed: self.random.next_u64() }
+    }
+}

@@ -1,0 +1,228 @@
+//! The simulation of founding and joining a cluster, for the profile `forming`.
+//!
+//! Three listed machines, and a fourth with the same list, follow the real rules of
+//! [`joining`](strandline_replication::cluster::joining) and run real controllers. They have no
+//! replicas: a *write* is a change of the cluster map, which needs a majority as a log entry does.
+//! An operator makes mistakes for a while, and afterwards does only what the nodes ask for.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `machine` | directories and processes |
+//! | `calls` | what waiting nodes and members do in calls, as the `node` crate does it |
+//! | `links` | drives the controllers, and carries their messages |
+//! | `operator` | faults, mistakes and repairs |
+//! | `audit` | what has really happened, and the checks against it |
+
+mod audit;
+mod calls;
+mod links;
+mod machine;
+mod operator;
+
+use std::collections::BTreeMap;
+
+use strandline_replication::ReplicaId;
+use strandline_wal::disk::simulated::Random;
+
+use self::audit::Audit;
+use self::links::{Link, Payload};
+use self::machine::{Directory, Machine, Process};
+use crate::hash::Hash;
+use crate::simulation::RunResult;
+use crate::world::network::{LinkFaults, Network};
+use crate::world::stats::Stats;
+use crate::world::swarm::{FaultClass, Swarm};
+use crate::world::time::{EventQueue, MILLISECOND, SECOND, Time};
+use crate::world::violation::{CheckResult, Checker, Violation};
+
+/// A machine, which keeps its address whichever node runs on it.
+type Host = ReplicaId;
+
+const HOSTS: [Host; 4] = [ReplicaId(1), ReplicaId(2), ReplicaId(3), ReplicaId(4)];
+const LISTED: [Host; 3] = [HOSTS[0], HOSTS[1], HOSTS[2]];
+const UNLISTED: Host = HOSTS[3];
+
+const TICK: u64 = 50 * MILLISECOND;
+const FAULTS_END: Time = Time(12 * SECOND);
+
+/// The operator looks at the nodes at this interval once the faults have ended.
+const REPAIR_INTERVAL: u64 = 8 * SECOND;
+const REPAIRS_MAX: u32 = 5;
+
+#[derive(Debug)]
+enum Event {
+    /// An event of the process with this `run`. It is dropped if that has ended.
+    Process { host: Host, run: u64, event: ProcessEvent },
+    /// A call reaches whichever process runs on `to`.
+    Call { call: calls::Sent, to: Host, bytes: Vec<u8> },
+    Start(Host),
+    Fault,
+    Heal(u64),
+}
+
+#[derive(Debug)]
+enum ProcessEvent {
+    Tick,
+    /// The process makes its next calls.
+    Round,
+    Answer { call: calls::Sent, from: Host, bytes: Vec<u8> },
+    Message { from: Host, run: u64, payload: Payload },
+}
+
+struct World {
+    swarm: Swarm,
+    queue: EventQueue<Event>,
+    network: Network,
+    random: Random,
+    machines: BTreeMap<Host, Machine>,
+    /// The open links, by their sender and receiver.
+    links: BTreeMap<(Host, Host), Link>,
+    audit: Audit,
+    /// The source of runs and of the ids of directories and clusters.
+    serial: u64,
+    stats: Stats,
+    hash: Hash,
+    is_traced: bool,
+}
+
+/// Runs one seed.
+pub fn run(swarm: &Swarm, is_traced: bool) -> RunResult {
+    let link_faults = LinkFaults {
+        loss: swarm.chance(FaultClass::Loss, 200),
+        delay_max: 500 + swarm.scaled(FaultClass::Delay, 0, 30 * MILLISECOND),
+        spikes: swarm.chance(FaultClass::Delay, 50),
+        spike_max: 600 * MILLISECOND,
+        reorders: true,
+        ..LinkFaults::NONE
+    };
+    let mut world = World {
+        swarm: swarm.clone(),
+        queue: EventQueue::default(),
+        network: Network::new(link_faults, swarm.stream("network")),
+        random: swarm.stream("forming"),
+        machines: HOSTS.map(|host| (host, Machine::new(Directory::empty(host.0)))).into(),
+        links: BTreeMap::new(),
+        audit: Audit::default(),
+        serial: UNLISTED.0,
+        stats: Stats { seeds: 1, ..Stats::default() },
+        hash: Hash::default(),
+        is_traced,
+    };
+
+    let violation = world.run().err();
+    world.stats.simulated_us = world.queue.now().0;
+    world.stats.messages = world.network.counters.sent;
+    world.stats.partitions = world.network.counters.cuts;
+    RunResult { violation, stats: world.stats, hash: world.hash.get() }
+}
+
+impl World {
+    fn run(&mut self) -> CheckResult {
+        self.install();
+        self.run_until(FAULTS_END)?;
+
+        self.network.link_faults = LinkFaults::NONE;
+        self.network.heal_all();
+        for _ in 0..REPAIRS_MAX {
+            HOSTS.into_iter().try_for_each(|host| self.start(host))?;
+            self.audit.begin_calm(self.queue.now());
+            self.run_until(self.queue.now().after(REPAIR_INTERVAL))?;
+
+            if self.is_one_cluster() {
+                return Ok(());
+            }
+            self.repair()?;
+        }
+
+        let nodes = HOSTS.map(|host| self.machines[&host].describe()).join("; ");
+        Err(Violation::new(Checker::Liveness, format!("the nodes are not one cluster: {nodes}")))
+    }
+
+    /// Whether all machines run different members of one cluster, and all of them take writes.
+    fn is_one_cluster(&self) -> bool {
+        let serving = HOSTS.iter().filter_map(|host| self.place(*host));
+        let mut places: Vec<_> = serving.filter(|place| place.has_leader).collect();
+        places.sort_by_key(|place| place.node);
+        places.dedup_by_key(|place| place.node);
+
+        places.len() == HOSTS.len() && places.iter().all(|one| one.cluster == places[0].cluster)
+    }
+
+    fn run_until(&mut self, end: Time) -> CheckResult {
+        while self.queue.now() < end {
+            let event = self.queue.take_next().expect("a process runs or a fault is due");
+            self.stats.events += 1;
+            self.hash = self.hash.word(self.queue.now().0);
+            self.handle(event)?;
+        }
+        Ok(())
+    }
+
+    fn handle(&mut self, event: Event) -> CheckResult {
+        match event {
+            Event::Process { host, run, event } if self.is_running(host, run) => match event {
+                ProcessEvent::Tick => self.tick(host),
+                ProcessEvent::Round => self.round(host),
+                ProcessEvent::Answer { call, from, bytes } => self.on_answer(call, from, &bytes),
+                ProcessEvent::Message { from, run, payload } => {
+                    self.on_message((from, run), host, payload)
+                }
+            },
+            Event::Process { .. } => Ok(()),
+            Event::Call { call, to, bytes } => self.on_call(call, to, &bytes),
+            Event::Start(host) => self.start(host),
+            Event::Fault if self.queue.now() < FAULTS_END => self.strike(),
+            Event::Fault => Ok(()),
+            Event::Heal(cut) => {
+                self.network.heal(cut);
+                Ok(())
+            }
+        }
+    }
+
+    fn is_running(&self, host: Host, run: u64) -> bool {
+        self.machines[&host].process.as_ref().is_some_and(|process| process.run == run)
+    }
+
+    fn machine(&mut self, host: Host) -> &mut Machine {
+        self.machines.get_mut(&host).expect("every host has a machine")
+    }
+
+    fn process(&mut self, host: Host) -> &mut Process {
+        self.machine(host).process.as_mut().expect("the process runs")
+    }
+
+    /// Schedules an event for the current process of `host`.
+    fn schedule(&mut self, host: Host, delay: u64, event: ProcessEvent) {
+        let run = self.process(host).run;
+        self.queue.after(delay, Event::Process { host, run, event });
+    }
+
+    /// Sends a message that becomes `event` if it arrives.
+    fn transmit(&mut self, from: Host, to: Host, event: Event) {
+        let deliveries = self.network.send_intact(self.queue.now(), from, to, Vec::new());
+        if let Some(delivery) = deliveries.first() {
+            self.queue.at(delivery.at, event);
+        }
+    }
+
+    fn next_serial(&mut self) -> u64 {
+        self.serial += 1;
+        self.serial
+    }
+
+    fn trace(&self, text: impl FnOnce() -> String) {
+        if self.is_traced {
+            println!("{} {}", self.queue.now(), text());
+        }
+    }
+}
+
+fn address(host: Host) -> String {
+    format!("host:{}", host.0)
+}
+
+fn host_at(peer_address: &str) -> Host {
+    let mut hosts = HOSTS.into_iter();
+    hosts.find(|host| address(*host) == peer_address).expect("nodes announce their own addresses")
+}

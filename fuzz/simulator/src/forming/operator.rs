@@ -1,0 +1,160 @@
+//! Faults, an operator's mistakes, and the repairs that the nodes ask for.
+
+use super::machine::{Directory, Member};
+use super::{Event, FAULTS_END, HOSTS, Host, LISTED, UNLISTED, World};
+use crate::world::network::Partition;
+use crate::world::swarm::FaultClass;
+use crate::world::time::{MILLISECOND, SECOND};
+use crate::world::violation::CheckResult;
+
+#[derive(Clone, Copy, Debug)]
+enum Mistake {
+    /// The machine loses its disk.
+    Wipe,
+    /// The machine gets the directory of a standalone store.
+    BringData,
+    /// The machine returns to its last snapshot.
+    RollBack,
+    /// A copy of the machine starts at the unlisted address.
+    Clone,
+    /// The machine is emptied and gets `cluster init`.
+    Init,
+    /// The same, while it is cut off.
+    InitApart,
+    /// The machine is cut off, and all others are emptied to found a new cluster.
+    Abandon,
+}
+
+const MISTAKES: [Mistake; 7] = [
+    Mistake::Wipe,
+    Mistake::BringData,
+    Mistake::RollBack,
+    Mistake::Clone,
+    Mistake::Init,
+    Mistake::InitApart,
+    Mistake::Abandon,
+];
+
+impl World {
+    /// Gives some founders data, and schedules the first starts.
+    pub(super) fn install(&mut self) {
+        for host in LISTED {
+            self.machine(host).directory.has_data = self.random.chance(200);
+            let latest = [100 * MILLISECOND, 2 * SECOND][self.random.index(2)];
+            self.queue.after(self.random.below(latest), Event::Start(host));
+        }
+
+        self.queue.after(self.random.below(2 * FAULTS_END.0), Event::Start(UNLISTED));
+        self.queue.after(self.random.below(2 * SECOND), Event::Fault);
+    }
+
+    pub(super) fn strike(&mut self) -> CheckResult {
+        self.queue.after(self.random.below(2 * SECOND), Event::Fault);
+        let host = LISTED[self.random.index(LISTED.len())];
+        let is_on = |class| self.swarm.strength(class).is_some();
+        let [cuts, kills, mistakes] =
+            [FaultClass::Partitions, FaultClass::Kills, FaultClass::Wipes].map(is_on);
+
+        match self.random.below(6) {
+            0 if cuts => {
+                let shapes = [Partition::Split, Partition::Pair, Partition::OneWay];
+                let cut = self.network.cut(shapes[self.random.index(shapes.len())], &HOSTS, None);
+                self.queue.after(self.random.below(4 * SECOND), Event::Heal(cut));
+            }
+            1 if kills => {
+                self.stats.kills += 1;
+                self.stop(host)?;
+                self.queue.after(self.random.below(3 * SECOND), Event::Start(host));
+            }
+            2 | 3 if mistakes => {
+                let mistake = MISTAKES[self.random.index(MISTAKES.len())];
+                self.make(mistake, host)?;
+            }
+            _ => {
+                for machine in self.machines.values_mut() {
+                    machine.snapshot = Some(machine.directory.copy());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn make(&mut self, mistake: Mistake, host: Host) -> CheckResult {
+        self.trace(|| format!("a mistake on {host}: {mistake:?}"));
+        let others: Vec<Host> = HOSTS.into_iter().filter(|other| *other != host).collect();
+        if matches!(mistake, Mistake::InitApart | Mistake::Abandon) {
+            let cut = self.network.cut_between(&[host], &others);
+            self.queue.after(2 * SECOND + self.random.below(3 * SECOND), Event::Heal(cut));
+        }
+
+        match mistake {
+            Mistake::Wipe => self.wipe(host),
+            Mistake::BringData => {
+                let directory = Directory { has_data: true, ..Directory::empty(self.next_serial()) };
+                self.restart_with(host, directory)
+            }
+            Mistake::RollBack => {
+                let snapshot = self.machine(host).snapshot.take();
+                snapshot.map_or(Ok(()), |snapshot| self.restart_with_copy(host, snapshot))
+            }
+            Mistake::Clone => self.restart_with_copy(UNLISTED, self.machines[&host].directory.copy()),
+            Mistake::Init | Mistake::InitApart => self.init(host),
+            Mistake::Abandon => {
+                others[1..].iter().try_for_each(|other| self.wipe(*other))?;
+                self.init(others[0])
+            }
+        }
+    }
+
+    fn init(&mut self, host: Host) -> CheckResult {
+        self.wipe(host)?;
+        self.waiting(host).expect("an empty node waits").must_init = true;
+        Ok(())
+    }
+
+    fn wipe(&mut self, host: Host) -> CheckResult {
+        self.stats.wipes += 1;
+        let directory = Directory::empty(self.next_serial());
+        self.restart_with(host, directory)
+    }
+
+    fn restart_with_copy(&mut self, host: Host, copy: Directory) -> CheckResult {
+        self.audit.copied(copy.id);
+        self.restart_with(host, copy)
+    }
+
+    fn restart_with(&mut self, host: Host, directory: Directory) -> CheckResult {
+        self.stop(host)?;
+        self.machine(host).directory = Directory { since: self.queue.now(), ..directory };
+        self.start(host)
+    }
+
+    /// Empties the directories that cannot become part of one cluster, and no others.
+    pub(super) fn repair(&mut self) -> CheckResult {
+        let is_viable = |host: &Host| self.machines[host].member().is_some_and(|one| self.has_majority(one));
+        let viable: Vec<_> = HOSTS.into_iter().filter(is_viable).filter_map(|host| self.place(host)).collect();
+        let has_data = |host: &Host| self.machines[host].directory.has_data;
+        let founder = LISTED.into_iter().find(has_data).filter(|_| viable.is_empty());
+
+        for host in HOSTS {
+            let directory = &self.machines[&host].directory;
+            let is_lost = |cluster| viable.iter().all(|place| place.cluster != cluster);
+            let is_surplus = directory.has_data && founder != Some(host);
+            if directory.is_fenced || directory.cluster.is_some_and(is_lost) || is_surplus {
+                self.trace(|| format!("the operator empties {host}"));
+                self.wipe(host)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a majority of the acceptors in the map of `member` still run on their directories.
+    fn has_majority(&self, member: &Member) -> bool {
+        let map = member.controller.map();
+        let members = || self.machines.values().filter_map(|machine| machine.member());
+        let present = map.acceptors.iter().filter(|(id, directory)| {
+            members().any(|one| one.identity() == (map.cluster, **id) && one.controller.directory() == **directory)
+        });
+        2 * present.count() > map.acceptors.len()
+    }
+}

@@ -1,0 +1,276 @@
+//! A member's side of the calls between nodes.
+//!
+//! The member admits waiting nodes, and calls each peer before it links to it. Either kind of call
+//! can bring the evidence on which it fences itself. The rules are in
+//! [`joining`](strandline_replication::cluster::joining).
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use strandline_replication::cluster::joining::{
+    self, Admission, Affiliation, Answer, Applicant, Call, DUPLICATE_US, Introduction, Processes,
+    Purpose, Standing, Verdict,
+};
+use strandline_replication::cluster::{ChangeError, ClusterMap, ControlInput, Health};
+use strandline_replication::group::{NodeId, NodeInfo};
+
+use super::control::Control;
+use super::positions::Positions;
+use crate::clock::steady_us;
+use crate::introduction::{Caller, LOOK_TIMEOUT};
+use crate::sync::lock;
+use crate::transport::link::Error;
+use crate::transport::{Greeter, Greeting};
+
+/// What an operator should do with a directory that must not be used again.
+const REJOIN: &str = "empty the directory and start the node again, so that it rejoins";
+
+/// The state with which a member makes and answers calls.
+#[derive(Debug)]
+pub(crate) struct Calls {
+    own: NodeId,
+    caller: Arc<Caller>,
+    control: Arc<Control>,
+    positions: Positions,
+    processes: Mutex<Processes>,
+    /// The time since which each peer has been calling this node a duplicate.
+    duplicate_since_us: Mutex<BTreeMap<NodeId, u64>>,
+}
+
+impl Calls {
+    pub(crate) fn new(
+        own: NodeId,
+        caller: Arc<Caller>,
+        control: Arc<Control>,
+        positions: Positions,
+    ) -> Self {
+        let processes = Mutex::default();
+        Calls { own, caller, control, positions, processes, duplicate_since_us: Mutex::default() }
+    }
+
+    pub(crate) fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    pub(crate) fn positions(&self) -> &Positions {
+        &self.positions
+    }
+
+    /// Records a heartbeat or another sign that the process of `peer` is running.
+    pub(super) fn hear(&self, peer: NodeId) {
+        lock(&self.processes).hear(peer, steady_us());
+    }
+
+    pub(super) fn disconnect(&self, peer: NodeId) {
+        lock(&self.processes).disconnect(peer);
+    }
+
+    /// Fences the node if its directory is behind what a peer has seen. Returns whether it is.
+    pub(crate) fn fence_if_rolled_back(&self) -> bool {
+        let Some(finding) = self.positions.find_rollback() else { return false };
+        self.control.fence(format!(
+            "its directory was rolled back, for example to a snapshot of the machine: {finding}; \
+             {REJOIN}"
+        ));
+        true
+    }
+
+    /// Calls the node at `address`, and fences this one if the answer shows an older cluster.
+    pub(crate) async fn call(
+        &self,
+        address: &str,
+        purpose: Purpose,
+        within: Duration,
+    ) -> Result<Answer, Error> {
+        let answer =
+            self.caller.call(address, self.own, purpose, within, || self.standing()).await?;
+        self.yield_to(&answer.from, false);
+        Ok(answer)
+    }
+
+    /// Starts to dial a member at the address at which it has answered, unless it is heard at another.
+    pub(crate) fn locate_silent_member(&self, other: &Introduction) {
+        let Standing::Member(own) = self.standing() else { return };
+        let Some(member) = other.affiliation().filter(|member| member.cluster == own.cluster)
+        else {
+            return;
+        };
+
+        if member.node != self.own && self.control.liveness().suspected.contains(&member.node) {
+            self.control.locate(other.entry.info(member.node));
+        }
+    }
+
+    fn standing(&self) -> Standing {
+        let map = self.control.map().filter(|map| map.nodes.contains_key(&self.own));
+        let Some(map) = map else { return Standing::Out };
+
+        let liveness = self.control.liveness();
+        let mut leaders = liveness.leaders.values();
+        Standing::Member(Affiliation {
+            cluster: map.cluster,
+            founded_ms: map.founded_ms,
+            node: self.own,
+            map_version: map.version,
+            has_leader: leaders.any(|leader| liveness.health(leader.node) == Health::Up),
+        })
+    }
+
+    fn yield_to(&self, other: &Introduction, is_listed: bool) {
+        let own = self.caller.introduce(self.standing());
+        if let Some(older) = other.affiliation()
+            && joining::must_yield(&own, other, is_listed)
+        {
+            self.control.fence(format!(
+                "it belongs to a second cluster under the same addresses: {} is a member of the \
+                 older cluster {}, which has a leader; writes to this node are not in that \
+                 cluster; {REJOIN}",
+                other.label(),
+                older.cluster
+            ));
+        }
+    }
+
+    async fn judge(&self, Call { from, purpose }: &Call) -> Verdict {
+        self.yield_to(from, matches!(purpose, Purpose::Link(_)));
+        let Some(map) = self.control.map() else { return Verdict::Noted };
+
+        match (&from.standing, purpose) {
+            (Standing::Member(place), Purpose::Link(_)) if place.cluster == map.cluster => {
+                self.judge_link(&map, from, place)
+            }
+            (Standing::Waiting(applicant), Purpose::Join | Purpose::Meet) => {
+                self.admit(map, from, applicant, purpose).await.unwrap_or_else(|refusal| refusal)
+            }
+            _ => Verdict::Noted,
+        }
+    }
+
+    fn judge_link(&self, map: &ClusterMap, from: &Introduction, place: &Affiliation) -> Verdict {
+        let peer = place.node;
+        if let Some(objection) = joining::check_link(map, from, place) {
+            return objection;
+        }
+        if peer == self.own || !lock(&self.processes).accept(peer, from.run, steady_us()) {
+            tracing::warn!(%peer, address = from.label(), "refused a second process of a running node");
+            return Verdict::Duplicate;
+        }
+
+        // The peer cannot record a new address in the map before some nodes reach it there.
+        self.control.locate(from.entry.info(peer));
+        Verdict::Linked(self.positions.of_earlier_runs(peer, from.run))
+    }
+
+    async fn admit(
+        &self,
+        mut map: Arc<ClusterMap>,
+        from: &Introduction,
+        applicant: &Applicant,
+        purpose: &Purpose,
+    ) -> Result<Verdict, Verdict> {
+        let avoid = self.control.liveness().suspected.clone();
+        let admission = |map: &ClusterMap| {
+            let admission = joining::admit(map, &from.entry, applicant, purpose, &avoid);
+            admission.map_err(|error| Verdict::Refused(error.to_string()))
+        };
+        let mut admitted = admission(&map)?;
+        self.check_address(from).await.map_err(Verdict::Refused)?;
+
+        if let Admission::Add(change) = admitted {
+            map = self.control.change(change).await.map_err(|error| match error {
+                ChangeError::Refused(reason) => Verdict::Refused(reason.to_string()),
+                error => Verdict::Busy(error.to_string()),
+            })?;
+            admitted = admission(&map)?;
+        }
+        let Admission::Replace(node) = admitted else {
+            return Err(Verdict::Busy("the node was removed again".into()));
+        };
+
+        if node == self.own || lock(&self.processes).has_other(node, from.run, steady_us()) {
+            return Err(Verdict::Busy(format!("node {node} is running, so it cannot be replaced")));
+        }
+        tracing::info!(%node, address = from.label(), "admitted a node with an empty directory");
+        Ok(Verdict::Admitted { node, map: Box::new(ClusterMap::clone(&map)) })
+    }
+
+    /// Checks that the address which a waiting node announces leads to that very node. A wrong one
+    /// would add a member that nobody reaches, or displace the member that has it.
+    async fn check_address(&self, from: &Introduction) -> Result<(), String> {
+        let address = &from.entry.peer_address;
+        let problem = match self.call(address, Purpose::Look, LOOK_TIMEOUT).await {
+            Ok(answer) if answer.from.run == from.run => return Ok(()),
+            Ok(_) => "another node answers there".to_owned(),
+            Err(error) => error.to_string(),
+        };
+
+        Err(format!(
+            "the cluster does not reach this node at {address}, the peer address that it announces: \
+             {problem}; check that address and the firewall"
+        ))
+    }
+
+    /// Acts on a peer's answer to a request for a link, and returns whether to open the link.
+    fn heed(&self, peer: NodeId, verdict: Verdict, asked_us: u64) -> bool {
+        let mut duplicates = lock(&self.duplicate_since_us);
+        if verdict != Verdict::Duplicate {
+            duplicates.remove(&peer);
+        }
+
+        match verdict {
+            Verdict::Linked(seen) => {
+                self.positions.note_seen(&seen);
+                // A clone is usually behind as well, and should be reported as what it is.
+                return duplicates.is_empty() && !self.fence_if_rolled_back();
+            }
+            Verdict::Duplicate => {
+                let since_us = *duplicates.entry(peer).or_insert_with(steady_us);
+                if asked_us >= since_us + DUPLICATE_US {
+                    self.control.fence(format!(
+                        "it is a clone: node {peer} hears another running process as node {}; to add \
+                         a node, start it with an empty directory",
+                        self.own
+                    ));
+                }
+            }
+            Verdict::Replaced => self.control.fence(format!(
+                "another directory at another address has replaced it as node {}; {REJOIN}",
+                self.own
+            )),
+            Verdict::Removed(map) => self.control.step(ControlInput::Learned(map)),
+            _ => {}
+        }
+        false
+    }
+}
+
+impl Greeter for Calls {
+    fn answer(self: Arc<Self>, request: Vec<u8>, local: IpAddr) -> Greeting<Option<Vec<u8>>> {
+        Box::pin(async move {
+            let call = self.caller.receive(&request, local)?;
+            let verdict = self.judge(&call).await;
+            Some(Answer { from: self.caller.introduce(self.standing()), verdict }.encode())
+        })
+    }
+
+    fn approve(self: Arc<Self>, peer: NodeInfo) -> Greeting<Result<bool, Error>> {
+        Box::pin(async move {
+            let Standing::Member(own) = self.standing() else { return Ok(false) };
+
+            let asked_us = steady_us();
+            let answer = self.call(&peer.peer_address, Purpose::Link(peer.id), LOOK_TIMEOUT).await;
+            let Answer { from, verdict } =
+                answer.inspect_err(|_| _ = lock(&self.duplicate_since_us).remove(&peer.id))?;
+
+            let is_approved = self.heed(peer.id, verdict, asked_us);
+            match from.affiliation() {
+                Some(other) if other.cluster != own.cluster => {
+                    Err(Error::Cluster { found: other.cluster.0, expected: own.cluster.0 })
+                }
+                _ => Ok(is_approved),
+            }
+        })
+    }
+}

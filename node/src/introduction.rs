@@ -1,0 +1,128 @@
+//! [`Caller`]: what a node says about itself in a call, before and after it has joined a cluster.
+
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use strandline_replication::cluster::NodeEntry;
+use strandline_replication::cluster::joining::{Answer, Call, Introduction, Purpose, Standing};
+use strandline_replication::group::NodeId;
+
+use crate::NodeOptions;
+use crate::clock::Randomness;
+use crate::sync::lock;
+use crate::transport::link::Error;
+use crate::transport::{Security, calls};
+
+/// The wait for an answer that the other node gives from memory.
+pub(crate) const LOOK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The wait for an admission, which takes a call in the other direction and a change of the map.
+pub(crate) const ADMISSION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A node's addresses, list and credentials.
+#[derive(Debug)]
+pub(crate) struct Caller {
+    run: u64,
+    entry: Mutex<NodeEntry>,
+    /// Whether the host in `entry` is only a guess, which a connection may correct.
+    is_host_unknown: bool,
+    join: Vec<String>,
+    security: Security,
+}
+
+impl Caller {
+    pub(crate) fn new(options: &NodeOptions, security: Security) -> Caller {
+        Caller {
+            run: Randomness::new().draw(),
+            entry: Mutex::new(options.entry.clone()),
+            is_host_unknown: options.is_host_unknown,
+            join: options.join.clone(),
+            security,
+        }
+    }
+
+    pub(crate) fn run(&self) -> u64 {
+        self.run
+    }
+
+    pub(crate) fn join(&self) -> &[String] {
+        &self.join
+    }
+
+    pub(crate) fn security(&self) -> &Security {
+        &self.security
+    }
+
+    pub(crate) fn entry(&self) -> NodeEntry {
+        lock(&self.entry).clone()
+    }
+
+    pub(crate) fn update(&self, change: impl FnOnce(&mut NodeEntry)) {
+        change(&mut lock(&self.entry));
+    }
+
+    pub(crate) fn introduce(&self, standing: Standing) -> Introduction {
+        Introduction { run: self.run, entry: self.entry(), join: self.join.clone(), standing }
+    }
+
+    /// Takes the host from the node's entry in its map, unless this machine no longer has it.
+    pub(crate) fn resume_host(&self, known: &NodeEntry) {
+        let (host, _) = known.peer_address.rsplit_once(':').unwrap_or_default();
+        let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
+        if self.is_host_unknown && !ip.is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_err()) {
+            set_host(&mut lock(&self.entry), host);
+        }
+    }
+
+    /// Learns the node's host from a trusted connection that uses its address `local`.
+    pub(crate) fn learn_host(&self, local: IpAddr) {
+        let mut entry = lock(&self.entry);
+        let is_guess = self.is_host_unknown && entry.info(NodeId(0)).is_loopback();
+        if is_guess && local != Ipv4Addr::LOCALHOST {
+            let host = if local.is_ipv6() { format!("[{local}]") } else { local.to_string() };
+            set_host(&mut entry, &host);
+        }
+    }
+
+    /// Calls the node at `address`. `own` is this node's id, or 0.
+    pub(crate) async fn call(
+        &self,
+        address: &str,
+        own: NodeId,
+        purpose: Purpose,
+        within: Duration,
+        standing: impl FnOnce() -> Standing,
+    ) -> Result<Answer, Error> {
+        if !self.may_reach(address) {
+            return Err(Error::Unauthenticated);
+        }
+
+        let request = |local| {
+            self.learn_host(local);
+            Call { from: self.introduce(standing()), purpose }.encode()
+        };
+        let response = calls::call(address, &self.security, own, within, request).await?;
+        Answer::decode(&response).map_err(|error| Error::Call(error.to_string()))
+    }
+
+    /// Decodes a call that has arrived at the address `local` of this machine.
+    pub(crate) fn receive(&self, request: &[u8], local: IpAddr) -> Option<Call> {
+        self.learn_host(local);
+        Call::decode(request).inspect_err(|error| tracing::debug!(%error, "dropped a call")).ok()
+    }
+
+    /// Without a credential, a node talks only to its own machine.
+    fn may_reach(&self, address: &str) -> bool {
+        let other = NodeEntry { peer_address: address.to_owned(), ..NodeEntry::default() };
+        self.security.is_authenticated() || other.info(NodeId(0)).is_loopback()
+    }
+}
+
+fn set_host(entry: &mut NodeEntry, host: &str) {
+    for address in [&mut entry.address, &mut entry.peer_address] {
+        if let Some((_, port)) = address.rsplit_once(':') {
+            *address = format!("{host}:{port}");
+        }
+    }
+}

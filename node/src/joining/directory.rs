@@ -1,0 +1,216 @@
+//! [`Directory`]: a node's directory before it has a cluster map, and the saving of its first one.
+//!
+//! | contents | the node |
+//! |---|---|
+//! | nothing | founds or joins a cluster |
+//! | a standalone store or a restored backup | founds a cluster with that data, and joins none |
+//! | replicas, but no readable map | joins the cluster of those replicas, and founds none |
+//!
+//! A founder with data becomes the only member of each of its groups, and the other founders receive
+//! snapshots. Each step can be repeated after a crash, because the directory stays marked as
+//! restored until the map is saved.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use strandline_backup::RESTORED_FILE;
+use strandline_engine::{Db, with_reserve};
+use strandline_replication::cluster::{
+    ClusterMap, ControlConfig, Controller, DEFAULT_DATABASE, Database, DirectoryId, GroupPlan,
+    MAP_LOCK_FILE, MapChange, Placement,
+};
+use strandline_replication::{ReplicaId, found_group, stored_replica};
+use strandline_wal::disk::{Disk, Lock, RealDisk, SyncMethod, replace_file};
+
+use crate::clock::Randomness;
+use crate::group::network::control::{CONTROL_TICK, FENCED_FILE};
+use crate::node::layout::Layout;
+use crate::options::LocalData;
+use crate::{ClusterId, Error, GroupId, NodeId, Result};
+
+/// Holds the id of a waiting node's directory. The first map names the founders by their ids, so a
+/// founder that restarts before it has received that map must still have the same one.
+const ID_FILE: &str = "directory-id";
+
+/// A node's directory.
+#[derive(Debug)]
+pub(super) struct Directory {
+    path: PathBuf,
+    disk: Arc<dyn Disk>,
+}
+
+/// What a directory without a map holds. It is locked for as long as this value lives.
+#[derive(Debug)]
+pub(super) struct Contents {
+    pub(super) id: DirectoryId,
+    pub(super) has_data: bool,
+    /// The member whose replicas it has.
+    pub(super) former: Option<(ClusterId, NodeId)>,
+    lock: Box<dyn Lock>,
+}
+
+impl Directory {
+    /// Creates the directory if necessary, and refuses one that must not be used.
+    pub(super) fn open(path: &Path) -> Result<Directory> {
+        // Groups are opened later, when the working directory may be another.
+        let path = std::path::absolute(path).map_err(Error::System)?;
+        let disk = RealDisk::open(&path, Some(SyncMethod::PortableFsync)).map_err(storage)?;
+        let disk = with_reserve(Arc::new(disk), &path);
+        Db::refuse_incomplete_restore(&*disk, &path)?;
+
+        let marker = path.join(FENCED_FILE);
+        if disk.exists(&marker).map_err(storage)? {
+            let reason = std::fs::read_to_string(&marker).unwrap_or_default();
+            return Err(Error::Fenced(format!("{} (see {})", reason.trim(), marker.display())));
+        }
+        Ok(Directory { path, disk })
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns the controller, if the directory has a map.
+    pub(super) fn resume(&self) -> Result<Option<Controller>> {
+        let opened = Controller::open(self.disk.clone(), &self.path, control_config());
+        let controller = opened.map_err(|error| match error {
+            strandline_replication::Error::Identity { reason } => {
+                Error::WrongDirectory { dir: self.path.clone(), reason }
+            }
+            error => error.into(),
+        })?;
+
+        if controller.is_some() {
+            self.remove_markers()?;
+        }
+        Ok(controller)
+    }
+
+    /// Locks and examines a directory without a map. `may_be_founder` is whether another node can
+    /// name it in a first map.
+    pub(super) fn examine(&self, has_local_data: bool, may_be_founder: bool) -> Result<Contents> {
+        let lock = self.disk.lock(&self.path.join(MAP_LOCK_FILE)).map_err(storage)?;
+        let has_data = has_local_data || Layout::of_restored(&self.path)?.is_some();
+        let former = if has_data { None } else { self.former_member()? };
+
+        let path = self.path.join(ID_FILE);
+        let saved = std::fs::read_to_string(&path).ok();
+        let saved = saved.and_then(|text| u64::from_str_radix(text.trim(), 16).ok());
+        let id = DirectoryId(saved.unwrap_or_else(|| Randomness::new().draw()));
+        if saved.is_none() && may_be_founder && !has_data {
+            replace_file(&*self.disk, &path, format!("{id}\n").as_bytes()).map_err(storage)?;
+        }
+        Ok(Contents { id, has_data, former, lock })
+    }
+
+    fn former_member(&self) -> Result<Option<(ClusterId, NodeId)>> {
+        // A node that has never had a replica lacks the directory of the groups.
+        let mut first_error = None;
+        for group in GroupId::stored_in(&self.path).unwrap_or_default() {
+            match stored_replica(&*self.disk, &self.path, group) {
+                Ok(Some((cluster, id))) => {
+                    return Ok(Some((ClusterId(cluster), NodeId::hosting(id))));
+                }
+                Ok(None) => {}
+                Err(error) => first_error = first_error.or(Some(error)),
+            }
+        }
+        first_error.map_or(Ok(None), |error| Err(error.into()))
+    }
+
+    /// Saves the first map, which makes this the directory of node `own` for good.
+    pub(super) fn save_map(
+        &self,
+        contents: Contents,
+        own: NodeId,
+        map: ClusterMap,
+    ) -> Result<Controller> {
+        drop(contents.lock);
+        let disk = self.disk.clone();
+        let controller =
+            Controller::create(disk, &self.path, control_config(), own, contents.id, map)?;
+
+        self.remove_markers()?;
+        Ok(controller)
+    }
+
+    /// A node that loses its map must neither found its cluster again nor reuse its directory's id.
+    fn remove_markers(&self) -> Result<()> {
+        for path in [ID_FILE, RESTORED_FILE].map(|name| self.path.join(name)) {
+            if self.disk.exists(&path).map_err(storage)? {
+                self.disk.remove(&path).map_err(storage)?;
+                self.disk.sync_dir(&self.path).map_err(storage)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the empty groups of a first map by those that the directory holds.
+    pub(super) fn bring_data(
+        &self,
+        mut map: ClusterMap,
+        own: NodeId,
+        local: Option<&LocalData>,
+    ) -> Result<ClusterMap> {
+        if let Some(local) = local {
+            local.convert(&self.path)?;
+        }
+        let layout = Layout::of_restored(&self.path)?.ok_or_else(|| {
+            let reason = "its data has disappeared while the node was waiting".into();
+            Error::WrongDirectory { dir: self.path.clone(), reason }
+        })?;
+
+        map.last_group = layout.last_group;
+        map.users = layout.users;
+        map.groups.clear();
+        map.databases.clear();
+
+        let replica = ReplicaId::new(own, 0);
+        for (name, restored) in layout.databases {
+            let mut database = Database {
+                is_sharded: restored.is_sharded,
+                is_balanced: restored.is_balanced || restored.is_sharded && map.nodes.len() > 1,
+                copies: restored.copies,
+                ..Database::default()
+            };
+            for (id, initial_slots) in restored.groups {
+                let group = GroupId(id);
+                let directory = found_group(&self.disk, &self.path, group, map.cluster.0, replica)?;
+                database.slots.assign(&initial_slots, group);
+
+                let plan = GroupPlan {
+                    database: name.clone(),
+                    initial_slots,
+                    preferred_leader: restored.is_sharded.then_some(own),
+                    ..GroupPlan::new(vec![Placement { replica, is_witness: false, directory }])
+                };
+                map.groups.insert(group, plan.with_mode(map.default_mode));
+            }
+            map.databases.insert(name, database);
+        }
+        add_other_founders(map, own)
+    }
+}
+
+/// Gives the other founders their replicas of an unsharded default database. The planner places
+/// all other replicas.
+fn add_other_founders(mut map: ClusterMap, own: NodeId) -> Result<ClusterMap> {
+    assert!(map.databases.contains_key(DEFAULT_DATABASE), "every layout has the default database");
+
+    let others: Vec<NodeId> = map.nodes.keys().copied().filter(|id| *id != own).collect();
+    for node in others {
+        let next =
+            map.apply(&MapChange::KeepMember(node)).map_err(|error| Error::Map(error.into()))?;
+        map = ClusterMap { version: map.version, ..next.unwrap_or(map) };
+    }
+    Ok(map)
+}
+
+fn control_config() -> ControlConfig {
+    let tick_us = u64::from(CONTROL_TICK.subsec_micros());
+    ControlConfig { tick_us, seed: Randomness::new().draw() }
+}
+
+fn storage(error: strandline_wal::Error) -> Error {
+    Error::Storage(error.into())
+}

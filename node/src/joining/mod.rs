@@ -1,0 +1,321 @@
+//! [`Joining`]: takes a node from any directory to a running member of a cluster.
+//!
+//! A directory with a cluster map opens at once. Any other waits on a thread of its own, which calls
+//! the listed nodes and answers their calls on the peer port. The thread ends when it has founded a
+//! cluster or has been admitted to one, and hands the port to the [`Node`].
+//!
+//! `docs/internals/joining.md` explains the rules.
+
+mod directory;
+mod waiting;
+
+use std::net::{IpAddr, TcpListener};
+use std::path::Path;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use strandline_replication::cluster::joining::{Answer, Applicant, Purpose, Standing, Verdict};
+use strandline_replication::cluster::{NodeEntry, SlotSet};
+use tokio::sync::{mpsc, oneshot};
+
+use self::directory::{Contents, Directory};
+use self::waiting::{Outcome, Request, Setback, Waiting};
+use crate::clock::Randomness;
+use crate::introduction::{ADMISSION_TIMEOUT, Caller, LOOK_TIMEOUT};
+use crate::sync::{join, lock};
+use crate::transport::peers::answer_calls;
+use crate::{Error, Node, NodeOptions, Result};
+
+/// How long [`Joining::meet`] keeps trying while one of the nodes is busy.
+const MEET_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A node on its way into a cluster, which it may already have reached.
+///
+/// ```
+/// use std::time::Duration;
+/// use strandline_node::{Joining, NodeOptions};
+///
+/// # let dir = tempfile::tempdir()?;
+/// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+/// let joining = Joining::start(dir.path(), NodeOptions::new(&address, &address)?)?;
+/// assert!(joining.wait(Duration::ZERO).is_err(), "a node never serves alone by itself");
+/// assert_eq!(joining.init()?.id().0, 1);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Debug)]
+pub struct Joining {
+    caller: Arc<Caller>,
+    result: Arc<Outlet>,
+    /// `None` if the directory had a map from the start.
+    waiting: Option<Arc<Waiting>>,
+    /// Dropping the sender stops the thread.
+    thread: Mutex<Option<(JoinHandle<()>, oneshot::Sender<()>)>>,
+}
+
+/// The node once it is open, or why it could not be opened.
+#[derive(Debug, Default)]
+struct Outlet {
+    node: Mutex<Option<std::result::Result<Node, String>>>,
+    filled: Condvar,
+}
+
+impl Node {
+    /// Opens a node, and blocks until it belongs to a cluster. That takes time only at its first
+    /// start; see [`Joining`] for a way that does not block.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Joining::start`], and for [`Joining::wait`] with the options' join timeout.
+    pub fn open(dir: impl AsRef<Path>, options: NodeOptions) -> Result<Node> {
+        let timeout = options.join_timeout;
+        Joining::start(dir, options)?.wait(timeout)
+    }
+}
+
+impl Joining {
+    /// Loads the secret, binds the port for peers, and starts to call them. The port number is used
+    /// for both TCP and UDP.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Secret`], [`Error::Unauthenticated`], [`Error::Listen`], [`Error::Fenced`],
+    /// [`Error::WrongDirectory`], [`Error::System`], or a storage error.
+    pub fn start(dir: impl AsRef<Path>, options: NodeOptions) -> Result<Joining> {
+        options.validate()?;
+        let caller = Arc::new(Caller::new(&options, options.load_security()?));
+        let address = options.listen.clone().unwrap_or_else(|| options.entry.peer_address.clone());
+        let listener =
+            TcpListener::bind(&address).map_err(|source| Error::Listen { address, source })?;
+
+        let directory = Directory::open(dir.as_ref())?;
+        let result = Arc::<Outlet>::default();
+        if let Some(controller) = directory.resume()? {
+            let node =
+                Node::start(directory.path(), &options, caller.clone(), listener, controller)?;
+            *lock(&result.node) = Some(Ok(node));
+            return Ok(Joining { caller, result, waiting: None, thread: Mutex::default() });
+        }
+
+        let contents = directory.examine(options.local_data.is_some(), !options.join.is_empty())?;
+        caller.update(|entry| entry.directory = Some(contents.id));
+        let applicant = Applicant {
+            settings: options.settings,
+            has_data: contents.has_data,
+            replaces: contents.former,
+            slots: options.slots.clone(),
+            reason: String::new(),
+        };
+        let (waiting, requests) = Waiting::new(caller.clone(), applicant);
+
+        let (stop, stopped) = oneshot::channel();
+        let outlet = result.clone();
+        let wait = Wait {
+            waiting: waiting.clone(),
+            caller: caller.clone(),
+            listener,
+            directory,
+            contents,
+            options,
+        };
+        let thread = std::thread::Builder::new().name("joining".into()).spawn(move || {
+            let node = wait.run(requests, stopped);
+            *lock(&outlet.node) = Some(node.map_err(|error| error.to_string()));
+            outlet.filled.notify_all();
+        });
+        let thread = Mutex::new(Some((thread.map_err(Error::System)?, stop)));
+        Ok(Joining { caller, result, waiting: Some(waiting), thread })
+    }
+
+    /// Returns the node, after waiting for at most `timeout` until it belongs to a cluster.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Waiting`] says for whom or for what the node is still waiting. After
+    /// [`Error::NotJoined`], it never will belong to one.
+    pub fn wait(&self, timeout: Duration) -> Result<Node> {
+        let Outlet { node, filled } = &*self.result;
+        let waited = filled.wait_timeout_while(lock(node), timeout, |node| node.is_none());
+        let (node, _) = waited.unwrap_or_else(PoisonError::into_inner);
+
+        match (&*node, &self.waiting) {
+            (Some(result), _) => result.clone().map_err(Error::NotJoined),
+            (None, Some(waiting)) => Err(Error::Waiting(waiting.reason())),
+            (None, None) => unreachable!("a node that does not wait is open"),
+        }
+    }
+
+    /// The addresses, role and name that the node announces.
+    pub fn entry(&self) -> NodeEntry {
+        self.caller.entry()
+    }
+
+    /// Gives a node that has no cluster another name.
+    pub fn rename(&self, name: String) {
+        self.caller.update(|entry| entry.name = name);
+    }
+
+    /// Tells a node with an [unknown host](NodeOptions::unknown_host) at which of its addresses an
+    /// operator has reached it.
+    pub fn note_address(&self, local: IpAddr) {
+        self.caller.learn_host(local.to_canonical());
+    }
+
+    /// Founds a cluster with this node as its only member, and blocks until it is open. A node that
+    /// belongs to a cluster, or finds one in its list, returns that membership instead.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidInput`] if a cluster exists that does not admit this node, or if another listed
+    /// node has data.
+    pub fn init(&self) -> Result<Node> {
+        match self.ask(Request::Init) {
+            Some(Setback::Busy(reason) | Setback::Refused(reason)) => {
+                Err(Error::InvalidInput(format!("no cluster was founded: {reason}")))
+            }
+            None => self.wait(Duration::MAX),
+        }
+    }
+
+    /// Sets the slots that the node brings into the cluster that it [meets](Self::meet). A node with
+    /// all slots founds a cluster. Returns false if it has joined one, or is doing so.
+    pub fn claim_slots(&self, slots: SlotSet) -> bool {
+        self.waiting.as_ref().is_some_and(|waiting| waiting.claim(slots))
+    }
+
+    /// Puts this node and the one at the peer address `address` into one cluster, as `CLUSTER MEET`
+    /// does. It blocks, and returns the [name](crate::cluster::NodeEntry::name) of the other node.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidInput`] if that node does not answer, or both belong to different clusters.
+    pub fn meet(&self, address: &str) -> Result<String> {
+        let deadline = Instant::now() + MEET_TIMEOUT;
+        loop {
+            let setback = match self.ask(|responder| Request::Meet(address.to_owned(), responder)) {
+                Some(setback) => setback,
+                None => match invite(&self.wait(Duration::MAX)?, address) {
+                    Ok(name) => return Ok(name),
+                    Err(setback) => setback,
+                },
+            };
+
+            match setback {
+                // Two nodes that meet each other at the same time must not keep colliding.
+                Setback::Busy(_) if Instant::now() < deadline => {
+                    std::thread::sleep(Duration::from_millis(10 + Randomness::new().draw() % 50));
+                }
+                Setback::Busy(reason) | Setback::Refused(reason) => {
+                    return Err(Error::InvalidInput(format!("cannot meet {address}: {reason}")));
+                }
+            }
+        }
+    }
+
+    /// Passes a request to the waiting thread. Returns `None` if that has finished.
+    fn ask(&self, request: impl FnOnce(oneshot::Sender<Setback>) -> Request) -> Option<Setback> {
+        let (responder, setback) = oneshot::channel();
+        if let Err(setback) = self.waiting.as_ref()?.submit(request(responder)) {
+            return Some(setback);
+        }
+        pollster::block_on(setback).ok()
+    }
+
+    /// Stops waiting, or [closes](Node::close) the node.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Node::close`].
+    pub fn close(&self) -> Result<()> {
+        self.stop_waiting()?;
+        self.wait(Duration::ZERO).map_or(Ok(()), |node| node.close())
+    }
+
+    fn stop_waiting(&self) -> Result<()> {
+        let Some((thread, stop)) = lock(&self.thread).take() else { return Ok(()) };
+        drop(stop);
+        join(thread)
+    }
+}
+
+impl Drop for Joining {
+    fn drop(&mut self) {
+        if let Err(error) = self.stop_waiting() {
+            tracing::error!(%error, "the node did not stop waiting cleanly");
+        }
+    }
+}
+
+/// One attempt of a member to bring the node at `address` into its cluster.
+fn invite(node: &Node, address: &str) -> std::result::Result<String, Setback> {
+    let call = |purpose, within| {
+        let answer = node.call(address, purpose, within);
+        let answer = answer.ok_or_else(|| Setback::Refused("this node is stopping".into()))?;
+        answer.map_err(|error| Setback::of(&error))
+    };
+
+    let Answer { from, .. } = call(Purpose::Look, LOOK_TIMEOUT)?;
+    match from.standing {
+        Standing::Member(member) if member.cluster == node.cluster_id() => Ok(from.entry.name),
+        Standing::Waiting(_) => Err(match call(Purpose::Meet, ADMISSION_TIMEOUT)?.verdict {
+            Verdict::Refused(reason) => Setback::Refused(reason),
+            _ => Setback::Busy(format!("it has not joined yet: {}", from.label())),
+        }),
+        _ => Err(Setback::Refused(format!(
+            "it belongs to another cluster, and clusters are never merged; to discard its data, \
+             restart it with an empty directory (node {})",
+            from.entry.name
+        ))),
+    }
+}
+
+/// Everything that the waiting thread owns.
+struct Wait {
+    waiting: Arc<Waiting>,
+    caller: Arc<Caller>,
+    listener: TcpListener,
+    directory: Directory,
+    contents: Contents,
+    options: NodeOptions,
+}
+
+impl Wait {
+    fn run(
+        self,
+        requests: mpsc::Receiver<Request>,
+        stopped: oneshot::Receiver<()>,
+    ) -> Result<Node> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(Error::System)?;
+        let listener = self.listener.try_clone().map_err(Error::System)?;
+        let answering =
+            answer_calls(listener, self.caller.security().clone(), self.waiting.clone());
+
+        let outcome = runtime.block_on(async {
+            tokio::select! {
+                outcome = self.waiting.clone().run(requests, self.options.must_init) => Ok(outcome),
+                error = answering => Err(Error::System(error)),
+                _ = stopped => Err(crate::Refusal::Closed.into()),
+            }
+        });
+        // A pending DNS lookup must not delay the start or the shutdown.
+        runtime.shutdown_background();
+        self.open(outcome?)
+    }
+
+    fn open(self, outcome: Outcome) -> Result<Node> {
+        let Wait { caller, listener, directory, contents, options, .. } = self;
+        let (own, map, verb) = match outcome {
+            Outcome::Founded(own, map) if contents.has_data => {
+                (own, directory.bring_data(map, own, options.local_data.as_ref())?, "founded")
+            }
+            Outcome::Founded(own, map) => (own, map, "founded"),
+            Outcome::Admitted(own, map) => (own, map, "joined"),
+        };
+
+        let cluster = map.cluster;
+        let controller = directory.save_map(contents, own, map)?;
+        tracing::info!("this node has {verb} cluster {cluster} as node {own}");
+        Node::start(directory.path(), &options, caller, listener, controller)
+    }
+}

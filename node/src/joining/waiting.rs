@@ -1,0 +1,407 @@
+//! [`Waiting`]: the calls of a node that has no cluster map, until it gets one.
+//!
+//! One task makes all outgoing calls and all decisions, so the node cannot end up in two clusters.
+//! The tasks that answer calls only leave notes for it.
+
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use strandline_replication::cluster::joining::{
+    Answer, Applicant, Call, Decision, FOUNDING_DELAY_US, Introduction, Purpose, Replies, Standing,
+    Trigger, Verdict, decide, first_map,
+};
+use strandline_replication::cluster::{ClusterMap, NodeEntry, SlotSet};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::clock::{self, Randomness};
+use crate::introduction::{ADMISSION_TIMEOUT, Caller, LOOK_TIMEOUT};
+use crate::sync::lock;
+use crate::transport::{Greeter, Greeting, link};
+use crate::{ClusterId, NodeId, NodeInfo};
+
+/// The pause between rounds of calls. It is short at first, when the other nodes are starting too.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+
+const FOUNDING_DELAY: Duration = Duration::from_micros(FOUNDING_DELAY_US);
+
+/// A cluster that has called is remembered for this long. Its members call twice a second.
+const CONTACT_VALID: Duration = Duration::from_secs(5);
+
+/// A reason for waiting is logged as a warning once the node has waited for this long.
+const WARNING_DELAY: Duration = Duration::from_secs(2);
+
+/// The most requests that wait for the deciding task.
+const REQUESTS_MAX: usize = 16;
+
+const NO_LIST: &str = "it waits for CLUSTER MEET or for its slots";
+
+/// The way in which a node gets its first map.
+#[derive(Debug)]
+pub(super) enum Outcome {
+    Founded(NodeId, ClusterMap),
+    Admitted(NodeId, ClusterMap),
+}
+
+/// Why a request has not made the node a member.
+#[derive(Debug)]
+pub(super) enum Setback {
+    /// Trying again in a moment may help.
+    Busy(String),
+    Refused(String),
+}
+
+/// A request to the deciding task. Its responder is dropped if the node becomes a member.
+#[derive(Debug)]
+pub(super) enum Request {
+    /// `cluster init`.
+    Init(oneshot::Sender<Setback>),
+    /// One attempt of `CLUSTER MEET` with the node at this peer address.
+    Meet(String, oneshot::Sender<Setback>),
+    /// The notes have changed.
+    Review,
+}
+
+/// A member that has called this node, or that this node has met.
+#[derive(Clone, Debug)]
+struct Contact {
+    address: String,
+    /// The member that the cluster expects at this node's address.
+    expects: Option<(ClusterId, NodeId)>,
+    time: Instant,
+}
+
+#[derive(Debug)]
+struct Notes {
+    applicant: Applicant,
+    contact: Option<Contact>,
+    /// Whether the node is asking for admission, or has got its map. Its slots are then fixed.
+    is_applying: bool,
+    /// Whether the node founds a cluster whose slots the operator assigns.
+    must_found: bool,
+}
+
+impl Notes {
+    fn contact(&self) -> Option<&Contact> {
+        self.contact.as_ref().filter(|contact| contact.time.elapsed() < CONTACT_VALID)
+    }
+}
+
+/// The state that the deciding task shares with the node's owner and with the tasks that answer.
+#[derive(Debug)]
+pub(super) struct Waiting {
+    caller: Arc<Caller>,
+    notes: Mutex<Notes>,
+    requests: mpsc::Sender<Request>,
+    started: Instant,
+}
+
+impl Waiting {
+    pub(super) fn new(
+        caller: Arc<Caller>,
+        mut applicant: Applicant,
+    ) -> (Arc<Waiting>, mpsc::Receiver<Request>) {
+        applicant.reason = "it has not called the listed nodes yet".into();
+        let notes = Notes { applicant, contact: None, is_applying: false, must_found: false };
+
+        let (requests, received) = mpsc::channel(REQUESTS_MAX);
+        let waiting =
+            Waiting { caller, notes: Mutex::new(notes), requests, started: Instant::now() };
+        (Arc::new(waiting), received)
+    }
+
+    pub(super) fn reason(&self) -> String {
+        lock(&self.notes).applicant.reason.clone()
+    }
+
+    /// Passes a request to the deciding task. If that has ended, the request is dropped.
+    pub(super) fn submit(&self, request: Request) -> Result<(), Setback> {
+        match self.requests.try_send(request) {
+            Err(mpsc::error::TrySendError::Full(_)) => Err(Setback::Busy("it is busy".into())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Makes the deciding task look at the notes. One that is busy does so anyway.
+    fn wake(&self) {
+        let _ = self.submit(Request::Review);
+    }
+
+    /// Sets the slots that the node brings, unless it is on its way into a cluster. A node with all
+    /// slots needs no other, and founds a cluster.
+    pub(super) fn claim(&self, slots: SlotSet) -> bool {
+        let mut notes = lock(&self.notes);
+        if notes.is_applying || notes.must_found {
+            return false;
+        }
+
+        notes.must_found = slots == SlotSet::all() && may_found(&notes);
+        notes.applicant.slots = slots;
+        self.wake();
+        true
+    }
+
+    fn standing(&self) -> Standing {
+        let notes = lock(&self.notes);
+        let expected = notes.contact().and_then(|contact| contact.expects);
+        let replaces = notes.applicant.replaces.or(expected);
+        Standing::Waiting(Applicant { replaces, ..notes.applicant.clone() })
+    }
+
+    fn introduce(&self) -> Introduction {
+        self.caller.introduce(self.standing())
+    }
+
+    /// Calls and decides until the node has a map. With `must_init`, the node founds
+    /// a cluster alone as soon as it may.
+    pub(super) async fn run(
+        self: Arc<Self>,
+        mut requests: mpsc::Receiver<Request>,
+        must_init: bool,
+    ) -> Outcome {
+        let mut request = Request::Review;
+        let mut warned_about = String::new();
+        loop {
+            let trigger = if must_init { Trigger::Init } else { Trigger::Round };
+            let (step, responder) = match request {
+                _ if lock(&self.notes).must_found => (self.found_for_meeting(), None),
+                Request::Review => (self.round(trigger).await, None),
+                Request::Init(responder) => (self.round(Trigger::Init).await, Some(responder)),
+                Request::Meet(address, responder) => (self.meet(&address).await, Some(responder)),
+            };
+
+            match (step, responder) {
+                (Ok(outcome), _) => {
+                    lock(&self.notes).is_applying = true;
+                    return outcome;
+                }
+                // The requester may have given up.
+                (Err(setback), Some(responder)) => drop(responder.send(setback)),
+                (Err(Setback::Busy(reason) | Setback::Refused(reason)), None) => {
+                    self.explain(reason, &mut warned_about);
+                }
+            }
+
+            let pause = (self.started.elapsed() / 20).clamp(PAUSE_MIN, PAUSE_MAX);
+            request =
+                timeout(pause, requests.recv()).await.ok().flatten().unwrap_or(Request::Review);
+        }
+    }
+
+    fn explain(&self, reason: String, warned_about: &mut String) {
+        if reason != *warned_about && reason != NO_LIST && self.started.elapsed() > WARNING_DELAY {
+            tracing::warn!("this node has no cluster yet: {reason}");
+            warned_about.clone_from(&reason);
+        }
+        lock(&self.notes).applicant.reason = reason;
+    }
+
+    /// Calls every node that it knows of, and does what their replies allow.
+    async fn round(self: &Arc<Self>, trigger: Trigger) -> Result<Outcome, Setback> {
+        if trigger == Trigger::Init {
+            sleep(FOUNDING_DELAY.saturating_sub(self.started.elapsed())).await;
+        }
+        let may_found = self.started.elapsed() >= FOUNDING_DELAY;
+        let replies = self.look_around().await;
+
+        match decide(&self.introduce(), &replies, trigger) {
+            Decision::Join(members) => self.join(&members).await,
+            Decision::Found(founders) if may_found => {
+                self.found(&founders).map_err(Setback::Refused)
+            }
+            Decision::Found(_) => Err(Setback::Busy("it is about to found the cluster".into())),
+            Decision::Wait(_) if trigger == Trigger::Round && self.is_idle(&replies) => {
+                Err(Setback::Busy(NO_LIST.into()))
+            }
+            Decision::Wait(reason) => Err(Setback::Refused(reason)),
+        }
+    }
+
+    /// Whether the node has no list, and no reason to call anybody.
+    fn is_idle(&self, replies: &Replies) -> bool {
+        self.caller.join().is_empty() && replies.is_empty() && may_found(&lock(&self.notes))
+    }
+
+    async fn look_around(self: &Arc<Self>) -> Replies {
+        let contact = lock(&self.notes).contact().map(|contact| contact.address.clone());
+        let own = self.caller.entry().peer_address;
+
+        let mut calls = JoinSet::new();
+        for address in self.caller.join().iter().cloned().chain(contact).filter(|one| *one != own) {
+            let this = self.clone();
+            calls.spawn(async move {
+                let answer = this.call(&address, Purpose::Look, LOOK_TIMEOUT).await;
+                (address, answer.map(|answer| answer.from).map_err(|error| error.to_string()))
+            });
+        }
+        calls.join_all().await.into_iter().collect()
+    }
+
+    async fn call(
+        &self,
+        address: &str,
+        purpose: Purpose,
+        within: Duration,
+    ) -> Result<Answer, link::Error> {
+        self.caller.call(address, NodeId(0), purpose, within, || self.standing()).await
+    }
+
+    /// Asks the members in turn, because one may be cut off from the others.
+    async fn join(&self, members: &[String]) -> Result<Outcome, Setback> {
+        // A node without a list has been met, and keeps its slots.
+        let purpose = if self.caller.join().is_empty() { Purpose::Meet } else { Purpose::Join };
+
+        let mut first_setback = None;
+        for address in members {
+            match self.apply(address, purpose.clone()).await {
+                Ok(outcome) => return Ok(outcome),
+                Err(setback) => first_setback = first_setback.or(Some(setback)),
+            }
+        }
+
+        let (Setback::Busy(reason) | Setback::Refused(reason)) =
+            first_setback.expect("the decision names a member");
+        Err(Setback::Refused(format!("a cluster exists, and has not admitted it: {reason}")))
+    }
+
+    async fn meet(&self, address: &str) -> Result<Outcome, Setback> {
+        if lock(&self.notes).applicant.has_data {
+            return Err(Setback::Refused("joining would discard the data of the new node".into()));
+        }
+        self.apply(address, Purpose::Meet).await
+    }
+
+    async fn apply(&self, address: &str, purpose: Purpose) -> Result<Outcome, Setback> {
+        lock(&self.notes).is_applying = true;
+        let answer = self.call(address, purpose, ADMISSION_TIMEOUT).await;
+
+        let mut notes = lock(&self.notes);
+        let setback = match answer.map(|answer| (answer.from.standing, answer.verdict)) {
+            Ok((_, Verdict::Admitted { node, map })) => return Ok(Outcome::Admitted(node, *map)),
+            Ok((_, Verdict::Refused(reason))) => Setback::Refused(reason),
+            Ok((_, Verdict::Busy(reason))) => Setback::Busy(reason),
+            Ok((Standing::Waiting(_), _)) => {
+                // The other node is founding a cluster for this one, which must not found its own.
+                let address = address.to_owned();
+                notes.contact = Some(Contact { address, expects: None, time: Instant::now() });
+                Setback::Busy("the other node is founding a cluster".into())
+            }
+            Ok(_) => Setback::Refused("it was removed from its cluster, or is fenced".into()),
+            Err(error) => Setback::of(&error),
+        };
+        notes.is_applying = false;
+        Err(setback)
+    }
+
+    fn found(&self, founders: &[NodeEntry]) -> Result<Outcome, String> {
+        let own = self.caller.entry();
+        let position = founders.iter().position(|founder| {
+            founder.directory == own.directory && founder.peer_address == own.peer_address
+        });
+        let own = NodeId(1 + position.expect("this node is a founder") as u64);
+
+        let settings = lock(&self.notes).applicant.settings;
+        let map = first_map(new_cluster_id(), clock::now_ms(), founders, &settings);
+        Ok(Outcome::Founded(own, map.map_err(|error| error.to_string())?))
+    }
+
+    fn found_for_meeting(&self) -> Result<Outcome, Setback> {
+        let applicant = lock(&self.notes).applicant.clone();
+        let map =
+            applicant.first_map_with_slots(new_cluster_id(), clock::now_ms(), &self.caller.entry());
+        Ok(Outcome::Founded(NodeId(1), map))
+    }
+
+    async fn judge(&self, Call { from, purpose }: Call) -> Verdict {
+        match (from.standing, purpose) {
+            (Standing::Member(member), Purpose::Link(id)) => {
+                let expects = Some((member.cluster, id));
+                let contact =
+                    Contact { address: from.entry.peer_address, expects, time: Instant::now() };
+                if lock(&self.notes).contact.replace(contact).is_none() {
+                    self.wake();
+                }
+                Verdict::Noted
+            }
+            (Standing::Member(_), Purpose::Meet) => {
+                let (responder, setback) = oneshot::channel();
+                let _ = self.submit(Request::Meet(from.entry.peer_address, responder));
+                match setback.await {
+                    Ok(Setback::Refused(reason)) => Verdict::Refused(reason),
+                    Ok(Setback::Busy(reason)) => Verdict::Busy(reason),
+                    Err(_) => Verdict::Noted,
+                }
+            }
+            (Standing::Waiting(other), Purpose::Meet) => self.judge_meeting(&other),
+            _ => Verdict::Noted,
+        }
+    }
+
+    /// Of two waiting nodes, the one that is met founds the cluster. All nodes can then meet the
+    /// same one at once, as `redis-cli --cluster create` makes them.
+    fn judge_meeting(&self, other: &Applicant) -> Verdict {
+        let mut notes = lock(&self.notes);
+        if !notes.applicant.settings.is_sharded {
+            return Verdict::Refused(
+                "it has cluster support disabled; set cluster-enabled yes".into(),
+            );
+        }
+        if !self.caller.join().is_empty() || notes.applicant.has_data {
+            return Verdict::Refused(format!("it has no cluster yet: {}", notes.applicant.reason));
+        }
+        if let Some(slot) = notes.applicant.slots.intersection(&other.slots).iter().next() {
+            return Verdict::Refused(format!("Slot {slot} is already busy"));
+        }
+        if notes.is_applying || !may_found(&notes) {
+            return Verdict::Busy("it is joining a cluster itself".into());
+        }
+
+        notes.must_found = true;
+        self.wake();
+        Verdict::Noted
+    }
+}
+
+impl Setback {
+    /// A node closes its connections when it becomes a member, so that is worth another try.
+    pub(super) fn of(error: &link::Error) -> Setback {
+        let was_interrupted = match error {
+            link::Error::Closed { .. } => true,
+            link::Error::Io { source, .. } => source.kind() == std::io::ErrorKind::ConnectionReset,
+            _ => false,
+        };
+        if was_interrupted {
+            Setback::Busy(error.to_string())
+        } else {
+            Setback::Refused(error.to_string())
+        }
+    }
+}
+
+/// Whether the node is empty, and knows of no cluster that it should join instead.
+fn may_found(notes: &Notes) -> bool {
+    notes.contact().is_none() && notes.applicant.replaces.is_none() && !notes.applicant.has_data
+}
+
+/// The id fits a JSON number and a TOML integer. Calls use 0.
+fn new_cluster_id() -> ClusterId {
+    ClusterId((Randomness::new().draw() >> 11).max(1))
+}
+
+impl Greeter for Waiting {
+    fn answer(self: Arc<Self>, request: Vec<u8>, local: IpAddr) -> Greeting<Option<Vec<u8>>> {
+        Box::pin(async move {
+            let call = self.caller.receive(&request, local)?;
+            let is_own = call.from.run == self.caller.run();
+            let verdict = if is_own { Verdict::Noted } else { self.judge(call).await };
+            Some(Answer { from: self.introduce(), verdict }.encode())
+        })
+    }
+
+    fn approve(self: Arc<Self>, _: NodeInfo) -> Greeting<Result<bool, link::Error>> {
+        Box::pin(std::future::ready(Ok(false)))
+    }
+}

@@ -1,0 +1,81 @@
+//! Decides which id a member gives to a waiting node.
+
+use std::collections::BTreeSet;
+
+use super::{Applicant, Purpose, yes_or_no};
+use crate::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange, MapError, NodeEntry, RoleChange};
+use crate::ids::NodeId;
+
+/// The way in which a waiting node becomes a member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Admission {
+    /// It takes the place of this member, whose directory is lost. That needs no change of the map,
+    /// and so no majority. Its replicas get new ids, because they have made none of the promises.
+    Replace(NodeId),
+    /// This change adds it. Asking again with the resulting map returns its id as `Replace`.
+    Add(MapChange),
+}
+
+/// Decides how the node with `entry` is admitted to the cluster of `map`. `avoid` has the nodes that
+/// seem to be down.
+///
+/// The caller must also make sure that the node answers at its address, and that no process of a
+/// replaced member is running.
+///
+/// # Errors
+///
+/// [`MapError::Invalid`] says why the node cannot be admitted now.
+pub fn admit(
+    map: &ClusterMap,
+    entry: &NodeEntry,
+    applicant: &Applicant,
+    purpose: &Purpose,
+    avoid: &BTreeSet<NodeId>,
+) -> Result<Admission, MapError> {
+    let is_sharded = map.databases.get(DEFAULT_DATABASE).is_some_and(|default| default.is_sharded);
+    check_switch("cluster-enabled", is_sharded, applicant.settings.is_sharded)?;
+
+    let mut at_address =
+        map.nodes.iter().filter(|(_, node)| node.peer_address == entry.peer_address);
+    let replaced = applicant.replaces.filter(|(cluster, _)| *cluster == map.cluster);
+    if let Some(id) = replaced.map(|(_, id)| id).or(at_address.next().map(|(id, _)| *id)) {
+        return check_replacement(map, id, entry).map(|()| Admission::Replace(id));
+    }
+
+    // The node registers its directory itself, so it becomes an acceptor only once it runs.
+    let entry = NodeEntry { directory: None, ..entry.clone() };
+    let id = NodeId(map.last_node + 1);
+    Ok(Admission::Add(match purpose {
+        Purpose::Meet => {
+            let slots = applicant.slots.clone();
+            MapChange::Role(RoleChange::Join { entry, slots, avoid: avoid.clone() })
+        }
+        _ if entry.is_proxy => MapChange::AddNode { id, entry },
+        _ => MapChange::AddMember(entry.info(id)),
+    }))
+}
+
+fn check_replacement(map: &ClusterMap, id: NodeId, entry: &NodeEntry) -> Result<(), MapError> {
+    let Some(known) = map.nodes.get(&id).filter(|known| !known.is_draining) else {
+        return Err(MapError::Invalid(format!(
+            "it would replace node {id}, which has left the cluster or is leaving; it joins as a \
+             new node once that is done and its directory is empty"
+        )));
+    };
+
+    check_switch("witness", known.is_witness, entry.is_witness)?;
+    check_switch("proxy-only", known.is_proxy, entry.is_proxy)
+}
+
+fn check_switch(name: &str, expected: bool, found: bool) -> Result<(), MapError> {
+    if expected == found {
+        return Ok(());
+    }
+
+    Err(MapError::Invalid(format!(
+        "the cluster expects {name} {} of this node, but it has {name} {}; restart it with that \
+         setting",
+        yes_or_no(expected),
+        yes_or_no(found)
+    )))
+}

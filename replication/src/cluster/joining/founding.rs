@@ -1,0 +1,304 @@
+//! Decides what a waiting node does next, and builds the first map of a cluster.
+//!
+//! 1. A node whose list leads to a cluster joins it, unless the node has data.
+//! 2. No cluster is founded while a listed node belongs to one, or is known to replace a member.
+//! 3. All listed nodes, at least two, must answer with the same list and the same settings. Only an
+//!    operator can overrule this, and the node then founds a cluster alone.
+//! 4. At most one founder has data, and that one writes the first map. Without data, it is the
+//!    founder with the lowest address.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use strandline_wal::canary;
+
+use super::{Applicant, ClusterSettings, Introduction, Standing};
+use crate::cluster::nodes::NodeList;
+use crate::cluster::{
+    ClusterMap, DEFAULT_DATABASE, MapChange, MapError, ModeChange, NodeEntry, RoleChange,
+};
+use crate::ids::{ClusterId, NodeId};
+
+/// A node founds no cluster before it has listened for this long. The members of an existing one
+/// call each address in their map at least every 500 ms, and they need not be in the node's list.
+pub const FOUNDING_DELAY_US: u64 = 700_000;
+
+/// For each peer address that was called, the node's introduction or why there is none.
+pub type Replies = BTreeMap<String, Result<Introduction, String>>;
+
+/// The occasion for [`decide`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Trigger {
+    /// The node has called its list, as it does regularly.
+    Round,
+    /// An operator has asked for a new cluster with `cluster init`.
+    Init,
+}
+
+/// The next step of a waiting node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Decision {
+    /// Ask the member at one of these peer addresses for admission. The best one comes first.
+    Join(Vec<String>),
+    /// Write the first map for these founders, which include this node.
+    Found(Vec<NodeEntry>),
+    /// Do nothing, for this reason.
+    Wait(String),
+}
+
+/// Decides the next step of the waiting node `own`, from the replies to one round of calls.
+///
+/// # Panics
+///
+/// If `own` is not waiting.
+pub fn decide(own: &Introduction, replies: &Replies, trigger: Trigger) -> Decision {
+    let applicant = own.applicant().expect("only a waiting node decides");
+    if !canary::is_on(canary::FOUNDED_BESIDE_A_CLUSTER) || trigger == Trigger::Round {
+        if let Some(decision) = join_existing(applicant, replies) {
+            return decision;
+        }
+        if let Some(reason) = find_former_member(own, replies) {
+            return Decision::Wait(reason);
+        }
+    }
+
+    let founders = match trigger {
+        Trigger::Round => agreed_founders(own, replies),
+        Trigger::Init => sole_founder(own, replies),
+    };
+    match founders {
+        Ok(founders) => Decision::Found(founders.iter().map(|node| node.entry.clone()).collect()),
+        Err(reason) => Decision::Wait(reason),
+    }
+}
+
+/// Rule 1.
+fn join_existing(applicant: &Applicant, replies: &Replies) -> Option<Decision> {
+    let answered =
+        replies.iter().filter_map(|(address, node)| Some((address, node.as_ref().ok()?)));
+    let mut members: Vec<_> =
+        answered.filter_map(|(address, node)| Some((address, node, node.affiliation()?))).collect();
+    if let Some((cluster, _)) = applicant.replaces {
+        members.retain(|(.., member)| member.cluster == cluster);
+    }
+
+    // A node that was left over from a dead cluster must not keep this one from the living one.
+    let is_alive =
+        |cluster| members.iter().any(|(.., one)| one.cluster == cluster && one.has_leader);
+    let alive: Vec<_> = members.iter().filter(|(.., one)| is_alive(one.cluster)).copied().collect();
+    if !alive.is_empty() {
+        members = alive;
+    }
+    members.sort_by_key(|(.., member)| std::cmp::Reverse((member.has_leader, member.map_version)));
+    let (_, best, member) = members.first()?;
+
+    if applicant.has_data && !canary::is_on(canary::NODE_WITH_DATA_JOINS) {
+        return Some(Decision::Wait(format!(
+            "{} belongs to a cluster, and joining it would discard this node's data; use an empty \
+             directory, and copy the data with `strandline import`",
+            best.label()
+        )));
+    }
+    if let Some((_, other, _)) = members.iter().find(|(.., one)| one.cluster != member.cluster) {
+        return Some(Decision::Wait(format!(
+            "{} and {} belong to different clusters; list the nodes of only one in join",
+            best.label(),
+            other.label()
+        )));
+    }
+    Some(Decision::Join(members.iter().map(|(address, ..)| (*address).clone()).collect()))
+}
+
+/// Rule 2, for the nodes that are waiting.
+fn find_former_member(own: &Introduction, replies: &Replies) -> Option<String> {
+    [own].into_iter().chain(replies.values().flatten()).find_map(|node| {
+        let (cluster, id) = node.applicant()?.replaces?;
+        Some(format!(
+            "{} is node {id} of cluster {cluster}, and no member of that cluster answers; start \
+             one and list it in join, or restore a backup into an empty directory",
+            node.label()
+        ))
+    })
+}
+
+fn has_data(node: &Introduction) -> bool {
+    node.applicant().is_some_and(|applicant| applicant.has_data)
+}
+
+fn holds_data(node: &Introduction) -> bool {
+    !node.entry.is_witness && !node.entry.is_proxy
+}
+
+/// The operator's exception to rule 3.
+fn sole_founder<'a>(
+    own: &'a Introduction,
+    replies: &Replies,
+) -> Result<Vec<&'a Introduction>, String> {
+    let mut others = replies.values().flatten().filter(|node| node.run != own.run);
+    if let Some(holder) = others.find(|node| has_data(node)) {
+        return Err(format!("{} has data; found the cluster there, or empty it", holder.label()));
+    }
+    if !holds_data(own) {
+        return Err("a witness or a proxy cannot found a cluster alone".into());
+    }
+    Ok(vec![own])
+}
+
+/// Rules 3 and 4. Returns the founders in the order of the list, if `own` should write the map.
+fn agreed_founders<'a>(
+    own: &'a Introduction,
+    replies: &'a Replies,
+) -> Result<Vec<&'a Introduction>, String> {
+    const INIT: &str = "to found a new cluster on this node, run `strandline cluster init`";
+
+    let mut founders = Vec::new();
+    let mut silent = Vec::new();
+    for address in &own.join {
+        match replies.get(address) {
+            _ if *address == own.entry.peer_address => founders.push(own),
+            Some(Ok(node)) => founders.push(check_founder(own, address, node)?),
+            Some(Err(reason)) => silent.push(format!("{address} ({reason})")),
+            None => silent.push(address.clone()),
+        }
+    }
+
+    if !silent.is_empty() && !canary::is_on(canary::FOUNDED_WITHOUT_ALL_NODES) {
+        return Err(format!(
+            "no answer from {}; start every listed node, or {INIT}",
+            silent.join(", ")
+        ));
+    }
+    if !own.join.contains(&own.entry.peer_address) {
+        let own = &own.entry.peer_address;
+        return Err(format!(
+            "no listed node belongs to a cluster, and {own} is not listed; {INIT}"
+        ));
+    }
+    if founders.len() < 2 {
+        return Err(format!("join lists no other node; {INIT}"));
+    }
+    if !founders.iter().any(|node| holds_data(node)) {
+        return Err("all listed nodes are witnesses or proxies".into());
+    }
+
+    let writer = match founders.iter().filter(|node| has_data(node)).collect::<Vec<_>>()[..] {
+        [] => founders.iter().min_by_key(|node| &node.entry.peer_address),
+        [holder] => Some(holder),
+        [first, second, ..] => {
+            return Err(format!(
+                "both {} and {} have data, and only one founder may; empty the directory of one",
+                first.label(),
+                second.label()
+            ));
+        }
+    };
+    match writer.filter(|writer| writer.run != own.run) {
+        Some(writer) => Err(format!("{} is about to found the cluster", writer.label())),
+        None => Ok(founders),
+    }
+}
+
+/// Checks that the node at the listed `address` would found the same cluster as `own`.
+fn check_founder<'a>(
+    own: &Introduction,
+    address: &str,
+    node: &'a Introduction,
+) -> Result<&'a Introduction, String> {
+    let (Standing::Waiting(ours), Standing::Waiting(theirs)) = (&own.standing, &node.standing)
+    else {
+        return Err(format!(
+            "{} was removed from a cluster or is fenced; empty its directory, or list a member",
+            node.label()
+        ));
+    };
+    if node.entry.peer_address != address {
+        return Err(format!(
+            "the node at {address} announces {}; list the addresses that the nodes announce",
+            node.entry.peer_address
+        ));
+    }
+    if BTreeSet::from_iter(&node.join) != BTreeSet::from_iter(&own.join) {
+        return Err(format!(
+            "{} has another list in join; give all founders the same",
+            node.label()
+        ));
+    }
+
+    let mut settings = ours.settings.named().into_iter().zip(theirs.settings.named());
+    match settings.find(|(ours, theirs)| ours != theirs) {
+        Some(((name, ours), (_, theirs))) => Err(format!(
+            "{} has {name} {theirs}, but this node has {name} {ours}; give all founders the same",
+            node.label()
+        )),
+        None => Ok(node),
+    }
+}
+
+/// Returns version 1 of the map. The founders get the ids from 1 in their order, and all of them
+/// are acceptors and voters from the start, as far as their roles allow.
+///
+/// # Errors
+///
+/// [`MapError::Invalid`] if the addresses or the settings do not fit together.
+pub fn first_map(
+    cluster: ClusterId,
+    founded_ms: u64,
+    founders: &[NodeEntry],
+    settings: &ClusterSettings,
+) -> Result<ClusterMap, MapError> {
+    let numbered = || (1..).map(NodeId).zip(founders);
+    let storing = numbered().filter(|(_, entry)| !entry.is_proxy);
+    let nodes = NodeList::of(cluster, storing.map(|(id, entry)| entry.info(id)).collect())
+        .map_err(|error| MapError::Invalid(error.to_string()))?;
+    let mut map = if settings.is_sharded {
+        ClusterMap::founding_sharded(&nodes, settings.copies)
+    } else {
+        ClusterMap::founding(&nodes)
+    };
+
+    // A cluster that starts with one node grows into its minimum.
+    if founders.len() > 1 {
+        let min_in_sync = Some(settings.mode.min_in_sync);
+        map.apply(&MapChange::SetMode(ModeChange { min_in_sync, ..ModeChange::default() }))?;
+    }
+
+    for (id, entry) in numbered() {
+        map.nodes.insert(id, entry.clone().named(cluster, id));
+        map.last_node = id.0;
+    }
+    map.founded_ms = founded_ms;
+    map.balancing = settings.balancing;
+
+    let directories = numbered().filter_map(|(id, entry)| Some((id, entry.directory?)));
+    Ok(map.with_mode(settings.mode).with_directories(directories))
+}
+
+impl Applicant {
+    /// Returns version 1 of the map of a sharded cluster whose slots the operator assigns, as in Redis
+    /// Cluster. Its only node has `entry`, and the slots that it has claimed.
+    pub fn first_map_with_slots(
+        &self,
+        cluster: ClusterId,
+        founded_ms: u64,
+        entry: &NodeEntry,
+    ) -> ClusterMap {
+        let node = NodeId(1);
+        let nodes = NodeList::alone(cluster, entry.info(node));
+        let mut map = ClusterMap::founding_without_slots(&nodes, self.settings.copies);
+        map.nodes.insert(node, entry.clone().named(cluster, node));
+        map.founded_ms = founded_ms;
+        map.balancing = self.settings.balancing;
+        let map = map
+            .with_mode(self.settings.mode)
+            .with_directories(entry.directory.map(|id| (node, id)));
+        if self.slots.is_empty() {
+            return map;
+        }
+
+        // This is refused only if the node has been restarted in a role without slots.
+        let database = DEFAULT_DATABASE.to_owned();
+        let slots = self.slots.clone();
+        let add = RoleChange::AddSlots { database, node, slots, avoid: BTreeSet::new() };
+        let with_slots = map.apply(&MapChange::Role(add)).ok().flatten();
+        ClusterMap { version: map.version, ..with_slots.unwrap_or(map) }
+    }
+}

@@ -1,0 +1,175 @@
+use std::collections::BTreeSet;
+
+use super::*;
+use crate::cluster::{DirectoryId, MapChange};
+use crate::golden;
+
+fn waiting(host: &str, join: &str) -> Introduction {
+    let run = u64::from(host.as_bytes()[0]);
+    let entry = NodeEntry {
+        peer_address: format!("{host}:1"),
+        directory: Some(DirectoryId(run)),
+        ..NodeEntry::default()
+    };
+    let join = join.chars().map(|host| format!("{host}:1")).collect();
+    Introduction { run, entry, join, standing: Standing::Waiting(Applicant::default()) }
+}
+
+fn with(mut node: Introduction, change: impl FnOnce(&mut Applicant)) -> Introduction {
+    if let Standing::Waiting(applicant) = &mut node.standing {
+        change(applicant);
+    }
+    node
+}
+
+fn member(host: &str, join: &str, cluster: u64, has_leader: bool) -> Introduction {
+    let place = Affiliation {
+        cluster: ClusterId(cluster),
+        founded_ms: cluster,
+        node: NodeId(1),
+        map_version: 1,
+        has_leader,
+    };
+    Introduction { standing: Standing::Member(place), ..waiting(host, join) }
+}
+
+fn three_nodes() -> ClusterMap {
+    let founders = ["a", "b", "c"].map(|host| waiting(host, "abc").entry);
+    first_map(ClusterId(7), 1, &founders, &ClusterSettings::default()).unwrap()
+}
+
+#[test]
+fn a_waiting_node_founds_joins_or_says_why_it_waits() {
+    use Trigger::{Init, Round};
+    let empty = |host| waiting(host, "abc");
+    let full = |host| with(empty(host), |node| node.has_data = true);
+    let sharded = with(empty("c"), |node| node.settings.is_sharded = true);
+    let former = with(empty("c"), |node| node.replaces = Some((ClusterId(7), NodeId(3))));
+    let of_cluster = |host, cluster, has_leader| member(host, "abc", cluster, has_leader);
+
+    for (own, others, trigger, expected) in [
+        (empty("a"), vec![empty("b"), empty("c")], Round, "found 3"),
+        (empty("b"), vec![empty("a"), empty("c")], Round, "a:1 is about to found"),
+        (full("b"), vec![empty("a"), empty("c")], Round, "found 3"),
+        (full("a"), vec![empty("b"), full("c")], Round, "both a:1 and c:1 have data"),
+        (empty("a"), vec![empty("b")], Round, "no answer from c:1"),
+        (waiting("a", "a"), vec![], Round, "join lists no other node"),
+        (waiting("d", "ab"), vec![waiting("a", "ab"), waiting("b", "ab")], Round, "is not listed"),
+        (empty("a"), vec![empty("b"), waiting("c", "ac")], Round, "c:1 has another list"),
+        (empty("a"), vec![empty("b"), sharded], Round, "c:1 has cluster-enabled yes"),
+        (empty("a"), vec![empty("b"), former.clone()], Round, "c:1 is node 3 of cluster 7"),
+        (empty("a"), vec![of_cluster("c", 7, false)], Round, "join c:1"),
+        (full("a"), vec![of_cluster("c", 7, true)], Round, "would discard this node's data"),
+        (empty("a"), vec![of_cluster("b", 7, false), of_cluster("c", 8, true)], Round, "join c:1"),
+        (empty("a"), vec![of_cluster("b", 7, true), of_cluster("c", 8, true)], Round, "different"),
+        (empty("a"), vec![empty("b")], Init, "found 1"),
+        (empty("a"), vec![full("b")], Init, "b:1 has data"),
+        (empty("a"), vec![former], Init, "c:1 is node 3 of cluster 7"),
+        (empty("a"), vec![of_cluster("b", 7, false)], Init, "join b:1"),
+    ] {
+        let replies = others.into_iter().map(|node| (node.entry.peer_address.clone(), Ok(node)));
+        let found = match decide(&own, &replies.collect(), trigger) {
+            Decision::Found(founders) => format!("found {}", founders.len()),
+            Decision::Join(members) => format!("join {}", members.join(",")),
+            Decision::Wait(reason) => reason,
+        };
+        assert!(found.contains(expected), "expected {expected}, found {found}");
+    }
+}
+
+#[test]
+fn an_empty_node_replaces_the_member_at_its_address_or_gets_the_next_id() {
+    let map = three_nodes();
+    let admit = |map: &ClusterMap, node: &Introduction| {
+        admit(map, &node.entry, node.applicant().unwrap(), &Purpose::Join, &BTreeSet::new())
+    };
+    assert_eq!(admit(&map, &waiting("b", "abc")), Ok(Admission::Replace(NodeId(2))));
+
+    let fourth = waiting("d", "abc");
+    let Ok(Admission::Add(change)) = admit(&map, &fourth) else { panic!("d is new") };
+    let grown = map.apply(&change).unwrap().unwrap();
+    assert_eq!(admit(&grown, &fourth), Ok(Admission::Replace(NodeId(4))));
+
+    // A node that was admitted at the same time must not take that id away.
+    let Ok(Admission::Add(rival)) = admit(&map, &waiting("e", "abc")) else { panic!("e is new") };
+    assert!(grown.apply(&rival).is_err());
+
+    let sharded = with(fourth, |node| node.settings.is_sharded = true);
+    assert!(admit(&map, &sharded).unwrap_err().to_string().contains("cluster-enabled no"));
+}
+
+#[test]
+fn only_the_younger_of_two_clusters_that_were_meant_as_one_yields() {
+    let own = member("a", "ab", 8, true);
+    for (other, is_listed, expected) in [
+        (member("b", "ab", 7, true), false, true),
+        (member("c", "c", 7, true), true, true),
+        (member("b", "abc", 7, true), false, true),
+        (member("b", "bc", 7, true), false, false),
+        (member("c", "ac", 7, true), false, false),
+        (member("b", "ab", 7, false), true, false),
+        (member("b", "ab", 9, true), true, false),
+        (member("b", "ab", 8, true), true, false),
+    ] {
+        assert_eq!(must_yield(&own, &other, is_listed), expected, "{other:?}");
+    }
+}
+
+#[test]
+fn a_newer_map_objects_to_removed_and_replaced_directories() {
+    let directory = DirectoryId(1);
+    let change = MapChange::RegisterDirectory { node: NodeId(1), directory };
+    let map = three_nodes().apply(&change).unwrap().unwrap();
+    let check = |node: &Introduction, id| {
+        check_link(&map, node, &Affiliation { node: NodeId(id), ..*node.affiliation().unwrap() })
+    };
+
+    assert_eq!(check(&member("a", "", 7, true), 1), None);
+    assert_eq!(check(&member("z", "", 7, true), 1), Some(Verdict::Replaced));
+    assert!(matches!(check(&member("z", "", 7, true), 4), Some(Verdict::Removed(_))));
+}
+
+#[test]
+fn a_second_process_is_accepted_only_once_the_first_is_gone() {
+    let node = NodeId(2);
+    let mut processes = Processes::default();
+    assert!(processes.accept(node, 1, 0));
+
+    processes.hear(node, 500_000);
+    assert!(!processes.accept(node, 2, 1_000_000));
+    assert!(processes.accept(node, 2, 1_100_000), "the first is silent");
+
+    processes.disconnect(node);
+    assert!(processes.accept(node, 3, 1_100_000), "the second has ended");
+}
+
+#[test]
+fn only_an_earlier_run_of_the_same_directory_shows_a_rollback() {
+    let node = NodeId(2);
+    let at = |directory, index| Position { group: 1, directory: DirectoryId(directory), index };
+    let mut known = PeerPositions::default();
+    known.record(node, 1, &[at(5, 100)]);
+    let known = PeerPositions::decode(&known.encode()).unwrap();
+
+    for (run, found, expected) in
+        [(2, at(5, 99), true), (2, at(5, 100), false), (2, at(6, 0), false), (1, at(5, 0), false)]
+    {
+        assert_eq!(find_rollback(&[found], &known.before_run(node, run)).is_some(), expected);
+    }
+}
+
+#[test]
+fn calls_have_a_fixed_encoding() {
+    let position = Position { group: 1, directory: DirectoryId(5), index: 100 };
+    let call = Call { from: waiting("a", "ab"), purpose: Purpose::Join };
+    let answer =
+        Answer { from: member("b", "ab", 7, true), verdict: Verdict::Linked(vec![position]) };
+    let mut positions = PeerPositions::default();
+    positions.record(NodeId(2), 1, &[position]);
+
+    let samples = [call.encode(), answer.encode(), positions.encode()];
+    golden::assert_matches(codec::FORMAT, "calls.txt", &samples);
+    assert_eq!(Call::decode(&samples[0]).unwrap(), call);
+    assert_eq!(Answer::decode(&samples[1]).unwrap(), answer);
+    assert!(Call::decode(&samples[1]).is_err());
+}

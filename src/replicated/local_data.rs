@@ -1,0 +1,72 @@
+//! Turns the directory of a local store into that of a cluster's founder, in place.
+//!
+//! Nothing is changed until the cluster is founded, so a node that keeps waiting leaves a local store
+//! behind. After a crash at any step of the conversion, the next start repeats or completes it.
+
+use std::path::Path;
+
+use strandline_engine::{self as engine, DbOptions};
+use strandline_node as node;
+use strandline_node::backup::{Layout, prepare_founder, replaying};
+use strandline_wal::disk::{RealDisk, SyncMethod};
+
+use crate::raft::applier::Applier;
+use crate::raft::format::INTERNAL;
+use crate::store::is_of_node;
+use crate::write::INTERNAL_KEYSPACE;
+use crate::{Db, Error, Result};
+
+/// Adds the local store in `dir` to a node's options, if there is one with data.
+pub(super) fn bring_local_store(
+    options: node::NodeOptions,
+    dir: &Path,
+) -> Result<node::NodeOptions> {
+    if !engine::state_dir(dir).exists()
+        || is_of_node(&RealDisk::open(dir, Some(SyncMethod::PortableFsync))?, dir)?
+    {
+        return Ok(options);
+    }
+
+    // A restored backup and an interrupted conversion are both marked, and known to have data.
+    if Layout::of_restored(dir)?.is_none() && !has_data(dir)? {
+        return Ok(options);
+    }
+    Ok(options.local_data(|dir| {
+        convert(dir).map_err(|error| node::Error::InvalidInput(error.to_string()))
+    }))
+}
+
+/// Opens the store, which refuses the directory of another program and recovers unsynced writes.
+fn has_data(dir: &Path) -> Result<bool> {
+    let db = Db::open(dir)?;
+    let engine = db.store().engine()?;
+    let has_data = engine.applied().0 > 0;
+    let first_named = engine.keyspace_name(INTERNAL);
+    db.close()?;
+
+    match first_named.filter(|name| name != INTERNAL_KEYSPACE) {
+        Some(name) => Err(Error::InvalidArgument(format!(
+            "this store cannot be replicated in place, because an earlier version gave its keyspace \
+             {name} a reserved id; copy its data into a new store"
+        ))),
+        None => Ok(has_data),
+    }
+}
+
+fn convert(dir: &Path) -> Result<()> {
+    let open = || engine::Db::open(dir, DbOptions { background: false, ..DbOptions::default() });
+
+    // Only the last step gives the store a machine's state.
+    let engine = open()?;
+    let is_converted = !engine.machine_state().is_empty();
+    engine.close()?;
+    if is_converted {
+        return Ok(());
+    }
+
+    // The store may have been used locally since an earlier attempt, and have a journal again.
+    Db::open(dir)?.close()?;
+    let engine = open()?;
+    prepare_founder(&engine, dir)?;
+    Ok(engine.close_with_machine_state(replaying(Box::new(Applier::new(None)?)).state())?)
+}

@@ -1,0 +1,151 @@
+//! Founding a cluster, joining it, and the fencing of a node whose directory is wrong.
+
+use std::path::Path;
+use std::time::Duration;
+
+use strandline::replicated::Node;
+use strandline::{Db, Durability, Error};
+
+use crate::cluster::{Cluster, unused_address};
+use crate::{keys, wait_for};
+
+fn store(node: &Node, name: &str) -> Db {
+    node.store(name, &Db::options()).unwrap()
+}
+
+fn voters(db: &Db) -> Vec<u64> {
+    db.group().unwrap().status().unwrap().voters
+}
+
+fn copy_directory(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let target = to.join(entry.file_name());
+        if entry.path().is_dir() {
+            copy_directory(&entry.path(), &target);
+        } else {
+            std::fs::copy(entry.path(), target).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_local_store_becomes_a_founder_in_place() {
+    // The founder with data need not be the first in the list.
+    let cluster = Cluster::unfounded(3);
+    let local = Db::options().durability(Durability::Memory).open(cluster.dir(2)).unwrap();
+    local.put("flushed", "").unwrap();
+    local.compact_range(..).unwrap();
+    local.put("logged", "").unwrap();
+    local.keyspace("moons").unwrap().put("io", "").unwrap();
+    drop(local);
+
+    let nodes = [1, 2, 3].map(|id| cluster.node(id));
+    let stores = nodes.each_ref().map(|node| store(node, "default"));
+    stores[0].put("replicated", "").unwrap();
+    stores[2].keyspace("planets").unwrap().put("mars", "").unwrap();
+    for db in &stores {
+        assert_eq!(keys(db.iter()), "flushed logged replicated");
+        assert_eq!(keys(db.keyspace("moons").unwrap().iter()), "io");
+        assert_eq!(keys(db.keyspace("planets").unwrap().iter()), "mars");
+    }
+
+    // The data no longer depends on the node that brought it.
+    wait_for(|| (voters(&stores[0]) == [1, 2, 3]).then_some(()));
+    nodes[1].clone().close().unwrap();
+    assert_eq!(keys(stores[0].iter()), "flushed logged replicated");
+    assert!(matches!(Db::open(cluster.dir(2)), Err(Error::Incompatible(_))));
+}
+
+#[test]
+fn two_local_stores_found_no_cluster_and_stay_local() {
+    let cluster = Cluster::unfounded(2);
+    for id in [1, 2] {
+        Db::open(cluster.dir(id)).unwrap().put(id.to_string(), "").unwrap();
+    }
+
+    let options = |id| cluster.options(id).join_timeout(Duration::from_millis(100));
+    let nodes = [1, 2].map(|id| Node::open(cluster.dir(id), options(id)).unwrap());
+    for node in &nodes {
+        wait_for(|| match node.store("default", &Db::options()) {
+            Err(Error::Unavailable(reason)) => reason.contains("have data").then_some(()),
+            other => panic!("{other:?}"),
+        });
+    }
+    nodes.into_iter().for_each(|node| node.close().unwrap());
+
+    for id in [1, 2] {
+        assert_eq!(keys(Db::open(cluster.dir(id)).unwrap().iter()), id.to_string());
+    }
+}
+
+#[test]
+fn a_node_that_finds_nobody_does_not_serve_alone() {
+    let cluster = Cluster::unfounded(2);
+    let options = cluster.options(1).join_timeout(Duration::from_secs(1));
+    let opened = Db::options().replicated(options).open(cluster.dir(1));
+    let Err(Error::Unavailable(reason)) = opened else { panic!("{opened:?}") };
+    assert!(reason.contains(&cluster.peers[1]), "{reason}");
+}
+
+#[test]
+fn an_emptied_node_replaces_its_member() {
+    let cluster = Cluster::new(3);
+    let [first, second, third] = [1, 2, 3].map(|id| cluster.open(id, &Db::options()));
+    first.put("key", "").unwrap();
+    assert!([&second, &third].iter().all(|db| keys(db.iter()) == "key"));
+
+    // The first listed node is the one that would found a second cluster.
+    first.close().unwrap();
+    std::fs::remove_dir_all(cluster.dir(1)).unwrap();
+    let first = cluster.open(1, &Db::options());
+    assert_eq!(keys(first.iter()), "key");
+    wait_for(|| (voters(&first) == [1, 2, 3]).then_some(()));
+}
+
+#[test]
+fn a_fourth_node_joins_the_default_store_and_a_named_one() {
+    let cluster = Cluster::new(3);
+    let nodes = [1, 2, 3].map(|id| cluster.node(id));
+    let names = ["default", "orders"];
+    let stores = names.map(|name| nodes.each_ref().map(|node| store(node, name)));
+
+    let options = cluster.options_at(&unused_address().to_string());
+    let fourth = Node::open(cluster.dir(4), options).unwrap();
+    for (name, replicas) in names.into_iter().zip(&stores) {
+        replicas[0].put(name, "").unwrap();
+        let joined = store(&fourth, name);
+        assert_eq!(keys(joined.iter()), name);
+        wait_for(|| (voters(&joined) == [1, 2, 3, 4]).then_some(()));
+    }
+}
+
+#[test]
+fn a_directory_that_was_rolled_back_is_fenced() {
+    let cluster = Cluster::new(3);
+    let open = |id| Db::options().replicated(cluster.options(id)).open(cluster.dir(id));
+    let [first, second, third] = [1, 2, 3].map(|id| open(id).unwrap());
+    third.put("early", "").unwrap();
+    third.close().unwrap();
+    copy_directory(&cluster.dir(3), &cluster.dir(0));
+
+    let third = open(3).unwrap();
+    (0..20).for_each(|_| third.put("late", "").unwrap());
+    // Peers are told positions twice a second, and nothing shows when they have been.
+    std::thread::sleep(Duration::from_secs(2));
+    third.close().unwrap();
+    std::fs::remove_dir_all(cluster.dir(3)).unwrap();
+    std::fs::rename(cluster.dir(0), cluster.dir(3)).unwrap();
+
+    let third = open(3);
+    let error = match third {
+        Ok(db) => wait_for(|| db.get("late").err()),
+        Err(error) => error,
+    };
+    assert!(error.to_string().contains("rolled back"), "{error}");
+    let error = open(3).unwrap_err();
+    assert!(error.to_string().contains("rolled back"), "{error}");
+
+    first.put("unharmed", "").unwrap();
+    assert_eq!(keys(second.iter()), "early late unharmed");
+}
