@@ -5,14 +5,16 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use strandline_replication::cluster::NodeEntry;
-use strandline_replication::cluster::joining::{Answer, Call, Introduction, Purpose, Standing};
+use strandline_replication::cluster::joining::{
+    Answer, Call, Introduction, Purpose, Standing, Verdict,
+};
 use strandline_replication::group::NodeId;
 
-use crate::NodeOptions;
 use crate::clock::Randomness;
 use crate::sync::lock;
 use crate::transport::link::Error;
 use crate::transport::{Security, calls};
+use crate::{NodeOptions, Secret};
 
 /// The wait for an answer that the other node gives from memory.
 pub(crate) const LOOK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -29,6 +31,8 @@ pub(crate) struct Caller {
     is_host_unknown: bool,
     join: Vec<String>,
     security: Security,
+    /// The key from the clients' password, if the node has no credential.
+    password: Option<Secret>,
 }
 
 impl Caller {
@@ -38,6 +42,7 @@ impl Caller {
             entry: Mutex::new(options.entry.clone()),
             is_host_unknown: options.is_host_unknown,
             join: options.join.clone(),
+            password: options.password.clone().filter(|_| !security.is_authenticated()),
             security,
         }
     }
@@ -100,7 +105,11 @@ impl Caller {
 
         let request = |local| {
             self.learn_host(local);
-            Call { from: self.introduce(standing()), purpose }.encode()
+            let mut call = Call { from: self.introduce(standing()), purpose, proof: Vec::new() };
+            if let Some(password) = self.password_for(&call) {
+                call.proof = password.sign(&[call.from.entry.peer_address.as_bytes()]).to_vec();
+            }
+            call.encode()
         };
         let response = calls::call(address, &self.security, own, within, request).await?;
         Answer::decode(&response).map_err(|error| Error::Call(error.to_string()))
@@ -110,6 +119,19 @@ impl Caller {
     pub(crate) fn receive(&self, request: &[u8], local: IpAddr) -> Option<Call> {
         self.learn_host(local);
         Call::decode(request).inspect_err(|error| tracing::debug!(%error, "dropped a call")).ok()
+    }
+
+    /// Returns the refusal of a request for admission that lacks the proof of this node's password.
+    pub(crate) fn check_password(&self, call: &Call) -> Option<Verdict> {
+        let password = self.password_for(call)?;
+        let is_proved = password.verify(&[call.from.entry.peer_address.as_bytes()], &call.proof);
+        let reason = "it requires a password; start both nodes with the same requirepass, or with a \
+                      cluster secret";
+        (!is_proved).then(|| Verdict::Refused(reason.into()))
+    }
+
+    fn password_for(&self, call: &Call) -> Option<&Secret> {
+        self.password.as_ref().filter(|_| matches!(call.purpose, Purpose::Join | Purpose::Meet))
     }
 
     /// Without a credential, a node talks only to its own machine.

@@ -50,6 +50,8 @@ pub type Groups = Arc<BTreeMap<GroupId, Group>>;
 /// A group runs until it or the node is closed, or until all handles of both have been dropped.
 #[derive(Clone, Debug)]
 pub struct Node {
+    /// Dropped before `inner`. The node's own tasks have none.
+    _upkeep: Option<Arc<upkeep::Upkeep>>,
     inner: Arc<Inner>,
 }
 
@@ -107,9 +109,9 @@ impl Node {
             host: Mutex::default(),
             network,
         });
-        let node = Node { inner };
+        let upkeep = upkeep::start(&Node { _upkeep: None, inner: inner.clone() });
+        let node = Node { _upkeep: Some(Arc::new(upkeep)), inner };
 
-        upkeep::start(&node);
         let weak = node.downgrade();
         node.serve(service::PROPOSE, move |_, request| proposals::serve(weak.clone(), request));
         let weak = node.downgrade();
@@ -527,7 +529,7 @@ impl Node {
     }
 
     fn upgrade(inner: &Weak<Inner>) -> Option<Node> {
-        inner.upgrade().map(|inner| Node { inner })
+        inner.upgrade().map(|inner| Node { _upkeep: None, inner })
     }
 
     fn open_group(

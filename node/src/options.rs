@@ -33,6 +33,7 @@ pub struct NodeOptions {
     pub(crate) join: Vec<String>,
     secret_file: Option<PathBuf>,
     security: Security,
+    pub(crate) password: Option<Secret>,
     pub(crate) listen: Option<String>,
     pub(crate) settings: ClusterSettings,
     pub(crate) slots: SlotSet,
@@ -86,6 +87,7 @@ impl NodeOptions {
             join: join.iter().map(|node| node.peer_address.clone()).collect(),
             secret_file: None,
             security: Security::default(),
+            password: None,
             listen: None,
             settings: ClusterSettings::default(),
             slots: SlotSet::default(),
@@ -93,6 +95,14 @@ impl NodeOptions {
             must_init: false,
             join_timeout: JOIN_TIMEOUT_DEFAULT,
         }
+    }
+
+    /// Makes a node without a secret or TLS admit only nodes with the same `password`. Otherwise anyone
+    /// on its machine could read its data by starting a node that joins it.
+    #[must_use]
+    pub fn password(mut self, password: &str) -> Self {
+        self.password = Some(Secret::of_password(password));
+        self
     }
 
     /// Lets a node that listens on all addresses replace its loopback host by the one that its first

@@ -142,7 +142,11 @@ impl Node {
     pub(crate) fn open_store(dir: &Path, node: NodeOptions, options: &Options) -> Result<Db> {
         let options = Options { node: None, ..options.clone() };
         check_options(&options)?;
-        Node::open(dir, node)?.start(DEFAULT_DATABASE, &options, None, true)
+
+        // A node that has just been fenced would otherwise release its port only a little later.
+        let node = Node::open(dir, node)?;
+        node.start(DEFAULT_DATABASE, &options, None, true)
+            .inspect_err(|_| drop(node.clone().close()))
     }
 
     /// Opens this node's replica of the store `name`. Every member of the store must open it.

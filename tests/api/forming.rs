@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use strandline::replicated::Node;
 use strandline::{Db, Durability, Error};
+use strandline_replication::cluster::joining::PeerPositions;
+use strandline_replication::group::NodeId;
 
 use crate::cluster::{Cluster, unused_address};
 use crate::{keys, wait_for};
@@ -15,6 +17,13 @@ fn store(node: &Node, name: &str) -> Db {
 
 fn voters(db: &Db) -> Vec<u64> {
     db.group().unwrap().status().unwrap().voters
+}
+
+/// Whether the node in `dir` has been told that the log of `peer` has reached `index`.
+fn has_seen(dir: &Path, peer: u64, index: u64) -> bool {
+    let file = std::fs::read(dir.join("peer-positions")).unwrap();
+    let seen = PeerPositions::decode(&file).unwrap_or_default().before_run(NodeId(peer), 0);
+    seen.iter().any(|(_, position)| position.group == 1 && position.index >= index)
 }
 
 fn copy_directory(from: &Path, to: &Path) {
@@ -131,14 +140,13 @@ fn a_directory_that_was_rolled_back_is_fenced() {
 
     let third = open(3).unwrap();
     (0..20).for_each(|_| third.put("late", "").unwrap());
-    // Peers are told positions twice a second, and nothing shows when they have been.
-    std::thread::sleep(Duration::from_secs(2));
+    let reached = third.position().0;
+    wait_for(|| [1, 2].iter().all(|id| has_seen(&cluster.dir(*id), 3, reached)).then_some(()));
     third.close().unwrap();
     std::fs::remove_dir_all(cluster.dir(3)).unwrap();
     std::fs::rename(cluster.dir(0), cluster.dir(3)).unwrap();
 
-    let third = open(3);
-    let error = match third {
+    let error = match open(3) {
         Ok(db) => wait_for(|| db.get("late").err()),
         Err(error) => error,
     };

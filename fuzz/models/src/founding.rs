@@ -5,13 +5,13 @@
 //! An operator empties disks, returns a member to the directory that it had before it joined, and
 //! runs `cluster init`. A cluster takes writes while a majority of its voters have their directories.
 //!
-//! The second model runs the real [`Processes`], [`PeerPositions`] and [`find_rollback`] of one peer
+//! The second model runs the real [`Processes`], [`PeerPositions`] and [`Starts`] of one peer
 //! against the processes that start from a member's directory and from a snapshot of it.
 
 use stateright::{Checker, HasDiscoveries, Model, Property};
 use strandline_replication::cluster::joining::{
     Affiliation, Applicant, Decision, Introduction, PeerPositions, Position, Processes, Replies,
-    Standing, Trigger, decide, find_rollback, must_yield,
+    Standing, Starts, Trigger, decide, must_yield,
 };
 use strandline_replication::cluster::{DirectoryId, NodeEntry};
 use strandline_replication::group::{ClusterId, NodeId};
@@ -117,10 +117,13 @@ impl State {
 
 fn introduce(node: usize, reply: Reply) -> Introduction {
     let standing = match reply.stage {
-        Stage::Waiting { has_data } => Standing::Waiting(Applicant { has_data, ..Applicant::default() }),
+        Stage::Waiting { has_data } => {
+            Standing::Waiting(Applicant { has_data, ..Applicant::default() })
+        }
         Stage::Member { cluster } => Standing::Member(Affiliation {
             cluster: ClusterId(cluster as u64 + 1),
             founded_ms: cluster as u64,
+            nodes: 1,
             node: NodeId(node as u64 + 1),
             map_version: 1,
             has_leader: reply.has_leader,
@@ -144,7 +147,8 @@ impl Founding {
         for [own, other] in [pair, [pair[1], pair[0]]] {
             let mut heard = before.reply(other);
             heard.has_leader |= self.has(Bug::DeadClusterFences);
-            let yields = must_yield(&introduce(own, before.reply(own)), &introduce(other, heard), false);
+            let yields =
+                must_yield(&introduce(own, before.reply(own)), &introduce(other, heard), false);
 
             if yields && !self.has(Bug::OlderClusterIsIgnored) {
                 state.nodes[own].stage = Stage::Fenced;
@@ -161,10 +165,14 @@ impl Founding {
         let mut heard = answers;
         let empty = Stage::Waiting { has_data: false };
         if self.has(Bug::SilentNodeCountsAsEmpty) {
-            heard = heard.map(|reply| reply.or(Some(Reply { stage: empty, has_leader: false, directory: 0 })));
+            heard = heard.map(|reply| {
+                reply.or(Some(Reply { stage: empty, has_leader: false, directory: 0 }))
+            });
         }
         let replies: Replies = (0..NODES)
-            .filter_map(|other| Some((ADDRESSES[other].into(), Ok(introduce(other, heard[other]?)))))
+            .filter_map(|other| {
+                Some((ADDRESSES[other].into(), Ok(introduce(other, heard[other]?))))
+            })
             .collect();
 
         let mut own = state.reply(node);
@@ -184,7 +192,8 @@ impl Founding {
             Decision::Found(founders) => {
                 state.has_init |= trigger == Trigger::Init;
                 let holds_data = |other: usize| {
-                    state.nodes[other].stage == Stage::Waiting { has_data: true } || state.served_by(other).is_some()
+                    state.nodes[other].stage == Stage::Waiting { has_data: true }
+                        || state.served_by(other).is_some()
                 };
                 // A node that has joined a cluster since it answered is covered by `ONE_CLUSTER`.
                 let was_empty = |other: usize| answers[other].is_some_and(|one| one.stage == empty);
@@ -247,7 +256,9 @@ impl Model for Founding {
         let mut state = last.clone();
         match action {
             Action::Call(caller, called) => match [caller, called].map(|at| last.nodes[at].stage) {
-                [Stage::Waiting { .. }, _] => state.nodes[caller].replies[called] = Some(last.reply(called)),
+                [Stage::Waiting { .. }, _] => {
+                    state.nodes[caller].replies[called] = Some(last.reply(called))
+                }
                 [Stage::Member { .. }, Stage::Member { .. }] => {
                     self.call_between_members(&mut state, [caller, called]);
                 }
@@ -257,7 +268,9 @@ impl Model for Founding {
                 state.mistakes += u8::from(trigger == Trigger::Init);
                 self.decide(&mut state, node, trigger);
             }
-            Action::Promote(node) => state.voters[last.served_by(node)?][node] = Some(last.nodes[node].directory),
+            Action::Promote(node) => {
+                state.voters[last.served_by(node)?][node] = Some(last.nodes[node].directory)
+            }
             // The replicas of a node that joins again are new, also after a rollback.
             Action::Wipe(at) | Action::RollBack(at) => {
                 let has_data = action == Action::RollBack(at) && last.nodes[at].had_data;
@@ -276,10 +289,13 @@ impl Model for Founding {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always(ONE_CLUSTER, |_, state: &State| {
-                let writing = (0..state.voters.len()).filter(|cluster| state.takes_writes(*cluster));
+                let writing =
+                    (0..state.voters.len()).filter(|cluster| state.takes_writes(*cluster));
                 state.has_init || writing.count() < 2
             }),
-            Property::always(ONE_AFTER_CALL, |_, state: &State| state.broken != Some(ONE_AFTER_CALL)),
+            Property::always(ONE_AFTER_CALL, |_, state: &State| {
+                state.broken != Some(ONE_AFTER_CALL)
+            }),
             Property::always(DATA_KEPT, |_, state: &State| state.broken != Some(DATA_KEPT)),
             Property::always(RIGHTFUL, |_, state: &State| state.broken != Some(RIGHTFUL)),
             Property::sometimes("all nodes serve the data of one", |_, state: &State| {
@@ -308,6 +324,7 @@ struct Process {
 struct CopyState {
     /// The index that the original directory has reached, and that of its snapshot.
     indexes: [u64; 2],
+    starts: [Starts; 2],
     running: [Option<Process>; 2],
     runs: u64,
     has_snapshot_run: bool,
@@ -346,7 +363,7 @@ impl Copies {
         }
 
         let seen = state.positions.before_run(NODE, process.run);
-        let is_behind = find_rollback(&position(process.index_at_start), &seen).is_some();
+        let is_behind = state.starts[at].find_rollback(&seen).is_some();
         if is_behind && self.bug != Some(Bug::RollbackIsIgnored) {
             state.is_original_fenced |= at == 0;
             state.running[at] = None;
@@ -372,7 +389,10 @@ impl Model for Copies {
             match process {
                 None => actions.extend((state.runs < RUNS_MAX).then_some(CopyAction::Start(at))),
                 Some(Process { is_linked: false, .. }) => actions.push(CopyAction::Link(at)),
-                Some(_) => actions.extend([CopyAction::Stop, CopyAction::Write, CopyAction::Report].map(|action| action(at))),
+                Some(_) => actions.extend(
+                    [CopyAction::Stop, CopyAction::Write, CopyAction::Report]
+                        .map(|action| action(at)),
+                ),
             }
         }
     }
@@ -380,12 +400,17 @@ impl Model for Copies {
     fn next_state(&self, last: &CopyState, action: CopyAction) -> Option<CopyState> {
         let mut state = last.clone();
         match action {
-            CopyAction::TakeSnapshot => state.indexes[1] = last.indexes[0],
+            CopyAction::TakeSnapshot => {
+                state.indexes[1] = last.indexes[0];
+                state.starts[1] = last.starts[0].clone();
+            }
             CopyAction::Start(at) => {
                 state.runs += 1;
                 state.has_snapshot_run |= at == 1;
                 let index_at_start = last.indexes[at];
-                state.running[at] = Some(Process { run: state.runs, index_at_start, is_linked: false });
+                state.starts[at].begin(state.runs, position(index_at_start)[0]);
+                state.running[at] =
+                    Some(Process { run: state.runs, index_at_start, is_linked: false });
             }
             CopyAction::Stop(at) => {
                 state.running[at] = None;
@@ -411,7 +436,9 @@ impl Model for Copies {
             Property::always(NO_ROLLBACK, |_, state: &CopyState| {
                 linked(state).all(|process| process.index_at_start >= state.reported_before_link)
             }),
-            Property::always(RIGHTFUL, |_, state: &CopyState| state.has_snapshot_run || !state.is_original_fenced),
+            Property::always(RIGHTFUL, |_, state: &CopyState| {
+                state.has_snapshot_run || !state.is_original_fenced
+            }),
         ]
     }
 }
@@ -450,7 +477,9 @@ fn breaking_any_rule_is_found() {
         checker.finish_when(until(property)).spawn_bfs().join().assert_any_discovery(property);
     }
 
-    for (bug, property) in [(Bug::CloneIsLinked, ONE_PROCESS), (Bug::RollbackIsIgnored, NO_ROLLBACK)] {
+    for (bug, property) in
+        [(Bug::CloneIsLinked, ONE_PROCESS), (Bug::RollbackIsIgnored, NO_ROLLBACK)]
+    {
         Copies { bug: Some(bug) }.checker().spawn_bfs().join().assert_any_discovery(property);
     }
 }

@@ -167,7 +167,7 @@ impl Waiting {
         loop {
             let trigger = if must_init { Trigger::Init } else { Trigger::Round };
             let (step, responder) = match request {
-                _ if lock(&self.notes).must_found => (self.found_for_meeting(), None),
+                _ if lock(&self.notes).must_found => (self.found_for_meeting().await, None),
                 Request::Review => (self.round(trigger).await, None),
                 Request::Init(responder) => (self.round(Trigger::Init).await, Some(responder)),
                 Request::Meet(address, responder) => (self.meet(&address).await, Some(responder)),
@@ -308,14 +308,27 @@ impl Waiting {
         Ok(Outcome::Founded(own, map.map_err(|error| error.to_string())?))
     }
 
-    fn found_for_meeting(&self) -> Result<Outcome, Setback> {
-        let applicant = lock(&self.notes).applicant.clone();
+    async fn found_for_meeting(&self) -> Result<Outcome, Setback> {
+        // A cluster that has this address in its map needs a moment to call it.
+        sleep(FOUNDING_DELAY.saturating_sub(self.started.elapsed())).await;
+        let mut notes = lock(&self.notes);
+        if !may_found(&notes) {
+            notes.must_found = false;
+            return Err(Setback::Busy("a cluster expects a member at its address".into()));
+        }
+
+        let applicant = &notes.applicant;
         let map =
             applicant.first_map_with_slots(new_cluster_id(), clock::now_ms(), &self.caller.entry());
         Ok(Outcome::Founded(NodeId(1), map))
     }
 
-    async fn judge(&self, Call { from, purpose }: Call) -> Verdict {
+    async fn judge(&self, call: Call) -> Verdict {
+        if let Some(refusal) = self.caller.check_password(&call) {
+            return refusal;
+        }
+
+        let Call { from, purpose, .. } = call;
         match (from.standing, purpose) {
             (Standing::Member(member), Purpose::Link(id)) => {
                 let expects = Some((member.cluster, id));

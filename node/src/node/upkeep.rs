@@ -3,7 +3,7 @@
 //! The node records its addresses in the map, tells its peers how far its directory has come, and
 //! calls the listed nodes that are not its peers. Once it is fenced, it closes its groups.
 
-use std::sync::Weak;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use strandline_replication::cluster::joining::{Position, Purpose};
@@ -16,6 +16,7 @@ use crate::NodeId;
 use crate::group::network::positions;
 use crate::group::network::services::service;
 use crate::introduction::LOOK_TIMEOUT;
+use crate::sync::lock;
 
 /// The interval at which positions are reported. A rollback over less time can go unnoticed.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
@@ -26,49 +27,79 @@ const REPEAT_INTERVALS: u32 = 10;
 /// The pause between calls to the listed nodes that are not in the map.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) fn start(node: &Node) {
-    let weak = node.downgrade();
+/// Ends the periodic work when it is dropped. No task then holds the node, so dropping the node's last
+/// handle releases its port and its directory at once.
+#[derive(Debug)]
+pub(super) struct Upkeep(Access);
+
+impl Drop for Upkeep {
+    fn drop(&mut self) {
+        *lock(&self.0.0) = Weak::new();
+    }
+}
+
+/// The tasks' way to the node.
+#[derive(Clone, Debug)]
+struct Access(Arc<Mutex<Weak<Inner>>>);
+
+impl Access {
+    fn with<T>(&self, work: impl FnOnce(&Node) -> Option<T>) -> Option<T> {
+        let weak = lock(&self.0);
+        Node::upgrade(&weak).and_then(|node| work(&node))
+    }
+}
+
+pub(super) fn start(node: &Node) -> Upkeep {
+    let access = Access(Arc::new(Mutex::new(node.downgrade())));
+    let receiver = access.clone();
     node.serve(service::POSITIONS, move |peer, report| {
-        if let Some(node) = Node::upgrade(&weak) {
-            receive_positions(&node, peer, &report);
-        }
+        receiver.with(|node| receive_positions(node, peer, &report));
         std::future::ready(Ok(Vec::new()))
     });
 
-    node.spawn(report(node.downgrade()));
-    node.spawn(save_positions(node.downgrade()));
-    node.spawn(call_listed_nodes(node.downgrade()));
+    node.spawn(report(access.clone()));
+    node.spawn(save_positions(access.clone()));
+    node.spawn(call_listed_nodes(access.clone()));
+    Upkeep(access)
 }
 
-fn receive_positions(node: &Node, peer: NodeId, report: &[u8]) {
-    if let (Ok((run, reached)), Some(map)) = (postcard::from_bytes(report), node.map()) {
-        let reached: Vec<Position> = reached;
-        node.inner.network.calls().positions().record(peer, run, &reached, &map);
-    }
+fn receive_positions(node: &Node, peer: NodeId, report: &[u8]) -> Option<()> {
+    let (run, reached): (u64, Vec<Position>) = postcard::from_bytes(report).ok()?;
+    node.inner.network.calls().positions().record(peer, run, &reached, &*node.map()?);
+    Some(())
 }
 
 /// Reports the node's addresses and positions until it is fenced, and then closes its groups.
-async fn report(weak: Weak<Inner>) {
-    let Some(mut maps) = Node::upgrade(&weak).map(|node| node.watch_map()) else { return };
+async fn report(access: Access) {
+    let Some(mut maps) = access.with(|node| Some(node.watch_map())) else { return };
     let mut reported = Vec::new();
     for interval in (0..REPEAT_INTERVALS).cycle() {
-        let Some(node) = Node::upgrade(&weak) else { return };
-        let Some(map) = node.map() else { return close_groups(node) };
-        announce_addresses(&node, &map);
+        let known = (interval != 0).then_some(&reported[..]);
+        let Some(positions) = access.with(|node| report_once(node, known)) else { return };
+        reported = positions;
 
-        let positions = positions(&node, &map);
-        if positions != reported || interval == 0 {
-            let run = node.inner.network.calls().caller().run();
-            let body = postcard::to_stdvec(&(run, &positions)).expect("a vector can grow");
-            for peer in map.nodes.keys().filter(|peer| **peer != node.id()) {
-                node.notify(*peer, service::POSITIONS, body.clone());
-            }
-            reported = positions;
-        }
-
-        drop(node);
         let _ = timeout(REPORT_INTERVAL, maps.changed()).await;
     }
+}
+
+/// Returns the positions, and sends them unless they are `known`. Returns `None` on a fenced node.
+fn report_once(node: &Node, known: Option<&[Position]>) -> Option<Vec<Position>> {
+    let Some(map) = node.map() else {
+        close_groups(node.clone());
+        return None;
+    };
+    announce_addresses(node, &map);
+
+    let positions = positions(node, &map);
+    let calls = node.inner.network.calls();
+    if known != Some(&positions) && calls.positions().may_report() {
+        let run = calls.caller().run();
+        let body = postcard::to_stdvec(&(run, &positions)).expect("a vector can grow");
+        for peer in map.nodes.keys().filter(|peer| **peer != node.id()) {
+            node.notify(*peer, service::POSITIONS, body.clone());
+        }
+    }
+    Some(positions)
 }
 
 fn announce_addresses(node: &Node, map: &ClusterMap) {
@@ -105,8 +136,8 @@ fn close_groups(node: Node) {
     }
 }
 
-async fn save_positions(weak: Weak<Inner>) {
-    while let Some(calls) = Node::upgrade(&weak).map(|node| node.inner.network.calls().clone()) {
+async fn save_positions(access: Access) {
+    while let Some(calls) = access.with(|node| Some(node.inner.network.calls().clone())) {
         if calls.positions().is_unsaved() {
             // The disk may hang. The task cannot fail, except by being cancelled at shutdown.
             let _ = tokio::task::spawn_blocking(move || calls.positions().save()).await;
@@ -116,13 +147,10 @@ async fn save_positions(weak: Weak<Inner>) {
 }
 
 /// Finds members that have moved to a listed address, and clusters that were founded beside this one.
-async fn call_listed_nodes(weak: Weak<Inner>) {
-    loop {
-        let Some(node) = Node::upgrade(&weak) else { return };
-        let Some(map) = node.map() else { return };
-        let calls = node.inner.network.calls().clone();
-        drop(node);
-
+async fn call_listed_nodes(access: Access) {
+    while let Some((map, calls)) =
+        access.with(|node| Some((node.map()?, node.inner.network.calls().clone())))
+    {
         let mut looks = JoinSet::new();
         let own = calls.caller().entry().peer_address;
         let is_peer =

@@ -129,6 +129,13 @@ impl Secret {
         Ok(Secret { bytes: bytes.to_vec(), alternative: None })
     }
 
+    /// Derives a key from a password of any length.
+    pub(crate) fn of_password(password: &str) -> Secret {
+        let key = mac(password.as_bytes()).chain_update("strandline admission").finalize();
+        let text: String = key.into_bytes().iter().map(|byte| format!("{byte:02x}")).collect();
+        Secret::new(text.as_bytes()).expect("64 digits are a valid secret")
+    }
+
     /// Also accepts peers that present `other`. This node still presents only this secret.
     ///
     /// A cluster replaces its secret in three rounds of restarts: every node accepts the new one,

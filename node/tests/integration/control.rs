@@ -50,10 +50,26 @@ fn a_removed_node_learns_of_its_removal() {
     let (cluster, nodes) = start(1);
     let joining = open(&cluster, 2);
     wait_for(|| joining.map()?.nodes[&NodeId(2)].directory);
-    let (group, node) = (GroupId::FIRST, NodeId(2));
+    let group = GroupId::FIRST;
+    let node = joining.id();
+    let replica = joining.map().unwrap().groups[&group].placement_on(node).unwrap().replica;
     block_on(nodes[0].change_map(MapChange::RemoveReplica { group, node })).unwrap();
+    block_on(nodes[0].change_map(MapChange::ReplicaLeft { group, replica })).unwrap();
     block_on(nodes[0].change_map(MapChange::RemoveNode(node))).unwrap();
     wait_for(|| joining.map().filter(|map| map.nodes.len() == 1));
+}
+
+/// Regression: the node called itself at the other's address, and took itself for a clone.
+#[test]
+fn a_node_moves_to_the_address_of_a_node_that_is_down() {
+    let (cluster, nodes) = start(3);
+    nodes[1..].iter().for_each(|node| node.close().unwrap());
+
+    let moved = Node::open(nodes[2].dir(), with_secret(cluster.node_options(2))).unwrap();
+    wait_for(|| {
+        assert_eq!(moved.fenced(), None);
+        (nodes[0].map()?.nodes[&NodeId(3)].peer_address == cluster.address(2)).then_some(())
+    });
 }
 
 #[test]

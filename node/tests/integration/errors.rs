@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_node::{
-    Batch, Changes, Entry, Error, Group, KeyspaceId, Machine, Node, NodeId, NodeOptions, Refusal,
-    ReplyBuffer, Secret, StorageError,
+    Batch, Changes, Entry, Error, Group, GroupId, Joining, KeyspaceId, Machine, Node, NodeId,
+    NodeOptions, Refusal, ReplyBuffer, Secret, StorageError,
 };
 use strandline_wal::disk::RealDisk;
 
@@ -70,7 +70,7 @@ fn a_younger_cluster_at_the_address_of_a_member_is_fenced_and_left_intact() {
 
     drop((group, stranger));
     assert!(Node::open(&dir, options).unwrap_err().to_string().contains(&cause));
-    assert!(strandline_node::GroupId::FIRST.dir(&dir).exists());
+    assert!(GroupId::FIRST.dir(&dir).exists());
 }
 
 #[test]
@@ -186,6 +186,7 @@ fn the_only_founder_does_not_start_after_its_map_was_deleted() {
 
     let dir = cluster.dir.path().join("1");
     std::fs::remove_file(dir.join("cluster-map")).unwrap();
-    let error = Node::open(&dir, cluster.node_options(1)).unwrap_err().to_string();
-    assert!(error.contains("cluster-map") && error.contains("it is missing"), "{error}");
+    let joining = Joining::start(&dir, cluster.node_options(1)).unwrap();
+    let error = joining.init().unwrap_err().to_string();
+    assert!(error.contains("is node 1 of cluster"), "{error}");
 }

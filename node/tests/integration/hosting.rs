@@ -9,8 +9,7 @@ use pollster::block_on;
 use strandline_node::cluster::joining::ClusterSettings;
 use strandline_node::cluster::{Balancing, DatabaseChange, MapChange};
 use strandline_node::{
-    Changes, Entry, Error, Group, GroupId, Hosted, Machine, Node, NodeId,
-    ReplyBuffer, StorageError,
+    Changes, Entry, Error, Group, GroupId, Hosted, Machine, Node, NodeId, ReplyBuffer, StorageError,
 };
 
 use crate::cluster::{Cluster, Counter, batch, get, wait_for};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use strandline_node::{
-    CommitRule, Error, Group, KeyspaceId, Mode, NodeId, Read, Refusal, Route,
+    CommitRule, Error, Group, Joining, KeyspaceId, Mode, NodeId, Read, Refusal, Route,
 };
 
 use crate::cluster::{Cluster, PATIENCE, batch, get, term, wait_for};
@@ -16,8 +16,12 @@ fn id(position: usize) -> NodeId {
 fn a_group_can_be_founded_as_a_chain_that_waits_for_all_members() {
     let mode = Mode { route: Route::Chain, commit: CommitRule::All, min_in_sync: 3 };
     let mut cluster = Cluster::new(3);
-    let too_many = cluster.node_options(1).mode(Mode { min_in_sync: 4, ..mode });
-    assert!(matches!(too_many.validate(), Err(Error::InvalidInput(_))));
+    let too_many =
+        cluster.start_joining(|_, options| options.mode(Mode { min_in_sync: 4, ..mode }));
+    let names_setting = |node: &Joining| matches!(node.wait(Duration::ZERO), Err(Error::Waiting(reason)) if reason.contains("min-in-sync"));
+    wait_for(|| too_many.iter().any(names_setting).then_some(()));
+    drop(too_many);
+
     cluster.start_all(|_, options| options.mode(mode));
     let index = wait_for(|| cluster.groups[0].write(&batch("key", b"value")).ok());
     assert!(cluster.groups.iter().all(|group| group.db().durable() >= index));

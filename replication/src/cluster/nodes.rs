@@ -359,6 +359,10 @@ fn parse_peer(text: &str) -> Result<Listed, &'static str> {
 }
 
 fn parse_address(text: &str) -> Result<(&str, u16), &'static str> {
+    if text.contains([' ', ';']) {
+        return Err("the addresses of a list are separated by commas");
+    }
+
     let (host, port) = text.rsplit_once(':').ok_or("there is no port after the host")?;
     let port = parse_port(port)?;
     check_host(host)?;

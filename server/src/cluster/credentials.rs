@@ -15,6 +15,10 @@ pub(crate) fn add(mut options: NodeOptions, config: &Config) -> Result<NodeOptio
         options = options.secret(secret);
     }
 
+    if let Some(password) = &config.requirepass {
+        options = options.password(password);
+    }
+
     match tls_files(config)? {
         #[cfg(feature = "tls")]
         Some(files) => Ok(options.tls(load_tls(files)?)),

@@ -313,6 +313,10 @@ impl Config {
         }
         match (setting.name, value.as_str()) {
             ("include" | "listen" | "user" | "rename-command", "") => return Ok(()),
+            // An unset shell variable must not turn a node of a cluster into a standalone server.
+            ("join", "") if matches!(origin, Origin::Flag(_) | Origin::Environment(_)) => {
+                return Err(invalid("it must list the nodes of the cluster".into()));
+            }
             ("user", text) => return self.definitions.add_user(text).map_err(invalid),
             ("rename-command", text) => return self.definitions.add_rename(text).map_err(invalid),
             ("client-output-buffer-limit", text) => {

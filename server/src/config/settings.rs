@@ -442,7 +442,7 @@ const UNSUPPORTED: &[Setting] = &[
     unsupported("cluster-allow-reads-when-down", Switch, "no",
         "Reads need a majority of their group. `READONLY` allows reads of bounded age."),
     unsupported("cluster-replica-no-failover", Switch, "no",
-        "Any replica of a group can be elected. A node with `cluster-role proxy` holds none."),
+        "Any replica of a group can be elected. A node with `proxy-only yes` holds none."),
     unsupported("cluster-announce-hostname", Text, "", "Put the name in `cluster-announce-ip`."),
     unsupported("cluster-preferred-endpoint-type", Text, "ip",
         "Clients are always given the host in `cluster-announce-ip`, which may be a name."),

@@ -51,6 +51,12 @@ fn later_sources_override_earlier_ones() {
 }
 
 #[test]
+fn an_empty_list_of_nodes_is_refused() {
+    let error = Config::default().set("join", "", Origin::Flag("join")).unwrap_err();
+    assert!(error.to_string().contains("must list the nodes"), "{error}");
+}
+
+#[test]
 fn errors_name_the_line_and_the_alternative() {
     for (text, expected) in [
         ("maxclients = 5\nmaxclient = 6\n", "line 2: there is no setting maxclient"),

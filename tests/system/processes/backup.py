@@ -292,7 +292,7 @@ def sharded(run):
 
     restored = run.cli("restore", url, run.path("restored"))["groups"]
     assert len(restored) == len(created["groups"]) == 3
-    assert "lists only this node" in refusal(run, "restored")
+    assert "must found a cluster" in refusal(run, "restored")
     founder, _ = run.found("restored", *flags)
     router = Router.strict(founder)
     for n in range(1, acknowledged + 1):

@@ -21,7 +21,7 @@ fn copy(from: &Path, to: &Path) {
 /// Checks that a node refuses clients, says why, and does not start again.
 fn assert_fenced(cluster: &mut Cluster, index: usize) {
     let status = cluster.await_summary(index, "This node is fenced: ");
-    assert_has(status["problems"].to_string(), "node_fenced");
+    assert_has(status["problems"].to_string(), "node-fenced");
     for command in ["get a", "set a 0"] {
         assert_has(cluster.client(index).ask(command), "-CLUSTERDOWN");
     }

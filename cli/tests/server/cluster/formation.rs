@@ -57,6 +57,7 @@ fn a_tls_cluster_rejects_a_node_without_a_certificate() {
 #[test]
 fn a_mistyped_failover_changes_nothing() {
     let cluster = Cluster::start(2);
+    cluster.await_well(0);
     let leader = cluster.leader();
     let (mut client, other) = (cluster.client(leader), cluster.ports[1 - leader]);
     for line in ["failover to 127.0.0.1", "failover abrot", "failover timeout"] {

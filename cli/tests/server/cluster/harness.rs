@@ -208,6 +208,12 @@ impl Cluster {
         self.dir.0.join(format!("node-{}.toml", index + 1))
     }
 
+    /// Returns the peer address of a node in the list, by which other nodes name it while they wait.
+    pub(crate) fn peer_address(&self, index: usize) -> String {
+        let (_, rest) = self.common.split_once(&format!(":{}@", self.ports[index])).unwrap();
+        format!("127.0.0.1:{}", rest.split([',', '"']).next().unwrap())
+    }
+
     /// Returns the path of a node's data directory.
     pub(crate) fn data(&self, index: usize) -> PathBuf {
         self.dir.0.join(format!("node-{}", index + 1))

@@ -23,7 +23,7 @@ fn give_data(cluster: &Cluster, index: usize, key: &str) {
 fn nodes_wait_for_all_listed_nodes_and_say_for_whom() {
     let mut cluster = prepare(3);
     (0..2).for_each(|index| cluster.restart(index));
-    let missing = format!("127.0.0.1:{}", cluster.ports[2]);
+    let missing = cluster.peer_address(2);
 
     let status = cluster.await_summary(0, &missing);
     assert!(status["node_id"] == 0 && status["cluster_id"].is_null(), "{status}");
@@ -40,8 +40,8 @@ fn nodes_wait_for_all_listed_nodes_and_say_for_whom() {
     assert_eq!(cluster.admin(2, "status --wait --seconds 1").0, Some(3));
 
     // The command begins to wait before the node listens.
-    let waiter =
-        thread::spawn(move || run_line(&format!("cluster status --wait --node {missing}")));
+    let wait = format!("cluster status --wait --node 127.0.0.1:{}", cluster.ports[2]);
+    let waiter = thread::spawn(move || run_line(&wait));
     cluster.restart(2);
     let (code, text) = waiter.join().unwrap();
     assert!(code == Some(0) && text.starts_with("All is well"), "{text}");
@@ -88,7 +88,7 @@ fn the_founder_of_a_tls_cluster_with_users_returns_empty_and_founds_no_other() {
     // While the others are silent, the node cannot know that it is not the first.
     (1..3).for_each(|index| cluster.signal(index, "-STOP"));
     cluster.wipe(0);
-    cluster.await_summary(0, &cluster.ports[1].to_string());
+    cluster.await_summary(0, &cluster.peer_address(1));
     assert_has(cluster.client(0).ask("set lock second nx"), "-CLUSTERDOWN");
     (1..3).for_each(|index| cluster.signal(index, "-CONT"));
 

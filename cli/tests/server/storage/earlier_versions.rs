@@ -165,14 +165,14 @@ fn pack(dir: &Path, archive: &Path) {
 #[ignore = "writes the archives of this version if they are missing"]
 fn write_missing() {
     let version = testdata().join(env!("CARGO_PKG_VERSION"));
-    if version.exists() {
-        return;
-    }
     std::fs::create_dir_all(&version).unwrap();
 
     let deployments: [(_, Flags); 2] =
         [(STANDALONE, standalone_flags), (CLUSTER_NODE, cluster_flags)];
     for (name, flags) in deployments {
+        if version.join(name).exists() {
+            continue;
+        }
         let mut node = Node::start_with(|_, port, peer_port| flags(port, peer_port));
         if name == CLUSTER_NODE {
             node.init();
@@ -182,6 +182,9 @@ fn write_missing() {
         pack(&node.dir.0, &version.join(name));
     }
 
+    if version.join(BACKUP).exists() {
+        return;
+    }
     let mut node = Node::start_with(|dir, port, _| {
         format!("--port {port} --backup-to {}", dir.sibling("backups").display())
     });

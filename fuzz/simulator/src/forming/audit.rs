@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use strandline_replication::cluster::joining::Affiliation;
 use strandline_replication::cluster::joining::{Replies, Trigger};
 use strandline_replication::cluster::{ClusterMap, DirectoryId};
 use strandline_replication::group::{ClusterId, NodeId};
@@ -23,7 +24,7 @@ const DELAY_MAX: u64 = SECOND;
 /// The evidence on which a node fences itself.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Cause {
-    OlderCluster(ClusterId),
+    SecondCluster(Affiliation),
     Rollback,
     Clone,
     Replaced,
@@ -37,6 +38,8 @@ pub(super) struct Audit {
     copied: BTreeSet<DirectoryId>,
     /// The directories that each cluster has had as acceptors.
     acceptors: BTreeSet<(ClusterId, DirectoryId)>,
+    /// The machines on which each member has run.
+    hosts: BTreeMap<(ClusterId, NodeId), BTreeSet<Host>>,
     /// The time from which all clusters must have heard of each other.
     heard_from: Option<Time>,
 }
@@ -44,6 +47,10 @@ pub(super) struct Audit {
 impl Audit {
     pub(super) fn copied(&mut self, directory: DirectoryId) {
         self.copied.insert(directory);
+    }
+
+    pub(super) fn started(&mut self, member: (ClusterId, NodeId), host: Host) {
+        self.hosts.entry(member).or_default().insert(host);
     }
 
     /// Records that the network is healthy, and that nobody interferes from now on.
@@ -74,17 +81,26 @@ impl Audit {
 
 impl World {
     /// Checks that `host` may found a cluster after a round of calls that `began` at that time.
-    pub(super) fn check_founding(&self, host: Host, trigger: Trigger, began: Time, replies: &Replies) -> CheckResult {
+    pub(super) fn check_founding(
+        &self,
+        host: Host,
+        trigger: Trigger,
+        began: Time,
+        replies: &Replies,
+    ) -> CheckResult {
         for other in LISTED.into_iter().filter(|other| *other != host) {
             let directory = &self.machines[&other].directory;
             let has_history = directory.has_data || directory.cluster.is_some();
 
             // An operator takes the responsibility for the nodes that do not answer.
-            let is_known = trigger == Trigger::Round || replies.contains_key(&super::address(other));
+            let is_known =
+                trigger == Trigger::Round || replies.contains_key(&super::address(other));
             let is_excused = directory.is_fenced && trigger == Trigger::Init;
-            require(!has_history || directory.since >= began || !is_known || is_excused, Checker::Split, || {
-                format!("host {host} founds a cluster although host {other} has data or a map")
-            })?;
+            require(
+                !has_history || directory.since >= began || !is_known || is_excused,
+                Checker::Split,
+                || format!("host {host} founds a cluster although host {other} has data or a map"),
+            )?;
         }
         Ok(())
     }
@@ -102,7 +118,9 @@ impl World {
         let report = self.machines[&to].directory.reports.get(&member.controller.own());
 
         let is_behind = report.is_some_and(|(run, told)| {
-            !self.is_running(from, *run) && told.directory == found.directory && told.index > found.index
+            !self.is_running(from, *run)
+                && told.directory == found.directory
+                && told.index > found.index
         });
         require(!is_behind, Checker::Identity, || {
             format!("host {from} links to host {to}, which has seen its directory further on")
@@ -125,14 +143,15 @@ impl World {
 
         let is_justified = match cause {
             // The ids of clusters grow with time.
-            Cause::OlderCluster(other) => {
+            Cause::SecondCluster(Affiliation { cluster: other, nodes, .. }) => {
                 let last_write = self.audit.last_writes.get(&other);
                 let is_recent = |at: &Time| self.queue.now().since(*at) < LEADER_VALID + DELAY_MAX;
-                other < cluster && last_write.is_some_and(is_recent)
+                let own_nodes = member.controller.map().nodes.len();
+                (own_nodes, other) < (nodes, cluster) && last_write.is_some_and(is_recent)
             }
             Cause::Rollback => is_copied,
             Cause::Clone => member.has_twin,
-            Cause::Replaced => is_copied || member.has_twin,
+            Cause::Replaced => self.audit.hosts[&(cluster, node)].len() > 1,
         };
         require(is_justified, Checker::Fencing, || {
             format!("the rightful node {node} of cluster {cluster} is fenced: {cause:?}")

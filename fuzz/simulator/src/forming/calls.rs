@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use strandline_replication::cluster::joining::{
     Admission, Affiliation, Answer, Call, ClusterSettings, DUPLICATE_US, Decision,
-    FOUNDING_DELAY_US, Introduction, Purpose, Standing, Trigger, Verdict, admit, check_link, decide,
-    find_rollback, first_map, must_yield,
+    FOUNDING_DELAY_US, Introduction, Purpose, Standing, Trigger, Verdict, admit, check_link,
+    decide, first_map, must_yield,
 };
 use strandline_replication::cluster::{ClusterMap, ControlInput, NodeEntry};
 use strandline_replication::group::ClusterId;
@@ -117,7 +117,7 @@ impl World {
 
         let from = self.introduce(host);
         let call = Sent { host, run: from.run, time: self.queue.now(), purpose: purpose.clone() };
-        let bytes = Call { from, purpose }.encode();
+        let bytes = Call { from, purpose, proof: Vec::new() }.encode();
         self.transmit(host, to, Event::Call { call, to, bytes });
     }
 
@@ -127,10 +127,12 @@ impl World {
             return Ok(());
         }
 
-        let Call { from, purpose } = Call::decode(bytes).expect("the call is intact");
+        let Call { from, purpose, .. } = Call::decode(bytes).expect("the call is intact");
         self.yield_to(host, &from, matches!(purpose, Purpose::Link(_)))?;
         let verdict = self.judge(host, &from, &purpose)?;
-        self.trace(|| format!("{} calls {host} for {purpose:?}: {:.60}", call.host, format!("{verdict:?}")));
+        self.trace(|| {
+            format!("{} calls {host} for {purpose:?}: {:.60}", call.host, format!("{verdict:?}"))
+        });
 
         let bytes = Answer { from: self.introduce(host), verdict }.encode();
         let Sent { host: caller, run, .. } = call;
@@ -139,7 +141,12 @@ impl World {
         Ok(())
     }
 
-    fn judge(&mut self, host: Host, from: &Introduction, purpose: &Purpose) -> CheckResult<Verdict> {
+    fn judge(
+        &mut self,
+        host: Host,
+        from: &Introduction,
+        purpose: &Purpose,
+    ) -> CheckResult<Verdict> {
         let now = self.queue.now();
         let caller = host_at(&from.entry.peer_address);
         let Some(member) = self.member(host) else {
@@ -175,17 +182,27 @@ impl World {
         }
     }
 
-    fn judge_link(&mut self, host: Host, from: &Introduction, place: &Affiliation) -> CheckResult<Verdict> {
+    fn judge_link(
+        &mut self,
+        host: Host,
+        from: &Introduction,
+        place: &Affiliation,
+    ) -> CheckResult<Verdict> {
         let now = self.queue.now();
         let caller = host_at(&from.entry.peer_address);
         let member = self.member(host).expect("the node is a member");
-        if place.node == member.controller.own() || !member.processes.accept(place.node, from.run, now.0) {
+        if place.node == member.controller.own() {
+            return Ok(Verdict::Noted);
+        }
+        if !member.processes.accept(place.node, from.run, now.0) {
             return Ok(Verdict::Duplicate);
         }
         member.located.insert(place.node, caller);
 
         self.displace_twin(caller, place.node, host)?;
-        Ok(Verdict::Linked(self.machines[&host].directory.positions.before_run(place.node, from.run)))
+        Ok(Verdict::Linked(
+            self.machines[&host].directory.positions.before_run(place.node, from.run),
+        ))
     }
 
     pub(super) fn on_answer(&mut self, call: Sent, peer: Host, bytes: &[u8]) -> CheckResult {
@@ -210,8 +227,15 @@ impl World {
     }
 
     /// Acts on the answer to a member's call.
-    fn heed(&mut self, call: &Sent, peer: Host, from: &Introduction, verdict: Verdict) -> CheckResult {
+    fn heed(
+        &mut self,
+        call: &Sent,
+        peer: Host,
+        from: &Introduction,
+        verdict: Verdict,
+    ) -> CheckResult {
         let now = self.queue.now();
+        let starts = self.machines[&call.host].directory.starts.clone();
         let Some(member) = self.member(call.host) else { return Ok(()) };
         let (cluster, _) = member.identity();
         let Some(place) = from.affiliation().filter(|place| place.cluster == cluster) else {
@@ -230,7 +254,7 @@ impl World {
         });
         match verdict {
             Verdict::Linked(_) if !member.duplicates.is_empty() => Ok(()),
-            Verdict::Linked(seen) if find_rollback(&[member.at_start], &seen).is_some() => {
+            Verdict::Linked(seen) if starts.find_rollback(&seen).is_some() => {
                 self.fence(call.host, Cause::Rollback)
             }
             Verdict::Linked(_) if place.node == id => self.open_link(call.host, peer, from.run),
@@ -249,8 +273,8 @@ impl World {
 
     fn yield_to(&mut self, host: Host, other: &Introduction, is_listed: bool) -> CheckResult {
         match other.affiliation() {
-            Some(older) if must_yield(&self.introduce(host), other, is_listed) => {
-                self.fence(host, Cause::OlderCluster(older.cluster))
+            Some(rival) if must_yield(&self.introduce(host), other, is_listed) => {
+                self.fence(host, Cause::SecondCluster(*rival))
             }
             _ => Ok(()),
         }

@@ -40,7 +40,8 @@ impl World {
     /// Closes the link to `to` of any process of `node` that does not run on `caller`.
     pub(super) fn displace_twin(&mut self, caller: Host, node: NodeId, to: Host) -> CheckResult {
         let mut links = self.links.iter();
-        let found = links.find(|(ends, link)| ends.1 == to && ends.0 != caller && link.from == node);
+        let found =
+            links.find(|(ends, link)| ends.1 == to && ends.0 != caller && link.from == node);
         let Some((&ends, &link)) = found else { return Ok(()) };
 
         self.check_displacement(link)?;
@@ -83,13 +84,15 @@ impl World {
             }
         }
 
-        let announce = MapChange::MoveNode { id, address: String::new(), peer_address: address(host) };
+        let announce =
+            MapChange::MoveNode { id, address: String::new(), peer_address: address(host) };
         self.control(host, ControlInput::Suggest(announce))?;
         if was_writing {
             return Ok(());
         }
 
-        let change = MapChange::SetBalancing { groups_per_node: None, rebuild_after_ms: Some(token) };
+        let change =
+            MapChange::SetBalancing { groups_per_node: None, rebuild_after_ms: Some(token) };
         self.control(host, ControlInput::Change { token, change })
     }
 
@@ -110,7 +113,9 @@ impl World {
         if let Some(map) = effects.map {
             self.audit.adopted(own, &map)?;
             let located = &mut self.member(host).expect("the node is a member").located;
-            located.retain(|id, at| map.nodes.get(id).is_some_and(|one| one.peer_address != address(*at)));
+            located.retain(|id, at| {
+                map.nodes.get(id).is_some_and(|one| one.peer_address != address(*at))
+            });
         }
 
         for (to, bytes) in effects.messages {
@@ -131,7 +136,12 @@ impl World {
         self.transmit(from, to, Event::Process { host: to, run, event });
     }
 
-    pub(super) fn on_message(&mut self, (from, run): (Host, u64), host: Host, payload: Payload) -> CheckResult {
+    pub(super) fn on_message(
+        &mut self,
+        (from, run): (Host, u64),
+        host: Host,
+        payload: Payload,
+    ) -> CheckResult {
         let now = self.queue.now();
         let is_sender_running = self.is_running(from, run);
         let link = self.links.get_mut(&(from, host)).filter(|_| is_sender_running);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use strandline_replication::cluster::joining::{
     Affiliation, Applicant, Introduction, PeerPositions, Position, Processes, Replies, Standing,
+    Starts,
 };
 use strandline_replication::cluster::{
     ClusterMap, ControlConfig, Controller, DirectoryId, NodeEntry,
@@ -37,6 +38,7 @@ pub(super) struct Directory {
     /// The time since which it has been on its machine with these contents.
     pub(super) since: Time,
     pub(super) is_fenced: bool,
+    pub(super) starts: Starts,
     pub(super) positions: PeerPositions,
     /// The audit's copy of `positions`: the last report of each peer, with its run.
     pub(super) reports: BTreeMap<NodeId, (u64, Position)>,
@@ -51,16 +53,10 @@ impl Directory {
             cluster: None,
             since: Time(0),
             is_fenced: false,
+            starts: Starts::default(),
             positions: PeerPositions::default(),
             reports: BTreeMap::new(),
         }
-    }
-
-    /// Returns a snapshot, as a hypervisor takes it.
-    pub(super) fn copy(&self) -> Directory {
-        let disk = self.disk.fork(self.id.0);
-        disk.power_cut();
-        Directory { disk, ..self.clone() }
     }
 }
 
@@ -137,6 +133,19 @@ impl Machine {
         }
     }
 
+    /// Returns a snapshot of the directory, as a hypervisor takes it. A member that is a majority by
+    /// itself is not copied, because its copy asks no peer that could notice.
+    pub(super) fn copy(&self) -> Option<Directory> {
+        let needs_peers = self.member().is_some_and(|one| one.controller.map().acceptors.len() > 1);
+        if self.directory.cluster.is_some() && !needs_peers {
+            return None;
+        }
+
+        let disk = self.directory.disk.fork(self.directory.id.0);
+        disk.power_cut();
+        Some(Directory { disk, ..self.directory.clone() })
+    }
+
     pub(super) fn describe(&self) -> String {
         let Some(member) = self.member() else {
             let Directory { has_data, is_fenced, .. } = self.directory;
@@ -200,12 +209,16 @@ impl World {
             has_twin: false,
         };
 
+        self.audit.started(member.identity(), host);
         for other in HOSTS {
-            if let Some(twin) = self.member(other).filter(|one| one.identity() == member.identity()) {
+            if let Some(twin) = self.member(other).filter(|one| one.identity() == member.identity())
+            {
                 twin.has_twin = true;
                 member.has_twin = true;
             }
         }
+        let run = self.process(host).run;
+        self.machine(host).directory.starts.begin(run, member.at_start);
         self.process(host).stage = Stage::Member(Box::new(member));
         Ok(())
     }
@@ -233,9 +246,12 @@ impl World {
         Some(Affiliation {
             cluster: map.cluster,
             founded_ms: map.founded_ms,
+            nodes: map.nodes.len(),
             node: member.controller.own(),
             map_version: map.version,
-            has_leader: member.last_write.is_some_and(|at| self.queue.now().since(at) < LEADER_VALID),
+            has_leader: member
+                .last_write
+                .is_some_and(|at| self.queue.now().since(at) < LEADER_VALID),
         })
     }
 

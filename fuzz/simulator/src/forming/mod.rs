@@ -52,9 +52,17 @@ const REPAIRS_MAX: u32 = 5;
 #[derive(Debug)]
 enum Event {
     /// An event of the process with this `run`. It is dropped if that has ended.
-    Process { host: Host, run: u64, event: ProcessEvent },
+    Process {
+        host: Host,
+        run: u64,
+        event: ProcessEvent,
+    },
     /// A call reaches whichever process runs on `to`.
-    Call { call: calls::Sent, to: Host, bytes: Vec<u8> },
+    Call {
+        call: calls::Sent,
+        to: Host,
+        bytes: Vec<u8>,
+    },
     Start(Host),
     Fault,
     Heal(u64),
@@ -65,8 +73,16 @@ enum ProcessEvent {
     Tick,
     /// The process makes its next calls.
     Round,
-    Answer { call: calls::Sent, from: Host, bytes: Vec<u8> },
-    Message { from: Host, run: u64, payload: Payload },
+    Answer {
+        call: calls::Sent,
+        from: Host,
+        bytes: Vec<u8>,
+    },
+    Message {
+        from: Host,
+        run: u64,
+        payload: Payload,
+    },
 }
 
 struct World {

@@ -15,7 +15,7 @@ enum Mistake {
     BringData,
     /// The machine returns to its last snapshot.
     RollBack,
-    /// A copy of the machine starts at the unlisted address.
+    /// A copy of the machine replaces another.
     Clone,
     /// The machine is emptied and gets `cluster init`.
     Init,
@@ -72,7 +72,7 @@ impl World {
             }
             _ => {
                 for machine in self.machines.values_mut() {
-                    machine.snapshot = Some(machine.directory.copy());
+                    machine.snapshot = machine.copy().or(machine.snapshot.take());
                 }
             }
         }
@@ -90,14 +90,19 @@ impl World {
         match mistake {
             Mistake::Wipe => self.wipe(host),
             Mistake::BringData => {
-                let directory = Directory { has_data: true, ..Directory::empty(self.next_serial()) };
+                let directory =
+                    Directory { has_data: true, ..Directory::empty(self.next_serial()) };
                 self.restart_with(host, directory)
             }
             Mistake::RollBack => {
                 let snapshot = self.machine(host).snapshot.take();
                 snapshot.map_or(Ok(()), |snapshot| self.restart_with_copy(host, snapshot))
             }
-            Mistake::Clone => self.restart_with_copy(UNLISTED, self.machines[&host].directory.copy()),
+            Mistake::Clone => {
+                let replaced = others[self.random.index(others.len())];
+                let copy = self.machines[&host].copy();
+                copy.map_or(Ok(()), |copy| self.restart_with_copy(replaced, copy))
+            }
             Mistake::Init | Mistake::InitApart => self.init(host),
             Mistake::Abandon => {
                 others[1..].iter().try_for_each(|other| self.wipe(*other))?;
@@ -131,8 +136,10 @@ impl World {
 
     /// Empties the directories that cannot become part of one cluster, and no others.
     pub(super) fn repair(&mut self) -> CheckResult {
-        let is_viable = |host: &Host| self.machines[host].member().is_some_and(|one| self.has_majority(one));
-        let viable: Vec<_> = HOSTS.into_iter().filter(is_viable).filter_map(|host| self.place(host)).collect();
+        let is_viable =
+            |host: &Host| self.machines[host].member().is_some_and(|one| self.has_majority(one));
+        let viable: Vec<_> =
+            HOSTS.into_iter().filter(is_viable).filter_map(|host| self.place(host)).collect();
         let has_data = |host: &Host| self.machines[host].directory.has_data;
         let founder = LISTED.into_iter().find(has_data).filter(|_| viable.is_empty());
 
@@ -153,7 +160,9 @@ impl World {
         let map = member.controller.map();
         let members = || self.machines.values().filter_map(|machine| machine.member());
         let present = map.acceptors.iter().filter(|(id, directory)| {
-            members().any(|one| one.identity() == (map.cluster, **id) && one.controller.directory() == **directory)
+            members().any(|one| {
+                one.identity() == (map.cluster, **id) && one.controller.directory() == **directory
+            })
         });
         2 * present.count() > map.acceptors.len()
     }

@@ -25,7 +25,10 @@ use crate::transport::link::Error;
 use crate::transport::{Greeter, Greeting};
 
 /// What an operator should do with a directory that must not be used again.
-const REJOIN: &str = "empty the directory and start the node again, so that it rejoins";
+const REJOIN: &str = "move the directory away and start the node again, so that it rejoins";
+
+/// How much longer a silent process with an open connection keeps its id from one at another address.
+const STALL_MAX_US: u64 = 5_000_000;
 
 /// The state with which a member makes and answers calls.
 #[derive(Debug)]
@@ -77,7 +80,7 @@ impl Calls {
         true
     }
 
-    /// Calls the node at `address`, and fences this one if the answer shows an older cluster.
+    /// Calls the node at `address`, and fences this one if the answer shows a second cluster.
     pub(crate) async fn call(
         &self,
         address: &str,
@@ -112,6 +115,7 @@ impl Calls {
         Standing::Member(Affiliation {
             cluster: map.cluster,
             founded_ms: map.founded_ms,
+            nodes: map.nodes.len(),
             node: self.own,
             map_version: map.version,
             has_leader: leaders.any(|leader| liveness.health(leader.node) == Health::Up),
@@ -120,26 +124,31 @@ impl Calls {
 
     fn yield_to(&self, other: &Introduction, is_listed: bool) {
         let own = self.caller.introduce(self.standing());
-        if let Some(older) = other.affiliation()
+        if let Some(rival) = other.affiliation()
             && joining::must_yield(&own, other, is_listed)
         {
             self.control.fence(format!(
                 "it belongs to a second cluster under the same addresses: {} is a member of the \
-                 older cluster {}, which has a leader; writes to this node are not in that \
+                 larger or older cluster {}, which has a leader; writes to this node are not in that \
                  cluster; {REJOIN}",
                 other.label(),
-                older.cluster
+                rival.cluster
             ));
         }
     }
 
-    async fn judge(&self, Call { from, purpose }: &Call) -> Verdict {
+    async fn judge(&self, call: &Call) -> Verdict {
+        if let Some(refusal) = self.caller.check_password(call) {
+            return refusal;
+        }
+
+        let Call { from, purpose, .. } = call;
         self.yield_to(from, matches!(purpose, Purpose::Link(_)));
         let Some(map) = self.control.map() else { return Verdict::Noted };
 
         match (&from.standing, purpose) {
-            (Standing::Member(place), Purpose::Link(_)) if place.cluster == map.cluster => {
-                self.judge_link(&map, from, place)
+            (Standing::Member(place), Purpose::Link(callee)) if place.cluster == map.cluster => {
+                self.judge_link(&map, from, place, *callee).await
             }
             (Standing::Waiting(applicant), Purpose::Join | Purpose::Meet) => {
                 self.admit(map, from, applicant, purpose).await.unwrap_or_else(|refusal| refusal)
@@ -148,12 +157,45 @@ impl Calls {
         }
     }
 
-    fn judge_link(&self, map: &ClusterMap, from: &Introduction, place: &Affiliation) -> Verdict {
+    async fn judge_link(
+        &self,
+        map: &ClusterMap,
+        from: &Introduction,
+        place: &Affiliation,
+        callee: NodeId,
+    ) -> Verdict {
         let peer = place.node;
         if let Some(objection) = joining::check_link(map, from, place) {
             return objection;
         }
-        if peer == self.own || !lock(&self.processes).accept(peer, from.run, steady_us()) {
+
+        // This node may be at an address that another has had. The caller may even be this node, or the
+        // process of which it is a clone. Only a third node can tell which of two came first.
+        if peer == self.own || callee != self.own {
+            return Verdict::Noted;
+        }
+
+        // A mistyped address would be recorded in the map, and could belong to another member.
+        let known = map.nodes.get(&peer);
+        let has_moved = known.is_some_and(|known| known.peer_address != from.entry.peer_address);
+        if has_moved && let Err(reason) = self.check_address(from).await {
+            return Verdict::Refused(reason);
+        }
+
+        // A process that is silent, but still connected, may only have stalled. A clone must not
+        // take its place meanwhile, or the original would be the one that is fenced.
+        let now_us = steady_us();
+        let mut processes = lock(&self.processes);
+        if has_moved
+            && !processes.has_other(peer, from.run, now_us)
+            && processes.has_other(peer, from.run, now_us.saturating_sub(STALL_MAX_US))
+        {
+            return Verdict::Busy(format!("node {peer} may still be running at its old address"));
+        }
+
+        let is_accepted = processes.accept(peer, from.run, now_us);
+        drop(processes);
+        if !is_accepted {
             tracing::warn!(%peer, address = from.label(), "refused a second process of a running node");
             return Verdict::Duplicate;
         }
@@ -196,7 +238,7 @@ impl Calls {
         Ok(Verdict::Admitted { node, map: Box::new(ClusterMap::clone(&map)) })
     }
 
-    /// Checks that the address which a waiting node announces leads to that very node. A wrong one
+    /// Checks that the address which a node announces leads to that very node. A wrong one
     /// would add a member that nobody reaches, or displace the member that has it.
     async fn check_address(&self, from: &Introduction) -> Result<(), String> {
         let address = &from.entry.peer_address;
@@ -264,6 +306,12 @@ impl Greeter for Calls {
             let Answer { from, verdict } =
                 answer.inspect_err(|_| _ = lock(&self.duplicate_since_us).remove(&peer.id))?;
 
+            if let Verdict::Refused(reason) = verdict {
+                return Err(Error::Call(reason));
+            }
+
+            // Two members may have swapped their addresses.
+            self.locate_silent_member(&from);
             let is_approved = self.heed(peer.id, verdict, asked_us);
             match from.affiliation() {
                 Some(other) if other.cluster != own.cluster => {

@@ -72,7 +72,8 @@ impl Network {
         let map = Position { group: Position::MAP, directory: controller.directory(), index };
         let unstarted = Unstarted::new(dir, controller, security.is_authenticated());
         let control = unstarted.control().clone();
-        let calls = Arc::new(Calls::new(own, caller, control.clone(), Positions::open(dir, map)));
+        let positions = Positions::open(dir, caller.run(), map);
+        let calls = Arc::new(Calls::new(own, caller, control.clone(), positions));
 
         let routes = Arc::new(Routes::default());
         let (exchange, requests) = Exchange::new();

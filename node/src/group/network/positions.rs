@@ -1,92 +1,119 @@
 //! Remembers how far the peers' directories have come, so that a rollback of one is noticed.
 //!
 //! The file `peer-positions` is never synced. It is only evidence about other nodes: an old or
-//! damaged copy can miss a rollback, but cannot report one that has not happened.
+//! damaged copy can miss a rollback, but cannot report one that has not happened. The file `starts`
+//! is what this node compares such evidence with. It is synced before the node reports a position.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use strandline_replication::cluster::joining::{PeerPositions, Position, find_rollback};
+use strandline_replication::cluster::joining::{PeerPositions, Position, Starts};
 use strandline_replication::cluster::{ClusterMap, DirectoryId};
 use strandline_replication::group::{GroupId, NodeId};
 use strandline_replication::{RecoveryStatus, Status};
+use strandline_wal::disk::{RealDisk, SyncMethod, replace_file};
 
 use crate::sync::lock;
 
 const POSITIONS_FILE: &str = "peer-positions";
+const STARTS_FILE: &str = "starts";
 
 /// The longest file that is read. The largest cluster needs a tenth of this.
 const FILE_LEN_MAX: u64 = 8 << 20;
 
-/// The positions of this node's directory at its start, and those that the peers have reported.
+/// The positions of this node's directory at its starts, and those that the peers have reported.
 #[derive(Debug)]
 pub(crate) struct Positions {
     /// `None` if the file cannot be created, for example on a full disk.
     file: Option<File>,
     peers: Mutex<PeerPositions>,
     is_unsaved: AtomicBool,
-    /// The position of the map and of each replica when it was opened.
-    at_start: Mutex<Vec<Position>>,
-    /// The highest index that a peer has seen in an earlier run, by group and directory.
-    seen: Mutex<BTreeMap<(u64, DirectoryId), u64>>,
+    dir: PathBuf,
+    starts: Mutex<Starts>,
+    /// Held while the file `starts` is written.
+    saving: Mutex<()>,
+    /// Whether the file `starts` has this run. Otherwise its reports would later look like a rollback.
+    may_report: AtomicBool,
+    /// The highest index that a peer has seen, by earlier run, group and directory.
+    seen: Mutex<BTreeMap<(u64, u64, DirectoryId), u64>>,
 }
 
 impl Positions {
-    /// Reads the peers' positions from `dir`. `map` is the position of this node's map.
-    pub(crate) fn open(dir: &Path, map: Position) -> Positions {
+    /// Reads the peers' positions from `dir`, and records that `run` has started with the map at `map`.
+    pub(crate) fn open(dir: &Path, run: u64, map: Position) -> Positions {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(dir.join(POSITIONS_FILE)).inspect_err(log_failure).ok();
+        let peers = file.as_ref().and_then(|file| PeerPositions::decode(&read(file)));
 
-        let mut bytes = Vec::new();
-        if let Some(file) = &file
-            && let Err(error) = file.take(FILE_LEN_MAX).read_to_end(&mut bytes)
-        {
-            log_failure(&error);
-        }
+        let earlier = File::open(dir.join(STARTS_FILE)).ok();
+        let starts = earlier.and_then(|file| Starts::decode(&read(&file)));
 
-        Positions {
+        let positions = Positions {
             file,
-            peers: Mutex::new(PeerPositions::decode(&bytes).unwrap_or_default()),
+            peers: Mutex::new(peers.unwrap_or_default()),
             is_unsaved: AtomicBool::new(false),
-            at_start: Mutex::new(vec![map]),
+            dir: dir.to_owned(),
+            starts: Mutex::new(starts.unwrap_or_default()),
+            saving: Mutex::default(),
+            may_report: AtomicBool::new(false),
             seen: Mutex::default(),
+        };
+        positions.update_starts(|starts| starts.begin(run, map));
+        positions
+    }
+
+    /// Records the end of a replica's log as it was found on the disk. It can block.
+    pub(crate) fn note_opened(&self, group: GroupId, status: &Status) {
+        let index = status.last.max(status.applied).0;
+        let end = Position { group: group.0, directory: status.directory, index };
+
+        // A replica that knows of lost entries has its own rules for them.
+        self.update_starts(|starts| starts.open_group(group.0, is_intact(status).then_some(end)));
+    }
+
+    fn update_starts(&self, change: impl FnOnce(&mut Starts)) {
+        // The links thread must not wait for the disk, so the file is written from a copy.
+        let _saving = lock(&self.saving);
+        let bytes = {
+            let mut starts = lock(&self.starts);
+            change(&mut starts);
+            starts.encode()
+        };
+
+        let disk = RealDisk::open(&self.dir, Some(SyncMethod::PortableFsync));
+        match disk.and_then(|disk| replace_file(&disk, &self.dir.join(STARTS_FILE), &bytes)) {
+            Ok(()) => self.may_report.store(true, Ordering::Relaxed),
+            Err(error) => tracing::warn!(%error, "a rollback of this directory may go unnoticed"),
         }
     }
 
-    /// Records the end of a replica's log as it was found on the disk.
-    pub(crate) fn note_opened(&self, group: GroupId, status: &Status) {
-        let mut at_start = lock(&self.at_start);
-        at_start.retain(|position| position.group != group.0);
-
-        // A replica that knows of lost entries has its own rules for them.
-        if is_intact(status) {
-            let index = status.last.max(status.applied).0;
-            at_start.push(Position { group: group.0, directory: status.directory, index });
-        }
+    pub(crate) fn may_report(&self) -> bool {
+        self.may_report.load(Ordering::Relaxed)
     }
 
     /// Records what a peer has seen of this node's earlier runs.
-    pub(super) fn note_seen(&self, positions: &[Position]) {
+    pub(super) fn note_seen(&self, positions: &[(u64, Position)]) {
         let mut seen = lock(&self.seen);
-        for position in positions {
-            let index = seen.entry((position.group, position.directory)).or_default();
+        for (run, position) in positions {
+            let index = seen.entry((*run, position.group, position.directory)).or_default();
             *index = position.index.max(*index);
         }
     }
 
     pub(super) fn find_rollback(&self) -> Option<String> {
         let seen = lock(&self.seen).clone().into_iter();
-        let seen = seen.map(|((group, directory), index)| Position { group, directory, index });
-        find_rollback(&lock(&self.at_start), &seen.collect::<Vec<_>>())
+        let seen = seen
+            .map(|((run, group, directory), index)| (run, Position { group, directory, index }));
+        lock(&self.starts).find_rollback(&seen.collect::<Vec<_>>())
     }
 
-    pub(super) fn of_earlier_runs(&self, peer: NodeId, run: u64) -> Vec<Position> {
+    pub(super) fn of_earlier_runs(&self, peer: NodeId, run: u64) -> Vec<(u64, Position)> {
         lock(&self.peers).before_run(peer, run)
     }
 
@@ -124,6 +151,15 @@ fn is_intact(status: &Status) -> bool {
     status.recovery_status == RecoveryStatus::Normal && !status.is_log_corrupt
 }
 
+/// Returns the bytes that can be read. A record that is cut short fails its checksum.
+fn read(file: &File) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    if let Err(error) = file.take(FILE_LEN_MAX).read_to_end(&mut bytes) {
+        log_failure(&error);
+    }
+    bytes
+}
+
 fn log_failure(error: &io::Error) {
-    tracing::debug!(%error, "cannot use the file {POSITIONS_FILE}");
+    tracing::debug!(%error, "cannot use a file with positions");
 }

@@ -23,7 +23,7 @@ pub enum Error {
         operation: &'static str,
     },
     /// The peer closed the connection.
-    #[error("the connection was closed while trying to {operation}")]
+    #[error("the connection was closed while trying to {operation}{}", closed_hint(operation))]
     Closed {
         /// The operation that was interrupted.
         operation: &'static str,
@@ -50,7 +50,7 @@ pub enum Error {
     /// The peer belongs to another cluster.
     #[error(
         "the peer belongs to cluster {found} and this node to cluster {expected}; stop the \
-         one that is obsolete, and empty its directory"
+         one that is obsolete, and move its directory away"
     )]
     Cluster {
         /// Its cluster id.
@@ -128,6 +128,15 @@ impl Error {
             self,
             Error::Io { .. } | Error::Timeout { .. } | Error::Closed { .. } | Error::Idle
         )
+    }
+}
+
+/// A peer with TLS hangs up on a plain hello.
+fn closed_hint(operation: &str) -> &'static str {
+    if operation == "read a hello" {
+        "; if the peer uses TLS, give this node its TLS files"
+    } else {
+        ""
     }
 }
 

@@ -137,7 +137,18 @@ pub(super) fn remove_member(
         super::groups::drain(map, id, true, suspected)?;
     }
     map.node_mut(id)?.is_draining = true;
-    ordinary.map_or(Ok(()), |group| leave_group(map, group, id))
+    let Some(group) = ordinary else { return Ok(()) };
+
+    // A retired replica never returns, so cancelling would have to rebuild it. The placement
+    // therefore stays until the others have a running majority, and the planner then removes it.
+    let mut next = map.clone();
+    leave_group(&mut next, group, id)?;
+    let staying = &next.groups[&group].replicas;
+    let running = staying.iter().filter(|placement| !suspected.contains(&placement.node()));
+    if 2 * running.count() > staying.len() {
+        *map = next;
+    }
+    Ok(())
 }
 
 /// Returns a running node to which the planner can move a copy of `group`.
@@ -246,6 +257,14 @@ mod tests {
             let leaving = map.apply_avoiding(&removal(2, true), &suspected).unwrap().unwrap();
             assert!(leaving.nodes[&NodeId(2)].is_draining);
         }
+    }
+
+    #[test]
+    fn a_removal_that_cannot_proceed_is_cancelled_without_rebuilding_the_replica() {
+        let (map, down) = (three(), BTreeSet::from([NodeId(3)]));
+        let pending = map.apply_avoiding(&removal(2, true), &down).unwrap().unwrap();
+        let kept = pending.apply(&MapChange::KeepMember(NodeId(2))).unwrap().unwrap();
+        assert_eq!(kept.groups, map.groups);
     }
 
     #[test]

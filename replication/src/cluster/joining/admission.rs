@@ -59,7 +59,8 @@ fn check_replacement(map: &ClusterMap, id: NodeId, entry: &NodeEntry) -> Result<
     let Some(known) = map.nodes.get(&id).filter(|known| !known.is_draining) else {
         return Err(MapError::Invalid(format!(
             "it would replace node {id}, which has left the cluster or is leaving; it joins as a \
-             new node once that is done and its directory is empty"
+             new node once that is done and its directory is empty; to keep node {id} instead, run \
+             `strandline cluster remove {id} --cancel`"
         )));
     };
 

@@ -2,14 +2,15 @@
 //!
 //! | mistake | evidence | function |
 //! |---|---|---|
-//! | a second cluster under the same addresses | a member of an older one that has a leader | [`must_yield`] |
+//! | a second cluster under the same addresses | a member of a larger or older one that has a leader | [`must_yield`] |
 //! | a removed or replaced directory | a peer's newer map | [`check_link`] |
 //! | a clone | a peer still hears another process with this id | [`Processes`] |
-//! | a rollback | a peer has seen this directory further on | [`find_rollback`] |
+//! | a rollback | a peer has seen this directory further on | [`Starts`] |
 //!
 //! A member calls a peer before each link, and sends it nothing until the answer shows no such
 //! evidence. Only the node that is wrong acts on it, so the others are not disturbed.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
@@ -30,13 +31,14 @@ pub const DUPLICATE_US: u64 = 2_000_000;
 /// Returns whether the member `own` must stop serving because of `other`, with which it has just
 /// exchanged a call. `is_listed` is whether the other node's map has a member at this one's address.
 ///
-/// The younger of two clusters yields, so that they never both stop. It yields only if the older one
-/// takes writes, so a node that is left over from a dead cluster does no harm.
+/// The cluster with fewer nodes yields, or the younger of two equal ones, so that they do not both stop.
+/// It yields only if the other takes writes, so a node that is left over from a dead one does no harm.
 pub fn must_yield(own: &Introduction, other: &Introduction, is_listed: bool) -> bool {
     let (Some(ours), Some(theirs)) = (own.affiliation(), other.affiliation()) else { return false };
-    let is_older = (theirs.founded_ms, theirs.cluster) < (ours.founded_ms, ours.cluster);
+    let rank = |place: &Affiliation| (Reverse(place.nodes), place.founded_ms, place.cluster);
+    let takes_precedence = rank(theirs) < rank(ours);
     let is_alive = theirs.has_leader || canary::is_on(canary::DEAD_CLUSTER_FENCES);
-    if theirs.cluster == ours.cluster || !is_older || !is_alive {
+    if theirs.cluster == ours.cluster || !takes_precedence || !is_alive {
         return false;
     }
 
@@ -143,10 +145,10 @@ impl PeerPositions {
         }
     }
 
-    /// Returns the positions that `node` had reached in runs other than `run`.
-    pub fn before_run(&self, node: NodeId, run: u64) -> Vec<Position> {
+    /// Returns the positions that `node` had reached in runs other than `run`, each with its run.
+    pub fn before_run(&self, node: NodeId, run: u64) -> Vec<(u64, Position)> {
         let known = self.0.get(&node).into_iter().flat_map(BTreeMap::values);
-        known.filter(|(reporter, _)| *reporter != run).map(|(_, position)| *position).collect()
+        known.filter(|(reporter, _)| *reporter != run).copied().collect()
     }
 
     /// Encodes the positions as a record of `docs/format/cluster-map.md`.
@@ -160,21 +162,70 @@ impl PeerPositions {
     }
 }
 
-/// Compares the positions that a node found at its start with those that a peer has `seen` earlier.
-/// Returns a description of the first that has gone back.
-pub fn find_rollback(at_start: &[Position], seen: &[Position]) -> Option<String> {
-    if canary::is_on(canary::ROLLBACK_IGNORED) {
-        return None;
+/// The positions that a node found in its directory at its latest starts, oldest first.
+///
+/// The current start alone is not enough. A majority that was rolled back together can go on, overtake
+/// its old positions with other entries, and restart before it meets the peer that knows better.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Starts(Vec<Start>);
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+struct Start {
+    run: u64,
+    found: Vec<Position>,
+}
+
+impl Starts {
+    /// The number of starts that are remembered.
+    pub const LEN_MAX: usize = 64;
+
+    /// Records a start, with the position of the map. It must be durable before `run` reports a position.
+    pub fn begin(&mut self, run: u64, map: Position) {
+        self.0.drain(..self.0.len().saturating_sub(Self::LEN_MAX - 1));
+        self.0.push(Start { run, found: vec![map] });
     }
 
-    let pairs = at_start.iter().flat_map(|found| seen.iter().map(move |seen| (found, seen)));
-    let mut same = pairs
-        .filter(|(found, seen)| (found.group, found.directory) == (seen.group, seen.directory));
-    let (found, seen) = same.find(|(found, seen)| found.index < seen.index)?;
+    /// Records the end of the log that the current run has found for `group`, or that it is unknown.
+    ///
+    /// # Panics
+    ///
+    /// If no start has begun.
+    pub fn open_group(&mut self, group: u64, end: Option<Position>) {
+        let found = &mut self.0.last_mut().expect("a start has begun").found;
+        found.retain(|position| position.group != group);
+        found.extend(end);
+    }
 
-    let subject = match found.group {
-        Position::MAP => "its cluster map has version".to_owned(),
-        group => format!("its log of group {group} ends at entry"),
-    };
-    Some(format!("{subject} {}, but had reached {}", found.index, seen.index))
+    /// Looks for a start that found less than a peer has `seen` in an earlier run, and describes it.
+    pub fn find_rollback(&self, seen: &[(u64, Position)]) -> Option<String> {
+        if canary::is_on(canary::ROLLBACK_IGNORED) {
+            return None;
+        }
+
+        let (found, seen) = seen.iter().find_map(|(run, seen)| {
+            // An unknown run is older than all of these, or has itself been rolled back.
+            let later = self.0.iter().rev().take_while(|start| start.run != *run);
+            let found = later.flat_map(|start| &start.found).find(|found| {
+                (found.group, found.directory) == (seen.group, seen.directory)
+                    && found.index < seen.index
+            })?;
+            Some((found, seen))
+        })?;
+
+        let subject = match found.group {
+            Position::MAP => "its cluster map had version".to_owned(),
+            group => format!("its log of group {group} ended at entry"),
+        };
+        Some(format!("at a start, {subject} {}, but it had reached {}", found.index, seen.index))
+    }
+
+    /// Encodes the starts as a record of `docs/format/cluster-map.md`.
+    pub fn encode(&self) -> Vec<u8> {
+        codec::encode(self)
+    }
+
+    /// Decodes the starts, or returns `None` if the record is damaged.
+    pub fn decode(bytes: &[u8]) -> Option<Starts> {
+        codec::decode(bytes).ok()
+    }
 }

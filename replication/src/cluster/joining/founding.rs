@@ -94,7 +94,8 @@ fn join_existing(applicant: &Applicant, replies: &Replies) -> Option<Decision> {
     if applicant.has_data && !canary::is_on(canary::NODE_WITH_DATA_JOINS) {
         return Some(Decision::Wait(format!(
             "{} belongs to a cluster, and joining it would discard this node's data; use an empty \
-             directory, and copy the data with `strandline import`",
+             directory, and copy the data with `strandline import`, or stop that node if its cluster \
+             is obsolete",
             best.label()
         )));
     }

@@ -19,7 +19,7 @@
 //! |---|---|
 //! | `founding` | what a waiting node does next, and the first map |
 //! | `admission` | the id that a member gives to a waiting node |
-//! | `evidence` | what proves a member wrong: an older cluster, a rollback or a clone |
+//! | `evidence` | what proves a member wrong: a second cluster, a rollback or a clone |
 //!
 //! Nothing here uses a clock, a thread or a socket. `docs/internals/joining.md` has the reasoning.
 
@@ -38,7 +38,7 @@ use crate::{Error, Result};
 
 pub use admission::{Admission, admit};
 pub use evidence::{
-    DUPLICATE_US, PeerPositions, Position, Processes, check_link, find_rollback, must_yield,
+    DUPLICATE_US, PeerPositions, Position, Processes, Starts, check_link, must_yield,
 };
 pub use founding::{Decision, FOUNDING_DELAY_US, Replies, Trigger, decide, first_map};
 
@@ -89,6 +89,8 @@ pub struct Affiliation {
     pub cluster: ClusterId,
     /// See [`ClusterMap::founded_ms`].
     pub founded_ms: u64,
+    /// The number of nodes in the member's map.
+    pub nodes: usize,
     /// The member's id.
     pub node: NodeId,
     /// The version of its map.
@@ -143,6 +145,9 @@ pub struct Call {
     pub from: Introduction,
     /// What it wants.
     pub purpose: Purpose,
+    /// In a request for admission without a credential, the proof that the caller has the same
+    /// password for its clients. Otherwise it is empty.
+    pub proof: Vec<u8>,
 }
 
 /// The reason for a [`Call`].
@@ -173,7 +178,7 @@ pub enum Verdict {
     /// There is nothing to say beyond the introduction.
     Noted,
     /// The caller may link, unless its directory is behind these positions of its earlier runs.
-    Linked(Vec<Position>),
+    Linked(Vec<(u64, Position)>),
     /// Another process with the caller's identity is running.
     Duplicate,
     /// Another directory, at another address, has taken the caller's place.

@@ -26,6 +26,7 @@ fn member(host: &str, join: &str, cluster: u64, has_leader: bool) -> Introductio
     let place = Affiliation {
         cluster: ClusterId(cluster),
         founded_ms: cluster,
+        nodes: 2,
         node: NodeId(1),
         map_version: 1,
         has_leader,
@@ -116,6 +117,16 @@ fn only_the_younger_of_two_clusters_that_were_meant_as_one_yields() {
 }
 
 #[test]
+fn an_old_cluster_of_one_node_yields_to_a_younger_one_of_several() {
+    let young = member("a", "ab", 8, true);
+    let mut old = member("b", "ab", 7, true);
+    old.standing = Standing::Member(Affiliation { nodes: 1, ..*old.affiliation().unwrap() });
+
+    assert!(must_yield(&old, &young, true));
+    assert!(!must_yield(&young, &old, true));
+}
+
+#[test]
 fn a_newer_map_objects_to_removed_and_replaced_directories() {
     let directory = DirectoryId(1);
     let change = MapChange::RegisterDirectory { node: NodeId(1), directory };
@@ -154,20 +165,52 @@ fn only_an_earlier_run_of_the_same_directory_shows_a_rollback() {
     for (run, found, expected) in
         [(2, at(5, 99), true), (2, at(5, 100), false), (2, at(6, 0), false), (1, at(5, 0), false)]
     {
-        assert_eq!(find_rollback(&[found], &known.before_run(node, run)).is_some(), expected);
+        let mut starts = Starts::default();
+        starts.begin(run, found);
+        assert_eq!(starts.find_rollback(&known.before_run(node, run)).is_some(), expected);
     }
+}
+
+#[test]
+fn a_rollback_is_still_found_after_the_node_has_caught_up_and_restarted() {
+    let at = |index| Position { group: 1, directory: DirectoryId(5), index };
+    let mut starts = Starts::default();
+    for (run, index) in [(1, 0), (3, 50), (4, 200)] {
+        starts.begin(run, at(index));
+    }
+    let starts = Starts::decode(&starts.encode()).unwrap();
+
+    // The snapshot was taken in run 1, and does not know of run 2.
+    for (run, index, expected) in [(1, 50, false), (1, 100, true), (2, 100, true), (3, 200, false)]
+    {
+        assert_eq!(starts.find_rollback(&[(run, at(index))]).is_some(), expected, "run {run}");
+    }
+}
+
+#[test]
+fn a_run_that_has_been_forgotten_shows_no_rollback() {
+    let at = |index| Position { group: 1, directory: DirectoryId(5), index };
+    let mut starts = Starts::default();
+    for run in 0..2 * Starts::LEN_MAX as u64 {
+        starts.begin(run, at(run));
+    }
+
+    assert_eq!(starts.find_rollback(&[(7, at(8))]), None);
 }
 
 #[test]
 fn calls_have_a_fixed_encoding() {
     let position = Position { group: 1, directory: DirectoryId(5), index: 100 };
-    let call = Call { from: waiting("a", "ab"), purpose: Purpose::Join };
+    let call = Call { from: waiting("a", "ab"), purpose: Purpose::Join, proof: Vec::new() };
     let answer =
-        Answer { from: member("b", "ab", 7, true), verdict: Verdict::Linked(vec![position]) };
+        Answer { from: member("b", "ab", 7, true), verdict: Verdict::Linked(vec![(1, position)]) };
     let mut positions = PeerPositions::default();
     positions.record(NodeId(2), 1, &[position]);
 
-    let samples = [call.encode(), answer.encode(), positions.encode()];
+    let mut starts = Starts::default();
+    starts.begin(1, position);
+
+    let samples = [call.encode(), answer.encode(), positions.encode(), starts.encode()];
     golden::assert_matches(codec::FORMAT, "calls.txt", &samples);
     assert_eq!(Call::decode(&samples[0]).unwrap(), call);
     assert_eq!(Answer::decode(&samples[1]).unwrap(), answer);

@@ -203,8 +203,13 @@ impl<'a> Placer<'a> {
 
     /// Removes a draining node from the group of an ordinary cluster, without a replacement.
     fn release_draining(&self, group: GroupId, plan: &GroupPlan) -> Option<Step> {
-        let nodes = &self.scope.cluster.map.nodes;
-        removal(group, plan, holders(plan).find(|node| nodes[node].is_draining)?)
+        let cluster = self.scope.cluster;
+        let leaving = holders(plan).find(|node| cluster.map.nodes[node].is_draining)?;
+
+        // Until the leader could carry the removal out, it must remain possible to cancel it.
+        let staying = || holders(plan).filter(|node| *node != leaving);
+        let running = staying().filter(|node| cluster.is_running(*node)).count();
+        removal(group, plan, leaving).filter(|_| 2 * running > staying().count())
     }
 
     /// The best move of one of the group's replicas: its effect on the three criteria, the old node

@@ -140,6 +140,11 @@ pub(super) async fn init(server: &Arc<Server>, context: &Context<'_>) -> Result 
     })
     .await?;
 
+    let (node, map) = member(server)?;
+    if !map.nodes.contains_key(&node.id()) {
+        return Err(error("this node was removed from its cluster; give it an empty directory"));
+    }
+
     settle(server, DEFAULT_DATABASE).await;
     Ok(())
 }
@@ -227,6 +232,7 @@ async fn add_slots(server: &Arc<Server>, context: &Context<'_>, slots: SlotSet) 
         if founds_cluster {
             forming.joining.note_address(context.client.local_address.ip());
         }
+        let asked_ms = strandline_node::clock::now_ms();
         claim(forming, saved, slots)?;
         drop(turn);
 
@@ -234,6 +240,10 @@ async fn add_slots(server: &Arc<Server>, context: &Context<'_>, slots: SlotSet) 
             return Ok(());
         }
         join_by(server, |joining| joining.wait(SETTLE_MAX)).await?;
+        let (_, map) = member(server)?;
+        if map.founded_ms < asked_ms {
+            return Err(error("this node has rejoined its cluster, and got no new slots"));
+        }
     } else {
         let (node, map) = member(server)?;
         refuse_busy(

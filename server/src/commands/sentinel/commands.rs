@@ -112,7 +112,7 @@ pub(crate) fn sentinel(
         ("monitor" | "remove" | "reset" | "set" | "config" | "flushconfig", _) => {
             return Err(error(
                 "ERR the nodes watch each other without being configured; change the members with \
-                 'strandline cluster add' and 'strandline cluster remove'",
+                 the setting join and 'strandline cluster remove'",
             ));
         }
         _ => {

@@ -231,14 +231,17 @@ impl Event {
                 "Restart it, or promote a replica: `REPLICAOF NO ONE`."
             }
             Event::NodeDown { .. } => {
-                "Restart it, or start another and run `strandline cluster remove`."
+                "See its log and restart it, or start another and run `strandline cluster remove`."
             }
             Event::NodeFenced { .. } => "Stop it, move its directory away and start it again.",
             Event::PortUnreachable { .. } => {
                 "Check the firewall, and the `bind` setting and the announced address of that node."
             }
             Event::ReplicaDown { .. } => "Restart it, or see `INFO replication` there.",
-            Event::QuorumLost { .. } => "Start a majority of its nodes, or restore their network.",
+            Event::QuorumLost { .. } => {
+                "Start a majority of its nodes, or restore their network. If they are lost for good, \
+                 run `strandline cluster recover`."
+            }
             Event::ReplicaLagging { .. } => "Check that node's disk and network.",
             Event::CopiesMissing { .. } => {
                 "Wait while a replica is copied. Otherwise add a node, or see `DATABASE NODES`."

@@ -224,7 +224,12 @@ impl Node {
     /// # Errors
     ///
     /// Returns the replica's error, in which case the node stays down.
-    pub(crate) fn open(&mut self, swarm: &Swarm, catalog: Catalog, offered: Option<Arc<ClusterMap>>) -> Result<()> {
+    pub(crate) fn open(
+        &mut self,
+        swarm: &Swarm,
+        catalog: Catalog,
+        offered: Option<Arc<ClusterMap>>,
+    ) -> Result<()> {
         assert!(matches!(self.state, State::Down), "the node is already running");
         self.lifetime += 1;
         self.rewrites = 0;
@@ -269,7 +274,9 @@ impl Node {
 
         // A founder that has run before may have made promises, so it needs a new directory id.
         let (directory, map) = match offered {
-            _ if !self.is_joining && !self.has_existed => (DirectoryId(self.id.0), first_map(swarm)),
+            _ if !self.is_joining && !self.has_existed => {
+                (DirectoryId(self.id.0), first_map(swarm))
+            }
             Some(map) => (DirectoryId(seed), Arc::unwrap_or_clone(map)),
             None => return Ok(None),
         };
