@@ -96,9 +96,10 @@ enum Command {
 
 fn main() -> ExitCode {
     let arguments = flags::join_values(std::env::args_os().collect());
-    if let Err(error) = flags::hide_secrets(&arguments) {
-        return error::exit("start-up", Err(error));
-    }
+    let arguments = match flags::hide_secrets(&arguments) {
+        Ok(arguments) => arguments,
+        Err(error) => return error::exit("start-up", Err(error)),
+    };
     let arguments = match Arguments::try_parse_from(arguments) {
         Ok(arguments) => arguments,
         Err(error) => {

@@ -21,6 +21,12 @@ const SECRET_FLAGS: [(&str, &str); 5] = [
     ("--password", "STRANDLINE_REQUIREPASS"),
 ];
 
+/// Holds an argument that is a URL with a password, followed by the number of that argument. The
+/// prefix of settings is avoided, because the server would reject the name.
+const HIDDEN_URL: &str = "_STRANDLINE_ARGUMENT_";
+/// Takes the place of the credentials in such an argument.
+const HIDDEN: &str = "***";
+
 /// The configuration file and the settings named on the command line.
 #[derive(Clone, Debug)]
 pub(crate) struct SettingFlags {
@@ -145,32 +151,54 @@ pub(crate) fn join_values(arguments: Vec<OsString>) -> Vec<OsString> {
     joined
 }
 
+/// Returns an argument without its credentials, if it is or ends with a URL that has any.
+fn without_credentials(argument: &str) -> Option<String> {
+    let (start, rest) = argument.split_once("://")?;
+    // A password that is not percent-encoded can contain any character.
+    let (credentials, host) = rest.rsplit_once('@')?;
+    (credentials != HIDDEN).then(|| format!("{start}://{HIDDEN}@{host}"))
+}
+
 /// If the arguments contain a password, executes this program again with the password in the
 /// environment instead. Every user can read a process's arguments, but not its environment.
 ///
-/// Returns only if there is no password or the program cannot be executed.
-pub(crate) fn hide_secrets(arguments: &[OsString]) -> Result<()> {
+/// Returns only if there is no password or the program cannot be executed. The result has the URLs
+/// again that an earlier call has hidden.
+pub(crate) fn hide_secrets(arguments: &[OsString]) -> Result<Vec<OsString>> {
     let (mut public, mut secrets) = (Vec::new(), Vec::new());
     let mut rest = arguments.iter().skip(1).peekable();
     while let Some(argument) = rest.next() {
         let text = argument.to_str().unwrap_or_default();
         let (flag, inline) = text.split_once('=').map_or((text, None), |(a, b)| (a, Some(b)));
         let Some((_, variable)) = SECRET_FLAGS.iter().find(|(name, _)| *name == flag) else {
-            public.push(argument);
+            let hidden = without_credentials(text).map(OsString::from);
+            if hidden.is_some() {
+                secrets.push((format!("{HIDDEN_URL}{}", public.len() + 1), text));
+            }
+            public.push(hidden.unwrap_or_else(|| argument.clone()));
             continue;
         };
+
         // A missing or invalid value is left for the argument parser to report.
         let is_value = |word: &&OsString| word.to_str().is_some_and(|word| !word.starts_with("--"));
         match inline.or_else(|| rest.next_if(is_value)?.to_str()) {
-            Some(password) => secrets.push((variable, password)),
-            None => public.push(argument),
+            Some(password) => secrets.push(((*variable).to_owned(), password)),
+            None => public.push(argument.clone()),
         }
     }
     if secrets.is_empty() {
-        return Ok(());
+        return Ok(arguments.iter().enumerate().map(reveal).collect());
     }
+
     let program = program()?;
     let mut command = std::process::Command::new(&program);
     let source = command.arg0(&arguments[0]).args(public).envs(secrets).exec();
     Err(Error::Spawn { program, source })
+}
+
+/// Returns the URL that an argument stands for, or else the argument.
+fn reveal((number, argument): (usize, &OsString)) -> OsString {
+    let url = std::env::var(format!("{HIDDEN_URL}{number}")).ok();
+    let url = url.filter(|url| without_credentials(url).is_some_and(|hidden| *argument == *hidden));
+    url.map_or_else(|| argument.clone(), OsString::from)
 }
