@@ -2,31 +2,44 @@
 //!
 //! A feed starts with an RDB file of one view. It then moves from view to view, and each time sends
 //! the keys that differ: `RESTORE` with the whole value, or `DEL`. The log holds rows and not
-//! commands, so there are no commands to pass on. This has three consequences:
+//! commands, so there are no commands to pass on.
 //!
-//! - The receiver needs none of the commands that clients have used.
-//! - A key may expire in the receiver at any time, because its next change brings all of it again.
-//! - A small change to a large collection costs as much as copying it. The changes between two
-//!   views share that cost.
+//! A receiver that [is an export](Feed::extend) gets two more forms, which keep the cost of a large
+//! value in proportion. `docs/format/export-stream.md` describes them.
+//!
+//! - A value that it already has is changed by a *patch* of ordinary commands.
+//! - Any other large value is sent in pieces.
+
+pub(crate) mod patch;
 
 use std::io::{self, Write};
 use std::sync::Arc;
 
-use strandline_engine::{Db, Read, View};
+use strandline_engine::{Db, Index, Read, View};
 use strandline_replication::cluster::SlotSet;
 
-use crate::commands::{dump, functions};
+use crate::commands::dump::{self, Standalone};
+use crate::commands::functions;
 use crate::encoding::databases::DATABASE_COUNT;
 use crate::encoding::head::Head;
+use crate::encoding::slot::slot_of;
 use crate::encoding::{DATA, key};
 use crate::error::Failure;
 use crate::executor::machine::Shared;
-use crate::rdb::{self, Value, Writer};
+use crate::rdb::{self, Writer};
 use crate::resp::{Protocol, Reply};
-use crate::state::changed::{CHANGED_LEN_MAX, ChangedKeys, LIBRARIES};
+use crate::state::changed::{CHANGED_LEN_MAX, Changed, ChangedKeys, LIBRARIES};
+use crate::types::{Collection, Unmetered};
+use patch::Patch;
 
 /// Every group has all function libraries. Only the feed with this slot sends them.
 const LIBRARIES_SLOT: u16 = 0;
+
+/// A receiver must make sure that a key still exists before it patches it, if the key expires within
+/// this many milliseconds. This covers its retries and the skew of the clocks.
+pub const EXPIRY_MARGIN_MS: u64 = 120_000;
+/// Up to this many elements cost less than that check.
+const EXPIRING_LEN_MAX: u64 = 128;
 
 /// Why a feed cannot continue. The receiver must start again with a new one.
 #[derive(Debug, thiserror::Error)]
@@ -51,7 +64,7 @@ pub enum FeedError {
     Output(#[from] io::Error),
 }
 
-type Result<T = ()> = std::result::Result<T, FeedError>;
+pub(crate) type Result<T = ()> = std::result::Result<T, FeedError>;
 
 /// The data of a group at one index.
 #[derive(Debug)]
@@ -59,6 +72,8 @@ struct State {
     view: View,
     epochs: [u32; DATABASE_COUNT],
     restores: u64,
+    /// See [`Feed::last_entry`].
+    last_entry: (Index, Option<u64>),
 }
 
 impl State {
@@ -68,7 +83,20 @@ impl State {
         if counters.shard.is_some_and(|shard| !slots.is_subset(&shard.ownership.open)) {
             return Err(FeedError::Moved);
         }
-        Ok(State { view, epochs: counters.databases.epochs(), restores: counters.restores })
+
+        let round = shared.listeners.last_round();
+        let last_entry = if round.index >= view.index() {
+            (round.index, Some(round.time_ms))
+        } else {
+            (view.index(), None)
+        };
+        let epochs = counters.databases.epochs();
+        Ok(State { view, epochs, restores: counters.restores, last_entry })
+    }
+
+    fn head(&self, database: usize, name: &[u8]) -> Result<Option<Head>> {
+        let row = self.view.get(DATA, &key::data_key(self.epochs[database], name))?;
+        Ok(row.map(Head::decode).transpose()?)
     }
 
     /// Passes the name and the head of each key of a database to `visit`.
@@ -92,14 +120,6 @@ impl State {
         let names = functions::libraries(&self.view)?.into_keys();
         names.map(|name| Ok(functions::code(&self.view, &name)?)).collect()
     }
-
-    /// Returns the payload of `DUMP`, or `None` if the key has expired.
-    fn payload(&self, head: &Head, now_ms: u64) -> Result<Option<Vec<u8>>> {
-        if head.is_expired(now_ms) {
-            return Ok(None);
-        }
-        Ok(dump::export(&self.view, head, now_ms)?)
-    }
 }
 
 /// The keys of some slots of one group, and their changes. Its methods wait for the disk.
@@ -109,8 +129,17 @@ pub struct Feed {
     shared: Arc<Shared>,
     slots: SlotSet,
     changed: Arc<ChangedKeys>,
-    /// The state that the receiver has.
+    /// The state that the receiver has, or is about to get.
     sent: State,
+    /// The marker for patches, if the receiver is an export.
+    marker: Option<Vec<u8>>,
+}
+
+/// The differences between the state that a receiver has and that of its [`Feed`].
+#[derive(Debug)]
+pub struct Changes {
+    before: State,
+    changed: Changed,
 }
 
 impl Feed {
@@ -125,10 +154,22 @@ impl Feed {
             // A round that is being installed does not know of this feed, so it must be in the view.
             let sent = State::take(&db, &shared, &slots)?;
             if sent.view.index() >= unnoted {
-                return Ok(Feed { db, shared, slots, changed, sent });
+                return Ok(Feed { db, shared, slots, changed, sent, marker: None });
             }
             std::thread::yield_now();
         }
+    }
+
+    /// Makes the feed send patches and pieces, which only an export understands. `marker` must be a
+    /// string that clients cannot guess.
+    pub fn extend(&mut self, marker: &[u8]) {
+        self.marker = Some(marker.to_vec());
+    }
+
+    /// Returns a committed entry after which the feed's state has no changes, and the time in its
+    /// header if that is known without reading the log.
+    pub fn last_entry(&self) -> (Index, Option<u64>) {
+        self.sent.last_entry
     }
 
     /// Writes an RDB file with the states in which `feeds` were opened.
@@ -136,7 +177,11 @@ impl Feed {
     /// # Errors
     ///
     /// If the store cannot be read or `out` fails.
-    pub fn write_snapshot(feeds: &[Feed], now_ms: u64, out: &mut dyn Write) -> Result {
+    pub fn write_snapshot<'a>(
+        feeds: impl IntoIterator<Item = &'a Feed>,
+        now_ms: u64,
+        out: &mut dyn Write,
+    ) -> Result {
         let mut writer = Writer::new(out, rdb::Format::Redis7)?;
         for Feed { sent, slots, .. } in feeds {
             if slots.contains(LIBRARIES_SLOT) {
@@ -144,53 +189,170 @@ impl Feed {
             }
             for database in 0..DATABASE_COUNT {
                 sent.scan(database, slots, |name, head| {
-                    let Some(payload) = sent.payload(&head, now_ms)? else { return Ok(()) };
-                    let value = Value::from_payload(&payload).expect("it has just been encoded");
-                    let expire_ms = head.expire_ms().map(u64::cast_signed);
-                    Ok(writer.key(database as u64, name, expire_ms, value)?)
+                    if dump::has_expired(&sent.view, &head, now_ms)? {
+                        return Ok(());
+                    }
+
+                    let mut is_first = true;
+                    let mut write = |piece: &mut Vec<u8>| -> Result {
+                        let start = usize::from(std::mem::take(&mut is_first));
+                        if start > 0 {
+                            let expire_ms = head.expire_ms().map(u64::cast_signed);
+                            writer.begin_key(database as u64, name, expire_ms, piece[0])?;
+                        }
+                        writer.write(&piece[start..])?;
+                        piece.clear();
+                        Ok(())
+                    };
+                    let (mut last, _) = dump::export(&sent.view, &head, now_ms, &mut write)?;
+                    write(&mut last)
                 })?;
             }
         }
         Ok(writer.finish()?)
     }
 
-    /// Writes the commands that bring the receiver to the group's present state.
+    /// Makes the next changes include the whole value of a key, if the key belongs to this feed.
+    ///
+    /// # Errors
+    ///
+    /// If the store cannot be read.
+    pub fn resend(&self, database: usize, name: &[u8]) -> Result {
+        if database >= DATABASE_COUNT
+            || name.len() > key::USER_KEY_LEN_MAX
+            || !self.slots.contains(slot_of(name))
+        {
+            return Ok(());
+        }
+
+        self.changed.note(&key::data_key(self.sent.epochs[database], name), Index(0));
+        if let Some(id) = self.sent.head(database, name)?.and_then(|head| head.elements_id()) {
+            self.changed.note_row(&key::element_key(id, &[]), Index(0));
+        }
+        Ok(())
+    }
+
+    /// Moves on to the group's present state. The caller must [write](Feed::write_changes) the result.
     ///
     /// # Errors
     ///
     /// Any [`FeedError`].
-    pub fn write_changes(&mut self, now_ms: u64, out: &mut dyn Write) -> Result {
+    pub fn advance(&mut self) -> Result<Changes> {
         let state = State::take(&self.db, &self.shared, &self.slots)?;
         if state.restores != self.sent.restores {
             return Err(FeedError::Replaced);
         }
+
         let changed = self.changed.take(state.view.index()).ok_or(FeedError::Overflow)?;
+        Ok(Changes { before: std::mem::replace(&mut self.sent, state), changed })
+    }
+
+    /// Writes the commands that bring the receiver to the state to which the feed has just advanced.
+    ///
+    /// # Errors
+    ///
+    /// Any [`FeedError`].
+    pub fn write_changes(&self, changes: &Changes, now_ms: u64, out: &mut dyn Write) -> Result {
+        let (Changes { before, changed }, state) = (changes, &self.sent);
         let mut out = Commands { out, database: None };
 
         // A database with another epoch has been flushed or swapped. `FLUSHDB` would also delete
         // the keys that the receiver has from other groups.
-        let is_replaced = |database: &usize| state.epochs[*database] != self.sent.epochs[*database];
+        let is_replaced = |database: &usize| state.epochs[*database] != before.epochs[*database];
         for database in (0..DATABASE_COUNT).filter(is_replaced) {
-            self.sent.scan(database, &self.slots, |name, _| out.send(database, &[b"DEL", name]))?;
+            before.scan(database, &self.slots, |name, _| match state.head(database, name)? {
+                Some(_) => Ok(()),
+                None => out.send(database, &[b"DEL", name]),
+            })?;
             state.scan(database, &self.slots, |name, head| {
-                out.replace(&state, database, name, Some(head), now_ms)
+                self.replace(&mut out, (database, name), Some(head), now_ms)
             })?;
         }
 
-        if self.slots.contains(LIBRARIES_SLOT) && changed.iter().any(|key| key == LIBRARIES) {
+        if self.slots.contains(LIBRARIES_SLOT) && changed.heads.iter().any(|key| key == LIBRARIES) {
             let payload = functions::payload(&state.libraries()?);
             out.send(0, &[b"FUNCTION", b"RESTORE", &payload, b"FLUSH"])?;
         }
 
-        let data_keys = changed.iter().filter(|key| *key != LIBRARIES);
-        for data_key in data_keys.filter(|it| self.slots.contains(key::slot_in(it))) {
-            let database = state.epochs.iter().position(|it| *it == key::epoch_of(data_key));
-            let Some(database) = database.filter(|it| !is_replaced(it)) else { continue };
-            let head = state.view.get(DATA, data_key)?.map(Head::decode).transpose()?;
-            out.replace(&state, database, key::user_key(data_key), head, now_ms)?;
+        let data_keys = changed.heads.iter().filter(|key| *key != LIBRARIES);
+        for data_key in data_keys.filter(|key| self.slots.contains(key::slot_in(key))) {
+            let database = state.epochs.iter().position(|epoch| *epoch == key::epoch_of(data_key));
+            let Some(database) = database.filter(|number| !is_replaced(number)) else { continue };
+
+            let place = (database, key::user_key(data_key));
+            match state.view.get(DATA, data_key)?.map(Head::decode).transpose()? {
+                Some(head) if self.patch(&mut out, changes, place, &head, now_ms)? => {}
+                head => self.replace(&mut out, place, head, now_ms)?,
+            }
         }
-        self.sent = state;
         Ok(())
+    }
+
+    /// Sends the changes within a large value. Returns false if the key must be replaced instead.
+    fn patch(
+        &self,
+        out: &mut Commands<'_>,
+        Changes { before, changed }: &Changes,
+        (database, name): (usize, &[u8]),
+        head: &Head,
+        now_ms: u64,
+    ) -> Result<bool> {
+        let (Some(marker), Some(id)) = (&self.marker, head.elements_id()) else { return Ok(false) };
+        let old = before.head(database, name)?.filter(|old| old.elements_id() == Some(id));
+        let (Some(old), Some(rows)) = (old, changed.rows_of(id)) else { return Ok(false) };
+
+        let expires_soon = old.expire_ms().is_some_and(|ms| ms < now_ms + EXPIRY_MARGIN_MS);
+        if head.is_expired(now_ms)
+            || expires_soon && Collection::open(Some(head), head.kind())?.len <= EXPIRING_LEN_MAX
+        {
+            return Ok(false);
+        }
+
+        let time = old.expire_ms().unwrap_or(0).to_string();
+        out.send(database, &[b"REPLCONF", b"PATCH", name, time.as_bytes()])?;
+        let is_patched = Patch {
+            key: name,
+            old: &Unmetered(&Standalone::new(&before.view)),
+            new: &Unmetered(&Standalone::new(&self.sent.view)),
+            rows: &rows,
+            marker,
+            send: &mut |command| out.send(database, command),
+        }
+        .write(&old, head)?;
+
+        out.send(database, &[b"REPLCONF", if is_patched { b"END" } else { b"CANCEL" }])?;
+        Ok(is_patched)
+    }
+
+    /// Sends the whole value of a key, or deletes the key.
+    fn replace(
+        &self,
+        out: &mut Commands<'_>,
+        (database, name): (usize, &[u8]),
+        head: Option<Head>,
+        now_ms: u64,
+    ) -> Result {
+        let head = match head {
+            Some(head) if !dump::has_expired(&self.sent.view, &head, now_ms)? => head,
+            _ => return out.send(database, &[b"DEL", name]),
+        };
+
+        let mut checksum = rdb::CHECKSUM.digest();
+        let mut spill = |piece: &mut Vec<u8>| -> Result {
+            if self.marker.is_some() {
+                checksum.update(piece);
+                out.send(database, &[b"REPLCONF", b"PIECE", piece])?;
+                piece.clear();
+            }
+            Ok(())
+        };
+        let (mut last, version) = dump::export(&self.sent.view, &head, now_ms, &mut spill)?;
+        last.extend(version.to_le_bytes());
+        checksum.update(&last);
+        last.extend(checksum.finalize().to_le_bytes());
+
+        let time = head.expire_ms().unwrap_or(0).to_string();
+        out.send(database, &[b"RESTORE", name, time.as_bytes(), &last, b"REPLACE", b"ABSTTL"])
     }
 }
 
@@ -201,30 +363,23 @@ struct Commands<'a> {
 }
 
 impl Commands<'_> {
-    fn replace(
-        &mut self,
-        state: &State,
-        database: usize,
-        name: &[u8],
-        head: Option<Head>,
-        now_ms: u64,
-    ) -> Result {
-        let payload = head.as_ref().map(|head| state.payload(head, now_ms)).transpose()?;
-        let Some(payload) = payload.flatten() else { return self.send(database, &[b"DEL", name]) };
-
-        let time = head.and_then(|head| head.expire_ms()).unwrap_or(0).to_string();
-        self.send(database, &[b"RESTORE", name, time.as_bytes(), &payload, b"REPLACE", b"ABSTTL"])
-    }
-
     fn send(&mut self, database: usize, arguments: &[&[u8]]) -> Result {
         if self.database.replace(database) != Some(database) {
             self.send(database, &[b"SELECT", database.to_string().as_bytes()])?;
         }
-
-        let mut bytes = Vec::new();
-        let mut command = Reply::new(&mut bytes, Protocol::default());
-        command.array(arguments.len());
-        arguments.iter().for_each(|argument| command.bulk(argument));
-        Ok(self.out.write_all(&bytes)?)
+        Ok(write_command(self.out, arguments)?)
     }
+}
+
+/// Writes a command as a Redis primary sends it.
+///
+/// # Errors
+///
+/// If `out` fails.
+pub fn write_command(out: &mut dyn Write, arguments: &[&[u8]]) -> io::Result<()> {
+    let mut bytes = Vec::new();
+    let mut command = Reply::new(&mut bytes, Protocol::default());
+    command.array(arguments.len());
+    arguments.iter().for_each(|argument| command.bulk(argument));
+    out.write_all(&bytes)
 }

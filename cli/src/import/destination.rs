@@ -29,12 +29,14 @@ use super::source::{Endpoint, Part};
 use crate::error::{Error, Result};
 
 /// A wave is sent when its commands write about this many bytes.
-const WAVE_LEN: usize = 1 << 20;
+pub(super) const WAVE_LEN: usize = 1 << 20;
 /// The bytes that are counted for each argument, in addition to its length.
 const ARGUMENT_OVERHEAD: usize = 64;
 /// How long a request may keep being refused, for example during an election.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// The most bytes of a key that its staging name repeats.
+const STAGING_PREFIX_LEN: usize = 256;
 /// The number of keys that each `SCAN` asks for.
 pub(super) const SCAN_COUNT: &[u8] = b"500";
 
@@ -43,6 +45,11 @@ pub(super) type Command = Vec<Vec<u8>>;
 
 pub(super) fn command(arguments: &[&[u8]]) -> Command {
     arguments.iter().map(|argument| argument.to_vec()).collect()
+}
+
+/// Returns the bytes that a command counts for in a wave.
+pub(super) fn len_of(command: &Command) -> usize {
+    command.iter().map(|argument| argument.len() + ARGUMENT_OVERHEAD).sum()
 }
 
 /// Commands that succeed or are refused together.
@@ -226,13 +233,8 @@ impl Destination {
     /// Checks that the destination can hold a key of the snapshot.
     pub(super) fn check_record(&self, record: &Record<'_>) -> Result<()> {
         self.check_database(record.database)?;
-        if record.value.has_field_times() && !self.has_field_expiry() {
-            return Err(refused(format!(
-                "cannot copy key {}: it has fields with an expiry time, and {} is too old for \
-                 those; use Redis 7.4, Valkey 9 or later, or run HPERSIST in the source",
-                quote(&record.key),
-                self.seed
-            )));
+        if record.value.has_field_times() {
+            self.check_field_expiry(&record.key)?;
         }
         if !self.is_strandline() {
             return Ok(());
@@ -248,6 +250,29 @@ impl Destination {
         };
         let key = quote(&record.key);
         Err(refused(format!("cannot import key {key}: {problem}; change it in the source")))
+    }
+
+    /// Checks that the destination can hold a hash with expiring fields.
+    pub(super) fn check_field_expiry(&self, key: &[u8]) -> Result<()> {
+        if self.has_field_expiry() {
+            return Ok(());
+        }
+        Err(refused(format!(
+            "cannot copy key {}: it has fields with an expiry time, and {} is too old for those; \
+             use Redis 7.4, Valkey 9 or later, or run HPERSIST in the source",
+            quote(key),
+            self.seed
+        )))
+    }
+
+    /// Returns the name under which a large value is built. It has the slot of `key`, and starts
+    /// like it for the sake of the user's key patterns.
+    pub(super) fn staging_name(&self, key: &[u8]) -> Vec<u8> {
+        let (start, slot) = (&key[..key.len().min(STAGING_PREFIX_LEN)], slot_of(key));
+        (0_u64..)
+            .map(|number| [start, format!(":strandline-import:{number}").as_bytes()].concat())
+            .find(|name| !self.is_sharded || slot_of(name) == slot)
+            .expect("the numbers reach every slot")
     }
 
     /// Checks that the destination can execute a command, as far as that depends on its keys.
@@ -299,7 +324,7 @@ impl Destination {
 
     /// Queues a write. `extra_len` estimates the bytes that it writes beyond its arguments.
     pub(super) fn write(&mut self, command: Command, extra_len: usize) -> Result<()> {
-        let len: usize = command.iter().map(|argument| argument.len() + ARGUMENT_OVERHEAD).sum();
+        let len = len_of(&command);
         if self.wave_len + len + extra_len > WAVE_LEN {
             self.flush()?;
         }
@@ -316,6 +341,14 @@ impl Destination {
             self.wave.entry(self.slot_for(&command)).or_default().push(command);
         }
         Ok(())
+    }
+
+    /// Queues writes to one slot. They form one transaction if they fit into a wave.
+    pub(super) fn write_together(&mut self, commands: Vec<Command>) -> Result<()> {
+        if self.wave_len + commands.iter().map(len_of).sum::<usize>() > WAVE_LEN {
+            self.flush()?;
+        }
+        commands.into_iter().try_for_each(|command| self.write(command, 0))
     }
 
     /// Runs a command without keys, such as `FLUSHALL`, on every node, after all queued writes.
@@ -365,12 +398,13 @@ impl Destination {
         Ok((successful(&name, inner.clone())?, slots))
     }
 
-    /// Deletes all keys. Many servers have `FLUSHALL` disabled.
-    pub(super) fn delete_all(&mut self) -> Result<()> {
+    /// Deletes the keys for whose database and name `is_stale` is true.
+    pub(super) fn delete_stale(&mut self, is_stale: impl Fn(u64, &[u8]) -> bool) -> Result<()> {
         for database in self.databases()? {
             self.select(database)?;
             self.scan(|destination, keys| {
-                keys.iter().try_for_each(|key| destination.write(command(&[b"DEL", key]), 0))
+                let mut stale = keys.iter().filter(|key| is_stale(database, key));
+                stale.try_for_each(|key| destination.write(command(&[b"DEL", key]), 0))
             })?;
         }
         Ok(())

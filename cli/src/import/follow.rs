@@ -11,6 +11,7 @@ use strandline_replication::cluster::SlotSet;
 
 use super::compare::Client;
 use super::destination::{Command, Destination, broken, command, text_of};
+use super::extensions::Extensions;
 use super::source::Endpoint;
 use super::spool::Spool;
 use super::translate::translate;
@@ -43,6 +44,7 @@ const COPYING: [&str; 12] = [
 pub(super) struct Stream<'a> {
     spool: Arc<Spool>,
     follower: Follower<'a>,
+    extensions: Extensions,
     scanner: Scanner,
     /// The start of a command that has not been read completely.
     buffer: Vec<u8>,
@@ -53,7 +55,8 @@ pub(super) struct Stream<'a> {
 impl<'a> Stream<'a> {
     pub(super) fn new(spool: Arc<Spool>, follower: Follower<'a>) -> Self {
         let scanner = Scanner::new(REPLY_LEN_MAX);
-        Stream { spool, follower, scanner, buffer: Vec::new(), is_marked: false }
+        let extensions = Extensions::default();
+        Stream { spool, follower, extensions, scanner, buffer: Vec::new(), is_marked: false }
     }
 
     /// Applies the next commands, after waiting up to `timeout` for some.
@@ -71,8 +74,16 @@ impl<'a> Stream<'a> {
                 Reply::decode(&self.buffer[used..used + len]).map_err(broken("the source"))?;
             let command: Command =
                 reply.items().iter().filter_map(Reply::bytes).map(Vec::from).collect();
-            self.is_marked |= command.starts_with(&[b"REPLCONF".to_vec(), b"ACK".to_vec()]);
-            self.follower.apply(command, destination, report)?;
+            if command.starts_with(&[b"REPLCONF".to_vec(), b"ACK".to_vec()]) {
+                // The source sends the missing keys before the next mark.
+                self.is_marked = !self.extensions.has_missing_keys();
+                if !self.is_marked {
+                    self.spool.request_mark();
+                }
+            }
+
+            let source = (&mut self.follower, &*self.spool);
+            self.extensions.apply(command, source, destination, report)?;
             used += len;
         }
         self.buffer.drain(..used);

@@ -1,7 +1,8 @@
 //! Turns a key of the snapshot into commands.
 //!
 //! A small key is one `RESTORE`. A large one would exceed the budget of a log entry, so it is built
-//! by ordinary commands that each add a slice of its elements.
+//! by ordinary commands that each add a slice of its elements. That happens under another name, so
+//! that readers see either the old value or all of the new one.
 //!
 //! A pending entry of a consumer group may refer to a stream entry that has been deleted, but
 //! `XCLAIM` needs the entry. Such entries are added as placeholders and removed again at the end.
@@ -13,6 +14,7 @@ use strandline_redis::rdb::{Element, Record};
 use strandline_redis::types::StreamId;
 
 use super::destination::{Command, Destination, command};
+use super::now_ms;
 use crate::error::Result;
 
 /// The most elements and bytes that one command carries.
@@ -32,6 +34,37 @@ pub(super) fn write(record: &Record<'_>, destination: &mut Destination) -> Resul
         let restore = [b"RESTORE", key, expire_ms.as_bytes(), &payload, b"REPLACE", b"ABSTTL"];
         return destination.write(command(&restore), record.len + 64 * record.elements);
     }
+    if record.value.is_string() && record.len <= PAYLOAD_LEN_MAX {
+        let expiry: &[&[u8]] = &[b"PXAT", expire_ms.as_bytes()];
+        let expiry = if record.expire_ms.is_some() { expiry } else { &[] };
+        return record.value.decode(|element| match element {
+            Element::String(value) => {
+                destination.write(command(&[&[b"SET", key, value], expiry].concat()), 0)
+            }
+            _ => unreachable!("a string has no other elements"),
+        });
+    }
+
+    let staging = destination.staging_name(key);
+    destination.write(command(&[b"UNLINK", &staging]), 0)?;
+    // `RENAME` would free a large old value while the server waits.
+    let mut switch = vec![command(&[b"UNLINK", key]), command(&[b"RENAME", &staging, key])];
+    if record.value.has_field_times() {
+        // If all fields expired meanwhile, there would be nothing to rename.
+        let field = format!("strandline-import:{}", now_ms()).into_bytes();
+        destination.write(command(&[b"HSET", &staging, &field, b""]), 0)?;
+        switch.push(command(&[b"HDEL", key, &field]));
+    }
+    if record.expire_ms.is_some() {
+        switch.push(command(&[b"PEXPIREAT", key, expire_ms.as_bytes()]));
+    }
+
+    build(record, &staging, destination)?;
+    destination.write_together(switch)
+}
+
+/// Writes the elements of a large value to `key`.
+fn build(record: &Record<'_>, key: &[u8], destination: &mut Destination) -> Result<()> {
     let mut stream = Stream::default();
     record.value.decode(|element| -> Result<()> {
         if let Element::Pending { id, .. } = element {
@@ -39,16 +72,12 @@ pub(super) fn write(record: &Record<'_>, destination: &mut Destination) -> Resul
         }
         Ok(())
     })?;
+
     let (slice, field_times) = (Vec::new(), Vec::new());
     let mut writer = Writer { key, destination, slice, slice_len: 0, field_times, stream };
-    writer.send(&[b"DEL", key])?;
     record.value.decode(|element| writer.add(element))?;
     writer.end_slice()?;
-    writer.end_stream()?;
-    match record.expire_ms {
-        Some(_) => writer.send(&[b"PEXPIREAT", key, expire_ms.as_bytes()]),
-        None => Ok(()),
-    }
+    writer.end_stream()
 }
 
 struct Writer<'a> {

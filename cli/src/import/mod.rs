@@ -17,6 +17,7 @@
 mod compare;
 mod destination;
 mod expiry;
+mod extensions;
 mod files;
 mod follow;
 mod keys;
@@ -24,6 +25,7 @@ mod source;
 mod spool;
 mod translate;
 
+use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -44,9 +46,10 @@ use super::harness::{interrupt, progress_bar, temp_dir};
 use super::output::print_error;
 use compare::Comparison;
 use destination::{Destination, command, quote};
+use extensions::Positions;
 use follow::{Follower, Stream};
 pub(crate) use source::Endpoint;
-use source::Nodes;
+use source::{COPY_IS_KEPT, Nodes};
 use spool::Spool;
 
 /// An error names at most this many unsupported keys.
@@ -110,6 +113,9 @@ pub(crate) struct Report {
     /// Whether the switch must restore the expiry times of hash fields.
     #[serde(skip)]
     has_postponed_fields: bool,
+    /// How much of a Strandline source has been copied.
+    #[serde(skip)]
+    positions: Positions,
 }
 
 /// Runs the subcommand. Exits with 1 if the result differs from the source.
@@ -149,7 +155,8 @@ pub(crate) fn prepare(args: &Options, node: &Endpoint) -> Result<Destination> {
     destination.check_version()?;
     if !args.merge && !destination.databases()?.is_empty() {
         return Err(refused(format!(
-            "{node} already has keys; run FLUSHALL there, or add --merge"
+            "{node} already has keys; check that they are not the last copy of your data, and \
+             then run FLUSHALL there or add --merge"
         )));
     }
 
@@ -179,7 +186,7 @@ pub(crate) fn copy_server(
         return copy(args, &fetch(args, source)?, destination);
     }
     follow::check_source(args, source)?;
-    // Strandline sends a whole key for each change, which repairs an early expiry.
+    // Strandline can send a whole key again, which repairs an early expiry.
     let is_strandline = Destination::of_source(source)?.is_strandline();
     let args = &Options { postpones: !is_strandline, ..args.clone() };
     let has_fields = Destination::of_source(source)?.has_field_expiry();
@@ -193,17 +200,18 @@ pub(crate) fn copy_server(
         expiry::check_merged(destination, &slots, has_fields)?;
     }
 
-    let (mut nodes, mut is_stale) = (Nodes::new(source), false);
+    let mut nodes = Nodes::new(source);
+    let mut copied = None;
     loop {
-        let (snapshots, spools) = download(args, &mut nodes)?;
+        let Download { snapshots, spools, positions } =
+            download(args, &mut nodes, copied.as_ref())?;
         let source = nodes.current();
-        // The old copy may be the last one, so it is deleted only when there is a new one.
-        if is_stale {
-            destination.delete_all()?;
-            destination.write_everywhere(&command(&[b"FUNCTION", b"FLUSH"]))?;
+        if copied.is_some() {
+            delete_stale(args, &snapshots, destination)?;
         }
 
-        let (mut report, mut streams) = (begin(args, &snapshots, destination)?, Vec::new());
+        let mut report = Report { positions, ..begin(args, &snapshots, destination)? };
+        let mut streams = Vec::new();
         for (snapshot, spool) in snapshots.into_iter().zip(spools) {
             let database = load(args, &snapshot, destination, &mut report, |_| true)?;
             streams.push(Stream::new(spool, Follower { args, database }));
@@ -215,7 +223,7 @@ pub(crate) fn copy_server(
         match follow::run(args, source, is_strandline, &mut streams, destination, &mut report) {
             Err(Error::Resync { reason }) if !args.merge && interrupt::check().is_ok() => {
                 print_error(format_args!("{reason}; copying all keys again"));
-                is_stale = true;
+                copied = Some(report.positions);
                 continue;
             }
             result => result?,
@@ -236,11 +244,43 @@ pub(crate) fn copy_server(
 
 /// Returns snapshots that together have all keys of a running server or cluster.
 pub(crate) fn fetch(args: &Options, source: &Endpoint) -> Result<Vec<Snapshot>> {
-    download(args, &mut Nodes::new(source)).map(|(snapshots, _)| snapshots)
+    Ok(download(args, &mut Nodes::new(source), None)?.snapshots)
 }
 
-/// Returns the snapshots of a source, and with `--follow` the changes after each.
-fn download(args: &Options, nodes: &mut Nodes) -> Result<(Vec<Snapshot>, Vec<Arc<Spool>>)> {
+/// Deletes what an earlier copy has and the snapshots lack. The other keys stay until they are
+/// replaced, so the destination never lacks a key that the source has had all along.
+fn delete_stale(
+    args: &Options,
+    snapshots: &[Snapshot],
+    destination: &mut Destination,
+) -> Result<()> {
+    // The names could take too much memory. A collision leaves a key, which the comparison reports.
+    let (hasher, mut hashes) = (RandomState::new(), Vec::new());
+    for snapshot in snapshots {
+        snapshot.read("listing", args, |record| {
+            hashes.push(hasher.hash_one((record.database, &*record.key)));
+            Ok(())
+        })?;
+    }
+    hashes.sort_unstable();
+
+    destination.delete_stale(|database, key| {
+        hashes.binary_search(&hasher.hash_one((database, key))).is_err()
+    })?;
+    destination.write_everywhere(&command(&[b"FUNCTION", b"FLUSH"]))
+}
+
+/// The snapshots of a source, and with `--follow` the changes after each.
+#[derive(Default)]
+struct Download {
+    snapshots: Vec<Snapshot>,
+    spools: Vec<Arc<Spool>>,
+    positions: Positions,
+}
+
+/// Fetches the snapshots. Fails unless they continue what has been `copied` from the source before.
+fn download(args: &Options, nodes: &mut Nodes, copied: Option<&Positions>) -> Result<Download> {
+    let copied = &copied.cloned().unwrap_or_default();
     let attempt = |nodes: &mut Nodes| {
         if args.follow {
             nodes.discover()?;
@@ -248,24 +288,33 @@ fn download(args: &Options, nodes: &mut Nodes) -> Result<(Vec<Snapshot>, Vec<Arc
 
         // The files stay open after the directory has been removed.
         let dir = temp_dir(args.temp_dir.as_deref(), "import")?;
-        let (mut snapshots, mut spools) = (Vec::new(), Vec::new());
+        let Download { mut snapshots, mut spools, mut positions } = Download::default();
         for (number, part) in nodes.connect()?.parts()?.iter().enumerate() {
             let path = dir.path().join(format!("{number}.rdb"));
             let link =
-                part.download(&path, &progress_bar(args.json)).map_err(|error| match error {
-                    // Another node takes over the slots of one that has failed.
-                    Error::Connection { .. } if !part.slots.is_empty() => {
-                        Error::Resync { reason: error.to_string() }
-                    }
-                    error => error,
-                })?;
+                part.download(&path, copied, &progress_bar(args.json)).map_err(
+                    |error| match error {
+                        // Another node takes over the slots of one that has failed.
+                        Error::Connection { .. } if !part.slots.is_empty() => {
+                            Error::Resync { reason: error.to_string() }
+                        }
+                        error => error,
+                    },
+                )?;
+            positions.update(&link.id);
+
             // The source drops a replica that does not read, so its changes are spooled from now on.
             if args.follow {
                 spools.push(link.spool(&path.with_extension("changes"))?);
             }
             snapshots.push(Snapshot::open(&path, "the snapshot")?);
         }
-        Ok((snapshots, spools))
+
+        if !positions.continues(copied) {
+            let source = nodes.current();
+            return Err(refused(format!("{source} has none of the copied groups; {COPY_IS_KEPT}")));
+        }
+        Ok(Download { snapshots, spools, positions })
     };
 
     for _ in 1..DOWNLOADS_MAX {
@@ -328,6 +377,11 @@ fn load(
         }
         if record.expire_ms.is_some_and(expiry::has_passed) {
             report.expired += 1;
+            if args.follow && !args.merge {
+                // An earlier copy can have the key with a later time.
+                destination.select(record.database)?;
+                destination.write(command(&[b"DEL", &record.key]), 0)?;
+            }
             return Ok(());
         }
         if let Some(feature) = record.unsupported {

@@ -4,7 +4,7 @@
 //! commands to the [`Spool`], acknowledges the applied offset once a second, and continues with a
 //! partial resynchronization if the connection breaks. Strandline has no partial
 //! resynchronization, and its stream ends with [`Error::Resync`] instead. The new snapshot can
-//! come from any of its [`Nodes`].
+//! come from any of its [`Nodes`] that has the [`Positions`] of the copy.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Write};
@@ -19,6 +19,7 @@ use strandline_client::{Cause, Connection, Failure, Login, Options};
 use url::Url;
 
 use super::destination::{Destination, broken};
+use super::extensions::Positions;
 use super::refused;
 use super::spool::Spool;
 use crate::cluster::Target;
@@ -35,6 +36,10 @@ const RECONNECTS_MAX: u32 = 30;
 const LINE_LEN_MAX: usize = 4096;
 /// The length of the random marker that ends a snapshot of unknown size.
 const MARKER_LEN: usize = 40;
+
+/// Ends the message about a source that may have lost data.
+pub(super) const COPY_IS_KEPT: &str = "the destination was left as it is, because it may have the \
+    last copy of some writes; to restore the source, import from the destination";
 
 /// The address of a server, and the way to connect to it.
 #[derive(Clone, Debug)]
@@ -205,7 +210,10 @@ impl Nodes {
         let node = Destination::of_source(self.current())?;
         // The address may have gone to another server, whose keys must not replace the copy.
         if self.cluster_id.is_some() && node.field("cluster_id") != self.cluster_id.as_deref() {
-            let reason = format!("{} does not report the id of the cluster", self.current());
+            let reason = format!(
+                "{} no longer belongs to the cluster that was copied; {COPY_IS_KEPT}",
+                self.current()
+            );
             return Err(Error::Resync { reason });
         }
         Ok(node)
@@ -235,12 +243,19 @@ impl Nodes {
 }
 
 impl Part {
-    /// Becomes a replica and saves the source's snapshot at `path`.
-    pub(super) fn download(&self, path: &Path, bar: &ProgressBar) -> Result<Link> {
+    /// Becomes a replica and saves the source's snapshot at `path`. A Strandline source must have
+    /// everything that was `copied` from it before.
+    pub(super) fn download(
+        &self,
+        path: &Path,
+        copied: &Positions,
+        bar: &ProgressBar,
+    ) -> Result<Link> {
         bar.set_message("waiting for the snapshot");
         let Part { node, slots, is_strandline } = self;
         let mut node = node.clone();
-        let (mut stream, mut line) = node.synchronize("?", "-1", slots)?;
+        let id = if *is_strandline { format!("after:{}", copied.to_list()) } else { "?".into() };
+        let (mut stream, mut line) = node.synchronize(&id, "-1", slots)?;
 
         // An unsharded database may be on other nodes than the one that was named.
         if *is_strandline
@@ -249,7 +264,10 @@ impl Part {
                 Failure::of(line.trim_start_matches('-'))
         {
             node = node.at(address);
-            (stream, line) = node.synchronize("?", "-1", slots)?;
+            (stream, line) = node.synchronize(&id, "-1", slots)?;
+        }
+        if let Some(reason) = line.strip_prefix("-DIVERGED ") {
+            return Err(refused(format!("{node} replied that {reason}; {COPY_IS_KEPT}")));
         }
 
         let unexpected = |line: &str| {
@@ -300,8 +318,8 @@ pub(super) struct Link {
     source: Endpoint,
     is_strandline: bool,
     stream: Connection,
-    /// The source's replication id.
-    id: String,
+    /// The source's replication id. That of Strandline lists the positions of the snapshot.
+    pub(super) id: String,
     /// The replication offset of the last byte received.
     offset: u64,
 }
@@ -326,8 +344,8 @@ impl Link {
             if is_due {
                 acknowledged = Some(Instant::now());
                 // A broken connection also fails the next read.
-                if spool.take_mark_request() {
-                    self.stream.queue(&[b"REPLCONF", b"GETACK", b"*"]);
+                for request in spool.take_requests() {
+                    self.stream.queue(&request.iter().map(Vec::as_slice).collect::<Vec<_>>());
                 }
                 let _ = self.acknowledge(spool.applied());
             }

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use super::destination::{Command, command};
 use crate::error::{Error, Result};
 
 /// The most bytes that one read returns.
@@ -31,8 +32,8 @@ struct State {
     received: u64,
     /// The replication offset up to which the destination has everything, or 0 during the snapshot.
     applied: u64,
-    /// Whether a Strandline source must be asked to mark its present position in the stream.
-    wants_mark: bool,
+    /// The commands that wait to be sent to a Strandline source.
+    requests: Vec<Command>,
     /// The reason why nothing more will be appended.
     failure: Option<Error>,
 }
@@ -79,12 +80,17 @@ impl Spool {
         Ok(state.received - (state.end - state.start))
     }
 
+    /// Asks a Strandline source to mark its present position in the stream.
     pub(super) fn request_mark(&self) {
-        self.lock().wants_mark = true;
+        self.request(command(&[b"REPLCONF", b"GETACK", b"*"]));
     }
 
-    pub(super) fn take_mark_request(&self) -> bool {
-        std::mem::take(&mut self.lock().wants_mark)
+    pub(super) fn request(&self, command: Command) {
+        self.lock().requests.push(command);
+    }
+
+    pub(super) fn take_requests(&self) -> Vec<Command> {
+        std::mem::take(&mut self.lock().requests)
     }
 
     pub(super) fn received(&self) -> u64 {

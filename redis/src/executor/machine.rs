@@ -341,7 +341,7 @@ impl Machine for RedisMachine {
         let Pending { events, messages, .. } = &mut self.pending;
         lock(&self.shared.broadcasts).take(number - 1, events.iter().len(), messages);
 
-        let listeners = self.shared.listeners.begin_round(index);
+        let listeners = self.shared.listeners.begin_round(index, entry.header.time_ms);
         let (mut databases, first_event) = (None, self.pending.events.iter().len());
         for change in round {
             match change? {
@@ -352,6 +352,8 @@ impl Machine for RedisMachine {
                         listeners.iter().for_each(|keys| keys.note(key, index));
                     } else if !listeners.is_empty() && key.starts_with(key::FUNCTIONS_PREFIX) {
                         listeners.iter().for_each(|keys| keys.note(LIBRARIES, index));
+                    } else if keyspace == crate::encoding::ELEMENTS {
+                        listeners.iter().for_each(|keys| keys.note_row(key, index));
                     }
                 }
                 Change::Counter(position, value) => {

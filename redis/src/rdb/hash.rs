@@ -108,8 +108,19 @@ impl Encoder {
         }
     }
 
-    pub(crate) fn finish(self) -> Vec<u8> {
-        seal(self.out, if self.family == Family::Redis { REDIS_VERSION } else { VALKEY_VERSION })
+    /// The bytes so far. The caller may remove them.
+    pub(crate) fn bytes(&mut self) -> &mut Vec<u8> {
+        &mut self.out
+    }
+
+    /// Returns the bytes that have not been removed, and the version of the payload.
+    pub(crate) fn into_parts(self) -> (Vec<u8>, u16) {
+        (self.out, if self.family == Family::Redis { REDIS_VERSION } else { VALKEY_VERSION })
+    }
+
+    fn finish(self) -> Vec<u8> {
+        let (bytes, version) = self.into_parts();
+        seal(bytes, version)
     }
 }
 

@@ -38,7 +38,7 @@ const VALKEY_VERSION: u16 = 80;
 /// The opcode that precedes the code of a function library.
 pub(crate) const FUNCTION: u8 = 0xf5;
 
-static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
+pub(crate) static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
 const MALFORMED: CommandError = CommandError::other("ERR Bad data format");
 

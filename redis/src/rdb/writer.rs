@@ -57,6 +57,18 @@ impl<'a> Writer<'a> {
         let converted = value.converted_for(self.family).map_err(io::Error::other)?;
         let value = converted.as_deref().and_then(Value::from_payload).unwrap_or(value);
 
+        self.begin_key(database, name, expire_ms, value.type_byte)?;
+        self.write(value.bytes)
+    }
+
+    /// Writes a key without its value, which the caller must [`write`](Self::write) next.
+    pub(crate) fn begin_key(
+        &mut self,
+        database: u64,
+        name: &[u8],
+        expire_ms: Option<i64>,
+        type_byte: u8,
+    ) -> io::Result<()> {
         let mut start = Vec::new();
         if self.database.replace(database) != Some(database) {
             start.push(SELECT_DATABASE);
@@ -66,11 +78,9 @@ impl<'a> Writer<'a> {
             start.push(EXPIRY_MS);
             start.extend(expire_ms.to_le_bytes());
         }
-        start.push(value.type_byte);
+        start.push(type_byte);
         push_string(&mut start, name);
-
-        self.write(&start)?;
-        self.write(value.bytes)
+        self.write(&start)
     }
 
     /// Writes the code of a function library.
@@ -86,7 +96,7 @@ impl<'a> Writer<'a> {
         self.out.write_all(&self.checksum.finalize().to_le_bytes())
     }
 
-    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.checksum.update(bytes);
         self.out.write_all(bytes)
     }

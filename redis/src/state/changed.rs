@@ -2,17 +2,21 @@
 //!
 //! The machine notes a key before its change becomes visible. A feed takes a view first and the keys
 //! afterwards, so it has the key of every change in that view. Only keys are kept, and one that
-//! changes often costs no more than one that changes once.
+//! changes often costs no more than one that changes once. The keys of the element rows are noted
+//! too, so that the feed can send a part of a large value.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
 use strandline_engine::Index;
 
+use crate::encoding::key::ID_LEN;
 use crate::session::lock;
 
 /// The most memory that the keys of one feed may take. Beyond it, the feed fails.
 pub(crate) const CHANGED_LEN_MAX: usize = 256 << 20;
+/// Beyond this much memory, only the id of a changed collection is noted, and not its rows.
+const ROWS_LEN_MAX: usize = 64 << 20;
 /// The memory that a key takes in addition to its bytes.
 const KEY_OVERHEAD: usize = 64;
 
@@ -21,7 +25,14 @@ pub(crate) const LIBRARIES: &[u8] = b"";
 
 /// The sets in which the machine notes changed keys.
 #[derive(Debug, Default)]
-pub(crate) struct Listeners(Mutex<(Index, Vec<Weak<ChangedKeys>>)>);
+pub(crate) struct Listeners(Mutex<(LastRound, Vec<Weak<ChangedKeys>>)>);
+
+/// The round that the machine has last begun to install.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LastRound {
+    pub(crate) index: Index,
+    pub(crate) time_ms: u64,
+}
 
 impl Listeners {
     /// Adds a set. It gets the changes after the returned index, until it is dropped.
@@ -30,70 +41,131 @@ impl Listeners {
         let (last, sets) = &mut *lock(&self.0);
         sets.retain(|set| set.strong_count() > 0);
         sets.push(Arc::downgrade(&keys));
-        (keys, *last)
+        (keys, last.index)
     }
 
     /// Returns the sets for the round at `index`, which the machine is about to install.
-    pub(crate) fn begin_round(&self, index: Index) -> Vec<Arc<ChangedKeys>> {
+    pub(crate) fn begin_round(&self, index: Index, time_ms: u64) -> Vec<Arc<ChangedKeys>> {
         let (last, sets) = &mut *lock(&self.0);
-        *last = index;
+        *last = LastRound { index, time_ms };
         sets.iter().filter_map(Weak::upgrade).collect()
+    }
+
+    pub(crate) fn last_round(&self) -> LastRound {
+        lock(&self.0).0
     }
 }
 
-/// The data keys that one feed must send. It is `None` once they have taken too much memory.
+/// The keys that one feed must send. It is `None` once they have taken too much memory.
 #[derive(Debug)]
 pub(crate) struct ChangedKeys(Mutex<Option<Keys>>);
 
 #[derive(Debug, Default)]
 struct Keys {
-    last_changes: BTreeMap<Vec<u8>, Index>,
+    heads: LastChanges,
+    rows: LastChanges,
+}
+
+#[derive(Debug, Default)]
+struct LastChanges {
+    indexes: BTreeMap<Vec<u8>, Index>,
     len: usize,
 }
 
-impl Keys {
-    fn insert(&mut self, data_key: &[u8], index: Index) {
-        let last = self.last_changes.entry(data_key.to_vec()).or_insert_with(|| {
-            self.len += data_key.len() + KEY_OVERHEAD;
+impl LastChanges {
+    fn insert(&mut self, key: &[u8], index: Index) {
+        let last = self.indexes.entry(key.to_vec()).or_insert_with(|| {
+            self.len += key.len() + KEY_OVERHEAD;
             index
         });
         *last = index.max(*last);
+    }
+
+    fn after(&self, index: Index) -> impl Iterator<Item = (&Vec<u8>, &Index)> {
+        self.indexes.iter().filter(move |(_, last)| **last > index)
+    }
+}
+
+/// The keys that have changed, in ascending order.
+#[derive(Debug)]
+pub(crate) struct Changed {
+    /// The data keys.
+    pub(crate) heads: Vec<Vec<u8>>,
+    /// The element keys. An id alone stands for all rows of its collection.
+    rows: Vec<Vec<u8>>,
+}
+
+impl Changed {
+    /// Returns the changed row keys of the collection `id`, or `None` if they are not known.
+    pub(crate) fn rows_of(&self, id: u64) -> Option<Vec<&[u8]>> {
+        let prefix = id.to_be_bytes();
+        let later = &self.rows[self.rows.partition_point(|key| key[..] < prefix[..])..];
+        let rows = later.iter().map_while(|key| key.strip_prefix(&prefix[..]));
+        rows.map(|row| (!row.is_empty()).then_some(row)).collect()
     }
 }
 
 impl ChangedKeys {
     pub(crate) fn note(&self, data_key: &[u8], index: Index) {
-        let mut keys = lock(&self.0);
-        keys.take_if(|keys| {
-            keys.insert(data_key, index);
-            keys.len > CHANGED_LEN_MAX
+        self.change(|keys| keys.heads.insert(data_key, index));
+    }
+
+    /// Notes the key of an element row, or an id alone for all rows of its collection.
+    pub(crate) fn note_row(&self, element_key: &[u8], index: Index) {
+        self.change(|keys| {
+            let len = if keys.rows.len > ROWS_LEN_MAX { ID_LEN } else { element_key.len() };
+            keys.rows.insert(&element_key[..len], index);
+        });
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Keys)) {
+        lock(&self.0).take_if(|keys| {
+            change(keys);
+            keys.heads.len + keys.rows.len > CHANGED_LEN_MAX
         });
     }
 
     /// Returns all keys, and keeps those that a view at `index` does not show in their last state.
     /// Returns `None` if a change has been missed.
-    pub(crate) fn take(&self, index: Index) -> Option<Vec<Vec<u8>>> {
+    pub(crate) fn take(&self, index: Index) -> Option<Changed> {
         // The machine waits for this lock, so the keys are examined outside it.
-        let taken = std::mem::take(lock(&self.0).as_mut()?).last_changes;
-        for (data_key, last) in taken.iter().filter(|(_, last)| **last > index) {
-            self.note(data_key, *last);
-        }
-        Some(taken.into_keys().collect())
+        let Keys { heads, rows } = std::mem::take(lock(&self.0).as_mut()?);
+        heads.after(index).for_each(|(key, last)| self.note(key, *last));
+        rows.after(index).for_each(|(key, last)| self.note_row(key, *last));
+
+        let heads = heads.indexes.into_keys().collect();
+        Some(Changed { heads, rows: rows.indexes.into_keys().collect() })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::encoding::key::element_key;
 
     #[test]
     fn a_key_is_kept_until_a_view_has_its_last_change() {
         let (keys, _) = Listeners::default().add();
         for (data_key, index) in [(b"a", 1), (b"b", 1), (b"b", 3)] {
             keys.note(data_key, Index(index));
+            keys.note_row(&element_key(7, data_key), Index(index));
         }
-        assert_eq!(keys.take(Index(2)).unwrap(), [b"a", b"b"]);
-        assert_eq!(keys.take(Index(3)).unwrap(), [b"b"]);
-        assert!(keys.take(Index(3)).unwrap().is_empty());
+
+        for (index, expected) in [(2, &[b"a", b"b"][..]), (3, &[b"b"]), (3, &[])] {
+            let changed = keys.take(Index(index)).unwrap();
+            assert_eq!(changed.heads, expected);
+            assert_eq!(changed.rows_of(7).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn too_many_rows_make_their_collection_change_as_a_whole() {
+        let (keys, _) = Listeners::default().add();
+        keys.note_row(&element_key(6, b"a"), Index(1));
+        keys.note_row(&element_key(7, &vec![0; ROWS_LEN_MAX]), Index(1));
+        keys.note_row(&element_key(7, b"b"), Index(1));
+
+        let changed = keys.take(Index(1)).unwrap();
+        assert_eq!((changed.rows_of(6), changed.rows_of(7)), (Some(vec![&b"a"[..]]), None));
     }
 }

@@ -9,6 +9,7 @@ mod field_expiry;
 pub(crate) mod fixture;
 mod keys;
 mod large;
+mod patches;
 mod sort_and_geo;
 mod storage;
 mod streams;

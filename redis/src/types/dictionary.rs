@@ -16,7 +16,9 @@ use sha2::{Digest, Sha256};
 use strandline_engine::{Direction, Range, Value};
 
 use super::Collection;
-use crate::encoding::number::{ordered, push_sized, push_varint, take_sized, take_varint};
+use crate::encoding::number::{
+    ordered, push_sized, push_varint, split_ordered, take_sized, take_varint,
+};
 use crate::error::Result;
 use crate::state::apply::Apply;
 use crate::state::budget::Store;
@@ -146,6 +148,15 @@ impl Dictionary {
         }
         self.rows.len = last;
         Ok(true)
+    }
+
+    /// Returns the item that a row holds or points to, if there is one.
+    pub(super) fn item_in_row(&self, store: &dyn Store, row_key: &[u8]) -> Result<Option<Item>> {
+        let position = match row_key.strip_prefix(b"p") {
+            Some(number) => split_ordered(number).map(|(position, _)| position),
+            None => self.rows.get(store, row_key)?.and_then(|row| take_varint(&mut &row[..])),
+        };
+        position.filter(|position| *position < self.len()).map(|at| self.at(store, at)).transpose()
     }
 
     pub(super) fn position(&self, store: &dyn Store, name: &[u8]) -> Result<Option<u64>> {

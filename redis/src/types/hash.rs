@@ -90,6 +90,15 @@ impl Hash {
         &self.fields
     }
 
+    /// Returns the stored field whose value or expiry time a row holds, if there is one.
+    pub(crate) fn field_in_row(&self, store: &dyn Store, row_key: &[u8]) -> Result<Option<Item>> {
+        match row_key {
+            [b'p', ..] => self.fields.item_in_row(store, row_key),
+            [b'e', name_key @ ..] => self.fields.item_in_row(store, name_key),
+            _ => Ok(None),
+        }
+    }
+
     /// Returns the expiry time of a stored field, if it has one.
     pub fn expire_ms(&self, store: &dyn Store, name: &[u8]) -> Result<Option<u64>> {
         if self.index.len == 0 {

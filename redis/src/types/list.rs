@@ -223,6 +223,24 @@ impl List {
         })
     }
 
+    /// Returns the numbers of the rows of each run, in ascending order, with the index of its first
+    /// element.
+    pub(crate) fn runs(&self, store: &dyn Store) -> Result<Vec<(Range<u64>, u64)>> {
+        let (mut runs, mut index) = (Vec::new(), 0);
+        for piece in self.pieces(store, 0..self.len(), Direction::Forward) {
+            match piece? {
+                Piece::Element(_) => index += 1,
+                Piece::Run(run) => {
+                    runs.push((number_of(run.start)..number_of(run.end), index));
+                    index += len_of(&run);
+                }
+            }
+        }
+
+        runs.sort_unstable_by_key(|(rows, _)| rows.start);
+        Ok(runs)
+    }
+
     fn read_run<'a>(
         &'a self,
         store: &'a dyn Store,

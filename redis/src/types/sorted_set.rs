@@ -89,6 +89,21 @@ impl SortedSet {
         Ok((!is_removed).then_some(score))
     }
 
+    /// Returns the key of the row that holds the score of a member.
+    pub(crate) fn row_of(name: &[u8]) -> Vec<u8> {
+        member_key(name)
+    }
+
+    /// Returns the member whose score a row holds, if it is such a row. The member may be removed.
+    pub(crate) fn name_in_row(&self, store: &dyn Store, row_key: &[u8]) -> Result<Option<Vec<u8>>> {
+        let name = row_key.get(CURSOR_END + 1..).filter(|_| row_key.starts_with(b"m"));
+        let Some(name) = name else { return Ok(None) };
+        let Some(row) = self.tree.rows.get(store, row_key)? else { return Ok(None) };
+
+        let long_name = self.split_score(&row)?.1;
+        Ok(Some(if long_name.is_empty() { name } else { long_name }.to_vec()))
+    }
+
     fn has_garbage(&self, store: &dyn Store) -> Result<bool> {
         Ok(!self.deferred.is_empty()
             || self.may_have_garbage && garbage::is_pending(store, &self.tree.rows)?)

@@ -11,7 +11,8 @@
 //! ```
 //!
 //! The data comes from one [`Feed`] for each group. There is no partial resynchronization, and the
-//! receiver does not count as a replica for `WAIT`.
+//! receiver does not count as a replica for `WAIT`. An export sends the [`Position`]s of its copy in
+//! place of `?`, and is refused unless this node has them. See `docs/format/export-stream.md`.
 
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
@@ -19,8 +20,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use strandline_node::clock;
-use strandline_redis::feed::{Feed, FeedError};
-use strandline_redis::resp::{Limits, Parsed, Parser};
+use strandline_redis::feed::{Feed, FeedError, write_command};
+use strandline_redis::resp::{Limits, Parsed, Parser, parse_unsigned};
 use strandline_replication::cluster::SlotSet;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{Semaphore, mpsc};
@@ -29,6 +30,8 @@ use super::Connection;
 use super::io::write_all;
 use crate::state::Store;
 use crate::state::routing::{NO_REPLICA, Need};
+use crate::state::stores::StandaloneStore;
+use crate::state::stores::position::Position;
 use crate::state::stores::replication::state::random_id;
 
 /// Each stream holds old files of the store, and a thread while it reads them.
@@ -38,6 +41,8 @@ static STREAMS: Semaphore = Semaphore::const_new(16);
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 /// The longest pause, and the interval of `PING`.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// How long a node waits for an entry that an export has copied from another node a moment ago.
+const COPIED_TIMEOUT: Duration = Duration::from_secs(2);
 /// The bytes that are handed from the reading thread to the connection at a time.
 const PIECE_LEN: usize = 256 << 10;
 
@@ -68,6 +73,34 @@ struct Requests {
     bytes: Vec<u8>,
     has_acknowledged: bool,
     wants_acknowledgement: bool,
+    /// The databases and names of the keys that it needs whole.
+    missing: Vec<(usize, Vec<u8>)>,
+}
+
+/// The feed of one group.
+struct Source {
+    feed: Feed,
+    store: Arc<Store>,
+    standalone: Option<Arc<StandaloneStore>>,
+    /// The last position that the receiver was told, if it is an export.
+    position: Option<Position>,
+}
+
+impl Source {
+    fn present_position(&self) -> Position {
+        Position::of(&self.store, self.standalone.as_deref(), self.feed.last_entry())
+    }
+
+    fn write_changes(&mut self, now_ms: u64, out: &mut dyn Write) -> Result<(), FeedError> {
+        let changes = self.feed.advance()?;
+
+        // The position comes first, so that the copy never has more than its position says.
+        if self.position.as_ref().is_some_and(|told| told.index != self.feed.last_entry().0) {
+            let position = self.position.insert(self.present_position()).to_string();
+            write_command(out, &[b"REPLCONF", b"POSITION", position.as_bytes()])?;
+        }
+        self.feed.write_changes(&changes, now_ms, out)
+    }
 }
 
 impl Connection {
@@ -76,12 +109,15 @@ impl Connection {
         &mut self,
         is_psync: bool,
         slots: Option<SlotSet>,
+        copied: Option<Vec<Position>>,
     ) -> Result<(), Ended> {
         let opened = match STREAMS.try_acquire() {
-            Ok(permit) => self.open_feeds(slots).await.map(|opened| (permit, opened)),
+            Ok(permit) => {
+                self.open_sources(slots, copied.as_deref()).await.map(|opened| (permit, opened))
+            }
             Err(_) => Err("TRYAGAIN too many exports are running on this node".to_owned()),
         };
-        let (_permit, (stores, feeds)) = match opened {
+        let (_permit, sources) = match opened {
             Ok(opened) => opened,
             Err(text) => {
                 self.answer_error(&text);
@@ -93,26 +129,32 @@ impl Connection {
 
         // The size is not known in advance, so a random marker ends the file.
         let marker = format!("{:040x}", random_id());
-        if is_psync {
+        if copied.is_some() {
+            let positions = sources.iter().filter_map(|source| source.position.as_ref());
+            let positions: Vec<_> = positions.map(Position::to_string).collect();
+            write!(self.output, "+FULLRESYNC {} 0\r\n", positions.join(","))?;
+        } else if is_psync {
             write!(self.output, "+FULLRESYNC {:040x} 0\r\n", random_id())?;
         }
         write!(self.output, "$EOF:{marker}\r\n")?;
         self.send().await?;
         tracing::info!(client = %self.client.address, "exporting a snapshot");
-        let now_ms = stores[0].now_ms();
-        let snapshot = move |feeds: &mut [Feed], out: &mut dyn Write| {
-            Feed::write_snapshot(feeds, now_ms, out)?;
+
+        let now_ms = sources[0].store.now_ms();
+        let snapshot = move |sources: &mut [Source], out: &mut dyn Write| {
+            Feed::write_snapshot(sources.iter().map(|source| &source.feed), now_ms, out)?;
             Ok(out.write_all(marker.as_bytes())?)
         };
-        let feeds = self.produce(feeds, snapshot).await?;
-        self.stream_changes(&stores, feeds).await
+        let sources = self.produce(sources, snapshot).await?;
+        self.stream_changes(sources).await
     }
 
     /// Opens feeds that have every write which was acknowledged before. An error is the reply.
-    async fn open_feeds(
+    async fn open_sources(
         &self,
         slots: Option<SlotSet>,
-    ) -> Result<(Vec<Arc<Store>>, Vec<Feed>), String> {
+        copied: Option<&[Position]>,
+    ) -> Result<Vec<Source>, String> {
         let route = &self.state.route;
         if route.is_sharded() && slots.is_none() {
             return Err("ERR this node has only a part of a sharded database; run `strandline \
@@ -120,10 +162,10 @@ impl Connection {
                 .into());
         }
 
-        let (mut left, mut stores, mut feeds) =
-            (slots.unwrap_or_else(SlotSet::all), vec![], vec![]);
+        let mut left = slots.unwrap_or_else(SlotSet::all);
+        let mut sources = Vec::new();
         loop {
-            let Some(slot) = left.iter().next() else { return Ok((stores, feeds)) };
+            let Some(slot) = left.iter().next() else { return Ok(sources) };
             let store = match route.get().filter(|_| !route.is_sharded()) {
                 Some(store) => store.clone(),
                 None => route.find(&self.server, slot, Need::Leader).map_err(|miss| miss.text)?,
@@ -138,15 +180,46 @@ impl Connection {
                 store.redis().slots.ownership().map_or_else(SlotSet::all, |it| it.open.clone());
             let slots = left.intersection(&open).union(&SlotSet::range(slot..=slot));
             left = left.difference(&slots);
-            let (db, shared) = (store.db().clone(), store.redis().clone());
-            let feed = tokio::task::spawn_blocking(move || Feed::open(db, shared, slots)).await;
-            feeds.push(match feed.map_err(|error| format!("ERR {error}"))? {
+            sources.push(self.open_source(store, slots, copied).await?);
+        }
+    }
+
+    /// Opens the feed of one group, if that has what was `copied` from it. An error is the reply.
+    async fn open_source(
+        &self,
+        store: Arc<Store>,
+        slots: SlotSet,
+        copied: Option<&[Position]>,
+    ) -> Result<Source, String> {
+        let is_export = copied.is_some();
+        let copied = copied.into_iter().flatten().find(|one| one.group == store.id()).cloned();
+        let started = Instant::now();
+        while copied.as_ref().is_some_and(|copied| store.db().applied() < copied.index)
+            && started.elapsed() < COPIED_TIMEOUT
+        {
+            tokio::time::sleep(PAUSE_MIN).await;
+        }
+
+        let standalone = self.server.standalone().cloned();
+        let open = move || {
+            if let Some(copied) = copied {
+                let checked = copied.check(&store, standalone.as_deref());
+                checked.map_err(|reason| format!("DIVERGED {reason}"))?;
+            }
+            let feed = match Feed::open(store.db().clone(), store.redis().clone(), slots) {
                 Ok(feed) => feed,
                 Err(error @ FeedError::Moved) => return Err(format!("TRYAGAIN {error}")),
                 Err(error) => return Err(format!("ERR {error}")),
-            });
-            stores.push(store);
-        }
+            };
+
+            let mut source = Source { feed, store, standalone, position: None };
+            if is_export {
+                source.feed.extend(format!("strandline-{:x}", random_id()).as_bytes());
+                source.position = Some(source.present_position());
+            }
+            Ok(source)
+        };
+        tokio::task::spawn_blocking(open).await.map_err(|error| format!("ERR {error}"))?
     }
 
     /// Waits until `store` has every write that has been acknowledged. An error is the reply.
@@ -158,29 +231,35 @@ impl Connection {
         }
     }
 
-    async fn stream_changes(
-        &mut self,
-        stores: &[Arc<Store>],
-        mut feeds: Vec<Feed>,
-    ) -> Result<(), Ended> {
+    async fn stream_changes(&mut self, mut sources: Vec<Source>) -> Result<(), Ended> {
         let (mut requests, mut pause, mut pinged) =
             (Requests::default(), PAUSE_MIN, Instant::now());
         while self.receive_for(pause, &mut requests).await? {
+            let missing = std::mem::take(&mut requests.missing);
             // A receiver finds the marker only at the end of what it has received.
             if !requests.has_acknowledged {
                 continue;
             }
             let must_acknowledge = std::mem::take(&mut requests.wants_acknowledgement);
-            for store in stores.iter().filter(|_| must_acknowledge) {
-                self.catch_up(store).await?;
+            if must_acknowledge {
+                let stores: Vec<_> = sources.iter().map(|source| source.store.clone()).collect();
+                for store in stores {
+                    self.catch_up(&store).await?;
+                }
             }
 
-            let (started, now_ms) = (Instant::now(), stores[0].now_ms());
-            let changes = move |feeds: &mut [Feed], out: &mut dyn Write| {
-                feeds.iter_mut().try_for_each(|feed| feed.write_changes(now_ms, out))
+            let (started, now_ms) = (Instant::now(), sources[0].store.now_ms());
+            let changes = move |sources: &mut [Source], out: &mut dyn Write| {
+                for source in sources {
+                    missing
+                        .iter()
+                        .try_for_each(|(number, key)| source.feed.resend(*number, key))?;
+                    source.write_changes(now_ms, out)?;
+                }
+                Ok(())
             };
-            feeds = self.produce(feeds, changes).await?;
-            // A large collection that keeps changing must not take a whole core.
+            sources = self.produce(sources, changes).await?;
+            // Keys that keep changing must not take a whole core.
             pause = started.elapsed().clamp(PAUSE_MIN, PAUSE_MAX);
 
             if must_acknowledge || pinged.elapsed() >= PAUSE_MAX {
@@ -207,7 +286,7 @@ impl Connection {
             }
             loop {
                 let mut parser = Parser::new();
-                let parsed = parser.parse(&requests.bytes, &Limits::BEFORE_AUTH);
+                let parsed = parser.parse(&requests.bytes, &Limits::AFTER_AUTH);
                 let len = match parsed.map_err(|error| error.to_string())? {
                     Parsed::Incomplete => break,
                     Parsed::Nothing(len) => len,
@@ -215,6 +294,12 @@ impl Connection {
                         let args = parser.args(&requests.bytes);
                         requests.has_acknowledged |= args.is(1, "ack");
                         requests.wants_acknowledgement |= args.is(1, "getack");
+                        if args.len() == 4
+                            && args.is(1, "resend")
+                            && let Some(database) = parse_unsigned(args.at(2))
+                        {
+                            requests.missing.push((database as usize, args.at(3).to_vec()));
+                        }
                         len
                     }
                 };
@@ -227,15 +312,15 @@ impl Connection {
     /// Runs `work` on a thread that may wait for the disk, and sends what it writes.
     async fn produce(
         &mut self,
-        mut feeds: Vec<Feed>,
-        work: impl FnOnce(&mut [Feed], &mut dyn Write) -> Result<(), FeedError> + Send + 'static,
-    ) -> Result<Vec<Feed>, Ended> {
+        mut sources: Vec<Source>,
+        work: impl FnOnce(&mut [Source], &mut dyn Write) -> Result<(), FeedError> + Send + 'static,
+    ) -> Result<Vec<Source>, Ended> {
         let (sender, mut pieces) = mpsc::channel(2);
         let worker = tokio::task::spawn_blocking(move || -> Result<_, FeedError> {
             let mut out = BufWriter::with_capacity(PIECE_LEN, Pieces(sender));
-            work(&mut feeds, &mut out)?;
+            work(&mut sources, &mut out)?;
             out.flush()?;
-            Ok(feeds)
+            Ok(sources)
         });
         while let Some(piece) = pieces.recv().await {
             self.send_piece(&piece).await?;

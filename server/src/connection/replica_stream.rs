@@ -55,7 +55,9 @@ impl Connection {
                 self.stream_entries(&store, node, host, port, from, timeline).await
             }
             (Request::FullSync { node }, Some(store)) => self.stream_checkpoint(&store, node).await,
-            (Request::Rdb { is_psync, slots }, _) => self.stream_rdb(is_psync, slots).await,
+            (Request::Rdb { is_psync, slots, copied }, _) => {
+                self.stream_rdb(is_psync, slots, copied).await
+            }
             (_, None) => Err("a cluster node has no REPLICAOF replicas".into()),
         };
         if let Err(reason) = ended {

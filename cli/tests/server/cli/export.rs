@@ -1,11 +1,13 @@
 //! `export --follow` when nodes fail or signals arrive, and the expiry times of an import.
 
 use std::io::{BufRead, BufReader, Lines};
+use std::path::Path;
 use std::process::{Child, ChildStderr, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cluster::harness::{Cluster, strandline};
+use crate::common::directory::Directory;
 use crate::common::process::{await_answer, clean_command};
 use crate::sharding::harness::{Node, three_nodes};
 
@@ -22,9 +24,13 @@ struct Export {
 impl Export {
     /// Starts the export through `wrapper`, and waits until it follows the node at `port`.
     fn start(wrapper: &str, port: u16, target: &Node) -> Export {
+        Export::start_to(wrapper, port, &format!("redis://127.0.0.1:{}", target.port))
+    }
+
+    fn start_to(wrapper: &str, port: u16, url: &str) -> Export {
         let mut child = clean_command("env")
             .args([wrapper, env!("CARGO_BIN_EXE_strandline"), "export", "--follow", "--node"])
-            .args([format!("127.0.0.1:{port}"), format!("redis://127.0.0.1:{}", target.port)])
+            .args([&format!("127.0.0.1:{port}"), url])
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
@@ -34,6 +40,17 @@ impl Export {
         let mut export = Export { child, messages };
         export.await_following();
         export
+    }
+
+    /// Waits for the export to fail by itself, and returns its messages.
+    fn await_failure(mut self) -> String {
+        let mut seen = String::new();
+        for line in self.messages.by_ref() {
+            seen += &line.unwrap();
+            assert!(!seen.contains("following"), "{seen}");
+        }
+        assert_eq!(self.child.wait().unwrap().code(), Some(3), "{seen}");
+        seen
     }
 
     fn await_following(&mut self) {
@@ -91,6 +108,110 @@ fn a_sharded_export_is_compared_through_another_node() {
     nodes[0].client().await_answer("set b 2", "OK");
     target.client().await_answer("get b", "2");
     export.end(Signal::INT, 0);
+}
+
+/// Copies a directory and everything in it.
+fn copy_directory(from: &Path, to: &Path) {
+    let _ = std::fs::remove_dir_all(to);
+    assert!(clean_command("cp").arg("-a").args([from, to]).status().unwrap().success());
+}
+
+/// Regression: the export emptied the target, which was the last copy.
+#[test]
+fn an_export_leaves_its_copy_alone_if_the_source_has_lost_writes() {
+    // Each case says whether the source is a cluster, and whether it is rolled back or emptied.
+    for (is_cluster, is_rolled_back) in [(false, false), (false, true), (true, true)] {
+        let mut source = if is_cluster { Node::start("") } else { standalone() };
+        let (target, old) = (standalone(), Directory::new());
+        if is_cluster {
+            source.run("cluster addslotsrange 0 16383");
+        }
+        source.client().await_answer("set early 1", "OK");
+        source.kill();
+        copy_directory(&source.dir.0, &old.0);
+        source.restart();
+
+        source.client().await_answer("set early 2", "OK");
+        let export = Export::start(WITH_HANGUP, source.port, &target);
+        source.run("set late 1");
+        target.client().await_answer("get late", "1");
+
+        // The source gets more entries than before, so that their number tells nothing.
+        export.signal(Signal::STOP);
+        source.kill();
+        std::fs::remove_dir_all(&source.dir.0).unwrap();
+        if is_rolled_back {
+            copy_directory(&old.0, &source.dir.0);
+        }
+        source.restart();
+        (0..20).for_each(|_| source.client().await_answer("set other 1", "OK"));
+        export.signal(Signal::CONT);
+
+        let messages = export.await_failure();
+        assert!(messages.contains("last copy"), "{messages}");
+        assert_eq!([target.ask("mget early late"), target.ask("dbsize")], ["2 1", "2"]);
+    }
+}
+
+#[test]
+fn an_export_continues_after_a_restart_of_the_source() {
+    let (mut source, target) = (standalone(), standalone());
+    source.run("mset kept 1 deleted 1");
+    let mut export = Export::start(WITH_HANGUP, source.port, &target);
+
+    export.signal(Signal::STOP);
+    source.kill();
+    source.restart();
+    assert_eq!(source.ask("del deleted"), "1");
+    export.signal(Signal::CONT);
+
+    export.await_following();
+    assert_eq!(target.ask("keys *"), "kept");
+    export.end(Signal::INT, 0);
+}
+
+/// Returns how often a server has run a command.
+fn calls(node: &Node, name: &str) -> String {
+    let info = node.ask("info commandstats");
+    let after = info.split_once(&format!("cmdstat_{name}:calls=")).map_or("0,", |found| found.1);
+    after.split_once(',').unwrap().0.to_owned()
+}
+
+/// Regression: each change deleted the key in the target, and built it again.
+#[test]
+fn a_large_key_is_built_under_another_name_and_then_only_changed() {
+    let (source, target) = (standalone(), standalone());
+    let export = Export::start(WITH_HANGUP, source.port, &target);
+    let members: String = (0..2000).map(|number| format!(" {number} m{number}")).collect();
+    assert_eq!(source.ask(&format!("zadd scores{members}")), "2000");
+    assert_eq!(source.ask("setrange pieces 3000000 x"), "3000001");
+    target.client().await_answer("exists scores pieces", "2");
+    assert_eq!([target.ask("zcard scores"), calls(&target, "rename")], ["2000", "1"]);
+
+    assert_eq!(source.ask("zincrby scores 5 m1"), "6");
+    assert_eq!(source.ask("pexpire scores 100000"), "1");
+    await_answer("pttl", || Some(target.ask("pttl scores")), |time| time != "-1");
+    assert_eq!([target.ask("zscore scores m1"), calls(&target, "rename")], ["6", "1"]);
+
+    // This is what the target sees if the key expires there just before its time is extended.
+    assert_eq!(target.ask("del scores"), "1");
+    assert_eq!(source.ask("persist scores"), "1");
+    assert_eq!(source.ask("zrem scores m2"), "1");
+    export.end(Signal::INT, 0);
+    assert_eq!(target.ask("zcard scores"), "1999");
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn the_password_in_a_url_is_not_in_the_list_of_processes() {
+    let source = standalone();
+    let target = Node::start_with(|_, port, _| format!("--port {port} --requirepass low-tide"));
+    let url = format!("redis://:low-tide@127.0.0.1:{}", target.port);
+    let export = Export::start_to(WITH_HANGUP, source.port, &url);
+
+    let arguments =
+        std::fs::read_to_string(format!("/proc/{}/cmdline", export.child.id())).unwrap();
+    assert!(arguments.contains("--follow") && !arguments.contains("low-tide"), "{arguments}");
 }
 
 /// Regression: both commands waited for a minute and then failed.

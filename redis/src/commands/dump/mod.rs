@@ -17,7 +17,7 @@ use std::ops::ControlFlow;
 
 use super::{Command, numbers};
 use crate::encoding::head::{Head, Kind, PAYLOAD_LEN_MAX};
-use crate::error::{CommandError, Result};
+use crate::error::{CommandError, Failure, Result};
 use crate::rdb::input::{Input, push_len, push_string};
 use crate::rdb::value::{self, HASH, LIST, SET, SORTED_SET, STREAM_2, STRING};
 use crate::rdb::{self, Element, Family, require};
@@ -38,51 +38,78 @@ pub(crate) const COMMANDS: &[Command] = commands! {
 /// The version of the payloads that are written, which is that of Redis 7.0.
 const VERSION: u16 = 10;
 
+/// An encoder hands over its bytes when it has about this many.
+const PIECE_LEN: usize = 1 << 20;
+
+/// Takes the bytes that have been encoded so far, or leaves them in place.
+pub(crate) type Spill<'a, E> = &'a mut dyn FnMut(&mut Vec<u8>) -> Result<(), E>;
+
 /// `DUMP key`
 fn dump(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let Some(head) = reader.find(args.at(1))? else {
         reply.null();
         return Ok(());
     };
-    let payload = if head.kind() == Kind::Hash {
-        let hash = Hash::read(reader, args.at(1), Some(&head))?;
-        hash_payload(reader, &hash)?
-    } else {
-        rdb::seal(encode(reader, &head)?, VERSION)
+
+    let keep: Spill<'_, Failure> = &mut |_| Ok(());
+    let (bytes, version) = match head.kind() {
+        Kind::Hash => {
+            let hash = Hash::read(reader, args.at(1), Some(&head))?;
+            encode_hash(reader, &hash, keep)?
+        }
+        // This refuses a string that is longer than a reply may be.
+        Kind::String | Kind::ChunkedString => {
+            let mut out = vec![STRING];
+            push_string(&mut out, &ByteString::load(reader, Some(&head))?.unwrap_or_default());
+            (out, VERSION)
+        }
+        _ => (encode(reader, &head, keep)?, VERSION),
     };
-    reply.bulk(&payload);
+    reply.bulk(&rdb::seal(bytes, version));
     Ok(())
 }
 
-/// Returns the payload of `DUMP` for a value of any size, or `None` if nothing is left of it.
-pub(crate) fn export(
+/// Returns whether nothing is left of a value at `now_ms`.
+pub(crate) fn has_expired(
     view: &dyn strandline_engine::Read,
     head: &Head,
     now_ms: u64,
-) -> Result<Option<Vec<u8>>> {
-    let store = Unmetered(&Standalone(view, Budget::default()));
-    if head.kind() == Kind::Hash {
-        let hash = Hash::open(&store, Collection::open(Some(head), Kind::Hash)?, now_ms)?;
-        return (!hash.is_empty()).then(|| hash_payload(&store, &hash)).transpose();
-    }
-    if head.kind() != Kind::ChunkedString {
-        return Ok(Some(rdb::seal(encode(&store, head)?, VERSION)));
+) -> Result<bool> {
+    if head.is_expired(now_ms) || !head.has_expired_fields(now_ms) {
+        return Ok(head.is_expired(now_ms));
     }
 
-    // This can be longer than a reply may be.
-    let (string, mut out) = (ByteString::open(Some(head))?, vec![STRING]);
-    push_len(&mut out, string.len() as u64);
-    let start = out.len();
-    out.resize(start + string.len(), 0);
-    string.visit(&store, 0..string.len(), |at, part| {
-        out[start + at..][..part.len()].copy_from_slice(part);
-        ControlFlow::Continue(())
-    })?;
-    Ok(Some(rdb::seal(out, VERSION)))
+    // After the clock was set back, fields can have expired before their time.
+    let rows = Collection::open(Some(head), Kind::Hash)?;
+    Ok(Hash::open(&Unmetered(&Standalone::new(view)), rows, now_ms)?.is_empty())
+}
+
+/// Encodes the type byte and a value of any size, which must not have expired. `spill` is called
+/// whenever a piece is full. Returns the last piece, and the version of the payload.
+pub(crate) fn export<E: From<Failure>>(
+    view: &dyn strandline_engine::Read,
+    head: &Head,
+    now_ms: u64,
+    spill: Spill<'_, E>,
+) -> Result<(Vec<u8>, u16), E> {
+    let store = Unmetered(&Standalone::new(view));
+    let spill: Spill<'_, E> = &mut |out| if out.len() < PIECE_LEN { Ok(()) } else { spill(out) };
+    if head.kind() != Kind::Hash {
+        return Ok((encode(&store, head, spill)?, VERSION));
+    }
+
+    let hash = Hash::open(&store, Collection::open(Some(head), Kind::Hash)?, now_ms)?;
+    encode_hash(&store, &hash, spill)
 }
 
 /// A view that belongs to no command.
-struct Standalone<'a>(&'a dyn strandline_engine::Read, Budget);
+pub(crate) struct Standalone<'a>(&'a dyn strandline_engine::Read, Budget);
+
+impl<'a> Standalone<'a> {
+    pub(crate) fn new(view: &'a dyn strandline_engine::Read) -> Self {
+        Self(view, Budget::default())
+    }
+}
 
 impl Store for Standalone<'_> {
     fn view(&self) -> &dyn strandline_engine::Read {
@@ -94,14 +121,19 @@ impl Store for Standalone<'_> {
     }
 }
 
-fn hash_payload(store: &dyn Store, hash: &Hash) -> Result<Vec<u8>> {
+fn encode_hash<E: From<Failure>>(
+    store: &dyn Store,
+    hash: &Hash,
+    spill: Spill<'_, E>,
+) -> Result<(Vec<u8>, u16), E> {
     if let Some(earliest_ms) = hash.first_expiry_ms() {
         let mut encoder = rdb::hash::Encoder::new(Family::Redis, hash.len(), earliest_ms);
         for item in hash.iter(store) {
             let item = item?;
             encoder.push(item.name(), item.value(), hash.expire_ms(store, item.name())?);
+            spill(encoder.bytes())?;
         }
-        return Ok(encoder.finish());
+        return Ok(encoder.into_parts());
     }
 
     let mut out = vec![HASH];
@@ -110,12 +142,17 @@ fn hash_payload(store: &dyn Store, hash: &Hash) -> Result<Vec<u8>> {
         let item = item?;
         push_string(&mut out, item.name());
         push_string(&mut out, item.value());
+        spill(&mut out)?;
     }
-    Ok(rdb::seal(out, VERSION))
+    Ok((out, VERSION))
 }
 
-/// Returns the type byte and the value.
-fn encode(store: &dyn Store, head: &Head) -> Result<Vec<u8>> {
+/// Encodes the type byte and the value, and returns the bytes that `spill` has not taken.
+fn encode<E: From<Failure>>(
+    store: &dyn Store,
+    head: &Head,
+    spill: Spill<'_, E>,
+) -> Result<Vec<u8>, E> {
     let mut out = Vec::new();
     let mut begin = |type_byte| -> Result<Collection> {
         let rows = Collection::open(Some(head), head.kind())?;
@@ -125,17 +162,18 @@ fn encode(store: &dyn Store, head: &Head) -> Result<Vec<u8>> {
     };
     match head.kind() {
         Kind::String | Kind::ChunkedString => {
-            out.push(STRING);
-            push_string(&mut out, &ByteString::load(store, Some(head))?.unwrap_or_default());
+            encode_string(store, &ByteString::open(Some(head))?, &mut out, spill)?;
         }
         Kind::List => {
             for element in List::open(begin(LIST)?)?.iter(store, End::Left) {
                 push_string(&mut out, &element?.1);
+                spill(&mut out)?;
             }
         }
         Kind::Set => {
             for item in Dictionary::from(begin(SET)?).iter(store) {
                 push_string(&mut out, item?.name());
+                spill(&mut out)?;
             }
         }
         Kind::Hash => unreachable!("the version of a hash's payload depends on its fields"),
@@ -144,15 +182,37 @@ fn encode(store: &dyn Store, head: &Head) -> Result<Vec<u8>> {
                 let member = member?;
                 push_string(&mut out, &member.name);
                 out.extend(member.score.to_le_bytes());
+                spill(&mut out)?;
             }
         }
         Kind::Stream => {
             out.push(STREAM_2);
             let rows = Collection::open(Some(head), Kind::Stream)?;
-            stream::encode(store, &Stream::open(rows)?, &mut out)?;
+            stream::encode(store, &Stream::open(rows)?, &mut out, spill)?;
         }
     }
     Ok(out)
+}
+
+fn encode_string<E: From<Failure>>(
+    store: &dyn Store,
+    string: &ByteString<'_>,
+    out: &mut Vec<u8>,
+    spill: Spill<'_, E>,
+) -> Result<(), E> {
+    out.push(STRING);
+    push_len(out, string.len() as u64);
+
+    for first in (0..string.len()).step_by(PIECE_LEN) {
+        let (start, end) = (out.len(), string.len().min(first + PIECE_LEN));
+        out.resize(start + end - first, 0);
+        string.visit(store, first..end, |at, part| {
+            out[start + at - first..][..part.len()].copy_from_slice(part);
+            ControlFlow::Continue(())
+        })?;
+        spill(out)?;
+    }
+    Ok(())
 }
 
 /// Parses the options of `RESTORE`, and returns `REPLACE` and `ABSTTL`. `IDLETIME` and `FREQ` only

@@ -3,8 +3,9 @@
 
 use strandline_engine::Direction::Forward;
 
+use super::Spill;
 use crate::encoding::head::Kind;
-use crate::error::Result;
+use crate::error::{Failure, Result};
 use crate::rdb::input::{Input, push_len, push_string};
 use crate::rdb::listpack::Builder;
 use crate::rdb::stream::{SAME_FIELDS, UNKNOWN};
@@ -21,13 +22,19 @@ fn push_id(out: &mut Vec<u8>, id: StreamId) {
     push_len(out, id.seq);
 }
 
-pub(super) fn encode(store: &dyn Store, stream: &Stream, out: &mut Vec<u8>) -> Result {
+pub(super) fn encode<E: From<Failure>>(
+    store: &dyn Store,
+    stream: &Stream,
+    out: &mut Vec<u8>,
+    spill: Spill<'_, E>,
+) -> Result<(), E> {
     let mut entries = stream.range(store, StreamId::ALL, Forward);
     let block_count = stream.len().div_ceil(BLOCK_LEN);
     push_len(out, block_count);
     for _ in 0..block_count {
         let block: Vec<_> = entries.by_ref().take(BLOCK_LEN as usize).collect::<Result<_>>()?;
         encode_block(&block, out);
+        spill(out)?;
     }
     push_len(out, stream.len());
     for id in [stream.last_id, stream.first_id(), stream.max_deleted_id] {
@@ -36,7 +43,7 @@ pub(super) fn encode(store: &dyn Store, stream: &Stream, out: &mut Vec<u8>) -> R
     push_len(out, stream.entries_added);
     let groups = stream.groups(store)?;
     push_len(out, groups.len() as u64);
-    groups.iter().try_for_each(|group| encode_group(store, stream, group, out))
+    groups.iter().try_for_each(|group| encode_group(store, stream, group, out, spill))
 }
 
 fn encode_block(entries: &[StreamEntry], out: &mut Vec<u8>) {
@@ -67,7 +74,13 @@ fn encode_block(entries: &[StreamEntry], out: &mut Vec<u8>) {
     push_string(out, &block.finish());
 }
 
-fn encode_group(store: &dyn Store, stream: &Stream, group: &Group, out: &mut Vec<u8>) -> Result {
+fn encode_group<E: From<Failure>>(
+    store: &dyn Store,
+    stream: &Stream,
+    group: &Group,
+    out: &mut Vec<u8>,
+    spill: Spill<'_, E>,
+) -> Result<(), E> {
     push_string(out, &group.name);
     push_id(out, group.last_delivered);
     push_len(out, group.entries_read.unwrap_or(UNKNOWN));
@@ -77,6 +90,7 @@ fn encode_group(store: &dyn Store, stream: &Stream, group: &Group, out: &mut Vec
         out.extend(pending.id.key(&[]));
         out.extend(pending.delivered_ms.to_le_bytes());
         push_len(out, pending.deliveries);
+        spill(out)?;
     }
     let consumers = stream.consumers(store, group)?;
     push_len(out, consumers.len() as u64);
@@ -86,6 +100,7 @@ fn encode_group(store: &dyn Store, stream: &Stream, group: &Group, out: &mut Vec
         push_len(out, stream.pending_count(store, group, Some(consumer))?);
         for pending in stream.pending_range(store, group, Some(consumer), StreamId::ALL)? {
             out.extend(pending?.id.key(&[]));
+            spill(out)?;
         }
     }
     Ok(())

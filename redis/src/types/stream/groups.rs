@@ -34,6 +34,23 @@ pub struct Group {
     number: u64,
 }
 
+impl Group {
+    /// Returns whether `other` is another state of this group, and not a new group with its name.
+    pub(crate) fn is_same(&self, other: &Group) -> bool {
+        self.number == other.number
+    }
+
+    /// Returns the ID in the key of a row, if that is the row of one of the pending entries.
+    pub(crate) fn pending_id_in_row(&self, row_key: &[u8]) -> Option<StreamId> {
+        StreamId::from_key(row_key.strip_prefix(&prefix(b'p', self.number)[..])?)
+    }
+
+    /// Returns whether a row is that of one of the consumers.
+    pub(crate) fn is_consumer_row(&self, row_key: &[u8]) -> bool {
+        row_key.starts_with(&prefix(b'c', self.number))
+    }
+}
+
 /// A member of a consumer group.
 #[derive(Clone, Debug)]
 pub struct Consumer {

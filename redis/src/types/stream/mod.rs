@@ -206,6 +206,18 @@ impl Stream {
         key
     }
 
+    /// Returns the ID of the entry that a row holds or has held, if it is such a row.
+    pub(crate) fn id_in_row(&self, row_key: &[u8]) -> Option<StreamId> {
+        StreamId::from_key(row_key).filter(|id| self.row_key(*id) == row_key)
+    }
+
+    /// Returns whether the IDs have only grown since an earlier state of this stream.
+    pub(crate) fn continues(&self, earlier: &Stream) -> bool {
+        self.generation == earlier.generation
+            && self.last_id >= earlier.last_id
+            && self.max_deleted_id >= earlier.max_deleted_id
+    }
+
     /// Returns ranges of row keys that cover all rows except those of trimmed entries.
     pub(super) fn untrimmed_rows(&self) -> Vec<Range> {
         let others = [Range::half_open(b"", Some(b"e")), Range::half_open(b"f", None)];

@@ -105,7 +105,8 @@ pub(super) fn follow(
     .into())
 }
 
-/// `SYNC` and `PSYNC id offset [SLOTS first last ...]`. Both always start with a snapshot.
+/// `SYNC` and `PSYNC id offset [SLOTS first last ...]`. Both always start with a snapshot. The id of
+/// an export is `after:` followed by the positions of its copy.
 pub(super) fn sync(_: &mut Context<'_>, args: Args<'_>, _: &mut Reply<'_>) -> Result {
     let slot = |at| text(args, at).parse().ok().filter(|slot: &u16| *slot < SLOT_COUNT);
     let range = |at| Some(slot(at)?..=slot(at + 1)?).filter(|range| !range.is_empty());
@@ -117,7 +118,11 @@ pub(super) fn sync(_: &mut Context<'_>, args: Args<'_>, _: &mut Reply<'_>) -> Re
         }
         _ => return Err(CommandError::Syntax.into()),
     };
-    Ok(Next::Stream(Request::Rdb { is_psync: args.len() > 1, slots }))
+
+    let list = args.get(1).and_then(|id| id.strip_prefix(b"after:")).map(String::from_utf8_lossy);
+    let copied = list.map(|list| list.split_terminator(',').map(str::parse).collect()).transpose();
+    let copied = copied.map_err(|_| CommandError::other("ERR Invalid position"))?;
+    Ok(Next::Stream(Request::Rdb { is_psync: args.len() > 1, slots, copied }))
 }
 
 /// `REPLCONF option value ...`. The accepted options only describe the receiver.

@@ -1,6 +1,7 @@
 //! The stores of one node.
 
 pub mod ownership;
+pub mod position;
 pub(super) mod read_failures;
 pub mod replication;
 mod standalone;

@@ -120,6 +120,8 @@ pub enum Request {
         is_psync: bool,
         /// The slots of a sharded database.
         slots: Option<SlotSet>,
+        /// If the receiver is an export, the positions that its copy has reached.
+        copied: Option<Vec<crate::state::stores::position::Position>>,
     },
 }
 
