@@ -91,6 +91,10 @@ fn explore(args: &StorageArgs, first_seed: u64) -> Campaign {
 
             let program = Program::from_seed(first_seed.wrapping_add(number));
             let (tally, failure) = fuzzer::run(&program.ignoring_fsync(args.ignore_fsync), TIMEOUT);
+            // This disk is known to lose commits. The point is to show a loss of data.
+            let failure = failure.filter(|failure| {
+                !args.ignore_fsync || failure.kind != fuzzer::FailureKind::LostCommit
+            });
             has_failed.fetch_or(failure.is_some(), Ordering::Relaxed);
             campaign.programs += 1;
             campaign.tally += tally;

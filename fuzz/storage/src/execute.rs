@@ -290,10 +290,15 @@ impl Runner<'_> {
         };
 
         self.tally.recoveries += 1;
-        ensure(position == version.position && found == version.state, || {
+        let describe = || {
             let (expected, difference) = (version.position, version.state.difference(&found));
             format!("the checkpoint of commit {expected} opens at commit {position}: {difference}")
-        })
+        };
+        ensure(found == version.state, describe)?;
+        if position != version.position {
+            return Err(Failure { kind: FailureKind::LostCommit, message: describe() }.into());
+        }
+        Ok(())
     }
 }
 

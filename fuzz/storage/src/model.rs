@@ -190,9 +190,14 @@ impl Model {
         let recovered = format!("the store recovered to commit {position}");
 
         if position < required {
-            let missing = at(required).expect("it was acknowledged").state.difference(found);
+            let state = &at(required).expect("it was acknowledged").state;
+            let missing = state.difference(found);
             let message = format!("{recovered}, but had acknowledged commit {required}: {missing}");
-            return Err(Failure { kind: FailureKind::LostWrite, message });
+
+            // With a kind of its own, shrinking cannot turn a lost key into this.
+            let kind =
+                if state == found { FailureKind::LostCommit } else { FailureKind::LostWrite };
+            return Err(Failure { kind, message });
         }
         let Some(version) = at(position).filter(|version| version.state == *found) else {
             let unknown = || "that commit was refused, or was gone at an earlier opening".into();

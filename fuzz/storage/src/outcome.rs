@@ -16,6 +16,8 @@ pub struct Failure {
 pub enum FailureKind {
     /// The store recovered without an acknowledged write.
     LostWrite,
+    /// The store recovered to an earlier commit than it had acknowledged, with the same contents.
+    LostCommit,
     /// A read, a recovered state, a checkpoint or the change feed differs from the model.
     WrongAnswer,
     /// A call failed although no fault explains it.
@@ -30,6 +32,7 @@ impl fmt::Display for FailureKind {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(match self {
             FailureKind::LostWrite => "lost write",
+            FailureKind::LostCommit => "lost commit",
             FailureKind::WrongAnswer => "wrong answer",
             FailureKind::UnexpectedError => "unexpected error",
             FailureKind::Panic => "panic",
