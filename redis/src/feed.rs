@@ -4,7 +4,7 @@
 //! the keys that differ: `RESTORE` with the whole value, or `DEL`. The log holds rows and not
 //! commands, so there are no commands to pass on.
 //!
-//! A receiver that [is an export](Feed::extend) gets two more forms, which keep the cost of a large
+//! A receiver that [is an export](Feed::set_export) gets two more forms, which keep the cost of a large
 //! value in proportion. `docs/format/export-stream.md` describes them.
 //!
 //! - A value that it already has is changed by a *patch* of ordinary commands.
@@ -35,8 +35,8 @@ use patch::Patch;
 /// Every group has all function libraries. Only the feed with this slot sends them.
 const LIBRARIES_SLOT: u16 = 0;
 
-/// A receiver must make sure that a key still exists before it patches it, if the key expires within
-/// this many milliseconds. This covers its retries and the skew of the clocks.
+/// A receiver must make sure that a key still exists before it patches it, if the key expires
+/// within this many milliseconds. This covers its retries and the skew of the clocks.
 pub const EXPIRY_MARGIN_MS: u64 = 120_000;
 /// Up to this many elements cost less than that check.
 const EXPIRING_LEN_MAX: u64 = 128;
@@ -162,7 +162,7 @@ impl Feed {
 
     /// Makes the feed send patches and pieces, which only an export understands. `marker` must be a
     /// string that clients cannot guess.
-    pub fn extend(&mut self, marker: &[u8]) {
+    pub fn set_export(&mut self, marker: &[u8]) {
         self.marker = Some(marker.to_vec());
     }
 
@@ -232,7 +232,8 @@ impl Feed {
         Ok(())
     }
 
-    /// Moves on to the group's present state. The caller must [write](Feed::write_changes) the result.
+    /// Moves on to the group's present state. The caller must [write](Feed::write_changes) the
+    /// result.
     ///
     /// # Errors
     ///
@@ -247,7 +248,8 @@ impl Feed {
         Ok(Changes { before: std::mem::replace(&mut self.sent, state), changed })
     }
 
-    /// Writes the commands that bring the receiver to the state to which the feed has just advanced.
+    /// Writes the commands that bring the receiver to the state to which the feed has just
+    /// advanced.
     ///
     /// # Errors
     ///

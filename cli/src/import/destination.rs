@@ -268,7 +268,8 @@ impl Destination {
     /// Returns the name under which a large value is built. It has the slot of `key`, and starts
     /// like it for the sake of the user's key patterns.
     pub(super) fn staging_name(&self, key: &[u8]) -> Vec<u8> {
-        let (start, slot) = (&key[..key.len().min(STAGING_PREFIX_LEN)], slot_of(key));
+        let start = &key[..key.len().min(STAGING_PREFIX_LEN)];
+        let slot = slot_of(key);
         (0_u64..)
             .map(|number| [start, format!(":strandline-import:{number}").as_bytes()].concat())
             .find(|name| !self.is_sharded || slot_of(name) == slot)

@@ -16,7 +16,8 @@ use super::spool::Spool;
 use super::{Report, Snapshot, keys, now_ms, refused};
 use crate::error::{Error, Result};
 
-/// How much of the history of each group of the source a copy has. Only the source interprets these.
+/// How much of the history of each group of the source a copy has. Only the source interprets
+/// these.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Positions(BTreeMap<String, String>);
 
@@ -107,8 +108,8 @@ impl Extensions {
     }
 
     /// Returns whether the destination has a key that expires at `time`, and keeps it long enough
-    /// for a patch. Otherwise the source is asked for the whole key, because the commands of a patch
-    /// would create a part of it.
+    /// for a patch. Otherwise the source is asked for the whole key, because the commands of a
+    /// patch would create a part of it.
     fn prepare(
         &mut self,
         place: (u64, Vec<u8>),

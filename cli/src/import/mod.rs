@@ -255,7 +255,8 @@ fn delete_stale(
     destination: &mut Destination,
 ) -> Result<()> {
     // The names could take too much memory. A collision leaves a key, which the comparison reports.
-    let (hasher, mut hashes) = (RandomState::new(), Vec::new());
+    let hasher = RandomState::new();
+    let mut hashes = Vec::new();
     for snapshot in snapshots {
         snapshot.read("listing", args, |record| {
             hashes.push(hasher.hash_one((record.database, &*record.key)));

@@ -25,7 +25,7 @@ const STRING_LEN_MIN: usize = 64 << 10;
 const MIDDLE_EDITS_MAX: u64 = 1024;
 
 /// Receives the name of a command and its arguments.
-pub(crate) type Send<'a> = &'a mut dyn FnMut(&[&[u8]]) -> Result;
+pub(crate) type Sink<'a> = &'a mut dyn FnMut(&[&[u8]]) -> Result;
 
 /// The change of one value between two states, in both of which its rows have the same id.
 pub(crate) struct Patch<'a> {
@@ -36,7 +36,7 @@ pub(crate) struct Patch<'a> {
     pub(crate) rows: &'a [&'a [u8]],
     /// A string that is no element of any list.
     pub(crate) marker: &'a [u8],
-    pub(crate) send: Send<'a>,
+    pub(crate) send: Sink<'a>,
 }
 
 /// A range of indexes in the old list, and the range in the new one that takes its place.
@@ -89,7 +89,8 @@ impl Patch<'_> {
     }
 
     fn string(&mut self, old: &Head, new: &Head) -> Result<bool> {
-        let (before, after) = (ByteString::open(Some(old))?, ByteString::open(Some(new))?);
+        let before = ByteString::open(Some(old))?;
+        let after = ByteString::open(Some(new))?;
         if after.len() < before.len().max(STRING_LEN_MIN) {
             return Ok(false);
         }
@@ -117,7 +118,8 @@ impl Patch<'_> {
 
         for row in self.rows {
             if let Some(item) = after.field_in_row(self.new, row)? {
-                let (name, value) = (item.name(), item.value());
+                let name = item.name();
+                let value = item.value();
                 let time_ms = after.expire_ms(self.new, name)?;
                 let is_same = before.expire_ms(self.old, name)? == time_ms
                     && before.stored().get(self.old, name)?.is_some_and(|old| old.value() == value);
@@ -238,7 +240,8 @@ impl Patch<'_> {
         }
 
         if replaced.end < new.end {
-            let (pivot, index) = ([self.marker, b"+"].concat(), text(replaced.end - 1 + marked));
+            let pivot = [self.marker, b"+"].concat();
+            let index = text(replaced.end - 1 + marked);
             self.run(b"LSET", &[&index, &pivot])?;
             let inserted = replaced.end..new.end;
             self.send_elements(after, inserted, Backward, b"LINSERT", &[b"AFTER", &pivot])?;
@@ -266,17 +269,21 @@ impl Patch<'_> {
         let kept = kept_runs(&before.runs(self.old)?, &after.runs(self.new)?, &self.numbers());
         let end = (before.len()..before.len(), after.len()..after.len());
 
-        let (mut edits, mut old_start, mut new_start) = (Vec::new(), 0, 0);
+        let mut edits = Vec::new();
+        let mut old_start = 0;
+        let mut new_start = 0;
         for (old_kept, new_kept) in kept.into_iter().chain([end]) {
             if new_kept.start < new_start {
                 return Ok(None);
             }
-            let (mut old, mut new) = (old_start..old_kept.start, new_start..new_kept.start);
+            let mut old = old_start..old_kept.start;
+            let mut new = new_start..new_kept.start;
             (old_start, new_start) = (old_kept.end, new_kept.end);
 
-            // The elements in the leaves of the tree have no rows, and are compared instead. An edit
-            // at an end of the list stays there, where it is cheapest.
-            let (is_first, is_last) = (old.start == 0, old.end == before.len());
+            // The elements in the leaves of the tree have no rows, and are compared instead. An
+            // edit at an end of the list stays there, where it is cheapest.
+            let is_first = old.start == 0;
+            let is_last = old.end == before.len();
             if !is_first || is_last {
                 let count = self.count_equal([before, after], (&old, &new), Forward)?;
                 old.start += count;
@@ -321,7 +328,8 @@ impl Patch<'_> {
         }
 
         // `XCLAIM` needs its entry, so the groups come before the deletions.
-        let (old_groups, groups) = (before.groups(self.old)?, after.groups(self.new)?);
+        let old_groups = before.groups(self.old)?;
+        let groups = after.groups(self.new)?;
         for old in old_groups.iter().filter(|old| !groups.iter().any(|new| new.is_same(old))) {
             (self.send)(&[b"XGROUP", b"DESTROY", self.key, &old.name])?;
         }
@@ -343,7 +351,8 @@ impl Patch<'_> {
             self.run(b"XTRIM", &[b"MINID", &text(after.first_id())])?;
         }
 
-        let (added, deleted) = (text(after.entries_added), text(after.max_deleted_id));
+        let added = text(after.entries_added);
+        let deleted = text(after.max_deleted_id);
         let last = text(after.last_id);
         self.run(b"XSETID", &[&last, b"ENTRIESADDED", &added, b"MAXDELETEDID", &deleted])?;
         for group in groups.iter().filter(|group| !old_groups.contains(group)) {
@@ -354,7 +363,8 @@ impl Patch<'_> {
         Ok(true)
     }
 
-    /// Returns the old entries that were deleted and not trimmed, or `None` if IDs have been reused.
+    /// Returns the old entries that were deleted and not trimmed, or `None` if IDs have been
+    /// reused.
     fn deleted_entries(&self, before: &Stream, after: &Stream) -> Result<Option<Vec<StreamId>>> {
         if !after.continues(before) {
             return Ok(None);

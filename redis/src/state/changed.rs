@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, Weak};
 use strandline_engine::Index;
 
 use crate::encoding::key::ID_LEN;
+use crate::encoding::number::ordered;
 use crate::session::lock;
 
 /// The most memory that the keys of one feed may take. Beyond it, the feed fails.
@@ -98,7 +99,7 @@ pub(crate) struct Changed {
 impl Changed {
     /// Returns the changed row keys of the collection `id`, or `None` if they are not known.
     pub(crate) fn rows_of(&self, id: u64) -> Option<Vec<&[u8]>> {
-        let prefix = id.to_be_bytes();
+        let prefix = ordered(id);
         let later = &self.rows[self.rows.partition_point(|key| key[..] < prefix[..])..];
         let rows = later.iter().map_while(|key| key.strip_prefix(&prefix[..]));
         rows.map(|row| (!row.is_empty()).then_some(row)).collect()

@@ -49,7 +49,8 @@ fn contents(fixture: &mut Fixture, reads: &[&str]) -> Vec<String> {
 fn check(build: &str, changes: &[&str], reads: &[&str]) {
     let seed = super::test_seed();
     println!("seed {seed}");
-    let (mut source, mut random) = (Fixture::new(), Random::new(seed));
+    let mut source = Fixture::new();
+    let mut random = Random::new(seed);
     for number in 1..=4000 {
         source.run(&build.replace('#', &number.to_string()));
     }
@@ -72,7 +73,8 @@ fn check(build: &str, changes: &[&str], reads: &[&str]) {
             source.reclaim();
         }
 
-        let (old, new) = (head(&source, &before), head(&source, &source.map));
+        let old = head(&source, &before);
+        let new = head(&source, &source.map);
         let changed = noted.take(Index(source.last_index)).unwrap();
         let mut commands: Vec<Vec<Vec<u8>>> = Vec::new();
         let is_patched = Patch {
@@ -115,7 +117,8 @@ fn a_set_is_patched() {
 #[test]
 fn a_hash_is_patched() {
     let long = "n".repeat(300);
-    let (set, expire) = (format!("hset k {long}% #"), format!("hpexpire k 9# fields 1 {long}%"));
+    let set = format!("hset k {long}% #");
+    let expire = format!("hpexpire k 9# fields 1 {long}%");
     let times = format!("hpexpiretime k fields 6 1 2 0 {long}0 {long}1 {long}2");
     let changes = [
         "hset k # # % #",
@@ -131,7 +134,8 @@ fn a_hash_is_patched() {
 #[test]
 fn a_sorted_set_is_patched() {
     let long = "n".repeat(300);
-    let (add, remove) = (format!("zadd k # {long}%"), format!("zrem k {long}%"));
+    let add = format!("zadd k # {long}%");
+    let remove = format!("zrem k {long}%");
     let mut changes =
         vec!["zincrby k 0.1 #", "zadd k # x#", "zrem k #", "zpopmin k", &add, &remove];
     changes = changes.repeat(8);

@@ -226,7 +226,8 @@ impl List {
     /// Returns the numbers of the rows of each run, in ascending order, with the index of its first
     /// element.
     pub(crate) fn runs(&self, store: &dyn Store) -> Result<Vec<(Range<u64>, u64)>> {
-        let (mut runs, mut index) = (Vec::new(), 0);
+        let mut runs = Vec::new();
+        let mut index = 0;
         for piece in self.pieces(store, 0..self.len(), Direction::Forward) {
             match piece? {
                 Piece::Element(_) => index += 1,

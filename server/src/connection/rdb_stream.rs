@@ -11,8 +11,8 @@
 //! ```
 //!
 //! The data comes from one [`Feed`] for each group. There is no partial resynchronization, and the
-//! receiver does not count as a replica for `WAIT`. An export sends the [`Position`]s of its copy in
-//! place of `?`, and is refused unless this node has them. See `docs/format/export-stream.md`.
+//! receiver does not count as a replica for `WAIT`. An export sends the [`Position`]s of its copy
+//! in place of `?`, and is refused unless this node has them. See `docs/format/export-stream.md`.
 
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
@@ -214,7 +214,7 @@ impl Connection {
 
             let mut source = Source { feed, store, standalone, position: None };
             if is_export {
-                source.feed.extend(format!("strandline-{:x}", random_id()).as_bytes());
+                source.feed.set_export(format!("strandline-{:x}", random_id()).as_bytes());
                 source.position = Some(source.present_position());
             }
             Ok(source)
@@ -248,7 +248,8 @@ impl Connection {
                 }
             }
 
-            let (started, now_ms) = (Instant::now(), sources[0].store.now_ms());
+            let started = Instant::now();
+            let now_ms = sources[0].store.now_ms();
             let changes = move |sources: &mut [Source], out: &mut dyn Write| {
                 for source in sources {
                     missing

@@ -122,7 +122,8 @@ fn an_export_leaves_its_copy_alone_if_the_source_has_lost_writes() {
     // Each case says whether the source is a cluster, and whether it is rolled back or emptied.
     for (is_cluster, is_rolled_back) in [(false, false), (false, true), (true, true)] {
         let mut source = if is_cluster { Node::start("") } else { standalone() };
-        let (target, old) = (standalone(), Directory::new());
+        let target = standalone();
+        let old = Directory::new();
         if is_cluster {
             source.run("cluster addslotsrange 0 16383");
         }
@@ -155,7 +156,8 @@ fn an_export_leaves_its_copy_alone_if_the_source_has_lost_writes() {
 
 #[test]
 fn an_export_continues_after_a_restart_of_the_source() {
-    let (mut source, target) = (standalone(), standalone());
+    let mut source = standalone();
+    let target = standalone();
     source.run("mset kept 1 deleted 1");
     let mut export = Export::start(WITH_HANGUP, source.port, &target);
 
@@ -180,7 +182,8 @@ fn calls(node: &Node, name: &str) -> String {
 /// Regression: each change deleted the key in the target, and built it again.
 #[test]
 fn a_large_key_is_built_under_another_name_and_then_only_changed() {
-    let (source, target) = (standalone(), standalone());
+    let source = standalone();
+    let target = standalone();
     let export = Export::start(WITH_HANGUP, source.port, &target);
     let members: String = (0..2000).map(|number| format!(" {number} m{number}")).collect();
     assert_eq!(source.ask(&format!("zadd scores{members}")), "2000");
@@ -245,7 +248,8 @@ fn the_database_in_a_backup_cannot_be_named_by_a_user() {
 
 #[test]
 fn a_hangup_does_not_switch_over_and_nohup_ignores_it() {
-    let (source, target) = (standalone(), standalone());
+    let source = standalone();
+    let target = standalone();
     Export::start(WITH_HANGUP, source.port, &target).end(Signal::HUP, 3);
 
     let export = Export::start("nohup", source.port, &target);

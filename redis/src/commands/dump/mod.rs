@@ -204,7 +204,8 @@ fn encode_string<E: From<Failure>>(
     push_len(out, string.len() as u64);
 
     for first in (0..string.len()).step_by(PIECE_LEN) {
-        let (start, end) = (out.len(), string.len().min(first + PIECE_LEN));
+        let start = out.len();
+        let end = string.len().min(first + PIECE_LEN);
         out.resize(start + end - first, 0);
         string.visit(store, first..end, |at, part| {
             out[start + at - first..][..part.len()].copy_from_slice(part);

@@ -105,8 +105,8 @@ pub(super) fn follow(
     .into())
 }
 
-/// `SYNC` and `PSYNC id offset [SLOTS first last ...]`. Both always start with a snapshot. The id of
-/// an export is `after:` followed by the positions of its copy.
+/// `SYNC` and `PSYNC id offset [SLOTS first last ...]`. Both always start with a snapshot. The id
+/// of an export is `after:` followed by the positions of its copy.
 pub(super) fn sync(_: &mut Context<'_>, args: Args<'_>, _: &mut Reply<'_>) -> Result {
     let slot = |at| text(args, at).parse().ok().filter(|slot: &u16| *slot < SLOT_COUNT);
     let range = |at| Some(slot(at)?..=slot(at + 1)?).filter(|range| !range.is_empty());

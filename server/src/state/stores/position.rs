@@ -3,11 +3,11 @@
 //!
 //! A position names an entry of the log. A store has it if all of these hold:
 //!
-//! | check | what it detects |
-//! |---|---|
-//! | the same cluster, or the same timeline at that index | a source that was emptied, restored or replaced |
-//! | the store has applied that index | a source that was rolled back |
-//! | the entry has the same time, if the log still has it | a rolled-back cluster with other writes since |
+//! - It has the same cluster id, or the same timeline at that index. A source that was emptied,
+//!   restored or replaced does not.
+//! - It has applied that index. A source that was rolled back has not.
+//! - The entry has the same time, if the log still has it. This detects a cluster that was rolled
+//!   back and has taken other writes since.
 
 use std::fmt;
 use std::str::FromStr;
