@@ -17,6 +17,8 @@ use crate::{Error, Result, Target};
 #[derive(Clone, Debug)]
 pub struct Archive {
     pub(crate) target: Target,
+    /// The directory that has the archives of all groups.
+    store: Target,
     group: GroupId,
 }
 
@@ -25,7 +27,7 @@ pub struct Archive {
 pub struct Backup(pub(crate) Manifest);
 
 impl Backup {
-    /// The name, which is unique within the archive. Names sort by time.
+    /// The name, which is unique within the archive. It starts with the time.
     pub fn name(&self) -> String {
         self.0.name()
     }
@@ -87,15 +89,31 @@ impl Catalog {
     /// Returns the last index to which the log after `backup` is archived, and the time, in
     /// milliseconds since the Unix epoch, before which all acknowledged writes are included.
     pub fn archived_until(&self, backup: &Backup) -> (Index, u64) {
-        let Manifest { timeline, index, time_ms, .. } = &backup.0;
-        let head = self.heads.get(timeline).map_or((0, 0), |head| (head.index, head.time_ms));
-        (Index(head.0.max(*index)), head.1.max(*time_ms))
+        let Manifest { timeline, index, .. } = &backup.0;
+        let archived = self.heads.get(timeline).map_or(0, |head| head.index);
+        (Index(archived.max(*index)), self.reach(backup).1)
+    }
+
+    /// Returns the era and the time up to which the log after `backup` is archived.
+    pub(crate) fn reach(&self, Backup(manifest): &Backup) -> (u64, u64) {
+        let head = self.heads.get(&manifest.timeline).map(|head| (head.era, head.time_ms));
+        head.unwrap_or_default().max((manifest.era, manifest.time_ms))
     }
 
     /// Returns the backup from which the most recent state is restored. It is not the newest one if
     /// another timeline has been archived for longer.
     pub fn latest(&self) -> Option<&Backup> {
-        self.backups.iter().max_by_key(|backup| self.archived_until(backup).1)
+        self.backups.iter().max_by_key(|backup| self.reach(backup))
+    }
+
+    /// Returns the era and the time of the most recent state.
+    pub(crate) fn present(&self) -> (u64, u64) {
+        self.latest().map(|backup| self.reach(backup)).unwrap_or_default()
+    }
+
+    /// Returns whether the clock has gone back since the oldest backup.
+    pub(crate) fn has_several_eras(&self) -> bool {
+        self.backups.first().is_some_and(|oldest| oldest.0.era != self.present().0)
     }
 }
 
@@ -103,7 +121,8 @@ impl Target {
     /// Returns the archive for `group` of the store or cluster with this name. The name must start
     /// with `store-` or `cluster-`.
     pub fn archive(&self, store: &str, group: GroupId) -> Archive {
-        Archive { target: self.child(store).child(&format!("group-{group}")), group }
+        let store = self.child(store);
+        Archive { target: store.child(&format!("group-{group}")), store, group }
     }
 
     /// Finds the stores and clusters that have backups here, and returns the archives of each in
@@ -149,7 +168,7 @@ impl Target {
     fn groups_among(&self, names: &[String]) -> Vec<Archive> {
         let archive = |name: &String| {
             let group = GroupId(name.strip_prefix("group-")?.parse().ok()?);
-            Some(Archive { target: self.child(name), group })
+            Some(Archive { target: self.child(name), store: self.clone(), group })
         };
         let mut archives: Vec<Archive> = names.iter().filter_map(archive).collect();
         archives.sort_by_key(Archive::group);
@@ -170,7 +189,18 @@ impl Archive {
 
     /// The URL of the store or cluster to which the archive belongs.
     pub fn store_url(&self) -> &str {
-        self.url().rsplit_once('/').map_or("", |(store, _)| store)
+        self.store.url()
+    }
+
+    /// Returns the time of the newest backup that `group` of the same store has, with one listing.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Target`].
+    pub fn newest_of_group(&self, group: GroupId) -> Result<Option<u64>> {
+        let names = self.store.list(&format!("group-{group}/{BACKUPS}"))?;
+        let time_ms = |name: &String| name.strip_suffix(".json")?.split_once('-')?.0.parse().ok();
+        Ok(names.iter().filter_map(time_ms).max())
     }
 
     /// Reads the manifests of all backups.
@@ -190,7 +220,7 @@ impl Archive {
                 Err(error) => return Err(error),
             }
         }
-        catalog.backups.sort_by_key(|backup| (backup.time_ms(), backup.index()));
+        catalog.backups.sort_by_key(|backup| (backup.0.era, backup.time_ms(), backup.index()));
         for Backup(Manifest { timeline, .. }) in &catalog.backups {
             if !catalog.heads.contains_key(timeline) {
                 match self.read_head(timeline) {

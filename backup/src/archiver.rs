@@ -10,10 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use strandline_engine::{Checkpoint, Db, Index, LogHold};
+use strandline_engine::{Checkpoint, Db, Entry, Index, LogHold};
 use strandline_wal::Lsn;
 use strandline_wal::disk::{Disk, OpenMode, replace_file};
 
+use crate::clock::SKEW_MAX_MS;
 use crate::format::{
     self, BACKUPS, Base, CHUNK_LEN, CHUNKS, File, HEADS, Head, LOG, Manifest, SEGMENT_LEN, Segment,
     SegmentName,
@@ -25,6 +26,8 @@ use crate::{Archive, Backup, Catalog, Error, Progress, Result, now_ms, random_id
 const LOG_PER_BASE_DIVISOR: u64 = 4;
 /// How long applied entries may take to become readable in the log.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// An entry is assumed to be committed within this many milliseconds after its time.
+const COMMIT_DELAY_MAX_MS: u64 = 600_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The file that holds the name of a standalone store.
@@ -162,6 +165,10 @@ pub struct Archiver {
     details: serde_json::Value,
     hold: LogHold,
     archived_at: Instant,
+    /// The latest times of the store's clock and of an entry in the era of the timeline.
+    clock_ms: u64,
+    entry_ms: u64,
+    on_archived: Box<dyn Fn() + Send>,
     uploaded_bytes: u64,
 }
 
@@ -173,9 +180,24 @@ impl Archiver {
     /// Creates an archiver. It does no I/O yet.
     pub fn new(source: impl Source + 'static, archive: Archive) -> Archiver {
         let hold = source.db().hold_log(Index(0));
-        let (source, archived_at) = (Box::new(source), Instant::now());
-        let details = serde_json::Value::Null;
-        Archiver { source, archive, timeline: None, details, hold, archived_at, uploaded_bytes: 0 }
+        Archiver {
+            source: Box::new(source),
+            archive,
+            timeline: None,
+            details: serde_json::Value::Null,
+            hold,
+            archived_at: Instant::now(),
+            clock_ms: 0,
+            entry_ms: 0,
+            on_archived: Box::new(|| {}),
+            uploaded_bytes: 0,
+        }
+    }
+
+    /// Sets a function that is called whenever all acknowledged writes have been archived, which
+    /// also happens during a long backup. Another thread can use it to notice that nothing moves.
+    pub fn on_archived(&mut self, call: impl Fn() + Send + 'static) {
+        self.on_archived = Box::new(call);
     }
 
     /// The archive to which this archiver writes.
@@ -211,9 +233,58 @@ impl Archiver {
             timeline.backup_time_ms = backup_time_ms;
         } else if head.fingerprint != 0 && self.fingerprint(head.index)? == head.fingerprint {
             self.timeline = Some(Timeline { id, head: *head, backup_time_ms, written: None });
+            self.clock_ms = head.time_ms;
+            self.entry_ms = head.time_ms.saturating_sub(COMMIT_DELAY_MAX_MS);
             self.set_head(*head);
         }
         Ok(())
+    }
+
+    /// Notes the present time, and starts a new era if the clock has gone back.
+    fn observe(&mut self, head: &mut Head, now_ms: u64) {
+        if now_ms.saturating_add(SKEW_MAX_MS) < self.clock_ms.max(self.entry_ms) {
+            self.begin_era(head, now_ms);
+        }
+        self.clock_ms = self.clock_ms.max(now_ms);
+    }
+
+    /// Notes the times of entries, which reveal a clock that was wrong only between two calls. An
+    /// entry can take long to commit, so it is compared only with the earlier entries.
+    fn observe_entries(&mut self, head: &mut Head, entries: &[Vec<u8>]) {
+        if self.source.program() == EMBEDDED {
+            return;
+        }
+
+        let decoded = entries.iter().filter_map(|entry| Entry::decode(Index(0), entry).ok());
+        for time_ms in decoded.map(|entry| entry.header.time_ms).filter(|time_ms| *time_ms != 0) {
+            if time_ms.saturating_add(SKEW_MAX_MS) < self.entry_ms {
+                self.begin_era(head, time_ms);
+            }
+            self.entry_ms = self.entry_ms.max(time_ms);
+        }
+    }
+
+    fn begin_era(&mut self, head: &mut Head, time_ms: u64) {
+        head.era += 1;
+        head.time_ms = head.time_ms.min(time_ms);
+        self.clock_ms = time_ms;
+        self.entry_ms = self.entry_ms.min(time_ms);
+
+        // The archived details may now seem to be from the future.
+        self.details = serde_json::Value::Null;
+    }
+
+    /// Returns the era of a backup that is taken at `time_ms`. It sorts after all earlier backups.
+    fn era_of_backup(&mut self, catalog: &Catalog, time_ms: u64) -> u64 {
+        let Some(mut head) = self.timeline.as_ref().map(|timeline| timeline.head) else { return 0 };
+        if catalog.present() > (head.era, self.clock_ms) {
+            (head.era, self.clock_ms) = catalog.present();
+            head.time_ms = head.time_ms.min(time_ms);
+        }
+
+        self.observe(&mut head, time_ms);
+        self.timeline.iter_mut().for_each(|timeline| timeline.head = head);
+        head.era
     }
 
     /// Takes a backup that includes every write that was acknowledged before the call.
@@ -229,6 +300,7 @@ impl Archiver {
         let tables = self.choose_tables(&catalog)?;
         let view = self.source.db().view();
         let (index, time_ms) = (view.index().0, self.source.now_ms());
+        let era = self.era_of_backup(&catalog, time_ms);
 
         // A restore takes these for the details at `time_ms`, however long the backup runs. If the
         // archived ones differ, they must be written again even if the change is undone meanwhile.
@@ -251,7 +323,7 @@ impl Archiver {
         self.archive_entries(&mut || lease.keep(progress))?;
         let timeline = self.timeline.as_ref().ok_or(Error::Gap(Index(index)))?.id.clone();
         let program = self.source.program().to_owned();
-        let manifest = Manifest { program, details, timeline, time_ms, index, digest, base };
+        let manifest = Manifest { program, details, timeline, era, time_ms, index, digest, base };
         lease.keep(progress)?;
         // The objects may have been pruned before the lease was taken, or while it had expired.
         self.check_complete(&manifest).inspect_err(|_| self.timeline = None)?;
@@ -276,8 +348,10 @@ impl Archiver {
         let checkpoint = self.source.db().checkpoint();
         if self.timeline.is_none() {
             let index = checkpoint.index().0;
-            let head =
-                Head { index, fingerprint: self.fingerprint(index)?, time_ms: 0, details_ms: 0 };
+            let fingerprint = self.fingerprint(index)?;
+            let head = Head { index, fingerprint, era: 0, time_ms: 0, details_ms: 0 };
+            self.clock_ms = 0;
+            self.entry_ms = 0;
             self.timeline =
                 Some(Timeline { id: random_id(), head, backup_time_ms: None, written: None });
         }
@@ -430,6 +504,11 @@ impl Archiver {
             }
         }
 
+        // Another node may have seen the clock go back.
+        if let Some(stored) = stored.filter(|stored| stored.era > head.era) {
+            head.era = stored.era;
+            head.time_ms = head.time_ms.min(stored.time_ms);
+        }
         while head.index != applied {
             let entries = self.read_entries(head, applied);
             let entries = entries.inspect_err(|error| {
@@ -437,10 +516,16 @@ impl Archiver {
             })?;
             before_upload()?;
             head = self.put_segment(&id, head, &entries)?;
+            self.observe_entries(&mut head, &entries);
             self.set_head(head);
         }
+
+        let now_ms = self.source.now_ms();
+        self.observe(&mut head, now_ms);
+        self.set_head(head);
+
         if is_current {
-            head.time_ms = head.time_ms.max(started_ms);
+            head.time_ms = head.time_ms.max(started_ms.min(now_ms));
             let (details, time_ms) = (self.source.details(), self.source.now_ms());
             if details != self.details {
                 self.put(&format::details_key(time_ms), format::encode_json(&details))?;
@@ -450,6 +535,9 @@ impl Archiver {
         self.archive.target.put(&format!("{HEADS}/{id}.json"), format::encode_json(&head))?;
         self.set_head(head);
         self.set_written(is_current.then_some(head));
+        if is_current {
+            (self.on_archived)();
+        }
         Ok(())
     }
 

@@ -21,20 +21,32 @@ pub fn details_at(archives: &[Archive], point: &Point) -> Result<Option<Value>> 
     if let Point::Backup(name) = point {
         return Ok(backups().find(|it| it.name() == *name).map(|it| it.details().clone()));
     }
-    let earlier = backups().filter(|backup| backup.time_ms() <= until_ms);
-    let Some(backup) = earlier.max_by_key(|backup| backup.time_ms()).cloned() else {
+
+    // A backup whose time is still to come precedes the latest state, but is older than all others.
+    let is_timed = matches!(point, Point::Time(_));
+    let limit_ms = |catalog: &Catalog| if is_timed { until_ms } else { catalog.details_limit_ms() };
+    let dated = catalogs.iter().flat_map(|catalog| {
+        catalog.backups.iter().filter_map(move |backup| {
+            let is_earlier = backup.time_ms() <= limit_ms(catalog);
+            let is_undated = catalog.has_several_eras();
+            (is_earlier.then(|| backup.time_ms()).or(is_undated.then_some(0))).zip(Some(backup))
+        })
+    });
+    let Some((backup_ms, backup)) = dated.max_by_key(|(time_ms, _)| *time_ms) else {
         return Ok(None);
     };
+    let backup = backup.clone();
+
     let mut changes = Vec::new();
     for (archive, catalog) in archives.iter().zip(&catalogs) {
         let times = archive.details_times(catalog)?.into_iter();
+        let times = times.filter(|time_ms| (backup_ms..=limit_ms(catalog)).contains(time_ms));
         changes.extend(times.map(|time_ms| (time_ms, archive)));
     }
-    changes.retain(|(time_ms, _)| (backup.time_ms()..=until_ms).contains(time_ms));
     let change = changes.into_iter().max_by_key(|(time_ms, _)| *time_ms);
 
     // An unreadable manifest may be the only one that mentions a new group.
-    let after_ms = change.map_or(backup.time_ms(), |(time_ms, _)| time_ms);
+    let after_ms = change.map_or(backup_ms, |(time_ms, _)| time_ms);
     let is_newer = |name: &str| {
         let time_ms = name.split('-').next().and_then(|time| time.parse::<u64>().ok());
         time_ms.is_some_and(|time_ms| time_ms > after_ms && time_ms <= until_ms)
@@ -49,11 +61,22 @@ pub fn details_at(archives: &[Archive], point: &Point) -> Result<Option<Value>> 
     }
 }
 
+impl Catalog {
+    /// Returns the time after which objects are from a clock that was ahead.
+    fn details_limit_ms(&self) -> u64 {
+        let head = self.latest().and_then(|Backup(latest)| self.heads.get(&latest.timeline));
+        match self.present() {
+            (0, _) => u64::MAX,
+            (_, time_ms) => time_ms.max(head.map_or(0, |head| head.details_ms)),
+        }
+    }
+}
+
 impl Archive {
     /// Returns the times of the archived details. These include the ones that a head promises, so
     /// that a missing object is noticed.
     pub(crate) fn details_times(&self, catalog: &Catalog) -> Result<Vec<u64>> {
-        let oldest_ms = catalog.backups.first().map_or(u64::MAX, Backup::time_ms);
+        let oldest_ms = catalog.backups.iter().map(Backup::time_ms).min().unwrap_or(u64::MAX);
         let promised = catalog.heads.values().map(|head| head.details_ms);
         let mut times: Vec<u64> = promised.filter(|time_ms| *time_ms >= oldest_ms).collect();
         times.extend(self.target.list(DETAILS)?.iter().filter_map(|name| details_time(name)));

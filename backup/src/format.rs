@@ -97,6 +97,9 @@ pub(crate) struct Manifest {
     /// Facts that the program needs for a restore.
     pub(crate) details: serde_json::Value,
     pub(crate) timeline: String,
+    /// The [era](crate::clock) of `time_ms`.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) era: u64,
     pub(crate) time_ms: u64,
     pub(crate) index: u64,
     /// The digest of the data at `index`.
@@ -116,10 +119,17 @@ pub(crate) struct Head {
     pub(crate) index: u64,
     /// The [`fingerprint`] of the entry at `index`, or 0.
     pub(crate) fingerprint: u64,
+    /// The [era](crate::clock) of `time_ms`.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) era: u64,
     /// Every write that was acknowledged before this time is archived.
     pub(crate) time_ms: u64,
     /// The time of the last details that were archived with this timeline, or 0.
     pub(crate) details_ms: u64,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 pub(crate) fn details_key(time_ms: u64) -> String {
@@ -257,7 +267,7 @@ impl<'a> Segment<'a> {
 mod tests {
     use super::*;
 
-    const HEAD: Head = Head { index: 7, fingerprint: 9, time_ms: 1000, details_ms: 900 };
+    const HEAD: Head = Head { index: 7, fingerprint: 9, era: 0, time_ms: 1000, details_ms: 900 };
 
     fn segment() -> (SegmentName, Segment<'static>) {
         let name = SegmentName { timeline: "ab".into(), first: 6, last: 7, len: 0 };
@@ -280,6 +290,7 @@ mod tests {
             program: "embedded".into(),
             details: serde_json::Value::Null,
             timeline: "ab".into(),
+            era: 0,
             time_ms: 1000,
             index: 7,
             digest: 5,

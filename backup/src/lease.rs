@@ -58,7 +58,10 @@ fn parse(name: &str) -> Option<(&str, u64, &str)> {
 
 /// Returns whether the lease object with this name no longer protects anything.
 pub(crate) fn has_expired(name: &str) -> bool {
-    parse(name).is_some_and(|(_, expiry_ms, _)| expiry_ms <= now_ms())
+    // A later expiry is from a clock that was ahead, and must not block pruning until then.
+    let now_ms = now_ms();
+    let valid = now_ms + 1..now_ms + 2 * LIFETIME_MS;
+    parse(name).is_some_and(|(_, expiry_ms, _)| !valid.contains(&expiry_ms))
 }
 
 impl Lease {
@@ -71,7 +74,7 @@ impl Lease {
 
     /// Renews the lease if that is due. Call this before each request.
     pub(crate) fn keep(&mut self, progress: &Progress) -> Result<()> {
-        let age_ms = self.renewed_ms.map(|renewed_ms| now_ms().saturating_sub(renewed_ms));
+        let age_ms = self.renewed_ms.map(|renewed_ms| now_ms().abs_diff(renewed_ms));
         if age_ms.is_some_and(|age_ms| age_ms < RENEW_AFTER_MS) {
             return Ok(());
         }

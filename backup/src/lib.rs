@@ -23,6 +23,7 @@
 
 mod archive;
 mod archiver;
+mod clock;
 mod details;
 mod error;
 mod format;

@@ -7,7 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::format::{BACKUPS, CHUNKS, DETAILS, HEADS, LEASES, LOG, SegmentName};
 use crate::lease::{self, Holder, Lease};
-use crate::{Archive, Backup, Error, Progress, Result};
+use crate::{Archive, Backup, Catalog, Error, Progress, Result};
+
+/// After the clock has jumped, earlier backups are kept until they have this age, which is a day. A
+/// clock that was ahead has expired keys too early, and only those backups still have them.
+const BEFORE_JUMP_KEPT_MS: u64 = 86_400_000;
 
 /// The result of pruning an archive.
 #[derive(Clone, Debug, Default)]
@@ -23,7 +27,8 @@ pub struct Pruned {
 
 impl Archive {
     /// Keeps the newest `keep` backups with the log after them, and deletes everything else. The
-    /// backup that leads to the most recent state is always kept. A dry run changes nothing.
+    /// backup that leads to the most recent state is always kept, and so are those of the last day
+    /// from before a jump of the clock. A dry run changes nothing.
     ///
     /// # Errors
     ///
@@ -40,14 +45,19 @@ impl Archive {
             return Err(error);
         }
         self.check_heads(&catalog)?;
+
         let latest = catalog.latest().map(Backup::name);
+        let (era, now_ms) = catalog.present();
+        let recent = now_ms.saturating_sub(BEFORE_JUMP_KEPT_MS)..=now_ms;
+        let precedes_jump =
+            |backup: &Backup| backup.0.era < era && recent.contains(&backup.time_ms());
         let (old, new) = catalog.backups.split_at(catalog.backups.len().saturating_sub(keep));
         let (mut kept, expired): (Vec<&Backup>, Vec<&Backup>) =
-            old.iter().partition(|backup| Some(backup.name()) == latest);
+            old.iter().partition(|backup| Some(backup.name()) == latest || precedes_jump(backup));
         kept.extend(new);
         let expired: Vec<String> = expired.into_iter().map(Backup::name).collect();
         let manifests: Vec<_> = expired.iter().map(|it| format!("{BACKUPS}/{it}.json")).collect();
-        let unused = self.unused_objects(&kept)?;
+        let unused = self.unused_objects(&catalog, &kept)?;
         let pruned = Pruned { expired, kept: kept.len(), objects: manifests.len() + unused.len() };
         let Some(mut lease) = lease else { return Ok(pruned) };
         progress.expect(pruned.objects as u64);
@@ -62,7 +72,7 @@ impl Archive {
         Ok(pruned)
     }
 
-    fn unused_objects(&self, kept: &[&Backup]) -> Result<Vec<String>> {
+    fn unused_objects(&self, catalog: &Catalog, kept: &[&Backup]) -> Result<Vec<String>> {
         let chunks: BTreeSet<&str> =
             kept.iter().flat_map(|backup| backup.0.base.chunks()).map(String::as_str).collect();
         let mut oldest_bases: BTreeMap<&str, u64> = BTreeMap::new();
@@ -70,7 +80,14 @@ impl Archive {
             let oldest = oldest_bases.entry(&manifest.timeline).or_insert(u64::MAX);
             *oldest = manifest.base.index.min(*oldest);
         }
-        let oldest_ms = kept.iter().map(|backup| backup.time_ms()).min().unwrap_or(0);
+
+        // After the clock has gone back, the present can be before all backups.
+        let head = catalog.latest().and_then(|Backup(latest)| {
+            catalog.heads.get(&latest.timeline).filter(|head| head.era > latest.era)
+        });
+        let times = kept.iter().map(|backup| backup.time_ms());
+        let oldest_ms = times.chain(head.map(|head| head.details_ms)).min().unwrap_or(0);
+
         let mut unused = Vec::new();
         for dir in [BACKUPS, CHUNKS, LOG, HEADS, DETAILS, LEASES] {
             for name in self.target.list(dir)? {

@@ -145,7 +145,15 @@ impl Restore {
         let group = archive.group();
         let restore = || {
             let lease = Lease::take(archive, Holder::Restore, progress)?;
-            let backup = choose(archive, archive.catalog()?, point)?;
+            let catalog = archive.catalog()?;
+            let (backup, last) = match point {
+                Point::Time(time_ms) if catalog.has_several_eras() => {
+                    let (backup, index) = archive.locate(&catalog, *time_ms, progress)?;
+                    (backup, Point::Index(index))
+                }
+                _ => (choose(archive, catalog, point)?, point.clone()),
+            };
+
             let (disk, dir) = (self.disk.clone(), &self.dir);
             remove_files(&*disk, &group.dir(dir))?;
             let options = DbOptions { group, ..options };
@@ -156,7 +164,8 @@ impl Restore {
             let Backup(manifest) = &backup;
             let mut replay = Replay::new(archive, manifest, &db, lease, progress);
             replay.install(&*self.disk, &group.dir(dir).join(STAGING_DIR))?;
-            let (digest, time_ms) = replay.run(point)?;
+            let (digest, time_ms) = replay.run(&last)?;
+            let time_ms = if let Point::Time(time_ms) = point { *time_ms } else { time_ms };
             let index = db.applied();
             close_flushed(&db)?;
             Ok(Restored { group, backup: backup.clone(), index, time_ms, digest })
@@ -376,7 +385,9 @@ impl<'a> Replay<'a> {
             if reached < head.index {
                 return Err(self.archive.missing_log(reached));
             }
-            self.time_ms = self.time_ms.max(head.time_ms);
+            // After the clock has gone back, earlier entries have later times.
+            let is_new_era = head.era > self.manifest.era;
+            self.time_ms = if is_new_era { head.time_ms } else { self.time_ms.max(head.time_ms) };
             if matches!(point, Point::Time(_)) && self.time_ms < until_ms {
                 return Err(Error::NoBackup(format!(
                     "the log in {} is archived only until {}; choose that time or the latest state",
@@ -386,7 +397,7 @@ impl<'a> Replay<'a> {
             }
         }
         let digest = if applied == *index { found } else { self.db.digest()? };
-        Ok((digest, if let Point::Time(time_ms) = point { *time_ms } else { self.time_ms }))
+        Ok((digest, self.time_ms))
     }
 
     /// Applies the entries up to index `last`, and stops before the first that is after `until_ms`.

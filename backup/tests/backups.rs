@@ -4,7 +4,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use strandline_backup::{
     Archive, Archiver, Backup, Embedded, Error, Point, Progress, Restore, Restored, Result, Source,
@@ -521,4 +521,73 @@ fn pruning_waits_for_the_lease_of_a_restore() {
     };
     restore.group(&archive, &Point::Latest, options(), prune_meanwhile, &progress).unwrap();
     assert_eq!(archive.prune(1, false, &progress).unwrap().kept, 1);
+}
+
+/// A store whose clock is set by the test, and whose details are its time.
+struct Timed(Embedded, Arc<AtomicU64>);
+
+impl Source for Timed {
+    fn db(&self) -> &Db {
+        self.0.db()
+    }
+
+    fn program(&self) -> &str {
+        self.0.program()
+    }
+
+    fn committed(&self) -> Index {
+        self.0.committed()
+    }
+
+    fn details(&self) -> serde_json::Value {
+        self.now_ms().into()
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.1.load(Ordering::Relaxed)
+    }
+}
+
+/// Regression: a backup from a clock that was ahead stayed the newest, and a restore to a later
+/// time stopped at the first entry of that period.
+#[test]
+fn a_clock_that_was_wrong_for_a_moment_misleads_neither_restores_nor_pruning() {
+    const START: u64 = 1_000_000_000;
+    for wrong_ms in [2 * START, 1000] {
+        let db = open(&SimulatedDisk::new(1));
+        let target = SimulatedDisk::new(2);
+        let clock = Arc::<AtomicU64>::default();
+        let archives = [archive(&target)];
+        let archive = &archives[0];
+        let mut digests = Vec::new();
+        for (time_ms, is_backup) in [
+            (START, true),
+            (START + 10_000, false),
+            (wrong_ms, true),
+            (START + 30_000, false),
+            (START + 40_000, true),
+            (START + 50_000, false),
+        ] {
+            clock.store(time_ms, Ordering::Relaxed);
+            let mut archiver =
+                Archiver::new(Timed(Embedded(db.clone()), clock.clone()), archive.clone());
+            archiver.resume().unwrap();
+            write(&db, 0..1);
+            digests.push(db.digest().unwrap());
+            if is_backup {
+                archiver.backup(&Progress::default()).unwrap();
+            }
+            archiver.archive_log().unwrap();
+            assert_eq!(details_at(&archives, &Point::Latest).unwrap(), Some(time_ms.into()));
+        }
+
+        let at = |offset_ms| restore(archive, &Point::Time(START + offset_ms)).ok();
+        let expected = [Some(digests[0]), None, Some(digests[3]), Some(digests[5]), None];
+        assert_eq!([5000, 20_000, 35_000, 50_000, 60_000].map(at), expected, "{wrong_ms}");
+
+        archive.prune(1, false, &Progress::default()).unwrap();
+        let kept: Vec<_> = archive.catalog().unwrap().backups.iter().map(Backup::time_ms).collect();
+        assert_eq!(kept, [START, START + 40_000]);
+        assert_eq!(restore(archive, &Point::Latest).unwrap(), digests[5]);
+    }
 }

@@ -4,7 +4,9 @@ use clap::Args;
 use indicatif::HumanBytes;
 use serde_json::json;
 use strandline_backup::format_time;
-use strandline_node::backup::{self, Archive, Backup, Catalog, Progress, Target};
+use strandline_node::backup::{
+    self, Archive, Backup, Catalog, Layout, Point, Progress, Target, Verified,
+};
 
 use super::{TargetArgs, with_progress};
 use crate::error::Result;
@@ -84,9 +86,12 @@ fn print(archive: &Archive, catalog: &Catalog) {
 
 pub(super) fn verify(args: &TargetArgs) -> Result<bool> {
     let results = for_each_archive(args, "verifying", Archive::verify)?;
+    let stores = results.chunk_by(|(one, _), (next, _)| one.store_url() == next.store_url());
+    let missing: Vec<String> = stores.flat_map(missing_groups).collect();
+
     let results = || results.iter().map(|(_, verified)| verified);
-    let problems: Vec<String> =
-        results().flat_map(|it| &it.problems).map(ToString::to_string).collect();
+    let damage = results().flat_map(|verified| &verified.problems).map(ToString::to_string);
+    let problems: Vec<String> = damage.chain(missing).collect();
     let backups: usize = results().map(|it| it.backups).sum();
     let objects: usize = results().map(|it| it.objects).sum();
     if args.json {
@@ -95,11 +100,29 @@ pub(super) fn verify(args: &TargetArgs) -> Result<bool> {
         problems.iter().for_each(|problem| outln!("{problem}"));
         let verdict = match problems.len() {
             0 => "all are intact".into(),
-            count => format!("{count} are damaged"),
+            count => format!("{count} are damaged or missing"),
         };
         outln!("checked {objects} objects of {backups} backups: {verdict}");
     }
     Ok(problems.is_empty())
+}
+
+/// Describes the groups that a restore of one store would need, and that have no backup.
+fn missing_groups(results: &[(Archive, Verified)]) -> Vec<String> {
+    let archives: Vec<Archive> = results.iter().map(|(archive, _)| archive.clone()).collect();
+    // An embedded store has no layout, and an unreadable one has been reported.
+    let Ok(Some(layout)) = Layout::at(&archives, &Point::Latest) else { return Vec::new() };
+
+    let has_backup = |group| {
+        results.iter().any(|(archive, verified)| archive.group() == group && verified.backups > 0)
+    };
+    let url = archives[0].store_url();
+    let missing = layout.groups().map(|(group, _)| group).filter(|group| !has_backup(*group));
+    missing
+        .map(|group| {
+            format!("{url} has no backup of group {group}; all nodes must share the target")
+        })
+        .collect()
 }
 
 pub(super) fn prune(args: &PruneArgs) -> Result<bool> {

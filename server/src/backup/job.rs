@@ -218,8 +218,11 @@ impl Task {
         loop {
             let (polled, may_finish) = *lock(&self.polled);
             if may_finish {
-                return open_archiver(server, &mut lock(&shared.archiver), group, url)?
-                    .archive_log();
+                let mut slot = lock(&shared.archiver);
+                let archiver = open_archiver(server, &mut slot, group, url)?;
+                archiver.archive_log()?;
+                let all = groups(server).into_iter().map(|group| (group, 0));
+                return super::check_complete(archiver.archive(), all);
             } else if polled.elapsed() > ABANDONED_AFTER || server.shutdown.is_asked() {
                 return Err(Error::Cancelled);
             }

@@ -20,8 +20,8 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
-use strandline_node::backup::{self, Archiver, Created, Error, Progress, Target};
-use strandline_node::{GroupId, Node, NodeId, service};
+use strandline_node::backup::{self, Archive, Archiver, Created, Error, Progress, Target};
+use strandline_node::{GroupId, Node, NodeId, clock, service};
 use strandline_replication::cluster::Health;
 
 use crate::state::Server;
@@ -33,6 +33,9 @@ pub(crate) use schedule::{review, stop};
 
 /// The name of the Redis state machine in manifests.
 const PROGRAM: &str = "redis";
+
+/// The clocks of the nodes are assumed to agree to within this many milliseconds.
+const SKEW_MAX_MS: u64 = 60_000;
 
 /// A message for the backup service of another node.
 #[derive(Debug, Serialize, Deserialize)]
@@ -57,6 +60,10 @@ pub fn status(server: &Server) -> Option<Status> {
         last_backup_ms: all.iter().map(|it| it.last_backup_ms).min().unwrap_or(0),
         last_archive_ms: all.iter().map(|it| it.last_archive_ms).min().unwrap_or(0),
         error: all.into_iter().find_map(|it| it.error),
+        awaits_first_backup: groups
+            .iter()
+            .filter_map(|id| known.get(id))
+            .any(|one| one.last_backup_ms == 0),
     })
 }
 
@@ -130,7 +137,37 @@ fn open_archiver<'a>(
     let store = server.store(group).ok_or_else(absent)?;
     let dir = server.config().dir.clone();
     let node = server.node();
-    Ok(slot.insert(backup::archiver(node, store.group(), &dir, PROGRAM, &Target::open(url)?)?))
+    let mut archiver = backup::archiver(node, store.group(), &dir, PROGRAM, &Target::open(url)?)?;
+
+    let server = server.backups.server.get().cloned().unwrap_or_default();
+    let url = url.to_owned();
+    archiver.on_archived(move || {
+        if let Some(server) = server.upgrade()
+            && configured_url(&server).as_ref() == Some(&url)
+        {
+            lock(&server.backups.archived).insert(group, Instant::now());
+        }
+    });
+    Ok(slot.insert(archiver))
+}
+
+/// Checks that this node sees a backup of each group that is about as new as the time given with
+/// it. A restore needs all groups in one place.
+fn check_complete(
+    archive: &Archive,
+    groups: impl IntoIterator<Item = (GroupId, u64)>,
+) -> backup::Result<()> {
+    for (group, time_ms) in groups.into_iter().filter(|(group, _)| *group != archive.group()) {
+        if archive.newest_of_group(group)?.is_none_or(|newest_ms| newest_ms + SKEW_MAX_MS < time_ms)
+        {
+            return Err(Error::NoBackup(format!(
+                "{} lacks the backup that was taken of group {group}, so it cannot be restored; \
+                 all nodes must share the target",
+                archive.store_url()
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Takes a backup with the `archiver` in `shared`. If `url` is the configured target, also reports
@@ -143,11 +180,18 @@ fn back_up(
     progress: &Progress,
 ) -> backup::Result<Created> {
     shared.is_backing_up.store(true, Ordering::Relaxed);
+    if archiver.times_ms().is_none() {
+        announce(server, archiver.archive().group(), url);
+    }
+
     let created = archiver.backup(progress).inspect(|created| {
         if configured_url(server).as_deref() == Some(url) {
             let (group, name) = (archiver.archive().group().0, created.backup.name());
-            server.events.emit(Event::BackupCompleted { group, name });
-            publish(server, archiver, url, None);
+            let problem = lock(&server.backups.incomplete).clone();
+            if problem.is_none() {
+                server.events.emit(Event::BackupCompleted { group, name });
+            }
+            publish(server, archiver, url, problem);
             prune(server, shared, archiver);
         }
     });
@@ -183,8 +227,14 @@ fn have_others_caught_up(server: &Server, archiver: &Archiver) -> bool {
 /// Tells this node and all others how far a group is backed up.
 fn publish(server: &Server, archiver: &Archiver, url: &str, error: Option<String>) {
     let (last_backup_ms, last_archive_ms) = archiver.times_ms().unwrap_or_default();
-    let status = Status { last_backup_ms, last_archive_ms, error };
+    let status = Status { last_backup_ms, last_archive_ms, error, ..Status::default() };
     publish_status(server, archiver.archive().group(), url, status);
+}
+
+/// Tells all nodes that a backup is running.
+fn announce(server: &Server, group: GroupId, url: &str) {
+    let error = lock(&server.backups.groups).get(&group).and_then(|status| status.error.clone());
+    publish_status(server, group, url, Status { error, ..Status::default() });
 }
 
 fn publish_status(server: &Server, group: GroupId, url: &str, status: Status) {
@@ -217,13 +267,25 @@ fn record(
 
     if let Some(from) = from {
         let (now, mut reporters) = (Instant::now(), lock(&server.backups.reporters));
-        reporters.entry(group).or_insert_with(|| Reporters::new(now)).note(from, &report, now);
+        if reporters.entry(group).or_insert_with(|| Reporters::new(now)).note(from, &report, now) {
+            lock(&server.backups.archived).insert(group, now);
+        }
     }
+
+    // A time from a clock that was ahead must not hide the later reports.
+    let limit_ms = clock::now_ms() + SKEW_MAX_MS;
+    let merge = |known_ms: u64, reported_ms: u64| {
+        if known_ms > limit_ms && reported_ms != 0 {
+            reported_ms
+        } else {
+            known_ms.max(reported_ms)
+        }
+    };
 
     let mut groups = lock(&server.backups.groups);
     let status = groups.entry(group).or_default();
-    status.last_backup_ms = status.last_backup_ms.max(report.last_backup_ms);
-    status.last_archive_ms = status.last_archive_ms.max(report.last_archive_ms);
+    status.last_backup_ms = merge(status.last_backup_ms, report.last_backup_ms);
+    status.last_archive_ms = merge(status.last_archive_ms, report.last_archive_ms);
     status.error = report.error;
     status.clone()
 }
@@ -233,6 +295,21 @@ mod tests {
     use super::*;
     use crate::golden::assert_json;
     use crate::state::backups::TaskState;
+
+    #[test]
+    fn a_target_must_have_a_recent_backup_of_every_group() {
+        let dir = tempfile::tempdir().unwrap();
+        let archive =
+            Target::open(dir.path().to_str().unwrap()).unwrap().archive("cluster-1", GroupId(1));
+        let check =
+            |time_ms| check_complete(&archive, [(GroupId(1), 7), (GroupId(2), time_ms)]).is_ok();
+        assert!(!check(0));
+
+        let backups = dir.path().join("cluster-1/group-2/backups");
+        std::fs::create_dir_all(&backups).unwrap();
+        std::fs::write(backups.join("0000001000000-5.json"), "").unwrap();
+        assert_eq!([1_000_000, 2_000_000].map(check), [true, false]);
+    }
 
     #[test]
     fn the_golden_messages_are_read_and_written() {

@@ -2,7 +2,8 @@
 //!
 //! Each group for which this node is responsible has a thread, so a slow upload or an unreachable
 //! target delays neither clients nor other groups. The schedule counts from the newest backup in
-//! the target, so restarts do not postpone it.
+//! the target, so restarts do not postpone it. From then on it uses the monotonic clock, so that a
+//! wall clock that jumps neither stops it nor makes extra backups push out the old ones.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,10 +16,10 @@ use strandline_node::breaker::CircuitBreaker;
 use strandline_node::{GroupId, clock};
 
 use super::{
-    back_up, candidates, configured_url, have_others_caught_up, open_archiver, prune, publish,
-    publish_status,
+    announce, back_up, candidates, check_complete, configured_url, groups, have_others_caught_up,
+    open_archiver, prune, publish, publish_status,
 };
-use crate::state::backups::{Reporters, SharedArchiver, Status, Worker, lock};
+use crate::state::backups::{Age, Backups, Reporters, SharedArchiver, Status, Worker, lock};
 use crate::state::events::Event;
 use crate::state::{Server, Store};
 
@@ -28,6 +29,11 @@ const TICK: Duration = Duration::from_secs(1);
 const BREAKER_COOLDOWN: Duration = Duration::from_secs(15);
 /// A backup is overdue after one and a half intervals and this much more.
 const OVERDUE_GRACE: Duration = Duration::from_secs(60);
+/// The time without progress after which the archive counts as failed. It leaves another node the
+/// time to stand in.
+const STALLED_AFTER: Duration = Duration::from_secs(45);
+/// The reason that is reported for that.
+const STALLED: &str = "its log has not been archived for 45 seconds";
 /// How long a shutdown waits for the last entries to be archived.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -48,11 +54,15 @@ pub(crate) fn review(server: &Arc<Server>) {
     });
     stores.retain(|store| is_due(server, store.id(), workers.get(&store.id())));
     workers.retain(|group, _| stores.iter().any(|store| store.id() == *group));
+    if workers.is_empty() {
+        lock(&server.backups.incomplete).take();
+    }
 
     for store in stores {
         let worker = workers.entry(store.id()).or_insert_with(|| start(server, &store, &url));
         announce_backup(server, store.id(), worker);
-        check_overdue(server, store.id(), worker.started);
+        check_stalled(server, store.id(), worker);
+        check_overdue(server, store.id(), worker);
     }
 }
 
@@ -85,8 +95,7 @@ fn announce_backup(server: &Server, group: GroupId, worker: &mut Worker) {
         worker.announced = Instant::now();
     } else if worker.announced.elapsed() >= Archiver::LOG_INTERVAL {
         worker.announced = Instant::now();
-        let error = lock(&server.backups.groups).get(&group).and_then(|it| it.error.clone());
-        publish_status(server, group, &worker.url, Status { error, ..Status::default() });
+        announce(server, group, &worker.url);
     }
 }
 
@@ -110,24 +119,57 @@ fn start(server: &Arc<Server>, store: &Arc<Store>, url: &str) -> Worker {
         url: url.into(),
         progress: progress.clone(),
         shared: archiver.clone(),
+        started,
         archived: None,
+        newest: Age::default(),
     };
     let thread = std::thread::Builder::new().name("backup".into());
     // If no thread can be started, the next review tries again.
     let thread = thread.spawn(move || schedule.run(&stopped)).ok();
     let (url, store) = (url.into(), Arc::downgrade(store));
-    Worker { url, store, archiver, started, announced: started, progress, thread, _stop: stop }
+    Worker {
+        url,
+        store,
+        archiver,
+        started,
+        announced: started,
+        is_stalled: false,
+        newest: Age::default(),
+        progress,
+        thread,
+        _stop: stop,
+    }
 }
 
-/// This is checked outside the worker, which may be stuck.
-fn check_overdue(server: &Server, group: GroupId, started: Instant) {
+/// Returns whether no node has archived a group for too long, since its worker has `started`.
+fn is_stalled(backups: &Backups, group: GroupId, started: Instant, now: Instant) -> bool {
+    let archived = lock(&backups.archived).get(&group).copied();
+    now - started.max(archived.unwrap_or(started)) > STALLED_AFTER
+}
+
+/// This is checked outside the worker, which may hang without an error.
+fn check_stalled(server: &Server, group: GroupId, worker: &mut Worker) {
+    let is_stalled = is_stalled(&server.backups, group, worker.started, Instant::now());
+    if is_stalled && !worker.is_stalled {
+        let known =
+            lock(&server.backups.groups).get(&group).and_then(|status| status.error.clone());
+        let error = known.or_else(|| Some(STALLED.into()));
+        publish_status(server, group, &worker.url, Status { error, ..Status::default() });
+    }
+    if is_stalled {
+        server.events.emit(Event::BackupFailed { group: group.0, reason: STALLED.into() });
+    }
+    worker.is_stalled = is_stalled;
+}
+
+fn check_overdue(server: &Server, group: GroupId, worker: &mut Worker) {
     let last_ms = lock(&server.backups.groups).get(&group).map_or(0, |it| it.last_backup_ms);
     let age = match last_ms {
-        0 => started.elapsed(),
-        _ => Duration::from_millis(clock::now_ms().saturating_sub(last_ms)),
+        0 => worker.started.elapsed(),
+        _ => worker.newest.age(last_ms, clock::now_ms()).unwrap_or_default(),
     };
     let limit = server.config().backup_every * 3 / 2 + OVERDUE_GRACE;
-    if age > limit && started.elapsed() > OVERDUE_GRACE {
+    if age > limit && worker.started.elapsed() > OVERDUE_GRACE {
         server.events.emit(Event::BackupOverdue { group: group.0, age_s: age.as_secs() });
     }
 }
@@ -138,24 +180,25 @@ struct Schedule {
     url: String,
     progress: Arc<Progress>,
     shared: Arc<SharedArchiver>,
+    started: Instant,
     /// When the log was last archived.
     archived: Option<Instant>,
+    newest: Age,
 }
 
 impl Schedule {
     fn run(mut self, stopped: &Receiver<()>) {
-        let (mut breaker, mut has_failed) = (CircuitBreaker::new(BREAKER_COOLDOWN), false);
+        let mut breaker = CircuitBreaker::new(BREAKER_COOLDOWN);
+        let mut is_first = true;
         loop {
             if breaker.check(clock::steady_us()).is_ok() {
                 match self.work() {
                     Ok(false) | Err(Error::Cancelled) => {}
-                    // A missing quorum has its own event, and a lasting one makes the backup
-                    // overdue.
+                    // A missing quorum has its own event, and a lasting one stalls the archive.
                     Err(Error::Unavailable(reason)) => tracing::debug!(reason, "a backup waits"),
                     result => {
                         breaker.record(result.is_ok(), clock::steady_us());
-                        let had_failed = std::mem::replace(&mut has_failed, result.is_err());
-                        self.report(result.err(), had_failed);
+                        self.report(result.err(), std::mem::take(&mut is_first));
                     }
                 }
             }
@@ -182,10 +225,9 @@ impl Schedule {
         }
 
         let every = self.server.config().backup_every;
-        let is_backup_due = |archiver: &Archiver| {
-            let age_ms =
-                archiver.times_ms().map(|(at_ms, _)| clock::now_ms().saturating_sub(at_ms));
-            age_ms.is_none_or(|age_ms| Duration::from_millis(age_ms) >= every)
+        let mut is_backup_due = |archiver: &Archiver| {
+            let age = |(time_ms, _)| self.newest.age(time_ms, clock::now_ms());
+            archiver.times_ms().and_then(age).is_none_or(|age| age >= every)
         };
         let is_log_due = self.archived.is_none_or(|at| at.elapsed() >= Archiver::LOG_INTERVAL);
         if is_backup_due(archiver) {
@@ -205,19 +247,60 @@ impl Schedule {
         }
         self.archived = None;
         if is_backup_due(archiver) {
-            back_up(&self.server, &self.shared, archiver, &self.url, &self.progress)?;
+            let created = back_up(&self.server, &self.shared, archiver, &self.url, &self.progress)?;
+            self.newest = Age::since(created.backup.time_ms(), started);
         }
         self.archived = Some(started);
+        self.check_target(archiver)?;
         Ok(true)
     }
 
-    fn report(&self, error: Option<Error>, had_failed: bool) {
-        let (group, error) = (self.group.0, error.map(|error| error.to_string()));
+    /// Looks for the backups that have been reported for the other groups. One worker of each node
+    /// does this.
+    fn check_target(&self, archiver: &Archiver) -> backup::Result<()> {
+        let backups = &self.server.backups;
+        if lock(&backups.workers).keys().next() != Some(&self.group) {
+            return Ok(());
+        }
+
+        let groups = groups(&self.server);
+        let known = lock(&backups.groups).clone();
+        let reported = groups.iter().filter_map(|id| Some((*id, known.get(id)?.last_backup_ms)));
+        let problem = match check_complete(archiver.archive(), reported.filter(|one| one.1 != 0)) {
+            Err(Error::NoBackup(reason)) => Some(reason),
+            checked => checked.map(|()| None)?,
+        };
+        *lock(&backups.incomplete) = problem;
+        Ok(())
+    }
+
+    /// Returns whether a success of this worker ends a failure that is open. That of another node
+    /// which is still failing does not, unless this worker has just taken over.
+    fn ends_failure(&self, is_first: bool) -> bool {
+        let own = self.server.node().map_or(0, |node| node.id().0);
+        self.server.events.open().iter().any(|record| match &record.event {
+            Event::BackupFailed { group, reason } if *group == self.group.0 => {
+                is_first || record.reporter == own || reason == STALLED
+            }
+            _ => false,
+        })
+    }
+
+    fn report(&self, error: Option<Error>, is_first: bool) {
+        let group = self.group.0;
+        let error = error.map(|error| error.to_string());
+        let error = error.or_else(|| lock(&self.server.backups.incomplete).clone());
+        // A node that cannot confirm its state succeeds without archiving anything.
+        let is_stalled = is_stalled(&self.server.backups, self.group, self.started, Instant::now());
+        let error = error.or_else(|| is_stalled.then(|| STALLED.into()));
+
         match &error {
             Some(reason) => {
                 self.server.events.emit(Event::BackupFailed { group, reason: reason.clone() })
             }
-            None if had_failed => self.server.events.emit(Event::BackupResumed { group }),
+            None if self.ends_failure(is_first) => {
+                self.server.events.emit(Event::BackupResumed { group })
+            }
             None => {}
         }
         match &*lock(&self.shared.archiver) {
@@ -227,5 +310,22 @@ impl Schedule {
                 publish_status(&self.server, self.group, &self.url, status);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_archive_is_stalled_unless_it_makes_progress() {
+        let backups = Backups::default();
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let stalled = |seconds| is_stalled(&backups, GroupId::FIRST, start, at(seconds));
+        assert_eq!([40, 50].map(stalled), [false, true]);
+
+        lock(&backups.archived).insert(GroupId::FIRST, at(30));
+        assert_eq!([70, 80].map(stalled), [false, true]);
     }
 }

@@ -23,6 +23,10 @@ pub struct Backups {
     pub(crate) groups: Mutex<BTreeMap<GroupId, Status>>,
     /// The nodes that have reported on each group.
     pub(crate) reporters: Mutex<BTreeMap<GroupId, Reporters>>,
+    /// When the log of each group was last archived, by any node.
+    pub(crate) archived: Mutex<BTreeMap<GroupId, Instant>>,
+    /// The reason why the target cannot be restored, if this node does not see all groups in it.
+    pub(crate) incomplete: Mutex<Option<String>>,
     pub(crate) jobs: Jobs,
 }
 
@@ -36,6 +40,9 @@ pub struct Status {
     pub last_archive_ms: u64,
     /// The reason why the last attempt failed, if it did.
     pub error: Option<String>,
+    /// Whether a group is known to have no backup yet.
+    #[serde(skip)]
+    pub awaits_first_backup: bool,
 }
 
 impl Backups {
@@ -48,6 +55,8 @@ impl Backups {
     pub(crate) fn forget_status(&self) {
         lock(&self.groups).clear();
         lock(&self.reporters).clear();
+        lock(&self.archived).clear();
+        lock(&self.incomplete).take();
     }
 }
 
@@ -71,7 +80,8 @@ impl Reporters {
 
     /// Notes a report. A node that is behind repeats its archived time, which does not count as
     /// work. One that reports no time is taking a backup, and an error has its own alert.
-    pub(crate) fn note(&mut self, node: NodeId, report: &Status, now: Instant) {
+    /// Returns whether the node has archived since its last report.
+    pub(crate) fn note(&mut self, node: NodeId, report: &Status, now: Instant) -> bool {
         let (time_ms, known) = (report.last_archive_ms, self.archived.get(&node));
         let has_archived = time_ms != 0 && known.is_none_or(|(known_ms, _)| *known_ms != time_ms);
         if has_archived {
@@ -80,6 +90,7 @@ impl Reporters {
         if has_archived || time_ms == 0 || report.error.is_some() {
             self.heard = now;
         }
+        has_archived
     }
 
     /// Returns whether this node must archive the group. `preferred` has the live nodes that come
@@ -103,6 +114,31 @@ impl Reporters {
     pub(crate) fn latest_among(&self, nodes: &[NodeId]) -> Option<NodeId> {
         let known = self.archived.iter().filter(|(node, _)| nodes.contains(node));
         known.max_by_key(|(_, (_, changed))| *changed).map(|(node, _)| *node)
+    }
+}
+
+/// The age of the newest backup. The wall clock is read only when a backup is first seen.
+#[derive(Debug, Default)]
+pub(crate) struct Age(Option<(u64, Duration, Instant)>);
+
+impl Age {
+    /// A backup may seem to be this far in the future, because it has the time of the leader.
+    const AHEAD_MAX_MS: u64 = 2000;
+
+    /// Returns the age of a backup that this node has begun at `started`.
+    pub(crate) fn since(time_ms: u64, started: Instant) -> Age {
+        Age(Some((time_ms, Duration::ZERO, started)))
+    }
+
+    /// Returns the age of the backup with this time, or `None` if the clock has been set back
+    /// since.
+    pub(crate) fn age(&mut self, time_ms: u64, now_ms: u64) -> Option<Duration> {
+        if self.0.is_none_or(|(known_ms, ..)| known_ms != time_ms) {
+            let age = Duration::from_millis(now_ms.saturating_sub(time_ms));
+            let is_past = time_ms <= now_ms + Self::AHEAD_MAX_MS;
+            self.0 = is_past.then(|| (time_ms, age, Instant::now()));
+        }
+        self.0.map(|(_, age, seen)| age + seen.elapsed())
     }
 }
 
@@ -200,6 +236,9 @@ pub(crate) struct Worker {
     pub(crate) started: Instant,
     /// When the other nodes were last told that a backup is still running, or none was running.
     pub(crate) announced: Instant,
+    /// Whether the other nodes have been told that the archive makes no progress.
+    pub(crate) is_stalled: bool,
+    pub(crate) newest: Age,
     pub(crate) progress: Arc<Progress>,
     pub(crate) thread: Option<JoinHandle<()>>,
     pub(crate) _stop: Sender<()>,
@@ -218,6 +257,17 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_age_of_a_backup_does_not_follow_a_clock_that_jumps() {
+        const DAY_MS: u64 = 86_400_000;
+        let mut age = Age::default();
+        let day = Duration::from_millis(DAY_MS);
+        for now_ms in [11 * DAY_MS, 400 * DAY_MS, 0] {
+            assert!((day..2 * day).contains(&age.age(10 * DAY_MS, now_ms).unwrap()));
+        }
+        assert_eq!(age.age(400 * DAY_MS, 11 * DAY_MS), None);
+    }
 
     #[test]
     fn a_node_stands_in_until_a_preferred_one_has_archived() {

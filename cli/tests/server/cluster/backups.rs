@@ -129,3 +129,23 @@ fn the_previous_backup_is_kept_until_all_groups_are_archived_up_to_the_next() {
     node.client().await_word("info persistence", "rdb_last_bgsave_status:err");
     assert!(backups().len() > 1);
 }
+
+/// Regression: with a directory that was not shared, `backup verify` passed.
+#[test]
+fn a_target_that_lacks_a_group_is_not_verified() {
+    let mut node = Node::start("");
+    let target = node.dir.sibling("backups");
+    node.run("cluster addslotsrange 0 16383");
+    let mut client = node.client();
+    client.await_answer("database create other", "OK");
+    node.run(&format!("config set backup-to {}", target.display()));
+    await_answer("lastsave", || Some(client.ask("lastsave")), |time| time != "0");
+    let verify = || strandline(&["backup", "verify", target.to_str().unwrap()]).status.code();
+
+    let store = fs::read_dir(&target).unwrap().next().unwrap().unwrap().path();
+    let last = fs::read_dir(&store).unwrap().map(|entry| entry.unwrap().path()).max().unwrap();
+    node.kill();
+    assert_eq!(verify(), Some(0));
+    fs::remove_dir_all(last).unwrap();
+    assert_eq!(verify(), Some(1));
+}

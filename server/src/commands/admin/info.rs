@@ -201,7 +201,7 @@ fn scrubbing(server: &Server, out: &mut String) -> std::fmt::Result {
 fn backups(server: &Server, out: &mut String) -> std::fmt::Result {
     let status = crate::backup::status(server);
     write!(out, "backup_enabled:{}\r\n", u8::from(status.is_some()))?;
-    let crate::state::backups::Status { last_backup_ms, last_archive_ms, error } =
+    let crate::state::backups::Status { last_backup_ms, last_archive_ms, error, .. } =
         status.unwrap_or_default();
     let result = if error.is_some() { "err" } else { "ok" };
     let error = error.unwrap_or_default().replace(['\r', '\n'], " ");

@@ -133,6 +133,10 @@ pub(super) fn summary(snapshot: &Snapshot) -> String {
         return sentence;
     }
 
+    if snapshot.backup.as_ref().is_some_and(|backup| backup.awaits_first_backup) {
+        return "The first backup is not complete yet.".into();
+    }
+
     let nodes = snapshot.nodes.len();
     match (&snapshot.groups[..], snapshot.first_group.leader_id, &snapshot.own().primary) {
         ([], ..) if snapshot.map_version.is_none() => "This node waits to form a cluster.".into(),

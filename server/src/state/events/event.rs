@@ -247,7 +247,7 @@ impl Event {
                 "Reduce the load, set rate limits, or add nodes."
             }
             Event::BackupFailed { .. } | Event::BackupOverdue { .. } => {
-                "Check that the backup target is reachable and has space."
+                "Check that the backup target is reachable, has space and is shared by all nodes."
             }
             Event::CertificateExpiring { .. } => "Replace the file. No restart is needed.",
             _ => return None,
