@@ -160,6 +160,10 @@ pub const WAITER_SERVED_OUTSIDE_ROUND: u8 = 119;
 pub const HEAD_IN_PART: u8 = 120;
 /// A round with changes replies before its entry is committed.
 pub const REPLY_BEFORE_COMMIT: u8 = 121;
+/// Background deletion removes only a few rows with each request.
+pub const DELETION_SLOWED: u8 = 160;
+/// A collection is deleted as a range while a mover is copying its rows.
+pub const RANGE_DELETED_DURING_MOVE: u8 = 161;
 /// The vote of a replica that may have lost acknowledged entries counts like any other.
 pub const CONDITIONAL_VOTE_COUNTED: u8 = 53;
 /// A save of the hard state writes only one slot, so a corrupt slot can lose a vote.

@@ -191,6 +191,8 @@ pub(crate) struct FieldTimes {
     pub(crate) passed_ms: u64,
     /// The highest node id in the tree that orders the times.
     pub(crate) last_node_id: u64,
+    /// Whether a bitmap has the positions of the fields with a time. It is stored only if true.
+    pub(crate) has_bitmap: bool,
 }
 
 impl FieldTimes {
@@ -202,6 +204,7 @@ impl FieldTimes {
             last_ms: next()?,
             passed_ms: next()?,
             last_node_id: next()?,
+            has_bitmap: next() == Some(1),
         })
     }
 
@@ -209,6 +212,7 @@ impl FieldTimes {
         for number in [self.count, self.first_ms, self.last_ms, self.passed_ms, self.last_node_id] {
             push_varint(meta, number);
         }
+        meta.extend(self.has_bitmap.then_some(1));
     }
 }
 

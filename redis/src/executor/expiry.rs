@@ -1,18 +1,26 @@
-//! Active expiry: deletes expired keys and hash fields, the keys of flushed databases and the
-//! elements of deleted collections.
+//! Active expiry: deletes expired keys and hash fields, the keys of flushed databases, the rows of
+//! slots that have left, and the elements of deleted and trimmed collections.
 //!
-//! On the leader, [`ActiveExpiry`] searches for such rows and builds requests. The caller supplies
-//! the time and proposes them. Each request deletes one bounded slice, which the executor chooses
-//! from its own state and time. A late, repeated or lost proposal is therefore harmless.
-//! Keys are found in order of expiry and not by sampling, so none remains for
-//! long.
+//! On the leader, [`ActiveExpiry`] searches for such rows and builds one request for each
+//! [`Backlog`]. The caller supplies the time and proposes them. Each request deletes some bounded
+//! slices, which the executor chooses from its own state and time. A late, repeated or lost
+//! proposal is therefore harmless. Keys are found in order of expiry and not by sampling, so none
+//! remains for long.
+//!
+//! A request has one slice, plus a share of what clients have written since the previous search.
+//! The share grows with the age of the backlog, until two rows are deleted for each one that was
+//! written. Writes wait in the executor meanwhile, so no number of writers can outrun deletion. A
+//! backlog that nobody adds to, such as that of one large flush, delays nobody but writers.
 //!
 //! Each slice starts where the previous one ended. Starting from the beginning would step over the
 //! tombstones of all earlier slices and take quadratic time.
 
+use std::collections::VecDeque;
 use std::ops::Bound;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use strandline_engine::{Direction, EntryHeader, EntryKind, Range, Read};
+use strandline_engine::{Db, Direction, EntryHeader, EntryKind, Range, Read};
+use strandline_wal::canary;
 
 use super::machine::Shared;
 use crate::encoding::databases::DATABASE_COUNT;
@@ -24,12 +32,13 @@ use crate::request::{self, Envelope};
 use crate::resp::Args;
 use crate::slots::{Ownership, Step};
 use crate::state::apply::Apply;
-use crate::state::budget::{SLICE_KEYS_MAX, Slice};
-use crate::types::Hash;
+use crate::state::budget::{SLICE_BYTES_MAX, SLICE_KEYS_MAX, Slice};
+use crate::types::{Hash, delete_rows};
 
-/// The opcode that deletes expired keys. Its argument is the expiry key to start at.
+/// The opcode that deletes expired keys. Its first argument is the expiry key to start at.
 pub const OPCODE_SWEEP: u16 = 1024;
-/// The opcode that deletes keys of an abandoned epoch. Its argument is the data key to start at.
+/// The opcode that deletes keys of an abandoned epoch. Its first argument is the data key to start
+/// at.
 pub const OPCODE_RECLAIM_KEYS: u16 = 1025;
 /// The opcode that deletes element rows of the collections in the garbage queue.
 pub const OPCODE_RECLAIM_ELEMENTS: u16 = 1027;
@@ -38,7 +47,91 @@ pub const OPCODE_RECLAIM_ELEMENTS: u16 = 1027;
 /// can create a key that has already expired.
 const EXPIRY_SLACK_MS: u64 = 10_000;
 
-/// Remembers where the searches continue, so that they do not rescan tombstones.
+/// A backlog of this age is deleted as fast as clients write, and one of twice this age twice as
+/// fast, which is the limit. Writers therefore keep at least a third of the executor's rows.
+const BALANCED_AGE_MS: u64 = 2_000;
+/// The most slices in one request. They take a few hundred milliseconds.
+const SLICES_MAX: u16 = 256;
+/// A request starts no further slice once it has written this many bytes.
+const REQUEST_LEN_MAX: usize = 8 << 20;
+
+/// The ages in the garbage queue are recorded to within this time, and at most this many of them.
+const ARRIVAL_STEP_MS: u64 = 100;
+const ARRIVALS_MAX: usize = 1024;
+/// The most expired keys that are counted.
+const COUNTED_KEYS_MAX: usize = 100_000;
+
+/// A kind of rows that wait for deletion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Backlog {
+    /// Expired keys and hash fields.
+    Expiry,
+    /// The keys of flushed databases.
+    Flushes,
+    /// The rows of slots that have left the group.
+    DepartedSlots,
+    /// The elements of deleted and trimmed collections.
+    Collections,
+}
+
+impl Backlog {
+    /// All kinds, in the order of their discriminants.
+    pub const ALL: [Self; 4] =
+        [Self::Expiry, Self::Flushes, Self::DepartedSlots, Self::Collections];
+
+    fn opcode(self) -> u16 {
+        match self {
+            Self::Expiry => OPCODE_SWEEP,
+            Self::Flushes => OPCODE_RECLAIM_KEYS,
+            Self::DepartedSlots => crate::slots::step::OPCODE,
+            Self::Collections => OPCODE_RECLAIM_ELEMENTS,
+        }
+    }
+}
+
+/// Counts the writes that deletion must keep up with, and its progress.
+#[derive(Debug, Default)]
+pub struct Tally {
+    /// In rows. Many bytes count as the rows that fill a slice equally.
+    written: AtomicU64,
+    progress: [AtomicU64; Backlog::ALL.len()],
+}
+
+impl Tally {
+    /// Returns the number of requests with which this node's executor has reduced a backlog.
+    pub fn progress(&self, backlog: Backlog) -> u64 {
+        self.progress[backlog as usize].load(Ordering::Relaxed)
+    }
+
+    /// Counts a round of `len` bytes that has put `rows` rows.
+    pub(super) fn count_writes(&self, rows: u64, len: usize) {
+        let for_len = len / (SLICE_BYTES_MAX / SLICE_KEYS_MAX);
+        self.written.fetch_add(rows + for_len as u64, Ordering::Relaxed);
+    }
+
+    /// Counts a request that has changed something.
+    pub(super) fn count_progress(&self, opcode: u16) {
+        if let Some(backlog) = Backlog::ALL.into_iter().find(|kind| kind.opcode() == opcode) {
+            self.progress[backlog as usize].fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// A backlog that is not empty, and the next work on it.
+#[derive(Debug)]
+pub struct Due {
+    /// Its kind.
+    pub backlog: Backlog,
+    /// How long its oldest part has waited, in milliseconds.
+    pub age_ms: u64,
+    /// The number of slices that it is entitled to.
+    pub slices: u16,
+    /// The request that deletes them, or `None` if they must wait for a slot move.
+    pub request: Option<Vec<u8>>,
+}
+
+/// Remembers where the searches continue, so that they do not rescan tombstones, and since when
+/// each backlog has waited.
 #[derive(Debug, Default)]
 pub struct ActiveExpiry {
     /// The position in the expiry keyspace.
@@ -47,6 +140,13 @@ pub struct ActiveExpiry {
     flushed: Option<Vec<u8>>,
     /// The epoch of each database at the last search for flushed keys.
     epochs: Option<[u32; DATABASE_COUNT]>,
+    /// When flushed keys and departed slots were first seen, while there are any.
+    flushed_since_ms: Option<u64>,
+    departed_since_ms: Option<u64>,
+    /// Ends that the garbage queue has had, oldest first, each with the time when it was seen.
+    arrivals: VecDeque<(u64, u64)>,
+    /// The count of written rows at the last search.
+    written: Option<u64>,
 }
 
 impl ActiveExpiry {
@@ -56,17 +156,92 @@ impl ActiveExpiry {
         self.expired.clear();
     }
 
-    /// Returns a request that deletes a slice of expired keys, if there are any.
+    /// Returns the backlogs that are not empty. Expired keys count only if `expires`.
     ///
     /// # Errors
     ///
     /// If the store cannot be read.
-    pub fn next_sweep(
+    pub fn search(
         &mut self,
-        db: &strandline_engine::Db,
+        db: &Db,
         shared: &Shared,
         now_ms: u64,
-    ) -> strandline_engine::Result<Option<Vec<u8>>> {
+        expires: bool,
+    ) -> strandline_engine::Result<Vec<Due>> {
+        let total = shared.tally.written.load(Ordering::Relaxed);
+        let written = total - self.written.replace(total).unwrap_or(total);
+        let is_sealed = shared.slots.ownership().is_some_and(|slots| !slots.sealed.is_empty());
+
+        let mut due = Vec::new();
+        for backlog in Backlog::ALL {
+            let since_ms = match backlog {
+                Backlog::Expiry if !expires => None,
+                Backlog::Expiry => self.first_expired_ms(db, shared, now_ms)?,
+                Backlog::Flushes => self.first_flush_ms(db, shared, now_ms)?,
+                Backlog::DepartedSlots => {
+                    let exists = shared.published.ledger().first_stale().is_some();
+                    note_since(&mut self.departed_since_ms, exists, now_ms)
+                }
+                Backlog::Collections => self.first_garbage_ms(db, shared, now_ms)?,
+            };
+            let Some(since_ms) = since_ms else { continue };
+
+            let age_ms = now_ms.saturating_sub(since_ms);
+            let slices = slices_for(written, age_ms);
+            let must_wait = is_sealed && backlog == Backlog::Collections;
+            let request = (!must_wait).then(|| self.request(backlog, slices, now_ms));
+            due.push(Due { backlog, age_ms, slices, request });
+        }
+        Ok(due)
+    }
+
+    /// Returns the size of a backlog that the last search has found: expired keys up to 100,000,
+    /// estimated bytes of flushed keys, slots, or collections.
+    ///
+    /// # Errors
+    ///
+    /// If the store cannot be read.
+    pub fn size(
+        &self,
+        backlog: Backlog,
+        db: &Db,
+        shared: &Shared,
+        now_ms: u64,
+    ) -> strandline_engine::Result<u64> {
+        match backlog {
+            Backlog::Expiry => {
+                let view = db.view();
+                let rows = view.range(EXPIRY, expired(&self.expired, now_ms));
+                rows.take(COUNTED_KEYS_MAX).map(|row| row.map(|_| 1_u64)).sum()
+            }
+            Backlog::Flushes => {
+                let rest = Range::half_open(self.flushed.as_deref().unwrap_or_default(), None);
+                let mut bytes = db.estimate_size(DATA, &rest)?;
+                for epoch in self.epochs.into_iter().flatten() {
+                    let prefix = key::epoch_prefix(epoch);
+                    if rest.contains(&prefix) {
+                        bytes =
+                            bytes.saturating_sub(db.estimate_size(DATA, &Range::prefix(&prefix))?);
+                    }
+                }
+                Ok(bytes)
+            }
+            Backlog::DepartedSlots => Ok(shared.published.ledger().stale_count()),
+            Backlog::Collections => Ok(shared.directory.garbage()),
+        }
+    }
+
+    /// Returns the earliest time at which a key or field has expired that is still stored.
+    ///
+    /// # Errors
+    ///
+    /// If the store cannot be read.
+    pub fn first_expired_ms(
+        &mut self,
+        db: &Db,
+        shared: &Shared,
+        now_ms: u64,
+    ) -> strandline_engine::Result<Option<u64>> {
         let (view, ownership) = (db.view(), shared.slots.ownership());
         let mut rows = view.range(EXPIRY, expired(&self.expired, now_ms));
         let is_open = |key: &[u8]| may_expire(ownership.as_deref(), key);
@@ -76,40 +251,22 @@ impl ActiveExpiry {
             return Ok(None);
         };
         self.expired = first?.0;
-        Ok(Some(encode(OPCODE_SWEEP, &[&self.expired], now_ms)))
+        Ok(Some(key::split_expiry_key(&self.expired).0))
     }
 
-    /// Returns a request that deletes a slice of flushed keys, of slots that have left, or of the
-    /// elements of deleted collections, if there are any.
-    ///
-    /// # Errors
-    ///
-    /// If the store cannot be read.
-    pub fn next_reclaim(
+    /// Returns the time since which there have been flushed keys.
+    fn first_flush_ms(
         &mut self,
-        db: &strandline_engine::Db,
+        db: &Db,
         shared: &Shared,
         now_ms: u64,
-    ) -> strandline_engine::Result<Option<Vec<u8>>> {
+    ) -> strandline_engine::Result<Option<u64>> {
         let epochs = std::array::from_fn(|number| shared.directory.get(number).epoch);
         self.note_flushes(epochs);
         if let Some(from) = &self.flushed {
             self.flushed = first_flushed_key(&db.view(), &epochs, from)?;
         }
-        let is_sealed = shared.slots.ownership().is_some_and(|slots| !slots.sealed.is_empty());
-        Ok(match &self.flushed {
-            Some(from) => Some(encode(OPCODE_RECLAIM_KEYS, &[from], now_ms)),
-            None if shared.published.ledger().first_stale().is_some() => {
-                Some(Step::Clear.encode(now_ms))
-            }
-            None if shared.directory.garbage() > 0 && !is_sealed => {
-                Some(encode(OPCODE_RECLAIM_ELEMENTS, &[], now_ms))
-            }
-            None if db.view().range(ELEMENTS, unfinished()).next().transpose()?.is_some() => {
-                Some(encode(OPCODE_RECLAIM_ELEMENTS, &[], now_ms))
-            }
-            None => None,
-        })
+        Ok(note_since(&mut self.flushed_since_ms, self.flushed.is_some(), now_ms))
     }
 
     /// Moves the search back to the lowest epoch that may have been abandoned since the last call.
@@ -123,6 +280,79 @@ impl ActiveExpiry {
         };
         self.flushed = self.flushed.take().into_iter().chain(begin).min();
     }
+
+    /// Returns the time since which the first collection has been in the garbage queue.
+    fn first_garbage_ms(
+        &mut self,
+        db: &Db,
+        shared: &Shared,
+        now_ms: u64,
+    ) -> strandline_engine::Result<Option<u64>> {
+        let queue = shared.published.counters().databases.garbage;
+        self.arrivals.retain(|(end, _)| queue.start < *end && *end <= queue.end);
+        if queue.is_empty() {
+            let first = db.view().range(ELEMENTS, unfinished()).next().transpose()?;
+            return Ok(first.map(|_| now_ms));
+        }
+
+        let is_news = self.arrivals.back().is_none_or(|(end, seen_ms)| {
+            *end < queue.end && now_ms.abs_diff(*seen_ms) >= ARRIVAL_STEP_MS
+        });
+        if is_news && self.arrivals.len() < ARRIVALS_MAX {
+            self.arrivals.push_back((queue.end, now_ms));
+        }
+
+        // The clock may have been set back.
+        let (_, seen_ms) = self.arrivals.front_mut().expect("the queue is not empty");
+        *seen_ms = now_ms.min(*seen_ms);
+        Ok(Some(*seen_ms))
+    }
+
+    fn request(&self, backlog: Backlog, slices: u16, now_ms: u64) -> Vec<u8> {
+        let slices = slices.to_le_bytes();
+        let start = match backlog {
+            Backlog::Expiry => &self.expired[..],
+            Backlog::Flushes => self.flushed.as_deref().expect("there are flushed keys"),
+            Backlog::DepartedSlots => return Step::Clear.encode_with(&slices, now_ms),
+            Backlog::Collections => &[],
+        };
+        encode(backlog.opcode(), &[start, &slices], now_ms)
+    }
+}
+
+/// Updates and returns the time since which a backlog has existed. The clock may have been set
+/// back.
+fn note_since(since_ms: &mut Option<u64>, exists: bool, now_ms: u64) -> Option<u64> {
+    *since_ms = exists.then(|| since_ms.map_or(now_ms, |since_ms| since_ms.min(now_ms)));
+    *since_ms
+}
+
+/// Returns the slices for a backlog of this age, after clients have written this many rows.
+fn slices_for(written: u64, age_ms: u64) -> u16 {
+    if canary::is_on(canary::DELETION_SLOWED) {
+        return 1;
+    }
+    let rows = written.saturating_mul(age_ms.min(2 * BALANCED_AGE_MS)) / BALANCED_AGE_MS;
+    u16::try_from(1 + rows / SLICE_KEYS_MAX as u64).unwrap_or(u16::MAX).min(SLICES_MAX)
+}
+
+/// Calls `delete` for each slice of a request, for as long as it returns that rows are left. The
+/// number of slices is the request's second argument, and 1 without it.
+pub(super) fn in_slices(
+    apply: &mut Apply<'_, '_>,
+    args: Args<'_>,
+    mut delete: impl FnMut(&mut Apply<'_, '_>, &mut Slice) -> Result<bool>,
+) -> Result {
+    let count = args.get(2).and_then(|count| count.try_into().ok()).map_or(1, u16::from_le_bytes);
+    let round_len_max = apply.changes.overlay.round_len() + REQUEST_LEN_MAX;
+
+    for _ in 0..count.min(SLICES_MAX) {
+        let mut slice = apply.start_slice();
+        if !delete(apply, &mut slice)? || apply.changes.overlay.round_len() >= round_len_max {
+            break;
+        }
+    }
+    Ok(())
 }
 
 fn encode(opcode: u16, arguments: &[&[u8]], time_ms: u64) -> Vec<u8> {
@@ -190,26 +420,42 @@ pub(crate) fn discard_unfinished(apply: &mut Apply<'_, '_>) -> Result {
     Ok(())
 }
 
-/// Deletes a slice of expired keys and hash fields, and returns the number of those keys.
+/// Deletes expired keys and hash fields, and returns the number of those keys.
 pub(crate) fn sweep(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result<u64> {
-    let range = expired(start_key(args, 0)?, apply.time_ms);
-    let rows = apply.changes.range(EXPIRY, range).take(SLICE_KEYS_MAX);
+    let (mut from, mut count) = (start_key(args, 0)?.to_vec(), 0);
+    in_slices(apply, args, |apply, slice| sweep_slice(apply, &mut from, &mut count, slice))?;
+    Ok(count)
+}
+
+/// Deletes a slice, starting at the expiry key `from`, which it advances. Adds the expired keys to
+/// `count`, and returns whether it has found anything.
+fn sweep_slice(
+    apply: &mut Apply<'_, '_>,
+    from: &mut Vec<u8>,
+    count: &mut u64,
+    slice: &mut Slice,
+) -> Result<bool> {
+    let rows = apply.changes.range(EXPIRY, expired(from, apply.time_ms)).take(SLICE_KEYS_MAX);
     let rows = rows.collect::<strandline_engine::Result<Vec<_>>>()?;
-    let (mut slice, mut previous_len, mut count) = (Slice::default(), 0, 0);
-    for (expiry_key, _) in rows {
-        if !slice.takes(expiry_key.len() + previous_len) {
+
+    let mut previous_len = 0;
+    for (expiry_key, _) in &rows {
+        // A key is logged in two rows and an event.
+        if !slice.takes(3 * expiry_key.len() + previous_len) {
             break;
         }
-        if !may_expire(apply.ownership(), &expiry_key) {
+        from.clone_from(expiry_key);
+        if !may_expire(apply.ownership(), expiry_key) {
             continue;
         }
+
         apply.start_request();
-        let (expire_ms, data_key) = key::split_expiry_key(&expiry_key);
+        let (expire_ms, data_key) = key::split_expiry_key(expiry_key);
         let head = match apply.state.databases.with_epoch(key::epoch_of(data_key)) {
             Some(database) => {
                 let key = apply.find_in(database, key::user_key(data_key))?;
                 if key.live().is_some_and(|head| head.has_expired_fields(apply.time_ms)) {
-                    Hash::delete_expired(apply, &key, &mut slice)?;
+                    Hash::delete_expired(apply, &key, slice)?;
                 } else if key.live().is_none() {
                     apply.delete(&key)?;
                 }
@@ -221,42 +467,57 @@ pub(crate) fn sweep(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result<u64> {
                 head
             }
         };
+
         let Some(head) = head.filter(|head| head.sweep_ms() == Some(expire_ms)) else {
             return Err(malformed("expiry row", "its key does not expire at that time").into());
         };
         previous_len = head.payload().len();
-        count += u64::from(head.is_expired(apply.time_ms));
+        *count += u64::from(head.is_expired(apply.time_ms));
     }
-    Ok(count)
+    Ok(!rows.is_empty())
 }
 
-/// Deletes a slice of the keys of one abandoned epoch.
+/// Deletes keys of abandoned epochs.
 pub(crate) fn reclaim_keys(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result {
-    let from = start_key(args, key::EPOCH_LEN)?;
-    let epoch = key::epoch_of(from);
-    if apply.state.databases.with_epoch(epoch).is_some() {
-        return Ok(());
-    }
-    let mut range = Range::prefix(&key::epoch_prefix(epoch));
-    range.start = Bound::Included(from.to_vec());
-    let (mut slice, mut flushed) = (Slice::default(), Vec::new());
-    for row in apply.changes.range(DATA, range) {
-        let (data_key, value) = row?;
-        if !slice.takes(data_key.len() + value.len()) {
-            break;
+    let mut from = start_key(args, key::EPOCH_LEN)?.to_vec();
+    in_slices(apply, args, |apply, slice| {
+        let epochs = apply.state.databases.epochs();
+        let Some(first) = first_flushed_key(&apply.changes, &epochs, &from)? else {
+            return Ok(false);
+        };
+        let mut range = Range::prefix(&first[..key::EPOCH_LEN]);
+        range.start = Bound::Included(first);
+
+        let mut flushed = Vec::new();
+        for row in apply.changes.range(DATA, range) {
+            let (data_key, value) = row?;
+            if !slice.takes(2 * data_key.len() + value.len()) {
+                break;
+            }
+            from.clone_from(&data_key);
+            flushed.push((data_key, Head::decode(value)?));
         }
-        flushed.push((data_key, Head::decode(value)?));
-    }
-    flushed.iter().try_for_each(|(data_key, head)| apply.delete_flushed(data_key, head))
+
+        flushed.iter().try_for_each(|(data_key, head)| apply.delete_flushed(data_key, head))?;
+        Ok(true)
+    })
 }
 
-/// Deletes a slice of the element rows of the collections at the front of the garbage queue.
+/// Deletes element rows of the collections at the front of the garbage queue.
+pub(crate) fn reclaim_elements(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result {
+    discard_unfinished(apply)?;
+    in_slices(apply, args, |apply, slice| {
+        reclaim_slice(apply, slice)?;
+        Ok(!slice.has_room())
+    })
+}
+
+/// Works on the garbage queue until the slice is full.
 ///
 /// The value of a queue row is the element key at which deletion continues. It starts as the bare
 /// id. If that has the bit [`key::PARTIAL_GARBAGE`], the collection itself says which rows to
 /// delete.
-pub(crate) fn reclaim_elements(apply: &mut Apply<'_, '_>) -> Result {
-    let mut slice = Slice::default();
+fn reclaim_slice(apply: &mut Apply<'_, '_>, slice: &mut Slice) -> Result {
     while !apply.state.databases.garbage.is_empty() && slice.takes(0) {
         let queue_key = key::garbage_key(apply.state.databases.garbage.start);
         let from = apply.changes.get(ELEMENTS, &queue_key)?;
@@ -271,38 +532,16 @@ pub(crate) fn reclaim_elements(apply: &mut Apply<'_, '_>) -> Result {
 
         let (id, _) = split_ordered(&from).expect("the length was checked");
         if id & key::PARTIAL_GARBAGE != 0 {
-            if !reclaim_part(apply, id & !key::PARTIAL_GARBAGE, &mut slice)? {
+            if !reclaim_part(apply, id & !key::PARTIAL_GARBAGE, slice)? {
                 break;
             }
-        } else if let Some(next) = reclaim_whole(apply, &from, &mut slice)? {
+        } else if let Some(next) = delete_rows(apply, &from, None, slice)? {
             return apply.put_row(ELEMENTS, &queue_key, [&next, &[]]);
         }
         apply.delete_row(ELEMENTS, &queue_key)?;
         apply.state.databases.garbage.start += 1;
     }
     Ok(())
-}
-
-/// Deletes the rows of a deleted collection, starting at the element key `from`. Returns the key at
-/// which the next slice must continue.
-fn reclaim_whole(
-    apply: &mut Apply<'_, '_>,
-    from: &[u8],
-    slice: &mut Slice,
-) -> Result<Option<Vec<u8>>> {
-    let mut range = Range::prefix(&from[..key::ID_LEN]);
-    range.start = Bound::Included(from.to_vec());
-    let (mut keys, mut next) = (Vec::new(), None);
-    for row in apply.changes.range(ELEMENTS, range) {
-        let (element_key, value) = row?;
-        if !slice.takes(element_key.len() + value.len()) {
-            next = Some(element_key);
-            break;
-        }
-        keys.push(element_key);
-    }
-    keys.iter().try_for_each(|element_key| apply.delete_row(ELEMENTS, element_key))?;
-    Ok(next)
 }
 
 /// Deletes rows that a live collection no longer uses. Returns whether it can leave the queue.

@@ -8,17 +8,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use strandline_engine::{Changes, Db, Entry, EntryKind, Error, GroupId, Index, KeyspaceId};
-use strandline_engine::{Result, View};
+use strandline_engine::{Range, Result, View};
 use strandline_replication::cluster::SlotSet;
 use strandline_replication::group::{Executor, Machine, ROUND, ReplyBuffer, ReplyCache};
 
 use super::broadcasts::Broadcasts;
+use super::expiry::Tally;
 use super::watches::ReplicaWatches;
 use super::{Host, RedisExecutor, RoundLimits};
 use crate::acl::{SharedUsers, UserTable};
 use crate::encoding::databases::{self, Databases, Directory};
 use crate::encoding::head::Head;
-use crate::encoding::{DATA, REPLIES, key};
+use crate::encoding::{DATA, ELEMENTS, REPLIES, key};
 use crate::error::malformed;
 use crate::session::{Broker, Delivery, Message, Outlet, Relays, Waiters, key_changes, lock};
 use crate::slots::{Ledger, RowKey, Shard, SharedSlots};
@@ -37,6 +38,8 @@ pub struct Shared {
     pub cache: Cache,
     /// The number of expired keys that this node's executor has deleted since the restart.
     pub swept: AtomicU64,
+    /// How much has been written, and how far deletion has come, since the restart.
+    pub tally: Tally,
     /// The users created with `ACL SETUSER`.
     pub users: SharedUsers,
     /// The subscribers on this node.
@@ -71,6 +74,11 @@ impl Shared {
     /// [grants](crate::slots::Step::Grant) some or a move brings them.
     pub fn sharded(group: GroupId) -> Self {
         Self { slots: SharedSlots::sharded(group), ..Self::default() }
+    }
+
+    /// Returns the bytes of the names of the keys that feeds have yet to send.
+    pub fn unexported_len(&self) -> usize {
+        self.listeners.unsent_len()
     }
 
     /// Tells the tracking clients that any key of this group may have changed.
@@ -126,6 +134,7 @@ impl Default for Shared {
             directory: Directory::new(&Databases::default()),
             cache: Cache::new(),
             swept: AtomicU64::new(0),
+            tally: Tally::default(),
             users: SharedUsers::default(),
             broker: Arc::default(),
             outlet: OnceLock::new(),
@@ -343,16 +352,21 @@ impl Machine for RedisMachine {
 
         let listeners = self.shared.listeners.begin_round(index);
         let (mut databases, first_event) = (None, self.pending.events.iter().len());
+        let mut put_rows = 0;
         for change in round {
             match change? {
                 Change::Row(keyspace, key, value) => {
                     self.install_row((keyspace, key, value), changes)?;
+                    put_rows += u64::from(value.is_some());
                     // Every change to a value also writes its head.
                     if keyspace == DATA {
                         listeners.iter().for_each(|keys| keys.note(key, index));
                     } else if !listeners.is_empty() && key.starts_with(key::FUNCTIONS_PREFIX) {
                         listeners.iter().for_each(|keys| keys.note(LIBRARIES, index));
                     }
+                }
+                Change::Range(start, end) => {
+                    changes.delete_range(ELEMENTS, &Range::half_open(start, Some(end)))?;
                 }
                 Change::Counter(position, value) => {
                     let bytes = databases.get_or_insert_with(|| self.counters.databases.encode());
@@ -399,6 +413,7 @@ impl Machine for RedisMachine {
                 }
             }
         }
+        self.shared.tally.count_writes(put_rows, entry.command.len());
         if let Some(bytes) = databases {
             self.counters.databases = Databases::decode(&bytes)?;
             self.shared.directory.publish_moves(&self.counters.databases);

@@ -79,7 +79,7 @@ const USERS_MAX: usize = 64;
 
 const NOT_LOCAL: &str = "ERR Script attempted to access a non local key in a cluster node";
 
-/// The sizes of rounds in bytes.
+/// The sizes of rounds. Lengths are in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct RoundLimits {
     /// A round takes no further request once its entry is this long.
@@ -88,11 +88,20 @@ pub struct RoundLimits {
     pub entry_len: usize,
     /// A part takes no further row once it is this long.
     pub part_len: usize,
+    /// More consecutive rows of garbage than this are deleted as one range. Fewer are deleted one
+    /// by one, because the engine keeps a range tombstone in memory until its rows are compacted
+    /// away.
+    pub single_deletions: usize,
 }
 
 impl Default for RoundLimits {
     fn default() -> Self {
-        Self { round_len: 1 << 20, entry_len: ENTRY_WRITE_LEN_MAX, part_len: 8 << 20 }
+        Self {
+            round_len: 1 << 20,
+            entry_len: ENTRY_WRITE_LEN_MAX,
+            part_len: 8 << 20,
+            single_deletions: 128,
+        }
     }
 }
 
@@ -194,6 +203,7 @@ impl Draft {
         let mut apply = Apply::new(Layered { overlay, base }, state, effects, cache, header);
         apply.broker = Some(&shared.broker);
         apply.is_disk_full = self.is_disk_full;
+        apply.single_deletions = shared.limits.single_deletions;
 
         let (mut expired, first_event) = (0, apply.effects.events.iter().len());
         let mut reads = (self.tracker != 0).then(UndeclaredReads::default);
@@ -416,7 +426,7 @@ impl RedisExecutor {
                 reply.integer(self.blocked.cancel(ticket).into());
             }
             opcode => {
-                let mut swept = 0;
+                let (mut swept, changes) = (0, self.draft.changes);
                 self.change(base, &request.header, reply, |calls, _, reply| {
                     let apply = &mut *calls.apply;
                     match opcode {
@@ -425,8 +435,7 @@ impl RedisExecutor {
                             expiry::sweep(apply, args).map(|count| swept = count)
                         }
                         expiry::OPCODE_RECLAIM_KEYS => expiry::reclaim_keys(apply, args),
-                        expiry::OPCODE_RECLAIM_ELEMENTS => expiry::discard_unfinished(apply)
-                            .and_then(|()| expiry::reclaim_elements(apply)),
+                        expiry::OPCODE_RECLAIM_ELEMENTS => expiry::reclaim_elements(apply, args),
                         acl::OPCODE_SET_USER | acl::OPCODE_DELETE_USERS => {
                             if let Some(text) = calls.host.refusal(true) {
                                 return Err(CommandError::other(text).into());
@@ -437,6 +446,9 @@ impl RedisExecutor {
                     }
                 })?;
                 self.draft.shared.swept.fetch_add(swept, Ordering::Relaxed);
+                if self.draft.changes != changes {
+                    self.draft.shared.tally.count_progress(opcode);
+                }
             }
         }
         Ok(None)
@@ -999,7 +1011,9 @@ impl Executor for RedisExecutor {
             Change::Growth.push(entry);
         }
 
-        // The rows come first, because a mover needs those of a slot that this round seals.
+        overlay.deleted_ranges().for_each(|(start, end)| Change::Range(start, end).push(entry));
+
+        // The rows come next, because a mover needs those of a slot that this round seals.
         for (keyspace, key, value) in overlay.changed(0) {
             if !(has_parts && effects.is_new(keyspace, key)) {
                 Change::Row(keyspace, key, value).push(entry);

@@ -7,10 +7,11 @@ use strandline_engine::{Error, KeyspaceId, Pair, Range, Read, Value};
 use strandline_replication::cluster::SlotSet;
 
 use super::RedisExecutor;
-use super::expiry::discard_unfinished;
+use super::expiry::{discard_unfinished, in_slices};
 use super::machine::Shared;
 use crate::commands::functions::Catalog;
 use crate::encoding::head::Head;
+use crate::encoding::number::{ordered, split_ordered};
 use crate::encoding::{DATA, ELEMENTS, key};
 use crate::error::{Result, malformed};
 use crate::resp::{Args, Reply};
@@ -18,6 +19,7 @@ use crate::slots::rows::Row;
 use crate::slots::{Clearing, Ledger, Ownership, Stage, Step};
 use crate::state::apply::{Apply, Effects, State};
 use crate::state::budget::Slice;
+use crate::types::delete_rows;
 
 /// Completes a request: counts its keys, and cancels all moves if it has flushed the epoch
 /// `flushed`.
@@ -48,7 +50,10 @@ pub(crate) fn step(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<
     match step {
         // The target must learn which of the rows that it has received are garbage.
         Step::Seal { .. } => discard_unfinished(apply)?,
-        Step::Clear => clearing = clear(apply, &mut ledger, clearing.as_deref())?.map(Arc::new),
+        Step::Clear => in_slices(apply, args, |apply, slice| {
+            clearing = clear(apply, &mut ledger, clearing.as_deref(), slice)?.map(Arc::new);
+            Ok(ledger.first_stale().is_some())
+        })?,
         Step::Import { piece, .. } | Step::Open { piece, .. }
             if ledger.has_applied(piece) && !before.ledger.has_applied(piece) =>
         {
@@ -118,18 +123,19 @@ fn clear(
     apply: &mut Apply<'_, '_>,
     ledger: &mut Ledger,
     mut resume: Option<&Clearing>,
+    slice: &mut Slice,
 ) -> Result<Option<Clearing>> {
     let (epoch, slots) = match (resume, ledger.first_stale()) {
         (Some(at), _) => (at.epoch, SlotSet::range(at.slot..=at.slot)),
         (None, Some((epoch, slots))) => (epoch, slots.clone()),
         (None, None) => return Ok(None),
     };
-    let (mut slice, mut done, mut next) = (Slice::default(), Vec::new(), None);
+    let (mut done, mut next) = (Vec::new(), None);
     for slot in slots.iter() {
         if !slice.takes(0) {
             break;
         }
-        next = clear_slot(apply, (epoch, slot), resume.take(), &mut slice)?;
+        next = clear_slot(apply, (epoch, slot), resume.take(), slice)?;
         if next.is_some() {
             break;
         }
@@ -145,38 +151,64 @@ fn clear_slot(
     resume: Option<&Clearing>,
     slice: &mut Slice,
 ) -> Result<Option<Clearing>> {
-    let parts = [
-        (false, DATA, key::head_range(epoch, slot..=slot)),
-        (true, ELEMENTS, key::element_range(slot..=slot)),
-    ];
-    for (is_element, keyspace, mut range) in parts {
-        match resume {
-            Some(at) if at.is_element && !is_element => continue,
-            Some(at) if at.is_element == is_element => {
-                range.start = Bound::Included(at.key.clone())
-            }
-            _ => {}
+    let resumed = |is_element, mut range: Range| {
+        if let Some(at) = resume.filter(|at| at.is_element == is_element) {
+            range.start = Bound::Included(at.key.clone());
         }
-        let (mut rows, mut next) = (Vec::new(), None);
-        for row in apply.changes.range(keyspace, range) {
-            let (key, value) = row?;
-            if !slice.takes(key.len() + value.len()) {
-                next = Some(Clearing { epoch, slot, is_element, key });
-                break;
-            }
-            rows.push((key, value));
-        }
-        for (key, value) in rows {
-            match is_element {
-                true => apply.delete_row(ELEMENTS, &key)?,
-                false => apply.write_hidden_head(&key, Some(&Head::decode(value)?), None)?,
-            }
-        }
-        if next.is_some() {
-            return Ok(next);
+        range
+    };
+
+    if resume.is_none_or(|at| !at.is_element) {
+        let heads = resumed(false, key::head_range(epoch, slot..=slot));
+        if let Some(key) = clear_heads(apply, heads, slice)? {
+            return Ok(Some(Clearing { epoch, slot, is_element: false, key }));
         }
     }
-    Ok(None)
+    let next = clear_elements(apply, resumed(true, key::element_range(slot..=slot)), slice)?;
+    Ok(next.map(|key| Clearing { epoch, slot, is_element: true, key }))
+}
+
+/// Deletes the heads in a range. Returns the key at which the next slice must continue.
+fn clear_heads(
+    apply: &mut Apply<'_, '_>,
+    range: Range,
+    slice: &mut Slice,
+) -> Result<Option<Vec<u8>>> {
+    let (mut rows, mut next) = (Vec::new(), None);
+    for row in apply.changes.range(DATA, range) {
+        let (key, value) = row?;
+        if !slice.takes(2 * key.len() + value.len()) {
+            next = Some(key);
+            break;
+        }
+        rows.push((key, value));
+    }
+
+    for (key, value) in rows {
+        apply.write_hidden_head(&key, Some(&Head::decode(value)?), None)?;
+    }
+    Ok(next)
+}
+
+/// Deletes the collections in a range. Returns the key at which the next slice must continue.
+fn clear_elements(
+    apply: &mut Apply<'_, '_>,
+    mut range: Range,
+    slice: &mut Slice,
+) -> Result<Option<Vec<u8>>> {
+    loop {
+        let first = apply.changes.range(ELEMENTS, range.clone()).next().transpose()?;
+        let Some((first, _)) = first else { return Ok(None) };
+        if !slice.takes(0) {
+            return Ok(Some(first));
+        }
+        if let Some(next) = delete_rows(apply, &first, None, slice)? {
+            return Ok(Some(next));
+        }
+
+        let (id, _) = split_ordered(&first).expect("an element key starts with an id");
+        range.start = Bound::Included(ordered(id + 1).into());
+    }
 }
 
 /// Executes a step that reads no rows, such as [`Step::Restart`], on a store that is closed and

@@ -147,9 +147,19 @@ impl Group {
 
     fn clean_up(&self) {
         let mut expiry = ActiveExpiry::default();
-        while let Some(entry) = expiry.next_reclaim(&self.db, &self.shared, NOW_MS).unwrap() {
-            self.apply(&entry);
+        while let Some(request) = self.next_deletion(&mut expiry, NOW_MS, false) {
+            self.apply(&request);
         }
+    }
+
+    fn next_deletion(
+        &self,
+        expiry: &mut ActiveExpiry,
+        now_ms: u64,
+        expires: bool,
+    ) -> Option<Vec<u8>> {
+        let due = expiry.search(&self.db, &self.shared, now_ms, expires).unwrap();
+        due.into_iter().find_map(|due| due.request)
     }
 
     fn rows(&self) -> [usize; 3] {
@@ -372,8 +382,8 @@ fn the_fields_of_a_moved_hash_expire_in_the_target() {
     assert!(moving.finish());
     target.check(&[("hpttl a fields 2 field7 field8", "*2 :20 :10")]);
 
-    let sweep = ActiveExpiry::default().next_sweep(&target.db, &target.shared, NOW_MS + 50);
-    target.apply_at(&sweep.unwrap().unwrap(), NOW_MS + 50);
+    let sweep = target.next_deletion(&mut ActiveExpiry::default(), NOW_MS + 50, true);
+    target.apply_at(&sweep.unwrap(), NOW_MS + 50);
     [&source, &target].into_iter().for_each(Group::clean_up);
     assert_eq!((source.rows(), target.rows()), ([0; 3], [1, 0, 2 * 198]));
 }
@@ -386,12 +396,62 @@ fn a_key_does_not_expire_while_it_is_being_imported() {
     target.check(&[("set b 1 px 10", "+OK")]);
     let moving = Move::new(5, &source, &target, 1).steps(2);
     let mut expiry = ActiveExpiry::default();
-    let sweep = expiry.next_sweep(&target.db, &target.shared, NOW_MS + 50).unwrap().unwrap();
+    let sweep = target.next_deletion(&mut expiry, NOW_MS + 50, true).unwrap();
     target.apply_at(&sweep, NOW_MS + 50);
     source.check(&[("persist a", ":1")]);
     assert!(moving.finish());
     target.clean_up();
     target.check(&[("hget a field7", "$1 7"), ("dbsize", ":1")]);
+}
+
+#[test]
+fn a_collection_that_is_deleted_during_the_copy_leaves_no_rows_in_the_target() {
+    let (source, target) = pair();
+    source.fill_hash("a", 3000);
+    let moving = Move::new(5, &source, &target, 1).steps(3);
+    source.check(&[("del a", ":1")]);
+    source.clean_up();
+
+    assert!(moving.finish());
+    [&source, &target].into_iter().for_each(Group::clean_up);
+    assert_eq!((source.rows(), target.rows()), ([0; 3], [0; 3]));
+}
+
+/// Each round of this test writes more than a slice can delete.
+#[test]
+fn deletion_keeps_up_with_any_rate_of_writes() {
+    let fields: String = (0..60).map(|number| format!(" field{number} {number:030}")).collect();
+    let workloads: [(&str, &[&str]); 4] = [
+        ("expiry", &["set KEY v px 1"]),
+        ("field expiry", &["hsetex h px 1 fields 1 KEY v", "hset h stays v"]),
+        ("flushes", &["set KEY v"]),
+        ("collections", &[&format!("hset KEY{fields}"), "del KEY"]),
+    ];
+    for (name, lines) in workloads {
+        let (group, mut expiry) = (Group::new(1, SlotSet::all()), ActiveExpiry::default());
+        let repetitions = if name == "collections" { 10 } else { 800 };
+        let mut age_ms = 0;
+        for second in 0..9 {
+            let now_ms = NOW_MS + 1000 * second;
+            for number in 0..repetitions {
+                for line in lines {
+                    let line = line.replace("KEY", &format!("{{a}}{second}:{number}"));
+                    group.apply_at(&crate::tests::fixture::command_request(0, &line), now_ms);
+                }
+            }
+            if name == "flushes" {
+                group.check(&[("flushall", "+OK")]);
+            }
+
+            let due = expiry.search(&group.db, &group.shared, now_ms + 1, true).unwrap();
+            age_ms = due.iter().map(|due| due.age_ms).max().unwrap();
+            for request in due.into_iter().filter_map(|due| due.request) {
+                group.apply_at(&request, now_ms + 1);
+            }
+        }
+        assert!(name == "flushes" || age_ms <= 2000, "{name}: {age_ms} ms");
+        assert!(group.rows()[0] <= 1000, "{name}: {:?}", group.rows());
+    }
 }
 
 #[test]

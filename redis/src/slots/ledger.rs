@@ -103,6 +103,11 @@ impl Ledger {
         self.stale.first_key_value().map(|(epoch, slots)| (*epoch, slots))
     }
 
+    /// Returns the number of slots whose rows must be deleted.
+    pub fn stale_count(&self) -> u64 {
+        self.stale.values().map(|slots| slots.iter().count() as u64).sum()
+    }
+
     /// Whether the heads of `slot` in `epoch` are leftovers of a move.
     pub(crate) fn is_stale(&self, epoch: u32, slot: u16) -> bool {
         self.stale.get(&epoch).is_some_and(|slots| slots.contains(slot))

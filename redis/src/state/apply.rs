@@ -141,6 +141,8 @@ pub struct Apply<'a, 'c> {
     pub broker: Option<&'a Broker>,
     /// Whether requests that may add data are refused.
     pub(crate) is_disk_full: bool,
+    /// The most consecutive rows of garbage that are deleted one by one, and not as a range.
+    pub(crate) single_deletions: usize,
     cache: Option<&'a Cache>,
     /// In a sharded database, the slot of the keys that the current request has used.
     slot: Cell<Option<u16>>,
@@ -221,6 +223,7 @@ impl<'a, 'c> Apply<'a, 'c> {
             random: Random::new(header.seed),
             broker: None,
             is_disk_full: false,
+            single_deletions: 0,
             cache,
             slot: Cell::new(None),
             budget: Budget::default(),
@@ -387,6 +390,12 @@ impl<'a, 'c> Apply<'a, 'c> {
     /// Starts a request. In a sharded database, all keys of one request must have the same slot.
     pub(crate) fn start_request(&self) {
         self.slot.set(None);
+    }
+
+    /// Starts a slice of background deletion. It keeps nothing that earlier slices have read.
+    pub(crate) fn start_slice(&mut self) -> Slice {
+        self.budget = Budget::default();
+        Slice::default()
     }
 
     /// Checks that the current request may use a key or shard channel.

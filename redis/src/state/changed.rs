@@ -33,6 +33,12 @@ impl Listeners {
         (keys, *last)
     }
 
+    /// Returns the bytes that all sets take.
+    pub(crate) fn unsent_len(&self) -> usize {
+        let sets: Vec<_> = lock(&self.0).1.iter().filter_map(Weak::upgrade).collect();
+        sets.iter().filter_map(|set| lock(&set.0).as_ref().map(|keys| keys.len)).sum()
+    }
+
     /// Returns the sets for the round at `index`, which the machine is about to install.
     pub(crate) fn begin_round(&self, index: Index) -> Vec<Arc<ChangedKeys>> {
         let (last, sets) = &mut *lock(&self.0);

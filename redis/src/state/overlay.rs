@@ -4,6 +4,9 @@
 //! is installed. Each row has a stamp from a counter that increases with every round and savepoint.
 //! The stamp tells whether the row was already changed in this round, so that the entry holds it
 //! once, and whether it was changed since a savepoint, so that the undo list holds it once.
+//!
+//! A deleted range of element rows hides only committed rows. The overlay's own rows in it are
+//! deleted one by one, so a row that the overlay has is always newer than any range over it.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque, btree_map};
@@ -12,6 +15,9 @@ use std::sync::Arc;
 
 use strandline_engine::{Direction, KeyspaceId, Pair, Range, Read, Result, Value};
 use strandline_wal::canary;
+
+use crate::encoding::ELEMENTS;
+use crate::encoding::number::split_ordered;
 
 /// The number of keyspaces, including the default one.
 const KEYSPACE_COUNT: usize = 4;
@@ -40,6 +46,14 @@ impl Row {
     }
 }
 
+/// A deleted range of the rows of one collection. `end` is not part of it.
+#[derive(Debug)]
+struct DeletedRange {
+    start: Vec<u8>,
+    end: Vec<u8>,
+    stamp: u64,
+}
+
 /// The state of a row before a write.
 #[derive(Debug)]
 struct Undo {
@@ -63,6 +77,7 @@ struct EndedRound {
 pub(crate) struct Savepoint {
     /// The stamp of the enclosing savepoint, if there is one.
     outer: Option<u64>,
+    stamp: u64,
     undo_len: usize,
     changed_len: usize,
     round_len: usize,
@@ -73,6 +88,8 @@ pub(crate) struct Savepoint {
 #[derive(Debug, Default)]
 pub struct Overlay {
     rows: [BTreeMap<Key, Row>; KEYSPACE_COUNT],
+    /// By the id of their collection.
+    ranges: BTreeMap<u64, Vec<DeletedRange>>,
     stamp: u64,
     /// The stamps at which the current round and the innermost savepoint began.
     round_stamp: u64,
@@ -92,7 +109,48 @@ pub struct Overlay {
 impl Overlay {
     /// Returns the uncommitted state of a row: `Some(None)` if it is deleted.
     pub(crate) fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<Option<Value>> {
-        self.rows[keyspace.0 as usize].get(key).map(|row| row.value.clone())
+        let row = self.rows[keyspace.0 as usize].get(key).map(|row| row.value.clone());
+        row.or_else(|| self.hides(keyspace, key).then_some(None))
+    }
+
+    /// Whether a committed row is in a deleted range.
+    fn hides(&self, keyspace: KeyspaceId, key: &[u8]) -> bool {
+        if keyspace != ELEMENTS || self.ranges.is_empty() {
+            return false;
+        }
+        let ranges = split_ordered(key).and_then(|(id, _)| self.ranges.get(&id));
+        ranges.into_iter().flatten().any(|range| *range.start <= *key && *key < *range.end)
+    }
+
+    /// Deletes the element rows from `start` up to `end`, which must be those of one collection.
+    pub(crate) fn delete_range(&mut self, start: &[u8], end: &[u8]) {
+        let (id, _) = split_ordered(start).expect("an element key starts with an id");
+        assert!(start < end && *end <= (id + 1).to_be_bytes()[..], "the range has one id");
+
+        let bounds = (Bound::Included(start), Bound::Excluded(end));
+        let own = self.rows[ELEMENTS.0 as usize].range::<[u8], _>(bounds);
+        let own = own.filter(|(_, row)| row.value.is_some()).map(|(key, _)| key.clone());
+        for key in own.collect::<Vec<_>>() {
+            self.write(ELEMENTS, &key, None);
+        }
+
+        self.round_len += start.len() + end.len() + ROW_OVERHEAD;
+        self.writes += 1;
+        let range = DeletedRange { start: start.to_vec(), end: end.to_vec(), stamp: self.stamp };
+        self.ranges.entry(id).or_default().push(range);
+    }
+
+    /// Returns the start and the end of each range that the current round has deleted.
+    pub(crate) fn deleted_ranges(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let ranges = self.ranges.values().flatten().filter(|range| range.stamp >= self.round_stamp);
+        ranges.map(|range| (&range.start[..], &range.end[..]))
+    }
+
+    fn retain_ranges(&mut self, keeps_stamp: impl Fn(u64) -> bool) {
+        self.ranges.retain(|_, ranges| {
+            ranges.retain(|range| keeps_stamp(range.stamp));
+            !ranges.is_empty()
+        });
     }
 
     /// Puts a row, or deletes it if `value` is `None`.
@@ -137,6 +195,7 @@ impl Overlay {
         self.stamp += 1;
         Savepoint {
             outer: self.savepoint_stamp.replace(self.stamp),
+            stamp: self.stamp,
             undo_len: self.undo.len(),
             changed_len: self.changed.len(),
             round_len: self.round_len,
@@ -156,8 +215,9 @@ impl Overlay {
     /// Undoes the writes since `savepoint`, including those of savepoints that a panic left open.
     pub(crate) fn rollback(&mut self, savepoint: Savepoint) {
         self.savepoint_stamp = savepoint.outer;
-        if self.undo.len() > savepoint.undo_len {
+        if self.writes > savepoint.writes {
             self.dead_runs.get_mut().clear();
+            self.retain_ranges(|stamp| stamp < savepoint.stamp);
         }
         for Undo { keyspace, key, previous } in self.undo.drain(savepoint.undo_len..).rev() {
             let rows = &mut self.rows[keyspace.0 as usize];
@@ -193,6 +253,11 @@ impl Overlay {
 
     /// Drops the rows whose last change is in a round up to `installed`.
     pub(crate) fn forget(&mut self, installed: u64) {
+        let last = self.ended.iter().take_while(|round| round.number <= installed).last();
+        if let Some(next_stamp) = last.map(|round| round.next_stamp) {
+            self.retain_ranges(|stamp| stamp >= next_stamp);
+        }
+
         if self.changed.is_empty() && self.ended.back().is_some_and(|last| last.number <= installed)
         {
             self.ended.clear();
@@ -290,6 +355,23 @@ pub struct Layered<'a> {
     pub(crate) base: &'a dyn Read,
 }
 
+impl Layered<'_> {
+    /// Returns the committed rows in a range, apart from those in deleted ranges.
+    fn committed(
+        &self,
+        keyspace: KeyspaceId,
+        range: Range,
+    ) -> Box<dyn Iterator<Item = Result<Pair>> + '_> {
+        let rows = self.base.range(keyspace, range);
+        if self.overlay.ranges.is_empty() {
+            return rows;
+        }
+        Box::new(rows.filter(move |row| {
+            !row.as_ref().is_ok_and(|(key, _)| self.overlay.hides(keyspace, key))
+        }))
+    }
+}
+
 impl Read for Layered<'_> {
     fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
         self.overlay.get(keyspace, key).map_or_else(|| self.base.get(keyspace, key), Ok)
@@ -313,10 +395,10 @@ impl Read for Layered<'_> {
         };
         let mut writes = std::iter::from_fn(step).peekable();
         if writes.peek().is_none() {
-            return self.base.range(keyspace, rest);
+            return self.committed(keyspace, rest);
         }
 
-        let mut base = self.base.range(keyspace, rest).peekable();
+        let mut base = self.committed(keyspace, rest).peekable();
         let mut has_failed = false;
         let mut next_pair = move |deleted: &mut usize| {
             while !has_failed {
@@ -359,14 +441,18 @@ impl Read for Layered<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::encoding::ELEMENTS;
+    use crate::encoding::key::element_key;
     use crate::state::random::Random;
     use crate::tests::fixture::Map;
 
     type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
+    fn random_key(random: &mut Random) -> Vec<u8> {
+        element_key(1, &[random.below(24) as u8])
+    }
+
     fn random_range(random: &mut Random) -> Range {
-        let mut bound = || match (random.below(3), vec![random.below(24) as u8]) {
+        let mut bound = || match (random.below(3), random_key(random)) {
             (0, _) => Bound::Unbounded,
             (1, key) => Bound::Included(key),
             (_, key) => Bound::Excluded(key),
@@ -383,8 +469,8 @@ mod tests {
         let (mut overlay, mut base, mut model) = (Overlay::default(), Map::default(), Model::new());
         let (mut savepoints, mut entries, mut number) = (Vec::new(), VecDeque::new(), 0);
         for step in 0..50_000_u32 {
-            let key = vec![random.below(24) as u8];
-            match random.below(20) {
+            let key = random_key(&mut random);
+            match random.below(21) {
                 0..2 => {
                     let value = step.to_le_bytes().to_vec();
                     overlay.write(ELEMENTS, &key, Some(value.clone().into()));
@@ -407,16 +493,32 @@ mod tests {
                     };
                     let rows: Vec<_> = overlay.changed(0).map(owned).collect();
                     let values = rows.iter().filter(|(_, value)| value.is_some()).count();
-                    assert_eq!(overlay.round_len(), rows.len() * (1 + ROW_OVERHEAD) + 4 * values);
+                    let ranges = overlay.deleted_ranges();
+                    let ranges: Vec<_> =
+                        ranges.map(|(start, end)| Range::half_open(start, Some(end))).collect();
+                    let keys_len = 9 * (rows.len() + 2 * ranges.len());
+                    let overhead = ROW_OVERHEAD * (rows.len() + ranges.len());
+                    assert_eq!(overlay.round_len(), keys_len + overhead + 4 * values);
+
                     number += 1;
-                    entries.push_back((number, rows));
+                    entries.push_back((number, ranges, rows));
                     overlay.end_round(number);
                 }
                 12 if savepoints.is_empty() && random.below(4) == 0 && !entries.is_empty() => {
-                    let (installed, rows) = entries.pop_front().unwrap();
+                    let (installed, ranges, rows) = entries.pop_front().unwrap();
+                    ranges.into_iter().for_each(|range| base.delete_range(ELEMENTS, &range));
                     rows.iter()
                         .for_each(|(key, value)| base.write(ELEMENTS, key, value.as_deref()));
                     overlay.forget(installed);
+                }
+                13 if random.below(4) == 0 => {
+                    let end = element_key(1, &[key[8] + 1 + random.below(8) as u8]);
+                    overlay.delete_range(&key, &end);
+                    model.retain(|other, _| !(&key..&end).contains(&other));
+                }
+                14 => {
+                    let found = Layered { overlay: &mut overlay, base: &base }.get(ELEMENTS, &key);
+                    assert_eq!(found.unwrap().as_deref(), model.get(&key).map(Vec::as_slice));
                 }
                 _ => {
                     let range = random_range(&mut random);

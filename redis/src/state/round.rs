@@ -34,12 +34,16 @@ const GROWTH: u8 = 12;
 const WRITER: u8 = 13;
 const READ_KEY: u8 = 14;
 const READ_MANY: u8 = 15;
+const RANGE: u8 = 16;
 
 /// One change of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change<'a> {
     /// The keyspace and key of a row, and its last value or `None` if it is deleted.
     Row(KeyspaceId, &'a [u8], Option<&'a [u8]>),
+    /// Deletes the element rows from the first key up to, but not including, the second. It comes
+    /// before the rows of its round.
+    Range(&'a [u8], &'a [u8]),
     /// The position and new value of an 8-byte word in the encoded counters of the databases.
     Counter(usize, u64),
     /// The group's slots and moves.
@@ -78,6 +82,7 @@ impl<'a> Change<'a> {
         match self {
             Self::Row(keyspace, key, Some(value)) => push(PUT, &[keyspace.0.into()], &[key, value]),
             Self::Row(keyspace, key, None) => push(DELETE, &[keyspace.0.into()], &[key]),
+            Self::Range(start, end) => push(RANGE, &[], &[start, end]),
             Self::Counter(position, value) => push(COUNTER, &[position as u64, value], &[]),
             Self::Slots(slots) => push(SLOTS, &[], &[slots]),
             Self::Usage(slot, Usage { keys, expires, bytes }) => {
@@ -118,6 +123,7 @@ impl<'a> Change<'a> {
                 let key = take_sized(bytes)?;
                 Self::Row(keyspace, key, if tag == PUT { Some(take_sized(bytes)?) } else { None })
             }
+            RANGE => Self::Range(take_sized(bytes)?, take_sized(bytes)?),
             COUNTER => Self::Counter(below(bytes, usize::MAX)?, take_varint(bytes)?),
             SLOTS => Self::Slots(take_sized(bytes)?),
             USAGE => Self::Usage(
@@ -198,7 +204,7 @@ mod tests {
     #[test]
     fn changes_have_the_documented_layout() {
         let event = Event { class: EventClass::List, database: 1, name: "lpop", key: b"k" };
-        let cases: [(Change<'_>, &[u8]); 15] = [
+        let cases: [(Change<'_>, &[u8]); 16] = [
             (Change::Row(DATA, b"k", Some(b"v")), b"\x01\0\x01k\x01v"),
             (Change::Row(ELEMENTS, b"k", None), b"\x02\x03\x01k"),
             (Change::Counter(4, 300), b"\x03\x04\xac\x02"),
@@ -214,6 +220,7 @@ mod tests {
             (Change::Writer(5, 6, 7), b"\x0d\x05\x06\x07"),
             (Change::Read(5, Some(b"k")), b"\x0e\x05\x01k"),
             (Change::Read(5, None), b"\x0f\x05"),
+            (Change::Range(b"a", b"b"), b"\x10\x01a\x01b"),
         ];
         for (change, expected) in cases {
             let mut command = Vec::new();

@@ -142,6 +142,72 @@ fn changing_one_time_in_a_large_hash_touches_few_rows() {
 }
 
 #[test]
+fn reads_do_not_pass_over_expired_fields() {
+    let mut fixture = with_expiring_fields(10_000);
+    fixture.run("hpersist h fields 1 f5000");
+    fixture.run("hpexpire h 99 fields 1 f7");
+    fixture.now_ms += 10;
+
+    for line in ["hgetall h", "hkeys h", "hrandfield h 9", "hscan h 0", "hscan h 0 count 99999"] {
+        fixture.map.visited.set(0);
+        let reply = fixture.run(line);
+        let mut fields: Vec<_> =
+            reply.lines().filter(|line| line.starts_with(['f', 's'])).collect();
+        fields.sort_unstable();
+        assert_eq!(fields, ["f5000", "f7", "stays"], "{line}");
+        assert!(fixture.map.visited.get() < 50, "{line}: {}", fixture.map.visited.get());
+    }
+}
+
+/// The number of fields with a time crosses the limits of the bitmap in both directions.
+#[test]
+fn a_large_hash_agrees_with_a_model_while_most_fields_expire() {
+    let seed = super::test_seed();
+    println!("seed {seed}");
+    let (mut random, mut fixture) = (Random::new(seed), Fixture::new());
+    let mut model = BTreeMap::<String, u64>::new();
+    for _ in 0..80 {
+        let kind = random.below(9);
+        let count = if kind < 3 { 700 } else { 60 };
+        let names: Vec<_> = (0..count).map(|_| format!("f{}", random.below(2_500))).collect();
+        let (fields, pairs) = (names.join(" "), names.join(" v ") + " v");
+        let ttl = 1 + random.below(20);
+        let expire_ms = fixture.now_ms + ttl;
+
+        let line = match kind {
+            0..3 => format!("hsetex h px {ttl} fields {count} {pairs}"),
+            3 => format!("hset h {pairs}"),
+            4 => format!("hdel h {fields}"),
+            5 => format!("hpersist h fields {count} {fields}"),
+            6 => "copy h c replace".to_owned(),
+            _ => "hdel h absent".to_owned(),
+        };
+        fixture.call(&line.split(' ').collect::<Vec<_>>());
+        for name in names {
+            match kind {
+                0..3 => _ = model.insert(name, expire_ms),
+                3 => _ = model.insert(name, u64::MAX),
+                4 => _ = model.remove(&name),
+                5 => _ = model.entry(name).and_modify(|time| *time = u64::MAX),
+                _ => {}
+            }
+        }
+        if kind == 6 && !model.is_empty() {
+            fixture.run("rename c h");
+        }
+
+        fixture.now_ms += random.below(10);
+        model.retain(|_, time| *time > fixture.now_ms);
+        for line in ["hkeys h", "hrandfield h 9999", "hscan h 0 count 9999"] {
+            let reply = fixture.run(line);
+            let mut fields: Vec<_> = reply.lines().filter(|line| line.starts_with('f')).collect();
+            fields.sort_unstable();
+            assert!(fields.into_iter().eq(model.keys()), "{line}");
+        }
+    }
+}
+
+#[test]
 fn random_commands_agree_with_a_model_while_time_passes() {
     let seed = super::test_seed();
     println!("seed {seed}");

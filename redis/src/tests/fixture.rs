@@ -77,6 +77,10 @@ impl Map {
         self.rows.insert((keyspace, key.to_vec()), value.map(|value| value.to_vec().into()));
     }
 
+    pub(crate) fn delete_range(&mut self, keyspace: KeyspaceId, range: &Range) {
+        self.rows.retain(|(own, key), _| *own != keyspace || !range.contains(key));
+    }
+
     /// Returns the rows and tombstones in a range, and counts them as visited.
     fn visit(
         &self,
@@ -332,7 +336,12 @@ impl Fixture {
         for op in batch.ops() {
             let value = if let OpKind::Put(value) = op.kind { Some(value) } else { None };
             self.written += op.key.len() + value.map_or(0, <[u8]>::len);
-            self.map.write(op.keyspace, op.key, value);
+            match op.kind {
+                OpKind::DeleteRange { end } => {
+                    self.map.delete_range(op.keyspace, &Range::half_open(op.key, end));
+                }
+                _ => self.map.write(op.keyspace, op.key, value),
+            }
         }
 
         let events = self.machine.pending_events().iter();

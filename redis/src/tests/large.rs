@@ -33,6 +33,19 @@ fn reclaim_all(fixture: &mut Fixture) {
 }
 
 #[test]
+fn a_large_trim_logs_no_row_for_each_element() {
+    let mut fixture = Fixture::new();
+    fill(&mut fixture, "rpush k", 10_000, |number| format!("e{number}"));
+    check(&mut fixture, &[("ltrim k -2 -1", "+OK")]);
+
+    fixture.written = 0;
+    while fixture.reclaim() {}
+    assert!(fixture.written < 200, "{} bytes", fixture.written);
+    assert_eq!(fixture.rows(ELEMENTS), 2);
+    check(&mut fixture, &[("lrange k 0 -1", "*2 $5 e9998 $5 e9999")]);
+}
+
+#[test]
 fn edits_in_the_middle_of_a_long_list_write_little_and_keep_its_ends_cheap() {
     let mut fixture = Fixture::new();
     fill(&mut fixture, "rpush k", 10_000, |number| format!("e{number}"));

@@ -48,7 +48,7 @@ fn generic_commands_handle_small_and_large_collections() {
 }
 
 #[test]
-fn every_way_of_removing_a_collection_reclaims_its_elements_in_slices() {
+fn every_way_of_removing_a_collection_reclaims_its_elements_as_one_range() {
     for lines in [
         &["del h"][..],
         &["set h v"],
@@ -66,13 +66,13 @@ fn every_way_of_removing_a_collection_reclaims_its_elements_in_slices() {
         }
         fixture.now_ms += 10;
         fixture.propose(OPCODE_SWEEP, [&[][..]].into_iter());
-        let mut left = fixture.rows(ELEMENTS);
+        let left = fixture.rows(ELEMENTS);
         assert!(left >= 2 * SLICE_KEYS_MAX, "{lines:?} deletes no elements itself");
-        while fixture.reclaim() {
-            let before = std::mem::replace(&mut left, fixture.rows(ELEMENTS));
-            assert!(before <= left + SLICE_KEYS_MAX, "{lines:?}");
-        }
-        assert_eq!(left, 0, "{lines:?}");
+
+        fixture.written = 0;
+        while fixture.reclaim() {}
+        assert_eq!(fixture.rows(ELEMENTS), 0, "{lines:?}");
+        assert!(fixture.written < 200, "{lines:?} has written {} bytes", fixture.written);
     }
 }
 

@@ -13,14 +13,17 @@
 //! data types never write to a key that a task covers. The exception is the row of a member of a
 //! sorted set, which is therefore checked against the tree before it is deleted.
 
-use strandline_engine::Range;
+use strandline_engine::{Range, Read};
+use strandline_wal::canary;
 
 use super::list::{self, Run};
 use super::tree::{Corrupt, Tree};
 use super::{Collection, sorted_set};
-use crate::encoding::key::PARTIAL_GARBAGE;
+use crate::encoding::ELEMENTS;
+use crate::encoding::key::{self, PARTIAL_GARBAGE};
 use crate::encoding::number::{
-    ordered, push_signed, push_sized, push_varint, take_signed, take_sized, take_varint,
+    ordered, push_signed, push_sized, push_varint, split_ordered, take_signed, take_sized,
+    take_varint,
 };
 use crate::error::Result;
 use crate::state::apply::Apply;
@@ -30,6 +33,12 @@ use crate::state::budget::Store;
 /// A removal deletes up to this many elements itself. That costs less than deferring them, and
 /// takes about as long as one slice.
 pub(crate) const DIRECT_ROWS_MAX: u64 = 1024;
+
+/// Rows of more bytes than this are deleted as one range however few they are, so that the rest
+/// need not be read.
+const SINGLE_ROWS_LEN_MAX: usize = 1 << 20;
+/// The deletion of a range takes as much of a slice as this many rows.
+const RANGE_COST: usize = 16;
 
 /// The most tasks that a command puts on one page. Each slice rewrites one page.
 const PAGE_TASKS_MAX: usize = 256;
@@ -135,7 +144,7 @@ pub(crate) fn reclaim(apply: &mut Apply<'_, '_>, id: u64, slice: &mut Slice) -> 
         }
 
         while let Some(task) = tasks.pop_if(|_| slice.takes(0)) {
-            work_on(apply, &mut tree, task, &mut tasks, slice)?;
+            work_on(apply, id, &mut tree, task, &mut tasks, slice)?;
         }
         if !tasks.is_empty() {
             put_page(apply, &mut tree.rows, count - 1, &tasks)?;
@@ -153,6 +162,7 @@ pub(crate) fn reclaim(apply: &mut Apply<'_, '_>, id: u64, slice: &mut Slice) -> 
 /// Does a part of a task, and adds what is left of it to `tasks`.
 fn work_on(
     apply: &mut Apply<'_, '_>,
+    collection: u64,
     tree: &mut Tree,
     task: Task,
     tasks: &mut Vec<Task>,
@@ -173,6 +183,9 @@ fn work_on(
                 Leaves::Plain => {}
             }
         }
+        Task::Run(run) if run.end.abs_diff(run.start) > apply.single_deletions as u64 => {
+            tasks.push(Task::Rows(list::row_key(run.start).into(), list::row_key(run.end).into()));
+        }
         Task::Run(mut run) => {
             while let Some(position) = run.next() {
                 tree.rows.delete(apply, &list::row_key(position))?;
@@ -183,19 +196,60 @@ fn work_on(
             }
         }
         Task::Rows(start, end) => {
-            let mut keys = Vec::new();
-            for row in tree.rows.range(apply, Range::half_open(&start, Some(&end))) {
-                let (key, value) = row?;
-                if !slice.takes(key.len() + value.len()) && !keys.is_empty() {
-                    tasks.push(Task::Rows(key, end));
-                    break;
-                }
-                keys.push(key);
+            let [from, to] = [&start, &end].map(|row_key| key::element_key(collection, row_key));
+            if let Some(next) = delete_rows(apply, &from, Some(&to), slice)? {
+                tasks.push(Task::Rows(next[key::ID_LEN..].to_vec(), end));
             }
-            keys.iter().try_for_each(|key| tree.rows.delete(apply, key))?;
         }
     }
     Ok(())
+}
+
+/// Deletes the rows of one collection from the element key `start` up to `end`, or else up to its
+/// last row. Returns the key at which the next slice must continue.
+pub(crate) fn delete_rows(
+    apply: &mut Apply<'_, '_>,
+    start: &[u8],
+    end: Option<&[u8]>,
+    slice: &mut Slice,
+) -> Result<Option<Vec<u8>>> {
+    let (id, _) = split_ordered(start).expect("an element key starts with an id");
+    let next_id = ordered(id + 1);
+    let end = end.unwrap_or(&next_id);
+
+    // A mover may have copied some of the rows, and passes on only the deletions of single rows.
+    let is_leaving =
+        apply.state.shard.as_ref().is_some_and(|shard| shard.is_leaving(key::slot_of_id(id)));
+    let is_row_by_row = is_leaving && !canary::is_on(canary::RANGE_DELETED_DURING_MOVE)
+        || canary::is_on(canary::DELETION_SLOWED);
+
+    let (mut keys, mut len, mut next) = (Vec::new(), 0, None);
+    for row in apply.changes.range(ELEMENTS, Range::half_open(start, Some(end))) {
+        let (element_key, value) = row?;
+        let row_len = element_key.len() + value.len();
+        len += row_len;
+        let has_room = if is_row_by_row {
+            slice.takes(row_len)
+        } else {
+            keys.len() < apply.single_deletions && len < SINGLE_ROWS_LEN_MAX
+        };
+        if !has_room && !keys.is_empty() {
+            next = Some(element_key);
+            break;
+        }
+        keys.push(element_key);
+    }
+
+    if !is_row_by_row {
+        if next.is_some() {
+            slice.count(RANGE_COST, len);
+            apply.changes.overlay.delete_range(start, end);
+            return Ok(None);
+        }
+        slice.count(keys.len(), len);
+    }
+    keys.iter().try_for_each(|element_key| apply.delete_row(ELEMENTS, element_key))?;
+    Ok(next)
 }
 
 fn page_count(store: &dyn Store, rows: &Collection) -> Result<u64> {

@@ -11,9 +11,14 @@
 //!
 //! The expired fields are the first keys of the tree, so one search counts them. They are hidden at
 //! once, and deleted in slices by the commands that use the hash and by active expiry.
+//!
+//! A hash with many expiring fields also has a [bitmap](super::bitmap) of their positions. The
+//! fields that are alive are then those with a clear bit and the last keys of the tree, and a read
+//! costs nothing for each field that has expired.
 
 use strandline_engine::Direction;
 
+use super::bitmap::{self, ClearBits};
 use super::dictionary::name_key;
 use super::tree::Tree;
 use super::{Collection, Dictionary, Item};
@@ -24,6 +29,10 @@ use crate::state::apply::{Apply, KeyState};
 use crate::state::budget::{Slice, Store};
 use crate::state::events::EventClass;
 use crate::state::reader::Reader;
+
+/// A hash gets a bitmap when this many of its fields have a time. It loses it at half as many,
+/// which are still too many for a packed hash, whose positions shift.
+const BITMAP_FIELDS_MIN: u64 = 512;
 
 /// A hash at one point in time. Call [`save`](Self::save) after changing it.
 #[derive(Debug)]
@@ -60,11 +69,11 @@ impl Hash {
         Ok(hash)
     }
 
-    /// Opens the hash in the head that a reader has found for a key. If it has expired fields, the
-    /// reader notes the key.
+    /// Opens the hash in the head that a reader has found for a key. If fields have expired that
+    /// are not yet recorded as such, the reader notes the key.
     pub fn read(reader: &mut Reader<'_>, key: &[u8], head: Option<&Head>) -> Result<Self> {
-        let hash = Self::open(reader, Collection::open(head, Kind::Hash)?, reader.now_ms)?;
-        if hash.expired > 0 {
+        let mut hash = Self::open(reader, Collection::open(head, Kind::Hash)?, reader.now_ms)?;
+        if hash.count_through(reader, hash.times.passed_ms)? < hash.expired {
             reader.note_expired(key);
         }
         Ok(hash)
@@ -114,28 +123,67 @@ impl Hash {
         if self.is_expired(store, name)? { Ok(None) } else { self.fields.get(store, name) }
     }
 
+    /// Returns whether most stored fields have expired, so that a read should not pass over them.
+    pub fn is_mostly_expired(&self) -> bool {
+        self.times.has_bitmap && self.expired > self.len()
+    }
+
     /// Returns the [`len`](Self::len) fields with their values.
-    pub fn iter<'a>(&'a self, store: &'a dyn Store) -> impl Iterator<Item = Result<Item>> + 'a {
+    pub fn iter<'a>(&'a self, store: &'a dyn Store) -> Box<dyn Iterator<Item = Result<Item>> + 'a> {
+        if self.is_mostly_expired() {
+            return match self.live_positions(store) {
+                Ok(position_of) => Box::new(
+                    (0..self.len()).map(move |rank| self.fields.at(store, position_of(rank)?)),
+                ),
+                Err(error) => Box::new(std::iter::once(Err(error))),
+            };
+        }
+
         let unless_expired = move |item: Result<Item>| -> Result<Option<Item>> {
             let item = item?;
             Ok((!self.is_expired(store, item.name())?).then_some(item))
         };
-        self.fields.iter(store).map(unless_expired).filter_map(Result::transpose)
+        Box::new(self.fields.iter(store).map(unless_expired).filter_map(Result::transpose))
     }
 
-    /// Returns a function from `0..len` to the positions of the stored fields that are alive.
-    pub fn live_positions(&mut self, store: &dyn Store) -> Result<impl Fn(u64) -> u64 + use<>> {
-        let mut gaps = Vec::new();
-        for rank in 0..self.expired {
-            let (_, name) = self.expiring_at(store, rank)?;
-            let position = self.fields.position(store, &name)?;
-            gaps.push(position.ok_or_else(|| self.fields.rows.corrupt())?);
+    /// Returns a function from `0..len` to the positions of the stored fields that are alive. The
+    /// hash must be unchanged.
+    pub fn live_positions<'a>(
+        &'a self,
+        store: &'a dyn Store,
+    ) -> Result<Box<dyn Fn(u64) -> Result<u64> + 'a>> {
+        assert!(!self.is_index_changed, "the index is read from its rows");
+        if self.expired == 0 {
+            return Ok(Box::new(Ok));
         }
+
+        let index = Tree::new(self.fields.rows.clone(), self.index.len, self.index.last_id);
+        let position_at = move |rank: u64| {
+            let key = index.range(store, rank..rank + 1, Direction::Forward).next();
+            self.position_of(store, &key.expect("the range has one rank")?)
+        };
+
+        if self.times.has_bitmap {
+            let clear_bits = ClearBits::read(store, &self.fields.rows)?;
+            let timeless = self.fields.len() - self.index.len;
+            return Ok(Box::new(move |live| match live.checked_sub(timeless) {
+                Some(rank) => position_at(self.expired + rank),
+                None => Ok(clear_bits.position(live)),
+            }));
+        }
+
+        let mut gaps = (0..self.expired).map(position_at).collect::<Result<Vec<_>>>()?;
         gaps.sort_unstable();
 
         // Each gap becomes the number of live fields before it.
         gaps.iter_mut().zip(0..).for_each(|(gap, earlier_gaps)| *gap -= earlier_gaps);
-        Ok(move |live: u64| live + gaps.partition_point(|gap| *gap <= live) as u64)
+        Ok(Box::new(move |live| Ok(live + gaps.partition_point(|gap| *gap <= live) as u64)))
+    }
+
+    /// Returns the position of the field that has this key in the index.
+    fn position_of(&self, store: &dyn Store, index_key: &[u8]) -> Result<u64> {
+        let (_, name) = split_ordered(index_key).ok_or_else(|| self.fields.rows.corrupt())?;
+        self.fields.position(store, name)?.ok_or_else(|| self.fields.rows.corrupt())
     }
 
     /// Sets a field and removes its expiry time. Returns whether it is new.
@@ -158,7 +206,50 @@ impl Hash {
             return Ok(false);
         }
         self.persist(apply, name)?;
+        self.remove_timeless(apply, name)
+    }
+
+    /// Removes a stored field that has no time, and returns whether it existed.
+    fn remove_timeless(&mut self, apply: &mut Apply<'_, '_>, name: &[u8]) -> Result<bool> {
+        // The last field moves into the gap.
+        if self.times.has_bitmap
+            && let Some(gap) = self.fields.position(apply, name)?
+        {
+            let (last, rows) = (self.fields.len() - 1, &mut self.fields.rows);
+            if bitmap::replace(apply, rows, last, false)? {
+                bitmap::replace(apply, rows, gap, true)?;
+            }
+        }
         self.fields.remove(apply, name)
+    }
+
+    /// Records in the bitmap, if there is one, whether a stored field has a time.
+    fn mark(&mut self, apply: &mut Apply<'_, '_>, name: &[u8], has_time: bool) -> Result {
+        if self.times.has_bitmap {
+            let position = self.fields.position(apply, name)?;
+            let position = position.ok_or_else(|| self.fields.rows.corrupt())?;
+            bitmap::replace(apply, &mut self.fields.rows, position, has_time)?;
+        }
+        Ok(())
+    }
+
+    /// Creates or deletes the bitmap if the number of fields with a time calls for it.
+    fn review_bitmap(&mut self, apply: &mut Apply<'_, '_>) -> Result {
+        let had_bitmap = self.times.has_bitmap;
+        let count_min = if had_bitmap { BITMAP_FIELDS_MIN / 2 } else { BITMAP_FIELDS_MIN };
+        self.times.has_bitmap = self.index.len >= count_min;
+        if self.times.has_bitmap == had_bitmap {
+            return Ok(());
+        }
+
+        let keys = self.with_index(|index| {
+            index.range(apply, 0..index.len, Direction::Forward).collect::<Result<Vec<_>>>()
+        })?;
+        for key in keys {
+            let position = self.position_of(apply, &key)?;
+            bitmap::replace(apply, &mut self.fields.rows, position, !had_bitmap)?;
+        }
+        Ok(())
     }
 
     /// Removes the expiry time of a stored field, and returns it.
@@ -166,6 +257,7 @@ impl Hash {
         let Some(expire_ms) = self.expire_ms(apply, name)? else { return Ok(None) };
         self.with_index(|index| index.remove(apply, &index_key(expire_ms, name)))?;
         self.fields.rows.delete(apply, &time_key(name))?;
+        self.mark(apply, name, false)?;
         self.expired -= u64::from(expire_ms <= self.now_ms);
         self.is_index_changed = true;
         Ok(Some(expire_ms))
@@ -185,6 +277,8 @@ impl Hash {
         self.persist(apply, name)?;
         self.with_index(|index| index.insert(apply, &index_key(expire_ms, name)))?;
         self.is_index_changed = true;
+        self.mark(apply, name, true)?;
+
         let mut row = Vec::new();
         push_varint(&mut row, expire_ms);
         self.fields.rows.put(apply, &time_key(name), &row)
@@ -229,7 +323,7 @@ impl Hash {
         while self.expired > 0 && takes(written) {
             let before = apply.changes.overlay.round_len();
             let (_, name) = self.expiring_at(apply, 0)?;
-            if self.persist(apply, &name)?.is_none() || !self.fields.remove(apply, &name)? {
+            if self.persist(apply, &name)?.is_none() || !self.remove_timeless(apply, &name)? {
                 return Err(self.fields.rows.corrupt());
             }
             // A removal rewrites the field that moves into the gap, which can be large.
@@ -271,6 +365,7 @@ impl Hash {
                 self.times.first_ms = self.expiring_at(apply, 0)?.0;
                 self.times.last_ms = self.expiring_at(apply, last)?.0;
             }
+            self.review_bitmap(apply)?;
             self.with_index(|index| index.flush(apply))?;
         }
 

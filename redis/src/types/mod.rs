@@ -7,6 +7,7 @@
 //! compaction removes them. These types therefore find elements by point lookups, or by scanning
 //! dense positions, so their cost does not depend on how many elements were deleted before.
 
+mod bitmap;
 mod dictionary;
 mod garbage;
 mod hash;
@@ -17,7 +18,7 @@ mod string;
 mod tree;
 
 pub use dictionary::{Dictionary, Item};
-pub(crate) use garbage::{DIRECT_ROWS_MAX, reclaim};
+pub(crate) use garbage::{DIRECT_ROWS_MAX, delete_rows, reclaim};
 pub use hash::Hash;
 pub use list::{End, List};
 pub use sorted_set::{Member, SortedSet};

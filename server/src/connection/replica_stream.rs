@@ -86,6 +86,10 @@ impl Connection {
             self.send().await?;
             return Ok(());
         }
+        if let Err(error) = store.replication().note_replica() {
+            tracing::debug!(%error, "cannot save the replication state");
+        }
+
         let feed = ReplicaFeed::new(store.redis().broker.clone(), self.client.id);
         self.server.stats.partial_syncs.fetch_add(1, Ordering::Relaxed);
         self.accept("STREAM").await?;

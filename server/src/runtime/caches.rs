@@ -63,6 +63,10 @@ impl CacheWatch {
             return true;
         }
         let then_ms = store.now_ms().saturating_sub(LAG_MAX.as_secs() * 1000);
-        expires && !matches!(self.overdue.next_sweep(store.db(), store.redis(), then_ms), Ok(None))
+        expires
+            && !matches!(
+                self.overdue.first_expired_ms(store.db(), store.redis(), then_ms),
+                Ok(None)
+            )
     }
 }

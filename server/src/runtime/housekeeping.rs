@@ -1,12 +1,11 @@
 //! The background thread: active expiry, deletion of flushed databases, periodic syncs and log
 //! retention.
 //!
-//! Several times a second it looks for keys to delete and proposes a request that deletes a bounded
-//! slice of them. The executor decides which keys when it runs the request. Clients and the
-//! thread's other duties get a turn between slices.
+//! Several times a second it looks for rows to delete and proposes a request for each backlog. The
+//! executor decides which rows when it runs the request. Clients and the thread's other duties get
+//! a turn between requests, whose size follows the writes of the clients.
 //!
-//! Only a leader or primary proposes deletions. A primary starts after the first client write (see
-//! [`Store::propose_housekeeping`]).
+//! Only a leader or primary proposes deletions (see [`Store::may_clean_up`]).
 //!
 //! Keys are found in expiry order rather than by sampling, so expired keys never linger.
 
@@ -16,12 +15,13 @@ use std::time::{Duration, Instant};
 
 use strandline_engine::{Db, Index, Result};
 use strandline_node::clock;
-use strandline_redis::executor::expiry::ActiveExpiry;
+use strandline_redis::executor::expiry::{ActiveExpiry, Due};
 use strandline_wal::Space;
 
 use crate::runtime::caches::{self, CacheWatch};
 use crate::runtime::watch::Watch;
 use crate::state::stats::Stats;
+use crate::state::stores::Deletion;
 use crate::state::stores::replication::replicas::LogEnd;
 use crate::state::{Server, StandaloneStore, Store};
 
@@ -30,6 +30,8 @@ const PERIOD: Duration = Duration::from_millis(100);
 /// The interval between scans from the start of the expiry index. After the clock is set back, keys
 /// can expire before the current scan position.
 const FULL_PERIOD: Duration = Duration::from_secs(60);
+/// The interval between measurements of the backlogs of deletion.
+const MEASURE_PERIOD: Duration = Duration::from_secs(1);
 /// The interval between syncs of writes that were acknowledged from memory.
 const SYNC_PERIOD: Duration = Duration::from_secs(1);
 
@@ -203,8 +205,10 @@ impl Duties {
         server.stats.expired_keys.fetch_add(self.cleanup.newly_swept(store), Ordering::Relaxed);
         match worked {
             // Leave clients as much time as the slice took.
-            Ok(true) => begun.elapsed().min(PERIOD),
-            Ok(false) => PERIOD,
+            Ok(Some(1)) => begun.elapsed().min(PERIOD),
+            // Writers are ahead, and a pause would only make the next request longer.
+            Ok(Some(_)) => Duration::ZERO,
+            Ok(None) => PERIOD,
             // The disk is full or the log has stopped. Try again later.
             Err(error) => {
                 tracing::debug!(%error, "housekeeping was postponed");
@@ -251,32 +255,43 @@ struct Cleanup {
     expiry: ActiveExpiry,
     /// The count of expired keys at the last check.
     swept: u64,
+    /// When the backlogs were last measured.
+    measured: Option<Instant>,
 }
 
 impl Cleanup {
-    /// Deletes one slice of expired keys and one of flushed keys. Returns false if there were none.
-    fn work(&mut self, store: &Store, expires: bool) -> Result<bool> {
-        let swept = expires && self.sweep(store)?;
-        Ok(self.reclaim(store)? || swept)
+    /// Proposes one request for each backlog. Returns the most slices that an executed one had.
+    fn work(&mut self, store: &Store, expires: bool) -> Result<Option<u16>> {
+        let now_ms = clock::now_ms();
+        let mut due = self.expiry.search(store.db(), store.redis(), now_ms, expires)?;
+        if !store.is_primary() {
+            due.clear();
+        }
+        if self.measured.is_none_or(|measured| measured.elapsed() >= MEASURE_PERIOD) {
+            self.measured = Some(Instant::now());
+            self.measure(store, &due, now_ms)?;
+        }
+
+        let executed = due.iter().filter(|due| {
+            due.request.as_ref().is_some_and(|request| store.propose_housekeeping(request))
+        });
+        Ok(executed.map(|due| due.slices).max())
     }
 
-    /// Deletes one slice of expired keys. Returns false if there were none or this node does not
-    /// lead.
-    fn sweep(&mut self, store: &Store) -> Result<bool> {
-        let entry = self.expiry.next_sweep(store.db(), store.redis(), clock::now_ms())?;
-        Ok(entry.is_some_and(|entry| store.propose_housekeeping(&entry)))
+    /// Publishes the sizes and ages of the backlogs for the monitor.
+    fn measure(&self, store: &Store, due: &[Due], now_ms: u64) -> Result<()> {
+        let deletions = due.iter().map(|&Due { backlog, age_ms, .. }| {
+            let size = self.expiry.size(backlog, store.db(), store.redis(), now_ms)?;
+            Ok(Deletion { backlog, size, age: Duration::from_millis(age_ms) })
+        });
+        store.set_deletions(deletions.collect::<Result<_>>()?);
+        Ok(())
     }
 
     /// Returns how many expired keys this node's executor has deleted since the last call.
     fn newly_swept(&mut self, store: &Store) -> u64 {
         let swept = store.redis().swept.load(Ordering::Relaxed);
         swept - std::mem::replace(&mut self.swept, swept)
-    }
-
-    /// Deletes one slice of the keys of flushed databases. Returns false like [`Self::sweep`].
-    fn reclaim(&mut self, store: &Store) -> Result<bool> {
-        let entry = self.expiry.next_reclaim(store.db(), store.redis(), clock::now_ms())?;
-        Ok(entry.is_some_and(|entry| store.propose_housekeeping(&entry)))
     }
 }
 
@@ -373,10 +388,10 @@ mod tests {
         let mut cleanup = Cleanup::default();
         let left = || store.view().range(DATA, Range::all()).count();
         for slice in 1..=3 {
-            assert!(cleanup.work(&store, true).unwrap());
+            assert_eq!(cleanup.work(&store, true).unwrap(), Some(1));
             assert_eq!(left(), count.saturating_sub(slice * SLICE_KEYS_MAX));
         }
-        assert!(!cleanup.work(&store, true).unwrap());
+        assert_eq!(cleanup.work(&store, true).unwrap(), None);
         store.close().unwrap();
     }
 }

@@ -78,8 +78,8 @@ fn a_failover_can_be_aborted() {
     both_keys(&primary);
 }
 
-/// A key expires while the primary is down. Neither node may log its deletion before a client
-/// writes, or their histories would diverge.
+/// A key expires while the primary is down. The old primary must not log its deletion when it
+/// returns, or the histories would diverge. The new one deletes it although nobody writes.
 #[test]
 fn an_expired_key_does_not_make_the_old_primary_diverge() {
     let mut primary = Process::start(&[]);
@@ -98,13 +98,32 @@ fn an_expired_key_does_not_make_the_old_primary_diverge() {
     let stats = replica.ask("info stats");
     assert!(stats.contains("expired_keys:0\r"), "{stats}");
     assert_eq!(replica.ask("replicaof no one"), "OK");
+    replica.await_answer("info stats", "expired_keys:1\r");
     primary.restart();
     std::thread::sleep(Duration::from_millis(300));
     assert_eq!(follow(&primary, &replica), "OK");
-    // Active expiry starts after the first client write.
     assert_eq!(replica.ask("set other 1"), "OK");
     for node in [&replica, &primary] {
         node.await_answer("mget keep gone other", "1 (nil) 1");
         node.await_answer("dbsize", "2");
+    }
+}
+
+#[test]
+fn a_restarted_primary_deletes_expired_keys_although_nobody_writes() {
+    for has_replica in [false, true] {
+        let mut primary = Process::start(&[]);
+        let replica = has_replica.then(|| Process::start(&[]));
+        if let Some(replica) = &replica {
+            assert_eq!(follow(replica, &primary), "OK");
+            replica.await_link();
+        }
+
+        // This setting lasts until the restart.
+        assert_eq!(primary.ask("config set active-expire no"), "OK");
+        assert_eq!(primary.ask("set gone 1 px 1"), "OK");
+        primary.kill();
+        primary.restart();
+        primary.await_answer("info stats", "expired_keys:1\r");
     }
 }

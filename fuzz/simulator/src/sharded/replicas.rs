@@ -109,7 +109,10 @@ impl World {
         let list = "1=localhost:1,2=localhost:2,3=localhost:3,4=localhost:4";
         let nodes = NodeList::parse_peers(place.1.0, list).expect("the list is valid");
         let config = GroupConfig { nodes, tick_us: TICK };
-        let redis = Arc::new(Shared::sharded(place.0));
+        // The hashes of the clients have two rows, which are thus deleted as a range.
+        let mut redis = Shared::sharded(place.0);
+        redis.limits.single_deletions = 1;
+        let redis = Arc::new(redis);
         redis.cache.set_len_max(1 << 20);
         let machine = Box::new(RedisMachine::new(redis.clone()));
         let replica = self.replicas.get_mut(&place).expect("the place exists");
@@ -196,15 +199,18 @@ impl World {
         let Some(process) = self.process(place).filter(|_| is_current) else { return Ok(()) };
         let db = process.db().clone();
         while matches!(db.work().map_err(|error| stopped(place, error))?, Worked::Done) {}
-        let mut reclaim = None;
+        let mut requests = Vec::new();
         if process.group.is_leader() {
-            let next = process.expiry.next_reclaim(&db, &process.redis, now_ms);
-            reclaim = next.map_err(|error| stopped(place, error))?;
+            let due = process.expiry.search(&db, &process.redis, now_ms, false);
+            let due = due.map_err(|error| stopped(place, error))?;
+            requests.extend(due.into_iter().filter_map(|due| due.request));
         }
         self.queue.after(TICK, Event::Tick { place, life });
         self.step(place, Input::Tick)?;
         self.follow_leadership(place);
-        reclaim.map_or(Ok(()), |entry| self.propose(place, vec![entry], Origin::Housekeeping))
+        requests
+            .into_iter()
+            .try_for_each(|request| self.propose(place, vec![request], Origin::Housekeeping))
     }
 
     pub(super) fn complete_write(&mut self, place: Place, life: u64, write: u64) -> CheckResult {

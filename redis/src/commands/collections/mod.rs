@@ -23,12 +23,16 @@ use crate::types::{Collection, Dictionary};
 const SCAN_AT_ONCE_MAX: u64 = 128;
 
 /// Implements `HSCAN` and `SSCAN`. The cursor is the position below which the scan continues.
+///
+/// `shortcut` may return the positions of all items that are not hidden, if they are no more than
+/// its argument.
 fn scan_dictionary(
     reader: &Reader<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
     cursor: u64,
     dictionary: &Dictionary,
+    shortcut: impl FnOnce(u64) -> Result<Option<Vec<u64>>>,
     is_hidden: impl Fn(&[u8]) -> Result<bool>,
 ) -> Result {
     if dictionary.is_empty() {
@@ -38,16 +42,30 @@ fn scan_dictionary(
     let options = ScanOptions::parse(args.rest(3), Some(kind))?;
     let end = if cursor == 0 { dictionary.len() } else { cursor.min(dictionary.len()) };
     let count = if dictionary.len() <= SCAN_AT_ONCE_MAX { end } else { options.count as u64 };
+
+    let (positions, rest): (Box<dyn DoubleEndedIterator<Item = u64>>, _) =
+        match shortcut(count.max(SCAN_AT_ONCE_MAX))? {
+            Some(mut positions) => {
+                positions.sort_unstable();
+                (Box::new(positions.into_iter().filter(|position| *position < end)), 0)
+            }
+            None => (Box::new(end.saturating_sub(count)..end), end.saturating_sub(count)),
+        };
+
     // Read downwards, so that the page can end early if the items are large.
-    let (mut next, mut len, mut items) = (end, 0, Vec::new());
-    while next > end.saturating_sub(count) && !ScanOptions::is_full(len) {
-        next -= 1;
-        let item = dictionary.at(reader, next)?;
+    let (mut next, mut len, mut items) = (rest, 0, Vec::new());
+    for position in positions.rev() {
+        if ScanOptions::is_full(len) {
+            next = position + 1;
+            break;
+        }
+        let item = dictionary.at(reader, position)?;
         len += item.name().len() + item.value().len();
         if options.matches(item.name()) && !is_hidden(item.name())? {
             items.push(item);
         }
     }
+
     let width = if kind == Kind::Hash && !options.omits_values { 2 } else { 1 };
     let strings =
         items.iter().rev().flat_map(|item| [item.name(), item.value()].into_iter().take(width));

@@ -102,7 +102,7 @@ fn srandmember(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -
 fn sscan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let cursor = ScanOptions::cursor(args.at(2))?;
     let set = read(reader, args.at(1))?;
-    scan_dictionary(reader, args, reply, cursor, &set, |_| Ok(false))
+    scan_dictionary(reader, args, reply, cursor, &set, |_| Ok(None), |_| Ok(false))
 }
 
 /// Calls `visit` for each member of the result of an operation on the sets under `keys`.

@@ -13,7 +13,7 @@ use strandline_engine::View;
 use strandline_node::GroupId;
 
 pub use standalone::StandaloneStore;
-pub use store::Store;
+pub use store::{Deletion, Store};
 
 /// One store for each group of which this node has a replica. A cluster node may have none.
 #[derive(Debug, Default)]

@@ -1,12 +1,13 @@
 //! One replica's data: a group that runs the Redis state machine.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use strandline_engine::{Db, View};
 use strandline_node::{Group, GroupId, MemberRole};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
+use strandline_redis::executor::expiry::Backlog;
 use strandline_redis::executor::machine::Shared;
 use strandline_wal::disk::{Disk, SyncMethod};
 
@@ -15,6 +16,17 @@ use crate::state::stores::replication::state::admission_flags;
 
 /// How long housekeeping waits for one of its entries before it attends to its other duties.
 const HOUSEKEEPING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A backlog of rows that wait for deletion, as housekeeping has measured it.
+#[derive(Clone, Copy, Debug)]
+pub struct Deletion {
+    /// Its kind, which decides the unit of `size`.
+    pub backlog: Backlog,
+    /// Its size.
+    pub size: u64,
+    /// How long its oldest part has waited.
+    pub age: Duration,
+}
 
 /// The store of a standalone server, or a cluster node's replica of one group.
 #[derive(Debug)]
@@ -26,6 +38,8 @@ pub struct Store {
     role: Option<Arc<ReplicationState>>,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
+    /// The backlogs that are not empty, and when they were measured.
+    deletions: Mutex<(Vec<Deletion>, Instant)>,
 }
 
 impl Store {
@@ -37,7 +51,8 @@ impl Store {
         disk: Arc<dyn Disk>,
         dir: PathBuf,
     ) -> Store {
-        Store { group, database, redis, role: None, disk, dir }
+        let deletions = Mutex::new((Vec::new(), Instant::now()));
+        Store { group, database, redis, role: None, disk, dir, deletions }
     }
 
     /// Makes this the store of a standalone server with the given role.
@@ -151,18 +166,35 @@ impl Store {
         self.db().log().stats().space == strandline_wal::Space::Full
     }
 
+    /// Returns the backlogs of deletion that are not empty, and when they were measured.
+    pub fn deletions(&self) -> (Vec<Deletion>, Instant) {
+        self.deletions.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Replaces the backlogs of deletion with a new measurement.
+    pub fn set_deletions(&self, deletions: Vec<Deletion>) {
+        *self.deletions.lock().unwrap_or_else(PoisonError::into_inner) =
+            (deletions, Instant::now());
+    }
+
+    /// Whether this node leads the group and follows no other server.
+    pub fn is_primary(&self) -> bool {
+        let flags = self.role.as_ref().map_or(0, |role| role.admission_flags());
+        flags & admission_flags::READ_ONLY == 0 && self.is_leader()
+    }
+
     /// Whether this node may change data that no client has asked it to change.
     pub fn may_clean_up(&self) -> bool {
         let Some(role) = &self.role else { return true };
 
         // A restarted primary can still become a replica of its successor as long as it has
-        // appended nothing, so it leaves the first entry of its timeline to a client.
+        // appended nothing, so it waits a while for a sign that it has none.
         let newest = role.history().newest();
         let is_unused = newest.is_some_and(|newest| newest.first.0 > self.db().log().last().0);
         // On a full disk, clients may be unable to write before housekeeping has freed space.
-        let is_unused = is_unused && !self.is_disk_full();
+        let must_wait = is_unused && role.awaits_replica() && !self.is_disk_full();
         let blocking = admission_flags::READ_ONLY | admission_flags::NO_TIMELINE;
-        !is_unused && role.admission_flags() & blocking == 0
+        !must_wait && role.admission_flags() & blocking == 0
     }
 
     /// Proposes a housekeeping request and waits for it. Returns false if it was not executed, or

@@ -65,8 +65,7 @@ impl Node {
     ) -> strandline_engine::Result<Vec<Vec<u8>>> {
         let Some(db) = self.replica().map(|replica| replica.db()) else { return Ok(Vec::new()) };
         let now_ms = self.clock.wall_ms(now);
-        let sweep = expiry.next_sweep(db, &self.redis, now_ms)?;
-        let reclaim = expiry.next_reclaim(db, &self.redis, now_ms)?;
-        Ok(sweep.into_iter().chain(reclaim).collect())
+        let due = expiry.search(db, &self.redis, now_ms, true)?;
+        Ok(due.into_iter().filter_map(|due| due.request).collect())
     }
 }

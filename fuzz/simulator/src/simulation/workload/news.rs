@@ -31,9 +31,9 @@ use crate::world::violation::{CheckResult, Checker, Violation};
 
 const DATABASE: u16 = 4;
 
-/// Small rounds, so that the long list needs several entries.
+/// Small rounds, so that the long list needs several entries, and is deleted as a range.
 pub(crate) const LIMITS: RoundLimits =
-    RoundLimits { round_len: 6000, entry_len: 6000, part_len: 2500 };
+    RoundLimits { round_len: 6000, entry_len: 6000, part_len: 2500, single_deletions: 4 };
 const LIST_LEN: usize = 12;
 const ELEMENT_LEN: usize = 600;
 

@@ -132,12 +132,12 @@ fn hrandfield(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) ->
     let is_single = args.len() == 2;
     let (count, with_values) =
         if is_single { (1, false) } else { Sample::parse(args, "withvalues")? };
-    let mut hash = read(reader, args)?;
+    let hash = read(reader, args)?;
     let position_of = hash.live_positions(reader)?;
     let sample = Sample::new(reader.random, hash.len(), count);
     sample.begin_reply(reply, is_single, with_values)?;
     for drawn in sample {
-        let item = hash.stored().at(reader, position_of(drawn))?;
+        let item = hash.stored().at(reader, position_of(drawn)?)?;
         if with_values {
             reply.pair();
         }
@@ -154,9 +154,16 @@ fn hrandfield(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) ->
 fn hscan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let cursor = ScanOptions::cursor(args.at(2))?;
     let hash = read(reader, args)?;
-    scan_dictionary(reader, args, reply, cursor, hash.stored(), |name| {
-        hash.is_expired(reader, name)
-    })
+
+    // A page with room for all fields that are alive need not pass over the others.
+    let shortcut = |count: u64| {
+        if !hash.is_mostly_expired() || hash.len() > count {
+            return Ok(None);
+        }
+        (0..hash.len()).map(hash.live_positions(reader)?).collect::<Result<_>>().map(Some)
+    };
+    let is_hidden = |name: &[u8]| hash.is_expired(reader, name);
+    scan_dictionary(reader, args, reply, cursor, hash.stored(), shortcut, is_hidden)
 }
 
 /// `HSET key field value [field value ...]`

@@ -67,6 +67,8 @@ struct Inner {
     /// The follower's connection, kept so that it can be shut down.
     stream: Option<TcpStream>,
     is_stopping: bool,
+    /// See [`ReplicationState::awaits_replica`].
+    awaits_replica_until: Option<Instant>,
 }
 
 /// The role, the timeline history and the connection to the primary.
@@ -110,6 +112,7 @@ impl ReplicationState {
             path: Vec::new(),
             stream: None,
             is_stopping: false,
+            awaits_replica_until: None,
         };
         Self {
             admission_flags: AtomicU8::new(0),

@@ -31,6 +31,7 @@ const FOLLOWS: u8 = 1;
 const UNUSED: u8 = 2;
 const HAS_FULL_SYNC: u8 = 4;
 const HANDS_OVER: u8 = 8;
+const HAD_REPLICA: u8 = 16;
 
 /// The content of the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -42,6 +43,8 @@ pub struct Content {
     /// Whether `FAILOVER` has chosen that primary, and it has sent no entry since. It may then
     /// still have to be promoted.
     pub hands_over: bool,
+    /// Whether a replica has ever followed this node, and so may have succeeded it.
+    pub had_replica: bool,
     /// The index of a staged checkpoint that replaces the store at the next start. Index 0 means an
     /// empty store.
     pub copy: Option<Index>,
@@ -226,7 +229,8 @@ fn encode(content: &Content) -> Vec<u8> {
     let flag = |is_on: bool, flag: u8| if is_on { flag } else { 0 };
     bytes[6] = flag(content.follows.is_some(), FOLLOWS)
         | flag(content.copy.is_some(), HAS_FULL_SYNC)
-        | flag(content.hands_over, HANDS_OVER);
+        | flag(content.hands_over, HANDS_OVER)
+        | flag(content.had_replica, HAD_REPLICA);
     let port = content.follows.as_ref().map_or(0, |target| target.port);
     bytes[12..14].copy_from_slice(&port.to_le_bytes());
     bytes[16..32].copy_from_slice(&content.node.to_le_bytes());
@@ -277,7 +281,7 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
     }
     let flags = header[6];
     let is_reserved = header[7] == 0 && header[14..16] == [0, 0];
-    if flags & !(FOLLOWS | UNUSED | HAS_FULL_SYNC | HANDS_OVER) != 0 || !is_reserved {
+    if flags & !(FOLLOWS | UNUSED | HAS_FULL_SYNC | HANDS_OVER | HAD_REPLICA) != 0 || !is_reserved {
         return Err((6, "an unknown flag, or a reserved byte that is not zero".into()));
     }
     let mut rest = Rest { bytes, at: HEADER_LEN };
@@ -302,7 +306,8 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
     let follows = (flags & FOLLOWS != 0).then_some(Target { host, port });
     let copy = (flags & HAS_FULL_SYNC != 0).then_some(copy);
     let hands_over = flags & HANDS_OVER != 0;
-    Ok(Content { node, follows, hands_over, copy, setting, password, history })
+    let had_replica = flags & HAD_REPLICA != 0;
+    Ok(Content { node, follows, hands_over, had_replica, copy, setting, password, history })
 }
 
 fn number(bytes: &[u8]) -> u64 {
@@ -354,6 +359,7 @@ mod tests {
             node: 0x0123_4567_89ab_cdef_0011_2233_4455_6677,
             follows: Some(Target { host: "db.example".into(), port: 6379 }),
             hands_over: false,
+            had_replica: false,
             copy: Some(Index(77)),
             setting: "db.example 6379".into(),
             password: "tide".into(),

@@ -3,9 +3,14 @@
 //! A primary must record its new timeline before it appends. If the disk is full, it serves reads
 //! and refuses writes until the timeline can be saved.
 
+use std::time::{Duration, Instant};
+
 use strandline_engine::{Index, Result};
 
-use super::{ReplicationState, Target, admission_flags, random_id};
+use super::{Content, ReplicationState, Target, admission_flags, random_id};
+
+/// How long a restarted primary waits for one of its replicas before it deletes expired keys.
+const REPLICA_WAIT: Duration = Duration::from_secs(30);
 
 impl ReplicationState {
     /// Starts with a log that ends at `last`. A primary begins a new timeline. The `replicaof`
@@ -31,6 +36,8 @@ impl ReplicationState {
         }
         // A node that the file calls a replica stays one until the file has been changed.
         let leads = content.follows.is_none() && inner.follows().is_none();
+        inner.awaits_replica_until =
+            (leads && content.had_replica).then(|| Instant::now() + REPLICA_WAIT);
         match inner.save(content.clone()) {
             Err(error) if leads && error.is_full() => {
                 tracing::warn!("the disk is full: writes are refused until there is room");
@@ -44,6 +51,28 @@ impl ReplicationState {
             tracing::info!(primary = %target, "this node is a replica");
         }
         Ok(())
+    }
+
+    /// Whether this primary has just restarted, and none of its former replicas has returned. One
+    /// of them may have been promoted meanwhile.
+    pub fn awaits_replica(&self) -> bool {
+        self.lock().awaits_replica_until.is_some_and(|until| Instant::now() < until)
+    }
+
+    /// Records that a replica follows this node. Only the first call ever waits for the disk.
+    ///
+    /// # Errors
+    ///
+    /// If the state file cannot be saved.
+    pub fn note_replica(&self) -> Result<()> {
+        let mut inner = self.lock();
+        inner.awaits_replica_until = None;
+        if inner.file.get().had_replica || inner.is_staged() {
+            return Ok(());
+        }
+
+        let content = Content { had_replica: true, ..inner.file.get().clone() };
+        inner.save(content)
     }
 
     /// Saves the timeline that a full disk kept from being saved at startup, if any.
