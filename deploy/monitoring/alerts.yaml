@@ -94,6 +94,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The newest backup is over two days old."
+      - alert: StrandlineBacklogStalled
+        expr: strandline_backlog_stalled == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "Backlog {{ $labels.backlog }} is stalled on {{ $labels.instance }}. Check its log and disk."
 
   - name: strandline-clients
     rules:

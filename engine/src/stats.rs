@@ -15,6 +15,7 @@ pub(crate) struct Counters {
     pub compaction_written_bytes: AtomicU64,
     pub moves: AtomicU64,
     pub tables_removed: AtomicU64,
+    pub slices: AtomicU64,
     pub scrubbed_bytes: AtomicU64,
     pub scrub_passes: AtomicU64,
     pub scrub_repairs: AtomicU64,
@@ -119,6 +120,8 @@ pub struct Stats {
     pub moves: u64,
     /// The number of table files removed.
     pub tables_removed: u64,
+    /// The number of slices of flushes and compactions. It also grows during a long compaction.
+    pub slices: u64,
     /// Bytes of tables, value files and the WAL that scrubbing has verified.
     pub scrubbed_bytes: u64,
     /// How often scrubbing found the manifest or a WAL segment corrupt or missing, and replaced it

@@ -8,7 +8,9 @@ use indicatif::HumanBytes;
 use strandline_client::Reply;
 use strandline_redis::moves::Progress;
 use strandline_replication::cluster::SlotSet;
-use strandline_server::monitor::status::{GroupStatus, Member, MoveStatus, NodeStatus, Snapshot};
+use strandline_server::monitor::status::{
+    Backlog, GroupStatus, Member, MoveStatus, NodeStatus, Snapshot,
+};
 
 use super::Target;
 use super::query::{decode_snapshot, slot_set, slots_of, unsharded_group};
@@ -16,6 +18,8 @@ use crate::error::Result;
 
 /// More ranges than this are left out of a line.
 const RANGES_SHOWN_MAX: usize = 6;
+/// Younger backlogs are part of normal operation, and appear only in the JSON.
+const BACKLOG_SHOWN_FROM_MS: u64 = 30_000;
 
 /// Show the leader, the followers and their replication lag.
 #[derive(Debug, Args)]
@@ -39,7 +43,22 @@ pub(super) fn run(args: &StatusArgs) -> Result<bool> {
         Some(group) => print_members(&snapshot, group, &args.target.node),
         None => print_nodes(&snapshot),
     }
+    print_backlogs(&snapshot);
     Ok(snapshot.has_leader)
+}
+
+/// Prints the backlogs that have waited for a while.
+fn print_backlogs(snapshot: &Snapshot) {
+    for node in &snapshot.nodes {
+        let backlogs = node.report.iter().flat_map(|report| &report.backlogs);
+        for backlog in backlogs.filter(|backlog| backlog.age_ms >= BACKLOG_SHOWN_FROM_MS) {
+            let Backlog { name, group, size, unit, .. } = backlog;
+            let state = if backlog.is_stalled { ", stalled" } else { "" };
+            let (node, age_s) = (node.id, backlog.age_ms / 1000);
+            let place = format!("{name} of group {group} on node {node}");
+            outln!("backlog     {place}: {size} {unit}, {age_s} s{state}");
+        }
+    }
 }
 
 /// Prints the status of a sharded cluster, or of a server that is in no cluster.

@@ -45,6 +45,7 @@ impl Engine {
             compaction_written_bytes: Counters::read(&counters.compaction_written_bytes),
             moves: Counters::read(&counters.moves),
             tables_removed: Counters::read(&counters.tables_removed),
+            slices: Counters::read(&counters.slices),
             scrubbed_bytes: Counters::read(&counters.scrubbed_bytes),
             scrub_repairs: Counters::read(&counters.scrub_repairs),
             manifest: self.manifest_number.load(Ordering::Relaxed),

@@ -131,7 +131,10 @@ impl Engine {
         }
         let Some(flush) = flushing.as_mut() else { return Ok(Worked::Idle) };
         match flush.step(SLICE_LEN) {
-            Ok(false) => return Ok(Worked::Done),
+            Ok(false) => {
+                Counters::add(&self.counters.slices, 1);
+                return Ok(Worked::Done);
+            }
             Ok(true) => {}
             Err(error) => {
                 flushing.take().expect("a job is running").abandon();
@@ -330,6 +333,7 @@ impl Engine {
     fn continue_compaction(&self, slot: usize, job: &mut Option<Compaction>) -> Result<Worked> {
         let running = job.as_mut().expect("a job is running");
         if !running.step(SLICE_LEN)? {
+            Counters::add(&self.counters.slices, 1);
             return Ok(Worked::Done);
         }
         let mut edit = running.finish()?;

@@ -10,6 +10,7 @@
 //! and an overloaded node still answers its probes.
 
 pub mod alerts;
+mod backlogs;
 pub mod http;
 mod mode;
 mod ports;
@@ -33,6 +34,7 @@ use crate::state::events::{Event, Mode, Record};
 use crate::state::stats::Certificate;
 use crate::state::stats::history::Totals;
 use alerts::Channel;
+use backlogs::Backlogs;
 use status::{Snapshot, exchange};
 use watcher::Watcher;
 
@@ -119,6 +121,7 @@ async fn announce(server: Arc<Server>, mut events: Receiver<Record>) {
 async fn watch(server: &Arc<Server>) {
     let mut watcher = Watcher::new(Duration::from_millis(server.config().election_ms));
     let (mut debounce, mut is_serving, mut reachable) = (mode::Debounce::default(), false, 1);
+    let mut backlogs = Backlogs::default();
     let mut interval = tokio::time::interval(TICK);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for tick in 0_u64.. {
@@ -132,6 +135,10 @@ async fn watch(server: &Arc<Server>) {
         if tick.is_multiple_of(CERTIFICATE_TICKS) {
             let certificates = certificates(&server.config().clone());
             server.monitor.observed().certificates = certificates;
+        }
+        if tick.is_multiple_of(backlogs::TICKS.into()) {
+            let backlogs = backlogs.read(server);
+            server.monitor.observed().backlogs = backlogs;
         }
         let totals = Totals::of(&server.stats, &server.overload, &server.stores);
         server.monitor.observed().history.record(totals);

@@ -266,7 +266,11 @@ mod tests {
     #[test]
     fn each_lasting_problem_of_a_node_begins_and_ends_once() {
         type Fault = fn(&mut NodeReport, &mut Member);
-        let faults: [(Fault, _); 9] = [
+        let faults: [(Fault, _); 10] = [
+            (
+                |own, _| own.backlogs.push(Backlog { is_stalled: true, ..Backlog::default() }),
+                "backlog-stalled backlog-resumed",
+            ),
             (
                 |own, _| {
                     let (address, state) = ("far:7".into(), "offline".into());

@@ -170,3 +170,34 @@ fn a_dead_leader_is_reported_once_and_a_hanging_script_stalls_no_write() {
     await_page(https[other], "/readyz", "leader: this node knows no leader");
     assert_eq!(get(https[other], "/livez", "").0, 200);
 }
+
+#[test]
+fn the_status_and_the_metrics_list_every_backlog() {
+    let http = own_port();
+    let _server = Server::start(&format!("--http 127.0.0.1:{http}"));
+    let metrics = await_page(http, "/metrics", "strandline_backlog_size{");
+    assert_documented(&metrics);
+
+    let status: Value = serde_json::from_str(&get(http, "/status.json", "").1).unwrap();
+    let backlogs = status["nodes"][0]["report"]["backlogs"].as_array().unwrap();
+    let table = include_str!("../../../../docs/internals/backlogs.md");
+    for name in backlogs.iter().map(|backlog| backlog["name"].as_str().unwrap()) {
+        assert!(table.contains(&format!("| `{name}` |")), "{name} is not documented");
+        assert!(metrics.contains(&format!("backlog=\"{name}\"")), "{name} has no metric");
+    }
+    assert_eq!(backlogs.len(), 9, "only the archive is missing");
+}
+
+#[test]
+fn a_new_leader_deletes_expired_keys_although_nobody_writes() {
+    let mut cluster = Cluster::start_with(3, |_| "active-expire = 'no'");
+    let old = cluster.leader();
+    cluster.client(old).await_answer("set timer 1 px 1", "OK");
+    cluster.kill(old);
+
+    let others: Vec<_> = (0..3).filter(|index| *index != old).collect();
+    for index in &others {
+        assert_eq!(cluster.client(*index).ask("config set active-expire yes"), "OK");
+    }
+    cluster.client(cluster.leader_among(&others)).await_answer("dbsize", "0");
+}

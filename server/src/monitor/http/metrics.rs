@@ -51,6 +51,7 @@ pub(super) fn render(server: &Server) -> String {
     metrics.add_clients(server);
     metrics.add_cluster(&snapshot);
     metrics.add_replicas(&snapshot);
+    metrics.add_backlogs(&snapshot);
     server.stores().iter().for_each(|store| metrics.add_storage(store));
     let (mut registry, mut text) = (Registry::with_prefix("strandline"), String::new());
     registry.register_collector(Box::new(metrics));
@@ -208,6 +209,18 @@ impl Metrics {
             self.gauge("corrupt", replica.corruption.is_some(),
                 "Whether the replica has corruption that is not repaired.");
             self.counter("repairs", replica.repairs, "Repairs of corrupt data.");
+        }
+    }
+
+    fn add_backlogs(&mut self, snapshot: &Snapshot) {
+        for backlog in &snapshot.own().backlogs {
+            self.with(&[("group", &backlog.group), ("backlog", &backlog.name)]);
+            self.gauge("backlog_age_seconds", backlog.age_ms / 1000,
+                "How long background work has waited.");
+            self.gauge("backlog_stalled", backlog.is_stalled,
+                "Whether that work is due and makes no progress.");
+            self.labels.push(("unit", backlog.unit.clone()));
+            self.gauge("backlog_size", backlog.size, "The amount of that work.");
         }
     }
 

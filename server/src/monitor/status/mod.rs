@@ -27,6 +27,7 @@ use crate::state::Server;
 use crate::state::events::Record;
 use view::View;
 
+pub use crate::state::stats::Backlog;
 pub use problems::Problem;
 pub(crate) use report::peer_state;
 pub use report::{Link, Member, NodeReport, ReplicaReport};

@@ -109,6 +109,10 @@ fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>)
         }));
         events.extend(corruption.map(|reason| Event::CorruptionFound { group, node, reason }));
     }
+    for backlog in report.backlogs.iter().filter(|backlog| backlog.is_stalled) {
+        let (group, backlog) = (backlog.group, backlog.name.clone());
+        events.push(Event::BacklogStalled { group, node, backlog });
+    }
     if report.mode == Mode::Shedding {
         let (mode, previous, cause) = (report.mode, Mode::Normal, report.mode_cause.clone());
         events.push(Event::ModeChanged { node, mode, previous, cause });

@@ -11,8 +11,8 @@ use strandline_replication::{Participation, PeerState, RecoveryStatus};
 use strandline_wal::Space;
 
 use crate::state::events::Mode;
-use crate::state::stats::Certificate;
 use crate::state::stats::history::Sample;
+use crate::state::stats::{Backlog, Certificate};
 use crate::state::stores::replication::link_state::LinkState;
 use crate::state::{Server, StandaloneStore, Store};
 
@@ -54,6 +54,9 @@ pub struct NodeReport {
     pub primary: Option<Link>,
     /// The servers that follow this one after `REPLICAOF`.
     pub followers: Vec<Link>,
+    /// The background work that the node has yet to do.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub backlogs: Vec<Backlog>,
 }
 
 /// The other end of a `REPLICAOF` link.
@@ -155,6 +158,7 @@ impl NodeReport {
             activity: observed.history.last(),
             slow_sync_ms: observed.history.slow_sync_ms(),
             certificates: observed.certificates.clone(),
+            backlogs: observed.backlogs.clone(),
             unreachable: observed.unreachable.clone(),
             ..NodeReport::default()
         };

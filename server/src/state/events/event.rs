@@ -55,6 +55,10 @@ pub enum Event {
     CorruptionFound { group: u64, node: u64, reason: String },
     /// The corrupt data has been replaced.
     CorruptionRepaired { group: u64, node: u64 },
+    /// Background work is due, but makes no progress.
+    BacklogStalled { group: u64, node: u64, backlog: String },
+    /// It makes progress again, or is no longer due on that node.
+    BacklogResumed { group: u64, node: u64, backlog: String },
     /// A node serves its clients in another mode.
     ModeChanged { node: u64, mode: Mode, previous: Mode, cause: String },
     /// A backup or the log archive has failed.
@@ -148,6 +152,7 @@ impl Event {
             | Event::ReplicaDown { .. }
             | Event::ReplicaLagging { .. }
             | Event::CopiesMissing { .. }
+            | Event::BacklogStalled { .. }
             | Event::DiskSlow { .. }
             | Event::DiskLow { .. }
             | Event::BackupFailed { .. }
@@ -177,6 +182,9 @@ impl Event {
             }
             CopiesMissing { group, .. } | CopiesRestored { group } => {
                 format!("copies/group-{group}")
+            }
+            BacklogStalled { group, node, backlog } | BacklogResumed { group, node, backlog } => {
+                format!("backlog/group-{group}/node-{node}/{backlog}")
             }
             DiskSlow { node, .. } | DiskRecovered { node } => format!("disk-slow/node-{node}"),
             DiskLow { node, .. } | DiskNoLongerLow { node } => format!("disk-low/node-{node}"),
@@ -210,6 +218,7 @@ impl Event {
             QuorumLost { group } => QuorumRestored { group },
             ReplicaLagging { group, node, .. } => ReplicaCaughtUp { group, node },
             CopiesMissing { group, .. } => CopiesRestored { group },
+            BacklogStalled { group, node, backlog } => BacklogResumed { group, node, backlog },
             DiskSlow { node, .. } => DiskRecovered { node },
             DiskLow { node, .. } => DiskNoLongerLow { node },
             DiskFull { node } => DiskSpaceAvailable { node },
@@ -236,6 +245,7 @@ impl Event {
             Event::CopiesMissing { .. } => {
                 "Wait while a replica is copied. Otherwise add a node, or see `DATABASE NODES`."
             }
+            Event::BacklogStalled { .. } => "Check the node's log and disk, and any slot move.",
             Event::DiskSlow { .. } => "Check the disk with `strandline doctor`.",
             Event::DiskLow { .. } => "Enlarge the disk, delete keys or free other space.",
             Event::DiskFull { .. } => "Delete keys or free space. Writes resume without a restart.",
@@ -293,6 +303,13 @@ impl fmt::Display for Event {
                 write!(out, "group {group} has only {copies} of its {wanted} copies")
             }
             CopiesRestored { group } => write!(out, "group {group} no longer lacks copies"),
+            BacklogStalled { group, node, backlog } => {
+                write!(out, "backlog {backlog} of group {group} is stalled on {}", name(node))
+            }
+            BacklogResumed { group, node, backlog } => {
+                let node = name(node);
+                write!(out, "backlog {backlog} of group {group} is no longer stalled on {node}")
+            }
             DiskSlow { node, sync_ms } => {
                 write!(out, "the disk of {} is slow: a sync takes {sync_ms} ms", name(node))
             }

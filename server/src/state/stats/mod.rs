@@ -6,7 +6,7 @@ pub mod history;
 pub mod latency;
 mod monitor;
 
-pub use monitor::{AlertCounters, Certificate, Monitor};
+pub use monitor::{AlertCounters, Backlog, Certificate, Monitor};
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};

@@ -30,6 +30,7 @@ pub(crate) struct Observed {
     pub(crate) certificates: Vec<Certificate>,
     /// The nodes whose client ports the proxy cannot reach, each with the error.
     pub(crate) unreachable: BTreeMap<u64, String>,
+    pub(crate) backlogs: Vec<Backlog>,
     /// When each connection thread last ran.
     heartbeats: HashMap<ThreadId, Instant>,
 }
@@ -61,6 +62,24 @@ pub struct AlertCounters {
     pub delivered: AtomicU64,
     /// Given up after the last attempt, or pushed out of a full queue.
     pub dropped: AtomicU64,
+}
+
+/// Work that a node does in the background and has not done yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Backlog {
+    /// The kind of work, such as `expiry`.
+    pub name: String,
+    /// The group, or 0 if the work is that of all groups.
+    pub group: u64,
+    /// The amount of work.
+    pub size: u64,
+    /// The unit of `size`, in the plural.
+    pub unit: String,
+    /// How long the work has waited, or 0 if none is due.
+    pub age_ms: u64,
+    /// Whether it is due and has made no progress for a while.
+    pub is_stalled: bool,
 }
 
 /// A certificate file.

@@ -88,6 +88,29 @@ function showNodes() {
       html("tr", {}, columns.map(([, kind, cell]) => html("td", { class: kind }, cell(node)))))));
 }
 
+/** Shows each kind of backlog once, with its total size and its greatest age. */
+function showBacklogs() {
+  const all = status.nodes.flatMap((node) => node.report?.backlogs ?? []);
+  const rows = [...new Set(all.map((backlog) => backlog.name))].map((name) => {
+    const parts = all.filter((backlog) => backlog.name === name);
+    const [{ unit }, sizes] = [parts[0], parts.map((part) => part.size)];
+    const ageS = Math.max(...parts.map((part) => part.age_ms)) / 1000;
+    const isStalled = parts.some((part) => part.is_stalled);
+    const size = unit === "bytes" ? bytes(sum(sizes))
+      : unit === "seconds" ? age(Math.max(...sizes)) : `${count(sum(sizes))} ${unit}`;
+
+    return html("tr", {}, html("td", {}, name),
+      html("td", {}, html("span", { class: "state" },
+        icon(isStalled ? "warning" : "ok"), isStalled ? "stalled" : ageS ? "working" : "idle")),
+      html("td", { class: "number" }, size), html("td", { class: "number" }, ageS ? age(ageS) : NONE));
+  });
+
+  const titles = [["Backlog"], ["State"], ["Size", "number"], ["Age", "number"]];
+  update(byId("backlogs"),
+    html("thead", {}, html("tr", {}, titles.map(([name, kind]) => html("th", { class: kind }, name)))),
+    html("tbody", {}, rows));
+}
+
 function showEvents() {
   const items = status.events.map((event) => html("li", {},
     icon(event.ends ? "ok" : event.severity),
@@ -107,6 +130,7 @@ function show() {
   showHealth();
   showFigures();
   showNodes();
+  showBacklogs();
   showEvents();
   showTopology(byId("topology"), byId("topology-note"), status, samples.at(-1)?.sync_p50_us != null);
   charts.show(samples, status.events, Math.floor(status.time_ms / 1000) - 1);
