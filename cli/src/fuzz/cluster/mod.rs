@@ -9,6 +9,7 @@
 //! client's requests, but not their timing, so a repeated run is similar and not identical.
 
 mod check;
+mod full_speed;
 mod history;
 mod load;
 mod nemesis;

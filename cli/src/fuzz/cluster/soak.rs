@@ -1,8 +1,8 @@
 //! `strandline fuzz soak`: a long run of `fuzz cluster` on much more data than fits in memory.
 //!
 //! ```text
-//! fill -> turn backups on -> all faults -> faults that end no process -> read everything
-//!      -> delete all nodes -> restore the backup -> read everything again
+//! fill -> write at full speed -> turn backups on -> all faults -> faults that end no process
+//!      -> read everything -> delete all nodes -> restore the backup -> read everything again
 //! ```
 //!
 //! A restart hides a leak, so the processes of the second half of the run live until its end.
@@ -14,6 +14,7 @@ use clap::Args;
 use strandline_wal::disk::simulated::Random;
 
 use super::check::Anomaly;
+use super::full_speed;
 use super::load::{Load, RECORD_LEN};
 use super::nemesis::{Fault, Nemesis, Step, Stop};
 use super::nodes::Topology;
@@ -32,6 +33,8 @@ const BACKUP_INTERVAL_PERCENT: u64 = 28;
 const COPIED_MIB_PER_SECOND_MIN: u64 = 4;
 /// The most that a node needs for its reserve and its retained log.
 const RESERVE_AND_LOG_BYTES: u64 = 2 << 30;
+/// An estimate of what a node logs in each second at full speed.
+const FULL_SPEED_BYTES_PER_SECOND: u64 = 32 << 20;
 
 /// Flags of `fuzz soak`.
 #[derive(Debug, Args)]
@@ -42,8 +45,16 @@ pub(crate) struct SoakArgs {
     /// Start no further fault this many seconds after the data has been written.
     #[arg(long, default_value_t = 3600, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
     seconds: u64,
+    /// Before the faults, write at full speed for this many seconds, and fail unless the use of
+    /// resources and the backlogs level off. 0 skips this.
+    #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u64).range(..=SECONDS_MAX))]
+    full_speed: u64,
     #[command(flatten)]
     common: CommonArgs,
+    /// Switch on the deliberate bug with this number in the nodes.
+    #[cfg(feature = "canary")]
+    #[arg(long, value_name = "NUMBER")]
+    canary: Option<u8>,
 }
 
 /// Returns whether the cluster has passed.
@@ -57,14 +68,14 @@ pub(in crate::fuzz) fn run(soak: &SoakArgs) -> Result<bool> {
         seconds: soak.seconds,
         common,
         #[cfg(feature = "canary")]
-        canary: None,
+        canary: soak.canary,
     };
     super::run_with(&args, Some(soak))
 }
 
 impl SoakArgs {
     pub(super) fn command(&self) -> String {
-        format!("strandline fuzz soak --mib {}", self.mib)
+        format!("strandline fuzz soak --mib {} --full-speed {}", self.mib, self.full_speed)
     }
 
     pub(super) fn pace(&self) -> Pace {
@@ -84,16 +95,27 @@ impl SoakArgs {
     pub(super) fn space_needed(&self, faults: &[Fault]) -> u64 {
         let bytes = self.bytes();
         let nodes = Topology::Small.node_count() + u64::from(faults.contains(&Fault::Members));
-        nodes * (bytes + bytes / 4 + bytes.min(RESERVE_AND_LOG_BYTES) + NODE_BYTES) + 2 * bytes
+        let logged = bytes + self.full_speed * FULL_SPEED_BYTES_PER_SECOND;
+        nodes * (bytes + bytes / 4 + logged.min(RESERVE_AND_LOG_BYTES) + NODE_BYTES) + 2 * bytes
     }
 
-    /// Writes the data, and then starts the backups, which would otherwise archive all of it twice.
-    pub(super) fn fill(&self, nemesis: &mut Nemesis<'_>, load: &Load<'_>, random: Random) -> Step {
+    /// Writes the data and runs at full speed. Only then does it start the backups, which would
+    /// otherwise archive all of that.
+    pub(super) fn fill(
+        &self,
+        nemesis: &mut Nemesis<'_>,
+        load: &Load<'_>,
+        mut random: Random,
+    ) -> Step {
         nemesis.bar.set_message(format!("writing {} MiB", self.mib));
-        let is_filled = load.fill(Pace::BRISK.patience, random)?;
+        let is_filled = load.fill(Pace::BRISK.patience, random.split())?;
         nemesis.await_health()?;
         if !is_filled {
             return Err(Stop::Found(Anomaly::NotHealed, "the first writes keep failing".into()));
+        }
+
+        if self.full_speed > 0 {
+            full_speed::run(nemesis, Duration::from_secs(self.full_speed), random)?;
         }
 
         let interval = Duration::from_secs((self.seconds * BACKUP_INTERVAL_PERCENT).div_ceil(100));

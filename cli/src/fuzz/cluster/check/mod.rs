@@ -35,6 +35,7 @@ pub(super) enum Anomaly {
     LockHeldTwice,
     NodeFailed,
     NotHealed,
+    NotLevel,
     BackupFailed,
     PlannedWorkFailed,
 }
@@ -52,6 +53,7 @@ impl Anomaly {
             Anomaly::LockHeldTwice => "lock held twice",
             Anomaly::NodeFailed => "node failed",
             Anomaly::NotHealed => "cluster did not heal",
+            Anomaly::NotLevel => "growth without bound",
             Anomaly::BackupFailed => "backup failed",
             Anomaly::PlannedWorkFailed => "planned work failed",
         }

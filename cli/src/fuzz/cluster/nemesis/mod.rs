@@ -210,7 +210,7 @@ impl Nemesis<'_> {
     }
 
     /// Sleeps, but stops for Ctrl-C and for a node that exits by itself.
-    fn sleep(&mut self, time: Duration) -> Step {
+    pub(super) fn sleep(&mut self, time: Duration) -> Step {
         let until = Instant::now() + time;
         while let Some(left) = until.checked_duration_since(Instant::now()) {
             std::thread::sleep(left.min(POLL_INTERVAL));

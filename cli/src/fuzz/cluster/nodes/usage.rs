@@ -6,6 +6,9 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
+use strandline_server::monitor::status::{Backlog, Snapshot};
+
+use super::{Endpoints, Nodes};
 use crate::fuzz::cluster::history::History;
 
 /// The names and the units of the [`Sample::values`].
@@ -38,6 +41,24 @@ pub(in crate::fuzz::cluster) fn watch_usage(
         }
     }
     samples
+}
+
+impl<'a> Nodes<'a> {
+    pub(in crate::fuzz::cluster) fn endpoints(&self) -> &'a Endpoints {
+        self.endpoints
+    }
+
+    /// Returns the present use of [`RESOURCES`] by a node.
+    pub(in crate::fuzz::cluster) fn usage(&self, id: u64) -> [Option<u64>; RESOURCES.len()] {
+        measure(&self.dir(id))
+    }
+
+    /// Returns the backlogs that a node reports, if it answers.
+    pub(in crate::fuzz::cluster) fn backlogs(&self, id: u64) -> Option<Vec<Backlog>> {
+        let reply = self.ask_words(id, &["STATUS"]).ok()?;
+        let status: Snapshot = serde_json::from_slice(reply.bytes()?).ok()?;
+        Some(status.node(status.node_id)?.report.as_ref()?.backlogs.clone())
+    }
 }
 
 fn measure(dir: &Path) -> [Option<u64>; RESOURCES.len()] {
