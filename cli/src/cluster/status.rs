@@ -11,7 +11,9 @@ use serde::Deserialize;
 use strandline_client::Reply;
 use strandline_redis::moves::Progress;
 use strandline_replication::cluster::SlotSet;
-use strandline_server::monitor::status::{GroupStatus, Member, MoveStatus, NodeStatus, Snapshot};
+use strandline_server::monitor::status::{
+    Backlog, GroupStatus, Member, MoveStatus, NodeStatus, Snapshot,
+};
 
 use super::Target;
 use super::query::{decode_snapshot, is_transient, slot_set, slots_of};
@@ -20,6 +22,8 @@ use crate::error::Result;
 /// More ranges than this are left out of a line.
 const RANGES_SHOWN_MAX: usize = 6;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Younger backlogs are part of normal operation, and appear only in the JSON.
+const BACKLOG_SHOWN_FROM_MS: u64 = 30_000;
 
 /// Show whether all is well, the nodes, the leaders and the replication lag.
 #[derive(Debug, Args)]
@@ -124,8 +128,22 @@ fn lines(snapshot: &Snapshot, problems: &[Problem]) -> Vec<String> {
         }
     }
 
+    for node in &snapshot.nodes {
+        let backlogs = node.report.iter().flat_map(|report| &report.backlogs);
+        for backlog in backlogs.filter(|backlog| backlog.age_ms >= BACKLOG_SHOWN_FROM_MS) {
+            add("backlog", &describe_backlog(node.id, backlog));
+        }
+    }
+
     lines.extend(snapshot.moves.iter().map(move_line));
     lines
+}
+
+fn describe_backlog(node: u64, backlog: &Backlog) -> String {
+    let Backlog { name, group, size, unit, .. } = backlog;
+    let state = if backlog.is_stalled { ", stalled" } else { "" };
+    let age_s = backlog.age_ms / 1000;
+    format!("{name} of group {group} on node {node}: {size} {unit}, {age_s} s{state}")
 }
 
 /// Describes the settings in the cluster map.

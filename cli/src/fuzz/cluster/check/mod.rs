@@ -36,6 +36,7 @@ pub(super) enum Anomaly {
     MistakeAccepted,
     NodeFailed,
     NotHealed,
+    NotLevel,
     BackupFailed,
     PlannedWorkFailed,
 }
@@ -54,6 +55,7 @@ impl Anomaly {
             Anomaly::MistakeAccepted => "mistake not caught",
             Anomaly::NodeFailed => "node failed",
             Anomaly::NotHealed => "cluster did not heal",
+            Anomaly::NotLevel => "growth without bound",
             Anomaly::BackupFailed => "backup failed",
             Anomaly::PlannedWorkFailed => "planned work failed",
         }
