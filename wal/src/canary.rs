@@ -154,6 +154,8 @@ pub const FAILED_REQUEST_NOT_UNDONE: u8 = 116;
 pub const CANCELLED_WAITER_SERVED: u8 = 117;
 /// A round without changes publishes its messages before earlier rounds are committed.
 pub const BROADCAST_BEFORE_COMMIT: u8 = 118;
+/// A replica delivers a broadcast that a later one has overtaken.
+pub const LATE_BROADCAST_DELIVERED: u8 = 127;
 /// A waiter gets an element whose removal is in no round.
 pub const WAITER_SERVED_OUTSIDE_ROUND: u8 = 119;
 /// The parts of a large round include the head of the new collection.

@@ -58,6 +58,10 @@ const ROUND_REQUESTS_MAX: usize = 4096;
 /// At shutdown, a leader tries to transfer leadership for this long or two election timeouts.
 const TRANSFER_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
+/// A leader waits this many ticks before it removes a running voter, whose node meanwhile withdraws
+/// its blocked clients. That takes one round trip after the node has received the map.
+const REMOVAL_GRACE_TICKS: u64 = 150;
+
 /// The place of a replicated group within its node.
 pub(crate) struct Site {
     pub(crate) group: GroupId,
@@ -158,8 +162,8 @@ pub(super) struct Driver {
     has_resigned: bool,
     /// Whether it has therefore started a transfer since it became the leader.
     is_handing_over: bool,
-    /// The result of [`is_next_to_leave`](Self::is_next_to_leave) at the last tick or map.
-    is_leaving: bool,
+    /// Whether this replica is next to be removed, and its node is leaving the cluster.
+    is_node_leaving: bool,
     /// The first index of the log and the replica's participation at the last tick.
     announced: Option<(Index, Participation)>,
     next_tick: Instant,
@@ -180,7 +184,7 @@ pub(super) struct Driver {
 impl Driver {
     /// Returns the driver, and a channel that disconnects when it has ended.
     pub(super) fn new(
-        replica: GroupReplica,
+        mut replica: GroupReplica,
         site: Site,
         mailbox: Arc<Mailbox>,
         requests: Receiver<Request>,
@@ -197,6 +201,7 @@ impl Driver {
             );
         }
 
+        replica.set_removal_grace_ticks(REMOVAL_GRACE_TICKS);
         let (alive, ended) = crossbeam::channel::bounded(0);
         let driver = Self {
             replica,
@@ -213,7 +218,7 @@ impl Driver {
             must_stop: false,
             has_resigned: false,
             is_handing_over: false,
-            is_leaving: false,
+            is_node_leaving: false,
             announced: None,
             next_tick: Instant::now() + TICK,
             last_token: 0,
@@ -324,7 +329,7 @@ impl Driver {
         self.copies.retain(|_, responder| !responder.is_closed());
         let status = self.replica.replica().status();
         self.health.log_changes(&status);
-        self.is_leaving = self.is_next_to_leave(&status);
+        self.check_departure(&status);
 
         let has_work = self.mailbox.has_work.swap(false, Ordering::AcqRel);
         let has_stopped = self.mailbox.has_stopped.load(Ordering::Acquire);
@@ -354,19 +359,22 @@ impl Driver {
         }
     }
 
-    /// Whether this node is leaving the cluster, and no other replica has to be filled before this
-    /// one is removed.
-    fn is_next_to_leave(&self, status: &Status) -> bool {
-        let (Some(map), own) = (self.replica.map(), self.replica.nodes().own) else { return false };
-        let Some(plan) = map.groups.get(&self.site.group) else { return false };
+    /// Finds out whether this replica is next to be removed, and whether its node leaves with it.
+    fn check_departure(&mut self, status: &Status) {
+        let Some(map) = self.replica.map() else { return };
+        let own = self.replica.nodes().own;
         let votes = |id| status.membership.get(id).is_some_and(|member| member.role.votes());
-        if plan.placement_on(own).is_some() || !plan.replicas.iter().all(|it| votes(it.replica)) {
-            return false;
-        }
+        let is_next = map.groups.get(&self.site.group).is_some_and(|plan| {
+            plan.placement_on(own).is_none()
+                && (plan.replicas.iter().all(|placement| votes(placement.replica))
+                    || status.membership.voters().len() > plan.replicas.len())
+        });
+        self.mailbox.is_leaving.store(is_next && !self.replica.is_leader(), Ordering::Relaxed);
 
         // A node with only one replica is removed without being drained.
-        map.nodes.get(&own).is_none_or(|entry| entry.is_draining)
-            || map.placements_on(own).next().is_none()
+        self.is_node_leaving = is_next
+            && (map.nodes.get(&own).is_none_or(|entry| entry.is_draining)
+                || map.placements_on(own).next().is_none());
     }
 
     fn publish_mode(&self) {
@@ -393,16 +401,22 @@ impl Driver {
             Request::Step(input @ Input::Map(_)) => {
                 self.step(input);
                 self.publish_mode();
-                self.is_leaving = self.is_next_to_leave(&self.replica.replica().status());
+                self.check_departure(&self.replica.replica().status());
             }
             // The other nodes disconnect a removed node, so the outcome of a write that it forwards
             // now could stay unknown. A leader decides its writes itself.
             Request::Step(Input::Propose(proposals))
-                if self.is_leaving && !self.replica.is_leader() =>
+                if self.is_node_leaving && !self.replica.is_leader() =>
             {
-                for proposal in proposals {
+                // The node must still be able to withdraw its blocked clients.
+                let execution = self.replica.execution();
+                let (patient, refused): (Vec<_>, Vec<_>) = proposals
+                    .into_iter()
+                    .partition(|one| execution.is_some_and(|execution| execution.is_patient(one)));
+                for proposal in refused {
                     proposal.waiter.fail(Failure::Refused(Refusal::Leaving));
                 }
+                self.step(Input::Propose(patient));
             }
             Request::Step(input) => {
                 if let Input::Disconnected(peer) = &input {

@@ -276,6 +276,18 @@ impl Group {
         }
     }
 
+    /// Like [`confirm_read`](Self::confirm_read), but a witness can wait for the log too.
+    ///
+    /// # Errors
+    ///
+    /// If no majority confirms the leader.
+    pub async fn catch_up(&self) -> std::result::Result<(), Refusal> {
+        match self.replicated() {
+            Some(replicated) => replicated.catch_up().await,
+            None => Ok(()),
+        }
+    }
+
     /// Asks which nodes have the log on disk up to `entry`. Returns `None` if no leader can tell at
     /// present.
     pub async fn copies(&self, entry: LogId) -> Option<Copies> {
@@ -393,6 +405,12 @@ impl Group {
             Kind::Local(local) => local.is_closed(),
             Kind::Replicated(replicated) => replicated.is_closed(),
         }
+    }
+
+    /// Whether this replica is a follower that is about to be removed. It gets entries for about
+    /// another second, in which its node should finish the requests that depend on it.
+    pub fn is_leaving(&self) -> bool {
+        self.replicated().is_some_and(Replicated::is_leaving)
     }
 
     /// Whether the cluster map no longer lists this replica. It then serves no more requests.

@@ -74,6 +74,7 @@ impl Replicated {
             requests,
             runner: Runner::new()?,
             has_work: AtomicBool::new(false),
+            is_leaving: AtomicBool::new(false),
             frame_bytes: AtomicUsize::new(0),
             queries: AtomicUsize::new(0),
             status: Mutex::new((Arc::new(replica.replica().status()), nodes.clone())),
@@ -142,6 +143,10 @@ impl Replicated {
         if self.is_witness {
             return Err(Refusal::Witness);
         }
+        self.catch_up().await
+    }
+
+    pub(super) async fn catch_up(&self) -> std::result::Result<(), Refusal> {
         let (responder, answer) = oneshot::channel();
         self.mailbox.query(Query::Read(responder))?;
         answer.await.unwrap_or(Err(Refusal::Closed))
@@ -219,6 +224,10 @@ impl Replicated {
 
     pub(super) fn is_witness(&self) -> bool {
         self.is_witness
+    }
+
+    pub(super) fn is_leaving(&self) -> bool {
+        self.mailbox.is_leaving.load(Ordering::Relaxed)
     }
 
     pub(super) fn is_closed(&self) -> bool {

@@ -22,6 +22,8 @@ const OVERHEAD: usize = 64;
 pub(super) struct Broadcasts {
     /// The last round whose messages were delivered.
     pub(super) delivered: u64,
+    /// The last installed round that has messages.
+    pub(super) last_logged: u64,
     queue: VecDeque<(u64, Vec<u8>)>,
     len: usize,
 }
@@ -35,6 +37,11 @@ impl Broadcasts {
             self.len += bytes.len() + OVERHEAD;
             self.queue.push_back((after, bytes.to_vec()));
         }
+    }
+
+    /// Returns whether the messages of a later round are ahead of a broadcast.
+    pub(super) fn is_overtaken(&self, bytes: &[u8]) -> bool {
+        round::decode(bytes).is_ok_and(|(after, _)| after < self.last_logged)
     }
 
     pub(super) fn clear(&mut self) {

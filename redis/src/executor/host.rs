@@ -23,6 +23,11 @@ pub trait Host: Send + Sync {
         None
     }
 
+    /// Returns whether `CLIENT PAUSE` holds back writes at present.
+    fn is_paused(&self) -> bool {
+        false
+    }
+
     /// Returns the time on a clock that is never set.
     fn elapsed(&self) -> Duration {
         Duration::ZERO

@@ -82,7 +82,19 @@ impl Shared {
     /// Takes a broadcast of the leader or the primary. Its messages are delivered once the round
     /// before it is installed. A malformed one is ignored.
     pub fn receive_broadcast(&self, bytes: &[u8]) {
+        self.queue_broadcast(&mut lock(&self.broadcasts), bytes);
+    }
+
+    /// Like [`receive_broadcast`](Self::receive_broadcast), unless it would be out of order. The
+    /// log can reach a replica on another path than the broadcasts of a leader.
+    pub(super) fn receive_from_leader(&self, bytes: &[u8]) {
         let mut broadcasts = lock(&self.broadcasts);
+        if !broadcasts.is_overtaken(bytes) {
+            self.queue_broadcast(&mut broadcasts, bytes);
+        }
+    }
+
+    fn queue_broadcast(&self, broadcasts: &mut Broadcasts, bytes: &[u8]) {
         self.broker.send_to_replicas(bytes);
         broadcasts.push(bytes);
 
@@ -384,13 +396,17 @@ impl Machine for RedisMachine {
                     self.shared.relays.note_read(token, key);
                 }
                 Change::Event(event) => self.pending.events.push(event),
-                Change::Message(topic, channel, payload) => self.pending.messages.push(Message {
-                    index,
-                    position: self.pending.events.iter().len(),
-                    topic,
-                    channel: channel.to_vec(),
-                    payload: payload.to_vec(),
-                }),
+                Change::Message(topic, channel, payload) => {
+                    // Earlier broadcasts must be taken now, or else be dropped.
+                    let Pending { events, messages, .. } = &mut self.pending;
+                    let position = events.iter().len();
+                    let mut broadcasts = lock(&self.shared.broadcasts);
+                    broadcasts.take(number - 1, position, messages);
+                    broadcasts.last_logged = number;
+
+                    let (channel, payload) = (channel.to_vec(), payload.to_vec());
+                    messages.push(Message { index, position, topic, channel, payload });
+                }
                 Change::Delivery(ticket, position, reply) => {
                     if self.shared.waiters.contains(ticket) {
                         let delivery = Delivery { position, reply: reply.to_vec(), index };
@@ -482,7 +498,9 @@ impl Machine for RedisMachine {
         self.pending.writers.clear();
         self.pending.messages.clear();
         lock(&self.shared.replica_watches).restored(self.counters.round);
-        lock(&self.shared.broadcasts).delivered = self.counters.round;
+        let mut broadcasts = lock(&self.shared.broadcasts);
+        (broadcasts.delivered, broadcasts.last_logged) = (self.counters.round, 0);
+        drop(broadcasts);
 
         // The log may have nothing more to apply, so readers need the databases now.
         self.counters.restores = self.shared.restores.fetch_add(1, Ordering::AcqRel) + 1;

@@ -149,6 +149,25 @@ impl Request<'_> {
         self.origin.is_some() && !is_publish
     }
 
+    /// Whether `CLIENT PAUSE WRITE` holds it back.
+    fn is_held_by_pause(&self) -> bool {
+        let writes = |args: Args<'_>| {
+            let command = args.get(0).and_then(table::find);
+            command.is_some_and(|command| {
+                command.check_shape(args).is_ok()
+                    && (command.may_write() || command.changes_functions(args))
+            })
+        };
+        match self.envelope.opcode {
+            OPCODE_COMMAND => writes(self.args.rest(2)),
+            OPCODE_TRANSACTION => {
+                let mut steps = protocol::steps(self.args.rest(2)).into_iter().flatten();
+                steps.any(|step| matches!(step, Step::Command(args) if writes(args)))
+            }
+            opcode => opcode == expiry::OPCODE_SWEEP,
+        }
+    }
+
     fn sender(&self) -> Sender {
         self.origin.map_or(Sender::Client(self.envelope.client), |_| Sender::Peer)
     }
@@ -200,7 +219,7 @@ impl Draft {
         apply.atomically(reply, |apply, reply| {
             let reads = reads.as_mut();
             action(&mut Calls::new(apply, host, reads, self.is_proxied), reply)?;
-            if may_write {
+            if may_write && !host.is_paused() {
                 expired = apply.delete_expired(Hash::delete_expired_in_passing)?;
                 for (database, name) in apply.take_long_strings() {
                     apply.start_request();
@@ -403,6 +422,9 @@ impl RedisExecutor {
         request: Request<'_>,
         replies: &mut Vec<u8>,
     ) -> Result<Option<Stop>> {
+        if Draft::host(&self.draft.shared).is_paused() && request.is_held_by_pause() {
+            return Ok(Some(Stop::Paused));
+        }
         if request.envelope.opcode == OPCODE_COMMAND {
             return self.command(base, request, replies);
         }
@@ -978,7 +1000,7 @@ impl Executor for RedisExecutor {
 
     fn listener(&self) -> Listener {
         let shared = self.draft.shared.clone();
-        Box::new(move |bytes| shared.receive_broadcast(bytes))
+        Box::new(move |bytes| shared.receive_from_leader(bytes))
     }
 
     fn end_round(&mut self, entry: &mut Vec<u8>) -> bool {

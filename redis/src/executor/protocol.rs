@@ -85,6 +85,8 @@ pub enum Stop {
     NoScript,
     /// The read is too large for the executor. Execute it on the committed state.
     LargeRead,
+    /// Nothing was executed, because `CLIENT PAUSE` holds back writes. Send it again later.
+    Paused,
 }
 
 impl Stop {
@@ -97,6 +99,7 @@ impl Stop {
             }
             Self::NoScript => replies.push(b'S'),
             Self::LargeRead => replies.push(b'R'),
+            Self::Paused => replies.push(b'P'),
         }
     }
 
@@ -110,6 +113,7 @@ impl Stop {
             }
             [.., b'S'] => (Self::NoScript, 1),
             [.., b'R'] => (Self::LargeRead, 1),
+            [.., b'P'] => (Self::Paused, 1),
             _ => return None,
         };
         replies.truncate(replies.len() - len);

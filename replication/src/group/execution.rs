@@ -28,6 +28,7 @@
 //!
 //! A round without changes can have a *broadcast*: bytes for every replica that are not logged. It
 //! leaves with the round's replies. No round starts until then, so no later entry overtakes it.
+//! A replica drops a broadcast that a later one has overtaken, such as that of a deposed leader.
 //!
 //! This module has no threads and reads no clock. A driver calls [`Execution::run`], on any thread.
 
@@ -41,8 +42,8 @@ use strandline_wal::canary;
 use super::proposals::lock;
 use super::round::{self, ForwardedReply};
 use super::{
-    Completion, CompletionSink, Failure, LogId, NodeId, Now, Proposal, Refusal, ReplyBuffer, Tag,
-    Waiter,
+    Completion, CompletionSink, Failure, LogId, NodeId, Now, PeerMessage, Proposal, Refusal,
+    ReplyBuffer, Tag, Waiter,
 };
 
 /// A round takes no further proposal after this many microseconds.
@@ -318,7 +319,7 @@ struct Pipeline {
     /// Whether a round has a broadcast that was neither sent nor dropped.
     has_broadcast: bool,
     /// The broadcasts that the driver has yet to send to the followers.
-    outbox: Vec<Vec<u8>>,
+    outbox: Vec<PeerMessage>,
     /// Whether a slow entry is being installed, and when that was first noticed.
     is_installing: bool,
     installing_since_us: Option<u64>,
@@ -396,6 +397,8 @@ pub struct Execution {
     executor: Mutex<Box<dyn Executor>>,
     pipeline: Mutex<Pipeline>,
     listener: Listener,
+    /// The term and the serial number of the last broadcast. Locked while the listener runs.
+    last_broadcast: Mutex<(u64, u64)>,
     /// See [`Executor::patience_check`].
     is_patient: fn(&[u8]) -> bool,
     wake: OnceLock<Box<dyn Fn() + Send + Sync>>,
@@ -408,6 +411,7 @@ impl Execution {
     pub(super) fn new(executor: Box<dyn Executor>) -> Self {
         Self {
             listener: executor.listener(),
+            last_broadcast: Mutex::default(),
             is_patient: executor.patience_check(),
             executor: Mutex::new(executor),
             pipeline: Mutex::default(),
@@ -479,13 +483,17 @@ impl Execution {
         (pipeline.is_installing, pipeline.installing_since_us) = (false, None);
     }
 
-    /// Passes a broadcast of the leader to this replica.
-    pub(super) fn receive(&self, broadcast: &[u8]) {
-        (self.listener)(broadcast);
+    /// Passes a broadcast of a leader to this replica, unless a later one has arrived.
+    pub(super) fn receive(&self, term: u64, serial: u64, broadcast: &[u8]) {
+        let mut last = lock(&self.last_broadcast);
+        if (term, serial) > *last || canary::is_on(canary::LATE_BROADCAST_DELIVERED) {
+            *last = (term, serial);
+            (self.listener)(broadcast);
+        }
     }
 
     /// Removes the broadcasts that must be sent to the followers, before any later entry.
-    pub(super) fn take_outbox(&self) -> Vec<Vec<u8>> {
+    pub(super) fn take_outbox(&self) -> Vec<PeerMessage> {
         std::mem::take(&mut lock(&self.pipeline).outbox)
     }
 
@@ -560,15 +568,18 @@ impl Execution {
         }
         self.note_busy(now_us);
         if elapsed_us >= REFUSE_AFTER_US {
-            let stays = |queued: &Queued| {
-                queued.proposal.entries.iter().all(|request| (self.is_patient)(request))
-            };
+            let stays = |queued: &Queued| self.is_patient(&queued.proposal);
             let (kept, refused) = std::mem::take(&mut pipeline.queue).into_iter().partition(stays);
             pipeline.queue = kept;
             drop(pipeline);
             refuse(refused, &Refusal::Busy);
         }
         true
+    }
+
+    /// Whether all requests of a proposal pass [`Executor::patience_check`].
+    pub fn is_patient(&self, proposal: &Proposal) -> bool {
+        proposal.entries.iter().all(|request| (self.is_patient)(request))
     }
 
     pub(super) fn note_busy(&self, now_us: u64) {
@@ -631,7 +642,7 @@ impl Execution {
         } else {
             if let Some(bytes) = executed.is_ok().then(|| executor.take_broadcast()).flatten() {
                 has_broadcast = true;
-                round.answers.insert(0, self.broadcast(bytes));
+                round.answers.insert(0, self.broadcast(round.serial, bytes));
             }
             round.entry = executed.map(|()| end_round(&mut **executor, &round.answers, time_ms));
         }
@@ -661,12 +672,13 @@ impl Execution {
     }
 
     /// Wraps a broadcast as a reply, so that it shares the fate of the other replies of its round.
-    fn broadcast(self: &Arc<Self>, mut bytes: Vec<u8>) -> Answered {
+    fn broadcast(self: &Arc<Self>, serial: u64, mut bytes: Vec<u8>) -> Answered {
         if canary::is_on(canary::BROADCAST_BEFORE_COMMIT) {
-            self.receive(&std::mem::take(&mut bytes));
+            (self.listener)(&std::mem::take(&mut bytes));
         }
         let sink = Arc::new(BroadcastSink(self.clone()));
-        let waiter = Waiter { tag: Tag::default(), format: 0, replies: bytes, sink };
+        let tag = Tag { sequence: serial, ..Tag::default() };
+        let waiter = Waiter { tag, format: 0, replies: bytes, sink };
         Answered { waiter, executed: 0, is_complete: true, has_written: false, is_forwarded: false }
     }
 
@@ -831,14 +843,18 @@ impl CompletionSink for Execution {
 struct BroadcastSink(Arc<Execution>);
 
 impl CompletionSink for BroadcastSink {
-    fn push(&self, Completion { replies, last, failure, .. }: Completion) -> bool {
+    fn push(&self, Completion { tag, replies, last, failure, .. }: Completion) -> bool {
         if failure.is_none() {
-            self.0.receive(&replies);
+            self.0.receive(last.term, tag.sequence, &replies);
         }
         let mut pipeline = lock(&self.0.pipeline);
         // Only a group that is not replicated has the term 0.
         if failure.is_none() && last.term > 0 {
-            pipeline.outbox.push(replies);
+            pipeline.outbox.push(PeerMessage::Broadcast {
+                term: last.term,
+                serial: tag.sequence,
+                bytes: replies,
+            });
         }
         pipeline.has_broadcast = false;
         true
@@ -1004,6 +1020,20 @@ mod tests {
         let done: Vec<_> = lock(&sink).drain(..).map(|it| (it.tag.client, it.failure)).collect();
         assert_eq!(done, [4, 2].map(|client| (client, Some(Failure::Refused(Refusal::NoLeader)))));
         assert_eq!(lock(&execution.pipeline).queue.len(), 3);
+    }
+
+    #[test]
+    fn a_broadcast_that_a_later_one_has_overtaken_is_dropped() {
+        let heard = Arc::<Mutex<Vec<u8>>>::default();
+        let mut execution = Execution::new(Box::new(Idle));
+        let listener = heard.clone();
+        execution.listener = Box::new(move |bytes| lock(&listener).extend_from_slice(bytes));
+
+        let arrivals = [(1, 5), (1, 4), (2, 1), (1, 6), (2, 1), (2, 2)];
+        for (number, (term, serial)) in (0..).zip(arrivals) {
+            execution.receive(term, serial, &[number]);
+        }
+        assert_eq!(*lock(&heard), [0, 2, 5]);
     }
 
     /// An executor that is never run.

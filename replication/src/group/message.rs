@@ -23,8 +23,7 @@ const FORWARD_ENTRIES_MAX: u64 = 1 << 16;
 
 /// A message between two members of a group.
 ///
-/// The transport may drop or reorder messages, but it must not duplicate a `Forward` or a
-/// `Broadcast`.
+/// The transport may drop or reorder messages, but it must not duplicate a `Forward`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerMessage {
     /// A message between the replicas.
@@ -61,7 +60,14 @@ pub enum PeerMessage {
     /// The leader's executor is in a long round, so forwarded proposals take longer.
     Busy,
     /// The effects of a round that has no entry, for the listener of each executor.
-    Broadcast(Vec<u8>),
+    Broadcast {
+        /// The term of the leader.
+        term: u64,
+        /// A number that increases with each broadcast of that leader.
+        serial: u64,
+        /// The effects.
+        bytes: Vec<u8>,
+    },
     /// Asks the leader which nodes have an entry on disk.
     WaitRequest {
         /// Returned in the reply.
@@ -167,8 +173,8 @@ impl PeerMessage {
             }
             Self::Time(wall_ms) => begin(TIME, &[*wall_ms]),
             Self::Busy => begin(BUSY, &[]),
-            Self::Broadcast(bytes) => {
-                begin(BROADCAST, &[]);
+            Self::Broadcast { term, serial, bytes } => {
+                begin(BROADCAST, &[*term, *serial]);
                 put_bytes(&mut out, bytes);
             }
             Self::WaitRequest { id, entry } => {
@@ -320,7 +326,11 @@ impl<'a> Input<'a> {
             },
             TIME => PeerMessage::Time(self.word()?),
             BUSY => PeerMessage::Busy,
-            BROADCAST => PeerMessage::Broadcast(self.bytes()?.to_vec()),
+            BROADCAST => PeerMessage::Broadcast {
+                term: self.word()?,
+                serial: self.word()?,
+                bytes: self.bytes()?.to_vec(),
+            },
             WAIT_REQUEST => PeerMessage::WaitRequest { id: self.word()?, entry: self.log_id()? },
             WAIT_REPLY => {
                 let (id, replicas) = (self.word()?, usize::try_from(self.word()?).ok()?);
@@ -348,7 +358,7 @@ mod tests {
             PeerMessage::Forward { id: 1 << 40, term: 3, format: 1, entries },
             PeerMessage::Time(1 << 41),
             PeerMessage::Busy,
-            PeerMessage::Broadcast(b"news".to_vec()),
+            PeerMessage::Broadcast { term: 3, serial: 7, bytes: b"news".to_vec() },
             PeerMessage::WaitRequest { id: 9, entry: last },
         ];
         for copies in [None, Some(Copies::default()), Some(Copies { on_leader: true, replicas: 2 })]

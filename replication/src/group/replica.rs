@@ -301,6 +301,12 @@ impl GroupReplica {
         self.replica.set_retention_bytes_max(bytes);
     }
 
+    /// Makes a leader keep a running voter for this many ticks after it could have removed it, so
+    /// that its node can settle the requests of its clients. The default is 0.
+    pub fn set_removal_grace_ticks(&mut self, ticks: u64) {
+        self.follower.set_grace_ticks(ticks);
+    }
+
     /// The state shared with the state machine.
     pub fn shared(&self) -> &Arc<Shared> {
         &self.shared
@@ -608,8 +614,8 @@ impl GroupReplica {
             PeerMessage::Busy => {
                 self.execution().inspect(|execution| execution.note_busy(self.now.steady_us));
             }
-            PeerMessage::Broadcast(bytes) => {
-                self.execution().inspect(|execution| execution.receive(&bytes));
+            PeerMessage::Broadcast { term, serial, bytes } => {
+                self.execution().inspect(|execution| execution.receive(term, serial, &bytes));
             }
             PeerMessage::WaitRequest { id, entry } => {
                 let copies = Copies::count(&self.replica.status(), entry);
@@ -809,13 +815,12 @@ impl GroupReplica {
 
     /// Sends the released broadcasts to the members that have data.
     fn send_broadcasts(&self, effects: &mut Effects) {
-        for bytes in self.execution().map(|execution| execution.take_outbox()).unwrap_or_default() {
+        for message in self.execution().map(|execution| execution.take_outbox()).unwrap_or_default()
+        {
             let status = self.replica.status();
             let peers = status.peers.iter().filter(|peer| peer.role != crate::MemberRole::Witness);
             let nodes = other_hosts(status.id, peers.map(|peer| peer.id)).into_iter();
-            effects
-                .messages
-                .extend(nodes.map(|node| (node, PeerMessage::Broadcast(bytes.clone()))));
+            effects.messages.extend(nodes.map(|node| (node, message.clone())));
         }
     }
 

@@ -4,6 +4,7 @@
 pub(crate) mod credentials;
 pub mod feeds;
 pub(crate) mod forming;
+pub(crate) mod lifecycle;
 pub mod moves;
 pub(crate) mod planner;
 pub(crate) mod relay;

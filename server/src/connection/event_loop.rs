@@ -21,7 +21,7 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Poll, Waker};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use strandline_node::{Completion, clock};
@@ -70,6 +70,8 @@ pub struct Slot {
     waker: RefCell<Option<Waker>>,
     /// Whether the connection is waiting for input with no request outstanding.
     pub idle: Cell<bool>,
+    /// Whether the thread is shutting down.
+    is_dismissed: Cell<bool>,
 }
 
 impl Slot {
@@ -83,25 +85,45 @@ impl Slot {
     pub async fn finished(&self) -> Completion {
         std::future::poll_fn(|context| match self.finished.borrow_mut().take() {
             Some(run) => Poll::Ready(run),
-            None => {
-                let mut waker = self.waker.borrow_mut();
-                match &*waker {
-                    Some(known) if known.will_wake(context.waker()) => {}
-                    _ => *waker = Some(context.waker().clone()),
-                }
-                Poll::Pending
-            }
+            None => self.wake_later(context),
         })
         .await
+    }
+
+    /// Waits until the thread shuts down. Unlike a wait for the server's flag, it takes no lock.
+    pub async fn dismissed(&self) {
+        std::future::poll_fn(|context| {
+            if self.is_dismissed.get() { Poll::Ready(()) } else { self.wake_later(context) }
+        })
+        .await;
+    }
+
+    fn wake_later<T>(&self, context: &Context<'_>) -> Poll<T> {
+        let mut waker = self.waker.borrow_mut();
+        match &*waker {
+            Some(known) if known.will_wake(context.waker()) => {}
+            _ => *waker = Some(context.waker().clone()),
+        }
+        Poll::Pending
+    }
+
+    fn wake(&self) {
+        if let Some(waker) = &*self.waker.borrow() {
+            waker.wake_by_ref();
+        }
+    }
+
+    fn dismiss(&self) {
+        if !self.is_dismissed.replace(true) {
+            self.wake();
+        }
     }
 
     fn deliver(&self, run: Completion) {
         // Ignore late completions. Their writes were already reported as unknown.
         if run.tag.sequence == self.awaited.get() {
             *self.finished.borrow_mut() = Some(run);
-            if let Some(waker) = &*self.waker.borrow() {
-                waker.wake_by_ref();
-            }
+            self.wake();
         }
     }
 }
@@ -249,9 +271,13 @@ impl EventLoop {
             let client = client.clone();
             async move {
                 let _registration = registration;
-                // A shutdown does not wait for a TLS handshake.
                 slot.idle.set(true);
-                match stream.establish().await {
+                let established = tokio::select! {
+                    biased;
+                    established = stream.establish() => established,
+                    () = slot.dismissed() => return,
+                };
+                match established {
                     Ok(stream) => {
                         Connection::new(server, mailbox, client, slot, stream).run().await
                     }
@@ -283,16 +309,15 @@ impl EventLoop {
         }
     }
 
-    /// Closes idle connections, lets the others finish, and aborts them after [`DRAIN_MAX`].
+    /// Tells the connections to finish, and aborts those that remain after [`DRAIN_MAX`].
     async fn drain(self: &Rc<Self>) {
         let deadline = Instant::now() + DRAIN_MAX;
         loop {
             self.server.scripts.stop_slow(true);
             let is_late = Instant::now() > deadline;
             for task in self.connections.borrow().values() {
-                if (task.slot.idle.get() || is_late)
-                    && let Some(abort) = &task.abort
-                {
+                task.slot.dismiss();
+                if is_late && let Some(abort) = &task.abort {
                     abort.abort();
                 }
             }

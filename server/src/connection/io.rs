@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::parts::{Input, READ_LEN};
 use super::{Connection, KEPT_LEN_MAX, PAUSE_SLICE};
+use crate::commands::proxy::FAREWELL;
 use crate::config::OutputLimit;
 use crate::state::overload::UNCOUNTED_LEN;
 
@@ -25,6 +26,8 @@ const PROGRESS_LEN: usize = 256 << 10;
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// The time that a client may keep sending after the last reply.
 const LINGER_MAX: Duration = Duration::from_secs(5);
+/// The same during a shutdown.
+const SHUTDOWN_LINGER_MAX: Duration = Duration::from_millis(100);
 
 /// The number of bytes that one step of [`Connection::transfer`] moved, and their direction.
 enum Transfer {
@@ -182,7 +185,6 @@ impl Connection {
     /// the connection, and the client could lose the error that explains why it was closed.
     pub(super) async fn part(&mut self) {
         self.input = Input::default();
-        // Mark the connection idle, so that a server shutdown does not wait for it.
         self.slot.idle.set(true);
         if self.stream.shutdown().await.is_err() {
             return;
@@ -191,9 +193,29 @@ impl Connection {
             let mut dropped = vec![0; READ_LEN];
             while self.stream.read(&mut dropped).await.is_ok_and(|len| len > 0) {}
         };
-        // Give up after `LINGER_MAX`. A client that is still sending then is not waiting for a
-        // reply.
-        let _ = tokio::time::timeout(LINGER_MAX, is_over).await;
+        let is_late = async {
+            let _ = tokio::time::timeout(LINGER_MAX, self.slot.dismissed()).await;
+            tokio::time::sleep(SHUTDOWN_LINGER_MAX).await;
+        };
+
+        // A client that is still sending after that time is not waiting for a reply.
+        tokio::select! {
+            () = is_over => {}
+            () = is_late => {}
+        }
+    }
+
+    /// Sends the finished replies and closes the connection, so that the client reconnects to
+    /// another node. No request that is left without a reply may have had an effect. It never
+    /// returns.
+    pub(super) async fn leave(&mut self) {
+        if self.state.is_proxied {
+            self.output.extend_from_slice(FAREWELL);
+        }
+        if self.send().await.is_ok() {
+            self.part().await;
+        }
+        self.close().await;
     }
 
     /// Sends as much as the socket accepts without blocking. An error recurs in the next send.
@@ -277,7 +299,10 @@ impl Connection {
     }
 
     /// Waits for a moment of `CLIENT PAUSE`, during which the client counts as blocked.
-    pub(super) async fn sit_out_pause(&self) {
+    pub(super) async fn sit_out_pause(&mut self) {
+        if self.server.shutdown.is_asked() {
+            self.leave().await;
+        }
         tokio::select! {
             () = tokio::time::sleep(PAUSE_SLICE) => {}
             () = self.count_while_blocked() => self.evict_blocked().await,

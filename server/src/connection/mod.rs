@@ -14,7 +14,8 @@
 //! time out and repeat a write that has already succeeded.
 //!
 //! Every proposed write gets a reply: its result, or `UNKNOWN` after a timeout or a log failure.
-//! The connection is never closed instead.
+//! The connection is never closed instead. When the node stops or leaves, the connection closes only
+//! between requests, or after it has withdrawn a blocked one; see `Connection::leave`.
 
 pub(crate) mod admission;
 mod batch;
@@ -115,6 +116,8 @@ enum Step {
     DoneThenCommit,
     /// It must be retried after `CLIENT PAUSE` ends.
     Paused,
+    /// It belongs on another node, which the client can reach only by reconnecting.
+    Leave,
     /// It must be retried in a moment, when its slot may have a leader or have finished moving.
     Wait,
     /// It must be retried after the group has confirmed that reads are up to date.
@@ -204,10 +207,16 @@ impl Connection {
 
     /// Serves the client until either side closes the connection.
     pub async fn run(mut self) {
+        let slot = self.slot.clone();
         loop {
             if !self.input.take_arrival() {
                 self.slot.idle.set(true);
-                match self.receive_within_budget().await {
+                let received = tokio::select! {
+                    biased;
+                    received = self.receive_within_budget() => received,
+                    () = slot.dismissed() => break,
+                };
+                match received {
                     Ok(false) => return,
                     Ok(true) => {}
                     Err(error) => {
@@ -221,17 +230,21 @@ impl Connection {
             let stays_open = self.execute_requests().await;
             yield_to_others().await;
             let pause = self.gate.end_round(clock::steady_us(), || self.stream.unread_len());
-            if self.send().await.is_err() || self.server.shutdown.is_asked() {
+            if self.send().await.is_err() {
                 return;
             }
             if !stays_open {
                 return self.part().await;
+            }
+            if self.server.shutdown.is_asked() {
+                break;
             }
             self.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
             if let Some(pause) = pause {
                 tokio::time::sleep(pause).await;
             }
         }
+        Box::pin(self.leave()).await;
     }
 
     /// Executes every complete request received. Returns false if the connection must close.
@@ -329,6 +342,10 @@ impl Connection {
                 self.reads.set_clock(self.state.route.now_ms());
             }
             Step::Delay(delay) => self.wait_for_rate_limit(delay).await,
+            Step::Leave => {
+                self.commit_batch().await;
+                Box::pin(self.leave()).await;
+            }
             Step::Wait => self.wait_for_route().await,
             Step::Paused => {
                 self.gate.skip_timing();

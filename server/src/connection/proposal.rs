@@ -28,6 +28,9 @@ const FULL_RETRIES_MAX: u32 = 3;
 /// The pause before a request that was refused during an election is made again.
 pub(super) const ELECTION_PAUSE: Duration = Duration::from_millis(5);
 
+/// The interval between the attempts at a write, if only the leader knows of a `CLIENT PAUSE`.
+const PAUSED_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
 const BUSY: &str = "BUSY the leader is running a slow script or command; the command was not \
                     executed. SCRIPT KILL on the leader stops a script.";
 
@@ -182,7 +185,21 @@ impl Connection {
                 }
             }
             Stop::LargeRead => self.read_first().await,
+            Stop::Paused => self.wait_for_leaders_pause().await,
             Stop::Blocked => unreachable!("the caller waits for the delivery"),
+        }
+    }
+
+    /// Waits before the next attempt at a write that the leader's `CLIENT PAUSE` has held back.
+    async fn wait_for_leaders_pause(&mut self) {
+        self.gate.skip_timing();
+        let retry_at = Instant::now() + PAUSED_RETRY_INTERVAL;
+        while Instant::now() < retry_at || self.server.is_paused(true) {
+            // A client that has left may have written again elsewhere. Do not overwrite that.
+            if self.send().await.is_err() || self.stream.has_closed().await {
+                self.close().await;
+            }
+            self.sit_out_pause().await;
         }
     }
 
@@ -219,6 +236,10 @@ impl Connection {
     async fn fail_batch(&mut self, failure: &Failure, wait: Option<Wait>) {
         // A blocked command can be served even if the replies of its proposal are lost.
         let delivery = wait.and_then(|wait| wait.abandon(failure));
+        if delivery.is_none() && self.is_sent_away(failure) {
+            return self.send_away().await;
+        }
+
         let count = delivery.as_ref().map_or(usize::MAX, |delivery| delivery.position);
         // Reads continue while a disk is full or has failed, or too few replicas are in sync.
         let can_read = self.state.route.store().is_standalone()
@@ -237,6 +258,29 @@ impl Connection {
             }
         }
         delivery.into_iter().for_each(|delivery| self.accept_delivery(&delivery, 0));
+    }
+
+    /// Returns whether the whole batch was refused because this node is losing its replica.
+    fn is_sent_away(&self, failure: &Failure) -> bool {
+        let is_losing = match failure {
+            Failure::Refused(Refusal::Leaving) => true,
+            Failure::Refused(Refusal::Closed) => self.state.route.is_sharded(),
+            _ => false,
+        };
+        let needs_reply = |role: &Role| matches!(role, Role::Unrouted | Role::MaybePublished);
+        is_losing && !self.batch.roles().any(needs_reply)
+    }
+
+    /// Redirects the first request, or in an unsharded database makes the client reconnect.
+    async fn send_away(&mut self) {
+        if !self.state.route.is_sharded() {
+            return self.leave().await;
+        }
+
+        let slot = self.batch.first_header().slot;
+        if let Err(text) = self.wait_for_slot(slot).await {
+            self.fail_first(&text);
+        }
     }
 
     /// Proposes the batch, and returns the outcome with the wait of its blocking commands.

@@ -48,7 +48,7 @@ impl Drop for Registration<'_> {
 impl Connection {
     /// Streams to a replica until the connection ends.
     pub(super) async fn stream_to_replica(&mut self, request: Request) {
-        // A stream does not delay a shutdown. Its acknowledgements keep `timeout` from closing it.
+        // The replica's acknowledgements keep `timeout` from closing it.
         self.slot.idle.set(true);
         let ended = match (request, self.server.standalone().cloned()) {
             (Request::Entries { node, host, port, from, timeline }, Some(store)) => {

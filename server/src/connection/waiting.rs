@@ -12,7 +12,7 @@ use crate::commands::admin::{Next, Wait, recover};
 use crate::commands::sentinel;
 use crate::monitor::status::Snapshot;
 use crate::replicaof::role_change;
-use crate::state::routing::{NO_REPLICA, Need};
+use crate::state::routing::{NO_REPLICA, Need, peers};
 use crate::state::{Server, Store};
 use strandline_node::cluster::{ChangeError, MapChange};
 use strandline_node::{AdminCommand, Copies, Group, Refusal};
@@ -28,6 +28,10 @@ pub(super) const ONLY_ONE_SHARD: &str =
 
 /// The reply to `WAIT` when the leader is unknown or does not respond.
 const NO_LEADER: &str = "CLUSTERDOWN the leader cannot be reached to count replicas: try again";
+
+/// The reply to `CLIENT PAUSE` or `CLIENT UNPAUSE` if it may not be in effect everywhere.
+const PAUSE_INCOMPLETE: &str =
+    "UNKNOWN a node or a leader has not confirmed the change of the pause; repeat the command";
 
 /// The timeout of a cluster command. A hung disk can block the Raft thread.
 const COMMAND_MAX: Duration = Duration::from_secs(30);
@@ -61,6 +65,10 @@ impl Connection {
                 tokio::time::sleep(Duration::from_millis(ms)).await;
                 self.reads.set_clock(self.state.route.now_ms());
             }
+            Next::Pause(timeout_ms) => {
+                let is_complete = self.complete_pause(timeout_ms).await;
+                self.answer_ok(is_complete.then_some(()).ok_or_else(|| PAUSE_INCOMPLETE.into()));
+            }
             Next::Sync => {
                 let synced = wait_for_disk(&self.server).await;
                 self.answer_ok(
@@ -90,7 +98,11 @@ impl Connection {
                 self.answer(changed, |reply, text| reply.simple(&text));
             }
             Next::Stream(request) => {
-                self.stream_to_replica(request).await;
+                let slot = self.slot.clone();
+                tokio::select! {
+                    () = Box::pin(self.stream_to_replica(request)) => {}
+                    () = slot.dismissed() => {}
+                }
                 return false;
             }
             Next::Propose { opcode, arguments } => self.change_users(opcode, &arguments).await,
@@ -115,6 +127,21 @@ impl Connection {
             }
         }
         true
+    }
+
+    /// Passes this node's pause on, and waits for the writes in progress. Returns whether that has
+    /// succeeded. As in Redis Cluster, the client port of a sharded database pauses only its node.
+    async fn complete_pause(&self, timeout_ms: u64) -> bool {
+        let route = &self.state.route;
+        let is_alone = route.is_sharded() && self.state.proxy.is_none();
+        if is_alone || self.server.node().is_none() {
+            return timeout_ms == 0 || peers::finish_writes(&self.server).await.is_some();
+        }
+
+        // A follower's replication offset stands still only when it has applied those writes.
+        let must_catch_up = timeout_ms > 0 && route.is_direct() && route.store().has_data();
+        peers::pause_others(&self.server, timeout_ms).await
+            && (!must_catch_up || self.confirm_read().await.is_ok())
     }
 
     /// Waits for copies of `writes`, and returns the encoded reply to `WAIT` or `WAITAOF`.

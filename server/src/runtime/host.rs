@@ -45,6 +45,10 @@ impl Host for ServerHost {
         })
     }
 
+    fn is_paused(&self) -> bool {
+        self.server.upgrade().is_some_and(|server| server.is_paused(true))
+    }
+
     fn elapsed(&self) -> Duration {
         self.started.elapsed()
     }

@@ -191,12 +191,18 @@ impl Duties {
             (self.synced, self.asked) = (Instant::now(), db.durable());
             store.group().drive();
         }
-        // A new leader knows none of the blocked clients.
-        if std::mem::replace(&mut self.term, store.term()) != self.term {
+        // A new leader knows none of the blocked clients, and a leaving replica must withdraw them.
+        let has_new_term = std::mem::replace(&mut self.term, store.term()) != self.term;
+        if has_new_term || store.group().is_leaving() {
             store.redis().waiters.wake_all();
         }
         let expires = server.config().active_expire;
         self.caches.check(store, expires);
+
+        // The replication offset must stand still during `CLIENT PAUSE`.
+        if server.is_paused(true) {
+            return PERIOD;
+        }
 
         let begun = Instant::now();
         let worked = self.cleanup.work(store, expires);

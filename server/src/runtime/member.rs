@@ -54,6 +54,7 @@ pub(crate) fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     node.map().inspect(|map| take_users(server, &node, map));
     node.spawn(follow_map(Arc::downgrade(server), node.clone()));
     relay::listen(server, &node);
+    crate::cluster::lifecycle::watch(server, &node);
     crate::cluster::feeds::serve(server, &node);
     crate::state::routing::peers::attach(server, &node);
     crate::commands::sentinel::attach(server, &node);

@@ -74,10 +74,19 @@ pub struct Live {
 /// `CLIENT PAUSE`.
 #[derive(Debug, Default)]
 pub struct Pause {
-    /// The end of the pause, in milliseconds of a monotonic clock.
-    pub until_ms: AtomicU64,
+    /// The end of the pause, in milliseconds of a monotonic clock, or 0.
+    until_ms: AtomicU64,
     /// Whether reads are paused too.
-    pub all: AtomicBool,
+    all: AtomicBool,
+}
+
+impl Pause {
+    /// Replaces the current pause. A `timeout_ms` of 0 ends it.
+    pub fn set(&self, timeout_ms: u64, includes_reads: bool) {
+        let until_ms = (clock::steady_us() / 1000).saturating_add(timeout_ms);
+        self.all.store(includes_reads, Ordering::Relaxed);
+        self.until_ms.store(if timeout_ms == 0 { 0 } else { until_ms }, Ordering::Relaxed);
+    }
 }
 
 /// The state shared by all threads of a server.
@@ -139,6 +148,8 @@ pub struct Server {
     permits: usize,
     /// Signals all threads to stop.
     pub shutdown: Shutdown,
+    /// Whether the replicas of a cluster node have caught up since it started.
+    pub has_caught_up: AtomicBool,
     /// When the server started.
     pub started: Instant,
     /// A random id of this process: 40 hexadecimal digits.
@@ -189,6 +200,7 @@ impl Server {
             in_flight: Arc::new(Semaphore::new(permits)),
             permits,
             shutdown: Shutdown::default(),
+            has_caught_up: AtomicBool::new(false),
             started: Instant::now(),
             run_id: digits[..40].to_owned(),
             addresses: Mutex::default(),

@@ -1,7 +1,7 @@
 //! The request to shut down, made by a signal, by `SHUTDOWN` or by a test.
 //!
-//! The listeners stop accepting first. Each connection thread then closes its idle connections and
-//! lets the others finish their requests. Finally the store closes, which makes everything durable.
+//! The listeners stop accepting first. Each connection then answers the requests that it has begun,
+//! withdraws a blocked one, and closes. Finally the store closes, which makes everything durable.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -13,6 +13,8 @@ pub struct Shutdown {
     asked: AtomicBool,
     /// Whether the node should reopen after it has stopped.
     restart: AtomicBool,
+    /// Whether the node was removed from its cluster while it was running.
+    removed: AtomicBool,
     notify: Notify,
 }
 
@@ -41,13 +43,39 @@ impl Shutdown {
         self.asked.load(Ordering::Acquire)
     }
 
+    /// Records that the node has been removed from its cluster. It runs until it is stopped.
+    pub fn note_removal(&self) {
+        self.removed.store(true, Ordering::Release);
+        self.notify.notify_waiters();
+    }
+
+    /// Returns whether the node has been removed from its cluster.
+    pub fn is_removed(&self) -> bool {
+        self.removed.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the node is stopping or has been removed.
+    pub fn is_leaving(&self) -> bool {
+        self.is_asked() || self.is_removed()
+    }
+
     /// Waits until a shutdown or restart is requested.
     pub async fn asked(&self) {
-        let notified = self.notify.notified();
-        tokio::pin!(notified);
-        // Register before reading the flag, so that a request in between is not missed.
-        notified.as_mut().enable();
-        if !self.is_asked() {
+        self.wait_until(Self::is_asked).await;
+    }
+
+    /// Waits until the node is stopping or has been removed.
+    pub async fn leaving(&self) {
+        self.wait_until(Self::is_leaving).await;
+    }
+
+    async fn wait_until(&self, holds: fn(&Self) -> bool) {
+        loop {
+            // Register before reading the flag, so that a change in between is not missed.
+            let notified = self.notify.notified();
+            if holds(self) {
+                return;
+            }
             notified.await;
         }
     }

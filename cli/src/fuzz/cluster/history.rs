@@ -4,6 +4,7 @@
 //! valid at every moment, and can be checked while the clients are running.
 
 use std::fmt;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -51,6 +52,8 @@ pub(super) enum Action {
     Push { queue: u32, job: Value },
     /// Waits for a job, and moves it to the list of taken jobs.
     Take { queue: u32, job: Value },
+    /// Waits for a job, and removes it. Only the reply says which job it was.
+    Pop { queue: u32, job: Value },
     /// Reads the taken and the waiting jobs.
     Inspect { queue: u32, taken: Vec<Value>, waiting: Vec<Value> },
     /// Takes a lease, and gets a fencing token.
@@ -155,10 +158,12 @@ impl Operation {
             }
             Action::Audit { bank, balances, .. } => write!(out, "read bank {bank} = {balances:?}"),
             Action::Push { queue, job } => write!(out, "push job {job} to queue {queue}"),
-            Action::Take { queue, job } if self.is_done() => {
+            Action::Take { queue, job } | Action::Pop { queue, job } if self.is_done() => {
                 write!(out, "take job {job} from queue {queue}")
             }
-            Action::Take { queue, .. } => write!(out, "take a job from queue {queue}"),
+            Action::Take { queue, .. } | Action::Pop { queue, .. } => {
+                write!(out, "take a job from queue {queue}")
+            }
             Action::Inspect { queue, .. } => write!(out, "read queue {queue}"),
             Action::Acquire { lock, owner, token } => {
                 write!(out, "acquire lock {lock} for owner {owner} with token {token}")
@@ -178,11 +183,39 @@ impl Operation {
 pub(super) struct History {
     started: Instant,
     operations: Mutex<Vec<Operation>>,
+    /// The number of times that undisturbed planned work has begun or ended.
+    period: AtomicU32,
+    /// The node that such work stops or removes, or 0.
+    leaving: AtomicU64,
 }
 
 impl History {
     pub(super) fn new() -> History {
-        History { started: Instant::now(), operations: Mutex::default() }
+        History {
+            started: Instant::now(),
+            operations: Mutex::default(),
+            period: AtomicU32::new(0),
+            leaving: AtomicU64::new(0),
+        }
+    }
+
+    /// Records that undisturbed planned work begins or has ended.
+    pub(super) fn begin_period(&self) {
+        self.leaving.store(0, Ordering::SeqCst);
+        self.period.fetch_add(1, Ordering::SeqCst);
+    }
+
+    pub(super) fn period(&self) -> u32 {
+        self.period.load(Ordering::SeqCst)
+    }
+
+    /// Records that a node will close its connections in this period, and will not be killed.
+    pub(super) fn expect_departure(&self, node: u64) {
+        self.leaving.store(node, Ordering::SeqCst);
+    }
+
+    pub(super) fn is_leaving(&self, node: u64) -> bool {
+        self.leaving.load(Ordering::SeqCst) == node
     }
 
     pub(super) fn now(&self) -> Duration {

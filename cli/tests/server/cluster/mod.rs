@@ -5,6 +5,7 @@ mod formation;
 pub(crate) mod harness;
 mod missing_directory;
 mod modes;
+mod planned_work;
 mod recovery;
 mod sentinel;
 mod sessions;

@@ -192,6 +192,35 @@ fn a_pause_holds_back_the_clients_of_the_proxy(cluster: &Proxied) {
     assert_eq!([writer.take().unwrap(), committer.take().unwrap()], ["OK", "OK"]);
 }
 
+fn a_waiter_that_closes_its_end_gets_no_error(cluster: &Proxied) {
+    let mut waiter = TcpStream::connect(("127.0.0.1", cluster.port)).unwrap();
+    waiter.write_all(b"bzpopmin {a}marker 0\r\n").unwrap();
+    cluster.nodes[2].client().await_word("info clients", "blocked_clients:1");
+    waiter.shutdown(Shutdown::Write).unwrap();
+
+    let mut reply = String::new();
+    waiter.read_to_string(&mut reply).unwrap();
+    assert_eq!(reply, "");
+    cluster.nodes[2].client().await_word("info clients", "blocked_clients:0");
+}
+
+fn a_push_waits_for_the_earlier_writes_of_its_pipeline(cluster: &Proxied) {
+    let [mut producer, mut client] = [(); 2].map(|()| cluster.client());
+    let list = format!("client list id {}", producer.ask("client id"));
+    cluster.nodes[2].run("client pause 600000 write");
+    producer.send("set {a}job data\r\nrpush {b}ids job");
+
+    // The proxy has not begun the push while the write is held back.
+    let line = await_answer(&list, || Some(client.ask(&list)), |line| !line.contains("cmd=client"));
+    assert_has(line, "cmd=set");
+    expect(&mut client, &[("llen {b}ids", "0")]);
+
+    cluster.nodes[2].run("client unpause");
+    assert_eq!([producer.take().unwrap(), producer.take().unwrap()], ["OK", "1"]);
+    expect(&mut client, &[("del {a}job {b}ids", "2")]);
+    assert_has(client.ask("info commandstats"), "cmdstat_llen:calls=");
+}
+
 fn a_watch_that_fails_makes_its_transaction_fail(cluster: &Proxied) {
     let (mut client, mut admin) = (cluster.client(), cluster.nodes[1].client());
     assert_eq!(admin.ask("config set requirepass word"), "OK");
@@ -322,6 +351,8 @@ fn a_plain_client_uses_all_shards() {
     transactions_and_scripts_run_on_one_shard(&cluster);
     waiting_clients_delay_nobody_else(&cluster);
     a_pause_holds_back_the_clients_of_the_proxy(&cluster);
+    a_waiter_that_closes_its_end_gets_no_error(&cluster);
+    a_push_waits_for_the_earlier_writes_of_its_pipeline(&cluster);
     a_watch_that_fails_makes_its_transaction_fail(&cluster);
     the_port_describes_one_standalone_master(&cluster);
     permissions_apply_on_every_node(&cluster);
@@ -417,6 +448,24 @@ fn a_stopping_leader_lets_the_proxy_repeat_wait() {
     node.client().await_word(&list, "cmd=inslot");
     node.terminate();
     assert_has(waiter.take().unwrap(), "-CLUSTERDOWN");
+}
+
+#[test]
+fn a_waiter_of_the_proxy_outlasts_a_restart_of_its_node() {
+    let (port, mut owner) = (own_port(), Node::start(""));
+    let proxy = Node::start(&format!("--forward-port {port} --cluster-role proxy"));
+    owner.run("cluster addslotsrange 0 16383");
+    assert_eq!(proxy.meet(&owner), "OK");
+    let [mut waiter, mut client] = [(); 2].map(|()| Client::connect(port).unwrap());
+    client.await_answer("set a 1", "OK");
+    waiter.send("blpop jobs 0");
+    owner.client().await_word("info clients", "blocked_clients:1");
+
+    owner.terminate();
+    await_answer("the exit", || owner.has_stopped().then(String::new), |_| true);
+    owner.restart();
+    assert_eq!(client.ask("rpush jobs one"), "1");
+    assert_eq!(waiter.take().unwrap(), "jobs one");
 }
 
 #[test]

@@ -54,6 +54,8 @@ pub(crate) struct Mailbox {
     pub(in crate::group) runner: Runner,
     /// Whether a request that is not routine has been sent since the last tick.
     pub(crate) has_work: AtomicBool,
+    /// Whether the replica is a follower that is next to be removed from its group.
+    pub(crate) is_leaving: AtomicBool,
     /// The queued frames in bytes, and the number of queued queries.
     pub(crate) frame_bytes: AtomicUsize,
     pub(crate) queries: AtomicUsize,

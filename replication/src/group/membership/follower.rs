@@ -1,12 +1,12 @@
 //! [`PlanFollower`]: makes a replica, and on the leader the whole group, follow the cluster map.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::identity::{self, Verdict};
 use super::steps::{self, Step};
 use crate::cluster::{ClusterMap, GroupPlan, Leaving, MapChange};
 use crate::group::{GroupId, NodeId};
-use crate::{Event, MemberRole, Replica, ReplicaId, Result, Role, Status, Term};
+use crate::{Event, MemberRole, MembershipChange, Replica, ReplicaId, Result, Role, Status, Term};
 
 /// The tokens of the follower's own requests. Drivers count up from 0.
 const CHANGE_TOKEN: u64 = u64::MAX;
@@ -34,6 +34,8 @@ const PREFERENCE_DOUBLINGS_MAX: u32 = 5;
 pub(in crate::group) struct PlanFollower {
     group: GroupId,
     election_ticks: u64,
+    /// How long a running voter stays in the group after it could have been removed.
+    grace_ticks: u64,
     ticks: u64,
     lost_disks: BTreeSet<ReplicaId>,
     leadership: Leadership,
@@ -54,6 +56,8 @@ struct Leadership {
     departed: BTreeSet<ReplicaId>,
     /// Whether that read has confirmed that no later leader had added them.
     are_confirmed: bool,
+    /// The tick at which each voter that is next to leave could first have been removed.
+    removable_since: BTreeMap<ReplicaId, u64>,
 }
 
 impl PlanFollower {
@@ -61,11 +65,16 @@ impl PlanFollower {
         Self {
             group,
             election_ticks: u64::from(election_ticks),
+            grace_ticks: 0,
             ticks: 0,
             lost_disks: BTreeSet::new(),
             leadership: Leadership::default(),
             manual_transfer: None,
         }
+    }
+
+    pub(in crate::group) fn set_grace_ticks(&mut self, ticks: u64) {
+        self.grace_ticks = ticks;
     }
 
     /// Counts a tick, and returns whether a review is due.
@@ -161,13 +170,53 @@ impl PlanFollower {
         let plan = &map.groups[&self.group];
         let read = self.report_departures(plan, status, changes);
         let step = match steps::next(plan, status, suspected) {
-            Some(Step::Change(changes)) => {
-                Some(Event::ChangeMembership { token: CHANGE_TOKEN, changes })
+            Some(Step::Change(mut changes)) => {
+                self.postpone_removals(map, status, &mut changes);
+                let has_changes = !changes.is_empty();
+                has_changes.then_some(Event::ChangeMembership { token: CHANGE_TOKEN, changes })
             }
             Some(Step::Transfer(to)) => Some(Event::Transfer { to }),
             None => self.yield_to_preferred(map, status, suspected),
         };
         read.into_iter().chain(step).collect()
+    }
+
+    /// Takes the removal of a running voter out of `changes` until its grace period has passed.
+    ///
+    /// The clients of its node learn from the log whether their requests were executed, so the node
+    /// must settle those requests while it still gets entries. It starts when its replacement votes.
+    fn postpone_removals(
+        &mut self,
+        map: &ClusterMap,
+        status: &Status,
+        changes: &mut Vec<MembershipChange>,
+    ) {
+        if self.grace_ticks == 0 {
+            return;
+        }
+
+        let plan = &map.groups[&self.group];
+        let is_sharded = map.databases.get(&plan.database).is_some_and(|one| one.is_sharded);
+        let has_additions = changes.iter().any(|change| matches!(change, MembershipChange::Set(_)));
+        let may_have_clients = |id: ReplicaId| {
+            let peer = status.peers.iter().find(|peer| peer.id == id);
+            peer.is_some_and(|peer| peer.is_active && peer.role == MemberRole::Voter)
+                && plan.placement_on(NodeId::hosting(id)).is_none()
+        };
+
+        let Leadership { since, removable_since, .. } = &mut self.leadership;
+        changes.retain(|change| {
+            let began = match *change {
+                MembershipChange::Remove(id) if may_have_clients(id) => match () {
+                    // Only the previous leader of a sharded group can have clients that write.
+                    () if is_sharded => *since,
+                    () if has_additions => self.ticks,
+                    () => *removable_since.entry(id).or_insert(self.ticks),
+                },
+                _ => return true,
+            };
+            self.ticks - began >= self.grace_ticks
+        });
     }
 
     /// Tells the map which leaving replicas are out of the group, after which their directories are

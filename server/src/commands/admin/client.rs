@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use strandline_node::clock;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::Interrupt;
@@ -53,10 +52,10 @@ pub(super) fn client(
         },
         ("setinfo", 4) => set_info(connection, args, reply)?,
         ("kill", 3..) => return kill(connection, args, reply),
-        ("pause", 3 | 4) => pause(connection, args, reply)?,
+        ("pause", 3 | 4) => return pause(connection, args),
         ("unpause", 2) => {
-            connection.server.pause.until_ms.store(0, Ordering::Relaxed);
-            reply.ok();
+            connection.server.pause.set(0, false);
+            return Ok(Next::Pause(0));
         }
         ("no-evict", 3) => {
             connection.client.no_evict.store(on_or_off(args.at(2))?, Ordering::Relaxed);
@@ -333,7 +332,7 @@ fn kill(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
     Ok(if is_own { Next::Close } else { Next::Continue })
 }
 
-fn pause(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
+fn pause(connection: &Context<'_>, args: Args<'_>) -> Result<Next> {
     let timeout = numbers::integer(args.at(2)).ok().and_then(|ms| u64::try_from(ms).ok());
     let timeout =
         timeout.ok_or(CommandError::other("ERR timeout is not an integer or out of range"))?;
@@ -345,11 +344,8 @@ fn pause(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
             return Err(CommandError::other("ERR CLIENT PAUSE mode must be WRITE or ALL").into());
         }
     };
-    let pause = &connection.server.pause;
-    pause.all.store(all, Ordering::Relaxed);
-    pause.until_ms.store((clock::steady_us() / 1000).saturating_add(timeout), Ordering::Relaxed);
-    reply.ok();
-    Ok(())
+    connection.server.pause.set(timeout, all);
+    Ok(Next::Pause(timeout))
 }
 
 fn set_reply_mode(

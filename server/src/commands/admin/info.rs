@@ -71,7 +71,7 @@ const SECTIONS: &[(&str, bool, Section)] = &[
     ("replication", true, OfClient(replication::info)),
     ("cpu", true, OfServer(cpu)),
     ("modules", true, OfServer(modules)),
-    ("commandstats", false, OfServer(commandstats)),
+    ("commandstats", false, OfClient(commandstats)),
     ("errorstats", true, OfServer(errorstats)),
     ("strandline", true, OfServer(strandline)),
     ("cluster", true, OfClient(cluster)),
@@ -80,7 +80,7 @@ const SECTIONS: &[(&str, bool, Section)] = &[
 ];
 
 /// The sections for which the forward port asks the other nodes.
-const SECTIONS_OF_ALL_NODES: [&str; 4] = ["clients", "memory", "stats", "keyspace"];
+const SECTIONS_OF_ALL_NODES: [&str; 5] = ["clients", "memory", "stats", "commandstats", "keyspace"];
 
 /// `INFO [section ...]`
 pub(super) fn info(
@@ -288,15 +288,13 @@ fn modules(_: &Server, _: &mut String) -> std::fmt::Result {
     Ok(())
 }
 
-fn commandstats(server: &Server, out: &mut String) -> std::fmt::Result {
-    for (command, stats) in COMMANDS.iter().zip(&server.stats.commands) {
-        let calls = stats.calls.load(Ordering::Relaxed);
-        let rejected = stats.rejected.load(Ordering::Relaxed);
-        let failed = stats.failed.load(Ordering::Relaxed);
-        if calls + rejected == 0 {
+fn commandstats(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    for (command, stats) in COMMANDS.iter().zip(&audience.server.stats.commands) {
+        let [calls, nanoseconds, rejected, failed] =
+            figures::of_command(command.name, stats, audience.others);
+        if calls == 0 && rejected == 0 {
             continue;
         }
-        let nanoseconds = stats.nanoseconds.load(Ordering::Relaxed);
         let each = nanoseconds / calls.max(1);
         write!(
             out,

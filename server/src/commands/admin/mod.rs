@@ -64,6 +64,8 @@ pub enum Next {
     Everywhere(OwnedArgs),
     /// Sends the replies and closes the connection.
     Close,
+    /// Passes a pause of this many milliseconds, or its end, to the other nodes, and replies.
+    Pause(u64),
     /// Sleeps for this many milliseconds.
     Sleep(u64),
     /// Waits until all acknowledged writes are on disk.

@@ -1,7 +1,8 @@
 //! Sends requests to the leaders of their slots, and repeats those that were not executed.
 //!
 //! A request is repeated after `MOVED`, `TRYAGAIN`, `CLUSTERDOWN` or a failure to connect. If the
-//! connection breaks after it was sent, a read is repeated too, but a write gets `UNKNOWN`.
+//! connection breaks after it was sent, a read is repeated too, but a write gets `UNKNOWN`. A node
+//! that stops or leaves says so before it closes, and its unanswered requests are repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -80,7 +81,8 @@ impl Cluster<'_> {
             return None;
         }
 
-        self.server.serving(self.database).pop().filter(|store| store.has_data())?;
+        let store = self.server.serving(self.database).pop();
+        store.filter(|store| store.has_data() && !store.group().is_leaving())?;
         routing.address(self.server.node()?.id())
     }
 
@@ -164,13 +166,15 @@ enum Outcome {
     Moved(String),
     /// The request had no effect. The client gets this error if the cause does not pass.
     Refused(Vec<u8>),
+    /// The request had no effect, because its node is stopping or leaving.
+    Dismissed,
 }
 
 impl Outcome {
     fn into_reply(self) -> Vec<u8> {
         match self {
             Self::Final(reply) | Self::Refused(reply) => reply,
-            Self::Moved(_) => error(REROUTED),
+            Self::Moved(_) | Self::Dismissed => error(REROUTED),
         }
     }
 }
@@ -299,7 +303,7 @@ impl Forwarder {
                 self.upstreams.extend(upstream.map(|upstream| (address, upstream)));
                 match outcomes.pop()? {
                     Outcome::Final(replies) => Some(replies),
-                    Outcome::Moved(_) | Outcome::Refused(_) => None,
+                    Outcome::Moved(_) | Outcome::Refused(_) | Outcome::Dismissed => None,
                 }
             }
         }
@@ -336,7 +340,8 @@ impl Forwarder {
 
             // The time for which a node has kept a command blocked is not time spent on retries.
             let was_evicted = |at: &usize| {
-                requests[*at].is_blocking && matches!(outcomes[*at], Outcome::Moved(_))
+                requests[*at].is_blocking
+                    && matches!(outcomes[*at], Outcome::Moved(_) | Outcome::Dismissed)
             };
             if pending.iter().any(was_evicted) && began.elapsed() > cluster.server.write_timeout() {
                 deadline = None;
@@ -345,6 +350,10 @@ impl Forwarder {
             pending =
                 to_repeat(requests, &outcomes, &pending, routing.is_sharded(cluster.database));
             pending.retain(|at| !requests[*at].waits_for_new_entries);
+            if cluster.server.shutdown.is_leaving() {
+                pending.retain(|at| !requests[*at].is_blocking);
+            }
+
             // A stopping node has no time to wait for an election, but follows one redirection.
             let is_late =
                 |deadline| Instant::now() >= deadline || cluster.server.shutdown.is_asked();
@@ -421,6 +430,9 @@ impl Forwarder {
         };
         let bytes = requests.iter().map(|request| &request.bytes[..]).collect::<Vec<_>>().concat();
         let (counts, mut replies) = (requests.iter().map(|it| it.reply_count), Vec::new());
+        let recall = async {
+            if is_blocking { server.shutdown.leaving().await } else { std::future::pending().await }
+        };
         let result = upstream
             .exchange(
                 &bytes,
@@ -428,11 +440,14 @@ impl Forwarder {
                 &mut replies,
                 server.client_memory.share_for_gathering(),
                 gives_up,
+                recall,
             )
             .await;
+
         let mut replies = replies.into_iter();
         let outcome = |request: &&Request| match (replies.next(), &result) {
             (Some(replies), _) => request.judge(replies),
+            (None, _) if upstream.is_dismissed() => Outcome::Dismissed,
             (None, Err(cause)) if request.is_read && cause.kind() == ErrorKind::OutOfMemory => {
                 Outcome::Final(error(NO_MEMORY))
             }
@@ -444,7 +459,8 @@ impl Forwarder {
         let has_failed_watch = requests.iter().zip(&outcomes).any(|(request, outcome)| {
             request.is_watch && !matches!(outcome, Outcome::Final(reply) if reply == OK)
         });
-        ((result.is_ok() && !has_failed_watch).then_some(upstream), outcomes)
+        let is_recalled = is_blocking && server.shutdown.is_leaving();
+        ((result.is_ok() && !has_failed_watch && !is_recalled).then_some(upstream), outcomes)
     }
 
     /// Opens a connection. Its error is the outcome of the requests that needed it.
@@ -466,6 +482,7 @@ impl Forwarder {
                     &mut replies,
                     server.client_memory.share_for_gathering(),
                     |_| false,
+                    std::future::pending(),
                 )
                 .await
                 .map(|()| upstream)

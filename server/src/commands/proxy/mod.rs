@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use strandline_client::split_array;
-use strandline_redis::commands::{Command, Handler};
+use strandline_redis::commands::{Command, Handler, Trait};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::resp::{Args, Protocol, Reply};
 
@@ -33,6 +33,7 @@ use gather::Gather;
 use plan::{Plan, encode, error, exec_reply, slot_of_command};
 
 pub use forward::Cluster;
+pub use upstream::{FAREWELL, RECALL};
 
 /// A batch is forwarded when it reaches this many commands or [`BATCH_LEN_MAX`] bytes.
 const BATCH_COMMANDS_MAX: usize = 256;
@@ -55,6 +56,8 @@ struct Transaction {
     /// The slot of the first key of each command.
     slots: BTreeSet<u16>,
     has_writes: bool,
+    /// Whether [`may_notify`] holds for one of the commands.
+    may_notify: bool,
     has_failed: bool,
 }
 
@@ -156,6 +159,21 @@ impl Proxy {
             Some(_) => matches!(command.name, "exec" | "discard") && !self.watched.is_empty(),
             None => command.name != "multi" && Plan::runs_alone(command, args),
         }
+    }
+
+    /// Returns whether a command must wait for the batch, because it could tell another client about
+    /// a write that is still on its way to another shard.
+    pub fn must_follow_batch(&self, command: &Command, args: Args<'_>) -> bool {
+        let slot = match &self.transaction {
+            Some(transaction) if command.name == "exec" && transaction.may_notify => {
+                transaction.slots.first().copied()
+            }
+            None if may_notify(command) => slot_of_command(command, args),
+            _ => return false,
+        };
+
+        let mut earlier = self.batch.iter().flat_map(Plan::requests);
+        earlier.any(|request| !request.is_read && request.slot != slot.unwrap_or(0))
     }
 
     /// Adds a command of valid shape to the batch.
@@ -282,6 +300,23 @@ impl Proxy {
     }
 }
 
+/// Returns whether a command can hand a job to a waiting client, or a message to a subscriber.
+fn may_notify(command: &Command) -> bool {
+    const PUSHES: [&str; 10] = [
+        "lpush",
+        "rpush",
+        "lpushx",
+        "rpushx",
+        "linsert",
+        "lmove",
+        "rpoplpush",
+        "xadd",
+        "zadd",
+        "zincrby",
+    ];
+    PUSHES.contains(&command.name) || command.has(Trait::Publishes) || command.runs_script()
+}
+
 impl Transaction {
     /// Adds a command and returns its reply.
     fn queue(&mut self, cluster: &Cluster<'_>, command: &Command, args: Args<'_>) -> Vec<u8> {
@@ -305,6 +340,7 @@ impl Transaction {
                 self.commands.extend_from_slice(&bytes);
                 self.count += 1;
                 self.has_writes |= command.may_write() || command.changes_functions(args);
+                self.may_notify |= may_notify(command);
                 return b"+QUEUED\r\n".to_vec();
             }
         };

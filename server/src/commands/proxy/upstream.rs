@@ -2,6 +2,7 @@
 //! decode them.
 
 use std::io::{self, ErrorKind};
+use std::pin::pin;
 use std::time::Duration;
 
 use strandline_client::Scanner;
@@ -20,15 +21,24 @@ const READ_LEN: usize = 4 << 10;
 /// The interval at which a silent node is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The last bytes that a node sends to a proxy when it stops or leaves. They promise that it has
+/// executed none of the unanswered requests. They lack a line end, so no script can return them.
+pub const FAREWELL: &[u8] = b"-TRYAGAIN this node is leaving";
+
+/// The request with which a proxy makes a node withdraw a blocked command. The node sends the reply
+/// if the command has been served, and otherwise [`FAREWELL`].
+pub const RECALL: &[u8] = b"QUIT\r\n";
+
 #[derive(Debug)]
 pub(super) struct Upstream {
     stream: Stream,
     input: Vec<u8>,
+    is_dismissed: bool,
 }
 
 impl Upstream {
     pub(super) fn new(stream: Stream) -> Self {
-        Self { stream, input: Vec::new() }
+        Self { stream, input: Vec::new(), is_dismissed: false }
     }
 
     /// Returns whether the node has closed an idle connection. A write sent on it would needlessly
@@ -37,7 +47,13 @@ impl Upstream {
         !self.stream.try_read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     }
 
+    /// Returns whether a failed [`exchange`](Self::exchange) has ended with [`FAREWELL`].
+    pub(super) fn is_dismissed(&self) -> bool {
+        self.is_dismissed
+    }
+
     /// Sends requests. For each of `counts`, it appends that many concatenated replies to `replies`.
+    /// If `recall` completes meanwhile, it sends [`RECALL`], after which the node closes.
     ///
     /// # Errors
     ///
@@ -51,16 +67,22 @@ impl Upstream {
         replies: &mut Vec<Vec<u8>>,
         mut share: MemoryShare,
         gives_up: impl Fn(Duration) -> bool,
+        recall: impl Future<Output = ()>,
     ) -> io::Result<()> {
         let (mut reader, mut writer) = tokio::io::split(&mut self.stream);
         let input = &mut self.input;
+        let mut end = 0;
         let send = async {
             writer.write_all(requests).await?;
+            writer.flush().await?;
+            recall.await;
+            writer.write_all(RECALL).await?;
             writer.flush().await
         };
+
         let receive = async {
             let mut scanner = Scanner::new(REPLIES_LEN_MAX);
-            let (mut end, mut heard) = (0, Instant::now());
+            let mut heard = Instant::now();
             for mut missing in counts {
                 let start = end;
                 while missing > 0 {
@@ -89,8 +111,20 @@ impl Upstream {
             }
             Ok(())
         };
-        // The node stops reading while its replies are unread, so both must happen at once.
-        tokio::try_join!(send, receive)?;
+
+        // The node stops reading while its replies are unread, so both must happen at once. If
+        // sending fails, the node has closed the connection, and its last bytes tell what it did.
+        let received: io::Result<()> = {
+            let mut receive = pin!(receive);
+            tokio::select! {
+                biased;
+                _ = send => receive.await,
+                received = &mut receive => received,
+            }
+        };
+        self.is_dismissed = self.input[end..] == *FAREWELL;
+        received?;
+
         self.input.clear();
         self.input.shrink_to(READ_LEN);
         Ok(())

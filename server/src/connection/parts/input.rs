@@ -46,6 +46,11 @@ impl Input {
         self.bytes.len() - self.taken
     }
 
+    /// Returns whether the unprocessed input ends with `bytes`.
+    pub(crate) fn ends_with(&self, bytes: &[u8]) -> bool {
+        self.bytes[self.taken..].ends_with(bytes)
+    }
+
     pub(crate) fn capacity(&self) -> usize {
         self.bytes.capacity()
     }

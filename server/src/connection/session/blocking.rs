@@ -2,7 +2,8 @@
 //!
 //! A command that takes something waits in the leader's executor, and its reply arrives in a log
 //! entry. To end such a wait for any other reason, the connection first withdraws it from the
-//! executor and makes sure that no reply is on its way. A timeout therefore never loses an element.
+//! executor and makes sure that no reply is on its way. A timeout therefore never loses an element,
+//! and neither does a node that stops or leaves.
 //!
 //! `XREAD` takes nothing. It reads this node's state again whenever one of its keys has changed.
 
@@ -18,6 +19,7 @@ use strandline_redis::slots::Closed;
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use crate::commands::proxy::RECALL;
 use crate::commands::session::Claim;
 use crate::connection::batch::Role;
 use crate::connection::proposal::ELECTION_PAUSE;
@@ -28,6 +30,9 @@ use crate::state::stores::replication::state::admission_flags;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The most bytes of further requests that are buffered while a client is blocked.
 const INPUT_LEN_MAX: usize = 1 << 20;
+/// The time that a stopping node spends on withdrawing a wait. It ends before the connections are
+/// aborted, and outlasts an election.
+const LAST_WITHDRAWAL_MAX: Duration = Duration::from_secs(3);
 
 const UNBLOCKED: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
 const CLOSED: &str = "UNBLOCKED the replica on this node has been closed; repeat the command";
@@ -69,6 +74,8 @@ enum End {
     Error(String),
     /// The executor may have lost the wait.
     Lost,
+    /// The client must reconnect to another node.
+    Leave,
 }
 
 fn deadline_after(timeout_ms: u64) -> Option<Instant> {
@@ -120,7 +127,13 @@ impl Connection {
 
         match (wait.ticket.take_delivery(), end) {
             (Some(delivery), _) => self.accept_delivery(&delivery, term),
+            // Workers reconnect after a closed connection, but fail a job after an error.
+            (None, Some(End::Leave)) if !is_settled => self.close().await,
             _ if !is_settled => return self.fail_as_unknown(),
+            (None, Some(End::Leave)) => {
+                wait.claim.forget();
+                self.leave().await;
+            }
             (None, Some(End::Timeout)) => {
                 let reply = self.encode_reply(|reply| reply.null_array());
                 self.batch.answer(1, &reply, &mut self.output);
@@ -180,8 +193,18 @@ impl Connection {
         match ticket.interrupt() {
             Some(Interrupt::Error) => Some(End::Error(UNBLOCKED.into())),
             Some(Interrupt::Timeout) => Some(End::Timeout),
+            None if self.must_leave() => Some(End::Leave),
             None => deadline.filter(|deadline| Instant::now() >= *deadline).map(|_| End::Timeout),
         }
+    }
+
+    /// Returns whether this node, its replica or the client's proxy is going away. In a sharded
+    /// database, a replica stops leading before it leaves, which redirects the client.
+    fn must_leave(&self) -> bool {
+        let route = &self.state.route;
+        self.server.shutdown.is_asked()
+            || self.state.is_proxied && self.input.ends_with(RECALL)
+            || !route.is_sharded() && route.store().group().is_leaving()
     }
 
     /// Returns the reason why a wait in the executor of `term` cannot continue, if there is one.
@@ -202,7 +225,9 @@ impl Connection {
     async fn withdraw(&self, wait: &Wait) -> bool {
         let (store, request) = (self.state.route.store(), wait.claim.release_request());
         let group = store.group();
-        let mut deadline = Instant::now() + self.server.job_timeout();
+        let is_stopping = self.server.shutdown.is_asked();
+        let patience = if is_stopping { LAST_WITHDRAWAL_MAX } else { self.server.job_timeout() };
+        let mut deadline = Instant::now() + patience;
         while Instant::now() < deadline && !group.is_closed() && !wait.is_served() {
             match timeout_at(deadline, group.propose(&request).outcome()).await {
                 Ok(Ok(was_waiting)) if was_waiting == b":1\r\n" => return true,
@@ -214,7 +239,7 @@ impl Connection {
                 _ => sleep(ELECTION_PAUSE).await,
             }
             if group.since_busy().is_some_and(|elapsed| elapsed < self.server.write_timeout()) {
-                deadline = Instant::now() + self.server.job_timeout();
+                deadline = Instant::now() + patience;
             }
         }
         false
@@ -290,6 +315,9 @@ impl Connection {
             if let Some(End::Error(text)) = end {
                 return Err(text);
             }
+            if let Some(End::Leave) = end {
+                self.leave().await;
+            }
             if self.state.route.store().group().is_closed() && !self.state.route.is_sharded() {
                 return Err(CLOSED.into());
             }
@@ -338,7 +366,6 @@ impl Connection {
             self.input.make_room();
         }
 
-        // A shutdown does not wait for a blocked client.
         self.slot.idle.set(true);
         let (invalidated, over_budget) = (self.invalidation_ready(), self.count_while_blocked());
         let received = tokio::select! {
@@ -347,6 +374,7 @@ impl Connection {
             len = self.stream.read_buf(self.input.buffer()), if reads => Some(len.unwrap_or(0)),
             () = self.state.session.message_ready() => None,
             () = invalidated => None,
+            () = self.slot.dismissed() => None,
             () = over_budget => {
                 self.evict_blocked().await;
                 None

@@ -3,12 +3,12 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use strandline_client::Failure;
 use strandline_redis::commands::table;
 use tokio::io::Interest;
 
 use crate::commands::proxy::{Cluster, Proxy};
 use crate::connection::{Connection, Step, admission};
-use crate::state::routing::UNKNOWN;
 
 /// The interval at which a blocked client that has sent further requests is checked for having left.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -28,8 +28,14 @@ impl Connection {
         });
         let Some(place) = place else { return proxy.has_batch().then_some(Step::CommitFirst) };
         let command = &table::COMMANDS[place];
+        // A removed node no longer learns where the slots are.
+        if self.server.shutdown.is_removed() {
+            return Some(Step::Leave);
+        }
+
         let runs_alone = proxy.runs_alone(command, args);
-        if self.is_collecting() || runs_alone && proxy.has_batch() {
+        let must_follow = self.state.route.is_sharded() && proxy.must_follow_batch(command, args);
+        if self.is_collecting() || must_follow || runs_alone && proxy.has_batch() {
             return Some(Step::CommitFirst);
         }
         if proxy.writes(command, args).is_some_and(|writes| self.server.is_paused(writes)) {
@@ -66,17 +72,25 @@ impl Connection {
         let cluster = Cluster { server: &server, database: &database, number, protocol, is_tls };
 
         // A client that has closed its end may still read the reply of `WAIT`.
-        let linger = proxy.is_counting_copies().then(|| server.write_timeout());
+        let is_counting = proxy.is_counting_copies();
+        let linger = is_counting.then(|| server.write_timeout());
+        let is_withdrawn = |reply: &Vec<u8>| {
+            server.shutdown.is_leaving()
+                && matches!(Failure::of_encoded(reply), Some(Failure::NotExecuted(_)))
+        };
+
         let mut forwarding = Box::pin(proxy.forward(&cluster));
         loop {
             tokio::select! {
                 biased;
                 replies = &mut forwarding => {
-                    self.slot.idle.set(false);
+                    if replies.iter().any(is_withdrawn) {
+                        break;
+                    }
                     return replies;
                 }
-                // A shutdown closes idle connections, and must not wait for a blocked client.
-                () = server.shutdown.asked(), if !self.slot.idle.get() => self.slot.idle.set(true),
+                // `WAIT` takes nothing, so it need not be withdrawn.
+                () = server.shutdown.leaving(), if is_counting => break,
                 () = self.await_close(linger) => break,
                 () = self.invalidation_ready() => {}
                 () = self.count_while_blocked() => self.evict_blocked().await,
@@ -90,7 +104,10 @@ impl Connection {
         // The node would otherwise pop an element for a client that has left.
         drop(forwarding);
         proxy.disconnect();
-        vec![self.encode_reply(|reply| reply.error(UNKNOWN))]
+
+        // As in Redis, the command gets no reply. A worker would report an error as a failure.
+        self.leave().await;
+        Vec::new()
     }
 
     async fn await_close(&self, linger: Option<Duration>) {

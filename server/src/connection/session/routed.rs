@@ -119,6 +119,9 @@ impl Connection {
             Err(miss) if miss.is_transient && self.state.route.may_wait(&self.server) => {
                 Some(Step::Wait)
             }
+            Err(miss) if miss.text.starts_with("MOVED") && self.prefers_to_reconnect() => {
+                Some(Step::Leave)
+            }
             Err(Miss { text, .. }) => {
                 // A redirected `EXEC` ends its transaction, and the client needs the plain error.
                 if command.has(Trait::Commits) {
@@ -129,6 +132,12 @@ impl Connection {
                 Some(self.refuse(if is_stranded { NO_MESSAGES } else { &text }))
             }
         }
+    }
+
+    /// Returns whether this node's replica of an unsharded database has left since the client
+    /// connected. Such a client may not follow redirections, but it does reconnect.
+    fn prefers_to_reconnect(&self) -> bool {
+        self.state.route.was_direct() && self.state.proxy.is_none()
     }
 
     fn target(&self, command: &Command, args: Args<'_>) -> Result<Target, Miss> {

@@ -87,7 +87,7 @@ impl Metrics {
 impl Metrics {
     fn add_node(&mut self, server: &Server, snapshot: &Snapshot) {
         let own = snapshot.own();
-        let is_ready = snapshot.readiness().iter().all(|(_, failure)| failure.is_none());
+        let is_ready = snapshot.readiness(server).iter().all(|(_, failure)| failure.is_none());
         self.with(&[("version", &own.version), ("node", &snapshot.node_id)]);
         self.gauge("build_info", 1, "Always 1. The labels give the version and the node id.");
         self.with(&[]);

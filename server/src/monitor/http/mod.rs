@@ -195,7 +195,7 @@ async fn livez(State(site): State<Arc<Site>>) -> impl IntoResponse {
 }
 
 async fn readyz(State(site): State<Arc<Site>>) -> impl IntoResponse {
-    let checks = Snapshot::local(&site.server).readiness();
+    let checks = Snapshot::local(&site.server).readiness(&site.server);
     let failed =
         checks.iter().filter_map(|(name, reason)| Some(format!("{name}: {}\n", (*reason)?)));
     match failed.collect::<String>() {

@@ -1,11 +1,14 @@
 //! Derives from a snapshot what needs attention, and whether this node is ready for clients.
 
+use std::sync::atomic::Ordering;
+
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 use strandline_replication::cluster::SLOT_COUNT;
 
 use super::{Member, NodeReport, NodeStatus, Snapshot};
+use crate::state::Server;
 use crate::state::events::{Event, Mode, Record, Severity};
 
 /// A replica that lacks this many bytes lags. Ordinary bursts stay far below it.
@@ -200,7 +203,7 @@ impl Snapshot {
     ///
     /// Overload and a full disk do not fail a check. They usually affect all nodes at once, and
     /// taking every node out of service would also stop the requests that still succeed.
-    pub fn readiness(&self) -> [(&'static str, Option<&'static str>); 4] {
+    pub fn readiness(&self, server: &Server) -> [(&'static str, Option<&'static str>); 5] {
         let (own, fails) = (self.own(), |is_failing: bool, reason| is_failing.then_some(reason));
         let is_broken = own.replicas.iter().any(|replica| {
             // A standalone server has no other copy, so it keeps serving its intact files.
@@ -212,11 +215,14 @@ impl Snapshot {
         };
         let is_copying = own.primary.as_ref().is_some_and(|link| link.state != "online")
             || !own.replicas.is_empty() && own.replicas.iter().all(|it| it.is_catching_up);
+        let is_behind = self.cluster_id.is_some() && !server.has_caught_up.load(Ordering::Relaxed);
+        let is_leaving = own.mode == Mode::Draining || server.shutdown.is_leaving();
         [
             ("storage", fails(is_broken, "a replica on this node has stopped or is corrupt")),
             ("leader", fails(!has_leader, "this node knows no leader")),
             ("data", fails(is_copying, "this node is copying its data or has lost its primary")),
-            ("membership", fails(own.mode == Mode::Draining, "this node is leaving")),
+            ("start", fails(is_behind, "this node has not caught up since it started")),
+            ("membership", fails(is_leaving, "this node is leaving")),
         ]
     }
 }

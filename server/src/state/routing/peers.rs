@@ -4,7 +4,8 @@
 //! Each node follows every other one with a long poll, which is answered as soon as the peer's
 //! subscriptions have changed. The answer also has the peer's client ports. `PUBLISH` and `PUBSUB`
 //! therefore count all subscribers without a round trip, and redirections name the right port.
-//! The lists of clients and the figures of `INFO` are fetched when a command needs them.
+//! The lists of clients and the figures of `INFO` are fetched when a command needs them, and
+//! `CLIENT PAUSE` is passed on.
 //!
 //! Nothing here is durable or decides where data is. See `docs/format/peer-protocol.md`.
 
@@ -58,6 +59,9 @@ enum Request {
     /// Asks for the [`KeyCounts`] of each group of this database that the node leads, and for the
     /// node's [`Figures`].
     Totals(String),
+    /// Pauses writes for this many milliseconds, or ends the pause. Asks for the groups that the
+    /// node leads, once their earlier writes are complete.
+    Pause(u64),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -155,6 +159,12 @@ async fn answer(server: Weak<Server>, request: Vec<u8>) -> Result<Vec<u8>, Strin
             let server = upgrade()?;
             postcard::to_stdvec(&(led_keys(&server, &database), figures::all(&server)))
         }
+        Request::Pause(timeout_ms) => {
+            let server = upgrade()?;
+            server.pause.set(timeout_ms, false);
+            let led = if timeout_ms == 0 { Some(Vec::new()) } else { finish_writes(&server).await };
+            postcard::to_stdvec(&led.ok_or("the writes in progress have not finished")?)
+        }
     };
     encoded.map_err(|error| error.to_string())
 }
@@ -246,17 +256,50 @@ async fn ask<T: DeserializeOwned>(node: &Node, peer: NodeId, request: &Request) 
     postcard::from_bytes(&node.request(peer, service::CLIENTS, request).await.ok()?).ok()
 }
 
+/// Returns the other nodes that are up.
+fn running_peers(server: &Server) -> Vec<NodeId> {
+    let own = server.node().map(Node::id);
+    let routing = server.routing();
+    let peers = routing.map().into_iter().flat_map(|map| map.nodes.keys().copied());
+    peers.filter(|id| Some(*id) != own && routing.liveness().health(*id) == Health::Up).collect()
+}
+
 /// Asks the other nodes that are up, and returns the answers that arrive in time.
 async fn ask_all<T: DeserializeOwned>(server: &Server, request: &Request) -> Vec<(NodeId, T)> {
     let Some(node) = server.node() else { return Vec::new() };
-    let routing = server.routing();
-    let peers = routing.map().into_iter().flat_map(|map| map.nodes.keys().copied());
-    let peers = peers.filter(|id| *id != node.id() && routing.liveness().health(*id) == Health::Up);
-
-    let answers = peers.map(|peer| async move {
+    let answers = running_peers(server).into_iter().map(|peer| async move {
         Some((peer, timeout(ANSWER_MAX, ask::<T>(node, peer, request)).await.ok()??))
     });
     join_all(answers).await.into_iter().flatten().collect()
+}
+
+/// Waits for the writes in progress in the groups that this node leads, and returns their ids.
+pub(crate) async fn finish_writes(server: &Server) -> Option<Vec<u64>> {
+    let mut stores = server.stores();
+    stores.retain(|store| store.is_leader());
+
+    let finished = join_all(stores.iter().map(|store| store.finish_writes()));
+    let finished = timeout(server.write_timeout(), finished).await.ok()?;
+    let ids = stores.iter().map(|store| store.id().0);
+    finished.into_iter().all(|is_finished| is_finished).then(|| ids.collect())
+}
+
+/// Pauses the writes of the other nodes, or ends their pause if `timeout_ms` is 0. Returns whether
+/// all running nodes have confirmed that, and for a pause, the leaders of all groups.
+///
+/// A leader's executor enforces the pause for the nodes that were not told. The followers are told
+/// so that it outlasts a change of leader.
+pub(crate) async fn pause_others(server: &Server, timeout_ms: u64) -> bool {
+    let answers = ask_all::<Vec<u64>>(server, &Request::Pause(timeout_ms)).await;
+    let has_answered = |peer: &NodeId| answers.iter().any(|(node, _)| node == peer);
+    let is_known_to_all = running_peers(server).iter().all(has_answered);
+    if timeout_ms == 0 || !is_known_to_all {
+        return is_known_to_all;
+    }
+
+    let Some(mut paused) = finish_writes(server).await else { return false };
+    paused.extend(answers.into_iter().flat_map(|(_, led)| led));
+    server.routing().map().is_some_and(|map| map.groups.keys().all(|id| paused.contains(&id.0)))
 }
 
 /// Returns the lines of `CLIENT LIST` from the other nodes, each with whether it is a subscriber's.
@@ -307,8 +350,11 @@ mod tests {
     fn requests_and_updates_have_a_fixed_encoding() {
         let version = ("p".to_owned(), 7);
         let follow = Request::Follow { known: version.clone(), wants_sharded: true };
-        let requests = [follow, Request::Clients, Request::Totals("d".into())];
-        assert_eq!(postcard::to_stdvec(&requests).unwrap(), b"\0\x01p\x07\x01\x01\x02\x01d");
+        let requests = [follow, Request::Clients, Request::Totals("d".into()), Request::Pause(9)];
+        assert_eq!(
+            postcard::to_stdvec(&requests).unwrap(),
+            b"\0\x01p\x07\x01\x01\x02\x01d\x03\x09"
+        );
 
         let counts = [[(b"c".to_vec(), 3)].into(), BTreeMap::new(), BTreeMap::new()];
         let subscriptions = Some([("d".to_owned(), counts)].into());

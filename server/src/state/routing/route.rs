@@ -99,6 +99,10 @@ pub struct Route {
     /// Whether the client uses TLS, and must be sent to ports with TLS.
     is_tls: bool,
     store: Option<Arc<Store>>,
+    /// Whether `store` is about to be removed, so that it takes no further data commands.
+    is_leaving: bool,
+    /// Whether the route has been [direct](Self::is_direct) since the database was selected.
+    was_direct: bool,
     /// The slots of `store`, and the need that it was found to meet. Later commands of the pipeline
     /// skip the search.
     checked: Option<(Arc<Ownership>, Need)>,
@@ -133,6 +137,8 @@ impl Route {
         });
         self.is_sharded = first.is_none() && server.is_sharded(self.database());
         self.store = first.or_else(|| server.serving(self.database()).into_iter().next());
+        self.is_leaving = self.get().is_some_and(|store| store.group().is_leaving());
+        self.was_direct |= self.is_direct();
         self.checked = None;
     }
 
@@ -155,6 +161,7 @@ impl Route {
         }
         self.named =
             (!is_default).then(|| Named { name: name.to_owned(), broker: server.broker_of(name) });
+        self.was_direct = false;
         self.begin(server);
         Ok(())
     }
@@ -176,7 +183,12 @@ impl Route {
 
     /// Whether every command uses the current store, so that keys need not be examined.
     pub fn is_direct(&self) -> bool {
-        !self.is_sharded && self.store.is_some()
+        !self.is_sharded && self.store.is_some() && !self.is_leaving
+    }
+
+    /// Whether [`is_direct`](Self::is_direct) has held since the database was selected.
+    pub fn was_direct(&self) -> bool {
+        self.was_direct
     }
 
     /// Returns the store, if this node has one for the current command.
@@ -259,7 +271,7 @@ impl Route {
         }
         let local = match database.is_sharded {
             true => local_owner(server, name, slot, need)?,
-            false => server.serving(name).pop(),
+            false => server.serving(name).pop().filter(|store| !store.group().is_leaving()),
         };
         match local {
             Some(store) if need == Need::Write && lacks_copies(&store, &routing, database) => {

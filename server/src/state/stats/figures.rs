@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use strandline_redis::commands::table::COMMANDS;
+
+use super::CommandStats;
 use crate::state::Server;
 use crate::state::client::Activity;
 
@@ -48,7 +51,33 @@ pub(crate) const COUNTERS: &[Figure] = &[
 /// Returns all figures of this node.
 pub(crate) fn all(server: &Server) -> Figures {
     let figures = [CLIENTS, MEMORY, COUNTERS].into_iter().flatten();
-    figures.map(|(name, measure)| ((*name).to_owned(), measure(server))).collect()
+    let mut all: Figures =
+        figures.map(|(name, measure)| ((*name).to_owned(), measure(server))).collect();
+
+    for (command, stats) in COMMANDS.iter().zip(&server.stats.commands) {
+        let counts = COMMAND_FIELDS.iter().zip(of_command(command.name, stats, None));
+        let used = counts.filter(|(_, count)| *count > 0);
+        all.extend(used.map(|(field, count)| (command_figure(command.name, field), count)));
+    }
+    all
+}
+
+/// The names of the results of [`of_command`].
+const COMMAND_FIELDS: [&str; 4] = ["calls", "nanoseconds", "rejected", "failed"];
+
+fn command_figure(command: &str, field: &str) -> String {
+    format!("cmdstat_{command}_{field}")
+}
+
+/// Returns the calls, nanoseconds, rejections and failures of a command: those in `stats` plus
+/// those in `others`.
+pub(crate) fn of_command(name: &str, stats: &CommandStats, others: Option<&Figures>) -> [u64; 4] {
+    let mut counts = [&stats.calls, &stats.nanoseconds, &stats.rejected, &stats.failed].map(load);
+    for (count, field) in counts.iter_mut().zip(COMMAND_FIELDS) {
+        let other = others.and_then(|others| others.get(&command_figure(name, field)));
+        *count = count.saturating_add(other.copied().unwrap_or(0));
+    }
+    counts
 }
 
 /// Returns the names and the values of `figures`: those of this node plus those in `others`.

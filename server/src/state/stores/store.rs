@@ -4,10 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use strandline_engine::{Db, View};
+use strandline_engine::{Db, EntryHeader, EntryKind, View};
 use strandline_node::{Group, GroupId, MemberRole};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
+use strandline_redis::executor::OPCODE_RELEASE;
 use strandline_redis::executor::machine::Shared;
+use strandline_redis::request::{self, Envelope};
 use strandline_wal::disk::{Disk, SyncMethod};
 
 use crate::state::stores::replication::ReplicationState;
@@ -163,6 +165,20 @@ impl Store {
         let is_unused = is_unused && !self.is_disk_full();
         let blocking = admission_flags::READ_ONLY | admission_flags::NO_TIMELINE;
         !is_unused && role.admission_flags() & blocking == 0
+    }
+
+    /// Waits until the requests that have reached the executor are complete. Returns false if that
+    /// cannot be confirmed.
+    pub async fn finish_writes(&self) -> bool {
+        // Replies are released in order, and no wait has the ticket 0, so this changes nothing.
+        let (header, mut bytes) = (EntryHeader::of_kind(EntryKind::COMMAND), Vec::new());
+        request::encode(
+            &mut bytes,
+            &header,
+            Envelope::internal(OPCODE_RELEASE),
+            std::iter::empty(),
+        );
+        self.group.propose(&bytes).outcome().await.is_ok()
     }
 
     /// Proposes a housekeeping request and waits for it. Returns false if it was not executed, or

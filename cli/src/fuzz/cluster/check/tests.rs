@@ -139,6 +139,23 @@ fn each_job_is_delivered_once_or_still_waits() {
 }
 
 #[test]
+fn a_popped_job_is_lost_only_with_the_reply_to_a_pop() {
+    let pop = |job| Action::Pop { queue: 0, job };
+    let history = |second: Operation, waiting: &[Value]| {
+        let push = |at, job| done(at, at + 1, Action::Push { queue: 0, job });
+        let inspect = Action::Inspect { queue: 0, taken: vec![], waiting: waiting.into() };
+        [push(0, 1), push(2, 2), done(4, 5, pop(1)), second, done(10, 11, inspect)]
+    };
+
+    expect(&history(done(6, 7, pop(2)), &[]), &[]);
+    expect(&history(unknown(6, pop(0)), &[]), &[]);
+    expect(&history(refused(6, pop(0)), &[2]), &[]);
+    expect(&history(refused(6, pop(0)), &[]), &[LostWrite]);
+    expect(&history(done(6, 7, pop(2)), &[2]), &[DuplicatedWrite]);
+    expect(&history(done(6, 7, pop(1)), &[2]), &[DuplicatedWrite]);
+}
+
+#[test]
 fn a_lock_is_granted_again_only_after_a_release_or_its_expiry() {
     let acquire = |at, owner, token| done(at, at + 1, Action::Acquire { lock: 0, owner, token });
     let release = || Action::Release { lock: 0, owner: 1 };

@@ -1,7 +1,9 @@
 //! A client of the whole cluster, which behaves like an ordinary client library.
 //!
-//! It follows `MOVED`, and tries another node if it cannot connect. It never repeats a request
-//! after any other failure, so a write that takes effect twice is the server's fault.
+//! It follows `MOVED`, and tries another node if it cannot connect. It also does so if a node that
+//! is stopped or removed as planned closes the connection, because that node promises to answer
+//! every request that it executes. It never repeats a request after any other failure. A write that
+//! takes effect twice, or a job that is popped for a closed connection, is the server's fault.
 
 use std::collections::HashMap;
 use std::io::ErrorKind;
@@ -11,7 +13,7 @@ use std::time::{Duration, Instant};
 use strandline_client::{Cause, Connection, Failure, Options, Reply};
 use strandline_wal::disk::simulated::Random;
 
-use crate::fuzz::cluster::history::Outcome;
+use crate::fuzz::cluster::history::{History, Outcome};
 use crate::fuzz::cluster::nodes::Endpoints;
 
 /// The pause between attempts, after as many as there can be nodes.
@@ -25,6 +27,7 @@ pub(super) type Answer<T> = Result<T, Outcome>;
 
 pub(super) struct Client<'a> {
     endpoints: &'a Endpoints,
+    history: &'a History,
     options: Options,
     random: Random,
     /// The node that gets the requests for each hash tag.
@@ -33,9 +36,21 @@ pub(super) struct Client<'a> {
 }
 
 impl<'a> Client<'a> {
-    pub(super) fn new(endpoints: &'a Endpoints, timeout: Duration, random: Random) -> Self {
+    pub(super) fn new(
+        endpoints: &'a Endpoints,
+        history: &'a History,
+        timeout: Duration,
+        random: Random,
+    ) -> Self {
         let options = Options { connect_timeout: timeout, timeout, ..Options::default() };
-        Client { endpoints, options, random, routes: HashMap::new(), connections: HashMap::new() }
+        Client {
+            endpoints,
+            history,
+            options,
+            random,
+            routes: HashMap::new(),
+            connections: HashMap::new(),
+        }
     }
 
     /// Sends the next request for each hash tag to a random node.
@@ -66,10 +81,13 @@ impl<'a> Client<'a> {
                     if outcome.error().is_none() {
                         self.connections.insert(address, connection);
                     }
-                    if !matches!(outcome, Outcome::Disconnected(_)) {
+                    let is_closed = matches!(outcome, Outcome::Disconnected(_));
+                    if !is_closed {
                         self.routes.insert(tag, moved_to.unwrap_or(address));
                     }
-                    (outcome, moved_to.is_some())
+
+                    let is_leaving = self.history.is_leaving(self.endpoints.id_of(address));
+                    (outcome, moved_to.is_some() || is_closed && is_leaving)
                 }
                 Err(reason) => (Outcome::Refused(format!("cannot connect: {reason}")), true),
             };

@@ -39,9 +39,10 @@ pub(super) fn tag_of(action: &Action) -> u32 {
             Step::Append { key, .. } | Step::Read { key, .. } => key,
         },
         Action::Transfer { bank, .. } | Action::Audit { bank, .. } => bank,
-        Action::Push { queue, .. } | Action::Take { queue, .. } | Action::Inspect { queue, .. } => {
-            queue
-        }
+        Action::Push { queue, .. }
+        | Action::Take { queue, .. }
+        | Action::Pop { queue, .. }
+        | Action::Inspect { queue, .. } => queue,
         Action::Acquire { lock, .. } | Action::Release { lock, .. } => lock,
         Action::Store { record, .. } | Action::Fetch { record, .. } => {
             return records::tag_of(*record);
@@ -82,6 +83,12 @@ pub(super) fn execute(to: &mut Connection, action: &mut Action, by_script: bool)
             let (waiting, taken) = (key_name(*queue, "waiting"), key_name(*queue, "taken"));
             let command = format!("BLMOVE {waiting} {taken} LEFT RIGHT {BLOCK_SECONDS}");
             *job = number(&granted(ask(to, &command)?)?)?;
+        }
+        Action::Pop { queue, job } => {
+            let command = format!("BLPOP {} {BLOCK_SECONDS}", key_name(*queue, "waiting"));
+            let reply = granted(ask(to, &command)?)?;
+            let [_, element] = reply.items() else { return Err(unexpected(&reply)) };
+            *job = number(element)?;
         }
         Action::Inspect { queue, taken, waiting } => {
             let results = transact(to, &["taken", "waiting"].map(|it| read_list(*queue, it)))?;

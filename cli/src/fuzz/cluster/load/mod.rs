@@ -56,6 +56,10 @@ pub(super) enum Role {
     Teller,
     Producer,
     Consumer,
+    /// Pushes jobs for the workers.
+    Dispatcher,
+    /// Pops jobs, so that a reply that does not arrive loses one.
+    Worker,
     LockUser,
     /// Replaces and reads the records that do not expire.
     Updater,
@@ -64,11 +68,11 @@ pub(super) enum Role {
 }
 
 /// The role of each client.
-const ROLES: [Role; 15] = {
-    use Role::{Consumer, LockUser, Producer, Reader, Teller, Writer};
+const ROLES: [Role; 19] = {
+    use Role::{Consumer, Dispatcher, LockUser, Producer, Reader, Teller, Worker, Writer};
     [
         Writer, Writer, Writer, Writer, Writer, Writer, Reader, Reader, Teller, Teller, Producer,
-        Consumer, Consumer, LockUser, LockUser,
+        Consumer, Consumer, Dispatcher, Worker, Worker, Worker, LockUser, LockUser,
     ]
 };
 
@@ -127,7 +131,7 @@ impl<'a> Load<'a> {
     /// Runs one client until [`stop`](Self::stop).
     pub(super) fn run(&self, role: Role, mut random: Random) {
         let timeout = if role == Role::Reader { READER_TIMEOUT } else { TIMEOUT };
-        let mut client = Client::new(self.endpoints, timeout, random.split());
+        let mut client = Client::new(self.endpoints, self.history, timeout, random.split());
         while !self.is_stopped.load(Ordering::Relaxed) {
             if role == Role::Reader || random.chance(20) {
                 client.forget_routes();
@@ -160,7 +164,9 @@ impl<'a> Load<'a> {
         }
         for number in 0..INSTANCES {
             actions.push(Action::Audit { bank: number, balances: vec![], journal: Some(vec![]) });
-            actions.push(Action::Inspect { queue: number, taken: vec![], waiting: vec![] });
+        }
+        for queue in 0..=self.worker_queue() {
+            actions.push(Action::Inspect { queue, taken: vec![], waiting: vec![] });
         }
 
         let expiring = (0..self.expiring_keys.load(Ordering::Relaxed)).map(Record::Expiring);
@@ -177,7 +183,7 @@ impl<'a> Load<'a> {
         mut random: Random,
     ) -> Result<bool> {
         let perform_share = |first: usize, random: Random| -> Result<bool> {
-            let mut client = Client::new(self.endpoints, TIMEOUT, random);
+            let mut client = Client::new(self.endpoints, self.history, TIMEOUT, random);
             for action in actions.iter().skip(first).step_by(BULK_CLIENTS) {
                 let began = Instant::now();
                 loop {
@@ -241,6 +247,8 @@ impl<'a> Load<'a> {
             }
             Role::Producer => Action::Push { queue: number, job: self.next_value() },
             Role::Consumer => Action::Take { queue: number, job: 0 },
+            Role::Dispatcher => Action::Push { queue: self.worker_queue(), job: self.next_value() },
+            Role::Worker => Action::Pop { queue: self.worker_queue(), job: 0 },
             Role::LockUser => Action::Acquire { lock: number, owner: self.next_value(), token: 0 },
             Role::Updater => {
                 let record = records::lasting(below(random, self.records));
@@ -272,6 +280,12 @@ impl<'a> Load<'a> {
             Step::Append { key, value: self.next_value() }
         };
         Action::Lists { steps: (0..len).map(step).collect() }
+    }
+
+    /// Each period has its own queue. A pop whose reply was lost in a failure can therefore not
+    /// explain a job that planned work has lost.
+    fn worker_queue(&self) -> u32 {
+        INSTANCES + self.history.period()
     }
 
     fn oldest_list(&self, tag: u32) -> u32 {

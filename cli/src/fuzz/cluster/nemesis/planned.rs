@@ -1,8 +1,7 @@
 //! Planned work, done with the commands that an operator uses. It must cause no errors.
 //!
-//! The exception is a node that is being stopped or removed: it may refuse requests and close its
-//! connections. Some slot moves and membership changes are disturbed by a failure on purpose. They
-//! may then cause errors, but must still complete.
+//! Some slot moves and membership changes are disturbed by a failure on purpose. They may then cause
+//! errors, but must still complete. So may work during which the whole machine stalls.
 
 use std::time::{Duration, Instant};
 
@@ -11,47 +10,45 @@ use strandline_redis::encoding::slot::SLOT_COUNT;
 
 use super::{Fault, Nemesis, POLL_INTERVAL, Step, Stop};
 use crate::fuzz::cluster::check::Anomaly;
-use crate::fuzz::cluster::history::{Operation, Outcome};
+use crate::fuzz::cluster::history::Operation;
 use crate::harness::interrupt;
 
-/// Work that has caused errors is repeated, and fails the run if it does so this many times in a
-/// row. Once can be an election that the load on the machine has caused.
-const ATTEMPTS: usize = 3;
 /// The number of slots on each side of a busy slot that move with it.
 const NEIGHBOURS: u16 = 100;
 
 impl Nemesis<'_> {
     pub(super) fn do_planned_work(&mut self, fault: Fault) -> Step {
         let failure = self.pick_disturbance(fault);
-        let mut examples = Vec::new();
-        while examples.len() < ATTEMPTS {
-            let stalls = self.stalls.count();
-            self.sleep(self.pace.calm)?;
-            let (index, begin) = (self.events.len(), self.history.now());
-            let leaving = match fault {
-                Fault::Restart => Some(self.restart()?),
-                Fault::Members if !self.nodes.can_create() => return Ok(()),
-                Fault::Members => Some(self.replace_member(failure)?),
-                Fault::Move => self.move_slots(failure).map(|()| None)?,
-                _ => self.transfer().map(|()| None)?,
-            };
-            self.await_health()?;
-            if failure.is_some() {
-                return Ok(());
-            }
-
-            let errors = self.errors_since(begin, leaving)?;
-            self.events[index].planned_errors = Some(errors.len());
-            match errors.first().filter(|_| self.stalls.count() == stalls) {
-                Some(first) => {
-                    examples.push(format!("{}: {first}", self.events[index].description));
-                }
-                None => return Ok(()),
-            }
+        if fault == Fault::Members && !self.nodes.can_create() {
+            return Ok(());
+        }
+        if failure.is_none() {
+            self.history.begin_period();
         }
 
-        let text =
-            format!("clients got errors {ATTEMPTS} times in a row\n  {}", examples.join("\n  "));
+        let stalls = self.stalls.count();
+        self.sleep(self.pace.calm)?;
+        let (index, begin) = (self.events.len(), self.history.now());
+        match fault {
+            Fault::Restart => self.restart()?,
+            Fault::Members => self.replace_member(failure)?,
+            Fault::Move => self.move_slots(failure)?,
+            _ => self.transfer()?,
+        }
+        self.await_health()?;
+        if failure.is_some() {
+            return Ok(());
+        }
+
+        let errors = self.errors_since(begin)?;
+        self.history.begin_period();
+        self.events[index].planned_errors = Some(errors.len());
+        let Some(first) = errors.first().filter(|_| self.stalls.count() == stalls) else {
+            return Ok(());
+        };
+
+        let work = &self.events[index].description;
+        let text = format!("clients got {} errors during `{work}`\n  {first}", errors.len());
         Err(Stop::Found(Anomaly::PlannedWorkFailed, text))
     }
 
@@ -64,7 +61,7 @@ impl Nemesis<'_> {
     }
 
     /// Returns the operations that began after `begin` and failed.
-    fn errors_since(&mut self, begin: Duration, leaving: Option<u64>) -> Step<Vec<Operation>> {
+    fn errors_since(&mut self, begin: Duration) -> Step<Vec<Operation>> {
         // Operations that are stuck have not failed yet.
         let now = self.history.now();
         let is_stuck = |it: &Operation| it.is_in_flight() && it.begin <= now;
@@ -74,33 +71,34 @@ impl Nemesis<'_> {
             self.sleep(POLL_INTERVAL)?;
         }
 
-        let is_error = |operation: &&Operation| match operation.outcome {
-            Outcome::Refused(_) | Outcome::Disconnected(_) => Some(operation.node) != leaving,
-            ref outcome => outcome.error().is_some(),
-        };
+        let is_error = |operation: &&Operation| operation.outcome.error().is_some();
         Ok(self.history.operations()[first..].iter().filter(is_error).cloned().collect())
     }
 
-    fn restart(&mut self) -> Step<u64> {
+    fn restart(&mut self) -> Step {
         let id = self.victims()[0];
+        self.history.expect_departure(id);
         self.record(Fault::Restart, format!("restart node {id}"), |this| {
-            this.nodes.signal(id, Signal::TERM);
-            let began = Instant::now();
-            loop {
-                interrupt::check()?;
-                match this.nodes.reap(id) {
-                    Some(status) if status.success() => return Ok(this.nodes.start(id)?),
-                    Some(status) => {
-                        return Err(this.node_failed(id, &format!("ended with {status}")));
-                    }
-                    None if began.elapsed() > this.pace.patience => {
-                        return Err(this.node_failed(id, "does not stop after SIGTERM"));
-                    }
-                    None => std::thread::sleep(POLL_INTERVAL),
+            this.terminate(id)?;
+            Ok(this.nodes.start(id)?)
+        })
+    }
+
+    /// Stops a node with SIGTERM, and waits until it has exited.
+    fn terminate(&mut self, id: u64) -> Step {
+        self.nodes.signal(id, Signal::TERM);
+        let began = Instant::now();
+        loop {
+            interrupt::check()?;
+            match self.nodes.reap(id) {
+                Some(status) if status.success() => return Ok(()),
+                Some(status) => return Err(self.node_failed(id, &format!("ended with {status}"))),
+                None if began.elapsed() > self.pace.patience => {
+                    return Err(self.node_failed(id, "does not stop after SIGTERM"));
                 }
+                None => std::thread::sleep(POLL_INTERVAL),
             }
-        })?;
-        Ok(id)
+        }
     }
 
     fn transfer(&mut self) -> Step {
@@ -126,8 +124,8 @@ impl Nemesis<'_> {
         })
     }
 
-    /// Adds a node and removes another, whose id it returns.
-    fn replace_member(&mut self, failure: Option<Fault>) -> Step<u64> {
+    /// Adds a node and removes another.
+    fn replace_member(&mut self, failure: Option<Fault>) -> Step {
         let ids = self.victims();
         let old = ids[0];
         let through = *ids[1..].iter().find(|id| !self.nodes.is_witness(**id)).unwrap_or(&old);
@@ -135,14 +133,17 @@ impl Nemesis<'_> {
         let (while_adding, while_removing) =
             if self.random.chance(500) { (failure, None) } else { (None, failure) };
 
+        if failure.is_none() {
+            self.history.expect_departure(old);
+        }
         self.record(Fault::Members, format!("replace node {old} with node {new}"), |this| {
             this.nodes.start(new)?;
             this.administer(&format!("add {}", this.nodes.entry(new)), through, while_adding)?;
             this.nodes.announce(Some(old));
             this.administer(&format!("remove {old}"), through, while_removing)?;
+            this.terminate(old)?;
             Ok(this.nodes.discard(old)?)
-        })?;
-        Ok(old)
+        })
     }
 
     /// Runs `strandline cluster` until it succeeds, and injects `failure` meanwhile.

@@ -73,7 +73,7 @@ fn p99(operations: &[Operation], end: Duration) -> Vec<(Duration, f64)> {
     let interval = (end / INTERVALS).max(Duration::from_secs(1));
     let mut latencies = BTreeMap::<u32, Vec<Duration>>::new();
     for it in operations.iter().filter(|it| it.begin < end) {
-        if !matches!(it.action, Action::Take { .. }) {
+        if !matches!(it.action, Action::Take { .. } | Action::Pop { .. }) {
             let number = it.begin.div_duration_f64(interval) as u32;
             latencies.entry(number).or_default().push(it.end - it.begin);
         }

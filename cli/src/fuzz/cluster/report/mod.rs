@@ -164,7 +164,10 @@ impl Report {
             let workload = match operation.action {
                 Action::Lists { .. } => "lists",
                 Action::Transfer { .. } | Action::Audit { .. } => "transfers",
-                Action::Push { .. } | Action::Take { .. } | Action::Inspect { .. } => "queues",
+                Action::Push { .. }
+                | Action::Take { .. }
+                | Action::Pop { .. }
+                | Action::Inspect { .. } => "queues",
                 Action::Acquire { .. } | Action::Release { .. } => "locks",
                 Action::Store { record, .. } | Action::Fetch { record, .. } => match record {
                     Record::Strings(_) => "strings",

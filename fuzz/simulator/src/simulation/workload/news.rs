@@ -5,7 +5,7 @@
 //!
 //! - It receives the logged messages in order, and misses none unless a snapshot covers them.
 //! - It receives a broadcast at most once, and no message before its node has the state that the
-//!   message describes. The network may lose a broadcast or delay it.
+//!   message describes. The network may lose a broadcast, but none arrives after a later message.
 //!
 //! A transaction replaces a list that is too long for one entry. No node may show a part of it.
 
@@ -78,7 +78,7 @@ impl Audience {
                 let last = self.last_logged.replace(counter);
                 counter > self.newest && last.is_none_or(|last| counter == last + 1)
             } else {
-                self.broadcasts.insert(id)
+                self.broadcasts.insert(id) && counter >= self.newest
             };
             if !is_expected && !is_restored {
                 return Err(format!("receives {line} after @{}", self.newest));

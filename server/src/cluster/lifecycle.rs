@@ -1,0 +1,84 @@
+//! Notices when a node has caught up after its start, and when it has been removed.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use strandline_node::{Group, Node, NodeId};
+use strandline_replication::cluster::{CommitRule, GroupPlan};
+use strandline_replication::{Participation, RecoveryStatus};
+
+use crate::state::Server;
+
+/// The interval at which a starting node checks its replicas.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A replica has caught up if it reaches the leader's commit index within this time. After a longer
+/// wait, the leader may be far ahead again.
+const LAG_MAX: Duration = Duration::from_secs(1);
+
+/// Starts to watch for both events.
+pub(crate) fn watch(server: &Arc<Server>, node: &Node) {
+    node.spawn(await_catch_up(Arc::downgrade(server), node.clone()));
+    node.spawn(await_removal(Arc::downgrade(server), node.clone()));
+}
+
+/// Makes the node ready once each of its replicas could take the place of another in a majority.
+///
+/// Replicas that it gets later do not count. Rebalancing would otherwise make all nodes unready.
+async fn await_catch_up(server: Weak<Server>, node: Node) {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let Some(map) = node.map() else { continue };
+        let Some(alive) = server.upgrade() else { return };
+
+        let own = node.id();
+        let placed = map.groups.iter().filter(|(_, plan)| plan.placement_on(own).is_some());
+        let groups: Option<Vec<_>> =
+            placed.map(|(id, plan)| Some((alive.store(*id)?.group().clone(), plan))).collect();
+        drop(alive);
+
+        let Some(groups) = groups else { continue };
+        let checks = groups.iter().map(|(group, plan)| has_caught_up(group, plan, own));
+        let are_current = join_all(checks).await.into_iter().all(|is_current| is_current);
+
+        // The map may have changed while the node was down.
+        if are_current && node.map().is_some_and(|newest| newest.version == map.version) {
+            server.upgrade().inspect(|server| server.has_caught_up.store(true, Ordering::Relaxed));
+            return;
+        }
+    }
+}
+
+async fn has_caught_up(group: &Group, plan: &GroupPlan, own: NodeId) -> bool {
+    let Some(status) = group.status().cluster.map(|cluster| cluster.replica) else { return false };
+    let needs_in_sync_set = plan.commit == CommitRule::All && !group.is_witness();
+    let votes = plan.placement_on(own).is_some_and(|placement| placement.replica == status.id)
+        && status.participation == Participation::Active
+        && status.recovery_status != RecoveryStatus::RecoveringTail
+        && status.membership.get(status.id).is_some_and(|member| member.role.votes());
+    if !votes || needs_in_sync_set && !plan.in_sync.contains(&status.id) {
+        return false;
+    }
+
+    let began = Instant::now();
+    group.catch_up().await.is_ok() && began.elapsed() <= LAG_MAX
+}
+
+/// Disconnects the subscribers and the clients of the proxy when the node leaves the map.
+async fn await_removal(server: Weak<Server>, node: Node) {
+    let mut maps = node.watch_map();
+    for is_member in [true, false] {
+        let is_reached = maps.wait_for(|map| {
+            map.as_ref().is_some_and(|map| map.nodes.contains_key(&node.id()) == is_member)
+        });
+        if is_reached.await.is_err() {
+            return;
+        }
+    }
+
+    let Some(server) = server.upgrade() else { return };
+    server.shutdown.note_removal();
+    server.brokers().iter().for_each(|(_, broker)| broker.cut_off());
+}
