@@ -276,18 +276,6 @@ impl Group {
         }
     }
 
-    /// Like [`confirm_read`](Self::confirm_read), but a witness can wait for the log too.
-    ///
-    /// # Errors
-    ///
-    /// If no majority confirms the leader.
-    pub async fn catch_up(&self) -> std::result::Result<(), Refusal> {
-        match self.replicated() {
-            Some(replicated) => replicated.catch_up().await,
-            None => Ok(()),
-        }
-    }
-
     /// Asks which nodes have the log on disk up to `entry`. Returns `None` if no leader can tell at
     /// present.
     pub async fn copies(&self, entry: LogId) -> Option<Copies> {

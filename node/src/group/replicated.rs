@@ -143,10 +143,6 @@ impl Replicated {
         if self.is_witness {
             return Err(Refusal::Witness);
         }
-        self.catch_up().await
-    }
-
-    pub(super) async fn catch_up(&self) -> std::result::Result<(), Refusal> {
         let (responder, answer) = oneshot::channel();
         self.mailbox.query(Query::Read(responder))?;
         answer.await.unwrap_or(Err(Refusal::Closed))

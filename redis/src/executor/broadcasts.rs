@@ -42,6 +42,7 @@ impl Broadcasts {
     /// Returns whether the messages of a later round are ahead of a broadcast.
     pub(super) fn is_overtaken(&self, bytes: &[u8]) -> bool {
         round::decode(bytes).is_ok_and(|(after, _)| after < self.last_logged)
+            && !canary::is_on(canary::LATE_BROADCAST_DELIVERED)
     }
 
     pub(super) fn clear(&mut self) {

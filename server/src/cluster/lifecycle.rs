@@ -5,11 +5,12 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use strandline_node::{Group, Node, NodeId};
+use strandline_node::{Group, Node};
 use strandline_replication::cluster::{CommitRule, GroupPlan};
 use strandline_replication::{Participation, RecoveryStatus};
 
 use crate::state::Server;
+use crate::state::routing::peers;
 
 /// The interval at which a starting node checks its replicas.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -40,7 +41,7 @@ async fn await_catch_up(server: Weak<Server>, node: Node) {
         drop(alive);
 
         let Some(groups) = groups else { continue };
-        let checks = groups.iter().map(|(group, plan)| has_caught_up(group, plan, own));
+        let checks = groups.iter().map(|(group, plan)| has_caught_up(&node, group, plan));
         let are_current = join_all(checks).await.into_iter().all(|is_current| is_current);
 
         // The map may have changed while the node was down.
@@ -51,19 +52,29 @@ async fn await_catch_up(server: Weak<Server>, node: Node) {
     }
 }
 
-async fn has_caught_up(group: &Group, plan: &GroupPlan, own: NodeId) -> bool {
+async fn has_caught_up(node: &Node, group: &Group, plan: &GroupPlan) -> bool {
     let Some(status) = group.status().cluster.map(|cluster| cluster.replica) else { return false };
     let needs_in_sync_set = plan.commit == CommitRule::All && !group.is_witness();
-    let votes = plan.placement_on(own).is_some_and(|placement| placement.replica == status.id)
-        && status.participation == Participation::Active
-        && status.recovery_status != RecoveryStatus::RecoveringTail
-        && status.membership.get(status.id).is_some_and(|member| member.role.votes());
+    let votes =
+        plan.placement_on(node.id()).is_some_and(|placement| placement.replica == status.id)
+            && status.participation == Participation::Active
+            && status.recovery_status != RecoveryStatus::RecoveringTail
+            && status.membership.get(status.id).is_some_and(|member| member.role.votes());
     if !votes || needs_in_sync_set && !plan.in_sync.contains(&status.id) {
         return false;
     }
 
     let began = Instant::now();
-    group.catch_up().await.is_ok() && began.elapsed() <= LAG_MAX
+    if !group.is_witness() {
+        return group.confirm_read().await.is_ok() && began.elapsed() <= LAG_MAX;
+    }
+
+    // A witness cannot confirm reads.
+    let Some(wanted) = peers::committed_by_leader(node, group).await else { return false };
+    while group.status().durable < wanted && began.elapsed() <= LAG_MAX {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+    began.elapsed() <= LAG_MAX
 }
 
 /// Disconnects the subscribers and the clients of the proxy when the node leaves the map.

@@ -3,7 +3,8 @@
 //! No single log reaches all nodes, so a message is sent to each of them directly, as in Redis
 //! Cluster. It arrives at most once. A message from a transaction or script is sent by the group's
 //! leader when the entry is applied. Two successive leaders can both apply that entry, so it carries
-//! its position, and a node ignores positions that it has passed.
+//! its position, and a node ignores positions that it has passed. That also keeps the late
+//! messages of a deposed leader from arriving out of order.
 //!
 //! See `docs/format/cluster-meet.md` for the encoding.
 
@@ -17,8 +18,11 @@ use crate::state::Server;
 use crate::state::Store;
 
 /// The group, the index and the number of a message within its entry. The group is 0 for a message
-/// that is not from a log.
+/// that no group has executed.
 type Position = [u64; 3];
+
+/// The number of the messages that follow an entry, and have none of their own.
+const AFTER_ENTRY: u64 = u64::MAX;
 
 /// Sends a message to the subscribers on all nodes. Returns the number of those on this node.
 pub(crate) fn publish(server: &Server, database: &str, channel: &[u8], payload: &[u8]) -> usize {
@@ -52,7 +56,8 @@ pub(crate) fn listen(server: &Arc<Server>, node: &Node) {
 
 fn is_new(newest: &mut BTreeMap<u64, Position>, position: Position) -> bool {
     let last = newest.entry(position[0]).or_default();
-    let is_new = position[0] == 0 || position > *last;
+    let is_new =
+        position[0] == 0 || position > *last || position == *last && position[2] == AFTER_ENTRY;
     *last = position.max(*last);
     is_new
 }
@@ -60,12 +65,15 @@ fn is_new(newest: &mut BTreeMap<u64, Position>, position: Position) -> bool {
 /// Returns the outlet through which a replica of a sharded database publishes.
 pub(crate) fn outlet(server: Weak<Server>, store: &Arc<Store>) -> Outlet {
     let (group, database, store) = (store.id(), store.database().to_owned(), Arc::downgrade(store));
+    let replica = store.clone();
     let publish = move |index: Index, number: u64, channel: &[u8], payload: &[u8]| {
         let server = server.upgrade();
         if let Some(node) = server.as_ref().and_then(|server| server.node()) {
             let parts = [database.as_bytes(), channel, payload];
-            // Only one leader sends a message that is not logged.
-            let position = if index == Index(0) { [0; 3] } else { [group.0, index.0, number] };
+            let position = match replica.upgrade().filter(|_| index == Index(0)) {
+                Some(store) => [group.0, store.group().committed_in_log().0, AFTER_ENTRY],
+                None => [group.0, index.0, number],
+            };
             send(node, &encode(position, parts), true);
         }
     };
@@ -111,6 +119,13 @@ mod tests {
         let sent = [[1, 5, 0], [1, 5, 1], [1, 5, 0], [1, 5, 1], [2, 5, 0], [0, 0, 0], [0, 0, 0]];
         let delivered = sent.map(|position| is_new(&mut newest, position));
         assert_eq!(delivered, [true, true, false, false, true, true, true]);
+    }
+
+    #[test]
+    fn an_unlogged_message_of_a_deposed_leader_is_not_delivered_late() {
+        let mut newest = BTreeMap::new();
+        let sent = [5, 5, 6, 5].map(|index| [1, index, AFTER_ENTRY]);
+        assert_eq!(sent.map(|position| is_new(&mut newest, position)), [true, true, true, false]);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::thread;
 
-use super::harness::Cluster;
+use super::harness::{Cluster, node_list};
 use crate::common::process::{Client, await_answer, own_port};
 
 const WORKERS: usize = 8;
@@ -132,16 +132,17 @@ fn await_readiness(port: u16, expected: &str) {
 
 #[test]
 fn a_restarted_node_is_not_ready_until_it_has_caught_up() {
-    let https = [own_port(), own_port()];
-    let mut cluster =
-        Cluster::start_with(2, |index| format!("http = '127.0.0.1:{}'", https[index]).leak());
-    await_readiness(https[0], "200 OK");
+    let https = [own_port(), own_port(), own_port()];
+    let (ports, list) = node_list(3);
+    let mut cluster = Cluster::launch_nodes((ports, list + "+witness"), &[], |index| {
+        format!("http = '127.0.0.1:{}'", https[index]).leak()
+    });
+    https.into_iter().for_each(|port| await_readiness(port, "200 OK"));
 
-    cluster.kill(0);
-    cluster.kill(1);
+    (0..3).for_each(|index| cluster.kill(index));
     cluster.restart(0);
     await_readiness(https[0], "start: this node has not caught up");
 
-    cluster.restart(1);
-    await_readiness(https[0], "200 OK");
+    (1..3).for_each(|index| cluster.restart(index));
+    https.into_iter().for_each(|port| await_readiness(port, "200 OK"));
 }

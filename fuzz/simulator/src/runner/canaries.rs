@@ -396,6 +396,13 @@ pub const CANARIES: &[Canary] = &[
         by: &[Checker::Transactions],
     },
     Canary {
+        number: 127,
+        name: "a replica delivers a broadcast that a later message has overtaken",
+        seeds: 500,
+        profile: "default",
+        by: &[Checker::Messages],
+    },
+    Canary {
         number: 140,
         name: "a transaction of the library is applied without validation",
         seeds: 40,

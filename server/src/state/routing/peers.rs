@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use strandline_node::{Node, NodeId, service};
+use strandline_node::{Group, GroupId, Index, Node, NodeId, service};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::session::{Broker, Counts};
 use strandline_replication::cluster::{ClusterMap, Health};
@@ -62,6 +62,8 @@ enum Request {
     /// Pauses writes for this many milliseconds, or ends the pause. Asks for the groups that the
     /// node leads, once their earlier writes are complete.
     Pause(u64),
+    /// Asks for the commit index of this group, if the node leads it.
+    Committed(u64),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -158,6 +160,11 @@ async fn answer(server: Weak<Server>, request: Vec<u8>) -> Result<Vec<u8>, Strin
         Request::Totals(database) => {
             let server = upgrade()?;
             postcard::to_stdvec(&(led_keys(&server, &database), figures::all(&server)))
+        }
+        Request::Committed(group) => {
+            let led = upgrade()?.store(GroupId(group)).filter(|store| store.is_leader());
+            let status = led.and_then(|store| store.group().status().cluster);
+            postcard::to_stdvec(&status.map(|status| status.replica.committed.0))
         }
         Request::Pause(timeout_ms) => {
             let server = upgrade()?;
@@ -273,6 +280,12 @@ async fn ask_all<T: DeserializeOwned>(server: &Server, request: &Request) -> Vec
     join_all(answers).await.into_iter().flatten().collect()
 }
 
+/// Asks the leader of a group for its commit index.
+pub(crate) async fn committed_by_leader(node: &Node, group: &Group) -> Option<Index> {
+    let request = Request::Committed(group.id().0);
+    ask::<Option<u64>>(node, group.status().leader?, &request).await?.map(Index)
+}
+
 /// Waits for the writes in progress in the groups that this node leads, and returns their ids.
 pub(crate) async fn finish_writes(server: &Server) -> Option<Vec<u64>> {
     let mut stores = server.stores();
@@ -350,10 +363,16 @@ mod tests {
     fn requests_and_updates_have_a_fixed_encoding() {
         let version = ("p".to_owned(), 7);
         let follow = Request::Follow { known: version.clone(), wants_sharded: true };
-        let requests = [follow, Request::Clients, Request::Totals("d".into()), Request::Pause(9)];
+        let requests = [
+            follow,
+            Request::Clients,
+            Request::Totals("d".into()),
+            Request::Pause(9),
+            Request::Committed(6),
+        ];
         assert_eq!(
             postcard::to_stdvec(&requests).unwrap(),
-            b"\0\x01p\x07\x01\x01\x02\x01d\x03\x09"
+            b"\0\x01p\x07\x01\x01\x02\x01d\x03\x09\x04\x06"
         );
 
         let counts = [[(b"c".to_vec(), 3)].into(), BTreeMap::new(), BTreeMap::new()];
