@@ -398,8 +398,8 @@ pub const CANARIES: &[Canary] = &[
     Canary {
         number: 127,
         name: "a replica delivers a broadcast that a later message has overtaken",
-        seeds: 500,
-        profile: "default",
+        seeds: 200,
+        profile: "messages",
         by: &[Checker::Messages],
     },
     Canary {

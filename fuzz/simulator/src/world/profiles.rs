@@ -286,6 +286,19 @@ pub const ALL: &[Profile] = &[
         },
     },
     Profile {
+        name: "messages",
+        about: "published messages overtake each other while leaders change",
+        others: Bias::Off,
+        biases: &[
+            (FaultClass::Transactions, Bias::Strong),
+            (FaultClass::Delay, Bias::Strong),
+            (FaultClass::Reordering, Bias::Strong),
+            (FaultClass::Transfers, Bias::Free),
+            (FaultClass::Partitions, Bias::Free),
+        ],
+        shape: many_writes,
+    },
+    Profile {
         name: "stale-leader",
         about: "a paused leader resumes after a follower has lost its disk",
         others: Bias::Off,
