@@ -117,7 +117,9 @@ impl State {
 
 fn introduce(node: usize, reply: Reply) -> Introduction {
     let standing = match reply.stage {
-        Stage::Waiting { has_data } => Standing::Waiting(Applicant { has_data, ..Applicant::default() }),
+        Stage::Waiting { has_data } => {
+            Standing::Waiting(Applicant { has_data, ..Applicant::default() })
+        }
         Stage::Member { cluster } => Standing::Member(Affiliation {
             cluster: ClusterId(cluster as u64 + 1),
             founded_ms: cluster as u64,
@@ -144,7 +146,8 @@ impl Founding {
         for [own, other] in [pair, [pair[1], pair[0]]] {
             let mut heard = before.reply(other);
             heard.has_leader |= self.has(Bug::DeadClusterFences);
-            let yields = must_yield(&introduce(own, before.reply(own)), &introduce(other, heard), false);
+            let yields =
+                must_yield(&introduce(own, before.reply(own)), &introduce(other, heard), false);
 
             if yields && !self.has(Bug::OlderClusterIsIgnored) {
                 state.nodes[own].stage = Stage::Fenced;
@@ -161,10 +164,14 @@ impl Founding {
         let mut heard = answers;
         let empty = Stage::Waiting { has_data: false };
         if self.has(Bug::SilentNodeCountsAsEmpty) {
-            heard = heard.map(|reply| reply.or(Some(Reply { stage: empty, has_leader: false, directory: 0 })));
+            heard = heard.map(|reply| {
+                reply.or(Some(Reply { stage: empty, has_leader: false, directory: 0 }))
+            });
         }
         let replies: Replies = (0..NODES)
-            .filter_map(|other| Some((ADDRESSES[other].into(), Ok(introduce(other, heard[other]?)))))
+            .filter_map(|other| {
+                Some((ADDRESSES[other].into(), Ok(introduce(other, heard[other]?))))
+            })
             .collect();
 
         let mut own = state.reply(node);
@@ -184,7 +191,8 @@ impl Founding {
             Decision::Found(founders) => {
                 state.has_init |= trigger == Trigger::Init;
                 let holds_data = |other: usize| {
-                    state.nodes[other].stage == Stage::Waiting { has_data: true } || state.served_by(other).is_some()
+                    state.nodes[other].stage == Stage::Waiting { has_data: true }
+                        || state.served_by(other).is_some()
                 };
                 // A node that has joined a cluster since it answered is covered by `ONE_CLUSTER`.
                 let was_empty = |other: usize| answers[other].is_some_and(|one| one.stage == empty);
@@ -247,7 +255,9 @@ impl Model for Founding {
         let mut state = last.clone();
         match action {
             Action::Call(caller, called) => match [caller, called].map(|at| last.nodes[at].stage) {
-                [Stage::Waiting { .. }, _] => state.nodes[caller].replies[called] = Some(last.reply(called)),
+                [Stage::Waiting { .. }, _] => {
+                    state.nodes[caller].replies[called] = Some(last.reply(called))
+                }
                 [Stage::Member { .. }, Stage::Member { .. }] => {
                     self.call_between_members(&mut state, [caller, called]);
                 }
@@ -257,7 +267,9 @@ impl Model for Founding {
                 state.mistakes += u8::from(trigger == Trigger::Init);
                 self.decide(&mut state, node, trigger);
             }
-            Action::Promote(node) => state.voters[last.served_by(node)?][node] = Some(last.nodes[node].directory),
+            Action::Promote(node) => {
+                state.voters[last.served_by(node)?][node] = Some(last.nodes[node].directory)
+            }
             // The replicas of a node that joins again are new, also after a rollback.
             Action::Wipe(at) | Action::RollBack(at) => {
                 let has_data = action == Action::RollBack(at) && last.nodes[at].had_data;
@@ -276,10 +288,13 @@ impl Model for Founding {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always(ONE_CLUSTER, |_, state: &State| {
-                let writing = (0..state.voters.len()).filter(|cluster| state.takes_writes(*cluster));
+                let writing =
+                    (0..state.voters.len()).filter(|cluster| state.takes_writes(*cluster));
                 state.has_init || writing.count() < 2
             }),
-            Property::always(ONE_AFTER_CALL, |_, state: &State| state.broken != Some(ONE_AFTER_CALL)),
+            Property::always(ONE_AFTER_CALL, |_, state: &State| {
+                state.broken != Some(ONE_AFTER_CALL)
+            }),
             Property::always(DATA_KEPT, |_, state: &State| state.broken != Some(DATA_KEPT)),
             Property::always(RIGHTFUL, |_, state: &State| state.broken != Some(RIGHTFUL)),
             Property::sometimes("all nodes serve the data of one", |_, state: &State| {
@@ -372,7 +387,10 @@ impl Model for Copies {
             match process {
                 None => actions.extend((state.runs < RUNS_MAX).then_some(CopyAction::Start(at))),
                 Some(Process { is_linked: false, .. }) => actions.push(CopyAction::Link(at)),
-                Some(_) => actions.extend([CopyAction::Stop, CopyAction::Write, CopyAction::Report].map(|action| action(at))),
+                Some(_) => actions.extend(
+                    [CopyAction::Stop, CopyAction::Write, CopyAction::Report]
+                        .map(|action| action(at)),
+                ),
             }
         }
     }
@@ -385,7 +403,8 @@ impl Model for Copies {
                 state.runs += 1;
                 state.has_snapshot_run |= at == 1;
                 let index_at_start = last.indexes[at];
-                state.running[at] = Some(Process { run: state.runs, index_at_start, is_linked: false });
+                state.running[at] =
+                    Some(Process { run: state.runs, index_at_start, is_linked: false });
             }
             CopyAction::Stop(at) => {
                 state.running[at] = None;
@@ -411,7 +430,9 @@ impl Model for Copies {
             Property::always(NO_ROLLBACK, |_, state: &CopyState| {
                 linked(state).all(|process| process.index_at_start >= state.reported_before_link)
             }),
-            Property::always(RIGHTFUL, |_, state: &CopyState| state.has_snapshot_run || !state.is_original_fenced),
+            Property::always(RIGHTFUL, |_, state: &CopyState| {
+                state.has_snapshot_run || !state.is_original_fenced
+            }),
         ]
     }
 }
@@ -450,7 +471,9 @@ fn breaking_any_rule_is_found() {
         checker.finish_when(until(property)).spawn_bfs().join().assert_any_discovery(property);
     }
 
-    for (bug, property) in [(Bug::CloneIsLinked, ONE_PROCESS), (Bug::RollbackIsIgnored, NO_ROLLBACK)] {
+    for (bug, property) in
+        [(Bug::CloneIsLinked, ONE_PROCESS), (Bug::RollbackIsIgnored, NO_ROLLBACK)]
+    {
         Copies { bug: Some(bug) }.checker().spawn_bfs().join().assert_any_discovery(property);
     }
 }

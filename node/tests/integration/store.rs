@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use strandline_node::{
-    CommitRule, Error, Group, KeyspaceId, Mode, NodeId, Read, Refusal, Route,
-};
+use strandline_node::{CommitRule, Error, Group, KeyspaceId, Mode, NodeId, Read, Refusal, Route};
 
 use crate::cluster::{Cluster, PATIENCE, batch, get, term, wait_for};
 

@@ -7,6 +7,7 @@ pub(crate) mod harness;
 mod joining;
 mod missing_directory;
 mod modes;
+mod planned_work;
 mod recovery;
 mod removal;
 mod sentinel;

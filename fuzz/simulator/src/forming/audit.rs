@@ -74,17 +74,26 @@ impl Audit {
 
 impl World {
     /// Checks that `host` may found a cluster after a round of calls that `began` at that time.
-    pub(super) fn check_founding(&self, host: Host, trigger: Trigger, began: Time, replies: &Replies) -> CheckResult {
+    pub(super) fn check_founding(
+        &self,
+        host: Host,
+        trigger: Trigger,
+        began: Time,
+        replies: &Replies,
+    ) -> CheckResult {
         for other in LISTED.into_iter().filter(|other| *other != host) {
             let directory = &self.machines[&other].directory;
             let has_history = directory.has_data || directory.cluster.is_some();
 
             // An operator takes the responsibility for the nodes that do not answer.
-            let is_known = trigger == Trigger::Round || replies.contains_key(&super::address(other));
+            let is_known =
+                trigger == Trigger::Round || replies.contains_key(&super::address(other));
             let is_excused = directory.is_fenced && trigger == Trigger::Init;
-            require(!has_history || directory.since >= began || !is_known || is_excused, Checker::Split, || {
-                format!("host {host} founds a cluster although host {other} has data or a map")
-            })?;
+            require(
+                !has_history || directory.since >= began || !is_known || is_excused,
+                Checker::Split,
+                || format!("host {host} founds a cluster although host {other} has data or a map"),
+            )?;
         }
         Ok(())
     }
@@ -102,7 +111,9 @@ impl World {
         let report = self.machines[&to].directory.reports.get(&member.controller.own());
 
         let is_behind = report.is_some_and(|(run, told)| {
-            !self.is_running(from, *run) && told.directory == found.directory && told.index > found.index
+            !self.is_running(from, *run)
+                && told.directory == found.directory
+                && told.index > found.index
         });
         require(!is_behind, Checker::Identity, || {
             format!("host {from} links to host {to}, which has seen its directory further on")

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use strandline_replication::cluster::joining::{
     Admission, Affiliation, Answer, Call, ClusterSettings, DUPLICATE_US, Decision,
-    FOUNDING_DELAY_US, Introduction, Purpose, Standing, Trigger, Verdict, admit, check_link, decide,
-    find_rollback, first_map, must_yield,
+    FOUNDING_DELAY_US, Introduction, Purpose, Standing, Trigger, Verdict, admit, check_link,
+    decide, find_rollback, first_map, must_yield,
 };
 use strandline_replication::cluster::{ClusterMap, ControlInput, NodeEntry};
 use strandline_replication::group::ClusterId;
@@ -130,7 +130,9 @@ impl World {
         let Call { from, purpose } = Call::decode(bytes).expect("the call is intact");
         self.yield_to(host, &from, matches!(purpose, Purpose::Link(_)))?;
         let verdict = self.judge(host, &from, &purpose)?;
-        self.trace(|| format!("{} calls {host} for {purpose:?}: {:.60}", call.host, format!("{verdict:?}")));
+        self.trace(|| {
+            format!("{} calls {host} for {purpose:?}: {:.60}", call.host, format!("{verdict:?}"))
+        });
 
         let bytes = Answer { from: self.introduce(host), verdict }.encode();
         let Sent { host: caller, run, .. } = call;
@@ -139,7 +141,12 @@ impl World {
         Ok(())
     }
 
-    fn judge(&mut self, host: Host, from: &Introduction, purpose: &Purpose) -> CheckResult<Verdict> {
+    fn judge(
+        &mut self,
+        host: Host,
+        from: &Introduction,
+        purpose: &Purpose,
+    ) -> CheckResult<Verdict> {
         let now = self.queue.now();
         let caller = host_at(&from.entry.peer_address);
         let Some(member) = self.member(host) else {
@@ -175,17 +182,26 @@ impl World {
         }
     }
 
-    fn judge_link(&mut self, host: Host, from: &Introduction, place: &Affiliation) -> CheckResult<Verdict> {
+    fn judge_link(
+        &mut self,
+        host: Host,
+        from: &Introduction,
+        place: &Affiliation,
+    ) -> CheckResult<Verdict> {
         let now = self.queue.now();
         let caller = host_at(&from.entry.peer_address);
         let member = self.member(host).expect("the node is a member");
-        if place.node == member.controller.own() || !member.processes.accept(place.node, from.run, now.0) {
+        if place.node == member.controller.own()
+            || !member.processes.accept(place.node, from.run, now.0)
+        {
             return Ok(Verdict::Duplicate);
         }
         member.located.insert(place.node, caller);
 
         self.displace_twin(caller, place.node, host)?;
-        Ok(Verdict::Linked(self.machines[&host].directory.positions.before_run(place.node, from.run)))
+        Ok(Verdict::Linked(
+            self.machines[&host].directory.positions.before_run(place.node, from.run),
+        ))
     }
 
     pub(super) fn on_answer(&mut self, call: Sent, peer: Host, bytes: &[u8]) -> CheckResult {
@@ -210,7 +226,13 @@ impl World {
     }
 
     /// Acts on the answer to a member's call.
-    fn heed(&mut self, call: &Sent, peer: Host, from: &Introduction, verdict: Verdict) -> CheckResult {
+    fn heed(
+        &mut self,
+        call: &Sent,
+        peer: Host,
+        from: &Introduction,
+        verdict: Verdict,
+    ) -> CheckResult {
         let now = self.queue.now();
         let Some(member) = self.member(call.host) else { return Ok(()) };
         let (cluster, _) = member.identity();

@@ -201,7 +201,8 @@ impl World {
         };
 
         for other in HOSTS {
-            if let Some(twin) = self.member(other).filter(|one| one.identity() == member.identity()) {
+            if let Some(twin) = self.member(other).filter(|one| one.identity() == member.identity())
+            {
                 twin.has_twin = true;
                 member.has_twin = true;
             }
@@ -235,7 +236,9 @@ impl World {
             founded_ms: map.founded_ms,
             node: member.controller.own(),
             map_version: map.version,
-            has_leader: member.last_write.is_some_and(|at| self.queue.now().since(at) < LEADER_VALID),
+            has_leader: member
+                .last_write
+                .is_some_and(|at| self.queue.now().since(at) < LEADER_VALID),
         })
     }
 
