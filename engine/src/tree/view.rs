@@ -16,6 +16,7 @@ use crate::manifest::version::Version;
 use crate::memtable::{Memtable, MemtableCursor};
 use crate::stats::StripedCount;
 use crate::table::ReadMode;
+use crate::table::pointer;
 use crate::tree::dead_ranges::DeadRanges;
 use crate::tree::visible::Visible;
 use crate::types::cursor::Cursor;
@@ -74,15 +75,32 @@ impl State {
         full_key: &[u8],
         newest: Option<Found>,
     ) -> Result<Option<Value>> {
+        let newest = newest.filter(|found| !self.is_hidden(full_key, found));
         let Some(Found { index, kind, value }) = newest else { return Ok(None) };
-        if self.range_tombstone(full_key).is_some_and(|tombstone| index < tombstone.index) {
-            return Ok(None);
-        }
         match kind {
             CellKind::Put => Ok(Some(value)),
             CellKind::Delete => Ok(None),
             CellKind::Pointer => self.version.follow(full_key, index, &value, self.mode).map(Some),
         }
+    }
+
+    /// Like [`visible_value`](Self::visible_value), but returns the length and follows no pointer.
+    pub(crate) fn visible_len(
+        &self,
+        full_key: &[u8],
+        newest: Option<Found>,
+    ) -> Result<Option<usize>> {
+        if let Some(found) = &newest
+            && found.kind == CellKind::Pointer
+            && let Some(len) = pointer::value_len(&found.value)
+        {
+            return Ok((!self.is_hidden(full_key, found)).then_some(len));
+        }
+        Ok(self.visible_value(full_key, newest)?.map(|value| value.len()))
+    }
+
+    fn is_hidden(&self, full_key: &[u8], found: &Found) -> bool {
+        self.range_tombstone(full_key).is_some_and(|tombstone| found.index < tombstone.index)
     }
 
     /// Records that the entry at `index` deletes `range`.
@@ -145,6 +163,13 @@ type StateCursor = MergeCursor<Box<dyn Cursor + Send>>;
 
 /// An iterator over a range of a [`View`] that borrows nothing. It ends after its first error.
 pub struct Scan(Visible<Arc<State>, StateCursor>);
+
+impl Scan {
+    /// Returns the next key and the length of its value, without reading a value file.
+    pub fn next_len(&mut self) -> Option<Result<(Vec<u8>, usize)>> {
+        self.0.next_len()
+    }
+}
 
 impl Iterator for Scan {
     type Item = Result<Pair>;
@@ -221,6 +246,20 @@ impl View {
     pub fn scan(&self, keyspace: KeyspaceId, range: &Range) -> Scan {
         let state = Arc::clone(&self.state);
         Scan(Visible::new(self.state.cursor(), state, self.index(), keyspace, range))
+    }
+
+    /// Returns the length of the value of `key`, without reading a value file.
+    ///
+    /// # Errors
+    ///
+    /// If a table is corrupt or cannot be read.
+    pub fn value_len(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<usize>> {
+        self.state.check()?;
+        if !self.has_keyspace(keyspace) {
+            return Ok(None);
+        }
+        let full_key = full_key(keyspace, key);
+        self.state.visible_len(&full_key, self.state.newest(&full_key, self.index)?)
     }
 
     /// Looks up a keyspace by name, as of the view's index.

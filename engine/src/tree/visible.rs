@@ -28,6 +28,17 @@ const RECORD_EVERY: usize = 32;
 /// A seek with this index finds the newest version of a key.
 const NEWEST: Index = Index(u64::MAX);
 
+/// Turns a full key and its newest cell into what the reader wants of it, if the key is visible.
+trait Resolve<T>: Fn(&State, &[u8], Option<Found>) -> Result<Option<T>> {}
+
+impl<T, F: Fn(&State, &[u8], Option<Found>) -> Result<Option<T>>> Resolve<T> for F {}
+
+/// A visible key with its value or length, or the key at which the scan has paused.
+enum Step<T> {
+    Found(Vec<u8>, T),
+    Paused(Vec<u8>),
+}
+
 /// Iterates over the visible pairs in a range of one keyspace.
 pub(crate) struct Visible<S, C> {
     cursor: C,
@@ -77,15 +88,30 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
 
     /// Returns the next pair, or the key at which the scan paused.
     pub(crate) fn next_item(&mut self) -> Option<Result<ScanItem>> {
+        Some(self.next_with(State::visible_value)?.map(|step| match step {
+            Step::Found(key, value) => ScanItem::Pair((key, value)),
+            Step::Paused(resume_at) => ScanItem::Paused { resume_at },
+        }))
+    }
+
+    /// Returns the next key and the length of its value.
+    pub(crate) fn next_len(&mut self) -> Option<Result<(Vec<u8>, usize)>> {
+        Some(self.next_with(State::visible_len)?.map(|step| match step {
+            Step::Found(key, len) => (key, len),
+            Step::Paused(_) => unreachable!("a scan with a limit is read with `next_item`"),
+        }))
+    }
+
+    fn next_with<T>(&mut self, resolve: impl Resolve<T>) -> Option<Result<Step<T>>> {
         if self.has_ended {
             return None;
         }
-        let item = self.advance().transpose();
-        self.has_ended = !matches!(item, Some(Ok(ScanItem::Pair(_))));
-        item
+        let step = self.advance(resolve).transpose();
+        self.has_ended = !matches!(step, Some(Ok(Step::Found(..))));
+        step
     }
 
-    fn advance(&mut self) -> Result<Option<ScanItem>> {
+    fn advance<T>(&mut self, resolve: impl Resolve<T>) -> Result<Option<Step<T>>> {
         if !self.has_started {
             self.has_started = true;
             self.state.check()?;
@@ -107,7 +133,7 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
                 break;
             }
             if self.skips_left == 0 {
-                return Ok(Some(ScanItem::Paused { resume_at: cell.key[KEYSPACE_LEN..].to_vec() }));
+                return Ok(Some(Step::Paused(cell.key[KEYSPACE_LEN..].to_vec())));
             }
             self.key.clear();
             self.key.extend_from_slice(cell.key);
@@ -115,11 +141,11 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
                 Direction::Forward => self.read_key_forward()?,
                 Direction::Backward => self.read_key_backward()?,
             };
-            match self.state.visible_value(&self.key, newest)? {
+            match resolve(&self.state, &self.key, newest)? {
                 Some(value) => {
                     self.run_len = 0;
                     self.start_run_after_key();
-                    return Ok(Some(ScanItem::Pair((self.key[KEYSPACE_LEN..].to_vec(), value))));
+                    return Ok(Some(Step::Found(self.key[KEYSPACE_LEN..].to_vec(), value)));
                 }
                 None => self.skip_deleted_key()?,
             }

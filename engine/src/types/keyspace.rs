@@ -10,6 +10,9 @@
 //! Numbers are assigned in order of creation and never reused. A dropped keyspace stays in the
 //! catalogue, because readers of the log need its name. Each change works on a copy of the
 //! catalogue, so copies share their records, and lookups by name see only the live ones.
+//!
+//! A name may be followed by a NUL byte and *attributes*, which the engine stores but does not
+//! interpret. They are not part of the keyspace's identity, so the first creation decides them.
 
 use std::sync::Arc;
 
@@ -61,9 +64,14 @@ impl Keyspaces {
         Self { chunks: vec![Arc::new(vec![Arc::new(default)])], live: vec![KeyspaceId::DEFAULT] }
     }
 
-    /// Looks up a live keyspace by name.
+    /// Looks up a live keyspace by name, whatever its attributes.
     pub(crate) fn find(&self, name: &str) -> Option<KeyspaceId> {
-        self.live().find(|keyspace| keyspace.name == name).map(|keyspace| keyspace.id)
+        let name = name.split_once('\0').map_or(name, |(name, _)| name);
+        let has_name = |keyspace: &&Keyspace| {
+            let rest = keyspace.name.strip_prefix(name);
+            rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('\0'))
+        };
+        self.live().find(has_name).map(|keyspace| keyspace.id)
     }
 
     /// Returns whether the keyspace exists and is not dropped.
@@ -216,6 +224,15 @@ mod tests {
         assert!(keyspaces.drop(Index(7), KeyspaceId::DEFAULT).is_err());
         assert!(keyspaces.drop(Index(7), KeyspaceId(9)).is_err());
         assert!(keyspaces.create(Index(7), "").is_err());
+    }
+
+    #[test]
+    fn the_first_creation_decides_the_attributes() {
+        let mut keyspaces = Keyspaces::new();
+        let id = keyspaces.create(Index(1), "a\0first").unwrap();
+        assert_eq!(keyspaces.create(Index(2), "a\0second").unwrap(), id);
+        assert_eq!((keyspaces.find("a"), keyspaces.find("ab")), (Some(id), None));
+        assert_eq!(keyspaces.get(id).unwrap().name, "a\0first");
     }
 
     #[test]
