@@ -78,9 +78,6 @@ pub enum Change {
     CreateKeyspace(String),
     /// The keyspace with this name was dropped with all its keys.
     DropKeyspace(String),
-    /// The state machine of a replicated store executed this command. The keys that it has changed
-    /// are not reported.
-    Command(Vec<u8>),
 }
 
 /// The commits of a store, in order and without gaps.
@@ -233,7 +230,6 @@ impl ChangeFeed {
             use crate::raft::format::Body;
             return match replica.executed(entry, self.position)? {
                 Some(Body::Write { batch, .. }) => self.decode_batch(batch),
-                Some(Body::Command { command, .. }) => Ok(vec![Change::Command(command.to_vec())]),
                 Some(Body::Keyspace(command)) => {
                     self.decode_keyspace_entry(&Entry { command, ..*entry })
                 }

@@ -9,11 +9,11 @@ use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId};
 use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
 use crate::commit::journal::PageCache;
-use crate::handles::transaction::transact;
+use crate::handles::retry::{transact, transact_async};
 use crate::store::Store;
 use crate::write::{Action, INTERNAL_KEYSPACE, Write};
 use crate::{
-    Batch, ChangeFeed, Error, Keyspace, Options, Position, Result, Snapshot, Statistics,
+    Batch, ChangeFeed, Error, Keyspace, Machine, Options, Position, Result, Snapshot, Statistics,
     Transaction,
 };
 
@@ -126,6 +126,22 @@ impl Db {
         Snapshot::new(Arc::clone(self.store()), self.store().view())
     }
 
+    /// Like [`snapshot`](Db::snapshot), but does not block while a replicated store confirms that
+    /// it is current. Reads of the snapshot never use the network.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let db = strandline::Db::open(&dir)?;
+    /// # futures_lite::future::block_on(async {
+    /// db.put_async("tide", "high").await?;
+    /// assert!(db.snapshot_async().await.get(&db, "tide")?.is_some());
+    /// # Ok::<_, strandline::Error>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub async fn snapshot_async(&self) -> Snapshot {
+        Snapshot::new_async(self.store()).await
+    }
+
     /// Starts a transaction. Use [`transact`](Db::transact) to retry conflicts automatically.
     pub fn transaction(&self) -> Transaction {
         Transaction::new(self.store(), false)
@@ -157,12 +173,56 @@ impl Db {
     ///
     /// The error of `body`, in which case nothing is written, or that of [`Batch::commit`].
     /// [`Error::Conflict`] means that `body` itself keeps changing what it has read, outside of the
-    /// transaction.
+    /// transaction. [`Error::NestedTransaction`] if this is called from the `body` of a transaction
+    /// in any store.
     pub fn transact<T, E: From<Error>>(
         &self,
         body: impl FnMut(&mut Transaction) -> Result<T, E>,
     ) -> Result<T, E> {
         transact(self.store(), body)
+    }
+
+    /// Like [`transaction`](Db::transaction), but does not block while a replicated store confirms
+    /// that it is current. Reads of the transaction never use the network.
+    pub async fn transaction_async(&self) -> Transaction {
+        Transaction::new_async(self.store()).await
+    }
+
+    /// Like [`transact`](Db::transact), but waits for the network, for fsyncs and for other
+    /// transactions without blocking, on any async runtime.
+    ///
+    /// `body` first runs in the caller's task. After a conflict it runs on another thread, so it
+    /// must own what it uses. If the future is dropped, the transaction commits once or not at all.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let db = strandline::Db::open(&dir)?;
+    /// let visits = db.keyspace("visits")?;
+    /// let visit = db.transact_async(move |tx| {
+    ///     let count = tx.get(&visits, "home")?.map_or(0, |count| count[0]);
+    ///     tx.put(&visits, "home", [count + 1])
+    /// });
+    /// futures_lite::future::block_on(visit)?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The same as [`transact`](Db::transact).
+    pub async fn transact_async<T: Send + 'static, E: From<Error> + Send + 'static>(
+        &self,
+        body: impl FnMut(&mut Transaction) -> Result<T, E> + Send + 'static,
+    ) -> Result<T, E> {
+        transact_async(self.store(), body).await
+    }
+
+    /// Executes `command` in `machine` as one transaction, and returns the reply.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`transact`](Db::transact).
+    pub fn execute<M: Machine>(&self, machine: &M, command: &M::Command) -> Result<M::Reply> {
+        self.transact(|tx| machine.apply(tx, command))
     }
 
     /// Returns the position of the last commit that this node has applied.

@@ -13,14 +13,21 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// An error of the store.
 ///
-/// A write that fails has changed nothing, except after [`Storage`](Error::Storage),
-/// [`Unknown`](Error::Unknown) and [`ReplyLost`](Error::ReplyLost).
+/// A write that fails has changed nothing, except after [`Storage`](Error::Storage) and
+/// [`Unknown`](Error::Unknown).
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// Another write changed data that the transaction had read. Run the transaction again.
     #[error("the transaction conflicts with a concurrent write; run it again")]
     Conflict,
+    /// The closure of [`transact`](crate::Db::transact) has called `transact` or another method
+    /// that runs a transaction of its own.
+    #[error(
+        "a transaction cannot be run inside another one; use the outer transaction, or make the \
+         call before or after it"
+    )]
+    NestedTransaction,
     /// A key, value, batch, name, option or other argument is invalid or exceeds its limit.
     #[error("{0}")]
     InvalidArgument(String),
@@ -76,13 +83,6 @@ pub enum Error {
         /// The directory of this node's obsolete replica.
         dir: PathBuf,
     },
-    /// The command was executed once, but its reply was lost in a failover because it is too long
-    /// to be kept.
-    #[error("the command was executed, but its reply was lost in a failover")]
-    ReplyLost,
-    /// The state machine's name or version does not fit the directory, the group or a peer.
-    #[error("{0}")]
-    MachineMismatch(String),
     /// The directory is open in another process, or elsewhere in this one.
     #[error(transparent)]
     Locked(StorageError),
@@ -102,6 +102,26 @@ pub enum Error {
     Storage(StorageError),
 }
 
+impl Error {
+    /// Returns whether the call has had no effect and may succeed if it is repeated later.
+    ///
+    /// This is false for [`Unknown`](Error::Unknown), after which a repeated write could take
+    /// effect twice.
+    ///
+    /// ```
+    /// use strandline::Error;
+    ///
+    /// assert!(Error::Conflict.is_retryable());
+    /// assert!(!Error::Unknown.is_retryable());
+    /// ```
+    pub fn is_retryable(&self) -> bool {
+        matches!(
+            self,
+            Error::Conflict | Error::Unavailable(_) | Error::Locked(_) | Error::DiskFull(_)
+        )
+    }
+}
+
 /// The details of a failure of the files or the disk: the path, the operation and the remedy.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(transparent)]
@@ -118,9 +138,16 @@ impl From<EngineError> for Error {
     fn from(error: EngineError) -> Self {
         let variant = match &error {
             EngineError::Closed | EngineError::Wal(WalError::Closed) => return Error::Closed,
-            EngineError::KeyLength { .. }
-            | EngineError::ValueLength { .. }
-            | EngineError::BatchLength { .. } => return Error::InvalidArgument(error.to_string()),
+            EngineError::KeyLength { .. } => return Error::InvalidArgument(error.to_string()),
+            EngineError::ValueLength { .. } => {
+                return Error::InvalidArgument(format!(
+                    "{error}; split the value into parts under consecutive keys, and read them \
+                     from one snapshot"
+                ));
+            }
+            EngineError::BatchLength { .. } => {
+                return Error::InvalidArgument(format!("{error}; commit several smaller ones"));
+            }
             EngineError::InvalidOption { reason }
             | EngineError::Wal(WalError::InvalidOption { reason }) => {
                 return Error::InvalidArgument(reason.clone());

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use strandline_engine::KeyspaceId;
 
-use crate::handles::transaction::transact;
+use crate::handles::retry::transact;
 use crate::keys::range::Bounds;
 use crate::store::Store;
 use crate::{Batch, Error, Iter, KeyRange, Result, Value};

@@ -70,6 +70,7 @@ mod handles;
 mod keys;
 mod keyspace;
 mod layers;
+mod machine;
 mod options;
 #[cfg(feature = "replicated")]
 mod raft;
@@ -93,6 +94,7 @@ pub use keyspace::Keyspace;
 pub use layers::expiring::Expiring;
 #[cfg(feature = "typed")]
 pub use layers::typed::Typed;
+pub use machine::Machine;
 pub use options::Options;
 pub use statistics::Statistics;
 pub use strandline_engine::{

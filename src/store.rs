@@ -11,8 +11,21 @@ use strandline_wal::disk::Disk;
 use crate::commit::journal::{Journal, PageCache};
 use crate::commit::queue::Queue;
 use crate::commit::writer::{Log, Writer};
-use crate::write::{Done, Write};
+use crate::write::{Done, Write, closure};
 use crate::{Durability, Error, Options, Result};
+
+/// The most async transactions of a store that are retried at once. Each has a thread, which mostly
+/// waits for an fsync that they share.
+const RETRY_THREADS_MAX: usize = 32;
+
+/// The right to start a thread for an async transaction. Dropping it passes it on.
+pub(crate) struct RetryPermit(async_channel::Receiver<()>);
+
+impl Drop for RetryPermit {
+    fn drop(&mut self) {
+        self.0.try_recv().expect("each permit has put an item into the channel");
+    }
+}
 
 /// An open store. Dropping it stops its background work and closes it.
 pub(crate) struct Store {
@@ -25,6 +38,8 @@ pub(crate) struct Store {
     /// A store under a crash test starts no threads, so that its I/O happens in the same order in
     /// every run.
     has_threads: bool,
+    /// Holds one item for each [`RetryPermit`].
+    retries: (async_channel::Sender<()>, async_channel::Receiver<()>),
 }
 
 impl Store {
@@ -75,6 +90,7 @@ impl Store {
             disk,
             dir: dir.into(),
             has_threads: options.engine.background,
+            retries: async_channel::bounded(RETRY_THREADS_MAX),
         })
     }
 
@@ -97,6 +113,20 @@ impl Store {
         let writer = self.writer()?;
         writer.catch_up()?;
         Ok(writer.engine())
+    }
+
+    /// Waits like [`current`](Self::current), but does not block.
+    pub(crate) async fn catch_up_async(&self) -> Result<()> {
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = self.writer()?.replica() {
+            return replica.catch_up_async().await;
+        }
+        self.lifecycle.check()
+    }
+
+    pub(crate) async fn retry_permit(&self) -> RetryPermit {
+        self.retries.0.send(()).await.expect("the store holds the receiver");
+        RetryPermit(self.retries.1.clone())
     }
 
     /// Returns a view with every write that was acknowledged before the call.
@@ -148,7 +178,8 @@ impl Store {
     }
 
     pub(crate) async fn commit_async(&self, write: Write) -> Result<Done> {
-        if !self.has_threads {
+        // A closure that blocks on this future may have the turn for which the queue would wait.
+        if !self.has_threads || closure::is_running() && self.writer()?.has_turn() {
             return self.commit(write);
         }
         self.lifecycle.check()?;

@@ -44,6 +44,7 @@ impl From<Failure> for PyErr {
         };
         let class = match error {
             Error::InvalidArgument(reason) => return PyValueError::new_err(reason),
+            Error::NestedTransaction => "NestedTransactionError",
             Error::Conflict => "ConflictError",
             Error::Closed | Error::KeyspaceDropped { .. } | Error::Removed { .. } => "ClosedError",
             Error::Forked => "ForkedError",
@@ -51,7 +52,7 @@ impl From<Failure> for PyErr {
             Error::Locked(_) => "LockedError",
             Error::DiskFull(_) => "DiskFullError",
             Error::Corruption(_) => "CorruptionError",
-            Error::Incompatible(_) | Error::MachineMismatch(_) => "IncompatibleError",
+            Error::Incompatible(_) => "IncompatibleError",
             Error::Unavailable(_) => "UnavailableError",
             Error::Unknown => "UnknownOutcomeError",
             _ => "StorageError",

@@ -22,6 +22,7 @@ from .errors import (
     ForkedError,
     IncompatibleError,
     LockedError,
+    NestedTransactionError,
     ReadOnlyError,
     StorageError,
     UnavailableError,
@@ -31,7 +32,7 @@ from .errors import (
 __all__ = [
     "open", "Batch", "Db", "Keyspace", "Node", "Snapshot", "Transaction",
     "ClosedError", "ConflictError", "CorruptionError", "DiskFullError", "Error", "ForkedError", "IncompatibleError",
-    "LockedError", "ReadOnlyError", "StorageError", "UnavailableError", "UnknownOutcomeError",
+    "LockedError", "NestedTransactionError", "ReadOnlyError", "StorageError", "UnavailableError", "UnknownOutcomeError",
 ]  # fmt: skip
 
 _T = TypeVar("_T")

@@ -9,6 +9,10 @@ class ConflictError(Error):
     """Another write changed what the transaction had read. Run the transaction again."""
 
 
+class NestedTransactionError(Error):
+    """The body of `transact` has called a method that runs a transaction of its own. Use the outer one."""
+
+
 class ClosedError(Error, ValueError):
     """The store is closed, the keyspace was dropped, the node was removed, or the batch or transaction has ended."""
 

@@ -175,6 +175,12 @@ impl Writer {
         {
             return Ok(Some(Appended::Conflict(if reads.is_retried { 0 } else { other })));
         }
+        #[cfg(feature = "replicated")]
+        if let (Some(replica), Some(reads)) = (self.replica(), &write.reads)
+            && replica.is_outdated(&reads.proof)?
+        {
+            return Ok(Some(Appended::Conflict(0)));
+        }
         if let Some(Claim { thread, keys, .. }) = claim
             && *thread != std::thread::current().id()
             && keys.as_ref().is_none_or(|keys| keys.intersects(&footprint))
@@ -359,7 +365,8 @@ impl Writer {
         Ok(self.begin_visible())
     }
 
-    fn begin_visible(&self) -> (Layered, u64) {
+    /// Like [`begin`](Self::begin), for a caller that has caught up.
+    pub(crate) fn begin_visible(&self) -> (Layered, u64) {
         let mut history = lock(&self.history);
         let (view, sequence) = self.view();
         history.begin(sequence);

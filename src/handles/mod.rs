@@ -2,5 +2,6 @@
 
 pub(crate) mod batch;
 pub(crate) mod iter;
+pub(crate) mod retry;
 pub(crate) mod snapshot;
 pub(crate) mod transaction;

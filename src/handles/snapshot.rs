@@ -42,6 +42,11 @@ impl Snapshot {
         Self { view, store }
     }
 
+    pub(crate) async fn new_async(store: &Arc<Store>) -> Self {
+        let current = store.catch_up_async().await;
+        Self::new(Arc::clone(store), current.and_then(|()| Ok(Arc::new(store.engine()?.view()))))
+    }
+
     fn source(&self, keyspace: &Keyspace) -> Result<(&Arc<View>, KeyspaceId)> {
         self.store.lifecycle().check()?;
         let (view, id) = (self.view.as_ref().map_err(Error::clone)?, keyspace.id_in(&self.store)?);

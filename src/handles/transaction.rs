@@ -2,23 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
 use strandline_engine::{Direction, KeyspaceId, Op, OpKind, Read};
 
-use crate::commit::writer::TURN_MIN;
 use crate::keys::overlay::{Layered, Merge, Overlay};
 use crate::keys::range::Bounds;
 use crate::store::Store;
 use crate::write::history::ReadSet;
 use crate::write::{Reads, Write, lock};
 use crate::{Batch, Durability, Error, Iter, KeyRange, Keyspace, Position, Result, Value};
-
-/// [`transact`] reports a conflict after this many attempts, or after this many turns that ran out
-/// although each was twice as long as the last. Only a closure that writes what it has read outside
-/// of its transaction, or waits for such a write, gets that far.
-const ATTEMPTS_MAX: usize = 1000;
-const OVERRUNS_MAX: usize = 4;
 
 /// A serializable transaction across any keyspaces.
 ///
@@ -55,11 +47,22 @@ pub struct Transaction {
 }
 
 /// A snapshot for which the writer keeps the history of later writes.
-struct OpenSnapshot {
+pub(super) struct OpenSnapshot {
     snapshot: Layered,
     sequence: u64,
     is_speculative: bool,
     store: Arc<Store>,
+}
+
+impl OpenSnapshot {
+    /// Returns the committed index at which `reads` had the same result, or 0 if they have seen a
+    /// pending write.
+    #[cfg(feature = "replicated")]
+    fn index_of(&self, reads: &ReadSet) -> strandline_engine::Index {
+        let Layered { view, overlay } = &self.snapshot;
+        let is_pending = reads.ranges().iter().any(|(id, bounds)| overlay.touches(*id, bounds));
+        if is_pending { strandline_engine::Index(0) } else { view.index() }
+    }
 }
 
 impl Drop for OpenSnapshot {
@@ -90,6 +93,16 @@ impl Transaction {
         let begun = store.writer().and_then(|writer| {
             if is_speculative { writer.begin_speculative() } else { writer.begin() }
         });
+        Self::of(store, begun, is_speculative)
+    }
+
+    pub(crate) async fn new_async(store: &Arc<Store>) -> Self {
+        let current = store.catch_up_async().await;
+        let begun = current.and_then(|()| Ok(store.writer()?.begin_visible()));
+        Self::of(store, begun, false)
+    }
+
+    fn of(store: &Arc<Store>, begun: Result<(Layered, u64)>, is_speculative: bool) -> Self {
         let writes = begun.as_ref().map(|(snapshot, _)| snapshot.overlay.clone());
         let workspace = Workspace { writes: writes.unwrap_or_default(), ..Workspace::default() };
 
@@ -102,7 +115,7 @@ impl Transaction {
         Self { open, workspace: Arc::new(workspace.into()), batch: Batch::new(Arc::clone(store)) }
     }
 
-    fn open(&self) -> Result<&OpenSnapshot> {
+    pub(super) fn open(&self) -> Result<&OpenSnapshot> {
         self.batch.store().lifecycle().check()?;
         self.open.as_ref().map_err(Error::clone)
     }
@@ -215,8 +228,13 @@ impl Transaction {
         Ok(open.store.commit_async(write).await?.position)
     }
 
+    /// Forgets the writes, but not the reads.
+    pub(super) fn discard_writes(&mut self) {
+        self.batch = Batch::new(Arc::clone(self.batch.store()));
+    }
+
     /// Returns the write, and the snapshot that must stay open until the write is validated.
-    fn into_write(self, is_retried: bool) -> Result<(OpenSnapshot, Write)> {
+    pub(super) fn into_write(self, is_retried: bool) -> Result<(OpenSnapshot, Write)> {
         self.open()?;
         let open = self.open?;
         let needs_check = !self.batch.is_empty() || open.is_speculative;
@@ -231,7 +249,9 @@ impl Transaction {
             write.reads = Some(Reads {
                 #[cfg(feature = "replicated")]
                 proof: match open.store.writer()?.replica() {
-                    Some(_) => crate::raft::format::prove(&set, &open.snapshot)?,
+                    Some(_) => {
+                        crate::raft::format::prove(&set, &open.snapshot, open.index_of(&set))?
+                    }
                     None => Vec::new(),
                 },
                 set,
@@ -241,79 +261,6 @@ impl Transaction {
             });
         }
         Ok((open, write))
-    }
-}
-
-/// Implements [`Db::transact`](crate::Db::transact).
-///
-/// The first attempt is optimistic. The second has a turn and claims what the first has read. Later
-/// ones claim all keys, on all nodes, because what they read may change from one attempt to the
-/// next.
-pub(crate) fn transact<T, E: From<Error>>(
-    store: &Arc<Store>,
-    mut body: impl FnMut(&mut Transaction) -> Result<T, E>,
-) -> Result<T, E> {
-    let mut transaction = Transaction::new(store, false);
-    let began = Instant::now();
-    transaction.open()?;
-    let output = body(&mut transaction)?;
-    let (open, write) = transaction.into_write(true)?;
-    let mut longest = began.elapsed();
-
-    let mut claim = write.reads.as_ref().map(|reads| reads.set.clone());
-    match store.commit(write) {
-        Err(Error::Conflict) => drop(open),
-        outcome => return outcome.map(|_| output).map_err(E::from),
-    }
-
-    let mut overruns = 0;
-    for _ in 1..ATTEMPTS_MAX {
-        let length = TURN_MIN.max(2 * longest);
-        let (output, duration) = attempt_in_turn(store, length, claim.take(), &mut body)?;
-        if let Some(output) = output {
-            return output;
-        }
-
-        longest = longest.max(duration);
-        overruns += usize::from(duration >= length);
-        if overruns == OVERRUNS_MAX {
-            break;
-        }
-    }
-    Err(Error::Conflict.into())
-}
-
-/// Runs `body` in a turn. Returns its result unless there was a conflict, and how long it took.
-fn attempt_in_turn<T, E>(
-    store: &Arc<Store>,
-    length: Duration,
-    claim: Option<ReadSet>,
-    body: &mut impl FnMut(&mut Transaction) -> Result<T, E>,
-) -> Result<(Option<Result<T, E>>, Duration)> {
-    let writer = store.writer()?;
-    let (output, appended, duration) = {
-        #[cfg(feature = "replicated")]
-        let replica = writer.replica().filter(|_| claim.is_none());
-        let _turn = writer.take_turn(length, claim);
-        #[cfg(feature = "replicated")]
-        let _lease = replica.map(|replica| replica.lease(length)).transpose()?;
-
-        let began = Instant::now();
-        let mut transaction = Transaction::new(store, true);
-        transaction.open()?;
-        let output = body(&mut transaction);
-        if output.is_err() {
-            // The error may stem from a pending write, so the reads still have to be confirmed.
-            transaction.batch = Batch::new(Arc::clone(store));
-        }
-        let (_open, write) = transaction.into_write(true)?;
-        (output, writer.append(Arc::new(write))?, began.elapsed())
-    };
-
-    match writer.finish(appended) {
-        Ok(_) => Ok((Some(output), duration)),
-        Err(Error::Conflict) => Ok((None, duration)),
-        Err(error) => Err(error),
     }
 }
 

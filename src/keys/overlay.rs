@@ -97,6 +97,15 @@ impl Overlay {
         self.deleted.covering(keyspace, key).map(|_| None)
     }
 
+    /// Returns whether a key within `bounds` was written.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn touches(&self, keyspace: KeyspaceId, bounds: &Bounds) -> bool {
+        let later = self.deleted.0.range((keyspace, bounds.start.clone())..).next();
+        later.is_some_and(|((found, start), _)| *found == keyspace && bounds.ends_after(start))
+            || self.deleted.covering(keyspace, &bounds.start).is_some()
+            || self.first_put(keyspace, bounds, Direction::Forward).is_some()
+    }
+
     /// Notes that every key of the view within `bounds` is deleted.
     pub(crate) fn skip(&mut self, keyspace: KeyspaceId, bounds: Bounds) {
         self.skipped.insert(keyspace, bounds);

@@ -3,7 +3,7 @@
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, SystemTime};
 
-use crate::handles::transaction::transact;
+use crate::handles::retry::transact;
 use crate::keys::range::Bounds;
 use crate::{Durability, Error, KeyRange, Keyspace, Result, Transaction, Value};
 

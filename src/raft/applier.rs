@@ -4,25 +4,26 @@
 //!
 //! 1. While another session holds the lease, the request is refused and keeps its number.
 //! 2. A request whose number was used before gets the cached reply of its first attempt.
-//! 3. A transaction is applied only if its proof still holds. A command is executed by the version
-//!    of the machine that is in force.
+//! 3. A transaction is applied only if its proof still holds.
+//!
+//! No code of the program runs here, so nothing that it does can make the replicas differ.
 //!
 //! The log holds every attempt, and the change feed must report only those that had an effect. The
 //! index of each other one is therefore stored.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex};
 
 use strandline_engine as engine;
 use strandline_engine::{Changes, Entry, KeyspaceCommand, KeyspaceId, OpKind, Read};
 use strandline_replication::group::{self, ReplyBuffer, ReplyCache, RequestState};
 
 use super::format::{
-    Body, INTERNAL, LEASE_KEY, Lease, MACHINE_KEY, MachineId, OPEN_SESSION, Outcome, REQUEST,
-    Reply, WRITE_LEN_MAX, decode_request, holds, malformed, skipped_key,
+    Body, INTERNAL, LEASE_KEY, Lease, OPEN_SESSION, Outcome, REQUEST, Reply, decode_request, holds,
+    malformed, reads_of, skipped_key,
 };
-use super::machine::{Command, Machine, identify};
-use crate::Result;
-use crate::write::INTERNAL_KEYSPACE;
+use super::recent::RecentWrites;
+use crate::write::history::Footprint;
+use crate::write::{INTERNAL_KEYSPACE, lock};
 
 /// The saved state is this magic, followed by the table of sessions.
 const STATE_MAGIC: [u8; 4] = *b"SLE1";
@@ -30,24 +31,16 @@ const STATE_MAGIC: [u8; 4] = *b"SLE1";
 /// The state machine of a replicated store's group.
 pub(crate) struct Applier {
     replies: ReplyCache,
-    machine: Option<(MachineId, Box<dyn Machine>)>,
-    /// Set before the replica stops because its machine cannot execute a command.
-    mismatch: Arc<OnceLock<String>>,
+    recent: Arc<Mutex<RecentWrites>>,
 }
 
 impl Applier {
-    pub(crate) fn new(machine: Option<Box<dyn Machine>>) -> Result<Self> {
-        let machine = machine.map(|machine| identify(&*machine).map(|id| (id, machine)));
-        let replies = ReplyCache::new(INTERNAL);
-        Ok(Self { replies, machine: machine.transpose()?, mismatch: Arc::default() })
+    pub(crate) fn new() -> Self {
+        Self { replies: ReplyCache::new(INTERNAL), recent: Arc::default() }
     }
 
-    pub(crate) fn machine_id(&self) -> Option<&MachineId> {
-        self.machine.as_ref().map(|(id, _)| id)
-    }
-
-    pub(crate) fn mismatch(&self) -> &Arc<OnceLock<String>> {
-        &self.mismatch
+    pub(crate) fn recent_writes(&self) -> Arc<Mutex<RecentWrites>> {
+        Arc::clone(&self.recent)
     }
 
     /// Handles one attempt of a request, and returns the encoded reply.
@@ -73,7 +66,9 @@ impl Applier {
         let unexecuted = match self.replies.begin(entry.index, request, owner, changes)? {
             RequestState::New => None,
             RequestState::Cached(first_reply) => Some(first_reply),
-            RequestState::TooLong { .. } => Some(reply(Outcome::ReplyLost, Vec::new())),
+            RequestState::TooLong { .. } => {
+                return Err(malformed("a cached reply is too long".into()));
+            }
             RequestState::Missing | RequestState::Mismatch | RequestState::Expired { .. } => {
                 Some(reply(Outcome::Expired, Vec::new()))
             }
@@ -83,48 +78,52 @@ impl Applier {
         }
 
         let (outcome, detail) = match body {
-            Body::Write { proof, batch } => write(proof, batch, changes)?,
-            Body::Command { machine, command } => {
-                self.command(&machine, &Entry { command, ..*entry }, changes)?
-            }
-            Body::Upgrade(machine) => adopt(&machine, true, changes)?.1,
+            Body::Write { proof, batch } => self.write(proof, batch, changes)?,
             Body::Lease(length_ms) => lease(request.session, length_ms, entry, changes)?,
-            Body::Keyspace(command) => change_keyspaces(command, changes)?,
+            Body::Keyspace(command) => self.change_keyspaces(command, changes)?,
         };
         let reply = reply(outcome, detail);
         self.replies.record(request, owner, &reply, changes)?;
         if outcome == Outcome::Done { Ok(reply) } else { skip(changes, reply) }
     }
 
-    fn command(
+    fn write(
         &self,
-        sender: &MachineId,
-        entry: &Entry<'_>,
+        proof: &[u8],
+        batch: &[u8],
         changes: &mut Changes<'_>,
     ) -> engine::Result<Verdict> {
-        let (in_force, verdict) = adopt(sender, false, changes)?;
-        if verdict.0 != Outcome::Done {
-            return Ok(verdict);
+        let reads = reads_of(proof)?;
+        let has_written = reads.and_then(|(at, reads)| lock(&self.recent).has_written(at, &reads));
+        if has_written != Some(false) && !holds(proof, changes)? {
+            return Ok((Outcome::Conflict, Vec::new()));
         }
-        let Some((_, machine)) = self.machine.as_ref().filter(|(id, _)| id.can_execute(&in_force))
-        else {
-            let reason =
-                self.mismatch.get_or_init(|| describe_mismatch(self.machine_id(), &in_force));
-            return Err(engine::Error::Stopped { reason: reason.clone() });
-        };
 
-        let start = changes.savepoint();
-        let reason = match Command::run(&**machine, entry, in_force.newest(), changes)? {
-            Ok(reply) if changes.written_bytes().max(reply.len()) <= WRITE_LEN_MAX => {
-                return Ok((Outcome::Done, reply));
+        // Another node may have dropped a keyspace, and the engine would ignore writes to it.
+        for op in engine::Batch::decode(batch) {
+            let keyspace = op?.keyspace;
+            if !changes.has_keyspace(keyspace) {
+                return Ok((Outcome::NoKeyspace, keyspace.0.to_le_bytes().into()));
             }
-            Ok(_) => format!("the command's writes or its reply exceed {WRITE_LEN_MAX} bytes"),
-            Err(error) => error.to_string(),
-        };
-        changes.rollback(start);
+        }
 
-        // A long message would not be cached, and a retry would then take the command as executed.
-        Ok((Outcome::Rejected, reason.chars().take(200).collect::<String>().into()))
+        changes.put_batch(batch)?;
+        lock(&self.recent).record(Footprint::of_ops(engine::Batch::decode(batch).flatten()));
+        Ok(DONE)
+    }
+
+    fn change_keyspaces(
+        &self,
+        command: &[u8],
+        changes: &mut Changes<'_>,
+    ) -> engine::Result<Verdict> {
+        if let KeyspaceCommand::Drop(keyspace) = engine::decode_keyspace_command(command)? {
+            if !changes.has_keyspace(keyspace) {
+                return Ok((Outcome::NoKeyspace, keyspace.0.to_le_bytes().into()));
+            }
+            lock(&self.recent).record(Footprint::of_keyspace(keyspace));
+        }
+        changes.change_keyspaces(command).map(|()| DONE)
     }
 }
 
@@ -132,49 +131,6 @@ impl Applier {
 type Verdict = (Outcome, Vec<u8>);
 
 const DONE: Verdict = (Outcome::Done, Vec::new());
-
-fn write(proof: &[u8], batch: &[u8], changes: &mut Changes<'_>) -> engine::Result<Verdict> {
-    if !holds(proof, changes)? {
-        return Ok((Outcome::Conflict, Vec::new()));
-    }
-    // Another node may have dropped a keyspace, and the engine would ignore writes to it.
-    for op in engine::Batch::decode(batch) {
-        let keyspace = op?.keyspace;
-        if !changes.has_keyspace(keyspace) {
-            return Ok((Outcome::NoKeyspace, keyspace.0.to_le_bytes().into()));
-        }
-    }
-    changes.put_batch(batch).map(|()| DONE)
-}
-
-fn change_keyspaces(command: &[u8], changes: &mut Changes<'_>) -> engine::Result<Verdict> {
-    if let KeyspaceCommand::Drop(keyspace) = engine::decode_keyspace_command(command)?
-        && !changes.has_keyspace(keyspace)
-    {
-        return Ok((Outcome::NoKeyspace, keyspace.0.to_le_bytes().into()));
-    }
-    changes.change_keyspaces(command).map(|()| DONE)
-}
-
-/// Checks the machine of a request's sender, and returns the machine that is in force. The sender's
-/// newest version comes into force if none is, or if `is_upgrade`.
-fn adopt(
-    sender: &MachineId,
-    is_upgrade: bool,
-    changes: &mut Changes<'_>,
-) -> engine::Result<(MachineId, Verdict)> {
-    match machine_in_force(changes)? {
-        Some(in_force) if !sender.can_execute(&in_force) => {
-            let detail = in_force.encode();
-            Ok((in_force, (Outcome::WrongMachine, detail)))
-        }
-        Some(in_force) if !is_upgrade => Ok((in_force, DONE)),
-        _ => {
-            changes.put(INTERNAL, MACHINE_KEY, &sender.at_newest().encode())?;
-            Ok((sender.at_newest(), DONE))
-        }
-    }
-}
 
 fn lease(
     session: u64,
@@ -191,26 +147,9 @@ fn lease(
     Ok(DONE)
 }
 
-pub(crate) fn machine_in_force(state: &dyn Read) -> engine::Result<Option<MachineId>> {
-    state.get(INTERNAL, MACHINE_KEY)?.map(|row| MachineId::decode(&row)).transpose()
-}
-
-pub(crate) fn describe_mismatch(own: Option<&MachineId>, in_force: &MachineId) -> String {
-    let own = own.map_or("no machine".into(), MachineId::to_string);
-    format!(
-        "the store uses the state machine {in_force}, but this node has {own}; run a program that \
-         implements that version"
-    )
-}
-
 impl group::Machine for Applier {
     fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
         &[(INTERNAL_KEYSPACE, INTERNAL)]
-    }
-
-    fn may_refuse_old_commands(&self) -> bool {
-        // A program drops the versions of its machine that are out of force.
-        self.machine.is_some()
     }
 
     fn growth_check(&self) -> engine::GrowthCheck {
@@ -222,7 +161,7 @@ impl group::Machine for Applier {
             Ok((_, _, Body::Keyspace(command))) => {
                 matches!(engine::decode_keyspace_command(command), Ok(KeyspaceCommand::Create(_)))
             }
-            Ok((_, _, body)) => matches!(body, Body::Command { .. }),
+            Ok((_, _, Body::Lease(_))) => false,
             Err(_) => entry.header.kind != OPEN_SESSION,
         })
     }
@@ -233,6 +172,7 @@ impl group::Machine for Applier {
         changes: &mut Changes<'_>,
         reply: ReplyBuffer<'_>,
     ) -> engine::Result<()> {
+        lock(&self.recent).begin_entry(entry.index);
         match entry.header.kind {
             OPEN_SESSION if changes.find_keyspace(INTERNAL_KEYSPACE) == Some(INTERNAL) => {
                 self.replies.open_session(entry.index, changes)
@@ -249,6 +189,9 @@ impl group::Machine for Applier {
     }
 
     fn restore(&mut self, state: &[u8]) -> engine::Result<()> {
+        // A snapshot skips entries, whose writes are then unknown.
+        *lock(&self.recent) = RecentWrites::default();
+
         let sessions = state.strip_prefix(&STATE_MAGIC);
         let foreign = || malformed("another program or version wrote this directory".into());
         self.replies.restore(sessions.ok_or_else(foreign)?).map(drop)
@@ -257,8 +200,6 @@ impl group::Machine for Applier {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
-
     use strandline_engine::{DbOptions, Durability, EntryHeader, Index};
     use strandline_replication::Request;
     use strandline_replication::group::{Completion, GroupMachine, LogId, Shared, Tag, Waiter};
@@ -278,7 +219,7 @@ mod tests {
     impl Log {
         fn open(disk: &Arc<SimulatedDisk>) -> Self {
             let shared = Arc::<Shared>::default();
-            let machine = GroupMachine::new(Box::new(Applier::new(None).unwrap()), shared.clone());
+            let machine = GroupMachine::new(Box::new(Applier::new()), shared.clone());
             let options = DbOptions { background: false, ..DbOptions::default() };
             let db =
                 engine::Db::open_with(disk.mount(), "/db".as_ref(), options, Box::new(machine));
@@ -344,8 +285,8 @@ mod tests {
     fn the_saved_state_and_the_internal_rows_match_the_golden_file() {
         let log = Log::open(&SimulatedDisk::new(1));
         let session = log.session();
-        log.send((session, 1), 0, &Body::Upgrade(MachineId { name: "m".into(), versions: 8..=9 }));
-        assert_eq!(log.put((session, 2), 0, &[0; 32], "").outcome, Outcome::Conflict);
+        log.send((session, 1), 0, &Body::Lease(0));
+        assert_eq!(log.put((session, 2), 0, &[0; 40], "").outcome, Outcome::Conflict);
         log.send((session, 3), 1000, &Body::Lease(100));
         log.db.flush().unwrap();
 
@@ -356,7 +297,7 @@ mod tests {
         let rows = view.range(INTERNAL, engine::Range::all()).map(Result::unwrap);
         assert_eq!(rows.map(|(key, value)| (key, value.to_vec())).collect::<Vec<_>>(), golden);
 
-        let mut restored = Applier::new(None).unwrap();
+        let mut restored = Applier::new();
         group::Machine::restore(&mut restored, &state).unwrap();
         assert_eq!(group::Machine::state(&restored), state);
     }
@@ -424,10 +365,36 @@ mod tests {
             let log = Log::open(&SimulatedDisk::new(1));
             let session = log.session();
             let reads = ReadSet::new([(KeyspaceId::DEFAULT, bounds)].into_iter());
-            let proof = prove(&reads, &log.db.view()).unwrap();
+            let proof = prove(&reads, &log.db.view(), log.db.applied()).unwrap();
             assert_eq!(log.put((session, 1), 0, &proof, "").outcome, Outcome::Done);
             assert_eq!(log.put((session, 2), 0, &proof, "stale").outcome, Outcome::Conflict);
             assert_eq!(log.value(), "");
+        }
+    }
+
+    /// The hash is wrong on purpose, which shows whether the replica has computed it.
+    #[test]
+    fn ranges_are_read_again_only_if_they_may_have_been_written() {
+        for (prefix, is_restarted, expected) in [
+            (&b"other"[..], false, Outcome::Done),
+            (b"k", false, Outcome::Conflict),
+            (b"other", true, Outcome::Conflict),
+        ] {
+            let disk = SimulatedDisk::new(1);
+            let mut log = Log::open(&disk);
+            let session = log.session();
+            let reads =
+                ReadSet::new([(KeyspaceId::DEFAULT, Bounds::of_prefix(prefix))].into_iter());
+            let mut proof = prove(&reads, &log.db.view(), log.db.applied()).unwrap();
+            proof[0] ^= 1;
+
+            log.put((session, 1), 0, b"", "");
+            if is_restarted {
+                log.db.flush().unwrap();
+                disk.power_cut();
+                log = Log::open(&disk);
+            }
+            assert_eq!(log.put((session, 2), 0, &proof, "").outcome, expected);
         }
     }
 

@@ -1,7 +1,5 @@
 //! The log entries, replies and internal rows of a replicated store. See `docs/format/library.md`.
 
-use std::ops::RangeInclusive;
-
 use sha2::{Digest, Sha256};
 use strandline_engine as engine;
 use strandline_engine::{EntryHeader, EntryKind, Index, KeyspaceId, Read};
@@ -18,8 +16,6 @@ pub(crate) const REQUEST: EntryKind = EntryKind(33);
 
 /// The keyspace of the cached replies and of the rows below. It is the first that a group creates.
 pub(crate) const INTERNAL: KeyspaceId = KeyspaceId(1);
-/// Holds the [`MachineId`] of the group, with the one version that is in force.
-pub(crate) const MACHINE_KEY: &[u8] = b"machine";
 /// Holds the current [`Lease`], if any.
 pub(crate) const LEASE_KEY: &[u8] = b"lease";
 
@@ -27,64 +23,20 @@ pub(crate) const LEASE_KEY: &[u8] = b"lease";
 /// slots bounds their space, and affects only a change feed that is this many entries behind.
 pub(crate) const SKIPPED_SLOTS: u64 = 1 << 20;
 
-/// The most bytes of a batch, of a command, and of a command's writes. The rest of the engine's
-/// limit is left for the internal rows.
+/// The most bytes of a batch. The rest of the engine's limit is left for the internal rows.
 pub(crate) const WRITE_LEN_MAX: usize = engine::BATCH_LEN_MAX - (64 << 10);
 
 /// A longer list of reads is replaced by one range for each keyspace.
 const READS_LEN_MAX: usize = 8 << 20;
 
-const TAG_WRITE: u8 = 1;
-const TAG_COMMAND: u8 = 2;
-const TAG_UPGRADE: u8 = 3;
+// Earlier versions used the tags 1 to 3, so their logs are refused.
 const TAG_LEASE: u8 = 4;
 const TAG_KEYSPACE: u8 = 5;
+const TAG_WRITE: u8 = 6;
 
 /// Returns the key of the slot for `index`.
 pub(crate) fn skipped_key(index: Index) -> [u8; 4] {
     u32::try_from(index.0 % SKIPPED_SLOTS).expect("a slot number fits 32 bits").to_le_bytes()
-}
-
-/// A state machine's name, and the versions that it can execute.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct MachineId {
-    pub name: String,
-    pub versions: RangeInclusive<u32>,
-}
-
-impl MachineId {
-    pub(crate) fn newest(&self) -> u32 {
-        *self.versions.end()
-    }
-
-    /// Returns the machine with only its newest version.
-    pub(crate) fn at_newest(&self) -> Self {
-        Self { name: self.name.clone(), versions: self.newest()..=self.newest() }
-    }
-
-    pub(crate) fn can_execute(&self, in_force: &MachineId) -> bool {
-        self.name == in_force.name && self.versions.contains(&in_force.newest())
-    }
-
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        let (oldest, newest) = (self.versions.start().to_le_bytes(), self.newest().to_le_bytes());
-        let mut out = [oldest, newest].concat();
-        put_bytes(&mut out, self.name.as_bytes());
-        out
-    }
-
-    pub(crate) fn decode(bytes: &[u8]) -> engine::Result<Self> {
-        Input(bytes).machine()
-    }
-}
-
-impl std::fmt::Display for MachineId {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match (*self.versions.start(), self.newest()) {
-            (oldest, newest) if oldest == newest => write!(out, "{} version {newest}", self.name),
-            (oldest, newest) => write!(out, "{} versions {oldest} to {newest}", self.name),
-        }
-    }
 }
 
 /// The operation of a request.
@@ -92,10 +44,6 @@ impl std::fmt::Display for MachineId {
 pub(crate) enum Body<'a> {
     /// Applies a batch, if the [proof](prove) is empty or still holds.
     Write { proof: &'a [u8], batch: &'a [u8] },
-    /// Executes a command that a node with this machine has proposed.
-    Command { machine: MachineId, command: &'a [u8] },
-    /// Puts the newest version of this machine in force.
-    Upgrade(MachineId),
     /// Takes the lease for this many milliseconds, or gives it up if that is 0.
     Lease(u32),
     /// Creates or drops a keyspace, like a `KEYSPACE` entry with this command.
@@ -109,15 +57,6 @@ impl<'a> Body<'a> {
                 out.push(TAG_WRITE);
                 put_bytes(out, proof);
                 out.extend_from_slice(batch);
-            }
-            Body::Command { machine, command } => {
-                out.push(TAG_COMMAND);
-                out.extend_from_slice(&machine.encode());
-                out.extend_from_slice(command);
-            }
-            Body::Upgrade(machine) => {
-                out.push(TAG_UPGRADE);
-                out.extend_from_slice(&machine.encode());
             }
             Body::Lease(length_ms) => {
                 out.push(TAG_LEASE);
@@ -139,8 +78,6 @@ impl<'a> Body<'a> {
     fn decode(mut input: Input<'a>) -> engine::Result<Self> {
         Ok(match input.array::<1>()? {
             [TAG_WRITE] => Body::Write { proof: input.bytes()?, batch: input.0 },
-            [TAG_COMMAND] => Body::Command { machine: input.machine()?, command: input.0 },
-            [TAG_UPGRADE] => Body::Upgrade(input.machine()?),
             [TAG_LEASE] => Body::Lease(input.u32()?),
             [TAG_KEYSPACE] => {
                 engine::decode_keyspace_command(input.0)?;
@@ -168,22 +105,16 @@ pub(crate) fn decode_request(command: &[u8]) -> engine::Result<(Request, u32, Bo
 /// How a request ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The detail is the reply to a command.
+    /// The request has taken effect.
     Done = 0,
     /// The proof of a transaction no longer holds.
     Conflict = 1,
     /// The detail is the number of a keyspace that does not exist.
     NoKeyspace = 2,
-    /// The detail is the message of the machine's error.
-    Rejected = 3,
-    /// The detail is the name and version of the machine that is in force.
-    WrongMachine = 4,
     /// The detail is another session's lease. The request's number is still unused.
     Busy = 5,
     /// The request was not executed now, and it is not known whether it was earlier.
     Expired = 6,
-    /// The request was executed earlier, but its reply was too long to keep.
-    ReplyLost = 7,
 }
 
 /// The answer to a request.
@@ -207,13 +138,12 @@ impl Reply {
     /// Decodes the concatenated replies of a proposal.
     pub(crate) fn decode_all(bytes: &[u8]) -> engine::Result<Vec<Reply>> {
         use Outcome::*;
-        const ALL: [Outcome; 8] =
-            [Done, Conflict, NoKeyspace, Rejected, WrongMachine, Busy, Expired, ReplyLost];
+        const ALL: [Outcome; 5] = [Done, Conflict, NoKeyspace, Busy, Expired];
 
         let (mut input, mut replies) = (Input(bytes), Vec::new());
         while !input.0.is_empty() {
             let [code] = input.array()?;
-            let outcome = ALL.get(usize::from(code)).copied();
+            let outcome = ALL.into_iter().find(|outcome| *outcome as u8 == code);
             let outcome = outcome.ok_or_else(|| malformed(format!("unknown outcome {code}")))?;
             replies.push(Reply {
                 outcome,
@@ -254,12 +184,17 @@ impl Lease {
     }
 }
 
-/// Returns a *proof* of what a transaction has read: a hash of the pairs in its ranges, followed by
-/// the ranges. If a later state gives the same hash, the transaction would read the same there.
+/// Returns a *proof* of what a transaction has read: a hash of the pairs in its ranges, the index
+/// `at` which they were read, and the ranges. If a later state gives the same hash, the transaction
+/// would read the same there. `at` is 0 if the pairs are not those of a committed state.
 ///
 /// Versions would be cheaper to compare, but a replica may have compacted a deletion away that
 /// another still has. The pairs are the same on all of them.
-pub(crate) fn prove(reads: &ReadSet, snapshot: &dyn Read) -> engine::Result<Vec<u8>> {
+pub(crate) fn prove(
+    reads: &ReadSet,
+    snapshot: &dyn Read,
+    mut at: Index,
+) -> engine::Result<Vec<u8>> {
     let mut ranges = encode_ranges(reads.ranges());
     if ranges.len() > READS_LEN_MAX {
         let keyspaces = reads.ranges().chunk_by(|a, b| a.0 == b.0).map(|ranges| {
@@ -267,8 +202,28 @@ pub(crate) fn prove(reads: &ReadSet, snapshot: &dyn Read) -> engine::Result<Vec<
             (*keyspace, Bounds { start: first.start.clone(), end: last.end.clone() })
         });
         ranges = encode_ranges(&keyspaces.collect::<Vec<_>>());
+        // The caller has vouched only for the narrower ranges.
+        at = Index(0);
     }
-    Ok([&hash_ranges(&ranges, snapshot)?[..], &ranges].concat())
+    Ok([&hash_ranges(&ranges, snapshot)?[..], &at.0.to_le_bytes(), &ranges].concat())
+}
+
+/// Returns the index and the ranges of a proof, unless it is empty.
+pub(crate) fn reads_of(proof: &[u8]) -> engine::Result<Option<(Index, ReadSet)>> {
+    if proof.is_empty() {
+        return Ok(None);
+    }
+    let mut input = Input(proof);
+    input.array::<32>()?;
+    let at = Index(input.u64()?);
+
+    let mut ranges = Vec::new();
+    while !input.0.is_empty() {
+        let (keyspace, start, end) = (KeyspaceId(input.u32()?), input.bytes()?, input.bytes()?);
+        let end = (!end.is_empty()).then(|| end.to_vec());
+        ranges.push((keyspace, Bounds { start: start.to_vec(), end }));
+    }
+    Ok(Some((at, ReadSet::new(ranges.into_iter()))))
 }
 
 /// Returns whether `state` has the pairs from which `proof` was made. An empty proof always holds.
@@ -277,7 +232,8 @@ pub(crate) fn holds(proof: &[u8], state: &dyn Read) -> engine::Result<bool> {
         return Ok(true);
     }
     let mut input = Input(proof);
-    Ok(input.array::<32>()? == hash_ranges(input.0, state)?)
+    let (hash, _at) = (input.array::<32>()?, input.u64()?);
+    Ok(hash == hash_ranges(input.0, state)?)
 }
 
 fn encode_ranges(ranges: &[(KeyspaceId, Bounds)]) -> Vec<u8> {
@@ -356,11 +312,6 @@ impl<'a> Input<'a> {
         let len = self.u32()?;
         self.take(usize::try_from(len).unwrap_or(usize::MAX))
     }
-
-    fn machine(&mut self) -> engine::Result<MachineId> {
-        let versions = self.u32()?..=self.u32()?;
-        Ok(MachineId { versions, name: String::from_utf8_lossy(self.bytes()?).into() })
-    }
 }
 
 #[cfg(test)]
@@ -371,14 +322,8 @@ mod tests {
 
     #[test]
     fn requests_and_replies_have_a_fixed_encoding() {
-        let machine = MachineId { name: "m".into(), versions: 1..=2 };
-        let golden: [(Body<'_>, &[u8]); 5] = [
-            (Body::Write { proof: b"p", batch: b"b" }, b"\x01\x01\0\0\0pb"),
-            (
-                Body::Command { machine: machine.clone(), command: b"c" },
-                b"\x02\x01\0\0\0\x02\0\0\0\x01\0\0\0mc",
-            ),
-            (Body::Upgrade(machine), b"\x03\x01\0\0\0\x02\0\0\0\x01\0\0\0m"),
+        let golden: [(Body<'_>, &[u8]); 3] = [
+            (Body::Write { proof: b"p", batch: b"b" }, b"\x06\x01\0\0\0pb"),
             (Body::Lease(9), b"\x04\x09\0\0\0"),
             (Body::Keyspace(b"\x02\x08\0\0\0"), b"\x05\x02\x08\0\0\0"),
         ];

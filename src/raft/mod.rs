@@ -3,7 +3,7 @@
 
 pub(crate) mod applier;
 pub(crate) mod format;
-pub(crate) mod machine;
 pub(crate) mod proposer;
+pub(crate) mod recent;
 pub(crate) mod replica;
 pub(crate) mod session;

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError, mpsc};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
 use strandline_engine as engine;
@@ -17,12 +17,11 @@ use strandline_node as node;
 use strandline_node::{Completion, CompletionSink, Failure, Refusal, Tag, Waiter};
 use strandline_replication::group::SESSION_WINDOW;
 
-use super::applier::describe_mismatch;
-use super::format::{Body, INTERNAL, LEASE_KEY, MachineId, Outcome, Reply};
+use super::format::{Body, INTERNAL, LEASE_KEY, Outcome, Reply};
 use super::session::{Interruption, Session};
 use crate::write::waiting::block_on;
 use crate::write::{Action, Done, Write, lock};
-use crate::{Error, Position, Result};
+use crate::{Error, Result};
 
 /// A round takes further writes only while it stays below this many bytes.
 const ROUND_SIZE: usize = 4 << 20;
@@ -38,10 +37,7 @@ pub(crate) struct Proposer {
     pub group: node::Group,
     /// The directory of the group's files.
     dir: PathBuf,
-    pub machine: Option<MachineId>,
-    /// Why the replica has stopped, if that was the fault of its machine.
-    mismatch: Arc<OnceLock<String>>,
-    pub timeout: Duration,
+    timeout: Duration,
     waiting: Mutex<Waiting>,
     arrived: Condvar,
     /// Every write up to this sequence number has an outcome.
@@ -73,16 +69,10 @@ impl Ticket {
 }
 
 impl Proposer {
-    pub(crate) fn new(
-        group: node::Group,
-        node_dir: &Path,
-        machine: Option<MachineId>,
-        mismatch: Arc<OnceLock<String>>,
-        timeout: Duration,
-    ) -> Self {
+    pub(crate) fn new(group: node::Group, node_dir: &Path, timeout: Duration) -> Self {
         let (waiting, arrived, settled, has_settled) = Default::default();
         let dir = group.id().dir(node_dir);
-        Self { group, dir, machine, mismatch, timeout, waiting, arrived, settled, has_settled }
+        Self { group, dir, timeout, waiting, arrived, settled, has_settled }
     }
 
     /// Queues a write, and calls `then` with its sequence number before any other is queued.
@@ -198,9 +188,8 @@ impl Proposer {
         if self.group.is_removed() {
             return Some(Error::Removed { dir: self.dir.clone() });
         }
-        let mismatch = self.mismatch.get().cloned().map(Error::MachineMismatch);
         let stopped = |reason: &str| engine::Error::Stopped { reason: reason.into() }.into();
-        mismatch.or_else(|| self.group.failure().map(stopped))
+        self.group.failure().map(stopped)
     }
 
     pub(crate) fn explain(&self, error: node::Error) -> Error {
@@ -357,19 +346,13 @@ impl Round<'_> {
 
     fn outcome(&self, Reply { outcome, index: Index(index), detail }: Reply) -> Result<Done> {
         Err(match outcome {
-            Outcome::Done => return Ok(Done { position: Position(index), reply: detail }),
+            Outcome::Done => return Ok(Done::at(index)),
             Outcome::Conflict => Error::Conflict,
             Outcome::NoKeyspace => {
                 let id = detail.first_chunk().map(|id| KeyspaceId(u32::from_le_bytes(*id)));
                 let name = id.and_then(|id| self.proposer.group.db().keyspace_name(id));
                 Error::KeyspaceDropped { name: name.unwrap_or_default() }
             }
-            Outcome::Rejected => Error::InvalidArgument(String::from_utf8_lossy(&detail).into()),
-            Outcome::WrongMachine => {
-                let own = self.proposer.machine.as_ref();
-                Error::MachineMismatch(describe_mismatch(own, &MachineId::decode(&detail)?))
-            }
-            Outcome::ReplyLost => Error::ReplyLost,
             Outcome::Busy | Outcome::Expired => unreachable!("these are not final"),
         })
     }

@@ -11,10 +11,11 @@ use strandline_node::Refusal;
 use strandline_node::cluster::ChangeError;
 
 use super::format::{
-    Body, INTERNAL, MachineId, REQUEST, SKIPPED_SLOTS, WRITE_LEN_MAX, decode_request, holds,
+    Body, INTERNAL, REQUEST, SKIPPED_SLOTS, WRITE_LEN_MAX, decode_request, holds, reads_of,
     skipped_key,
 };
 use super::proposer::{Proposer, Ticket};
+use super::recent::RecentWrites;
 use crate::keys::overlay::Layered;
 use crate::write::{Action, Write, lock};
 use crate::{Error, Position, Result, StorageError};
@@ -22,6 +23,7 @@ use crate::{Error, Position, Result, StorageError};
 /// This node's replica of a store. Dropping it closes the replica.
 pub(crate) struct Replica {
     proposer: Arc<Proposer>,
+    recent: Arc<Mutex<RecentWrites>>,
     /// `None` once the replica is closed.
     thread: Mutex<Option<JoinHandle<()>>>,
     node: node::Node,
@@ -30,12 +32,17 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    pub(crate) fn start(proposer: Proposer, node: node::Node, owns_node: bool) -> Result<Self> {
+    pub(crate) fn start(
+        proposer: Proposer,
+        recent: Arc<Mutex<RecentWrites>>,
+        node: node::Node,
+        owns_node: bool,
+    ) -> Result<Self> {
         let proposer = Arc::new(proposer);
         let own = Arc::clone(&proposer);
         let thread = std::thread::Builder::new().name("strandline-propose".into());
         let thread = thread.spawn(move || own.run()).map_err(node::Error::System)?;
-        Ok(Self { proposer, thread: Mutex::new(Some(thread)), node, owns_node })
+        Ok(Self { proposer, recent, thread: Mutex::new(Some(thread)), node, owns_node })
     }
 
     pub(crate) fn node(&self) -> &node::Node {
@@ -48,11 +55,6 @@ impl Replica {
 
     pub(crate) fn proposer(&self) -> &Proposer {
         &self.proposer
-    }
-
-    pub(crate) fn machine(&self) -> Result<&MachineId> {
-        let reason = "this store has no state machine; open it with Node::store_with";
-        self.proposer.machine.as_ref().ok_or_else(|| Error::InvalidArgument(reason.into()))
     }
 
     /// Gives a write its place in the order, and calls `then` with its sequence number.
@@ -83,6 +85,13 @@ impl Replica {
         write.reads.as_ref().is_none_or(|reads| holds(&reads.proof, state).unwrap_or(false))
     }
 
+    /// Returns whether this node has already applied a write to what `proof` has read. Refusing the
+    /// transaction here spares all replicas from reading its ranges.
+    pub(crate) fn is_outdated(&self, proof: &[u8]) -> Result<bool> {
+        let Some((at, reads)) = reads_of(proof)? else { return Ok(false) };
+        Ok(lock(&self.recent).has_written(at, &reads) == Some(true))
+    }
+
     /// Holds back the writes of all other nodes, for `length` or until the result is dropped.
     pub(crate) fn lease(&self, length: Duration) -> Result<HeldLease<'_>> {
         let lease = HeldLease(self);
@@ -98,6 +107,12 @@ impl Replica {
     /// Waits until this node has every write that was acknowledged more than `max_age` ago.
     pub(crate) fn catch_up(&self, max_age: Duration) -> Result<()> {
         self.group().read_stale(max_age).map(drop).map_err(|error| self.proposer.explain(error))
+    }
+
+    /// Waits until this node has every acknowledged write, without blocking.
+    pub(crate) async fn catch_up_async(&self) -> Result<()> {
+        let read = self.group().read_stale_async(Duration::ZERO).await;
+        read.map(drop).map_err(|error| self.proposer.explain(error))
     }
 
     /// Returns the index up to which this node's log is committed and applied.
@@ -133,12 +148,6 @@ impl Replica {
         let mut thread = lock(&self.thread);
         let Some(running) = thread.take() else { return Ok(()) };
         self.proposer.stop();
-
-        // The next program then need not implement the versions that only old commands used. If the
-        // flush fails, those commands are still in the log.
-        if self.proposer.machine.is_some() && self.proposer.failure().is_none() {
-            let _ = self.group().db().flush();
-        }
 
         let closed = if self.owns_node { self.node.close() } else { self.group().close() };
         // The writes of a thread that has panicked were reported as unknown.

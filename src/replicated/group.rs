@@ -5,16 +5,11 @@ use std::time::Duration;
 
 use strandline_node::{MemberRole, NodeId};
 
-use super::node::MACHINE_SERVICE;
-use crate::raft::applier::machine_in_force;
-use crate::raft::format::{Body, MachineId};
 use crate::raft::replica::Replica;
 use crate::store::Store;
-use crate::write::waiting::block_on;
-use crate::write::{Action, Write};
-use crate::{Db, Error, Position, Result, Snapshot};
+use crate::{Db, Position, Result, Snapshot};
 
-/// The Raft group behind a replicated [`Db`]: its members, its leader and its state machine.
+/// The Raft group behind a replicated [`Db`]: its members and its leader.
 ///
 /// The handle is cheap to clone, and keeps the store open. Besides the errors that they name, its
 /// methods fail like a write to a [`Keyspace`](crate::Keyspace#errors).
@@ -103,13 +98,13 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// After [`Error::Unknown`] the cluster may still finish the work; call again to keep waiting.
+    /// After [`Error::Unknown`](crate::Error::Unknown) the cluster may still finish the work; call again to keep waiting.
     pub fn add_node(&self, node: &str) -> Result<()> {
         Ok(self.replica()?.group().add_node(node)?)
     }
 
     /// Removes another node from this group. Once it is in no group, the node leaves the cluster,
-    /// and its id cannot be used again. Its requests and feeds fail with [`Error::Removed`].
+    /// and its id cannot be used again. Its requests and feeds fail with [`Error::Removed`](crate::Error::Removed).
     ///
     /// # Errors
     ///
@@ -122,83 +117,8 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// On another node, [`Error::Unavailable`] names the leader.
+    /// On another node, [`Error::Unavailable`](crate::Error::Unavailable) names the leader.
     pub fn transfer_leadership(&self, to: u64) -> Result<()> {
         Ok(self.replica()?.group().transfer_leadership(NodeId(to))?)
     }
-
-    /// Executes `command` exactly once in the group's [`Machine`](super::Machine), and returns its
-    /// reply.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::InvalidArgument`] if the machine has returned an error, or if there is none.
-    /// [`Error::MachineMismatch`] if this node's machine lacks the version that is in force.
-    /// [`Error::ReplyLost`] if a failover hit a reply of more than 1,000 bytes.
-    pub fn execute(&self, command: impl AsRef<[u8]>) -> Result<Vec<u8>> {
-        Ok(self.0.commit(self.command(command.as_ref())?)?.reply)
-    }
-
-    /// Like [`execute`](Self::execute), but does not block. See
-    /// [`Batch::commit_async`](crate::Batch::commit_async).
-    pub async fn execute_async(&self, command: impl AsRef<[u8]>) -> Result<Vec<u8>> {
-        let command = self.command(command.as_ref())?;
-        Ok(self.0.commit_async(command).await?.reply)
-    }
-
-    fn command(&self, command: &[u8]) -> Result<Write> {
-        let machine = self.replica()?.machine()?.clone();
-        Ok(Write::durable(Action::Request(Body::Command { machine, command }.encode())))
-    }
-
-    /// Returns the version of the machine that is in force, or `None` before the first command.
-    pub fn machine_version(&self) -> Result<Option<u32>> {
-        Ok(machine_in_force(&*self.0.view()?)?.map(|machine| machine.newest()))
-    }
-
-    /// Puts the newest version of this node's machine in force for all later commands. It cannot be
-    /// undone. Calling it again has no effect.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::MachineMismatch`] if a member does not implement that version, and
-    /// [`Error::Unavailable`] if one does not answer. Witnesses are not asked.
-    pub fn upgrade_machine(&self) -> Result<()> {
-        let replica = self.replica()?;
-        let own = replica.machine()?;
-        if self.machine_version()? == Some(own.newest()) {
-            return Ok(());
-        }
-
-        // The map also lists the members that have not joined yet.
-        let (map, group) = (replica.node().map(), replica.group().id());
-        let plan = map.as_ref().and_then(|map| map.groups.get(&group));
-        for placement in plan.iter().flat_map(|plan| &plan.replicas) {
-            if !placement.is_witness {
-                check_peer(replica, placement.node(), &own.at_newest())?;
-            }
-        }
-        self.0
-            .commit(Write::durable(Action::Request(Body::Upgrade(own.clone()).encode())))
-            .map(drop)
-    }
-}
-
-fn check_peer(replica: &Replica, peer: NodeId, wanted: &MachineId) -> Result<()> {
-    let group = replica.group().id().0.to_le_bytes().to_vec();
-    let asked = replica.node().request(peer, MACHINE_SERVICE, group);
-    let answer = match block_on(replica.proposer().timeout, asked) {
-        Some(Ok(answer)) => answer,
-        Some(Err(error)) => return Err(Error::Unavailable(format!("node {peer}: {error}"))),
-        None => return Err(Error::Unavailable(format!("node {peer} does not answer"))),
-    };
-
-    let has = match MachineId::decode(&answer) {
-        Ok(machine) if machine.can_execute(wanted) => return Ok(()),
-        Ok(machine) => machine.to_string(),
-        Err(_) => "no machine".into(),
-    };
-    Err(Error::MachineMismatch(format!(
-        "cannot upgrade to {wanted}, because node {peer} has {has}; update that node first"
-    )))
 }

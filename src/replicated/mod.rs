@@ -19,11 +19,12 @@
 //! ```
 //!
 //! [`Db::group`](crate::Db::group) leads to the members and the leader. A [`Node`] hosts several
-//! independent stores, or runs your own state [`Machine`].
+//! independent stores.
 //!
 //! Opening does not wait for the other nodes. Requests wait for a leader, for about the
 //! [request timeout](NodeOptions::request_timeout). Each read, snapshot and transaction starts with
-//! a round trip to a majority, which blocks. The store needs no async runtime.
+//! a round trip to a majority. [`Db::snapshot_async`](crate::Db::snapshot_async) and
+//! [`Db::transact_async`](crate::Db::transact_async) wait for it without blocking, on any runtime.
 
 mod group;
 mod node;
@@ -31,7 +32,6 @@ mod options;
 #[doc(hidden)]
 pub mod protocol;
 
-pub use crate::raft::machine::{Command, Machine};
 pub use group::{Group, Status};
 pub use node::{Node, Recovery, restore};
 pub use options::NodeOptions;

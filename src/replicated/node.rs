@@ -11,11 +11,10 @@ use strandline_node::{GroupId, GroupOptions, NodeId};
 use strandline_replication::cluster::{DEFAULT_DATABASE, RecoveryPlan};
 use strandline_wal::disk::{RealDisk, SyncMethod};
 
-use super::{Machine, ModeChange, NodeOptions};
+use super::{ModeChange, NodeOptions};
 use crate::backup::{self, Point, Restored, Target};
 use crate::commit::writer::Log;
-use crate::raft::applier::{Applier, describe_mismatch, machine_in_force};
-use crate::raft::format::MachineId;
+use crate::raft::applier::Applier;
 use crate::raft::proposer::Proposer;
 use crate::raft::replica::Replica;
 use crate::store::{Lifecycle, Store, is_of_node};
@@ -23,14 +22,11 @@ use crate::write::lock;
 use crate::write::waiting::block_on;
 use crate::{Db, Error, Options, Position, Result};
 
-/// The service that answers a group's id with the node's [`MachineId`] for it.
-pub(super) const MACHINE_SERVICE: u8 = 128;
-
 /// One process's membership in a cluster, which hosts up to 32 independent stores.
 ///
 /// Each store has its own log, leader and members, so a slow or failed one does not hold up the
-/// others. They share the node's directory, port and connections. For a single store without a
-/// state machine, [`Options::replicated`] is simpler.
+/// others. They share the node's directory, port and connections. For a single store,
+/// [`Options::replicated`] is simpler.
 ///
 /// ```
 /// use strandline::Db;
@@ -50,13 +46,8 @@ pub struct Node(Arc<Inner>);
 struct Inner {
     node: node::Node,
     options: NodeOptions,
-    stores: Arc<Mutex<BTreeMap<GroupId, Hosted>>>,
+    stores: Mutex<BTreeMap<GroupId, Weak<Store>>>,
     lifecycle: Lifecycle,
-}
-
-struct Hosted {
-    store: Weak<Store>,
-    machine: Option<MachineId>,
 }
 
 /// The steps that bring a cluster back into service. See [`Node::recover`].
@@ -106,16 +97,7 @@ impl Node {
         let node_options = options.of_node()?;
         refuse_local_store(dir.as_ref())?;
         let node = node::Node::open(dir, node_options)?;
-        let stores = Arc::<Mutex<BTreeMap<GroupId, Hosted>>>::default();
-
-        let hosted = Arc::clone(&stores);
-        node.serve(MACHINE_SERVICE, move |_, group| {
-            let hosted = lock(&hosted);
-            let found = hosted.iter().find(|(id, _)| id.0.to_le_bytes()[..] == group[..]);
-            let machine = found.map(|(_, hosted)| hosted.machine.as_ref());
-            let answer = machine.map(|machine| machine.map(MachineId::encode).unwrap_or_default());
-            std::future::ready(answer.ok_or_else(|| "the store is not open there".into()))
-        });
+        let stores = Mutex::default();
         Ok(Node(Arc::new(Inner { node, options, stores, lifecycle: Lifecycle::new() })))
     }
 
@@ -123,7 +105,7 @@ impl Node {
     pub(crate) fn open_store(dir: &Path, node: NodeOptions, options: &Options) -> Result<Db> {
         let options = Options { node: None, ..options.clone() };
         check_options(&options)?;
-        Node::open(dir, node)?.start(DEFAULT_DATABASE, &options, None, true)
+        Node::open(dir, node)?.start(DEFAULT_DATABASE, &options, true)
     }
 
     /// Opens this node's replica of the store `name`. Every member of the store must open it.
@@ -136,33 +118,17 @@ impl Node {
     ///
     /// [`Error::InvalidArgument`] if the name is invalid, the store is already open, or this node
     /// has not been [added](super::Group::add_node) to it within the request timeout.
-    /// [`Error::MachineMismatch`] if the store has a state machine. Otherwise as for [`Db::open`].
+    /// Otherwise as for [`Db::open`].
     pub fn store(&self, name: &str, options: &Options) -> Result<Db> {
-        self.start(name, options, None, false)
+        self.start(name, options, false)
     }
 
-    /// Like [`store`](Node::store), with a state machine that executes commands.
-    ///
-    /// # Errors
-    ///
-    /// As for [`store`](Node::store). [`Error::MachineMismatch`] means that `machine` cannot
-    /// execute the version that the directory records.
-    pub fn store_with(&self, name: &str, options: &Options, machine: impl Machine) -> Result<Db> {
-        self.start(name, options, Some(Box::new(machine)), false)
-    }
-
-    fn start(
-        &self,
-        name: &str,
-        options: &Options,
-        machine: Option<Box<dyn Machine>>,
-        owns_node: bool,
-    ) -> Result<Db> {
+    fn start(&self, name: &str, options: &Options, owns_node: bool) -> Result<Db> {
         let Inner { node, stores, lifecycle, .. } = &*self.0;
         lifecycle.check()?;
         check_options(options)?;
-        let applier = Applier::new(machine)?;
-        let (machine, mismatch) = (applier.machine_id().cloned(), Arc::clone(applier.mismatch()));
+        let applier = Applier::new();
+        let recent = applier.recent_writes();
         let disk = Arc::new(RealDisk::open(node.dir(), Some(SyncMethod::PortableFsync))?);
 
         let group_options = self.0.options.of_group(options);
@@ -170,27 +136,14 @@ impl Node {
         let group = match name {
             DEFAULT_DATABASE => node.group_with(group_options, applier),
             _ => node.named_group_with(name, group_options, applier),
-        };
-        // Opening replays the log, whose commands may need another machine.
-        let explain = |error: node::Error| match mismatch.get() {
-            Some(reason) => Error::MachineMismatch(reason.clone()),
-            None => error.into(),
-        };
-        let group = group.map_err(explain)?;
+        }?;
         let (id, engine) = (group.id(), group.db().clone());
-        let proposer = Proposer::new(group, node.dir(), machine.clone(), mismatch, timeout);
-        let replica = Replica::start(proposer, node.clone(), owns_node)?;
-
-        // A corrupt state is about to be replaced, and the applier checks every command anyway.
-        if let Ok(Some(in_force)) = machine_in_force(&engine.view())
-            && !machine.as_ref().is_some_and(|own| own.can_execute(&in_force))
-        {
-            return Err(Error::MachineMismatch(describe_mismatch(machine.as_ref(), &in_force)));
-        }
+        let proposer = Proposer::new(group, node.dir(), timeout);
+        let replica = Replica::start(proposer, recent, node.clone(), owns_node)?;
 
         let store =
             Arc::new(Store::new(engine, Log::Replicated(replica), disk, node.dir(), options)?);
-        lock(stores).insert(id, Hosted { store: Arc::downgrade(&store), machine });
+        lock(stores).insert(id, Arc::downgrade(&store));
         Ok(Db::of(store))
     }
 
@@ -241,7 +194,7 @@ impl Node {
     pub fn close(self) -> Result<()> {
         self.0.lifecycle.close()?;
         let hosted = std::mem::take(&mut *lock(&self.0.stores));
-        let stores = hosted.values().filter_map(|hosted| hosted.store.upgrade());
+        let stores = hosted.values().filter_map(Weak::upgrade);
         let closed: Vec<_> = stores.map(|store| store.close()).collect();
         closed.into_iter().chain([self.0.node.close().map_err(Error::from)]).collect()
     }
@@ -285,8 +238,6 @@ fn check_options(options: &Options) -> Result<()> {
 /// directory as the only node of a cluster with a new [id](NodeOptions::cluster_id), and then add
 /// the other nodes. `target` must have a backup of every store, including `default`.
 ///
-/// `machine` returns the state machine, if any, of the store with a given [id](super::Status::id).
-///
 /// # Errors
 ///
 /// As for [`backup::restore`].
@@ -294,11 +245,7 @@ pub fn restore(
     target: &Target,
     dir: impl AsRef<Path>,
     point: &Point,
-    mut machine: impl FnMut(u64) -> Option<Box<dyn Machine>>,
 ) -> backup::Result<Vec<Restored>> {
-    node::backup::restore(target, dir, point, &GroupOptions::default(), |group| {
-        // Without its machine, the replay of a command fails with a message that names it.
-        let applier = Applier::new(machine(group.0)).or_else(|_| Applier::new(None));
-        applier.ok().map(|applier| Box::new(applier) as _)
-    })
+    let applier = |_| Some(Box::new(Applier::new()) as _);
+    node::backup::restore(target, dir, point, &GroupOptions::default(), applier)
 }

@@ -1,7 +1,7 @@
 //! The parts of a replicated store that do no I/O, for the simulator. They are not a stable API.
 
 use strandline_engine as engine;
-use strandline_engine::{KeyspaceId, Read};
+use strandline_engine::{KeyspaceId, View};
 use strandline_replication::group;
 
 use crate::keys::range::Bounds;
@@ -14,13 +14,13 @@ pub use crate::raft::session::{Interruption, Session};
 
 /// Returns the state machine that every replica runs.
 pub fn applier() -> Box<dyn group::Machine> {
-    Box::new(Applier::new(None).expect("there is no machine that could be invalid"))
+    Box::new(Applier::new())
 }
 
 /// Returns the body of a request that applies `batch`, if these keys and prefixes of the default
 /// keyspace are still as in `snapshot`.
 pub fn write(
-    snapshot: &dyn Read,
+    snapshot: &View,
     keys: &[&[u8]],
     prefixes: &[&[u8]],
     batch: &engine::Batch,
@@ -28,7 +28,11 @@ pub fn write(
     let keys = keys.iter().map(|key| Bounds::of_key(key));
     let bounds = keys.chain(prefixes.iter().map(|prefix| Bounds::of_prefix(prefix)));
     let reads = ReadSet::new(bounds.map(|bounds| (KeyspaceId::DEFAULT, bounds)));
-    let proof = if reads.ranges().is_empty() { Vec::new() } else { prove(&reads, snapshot)? };
+    let proof = if reads.ranges().is_empty() {
+        Vec::new()
+    } else {
+        prove(&reads, snapshot, snapshot.index())?
+    };
     Ok(Body::Write { proof: &proof, batch: batch.encoded() }.encode())
 }
 

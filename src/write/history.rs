@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
 use strandline_engine as engine;
-use strandline_engine::{KeyspaceId, Op, OpKind, Range};
+use strandline_engine::{KeyspaceId, Op, OpKind};
 
 use super::{Action, Write};
 use crate::keys::range::Bounds;
@@ -39,26 +39,29 @@ pub(crate) struct Footprint {
 
 impl Footprint {
     pub(crate) fn of(write: &Arc<Write>) -> Self {
-        const FITS: &str = "the keys of a valid batch fit in a batch";
-        let mut keys = engine::Batch::new();
-        match &write.action {
-            Action::Batch(batch) => {
-                for op in batch.ops() {
-                    match op.kind {
-                        OpKind::Put(_) => keys.delete(op.keyspace, op.key).expect(FITS),
-                        _ => keys.push(op).expect(FITS),
-                    }
-                }
-            }
-            Action::DropKeyspace(keyspace) => {
-                keys.delete_range(*keyspace, &Range::all()).expect(FITS);
-            }
-            _ => {}
-        }
-        Self { keys, write: Arc::downgrade(write) }
+        let keys = match &write.action {
+            Action::Batch(batch) => Self::of_ops(batch.ops()),
+            Action::DropKeyspace(keyspace) => Self::of_keyspace(*keyspace),
+            _ => Self::of_ops([]),
+        };
+        Self { write: Arc::downgrade(write), ..keys }
     }
 
-    fn size(&self) -> usize {
+    /// Returns the footprint of the operations of one batch.
+    pub(crate) fn of_ops<'a>(ops: impl IntoIterator<Item = Op<'a>>) -> Self {
+        let mut keys = engine::Batch::new();
+        for op in ops {
+            let kind = if matches!(op.kind, OpKind::Put(_)) { OpKind::Delete } else { op.kind };
+            keys.push(Op { kind, ..op }).expect("the keys of a valid batch fit in a batch");
+        }
+        Self { keys, write: Weak::new() }
+    }
+
+    pub(crate) fn of_keyspace(keyspace: KeyspaceId) -> Self {
+        Self::of_ops([Op { keyspace, key: &[], kind: OpKind::DeleteRange { end: None } }])
+    }
+
+    pub(crate) fn size(&self) -> usize {
         WRITE_OVERHEAD + self.keys.encoded().len()
     }
 }

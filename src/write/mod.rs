@@ -9,6 +9,7 @@ use strandline_engine::KeyspaceId;
 use crate::{Durability, Position};
 use history::ReadSet;
 
+pub(crate) mod closure;
 pub(crate) mod history;
 pub(crate) mod waiting;
 
@@ -28,7 +29,7 @@ pub(crate) enum Action {
     Batch(engine::Batch),
     CreateKeyspace(String),
     DropKeyspace(KeyspaceId),
-    /// An encoded request that only a replicated store executes, such as a command.
+    /// An encoded request that only a replicated store executes, such as taking the lease.
     #[cfg(feature = "replicated")]
     Request(Vec<u8>),
 }
@@ -69,14 +70,11 @@ impl Write {
 #[derive(Debug)]
 pub(crate) struct Done {
     pub position: Position,
-    /// The reply to a command.
-    #[cfg_attr(not(feature = "replicated"), expect(dead_code))]
-    pub reply: Vec<u8>,
 }
 
 impl Done {
     pub(crate) fn at(index: u64) -> Self {
-        Self { position: Position(index), reply: Vec::new() }
+        Self { position: Position(index) }
     }
 }
 

@@ -1,10 +1,10 @@
-//! Failover, state machines and membership of a replicated store.
+//! Failover and membership of a replicated store.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use strandline::backup::{Point, Progress, Target};
-use strandline::replicated::{self, Command, Machine, Node, NodeOptions};
+use strandline::replicated::{self, Node, NodeOptions};
 use strandline::{Change, Db, Error, Position, Result, Value};
 
 use crate::changes::drain;
@@ -158,166 +158,6 @@ fn a_keyspace_that_all_nodes_create_and_one_drops_changes_once() {
     }
 }
 
-/// Implements a range of versions. Version `n` adds `n` to a sum, and from version 2 on each
-/// command is also recorded in the keyspace `audit`.
-struct Counter(u32, u32);
-
-impl Machine for Counter {
-    fn name(&self) -> &str {
-        "counter"
-    }
-
-    fn oldest_version(&self) -> u32 {
-        self.0
-    }
-
-    fn version(&self) -> u32 {
-        self.1
-    }
-
-    fn apply(&self, command: &mut Command<'_, '_>) -> Result<Vec<u8>> {
-        assert!((self.0..=self.1).contains(&command.version()));
-        let sum = number(command.get("default", "sum")?) + u64::from(command.version());
-        command.put("default", "sum", sum.to_le_bytes())?;
-        if command.version() >= 2 {
-            command.put("audit", sum.to_string(), command.bytes())?;
-        }
-        Ok(vec![sum as u8])
-    }
-}
-
-fn open_counter(cluster: &Cluster, id: u64, machine: Counter) -> Result<Db> {
-    cluster.node(id).store_with("default", &Db::options(), machine)
-}
-
-fn add(db: &Db) -> Result<u8> {
-    Ok(db.group().unwrap().execute("add")?[0])
-}
-
-#[test]
-fn a_rolling_upgrade_changes_only_later_commands() {
-    let cluster = Cluster::new(3);
-    let mut nodes: Vec<_> =
-        (1..=3).map(|id| open_counter(&cluster, id, Counter(1, 1)).unwrap()).collect();
-    assert_eq!(add(&nodes[0]).unwrap(), 1);
-
-    for id in 1..=3 {
-        drop(nodes.remove(0));
-        nodes.push(open_counter(&cluster, id, Counter(1, 2)).unwrap());
-        assert_eq!(add(&nodes[2]).unwrap(), id as u8 + 1);
-        let upgraded = wait_for(|| match nodes[2].group().unwrap().upgrade_machine() {
-            Err(Error::Unavailable(_)) => None,
-            upgraded => Some(upgraded),
-        });
-        assert_eq!(matches!(upgraded, Err(Error::MachineMismatch(_))), id < 3, "{upgraded:?}");
-    }
-
-    // A command that fails leaves nothing behind.
-    assert_eq!(nodes[0].group().unwrap().machine_version().unwrap(), Some(2));
-    assert!(
-        matches!(add(&nodes[0]), Err(Error::InvalidArgument(reason)) if reason.contains("audit"))
-    );
-    let audit = nodes[1].keyspace("audit").unwrap();
-    assert_eq!(add(&nodes[0]).unwrap(), 6);
-    assert_eq!(keys(audit.iter()), "6");
-    assert!(nodes.iter().all(|db| number(db.get("sum").unwrap()) == 6));
-
-    let changes = drain(nodes[1].changes(Position::START).unwrap()).concat();
-    assert_eq!(changes.iter().filter(|change| matches!(change, Change::Command(_))).count(), 5);
-}
-
-/// Regression: the empty node was sent the whole log, with the commands of version 1.
-#[test]
-fn an_empty_node_needs_no_version_that_is_out_of_force() {
-    let cluster = Cluster::new(3);
-    let open_all = |oldest, newest| {
-        [1, 2, 3].map(|id| open_counter(&cluster, id, Counter(oldest, newest)).unwrap())
-    };
-    let nodes = open_all(1, 1);
-    nodes[0].keyspace("audit").unwrap();
-    add(&nodes[0]).unwrap();
-    drop(nodes);
-
-    let nodes = open_all(1, 2);
-    wait_for(|| nodes[0].group().unwrap().upgrade_machine().ok());
-    assert!(nodes.iter().all(|db| number(db.get("sum").unwrap()) == 1));
-    drop(nodes);
-
-    // One node replaces its disk, and another is added.
-    std::fs::remove_dir_all(cluster.dir(3)).unwrap();
-    let nodes = open_all(2, 2);
-    assert_eq!(add(&nodes[0]).unwrap(), 3);
-    assert_eq!(number(nodes[2].get("sum").unwrap()), 3);
-
-    let address = format!("4={}", unused_address());
-    let options = NodeOptions::new(4, &address).join(true).request_timeout(PATIENCE);
-    let fourth = Node::open(cluster.dir(4), options).unwrap();
-    let fourth = fourth.store_with("default", &Db::options(), Counter(2, 2)).unwrap();
-    nodes[0].group().unwrap().add_node(&address).unwrap();
-    assert_eq!(add(&fourth).unwrap(), 5);
-}
-
-#[test]
-fn a_directory_refuses_a_machine_that_lacks_its_version() {
-    let cluster = Cluster::new(1);
-    add(&open_counter(&cluster, 1, Counter(1, 1)).unwrap()).unwrap();
-    assert!(matches!(open_counter(&cluster, 1, Counter(2, 2)), Err(Error::MachineMismatch(_))));
-    let without = Db::options().replicated(cluster.options(1)).open(cluster.dir(1));
-    assert!(matches!(without, Err(Error::MachineMismatch(_))));
-    assert_eq!(add(&open_counter(&cluster, 1, Counter(1, 2)).unwrap()).unwrap(), 2);
-}
-
-#[test]
-fn a_replica_with_another_version_stops_instead_of_diverging() {
-    let cluster = Cluster::new(3);
-    let nodes = [(1, 1), (2, 1), (3, 2)]
-        .map(|(id, version)| open_counter(&cluster, id, Counter(version, version)).unwrap());
-    let groups = nodes.each_ref().map(|db| db.group().unwrap());
-    wait_for(|| (leader(&nodes[0]) != 3 || groups[2].transfer_leadership(1).is_ok()).then_some(()));
-
-    assert_eq!((add(&nodes[0]).unwrap(), add(&nodes[1]).unwrap()), (1, 2));
-    assert!(matches!(nodes[2].get("sum"), Err(Error::MachineMismatch(_))));
-    assert!(groups[2].status().unwrap().failure.unwrap().contains("counter version 1"));
-}
-
-/// Has the versions of `Counter(1, 1)`, but another name.
-struct Stranger;
-
-impl Machine for Stranger {
-    fn name(&self) -> &str {
-        "stranger"
-    }
-
-    fn version(&self) -> u32 {
-        1
-    }
-
-    fn apply(&self, _: &mut Command<'_, '_>) -> Result<Vec<u8>> {
-        unreachable!("the commands are for another machine")
-    }
-}
-
-#[test]
-fn a_machine_with_another_name_and_the_same_version_is_refused_on_every_start() {
-    let cluster = Cluster::new(3);
-    let open_stranger = |id| cluster.node(id).store_with("default", &Db::options(), Stranger);
-    let [first, second] = [1, 2].map(|id| open_counter(&cluster, id, Counter(1, 1)).unwrap());
-    let third = open_stranger(3).unwrap();
-    wait_for(|| {
-        (leader(&first) != 3 || third.group().unwrap().transfer_leadership(1).is_ok()).then_some(())
-    });
-
-    assert_eq!(add(&first).unwrap(), 1);
-    assert!(matches!(third.get("sum"), Err(Error::MachineMismatch(_))));
-    drop(third);
-    let read = open_stranger(3).and_then(|db| db.get("sum"));
-    assert!(matches!(read, Err(Error::MachineMismatch(_))), "{read:?}");
-
-    assert_eq!(number(second.get("sum").unwrap()), 1);
-    drop(second);
-    assert!(matches!(open_stranger(2), Err(Error::MachineMismatch(_))));
-}
-
 #[test]
 fn membership_calls_change_only_their_own_store() {
     let cluster = Cluster::new(3);
@@ -431,7 +271,7 @@ fn a_named_store_is_backed_up_together_with_the_default_store() {
     let cluster = Cluster::new(1);
     let target = Target::open(cluster.dir(0).to_str().unwrap()).unwrap();
     let back_up = |db: &Db| db.archiver(&target)?.backup(&Progress::default()).map(drop);
-    let restore = || replicated::restore(&target, cluster.dir(2), &Point::Latest, |_| None);
+    let restore = || replicated::restore(&target, cluster.dir(2), &Point::Latest);
 
     let node = cluster.node(1);
     let orders = node.store("orders", &Db::options()).unwrap();
@@ -456,20 +296,16 @@ fn a_named_store_is_backed_up_together_with_the_default_store() {
 #[test]
 fn a_backup_is_restored_as_a_new_cluster() {
     let cluster = Cluster::new(1);
-    let db = open_counter(&cluster, 1, Counter(1, 1)).unwrap();
+    let db = cluster.open(1, &Db::options());
     let target = Target::open(cluster.dir(0).to_str().unwrap()).unwrap();
-    add(&db).unwrap();
+    db.put("copied", "").unwrap();
     let mut archiver = db.archiver(&target).unwrap();
     archiver.backup(&Progress::default()).unwrap();
-    add(&db).unwrap();
+    db.put("logged", "").unwrap();
     archiver.archive_log().unwrap();
     drop((archiver, db));
 
-    let machine = |_| Some(Box::new(Counter(1, 1)) as _);
-    replicated::restore(&target, cluster.dir(2), &Point::Latest, machine).unwrap();
+    replicated::restore(&target, cluster.dir(2), &Point::Latest).unwrap();
     let node = Node::open(cluster.dir(2), cluster.options(1).cluster_id(2)).unwrap();
-    assert_eq!(
-        add(&node.store_with("default", &Db::options(), Counter(1, 1)).unwrap()).unwrap(),
-        3
-    );
+    assert_eq!(keys(node.store("default", &Db::options()).unwrap().iter()), "copied logged");
 }

@@ -71,7 +71,6 @@ impl State {
                     .retain(|key, _| key < start || end.as_ref().is_some_and(|end| key >= end)),
                 Change::CreateKeyspace(name) => drop(next.0.insert(name.clone(), Rc::default())),
                 Change::DropKeyspace(name) => drop(next.0.remove(name)),
-                Change::Command(_) => panic!("the feed of a local store reported a command"),
             }
         }
         next

@@ -1,10 +1,11 @@
 //! Isolation of transactions and compare-and-swap.
 
+use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_lite::future::{block_on, zip};
-use strandline::{Db, Durability, Error, KEY_LEN_MAX, Keyspace, Transaction, Value};
+use strandline::{Db, Durability, Error, KEY_LEN_MAX, Keyspace, Machine, Transaction, Value};
 
 use super::{Place, open};
 use crate::keys;
@@ -242,4 +243,67 @@ fn a_closure_that_writes_outside_its_transaction_does_not_deadlock() {
     };
     db.transact(write_outside).unwrap();
     assert_eq!(attempts, 4);
+}
+
+/// Regression: the inner transaction waited for the turn of the outer one, and so did all writers.
+#[test]
+fn a_nested_transaction_is_refused_in_every_attempt() {
+    let (_place, db) = open();
+    let mut attempts = 0;
+    let outer = |tx: &mut Transaction| {
+        let inner = [
+            db.transact(|tx| tx.put(&db, "inner", "")),
+            db.compare_and_swap("inner", None, Some(b"")).map(drop),
+            block_on(db.transact_async(|_| Ok(()))),
+        ];
+        assert!(inner.iter().all(|result| matches!(result, Err(Error::NestedTransaction))));
+
+        attempts += 1;
+        tx.get(&db, "key")?;
+        if attempts < 3 {
+            block_on(db.put_async("key", [attempts]))?;
+        }
+        tx.put(&db, "outer", "")
+    };
+    db.transact(outer).unwrap();
+    assert_eq!(keys(db.iter()), "key outer");
+    assert!(db.compare_and_swap("inner", None, Some(b"")).unwrap());
+}
+
+#[test]
+fn async_transactions_on_one_thread_lose_no_increment() {
+    let (_place, db) = open();
+    let executor = async_executor::Executor::new();
+    let tasks = [(); 50].map(|()| {
+        let (db, counter) = (db.clone(), db.clone());
+        let body = move |tx: &mut Transaction| increment(tx, &counter, Duration::ZERO);
+        executor.spawn(async move { db.transact_async(body).await.unwrap() })
+    });
+
+    let mut counts = tasks.map(|task| block_on(executor.run(task)));
+    counts.sort_unstable();
+    assert_eq!(counts.to_vec(), (1..=50).collect::<Vec<_>>());
+    assert_eq!(number(&block_on(db.snapshot_async()).get(&db, "count").unwrap().unwrap()), 50);
+}
+
+/// Regression: each replica ran the command itself, and stored another value.
+#[test]
+fn a_machine_that_is_not_deterministic_leaves_all_replicas_equal() {
+    struct Lottery(Db);
+
+    impl Machine for Lottery {
+        type Command = str;
+        type Reply = u64;
+
+        fn apply(&self, tx: &mut Transaction, key: &str) -> strandline::Result<u64> {
+            let drawn = RandomState::new().hash_one(key);
+            tx.put(&self.0, key, drawn.to_le_bytes()).map(|()| drawn)
+        }
+    }
+
+    let (place, db) = open();
+    let drawn = db.execute(&Lottery(db.clone()), "winner").unwrap();
+    for db in [place.elsewhere(&db), db] {
+        assert_eq!(number(&db.get("winner").unwrap().unwrap()), drawn);
+    }
 }
