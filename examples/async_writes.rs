@@ -27,7 +27,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for task in tasks {
         futures_lite::future::block_on(executor.run(task))?;
     }
-    assert_eq!(db.prefix("order/").count(), 100);
+    assert_eq!(db.prefix("order/").try_count()?, 100);
     assert_eq!(db.get("tally")?.map(|tally| tally.len()), Some(100));
     println!("100 orders are on disk");
     Ok(())

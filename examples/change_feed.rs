@@ -13,18 +13,17 @@ fn catch_up(source: &Db, mirror: &Db) -> Result<usize, Error> {
         Some(bytes) => Position(u64::from_le_bytes(bytes[..].try_into()?)),
         None => Position::START,
     };
-    let (mut feed, users, mut count) = (source.changes(saved)?, mirror.keyspace("users")?, 0);
+    let mut feed = source.keyspace("users")?.changes(saved)?;
+    let users = mirror.keyspace("users")?;
+
+    let mut count = 0;
     // A long-running consumer would call `next_timeout` instead.
     while let Some(commit) = feed.try_next()? {
         let mut batch = mirror.batch();
         for change in commit.changes {
             match change {
-                Change::Put { keyspace, key, value } if keyspace == "users" => {
-                    batch.put(&users, key, value)?;
-                }
-                Change::Delete { keyspace, key } if keyspace == "users" => {
-                    batch.delete(&users, key)?;
-                }
+                Change::Put { key, value, .. } => batch.put(&users, key, value)?,
+                Change::Delete { key, .. } => batch.delete(&users, key)?,
                 // This program never deletes a range of users or drops their keyspace.
                 _ => {}
             }
@@ -43,7 +42,7 @@ fn main() -> Result<(), Error> {
 
     let source = open_source()?;
     source.keyspace("users")?.put("ada", "Lovelace")?;
-    assert_eq!(catch_up(&source, &mirror)?, 2); // Creating the keyspace is a commit too.
+    assert_eq!(catch_up(&source, &mirror)?, 1);
     source.keyspace("users")?.put("grace", "Hopper")?;
     source.close()?;
 

@@ -13,10 +13,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("the backup has all commits up to {position}");
 
     db.delete_prefix("invoice/")?;
-    assert_eq!(db.iter().count(), 0);
+    assert_eq!(db.iter().try_count()?, 0);
 
     let restored = Db::open(&backup)?;
     assert_eq!(restored.position(), position);
-    assert_eq!(restored.prefix("invoice/").count(), 2);
+    assert_eq!(restored.prefix("invoice/").try_count()?, 2);
     Ok(())
 }

@@ -18,7 +18,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     batch.commit()?;
 
-    assert_eq!(levels.range(key("reef", 24)..key("reef", 48)).count(), 24);
+    assert_eq!(levels.range(key("reef", 24)..key("reef", 48)).try_count()?, 24);
 
     // Iterators are double-ended, so the latest reading costs one seek.
     let (latest, level) = levels.prefix("harbour/").next_back().ok_or("no readings")??;
@@ -29,8 +29,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let snapshot = db.snapshot();
     levels.delete_range(key("harbour", 0)..key("harbour", 90))?;
     let before = snapshot.prefix(&levels, "harbour/");
-    assert_eq!(std::thread::spawn(|| before.count()).join().ok(), Some(100));
-    assert_eq!(levels.prefix("harbour/").count(), 10);
+    assert_eq!(std::thread::spawn(|| before.try_count().ok()).join().ok(), Some(Some(100)));
+    assert_eq!(levels.prefix("harbour/").try_count()?, 10);
     drop(snapshot);
 
     levels.compact_range(..)?;

@@ -1,4 +1,4 @@
-//! Incremental backups to a directory or to S3, and point-in-time restore.
+//! Incremental backups to a directory or to S3, and point-in-time restore. Needs the feature `backup`.
 //!
 //! ```
 //! use strandline::backup::{self, Point, Progress, Target};
@@ -40,7 +40,7 @@ use crate::Db;
 impl Db {
     /// Returns an archiver that backs this store up to `target`. See the [module](crate::backup).
     /// The directory stays locked until the archiver is dropped or the store is
-    /// [closed](Db::close).
+    /// [closed](Db::close). Needs the feature `backup`.
     ///
     /// # Errors
     ///

@@ -1,17 +1,19 @@
 //! The change feed, which decodes commits from the WAL.
 
 use std::collections::VecDeque;
+use std::marker::PhantomData;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use strandline_engine as engine;
 use strandline_engine::{Entry, EntryKind, Index, KeyspaceCommand, KeyspaceId, OpKind};
 use strandline_wal::Lsn;
 
+use crate::keys::layout::Layout;
 use crate::store::Store;
 use crate::write::INTERNAL_KEYSPACE;
 use crate::write::waiting::block_on;
-use crate::{Error, Result};
+use crate::{Bytes, Error, KeyType, Result, Value, ValueType};
 
 /// A feed copies about this many bytes out of the WAL at a time.
 const READ_AHEAD_LEN: usize = 1 << 20;
@@ -38,34 +40,37 @@ impl std::fmt::Display for Position {
 /// The changes of one atomic write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Commit {
+pub struct Commit<K = Vec<u8>, V = Value> {
     /// The position of the commit. Pass it to [`Db::changes`](crate::Db::changes) to resume after
     /// it.
     pub position: Position,
     /// The changes, in the order in which they were made.
-    pub changes: Vec<Change>,
+    pub changes: Vec<Change<K, V>>,
 }
 
 /// One change within a [`Commit`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum Change<K = Vec<u8>, V = Value> {
     /// A key was set.
     Put {
         /// The name of the keyspace.
         keyspace: String,
         /// The key.
-        key: Vec<u8>,
+        key: K,
         /// The new value.
-        value: Vec<u8>,
+        value: V,
+        /// When the key expires, if it has a time to live.
+        expires_at: Option<SystemTime>,
     },
-    /// A key was deleted. It may not have existed.
+    /// A key was deleted, or was removed after it had expired. It may not have existed.
     Delete {
         /// The name of the keyspace.
         keyspace: String,
         /// The key.
-        key: Vec<u8>,
+        key: K,
     },
-    /// A range of keys was deleted.
+    /// A range of keys was deleted. The bounds need not be valid keys, so they are always bytes.
+    /// Compare typed keys with them through [`AsKey::to_key`](crate::AsKey::to_key).
     DeleteRange {
         /// The name of the keyspace.
         keyspace: String,
@@ -99,22 +104,31 @@ pub enum Change {
 /// assert_eq!(feed.position(), db.position());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-pub struct ChangeFeed {
+pub struct ChangeFeed<K = Bytes, V = Bytes> {
     /// The position of the last entry that was returned or skipped.
     position: Position,
     /// The entries after `position`, copied out of the WAL.
     entries: VecDeque<Vec<u8>>,
     store: Arc<Store>,
+    /// The keyspace to which the feed is limited.
+    only: Option<KeyspaceId>,
+    types: PhantomData<fn() -> (K, V)>,
 }
 
-impl std::fmt::Debug for ChangeFeed {
+type ChangeOf<K, V> = Change<<K as KeyType>::Owned, <V as ValueType>::Owned>;
+
+impl<K, V> std::fmt::Debug for ChangeFeed<K, V> {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_tuple("ChangeFeed").field(&self.position).finish()
     }
 }
 
-impl ChangeFeed {
-    pub(crate) fn new(store: Arc<Store>, position: Position) -> Result<Self> {
+impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
+    pub(crate) fn new(
+        store: Arc<Store>,
+        position: Position,
+        only: Option<KeyspaceId>,
+    ) -> Result<Self> {
         let wal = store.current()?.log();
         let (oldest, last) =
             (Position(wal.first().0 - 1), Position(wal.last().0.max(store.applied().0)));
@@ -125,7 +139,7 @@ impl ChangeFeed {
             let reason = format!("position {position} is after the store's last commit, {last}");
             return Err(Error::InvalidArgument(reason));
         }
-        Ok(Self { position, entries: VecDeque::new(), store })
+        Ok(Self { position, entries: VecDeque::new(), store, only, types: PhantomData })
     }
 
     /// Returns the position after which the feed continues.
@@ -140,7 +154,7 @@ impl ChangeFeed {
     ///
     /// [`Error::ChangesTrimmed`], [`Error::Corruption`], [`Error::Closed`], [`Error::Removed`], or
     /// the error that has stopped the store. The feed does not advance after an error.
-    pub fn try_next(&mut self) -> Result<Option<Commit>> {
+    pub fn try_next(&mut self) -> Result<Option<Commit<K::Owned, V::Owned>>> {
         self.store.lifecycle().check()?;
         loop {
             if self.entries.is_empty() {
@@ -163,7 +177,10 @@ impl ChangeFeed {
     /// # Errors
     ///
     /// The same as [`try_next`](Self::try_next).
-    pub fn next_timeout(&mut self, timeout: Duration) -> Result<Option<Commit>> {
+    pub fn next_timeout(
+        &mut self,
+        timeout: Duration,
+    ) -> Result<Option<Commit<K::Owned, V::Owned>>> {
         block_on(timeout, self.next_async()).transpose()
     }
 
@@ -173,7 +190,7 @@ impl ChangeFeed {
     /// # Errors
     ///
     /// The same as [`try_next`](Self::try_next).
-    pub async fn next_async(&mut self) -> Result<Commit> {
+    pub async fn next_async(&mut self) -> Result<Commit<K::Owned, V::Owned>> {
         let store = Arc::clone(&self.store);
         loop {
             let committed = store.writer()?.listen();
@@ -222,7 +239,7 @@ impl ChangeFeed {
     }
 
     /// Returns the changes of an entry. There are none if it is internal or had no effect.
-    fn decode(&self, entry: &Entry<'_>) -> Result<Vec<Change>> {
+    fn decode(&self, entry: &Entry<'_>) -> Result<Vec<ChangeOf<K, V>>> {
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.store.writer()?.replica()
             && entry.header.kind > EntryKind::KEYSPACE
@@ -245,36 +262,60 @@ impl ChangeFeed {
         }
     }
 
-    fn decode_keyspace_entry(&self, entry: &Entry<'_>) -> Result<Vec<Change>> {
+    fn decode_keyspace_entry(&self, entry: &Entry<'_>) -> Result<Vec<ChangeOf<K, V>>> {
         // Several nodes may have proposed the same change, and only the first had an effect.
         let changed = self.store.engine()?.keyspace_changed_by(entry)?;
         let Some(name) = changed.filter(|name| name != INTERNAL_KEYSPACE) else {
             return Ok(Vec::new());
         };
-        Ok(vec![match engine::decode_keyspace_command(entry.command)? {
-            KeyspaceCommand::Create(_) => Change::CreateKeyspace(name),
-            KeyspaceCommand::Drop(_) => Change::DropKeyspace(name),
-        }])
-    }
 
-    fn decode_batch(&self, batch: &[u8]) -> Result<Vec<Change>> {
-        engine::Batch::decode(batch).map(|op| self.decode_op(op?)).collect()
-    }
-
-    fn decode_op(&self, op: engine::Op<'_>) -> Result<Change> {
-        let (keyspace, key) = (self.name(op.keyspace)?, op.key.to_vec());
-        Ok(match op.kind {
-            OpKind::Put(value) => Change::Put { keyspace, key, value: value.to_vec() },
-            OpKind::Delete => Change::Delete { keyspace, key },
-            OpKind::DeleteRange { end } => {
-                Change::DeleteRange { keyspace, start: key, end: end.map(<[u8]>::to_vec) }
-            }
+        let name = Layout::decode(&name).name().to_owned();
+        Ok(match engine::decode_keyspace_command(entry.command)? {
+            KeyspaceCommand::Create(_) if self.only.is_none() => vec![Change::CreateKeyspace(name)],
+            KeyspaceCommand::Drop(id) if self.covers(id) => vec![Change::DropKeyspace(name)],
+            _ => Vec::new(),
         })
     }
 
-    fn name(&self, keyspace: KeyspaceId) -> Result<String> {
-        let name = self.store.engine()?.keyspace_name(keyspace);
-        name.ok_or_else(|| malformed(format!("keyspace {} was never created", keyspace.0)))
+    fn covers(&self, keyspace: KeyspaceId) -> bool {
+        self.only.is_none_or(|only| only == keyspace)
+    }
+
+    fn decode_batch(&self, batch: &[u8]) -> Result<Vec<ChangeOf<K, V>>> {
+        let mut changes = Vec::new();
+        for op in engine::Batch::decode(batch) {
+            let op = op?;
+            if self.covers(op.keyspace) {
+                changes.extend(self.decode_op(op)?);
+            }
+        }
+        Ok(changes)
+    }
+
+    /// Returns `None` for a row of the index of deadlines.
+    fn decode_op(&self, op: engine::Op<'_>) -> Result<Option<ChangeOf<K, V>>> {
+        let layout = self.layout(op.keyspace)?;
+        let Some(key) = layout.key_of(op.key.to_vec()) else { return Ok(None) };
+
+        let keyspace = layout.name().to_owned();
+        Ok(Some(match op.kind {
+            OpKind::Put(row) => {
+                let (deadline, value) = layout.split(row.to_vec().into())?;
+                let key = K::decode_key(key, &keyspace)?;
+                let value = V::decode_value(value, &keyspace)?;
+                Change::Put { keyspace, key, value, expires_at: deadline.to_time() }
+            }
+            OpKind::Delete => Change::Delete { key: K::decode_key(key, &keyspace)?, keyspace },
+            OpKind::DeleteRange { end } => {
+                let end = end.and_then(|end| layout.key_of(end.to_vec()));
+                Change::DeleteRange { keyspace, start: key, end }
+            }
+        }))
+    }
+
+    fn layout(&self, keyspace: KeyspaceId) -> Result<Layout> {
+        let layout = self.store.engine()?.keyspace_name(keyspace).map(|name| Layout::decode(&name));
+        layout.ok_or_else(|| malformed(format!("keyspace {} was never created", keyspace.0)))
     }
 }
 

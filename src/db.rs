@@ -6,15 +6,16 @@ use std::sync::Arc;
 
 use strandline_engine as engine;
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId};
-use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
+use strandline_wal::disk::{Disk, RealDisk, SimulatedDisk, SyncMethod};
 
 use crate::commit::journal::PageCache;
 use crate::handles::retry::{transact, transact_async};
+use crate::keys::layout::Layout;
 use crate::store::Store;
 use crate::write::{Action, INTERNAL_KEYSPACE, Write};
 use crate::{
-    Batch, ChangeFeed, Error, Keyspace, Machine, Options, Position, Result, Snapshot, Statistics,
-    Transaction,
+    Batch, Bytes, ChangeFeed, Error, KeyType, Keyspace, Machine, Options, Position, Readable,
+    Result, Snapshot, Statistics, Transaction, ValueType, View,
 };
 
 /// A store in a directory, which may be one replica of a replicated store.
@@ -35,6 +36,12 @@ impl Deref for Db {
     }
 }
 
+impl Readable for Db {
+    fn as_view(&self) -> View<'_> {
+        self.default.as_view()
+    }
+}
+
 impl Db {
     /// Opens the store in the directory `path` with the default options. It creates the store if
     /// necessary, and recovers it after a crash.
@@ -44,6 +51,24 @@ impl Db {
     /// [`Error::Locked`], [`Error::Corruption`], [`Error::Incompatible`], or an error of the disk.
     pub fn open(path: impl AsRef<Path>) -> Result<Db> {
         Options::default().open(path)
+    }
+
+    /// Creates an empty store that exists only in memory, for tests. It has all features of a local
+    /// store, and its data is gone once it is closed.
+    ///
+    /// ```
+    /// let db = strandline::Db::temporary()?;
+    /// db.put("key", "value")?;
+    /// # Ok::<(), strandline::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Storage`] if the system refuses a thread.
+    pub fn temporary() -> Result<Db> {
+        // A checkpoint first tries to link the tables on the real disk, where this path is invalid.
+        let path = Path::new("/dev/null/strandline");
+        Db::open_on(SimulatedDisk::new(1), path, &Options::default(), |_| PageCache::UNKNOWN)
     }
 
     /// Returns the default options, to be changed and then [opened](Options::open).
@@ -62,7 +87,8 @@ impl Db {
     }
 
     pub(crate) fn of(store: Arc<Store>) -> Db {
-        Db { default: Keyspace::new(store, KeyspaceId::DEFAULT, KEYSPACE_DEFAULT_NAME) }
+        let layout = Arc::new(Layout::decode(KEYSPACE_DEFAULT_NAME));
+        Db { default: Keyspace::new(store, KeyspaceId::DEFAULT, layout) }
     }
 
     /// Returns the keyspace with this name, and creates it durably if it does not exist. Keyspaces
@@ -70,20 +96,86 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidArgument`] unless the name has 1 to 255 bytes and differs from
-    /// `strandline.internal`, or the error of a write.
+    /// [`Error::InvalidArgument`] unless the name has 1 to 255 bytes, has no NUL and differs from
+    /// `strandline.internal`. [`Error::WrongType`] if the keyspace has other types than bytes.
+    /// Otherwise the error of a write.
     pub fn keyspace(&self, name: &str) -> Result<Keyspace> {
-        if name == INTERNAL_KEYSPACE {
-            return Err(Error::InvalidArgument(format!("the keyspace name {name} is reserved")));
+        self.typed_keyspace::<Bytes, Bytes>(name)
+    }
+
+    /// Like [`keyspace`](Db::keyspace), with keys of type `K` and values of type `V`. Types other
+    /// than [`Bytes`] need the feature `typed`; see [`KeyType`] and [`ValueType`].
+    ///
+    /// The keyspace records the names of its types, without their modules, and can be opened only
+    /// with the same ones. Its own name is limited to 245 bytes.
+    ///
+    /// ```
+    /// # let db = strandline::Db::temporary()?;
+    /// let tides = db.typed_keyspace::<(String, i32), f64>("tides")?;
+    /// let brest = String::from("Brest");
+    /// tides.put((brest.clone(), 10), 6.1)?;
+    /// db.transact(|tx| tx.put(&tides, (brest.clone(), -2), 0.8))?;
+    ///
+    /// let ((_, hour), metres) = tides.prefix(&brest).next().unwrap()?;
+    /// assert_eq!((hour, metres), (-2, 0.8));
+    /// assert!(db.typed_keyspace::<(String, u32), f64>("tides").is_err());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The same as [`keyspace`](Db::keyspace).
+    pub fn typed_keyspace<K: KeyType, V: ValueType>(&self, name: &str) -> Result<Keyspace<K, V>> {
+        let (id, layout) = self.find_or_create(&Layout::new::<K, V>(name, false))?;
+        Ok(Keyspace::new(Arc::clone(self.store()), id, layout.into()))
+    }
+
+    /// Like [`typed_keyspace`](Db::typed_keyspace), for a keyspace whose keys can have a time to
+    /// live. It keeps that property however it is opened later.
+    ///
+    /// A key is invisible once its time has passed by the system clock, which in a replicated store
+    /// is the leader's. The store then deletes it in the background, normally within a second, and
+    /// the change feed reports that. Keys are limited to 9 bytes less than usual, and values to 8.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # let db = strandline::Db::temporary()?;
+    /// let sessions: strandline::Keyspace = db.expiring_keyspace("sessions")?;
+    /// sessions.put_with_ttl("ada", "token", Duration::from_secs(3600))?;
+    /// sessions.put_with_ttl("bob", "token", Duration::ZERO)?;
+    /// assert!(sessions.contains_key("ada")? && !sessions.contains_key("bob")?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The same as [`keyspace`](Db::keyspace). [`Error::WrongType`] also means that the keyspace
+    /// was created without expiry.
+    pub fn expiring_keyspace<K: KeyType, V: ValueType>(
+        &self,
+        name: &str,
+    ) -> Result<Keyspace<K, V>> {
+        let (id, layout) = self.find_or_create(&Layout::new::<K, V>(name, true))?;
+        self.store().wake_purger();
+        Ok(Keyspace::new(Arc::clone(self.store()), id, layout.into()))
+    }
+
+    fn find_or_create(&self, wanted: &Layout) -> Result<(KeyspaceId, Layout)> {
+        let name = wanted.name();
+        if name == INTERNAL_KEYSPACE || name.is_empty() || name.contains('\0') {
+            return Err(Error::InvalidArgument(format!("{name:?} cannot name a keyspace")));
         }
 
         // The loop repeats only if somebody drops the keyspace right after its creation.
         loop {
-            if let Some(id) = self.store().current()?.keyspace(name) {
-                return Ok(Keyspace::new(Arc::clone(self.store()), id, name));
+            let engine = self.store().current()?;
+            if let Some(id) = engine.keyspace(name) {
+                let found = Layout::decode(&engine.keyspace_name(id).unwrap_or_default());
+                return found.check(wanted).map(|()| (id, found));
             }
-            engine::keyspace_create_entry(name)?;
-            self.store().commit(Write::durable(Action::CreateKeyspace(name.into())))?;
+            engine::keyspace_create_entry(&wanted.encode())?;
+            self.store().commit(Write::durable(Action::CreateKeyspace(wanted.encode())))?;
         }
     }
 
@@ -93,7 +185,8 @@ impl Db {
     ///
     /// Those of a read from a [`Keyspace`](Keyspace#errors).
     pub fn keyspace_names(&self) -> Result<Vec<String>> {
-        let names = self.store().view()?.keyspaces().into_iter().map(|(_, name)| name);
+        let stored = self.store().view()?.keyspaces();
+        let names = stored.iter().map(|(_, name)| Layout::decode(name).name().to_owned());
         Ok(names.filter(|name| name != INTERNAL_KEYSPACE).collect())
     }
 
@@ -104,7 +197,7 @@ impl Db {
     /// # Errors
     ///
     /// [`Error::InvalidArgument`] for the `default` keyspace, or an error of the disk.
-    pub fn drop_keyspace(&self, keyspace: &Keyspace) -> Result<()> {
+    pub fn drop_keyspace<K, V>(&self, keyspace: &Keyspace<K, V>) -> Result<()> {
         match keyspace.id_in(self.store())? {
             KeyspaceId::DEFAULT => {
                 Err(Error::InvalidArgument("the default keyspace cannot be dropped".into()))
@@ -239,14 +332,15 @@ impl Db {
         Ok(Statistics::of(self.store().engine()?))
     }
 
-    /// Returns a feed of the commits after the position `after`. See [`ChangeFeed`].
+    /// Returns a feed of the commits after the position `after`. See [`ChangeFeed`]. It reports
+    /// typed keys and values as bytes; [`Keyspace::changes`] decodes them.
     ///
     /// # Errors
     ///
     /// [`Error::ChangesTrimmed`] if those commits are no longer in the WAL, and
     /// [`Error::InvalidArgument`] if the store has not reached `after`.
     pub fn changes(&self, after: Position) -> Result<ChangeFeed> {
-        ChangeFeed::new(Arc::clone(self.store()), after)
+        ChangeFeed::new(Arc::clone(self.store()), after, None)
     }
 
     /// Waits until all earlier writes are on disk. Only writes at

@@ -31,12 +31,12 @@ pub enum Error {
     /// A key, value, batch, name, option or other argument is invalid or exceeds its limit.
     #[error("{0}")]
     InvalidArgument(String),
-    /// A stored key or value does not have the type that the handle expects.
+    /// A keyspace was created with other types, or a stored key or value cannot be decoded.
     #[error("keyspace {keyspace:?} holds data of another type: {reason}")]
     WrongType {
         /// The name of the keyspace.
         keyspace: String,
-        /// Why the data could not be decoded.
+        /// What does not fit.
         reason: String,
     },
     /// The keyspace of this handle was dropped.
@@ -55,6 +55,12 @@ pub enum Error {
         position: Position,
         /// The oldest position after which a feed can start.
         oldest: Position,
+    },
+    /// The directory holds no store, and the [options](crate::Options::create) forbid creating one.
+    #[error("there is no store in {}", path.display())]
+    NotFound {
+        /// The directory.
+        path: PathBuf,
     },
     /// The store was closed through another handle.
     #[error("the store is closed")]

@@ -1,42 +1,69 @@
 //! The handle of a keyspace.
 
+use std::marker::PhantomData;
 use std::sync::Arc;
+use std::time::Duration;
 
-use strandline_engine::KeyspaceId;
+use strandline_engine::{KeyspaceId, Range};
 
 use crate::handles::retry::transact;
+use crate::handles::view::Source;
+use crate::keys::layout::Layout;
 use crate::keys::range::Bounds;
 use crate::store::Store;
-use crate::{Batch, Error, Iter, KeyRange, Result, Value};
+use crate::{
+    AsKey, AsPrefix, AsValue, Batch, Bytes, ChangeFeed, Error, Iter, KeyRange, KeyType, Position,
+    Readable, Result, Snapshot, ValueType, View,
+};
 
 /// An ordered map from keys to values within a store. See [`Db::keyspace`](crate::Db::keyspace).
+///
+/// Keys and values are [`Bytes`], unless the keyspace was created with
+/// [other types](crate::Db::typed_keyspace). [`Readable`] has further ways to read.
 ///
 /// The handle is cheap to clone and can be shared between threads. Each write is atomic, and
 /// returns when it has reached the store's [durability](crate::Options::durability).
 ///
 /// # Errors
 ///
-/// Reads fail with [`Error::Corruption`] if they need a corrupt file. Writes fail with
+/// Reads fail with [`Error::Corruption`] if they need a corrupt file, and with
+/// [`Error::WrongType`] if a typed key or value cannot be decoded. Writes fail with
 /// [`Error::InvalidArgument`] if a [limit](crate#limits) is exceeded, and with [`Error::ReadOnly`],
 /// [`Error::DiskFull`] or [`Error::Storage`]. Both fail with [`Error::KeyspaceDropped`],
 /// [`Error::Closed`] or [`Error::Forked`]. A replicated store adds [`Error::Unavailable`],
 /// [`Error::Removed`], and [`Error::Unknown`] for writes.
-#[derive(Clone)]
-pub struct Keyspace {
+pub struct Keyspace<K = Bytes, V = Bytes> {
     store: Arc<Store>,
     id: KeyspaceId,
-    name: Arc<str>,
+    layout: Arc<Layout>,
+    types: PhantomData<fn() -> (K, V)>,
 }
 
-impl std::fmt::Debug for Keyspace {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_tuple("Keyspace").field(&self.name).finish()
+impl<K, V> Clone for Keyspace<K, V> {
+    fn clone(&self) -> Self {
+        Self::new(Arc::clone(&self.store), self.id, Arc::clone(&self.layout))
     }
 }
 
-impl Keyspace {
-    pub(crate) fn new(store: Arc<Store>, id: KeyspaceId, name: &str) -> Self {
-        Self { store, id, name: name.into() }
+impl<K, V> std::fmt::Debug for Keyspace<K, V> {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_tuple("Keyspace").field(&self.name()).finish()
+    }
+}
+
+impl<K: KeyType, V: ValueType> Readable<K, V> for Keyspace<K, V> {
+    fn as_view(&self) -> View<'_, K, V> {
+        View::new(self, Source::Latest)
+    }
+}
+
+impl<K, V> Keyspace<K, V> {
+    pub(crate) fn new(store: Arc<Store>, id: KeyspaceId, layout: Arc<Layout>) -> Self {
+        Self { store, id, layout, types: PhantomData }
+    }
+
+    pub(crate) fn layout(&self) -> &Arc<Layout> {
+        &self.layout
     }
 
     pub(crate) fn store(&self) -> &Arc<Store> {
@@ -46,7 +73,7 @@ impl Keyspace {
     /// Returns the keyspace's number, which is meaningful only in its own store.
     pub(crate) fn id_in(&self, store: &Arc<Store>) -> Result<KeyspaceId> {
         if !Arc::ptr_eq(&self.store, store) {
-            let reason = format!("keyspace {:?} belongs to another store", self.name);
+            let reason = format!("keyspace {:?} belongs to another store", self.name());
             return Err(Error::InvalidArgument(reason));
         }
         Ok(self.id)
@@ -58,22 +85,23 @@ impl Keyspace {
 
     /// Returns the name of the keyspace.
     pub fn name(&self) -> &str {
-        &self.name
+        self.layout.name()
     }
+}
 
+impl<K: KeyType, V: ValueType> Keyspace<K, V> {
     /// Returns the value of `key`, or `None` if the key does not exist.
-    pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Value>> {
-        match self.store.current()?.get(self.id, key.as_ref())? {
-            None => self.check_exists().map(|()| None),
-            value => Ok(value),
-        }
+    pub fn get(&self, key: impl AsKey<K>) -> Result<Option<V::Owned>> {
+        Readable::get(self, key)
     }
 
-    /// Returns the value of each of `keys`, in the same order and as of one moment.
-    ///
-    /// Values that are not in memory are read from the disk at the same time, through io_uring
-    /// where it is available. That is several times as fast as one [`get`](Keyspace::get) after
-    /// another.
+    /// Like [`get`](Keyspace::get), but does not block on the network. See
+    /// [`Db::snapshot_async`](crate::Db::snapshot_async).
+    pub async fn get_async(&self, key: impl AsKey<K>) -> Result<Option<V::Owned>> {
+        Snapshot::new_async(&self.store).await.get(self, key)
+    }
+
+    /// Returns the value of each of `keys`. See [`Readable::multi_get`].
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -83,69 +111,141 @@ impl Keyspace {
     /// assert!(values[0].is_some() && values[1].is_none());
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn multi_get(&self, keys: &[impl AsRef<[u8]>]) -> Result<Vec<Option<Value>>> {
-        let view = self.store.view()?;
-        self.check_exists()?;
-        Ok(view.multi_get(self.id, keys)?)
+    pub fn multi_get(&self, keys: &[impl AsKey<K>]) -> Result<Vec<Option<V::Owned>>> {
+        Readable::multi_get(self, keys)
     }
 
     /// Returns whether `key` exists.
-    pub fn contains_key(&self, key: impl AsRef<[u8]>) -> Result<bool> {
-        Ok(self.get(key)?.is_some())
+    pub fn contains_key(&self, key: impl AsKey<K>) -> Result<bool> {
+        Readable::contains_key(self, key)
     }
 
     /// Iterates over all pairs in key order, as of this moment.
-    pub fn iter(&self) -> Iter {
-        self.range(..)
+    pub fn iter(&self) -> Iter<K, V> {
+        Readable::iter(self)
     }
 
     /// Iterates over the pairs in `range`, such as `"a".."n"` or `start..`, as of this moment.
-    pub fn range(&self, range: impl KeyRange) -> Iter {
-        self.scan(Bounds::of(&range))
+    pub fn range(&self, range: impl KeyRange<K>) -> Iter<K, V> {
+        Readable::range(self, range)
     }
 
     /// Iterates over the pairs whose keys start with `prefix`, as of this moment.
-    pub fn prefix(&self, prefix: impl AsRef<[u8]>) -> Iter {
-        self.scan(Bounds::of_prefix(prefix.as_ref()))
+    pub fn prefix(&self, prefix: impl AsPrefix<K>) -> Iter<K, V> {
+        Readable::prefix(self, prefix)
     }
 
-    fn scan(&self, bounds: Bounds) -> Iter {
-        let source =
-            self.store.view().and_then(|view| self.check_exists().map(|()| (view, self.id)));
-        Iter::of_view(&self.store, source, bounds)
+    /// Returns a feed of this keyspace's changes after the position `after`, with its types. See
+    /// [`Db::changes`](crate::Db::changes), which covers all keyspaces.
+    ///
+    /// ```
+    /// # let db = strandline::Db::temporary()?;
+    /// let moons = db.keyspace("moons")?;
+    /// let mut feed = moons.changes(db.position())?;
+    /// db.put("elsewhere", "")?;
+    /// moons.put("io", "hot")?;
+    /// assert_eq!(feed.try_next()?.unwrap().position, db.position());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn changes(&self, after: Position) -> Result<ChangeFeed<K, V>> {
+        ChangeFeed::new(Arc::clone(&self.store), after, Some(self.id))
     }
 
-    /// Sets `key` to `value`.
-    pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<()> {
-        self.batch_of(key.as_ref(), Some(value.as_ref()))?.commit().map(drop)
+    /// Sets `key` to `value`. This removes any time to live that the key had.
+    pub fn put(&self, key: impl AsKey<K>, value: impl AsValue<V>) -> Result<()> {
+        self.batch_of(|batch| batch.put(self, key, value))?.commit().map(drop)
+    }
+
+    /// Sets `key` to `value` until `ttl` has passed. The keyspace must have been created by
+    /// [`Db::expiring_keyspace`](crate::Db::expiring_keyspace), which has an example.
+    pub fn put_with_ttl(
+        &self,
+        key: impl AsKey<K>,
+        value: impl AsValue<V>,
+        ttl: Duration,
+    ) -> Result<()> {
+        self.batch_of(|batch| batch.put_with_ttl(self, key, value, ttl))?.commit().map(drop)
     }
 
     /// Deletes `key`. It is not an error if the key does not exist.
-    pub fn delete(&self, key: impl AsRef<[u8]>) -> Result<()> {
-        self.batch_of(key.as_ref(), None)?.commit().map(drop)
+    pub fn delete(&self, key: impl AsKey<K>) -> Result<()> {
+        self.batch_of(|batch| batch.delete(self, key))?.commit().map(drop)
     }
 
     /// Like [`put`](Keyspace::put), but does not block. See [`Batch::commit_async`].
-    pub async fn put_async(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<()> {
-        let batch = self.batch_of(key.as_ref(), Some(value.as_ref()))?;
+    pub async fn put_async(&self, key: impl AsKey<K>, value: impl AsValue<V>) -> Result<()> {
+        let batch = self.batch_of(|batch| batch.put(self, key, value))?;
         batch.commit_async().await.map(drop)
     }
 
     /// Like [`delete`](Keyspace::delete), but does not block. See [`Batch::commit_async`].
-    pub async fn delete_async(&self, key: impl AsRef<[u8]>) -> Result<()> {
-        let batch = self.batch_of(key.as_ref(), None)?;
+    pub async fn delete_async(&self, key: impl AsKey<K>) -> Result<()> {
+        let batch = self.batch_of(|batch| batch.delete(self, key))?;
         batch.commit_async().await.map(drop)
     }
 
-    fn batch_of(&self, key: &[u8], value: Option<&[u8]>) -> Result<Batch> {
+    fn batch_of(&self, write: impl FnOnce(&mut Batch) -> Result<()>) -> Result<Batch> {
         let mut batch = Batch::new(Arc::clone(&self.store));
-        match value {
-            Some(value) => batch.put(self, key, value)?,
-            None => batch.delete(self, key)?,
-        }
-        Ok(batch)
+        write(&mut batch).map(|()| batch)
     }
 
+    /// Atomically deletes all keys in `range`.
+    ///
+    /// The call writes one small log record, however many keys there are, and scans seek past the
+    /// deleted keys. The space returns in the background. To combine the deletion with other
+    /// writes, use [`Batch::delete_range`].
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let db = strandline::Db::open(&dir)?;
+    /// db.put("log/2024-06", "old")?;
+    /// db.put("log/2025-01", "new")?;
+    /// db.delete_range("log/".."log/2025")?;
+    /// assert_eq!(db.iter().try_count()?, 1);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn delete_range(&self, range: impl KeyRange<K>) -> Result<()> {
+        self.check_exists()?;
+        self.batch_of(|batch| batch.delete_range(self, range))?.commit().map(drop)
+    }
+
+    /// Atomically deletes all keys that start with `prefix`, at the cost of
+    /// [`delete_range`](Keyspace::delete_range).
+    pub fn delete_prefix(&self, prefix: impl AsPrefix<K>) -> Result<()> {
+        self.check_exists()?;
+        self.batch_of(|batch| batch.delete_prefix(self, prefix))?.commit().map(drop)
+    }
+
+    /// Rewrites the tables that hold `range`, to free the space of deleted and overwritten values
+    /// now. It blocks until that is done, while other threads can read and write.
+    ///
+    /// Compaction also runs by itself, so most programs never call this. Data that an open
+    /// snapshot, transaction or iterator can see is kept. In a replicated store, this compacts only
+    /// this node's copy.
+    pub fn compact_range(&self, range: impl KeyRange<K>) -> Result<()> {
+        self.store.writer()?.check_writable()?;
+        self.check_exists()?;
+        Ok(self.store.engine()?.compact_range(self.id, &self.rows_of(&range)?)?)
+    }
+
+    /// Estimates the bytes that `range` occupies, without reading its data.
+    ///
+    /// The estimate includes deleted and overwritten values that are not compacted yet, and
+    /// excludes the WAL. Large values and recent writes count with their uncompressed size.
+    pub fn estimate_size(&self, range: impl KeyRange<K>) -> Result<u64> {
+        self.check_exists()?;
+        Ok(self.store.engine()?.estimate_size(self.id, &self.rows_of(&range)?)?)
+    }
+
+    /// Returns the rows that hold `range`. The whole keyspace includes its index of deadlines.
+    fn rows_of(&self, range: &impl KeyRange<K>) -> Result<Range> {
+        let bounds = Bounds::of(range)?;
+        let is_all = bounds.start.is_empty() && bounds.end.is_none();
+        Ok(if is_all { Range::all() } else { self.layout.row_bounds(bounds).to_range() })
+    }
+}
+
+impl Keyspace {
     /// Atomically sets `key` to `new` if its value is `expected`, and returns whether it did.
     /// `None` stands for a key that does not exist. This never fails with [`Error::Conflict`].
     ///
@@ -166,67 +266,15 @@ impl Keyspace {
         self.store.writer()?.check_writable()?;
         self.check_exists()?;
         transact(&self.store, |tx| {
-            if tx.get(self, &key)?.as_deref() != expected {
+            let key = key.as_ref();
+            if tx.get(self, key)?.as_deref() != expected {
                 return Ok(false);
             }
             match new {
-                Some(new) => tx.put(self, &key, new)?,
-                None => tx.delete(self, &key)?,
+                Some(new) => tx.put(self, key, new)?,
+                None => tx.delete(self, key)?,
             }
             Ok(true)
         })
-    }
-
-    /// Atomically deletes all keys in `range`.
-    ///
-    /// The call writes one small log record, however many keys there are, and scans seek past the
-    /// deleted keys. The space returns in the background. To combine the deletion with other
-    /// writes, use [`Batch::delete_range`].
-    ///
-    /// ```
-    /// # let dir = tempfile::tempdir()?;
-    /// # let db = strandline::Db::open(&dir)?;
-    /// db.put("log/2024-06", "old")?;
-    /// db.put("log/2025-01", "new")?;
-    /// db.delete_range("log/".."log/2025")?;
-    /// assert_eq!(db.iter().count(), 1);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn delete_range(&self, range: impl KeyRange) -> Result<()> {
-        self.delete_bounds(Bounds::of(&range))
-    }
-
-    /// Atomically deletes all keys that start with `prefix`, at the cost of
-    /// [`delete_range`](Keyspace::delete_range).
-    pub fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<()> {
-        self.delete_bounds(Bounds::of_prefix(prefix.as_ref()))
-    }
-
-    fn delete_bounds(&self, bounds: Bounds) -> Result<()> {
-        self.check_exists()?;
-        let mut batch = Batch::new(Arc::clone(&self.store));
-        batch.delete_bounds(self, &bounds)?;
-        batch.commit().map(drop)
-    }
-
-    /// Rewrites the tables that hold `range`, to free the space of deleted and overwritten values
-    /// now. It blocks until that is done, while other threads can read and write.
-    ///
-    /// Compaction also runs by itself, so most programs never call this. Data that an open
-    /// snapshot, transaction or iterator can see is kept. In a replicated store, this compacts only
-    /// this node's copy.
-    pub fn compact_range(&self, range: impl KeyRange) -> Result<()> {
-        self.store.writer()?.check_writable()?;
-        self.check_exists()?;
-        Ok(self.store.engine()?.compact_range(self.id, &Bounds::of(&range).to_range())?)
-    }
-
-    /// Estimates the bytes that `range` occupies, without reading its data.
-    ///
-    /// The estimate includes deleted and overwritten values that are not compacted yet, and
-    /// excludes the WAL. Large values and recent writes count with their uncompressed size.
-    pub fn estimate_size(&self, range: impl KeyRange) -> Result<u64> {
-        self.check_exists()?;
-        Ok(self.store.engine()?.estimate_size(self.id, &Bounds::of(&range).to_range())?)
     }
 }

@@ -26,11 +26,11 @@
 //!     let (name, size) = pair?;
 //!     println!("{}: {}", name.escape_ascii(), size.escape_ascii());
 //! }
-//! assert_eq!(moons.range("mars/e"..).count(), 1);
+//! assert_eq!(moons.range("mars/e"..).try_count()?, 1);
 //!
 //! // A transaction is serializable, and is run again if it conflicts with another write.
 //! db.transact(|tx| {
-//!     let count = tx.iter(&moons).count();
+//!     let count = tx.iter(&moons).try_count()?;
 //!     tx.put(&db, "moon count", count.to_string())
 //! })?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())
@@ -42,16 +42,19 @@
 //! |---|---|
 //! | limit memory, or trade durability for speed | [`Options`], [`MemoryBudget`], [`Durability`] |
 //! | read several keys at one point in time | [`Db::snapshot`] |
+//! | read a keyspace, a snapshot or a transaction with the same code | [`Readable`] |
+//! | list keys without reading values | [`Iter::keys`], [`Iter::sizes`] |
 //! | read and then write safely | [`Db::transact`], [`Keyspace::compare_and_swap`] |
-//! | write from async code, on any runtime | [`Keyspace::put_async`], [`Batch::commit_async`] |
+//! | use async code, on any runtime | [`Keyspace::put_async`], [`Db::transact_async`] |
+//! | express your logic as commands | [`Machine`] |
 //! | delete many keys | [`Keyspace::delete_range`], [`Db::drop_keyspace`] |
 //! | copy a store, or read a copy | [`Db::checkpoint`], [`Options::read_only`] |
-//! | let keys expire | [`Expiring`] |
-//! | store Rust types | `Typed`, behind the feature `typed` |
+//! | let keys expire | [`Db::expiring_keyspace`] |
+//! | store Rust types | [`Db::typed_keyspace`], with the feature `typed` |
 //! | monitor a store | [`Db::statistics`] |
 //! | take incremental backups | the module `backup`, behind the feature of that name |
-//! | follow all writes | [`Db::changes`] |
-//! | test your own code against power cuts | [`testing::crash_test`] |
+//! | follow writes | [`Db::changes`], [`Keyspace::changes`] |
+//! | test your own code, also against power cuts | [`Db::temporary`], [`testing::crash_test`] |
 //! | replicate a store with Raft | `Options::replicated`, behind the feature `replicated` |
 //!
 //! # Limits
@@ -59,6 +62,8 @@
 //! A key has at most 64 KiB, a value at most 32 MiB, and a batch or transaction at most 48 MiB of
 //! writes. Keys are compared as bytes, so store numbers in big-endian order. One process at a time
 //! can open a directory.
+
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 #[cfg(feature = "backup")]
 pub mod backup;
@@ -69,7 +74,6 @@ mod error;
 mod handles;
 mod keys;
 mod keyspace;
-mod layers;
 mod machine;
 mod options;
 #[cfg(feature = "replicated")]
@@ -89,11 +93,10 @@ pub use handles::batch::Batch;
 pub use handles::iter::Iter;
 pub use handles::snapshot::Snapshot;
 pub use handles::transaction::Transaction;
+pub use handles::view::{Readable, View};
 pub use keys::range::KeyRange;
+pub use keys::types::{AsKey, AsPrefix, AsValue, Bytes, KeyType, ValueType};
 pub use keyspace::Keyspace;
-pub use layers::expiring::Expiring;
-#[cfg(feature = "typed")]
-pub use layers::typed::Typed;
 pub use machine::Machine;
 pub use options::Options;
 pub use statistics::Statistics;

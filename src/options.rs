@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_engine::DbOptions;
-use strandline_wal::disk::RealDisk;
+use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
 use crate::commit::journal::PageCache;
+use crate::store::is_of_node;
 use crate::{Db, Durability, Error, MemoryBudget, Result};
 
 /// A builder for opening a store. No option is saved, so each can change at the next opening.
@@ -28,6 +29,7 @@ pub struct Options {
     pub(crate) durability: Durability,
     pub(crate) sync_interval: Duration,
     pub(crate) is_read_only: bool,
+    pub(crate) creates: bool,
     #[cfg(feature = "replicated")]
     pub(crate) node: Option<crate::replicated::NodeOptions>,
 }
@@ -39,6 +41,7 @@ impl Default for Options {
             durability: Durability::Disk,
             sync_interval: Duration::from_secs(1),
             is_read_only: false,
+            creates: true,
             #[cfg(feature = "replicated")]
             node: None,
         }
@@ -94,6 +97,20 @@ impl Options {
         self
     }
 
+    /// Sets whether [`open`](Self::open) creates a store that does not exist, which is the default.
+    /// Otherwise it fails with [`Error::NotFound`], and creates no directory either.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// let opened = strandline::Db::options().create(false).open(dir.path().join("typo"));
+    /// assert!(matches!(opened, Err(strandline::Error::NotFound { .. })));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn create(mut self, creates: bool) -> Self {
+        self.creates = creates;
+        self
+    }
+
     /// Opens an existing store without changing any file, which also works on a read-only file
     /// system. Writes fail with [`Error::ReadOnly`]. Any number of readers can share a directory,
     /// but not with a writer: to read beside one, open a [checkpoint](Db::checkpoint).
@@ -102,7 +119,8 @@ impl Options {
         self
     }
 
-    /// Makes the store one replica of a [replicated store](crate::replicated).
+    /// Makes the store one replica of a [replicated store](crate::replicated). Needs the feature
+    /// `replicated`.
     #[cfg(feature = "replicated")]
     pub fn replicated(mut self, node: crate::replicated::NodeOptions) -> Self {
         self.node = Some(node);
@@ -120,9 +138,13 @@ impl Options {
     ///
     /// # Errors
     ///
-    /// Those of [`Db::open`], and [`Error::InvalidArgument`] if an option is out of range.
+    /// Those of [`Db::open`], [`Error::NotFound`], and [`Error::InvalidArgument`] if an option is out of range.
     pub fn open(&self, path: impl AsRef<Path>) -> Result<Db> {
         self.validate()?;
+        if !self.creates || self.is_read_only {
+            check_exists(path.as_ref())?;
+        }
+
         #[cfg(feature = "replicated")]
         if let Some(node) = &self.node {
             return crate::replicated::Node::open_store(path.as_ref(), node.clone(), self);
@@ -142,4 +164,12 @@ impl Options {
         }
         Ok(self.engine.engine.validate()?)
     }
+}
+
+fn check_exists(path: &Path) -> Result<()> {
+    let disk = RealDisk::open(path, Some(SyncMethod::PortableFsync))?;
+    if disk.exists(&strandline_engine::state_dir(path))? || is_of_node(&disk, path)? {
+        return Ok(());
+    }
+    Err(Error::NotFound { path: path.into() })
 }

@@ -15,18 +15,14 @@ use strandline_wal::disk::{
 };
 
 use crate::commit::journal::PageCache;
-use crate::store::is_of_node;
 use crate::write::lock;
-use crate::{Db, Error, Options, Result};
+use crate::{Db, Options, Result};
 
 const PAGE_LEN: usize = 4096;
 
 pub(crate) fn open(path: &Path, options: &Options) -> Result<Db> {
     let path = &std::path::absolute(path).map_err(|error| io_error("open", path, error))?;
     let real = RealDisk::open(path, Some(SyncMethod::PortableFsync))?;
-    if !real.exists(&strandline_engine::state_dir(path))? && !is_of_node(&real, path)? {
-        return Err(Error::InvalidArgument(format!("there is no store in {}", path.display())));
-    }
 
     // Nothing should be flushed or compacted, because the results would only take memory.
     let mut options = options.clone().memtable_size(1 << 30);

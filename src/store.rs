@@ -7,12 +7,14 @@ use std::sync::{Arc, Once};
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read, View};
 use strandline_wal::disk::Disk;
+use strandline_wal::pool::Job;
 
 use crate::commit::journal::{Journal, PageCache};
+use crate::commit::purge;
 use crate::commit::queue::Queue;
 use crate::commit::writer::{Log, Writer};
 use crate::write::{Done, Write, closure};
-use crate::{Durability, Error, Options, Result};
+use crate::{Durability, Error, Options, Result, Value};
 
 /// The most async transactions of a store that are retried at once. Each has a thread, which mostly
 /// waits for an fsync that they share.
@@ -31,6 +33,8 @@ impl Drop for RetryPermit {
 pub(crate) struct Store {
     queue: Arc<Queue>,
     writer: Arc<Writer>,
+    /// The job that deletes expired keys.
+    purger: Option<Job>,
     lifecycle: Arc<Lifecycle>,
     durability: Durability,
     disk: Arc<dyn Disk>,
@@ -83,6 +87,7 @@ impl Store {
     ) -> Result<Self> {
         let writer = Arc::new(Writer::new(engine, log, options)?);
         Ok(Self {
+            purger: options.engine.background.then(|| purge::start(&writer)).transpose()?,
             queue: Arc::new(Queue::new(Arc::clone(&writer))),
             writer,
             lifecycle: Arc::new(Lifecycle::new()),
@@ -129,6 +134,26 @@ impl Store {
         RetryPermit(self.retries.1.clone())
     }
 
+    /// Returns the latest value of a row. This is cheaper than taking a view.
+    pub(crate) fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
+        match self.current()?.get(keyspace, key)? {
+            None => self.check_keyspace(keyspace).map(|()| None),
+            value => Ok(value),
+        }
+    }
+
+    /// Returns the time by which keys expire. A crash test has its disk's clock, to be repeatable.
+    pub(crate) fn now_ms(&self) -> u64 {
+        match self.simulated_disk().filter(|_| self.writer.check_writable().is_ok()) {
+            Some(disk) => disk.now().as_millis() as u64,
+            None => self.writer.now_ms(),
+        }
+    }
+
+    pub(crate) fn wake_purger(&self) {
+        self.purger.iter().for_each(Job::wake);
+    }
+
     /// Returns a view with every write that was acknowledged before the call.
     pub(crate) fn view(&self) -> Result<Arc<View>> {
         Ok(Arc::new(self.current()?.view()))
@@ -164,7 +189,7 @@ impl Store {
     /// This works on a closed store too.
     #[cfg(feature = "replicated")]
     pub(crate) fn is_replicated(&self) -> bool {
-        self.writer.replica().is_some()
+        self.writer.is_replicated()
     }
 
     /// Commits a write after all async writes that were submitted before it.
@@ -188,6 +213,7 @@ impl Store {
 
     pub(crate) fn close(&self) -> Result<()> {
         self.lifecycle.close()?;
+        self.purger.iter().for_each(Job::stop);
         let closed = self.writer.close();
         self.queue.stop();
         closed
@@ -199,8 +225,10 @@ impl Drop for Store {
         if self.lifecycle.is_forked() {
             // The files belong to the parent, and the threads do not exist in this process.
             std::mem::forget((Arc::clone(&self.queue), Arc::clone(&self.writer)));
+            std::mem::forget(self.purger.take());
             return;
         }
+        self.purger.iter().for_each(Job::stop);
         self.queue.stop();
     }
 }

@@ -18,6 +18,7 @@ use crate::{Db, Options, Result};
 /// The simulated disk of one run of a [`crash_test`].
 ///
 /// Its stores start no threads. They flush and compact during writes, and have no periodic sync.
+/// Keys expire by the clock of the simulated disk, and are not deleted afterwards.
 /// Their [checkpoints](Db::checkpoint) go to the same disk.
 #[derive(Debug)]
 pub struct TestDisk(Arc<SimulatedDisk>);

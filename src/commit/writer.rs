@@ -27,7 +27,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::thread::ThreadId;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use event_listener::Event;
 use strandline_engine as engine;
@@ -35,6 +35,7 @@ use strandline_engine::{Index, KeyspaceId, View, Worked};
 
 use super::journal::Journal;
 use super::turns::Turns;
+use crate::keys::layout::Layout;
 use crate::keys::overlay::{Layered, Overlay};
 #[cfg(feature = "replicated")]
 use crate::raft::{proposer::Ticket, replica::Replica};
@@ -118,6 +119,28 @@ impl Writer {
         }
     }
 
+    pub(crate) fn is_replicated(&self) -> bool {
+        !matches!(self.log, Log::Local(_) | Log::ReadOnly)
+    }
+
+    /// Returns whether this process decides the order of writes.
+    pub(crate) fn is_leader(&self) -> bool {
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = self.replica() {
+            return replica.group().status().leader == Some(replica.node().id());
+        }
+        true
+    }
+
+    /// Returns the leader's time, in milliseconds since the Unix epoch.
+    pub(crate) fn now_ms(&self) -> u64 {
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = self.replica() {
+            return replica.group().now_ms();
+        }
+        SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64)
+    }
+
     fn shared(&self) -> RwLockReadGuard<'_, Option<Claim>> {
         self.order.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -135,7 +158,7 @@ impl Writer {
             return Ok(());
         }
         let name = self.engine.keyspace_name(keyspace).unwrap_or_default();
-        Err(Error::KeyspaceDropped { name })
+        Err(Error::KeyspaceDropped { name: Layout::decode(&name).name().into() })
     }
 
     /// Validates a write and appends it, without waiting for the disk.

@@ -1,14 +1,24 @@
 //! Atomic batches.
 
+use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use strandline_engine as engine;
-use strandline_engine::Op;
+use strandline_engine::{Op, OpKind};
 
+use crate::keys::layout::{Deadline, index_key};
 use crate::keys::range::Bounds;
 use crate::store::Store;
 use crate::write::{Action, Write};
-use crate::{Durability, KeyRange, Keyspace, Position, Result};
+use crate::{AsKey, AsPrefix, AsValue, Durability, Error, KeyRange, Keyspace, Position, Result};
+
+/// One write of a program, with its key and value encoded.
+pub(super) enum Edit<'a> {
+    Put(Cow<'a, [u8]>, &'a [u8], Option<Deadline>),
+    Delete(Cow<'a, [u8]>),
+    DeleteRange(Bounds),
+}
 
 /// Puts, deletes and range deletions in any keyspaces that take effect atomically, also across a
 /// crash. The last operation on a key wins. Create one with [`Db::batch`](crate::Db::batch).
@@ -36,23 +46,74 @@ impl Batch {
         &self.store
     }
 
-    pub(super) fn push(&mut self, op: Op<'_>) -> Result<()> {
-        Ok(self.ops.push(op)?)
+    /// Adds the operations on rows that make up `edit`, and calls `then` with each.
+    pub(super) fn add<K, V>(
+        &mut self,
+        keyspace: &Keyspace<K, V>,
+        edit: Edit<'_>,
+        mut then: impl FnMut(&Op<'_>),
+    ) -> Result<()> {
+        let (layout, keyspace) = (keyspace.layout(), keyspace.id_in(&self.store)?);
+        let mut push = |key: &[u8], kind: OpKind<'_>| -> Result<()> {
+            let op = Op { keyspace, key, kind };
+            self.ops.push(op)?;
+            then(&op);
+            Ok(())
+        };
+
+        match edit {
+            Edit::Put(key, value, deadline) if layout.expires() => {
+                // An index row alone has no effect, so it comes first in case the other is refused.
+                let deadline = deadline.unwrap_or(Deadline::NEVER);
+                if deadline != Deadline::NEVER {
+                    push(&index_key(deadline, &key), OpKind::Put(b""))?;
+                }
+                push(&layout.row_key(key), OpKind::Put(&[&deadline.encode(), value].concat()))
+            }
+            Edit::Put(key, value, None) => push(&key, OpKind::Put(value)),
+            Edit::Put(..) => Err(Error::InvalidArgument(format!(
+                "the keys of keyspace {:?} cannot expire; create it with `expiring_keyspace`",
+                layout.name()
+            ))),
+            Edit::Delete(key) => push(&layout.row_key(key), OpKind::Delete),
+            Edit::DeleteRange(bounds) if bounds.is_empty() => Ok(()),
+            Edit::DeleteRange(bounds) => {
+                let Bounds { start, end } = layout.row_bounds(bounds);
+                push(&start, OpKind::DeleteRange { end: end.as_deref() })
+            }
+        }
     }
 
     /// Sets `key` to `value`.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidArgument`](crate::Error::InvalidArgument) if a [limit](crate#limits) would
-    /// be exceeded, or the keyspace belongs to another store. The batch is then unchanged.
-    pub fn put(
+    /// [`Error::InvalidArgument`] if a [limit](crate#limits) would be exceeded, a typed value could
+    /// not be read back, or the keyspace belongs to another store. The call then has no effect.
+    pub fn put<K, V>(
         &mut self,
-        keyspace: &Keyspace,
-        key: impl AsRef<[u8]>,
-        value: impl AsRef<[u8]>,
+        keyspace: &Keyspace<K, V>,
+        key: impl AsKey<K>,
+        value: impl AsValue<V>,
     ) -> Result<()> {
-        Ok(self.ops.put(keyspace.id_in(&self.store)?, key.as_ref(), value.as_ref())?)
+        self.add(keyspace, Edit::Put(key.to_key()?, &value.to_value()?, None), |_| ())
+    }
+
+    /// Sets `key` to `value` until `ttl` has passed, counted from this call. See
+    /// [`Keyspace::put_with_ttl`].
+    ///
+    /// # Errors
+    ///
+    /// The same as [`put`](Batch::put).
+    pub fn put_with_ttl<K, V>(
+        &mut self,
+        keyspace: &Keyspace<K, V>,
+        key: impl AsKey<K>,
+        value: impl AsValue<V>,
+        ttl: Duration,
+    ) -> Result<()> {
+        let deadline = Deadline::after(self.store.now_ms(), ttl);
+        self.add(keyspace, Edit::Put(key.to_key()?, &value.to_value()?, Some(deadline)), |_| ())
     }
 
     /// Deletes `key`.
@@ -60,8 +121,8 @@ impl Batch {
     /// # Errors
     ///
     /// The same as [`put`](Batch::put).
-    pub fn delete(&mut self, keyspace: &Keyspace, key: impl AsRef<[u8]>) -> Result<()> {
-        Ok(self.ops.delete(keyspace.id_in(&self.store)?, key.as_ref())?)
+    pub fn delete<K, V>(&mut self, keyspace: &Keyspace<K, V>, key: impl AsKey<K>) -> Result<()> {
+        self.add(keyspace, Edit::Delete(key.to_key()?), |_| ())
     }
 
     /// Deletes all keys in `range`, including those that this batch has put so far. See
@@ -75,15 +136,19 @@ impl Batch {
     /// batch.delete_range(&db, "index/".."index0")?;
     /// batch.put(&db, "index/new", "2")?;
     /// batch.commit()?;
-    /// assert_eq!(db.iter().count(), 1);
+    /// assert_eq!(db.iter().try_count()?, 1);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
     /// # Errors
     ///
     /// The same as [`put`](Batch::put).
-    pub fn delete_range(&mut self, keyspace: &Keyspace, range: impl KeyRange) -> Result<()> {
-        self.delete_bounds(keyspace, &Bounds::of(&range))
+    pub fn delete_range<K, V>(
+        &mut self,
+        keyspace: &Keyspace<K, V>,
+        range: impl KeyRange<K>,
+    ) -> Result<()> {
+        self.add(keyspace, Edit::DeleteRange(Bounds::of(&range)?), |_| ())
     }
 
     /// Deletes all keys that start with `prefix`, like [`delete_range`](Batch::delete_range).
@@ -91,15 +156,15 @@ impl Batch {
     /// # Errors
     ///
     /// The same as [`put`](Batch::put).
-    pub fn delete_prefix(&mut self, keyspace: &Keyspace, prefix: impl AsRef<[u8]>) -> Result<()> {
-        self.delete_bounds(keyspace, &Bounds::of_prefix(prefix.as_ref()))
+    pub fn delete_prefix<K, V>(
+        &mut self,
+        keyspace: &Keyspace<K, V>,
+        prefix: impl AsPrefix<K>,
+    ) -> Result<()> {
+        self.add(keyspace, Edit::DeleteRange(Bounds::of_prefix(&prefix.to_prefix()?)), |_| ())
     }
 
-    pub(crate) fn delete_bounds(&mut self, keyspace: &Keyspace, bounds: &Bounds) -> Result<()> {
-        Ok(self.ops.delete_range(keyspace.id_in(&self.store)?, &bounds.to_range())?)
-    }
-
-    /// Returns the number of operations.
+    /// Returns the number of operations. A put with a time to live counts as two.
     pub fn len(&self) -> usize {
         self.ops.len()
     }

@@ -1,15 +1,16 @@
 //! The double-ended iterator.
 
 use std::iter::FusedIterator;
+use std::marker::PhantomData;
 use std::sync::Arc;
 
-use strandline_engine::{Direction, KeyspaceId, View};
+use strandline_engine::Direction;
 
 use crate::handles::transaction::ScanRecorder;
-use crate::keys::overlay::{Layered, Merge, Overlay};
-use crate::keys::range::Bounds;
-use crate::store::{Lifecycle, Store};
-use crate::{Error, Result, Value};
+use crate::keys::layout::Layout;
+use crate::keys::overlay::{Content, Merge, Row};
+use crate::store::Lifecycle;
+use crate::{Bytes, Error, KeyType, Result, ValueType};
 
 /// An iterator over keys and values in key order. Use [`rev`](Iterator::rev) or
 /// [`next_back`](DoubleEndedIterator::next_back) to read from the end.
@@ -18,61 +19,122 @@ use crate::{Error, Result, Value};
 /// another thread. It ends after its first error, which is [`Error::Closed`] once the store has
 /// been [closed](crate::Db::close). Like a [`Snapshot`](crate::Snapshot), it keeps old data from
 /// being freed while it exists.
+///
+/// ```
+/// # let dir = tempfile::tempdir()?;
+/// # let db = strandline::Db::open(&dir)?;
+/// db.put("photos/reef", vec![0; 500_000])?;
+/// for entry in db.prefix("photos/").sizes() {
+///     let (key, bytes) = entry?;
+///     assert_eq!((&key[..], bytes), (&b"photos/reef"[..], 500_000));
+/// }
+/// assert_eq!(db.iter().try_count()?, 1);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[must_use = "iterators are lazy and do nothing unless consumed"]
-pub struct Iter {
+pub struct Iter<K = Bytes, V = Bytes> {
     /// `None` once the iterator has ended. An error is its only item.
-    merge: Option<Result<Merge>>,
+    scan: Option<Result<Scan>>,
     lifecycle: Arc<Lifecycle>,
-    recorder: Option<ScanRecorder>,
+    layout: Arc<Layout>,
+    types: PhantomData<fn() -> (K, V)>,
 }
 
-impl std::fmt::Debug for Iter {
+/// A scan of the rows of a snapshot or a transaction.
+pub(crate) struct Scan {
+    pub merge: Merge,
+    pub recorder: Option<ScanRecorder>,
+    /// The time by which keys count as expired.
+    pub now_ms: u64,
+}
+
+impl Scan {
+    /// Returns the next key that has not expired.
+    fn step(&mut self, layout: &Layout, direction: Direction) -> Result<Option<Row>> {
+        loop {
+            let row = self.merge.step(direction).map_err(Error::from);
+            if let Some(recorder) = &mut self.recorder {
+                recorder.record(&mut self.merge, direction, matches!(row, Ok(Some(_))));
+            }
+
+            let Some((key, content)) = row? else { return Ok(None) };
+            if !layout.expires() {
+                return Ok(Some((key, content)));
+            }
+            if let Some((_, value)) = layout.live(content.into_value(), self.now_ms)? {
+                let key = layout.key_of(key).expect("the scan covers only data rows");
+                return Ok(Some((key, Content::Value(value))));
+            }
+        }
+    }
+}
+
+impl<K, V> std::fmt::Debug for Iter<K, V> {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("Iter").finish_non_exhaustive()
     }
 }
 
-impl Iter {
-    pub(crate) fn new(store: &Store, merge: Result<Merge>, recorder: Option<ScanRecorder>) -> Self {
-        Self { merge: Some(merge), lifecycle: Arc::clone(store.lifecycle()), recorder }
+impl<K: KeyType, V: ValueType> Iter<K, V> {
+    pub(crate) fn new(scan: Result<Scan>, lifecycle: Arc<Lifecycle>, layout: Arc<Layout>) -> Self {
+        Self { scan: Some(scan), lifecycle, layout, types: PhantomData }
     }
 
-    pub(crate) fn of_view(
-        store: &Store,
-        source: Result<(Arc<View>, KeyspaceId)>,
-        bounds: Bounds,
-    ) -> Self {
-        let merge = source.map(|(view, keyspace)| {
-            Merge::new(Layered { view, overlay: Overlay::default() }, keyspace, bounds)
-        });
-        Self::new(store, merge, None)
+    /// Yields each key with the length of its stored value, in bytes.
+    ///
+    /// Large values are not read, except in a keyspace whose keys expire, where the deadline is
+    /// stored with the value.
+    pub fn sizes(mut self) -> impl DoubleEndedIterator<Item = Result<(K::Owned, usize)>> {
+        if let Some(Ok(scan)) = &mut self.scan
+            && !self.layout.expires()
+        {
+            scan.merge.skip_values();
+        }
+        Sizes(self)
     }
 
-    fn step(&mut self, direction: Direction) -> Option<Result<(Vec<u8>, Value)>> {
-        let next = match (self.merge.as_mut()?, self.lifecycle.check()) {
+    /// Yields only the keys, at the cost of [`sizes`](Self::sizes).
+    pub fn keys(self) -> impl DoubleEndedIterator<Item = Result<K::Owned>> {
+        self.sizes().map(|entry| entry.map(|(key, _)| key))
+    }
+
+    /// Counts the keys, at the cost of [`sizes`](Self::sizes).
+    ///
+    /// # Errors
+    ///
+    /// The first error of the scan, which [`count`](Iterator::count) would count as a key.
+    pub fn try_count(self) -> Result<usize> {
+        self.sizes().try_fold(0, |count, entry| entry.map(|_| count + 1))
+    }
+
+    fn step<T>(
+        &mut self,
+        direction: Direction,
+        decode: impl FnOnce(Content, &str) -> Result<T>,
+    ) -> Option<Result<(K::Owned, T)>> {
+        let row = match (self.scan.as_mut()?, self.lifecycle.check()) {
             (Err(error), _) => Err(error.clone()),
             (_, Err(error)) => Err(error),
-            (Ok(merge), Ok(())) => {
-                let next = merge.step(direction).map_err(Error::from);
-                if let Some(recorder) = &mut self.recorder {
-                    recorder.record(merge, direction, matches!(next, Ok(Some(_))));
-                }
-                next
-            }
+            (Ok(scan), Ok(())) => scan.step(&self.layout, direction),
         };
 
-        if !matches!(next, Ok(Some(_))) {
-            self.merge = None;
+        let name = self.layout.name();
+        let next = row.transpose().map(|row| {
+            let (key, content) = row?;
+            Ok((K::decode_key(key, name)?, decode(content, name)?))
+        });
+        if !matches!(next, Some(Ok(_))) {
+            self.scan = None;
         }
-        next.transpose()
+        next
     }
 }
 
-impl Iterator for Iter {
-    type Item = Result<(Vec<u8>, Value)>;
+impl<K: KeyType, V: ValueType> Iterator for Iter<K, V> {
+    type Item = Result<(K::Owned, V::Owned)>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.step(Direction::Forward)
+        self.step(Direction::Forward, |content, name| V::decode_value(content.into_value(), name))
     }
 
     fn last(mut self) -> Option<Self::Item> {
@@ -80,10 +142,26 @@ impl Iterator for Iter {
     }
 }
 
-impl DoubleEndedIterator for Iter {
+impl<K: KeyType, V: ValueType> DoubleEndedIterator for Iter<K, V> {
     fn next_back(&mut self) -> Option<Self::Item> {
-        self.step(Direction::Backward)
+        self.step(Direction::Backward, |content, name| V::decode_value(content.into_value(), name))
     }
 }
 
-impl FusedIterator for Iter {}
+impl<K: KeyType, V: ValueType> FusedIterator for Iter<K, V> {}
+
+struct Sizes<K, V>(Iter<K, V>);
+
+impl<K: KeyType, V: ValueType> Iterator for Sizes<K, V> {
+    type Item = Result<(K::Owned, usize)>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.0.step(Direction::Forward, |content, _| Ok(content.len()))
+    }
+}
+
+impl<K: KeyType, V: ValueType> DoubleEndedIterator for Sizes<K, V> {
+    fn next_back(&mut self) -> Option<Self::Item> {
+        self.0.step(Direction::Backward, |content, _| Ok(content.len()))
+    }
+}

@@ -5,3 +5,4 @@ pub(crate) mod iter;
 pub(crate) mod retry;
 pub(crate) mod snapshot;
 pub(crate) mod transaction;
+pub(crate) mod view;

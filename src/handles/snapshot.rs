@@ -2,13 +2,21 @@
 
 use std::sync::Arc;
 
-use strandline_engine::{KeyspaceId, Read, View};
+use strandline_engine as engine;
+use strandline_engine::{KeyspaceId, Read};
 
+use super::iter::Scan;
+use super::view::Source;
+use crate::keys::overlay::{Layered, Merge, Overlay};
 use crate::keys::range::Bounds;
 use crate::store::Store;
-use crate::{Error, Iter, KeyRange, Keyspace, Position, Result, Value};
+use crate::{
+    AsKey, AsPrefix, Error, Iter, KeyRange, KeyType, Keyspace, Position, Readable, Result, Value,
+    ValueType, View,
+};
 
-/// All keyspaces of a store at one point in time. Later writes do not affect it.
+/// All keyspaces of a store at one point in time. Later writes do not affect it, and its keys do
+/// not expire.
 ///
 /// A snapshot is cheap to create and to clone. It keeps the memtables and files that it reads from
 /// being freed, so do not keep one for hours. Its methods fail like those of [`Keyspace`], except
@@ -27,8 +35,9 @@ use crate::{Error, Iter, KeyRange, Keyspace, Position, Result, Value};
 /// ```
 #[derive(Clone)]
 pub struct Snapshot {
-    view: Result<Arc<View>>,
+    view: Result<Arc<engine::View>>,
     store: Arc<Store>,
+    now_ms: u64,
 }
 
 impl std::fmt::Debug for Snapshot {
@@ -38,19 +47,13 @@ impl std::fmt::Debug for Snapshot {
 }
 
 impl Snapshot {
-    pub(crate) fn new(store: Arc<Store>, view: Result<Arc<View>>) -> Self {
-        Self { view, store }
+    pub(crate) fn new(store: Arc<Store>, view: Result<Arc<engine::View>>) -> Self {
+        Self { view, now_ms: store.now_ms(), store }
     }
 
     pub(crate) async fn new_async(store: &Arc<Store>) -> Self {
         let current = store.catch_up_async().await;
         Self::new(Arc::clone(store), current.and_then(|()| Ok(Arc::new(store.engine()?.view()))))
-    }
-
-    fn source(&self, keyspace: &Keyspace) -> Result<(&Arc<View>, KeyspaceId)> {
-        self.store.lifecycle().check()?;
-        let (view, id) = (self.view.as_ref().map_err(Error::clone)?, keyspace.id_in(&self.store)?);
-        self.store.check_keyspace_in(view, id).map(|()| (view, id))
     }
 
     /// Returns the position of the last commit that the snapshot includes. It is
@@ -59,39 +62,82 @@ impl Snapshot {
         self.view.as_ref().map_or(Position::START, |view| Position(view.index().0))
     }
 
-    /// Returns the value of `key`, or `None` if the key does not exist.
-    pub fn get(&self, keyspace: &Keyspace, key: impl AsRef<[u8]>) -> Result<Option<Value>> {
-        let (view, keyspace) = self.source(keyspace)?;
-        Ok(view.get(keyspace, key.as_ref())?)
+    /// Returns `keyspace` as this snapshot sees it, with all reads of [`Readable`].
+    pub fn view<'a, K: KeyType, V: ValueType>(
+        &'a self,
+        keyspace: &'a Keyspace<K, V>,
+    ) -> View<'a, K, V> {
+        View::new(keyspace, Source::Snapshot(self))
     }
 
-    /// Returns the value of each of `keys`. See [`Keyspace::multi_get`].
-    pub fn multi_get(
+    /// Returns the value of `key`, or `None` if the key does not exist.
+    pub fn get<K: KeyType, V: ValueType>(
         &self,
-        keyspace: &Keyspace,
-        keys: &[impl AsRef<[u8]>],
-    ) -> Result<Vec<Option<Value>>> {
-        let (view, keyspace) = self.source(keyspace)?;
-        Ok(view.multi_get(keyspace, keys)?)
+        keyspace: &Keyspace<K, V>,
+        key: impl AsKey<K>,
+    ) -> Result<Option<V::Owned>> {
+        self.view(keyspace).get(key)
     }
 
     /// Iterates over all pairs of a keyspace.
-    pub fn iter(&self, keyspace: &Keyspace) -> Iter {
-        self.range(keyspace, ..)
+    pub fn iter<K: KeyType, V: ValueType>(&self, keyspace: &Keyspace<K, V>) -> Iter<K, V> {
+        self.view(keyspace).iter()
     }
 
     /// Iterates over the pairs in `range`.
-    pub fn range(&self, keyspace: &Keyspace, range: impl KeyRange) -> Iter {
-        self.scan(keyspace, Bounds::of(&range))
+    pub fn range<K: KeyType, V: ValueType>(
+        &self,
+        keyspace: &Keyspace<K, V>,
+        range: impl KeyRange<K>,
+    ) -> Iter<K, V> {
+        self.view(keyspace).range(range)
     }
 
     /// Iterates over the pairs whose keys start with `prefix`.
-    pub fn prefix(&self, keyspace: &Keyspace, prefix: impl AsRef<[u8]>) -> Iter {
-        self.scan(keyspace, Bounds::of_prefix(prefix.as_ref()))
+    pub fn prefix<K: KeyType, V: ValueType>(
+        &self,
+        keyspace: &Keyspace<K, V>,
+        prefix: impl AsPrefix<K>,
+    ) -> Iter<K, V> {
+        self.view(keyspace).prefix(prefix)
+    }
+}
+
+/// The rows behind a [`View`].
+impl Snapshot {
+    pub(super) fn store(&self) -> &Arc<Store> {
+        &self.store
     }
 
-    fn scan(&self, keyspace: &Keyspace, bounds: Bounds) -> Iter {
-        let source = self.source(keyspace).map(|(view, keyspace)| (Arc::clone(view), keyspace));
-        Iter::of_view(&self.store, source, bounds)
+    pub(super) fn now_ms(&self) -> u64 {
+        self.now_ms
+    }
+
+    fn source(&self, keyspace: KeyspaceId) -> Result<&Arc<engine::View>> {
+        self.store.lifecycle().check()?;
+        let view = self.view.as_ref().map_err(Error::clone)?;
+        self.store.check_keyspace_in(view, keyspace).map(|()| view)
+    }
+
+    pub(super) fn row(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
+        Ok(self.source(keyspace)?.get(keyspace, key)?)
+    }
+
+    pub(super) fn has_row(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<bool> {
+        Ok(self.source(keyspace)?.value_len(keyspace, key)?.is_some())
+    }
+
+    pub(super) fn rows(
+        &self,
+        keyspace: KeyspaceId,
+        keys: &[impl AsRef<[u8]>],
+    ) -> Result<Vec<Option<Value>>> {
+        Ok(self.source(keyspace)?.multi_get(keyspace, keys)?)
+    }
+
+    pub(super) fn scan(&self, keyspace: KeyspaceId, bounds: Bounds) -> Result<Scan> {
+        let view = Arc::clone(self.source(keyspace)?);
+        let merge = Merge::new(Layered { view, overlay: Overlay::default() }, keyspace, bounds);
+        Ok(Scan { merge, recorder: None, now_ms: self.now_ms })
     }
 }

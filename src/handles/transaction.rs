@@ -2,15 +2,23 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use strandline_engine::{Direction, KeyspaceId, Op, OpKind, Read};
+use strandline_engine::{Direction, KeyspaceId, Read};
 
+use super::batch::Edit;
+use super::iter::Scan;
+use super::view::Source;
+use crate::keys::layout::Deadline;
 use crate::keys::overlay::{Layered, Merge, Overlay};
 use crate::keys::range::Bounds;
 use crate::store::Store;
 use crate::write::history::ReadSet;
 use crate::write::{Reads, Write, lock};
-use crate::{Batch, Durability, Error, Iter, KeyRange, Keyspace, Position, Result, Value};
+use crate::{
+    AsKey, AsPrefix, AsValue, Batch, Durability, Error, Iter, KeyRange, KeyType, Keyspace,
+    Position, Readable, Result, Value, ValueType, View,
+};
 
 /// A serializable transaction across any keyspaces.
 ///
@@ -21,6 +29,8 @@ use crate::{Batch, Durability, Error, Iter, KeyRange, Keyspace, Position, Result
 /// you.
 ///
 /// - A scan counts as a read of the part of its range that it has passed.
+/// - An iterator includes the transaction's writes so far, but not those made while iterating.
+/// - Keys expire, and times to live start, by the time at which the transaction began.
 /// - A transaction that only reads or only writes never conflicts.
 /// - A write that restores the old value can still cause a conflict.
 /// - A transaction also conflicts if it stays open while others write about 32 MiB of keys,
@@ -44,6 +54,7 @@ pub struct Transaction {
     open: Result<OpenSnapshot>,
     workspace: Arc<Mutex<Workspace>>,
     batch: Batch,
+    now_ms: u64,
 }
 
 /// A snapshot for which the writer keeps the history of later writes.
@@ -112,7 +123,8 @@ impl Transaction {
             is_speculative,
             store: Arc::clone(store),
         });
-        Self { open, workspace: Arc::new(workspace.into()), batch: Batch::new(Arc::clone(store)) }
+        let batch = Batch::new(Arc::clone(store));
+        Self { open, workspace: Arc::new(workspace.into()), batch, now_ms: store.now_ms() }
     }
 
     pub(super) fn open(&self) -> Result<&OpenSnapshot> {
@@ -120,87 +132,85 @@ impl Transaction {
         self.open.as_ref().map_err(Error::clone)
     }
 
-    fn source(&self, keyspace: &Keyspace) -> Result<(&OpenSnapshot, KeyspaceId)> {
-        let open = self.open()?;
-        let id = keyspace.id_in(&open.store)?;
-        open.store.check_keyspace_in(&open.snapshot.view, id).map(|()| (open, id))
+    /// Returns `keyspace` as this transaction sees it, with all reads of [`Readable`].
+    pub fn view<'a, K: KeyType, V: ValueType>(
+        &'a self,
+        keyspace: &'a Keyspace<K, V>,
+    ) -> View<'a, K, V> {
+        View::new(keyspace, Source::Transaction(self))
     }
 
     /// Returns the value of `key`, or `None` if the key does not exist.
-    pub fn get(&self, keyspace: &Keyspace, key: impl AsRef<[u8]>) -> Result<Option<Value>> {
-        let ((open, id), key) = (self.source(keyspace)?, key.as_ref());
-
-        let mut workspace = lock(&self.workspace);
-        let written = workspace.writes.get(id, key);
-        // In a speculative transaction, the write may be somebody else's.
-        if written.is_none() || open.is_speculative {
-            workspace.keys_read.insert((id, key.to_vec()));
-        }
-        drop(workspace);
-
-        written.map_or_else(|| Ok(open.snapshot.view.get(id, key)?), Ok)
+    pub fn get<K: KeyType, V: ValueType>(
+        &self,
+        keyspace: &Keyspace<K, V>,
+        key: impl AsKey<K>,
+    ) -> Result<Option<V::Owned>> {
+        self.view(keyspace).get(key)
     }
 
-    /// Iterates over all pairs of a keyspace. See [`range`](Self::range).
-    pub fn iter(&self, keyspace: &Keyspace) -> Iter {
-        self.range(keyspace, ..)
+    /// Iterates over all pairs of a keyspace.
+    pub fn iter<K: KeyType, V: ValueType>(&self, keyspace: &Keyspace<K, V>) -> Iter<K, V> {
+        self.view(keyspace).iter()
     }
 
-    /// Iterates over the pairs in `range`. The iterator includes the transaction's writes so far,
-    /// but not those that it makes while iterating.
-    pub fn range(&self, keyspace: &Keyspace, range: impl KeyRange) -> Iter {
-        self.scan(keyspace, Bounds::of(&range))
+    /// Iterates over the pairs in `range`.
+    pub fn range<K: KeyType, V: ValueType>(
+        &self,
+        keyspace: &Keyspace<K, V>,
+        range: impl KeyRange<K>,
+    ) -> Iter<K, V> {
+        self.view(keyspace).range(range)
     }
 
-    /// Iterates over the pairs whose keys start with `prefix`. See [`range`](Self::range).
-    pub fn prefix(&self, keyspace: &Keyspace, prefix: impl AsRef<[u8]>) -> Iter {
-        self.scan(keyspace, Bounds::of_prefix(prefix.as_ref()))
-    }
-
-    fn scan(&self, keyspace: &Keyspace, bounds: Bounds) -> Iter {
-        let store = self.batch.store();
-        let (open, keyspace) = match self.source(keyspace) {
-            Ok(source) => source,
-            Err(error) => return Iter::new(store, Err(error), None),
-        };
-
-        let overlay = lock(&self.workspace).writes.clone();
-        let source = Layered { view: Arc::clone(&open.snapshot.view), overlay };
-        let merge = Merge::new(source, keyspace, bounds.clone());
-        let workspace = Arc::clone(&self.workspace);
-        let recorder = ScanRecorder { workspace, keyspace, bounds, slots: [None; 2] };
-        Iter::new(store, Ok(merge), Some(recorder))
+    /// Iterates over the pairs whose keys start with `prefix`.
+    pub fn prefix<K: KeyType, V: ValueType>(
+        &self,
+        keyspace: &Keyspace<K, V>,
+        prefix: impl AsPrefix<K>,
+    ) -> Iter<K, V> {
+        self.view(keyspace).prefix(prefix)
     }
 
     /// Sets `key` to `value`.
-    pub fn put(
+    pub fn put<K, V>(
         &mut self,
-        keyspace: &Keyspace,
-        key: impl AsRef<[u8]>,
-        value: impl AsRef<[u8]>,
+        keyspace: &Keyspace<K, V>,
+        key: impl AsKey<K>,
+        value: impl AsValue<V>,
     ) -> Result<()> {
-        self.write(keyspace, key.as_ref(), OpKind::Put(value.as_ref()))
+        self.write(keyspace, Edit::Put(key.to_key()?, &value.to_value()?, None))
+    }
+
+    /// Sets `key` to `value` until `ttl` has passed. See [`Keyspace::put_with_ttl`].
+    pub fn put_with_ttl<K, V>(
+        &mut self,
+        keyspace: &Keyspace<K, V>,
+        key: impl AsKey<K>,
+        value: impl AsValue<V>,
+        ttl: Duration,
+    ) -> Result<()> {
+        let deadline = Deadline::after(self.now_ms, ttl);
+        self.write(keyspace, Edit::Put(key.to_key()?, &value.to_value()?, Some(deadline)))
     }
 
     /// Deletes `key`.
-    pub fn delete(&mut self, keyspace: &Keyspace, key: impl AsRef<[u8]>) -> Result<()> {
-        self.write(keyspace, key.as_ref(), OpKind::Delete)
+    pub fn delete<K, V>(&mut self, keyspace: &Keyspace<K, V>, key: impl AsKey<K>) -> Result<()> {
+        self.write(keyspace, Edit::Delete(key.to_key()?))
     }
 
     /// Deletes all keys in `range`, without reading them.
-    pub fn delete_range(&mut self, keyspace: &Keyspace, range: impl KeyRange) -> Result<()> {
-        let bounds = Bounds::of(&range);
-        if bounds.is_empty() {
-            return keyspace.id_in(&self.open()?.store).map(drop);
-        }
-        self.write(keyspace, &bounds.start, OpKind::DeleteRange { end: bounds.end.as_deref() })
+    pub fn delete_range<K, V>(
+        &mut self,
+        keyspace: &Keyspace<K, V>,
+        range: impl KeyRange<K>,
+    ) -> Result<()> {
+        self.write(keyspace, Edit::DeleteRange(Bounds::of(&range)?))
     }
 
-    fn write(&mut self, keyspace: &Keyspace, key: &[u8], kind: OpKind<'_>) -> Result<()> {
-        let op = Op { keyspace: keyspace.id_in(&self.open()?.store)?, key, kind };
-        self.batch.push(op)?;
-        lock(&self.workspace).writes.apply(&op);
-        Ok(())
+    fn write<K, V>(&mut self, keyspace: &Keyspace<K, V>, edit: Edit<'_>) -> Result<()> {
+        self.open()?;
+        self.batch.add(keyspace, edit, |op| lock(&self.workspace).writes.apply(op))
     }
 
     /// Overrides the store's [durability](crate::Options::durability) for this transaction.
@@ -261,6 +271,64 @@ impl Transaction {
             });
         }
         Ok((open, write))
+    }
+}
+
+/// The rows behind a [`View`].
+impl Transaction {
+    pub(super) fn store(&self) -> &Arc<Store> {
+        self.batch.store()
+    }
+
+    pub(super) fn now_ms(&self) -> u64 {
+        self.now_ms
+    }
+
+    fn source(&self, keyspace: KeyspaceId) -> Result<&OpenSnapshot> {
+        let open = self.open()?;
+        open.store.check_keyspace_in(&open.snapshot.view, keyspace).map(|()| open)
+    }
+
+    /// Records a read of `key`, and returns its new value if it was written.
+    fn written(
+        &self,
+        open: &OpenSnapshot,
+        keyspace: KeyspaceId,
+        key: &[u8],
+    ) -> Option<Option<Value>> {
+        let mut workspace = lock(&self.workspace);
+        let written = workspace.writes.get(keyspace, key);
+        // In a speculative transaction, the write may be somebody else's.
+        if written.is_none() || open.is_speculative {
+            workspace.keys_read.insert((keyspace, key.to_vec()));
+        }
+        written
+    }
+
+    pub(super) fn row(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
+        let open = self.source(keyspace)?;
+        match self.written(open, keyspace, key) {
+            Some(value) => Ok(value),
+            None => Ok(open.snapshot.view.get(keyspace, key)?),
+        }
+    }
+
+    pub(super) fn has_row(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<bool> {
+        let open = self.source(keyspace)?;
+        match self.written(open, keyspace, key) {
+            Some(value) => Ok(value.is_some()),
+            None => Ok(open.snapshot.view.value_len(keyspace, key)?.is_some()),
+        }
+    }
+
+    pub(super) fn scan(&self, keyspace: KeyspaceId, bounds: Bounds) -> Result<Scan> {
+        let view = Arc::clone(&self.source(keyspace)?.snapshot.view);
+        let overlay = lock(&self.workspace).writes.clone();
+        let merge = Merge::new(Layered { view, overlay }, keyspace, bounds.clone());
+
+        let workspace = Arc::clone(&self.workspace);
+        let recorder = ScanRecorder { workspace, keyspace, bounds, slots: [None; 2] };
+        Ok(Scan { merge, recorder: Some(recorder), now_ms: self.now_ms })
     }
 }
 

@@ -143,10 +143,36 @@ impl Read for Layered {
         keyspace: KeyspaceId,
         range: Range,
     ) -> Box<dyn Iterator<Item = engine::Result<Pair>> + 'a> {
-        let mut merge = Merge::new(self.clone(), keyspace, Bounds::of(&(range.start, range.end)));
-        Box::new(std::iter::from_fn(move || merge.step(range.direction).transpose()))
+        let mut merge = Merge::new(self.clone(), keyspace, Bounds::between(range.start, range.end));
+        let rows = std::iter::from_fn(move || merge.step(range.direction).transpose());
+        Box::new(rows.map(|row| row.map(|(key, content)| (key, content.into_value()))))
     }
 }
+
+/// What a [`Merge`] has found out about a value.
+pub(crate) enum Content {
+    Value(Value),
+    /// Only after [`Merge::skip_values`].
+    Len(usize),
+}
+
+impl Content {
+    pub(crate) fn len(&self) -> usize {
+        match self {
+            Content::Value(value) => value.len(),
+            Content::Len(len) => *len,
+        }
+    }
+
+    pub(crate) fn into_value(self) -> Value {
+        match self {
+            Content::Value(value) => value,
+            Content::Len(_) => unreachable!("a scan that skips values is not asked for them"),
+        }
+    }
+}
+
+pub(crate) type Row = (Vec<u8>, Content);
 
 /// Takes the pairs in a range of a [`Layered`] from both ends.
 ///
@@ -161,19 +187,25 @@ pub(crate) struct Merge {
     back: End,
     /// A range in which the last step found only deleted keys.
     skipped: Option<Bounds>,
+    reads_values: bool,
 }
 
 #[derive(Default)]
 struct End {
     scan: Option<Scan>,
     /// The next pair of the view that is not deleted, once it has been looked for.
-    next: Option<Option<Pair>>,
+    next: Option<Option<Row>>,
 }
 
 impl Merge {
     pub(crate) fn new(source: Layered, keyspace: KeyspaceId, remaining: Bounds) -> Self {
         let (front, back) = Default::default();
-        Self { source, keyspace, remaining, front, back, skipped: None }
+        Self { source, keyspace, remaining, front, back, skipped: None, reads_values: true }
+    }
+
+    /// Lets later steps return lengths, which needs no value file.
+    pub(crate) fn skip_values(&mut self) {
+        self.reads_values = false;
     }
 
     pub(crate) fn remaining(&self) -> &Bounds {
@@ -188,7 +220,7 @@ impl Merge {
         if direction == Direction::Forward { &mut self.front } else { &mut self.back }
     }
 
-    pub(crate) fn step(&mut self, direction: Direction) -> engine::Result<Option<Pair>> {
+    pub(crate) fn step(&mut self, direction: Direction) -> engine::Result<Option<Row>> {
         if self.remaining.is_empty() {
             return Ok(None);
         }
@@ -199,7 +231,8 @@ impl Merge {
         let stored = stored.filter(|(key, _)| self.remaining.contains(key));
 
         let is_forward = direction == Direction::Forward;
-        let next = match self.source.overlay.first_put(self.keyspace, &self.remaining, direction) {
+        let own = self.source.overlay.first_put(self.keyspace, &self.remaining, direction);
+        let next = match own.map(|(key, value)| (key, Content::Value(value))) {
             None => stored,
             Some(own) => match stored {
                 Some(stored) if stored.0 == own.0 => Some(own),
@@ -223,8 +256,8 @@ impl Merge {
     }
 
     /// Returns the next pair of the view that the overlay has not deleted.
-    fn next_stored(&mut self, direction: Direction) -> engine::Result<Option<Pair>> {
-        let Self { source, keyspace, remaining, front, back, skipped } = self;
+    fn next_stored(&mut self, direction: Direction) -> engine::Result<Option<Row>> {
+        let Self { source, keyspace, remaining, front, back, skipped, reads_values } = self;
         let is_forward = direction == Direction::Forward;
         let start = |bounds: &Bounds| {
             source.view.scan(*keyspace, &Range { direction, ..bounds.to_range() })
@@ -234,7 +267,12 @@ impl Merge {
 
         let mut hidden_by: Option<Bounds> = None;
         let found = loop {
-            let pair = scan.next().transpose()?.filter(|(key, _)| remaining.contains(key));
+            let pair = if *reads_values {
+                scan.next().transpose()?.map(|(key, value)| (key, Content::Value(value)))
+            } else {
+                scan.next_len().transpose()?.map(|(key, len)| (key, Content::Len(len)))
+            };
+            let pair = pair.filter(|(key, _)| remaining.contains(key));
             let Some((key, _)) = &pair else { break None };
             let Some(range) = source.overlay.skipped.covering(*keyspace, key) else { break pair };
 

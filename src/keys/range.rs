@@ -1,43 +1,55 @@
 //! Ranges of keys.
 
+use std::borrow::Cow;
 use std::ops::{self, Bound, RangeBounds};
 
 use strandline_engine::Range;
 
+use super::types::{AsKey, Bytes};
+use crate::Result;
+
 /// A range of keys in Rust's syntax: `..`, `a..`, `..b`, `..=b`, `a..b`, `a..=b`, or a pair of
-/// [`Bound`]s. The keys can be anything that is `AsRef<[u8]>`. A range that ends before it starts
+/// [`Bound`]s. The keys can be anything that is [`AsKey`]. A range that ends before it starts
 /// is empty.
 ///
 /// This trait takes the place of [`RangeBounds`], with which `..` and byte strings would need type
 /// annotations. You do not have to import it.
-pub trait KeyRange {
-    /// Returns the lower and the upper bound.
-    fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>);
+pub trait KeyRange<K = Bytes> {
+    #[doc(hidden)]
+    fn bounds(&self) -> Result<[Bound<Cow<'_, [u8]>>; 2]>;
 }
 
-impl KeyRange for ops::RangeFull {
-    fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
-        (Bound::Unbounded, Bound::Unbounded)
+impl<K> KeyRange<K> for ops::RangeFull {
+    fn bounds(&self) -> Result<[Bound<Cow<'_, [u8]>>; 2]> {
+        Ok([Bound::Unbounded, Bound::Unbounded])
     }
+}
+
+fn encode<K, T: AsKey<K>>(bound: Bound<&T>) -> Result<Bound<Cow<'_, [u8]>>> {
+    Ok(match bound {
+        Bound::Included(key) => Bound::Included(key.to_key()?),
+        Bound::Excluded(key) => Bound::Excluded(key.to_key()?),
+        Bound::Unbounded => Bound::Unbounded,
+    })
 }
 
 macro_rules! key_range {
     ($($range:ty),*) => {$(
-        impl<K: AsRef<[u8]>> KeyRange for $range {
-            fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
-                (self.start_bound().map(K::as_ref), self.end_bound().map(K::as_ref))
+        impl<K, T: AsKey<K>> KeyRange<K> for $range {
+            fn bounds(&self) -> Result<[Bound<Cow<'_, [u8]>>; 2]> {
+                Ok([encode::<K, T>(self.start_bound())?, encode::<K, T>(self.end_bound())?])
             }
         }
     )*};
 }
 
 key_range!(
-    ops::Range<K>,
-    ops::RangeInclusive<K>,
-    ops::RangeFrom<K>,
-    ops::RangeTo<K>,
-    ops::RangeToInclusive<K>,
-    (Bound<K>, Bound<K>)
+    ops::Range<T>,
+    ops::RangeInclusive<T>,
+    ops::RangeFrom<T>,
+    ops::RangeTo<T>,
+    ops::RangeToInclusive<T>,
+    (Bound<T>, Bound<T>)
 );
 
 /// A half-open range of keys.
@@ -50,18 +62,22 @@ pub(crate) struct Bounds {
 }
 
 impl Bounds {
-    pub(crate) fn of(range: &impl KeyRange) -> Self {
-        let successor = |key: &[u8]| [key, &[0]].concat();
-        let (start, end) = range.bounds();
+    pub(crate) fn of<K>(range: &impl KeyRange<K>) -> Result<Self> {
+        let [start, end] = range.bounds()?;
+        Ok(Self::between(start.map(Cow::into_owned), end.map(Cow::into_owned)))
+    }
+
+    pub(crate) fn between(start: Bound<Vec<u8>>, end: Bound<Vec<u8>>) -> Self {
+        let successor = |key: Vec<u8>| [key, vec![0]].concat();
         Self {
             start: match start {
-                Bound::Included(key) => key.to_vec(),
+                Bound::Included(key) => key,
                 Bound::Excluded(key) => successor(key),
                 Bound::Unbounded => Vec::new(),
             },
             end: match end {
                 Bound::Included(key) => Some(successor(key)),
-                Bound::Excluded(key) => Some(key.to_vec()),
+                Bound::Excluded(key) => Some(key),
                 Bound::Unbounded => None,
             },
         }
@@ -73,7 +89,7 @@ impl Bounds {
 
     pub(crate) fn of_prefix(prefix: &[u8]) -> Self {
         let Range { start, end, .. } = Range::prefix(prefix);
-        Self::of(&(start, end))
+        Self::between(start, end)
     }
 
     pub(crate) fn to_range(&self) -> Range {

@@ -19,6 +19,7 @@ use strandline_replication::group::SESSION_WINDOW;
 
 use super::format::{Body, INTERNAL, LEASE_KEY, Outcome, Reply};
 use super::session::{Interruption, Session};
+use crate::keys::layout::Layout;
 use crate::write::waiting::block_on;
 use crate::write::{Action, Done, Write, lock};
 use crate::{Error, Result};
@@ -351,7 +352,9 @@ impl Round<'_> {
             Outcome::NoKeyspace => {
                 let id = detail.first_chunk().map(|id| KeyspaceId(u32::from_le_bytes(*id)));
                 let name = id.and_then(|id| self.proposer.group.db().keyspace_name(id));
-                Error::KeyspaceDropped { name: name.unwrap_or_default() }
+                Error::KeyspaceDropped {
+                    name: Layout::decode(&name.unwrap_or_default()).name().into(),
+                }
             }
             Outcome::Busy | Outcome::Expired => unreachable!("these are not final"),
         })

@@ -47,7 +47,8 @@ impl std::fmt::Debug for Group {
 }
 
 impl Db {
-    /// Returns the group of a replicated store, or `None` if the store is local.
+    /// Returns the group of a replicated store, or `None` if the store is local. Needs the feature
+    /// `replicated`.
     pub fn group(&self) -> Option<Group> {
         self.store().is_replicated().then(|| Group(Arc::clone(self.store())))
     }

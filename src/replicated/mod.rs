@@ -1,4 +1,4 @@
-//! A store that is replicated across several processes with Raft.
+//! A store that is replicated across several processes with Raft. Needs the feature `replicated`.
 //!
 //! It is the same [`Db`](crate::Db), opened with
 //! [`Options::replicated`](crate::Options::replicated). Any node accepts writes and reads. A write

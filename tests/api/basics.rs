@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_lite::future::block_on;
-use strandline::{Db, Durability, Error, Expiring, MemoryBudget, Position};
+use strandline::{Db, Durability, Error, MemoryBudget, Position};
 use strandline_engine as engine;
 use strandline_wal::disk::RealDisk;
 
@@ -51,13 +51,12 @@ fn a_read_only_store_replays_its_log_and_changes_no_file() {
         db.transact(|tx| tx.put(&db, "key", "")),
         db.keyspace("new").map(drop),
         db.compact_range(..),
-        Expiring::new((*db).clone()).delete("absent"),
-        Expiring::new((*db).clone()).purge().map(drop),
+        db.compare_and_swap("absent", Some(b""), None).map(drop),
     ];
     assert!(refused.iter().all(|result| matches!(result, Err(Error::ReadOnly))), "{refused:?}");
     db.close().unwrap();
 
-    assert!(matches!(read_only.open(dir.path().join("absent")), Err(Error::InvalidArgument(_))));
+    assert!(matches!(read_only.open(dir.path().join("absent")), Err(Error::NotFound { .. })));
     assert!(contents(dir.path()) == before && !dir.path().join("absent").exists());
 }
 
@@ -156,4 +155,37 @@ fn a_directory_of_an_earlier_format_is_refused() {
     copy_dir(&earlier, dir.path());
     let error = Db::open(&dir).unwrap_err().to_string();
     assert!(error.contains("has format version"), "{error}");
+}
+
+#[test]
+fn a_temporary_store_can_be_compacted_and_copied_to_a_real_disk() {
+    let (db, dir) = (Db::temporary().unwrap(), tempfile::tempdir().unwrap());
+    block_on(db.put_async("key", [1; 5000])).unwrap();
+    db.compact_range(..).unwrap();
+    assert_eq!(keys(Db::temporary().unwrap().iter()), "");
+
+    db.checkpoint(&dir).unwrap();
+    assert_eq!(keys(Db::options().create(false).open(&dir).unwrap().iter()), "key");
+}
+
+#[test]
+fn keys_and_sizes_are_listed_without_reading_large_values() {
+    let (dir, db) = open();
+    let value: Vec<u8> = (0..50_000_u32).flat_map(u32::to_le_bytes).collect();
+    ["a", "b", "c"].iter().for_each(|key| db.put(key, &value).unwrap());
+    db.compact_range(..).unwrap();
+    db.delete_range("b".."c").unwrap();
+    db.close().unwrap();
+
+    // The largest file holds the values, and is now corrupt in the middle of the first.
+    let state = contents(&engine::state_dir(dir.path()));
+    let (path, mut bytes) = state.into_iter().max_by_key(|(_, bytes)| bytes.len()).unwrap();
+    bytes[1000] ^= 1;
+    std::fs::write(path, bytes).unwrap();
+
+    let db = Db::options().scrub_rate(0).open(&dir).unwrap();
+    let sizes: Vec<_> = db.iter().sizes().rev().map(Result::unwrap).collect();
+    assert_eq!(sizes, [(b"c".into(), 200_000), (b"a".into(), 200_000)]);
+    assert!(db.contains_key("a").unwrap() && !db.contains_key("b").unwrap());
+    assert!(matches!(db.get("a"), Err(Error::Corruption(_))));
 }

@@ -11,7 +11,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use strandline::{
-    Batch, Change, Db, Durability, Error, Iter, Keyspace, Position, Snapshot, Transaction, Value,
+    Batch, Change, Db, Durability, Error, Iter, Keyspace, Position, Readable, Snapshot,
+    Transaction, Value,
 };
 use strandline_wal::disk::simulated::Fault;
 
@@ -19,8 +20,8 @@ use crate::machine::{Machine, STORE};
 use crate::model::{Model, State, Version, mismatch};
 use crate::outcome::{Failure, FailureKind, Result, Stop, Tally, ensure};
 use crate::program::{
-    Corruption, DEFAULT, Edit, Filler, Place, Planned, Program, Range, Setup, Step, Write, bounds,
-    quoted,
+    Corruption, DEFAULT, EXPIRING, Edit, Filler, Place, Planned, Program, Range, Setup, Step,
+    Write, bounds, quoted,
 };
 
 /// The most snapshots that are open at once.
@@ -333,7 +334,9 @@ impl Runner<'_> {
     fn keyspace(&mut self, db: &Db, name: &str) -> Result<Keyspace> {
         if self.model.state().pairs(name).is_none() {
             let next = self.model.state().after_changes(&[Change::CreateKeyspace(name.into())]);
-            self.settle(db, next, Durability::Disk, db.keyspace(name).map(drop))?;
+            let created =
+                if name == EXPIRING { db.expiring_keyspace(name) } else { db.keyspace(name) };
+            self.settle(db, next, Durability::Disk, created.map(drop))?;
         }
         Ok(db.keyspace(name)?)
     }
@@ -356,6 +359,7 @@ impl Runner<'_> {
         let outcome = match &write.edit {
             Edit::Put(key, value) if is_async => complete(keyspace.put_async(key, value.bytes())),
             Edit::Put(key, value) => keyspace.put(key, value.bytes()),
+            Edit::PutWithTtl(key, value, ttl) => keyspace.put_with_ttl(key, value.bytes(), *ttl),
             Edit::Delete(key) if is_async => complete(keyspace.delete_async(key)),
             Edit::Delete(key) => keyspace.delete(key),
             Edit::DeleteRange(range) => keyspace.delete_range(range.clone()),
@@ -431,13 +435,19 @@ impl Runner<'_> {
             let has_prefix = |key: &Vec<u8>| key.starts_with(&read.key);
             let own = version.state.after(writes);
             check_scan(&own, read.keyspace, has_prefix, tx.prefix(&source, &read.key), "a prefix")?;
+            check_point_reads(&own, read, &tx.view(&source))?;
+
+            if is_retried {
+                let is_refused = matches!(db.transact(|_| Ok(())), Err(Error::NestedTransaction));
+                ensure(is_refused, || "a nested transaction is not refused".into())?;
+            }
             seen = Some(version);
             Ok(())
         };
         let outcome = if is_retried {
             db.transact(body)
         } else {
-            let mut tx = db.transaction();
+            let mut tx = if is_async { complete(db.transaction_async()) } else { db.transaction() };
             body(&mut tx).and_then(|()| {
                 let outcome = if is_async { complete(tx.commit_async()) } else { tx.commit() };
                 Ok(outcome.map(drop)?)
@@ -481,8 +491,9 @@ impl Runner<'_> {
         for (key, value) in keys.iter().zip(keyspace.multi_get(&keys)?) {
             check_value(state, &Place { keyspace: name, key: key.to_vec() }, value)?;
         }
-        let exists = keyspace.contains_key(key)?;
-        ensure(exists == state.get(name, key).is_some(), || format!("{place} exists: {exists}"))?;
+        check_value(state, place, complete(keyspace.get_async(key))?)?;
+        check_point_reads(state, place, &keyspace)?;
+        check_listing(state, name, &keyspace)?;
         self.tally.reads += 4 + keys.len() as u64;
 
         // The model cannot predict these answers, but they must not fail without a fault.
@@ -496,7 +507,8 @@ impl Runner<'_> {
             check_scan(state, name, in_range, snapshot.range(keyspace, range.clone()), &text)?;
             check_scan(state, name, has_prefix, snapshot.prefix(keyspace, key), "a prefix")?;
             check_scan(state, name, |_| true, snapshot.iter(keyspace), &bounds(&EVERYTHING))?;
-            check_value(state, place, snapshot.multi_get(keyspace, &[key])?.remove(0))?;
+            check_point_reads(state, place, &snapshot.view(keyspace))?;
+            check_listing(state, name, &snapshot.view(keyspace))?;
             self.tally.reads += 5;
         }
         db.corruption().into_iter().next().map_or(Ok(()), |finding| Err(finding.into()))
@@ -567,6 +579,7 @@ fn complete<T>(future: impl Future<Output = T>) -> T {
 fn add_to_batch(batch: &mut Batch, keyspace: &Keyspace, edit: &Edit) -> strandline::Result<()> {
     match edit {
         Edit::Put(key, value) => batch.put(keyspace, key, value.bytes()),
+        Edit::PutWithTtl(key, value, ttl) => batch.put_with_ttl(keyspace, key, value.bytes(), *ttl),
         Edit::Delete(key) => batch.delete(keyspace, key),
         Edit::DeleteRange(range) => batch.delete_range(keyspace, range.clone()),
         Edit::DeletePrefix(prefix) => batch.delete_prefix(keyspace, prefix),
@@ -580,6 +593,7 @@ fn add_to_transaction(
 ) -> strandline::Result<()> {
     match edit {
         Edit::Put(key, value) => tx.put(keyspace, key, value.bytes()),
+        Edit::PutWithTtl(key, value, ttl) => tx.put_with_ttl(keyspace, key, value.bytes(), *ttl),
         Edit::Delete(key) => tx.delete(keyspace, key),
         Edit::DeleteRange(range) => tx.delete_range(keyspace, range.clone()),
         // No key of a program is long enough to lie beyond this end.
@@ -592,6 +606,26 @@ fn add_to_transaction(
 fn check_value(state: &State, place: &Place, found: Option<Value>) -> Result {
     let fate = mismatch(state.get(place.keyspace, &place.key), found.as_deref());
     ensure(fate.is_none(), || format!("{place} {}", fate.unwrap_or_default()))
+}
+
+fn check_point_reads(state: &State, place: &Place, source: &impl Readable) -> Result {
+    check_value(state, place, source.multi_get(&[&place.key])?.remove(0))?;
+    let exists = source.contains_key(&place.key)?;
+    let is_right = exists == state.get(place.keyspace, &place.key).is_some();
+    ensure(is_right, || format!("{place} exists: {exists}"))
+}
+
+/// Compares the keys, their sizes and the two ends of a keyspace.
+fn check_listing(state: &State, keyspace: &str, source: &impl Readable) -> Result {
+    let pairs = state.pairs(keyspace).into_iter().flatten();
+    let expected: Vec<_> = pairs.map(|(key, value)| (key.clone(), value.len())).collect();
+    let found = source.iter().sizes().collect::<strandline::Result<Vec<_>>>()?;
+    ensure(found == expected, || format!("the keys or sizes in {keyspace} are wrong"))?;
+
+    let ends =
+        [source.first()?, source.last()?].map(|end| end.map(|(key, value)| (key, value.len())));
+    let is_right = ends == [expected.first().cloned(), expected.last().cloned()];
+    ensure(is_right, || format!("the first or last pair in {keyspace} is wrong"))
 }
 
 /// Consumes a scan from both ends, and compares it with the pairs whose keys are `selected`.

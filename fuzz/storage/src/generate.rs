@@ -4,14 +4,15 @@
 //! programs would get far enough to recycle a segment or to compact several levels.
 
 use std::ops::Bound;
+use std::time::Duration;
 
 use strandline::Durability;
 use strandline_wal::disk::simulated::{Fault, Random, Survival};
 
 use crate::Choices;
 use crate::program::{
-    Corruption, CorruptionKind, DEFAULT, Edit, Filler, Place, Planned, Program, Range, Setup, Step,
-    Write,
+    Corruption, CorruptionKind, DEFAULT, EXPIRING, Edit, Filler, LONG_TTL, Place, Planned, Program,
+    Range, Setup, Step, Write,
 };
 
 /// The limit on steps, which bounds the time of a run.
@@ -19,7 +20,7 @@ const STEPS_MAX: usize = 200;
 /// The length of the longest input that a seed expands to. A step takes about ten bytes.
 const INPUT_LEN_MAX: usize = 1600;
 /// The keyspaces. Most writes go to one of them, so that they overwrite each other.
-const KEYSPACES: [&str; 5] = [DEFAULT, DEFAULT, DEFAULT, "moons", "tides"];
+const KEYSPACES: [&str; 5] = [DEFAULT, DEFAULT, DEFAULT, "moons", EXPIRING];
 /// The bytes that keys are made of: two adjacent values and both extremes.
 const LETTERS: [u8; 4] = [b'a', b'b', 0, 0xff];
 /// The chances that an unsynced change survives, in thousandths.
@@ -161,7 +162,17 @@ impl Generator<'_> {
             14 => Edit::DeleteRange(self.range()),
             _ => Edit::DeletePrefix(self.key()),
         };
-        Write { keyspace: self.keyspace(), edit }
+
+        // The value decides the time to live, so that the corpus keeps its meaning.
+        let keyspace = self.keyspace();
+        let edit = match edit {
+            Edit::Put(key, value) if keyspace == EXPIRING && value.seed % 3 > 0 => {
+                let ttl = if value.seed % 3 == 1 { Duration::ZERO } else { LONG_TTL };
+                Edit::PutWithTtl(key, value, ttl)
+            }
+            edit => edit,
+        };
+        Write { keyspace, edit }
     }
 
     fn value(&mut self) -> Filler {

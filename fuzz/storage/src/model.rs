@@ -7,11 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeBounds;
 use std::rc::Rc;
+use std::time::SystemTime;
 
 use strandline::{Change, Db};
 
 use crate::outcome::{Failure, FailureKind};
-use crate::program::{DEFAULT, Edit, Write, quoted};
+use crate::program::{DEFAULT, Edit, LONG_TTL, Write, quoted};
 
 /// The contents of a keyspace.
 pub(crate) type Pairs = BTreeMap<Vec<u8>, Rc<[u8]>>;
@@ -49,7 +50,10 @@ impl State {
         for Write { keyspace, edit } in writes {
             let pairs = next.pairs_mut(keyspace);
             match edit {
-                Edit::Put(key, value) => drop(pairs.insert(key.clone(), value.bytes().into())),
+                Edit::PutWithTtl(key, _, ttl) if ttl.is_zero() => drop(pairs.remove(key)),
+                Edit::Put(key, value) | Edit::PutWithTtl(key, value, _) => {
+                    drop(pairs.insert(key.clone(), value.bytes().into()))
+                }
                 Edit::Delete(key) => drop(pairs.remove(key)),
                 Edit::DeleteRange(range) => pairs.retain(|key, _| !range.contains(key)),
                 Edit::DeletePrefix(prefix) => pairs.retain(|key, _| !key.starts_with(prefix)),
@@ -62,7 +66,13 @@ impl State {
         let mut next = self.clone();
         for change in changes {
             match change {
-                Change::Put { keyspace, key, value } => {
+                // The clock of the simulated disk starts at the epoch.
+                Change::Put { keyspace, key, expires_at: Some(time), .. }
+                    if *time < SystemTime::UNIX_EPOCH + LONG_TTL =>
+                {
+                    next.pairs_mut(keyspace).remove(key);
+                }
+                Change::Put { keyspace, key, value, .. } => {
                     next.pairs_mut(keyspace).insert(key.clone(), value[..].into());
                 }
                 Change::Delete { keyspace, key } => drop(next.pairs_mut(keyspace).remove(key)),

@@ -5,12 +5,17 @@
 
 use std::fmt::{self, Display, Formatter};
 use std::ops::Bound;
+use std::time::Duration;
 
 use strandline::Durability;
 use strandline_wal::disk::simulated::{Fault, Random, Survival};
 
 /// The keyspace that always exists.
 pub(crate) const DEFAULT: &str = "default";
+/// The keyspace whose keys can expire.
+pub(crate) const EXPIRING: &str = "tides";
+/// A time to live that no program outlasts. The only other one is zero.
+pub(crate) const LONG_TTL: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// A configuration of the store, and the calls and faults to run against it. After the last step,
 /// the power is cut and the store is checked once more.
@@ -141,6 +146,7 @@ pub(crate) struct Write {
 #[derive(Clone, Debug)]
 pub(crate) enum Edit {
     Put(Vec<u8>, Filler),
+    PutWithTtl(Vec<u8>, Filler, Duration),
     Delete(Vec<u8>),
     DeleteRange(Range),
     DeletePrefix(Vec<u8>),
@@ -290,6 +296,9 @@ impl Display for Write {
     fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
         match &self.edit {
             Edit::Put(key, value) => write!(out, "put {} = {} bytes", quoted(key), value.len),
+            Edit::PutWithTtl(key, value, ttl) => {
+                write!(out, "put {} = {} bytes for {ttl:?}", quoted(key), value.len)
+            }
             Edit::Delete(key) => write!(out, "delete {}", quoted(key)),
             Edit::DeleteRange(range) => write!(out, "delete {}", bounds(range)),
             Edit::DeletePrefix(prefix) => write!(out, "delete the prefix {}", quoted(prefix)),

@@ -4,7 +4,7 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once};
-use strandline::{Db, Error, KEY_LEN_MAX, MemoryBudget, Position};
+use strandline::{Db, Error, KEY_LEN_MAX, MemoryBudget, Position, Readable};
 
 use super::{Place, open};
 use crate::keys;
@@ -47,7 +47,7 @@ fn a_dropped_keyspace_is_readable_only_through_older_snapshots() {
     let (snapshot, tx) = (db.snapshot(), db.transaction());
     let reads = [
         snapshot.get(&old, "io").map(drop),
-        snapshot.multi_get(&old, &["io"]).map(drop),
+        snapshot.view(&old).multi_get(&["io"]).map(drop),
         snapshot.iter(&old).next().transpose().map(drop),
         tx.get(&old, "io").map(drop),
         tx.iter(&old).next().transpose().map(drop),

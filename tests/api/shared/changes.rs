@@ -24,7 +24,12 @@ fn a_feed_reports_every_kind_of_change_and_resumes_after_a_restart() {
     let expected = [
         vec![Change::CreateKeyspace(name())],
         vec![
-            Change::Put { keyspace: name(), key: "io".into(), value: "hot".into() },
+            Change::Put {
+                keyspace: name(),
+                key: "io".into(),
+                value: b"hot".to_vec().into(),
+                expires_at: None,
+            },
             Change::Delete { keyspace: "default".into(), key: "key".into() },
         ],
         vec![Change::DeleteRange { keyspace: name(), start: "i".into(), end: Some("j".into()) }],

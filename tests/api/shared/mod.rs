@@ -2,7 +2,7 @@
 
 mod basics;
 mod changes;
-mod layers;
+mod properties;
 mod transactions;
 
 use strandline::Db;

@@ -1,0 +1,139 @@
+//! A replicated job queue that finishes every job exactly once while its nodes are killed.
+//!
+//! ```text
+//! cargo run --release --features replicated,typed --example job_queue
+//! ```
+//!
+//! Each of three processes is a node and a worker. A worker leases a job, works on it, and records
+//! the result if it still holds the lease. The job of a dead worker is free once its lease expires.
+
+use std::io::{BufRead, BufReader};
+use std::net::TcpListener;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use strandline::replicated::NodeOptions;
+use strandline::{Db, Error, Keyspace, Readable, Result, Transaction};
+
+const JOBS: u64 = 60;
+const LEASE: Duration = Duration::from_secs(2);
+
+#[derive(Serialize, Deserialize)]
+struct Job {
+    priority: u8,
+    /// How often the job was finished.
+    results: u32,
+}
+
+struct Queue {
+    jobs: Keyspace<u64, Job>,
+    /// The unfinished jobs, by priority and id.
+    waiting: Keyspace<(u8, u64), ()>,
+    /// The worker that has each job.
+    leases: Keyspace<u64, u32>,
+}
+
+impl Queue {
+    fn open(db: &Db) -> Result<Queue> {
+        Ok(Queue {
+            jobs: db.typed_keyspace("jobs")?,
+            waiting: db.typed_keyspace("waiting")?,
+            leases: db.expiring_keyspace("leases")?,
+        })
+    }
+
+    fn submit(&self, tx: &mut Transaction, id: u64, priority: u8) -> Result<()> {
+        if tx.view(&self.jobs).contains_key(id)? {
+            return Ok(());
+        }
+        tx.put(&self.jobs, id, Job { priority, results: 0 })?;
+        tx.put(&self.waiting, (priority, id), ())
+    }
+
+    fn lease(&self, tx: &mut Transaction, worker: u32) -> Result<Option<u64>> {
+        for key in tx.iter(&self.waiting).keys() {
+            let (_, id) = key?;
+            if tx.get(&self.leases, id)?.is_none() {
+                return tx.put_with_ttl(&self.leases, id, worker, LEASE).map(|()| Some(id));
+            }
+        }
+        Ok(None)
+    }
+
+    fn finish(&self, tx: &mut Transaction, worker: u32, id: u64) -> Result<()> {
+        let is_held = tx.get(&self.leases, id)? == Some(worker);
+        let Some(job) = tx.get(&self.jobs, id)?.filter(|_| is_held) else { return Ok(()) };
+        tx.delete(&self.leases, id)?;
+        tx.delete(&self.waiting, (job.priority, id))?;
+        tx.put(&self.jobs, id, Job { results: job.results + 1, ..job })
+    }
+}
+
+/// Works until no job is waiting, and returns how many were finished exactly once.
+fn work(db: &Db) -> Result<u64> {
+    let (queue, worker) = (Queue::open(db)?, std::process::id());
+    db.transact(|tx| (0..JOBS).try_for_each(|id| queue.submit(tx, id, (id % 3) as u8)))?;
+
+    while queue.waiting.first()?.is_some() {
+        let leased = db.transact(|tx| queue.lease(tx, worker))?;
+        leased.inspect(|id| println!("working on job {id}"));
+        std::thread::sleep(Duration::from_millis(20));
+        leased.map_or(Ok(()), |id| db.transact(|tx| queue.finish(tx, worker, id)))?;
+    }
+    queue.jobs.iter().map(|job| Ok(u64::from(job?.1.results == 1))).sum()
+}
+
+fn node_options(id: u64, peers: &str) -> NodeOptions {
+    NodeOptions::new(id, peers)
+}
+
+/// Runs a node until its standard input is closed. The others may need its vote after it is done.
+fn run_node(id: u64, peers: &str, dir: &str) -> Result<()> {
+    let db = Db::options().replicated(node_options(id, peers)).open(dir)?;
+    let finished = loop {
+        match work(&db) {
+            // Each step checks whether it has been done, so it is safe to repeat.
+            Err(error) if error.is_retryable() || matches!(error, Error::Unknown) => {}
+            finished => break finished?,
+        }
+    };
+    println!("done: {finished}");
+    std::io::stdin().lines().for_each(drop);
+    db.close()
+}
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    if let [id, peers, dir] = &std::env::args().skip(1).collect::<Vec<_>>()[..] {
+        return Ok(run_node(id.parse()?, peers, dir)?);
+    }
+    let (dir, program) = (tempfile::tempdir()?, std::env::current_exe()?);
+    let listeners = [1, 2, 3].map(|id| TcpListener::bind("127.0.0.1:0").map(|port| (id, port)));
+    let peers = listeners.into_iter().map(|bound| {
+        let (id, port) = bound?;
+        Ok(format!("{id}={}", port.local_addr()?))
+    });
+    let peers = peers.collect::<std::io::Result<Vec<_>>>()?.join(",");
+
+    let start = |id: usize| -> std::io::Result<_> {
+        let mut command = Command::new(&program);
+        command.arg(id.to_string()).arg(&peers).arg(dir.path().join(id.to_string()));
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let lines = BufReader::new(child.stdout.take().expect("it is piped")).lines();
+        Ok((child, lines))
+    };
+    let mut nodes = [start(1)?, start(2)?, start(3)?];
+
+    for (id, (child, lines)) in (1..).zip(&mut nodes) {
+        println!("killing node {id} after {:?}", lines.next().ok_or("a node has failed")??);
+        child.kill().and_then(|()| child.wait())?;
+        (*child, *lines) = start(id)?;
+    }
+
+    for (_, lines) in &mut nodes {
+        let done = lines.map_while(Result::ok).find(|line| line.starts_with("done"));
+        assert_eq!(done, Some(format!("done: {JOBS}")), "a job was lost or repeated");
+    }
+    println!("all {JOBS} jobs were finished exactly once");
+    Ok(nodes.into_iter().try_for_each(|(mut child, _)| child.wait().map(drop))?)
+}

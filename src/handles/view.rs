@@ -1,0 +1,194 @@
+//! The one implementation of reading, for keyspaces, snapshots and transactions.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use strandline_engine::KeyspaceId;
+
+use crate::keys::layout::Deadline;
+use crate::keys::range::Bounds;
+use crate::{
+    AsKey, AsPrefix, Bytes, Iter, KeyRange, KeyType, Keyspace, Result, Snapshot, Transaction,
+    Value, ValueType,
+};
+
+/// The reads of one keyspace: at its latest state, in a snapshot, or in a transaction.
+///
+/// The most common ones also exist on [`Keyspace`], [`Snapshot`] and [`Transaction`] themselves, and
+/// need no import. All of them fail like a read from a [`Keyspace`](Keyspace#errors).
+///
+/// ```
+/// use strandline::Readable;
+///
+/// fn newest(log: &impl Readable) -> strandline::Result<Option<Vec<u8>>> {
+///     Ok(log.last()?.map(|(key, _)| key))
+/// }
+///
+/// # let db = strandline::Db::temporary()?;
+/// let log = db.keyspace("log")?;
+/// let (before, mut tx) = (db.snapshot(), db.transaction());
+/// log.put("1", "committed")?;
+/// tx.put(&log, "2", "pending")?;
+///
+/// assert_eq!(newest(&before.view(&log))?, None);
+/// assert_eq!(newest(&log)?.unwrap(), b"1");
+/// assert_eq!(newest(&tx.view(&log))?.unwrap(), b"2");
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
+    #[doc(hidden)]
+    fn as_view(&self) -> View<'_, K, V>;
+
+    /// Returns the value of `key`, or `None` if the key does not exist.
+    fn get(&self, key: impl AsKey<K>) -> Result<Option<V::Owned>> {
+        let view = self.as_view();
+        view.decode(view.entry(&key)?)
+    }
+
+    /// Returns the value of each of `keys`, in the same order and as of one moment.
+    ///
+    /// Outside of a transaction, values that are not in memory are read from the disk at the same
+    /// time, through io_uring where it is available. That is several times as fast as one
+    /// [`get`](Readable::get) after another.
+    fn multi_get(&self, keys: &[impl AsKey<K>]) -> Result<Vec<Option<V::Owned>>> {
+        let view = self.as_view();
+        let (layout, id) = (view.keyspace.layout(), view.id()?);
+        let keys = keys.iter().map(|key| Ok(layout.row_key(key.to_key()?)));
+        let keys = keys.collect::<Result<Vec<_>>>()?;
+
+        let rows = match view.source {
+            Source::Latest => view.latest().rows(id, &keys)?,
+            Source::Snapshot(snapshot) => snapshot.rows(id, &keys)?,
+            Source::Transaction(tx) => {
+                keys.iter().map(|key| tx.row(id, key)).collect::<Result<_>>()?
+            }
+        };
+        let now_ms = view.now_ms();
+        let live = |row: Option<Value>| row.map_or(Ok(None), |row| layout.live(row, now_ms));
+        rows.into_iter().map(|row| view.decode(live(row)?)).collect()
+    }
+
+    /// Returns whether `key` exists. Like [`Iter::keys`], this does not read a large value.
+    fn contains_key(&self, key: impl AsKey<K>) -> Result<bool> {
+        let view = self.as_view();
+        if view.keyspace.layout().expires() {
+            return Ok(view.entry(&key)?.is_some());
+        }
+
+        let (id, key) = (view.id()?, key.to_key()?);
+        match view.source {
+            Source::Latest => view.latest().has_row(id, &key),
+            Source::Snapshot(snapshot) => snapshot.has_row(id, &key),
+            Source::Transaction(tx) => tx.has_row(id, &key),
+        }
+    }
+
+    /// Returns when `key` expires, or `None` if it does not exist or has no time to live.
+    fn expires_at(&self, key: impl AsKey<K>) -> Result<Option<SystemTime>> {
+        Ok(self.as_view().entry(&key)?.and_then(|(deadline, _)| deadline.to_time()))
+    }
+
+    /// Returns the pair with the lowest key.
+    fn first(&self) -> Result<Option<(K::Owned, V::Owned)>> {
+        self.iter().next().transpose()
+    }
+
+    /// Returns the pair with the highest key.
+    fn last(&self) -> Result<Option<(K::Owned, V::Owned)>> {
+        self.iter().next_back().transpose()
+    }
+
+    /// Iterates over all pairs in key order.
+    fn iter(&self) -> Iter<K, V> {
+        self.range(..)
+    }
+
+    /// Iterates over the pairs in `range`, such as `"a".."n"` or `start..`.
+    fn range(&self, range: impl KeyRange<K>) -> Iter<K, V> {
+        self.as_view().scan(Bounds::of(&range))
+    }
+
+    /// Iterates over the pairs whose keys start with `prefix`.
+    fn prefix(&self, prefix: impl AsPrefix<K>) -> Iter<K, V> {
+        self.as_view().scan(prefix.to_prefix().map(|prefix| Bounds::of_prefix(&prefix)))
+    }
+}
+
+/// One keyspace within a snapshot or a transaction. Its methods are those of [`Readable`].
+#[derive(Debug)]
+pub struct View<'a, K = Bytes, V = Bytes> {
+    keyspace: &'a Keyspace<K, V>,
+    source: Source<'a>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Source<'a> {
+    /// Each read sees every write that was acknowledged before it.
+    Latest,
+    Snapshot(&'a Snapshot),
+    Transaction(&'a Transaction),
+}
+
+impl<K: KeyType, V: ValueType> Readable<K, V> for View<'_, K, V> {
+    fn as_view(&self) -> View<'_, K, V> {
+        View::new(self.keyspace, self.source)
+    }
+}
+
+impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
+    pub(crate) fn new(keyspace: &'a Keyspace<K, V>, source: Source<'a>) -> Self {
+        Self { keyspace, source }
+    }
+
+    fn id(&self) -> Result<KeyspaceId> {
+        self.keyspace.id_in(match self.source {
+            Source::Latest => self.keyspace.store(),
+            Source::Snapshot(snapshot) => snapshot.store(),
+            Source::Transaction(tx) => tx.store(),
+        })
+    }
+
+    fn latest(&self) -> Snapshot {
+        let store = self.keyspace.store();
+        Snapshot::new(Arc::clone(store), store.view())
+    }
+
+    fn now_ms(&self) -> u64 {
+        match self.source {
+            // A plain `get` should not have to read the clock.
+            _ if !self.keyspace.layout().expires() => 0,
+            Source::Latest => self.keyspace.store().now_ms(),
+            Source::Snapshot(snapshot) => snapshot.now_ms(),
+            Source::Transaction(tx) => tx.now_ms(),
+        }
+    }
+
+    /// Returns the deadline and the encoded value of `key`, unless it is missing or has expired.
+    fn entry(&self, key: &impl AsKey<K>) -> Result<Option<(Deadline, Value)>> {
+        let (layout, id) = (self.keyspace.layout(), self.id()?);
+        let key = layout.row_key(key.to_key()?);
+        let row = match self.source {
+            Source::Latest => self.keyspace.store().get(id, &key)?,
+            Source::Snapshot(snapshot) => snapshot.row(id, &key)?,
+            Source::Transaction(tx) => tx.row(id, &key)?,
+        };
+        row.map_or(Ok(None), |row| layout.live(row, self.now_ms()))
+    }
+
+    fn decode(&self, entry: Option<(Deadline, Value)>) -> Result<Option<V::Owned>> {
+        entry.map(|(_, value)| V::decode_value(value, self.keyspace.name())).transpose()
+    }
+
+    fn scan(&self, bounds: Result<Bounds>) -> Iter<K, V> {
+        let layout = self.keyspace.layout();
+        let scan = bounds.and_then(|bounds| {
+            let (id, bounds) = (self.id()?, layout.row_bounds(bounds));
+            match self.source {
+                Source::Latest => self.latest().scan(id, bounds),
+                Source::Snapshot(snapshot) => snapshot.scan(id, bounds),
+                Source::Transaction(tx) => tx.scan(id, bounds),
+            }
+        });
+        Iter::new(scan, Arc::clone(self.keyspace.store().lifecycle()), Arc::clone(layout))
+    }
+}

@@ -1,0 +1,197 @@
+//! The properties of a keyspace, and the rows of one whose keys expire. See
+//! `docs/format/library.md`.
+//!
+//! The properties are attributes of the keyspace's name in the engine's catalogue. They are thus
+//! created atomically with it, and every replica, checkpoint and backup has them.
+
+use std::any::type_name;
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use strandline_engine::KEYSPACE_NAME_LEN_MAX;
+
+use super::range::Bounds;
+use crate::{Error, Result, Value};
+
+/// A data row is this tag and the key. Its value is the deadline and the value.
+const DATA: u8 = b'd';
+/// An index row is this tag, the deadline and the key, so that the oldest keys come first.
+const INDEX: u8 = b'i';
+
+/// The types of a keyspace that was created without any.
+const UNTYPED: &str = "Bytes, Bytes";
+
+/// The time at which a key expires, in milliseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Deadline(pub u64);
+
+impl Deadline {
+    pub(crate) const NEVER: Self = Self(u64::MAX);
+
+    pub(crate) fn after(now_ms: u64, ttl: Duration) -> Self {
+        Self(now_ms.saturating_add(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)))
+    }
+
+    pub(crate) fn has_passed(self, now_ms: u64) -> bool {
+        self.0 <= now_ms
+    }
+
+    pub(crate) fn to_time(self) -> Option<SystemTime> {
+        let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(self.0));
+        time.filter(|_| self != Self::NEVER)
+    }
+
+    #[expect(clippy::big_endian_bytes, reason = "index rows must sort by deadline")]
+    pub(crate) fn encode(self) -> [u8; 8] {
+        self.0.to_be_bytes()
+    }
+
+    #[expect(clippy::big_endian_bytes, reason = "index rows must sort by deadline")]
+    fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
+        let (deadline, rest) = bytes.split_first_chunk()?;
+        Some((Self(u64::from_be_bytes(*deadline)), rest))
+    }
+}
+
+/// The name and the properties of a keyspace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Layout {
+    name: String,
+    types: String,
+    expires: bool,
+}
+
+impl Layout {
+    pub(crate) fn new<K, V>(name: &str, expires: bool) -> Self {
+        let mut types = [type_name::<K>(), type_name::<V>()].map(without_paths).join(", ");
+        if types != UNTYPED && name.len() + 2 + types.len() > KEYSPACE_NAME_LEN_MAX {
+            types = format!("{:08x}", crc32fast::hash(types.as_bytes()));
+        }
+        Self { name: name.into(), types, expires }
+    }
+
+    /// Decodes a name from the engine's catalogue.
+    pub(crate) fn decode(stored: &str) -> Self {
+        let (name, attributes) = stored.split_once('\0').unwrap_or((stored, UNTYPED));
+        let expiring = attributes.strip_prefix('+');
+        let types = expiring.unwrap_or(attributes).into();
+        Self { name: name.into(), types, expires: expiring.is_some() }
+    }
+
+    pub(crate) fn encode(&self) -> String {
+        let Self { name, types, expires } = self;
+        if !expires && types == UNTYPED {
+            return name.clone();
+        }
+        format!("{name}\0{}{types}", if *expires { "+" } else { "" })
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(crate) fn expires(&self) -> bool {
+        self.expires
+    }
+
+    /// Fails unless this keyspace can be used as `wanted`.
+    pub(crate) fn check(&self, wanted: &Layout) -> Result<()> {
+        if self.types != wanted.types {
+            let (found, wanted) = (&self.types, &wanted.types);
+            return Err(self.wrong_type(&format!("it was created as <{found}>, not <{wanted}>")));
+        }
+        if wanted.expires && !self.expires {
+            return Err(self.wrong_type("it was not created with `expiring_keyspace`"));
+        }
+        Ok(())
+    }
+
+    fn wrong_type(&self, reason: &str) -> Error {
+        Error::WrongType { keyspace: self.name.clone(), reason: reason.into() }
+    }
+
+    /// Returns the key of the row that holds `key`.
+    pub(crate) fn row_key<'a>(&self, key: Cow<'a, [u8]>) -> Cow<'a, [u8]> {
+        if self.expires { [&[DATA], &*key].concat().into() } else { key }
+    }
+
+    /// Returns the range of the rows that hold the keys in `bounds`.
+    pub(crate) fn row_bounds(&self, bounds: Bounds) -> Bounds {
+        if !self.expires {
+            return bounds;
+        }
+        let tagged = |key: Vec<u8>| self.row_key(key.into()).into_owned();
+        Bounds { start: tagged(bounds.start), end: Some(bounds.end.map_or(vec![DATA + 1], tagged)) }
+    }
+
+    /// Reverses [`row_key`](Self::row_key). An index row has no key, and neither has the bound
+    /// after all data rows.
+    pub(crate) fn key_of(&self, mut row_key: Vec<u8>) -> Option<Vec<u8>> {
+        let is_data = !self.expires || !row_key.is_empty() && row_key.remove(0) == DATA;
+        is_data.then_some(row_key)
+    }
+
+    /// Splits the value of a data row.
+    pub(crate) fn split(&self, row: Value) -> Result<(Deadline, Value)> {
+        if !self.expires {
+            return Ok((Deadline::NEVER, row));
+        }
+        let (deadline, value) =
+            Deadline::decode(&row).ok_or_else(|| self.wrong_type("a row has no deadline"))?;
+        let range = row.len() - value.len()..row.len();
+        Ok((deadline, Value::new(Arc::new(row), range)))
+    }
+
+    /// Like [`split`](Self::split), unless the row has expired.
+    pub(crate) fn live(&self, row: Value, now_ms: u64) -> Result<Option<(Deadline, Value)>> {
+        Ok(Some(self.split(row)?).filter(|(deadline, _)| !deadline.has_passed(now_ms)))
+    }
+}
+
+pub(crate) fn index_key(deadline: Deadline, key: &[u8]) -> Vec<u8> {
+    [&[INDEX], &deadline.encode()[..], key].concat()
+}
+
+/// Reverses [`index_key`].
+pub(crate) fn split_index_key(row_key: &[u8]) -> Option<(Deadline, &[u8])> {
+    Deadline::decode(row_key.strip_prefix(&[INDEX])?)
+}
+
+/// Returns the range of the index rows whose deadlines have passed.
+pub(crate) fn due_bounds(now_ms: u64) -> Bounds {
+    Bounds { start: vec![INDEX], end: Some(index_key(Deadline(now_ms + 1), b"")) }
+}
+
+/// Removes the modules from the name of a type, so that the type can move between them.
+fn without_paths(name: &str) -> String {
+    let is_in_name = |letter: char| letter.is_alphanumeric() || letter == '_';
+    let mut parts: Vec<_> = name.split("::").collect();
+    let last = parts.pop().unwrap_or_default();
+    parts.into_iter().map(|part| part.trim_end_matches(is_in_name)).chain([last]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Bytes;
+
+    #[test]
+    fn attributes_and_rows_have_a_fixed_encoding() {
+        let long = "n".repeat(245);
+        let golden = [
+            (Layout::new::<Bytes, Bytes>("a", false), "a".into()),
+            (Layout::new::<Bytes, Bytes>("a", true), "a\0+Bytes, Bytes".into()),
+            (Layout::new::<(String, u8), Vec<i8>>("a", false), "a\0(String, u8), Vec<i8>".into()),
+            (Layout::new::<u128, u128>(&long, true), format!("{long}\0+9b5194a1")),
+        ];
+        for (layout, stored) in golden {
+            assert_eq!(layout.encode(), stored);
+            assert_eq!(Layout::decode(&stored), layout);
+        }
+
+        let layout = Layout::new::<Bytes, Bytes>("a", true);
+        assert_eq!(*layout.row_key(b"key".into()), *b"dkey");
+        assert_eq!(index_key(Deadline(0x102), b"key"), b"i\0\0\0\0\0\0\x01\x02key");
+    }
+}

@@ -1,0 +1,94 @@
+//! The types of a keyspace's keys and values, and the arguments that stand for them.
+
+use std::borrow::Cow;
+
+use crate::{Result, Value};
+
+/// The default type of keys and values, which are stored as they are.
+///
+/// Anything that is `AsRef<[u8]>` can be passed. Reads return a `Vec<u8>` for a key, and a
+/// [`Value`] for a value.
+#[derive(Clone, Copy, Debug)]
+pub enum Bytes {}
+
+/// A type that the keys of a [`Keyspace`](crate::Keyspace) can have.
+///
+/// Besides [`Bytes`], the feature `typed` admits all types that implement `Encode` and `Decode` of
+/// the `storekey` crate. Numbers, strings and tuples of them keep their order.
+pub trait KeyType: 'static {
+    /// What a read returns.
+    type Owned;
+
+    #[doc(hidden)]
+    fn decode_key(key: Vec<u8>, keyspace: &str) -> Result<Self::Owned>;
+}
+
+/// A type that the values of a [`Keyspace`](crate::Keyspace) can have.
+///
+/// Besides [`Bytes`], the feature `typed` admits all types that implement `Serialize` and
+/// `Deserialize`. They are stored as MessagePack, with the names of their fields. A later version
+/// of a struct can therefore read old values if its new fields have defaults.
+pub trait ValueType: 'static {
+    /// What a read returns.
+    type Owned;
+
+    #[doc(hidden)]
+    fn decode_value(value: Value, keyspace: &str) -> Result<Self::Owned>;
+}
+
+/// An argument that stands for a key of type `K`: a `K` or a reference to one.
+pub trait AsKey<K = Bytes> {
+    /// Returns the bytes by which the key is sorted.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidArgument`](crate::Error::InvalidArgument) if it cannot be encoded.
+    fn to_key(&self) -> Result<Cow<'_, [u8]>>;
+}
+
+/// An argument that stands for a value of type `V`: a `V` or a reference to one.
+pub trait AsValue<V = Bytes> {
+    #[doc(hidden)]
+    fn to_value(&self) -> Result<Cow<'_, [u8]>>;
+}
+
+/// An argument that stands for the start of keys of type `K`: some bytes, or the first field of a
+/// tuple. To select by two fields, nest them, as in `((A, B), C)`.
+pub trait AsPrefix<K = Bytes> {
+    #[doc(hidden)]
+    fn to_prefix(&self) -> Result<Cow<'_, [u8]>>;
+}
+
+impl KeyType for Bytes {
+    type Owned = Vec<u8>;
+
+    fn decode_key(key: Vec<u8>, _: &str) -> Result<Vec<u8>> {
+        Ok(key)
+    }
+}
+
+impl ValueType for Bytes {
+    type Owned = Value;
+
+    fn decode_value(value: Value, _: &str) -> Result<Value> {
+        Ok(value)
+    }
+}
+
+impl<T: AsRef<[u8]>> AsKey<Bytes> for T {
+    fn to_key(&self) -> Result<Cow<'_, [u8]>> {
+        Ok(self.as_ref().into())
+    }
+}
+
+impl<T: AsRef<[u8]>> AsValue<Bytes> for T {
+    fn to_value(&self) -> Result<Cow<'_, [u8]>> {
+        Ok(self.as_ref().into())
+    }
+}
+
+impl<T: AsRef<[u8]>> AsPrefix<Bytes> for T {
+    fn to_prefix(&self) -> Result<Cow<'_, [u8]>> {
+        Ok(self.as_ref().into())
+    }
+}
