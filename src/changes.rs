@@ -11,7 +11,7 @@ use strandline_wal::Lsn;
 
 use crate::keys::layout::Layout;
 use crate::store::Store;
-use crate::write::INTERNAL_KEYSPACE;
+use crate::write::is_internal;
 use crate::write::waiting::block_on;
 use crate::{Bytes, Error, KeyType, Result, Value, ValueType};
 
@@ -129,7 +129,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         position: Position,
         only: Option<KeyspaceId>,
     ) -> Result<Self> {
-        let wal = store.current()?.log();
+        let wal = store.current()?.log().clone();
         let (oldest, last) =
             (Position(wal.first().0 - 1), Position(wal.last().0.max(store.applied().0)));
         if position < oldest {
@@ -193,7 +193,8 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     pub async fn next_async(&mut self) -> Result<Commit<K::Owned, V::Owned>> {
         let store = Arc::clone(&self.store);
         loop {
-            let committed = store.writer()?.listen();
+            let writer = store.writer()?;
+            let committed = writer.listen();
             if let Some(commit) = self.try_next()? {
                 return Ok(commit);
             }
@@ -241,7 +242,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     /// Returns the changes of an entry. There are none if it is internal or had no effect.
     fn decode(&self, entry: &Entry<'_>) -> Result<Vec<ChangeOf<K, V>>> {
         #[cfg(feature = "replicated")]
-        if let Some(replica) = self.store.writer()?.replica()
+        if let Some(replica) = self.store.replica()
             && entry.header.kind > EntryKind::KEYSPACE
         {
             use crate::raft::format::Body;
@@ -265,7 +266,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     fn decode_keyspace_entry(&self, entry: &Entry<'_>) -> Result<Vec<ChangeOf<K, V>>> {
         // Several nodes may have proposed the same change, and only the first had an effect.
         let changed = self.store.engine()?.keyspace_changed_by(entry)?;
-        let Some(name) = changed.filter(|name| name != INTERNAL_KEYSPACE) else {
+        let Some(name) = changed.filter(|name| !is_internal(name)) else {
             return Ok(Vec::new());
         };
 
@@ -292,10 +293,11 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         Ok(changes)
     }
 
-    /// Returns `None` for a row of the index of deadlines.
+    /// Returns `None` for an internal row, or one of the index of deadlines.
     fn decode_op(&self, op: engine::Op<'_>) -> Result<Option<ChangeOf<K, V>>> {
         let layout = self.layout(op.keyspace)?;
-        let Some(key) = layout.key_of(op.key.to_vec()) else { return Ok(None) };
+        let key = layout.key_of(op.key.to_vec()).filter(|_| !is_internal(layout.name()));
+        let Some(key) = key else { return Ok(None) };
 
         let keyspace = layout.name().to_owned();
         Ok(Some(match op.kind {

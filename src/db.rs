@@ -11,8 +11,9 @@ use strandline_wal::disk::{Disk, RealDisk, SimulatedDisk, SyncMethod};
 use crate::commit::journal::PageCache;
 use crate::handles::retry::{transact, transact_async};
 use crate::keys::layout::Layout;
+use crate::read_only;
 use crate::store::Store;
-use crate::write::{Action, INTERNAL_KEYSPACE, Write};
+use crate::write::{Action, Write, is_internal};
 use crate::{
     Batch, Bytes, ChangeFeed, Error, KeyType, Keyspace, Machine, Options, Position, Readable,
     Result, Snapshot, Statistics, Transaction, ValueType, View,
@@ -96,8 +97,9 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidArgument`] unless the name has 1 to 255 bytes, has no NUL and differs from
-    /// `strandline.internal`. [`Error::WrongType`] if the keyspace has other types than bytes.
+    /// [`Error::InvalidArgument`] unless the name has 1 to 255 bytes, has no NUL and does not start
+    /// with `strandline.`, or while the keyspace is [being loaded](Db::load_keyspace).
+    /// [`Error::WrongType`] if the keyspace has other types than bytes.
     /// Otherwise the error of a write.
     pub fn keyspace(&self, name: &str) -> Result<Keyspace> {
         self.typed_keyspace::<Bytes, Bytes>(name)
@@ -107,7 +109,7 @@ impl Db {
     /// than [`Bytes`] need the feature `typed`; see [`KeyType`] and [`ValueType`].
     ///
     /// The keyspace records the names of its types, without their modules, and can be opened only
-    /// with the same ones. Its own name is limited to 245 bytes.
+    /// with the same ones. Its own name is limited to 228 bytes.
     ///
     /// ```
     /// # let db = strandline::Db::temporary()?;
@@ -126,8 +128,7 @@ impl Db {
     ///
     /// The same as [`keyspace`](Db::keyspace).
     pub fn typed_keyspace<K: KeyType, V: ValueType>(&self, name: &str) -> Result<Keyspace<K, V>> {
-        let (id, layout) = self.find_or_create(&Layout::new::<K, V>(name, false))?;
-        Ok(Keyspace::new(Arc::clone(self.store()), id, layout.into()))
+        self.open_keyspace(&Layout::new::<K, V>(name, false))
     }
 
     /// Like [`typed_keyspace`](Db::typed_keyspace), for a keyspace whose keys can have a time to
@@ -156,23 +157,33 @@ impl Db {
         &self,
         name: &str,
     ) -> Result<Keyspace<K, V>> {
-        let (id, layout) = self.find_or_create(&Layout::new::<K, V>(name, true))?;
-        self.store().wake_purger();
-        Ok(Keyspace::new(Arc::clone(self.store()), id, layout.into()))
+        self.open_keyspace(&Layout::new::<K, V>(name, true))
     }
 
-    fn find_or_create(&self, wanted: &Layout) -> Result<(KeyspaceId, Layout)> {
-        let name = wanted.name();
-        if name == INTERNAL_KEYSPACE || name.is_empty() || name.contains('\0') {
-            return Err(Error::InvalidArgument(format!("{name:?} cannot name a keyspace")));
+    fn open_keyspace<K, V>(&self, wanted: &Layout) -> Result<Keyspace<K, V>> {
+        wanted.check_name()?;
+        let (id, found) = self.find_or_create(wanted)?;
+        if self.is_loading(&found)? {
+            return Err(Error::InvalidArgument(format!(
+                "keyspace {:?} is being loaded; if that load was interrupted, load it again",
+                wanted.name()
+            )));
         }
+        found.check(wanted)?;
 
+        if found.expires() {
+            self.store().wake_purger();
+        }
+        Ok(Keyspace::new(Arc::clone(self.store()), id, found.into()))
+    }
+
+    /// Returns the keyspace with the name of `wanted`, which may have other properties.
+    pub(crate) fn find_or_create(&self, wanted: &Layout) -> Result<(KeyspaceId, Layout)> {
         // The loop repeats only if somebody drops the keyspace right after its creation.
         loop {
             let engine = self.store().current()?;
-            if let Some(id) = engine.keyspace(name) {
-                let found = Layout::decode(&engine.keyspace_name(id).unwrap_or_default());
-                return found.check(wanted).map(|()| (id, found));
+            if let Some(id) = engine.keyspace(wanted.name()) {
+                return Ok((id, Layout::decode(&engine.keyspace_name(id).unwrap_or_default())));
             }
             engine::keyspace_create_entry(&wanted.encode())?;
             self.store().commit(Write::durable(Action::CreateKeyspace(wanted.encode())))?;
@@ -185,9 +196,14 @@ impl Db {
     ///
     /// Those of a read from a [`Keyspace`](Keyspace#errors).
     pub fn keyspace_names(&self) -> Result<Vec<String>> {
-        let stored = self.store().view()?.keyspaces();
-        let names = stored.iter().map(|(_, name)| Layout::decode(name).name().to_owned());
-        Ok(names.filter(|name| name != INTERNAL_KEYSPACE).collect())
+        let mut names = Vec::new();
+        for (_, stored) in self.store().view()?.keyspaces() {
+            let layout = Layout::decode(&stored);
+            if !is_internal(layout.name()) && !self.is_loading(&layout)? {
+                names.push(layout.name().to_owned());
+            }
+        }
+        Ok(names)
     }
 
     /// Durably drops a keyspace with all its keys, in constant time. Its handles then return
@@ -323,13 +339,38 @@ impl Db {
         Position(self.store().applied().0)
     }
 
+    /// Lets a [read-only](Options::read_only) store see what its writer has acknowledged since it
+    /// was opened, and returns the new position. Existing snapshots and iterators keep their state.
+    /// Any other store is always current.
+    ///
+    /// This takes as long as opening, which replays the writes that have not been flushed.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// let writer = strandline::Db::open(&dir)?; // Usually in another process.
+    /// let reader = strandline::Db::options().read_only(true).open(&dir)?;
+    /// writer.put("key", "value")?;
+    /// assert!(!reader.contains_key("key")?);
+    /// reader.catch_up()?;
+    /// assert!(reader.contains_key("key")?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Options::open`]. The store then keeps its old state.
+    pub fn catch_up(&self) -> Result<Position> {
+        self.store().replace_engine(read_only::recover)?;
+        Ok(self.position())
+    }
+
     /// Returns the sizes and the activity of the store on this node.
     ///
     /// # Errors
     ///
     /// [`Error::Closed`] or [`Error::Forked`].
     pub fn statistics(&self) -> Result<Statistics> {
-        Ok(Statistics::of(self.store().engine()?))
+        Ok(Statistics::of(&*self.store().engine()?))
     }
 
     /// Returns a feed of the commits after the position `after`. See [`ChangeFeed`]. It reports
@@ -358,8 +399,8 @@ impl Db {
     ///
     /// The copy includes every write that was acknowledged before the call, and writes continue
     /// meanwhile. On the same file system the tables are hard-linked, which takes almost no time or
-    /// space but does not protect against the loss of that disk. Elsewhere they are copied. The
-    /// copy of a replicated store is not replicated.
+    /// space but does not protect against the loss of that disk. Elsewhere, and from a read-only
+    /// store, they are copied. The copy of a replicated store is not replicated.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -378,9 +419,9 @@ impl Db {
     /// [`open`](Db::open) refuses it.
     pub fn checkpoint(&self, path: impl AsRef<Path>) -> Result<Position> {
         let (path, engine) = (path.as_ref(), self.store().current()?);
-        self.store().writer()?.check_writable()?;
         let mut wal = strandline_wal::Options::default();
         let disk: Arc<dyn Disk> = match self.store().simulated_disk() {
+            _ if self.store().is_read_only() => read_only::copying_disk(path)?,
             Some(disk) => {
                 wal.new_log_id = crate::testing::log_id(path);
                 Arc::clone(disk)

@@ -72,7 +72,7 @@ pub enum Error {
     #[error("the store was opened read-only")]
     ReadOnly,
     /// A replicated store cannot serve the request at present, usually because no majority of its
-    /// nodes answers. The request has had no effect.
+    /// nodes answers, or a reader cannot keep up with its writer. The request has had no effect.
     #[error("the request was not executed: {0}")]
     Unavailable(String),
     /// A replicated store could not find out in time whether the write was committed. It takes
@@ -89,7 +89,7 @@ pub enum Error {
         /// The directory of this node's obsolete replica.
         dir: PathBuf,
     },
-    /// The directory is open in another process, or elsewhere in this one.
+    /// The directory is open for writing in another process, or elsewhere in this one.
     #[error(transparent)]
     Locked(StorageError),
     /// The disk is full. Reads and deletions continue, and other writes resume when space is freed.
@@ -152,7 +152,9 @@ impl From<EngineError> for Error {
                 ));
             }
             EngineError::BatchLength { .. } => {
-                return Error::InvalidArgument(format!("{error}; commit several smaller ones"));
+                return Error::InvalidArgument(format!(
+                    "{error}; commit several smaller ones, or use `Db::load_keyspace`"
+                ));
             }
             EngineError::InvalidOption { reason }
             | EngineError::Wal(WalError::InvalidOption { reason }) => {

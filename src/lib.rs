@@ -47,8 +47,10 @@
 //! | read and then write safely | [`Db::transact`], [`Keyspace::compare_and_swap`] |
 //! | use async code, on any runtime | [`Keyspace::put_async`], [`Db::transact_async`] |
 //! | express your logic as commands | [`Machine`] |
+//! | load any amount of data atomically | [`Db::load_keyspace`] |
 //! | delete many keys | [`Keyspace::delete_range`], [`Db::drop_keyspace`] |
-//! | copy a store, or read a copy | [`Db::checkpoint`], [`Options::read_only`] |
+//! | copy a store | [`Db::checkpoint`] |
+//! | read from another process | [`Options::read_only`], [`Db::catch_up`] |
 //! | let keys expire | [`Db::expiring_keyspace`] |
 //! | store Rust types | [`Db::typed_keyspace`], with the feature `typed` |
 //! | monitor a store | [`Db::statistics`] |
@@ -61,7 +63,7 @@
 //!
 //! A key has at most 64 KiB, a value at most 32 MiB, and a batch or transaction at most 48 MiB of
 //! writes. Keys are compared as bytes, so store numbers in big-endian order. One process at a time
-//! can open a directory.
+//! can write to a directory.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -71,9 +73,11 @@ mod changes;
 mod commit;
 mod db;
 mod error;
+mod fork;
 mod handles;
 mod keys;
 mod keyspace;
+mod load;
 mod machine;
 mod options;
 #[cfg(feature = "replicated")]
@@ -97,6 +101,7 @@ pub use handles::view::{Readable, View};
 pub use keys::range::KeyRange;
 pub use keys::types::{AsKey, AsPrefix, AsValue, Bytes, KeyType, ValueType};
 pub use keyspace::Keyspace;
+pub use load::Loader;
 pub use machine::Machine;
 pub use options::Options;
 pub use statistics::Statistics;

@@ -32,6 +32,8 @@ pub struct Options {
     pub(crate) creates: bool,
     #[cfg(feature = "replicated")]
     pub(crate) node: Option<crate::replicated::NodeOptions>,
+    #[cfg(feature = "replicated")]
+    pub(crate) stale_replica: Option<strandline_engine::GroupId>,
 }
 
 impl Default for Options {
@@ -44,6 +46,8 @@ impl Default for Options {
             creates: true,
             #[cfg(feature = "replicated")]
             node: None,
+            #[cfg(feature = "replicated")]
+            stale_replica: None,
         }
     }
 }
@@ -112,8 +116,11 @@ impl Options {
     }
 
     /// Opens an existing store without changing any file, which also works on a read-only file
-    /// system. Writes fail with [`Error::ReadOnly`]. Any number of readers can share a directory,
-    /// but not with a writer: to read beside one, open a [checkpoint](Db::checkpoint).
+    /// system. Writes fail with [`Error::ReadOnly`].
+    ///
+    /// Any number of readers can share a directory with each other and with its writer. A reader
+    /// sees every write that was acknowledged before it was opened, and later ones after
+    /// [`Db::catch_up`]. Until then, the files that it has open keep their space on the disk.
     pub fn read_only(mut self, is_read_only: bool) -> Self {
         self.is_read_only = is_read_only;
         self
@@ -125,6 +132,25 @@ impl Options {
     pub fn replicated(mut self, node: crate::replicated::NodeOptions) -> Self {
         self.node = Some(node);
         self
+    }
+
+    /// Opens one replica in a node's directory [read-only](Self::read_only), without the other
+    /// nodes. Use this to read or [copy](Db::checkpoint) the data of a lone survivor. `id` is the
+    /// store's [`Status::id`](crate::replicated::Status::id), which is 1 for the store `default`.
+    /// Needs the feature `replicated`.
+    ///
+    /// The data is consistent, but **may be stale**. Its last writes may also be ones that were
+    /// never acknowledged, and that the cluster discards.
+    ///
+    /// ```no_run
+    /// let survivor = strandline::Db::options().stale_replica(1).open("data")?;
+    /// survivor.checkpoint("rescued")?;
+    /// # Ok::<(), strandline::Error>(())
+    /// ```
+    #[cfg(feature = "replicated")]
+    pub fn stale_replica(mut self, id: u64) -> Self {
+        self.stale_replica = Some(strandline_engine::GroupId(id));
+        self.read_only(true)
     }
 
     /// Changes settings of the engine and the WAL, for the project's fuzzer and benchmarks.
@@ -150,7 +176,7 @@ impl Options {
             return crate::replicated::Node::open_store(path.as_ref(), node.clone(), self);
         }
         if self.is_read_only {
-            return crate::read_only::open(path.as_ref(), self);
+            return crate::read_only::open(path.as_ref(), self).map(|store| Db::of(store.into()));
         }
 
         let disk = RealDisk::open(path.as_ref(), self.engine.sync_method)?;

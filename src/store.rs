@@ -1,8 +1,9 @@
 //! The state that all handles of a store share, and whether they may still use it.
 
+use std::borrow::Cow;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Once};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read, View};
@@ -13,7 +14,8 @@ use crate::commit::journal::{Journal, PageCache};
 use crate::commit::purge;
 use crate::commit::queue::Queue;
 use crate::commit::writer::{Log, Writer};
-use crate::write::{Done, Write, closure};
+use crate::fork::{self, NotInherited};
+use crate::write::{Done, Write, closure, lock};
 use crate::{Durability, Error, Options, Result, Value};
 
 /// The most async transactions of a store that are retried at once. Each has a thread, which mostly
@@ -31,10 +33,7 @@ impl Drop for RetryPermit {
 
 /// An open store. Dropping it stops its background work and closes it.
 pub(crate) struct Store {
-    queue: Arc<Queue>,
-    writer: Arc<Writer>,
-    /// The job that deletes expired keys.
-    purger: Option<Job>,
+    access: Access,
     lifecycle: Arc<Lifecycle>,
     durability: Durability,
     disk: Arc<dyn Disk>,
@@ -46,6 +45,18 @@ pub(crate) struct Store {
     retries: (async_channel::Sender<()>, async_channel::Receiver<()>),
 }
 
+enum Access {
+    Writing {
+        queue: Arc<Queue>,
+        writer: Arc<Writer>,
+        /// The job that deletes expired keys.
+        purger: Option<Arc<Job>>,
+        _not_inherited: NotInherited,
+    },
+    /// The state that a read-only store has recovered last, and the options that repeat that.
+    Reading { writer: Arc<Mutex<Arc<Writer>>>, options: Box<Mutex<Options>> },
+}
+
 impl Store {
     /// Opens a store that is not replicated.
     pub(crate) fn open(
@@ -54,26 +65,7 @@ impl Store {
         options: &Options,
         page_cache: impl FnOnce(&Path) -> PageCache,
     ) -> Result<Self> {
-        let foreign = || {
-            let expected = "a store that is not replicated".into();
-            let found = "the directory of a server or a replicated store".into();
-            Err(strandline_wal::Error::Foreign { path: path.into(), expected, found }.into())
-        };
-
-        // This comes first, because recovery would remove a replica's evidence of lost entries.
-        if is_of_node(&*disk, path)? {
-            return foreign();
-        }
-        engine::Db::refuse_incomplete_restore(&*disk, path)?;
-        let engine = engine::Db::open_on_disk(Arc::clone(&disk), path, options.engine.clone())?;
-        if !engine.machine_state().is_empty() {
-            // The next flush would discard that state, and the keys may have the server's encoding.
-            return foreign();
-        }
-
-        let is_deterministic = !options.engine.background;
-        let journal =
-            Journal::recover(Arc::clone(&disk), path, &engine, page_cache(path), is_deterministic)?;
+        let (engine, journal) = recover_local(Arc::clone(&disk), path, options, page_cache)?;
         let log = if options.is_read_only { Log::ReadOnly } else { Log::Local(journal.into()) };
         Self::new(engine, log, disk, path, options)
     }
@@ -86,10 +78,21 @@ impl Store {
         options: &Options,
     ) -> Result<Self> {
         let writer = Arc::new(Writer::new(engine, log, options)?);
+        let access = if options.is_read_only {
+            let options = Box::new(options.clone().into());
+            Access::Reading { writer: Arc::new(writer.into()), options }
+        } else {
+            let purger = options.engine.background.then(|| purge::start(&writer)).transpose()?;
+            Access::Writing {
+                queue: Arc::new(Queue::new(Arc::clone(&writer))),
+                purger: purger.map(Arc::new),
+                _not_inherited: not_inherited(&writer, dir),
+                writer,
+            }
+        };
+
         Ok(Self {
-            purger: options.engine.background.then(|| purge::start(&writer)).transpose()?,
-            queue: Arc::new(Queue::new(Arc::clone(&writer))),
-            writer,
+            access,
             lifecycle: Arc::new(Lifecycle::new()),
             durability: options.durability,
             disk,
@@ -104,20 +107,58 @@ impl Store {
     }
 
     /// Returns the writer, unless the store is closed or belongs to the parent process.
-    pub(crate) fn writer(&self) -> Result<&Writer> {
-        self.lifecycle.check().map(|()| &*self.writer)
+    pub(crate) fn writer(&self) -> Result<Cow<'_, Arc<Writer>>> {
+        self.lifecycle.check().map(|()| self.writer_unchecked())
+    }
+
+    fn writer_unchecked(&self) -> Cow<'_, Arc<Writer>> {
+        match &self.access {
+            Access::Writing { writer, .. } => Cow::Borrowed(writer),
+            Access::Reading { writer, .. } => Cow::Owned(Arc::clone(&lock(writer))),
+        }
+    }
+
+    /// Returns this node's replica, if the store is replicated. This works on a closed store too.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn replica(&self) -> Option<&crate::raft::replica::Replica> {
+        match &self.access {
+            Access::Writing { writer, .. } => writer.replica(),
+            Access::Reading { .. } => None,
+        }
     }
 
     /// Returns this node's engine, under the same condition as [`writer`](Self::writer).
-    pub(crate) fn engine(&self) -> Result<&engine::Db> {
-        self.writer().map(Writer::engine)
+    pub(crate) fn engine(&self) -> Result<Cow<'_, engine::Db>> {
+        Ok(match self.writer()? {
+            Cow::Borrowed(writer) => Cow::Borrowed(writer.engine()),
+            Cow::Owned(writer) => Cow::Owned(writer.engine().clone()),
+        })
     }
 
     /// Returns the engine once it has every write that was acknowledged before the call.
-    pub(crate) fn current(&self) -> Result<&engine::Db> {
-        let writer = self.writer()?;
-        writer.catch_up()?;
-        Ok(writer.engine())
+    pub(crate) fn current(&self) -> Result<Cow<'_, engine::Db>> {
+        self.writer()?.catch_up()?;
+        self.engine()
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        matches!(self.access, Access::Reading { .. })
+    }
+
+    /// Gives a read-only store the engine that `recover` opens with the store's options.
+    pub(crate) fn replace_engine(
+        &self,
+        recover: impl FnOnce(&Path, &Options) -> Result<engine::Db>,
+    ) -> Result<()> {
+        self.lifecycle.check()?;
+        let Access::Reading { writer, options } = &self.access else { return Ok(()) };
+
+        // The options stay locked, so that an older state cannot replace a newer one.
+        let options = lock(options);
+        let new = Arc::new(Writer::new(recover(&self.dir, &options)?, Log::ReadOnly, &options)?);
+        let old = std::mem::replace(&mut *lock(writer), new);
+        old.notify_listeners();
+        Ok(())
     }
 
     /// Waits like [`current`](Self::current), but does not block.
@@ -144,14 +185,16 @@ impl Store {
 
     /// Returns the time by which keys expire. A crash test has its disk's clock, to be repeatable.
     pub(crate) fn now_ms(&self) -> u64 {
-        match self.simulated_disk().filter(|_| self.writer.check_writable().is_ok()) {
+        match self.simulated_disk().filter(|_| !self.is_read_only()) {
             Some(disk) => disk.now().as_millis() as u64,
-            None => self.writer.now_ms(),
+            None => self.writer_unchecked().now_ms(),
         }
     }
 
     pub(crate) fn wake_purger(&self) {
-        self.purger.iter().for_each(Job::wake);
+        if let Access::Writing { purger: Some(purger), .. } = &self.access {
+            purger.wake();
+        }
     }
 
     /// Returns a view with every write that was acknowledged before the call.
@@ -161,7 +204,7 @@ impl Store {
 
     /// Returns the index of the last applied entry. This works on a closed store too.
     pub(crate) fn applied(&self) -> engine::Index {
-        self.writer.engine().applied()
+        self.writer_unchecked().engine().applied()
     }
 
     pub(crate) fn durability(&self) -> Durability {
@@ -189,48 +232,101 @@ impl Store {
     /// This works on a closed store too.
     #[cfg(feature = "replicated")]
     pub(crate) fn is_replicated(&self) -> bool {
-        self.writer.is_replicated()
+        self.replica().is_some()
     }
 
     /// Commits a write after all async writes that were submitted before it.
     pub(crate) fn commit(&self, write: Write) -> Result<Done> {
         let writer = self.writer()?;
-        // The queue may be waiting for this thread's turn to end.
-        if self.queue.is_empty() || writer.has_turn() {
-            return writer.finish(writer.append(Arc::new(write))?);
+        match &self.access {
+            // The queue may be waiting for this thread's turn to end.
+            Access::Writing { queue, .. } if !queue.is_empty() && !writer.has_turn() => {
+                queue.submit(write)?.wait()
+            }
+            _ => writer.finish(writer.append(Arc::new(write))?),
         }
-        self.queue.submit(write)?.wait()
     }
 
     pub(crate) async fn commit_async(&self, write: Write) -> Result<Done> {
         // A closure that blocks on this future may have the turn for which the queue would wait.
-        if !self.has_threads || closure::is_running() && self.writer()?.has_turn() {
-            return self.commit(write);
-        }
+        let has_turn = closure::is_running() && self.writer()?.has_turn();
         self.lifecycle.check()?;
-        self.queue.submit(write)?.outcome().await
+        match &self.access {
+            Access::Writing { queue, .. } if self.has_threads && !has_turn => {
+                queue.submit(write)?.outcome().await
+            }
+            _ => self.commit(write),
+        }
     }
 
     pub(crate) fn close(&self) -> Result<()> {
         self.lifecycle.close()?;
-        self.purger.iter().for_each(Job::stop);
-        let closed = self.writer.close();
-        self.queue.stop();
+        let Access::Writing { queue, writer, purger, .. } = &self.access else {
+            return self.writer_unchecked().close();
+        };
+
+        purger.iter().for_each(|purger| purger.stop());
+        let closed = writer.close();
+        queue.stop();
         closed
     }
 }
 
 impl Drop for Store {
     fn drop(&mut self) {
-        if self.lifecycle.is_forked() {
-            // The files belong to the parent, and the threads do not exist in this process.
-            std::mem::forget((Arc::clone(&self.queue), Arc::clone(&self.writer)));
-            std::mem::forget(self.purger.take());
-            return;
+        // After a fork, the files belong to the parent, and the threads do not exist.
+        let is_forked = self.lifecycle.is_forked();
+        match &self.access {
+            Access::Writing { queue, writer, purger, .. } if is_forked => {
+                std::mem::forget((Arc::clone(queue), Arc::clone(writer), purger.clone()));
+            }
+            Access::Writing { queue, purger, .. } => {
+                purger.iter().for_each(|purger| purger.stop());
+                queue.stop();
+            }
+            Access::Reading { writer, .. } if is_forked => std::mem::forget(Arc::clone(writer)),
+            Access::Reading { .. } => {}
         }
-        self.purger.iter().for_each(Job::stop);
-        self.queue.stop();
     }
+}
+
+#[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
+fn not_inherited(writer: &Writer, dir: &Path) -> NotInherited {
+    #[cfg(feature = "replicated")]
+    if let Some(replica) = writer.replica() {
+        let address = replica.node().local_address();
+        return NotInherited::new(replica.group().id().log_dir(dir), Some(address));
+    }
+    NotInherited::new(engine::log_dir(dir), None)
+}
+
+/// Recovers the engine and the journal of a store that is not replicated.
+pub(crate) fn recover_local(
+    disk: Arc<dyn Disk>,
+    path: &Path,
+    options: &Options,
+    page_cache: impl FnOnce(&Path) -> PageCache,
+) -> Result<(engine::Db, Journal)> {
+    let foreign = || {
+        let expected = "a store that is not replicated".into();
+        let found = "the directory of a server or a replicated store".into();
+        Err(strandline_wal::Error::Foreign { path: path.into(), expected, found }.into())
+    };
+
+    // This comes first, because recovery would remove a replica's evidence of lost entries.
+    if is_of_node(&*disk, path)? {
+        return foreign();
+    }
+    engine::Db::refuse_incomplete_restore(&*disk, path)?;
+    let engine = engine::Db::open_on_disk(Arc::clone(&disk), path, options.engine.clone())?;
+    if !engine.machine_state().is_empty() {
+        // The next flush would discard that state, and the keys may have the server's encoding.
+        return foreign();
+    }
+
+    let is_deterministic = !options.engine.background;
+    let journal = Journal::recover(disk, path, &engine, page_cache(path), is_deterministic)?;
+    Ok((engine, journal))
 }
 
 /// Returns whether a node of a cluster has used the directory. The names are those of
@@ -239,9 +335,6 @@ pub(crate) fn is_of_node(disk: &dyn Disk, dir: &Path) -> Result<bool> {
     Ok(disk.exists(&dir.join("cluster-map"))?
         || disk.exists(&engine::group_dir(dir).join("hard-state"))?)
 }
-
-/// The number of forks between the first store's process and this one.
-static FORKS: AtomicU64 = AtomicU64::new(0);
 
 /// Whether a store was closed, and whether this is still the process that opened it.
 #[derive(Debug)]
@@ -252,12 +345,11 @@ pub(crate) struct Lifecycle {
 
 impl Lifecycle {
     pub(crate) fn new() -> Self {
-        count_forks();
-        Self { forks: FORKS.load(Ordering::Relaxed), is_closed: AtomicBool::new(false) }
+        Self { forks: fork::count(), is_closed: AtomicBool::new(false) }
     }
 
     pub(crate) fn is_forked(&self) -> bool {
-        FORKS.load(Ordering::Relaxed) != self.forks
+        fork::count() != self.forks
     }
 
     pub(crate) fn check(&self) -> Result<()> {
@@ -278,20 +370,4 @@ impl Lifecycle {
         self.is_closed.store(true, Ordering::SeqCst);
         Ok(())
     }
-}
-
-/// Makes each later `fork` increment [`FORKS`] in the child. Comparing process ids instead would
-/// add a system call to every read.
-#[allow(unsafe_code)]
-fn count_forks() {
-    extern "C" fn in_child() {
-        FORKS.fetch_add(1, Ordering::Relaxed);
-    }
-
-    static REGISTERED: Once = Once::new();
-    REGISTERED.call_once(|| {
-        // SAFETY: the handler only increments an atomic, which is allowed in a forked child.
-        let code = unsafe { libc::pthread_atfork(None, None, Some(in_child)) };
-        assert_eq!(code, 0, "there is memory for a fork handler");
-    });
 }

@@ -56,6 +56,7 @@ pub struct Node {
 #[derive(Debug)]
 struct Inner {
     dir: PathBuf,
+    local_address: std::net::SocketAddr,
     nodes: NodeList,
     joins: bool,
     /// Set by [`Node::hand_over`].
@@ -89,6 +90,7 @@ impl Node {
         let address = listen.unwrap_or_else(|| nodes.own().peer_address.clone());
         let listener =
             TcpListener::bind(&address).map_err(|source| Error::Listen { address, source })?;
+        let local_address = listener.local_addr().map_err(Error::System)?;
         // Groups are opened later, when the working directory may be another.
         let dir = std::path::absolute(dir).map_err(Error::System)?;
         let controller = open_controller(&dir, &nodes, founding)?;
@@ -102,6 +104,7 @@ impl Node {
             Network::start(nodes.clone(), listener, security, controller).map_err(Error::System)?;
         let inner = Arc::new(Inner {
             dir,
+            local_address,
             nodes,
             joins,
             is_stopping: AtomicBool::new(false),
@@ -125,6 +128,11 @@ impl Node {
         let weak = node.downgrade();
         node.serve(service::RECOVERY, move |_, _| recover::serve(weak.clone()));
         Ok(node)
+    }
+
+    /// The address on which this node listens for its peers.
+    pub fn local_address(&self) -> std::net::SocketAddr {
+        self.inner.local_address
     }
 
     /// This node's id.

@@ -24,7 +24,7 @@ use strandline_wal::disk::{Disk, File, OpenMode};
 use crate::{Error, Result, StorageError};
 
 /// The name of a file is this prefix, the version, the page cache, the salt, and 0 or 1.
-const PREFIX: &str = "unsynced-";
+pub(crate) const PREFIX: &str = "unsynced-";
 const VERSION: &str = "v2";
 
 /// A record starts with the salt (4), its checksum (4), the length of its entry (4), its index (8)

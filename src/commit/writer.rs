@@ -476,7 +476,7 @@ impl Writer {
         Box::pin(self.committed.listen())
     }
 
-    fn notify_listeners(&self) {
+    pub(crate) fn notify_listeners(&self) {
         // Pairs with the fence in `Event::listen`: the listener sees the commit, or is seen here.
         fence(Ordering::SeqCst);
         if self.has_listeners.load(Ordering::Relaxed) {

@@ -214,6 +214,11 @@ impl Batch {
         Ok(Arc::clone(&self.store).commit_async(self.into_write()).await?.position)
     }
 
+    /// Returns the encoded length, in bytes.
+    pub(crate) fn size(&self) -> usize {
+        self.ops.encoded().len()
+    }
+
     pub(crate) fn into_write(self) -> Write {
         Write { action: Action::Batch(self.ops), durability: self.durability, reads: None }
     }

@@ -258,7 +258,7 @@ impl Transaction {
         if needs_check && !set.ranges().is_empty() {
             write.reads = Some(Reads {
                 #[cfg(feature = "replicated")]
-                proof: match open.store.writer()?.replica() {
+                proof: match open.store.replica() {
                     Some(_) => {
                         crate::raft::format::prove(&set, &open.snapshot, open.index_of(&set))?
                     }

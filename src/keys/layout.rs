@@ -19,6 +19,12 @@ const DATA: u8 = b'd';
 /// An index row is this tag, the deadline and the key, so that the oldest keys come first.
 const INDEX: u8 = b'i';
 
+/// The names of the store's own keyspaces start with this.
+const RESERVED_PREFIX: &str = "strandline.";
+
+/// The most bytes between a name and its types.
+const FLAGS_LEN_MAX: usize = 19;
+
 /// The types of a keyspace that was created without any.
 const UNTYPED: &str = "Bytes, Bytes";
 
@@ -60,31 +66,61 @@ pub(crate) struct Layout {
     name: String,
     types: String,
     expires: bool,
+    /// The token of the [load](crate::load) that has created the keyspace.
+    load: Option<u64>,
 }
 
 impl Layout {
     pub(crate) fn new<K, V>(name: &str, expires: bool) -> Self {
+        Self::with_types::<K, V>(name, expires, None)
+    }
+
+    pub(crate) fn of_load<K, V>(name: &str, token: u64) -> Self {
+        Self::with_types::<K, V>(name, false, Some(token))
+    }
+
+    fn with_types<K, V>(name: &str, expires: bool, load: Option<u64>) -> Self {
         let mut types = [type_name::<K>(), type_name::<V>()].map(without_paths).join(", ");
-        if types != UNTYPED && name.len() + 2 + types.len() > KEYSPACE_NAME_LEN_MAX {
+
+        // The choice must not depend on the other attributes, which a later caller does not know.
+        if types != UNTYPED && name.len() + FLAGS_LEN_MAX + types.len() > KEYSPACE_NAME_LEN_MAX {
             types = format!("{:08x}", crc32fast::hash(types.as_bytes()));
         }
-        Self { name: name.into(), types, expires }
+        Self { name: name.into(), types, expires, load }
     }
 
     /// Decodes a name from the engine's catalogue.
     pub(crate) fn decode(stored: &str) -> Self {
         let (name, attributes) = stored.split_once('\0').unwrap_or((stored, UNTYPED));
+        let token = attributes.strip_prefix('@').and_then(|rest| rest.split_at_checked(16));
+        let load = token.and_then(|(digits, _)| u64::from_str_radix(digits, 16).ok());
+        let attributes = token.map_or(attributes, |(_, rest)| rest);
+
         let expiring = attributes.strip_prefix('+');
         let types = expiring.unwrap_or(attributes).into();
-        Self { name: name.into(), types, expires: expiring.is_some() }
+        Self { name: name.into(), types, expires: expiring.is_some(), load }
     }
 
     pub(crate) fn encode(&self) -> String {
-        let Self { name, types, expires } = self;
-        if !expires && types == UNTYPED {
+        let Self { name, types, expires, load } = self;
+        if !expires && load.is_none() && types == UNTYPED {
             return name.clone();
         }
-        format!("{name}\0{}{types}", if *expires { "+" } else { "" })
+        let load = load.map(|token| format!("@{token:016x}")).unwrap_or_default();
+        format!("{name}\0{load}{}{types}", if *expires { "+" } else { "" })
+    }
+
+    /// Fails unless a program may use this name.
+    pub(crate) fn check_name(&self) -> Result<()> {
+        let name = &self.name;
+        if name.is_empty() || name.contains('\0') || name.starts_with(RESERVED_PREFIX) {
+            return Err(Error::InvalidArgument(format!("{name:?} cannot name a keyspace")));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn load(&self) -> Option<u64> {
+        self.load
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -178,11 +214,12 @@ mod tests {
 
     #[test]
     fn attributes_and_rows_have_a_fixed_encoding() {
-        let long = "n".repeat(245);
+        let long = "n".repeat(228);
         let golden = [
             (Layout::new::<Bytes, Bytes>("a", false), "a".into()),
             (Layout::new::<Bytes, Bytes>("a", true), "a\0+Bytes, Bytes".into()),
             (Layout::new::<(String, u8), Vec<i8>>("a", false), "a\0(String, u8), Vec<i8>".into()),
+            (Layout::of_load::<u8, u8>("a", 0x1f), "a\0@000000000000001fu8, u8".into()),
             (Layout::new::<u128, u128>(&long, true), format!("{long}\0+9b5194a1")),
         ];
         for (layout, stored) in golden {

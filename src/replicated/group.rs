@@ -56,7 +56,8 @@ impl Db {
 
 impl Group {
     fn replica(&self) -> Result<&Replica> {
-        Ok(self.0.writer()?.replica().expect("only a replicated store has a group"))
+        self.0.lifecycle().check()?;
+        Ok(self.0.replica().expect("only a replicated store has a group"))
     }
 
     /// Returns the leader, the members and this node's progress.

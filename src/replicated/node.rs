@@ -225,7 +225,7 @@ fn refuse_local_store(dir: &Path) -> Result<()> {
 
 fn check_options(options: &Options) -> Result<()> {
     let reason = if options.is_read_only {
-        "a replica cannot be opened read-only; open a checkpoint of it instead"
+        "a replica cannot be opened read-only; use `Options::stale_replica` instead"
     } else if options.node.is_some() {
         "the options of a node's store must not name a node of their own"
     } else {

@@ -16,6 +16,13 @@ pub(crate) mod waiting;
 /// The keyspace in which a replicated store keeps its own records. Programs never see it.
 pub(crate) const INTERNAL_KEYSPACE: &str = "strandline.internal";
 
+/// The keyspace that records the outcome of each [load](crate::load). Programs never see it.
+pub(crate) const LOADS_KEYSPACE: &str = "strandline.loads";
+
+pub(crate) fn is_internal(name: &str) -> bool {
+    name == INTERNAL_KEYSPACE || name == LOADS_KEYSPACE
+}
+
 /// Something that is ready to be committed.
 pub(crate) struct Write {
     pub action: Action,

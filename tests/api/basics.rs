@@ -3,27 +3,75 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_lite::future::block_on;
-use strandline::{Db, Durability, Error, MemoryBudget, Position};
+use strandline::{Db, Durability, Error, MemoryBudget, Position, Snapshot};
 use strandline_engine as engine;
 use strandline_wal::disk::RealDisk;
 
 use crate::{keys, open};
 
 #[test]
-fn a_directory_has_one_writer_or_any_number_of_readers() {
+fn a_directory_has_one_writer_and_any_number_of_readers() {
     let (dir, db) = open();
-    let read_only = Db::options().read_only(true);
+    let _readers = [(); 2].map(|()| Db::options().read_only(true).open(&dir).unwrap());
     assert!(matches!(Db::open(&dir), Err(Error::Locked(_))));
-    assert!(matches!(read_only.open(&dir), Err(Error::Locked(_))));
     db.close().unwrap();
-
-    let readers = [(); 2].map(|()| read_only.open(&dir).unwrap());
-    assert!(matches!(Db::open(&dir), Err(Error::Locked(_))));
-    drop(readers);
     Db::open(&dir).unwrap();
+}
+
+#[test]
+fn a_reader_sees_whole_commits_while_the_writer_flushes_and_compacts() {
+    const KEYS: u8 = 20;
+    let dir = tempfile::tempdir().unwrap();
+    let db = Db::options().memtable_size(256 << 10).open(&dir).unwrap();
+    let write = |round: u64| {
+        let mut batch = db.batch();
+        let value = round.to_le_bytes().repeat(200);
+        (0..KEYS).for_each(|key| batch.put(&db, [key], &value).unwrap());
+        batch.set_durability(if round % 50 < 25 { Durability::Disk } else { Durability::Memory });
+        assert_eq!(batch.commit().unwrap(), Position(round));
+    };
+    let check = |snapshot: &Snapshot, reader: &Db| {
+        let value = snapshot.position().0.to_le_bytes().repeat(200);
+        let equal = snapshot.iter(reader).filter(|pair| pair.as_ref().unwrap().1 == value);
+        assert_eq!(equal.count(), usize::from(KEYS));
+    };
+
+    write(1);
+    db.compact_range(..).unwrap();
+    let reader = Db::options().read_only(true).open(&dir).unwrap();
+    let (first, acknowledged) = (reader.snapshot(), AtomicU64::new(1));
+
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for round in 2..=400 {
+                write(round);
+                acknowledged.store(round, Ordering::SeqCst);
+            }
+        });
+        while !writer.is_finished() {
+            let before = Position(acknowledged.load(Ordering::SeqCst));
+            match reader.catch_up() {
+                Err(Error::Unavailable(_)) => continue,
+                position => assert!(position.unwrap() >= before),
+            }
+            check(&reader.snapshot(), &reader);
+        }
+    });
+
+    // The writer has removed the tables of the first snapshot, and reused the names of new ones.
+    assert_eq!(reader.catch_up().unwrap(), Position(400));
+    write(401);
+    db.compact_range(..).unwrap();
+    check(&first, &reader);
+
+    let copy = tempfile::tempdir().unwrap();
+    assert_eq!(reader.checkpoint(&copy).unwrap(), Position(400));
+    let copy = Db::open(&copy).unwrap();
+    check(&copy.snapshot(), &copy);
 }
 
 fn contents(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {

@@ -309,3 +309,66 @@ fn a_backup_is_restored_as_a_new_cluster() {
     let node = Node::open(cluster.dir(2), cluster.options(1).cluster_id(2)).unwrap();
     assert_eq!(keys(node.store("default", &Db::options()).unwrap().iter()), "copied logged");
 }
+
+#[test]
+fn a_lone_survivor_is_read_and_copied_if_stale_data_is_asked_for() {
+    let mut cluster = Cluster::new(2);
+    cluster.peers[1].push_str("+witness");
+    let nodes = [1, 2].map(|id| cluster.open(id, &Db::options()));
+    nodes[0].put("flushed", "").unwrap();
+    nodes[0].compact_range(..).unwrap();
+    nodes[0].put("logged", "").unwrap();
+    drop(nodes);
+
+    let open = |node, store| Db::options().stale_replica(store).open(cluster.dir(node));
+    assert!(matches!(open(1, 2), Err(Error::NotFound { .. })));
+    // A witness has the data only for as long as it has the whole log.
+    assert!(!matches!(open(2, 1).and_then(|witness| witness.get("flushed")), Ok(None)));
+
+    let survivor = open(1, 1).unwrap();
+    assert_eq!(keys(survivor.iter()), "flushed logged");
+    survivor.checkpoint(cluster.dir(0)).unwrap();
+    assert_eq!(keys(Db::open(cluster.dir(0)).unwrap().iter()), "flushed logged");
+}
+
+/// Regression: a worker that outlived its parent kept the directory locked and the port bound.
+#[cfg(target_os = "linux")]
+#[test]
+#[allow(unsafe_code)]
+fn a_forked_child_holds_neither_the_lock_nor_the_port() {
+    let cluster = Cluster::new(1);
+    let db = cluster.open(1, &Db::options());
+    db.put("key", "").unwrap();
+
+    // SAFETY: the child only makes system calls, and never returns.
+    let child = unsafe { libc::fork() };
+    if child == 0 {
+        // SAFETY: as above.
+        unsafe {
+            libc::sleep(PATIENCE.as_secs() as u32);
+            libc::_exit(0);
+        }
+    }
+
+    // Closing the store would release the lock for the child too, unlike the parent's death.
+    let log_dir = strandline_engine::log_dir(&cluster.dir(1)).canonicalize().unwrap();
+    wait_for(|| {
+        let mut open = std::fs::read_dir(format!("/proc/{child}/fd")).unwrap().flatten();
+        let is_of_log = |path: std::path::PathBuf| path.starts_with(&log_dir);
+        (!open.any(|entry| entry.path().read_link().is_ok_and(is_of_log))).then_some(())
+    });
+    db.close().unwrap();
+    let reopened = Db::options().replicated(cluster.options(1)).open(cluster.dir(1));
+
+    // SAFETY: the child has not been waited for, so the id is still its own.
+    let is_alive = unsafe {
+        let is_alive = libc::waitpid(child, std::ptr::null_mut(), libc::WNOHANG) == 0;
+        if is_alive {
+            libc::kill(child, libc::SIGKILL);
+            libc::waitpid(child, std::ptr::null_mut(), 0);
+        }
+        is_alive
+    };
+    assert!(is_alive);
+    assert_eq!(keys(reopened.unwrap().iter()), "key");
+}

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use strandline::{Bytes, Change, Db, Error, Keyspace, Position, Readable};
+use strandline::{Bytes, Change, Db, Error, Keyspace, Loader, Position, Readable};
 
 use super::open;
 use crate::{PATIENCE, keys};
@@ -150,4 +150,39 @@ fn the_feed_of_a_keyspace_has_its_types_and_nothing_else() {
         [Change::DropKeyspace(name())],
     ];
     assert_eq!(commits.map(|commit| commit.changes).collect::<Vec<_>>(), expected);
+}
+
+#[test]
+fn a_loaded_keyspace_appears_whole_or_not_at_all() {
+    let (place, db) = open();
+    let is_hidden = |db: &Db| {
+        matches!(db.keyspace("loaded"), Err(Error::InvalidArgument(_)))
+            && db.keyspace_names().unwrap() == ["default"]
+    };
+    let fill = |loader: &mut Loader, keys: std::ops::Range<u8>| {
+        keys.into_iter().try_for_each(|key| loader.put([key], vec![key; 1 << 20]))
+    };
+
+    // The store closes after one batch, so the load cannot clean up.
+    let interrupted = db.load_keyspace("loaded", |loader| {
+        fill(loader, 10..15)?;
+        assert!(is_hidden(&place.elsewhere(&db)));
+        db.clone().close()
+    });
+    assert!(matches!(interrupted, Err(Error::Closed)));
+    let db = place.open(&Db::options());
+    assert!(is_hidden(&db));
+
+    let overtaken = db.load_keyspace("loaded", |_: &mut Loader| {
+        db.load_keyspace("loaded", |loader| fill(loader, 0..5)).map(drop)
+    });
+    assert!(matches!(overtaken, Err(Error::KeyspaceDropped { .. })));
+    let again = db.load_keyspace("loaded", |loader| fill(loader, 0..1));
+    assert!(matches!(again, Err(Error::InvalidArgument(_))));
+    assert!(db.load_keyspace("failed", |_: &mut Loader| Err(Error::Conflict)).is_err());
+
+    let other = place.elsewhere(&db);
+    assert_eq!(other.keyspace_names().unwrap(), ["default", "loaded"]);
+    assert_eq!(keys(other.keyspace("loaded").unwrap().iter()), "\0 \x01 \x02 \x03 \x04");
+    other.keyspace("failed").unwrap();
 }

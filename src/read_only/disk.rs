@@ -1,49 +1,55 @@
-//! Opens a store without changing its files.
-//!
-//! Recovery rewrites the end of the WAL and the manifest. Instead of a second kind of recovery that
-//! does not, a read-only store runs the usual one on a disk that keeps all changes in memory.
+//! The disks of a read-only store and of its checkpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use strandline_wal::Result as DiskResult;
 use strandline_wal::disk::{
-    Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, RealDisk, Submitted, SyncMethod,
-    WriteQueue,
+    Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, RealDisk, Submitted, WriteQueue,
+    descriptors_max,
 };
 
-use crate::commit::journal::PageCache;
 use crate::write::lock;
-use crate::{Db, Options, Result};
 
 const PAGE_LEN: usize = 4096;
 
-pub(crate) fn open(path: &Path, options: &Options) -> Result<Db> {
-    let path = &std::path::absolute(path).map_err(|error| io_error("open", path, error))?;
-    let real = RealDisk::open(path, Some(SyncMethod::PortableFsync))?;
+/// The bytes that are read at a time when a file is frozen.
+const FREEZE_LEN: usize = 64 << 10;
 
-    // Nothing should be flushed or compacted, because the results would only take memory.
-    let mut options = options.clone().memtable_size(1 << 30);
-    options.engine.background = false;
-    options.engine.wal.keep_suspect_tail = true;
-    Db::open_on(
-        Arc::new(CopyOnWrite { real, changed: Mutex::default() }),
-        path,
-        &options,
-        PageCache::of,
-    )
-}
-
+/// Reads the real files, and keeps all changes in memory.
 #[derive(Debug)]
-struct CopyOnWrite {
+pub(super) struct CopyOnWrite {
     real: RealDisk,
     /// The files that were opened for writing, and `None` for those that were removed.
     changed: Mutex<BTreeMap<PathBuf, Option<Arc<Shadow>>>>,
+    /// The number of tables that were opened.
+    tables: AtomicUsize,
 }
 
 impl CopyOnWrite {
+    pub(super) fn new(real: RealDisk) -> Self {
+        Self { real, changed: Mutex::default(), tables: AtomicUsize::new(0) }
+    }
+
+    /// Copies a file that is being appended to into memory. It is read from its end, so that the
+    /// copy has everything that was written before any part of it.
+    pub(super) fn freeze(&self, path: &Path) -> DiskResult<()> {
+        let file = self.real.open(path, OpenMode::Read)?;
+        let copy = Arc::new(Shadow { original: None, pages: Mutex::default() });
+
+        let mut buffer = vec![0; FREEZE_LEN];
+        for chunk in (0..file.len()?.div_ceil(FREEZE_LEN as u64)).rev() {
+            let offset = chunk * FREEZE_LEN as u64;
+            let len = file.read_at(&mut buffer, offset)?;
+            copy.write_at(&buffer[..len], offset)?;
+        }
+        self.set(path, Some(copy));
+        Ok(())
+    }
+
     /// Returns the writable stand-in for an existing file.
     fn shadow(&self, path: &Path) -> DiskResult<Arc<Shadow>> {
         let mut changed = lock(&self.changed);
@@ -88,9 +94,7 @@ impl Disk for CopyOnWrite {
 
     fn open(&self, path: &Path, mode: OpenMode) -> DiskResult<Arc<dyn File>> {
         match mode {
-            OpenMode::Create | OpenMode::CreateLog if self.exists(path)? => {
-                Err(io_error("create", path, ErrorKind::AlreadyExists.into()))
-            }
+            // The writer may have used the same name meanwhile. Its file is then hidden.
             OpenMode::Create | OpenMode::CreateLog => {
                 let shadow = Arc::new(Shadow { original: None, pages: Mutex::default() });
                 self.set(path, Some(Arc::clone(&shadow)));
@@ -98,6 +102,13 @@ impl Disk for CopyOnWrite {
             }
             OpenMode::Write | OpenMode::Log => Ok(self.shadow(path)?),
             _ if self.is_changed(path) => Ok(self.shadow(path)?),
+            // A table keeps its descriptor, because the writer may remove it. The limit is a
+            // quarter of the process's descriptors, which leaves room for catching up.
+            _ if mode == OpenMode::Immutable
+                && self.tables.fetch_add(1, Ordering::Relaxed) < 2 * descriptors_max() =>
+            {
+                self.real.open(path, OpenMode::Read)
+            }
             _ => self.real.open(path, mode),
         }
     }
@@ -126,23 +137,8 @@ impl Disk for CopyOnWrite {
         Ok(())
     }
 
-    /// Takes a shared lock, which keeps a writer out and admits other readers.
-    fn lock(&self, path: &Path) -> DiskResult<Box<dyn Lock>> {
-        let file = match std::fs::File::open(path) {
-            Ok(file) => file,
-            // A copy may lack the file, and no writer can be running without it.
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                return Ok(Box::new(SharedLock { file: None, holder: 0 }));
-            }
-            Err(error) => return Err(io_error("open", path, error)),
-        };
-        match file.try_lock_shared() {
-            Ok(()) => Ok(Box::new(SharedLock { file: Some(file), holder: std::process::id() })),
-            Err(std::fs::TryLockError::WouldBlock) => {
-                Err(strandline_wal::Error::Locked { path: path.into() })
-            }
-            Err(std::fs::TryLockError::Error(error)) => Err(io_error("lock", path, error)),
-        }
+    fn lock(&self, _: &Path) -> DiskResult<Box<dyn Lock>> {
+        Ok(Box::new(NoLock))
     }
 
     fn write_queue(&self) -> DiskResult<Box<dyn WriteQueue>> {
@@ -155,20 +151,57 @@ impl Disk for CopyOnWrite {
 }
 
 #[derive(Debug)]
-struct SharedLock {
-    file: Option<std::fs::File>,
-    /// The id of the process that took the lock.
-    holder: u32,
-}
+struct NoLock;
 
-impl Lock for SharedLock {}
+impl Lock for NoLock {}
 
-impl Drop for SharedLock {
-    fn drop(&mut self) {
-        // Closing the file is not enough while a child process shares its descriptor.
-        if let Some(file) = self.file.as_ref().filter(|_| std::process::id() == self.holder) {
-            let _ = file.unlock();
-        }
+/// A real disk that refuses hard links.
+#[derive(Debug)]
+pub(super) struct WithoutLinks(pub RealDisk);
+
+impl Disk for WithoutLinks {
+    fn link(&self, _: &Path, to: &Path) -> DiskResult<()> {
+        Err(io_error("link", to, ErrorKind::Unsupported.into()))
+    }
+
+    fn create_dir_all(&self, dir: &Path) -> DiskResult<()> {
+        self.0.create_dir_all(dir)
+    }
+
+    fn list(&self, dir: &Path) -> DiskResult<Vec<String>> {
+        self.0.list(dir)
+    }
+
+    fn open(&self, path: &Path, mode: OpenMode) -> DiskResult<Arc<dyn File>> {
+        self.0.open(path, mode)
+    }
+
+    fn exists(&self, path: &Path) -> DiskResult<bool> {
+        self.0.exists(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> DiskResult<()> {
+        self.0.rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> DiskResult<()> {
+        self.0.remove(path)
+    }
+
+    fn sync_dir(&self, dir: &Path) -> DiskResult<()> {
+        self.0.sync_dir(dir)
+    }
+
+    fn lock(&self, path: &Path) -> DiskResult<Box<dyn Lock>> {
+        self.0.lock(path)
+    }
+
+    fn write_queue(&self) -> DiskResult<Box<dyn WriteQueue>> {
+        self.0.write_queue()
+    }
+
+    fn profile(&self) -> Profile {
+        self.0.profile()
     }
 }
 
@@ -272,6 +305,10 @@ impl WriteQueue for Immediate {
     }
 }
 
-fn io_error(operation: &'static str, path: &Path, source: std::io::Error) -> strandline_wal::Error {
+pub(super) fn io_error(
+    operation: &'static str,
+    path: &Path,
+    source: std::io::Error,
+) -> strandline_wal::Error {
     strandline_wal::Error::Io { operation, path: path.into(), offset: 0, source }
 }

@@ -1,0 +1,108 @@
+//! Opens a store without changing its files, also while another process is writing them.
+//!
+//! Recovery rewrites the end of the WAL and the manifest. Instead of a second kind of recovery that
+//! does not, a read-only store runs the usual one on a [`disk`] that keeps all changes in memory.
+//!
+//! The reader takes no lock, and the writer does not know of it. To recovery, a file that changes
+//! under it looks corrupt or missing: every record has a checksum and a position, and recovery
+//! accepts no gap. It is then repeated. Once it has succeeded, the reader needs only its memtable
+//! and the tables, which never change and stay readable through its descriptors.
+
+mod disk;
+#[cfg(feature = "replicated")]
+mod replica;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use strandline_engine as engine;
+use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
+
+use crate::commit::journal::{self, PageCache};
+use crate::commit::writer::Log;
+use crate::store::{Store, recover_local};
+use crate::{Error, Options, Result};
+use disk::{CopyOnWrite, WithoutLinks, io_error};
+
+/// The most attempts to recover, and how often the same error must recur to count as real.
+const ATTEMPTS_MAX: usize = 100;
+const REPEATS_MIN: usize = 4;
+
+pub(crate) fn open(path: &Path, options: &Options) -> Result<Store> {
+    let path = &std::path::absolute(path).map_err(|error| io_error("open", path, error))?;
+
+    // Nothing should be flushed or compacted, because the results would only take memory.
+    let mut options = options.clone().memtable_size(1 << 30);
+    options.engine.background = false;
+    options.engine.wal.keep_suspect_tail = true;
+    #[cfg(feature = "replicated")]
+    if let Some(group) = options.stale_replica {
+        options.engine.group = group;
+    }
+
+    let disk = Arc::new(CopyOnWrite::new(real_disk(path)?));
+    Store::new(recover(path, &options)?, Log::ReadOnly, disk, path, &options)
+}
+
+/// Returns the disk for a checkpoint. A table that a reader has flushed exists only in memory, so a
+/// hard link would get the writer's table of the same name.
+pub(crate) fn copying_disk(path: &Path) -> Result<Arc<dyn Disk>> {
+    Ok(Arc::new(WithoutLinks(real_disk(path)?)))
+}
+
+fn real_disk(path: &Path) -> Result<RealDisk> {
+    Ok(RealDisk::open(path, Some(SyncMethod::PortableFsync))?)
+}
+
+/// Returns an engine with every write that was acknowledged before the call.
+pub(crate) fn recover(path: &Path, options: &Options) -> Result<engine::Db> {
+    let (mut message, mut repeats) = (String::new(), 0);
+    for attempt in 0..ATTEMPTS_MAX {
+        let error = match recover_once(path, options, attempt > 0) {
+            Ok(engine) => return Ok(engine),
+            Err(error) => error,
+        };
+
+        repeats = if error.to_string() == message { repeats + 1 } else { 1 };
+        message = error.to_string();
+        if repeats == REPEATS_MIN {
+            return Err(error);
+        }
+    }
+    Err(Error::Unavailable(format!("the writer keeps changing the files: {message}")))
+}
+
+fn recover_once(path: &Path, options: &Options, has_failed: bool) -> Result<engine::Db> {
+    let disk = Arc::new(CopyOnWrite::new(real_disk(path)?));
+    let group = options.engine.group;
+    if !disk.exists(&group.state_dir(path))? && !crate::store::is_of_node(&*disk, path)? {
+        return Err(Error::NotFound { path: path.into() });
+    }
+
+    // The journal is reused once the WAL has its entries, so it must be the older of the two.
+    for name in disk.list(path)?.iter().filter(|name| name.starts_with(journal::PREFIX)) {
+        disk.freeze(&path.join(name))?;
+    }
+    if has_failed {
+        freeze_newest_segments(&disk, &group.log_dir(path))?;
+    }
+
+    #[cfg(feature = "replicated")]
+    if options.stale_replica.is_some() {
+        return replica::recover(disk, path, options);
+    }
+    Ok(recover_local(disk, path, options, PageCache::of)?.0)
+}
+
+/// A busy writer overtakes a scan of the WAL, which then finds valid groups behind a hole. The
+/// segment that it writes to is one of the last two that were modified; the other may be a spare.
+fn freeze_newest_segments(disk: &CopyOnWrite, log_dir: &Path) -> Result<()> {
+    let entries = log_dir.read_dir().into_iter().flatten().flatten();
+    let segments = entries.filter(|entry| entry.path().extension() == Some("segment".as_ref()));
+    let mut by_time: Vec<_> = segments
+        .filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path())))
+        .collect();
+
+    by_time.sort_unstable();
+    Ok(by_time.iter().rev().take(2).try_for_each(|(_, path)| disk.freeze(path))?)
+}

@@ -1,0 +1,51 @@
+//! Recovers a replica's data without its group.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use strandline_engine as engine;
+use strandline_engine::{Changes, Entry, EntryKind, Range, Read, StateMachine};
+use strandline_replication::group::GroupMachine;
+use strandline_replication::replication_state_len;
+use strandline_wal::disk::Disk;
+
+use crate::raft::applier::Applier;
+use crate::raft::format::INTERNAL;
+use crate::{Error, Options, Result};
+
+/// Applies the whole log, because only a majority knows how much of it is committed.
+pub(super) fn recover(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Result<engine::Db> {
+    let not_found = || Error::NotFound { path: options.engine.group.dir(path) };
+    if !disk.exists(&options.engine.group.state_dir(path))? {
+        return Err(not_found());
+    }
+    engine::Db::refuse_incomplete_restore(&*disk, path)?;
+
+    let machine = WithoutMembers(GroupMachine::new(Box::new(Applier::new()), Arc::default()));
+    let engine = engine::Db::open_with(disk, path, options.engine.clone(), Box::new(machine))?;
+    engine.check_running()?;
+
+    // Every write leaves an internal row. A replica without data must not pass for an empty store.
+    let has_data = engine.view().range(INTERNAL, Range::all()).next().transpose()?.is_some();
+    if has_data { Ok(engine) } else { Err(not_found()) }
+}
+
+/// Executes requests, and ignores the membership of the group.
+struct WithoutMembers(GroupMachine);
+
+impl StateMachine for WithoutMembers {
+    fn observe(&mut self, entry: &Entry<'_>) {
+        self.0.observe(entry);
+    }
+
+    fn apply(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> engine::Result<()> {
+        match entry.header.kind {
+            EntryKind::MEMBERSHIP => Ok(()),
+            _ => self.0.apply(entry, changes),
+        }
+    }
+
+    fn restore(&mut self, state: &[u8]) -> engine::Result<()> {
+        self.0.restore(&state[replication_state_len(state).unwrap_or(0)..])
+    }
+}
