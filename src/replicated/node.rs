@@ -103,7 +103,7 @@ impl Node {
 
     /// Implements [`Options::replicated`].
     pub(crate) fn open_store(dir: &Path, node: NodeOptions, options: &Options) -> Result<Db> {
-        let options = Options { node: None, ..options.clone() };
+        let options = Options { node: None, creates: true, ..options.clone() };
         check_options(&options)?;
         Node::open(dir, node)?.start(DEFAULT_DATABASE, &options, true)
     }
@@ -226,6 +226,8 @@ fn refuse_local_store(dir: &Path) -> Result<()> {
 fn check_options(options: &Options) -> Result<()> {
     let reason = if options.is_read_only {
         "a replica cannot be opened read-only; use `Options::stale_replica` instead"
+    } else if !options.creates {
+        "a node creates its directory when it is opened, so its stores cannot forbid that"
     } else if options.node.is_some() {
         "the options of a node's store must not name a node of their own"
     } else {

@@ -159,8 +159,8 @@ fn a_loaded_keyspace_appears_whole_or_not_at_all() {
         matches!(db.keyspace("loaded"), Err(Error::InvalidArgument(_)))
             && db.keyspace_names().unwrap() == ["default"]
     };
-    let fill = |loader: &mut Loader, keys: std::ops::Range<u8>| {
-        keys.into_iter().try_for_each(|key| loader.put([key], vec![key; 1 << 20]))
+    let fill = |loader: &mut Loader, mut keys: std::ops::Range<u8>| {
+        keys.try_for_each(|key| loader.put([key], vec![key; 1 << 20]))
     };
 
     // The store closes after one batch, so the load cannot clean up.
