@@ -6,15 +6,17 @@ use std::sync::Arc;
 
 use strandline_engine as engine;
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId};
-use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
+use strandline_wal::disk::{Disk, RealDisk, SimulatedDisk, SyncMethod};
 
 use crate::commit::journal::PageCache;
-use crate::handles::transaction::transact;
+use crate::handles::retry::{transact, transact_async};
+use crate::keys::layout::Layout;
+use crate::read_only;
 use crate::store::Store;
-use crate::write::{Action, INTERNAL_KEYSPACE, Write};
+use crate::write::{Action, Write, is_internal};
 use crate::{
-    Batch, ChangeFeed, Error, Keyspace, Options, Position, Result, Snapshot, Statistics,
-    Transaction,
+    Batch, Bytes, ChangeFeed, Error, KeyType, Keyspace, Machine, Options, Position, Readable,
+    Result, Snapshot, Statistics, Transaction, ValueType, View,
 };
 
 /// A store in a directory, which may be one replica of a replicated store.
@@ -35,6 +37,12 @@ impl Deref for Db {
     }
 }
 
+impl Readable for Db {
+    fn as_view(&self) -> View<'_> {
+        self.default.as_view()
+    }
+}
+
 impl Db {
     /// Opens the store in the directory `path` with the default options. It creates the store if
     /// necessary, and recovers it after a crash.
@@ -44,6 +52,24 @@ impl Db {
     /// [`Error::Locked`], [`Error::Corruption`], [`Error::Incompatible`], or an error of the disk.
     pub fn open(path: impl AsRef<Path>) -> Result<Db> {
         Options::default().open(path)
+    }
+
+    /// Creates an empty store that exists only in memory, for tests. It has all features of a local
+    /// store, and its data is gone once it is closed.
+    ///
+    /// ```
+    /// let db = strandline::Db::temporary()?;
+    /// db.put("key", "value")?;
+    /// # Ok::<(), strandline::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Storage`] if the system refuses a thread.
+    pub fn temporary() -> Result<Db> {
+        // A checkpoint first tries to link the tables on the real disk, where this path is invalid.
+        let path = Path::new("/dev/null/strandline");
+        Db::open_on(SimulatedDisk::new(1), path, &Options::default(), |_| PageCache::UNKNOWN)
     }
 
     /// Returns the default options, to be changed and then [opened](Options::open).
@@ -62,7 +88,8 @@ impl Db {
     }
 
     pub(crate) fn of(store: Arc<Store>) -> Db {
-        Db { default: Keyspace::new(store, KeyspaceId::DEFAULT, KEYSPACE_DEFAULT_NAME) }
+        let layout = Arc::new(Layout::decode(KEYSPACE_DEFAULT_NAME));
+        Db { default: Keyspace::new(store, KeyspaceId::DEFAULT, layout) }
     }
 
     /// Returns the keyspace with this name, and creates it durably if it does not exist. Keyspaces
@@ -70,21 +97,97 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidArgument`] unless the name has 1 to 255 bytes and differs from
-    /// `strandline.internal`, or the error of a write.
+    /// [`Error::InvalidArgument`] unless the name has 1 to 255 bytes, has no NUL and does not start
+    /// with `strandline.`, or while the keyspace is [being loaded](Db::load_keyspace).
+    /// [`Error::WrongType`] if the keyspace has other types than bytes.
+    /// Otherwise the error of a write.
     pub fn keyspace(&self, name: &str) -> Result<Keyspace> {
-        if name == INTERNAL_KEYSPACE {
-            return Err(Error::InvalidArgument(format!("the keyspace name {name} is reserved")));
-        }
+        self.typed_keyspace::<Bytes, Bytes>(name)
+    }
 
+    /// Like [`keyspace`](Db::keyspace), with keys of type `K` and values of type `V`. Types other
+    /// than [`Bytes`] need the feature `typed`; see [`KeyType`] and [`ValueType`].
+    ///
+    /// The keyspace records the names of its types, without their modules, and can be opened only
+    /// with the same ones. Its own name is limited to 228 bytes.
+    ///
+    /// ```
+    /// # let db = strandline::Db::temporary()?;
+    /// let tides = db.typed_keyspace::<(String, i32), f64>("tides")?;
+    /// let brest = String::from("Brest");
+    /// tides.put((brest.clone(), 10), 6.1)?;
+    /// db.transact(|tx| tx.put(&tides, (brest.clone(), -2), 0.8))?;
+    ///
+    /// let ((_, hour), metres) = tides.prefix(&brest).next().unwrap()?;
+    /// assert_eq!((hour, metres), (-2, 0.8));
+    /// assert!(db.typed_keyspace::<(String, u32), f64>("tides").is_err());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The same as [`keyspace`](Db::keyspace).
+    pub fn typed_keyspace<K: KeyType, V: ValueType>(&self, name: &str) -> Result<Keyspace<K, V>> {
+        self.open_keyspace(&Layout::new::<K, V>(name, false))
+    }
+
+    /// Like [`typed_keyspace`](Db::typed_keyspace), for a keyspace whose keys can have a time to
+    /// live. It keeps that property however it is opened later.
+    ///
+    /// A key is invisible once its time has passed by the system clock, which in a replicated store
+    /// is the leader's. The store then deletes it in the background, normally within a second, and
+    /// the change feed reports that. Keys are limited to 9 bytes less than usual, and values to 8.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # let db = strandline::Db::temporary()?;
+    /// let sessions: strandline::Keyspace = db.expiring_keyspace("sessions")?;
+    /// sessions.put_with_ttl("ada", "token", Duration::from_secs(3600))?;
+    /// sessions.put_with_ttl("bob", "token", Duration::ZERO)?;
+    /// assert!(sessions.contains_key("ada")? && !sessions.contains_key("bob")?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The same as [`keyspace`](Db::keyspace). [`Error::WrongType`] also means that the keyspace
+    /// was created without expiry.
+    pub fn expiring_keyspace<K: KeyType, V: ValueType>(
+        &self,
+        name: &str,
+    ) -> Result<Keyspace<K, V>> {
+        self.open_keyspace(&Layout::new::<K, V>(name, true))
+    }
+
+    fn open_keyspace<K, V>(&self, wanted: &Layout) -> Result<Keyspace<K, V>> {
+        wanted.check_name()?;
+        let (id, found) = self.find_or_create(wanted)?;
+        if self.is_loading(&found)? {
+            return Err(Error::InvalidArgument(format!(
+                "keyspace {:?} is being loaded; if that load was interrupted, load it again",
+                wanted.name()
+            )));
+        }
+        found.check(wanted)?;
+
+        if found.expires() {
+            self.store().wake_purger();
+        }
+        Ok(Keyspace::new(Arc::clone(self.store()), id, found.into()))
+    }
+
+    /// Returns the keyspace with the name of `wanted`, which may have other properties.
+    pub(crate) fn find_or_create(&self, wanted: &Layout) -> Result<(KeyspaceId, Layout)> {
         // The loop repeats only if somebody drops the keyspace right after its creation.
         loop {
-            if let Some(id) = self.store().current()?.keyspace(name) {
-                return Ok(Keyspace::new(Arc::clone(self.store()), id, name));
+            let engine = self.store().current()?;
+            if let Some(id) = engine.keyspace(wanted.name()) {
+                return Ok((id, Layout::decode(&engine.keyspace_name(id).unwrap_or_default())));
             }
-            engine::keyspace_create_entry(name)?;
+            engine::keyspace_create_entry(&wanted.encode())?;
             self.reserve_internal_keyspace()?;
-            self.store().commit(Write::durable(Action::CreateKeyspace(name.into())))?;
+            self.store().commit(Write::durable(Action::CreateKeyspace(wanted.encode())))?;
         }
     }
 
@@ -105,8 +208,14 @@ impl Db {
     ///
     /// Those of a read from a [`Keyspace`](Keyspace#errors).
     pub fn keyspace_names(&self) -> Result<Vec<String>> {
-        let names = self.store().view()?.keyspaces().into_iter().map(|(_, name)| name);
-        Ok(names.filter(|name| name != INTERNAL_KEYSPACE).collect())
+        let mut names = Vec::new();
+        for (_, stored) in self.store().view()?.keyspaces() {
+            let layout = Layout::decode(&stored);
+            if !is_internal(layout.name()) && !self.is_loading(&layout)? {
+                names.push(layout.name().to_owned());
+            }
+        }
+        Ok(names)
     }
 
     /// Durably drops a keyspace with all its keys, in constant time. Its handles then return
@@ -116,7 +225,7 @@ impl Db {
     /// # Errors
     ///
     /// [`Error::InvalidArgument`] for the `default` keyspace, or an error of the disk.
-    pub fn drop_keyspace(&self, keyspace: &Keyspace) -> Result<()> {
+    pub fn drop_keyspace<K, V>(&self, keyspace: &Keyspace<K, V>) -> Result<()> {
         match keyspace.id_in(self.store())? {
             KeyspaceId::DEFAULT => {
                 Err(Error::InvalidArgument("the default keyspace cannot be dropped".into()))
@@ -136,6 +245,22 @@ impl Db {
     /// Returns a consistent view of all keyspaces. It includes every acknowledged write.
     pub fn snapshot(&self) -> Snapshot {
         Snapshot::new(Arc::clone(self.store()), self.store().view())
+    }
+
+    /// Like [`snapshot`](Db::snapshot), but does not block while a replicated store confirms that
+    /// it is current. Reads of the snapshot never use the network.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let db = strandline::Db::open(&dir)?;
+    /// # futures_lite::future::block_on(async {
+    /// db.put_async("tide", "high").await?;
+    /// assert!(db.snapshot_async().await.get(&db, "tide")?.is_some());
+    /// # Ok::<_, strandline::Error>(()) })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub async fn snapshot_async(&self) -> Snapshot {
+        Snapshot::new_async(self.store()).await
     }
 
     /// Starts a transaction. Use [`transact`](Db::transact) to retry conflicts automatically.
@@ -169,7 +294,8 @@ impl Db {
     ///
     /// The error of `body`, in which case nothing is written, or that of [`Batch::commit`].
     /// [`Error::Conflict`] means that `body` itself keeps changing what it has read, outside of the
-    /// transaction.
+    /// transaction. [`Error::NestedTransaction`] if this is called from the `body` of a transaction
+    /// in any store.
     pub fn transact<T, E: From<Error>>(
         &self,
         body: impl FnMut(&mut Transaction) -> Result<T, E>,
@@ -177,9 +303,77 @@ impl Db {
         transact(self.store(), body)
     }
 
+    /// Like [`transaction`](Db::transaction), but does not block while a replicated store confirms
+    /// that it is current. Reads of the transaction never use the network.
+    pub async fn transaction_async(&self) -> Transaction {
+        Transaction::new_async(self.store()).await
+    }
+
+    /// Like [`transact`](Db::transact), but waits for the network, for fsyncs and for other
+    /// transactions without blocking, on any async runtime.
+    ///
+    /// `body` first runs in the caller's task. After a conflict it runs on another thread, so it
+    /// must own what it uses. If the future is dropped, the transaction commits once or not at all.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let db = strandline::Db::open(&dir)?;
+    /// let visits = db.keyspace("visits")?;
+    /// let visit = db.transact_async(move |tx| {
+    ///     let count = tx.get(&visits, "home")?.map_or(0, |count| count[0]);
+    ///     tx.put(&visits, "home", [count + 1])
+    /// });
+    /// futures_lite::future::block_on(visit)?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The same as [`transact`](Db::transact).
+    pub async fn transact_async<T: Send + 'static, E: From<Error> + Send + 'static>(
+        &self,
+        body: impl FnMut(&mut Transaction) -> Result<T, E> + Send + 'static,
+    ) -> Result<T, E> {
+        transact_async(self.store(), body).await
+    }
+
+    /// Executes `command` in `machine` as one transaction, and returns the reply.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`transact`](Db::transact).
+    pub fn execute<M: Machine>(&self, machine: &M, command: &M::Command) -> Result<M::Reply> {
+        self.transact(|tx| machine.apply(tx, command))
+    }
+
     /// Returns the position of the last commit that this node has applied.
     pub fn position(&self) -> Position {
         Position(self.store().applied().0)
+    }
+
+    /// Lets a [read-only](Options::read_only) store see what its writer has acknowledged since it
+    /// was opened, and returns the new position. Existing snapshots and iterators keep their state.
+    /// Any other store is always current.
+    ///
+    /// This takes as long as opening, which replays the writes that have not been flushed.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// let writer = strandline::Db::open(&dir)?; // Usually in another process.
+    /// let reader = strandline::Db::options().read_only(true).open(&dir)?;
+    /// writer.put("key", "value")?;
+    /// assert!(!reader.contains_key("key")?);
+    /// reader.catch_up()?;
+    /// assert!(reader.contains_key("key")?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Options::open`]. The store then keeps its old state.
+    pub fn catch_up(&self) -> Result<Position> {
+        self.store().replace_engine(read_only::recover)?;
+        Ok(self.position())
     }
 
     /// Returns the sizes and the activity of the store on this node.
@@ -188,17 +382,18 @@ impl Db {
     ///
     /// [`Error::Closed`] or [`Error::Forked`].
     pub fn statistics(&self) -> Result<Statistics> {
-        Ok(Statistics::of(self.store().engine()?))
+        Ok(Statistics::of(&*self.store().engine()?))
     }
 
-    /// Returns a feed of the commits after the position `after`. See [`ChangeFeed`].
+    /// Returns a feed of the commits after the position `after`. See [`ChangeFeed`]. It reports
+    /// typed keys and values as bytes; [`Keyspace::changes`] decodes them.
     ///
     /// # Errors
     ///
     /// [`Error::ChangesTrimmed`] if those commits are no longer in the WAL, and
     /// [`Error::InvalidArgument`] if the store has not reached `after`.
     pub fn changes(&self, after: Position) -> Result<ChangeFeed> {
-        ChangeFeed::new(Arc::clone(self.store()), after)
+        ChangeFeed::new(Arc::clone(self.store()), after, None)
     }
 
     /// Waits until all earlier writes are on disk. Only writes at
@@ -216,8 +411,8 @@ impl Db {
     ///
     /// The copy includes every write that was acknowledged before the call, and writes continue
     /// meanwhile. On the same file system the tables are hard-linked, which takes almost no time or
-    /// space but does not protect against the loss of that disk. Elsewhere they are copied. The
-    /// copy of a replicated store is not replicated.
+    /// space but does not protect against the loss of that disk. Elsewhere, and from a read-only
+    /// store, they are copied. The copy of a replicated store is not replicated.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -236,9 +431,9 @@ impl Db {
     /// [`open`](Db::open) refuses it.
     pub fn checkpoint(&self, path: impl AsRef<Path>) -> Result<Position> {
         let (path, engine) = (path.as_ref(), self.store().current()?);
-        self.store().writer()?.check_writable()?;
         let mut wal = strandline_wal::Options::default();
         let disk: Arc<dyn Disk> = match self.store().simulated_disk() {
+            _ if self.store().is_read_only() => read_only::copying_disk(path)?,
             Some(disk) => {
                 wal.new_log_id = crate::testing::log_id(path);
                 Arc::clone(disk)

@@ -68,5 +68,5 @@ fn convert(dir: &Path) -> Result<()> {
     Db::open(dir)?.close()?;
     let engine = open()?;
     prepare_founder(&engine, dir)?;
-    Ok(engine.close_with_machine_state(replaying(Box::new(Applier::new(None)?)).state())?)
+    Ok(engine.close_with_machine_state(replaying(Box::new(Applier::new())).state())?)
 }

@@ -1,4 +1,4 @@
-//! A store that is replicated across several processes with Raft.
+//! A store that is replicated across several processes with Raft. Needs the feature `replicated`.
 //!
 //! It is the same [`Db`](crate::Db), opened with
 //! [`Options::replicated`](crate::Options::replicated). Any node accepts writes and reads. A write
@@ -19,12 +19,13 @@
 //! ```
 //!
 //! [`Db::group`](crate::Db::group) leads to the members and the leader. A [`Node`] hosts several
-//! independent stores, or runs your own state [`Machine`].
+//! independent stores.
 //!
 //! A node waits for the others only at its first start, until it has founded or joined its cluster.
 //! Requests wait for a leader, for about the
 //! [request timeout](NodeOptions::request_timeout). Each read, snapshot and transaction starts with
-//! a round trip to a majority, which blocks. The store needs no async runtime.
+//! a round trip to a majority. [`Db::snapshot_async`](crate::Db::snapshot_async) and
+//! [`Db::transact_async`](crate::Db::transact_async) wait for it without blocking, on any runtime.
 
 mod group;
 mod local_data;
@@ -33,7 +34,6 @@ mod options;
 #[doc(hidden)]
 pub mod protocol;
 
-pub use crate::raft::machine::{Command, Machine};
 pub use group::{Group, Status};
 pub use node::{Node, Recovery, restore};
 pub use options::NodeOptions;
