@@ -132,8 +132,7 @@ impl From<EngineError> for Error {
             EngineError::Wal(
                 WalError::FormatVersion { .. }
                 | WalError::Unknown { .. }
-                | WalError::Foreign { .. }
-                | WalError::RemovedFeature { .. },
+                | WalError::Foreign { .. },
             ) => Error::Incompatible,
             // An entry with a valid checksum that cannot be applied came from another program.
             EngineError::Malformed { what: "entry" | "keyspace entry", .. } => Error::Incompatible,

@@ -92,8 +92,6 @@ pub const GAP_ACKNOWLEDGED: u8 = 39;
 /// Committed entries are supplied to repair a log whose entry before the corruption was never
 /// committed.
 pub const REPAIRED_BEHIND_ANOTHER_TERM: u8 = 43;
-/// A tail hint declares records durable that have only been accepted.
-pub const TAIL_HINT_AHEAD_OF_DISK: u8 = 45;
 /// A restart forgets the newest membership change.
 pub const MEMBERS_FORGOTTEN: u8 = 46;
 /// A directory is locked while writes of an earlier process to it are still in flight.

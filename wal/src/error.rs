@@ -92,18 +92,6 @@ pub enum Error {
         /// A description of the actual file.
         found: String,
     },
-    /// The log uses a feature that this version no longer supports. Nothing was changed.
-    #[error(
-        "{} belongs to a log that uses {feature}, which this version no longer supports; \
-         nothing was changed, so copy the data out with the version that wrote it",
-        path.display()
-    )]
-    RemovedFeature {
-        /// The file that shows the use of the feature.
-        path: PathBuf,
-        /// The name of the feature.
-        feature: &'static str,
-    },
     /// Another process, or another open log in this process, uses the directory.
     #[error(
         "{} is locked: another process uses this directory; stop it or choose another directory",
@@ -133,25 +121,6 @@ pub enum Error {
     Full {
         /// The directory of the log.
         path: PathBuf,
-    },
-    /// The log has reached [`Options::log_size_max`](crate::Options::log_size_max). The write was
-    /// refused before anything changed, and appends succeed again after a trim.
-    #[error(
-        "the log in {} has reached its size limit of {size_max} bytes: it holds positions {first} \
-         to {last} and {held} trimmed segments; writes resume when the oldest records are trimmed",
-        path.display()
-    )]
-    Capped {
-        /// The directory of the log.
-        path: PathBuf,
-        /// The limit, in bytes.
-        size_max: u64,
-        /// The first LSN in the log.
-        first: u64,
-        /// The last LSN in the log.
-        last: u64,
-        /// The number of trimmed segments that cannot be recycled yet.
-        held: usize,
     },
     /// A write failed and could not be repeated in another segment. Every append returns this error
     /// until the log is reopened.
@@ -238,19 +207,9 @@ impl Error {
                 expected: expected.clone(),
                 found: found.clone(),
             },
-            Error::RemovedFeature { path, feature } => {
-                Error::RemovedFeature { path: path.clone(), feature }
-            }
             Error::Locked { path } => Error::Locked { path: path.clone() },
             Error::Vanished { path } => Error::Vanished { path: path.clone() },
             Error::Full { path } => Error::Full { path: path.clone() },
-            Error::Capped { path, size_max, first, last, held } => Error::Capped {
-                path: path.clone(),
-                size_max: *size_max,
-                first: *first,
-                last: *last,
-                held: *held,
-            },
             Error::Poisoned { reason } => Error::Poisoned { reason: reason.clone() },
             Error::TooLarge { size, size_max } => {
                 Error::TooLarge { size: *size, size_max: *size_max }
@@ -266,10 +225,10 @@ impl Error {
         }
     }
 
-    /// Whether the disk is full or the log has reached its size limit.
+    /// Whether the disk is full.
     pub fn is_full(&self) -> bool {
         match self {
-            Error::Full { .. } | Error::Capped { .. } => true,
+            Error::Full { .. } => true,
             Error::Io { source, .. } => {
                 matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
             }

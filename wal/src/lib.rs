@@ -28,43 +28,8 @@
 //! On a full disk, `append` fails before anything has changed, and succeeds again once there is
 //! space.
 //!
-//! To append without blocking a thread until the record is durable, call [`submit`](Wal::submit)
-//! and await the ticket:
-//!
-//! ```
-//! use strandline_wal::{Options, Wal, disk::RealDisk};
-//! use std::{future::Future, pin::pin, sync::Arc, task::{Context, Poll, Wake, Waker}};
-//!
-//! # struct Unpark(std::thread::Thread);
-//! # impl Wake for Unpark { fn wake(self: Arc<Self>) { self.0.unpark(); } }
-//! # fn block_on<F: Future>(future: F) -> F::Output {
-//! #     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
-//! #     let mut future = pin!(future);
-//! #     loop {
-//! #         match future.as_mut().poll(&mut Context::from_waker(&waker)) {
-//! #             Poll::Ready(output) => return output,
-//! #             Poll::Pending => std::thread::park(),
-//! #         }
-//! #     }
-//! # }
-//! # let dir = std::env::temp_dir().join(format!("strandline-lib-{}", std::process::id()));
-//! # let disk = Arc::new(RealDisk::open(&dir, None)?);
-//! # let (wal, _) = Wal::open(disk, &dir, Options::default())?;
-//! let work = async {
-//!     let first = wal.submit(&[b"a record"])?; // has its LSN, but is not durable yet
-//!     let second = wal.submit(&[b"another"])?;
-//!     second.await?; // records become durable in order
-//!     assert!(first.is_durable());
-//!     strandline_wal::Result::Ok(())
-//! };
-//! block_on(work)?; // any executor
-//! # wal.close()?;
-//! # std::fs::remove_dir_all(&dir)?;
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
-//!
 //! An event loop opens the log with [`Options::events`] and calls [`Wal::pump`] whenever
-//! [`Wal::completion_fd`] is readable. `examples/futures.rs` runs a thousand writers on one thread.
+//! [`Wal::completion_fd`] is readable.
 //!
 //! A log owns no thread. Its background work runs on the [`pool`] of the process.
 //!
@@ -118,7 +83,6 @@ pub use segments::removal::remove;
 pub use stats::histogram::Histogram;
 pub use stats::{Space, Stats};
 pub use wal::Wal;
-pub use wal::ticket::Ticket;
 
 /// A log sequence number: the position of a record in the local log. Records are numbered from 1
 /// without gaps, and 0 means "before the first record".

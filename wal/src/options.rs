@@ -18,7 +18,7 @@ pub struct Options {
     pub segment_size: u64,
     /// The size of the first segments, in bytes. Segments grow towards `segment_size` with the
     /// write rate, and shrink back when the log is idle. All segments have the size `segment_size`
-    /// if this value is not smaller, or if `log_size_max` is set. The default is 256 KiB.
+    /// if this value is not smaller. The default is 256 KiB.
     pub segment_size_min: u64,
     /// How many segments are kept preallocated, from 1 to 64. One more is reserved for recovering
     /// from a failed write. The default is 2.
@@ -37,13 +37,6 @@ pub struct Options {
     /// records that wait for the disk, and half for recent records and unused buffers. The log may
     /// always hold one append of each kind. The default is `None`.
     pub memory_max: Option<Arc<AtomicUsize>>,
-    /// The distance between tail hints in the active segment, in bytes, at most 4 GiB. The default
-    /// is 4 MiB.
-    ///
-    /// Each hint costs one extra block write. Recovery then reads two or three times this distance,
-    /// or up to ten times after groups of 512 KiB or more. With 0 there are no hints, and recovery
-    /// reads the whole newest segment and detects any corruption in it.
-    pub tail_hint_interval: u64,
     /// Leave a [suspect tail](crate::Tail::Suspect) untouched until
     /// [`Wal::fence`](crate::Wal::fence) or the first append. A replica uses this to record first
     /// that it may have lost entries. The default is `false`.
@@ -61,9 +54,6 @@ pub struct Options {
     /// [`Wal::completion_fd`](crate::Wal::completion_fd). This is for an event loop that calls
     /// [`Wal::pump`](crate::Wal::pump). The default is `false`.
     pub events: bool,
-    /// The limit on the total size of the log's files, in bytes. At the limit, appends fail with
-    /// [`Error::Capped`] until the log is trimmed. The default, 0, means no limit.
-    pub log_size_max: u64,
     /// The id of the log, if a new one is created. The default is random.
     pub new_log_id: u64,
 }
@@ -79,13 +69,11 @@ impl Default for Options {
             group_size_max: 1 << 20,
             pending_size_max: 64 << 20,
             memory_max: None,
-            tail_hint_interval: 4 << 20,
             keep_suspect_tail: false,
             allow_corrupt_tail: false,
             must_exist: false,
             background: true,
             events: false,
-            log_size_max: 0,
             new_log_id: RandomState::new().hash_one(std::process::id()) | 1,
         }
     }
@@ -109,19 +97,13 @@ impl Options {
                 (SEGMENT_LEN_MIN..=4 << 30).contains(&size) && size.is_multiple_of(BLOCK_LEN);
             require(is_valid, name, &size, "a multiple of 4096 from 64 KiB to 4 GiB")?;
         }
-        let interval = self.tail_hint_interval;
-        require(interval <= 4 << 30, "tail_hint_interval", &interval, "at most 4 GiB")?;
         let count = self.preallocated_segments;
         require((1..=64).contains(&count), "preallocated_segments", &count, "from 1 to 64")?;
         let group = self.group_size_max;
         let is_valid = (4096..=256 << 20).contains(&group);
         require(is_valid, "group_size_max", &group, "from 4 KiB to 256 MiB")?;
         let pending = self.pending_size_max;
-        require(pending >= group, "pending_size_max", &pending, "at least group_size_max")?;
-        // The preallocated segments, the reserve, the active segment and one to be trimmed.
-        let files = u64::try_from(count + 3).unwrap_or(u64::MAX);
-        let is_valid = self.log_size_max == 0 || self.log_size_max / self.segment_size >= files;
-        require(is_valid, "log_size_max", &self.log_size_max, &format!("at least {files} segments"))
+        require(pending >= group, "pending_size_max", &pending, "at least group_size_max")
     }
 
     /// Half of [`memory_max`](Options::memory_max) at this moment.
@@ -131,9 +113,7 @@ impl Options {
 
     /// The smallest and the largest size of a new segment.
     pub(crate) fn segment_size_bounds(&self) -> (u64, u64) {
-        // A resize holds segments of two sizes at once, for which a size limit leaves no room.
-        let min = if self.log_size_max > 0 { self.segment_size } else { self.segment_size_min };
-        (min.min(self.segment_size), self.segment_size)
+        (self.segment_size_min.min(self.segment_size), self.segment_size)
     }
 
     /// The largest payload of one record, in bytes.

@@ -37,7 +37,7 @@ fn misdirected_write(seed: u64, family: Family) -> Option<String> {
 
 /// Each entry has a canary, its budget of seeds, the checker that must detect it, and a fragment of
 /// the expected message.
-const CANARIES: [(u8, u64, Checker, &str); 12] = [
+const CANARIES: [(u8, u64, Checker, &str); 11] = [
     (canary::NO_DIRECTORY_SYNC_AFTER_CREATE, 50, simulation, ""),
     (canary::CORRUPTION_TAKEN_FOR_TORN_TAIL, 200, flipped_bit, "no error was reported"),
     (canary::SYNC_ERROR_IGNORED, 50, simulation, ""),
@@ -48,7 +48,6 @@ const CANARIES: [(u8, u64, Checker, &str); 12] = [
     (canary::POSITION_NOT_COVERED, 1000, misdirected_write, "no error was reported"),
     (canary::HALF_BATCH_VISIBLE, 200, simulation, "leaves nothing behind"),
     (canary::WATERMARK_STANDS_STILL, 50, simulation, "hangs"),
-    (canary::TAIL_HINT_AHEAD_OF_DISK, 200, simulation, ""),
     (canary::LATE_WRITES_NOT_AWAITED, 200, orphaned_writes, ""),
 ];
 

@@ -35,11 +35,10 @@ impl LogHolds {
         let Some(first) = held.min().filter(|first| *first <= last.0) else { return last };
         drop(holds);
         let log = wal.stats();
-        let lacks_room = matches!(log.space, Space::Full | Space::Capped);
-        match lacks_room || log.live_bytes > HELD_BYTES_MAX {
-            true => last,
-            false => Index(first.saturating_sub(1)),
+        if log.space == Space::Full || log.live_bytes > HELD_BYTES_MAX {
+            return last;
         }
+        Index(first.saturating_sub(1))
     }
 }
 

@@ -84,7 +84,6 @@ fn open(disk: &Arc<SimulatedDisk>) -> Result<Wal> {
         preallocated_segments: 1,
         group_size_max: 8 << 10,
         pending_size_max: 32 << 10,
-        tail_hint_interval: 8 << 10,
         background: false,
         new_log_id: 7,
         ..Options::default()

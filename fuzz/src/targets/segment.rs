@@ -178,7 +178,6 @@ fn options() -> Options {
     Options {
         segment_size: 64 << 10,
         preallocated_segments: 1,
-        tail_hint_interval: 8 << 10,
         background: false,
         new_log_id: LOG_ID,
         ..Options::default()

@@ -178,7 +178,6 @@ fn options(setup: &Setup) -> Options {
             options.wal.preallocated_segments = 1;
             options.wal.group_size_max = 8 << 10;
             options.wal.pending_size_max = 32 << 10;
-            options.wal.tail_hint_interval = 16 << 10;
             options.engine.block_cache_size = 16 << 10;
             options.engine.block_size = 256;
             options.engine.table_size = 4 << 10;

@@ -76,7 +76,6 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
         (canary::REWRITE_DROPS_LIVE_VALUE, 35),
         (canary::SEGMENT_BEGINS_EARLY, 34),
         (canary::GAP_ACKNOWLEDGED, 62),
-        (canary::TAIL_HINT_AHEAD_OF_DISK, 5),
         (canary::BLOCK_VERIFIED_ONLY_ONCE, 280),
         (canary::RESERVE_SPENT_ON_GROWTH, 34),
         (canary::RESERVE_NOT_HELD, 34),

@@ -48,9 +48,8 @@ pub(super) fn open_core(
     let machine = ReplicatedMachine::new(machine, shared.clone(), options.is_witness);
 
     options.db.allow_corrupt_tail = true;
-    // Scan the whole log tail, and leave a suspect tail in place. The replica must save that it may
-    // have lost entries before the evidence is removed.
-    options.db.wal.tail_hint_interval = 0;
+    // Leave a suspect tail in place. The replica must save that it may have lost entries before the
+    // evidence is removed.
     options.db.wal.keep_suspect_tail = true;
     // Opening the log locks the directory, so it comes before the hard state.
     let open_files = || -> Result<_> {

@@ -6,7 +6,7 @@
 //! The limit is lower when disk space is scarce. A snapshot transfer pins the entries after its checkpoint.
 
 use strandline_engine::Index;
-use strandline_wal::{Lsn, Space, Stats, canary};
+use strandline_wal::{Lsn, Stats, canary};
 
 use super::send::Sender;
 use crate::core::Core;
@@ -20,7 +20,7 @@ const PINNED_FACTOR_MAX: u64 = 4;
 
 /// Whether the log is out of space and has no trimmed segments that are about to be freed.
 fn lacks_room(log: &Stats) -> bool {
-    (log.is_full || log.space == Space::Capped) && log.segments_held <= log.segments_read
+    log.is_full && log.segments_held <= log.segments_read
 }
 
 /// Whether more than half of the log is kept only for snapshot transfers.

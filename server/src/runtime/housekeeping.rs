@@ -227,7 +227,7 @@ fn retain_log(store: &StandaloneStore, kept_max: u64, is_short: &mut bool) {
     let stats = db.log().stats();
     let times = if replicas.is_syncing() { FULL_SYNC_RETENTION_FACTOR } else { 1 };
     let is_long = stats.live_bytes > kept_max.saturating_mul(times);
-    let lacks_room = matches!(stats.space, Space::Full | Space::Capped) && needed <= db.flushed();
+    let lacks_room = stats.space == Space::Full && needed <= db.flushed();
     if !is_long && !lacks_room {
         *is_short = false;
         return db.keep_from(Some(needed));

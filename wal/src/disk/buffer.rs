@@ -2,10 +2,9 @@
 //!
 //! Large buffers use huge pages where available. The kernel describes each physically contiguous
 //! range to the device separately, so writing 1 MiB from 256 scattered pages takes 50% longer than
-//! writing it from one huge page (decision 0053 in `docs/decisions/`).
+//! writing it from one huge page (see `docs/internals/wal-tuning.md`).
 
 use std::ops::{Deref, DerefMut};
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use memmap2::MmapMut;
 
@@ -25,8 +24,6 @@ pub struct Buffer {
     end: usize,
     /// The largest possible value of `end`.
     end_max: usize,
-    /// An ID of `memory` that is never reused.
-    allocation: u64,
 }
 
 /// An allocation that never moves.
@@ -87,16 +84,7 @@ impl Buffer {
         let start = memory.as_ptr().align_offset(alignment).min(alignment);
         // The alignment padding is never accessed, so it uses no physical memory.
         let end_max = start + memory.len() - alignment;
-        static NEXT: AtomicU64 = AtomicU64::new(1);
-        let allocation = NEXT.fetch_add(1, Ordering::Relaxed);
-        Self { memory, start, end: start, end_max, allocation }
-    }
-
-    /// Returns the ID of the current allocation. It changes when the buffer is reallocated, and is
-    /// never reused.
-    #[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
-    pub(super) fn allocation(&self) -> u64 {
-        self.allocation
+        Self { memory, start, end: start, end_max }
     }
 
     /// Returns the length in bytes.
@@ -194,16 +182,17 @@ mod tests {
         // Miri has no huge pages and needs minutes per MiB.
         for len in lens.into_iter().take(if cfg!(miri) { 1 } else { lens.len() }) {
             let mut buffer = Buffer::with_capacity(len);
-            let (memory, room) = (buffer.allocation(), buffer.capacity());
+            let memory = buffer.as_ptr();
+            let room = buffer.capacity();
             assert!(room >= len && buffer.is_empty());
             buffer.extend(&vec![7; room]);
-            assert_eq!(buffer.allocation(), memory, "{room} bytes fit without reallocation");
+            assert_eq!(buffer.as_ptr(), memory, "{room} bytes fit without reallocation");
             buffer.resize(100);
             buffer.resize(room);
             assert!(buffer[..100].iter().all(|byte| *byte == 7));
             assert!(buffer[100..].iter().all(|byte| *byte == 0));
             buffer.extend(b"more");
-            assert_ne!(buffer.allocation(), memory, "the buffer was reallocated");
+            assert_ne!(buffer.as_ptr(), memory, "the buffer was reallocated");
             assert_eq!(buffer.as_ptr().align_offset(ALIGNMENT_MAX), 0);
             assert_eq!((buffer.len(), buffer[99], &buffer[room..]), (room + 4, 7, &b"more"[..]));
         }

@@ -259,8 +259,6 @@ pub trait WriteQueue: Send + Sync + fmt::Debug {
     }
     /// Makes the [`completion_fd`](WriteQueue::completion_fd) readable, to wake the event loop.
     fn notify(&self) {}
-    /// Releases the memory that the queue has pinned to speed up later writes.
-    fn release_memory(&self) {}
 }
 
 /// The guard of a lock file. Dropping it releases the lock.

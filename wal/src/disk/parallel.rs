@@ -41,7 +41,8 @@ pub(crate) fn parallel_map<T: Sync, R: Send>(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Barrier;
+    use std::sync::{Condvar, Mutex};
+    use std::time::Duration;
 
     use super::*;
 
@@ -58,7 +59,17 @@ mod tests {
 
     #[test]
     fn the_requested_number_of_threads_run_concurrently() {
-        let barrier = Barrier::new(4);
-        parallel_map(&[(); 12], 4, |()| barrier.wait());
+        let arrived = Mutex::new(0);
+        let changed = Condvar::new();
+
+        // No thread takes a second item before four threads have taken one each.
+        let has_timed_out = parallel_map(&[(); 4], 4, |()| {
+            let mut count = arrived.lock().unwrap();
+            *count += 1;
+            changed.notify_all();
+            let waited = changed.wait_timeout_while(count, Duration::from_secs(30), |n| *n < 4);
+            waited.unwrap().1.timed_out()
+        });
+        assert_eq!(has_timed_out, [false; 4]);
     }
 }

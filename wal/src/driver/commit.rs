@@ -14,10 +14,9 @@ use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::waiters::{Task, Waiter, WakeReason};
+use super::waiters::{Waiter, WakeReason};
 use super::{Shared, State};
 use crate::disk::{DurableWrite, Submitted};
-use crate::pool::{Job, Lane, Next};
 use crate::sync::{MutexGuard, yield_now};
 use crate::{Lsn, Result, canary};
 
@@ -26,9 +25,6 @@ const YIELDS_BEFORE_PARK: u32 = 3;
 
 /// How often a thread yields during the commit delay before it checks the group again.
 const YIELDS_PER_DELAY: u32 = 8;
-
-/// How many jobs commit on behalf of futures. One runs the hook while the other writes.
-const LEADER_JOBS: usize = 2;
 
 impl Shared {
     /// Implements [`Wal::wait`](crate::Wal::wait).
@@ -383,7 +379,7 @@ impl Shared {
     }
 }
 
-/// Committing for event loops and futures.
+/// Committing for event loops.
 impl Shared {
     /// Implements [`Wal::completion_fd`](crate::Wal::completion_fd).
     pub(crate) fn completion_fd(&self) -> Option<BorrowedFd<'_>> {
@@ -426,44 +422,5 @@ impl Shared {
             drop(state);
             self.perform_all(writes);
         }
-    }
-
-    /// Registers `task` to be woken when `lsn` is acknowledged, and makes sure that a thread writes
-    /// it. If the outcome is already known, returns whether `lsn` is durable and does not register.
-    pub(crate) fn register_task(self: &Arc<Self>, lsn: Lsn, task: Arc<Task>) -> Option<bool> {
-        let has_events = self.completion_fd().is_some();
-        let mut state = self.lock_now();
-        if lsn <= state.waiters.acknowledged {
-            return Some(true);
-        }
-        // The record may have been truncated.
-        if state.core.failure().is_some() || lsn > state.core.last() {
-            return Some(false);
-        }
-        state.core.want(lsn);
-        state.waiters.add_task(lsn, task);
-        if !has_events && state.core.options().background {
-            self.wake_leader_jobs(&mut state);
-        }
-        self.wake_next_leader(state);
-        if has_events {
-            // A failure reaches the task in the same way as every other waiter.
-            let _ = self.pump();
-        }
-        None
-    }
-
-    fn wake_leader_jobs(self: &Arc<Self>, state: &mut State) {
-        while state.leaders.len() < LEADER_JOBS {
-            let log = Arc::downgrade(self);
-            let commit = move || {
-                // A failure reaches the tasks in the same way as every other waiter.
-                let _ = log.upgrade().map(|shared| shared.drain());
-                Next::WhenWoken
-            };
-            let job = Job::new(Lane::Commit, commit);
-            state.leaders.push(job.expect("the log's worker has started the pool"));
-        }
-        state.leaders.iter().for_each(Job::wake);
     }
 }

@@ -9,7 +9,7 @@ mod preallocation;
 pub(crate) mod scrub_state;
 mod throttle;
 mod truncation;
-pub(crate) mod waiters;
+mod waiters;
 mod worker;
 
 use std::path::{Path, PathBuf};
@@ -20,7 +20,6 @@ use self::scrub_state::{ScrubCursor, ScrubState};
 use self::waiters::Waiters;
 use self::worker::WorkerLink;
 use crate::disk::{Disk, Lock, WriteQueue};
-use crate::pool::Job;
 use crate::recovery::{self, Recovery};
 use crate::segments::{LOCK_FILE, LiveSegment};
 use crate::sync::{Mutex, MutexGuard};
@@ -54,8 +53,6 @@ pub(crate) struct State {
     pub core: Core,
     pub waiters: Waiters,
     worker: WorkerLink,
-    /// The jobs that commit on behalf of futures. The first future creates them.
-    leaders: Vec<Job>,
     /// The bytes of records that the disk's I/O budget has been told about.
     reported_bytes: u64,
     /// Whether a non-blocking caller must be woken when a segment becomes available.
@@ -89,7 +86,6 @@ impl Shared {
             core: Core::new(options, depth_max, recovered, disk.now()),
             waiters: Waiters::new(recovery.last),
             worker: WorkerLink::default(),
-            leaders: Vec::new(),
             reported_bytes: 0,
             loop_awaits_segment: false,
         };

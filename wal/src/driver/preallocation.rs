@@ -1,7 +1,7 @@
 //! Keeps the [segment pool](crate::segments::SegmentPool) filled, and makes appends wait for it.
 //!
-//! A full disk or a log at its size limit refuses appends before accepting them. Both conditions
-//! clear by themselves when space is freed, the log is trimmed or a reader releases a segment.
+//! A full disk refuses appends before accepting them. The condition clears by itself when space is
+//! freed, the log is trimmed or a reader releases a segment.
 
 use std::path::{Path, PathBuf};
 use std::sync::TryLockError;
@@ -108,12 +108,8 @@ impl Shared {
                 Err(Refused::Backpressure) => return Ok(None),
                 Err(Refused::NoSegment) => state.notify_worker(),
             }
-            if state.core.pool().is_out_of_space() {
-                drop(state);
-                return Err(self
-                    .check_cap()
-                    .err()
-                    .unwrap_or(Error::Full { path: self.dir.clone() }));
+            if state.core.pool().is_full() {
+                return Err(Error::Full { path: self.dir.clone() });
             }
             if state.worker.is_running() || rounds == PREALLOCATION_ROUNDS {
                 state.loop_awaits_segment =
@@ -267,7 +263,6 @@ impl Shared {
         }
         self.remove_files(&mut files.removable)?;
         let Some(len) = self.next_segment_size() else { return Ok(false) };
-        self.check_cap()?;
         let log_id = self.lock().core.segments().active().header.log_id;
         let id = SegmentId(files.next_id);
         files.next_id += 1;
@@ -301,23 +296,6 @@ impl Shared {
         let before = paths.len();
         paths.retain(|path| self.disk.remove(path).is_err_and(|error| !error.is_not_found()));
         if paths.len() < before { self.disk.sync_dir(&self.dir) } else { Ok(()) }
-    }
-
-    /// Returns [`Error::Capped`] if another file would exceed the size limit of the log.
-    fn check_cap(&self) -> Result<()> {
-        let core = &mut self.lock().core;
-        let is_capped = core.pool().is_at_cap(core.segments().file_count());
-        core.pool_mut().set_capped(is_capped);
-        if !is_capped {
-            return Ok(());
-        }
-        Err(Error::Capped {
-            path: self.dir.clone(),
-            size_max: core.options().log_size_max,
-            first: core.first().0,
-            last: core.last().0,
-            held: core.segments().released_count(),
-        })
     }
 
     /// Turns the operating system's "no space" into [`Error::Full`].

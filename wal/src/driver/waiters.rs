@@ -1,4 +1,4 @@
-//! The threads and futures that wait for records to become durable.
+//! The threads that wait for records to become durable.
 //!
 //! A thread is woken either because its record is acknowledged, in which case it returns without
 //! taking the lock, or because it must check the state again. The second happens when the log has
@@ -21,8 +21,7 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::Waker;
+use std::sync::Arc;
 
 use crate::Lsn;
 use crate::canary;
@@ -118,51 +117,6 @@ impl SharedWaiter {
     }
 }
 
-/// A future that waits for an LSN.
-pub(crate) struct Task(Mutex<TaskState>);
-
-enum TaskState {
-    /// The waker of the last poll, or `None` if the future has been dropped.
-    Waiting(Option<Waker>),
-    /// The wait is over. The value says whether the LSN is durable.
-    Done(bool),
-}
-
-impl Task {
-    pub(crate) fn new(waker: &Waker) -> Arc<Self> {
-        Arc::new(Task(Mutex::new(TaskState::Waiting(Some(waker.clone())))))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, TaskState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Returns whether the LSN is durable if the wait is over. Otherwise stores `waker`.
-    pub(crate) fn poll(&self, waker: &Waker) -> Option<bool> {
-        match &mut *self.lock() {
-            TaskState::Done(is_durable) => return Some(*is_durable),
-            TaskState::Waiting(Some(known)) => known.clone_from(waker),
-            TaskState::Waiting(none) => *none = Some(waker.clone()),
-        }
-        None
-    }
-
-    /// Drops the waker, because the future is gone.
-    pub(crate) fn cancel(&self) {
-        if let TaskState::Waiting(waker) = &mut *self.lock() {
-            *waker = None;
-        }
-    }
-
-    fn end(&self, is_durable: bool) {
-        let state = std::mem::replace(&mut *self.lock(), TaskState::Done(is_durable));
-        match state {
-            TaskState::Waiting(waker) => waker.into_iter().for_each(Waker::wake),
-            TaskState::Done(_) => unreachable!("a task is removed from its list only once"),
-        }
-    }
-}
-
 /// The place where a thread parks.
 pub(crate) enum WaitHandle {
     Own(Arc<Waiter>),
@@ -194,7 +148,6 @@ struct GroupWaiters {
 pub(crate) struct WakeList {
     waiters: Vec<Arc<Waiter>>,
     shared: Vec<Arc<SharedWaiter>>,
-    tasks: Vec<(Lsn, Arc<Task>)>,
 }
 
 impl WakeList {
@@ -202,7 +155,6 @@ impl WakeList {
     pub(crate) fn wake(self, reason: WakeReason) {
         self.waiters.iter().for_each(|waiter| waiter.wake(reason));
         self.shared.iter().for_each(|waiter| waiter.wake(reason));
-        self.tasks.iter().for_each(|(_, task)| task.end(reason == WakeReason::Acknowledged));
     }
 }
 
@@ -213,8 +165,6 @@ pub(crate) struct Waiters {
     positions: VecDeque<(Lsn, Arc<Waiter>)>,
     /// The remaining threads of each group, in LSN order.
     shared: VecDeque<GroupWaiters>,
-    /// Futures, in LSN order. They never lead.
-    tasks: VecDeque<(Lsn, Arc<Task>)>,
     /// Threads parked in [`Wal::lead`](crate::Wal::lead).
     leaders: Vec<Arc<Waiter>>,
     /// How often the threads in [`Wal::lead`](crate::Wal::lead) have been asked to return.
@@ -293,36 +243,27 @@ impl Waiters {
         WaitHandle::Own(waiter)
     }
 
-    /// Registers a future that waits for `lsn`.
-    pub(crate) fn add_task(&mut self, lsn: Lsn, task: Arc<Task>) {
-        let before = self.tasks.iter().rposition(|(other, _)| *other <= lsn);
-        self.tasks.insert(before.map_or(0, |at| at + 1), (lsn, task));
-    }
-
     /// Removes all waiters.
     pub(crate) fn take_all(&mut self) -> WakeList {
         let waiting = self.positions.drain(..).map(|(_, waiter)| waiter);
         WakeList {
             waiters: waiting.chain(self.leaders.drain(..)).collect(),
             shared: self.shared.drain(..).filter_map(|entry| entry.waiter).collect(),
-            tasks: self.tasks.drain(..).collect(),
         }
     }
 
     /// Removes the waiters whose records are acknowledged.
     pub(crate) fn take_acknowledged(&mut self) -> WakeList {
         // A fast path for event loops, which come here on every iteration and have no waiters.
-        if self.positions.is_empty() && self.tasks.is_empty() && self.shared.is_empty() {
+        if self.positions.is_empty() && self.shared.is_empty() {
             return WakeList::default();
         }
         let acknowledged = self.acknowledged;
         let count = self.positions.partition_point(|(lsn, _)| *lsn <= acknowledged);
-        let tasks = self.tasks.partition_point(|(lsn, _)| *lsn <= acknowledged);
         let shared = self.shared.partition_point(|entry| entry.upto <= acknowledged);
         WakeList {
             waiters: self.positions.drain(..count).map(|(_, waiter)| waiter).collect(),
             shared: self.shared.drain(..shared).filter_map(|entry| entry.waiter).collect(),
-            tasks: self.tasks.drain(..tasks).collect(),
         }
     }
 

@@ -1,5 +1,5 @@
 //! The background worker of a log, which is a job on the [pool](crate::pool). It preallocates
-//! segments, writes footers and tail hints, marks idle tails and shrinks idle logs. It creates at
+//! segments, writes footers, marks idle tails and shrinks idle logs. It creates at
 //! most one segment per turn.
 //!
 //! The worker sleeps until its log notifies it. It sets a timer only while the log needs a marker
@@ -49,7 +49,6 @@ impl State {
         let will_need_marker = core.needs_marker() || core.has_writes_in_flight();
         if core.pool().next_size().is_some()
             || core.segments().is_footer_due()
-            || core.is_tail_hint_due()
             || (will_need_marker && !self.worker.is_watching)
         {
             self.notify_worker();
@@ -91,10 +90,8 @@ impl Worker {
             (self.last, self.since) = (last, Instant::now());
         }
 
-        // The tail hint comes first, because commits may be about to reach the scan limit.
-        let mut has_written = shared.write_tail_hint();
         // Footers come before preallocation, which can take seconds.
-        has_written |= shared.write_footers();
+        let mut has_written = shared.write_footers();
 
         // The throttle sleeps, which must not keep other logs from getting their segments.
         let mut throttle = Throttle::default();
@@ -119,7 +116,8 @@ impl Worker {
         }
 
         if is_idle && self.since.elapsed() >= RELEASE_DELAY {
-            shared.release_memory();
+            // Readers then find the records on the disk.
+            shared.lock().core.release_buffers();
         }
         self.schedule(&mut shared.lock(), has_more, may_need_marker && !is_idle)
     }
@@ -127,7 +125,6 @@ impl Worker {
     fn schedule(&mut self, state: &mut State, has_more: bool, is_busy: bool) -> Next {
         let core = &state.core;
         self.must_reap &= core.has_writes_in_flight();
-        // The marker is still due if a tail hint had to be written first.
         let is_write_due = core.needs_marker() || core.segments().is_footer_due();
         let watches = is_busy || is_write_due || state.loop_awaits_segment || self.must_reap;
         let next = match () {
@@ -154,16 +151,9 @@ impl Shared {
         Ok(())
     }
 
-    /// Frees the buffers of an idle log. Readers then find its records on the disk.
-    fn release_memory(&self) {
-        self.lock().core.release_buffers();
-        self.queue.release_memory();
-    }
-
     /// Does the worker's job once, for a log that has no worker.
     pub(crate) fn maintain(&self, is_idle: bool) -> Result<()> {
         self.write_footers();
-        self.write_tail_hint();
         self.preallocate_all()?;
         if is_idle {
             self.write_marker(false)?;
@@ -172,13 +162,6 @@ impl Shared {
             }
         }
         Ok(())
-    }
-
-    /// Starts the write of a tail hint if one is due, and returns whether it did. The core handles
-    /// a failure.
-    fn write_tail_hint(&self) -> bool {
-        let write = self.lock_now().core.tail_hint();
-        write.map(|write| self.perform_and_leave(write)).is_some()
     }
 
     /// Starts a new segment if that lets an idle log free disk space, and returns whether it did.

@@ -1,4 +1,4 @@
-//! The last block of a segment, which holds a footer or a tail hint.
+//! The last block of a segment, which holds a footer.
 //!
 //! A **footer** is a sparse index of a finished segment. A crash or a failed write can leave it
 //! missing, torn or left over from an earlier use of the file. As an index it is only advisory:
@@ -11,10 +11,9 @@
 //! A footer does prove that a later segment existed. If the newest segment has one, a file has been
 //! lost. It is therefore written durably between the next segment's header and its first record.
 //!
-//! A **tail hint** has the same format and is written durably into the active segment from time to
-//! time. It makes two promises: the last group that it names was durable, and no group ends beyond
-//! its *scan limit* until the next hint is durable. Recovery [scans](crate::recovery::scan) only
-//! the range in between.
+//! A **closing footer** is written into the active segment on a clean close. It has no index and
+//! implies no later segment. It proves that the records before its `end` were durable, which stays
+//! true when the log is opened again and grows.
 //!
 //! A footer may extend beyond the end of its segment after a truncation, because only the next
 //! header defines that end. Its entries stay correct, since a durable block is never rewritten
@@ -22,7 +21,7 @@
 
 use crate::Lsn;
 use crate::disk::{ALIGNMENT_MAX, Buffer};
-use crate::format::frame::{BLOCK_LEN, FORMAT_VERSION, GroupHeader, u32_at, u64_at};
+use crate::format::frame::{BLOCK_LEN, FORMAT_VERSION, u32_at, u64_at};
 use crate::format::segment::{FOOTER_LEN, GROUPS_START, Segment, SegmentHeader};
 
 /// The first bytes of every footer.
@@ -38,7 +37,7 @@ const INDEX_ENTRY_LEN: usize = 8;
 /// The number of entries that fit. They are 130 KiB apart in a full 64 MiB segment.
 const INDEX_ENTRIES_MAX: usize = (LEN - HEAD_LEN) / INDEX_ENTRY_LEN;
 
-/// A footer, or a tail hint if `scan_limit` is not 0.
+/// The last block of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Footer {
     /// The id of the log.
@@ -47,17 +46,14 @@ pub(crate) struct Footer {
     pub sequence: u64,
     /// The LSN of the segment's first record.
     pub first: Lsn,
-    /// The LSN after the segment's last record. In a tail hint, the LSN after the last durable
-    /// record.
+    /// The LSN after the segment's last record.
     pub end: Lsn,
-    /// The hash chain at the start of the next segment. In a tail hint, the chain of the last
-    /// indexed group.
+    /// The hash chain at the start of the next segment, or 0 in a closing footer.
     pub chain: u64,
     /// The first LSN and the offset of some groups, in ascending order.
     pub index: Vec<(Lsn, u64)>,
-    /// In a tail hint, the offset beyond which no group ends until the next hint is durable.
-    /// Otherwise 0.
-    pub scan_limit: u64,
+    /// Whether a clean close wrote it, and not the start of the next segment.
+    pub is_closing: bool,
 }
 
 impl Footer {
@@ -79,42 +75,14 @@ impl Footer {
             end,
             chain: next.chain,
             index: index.copied().collect(),
-            scan_limit: 0,
+            is_closing: false,
         }
     }
 
-    /// Builds a tail hint for the segment with `header`. `last` is the newest durable group that
-    /// [can be indexed](can_index), if there is one.
-    pub(crate) fn tail_hint(
-        header: &SegmentHeader,
-        last: Option<&GroupHeader>,
-        index: &[(Lsn, u64)],
-        scan_limit: u64,
-    ) -> Self {
-        let SegmentHeader { log_id, sequence, first, chain, .. } = *header;
-        let Some(last) = last else {
-            return Self {
-                log_id,
-                sequence,
-                first,
-                end: first,
-                chain,
-                index: Vec::new(),
-                scan_limit,
-            };
-        };
-        let before = index.partition_point(|(first, _)| *first < last.first);
-        let stride = before.div_ceil(INDEX_ENTRIES_MAX - 1).max(1);
-        let index = index[..before].iter().step_by(stride).copied();
-        Self {
-            log_id,
-            sequence,
-            first,
-            end: last.end(),
-            chain: last.chain,
-            index: index.chain([(last.first, last.offset)]).collect(),
-            scan_limit,
-        }
+    /// Builds the closing footer of the segment with `header`, which is durable up to `end`.
+    pub(crate) fn closing(header: &SegmentHeader, end: Lsn) -> Self {
+        let SegmentHeader { log_id, sequence, first, .. } = *header;
+        Self { log_id, sequence, first, end, chain: 0, index: Vec::new(), is_closing: true }
     }
 
     /// Encodes the footer as one block.
@@ -129,7 +97,7 @@ impl Footer {
         bytes[24..32].copy_from_slice(&self.first.0.to_le_bytes());
         bytes[32..40].copy_from_slice(&self.end.0.to_le_bytes());
         bytes[40..48].copy_from_slice(&self.chain.to_le_bytes());
-        bytes[48..52].copy_from_slice(&blocks(self.scan_limit).to_le_bytes());
+        bytes[48..52].copy_from_slice(&u32::from(self.is_closing).to_le_bytes());
         let (head, index) = bytes.split_at_mut(HEAD_LEN);
         for ((first, offset), place) in
             self.index.iter().zip(index.chunks_exact_mut(INDEX_ENTRY_LEN))
@@ -161,9 +129,7 @@ impl Footer {
             return None;
         }
         let (first, end) = (Lsn(u64_at(head, 24)), Lsn(u64_at(head, 32)));
-        let scan_limit = u64::from(u32_at(head, 48)) * BLOCK_LEN;
-        let is_empty = end < first || (end == first && scan_limit == 0);
-        if first == Lsn(0) || is_empty || end > Lsn::MAX {
+        if first == Lsn(0) || end <= first || end > Lsn::MAX {
             return None;
         }
         let place = |place: &[u8]| {
@@ -174,28 +140,23 @@ impl Footer {
         let is_ascending = index.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1);
         let begins = index.first().is_none_or(|(_, offset)| *offset >= GROUPS_START);
         let ends = index.last().is_none_or(|(last, _)| *last < end);
-        // A tail hint has index entries exactly if it covers records.
-        let is_consistent = index.is_empty() == (end == first);
-        let reaches = index.last().is_none_or(|(_, offset)| *offset < scan_limit);
-        let reaches = scan_limit == 0 || (is_consistent && reaches);
-        (is_ascending && begins && ends && reaches).then(|| Self {
+        (is_ascending && begins && ends).then(|| Self {
             log_id: u64_at(head, 8),
             sequence: u64_at(head, 16),
             first,
             end,
             chain: u64_at(head, 40),
             index,
-            scan_limit,
+            is_closing: u32_at(head, 48) != 0,
         })
     }
 
-    /// Whether this footer belongs to the segment with `header`, which `next` continues.
+    /// Whether this is the final footer of the segment with `header`, which `next` continues.
     pub(crate) fn is_of(&self, header: &SegmentHeader, next: &SegmentHeader) -> bool {
-        // A footer extends further if the segment was truncated. A tail hint does not describe the
-        // end.
+        // A footer extends further if the segment was truncated.
         let is_continued =
             self.end > next.first || (self.end, self.chain) == (next.first, next.chain);
-        self.matches_header(header) && (is_continued || self.scan_limit > 0)
+        self.matches_header(header) && is_continued && !self.is_closing
     }
 
     /// Whether this footer was written during the use of the file that `header` describes.
@@ -207,7 +168,7 @@ impl Footer {
 
 /// Whether a group that starts at `first` can be indexed. Entries store a 32-bit distance from the
 /// segment's first LSN, which a forged group header can exceed.
-pub(crate) fn can_index(header: &SegmentHeader, first: Lsn) -> bool {
+fn can_index(header: &SegmentHeader, first: Lsn) -> bool {
     u32::try_from(first.0.saturating_sub(header.first.0)).is_ok()
 }
 
@@ -311,15 +272,14 @@ mod tests {
     /// Invalid values with a valid checksum make the footer unusable, but are not an error.
     #[test]
     fn invalid_values_with_a_valid_checksum_are_refused() {
-        // In order: the version, too many entries, the first LSN, the end, the scan limit, an entry
+        // In order: the version, too many entries, the first LSN, the end, an entry
         // out of order, an entry before the groups, an entry after the end, and the padding.
-        let edits: [(usize, u8); 10] = [
+        let edits: [(usize, u8); 9] = [
             (4, 2),
             (4, 0),
             (7, 0xff),
             (31, 0xff),
             (39, 0xff),
-            (48, 1),
             (HEAD_LEN, 2),
             (HEAD_LEN + 4, 0),
             (HEAD_LEN + 19 * INDEX_ENTRY_LEN + 3, 1),

@@ -27,17 +27,11 @@ pub(crate) const FORMAT_VERSION: u16 = 1;
 /// Set on the marker that ends a cleanly closed log.
 pub(crate) const FLAG_CLOSED: u16 = 1;
 
-/// Reserved. Earlier versions set this flag on compressed groups, which are now refused.
-const FLAG_COMPRESSED: u16 = 2;
-
-/// Reserved. Earlier versions set this flag on encrypted groups, which are now refused.
-const FLAG_ENCRYPTED: u16 = 4;
-
 /// The header of a group. A group without records is a *marker*, which only records the durable
 /// LSN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupHeader {
-    /// 1 on the marker of a clean close, otherwise 0. The bits 2 and 4 are reserved.
+    /// 1 on the marker of a clean close, otherwise 0.
     pub flags: u16,
     /// The sequence number of the segment that the group was written to.
     pub sequence: u64,
@@ -117,9 +111,6 @@ pub enum GroupDecodeError {
         /// The number of further corrupt parts in this record.
         others: usize,
     },
-    /// An earlier version encoded the body with this feature, which is no longer supported.
-    #[error("a body that uses {0}")]
-    RemovedFeature(&'static str),
     /// The group's first LSN does not follow the previous group.
     #[error("first position {found} instead of {expected}")]
     OutOfSequence {
@@ -156,9 +147,6 @@ impl GroupDecodeError {
                 expected: (*expected).into(),
                 found: found.clone(),
             }),
-            GroupDecodeError::RemovedFeature(feature) => {
-                Some(Error::RemovedFeature { path, feature })
-            }
             _ => None,
         }
     }
@@ -249,28 +237,10 @@ impl GroupHeader {
         if version == 0 {
             return unknown(4, "a format version of 1 or higher", version);
         }
-        const BOTH: u16 = FLAG_COMPRESSED | FLAG_ENCRYPTED;
         match (self.flags, self.count) {
             (0, _) | (FLAG_CLOSED, 0) => Ok(()),
-            // These are refused only once the body is verified, because a torn group holds nothing.
-            (FLAG_COMPRESSED | FLAG_ENCRYPTED | BOTH, 1..) => Ok(()),
             (FLAG_CLOSED, _) => unknown(6, "the clean-close flag only on a marker", 1),
             (flags, _) => unknown(6, "the flags 0 or 1 (closed cleanly)", flags),
-        }
-    }
-
-    /// Checks that the body consists of plain records.
-    ///
-    /// # Errors
-    ///
-    /// [`GroupDecodeError::RemovedFeature`] if an earlier version encrypted or compressed it.
-    pub(crate) fn check_plain(&self) -> Result<(), GroupDecodeError> {
-        if self.flags & FLAG_ENCRYPTED != 0 {
-            Err(GroupDecodeError::RemovedFeature("encryption"))
-        } else if self.flags & FLAG_COMPRESSED != 0 {
-            Err(GroupDecodeError::RemovedFeature("compression"))
-        } else {
-            Ok(())
         }
     }
 
@@ -420,10 +390,6 @@ mod tests {
         };
         assert_eq!(refused(GroupHeader { flags: 8, ..header() }), (6, "8".into()));
         assert_eq!(refused(GroupHeader { flags: 5, ..header() }), (6, "5".into()));
-        for flags in [FLAG_COMPRESSED, FLAG_ENCRYPTED, FLAG_COMPRESSED | FLAG_ENCRYPTED] {
-            let marker = GroupHeader { flags, count: 0, ..header() };
-            assert_eq!(refused(marker), (6, flags.to_string()));
-        }
         assert_eq!(refused(GroupHeader { flags: FLAG_CLOSED, ..header() }), (6, "1".into()));
         let mut bytes = header().encode(5);
         bytes[4] = 0;

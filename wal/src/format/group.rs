@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::Lsn;
 use crate::disk::{ALIGNMENT_MAX, Buffer};
-use crate::format::frame::{GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, len_on_disk};
+use crate::format::frame::{GROUP_HEADER_LEN, GroupDecodeError, GroupHeader};
 use crate::format::parts::{self, Checksums, PART_LEN};
 use crate::format::record::{
     DecodeError, FORM_AT, Framing, Kind, RECORD_HEADER_LEN, Record, encode_header,
@@ -128,12 +128,6 @@ impl PendingGroup {
     /// The size including the header but without padding, in bytes.
     pub(crate) fn len(&self) -> usize {
         self.buffer.len()
-    }
-
-    /// The space that the group takes on disk, in bytes.
-    pub(crate) fn len_on_disk(&self) -> u64 {
-        let body_len = self.records_len();
-        len_on_disk(u32::try_from(body_len).expect("a group fits into a segment"))
     }
 
     /// Assigns the group its location, fills in the header and pads it to whole blocks.

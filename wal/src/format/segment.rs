@@ -48,17 +48,6 @@ pub(crate) fn unfinished(name: &str) -> Option<SegmentId> {
     SegmentId::from_file_name_with(name, UNFINISHED)
 }
 
-/// Refuses a directory whose file `names` show that the log used a WAL failover directory. The
-/// newest records of such a log may be on another disk, so opening it alone could lose them.
-pub(crate) fn refuse_failover_directory(dir: &Path, names: &[String]) -> Result<()> {
-    const MARKER_FILE: &str = "SPARE";
-    if names.iter().any(|name| name == MARKER_FILE) {
-        let feature = "a failover directory (log-spare-dir)";
-        return Err(Error::RemovedFeature { path: dir.join(MARKER_FILE), feature });
-    }
-    Ok(())
-}
-
 /// The number of meaningful bytes in the header block.
 pub(crate) const HEADER_LEN: usize = 64;
 /// The first bytes of every segment.
@@ -363,7 +352,7 @@ mod tests {
         for other in ["segment", "aside-1", "unfinished-1"] {
             assert!(!is_temporary(&name(other)));
         }
-        assert!(!is_temporary("SPARE.replacement"));
+        assert!(!is_temporary("other.replacement"));
         assert_eq!(SegmentId::from_file_name(&SegmentId(12).file_name()), Some(SegmentId(12)));
         assert_eq!(SegmentId::from_file_name("x.segment"), None);
     }

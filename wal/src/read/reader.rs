@@ -91,13 +91,7 @@ impl AsRef<[u8]> for Records {
 enum Source {
     Recent(group::Group),
     Sealed(Arc<LiveSegment>),
-    Active {
-        segment: Segment,
-        header: SegmentHeader,
-        offset: u64,
-        /// Whether the offset may come from a tail hint.
-        is_hinted: bool,
-    },
+    Active { segment: Segment, header: SegmentHeader, offset: u64 },
 }
 
 impl Reader {
@@ -122,7 +116,6 @@ impl Reader {
     ///
     /// - [`Error::OutOfRange`] if the next LSN has been trimmed.
     /// - [`Error::Corruption`] or [`Error::Io`] if the group is corrupt or unreadable.
-    /// - [`Error::RemovedFeature`] if an earlier version compressed or encrypted it.
     /// - [`Error::Closed`] if the log is closed and the reader would have to enter another segment.
     pub fn next_records(&mut self) -> Result<Option<Records>> {
         let (source, durable) = {
@@ -148,15 +141,8 @@ impl Reader {
             Source::Sealed(in_use) => {
                 self.read_sealed(in_use).map_err(|error| self.closed_or(error))?
             }
-            Source::Active { segment, header, offset, is_hinted } => {
-                match self.walk_active(&segment, &header, offset, durable) {
-                    Ok(records) if records.first <= self.next => records,
-                    // Like a footer, a tail hint is only advisory. Fall back to the first group.
-                    _ if is_hinted && offset > GROUPS_START => {
-                        self.walk_active(&segment, &header, GROUPS_START, durable)?
-                    }
-                    records => records?,
-                }
+            Source::Active { segment, header, offset } => {
+                self.walk_active(&segment, &header, offset, durable)?
             }
         };
         let mut records = records;
@@ -185,7 +171,6 @@ impl Reader {
                 segment: core.segments().active().segment.clone(),
                 header: core.segments().active().header,
                 offset: core.segments().active().offset_of(self.next),
-                is_hinted: core.options().tail_hint_interval > 0,
             });
         }
         let at =
@@ -209,7 +194,7 @@ impl Reader {
                 ReadAhead::load(&mut self.ahead, segment, header, offset, self.next, durable);
             let group = group.map_err(|error| self.trimmed_or(error))?;
             if group.header.end() > self.next {
-                return self.decoded(&group, &segment.path);
+                return Ok(self.decoded(&group));
             }
             offset += group.header.len_on_disk();
         }
@@ -233,14 +218,14 @@ impl Reader {
 
     /// Reads the next records, starting at the cursor or at the nearest index entry.
     fn read_from_cursor(&mut self, in_use: Arc<LiveSegment>) -> Result<Records> {
-        let hinted = in_use.offset_of(self.next);
+        let indexed = in_use.offset_of(self.next);
         let was_entered = self.sealed.as_ref().is_some_and(|cursor| cursor.is_of(&in_use));
         if !was_entered {
             if self.is_closed() {
                 return Err(Error::Closed);
             }
             let mut cursor = SealedSegment::new(in_use);
-            cursor.seek(hinted);
+            cursor.seek(indexed);
             self.sealed = Some(cursor);
         }
         let found = self.walk_sealed();
@@ -251,7 +236,7 @@ impl Reader {
         // group. If the cursor ran into corruption, which may be only a marker, try the index
         // entry.
         let cursor = self.sealed.as_mut().expect("it was set above");
-        let other = if was_entered { hinted.max(cursor.offset()) } else { GROUPS_START };
+        let other = if was_entered { indexed.max(cursor.offset()) } else { GROUPS_START };
         if other == cursor.offset() {
             return found;
         }
@@ -282,8 +267,7 @@ impl Reader {
         let group = &loaded.header;
         let in_use = cursor.in_use().clone();
         let path = &in_use.segment.path;
-        let mut records = self.decoded(&loaded, path)?;
-        // Advance only after decoding has succeeded, so that a retry reports the same error.
+        let mut records = self.decoded(&loaded);
         cursor.seek(group.offset + group.len_on_disk());
         records.end = records.end.min(in_use.end.unwrap_or(records.end));
         if records.end <= self.next {
@@ -298,13 +282,9 @@ impl Reader {
     }
 
     /// Wraps a group body from disk as records.
-    fn decoded(&self, group: &LoadedGroup, path: &std::path::Path) -> Result<Records> {
+    fn decoded(&self, group: &LoadedGroup) -> Records {
         let LoadedGroup { header, bytes, body } = group;
-        header.check_plain().map_err(|error| {
-            let unsupported = error.unsupported(path, header.offset);
-            unsupported.unwrap_or_else(|| corrupt(path, header.offset, &error))
-        })?;
-        Ok(self.records(Arc::<Vec<u8>>::clone(bytes), body.clone(), header))
+        self.records(Arc::<Vec<u8>>::clone(bytes), body.clone(), header)
     }
 
     fn records(

@@ -253,14 +253,14 @@ pub(crate) fn arrange(
 }
 
 /// Reads the group index from the footer of a segment that `next` continues, without the entries of
-/// truncated groups. Also returns whether the footer is a final one and not a tail hint.
+/// truncated groups. Also returns whether the segment has its final footer.
 fn read_index(
     segment: &Segment,
     header: &SegmentHeader,
     next: &SegmentHeader,
 ) -> (Vec<(Lsn, u64)>, bool) {
     let footer = segment.read_footer().filter(|footer| footer.is_of(header, next));
-    let has_ended = footer.as_ref().is_some_and(|footer| footer.scan_limit == 0);
+    let has_ended = footer.is_some();
     let mut index = footer.map(|footer| footer.index).unwrap_or_default();
     index.retain(|(first, offset)| *first < next.first && *offset < segment.groups_end());
     (index, has_ended)

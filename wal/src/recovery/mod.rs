@@ -1,8 +1,8 @@
 //! Opens a log after a crash or a clean shutdown.
 //!
 //! Only the newest segment is scanned. A segment is started only when the previous one is durable
-//! to its end, so everything in older segments was durable. The scan begins at the last group that
-//! the segment's [tail hint](crate::format::footer) names, and stops at the first invalid group.
+//! to its end, so everything in older segments was durable. The scan stops at the first invalid
+//! group, and then searches the rest of the segment.
 //!
 //! Every group stores the LSN that was durable when it was written. This distinguishes corruption
 //! from a write that the crash interrupted:
@@ -12,14 +12,14 @@
 //! | 1 | nothing of this segment | nothing | clean end; appends continue here |
 //! | 2 | a group with a corrupt header or body | nothing that proves it durable | suspect tail |
 //! | 3 | anything | groups of this segment that do not prove it durable | suspect tail |
-//! | 4 | anything | a valid group that proves it durable | corruption |
+//! | 4 | anything | a valid group or a closing footer that proves it durable | corruption |
 //! | 5 | nothing of this segment | a misplaced group with missing records | suspect tail |
 //! | 6 | the end of the segment | | clean end |
 //! | 7 | anything | a footer, which implies a later segment | corruption (missing file) |
 //!
 //! Case 5 is a misdirected write within the file. If such a write lands on earlier data, the loss
 //! of that data shows up as case 4 or 2, or as a bad segment header in [`discovery`]. A write that
-//! lands outside the scanned range, in another file or nowhere cannot be detected. That is
+//! lands in another file or nowhere cannot be detected. That is
 //! equivalent to a disk that lies about fsync.
 //!
 //! A suspect tail is *fenced*: the log starts a new segment whose header names the first lost LSN,
@@ -46,15 +46,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use self::discovery::{Discovery, arrange, discover};
-use self::scan::{Scan, scan, scan_from, scan_over_corruption};
+use self::scan::{Scan, scan, scan_over_corruption};
 use self::tail_rewrite::TailRewrite;
 use self::window::Window;
-use crate::disk::{ALIGNMENT_MAX, Disk, DurableWrite, WriteQueue, write_now};
-use crate::format::footer::{Footer, can_index};
-use crate::format::frame::GroupHeader;
+use crate::disk::{Disk, DurableWrite, WriteQueue, write_now};
 use crate::format::segment::{
-    GROUPS_START, Segment, SegmentHeader, SegmentId, is_temporary, refuse_failover_directory,
-    unfinished,
+    GROUPS_START, Segment, SegmentHeader, SegmentId, is_temporary, unfinished,
 };
 use crate::segments::create::{create_segment, unthrottled};
 use crate::segments::{FooterQueue, LiveSegment, SegmentSet};
@@ -73,7 +70,7 @@ pub struct Recovery {
     /// The state of the end of the log.
     pub tail: Tail,
     /// The bytes read: the header, the first group's header and the footer of every segment, and
-    /// the scanned part of the newest one. Some data is read a second time in order to rewrite it.
+    /// all of the newest one. Some data is read a second time in order to rewrite it.
     pub bytes_read: u64,
     /// The bytes that were rewritten because nothing proved them durable.
     pub bytes_rewritten: u64,
@@ -125,10 +122,6 @@ pub(crate) struct Recovered {
     /// The highest LSN that the disk proves durable.
     pub recorded: Lsn,
     pub fence: Fence,
-    /// The last group with records that a tail hint can name.
-    pub last_group: Option<GroupHeader>,
-    /// The scan limit of the tail hint on disk.
-    pub scan_limit: Option<u64>,
 }
 
 /// Recovers the log in `dir`, or creates one.
@@ -146,7 +139,7 @@ pub(crate) fn recover(
         return create(disk, queue, dir, options, &found.free);
     };
     let mut window = Window::of_len(SCAN_LEN);
-    let (scan, hint) = scan_newest(&active, &header, options, &mut window);
+    let scan = scan(&active, &header, None, &mut window);
     let (mut scan, is_corrupt) = accept(scan, (&active, &header), options, &mut window)?;
     let (sealed, free) = arrange(disk, &mut found, header)?;
     let is_suspect = scan.has_residue;
@@ -160,13 +153,12 @@ pub(crate) fn recover(
     scan.has_residue |= is_corrupt;
     let is_unreadable = is_suspect && window.unreadable > 0;
     let is_deferred = is_unreadable || (is_suspect && options.keep_suspect_tail);
-    let rewrite = match canary::is_on(canary::RECOVERY_TRUSTS_PAGE_CACHE) {
-        true => TailRewrite::none(&scan),
-        false => {
-            let newest = (&active, &header, hint.as_ref());
-            tail_rewrite::write(disk, queue, dir, newest, &scan, &sealed, &free)?
-        }
+    let rewrite = if canary::is_on(canary::RECOVERY_TRUSTS_PAGE_CACHE) {
+        TailRewrite::none(&scan)
+    } else {
+        tail_rewrite::write(disk, queue, dir, (&active, &header), &scan, &sealed, &free)?
     };
+
     let (size_min, size_max) = options.segment_size_bounds();
     let segment_size = active.len.clamp(size_min, size_max);
     let free = keep_free(disk, dir, free, segment_size, options.preallocated_segments + 1)?;
@@ -182,8 +174,6 @@ pub(crate) fn recover(
         last: Lsn(scan.next.0 - 1),
         recorded: rewrite.recorded,
         fence: Fence { is_needed: scan.has_residue, is_deferred, is_unreadable },
-        last_group: scan.last.filter(|last| can_index(&header, last.first)),
-        scan_limit: rewrite.scan_limit,
     };
     let recovery = Recovery {
         closed: scan.closed && !scan.has_residue,
@@ -193,25 +183,6 @@ pub(crate) fn recover(
         last: recovered.last,
     };
     Ok((recovered, recovery))
-}
-
-/// Scans the newest segment. Also returns its tail hint if the scan relied on it.
-fn scan_newest(
-    active: &Segment,
-    header: &SegmentHeader,
-    options: &Options,
-    window: &mut Window,
-) -> (Scan, Option<Footer>) {
-    let mut block = Window::of_len(ALIGNMENT_MAX);
-    let hint = match options.tail_hint_interval {
-        0 => None,
-        _ => block.current_footer(active, header).filter(|footer| footer.scan_limit > 0),
-    };
-    window.bytes_read += block.bytes_read;
-    match hint.as_ref().and_then(|hint| scan_from(active, header, hint, window)) {
-        Some(scan) => (scan, hint),
-        None => (scan(active, header, None, window), None),
-    }
 }
 
 /// Decides whether the log may open with this scan. Returns the final scan, and whether it skipped
@@ -250,7 +221,6 @@ fn missing_footers(
 /// Removes the `selected` temporary files that a killed process left behind.
 fn remove_temporary_files(disk: &dyn Disk, dir: &Path, selected: fn(&str) -> bool) -> Result<()> {
     let names = disk.list(dir)?;
-    refuse_failover_directory(dir, &names)?;
     let mut temporary = names.iter().filter(|name| is_temporary(name) && selected(name));
     temporary.try_for_each(|name| disk.remove(&dir.join(name)))
 }
@@ -315,8 +285,6 @@ fn create(
         last: Lsn(0),
         recorded: Lsn(0),
         fence: Fence::default(),
-        last_group: None,
-        scan_limit: None,
     };
     let recovery = Recovery {
         closed: true,

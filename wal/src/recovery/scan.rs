@@ -1,10 +1,4 @@
 //! Scans a segment up to its last valid group and examines what follows.
-//!
-//! If the newest segment has a [tail hint](crate::format::footer), the scan covers only the range
-//! from the last group that the hint names to its scan limit. Everything before that was durable.
-//! If the groups do not match the hint, the whole segment is scanned. If they extend beyond the
-//! limit, the next hint was lost and the rest of the segment is examined. The rest is also examined
-//! before a tail is declared torn.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -22,18 +16,15 @@ use crate::{Error, Lsn};
 
 /// The result of scanning one segment.
 pub(crate) struct Scan {
-    /// The first LSN and the offset of each group with records. For the part that was skipped,
-    /// these are the entries of the tail hint.
+    /// The first LSN and the offset of each group with records.
     pub offsets: Vec<(Lsn, u64)>,
-    /// The last group with records.
-    pub last: Option<GroupHeader>,
     /// The LSN after the last valid record.
     pub next: Lsn,
     /// The offset after the last valid group.
     pub end_offset: u64,
     /// The hash chain at that offset.
     pub chain: u64,
-    /// The highest LSN that a group or the tail hint proves durable.
+    /// The highest LSN that a group proves durable.
     pub recorded: Lsn,
     /// The offset of the first group that nothing proves durable.
     pub unproven_offset: u64,
@@ -45,7 +36,7 @@ pub(crate) struct Scan {
     pub error: Option<GroupDecodeError>,
     /// Whether data from this use of the file exists at or after `end_offset`.
     pub has_residue: bool,
-    /// A later group or tail hint that proves the missing records durable: its offset and its
+    /// A later group or a footer that proves the missing records durable: its offset and its
     /// durable LSN.
     pub evidence: Option<(u64, Lsn)>,
     /// A later group that has a valid checksum but an unsupported format.
@@ -148,50 +139,22 @@ pub(crate) fn scan_over_corruption(
     (scan.next > scan.recorded).then_some(scan)
 }
 
-/// Scans the part of the newest segment that its tail hint describes. Returns `None` if the groups
-/// do not match the hint.
-pub(crate) fn scan_from(
-    segment: &Segment,
-    header: &SegmentHeader,
-    hint: &Footer,
-    window: &mut Window,
-) -> Option<Scan> {
-    let start = Walk::from_hint(hint);
-    let mut scan = Scan::begin(start);
-    scan.recorded = Lsn(hint.end.0 - 1);
-    scan.offsets.extend(hint.index.iter().filter(|(first, _)| *first < start.next));
-    scan.follow(segment, header, None, window);
-    if scan.next < hint.end {
-        return None;
-    }
-    if scan.end_offset <= hint.scan_limit {
-        scan_remainder(segment, header, hint.scan_limit.min(segment.len), &mut scan, window);
-    }
-    // Examine the whole segment before declaring the tail torn. The proof that it was durable may
-    // lie beyond the scan limit.
-    if scan.end_offset > hint.scan_limit || (scan.has_residue && scan.evidence.is_none()) {
-        scan_remainder(segment, header, segment.len, &mut scan, window);
-    }
-    Some(scan)
-}
-
 impl Scan {
     /// Searches the rest of the segment and its footer for proof of later records or a later
     /// segment.
     fn scan_after_end(&mut self, segment: &Segment, header: &SegmentHeader, window: &mut Window) {
-        scan_remainder(segment, header, segment.len, self, window);
+        scan_remainder(segment, header, self, window);
         let footer = window.current_footer(segment, header);
         if let Some(footer) = footer.as_ref().filter(|footer| footer.end > self.next) {
             self.evidence.get_or_insert((segment.groups_end(), Lsn(footer.end.0 - 1)));
         }
-        self.continued = footer.filter(|footer| footer.scan_limit == 0).map(|footer| footer.end);
+        self.continued = footer.filter(|footer| !footer.is_closing).map(|footer| footer.end);
     }
 
     /// Starts a scan at `at`.
     fn begin(at: Walk) -> Self {
         Self {
             offsets: Vec::new(),
-            last: None,
             next: at.next,
             end_offset: at.offset,
             chain: at.chain,
@@ -227,7 +190,6 @@ impl Scan {
                 Ok(group) => {
                     if group.count > 0 {
                         self.offsets.push((self.next, self.end_offset));
-                        self.last = Some(group);
                     }
                     groups.push_back((group, self.end_offset));
                     self.recorded = self.recorded.max(group.durable);
@@ -297,19 +259,12 @@ fn read_body(
     let bytes = window.bytes(segment, offset, GROUP_HEADER_LEN + body_len);
     let body = bytes.get(GROUP_HEADER_LEN..).unwrap_or(&[]);
     group::check_body(&group, body)?;
-    group.check_plain()?;
     group::check_records(body, group.count)?;
     Ok(group)
 }
 
-/// Searches from the last valid group to the offset `end` for data from this use of the file.
-fn scan_remainder(
-    segment: &Segment,
-    header: &SegmentHeader,
-    end: u64,
-    scan: &mut Scan,
-    window: &mut Window,
-) {
+/// Searches from the last valid group to the end of the file for data from this use of the file.
+fn scan_remainder(segment: &Segment, header: &SegmentHeader, scan: &mut Scan, window: &mut Window) {
     scan.has_residue = match &scan.error {
         None | Some(GroupDecodeError::Stale(_)) => false,
         Some(GroupDecodeError::NotAGroup) => {
@@ -323,20 +278,19 @@ fn scan_remainder(
             let is_ones = bytes.iter().all(|byte| *byte == u8::MAX);
             // A block of ones that was readable is only old data.
             let was_headed = is_headed || (is_ones && window.unreadable > 0);
-            // A tail hint or the segment header at this offset is a misdirected write, which may
-            // have destroyed a group. The hint at the end of the file may then be outdated, and the
-            // proof for that group may lie beyond its scan limit.
+            // A footer or the segment header at this offset is a misdirected write, which may have
+            // destroyed a group.
             was_headed || {
                 let block = window.bytes(segment, scan.end_offset, ALIGNMENT_MAX);
                 let found = SegmentHeader::decode(block, &segment.path).ok().flatten();
-                Footer::decode(block).is_some_and(|hint| hint.matches_header(header))
+                Footer::decode(block).is_some_and(|footer| footer.matches_header(header))
                     || found.is_some_and(|found| found == *header)
             }
         }
         Some(_) => true,
     };
     let mut offset = scan.end_offset;
-    while offset + BLOCK_LEN <= end && !(scan.is_rest && scan.evidence.is_some()) {
+    while offset + BLOCK_LEN <= segment.len && !(scan.is_rest && scan.evidence.is_some()) {
         let bytes = window.bytes(segment, offset, GROUP_HEADER_LEN);
         match GroupHeader::decode(bytes, header.log_id, header.sequence, offset) {
             Ok(group) => {

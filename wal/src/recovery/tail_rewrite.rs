@@ -8,8 +8,6 @@
 //!
 //! - The header of the newest segment, through which everything else is interpreted.
 //! - Its groups that no later group proves durable, because they may be only in the cache.
-//! - Its tail hint, or one without a limit, because a hidden hint may have a lower scan limit. This
-//!   is skipped if the tail is suspect.
 //! - The headers of free segments and of the oldest sealed ones, because a hidden header may be
 //!   newer than the newest one.
 //! - A marker at the end. It overwrites a hidden group and changes the hash chain, so that no later
@@ -28,7 +26,7 @@
 //! There are three steps, and each is durable before the next starts:
 //!
 //! 1. The newest header.
-//! 2. All other headers, groups and the hint, [concurrently](write_all). They need no order.
+//! 2. All other headers and the groups, [concurrently](write_all). They need no order.
 //!    Nothing proves these groups durable, so a crash leaves at worst a torn tail, as before. Each
 //!    header affects only its own file, and both its old and its new value were possible when
 //!    recovery began.
@@ -39,7 +37,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::disk::{Buffer, Disk, DurableWrite, WriteQueue, write_all, write_now};
-use crate::format::footer::Footer;
 use crate::format::frame::BLOCK_LEN;
 use crate::format::group::{GroupLocation, PendingGroup};
 use crate::format::segment::{Segment, SegmentHeader};
@@ -61,8 +58,6 @@ pub(crate) struct TailRewrite {
     pub chain: u64,
     /// The highest LSN that a group on disk proves durable.
     pub recorded: Lsn,
-    /// The scan limit of the tail hint, if there is one.
-    pub scan_limit: Option<u64>,
     /// The bytes that were rewritten.
     pub bytes_rewritten: u64,
     /// The bytes that were read for the rewrite.
@@ -76,7 +71,6 @@ impl TailRewrite {
             next_offset: scan.end_offset,
             chain: scan.chain,
             recorded: scan.recorded,
-            scan_limit: None,
             bytes_rewritten: 0,
             bytes_read: 0,
         }
@@ -115,13 +109,13 @@ impl Batch<'_> {
     }
 }
 
-/// Rewrites the valid tail and the tail hint of the newest segment, and the headers of the segments
-/// that may have been in the middle of being recycled.
+/// Rewrites the valid tail of the newest segment, and the headers of the segments that may have
+/// been in the middle of being recycled.
 pub(crate) fn write(
     disk: &dyn Disk,
     queue: &dyn WriteQueue,
     dir: &Path,
-    (active, header, hint): (&Segment, &SegmentHeader, Option<&Footer>),
+    (active, header): (&Segment, &SegmentHeader),
     scan: &Scan,
     sealed: &VecDeque<Arc<LiveSegment>>,
     free: &[Segment],
@@ -153,17 +147,6 @@ pub(crate) fn write(
     // The marker of a clean close was the last write of its process, so no hidden write follows it.
     let markers = if scan.closed { 1 } else { 2 };
     let markers_end = (scan.end_offset + markers * BLOCK_LEN).min(active.groups_end());
-    // No group will follow a suspect tail. A misdirected group may also have landed on the tail
-    // hint, and that is the only evidence of it until the caller has recorded the loss.
-    if !scan.has_residue {
-        // A hint whose limit does not cover the markers would become false.
-        let hint = hint.filter(|hint| markers_end <= hint.scan_limit);
-        rewrite.scan_limit = hint.map(|hint| hint.scan_limit);
-        // Do not write zeros. If this write is misdirected, it must not look like an unwritten
-        // block.
-        let blank = || Footer::tail_hint(header, None, &[], active.groups_end()).encode();
-        batch.add(active, active.groups_end(), hint.map_or_else(blank, Footer::encode))?;
-    }
     // These must follow the newest header, which determines which segments are free.
     for in_use in sealed.iter().take(REUSED_EARLY_MAX) {
         batch.add(&in_use.segment, 0, in_use.header.encode())?;

@@ -5,7 +5,6 @@
 
 use std::path::Path;
 
-use crate::format::footer::Footer;
 use crate::format::frame::{BLOCK_LEN, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader};
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
 use crate::recovery::scan::{read_group, read_unchained_group};
@@ -66,12 +65,6 @@ impl Walk {
     /// Starts at the first group.
     pub(crate) fn new(header: &SegmentHeader) -> Self {
         Self { offset: GROUPS_START, next: header.first, chain: header.chain }
-    }
-
-    /// Starts at the last group that a tail hint names.
-    pub(crate) fn from_hint(hint: &Footer) -> Self {
-        let (next, offset) = hint.index.last().copied().unwrap_or((hint.first, GROUPS_START));
-        Self { offset, next, chain: hint.chain }
     }
 
     /// Advances over one group or one corrupt range. Returns `None` at the LSN `end`. All records

@@ -64,7 +64,7 @@ impl Window {
         &self.bytes[from.min(to)..to]
     }
 
-    /// The footer or tail hint that was written during the current use of the file, if any.
+    /// The footer that was written during the current use of the file, if any.
     pub(crate) fn current_footer(
         &mut self,
         segment: &Segment,

@@ -100,19 +100,17 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
 
 fn describe_footer(footer: &Footer, segment: &Segment, header: &SegmentHeader) -> String {
     let is_own = footer.matches_header(header);
-    if footer.scan_limit > 0 {
+    if footer.is_closing {
         return format!(
-            "{}: {}tail hint of sequence {}, positions {} to {} durable, index of {} groups, \
-             scan limit {}",
+            "{}: {}closing footer of sequence {}, positions {} to {} durable",
             segment.groups_end(),
             if is_own { "" } else { "old " },
             footer.sequence,
             footer.first,
             footer.end.0 - 1,
-            footer.index.len(),
-            footer.scan_limit
         );
     }
+
     format!(
         "{}: {}footer of sequence {}, positions {} to {}, index of {} groups, next chain {:016x}",
         segment.groups_end(),

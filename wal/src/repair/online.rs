@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::judge::{verify_gap, verify_group};
 use crate::disk::{Buffer, Disk, File, OpenMode};
 use crate::driver::Shared;
-use crate::format::frame::{GROUP_HEADER_LEN, GroupDecodeError, GroupHeader};
+use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
 use crate::format::group::{FramedRecord, Group, GroupLocation, PendingGroup};
 use crate::format::record::Record;
 use crate::format::segment::{GROUPS_START, REPLACEMENT, Segment};
@@ -234,9 +234,6 @@ fn plan(
                 pieces.push(Piece::Valid(group));
             }
             Step::Gap(gap) => {
-                if let GroupDecodeError::RemovedFeature(feature) = gap.error {
-                    return Err(Error::RemovedFeature { path: segment.path.clone(), feature });
-                }
                 let (first, behind) = (gap.first, gap.end);
                 if first < supplied.first || behind > supplied.end() {
                     let lsn = if first < supplied.first { first.0 } else { behind.0 - 1 };

@@ -40,12 +40,8 @@ pub(crate) struct SegmentPool {
     wanted: usize,
     /// Whether an append has been refused since the last attempt to add a segment.
     is_awaited: bool,
-    /// The number of files that [`Options::log_size_max`] allows.
-    files_max: Option<u64>,
     /// Whether the last attempt to add a segment found the disk full.
     is_full: bool,
-    /// Whether it found the log at its size limit.
-    is_capped: bool,
     /// Whether it failed for another reason.
     is_failing: bool,
     /// Whether the disk is full or nearly so, by the measure of its reserve.
@@ -56,7 +52,6 @@ impl SegmentPool {
     /// Every segment in `free` must be `size` bytes long.
     pub(crate) fn new(options: &Options, size: u64, free: Vec<Segment>, now: Duration) -> Self {
         let ready = free.into_iter().map(FreeSegment::unused);
-        let Options { log_size_max, segment_size, .. } = *options;
         Self {
             ready: ready.collect(),
             staged: Vec::new(),
@@ -65,9 +60,7 @@ impl SegmentPool {
             goal: options.preallocated_segments + 1,
             wanted: 0,
             is_awaited: false,
-            files_max: (log_size_max > 0).then_some(log_size_max / segment_size),
             is_full: false,
-            is_capped: false,
             is_failing: false,
             is_low_on_space: false,
         }
@@ -92,27 +85,12 @@ impl SegmentPool {
         self.is_full
     }
 
-    pub(crate) fn is_capped(&self) -> bool {
-        self.is_capped
-    }
-
     pub(crate) fn is_failing(&self) -> bool {
         self.is_failing
     }
 
-    pub(crate) fn is_out_of_space(&self) -> bool {
-        self.is_full || self.is_capped
-    }
-
     pub(crate) fn is_awaited(&self) -> bool {
         self.is_awaited
-    }
-
-    /// Whether one more file would exceed the size limit of a log that has `other_files` outside
-    /// the pool.
-    pub(crate) fn is_at_cap(&self, other_files: usize) -> bool {
-        let files = u64::try_from(other_files + self.ready.len()).unwrap_or(u64::MAX);
-        self.files_max.is_some_and(|files_max| files >= files_max)
     }
 
     /// Takes a segment to become the active one.
@@ -177,16 +155,9 @@ impl SegmentPool {
 
     /// Records that nothing is missing, which clears every earlier failure.
     pub(crate) fn mark_complete(&mut self) {
-        (self.is_full, self.is_capped, self.is_failing) = (false, false, false);
+        self.is_full = false;
+        self.is_failing = false;
         self.cancel_request();
-    }
-
-    /// Records whether the log is at its size limit.
-    pub(crate) fn set_capped(&mut self, is_capped: bool) {
-        self.is_capped = is_capped;
-        if is_capped {
-            self.cancel_request();
-        }
     }
 
     pub(crate) fn set_failing(&mut self, is_failing: bool) {

@@ -106,10 +106,6 @@ impl SegmentSet {
         self.active.segment.len + self.sealed.iter().map(|one| one.segment.len).sum::<u64>()
     }
 
-    pub(crate) fn file_count(&self) -> usize {
-        1 + self.sealed.len() + self.released.len() + self.dropped.len()
-    }
-
     pub(crate) fn released_count(&self) -> usize {
         self.released.len()
     }
@@ -128,6 +124,12 @@ impl SegmentSet {
     /// Whether a truncation has not been made durable yet.
     pub(crate) fn is_truncation_pending(&self) -> bool {
         self.truncated.is_some()
+    }
+
+    /// Whether the header of the active segment describes the log on disk, once it is durable. It
+    /// does not if its write may have failed, or if it predates a truncation.
+    pub(crate) fn is_header_current(&self) -> bool {
+        !self.has_failed && self.truncated.is_none()
     }
 
     /// Records a group that was submitted to the active segment.
@@ -324,19 +326,12 @@ impl SegmentSet {
         !self.dropped.is_empty() || (pool.len() == 1 && self.header_frees_segment(pool))
     }
 
-    /// Whether the pool gains a segment when another header is durable, and none before.
+    /// Whether a full pool gains a segment when another header is durable, and none before.
     fn header_frees_segment(&self, pool: &SegmentPool) -> bool {
         let fits = |live: &&Arc<LiveSegment>| live.segment.len == pool.segment_size();
         let mut recyclable = self.unpinned().filter(fits).peekable();
         if recyclable.peek().is_some() {
             return recyclable.all(|live| self.awaits_header(live));
-        }
-        let freed = self.freed_by_header().count();
-        if pool.is_at_cap(self.file_count() - freed) {
-            return false;
-        }
-        if !pool.is_full() {
-            return freed > 0;
         }
         // Another program may take the space that removed files free. If a later trim will yield a
         // recyclable segment, it is safer to wait for that.

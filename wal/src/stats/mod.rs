@@ -15,9 +15,6 @@ pub enum Space {
     /// The disk is full, or only its [reserve](crate::disk::reserve) is left. Appends continue while
     /// that and the preallocated segments last, and resume when space is freed.
     Full,
-    /// The log has reached [`Options::log_size_max`](crate::Options::log_size_max). Appends
-    /// continue while preallocated segments last, and resume when trimmed segments can be recycled.
-    Capped,
     /// The log has stopped after a write error: see [`Error::Poisoned`](crate::Error::Poisoned).
     Poisoned,
 }
@@ -28,7 +25,7 @@ pub enum Space {
 pub struct Stats {
     /// Groups written, including markers.
     pub groups: u64,
-    /// Durable writes completed: groups, segment headers and tail hints.
+    /// Durable writes completed: groups, segment headers and footers.
     pub syncs: u64,
     /// Bytes of groups submitted to the disk, including padding.
     pub device_bytes: u64,
@@ -38,8 +35,6 @@ pub struct Stats {
     pub segments: u64,
     /// Footers written.
     pub footers: u64,
-    /// Tail hints written.
-    pub tail_hints: u64,
     /// How often the log moved to a new segment because a write had failed.
     pub rewrites: u64,
     /// The most durable writes that were in flight at once.

@@ -1,7 +1,5 @@
 //! The public API of a log.
 
-pub(crate) mod ticket;
-
 use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +12,7 @@ use crate::format::record::{self, Kind, Record};
 use crate::write::Append;
 use crate::{
     Corruption, DurableHook, Error, Lsn, Options, Reader, Recovery, Repaired, Result, Scrub, Stats,
-    Ticket, repair,
+    repair,
 };
 
 /// A write-ahead log in one directory. Cloning the handle is cheap, and clones share the log.
@@ -63,8 +61,8 @@ impl Wal {
     /// - [`Error::Locked`] if the log is already open.
     /// - [`Error::Corruption`] if acknowledged records at the end of the log are corrupt.
     ///   Corruption in older records is reported when they are read.
-    /// - [`Error::FormatVersion`], [`Error::Unknown`], [`Error::Foreign`] or
-    ///   [`Error::RemovedFeature`] if this program cannot read the log.
+    /// - [`Error::FormatVersion`], [`Error::Unknown`] or [`Error::Foreign`] if this program cannot
+    ///   read the log.
     /// - [`Error::InvalidOption`] or [`Error::Io`].
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<(Wal, Recovery)> {
         let (shared, recovery) = Shared::recover(disk, dir, options)?;
@@ -91,9 +89,8 @@ impl Wal {
     ///
     /// # Errors
     ///
-    /// [`Error::TooLarge`], [`Error::Full`], [`Error::Capped`], [`Error::Poisoned`],
-    /// [`Error::Closed`], or [`Error::Io`] if a segment cannot be created. The log is unchanged
-    /// after an error.
+    /// [`Error::TooLarge`], [`Error::Full`], [`Error::Poisoned`], [`Error::Closed`], or
+    /// [`Error::Io`] if a segment cannot be created. The log is unchanged after an error.
     pub fn append(&self, payload: &[u8]) -> Result<Lsn> {
         self.append_all(&[payload])
     }
@@ -209,34 +206,8 @@ impl Wal {
     }
 }
 
-/// Futures, event loops and dedicated commit threads.
+/// Event loops and dedicated commit threads.
 impl Wal {
-    /// Like [`append_all`](Wal::append_all), but returns a [`Ticket`] that can be awaited.
-    ///
-    /// # Errors
-    ///
-    /// As for [`append`](Wal::append).
-    ///
-    /// # Panics
-    ///
-    /// If `payloads` is empty.
-    pub fn submit(&self, payloads: &[&[u8]]) -> Result<Ticket> {
-        Ok(Ticket::new(self.clone(), self.append_all(payloads)?))
-    }
-
-    /// Like [`try_append_all`](Wal::try_append_all), but returns a [`Ticket`] that can be awaited.
-    ///
-    /// # Errors
-    ///
-    /// As for [`append`](Wal::append).
-    ///
-    /// # Panics
-    ///
-    /// If `payloads` is empty.
-    pub fn try_submit(&self, payloads: &[&[u8]]) -> Result<Option<Ticket>> {
-        Ok(self.try_append_all(payloads)?.map(|lsn| Ticket::new(self.clone(), lsn)))
-    }
-
     /// Like [`append_all`](Wal::append_all), but returns `None` instead of blocking.
     ///
     /// `None` means that [too much data](Options::pending_size_max) waits for the disk, or that the
@@ -384,7 +355,7 @@ impl Wal {
 
     /// Does the background work of a log that was opened without [`Options::background`].
     ///
-    /// It writes footers and tail hints, and preallocates, recycles and resizes segments. If `idle`
+    /// It writes footers, and preallocates, recycles and resizes segments. If `idle`
     /// is set, it also writes a marker after the last group and gives back unused disk space.
     ///
     /// # Errors

@@ -31,9 +31,9 @@ use super::in_flight::{InFlightWrites, WriteKind};
 use super::pending::PendingGroups;
 use super::plan::Plan;
 use super::retry::RetryBudget;
-use super::tail_hints::TailHints;
 use crate::disk::{ALIGNMENT_MAX, Buffer, DurableWrite};
-use crate::format::frame::{BLOCK_LEN, FLAG_CLOSED};
+use crate::format::footer::Footer;
+use crate::format::frame::FLAG_CLOSED;
 use crate::format::group::{Group, GroupLocation, PendingGroup};
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader, segment_capacity};
 use crate::recovery::{Fence, Recovered};
@@ -80,7 +80,6 @@ pub(crate) struct Core {
     segments: SegmentSet,
     pool: SegmentPool,
     fence: Fence,
-    hints: TailHints,
     pending: PendingGroups,
     in_flight: InFlightWrites,
     retries: RetryBudget,
@@ -97,11 +96,8 @@ pub(crate) struct Core {
 impl Core {
     /// Continues the log `found` on a disk that supports `depth_max` concurrent writes.
     pub(crate) fn new(options: Options, depth_max: usize, found: Recovered, now: Duration) -> Self {
-        let mut hints =
-            TailHints::new(options.tail_hint_interval, found.last_group, found.scan_limit);
         let mut room = found.segments.active().groups_end().saturating_sub(found.next_offset);
         if found.fence.is_needed {
-            hints.stop();
             room = 0;
         }
         let plan = Plan::new(room, options.group_size_max, segment_capacity(found.segment_size));
@@ -115,7 +111,6 @@ impl Core {
             segments: found.segments,
             pool: SegmentPool::new(&options, found.segment_size, found.free, now),
             fence: found.fence,
-            hints,
             pending: PendingGroups::new(plan),
             in_flight: InFlightWrites::default(),
             retries: RetryBudget::default(),
@@ -184,6 +179,11 @@ impl Core {
         !self.in_flight.is_empty()
     }
 
+    /// Whether the active segment may get more groups.
+    fn is_active_usable(&self) -> bool {
+        !self.fence.is_needed && self.segments.is_header_current()
+    }
+
     /// Returns true if a pending group is complete and ready to be written.
     pub(crate) fn has_full_group(&self) -> bool {
         self.pending.first_full().is_some()
@@ -223,7 +223,6 @@ impl Core {
     pub(crate) fn stats(&self) -> Stats {
         let space = match self.status {
             Status::Poisoned(_) => Space::Poisoned,
-            _ if self.pool.is_capped() => Space::Capped,
             _ if self.pool.is_full() => Space::Full,
             _ => Space::Normal,
         };
@@ -296,7 +295,7 @@ impl Core {
     /// Whether an append of `len` bytes would be answered without waiting for a segment. If not,
     /// asks the pool for one.
     pub(crate) fn reserve(&mut self, len: usize) -> bool {
-        if !self.is_running() || self.pool.is_out_of_space() || self.pool.is_failing() {
+        if !self.is_running() || self.pool.is_full() || self.pool.is_failing() {
             return true;
         }
         self.try_finish_resize();
@@ -326,8 +325,7 @@ impl Core {
 
     /// How many segments of the pool a new append may use.
     fn segments_available(&self) -> usize {
-        let spends_reserve =
-            self.pool.is_out_of_space() && self.segments.may_spend_reserve(&self.pool);
+        let spends_reserve = self.pool.is_full() && self.segments.may_spend_reserve(&self.pool);
         let reserved = self.pending.segments_planned() + usize::from(!spends_reserve);
         self.pool.len().saturating_sub(reserved)
     }
@@ -354,16 +352,13 @@ impl Core {
     /// The next durable write to perform, if one is due.
     pub(crate) fn next_write(&mut self) -> Option<DurableWrite> {
         let Some(reason) = self.submit_reason() else {
-            if !self.pending.is_empty() && self.in_flight.depth() >= self.tuner.depth() {
+            if !self.pending.is_empty() && self.in_flight.len() >= self.tuner.depth() {
                 self.tuner.mark_saturated();
             }
             return None;
         };
         if let Some(footer) = self.footer() {
             return Some(footer);
-        }
-        if !self.hints_allow(self.pending.next_len()) {
-            return self.tail_hint();
         }
         if self.pending.close_front() {
             return Some(self.start_segment());
@@ -380,7 +375,7 @@ impl Core {
 
     /// The reason to submit the next group now, if there is one.
     fn submit_reason(&self) -> Option<SubmitReason> {
-        let depth = self.in_flight.depth();
+        let depth = self.in_flight.len();
         if !self.may_submit() || !self.tuner.has_room(depth) {
             return None;
         }
@@ -397,15 +392,11 @@ impl Core {
         } else {
             self.tuner.is_due(self.now, depth, next.len(), next.wanted_at.unwrap_or(self.now))?
         };
-        let may_start = match next.new_segment {
-            true if self.pool.len() == 0 => false,
-            // Recovery relies on a segment being durable to its end before the next one starts.
-            true => self.in_flight.is_empty() || canary::is_on(canary::SEGMENT_BEGINS_EARLY),
-            // A group may pass the scan limit only if a tail hint is due. The submitting thread
-            // then writes that hint first, which raises the limit.
-            false => self.hints_allow(self.pending.next_len()) || self.is_tail_hint_due(),
-        };
-        may_start.then_some(reason)
+
+        // Recovery relies on a segment being durable to its end before the next one starts.
+        let may_roll = self.pool.len() > 0
+            && (self.in_flight.is_empty() || canary::is_on(canary::SEGMENT_BEGINS_EARLY));
+        (!next.new_segment || may_roll).then_some(reason)
     }
 
     /// Whether any further write may start. Recovery relies on a segment's header being durable
@@ -452,7 +443,6 @@ impl Core {
         let group = group.seal(log_id, location);
         let len = group.header.len_on_disk();
         assert!(len <= self.room(), "the plan keeps groups within their segment");
-        assert!(self.hints_allow(len), "no group ends beyond the scan limit");
         self.cursor = Cursor { offset: offset + len, chain: group.header.chain_after() };
         self.lsns.recorded = self.lsns.recorded.max(self.lsns.durable);
         if group.header.count > 0 {
@@ -477,7 +467,6 @@ impl Core {
 
     fn submit_header(&mut self, header: SegmentHeader) -> DurableWrite {
         self.cursor.offset = GROUPS_START;
-        self.hints.restart();
         self.fence = Fence { is_needed: self.fence.is_needed, ..Fence::default() };
         // A segment header implies that everything before it was durable.
         self.lsns.recorded = self.lsns.recorded.max(self.lsns.durable);
@@ -486,34 +475,31 @@ impl Core {
     }
 
     fn submit(&mut self, kind: WriteKind, offset: u64, bytes: Arc<Buffer>) -> DurableWrite {
-        let is_hint = matches!(kind, WriteKind::TailHint);
         let id = self.in_flight.push(kind, bytes.len(), self.now);
-        if !is_hint {
-            let in_flight = self.in_flight.depth();
-            self.counters.depth_max = self.counters.depth_max.max(in_flight);
-            let outstanding = self.in_flight.bytes() + self.pending.size();
-            self.tuner.submitted(self.now, Load { in_flight, outstanding });
-        }
+        let in_flight = self.in_flight.len();
+        self.counters.depth_max = self.counters.depth_max.max(in_flight);
+        let outstanding = self.in_flight.bytes() + self.pending.size();
+        self.tuner.submitted(self.now, Load { in_flight, outstanding });
         DurableWrite { id, file: self.segments.active().segment.file.clone(), offset, bytes }
     }
 
     /// Takes the result of a write that this core has handed out.
     pub(crate) fn completed(&mut self, id: u64, result: Result<()>) {
         let write = self.in_flight.get_mut(id);
-        let (is_hint, took) = (write.is_tail_hint(), self.now.saturating_sub(write.submitted_at()));
+        let took = self.now.saturating_sub(write.submitted_at());
         self.counters.syncs += 1;
         self.counters.sync_micros.record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
 
         if write.is_footer() {
-            // A failed footer is left out. It is in another file than the records, and only a
-            // second fault would make it matter.
+            // A failed footer is left out. No record follows it in its file, and only a second
+            // fault would make it matter.
             write.complete(true);
             self.counters.footers += u64::from(result.is_ok());
             self.in_flight.pop_durable().expect("a footer is written alone");
             return;
         }
 
-        let is_ignored = canary::is_on(canary::SYNC_ERROR_IGNORED) && !is_hint;
+        let is_ignored = canary::is_on(canary::SYNC_ERROR_IGNORED);
         let error = result.err().filter(|_| !is_ignored);
         write.complete(error.is_none());
         if canary::is_on(canary::GAP_ACKNOWLEDGED)
@@ -521,24 +507,15 @@ impl Core {
         {
             self.lsns.durable = self.lsns.durable.max(Lsn(group.header.end().0 - 1));
         }
-        if is_hint {
-            self.retries.hint_completed(error.is_none());
-        }
         match error {
-            None if is_hint => {
-                self.in_flight.remove_tail_hint();
-                self.hints.hint_written();
-            }
             None => self.retries.write_succeeded(),
             Some(error) if self.is_running() => self.status = Status::Draining(error),
             Some(_) => {}
         }
         let (bytes, records) = self.advance_durable();
-        if !is_hint {
-            self.tuner.completed(self.now, took, bytes, records);
-            if self.in_flight.is_empty() {
-                self.commit_delay.completed(self.now, took, records, self.pending.record_count());
-            }
+        self.tuner.completed(self.now, took, bytes, records);
+        if self.in_flight.is_empty() {
+            self.commit_delay.completed(self.now, took, records, self.pending.record_count());
         }
         if matches!(self.status, Status::Draining(_)) && !self.in_flight.has_outstanding() {
             self.rewrite_failed();
@@ -560,7 +537,6 @@ impl Core {
                 self.lsns.durable = self.lsns.durable.max(Lsn(group.header.end().0 - 1));
             }
             if group.header.count > 0 {
-                self.hints.group_written(self.segments.active(), group.header);
                 self.recent.push(group, &mut self.buffers, self.options.half_of_memory());
             }
         }
@@ -573,7 +549,6 @@ impl Core {
             return;
         };
         let failed = self.in_flight.drain_groups();
-        self.hints.stop();
         self.segments.write_failed(failed.first().map(|group| group.header.first));
         // Continuing in another segment would leave a gap where the vanished one was.
         let has_vanished = matches!(error, Error::Vanished { .. });
@@ -606,38 +581,8 @@ impl Core {
     }
 }
 
-/// Tail hints and markers, which tell recovery how much of the log was durable.
+/// Markers and the closing footer, which tell recovery how much of the log was durable.
 impl Core {
-    /// Whether a group of `len` bytes at the cursor stays within the scan limit.
-    fn hints_allow(&self, len: u64) -> bool {
-        self.hints.allows(self.segments.active(), self.cursor.offset + len)
-    }
-
-    #[cfg(test)]
-    pub(crate) fn is_at_scan_limit(&self) -> bool {
-        self.cursor.offset > GROUPS_START && !self.hints_allow(BLOCK_LEN)
-    }
-
-    pub(crate) fn is_tail_hint_due(&self) -> bool {
-        let end = self.cursor.offset + self.pending.next_len();
-        self.hints.is_due(self.segments.active(), end) && self.may_submit()
-    }
-
-    /// The write of the next tail hint, if one is due.
-    pub(crate) fn tail_hint(&mut self) -> Option<DurableWrite> {
-        self.is_tail_hint_due().then(|| self.submit_tail_hint())
-    }
-
-    fn submit_tail_hint(&mut self) -> DurableWrite {
-        let active = self.segments.active();
-        let mut hint = self.hints.begin(active, self.cursor.offset + self.pending.next_len());
-        if canary::is_on(canary::TAIL_HINT_AHEAD_OF_DISK) && !hint.index.is_empty() {
-            hint.end = self.lsns.last.next();
-        }
-        self.counters.tail_hints += 1;
-        self.submit(WriteKind::TailHint, active.groups_end(), Arc::new(hint.encode()))
-    }
-
     /// Whether a marker should be written once the log is idle.
     pub(crate) fn needs_marker(&self) -> bool {
         self.lsns.recorded < self.lsns.durable
@@ -654,18 +599,12 @@ impl Core {
     ///
     /// A marker is an empty group that records the durable LSN. It proves to recovery that the
     /// group before it was durable. If the segment is full, the next segment's header serves the
-    /// same purpose. A tail hint may have to come first. The flag says whether the write is the
-    /// marker itself; if not, a closing log calls this again.
+    /// same purpose. The flag says whether the write is the marker itself; if not, a closing log
+    /// calls this again.
     pub(crate) fn marker(&mut self, closing: bool) -> Option<(DurableWrite, bool)> {
         let is_due = closing || self.lsns.recorded < self.lsns.durable;
         if !self.is_idle() || !is_due || !self.is_running() || self.fence.is_deferred {
             return None;
-        }
-        if closing && (self.hints.is_behind(self.segments.active()) || self.is_tail_hint_due()) {
-            return Some((self.submit_tail_hint(), false));
-        }
-        if self.pending.plan().has_room_for_marker() && !self.hints_allow(BLOCK_LEN) {
-            return self.tail_hint().map(|write| (write, false));
         }
         if !self.pending.plan_mut().place_marker() {
             return self.seal_active().map(|write| (write, false));
@@ -673,6 +612,22 @@ impl Core {
         let buffer = Buffer::with_capacity(ALIGNMENT_MAX);
         let marker = PendingGroup::new(buffer, self.lsns.last.next(), false);
         Some((self.submit_group(marker, if closing { FLAG_CLOSED } else { 0 }), true))
+    }
+
+    /// The write of the closing footer, if the active segment of an idle log has records.
+    ///
+    /// A log that can be repaired from another copy gets none. It must open with a suspect tail if
+    /// its end is destroyed, so that its owner can fetch the records again.
+    pub(crate) fn closing_footer(&mut self) -> Option<DurableWrite> {
+        let active = self.segments.active();
+        let is_due = active.header.first <= self.lsns.durable && !self.options.allow_corrupt_tail;
+        if !is_due || !self.is_running() || !self.is_idle() || !self.is_active_usable() {
+            return None;
+        }
+
+        let footer = Footer::closing(&active.header, self.lsns.durable.next());
+        let file = active.segment.file.clone();
+        Some(self.submit_footer(FooterWrite { footer, file, offset: active.groups_end() }))
     }
 }
 
@@ -704,7 +659,6 @@ impl Core {
         self.segments.truncate(last);
         self.recent.truncate(last);
         self.retries.truncate(last);
-        self.hints.stop();
         self.pending.plan_mut().end_segment();
         let Watermarks { last: old_last, wanted, durable, recorded } = &mut self.lsns;
         for lsn in [old_last, wanted, durable, recorded] {
@@ -746,9 +700,7 @@ impl Core {
 
     /// Switches to the file that a repair has written in place of a sealed segment.
     pub(crate) fn replace_segment(&mut self, segment: &Segment, index: &[(Lsn, u64)]) {
-        // If the active segment accepts no more groups, its header may have failed or may predate a
-        // truncation.
-        let is_header_durable = !self.in_flight.has_header() && !self.hints.is_stopped();
+        let is_header_durable = !self.in_flight.has_header() && self.is_active_usable();
         self.segments.replace(segment, index, is_header_durable);
     }
 
@@ -757,10 +709,14 @@ impl Core {
         if !self.is_running() || !self.in_flight.is_empty() {
             return None;
         }
-        let FooterWrite { footer, file, offset } = self.segments.next_footer()?;
+        let write = self.segments.next_footer()?;
+        Some(self.submit_footer(write))
+    }
+
+    fn submit_footer(&mut self, FooterWrite { footer, file, offset }: FooterWrite) -> DurableWrite {
         let bytes = Arc::new(footer.encode());
         let id = self.in_flight.push(WriteKind::Footer, bytes.len(), self.now);
-        Some(DurableWrite { id, file, offset, bytes })
+        DurableWrite { id, file, offset, bytes }
     }
 
     /// Refuses further appends, so that closing can make everything accepted so far durable.

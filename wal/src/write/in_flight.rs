@@ -1,8 +1,7 @@
 //! Durable writes that have been handed to the driver.
 //!
 //! Writes complete in any order, but leave the queue in submission order. A group is therefore
-//! never acknowledged before its predecessors. A tail hint stays at the back, so no group waits for
-//! it.
+//! never acknowledged before its predecessors.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,9 +12,8 @@ use crate::format::group::Group;
 #[derive(Debug)]
 pub(super) enum WriteKind {
     SegmentHeader,
-    /// The footer of an earlier segment.
+    /// The footer of an earlier segment, or the closing footer of the active one.
     Footer,
-    TailHint,
     Group(Group),
 }
 
@@ -38,10 +36,6 @@ pub(super) struct Write {
 }
 
 impl Write {
-    pub(super) fn is_tail_hint(&self) -> bool {
-        matches!(self.kind, WriteKind::TailHint)
-    }
-
     pub(super) fn is_footer(&self) -> bool {
         matches!(self.kind, WriteKind::Footer)
     }
@@ -49,7 +43,7 @@ impl Write {
     pub(super) fn group(&self) -> Option<&Group> {
         match &self.kind {
             WriteKind::Group(group) => Some(group),
-            WriteKind::SegmentHeader | WriteKind::Footer | WriteKind::TailHint => None,
+            WriteKind::SegmentHeader | WriteKind::Footer => None,
         }
     }
 
@@ -79,11 +73,6 @@ impl InFlightWrites {
         self.writes.is_empty()
     }
 
-    /// The number of writes that count towards the I/O depth: all but a tail hint.
-    pub(super) fn depth(&self) -> usize {
-        self.writes.len() - usize::from(self.writes.back().is_some_and(Write::is_tail_hint))
-    }
-
     pub(super) fn bytes(&self) -> usize {
         self.writes.iter().map(|write| write.len).sum()
     }
@@ -108,18 +97,13 @@ impl InFlightWrites {
         let id = self.next_id;
         self.next_id += 1;
         let write = Write { id, kind, status: Status::Outstanding, submitted_at: now, len };
-        self.writes.insert(self.depth(), write);
+        self.writes.push_back(write);
         id
     }
 
     pub(super) fn get_mut(&mut self, id: u64) -> &mut Write {
         let write = self.writes.iter_mut().find(|write| write.id == id);
         write.expect("only writes in flight complete")
-    }
-
-    /// Removes the tail hint, which need not wait for the writes before it.
-    pub(super) fn remove_tail_hint(&mut self) {
-        self.writes.truncate(self.depth());
     }
 
     /// Removes the oldest write if it is durable.

@@ -11,7 +11,6 @@ mod in_flight;
 mod pending;
 mod plan;
 mod retry;
-mod tail_hints;
 
 pub(crate) use self::core::Core;
 pub(crate) use append::{Append, AppendLimits, Refused};

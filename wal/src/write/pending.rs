@@ -65,11 +65,6 @@ impl PendingGroups {
         self.iter().filter(|group| group.new_segment).count()
     }
 
-    /// The space that the next group takes in the active segment, in bytes.
-    pub(super) fn next_len(&self) -> u64 {
-        self.front().filter(|group| !group.new_segment).map_or(0, PendingGroup::len_on_disk)
-    }
-
     /// How many further segments `append` needs. `None` if a segment is too small for one of its
     /// records.
     pub(super) fn segments_needed(&self, append: &Append<'_>) -> Option<usize> {

@@ -207,20 +207,23 @@ fn closing_loses_no_write() {
     }
 }
 
+/// Room for eight segments and a few tiny tables, but not for a ninth segment.
+const SMALL_DISK: u64 = (512 + 60) << 10;
+
 /// Regression: the WAL filled up before the memtable did, so nothing was flushed and it stayed
 /// full.
 #[test]
 fn full_wal_triggers_a_flush() {
     for durability in [Durability::Disk, Durability::Memory] {
-        fill_capped(durability);
+        fill_small_disk(durability);
     }
 }
 
-fn fill_capped(durability: Durability) {
+fn fill_small_disk(durability: Durability) {
     let mut options = DbOptions { background: false, ..DbOptions::default() };
     options.wal.segment_size = 64 << 10;
-    options.wal.log_size_max = 512 << 10;
     let disk = SimulatedDisk::new(6);
+    disk.set_capacity(Some(SMALL_DISK));
     let opened = Db::open_with(disk, Path::new("/store"), options, Box::new(BatchesOnly));
     let db = opened.unwrap();
     let mut refused = 0;
@@ -240,10 +243,10 @@ fn fill_capped(durability: Durability) {
 #[test]
 fn a_log_that_was_full_accepts_writes_after_a_restart() {
     let disk = SimulatedDisk::new(7);
+    disk.set_capacity(Some(SMALL_DISK));
     let open = || {
         let mut options = DbOptions { background: false, ..DbOptions::default() };
         options.wal.segment_size = 64 << 10;
-        options.wal.log_size_max = 512 << 10;
         Db::open_with(disk.mount(), Path::new("/store"), options, Box::new(BatchesOnly)).unwrap()
     };
     let db = open();

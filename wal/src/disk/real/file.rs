@@ -16,7 +16,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::path_check::PathCheck;
 use super::root::Identity;
@@ -88,8 +88,6 @@ pub(crate) struct RealFile {
     alignment: usize,
     /// See [`Access::sync`].
     sync: SyncCall,
-    /// An ID of this handle. Unlike a descriptor, it is never reused.
-    handle_id: u64,
     /// Present if the file must keep its path while it receives durable writes.
     path_check: Option<PathCheck>,
 }
@@ -132,16 +130,8 @@ impl RealFile {
         let Access { alignment, sync, .. } = access;
         // A new file is written under a temporary name and then renamed, so it is not checked.
         let path_check = (mode == OpenMode::Log).then(|| PathCheck::new(&path, identity));
-        static NEXT: AtomicU64 = AtomicU64::new(1);
-        let handle_id = NEXT.fetch_add(1, Ordering::Relaxed);
         let (file, is_marked) = (Arc::new(file), AtomicBool::new(false));
-        Ok(Self { file, is_marked, path, log, direct, alignment, sync, handle_id, path_check })
-    }
-
-    /// Returns the ID of this handle. Unlike a descriptor, it is never reused.
-    #[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
-    pub(crate) fn handle_id(&self) -> u64 {
-        self.handle_id
+        Ok(Self { file, is_marked, path, log, direct, alignment, sync, path_check })
     }
 
     /// Returns the file of a durable write, after checking the write's alignment.

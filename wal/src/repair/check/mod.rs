@@ -122,7 +122,6 @@ pub(crate) fn check(disk: &dyn Disk, dir: &Path) -> Result<Option<Check>> {
         id_max: 0,
         seen: Lsn(1),
     };
-    crate::format::segment::refuse_failover_directory(dir, &disk.list(dir)?)?;
     check_segments(disk, dir, &mut found)?;
     let is_empty = found.parts.is_empty() && found.corruptions.is_empty();
     Ok((!is_empty).then_some(found))
@@ -307,7 +306,7 @@ impl Check {
         Ok(())
     }
 
-    /// Continues in the newest segment after its first corruption. The group or tail hint at
+    /// Continues in the newest segment after its first corruption. The group or footer at
     /// `offset` proves that all records up to `proven` were durable.
     fn walk_after_corruption(&mut self, offset: u64, proven: Lsn, window: &mut Window) {
         let newest = self.parts.len() - 1;
@@ -368,7 +367,7 @@ impl Check {
         let unreadable = window.unreadable;
         let next = self.parts[at + 1].header;
         let footer = segment.read_footer();
-        let footer = footer.filter(|footer| footer.scan_limit == 0 && footer.is_of(&header, &next));
+        let footer = footer.filter(|footer| footer.is_of(&header, &next));
         let mut index = footer.iter().flat_map(|footer| &footer.index);
         let mut place = index.next();
         loop {

@@ -21,14 +21,13 @@ const ROOM: u64 = 12 * SEGMENT;
 /// A full log whose sealed segments all have an older size, so that none can be recycled.
 struct FullLog {
     disk: Arc<SimulatedDisk>,
-    is_capped: bool,
 }
 
 impl FullLog {
-    fn new(seed: u64, is_capped: bool) -> (Self, Wal) {
+    fn new(seed: u64) -> (Self, Wal) {
         let disk = SimulatedDisk::new(seed);
-        disk.set_capacity((!is_capped).then_some(ROOM + 8192));
-        let log = Self { disk, is_capped };
+        disk.set_capacity(Some(ROOM + 8192));
+        let log = Self { disk };
         // The same number of files fits at this size, so none is created besides the reserve.
         let segment_size = SEGMENT - 4096;
         let before = Options { segment_size, ..log.options() };
@@ -41,10 +40,9 @@ impl FullLog {
     }
 
     fn options(&self) -> Options {
-        let log_size_max = if self.is_capped { ROOM } else { 0 };
         let small =
             Options { segment_size: SEGMENT, preallocated_segments: 1, ..Options::default() };
-        Options { log_size_max, background: false, new_log_id: 7, ..small }
+        Options { background: false, new_log_id: 7, ..small }
     }
 
     fn open(&self, options: Options) -> Wal {
@@ -79,10 +77,8 @@ fn assert_resumes(wal: &Wal, what: &str) {
 /// trim, and the reserve segment was not used for that header.
 #[test]
 fn a_full_log_resumes_although_no_segment_can_be_recycled() {
-    for is_capped in [true, false] {
-        let (_log, wal) = FullLog::new(1, is_capped);
-        assert_resumes(&wal, &format!("capped: {is_capped}"));
-    }
+    let (_log, wal) = FullLog::new(1);
+    assert_resumes(&wal, "after a trim");
 }
 
 /// Trims this many segments of a full log and checks that it keeps its reserve segment. Then checks
@@ -101,23 +97,13 @@ fn assert_keeps_reserve(wal: &Wal, segments: usize) {
 /// The trimmed segment is smaller than a new one.
 #[test]
 fn the_reserve_is_kept_if_trimming_frees_too_little() {
-    assert_keeps_reserve(&FullLog::new(1, false).1, 1);
-}
-
-#[test]
-fn the_reserve_is_kept_if_the_log_would_stay_at_its_cap() {
-    let (log, wal) = FullLog::new(1, true);
-    drop(wal);
-    let wal = log.open(Options { log_size_max: ROOM + SEGMENT, ..log.options() });
-    assert!(fill(&wal).is_full());
-    drop(wal);
-    assert_keeps_reserve(&log.open(log.options()), 1);
+    assert_keeps_reserve(&FullLog::new(1).1, 1);
 }
 
 /// Other programs can take the space of a removed file, but not that of a recycled segment.
 #[test]
 fn the_reserve_is_kept_if_a_later_segment_can_be_recycled() {
-    let (log, wal) = FullLog::new(1, false);
+    let (log, wal) = FullLog::new(1);
     log.disk.set_capacity(Some(ROOM + 3 * SEGMENT));
     assert_keeps_reserve(&wal, 2);
 }
@@ -125,7 +111,7 @@ fn the_reserve_is_kept_if_a_later_segment_can_be_recycled() {
 /// The cost of this policy: without a reserve segment, only free space helps, not trimming.
 #[test]
 fn a_log_without_a_reserve_resumes_when_space_is_freed() {
-    let (log, wal) = FullLog::new(1, false);
+    let (log, wal) = FullLog::new(1);
     let last = wal.last();
     log.disk.set_full(true);
     wal.trim(last);
@@ -138,20 +124,18 @@ fn a_log_without_a_reserve_resumes_when_space_is_freed() {
 /// A caller that never blocks relies on the background worker to remove and preallocate segments.
 #[test]
 fn a_full_log_resumes_for_a_nonblocking_caller() {
-    for is_capped in [true, false] {
-        let (log, wal) = FullLog::new(1, is_capped);
-        drop(wal);
-        let wal = log.open(Options { background: true, ..log.options() });
-        assert!(fill(&wal).is_full());
-        let (last, began) = (wal.last(), Instant::now());
-        wal.trim(last);
-        while wal.last().0 < last.0 + 30 {
-            assert!(began.elapsed() < Duration::from_secs(60), "capped: {is_capped}");
-            match wal.try_append_all(&[&payload(wal.last().0 + 1)]) {
-                Ok(Some(_)) => wal.pump().unwrap(),
-                Err(error) if !error.is_full() => panic!("{error}"),
-                _ => std::thread::yield_now(),
-            }
+    let (log, wal) = FullLog::new(1);
+    drop(wal);
+    let wal = log.open(Options { background: true, ..log.options() });
+    assert!(fill(&wal).is_full());
+    let (last, began) = (wal.last(), Instant::now());
+    wal.trim(last);
+    while wal.last().0 < last.0 + 30 {
+        assert!(began.elapsed() < Duration::from_secs(60), "{:?}", wal.stats());
+        match wal.try_append_all(&[&payload(wal.last().0 + 1)]) {
+            Ok(Some(_)) => wal.pump().unwrap(),
+            Err(error) if !error.is_full() => panic!("{error}"),
+            _ => std::thread::yield_now(),
         }
     }
 }
@@ -161,32 +145,29 @@ fn a_full_log_resumes_for_a_nonblocking_caller() {
 #[test]
 fn a_fault_while_using_the_reserve_loses_nothing() {
     let mut stopped = 0;
-    for is_capped in [true, false] {
-        for fault in [Fault::PowerCut, Fault::Kill, Fault::Eio] {
-            // This covers the header, the first groups, file removal and preallocation.
-            for at in (1..=40).step_by(extent(3, 1)) {
-                let what = format!("capped: {is_capped}, {fault:?} at {at}");
-                let (log, wal) = FullLog::new(at, is_capped);
-                let trimmed = wal.last();
-                wal.trim(trimmed);
-                let kept = wal.first();
-                log.disk.set_survival(Survival::of(500));
-                log.disk.fail_at(log.disk.operations() + at, fault);
-                let error = fill(&wal);
-                stopped +=
-                    u32::from(fault == Fault::Eio && matches!(error, Error::Poisoned { .. }));
-                let durable = wal.durable();
-                log.disk.clear_faults();
-                if log.disk.restart().is_none() {
-                    log.disk.kill();
-                }
-                drop(wal);
-                let wal = log.open(log.options());
-                let found = read(&wal, kept, payload).unwrap();
-                assert!(found.iter().copied().eq(kept.0..=wal.last().0), "{what}: {found:?}");
-                assert!(wal.last() >= durable, "{what}: {} of {durable}", wal.last());
-                assert_resumes(&wal, &what);
+    for fault in [Fault::PowerCut, Fault::Kill, Fault::Eio] {
+        // This covers the header, the first groups, file removal and preallocation.
+        for at in (1..=40).step_by(extent(3, 1)) {
+            let what = format!("{fault:?} at {at}");
+            let (log, wal) = FullLog::new(at);
+            let trimmed = wal.last();
+            wal.trim(trimmed);
+            let kept = wal.first();
+            log.disk.set_survival(Survival::of(500));
+            log.disk.fail_at(log.disk.operations() + at, fault);
+            let error = fill(&wal);
+            stopped += u32::from(fault == Fault::Eio && matches!(error, Error::Poisoned { .. }));
+            let durable = wal.durable();
+            log.disk.clear_faults();
+            if log.disk.restart().is_none() {
+                log.disk.kill();
             }
+            drop(wal);
+            let wal = log.open(log.options());
+            let found = read(&wal, kept, payload).unwrap();
+            assert!(found.iter().copied().eq(kept.0..=wal.last().0), "{what}: {found:?}");
+            assert!(wal.last() >= durable, "{what}: {} of {durable}", wal.last());
+            assert_resumes(&wal, &what);
         }
     }
     assert!(stopped > 0, "no fault hit the log while it had no reserve");

@@ -58,8 +58,6 @@ thread_local! {
 static RESIZING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
     /// See [`Options::depth_max`].
     static DEPTH_MAX: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
-    /// See [`Options::tail_hint_interval`]. The default gives several tail hints per segment.
-    static TAIL_HINT_INTERVAL: std::cell::Cell<u64> = const { std::cell::Cell::new(8 << 10) };
 }
 
 /// Returns readers that pin the `count` oldest segments, so that they cannot be recycled. Each must
@@ -81,11 +79,6 @@ pub(crate) fn set_resizing(resizing: bool) {
     RESIZING.set(resizing);
 }
 
-/// Picks the tail hint interval for the logs that this thread opens, possibly turning hints off.
-fn choose_tail_hint_interval(number: u64) {
-    TAIL_HINT_INTERVAL.set([8 << 10, 0, 4 << 10, 16 << 10][Random::new(number).index(4)]);
-}
-
 /// Returns options with small segments, so that a short workload fills many of them.
 pub(crate) fn options() -> Options {
     Options {
@@ -96,7 +89,6 @@ pub(crate) fn options() -> Options {
         pending_size_max: 32 << 10,
         // Keep as many writes in flight as possible, so that more can go wrong.
         depth: usize::MAX,
-        tail_hint_interval: TAIL_HINT_INTERVAL.get(),
         background: false,
         new_log_id: 77,
         depth_max: DEPTH_MAX.get(),
@@ -293,8 +285,7 @@ pub(crate) fn run_on(seed: u64, family: Option<Family>) -> Result<Outcome, Strin
     let mut outcome = Outcome::default();
     let random_family = Family::ALL[random.index(Family::ALL.len())];
     family.unwrap_or(random_family).set_up(&disk);
-    for restart in 0..1 + random.below(4) {
-        choose_tail_hint_interval(seed + restart);
+    for _ in 0..1 + random.below(4) {
         disk.set_survival(Survival::draw(&mut random));
         if random.below(4) > 0 {
             // Write errors and kills are chosen more often than other faults.
@@ -395,8 +386,6 @@ pub fn flip(seed: u64, bit: Option<u64>, family: Family) -> Result<bool, String>
     let mut random = Random::new(seed);
     let disk = SimulatedDisk::new(seed);
     family.set_up(&disk);
-    // With a tail hint, recovery only detects corruption near the end of the log.
-    TAIL_HINT_INTERVAL.set(if seed.is_multiple_of(4) { 8 << 10 } else { 0 });
     let payloads = written(&disk, &mut random, 8);
     let path = Path::new(DIR).join("0000000000000001.segment");
     let bit = bit.unwrap_or_else(|| random.below(10 * 4096 * 8));
@@ -409,7 +398,6 @@ pub fn misdirect(seed: u64, family: Family) -> Result<bool, String> {
     let mut random = Random::new(seed);
     let disk = SimulatedDisk::new(seed);
     family.set_up(&disk);
-    choose_tail_hint_interval(seed);
     let (wal, _) = Wal::open(disk.clone(), Path::new(DIR), options()).unwrap();
     let mut payloads = BTreeMap::new();
     let last = 2 + random.below(6);

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_wal::disk::simulated::{SimulatedDisk, Survival};
-use strandline_wal::{Lsn, Options, Wal};
+use strandline_wal::{Lsn, Wal};
 
 use crate::common::{DIR, options};
 
@@ -178,8 +178,6 @@ fn a_group_after_a_failed_marker_does_not_reappear() {
         let disk = SimulatedDisk::new(seed);
         disk.set_survival(Survival::EVERYTHING);
         disk.set_stepped(true);
-        // Turn off tail hints, which would keep the record from being in flight with the marker.
-        let options = || Options { tail_hint_interval: 0, ..options() };
         let open = || Wal::open(disk.mount(), Path::new(DIR), options()).unwrap().0;
         let wal = open();
         write(&wal, b"before");

@@ -1,18 +1,16 @@
 //! Fails the disk at every operation while many callers are waiting. Every caller must get a
 //! result, and every acknowledged record must survive a power cut that loses all unsynced data.
 //!
-//! The callers are blocking threads, futures, or a single thread that pumps the log. Each runs on
+//! The callers are blocking threads, a dedicated commit thread, or a single thread that pumps the log. Each runs on
 //! every disk family, with one failure (which is rewritten in a new segment), with two, and with a
 //! permanent failure (which poisons the log).
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::pin::Pin;
 use std::sync::{Arc, mpsc};
-use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use strandline_wal::disk::simulated::{SimulatedDisk, Survival};
-use strandline_wal::{Error, Lsn, Options, Ticket, Wal};
+use strandline_wal::{Error, Lsn, Options, Wal};
 
 use crate::common::sweep::stride;
 use crate::common::{DIR, Family, options};
@@ -26,7 +24,7 @@ const RECORDS: u8 = 12;
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Way {
     Threads,
-    Futures,
+    Led,
     Pumped,
 }
 
@@ -81,57 +79,47 @@ fn threads(wal: &Wal) -> History {
     all
 }
 
-fn futures(wal: &Wal) -> History {
+/// One thread appends without waiting, and another one writes.
+fn led(wal: &Wal) -> History {
     let mut history = History::default();
-    let mut tickets = Vec::new();
-    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
-    let poll = |ticket: &mut Ticket| Pin::new(ticket).poll(&mut Context::from_waker(&waker));
-    for (thread, number) in all_records() {
-        let payload = payload(thread, number);
-        match wal.submit(&[&payload]) {
-            Ok(mut ticket) => {
-                history.appended.insert(ticket.lsn().0, payload);
-                // The first poll asks the log's own threads to write the record.
-                let first = poll(&mut ticket);
-                tickets.push((ticket, first));
+    std::thread::scope(|scope| {
+        let leader = scope.spawn(|| wal.lead().unwrap_or_else(|error| expected(&error)));
+        for (thread, number) in all_records() {
+            let payload = payload(thread, number);
+            match wal.append(&payload) {
+                Ok(lsn) => {
+                    history.appended.insert(lsn.0, payload);
+                    wal.request(lsn);
+                }
+                Err(error) => expected(&error),
             }
-            Err(error) => expected(&error),
         }
-    }
-    for (mut ticket, mut polled) in tickets {
-        if polled.is_pending() {
-            polled = poll(&mut ticket);
+
+        wait_for_all(wal, &mut history);
+        while !leader.is_finished() {
+            wal.dismiss_leaders();
+            std::thread::yield_now();
         }
-        while polled.is_pending() {
-            std::thread::park();
-            polled = poll(&mut ticket);
-        }
-        match polled {
-            Poll::Ready(Ok(lsn)) => history.acknowledged = history.acknowledged.max(lsn.0),
-            Poll::Ready(Err(error)) => expected(&error),
-            Poll::Pending => unreachable!("the loop above waits for the result"),
-        }
-    }
+    });
     history
 }
 
-struct Unpark(std::thread::Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
+fn wait_for_all(wal: &Wal, history: &mut History) {
+    for lsn in history.appended.keys() {
+        match wal.wait(Lsn(*lsn)) {
+            Ok(()) => history.acknowledged = *lsn,
+            Err(error) => expected(&error),
+        }
     }
 }
 
 fn pumped(wal: &Wal, disk: &SimulatedDisk) -> History {
     let mut history = History::default();
-    let mut tickets = Vec::new();
     for (thread, number) in all_records() {
         let payload = payload(thread, number);
-        match wal.try_submit(&[&payload]) {
-            Ok(Some(ticket)) => {
-                history.appended.insert(ticket.lsn().0, payload);
-                tickets.push(ticket);
+        match wal.try_append_all(&[&payload]) {
+            Ok(Some(lsn)) => {
+                history.appended.insert(lsn.0, payload);
             }
             Ok(None) => {}
             Err(error) => expected(&error),
@@ -149,17 +137,7 @@ fn pumped(wal: &Wal, disk: &SimulatedDisk) -> History {
         wal.pump().unwrap_or_else(|error| expected(&error));
         while disk.complete_one().is_some() {}
     }
-    for ticket in tickets {
-        let lsn = ticket.lsn();
-        let was_durable = ticket.is_durable();
-        match ticket.wait() {
-            Ok(_) => history.acknowledged = history.acknowledged.max(lsn.0),
-            Err(error) => {
-                expected(&error);
-                assert!(!was_durable, "a durable ticket must not fail");
-            }
-        }
-    }
+    wait_for_all(wal, &mut history);
     history
 }
 
@@ -173,13 +151,13 @@ fn run(family: Family, way: Way, k: u64, count: u64, survival: Survival) -> bool
     let disk = SimulatedDisk::new(k);
     family.set_up(&disk);
     disk.set_survival(survival);
-    let options = Options { background: way == Way::Futures, ..options() };
+    let options = Options { background: way == Way::Led, ..options() };
     let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options).unwrap();
     let at = disk.operations() + k;
     disk.fail_writes_from(at, count);
     let history = match way {
         Way::Threads => threads(&wal),
-        Way::Futures => futures(&wal),
+        Way::Led => led(&wal),
         Way::Pumped => pumped(&wal, &disk),
     };
     let was_injected = disk.operations() >= at;
@@ -210,7 +188,7 @@ fn every_waiter_gets_a_result_after_a_write_failure() {
     let (sender, receiver) = mpsc::channel();
     let sender = Arc::new(sender);
     for family in Family::ALL {
-        for way in [Way::Threads, Way::Futures, Way::Pumped] {
+        for way in [Way::Threads, Way::Led, Way::Pumped] {
             let mut runs = 0;
             for count in [1, 2, u64::MAX] {
                 for survival in [Survival::NOTHING, Survival::of(500)] {

@@ -44,9 +44,8 @@ fn after_a_kill_headers_are_read_and_at_most_one_segment() {
         assert_eq!(recovery.last, Lsn(records));
         let read = after.bytes_read - before.bytes_read;
         assert_eq!(recovery.bytes_read, read, "the reported byte count is accurate");
-        // The newest segment is read completely. Its last block is read twice, because it might
-        // hold a tail hint.
-        let scanned = (sealed + unused + 1) * FRONT + sealed * BLOCK + segment_size;
+        // The newest segment is read completely, and its header is part of its front.
+        let scanned = (sealed + unused + 1) * FRONT + sealed * BLOCK + segment_size - BLOCK;
         // Unused segments are read again so that they can be rewritten, but unproven groups are
         // not. Only the oldest sealed segments are rewritten.
         let headers = (sealed.min(8) + 1) * BLOCK;

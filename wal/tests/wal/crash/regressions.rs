@@ -293,8 +293,7 @@ fn failed_groups_of_a_larger_segment_are_rewritten_into_one_segment() {
     let disk = SimulatedDisk::new(6);
     let open = |segment_size| {
         let segment_size_min = segment_size;
-        let options =
-            Options { segment_size, segment_size_min, tail_hint_interval: 0, ..options() };
+        let options = Options { segment_size, segment_size_min, ..options() };
         Wal::open(disk.mount(), Path::new(DIR), options).unwrap().0
     };
     open(1 << 20).close().unwrap();

@@ -5,8 +5,7 @@
 //! groups, and a clean shutdown. The tests open and dump it, and also write it again and compare
 //! the files byte for byte.
 //!
-//! Subdirectories hold a log with a multi-part record, a compressed log and an encrypted log. The
-//! last two must be refused.
+//! A subdirectory holds a log with a multi-part record.
 //!
 //! `cargo test -p strandline-wal --test wal golden -- --ignored` writes missing files. It never
 //! overwrites one, because a changed file requires a new format version.
@@ -16,17 +15,13 @@ use std::sync::Arc;
 
 use strandline_wal::disk::simulated::SimulatedDisk;
 use strandline_wal::disk::{Disk, OpenMode};
-use strandline_wal::{Error, Lsn, Options, Tail, Wal, inspect_segment};
+use strandline_wal::{Lsn, Options, Tail, Wal, inspect_segment};
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v1");
 const DIR: &str = "/log";
 const DUMP: &str = "log.txt";
 /// The golden log with a multi-part record.
 const IN_PARTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v1/parts");
-/// A log written with the removed compression feature.
-const COMPRESSED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v1/compressed");
-/// A log written with the removed encryption feature.
-const ENCRYPTED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format/v1/encrypted");
 
 fn options() -> Options {
     Options {
@@ -170,41 +165,6 @@ fn the_golden_log_is_readable() {
 #[test]
 fn the_golden_log_with_a_large_payload_is_readable() {
     assert_dump_matches(IN_PARTS);
-}
-
-#[test]
-fn a_compressed_log_is_refused_and_left_unchanged() {
-    assert_refused(&disk_with(COMPRESSED), "compression");
-}
-
-#[test]
-fn an_encrypted_log_is_refused_and_left_unchanged() {
-    assert_refused(&disk_with(ENCRYPTED), "encryption");
-}
-
-#[test]
-fn a_log_with_a_failover_directory_is_refused_and_left_unchanged() {
-    let disk = disk_with(GOLDEN);
-    disk.open(&Path::new(DIR).join("SPARE"), OpenMode::Create).unwrap();
-    assert_refused(&disk, "failover directory");
-}
-
-fn assert_refused(disk: &Arc<SimulatedDisk>, feature: &str) {
-    let contents = || {
-        let segments = disk.files().into_iter().filter(|file| is_segment(&file.path));
-        segments.map(|file| disk.visible_content(&file.path)).collect::<Vec<_>>()
-    };
-    let (before, dir) = (contents(), Path::new(DIR));
-    let errors = [
-        Wal::open(disk.clone(), dir, options()).err(),
-        strandline_wal::verify(&**disk, dir).err(),
-        strandline_wal::Salvage::apply(&**disk, dir, Lsn(1), Some(Lsn(1))).err(),
-    ];
-    for error in errors.map(Option::unwrap) {
-        assert!(matches!(error, Error::RemovedFeature { .. }), "{error}");
-        assert!(error.to_string().contains(feature), "{error}");
-    }
-    assert!(contents() == before);
 }
 
 /// A simulated disk that holds the golden segments of `dir`.

@@ -1,7 +1,7 @@
 //! The on-disk format and its optional structures.
 
+mod end_of_log;
 mod footers;
 mod golden;
 mod large_records;
-mod tail_hints;
 mod unknown_fields;

@@ -131,8 +131,8 @@ fn an_event_loop_and_waiting_threads_share_a_log() {
     });
 }
 
-/// Each new buffer here is likely to get the address of the previous one. A ring that looked up
-/// registered buffers by address would write the old contents. A second buffer is reused and grows.
+/// Each new buffer here is likely to get the address of the previous one. A second buffer is
+/// reused and grows.
 #[test]
 fn a_new_buffer_at_a_reused_address_is_written_correctly() {
     on_every_sync_method(|disk, dir| {

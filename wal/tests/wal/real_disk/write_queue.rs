@@ -265,7 +265,6 @@ fn a_write_error_names_the_operation_path_and_offset() {
     });
 }
 
-/// One batch may write to more files than a ring can have registered at once.
 #[test]
 fn the_writes_of_a_batch_go_to_their_own_files() {
     on_every_sync_method(|disk, dir| {

@@ -1,5 +1,5 @@
-//! The io_uring sync method: one `Write` or `WriteFixed` with `RWF_DSYNC` to an `O_DIRECT` file for
-//! each durable write. Files and large buffers are [registered].
+//! The io_uring sync method: one `Write` with `RWF_DSYNC` to an `O_DIRECT` file for each durable
+//! write.
 //!
 //! Any thread can submit. Under the state lock it takes a free slot, pushes an entry and enters the
 //! kernel, so the submission queue is empty between calls. One thread at a time waits for
@@ -31,7 +31,6 @@
 //!   millisecond instead.
 
 mod in_flight;
-mod registered;
 
 use std::fmt;
 use std::io;
@@ -43,13 +42,12 @@ use io_uring::{EnterFlags, IoUring, opcode, types};
 use rustix::io::ReadWriteFlags;
 
 use self::in_flight::{PAUSE, PendingWrite, persist_while_busy};
-use self::registered::{BUFFER_LEN_MAX, BUFFER_LEN_MIN, Slots};
 use super::event_fd::EventFd;
 use super::pwritev2::write_durably;
 use crate::Result;
 use crate::disk::real::file::RealFile;
 use crate::disk::real::transfer::{TRANSFER_MAX, offset_after};
-use crate::disk::{Buffer, Completion, DurableWrite, Submitted, WriteQueue, io_error};
+use crate::disk::{Completion, DurableWrite, Submitted, WriteQueue, io_error};
 
 /// The maximum number of writes in flight. It is twice the depth at which measurements stopped
 /// improving, to allow for devices with deeper queues.
@@ -61,9 +59,6 @@ struct State {
     slots: [Option<PendingWrite>; DEPTH_MAX],
     /// Set when the kernel rejects a submission. The ring must not be used afterwards.
     refused: bool,
-    /// The registered files and buffers.
-    files: Slots,
-    buffers: Slots,
 }
 
 /// A write queue backed by one io_uring.
@@ -76,8 +71,6 @@ pub(crate) struct UringQueue {
     state: Mutex<State>,
     /// Held by the thread that takes completions. Lock it before `state`.
     waiter: Mutex<()>,
-    /// The process that set up the ring. A forked child shares the ring, and must not change it.
-    owner: u32,
 }
 
 impl fmt::Debug for UringQueue {
@@ -92,10 +85,8 @@ impl UringQueue {
     pub(crate) fn new(dir: &Path) -> Result<Self> {
         let ring = set_up().map_err(|error| io_error("io_uring_setup", dir, 0, error))?;
         let slots = std::array::from_fn(|_| None);
-        let files = Slots::for_files(|count| ring.submitter().register_files_sparse(count));
-        let buffers = Slots::for_buffers(|count| ring.submitter().register_buffers_sparse(count));
-        let state = Mutex::new(State { slots, refused: false, files, buffers });
-        Ok(Self { event_fd: None, ring, state, waiter: Mutex::new(()), owner: std::process::id() })
+        let state = Mutex::new(State { slots, refused: false });
+        Ok(Self { event_fd: None, ring, state, waiter: Mutex::new(()) })
     }
 
     /// Like [`UringQueue::new`], but the kernel signals `event_fd` at every completion.
@@ -120,8 +111,6 @@ impl UringQueue {
     fn start(&self, state: &mut State, slots: &[usize]) -> (usize, Result<()>) {
         let mut pushed = 0;
         let mut result = Ok(());
-        state.files.begin_batch();
-        state.buffers.begin_batch();
         for slot in slots {
             match self.push(state, *slot) {
                 Ok(()) => pushed += 1,
@@ -152,7 +141,7 @@ impl UringQueue {
 
     /// Pushes an entry for the remainder of the write in `slot`.
     fn push(&self, state: &mut State, slot: usize) -> Result<()> {
-        let State { slots, refused, files, buffers } = state;
+        let State { slots, refused } = state;
         let flight = slots[slot].as_ref().expect("only a slot in use is started");
         let DurableWrite { offset, bytes, .. } = &flight.write;
         let file = RealFile::of(&flight.write)?;
@@ -166,32 +155,12 @@ impl UringQueue {
         let rest = &bytes[flight.done..];
         let len = u32::try_from(rest.len().min(TRANSFER_MAX)).expect("a transfer fits a u32");
         let flags = i32::try_from(ReadWriteFlags::DSYNC.bits()).expect("the flag fits an i32");
-        let plain = types::Fd(file.as_fd().as_raw_fd());
-        let known = files.find(file.handle_id(), 0, |slot| {
-            self.ring.submitter().register_files_update(slot, &[plain.0]).map(|_| ())
-        });
-        let memory = self.registered_buffer(buffers, bytes);
-        macro_rules! write {
-            ($descriptor:expr) => {
-                match memory {
-                    Some(memory) => {
-                        opcode::WriteFixed::new($descriptor, rest.as_ptr(), len, memory)
-                            .offset(position)
-                            .rw_flags(flags)
-                            .build()
-                    }
-                    None => opcode::Write::new($descriptor, rest.as_ptr(), len)
-                        .offset(position)
-                        .rw_flags(flags)
-                        .build(),
-                }
-            };
-        }
-        let entry = match known {
-            Some(known) => write!(types::Fixed(u32::from(known))),
-            None => write!(plain),
-        };
-        let entry = entry.user_data(u64::try_from(slot).expect("the number of a slot fits a u64"));
+        let entry = opcode::Write::new(types::Fd(file.as_fd().as_raw_fd()), rest.as_ptr(), len)
+            .offset(position)
+            .rw_flags(flags)
+            .build()
+            .user_data(u64::try_from(slot).expect("the number of a slot fits a u64"));
+
         // SAFETY: the submission queue is accessed only under the `state` lock. The caller holds
         // it, because `state` is borrowed from its guard.
         let mut submission = unsafe { self.ring.submission_shared() };
@@ -200,26 +169,6 @@ impl UringQueue {
         let pushed = unsafe { submission.push(&entry) };
         pushed.expect("the ring has an entry for each slot, and every entry is submitted");
         Ok(())
-    }
-
-    /// Returns the registration slot of `bytes`, registering it first if that is worthwhile.
-    fn registered_buffer(&self, buffers: &mut Slots, bytes: &Buffer) -> Option<u16> {
-        if !(BUFFER_LEN_MIN..=BUFFER_LEN_MAX).contains(&bytes.len()) {
-            return None;
-        }
-        buffers.find(bytes.allocation(), bytes.len(), |slot| {
-            let memory = [io::IoSlice::new(bytes)];
-            // SAFETY: `IoSlice` is documented to have the layout of `iovec`. The kernel pins the
-            // pages, so they stay valid even if the allocation is freed. It reads them only for
-            // entries that name this slot. `Slots` returns the slot only for this allocation, which
-            // the queue's invariant keeps alive. See the test
-            // `a_new_buffer_at_a_reused_address_is_written_correctly`.
-            let result = unsafe {
-                let memory = std::slice::from_raw_parts(memory.as_ptr().cast(), 1);
-                self.ring.submitter().register_buffers_update(slot, memory, None)
-            };
-            result.map(|_| ())
-        })
     }
 
     /// Takes the available completions. The caller must hold `waiter`.
@@ -356,20 +305,6 @@ impl WriteQueue for UringQueue {
         self.fetch()
     }
 
-    fn release_memory(&self) {
-        let mut state = self.state();
-        // The remainder of a write in flight, or a refused entry, may still name a slot.
-        if state.refused || state.slots.iter().any(Option::is_some) || state.buffers.is_unused() {
-            return;
-        }
-
-        let submitter = self.ring.submitter();
-        state.buffers = Slots::for_buffers(|count| {
-            submitter.unregister_buffers()?;
-            submitter.register_buffers_sparse(count)
-        });
-    }
-
     fn concurrency(&self) -> Option<usize> {
         Some(DEPTH_MAX)
     }
@@ -388,12 +323,6 @@ impl Drop for UringQueue {
         while self.is_busy() {
             // There is no caller left to receive the results.
             self.complete();
-        }
-
-        // The kernel destroys a closed ring in the background. Until then, its registered files
-        // would stay open for writing, and their file system could not be unmounted.
-        if self.owner == std::process::id() {
-            let _ = self.ring.submitter().unregister_files();
         }
     }
 }
@@ -429,47 +358,5 @@ mod tests {
             Submitted::Queued => panic!("submitted to a ring that must not be used"),
         }
         assert!(queue.complete().is_empty());
-    }
-
-    #[test]
-    fn a_dropped_queue_closes_its_files_even_if_its_ring_lives_on() {
-        let dir = tempfile::tempdir().unwrap();
-        let queue = match UringQueue::new(dir.path()) {
-            Ok(queue) => queue,
-            Err(error) => return eprintln!("skipped: {error}"),
-        };
-        queue.submit(PendingWrite::of_8192_bytes(dir.path()).write);
-        // SAFETY: The queue keeps the descriptor open until after this statement.
-        let ring = rustix::io::dup(unsafe { BorrowedFd::borrow_raw(queue.ring.as_raw_fd()) });
-        let ring = ring.unwrap();
-
-        drop(queue);
-
-        let info = format!("/proc/self/fdinfo/{}", ring.as_raw_fd());
-        let info = std::fs::read_to_string(info).unwrap();
-        assert!(!info.contains(dir.path().to_str().unwrap()), "{info}");
-    }
-
-    #[test]
-    fn a_reused_buffer_is_registered_once() {
-        let dir = tempfile::tempdir().unwrap();
-        let queue = match UringQueue::new(dir.path()) {
-            Ok(queue) => queue,
-            Err(error) => return eprintln!("skipped: {error}"),
-        };
-        let mut bytes = Buffer::with_capacity(BUFFER_LEN_MIN);
-        bytes.resize(BUFFER_LEN_MIN);
-        let write =
-            DurableWrite { bytes: bytes.into(), ..PendingWrite::of_8192_bytes(dir.path()).write };
-        for _ in 0..4 {
-            assert!(matches!(queue.submit(write.clone()), Submitted::Queued));
-            queue.complete().pop().unwrap().result.unwrap();
-        }
-        let state = queue.state();
-        let known = (format!("{:?}", state.files), format!("{:?}", state.buffers));
-        if known != ("3 of 4, on".to_string(), "3 of 4, on".to_string()) {
-            assert!(known.0.ends_with("off") || known.1.ends_with("off"), "{known:?}");
-            eprintln!("skipped: this kernel does not support registration: {known:?}");
-        }
     }
 }

@@ -1,4 +1,4 @@
-//! The size cap of a log, and readers that pin segments.
+//! A log on a full disk, and readers that pin segments.
 use std::path::Path;
 use std::sync::Arc;
 
@@ -7,17 +7,23 @@ use strandline_wal::{Error, Lsn, Options, Space, Wal};
 
 const DIR: &str = "/log";
 const SEGMENT: u64 = 64 << 10;
-const CAP: u64 = 8 * SEGMENT;
+/// Room for eight segments.
+const CAP: u64 = 8 * SEGMENT + 8192;
 
 fn options() -> Options {
     Options {
         segment_size: SEGMENT,
         preallocated_segments: 1,
         background: false,
-        log_size_max: CAP,
         new_log_id: 7,
         ..Options::default()
     }
+}
+
+fn disk_of(capacity: u64) -> Arc<SimulatedDisk> {
+    let disk = SimulatedDisk::new(1);
+    disk.set_capacity(Some(capacity));
+    disk
 }
 
 fn open(disk: &Arc<SimulatedDisk>) -> Wal {
@@ -35,23 +41,18 @@ fn fill(wal: &Wal) -> Error {
 }
 
 #[test]
-fn appends_are_refused_at_the_cap_and_resume_when_it_is_trimmed() {
-    let disk = SimulatedDisk::new(1);
+fn appends_are_refused_on_a_full_disk_and_resume_when_the_log_is_trimmed() {
+    let disk = disk_of(CAP);
     let wal = open(&disk);
     assert_eq!(wal.stats().space, Space::Normal);
     for round in 0..20 {
-        let last = match fill(&wal) {
-            Error::Capped { size_max, first, last, .. } => {
-                assert_eq!((size_max, first), (CAP, wal.first().0));
-                Lsn(last)
-            }
-            error => panic!("{error}"),
-        };
+        assert!(fill(&wal).is_full());
+        let last = wal.last();
         assert_eq!(last, wal.durable(), "a rejected append changes nothing");
         assert!(wal.try_append_all(&[&[7; 9000]]).unwrap_err().is_full());
-        assert_eq!(wal.stats().space, Space::Capped);
+        assert_eq!(wal.stats().space, Space::Full);
         assert!(disk.used() <= CAP, "round {round}: {} bytes", disk.used());
-        // A capped log can still be opened.
+        // A full log can still be opened.
         if round % 5 == 0 {
             let before = disk.used();
             let again = disk.fork(1);
@@ -67,7 +68,7 @@ fn appends_are_refused_at_the_cap_and_resume_when_it_is_trimmed() {
 
 #[test]
 fn a_reader_that_never_advances_holds_one_segment_and_no_more() {
-    let disk = SimulatedDisk::new(2);
+    let disk = disk_of(CAP);
     drop(open(&disk));
     let wal = open(&disk);
     fill(&wal);
@@ -80,7 +81,8 @@ fn a_reader_that_never_advances_holds_one_segment_and_no_more() {
         wal.trim(Lsn(wal.durable().0 - 3));
         wal.prepare(false).unwrap();
         assert_eq!(wal.stats().segments_read, 1, "only the reader's segment is pinned");
-        assert!(matches!(fill(&wal), Error::Capped { held: 1, .. }));
+        assert!(fill(&wal).is_full());
+        assert_eq!(wal.stats().segments_held, 1);
         assert!(disk.used() <= CAP);
     }
     assert_eq!(records.iter().next().unwrap().unwrap().1.payload, [7; 9000]);
@@ -97,7 +99,7 @@ fn a_reader_that_never_advances_holds_one_segment_and_no_more() {
 /// Regression test: a reader that had caught up kept pinning the sealed segment that it started in.
 #[test]
 fn a_reader_at_the_tail_pins_no_segment() {
-    let disk = SimulatedDisk::new(3);
+    let disk = disk_of(CAP);
     let wal = open(&disk);
     fill(&wal);
     drop(wal);
@@ -115,25 +117,22 @@ fn a_reader_at_the_tail_pins_no_segment() {
 /// no room for that header, so it never accepted another append.
 #[test]
 fn a_full_log_resumes_after_truncation() {
-    for is_capped in [true, false] {
-        let disk = SimulatedDisk::new(3);
-        let options = Options { log_size_max: if is_capped { CAP } else { 0 }, ..options() };
-        let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options).unwrap();
-        (0..15).for_each(|_| wal.wait(wal.append(&[7; 9000]).unwrap()).unwrap());
-        disk.set_full(!is_capped);
-        assert!(fill(&wal).is_full());
-        wal.truncate(Lsn(5)).unwrap();
-        for is_stepped in [false, true] {
-            let lsn = match is_stepped {
-                true => wal.try_append_all(&[&[8; 9000]]).unwrap().unwrap(),
-                false => wal.append(&[8; 9000]).unwrap(),
-            };
-            wal.wait(lsn).unwrap();
-        }
-        assert_eq!(wal.durable(), Lsn(7));
-        assert!(fill(&wal).is_full());
-        assert!(wal.last() > Lsn(10), "truncation frees space: {}", wal.last());
+    let disk = SimulatedDisk::new(3);
+    let wal = open(&disk);
+    (0..15).for_each(|_| wal.wait(wal.append(&[7; 9000]).unwrap()).unwrap());
+    disk.set_full(true);
+    assert!(fill(&wal).is_full());
+    wal.truncate(Lsn(5)).unwrap();
+    for is_stepped in [false, true] {
+        let lsn = match is_stepped {
+            true => wal.try_append_all(&[&[8; 9000]]).unwrap().unwrap(),
+            false => wal.append(&[8; 9000]).unwrap(),
+        };
+        wal.wait(lsn).unwrap();
     }
+    assert_eq!(wal.durable(), Lsn(7));
+    assert!(fill(&wal).is_full());
+    assert!(wal.last() > Lsn(10), "truncation frees space: {}", wal.last());
 }
 
 /// Segments of another size are not recycled, and only the eight oldest can be recycled before a
@@ -141,29 +140,24 @@ fn a_full_log_resumes_after_truncation() {
 /// a replacement for it.
 #[test]
 fn a_full_log_resumes_if_the_oldest_segments_have_another_size() {
-    for is_capped in [true, false] {
-        let disk = SimulatedDisk::new(3);
-        let other = Options { log_size_max: 2 * CAP, ..options() };
-        fill(&Wal::open(disk.mount(), Path::new(DIR), other).unwrap().0);
-        let log_size_max = if is_capped { 5 * CAP } else { 0 };
-        let options = Options { segment_size: 2 * SEGMENT, log_size_max, ..options() };
-        let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options).unwrap();
-        disk.set_capacity((!is_capped).then_some(3 * CAP));
-        assert!(fill(&wal).is_full());
-        wal.trim(Lsn(4));
-        assert!(fill(&wal).is_full());
-        assert_eq!(wal.stats().preallocated_segments, 1);
-        assert_resumes_after_trim(&wal);
-    }
+    let disk = disk_of(2 * CAP);
+    fill(&open(&disk));
+    disk.set_capacity(None);
+    let options = Options { segment_size: 2 * SEGMENT, ..options() };
+    let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options).unwrap();
+    disk.set_capacity(Some(3 * CAP));
+    assert!(fill(&wal).is_full());
+    wal.trim(Lsn(4));
+    assert!(fill(&wal).is_full());
+    assert_eq!(wal.stats().preallocated_segments, 1);
+    assert_resumes_after_trim(&wal);
 }
 
 #[test]
 fn a_full_log_resumes_if_readers_pin_the_oldest_segments() {
-    let disk = SimulatedDisk::new(3);
-    let options = Options { log_size_max: 2 * CAP, ..options() };
-    let open = || Wal::open(disk.mount(), Path::new(DIR), options.clone()).unwrap().0;
-    fill(&open());
-    let wal = open();
+    let disk = disk_of(2 * CAP);
+    fill(&open(&disk));
+    let wal = open(&disk);
     let _held = crate::common::hold_oldest(&wal, 8);
     assert_resumes_after_trim(&wal);
     assert_eq!(wal.stats().segments_read, 8);
@@ -181,10 +175,4 @@ fn assert_resumes_after_trim(wal: &Wal) {
         wal.last()
     );
     assert_eq!(wal.stats().preallocated_segments, 1, "the reserve segment is restored");
-}
-
-#[test]
-fn a_cap_that_is_too_small_is_rejected() {
-    let small = Options { log_size_max: 3 * SEGMENT, ..options() };
-    assert!(matches!(small.validate(), Err(Error::InvalidOption { .. })));
 }
