@@ -43,9 +43,6 @@ pub enum Error {
         /// The output.
         output: String,
     },
-    /// A chart could not be drawn.
-    #[error("could not draw the chart: {0}")]
-    Chart(String),
 }
 
 impl Error {

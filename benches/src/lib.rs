@@ -10,7 +10,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`suites`] | the rows of each comparison |
-//! | [`report`] | table, JSON and chart output |
+//! | [`report`] | table and JSON output |
 //! | [`peers`] | how each store is configured and opened |
 //! | [`workloads`] | the operations that are measured |
 //! | [`measure`] | interleaved rounds, latency histograms and disk counters |

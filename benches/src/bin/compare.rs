@@ -1,15 +1,15 @@
 //! The command line of the comparisons. `docs/benchmarks/README.md` describes the workloads.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser, Subcommand, value_parser};
-use strandline_benches::report::{self, Filter, chart};
+use strandline_benches::Result;
+use strandline_benches::report::{self, Filter};
 use strandline_benches::suites::{Plan, Suite};
 use strandline_benches::workloads::log_process;
-use strandline_benches::{Error, Result};
 
 /// The exit code for a comparison that could not run.
 const COULD_NOT_RUN: u8 = 3;
@@ -32,9 +32,6 @@ struct Cli {
     /// Print one JSON object per row instead of a table.
     #[arg(long, global = true)]
     json: bool,
-    /// Draw the rows as an SVG chart.
-    #[arg(long, global = true, value_name = "FILE.svg")]
-    chart: Option<PathBuf>,
     /// A directory on the disk to measure.
     #[arg(long, global = true, default_value = "target/compare")]
     dir: PathBuf,
@@ -70,12 +67,6 @@ enum Command {
     Wal,
     /// Compare the automatically chosen sync method with each fixed one.
     SyncMethods,
-    /// Draw saved `--json` output into the file given by `--chart`.
-    Chart {
-        /// The files with the saved output.
-        #[arg(required = true)]
-        files: Vec<PathBuf>,
-    },
 }
 
 /// Parses the length of a turn. A turn below 50 ms would mostly measure its own start.
@@ -102,12 +93,6 @@ fn run(cli: &Cli) -> Result<ExitCode> {
         Command::Cluster => Suite::Cluster,
         Command::Wal => Suite::Wal,
         Command::SyncMethods => Suite::SyncMethods,
-        Command::Chart { files } => {
-            let Some(path) = &cli.chart else { usage_error("`chart` needs --chart FILE.svg") };
-            let read = |file| std::fs::read_to_string(file).map_err(Error::io("read", file));
-            let json_lines = files.iter().map(read).collect::<Result<String>>()?;
-            return write_chart(path, &json_lines, &cli.filter);
-        }
     };
     if !cli.json {
         println!("{}", report::HEADING);
@@ -124,13 +109,7 @@ fn run(cli: &Cli) -> Result<ExitCode> {
         eprintln!("compare: nothing could be measured; each skipped row gives the reason");
         return Ok(ExitCode::from(COULD_NOT_RUN));
     }
-    match &cli.chart {
-        Some(path) => {
-            let json_lines: String = rows.iter().map(report::Row::json).collect();
-            write_chart(path, &json_lines, &cli.filter)
-        }
-        None => Ok(ExitCode::SUCCESS),
-    }
+    Ok(ExitCode::SUCCESS)
 }
 
 fn plan(cli: &Cli, suite: Suite) -> Plan {
@@ -146,11 +125,6 @@ fn plan(cli: &Cli, suite: Suite) -> Plan {
         index_records: cli.index_records,
         binary: cli.binary.clone(),
     }
-}
-
-fn write_chart(path: &Path, json_lines: &str, filter: &Filter) -> Result<ExitCode> {
-    std::fs::write(path, chart::draw(json_lines, filter)?).map_err(Error::io("write", path))?;
-    Ok(ExitCode::SUCCESS)
 }
 
 fn usage_error(message: &str) -> ! {

@@ -1,9 +1,7 @@
-//! The results: one row per workload, concurrency and peer, as a table, JSON lines or a chart.
+//! The results: one row per workload, concurrency and peer, as a table or as JSON lines.
 //!
 //! Figures are medians over the rounds. A ratio is Strandline's figure divided by the peer's,
 //! computed within each round. Scripts rely on the JSON field names.
-
-pub mod chart;
 
 use serde::Serialize;
 

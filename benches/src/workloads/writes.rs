@@ -3,7 +3,7 @@
 //!
 //! Before a turn, the file system is synced and the threads warm up. Each thread records its
 //! latencies in its own histogram. A latency is the time between two consecutive acknowledgements
-//! of one thread. For a fixed request rate, use `strandline bench --rate` instead.
+//! of one thread. For a fixed request rate, use `strandline bench server --rate` instead.
 
 use std::path::{Path, PathBuf};
 use std::sync::Barrier;

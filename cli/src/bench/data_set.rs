@@ -65,26 +65,9 @@ impl DataSet {
         DataSet { count: (bytes / (value_len + KEY_LEN)).max(1), value_len }
     }
 
-    /// Returns the total size of all keys and values.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.count * (self.value_len + KEY_LEN)
-    }
-
     /// Returns the key for `number`.
     pub(crate) fn key(number: u64) -> [u8; 8] {
         number.wrapping_mul(SCATTER).to_le_bytes()
-    }
-
-    /// Returns the number of `key`, if the key belongs to this data set.
-    pub(crate) fn number(&self, key: &[u8]) -> Option<u64> {
-        // Newton's method finds the inverse modulo 2^64. Each step doubles the number of correct
-        // bits.
-        let inverse = (0..6).fold(SCATTER, |inverse, _| {
-            inverse.wrapping_mul(2_u64.wrapping_sub(SCATTER.wrapping_mul(inverse)))
-        });
-        let key = u64::from_le_bytes(key.try_into().ok()?);
-        let number = key.wrapping_mul(inverse);
-        (number < self.count).then_some(number)
     }
 
     /// Returns the given version of the value for `number`.
@@ -127,44 +110,18 @@ impl DataSet {
                 }
                 db.write(&batch, Durability::Disk)?;
             }
-            Ok(Found::default())
-        })?;
-        Ok(())
-    }
-
-    /// Reads and compares every key from several threads. Fails on a store error or an interrupt.
-    pub(crate) fn read(
-        &self,
-        db: &Db,
-        threads: usize,
-        version_of: &(dyn Fn(u64) -> u64 + Sync),
-    ) -> Result<Found> {
-        in_parallel(threads, &|thread| {
-            let mut found = Found::default();
-            let first = u64::try_from(thread).expect("few threads");
-            for number in (first..self.count).step_by(threads) {
-                interrupt::check()?;
-                let value = db.get(KeyspaceId::DEFAULT, &DataSet::key(number))?;
-                let expected = self.value(number, version_of(number));
-                found.take(value.as_deref(), &expected);
-            }
-            Ok(found)
+            Ok(())
         })
     }
 }
 
-/// Runs `work` on `threads` threads, passing each its index, and sums the results.
-fn in_parallel(threads: usize, work: &(dyn Fn(usize) -> Result<Found> + Sync)) -> Result<Found> {
-    let results: Vec<Result<Found>> = std::thread::scope(|scope| {
+/// Runs `work` on `threads` threads, passing each its index.
+fn in_parallel(threads: usize, work: &(dyn Fn(usize) -> Result<()> + Sync)) -> Result<()> {
+    std::thread::scope(|scope| {
         let threads: Vec<_> =
             (0..threads).map(|thread| scope.spawn(move || work(thread))).collect();
-        threads.into_iter().map(|thread| thread.join().expect("benchmarks do not panic")).collect()
-    });
-    let mut all = Found::default();
-    for found in results {
-        all.add(found?);
-    }
-    Ok(all)
+        threads.into_iter().try_for_each(|thread| thread.join().expect("benchmarks do not panic"))
+    })
 }
 
 #[cfg(test)]
@@ -172,16 +129,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_round_trip_and_values_are_distinct() {
+    fn values_are_distinct() {
         let set = DataSet::of_bytes(1 << 20, 100);
-        assert_eq!((set.count, set.bytes()), (9709, 9709 * 108));
+        assert_eq!(set.count, 9709);
         for number in [0, 1, 2, 77, set.count - 1] {
-            assert_eq!(set.number(&DataSet::key(number)), Some(number));
             assert_eq!(set.value(number, 1).len(), 100);
             assert_ne!(set.value(number, 1)[16..], set.value(number, 2)[16..]);
             assert_ne!(set.value(number, 1)[16..], set.value(number + 1, 1)[16..]);
         }
-        assert_eq!(set.number(&DataSet::key(set.count)), None);
-        assert_eq!(set.number(b"short"), None);
     }
 }

@@ -87,11 +87,11 @@ mod tests {
     #[test]
     fn rows_are_shown_as_a_table_and_kept_as_a_list() {
         let rows = json!([{ "level": 0, "tables": 3 }, { "level": 1, "tables": 12 }]);
-        let pairs = vec![("bench", "large".into()), ("levels", rows)];
+        let pairs = vec![("bench", "recovery".into()), ("levels", rows)];
         let facts = Facts { pairs, good: true };
         assert_eq!(facts.json()["levels"][1]["tables"], 12);
         let text = facts.table();
-        assert!(text.contains("bench") && text.contains("large"), "{text}");
+        assert!(text.contains("bench") && text.contains("recovery"), "{text}");
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines.len(), 5, "{text}");
         assert_eq!(lines[2].split_whitespace().collect::<Vec<_>>(), ["level", "tables"]);

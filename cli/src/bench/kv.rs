@@ -1,9 +1,8 @@
-//! `bench kv`: each thread puts keys into the embedded store.
+//! The load of `bench`: each thread puts keys into the embedded store.
 
-use strandline::{Db, Durability};
+use strandline::Db;
 
 use super::measure::{self, Counted, Plan, Report};
-use super::{Level, LoadArgs, TIMED_DATA_BYTES};
 use crate::error::Result;
 
 /// The number of keys per thread. A thread writes them repeatedly in scattered order.
@@ -11,26 +10,6 @@ const KEYS: u64 = 1 << 20;
 /// An odd stride, so that `KEYS` steps visit every key once.
 const STRIDE: u64 = 0x9_e377;
 const _: () = assert!(KEYS.is_power_of_two() && !STRIDE.is_multiple_of(2));
-
-/// Runs the benchmark. Fails if the store cannot be opened or written.
-pub(crate) fn run(args: &LoadArgs) -> Result<Report> {
-    let temp = args.common.temp_dir(TIMED_DATA_BYTES)?;
-    let durability = match args.durability {
-        Level::Disk => Durability::Disk,
-        Level::Memory => Durability::Memory,
-    };
-    let db = args.common.store_options().durability(durability).open(&temp)?;
-    let mut report = put(&db, &args.plan(), &args.value(), u64::MAX)?;
-    db.close()?;
-
-    report.facts = vec![
-        ("threads", args.threads.into()),
-        ("value_bytes", args.value_bytes.into()),
-        ("rate", args.rate.into()),
-        ("durability", args.durability.name().into()),
-    ];
-    Ok(report)
-}
 
 /// Puts `value` under scattered keys. A thread stops early after `writes_max` writes.
 pub(super) fn put(db: &Db, plan: &Plan, value: &[u8], writes_max: u64) -> Result<Report> {

@@ -203,12 +203,6 @@ impl Counted {
     }
 }
 
-impl From<strandline_wal::Stats> for Counted {
-    fn from(stats: strandline_wal::Stats) -> Counted {
-        Counted { syncs: stats.syncs, device_bytes: stats.device_bytes }
-    }
-}
-
 /// The result of a write benchmark.
 #[derive(Debug)]
 pub(crate) struct Report {
@@ -286,7 +280,7 @@ mod tests {
         let mut times = Times::new();
         times.0.saturating_record(1_500);
         let report = Report {
-            target: "wal",
+            target: "server",
             facts: vec![("threads", 1.into())],
             times,
             took: Duration::from_millis(500),

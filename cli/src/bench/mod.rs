@@ -1,9 +1,7 @@
 //! `strandline bench`: measures this build on this machine.
 //!
-//! Without a subcommand it reports what [`durability`] costs. Each subcommand measures one layer.
-//! `wal`, `kv` and `server` measure the throughput and latency of durable writes. `large` and
-//! `recovery` check that a store larger than memory reads back correctly and measure how fast it
-//! opens after a crash.
+//! Without a subcommand it reports what [`durability`] costs. `server` measures the throughput
+//! and latency of `SET`, and `recovery` how fast a store opens after a crash.
 //!
 //! Threads either write as fast as they get replies (closed loop) or at the rate given by `--rate`
 //! (open loop). With a rate, latency is measured from the scheduled start of a write, so a stall
@@ -16,11 +14,9 @@ mod data_set;
 mod durability;
 mod facts;
 mod kv;
-mod large;
 mod measure;
 mod recovery;
 mod server;
-mod wal;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -116,14 +112,8 @@ impl CommonArgs {
 /// The available benchmarks.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Target {
-    /// Append to the write-ahead log and wait for durability.
-    Wal(LoadArgs),
-    /// Put keys into the embedded store.
-    Kv(LoadArgs),
     /// Send SET commands to a server.
     Server(ServerArgs),
-    /// Write more data than fits in memory, read it all back, and reopen the store.
-    Large(large::LargeArgs),
     /// Measure how long opening takes after a crash.
     Recovery(recovery::RecoveryArgs),
     /// The child process that `recovery` kills.
@@ -243,10 +233,7 @@ pub(crate) fn run(args: BenchArgs) -> ExitCode {
 
 fn run_layer(target: &Target) -> Result<bool> {
     let (facts, common) = match target {
-        Target::Wal(load) => (wal::run(load)?.facts(), &load.common),
-        Target::Kv(load) => (kv::run(load)?.facts(), &load.common),
         Target::Server(args) => (server::run(args)?.facts(), &args.load.common),
-        Target::Large(args) => (large::run(args)?, &args.common),
         Target::Recovery(args) => (recovery::run(args)?, &args.common),
         Target::RecoveryWriter(args) => return Err(recovery::write_and_wait(args)),
     };

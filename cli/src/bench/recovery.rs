@@ -15,14 +15,14 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{Value, json};
-use strandline_engine::{Batch, Db, DbOptions, Durability, KeyspaceId, Options};
+use strandline_engine::{Batch, Db, DbOptions, Durability, KeyspaceId, Options, Worked};
 use strandline_wal::disk::SyncMethod;
 
 use super::data_set::{DataSet, Found, STAMP_LEN};
 use super::facts::Facts;
-use super::large::{millis, settled};
 use super::{CommonArgs, VALUE_BYTES_MAX, parse_sync_method};
 use crate::error::{Error, Result};
+use crate::harness::interrupt;
 use crate::harness::process::program;
 
 /// The number of threads that fill the store.
@@ -120,8 +120,18 @@ fn fill(set: &DataSet, dir: &Path, sync_method: Option<SyncMethod>) -> Result<()
     db.flush()?;
     db.close()?;
     drop(db);
+
     // Finish compaction now so that it does not disturb the measurement.
-    Ok(settled(dir, &options)?.close()?)
+    let db = Db::open(dir, DbOptions { background: false, ..options })?;
+    while db.work()? == Worked::Done {
+        interrupt::check()?;
+    }
+    Ok(db.close()?)
+}
+
+fn millis(time: Duration) -> Value {
+    let micros = u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
+    (f64::from(micros) / 1000.0).into()
 }
 
 /// Starts a child process, waits until it has written its entries, and kills it.

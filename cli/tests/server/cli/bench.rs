@@ -1,4 +1,4 @@
-//! Short runs of `bench`, `bench large` and `bench recovery`. No test asserts a time.
+//! Short runs of `bench` and `bench recovery`. No test asserts a time.
 
 use crate::common::process::clean_command;
 use rustix::process::{Pid, Signal, kill_process};
@@ -15,21 +15,6 @@ fn bench(arguments: &[&str]) -> Value {
 
 fn sum(rows: &Value, name: &str) -> u64 {
     rows.as_array().unwrap().iter().map(|row| row[name].as_u64().unwrap()).sum()
-}
-
-#[test]
-fn four_times_the_memory_is_read_back_to_the_last_byte() {
-    let found = bench(&["large", "--memory-mib", "4", "--threads", "2"]);
-    let number = |name: &str| found[name].as_u64().unwrap();
-    assert!(number("data_bytes") > 3 * number("memory_bytes"), "{found}");
-    assert_eq!(number("read_right"), number("keys"), "{found}");
-    assert_eq!(number("scanned_right"), number("keys"), "{found}");
-    assert!(number("flushes") > 8, "{found}");
-    assert!(number("compactions") > 0, "compaction ran behind: {found}");
-    assert!(sum(&found["levels"], "tables") > 4, "{found}");
-    // The store holds all data once, plus any versions that compaction has not removed yet.
-    let stored = sum(&found["levels"], "bytes") + number("value_file_bytes");
-    assert!(stored >= number("data_bytes"), "{found}");
 }
 
 #[test]
@@ -120,7 +105,7 @@ fn interrupt_a_run(signal: Signal) {
 fn a_run_that_would_fill_the_disk_is_refused() {
     let temp = tempfile::tempdir().unwrap();
     let mut command = clean_command(env!("CARGO_BIN_EXE_strandline"));
-    command.args(["bench", "large", "--data-mib", "16777216", "--dir"]).arg(temp.path());
+    command.args(["bench", "recovery", "--stored-mib", "1048576", "--dir"]).arg(temp.path());
     let output = command.output().unwrap();
 
     assert_eq!(output.status.code(), Some(3), "{output:?}");
