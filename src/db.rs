@@ -268,6 +268,9 @@ impl Db {
     /// feeds then fail with [`Error::Closed`]. Dropping the last handle also closes the store, but
     /// cannot report an error.
     ///
+    /// A WAL of more than 1 MiB is flushed and trimmed, so that the directory is small and opens
+    /// without a replay.
+    ///
     /// # Errors
     ///
     /// [`Error::Storage`] if some writes could not be synced.

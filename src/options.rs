@@ -32,10 +32,16 @@ pub struct Options {
     pub(crate) node: Option<crate::replicated::NodeOptions>,
 }
 
+/// The size of the first WAL segments. A closed store keeps two, and should take less than 256 KiB.
+const SEGMENT_SIZE_MIN: u64 = 96 << 10;
+
 impl Default for Options {
     fn default() -> Self {
+        let mut engine = DbOptions { shrink_on_close: true, ..DbOptions::default() };
+        engine.wal.segment_size_min = SEGMENT_SIZE_MIN;
+
         Self {
-            engine: DbOptions::default(),
+            engine,
             durability: Durability::Disk,
             sync_interval: Duration::from_secs(1),
             is_read_only: false,
@@ -72,7 +78,8 @@ impl Options {
     }
 
     /// Sets the size at which a memtable is flushed to a table, from 1 byte to 2 GiB. The default
-    /// is 64 MiB. A memory budget or a volume of less than 8 GiB may lower it.
+    /// is 64 MiB. A memory budget or a volume of less than 8 GiB may lower it, and a store with
+    /// little data uses as little as half.
     pub fn memtable_size(mut self, bytes: usize) -> Self {
         self.engine.engine.memtable_size = bytes;
         self

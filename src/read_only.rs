@@ -31,6 +31,7 @@ pub(crate) fn open(path: &Path, options: &Options) -> Result<Db> {
     // Nothing should be flushed or compacted, because the results would only take memory.
     let mut options = options.clone().memtable_size(1 << 30);
     options.engine.background = false;
+    options.engine.shrink_on_close = false;
     options.engine.wal.keep_suspect_tail = true;
     Db::open_on(
         Arc::new(CopyOnWrite { real, changed: Mutex::default() }),

@@ -13,7 +13,8 @@ use crate::{Error, MemoryBudget, Result};
 pub struct Options {
     /// The memory use at which a memtable is sealed. The default of 64 MiB makes a flush one long
     /// sequential write and keeps replay after a crash to about a second. A standalone store also
-    /// seals its memtable when the WAL has grown by 16 times this size.
+    /// seals its memtable when the WAL has grown by 16 times this size. A store with less than
+    /// eight times this much data seals earlier, but not below half of it or 32 MiB.
     pub memtable_size: usize,
     /// The number of sealed memtables that may wait for a flush before writes stall. The default is
     /// 4.
@@ -48,7 +49,7 @@ pub struct Options {
     pub large_value_len_min_by_keyspace: BTreeMap<String, usize>,
     /// Value files are rewritten while their share of garbage exceeds this percentage (1 to 99). A
     /// lower value saves space and costs more writes. A value counts as garbage once compaction has
-    /// dropped its pointer. The default is 50.
+    /// dropped its pointer. Writers slow down if the rewrites fall behind. The default is 40.
     pub garbage_percent_max: u32,
 }
 
@@ -69,7 +70,7 @@ impl Default for Options {
             level_1_size: 256 << 20,
             large_value_len_min: 1 << 10,
             large_value_len_min_by_keyspace: BTreeMap::new(),
-            garbage_percent_max: 50,
+            garbage_percent_max: 40,
         }
     }
 }

@@ -14,6 +14,7 @@ mod maintenance;
 mod model;
 mod recovery;
 mod replicated;
+mod space;
 
 use std::time::{Duration, Instant};
 

@@ -5,6 +5,7 @@
 //! down in proportion. They must wait only at [`PRESSURE_MAX`].
 
 use crate::Options;
+use crate::value::garbage::Usage;
 
 /// The pressure at which writers must help or wait.
 pub const PRESSURE_MAX: u32 = 1000;
@@ -57,6 +58,18 @@ pub(crate) fn pressure(backlog: &Backlog, memtable_size: usize, options: &Option
     u32::try_from(pressure).expect("a ramp ends at 1000")
 }
 
+/// Returns the pressure from garbage in `values`. It starts where rewrites are due, and peaks at
+/// half as much again. Each flush may add a memtable's worth at once, which is tolerated. Like
+/// debt, garbage never stops writers.
+pub(crate) fn of_garbage(values: Usage, memtable_size: usize, options: &Options) -> u32 {
+    let percent = u64::from(options.garbage_percent_max);
+    let allowed = values.live().saturating_mul(percent) / (100 - percent);
+    let peak = (allowed + allowed / 2).saturating_add(to_u64(memtable_size));
+
+    let pressure = ramp(values.garbage, allowed, peak).min(DEBT_PRESSURE_MAX);
+    u32::try_from(pressure).expect("a ramp ends at 1000")
+}
+
 fn to_u64(number: usize) -> u64 {
     u64::try_from(number).unwrap_or(u64::MAX)
 }
@@ -78,6 +91,16 @@ fn ramp(value: u64, from: u64, to: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn garbage_slows_writers_before_it_doubles_the_store_and_never_stops_them() {
+        let options = Options::default();
+        let with_garbage = |gib: u64| {
+            let values = Usage { bytes: (100 + gib) << 30, garbage: gib << 30 };
+            of_garbage(values, options.memtable_size, &options)
+        };
+        assert_eq!([60, 99, 10_000].map(with_garbage), [0, 900, 900]);
+    }
 
     #[test]
     fn pressure_rises_smoothly_until_it_stops_writers() {

@@ -48,6 +48,11 @@ impl Claim {
         Claim { levels, keys, inputs }
     }
 
+    /// Whether the task changes only value files.
+    pub(crate) fn is_of_values(&self) -> bool {
+        *self.levels.start() == VALUES
+    }
+
     fn overlaps(&self, other: &Claim) -> bool {
         // The injected bug overlooks that compactions of adjacent levels share one level.
         if canary::is_on(canary::COMPACTIONS_OVERLAP) && self.levels != other.levels {

@@ -3,7 +3,7 @@
 //! Tombstone counts miss the case in which a few deletions or overwrites free most of the space,
 //! because the values that they replace are large. The manifest cannot know what a cell replaces,
 //! so this module samples a table's cells and looks up their older versions. That happens only when
-//! no other compaction is due, and once for each table and level.
+//! no other compaction of tables is due, and once for each table and level.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

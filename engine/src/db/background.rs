@@ -48,6 +48,8 @@ pub(crate) struct Background {
     pub(crate) holds: LogHolds,
     /// The number of most recent durable entries that are retained as well.
     retained_entries: u64,
+    /// Set when the store starts to close.
+    is_closing: AtomicBool,
     /// Whether entries wait for a sync of the WAL that no writer may ever ask for.
     is_sync_due: AtomicBool,
     state: Mutex<State>,
@@ -99,6 +101,7 @@ impl Background {
             kept,
             holds,
             retained_entries,
+            is_closing: AtomicBool::new(false),
             is_sync_due: AtomicBool::new(false),
             state: Mutex::default(),
             scrubber: Scrubber::default(),
@@ -118,15 +121,30 @@ impl Background {
     /// Trims the flushed part of the WAL, unless a replica manages it.
     pub(crate) fn trim(&self) {
         if self.trims {
-            self.trim_through(Lsn(self.wal.durable().0.saturating_sub(self.retained_entries)));
+            self.wal.trim(self.unneeded());
         }
     }
 
-    /// Trims the WAL through `last`, except for entries that are not flushed or that a reader holds.
-    fn trim_through(&self, last: Lsn) {
+    /// Returns the last entry that the WAL need not keep. For a replica there is none.
+    pub(crate) fn unneeded(&self) -> Lsn {
+        if !self.trims {
+            return Lsn(0);
+        }
+        self.unneeded_through(Lsn(self.wal.durable().0.saturating_sub(self.retained_entries)))
+    }
+
+    /// Lowers `last` so that the entries stay that are not flushed or that a reader holds.
+    fn unneeded_through(&self, last: Lsn) -> Lsn {
         let kept = self.kept.load(Ordering::Acquire);
         let last = Index(self.engine.trimmable().0.min(kept.saturating_sub(1)).min(last.0));
-        self.wal.trim(Lsn(self.holds.limit(last, &self.wal).0));
+        let last = self.holds.limit(last, &self.wal);
+        let is_closing = self.is_closing.load(Ordering::Acquire);
+        Lsn(if is_closing { self.holds.limit_at_close(last) } else { last }.0)
+    }
+
+    /// Records that the store is closing. Returns false if that was known.
+    pub(crate) fn begin_close(&self) -> bool {
+        !self.is_closing.swap(true, Ordering::AcqRel)
     }
 
     /// Gets rid of the WAL segments that scrubbing has found corrupt. The memtables hold the only
@@ -146,7 +164,7 @@ impl Background {
         while self.engine.flushed().0 < last.0 && self.flush()? == Worked::Done {}
         self.engine.confirm()?;
 
-        self.trim_through(last);
+        self.wal.trim(self.unneeded_through(last));
         if self.wal.first() > last {
             Counters::add(&self.engine.counters.scrub_repairs, 1);
             self.wal.seal()?;
@@ -420,9 +438,12 @@ impl Background {
         if self.engine.pressure() < HELP_FROM {
             return Ok(());
         }
-        if self.flush()? == Worked::Idle {
-            self.compact()?;
+        let has_helped = self.flush()? == Worked::Done || self.compact()? == Worked::Done;
+        // Only one thread can rewrite value files, so the others wait for about one slice instead.
+        if !has_helped && self.engine.garbage_pressure() >= HELP_FROM {
+            std::thread::sleep(PAUSE);
         }
+
         while self.engine.stalled() {
             let error = self.lock().error.as_ref().map(ToString::to_string);
             if let Some(reason) = error {

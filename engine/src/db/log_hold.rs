@@ -1,7 +1,7 @@
 //! Lets a slow reader of the WAL, such as a log archive, delay its trimming.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use strandline_wal::{Space, Wal};
 
@@ -24,16 +24,39 @@ impl LogHold {
 
 /// The holds of one store.
 #[derive(Default)]
-pub(crate) struct LogHolds(Mutex<Vec<Weak<AtomicU64>>>);
+pub(crate) struct LogHolds(Mutex<Holds>);
+
+#[derive(Default)]
+struct Holds {
+    /// A hold has been dropped if this is the only reference to it.
+    all: Vec<Arc<AtomicU64>>,
+    /// The position of the hold that was dropped last.
+    dropped: Option<u64>,
+}
 
 impl LogHolds {
+    /// Locks the holds, and removes those that have been dropped.
+    fn lock(&self) -> MutexGuard<'_, Holds> {
+        let mut holds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let dropped = holds.all.extract_if(.., |hold| Arc::strong_count(hold) == 1);
+        let first = dropped.map(|hold| hold.load(Ordering::Acquire)).min();
+        holds.dropped = first.or(holds.dropped);
+        holds
+    }
+
+    /// Lowers `last` for a store that is closing. Its readers have just been stopped, and will
+    /// continue after the next opening.
+    pub(crate) fn limit_at_close(&self, last: Index) -> Index {
+        self.lock().dropped.map_or(last, |first| last.min(Index(first.saturating_sub(1))))
+    }
+
     /// Lowers `last`, the last entry to be trimmed, so that the held entries are kept.
     pub(crate) fn limit(&self, last: Index, wal: &Wal) -> Index {
-        let mut holds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        holds.retain(|hold| hold.strong_count() > 0);
-        let held = holds.iter().filter_map(Weak::upgrade).map(|hold| hold.load(Ordering::Acquire));
+        let holds = self.lock();
+        let held = holds.all.iter().map(|hold| hold.load(Ordering::Acquire));
         let Some(first) = held.min().filter(|first| *first <= last.0) else { return last };
         drop(holds);
+
         let log = wal.stats();
         if log.space == Space::Full || log.live_bytes > HELD_BYTES_MAX {
             return last;
@@ -47,8 +70,7 @@ impl Db {
     /// WAL is trimmed anyway when the disk is full or the WAL exceeds 4 GiB.
     pub fn hold_log(&self, first: Index) -> LogHold {
         let hold = Arc::new(AtomicU64::new(first.0));
-        let holds = &self.inner.background.holds.0;
-        holds.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(&hold));
+        self.inner.background.holds.lock().all.push(Arc::clone(&hold));
         LogHold(hold)
     }
 }

@@ -33,6 +33,10 @@ pub(crate) mod state_machine;
 
 pub use self::open::{RESTORING_FILE, group_dir, log_dir, state_dir};
 
+/// A closing store with no more log than this is not flushed. Replaying it takes less time than the
+/// syncs of a flush, and a program that opens a store for one write leaves no tiny table each time.
+const REPLAYED_LOG_LEN_MAX: u64 = 1 << 20;
+
 /// The point at which a write is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Durability {
@@ -90,6 +94,9 @@ pub struct DbOptions {
     /// The number of most recent entries that the WAL keeps even after they are flushed. A replica
     /// keeps them only within its own limit on the log's size. The default is 0.
     pub retained_entries: u64,
+    /// Whether closing flushes the memtables, trims the WAL and gives preallocated space back, so
+    /// that the directory is small and opens without a replay. The default is false.
+    pub shrink_on_close: bool,
 }
 
 impl Default for DbOptions {
@@ -104,6 +111,7 @@ impl Default for DbOptions {
             background: true,
             scrub_bytes_per_second: 1 << 20,
             retained_entries: 0,
+            shrink_on_close: false,
         }
     }
 }
@@ -140,6 +148,7 @@ pub(crate) struct Inner {
     pub(crate) background: Arc<Background>,
     recovery: Recovery,
     commit: Commit,
+    shrink_on_close: bool,
     /// The result of [`StateMachine::has_commands`](crate::StateMachine::has_commands).
     has_commands: bool,
     claim: space::Claim,
@@ -150,12 +159,51 @@ impl Inner {
     fn close(&self) -> Result<()> {
         // Sync before waiting for the jobs, which may be stuck on a hanging disk. If the sync fails,
         // closing the WAL reports the error.
-        let _ = self.wal.sync();
+        let is_synced = self.wal.sync().is_ok();
+        let is_first = self.background.begin_close();
+        let shrinks = self.shrink_on_close && is_first && is_synced && self.may_shrink();
+
+        let has_replay = self.engine.flushed() < self.engine.applied();
+        if shrinks && has_replay && self.wal.stats().live_bytes > REPLAYED_LOG_LEN_MAX {
+            // After a failure the entries stay in the WAL.
+            let _ = self.flush_applied();
+        }
         self.background.stop();
         self.engine.close();
-        self.claim.close();
-        // Closing the WAL releases the directory lock.
-        Ok(self.wal.close()?)
+
+        let source = self.claim.close();
+        if !shrinks {
+            // Closing the WAL releases the directory lock.
+            return Ok(self.wal.close()?);
+        }
+        if let Some((reserve, source)) = self.engine.reserve().zip(source) {
+            reserve.shrink_for_close(source);
+        }
+        Ok(self.wal.shrink_and_close(self.background.unneeded())?)
+    }
+
+    /// Whether the store is healthy, and could get back the space that it gives up.
+    fn may_shrink(&self) -> bool {
+        !std::thread::panicking()
+            && !self.engine.flushing.is_poisoned()
+            && self.committer.check().is_ok()
+            && self.engine.corruption().is_none()
+            && !self.engine.is_short_of_space()
+    }
+
+    fn flush_applied(&self) -> Result<()> {
+        let applied = self.engine.applied();
+        self.committer.seal()?;
+        // The sealed memtable may hold writes at level `Memory`, and only durable entries can be
+        // flushed.
+        self.wal.sync()?;
+        while self.engine.flushed() < applied {
+            if self.background.flush()? == Worked::Idle {
+                // Another thread is running the flush.
+                std::thread::sleep(std::time::Duration::from_millis(1));
+            }
+        }
+        Ok(())
     }
 }
 
@@ -487,22 +535,7 @@ impl Db {
     /// If the disk is full or fails, or if an entry could not be applied.
     pub fn flush(&self) -> Result<()> {
         self.inner.wal.sync()?;
-        self.flush_applied()
-    }
-
-    fn flush_applied(&self) -> Result<()> {
-        let applied = self.applied();
-        self.inner.committer.seal()?;
-        // The sealed memtable may hold writes at level `Memory`, and only durable entries can be
-        // flushed.
-        self.inner.wal.sync()?;
-        while self.inner.engine.flushed() < applied {
-            if self.inner.background.flush()? == Worked::Idle {
-                // Another thread is running the flush.
-                std::thread::sleep(std::time::Duration::from_millis(1));
-            }
-        }
-        Ok(())
+        self.inner.flush_applied()
     }
 
     /// Starts a flush if recent writes have deleted enough keys or bytes to make compacting them
@@ -600,7 +633,7 @@ mod tests {
         batch.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
         let index = db.write(&batch, Durability::Memory).unwrap();
         let flushing = db.clone();
-        returns(move || flushing.flush_applied()).unwrap();
+        returns(move || flushing.inner.flush_applied()).unwrap();
         assert_eq!(db.flushed(), index);
     }
 }

@@ -195,9 +195,19 @@ impl Db {
         if options.background {
             background.start(options.scrub_bytes_per_second)?;
         }
-        let commit = options.commit;
-        let inner =
-            Inner { wal, engine, committer, background, recovery, commit, has_commands, claim };
+
+        let DbOptions { commit, shrink_on_close, .. } = options;
+        let inner = Inner {
+            wal,
+            engine,
+            committer,
+            background,
+            recovery,
+            commit,
+            shrink_on_close,
+            has_commands,
+            claim,
+        };
         Ok(Db { inner: Arc::new(inner) })
     }
 }

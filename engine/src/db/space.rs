@@ -61,13 +61,14 @@ impl Claim {
         Claim { source: Mutex::new(Some(source)), growth_check, asked_at: AtomicU64::new(u64::MAX) }
     }
 
-    pub(super) fn close(&self) {
-        self.source.lock().unwrap_or_else(PoisonError::into_inner).take();
+    /// Ends the claim. Returns its source, unless it had ended before.
+    pub(super) fn close(&self) -> Option<Arc<UsageSource>> {
+        self.source.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 }
 
 impl Engine {
-    fn reserve(&self) -> Option<&Reserve> {
+    pub(super) fn reserve(&self) -> Option<&Reserve> {
         self.storage.disk.reserve()
     }
 

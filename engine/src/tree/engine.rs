@@ -45,6 +45,11 @@ use crate::types::keyspace::Keyspaces;
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::{Batch, Index, KeyspaceId, Op, OpKind, Options, Range, Result, Value, View};
 
+/// Larger memtables are sealed at half their size, or at this size if that is more, until the
+/// store holds [`STORED_PER_MEMTABLE`] times as much.
+const MEMTABLE_SIZE_SMALL: usize = 32 << 20;
+const STORED_PER_MEMTABLE: u64 = 8;
+
 /// A memtable is sealed when it has this many range tombstones, because each range deletion copies
 /// a pointer for about every hundred of them.
 const RANGE_TOMBSTONES_MAX: usize = 16 << 10;
@@ -307,7 +312,17 @@ impl Engine {
     pub(crate) fn memtable_size(&self) -> usize {
         let count = self.options.sealed_max.saturating_add(1);
         let share = self.share.as_ref().map_or(usize::MAX, |share| share.memtable_size(count));
-        self.options.memtable_size.min(share)
+        let size = self.options.memtable_size.min(share);
+        if size <= MEMTABLE_SIZE_SMALL {
+            return size;
+        }
+
+        // The WAL, the reserve and the garbage that compaction has yet to find each grow with the
+        // memtable. In a small store they would take several times as much space as the data.
+        let version = &self.state().version;
+        let stored = version.bytes.iter().sum::<u64>() + version.values.usage().live();
+        let fitting = usize::try_from(stored / STORED_PER_MEMTABLE).unwrap_or(usize::MAX);
+        fitting.clamp(MEMTABLE_SIZE_SMALL.max(size / 2), size)
     }
 
     /// Seals the active memtable so that it can be flushed. `machine_state` is the state machine's
@@ -360,7 +375,17 @@ impl Engine {
             backlog.debt = picker::debt(&state.version.bytes, &self.options);
             backlog.range_tombstones_percent = purge::memory_percent(&state.version, &self.options);
         }
-        backpressure::pressure(&backlog, memtable_size, &self.options)
+        backpressure::pressure(&backlog, memtable_size, &self.options).max(self.garbage_pressure())
+    }
+
+    /// Returns the part of the [pressure](Engine::pressure) that garbage in value files causes.
+    pub(crate) fn garbage_pressure(&self) -> u32 {
+        let values = self.state().version.values.usage();
+        let pressure = backpressure::of_garbage(values, self.memtable_size(), &self.options);
+
+        // Without space, a writer that helps with a rewrite would fail, even if it only deletes.
+        let can_help = || !self.is_compaction_corrupt() && !self.is_short_of_space();
+        if pressure > 0 && can_help() { pressure } else { 0 }
     }
 
     /// Returns whether the backlog is so large that writers must help or wait.

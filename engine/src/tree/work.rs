@@ -375,8 +375,9 @@ impl Engine {
             let claims = compacting.claims().avoiding(compacting.corrupt.keys().copied().collect());
             task = compacting.scheduler.pick(version, &self.options, claims);
             if task.is_none() {
-                let is_alone = compacting.claims.is_empty();
-                if is_alone && compacting.scheduler.dead_bytes.estimate_next(version) {
+                // A rewrite takes long, and the garbage that arrives meanwhile must not stay hidden.
+                let are_tables_idle = compacting.claims.values().all(Claim::is_of_values);
+                if are_tables_idle && compacting.scheduler.dead_bytes.estimate_next(version) {
                     return Ok(Worked::Done);
                 }
                 compacting.idle_at = Some(version.number);

@@ -24,7 +24,11 @@ pub(crate) struct ValueFile {
 ///
 /// Invariant: they ascend by index, and their index ranges do not overlap.
 #[derive(Clone)]
-pub(crate) struct ValueFiles(Arc<[ValueFile]>);
+pub(crate) struct ValueFiles {
+    files: Arc<[ValueFile]>,
+    /// Their total usage, which backpressure needs for every write.
+    usage: Usage,
+}
 
 impl ValueFiles {
     /// Sorts `tables` and pairs each with its usage from the manifest.
@@ -35,34 +39,35 @@ impl ValueFiles {
             assert!(before.index_max < after.index_min, "value files do not overlap");
         }
         let file = |table: Arc<Table>| ValueFile { usage: usage[&table.meta().id], table };
-        Self(tables.into_iter().map(file).collect())
+        let files: Arc<[ValueFile]> = tables.into_iter().map(file).collect();
+        Self { usage: Usage::sum(files.iter().map(|file| file.usage)), files }
     }
 
     /// Returns all files, oldest first.
     pub(crate) fn all(&self) -> &[ValueFile] {
-        &self.0
+        &self.files
     }
 
     /// Iterates over their tables.
     pub(crate) fn tables(&self) -> impl Iterator<Item = &Arc<Table>> {
-        self.0.iter().map(|file| &file.table)
+        self.files.iter().map(|file| &file.table)
     }
 
     /// Returns the file whose index range contains `index`.
     pub(crate) fn covering(&self, index: Index) -> Option<&ValueFile> {
-        let position = self.0.partition_point(|file| file.table.meta().index_max < index);
-        self.0.get(position).filter(|file| file.table.meta().index_min <= index)
+        let position = self.files.partition_point(|file| file.table.meta().index_max < index);
+        self.files.get(position).filter(|file| file.table.meta().index_min <= index)
     }
 
     /// Returns the total usage of all files.
     pub(crate) fn usage(&self) -> Usage {
-        Usage::sum(self.0.iter().map(|file| file.usage))
+        self.usage
     }
 
     /// Returns the total usage of those files that are among `inputs`.
     pub(crate) fn usage_of(&self, inputs: &[(u8, TableId)]) -> Usage {
         let is_input = |file: &&ValueFile| inputs.iter().any(|(_, id)| *id == file.table.meta().id);
-        Usage::sum(self.0.iter().filter(is_input).map(|file| file.usage))
+        Usage::sum(self.files.iter().filter(is_input).map(|file| file.usage))
     }
 
     /// Checks that a rewrite of `inputs` wrote exactly their live bytes, within their index range.
@@ -77,7 +82,7 @@ impl ValueFiles {
         written: Written<'_>,
     ) -> Result<()> {
         let is_input = |file: &&ValueFile| inputs.iter().any(|(_, id)| *id == file.table.meta().id);
-        let inputs: Vec<_> = self.0.iter().filter(is_input).collect();
+        let inputs: Vec<_> = self.files.iter().filter(is_input).collect();
         let (Some(first), Some(last)) = (inputs.first(), inputs.last()) else { return Ok(()) };
         let (from, to) = (first.table.meta().index_min, last.table.meta().index_max);
         let live = Usage::sum(inputs.iter().map(|file| file.usage)).live();

@@ -196,3 +196,25 @@ fn a_store_with_one_key_and_default_options_is_small() {
     db.close().unwrap();
     assert!(disk.used() <= 2 << 20, "{} bytes", disk.used());
 }
+
+#[test]
+fn a_closing_store_trims_its_log_except_for_a_reader_that_was_just_stopped() {
+    for is_held in [false, true] {
+        let disk = SimulatedDisk::new(1);
+        let open = || {
+            let options =
+                DbOptions { background: false, shrink_on_close: true, ..DbOptions::default() };
+            Db::open_with(disk.mount(), Path::new("/db"), options, Box::new(Nothing)).unwrap()
+        };
+        let db = open();
+        let hold = is_held.then(|| db.hold_log(strandline_engine::Index(1)));
+        (0..40).for_each(|key| write(&db, [key], Some(&[7; 64 << 10])));
+        drop(hold);
+        db.close().unwrap();
+        disk.power_cut();
+
+        let db = open();
+        assert_eq!((db.flushed().0, db.applied().0), (40, 40));
+        assert_eq!(db.log().first().0, if is_held { 1 } else { 41 });
+    }
+}

@@ -122,6 +122,7 @@ fn db_options(config: &Config) -> DbOptions {
     let mut options = DbOptions {
         sync_method: config.wal_sync_method,
         scrub_bytes_per_second: config.scrub_rate,
+        shrink_on_close: true,
         ..DbOptions::default()
     };
     options.engine.memory_budget = Some(MemoryBudget::new(config.engine_memory()));

@@ -151,6 +151,10 @@ pub trait Disk: Send + Sync + fmt::Debug {
     fn readers_max(&self) -> usize {
         1
     }
+    /// Returns whether the logs of this process hold more than their share of its descriptors.
+    fn is_short_of_descriptors(&self) -> bool {
+        false
+    }
     /// Returns the time on a monotonic clock with an arbitrary origin. It is used for batching
     /// decisions and statistics, never for correctness.
     fn now(&self) -> Duration {

@@ -38,6 +38,8 @@ const WORKING_SPACE_MAX: u64 = 1 << 30;
 const BALLAST_MIN: u64 = 1 << 20;
 /// The ballast also holds this fraction of the stored bytes, or the largest flush if that is more.
 const STORED_DIVISOR: u64 = 4;
+/// A closed store with less data keeps no ballast, because deleting it would free next to nothing.
+const TINY_STORE_LEN: u64 = 256 << 10;
 /// A release frees at least this fraction of the ballast, because each one costs an fsync.
 const RELEASE_DIVISOR: u64 = 16;
 const RELEASE_MIN: u64 = 64 << 10;
@@ -85,6 +87,13 @@ struct State {
     stores: Vec<Weak<UsageSource>>,
     /// The last time at which the ballast was not too large.
     needed_at: Duration,
+}
+
+impl Usage {
+    /// The size that the ballast should have, within the `working` space.
+    fn ballast_target(self, working: u64) -> u64 {
+        working.min(BALLAST_MIN + self.largest_flush.max(self.stored / STORED_DIVISOR))
+    }
 }
 
 impl State {
@@ -197,10 +206,10 @@ impl Reserve {
         };
 
         // No compaction writes more than is stored, so a small store needs only a small reserve.
-        let Usage { stored, unflushed, largest_flush } = state.usage();
+        let usage @ Usage { stored, unflushed, .. } = state.usage();
         let working = working_space(volume);
         let required = working.min(BALLAST_MIN + stored + unflushed) + unflushed;
-        let target = working.min(BALLAST_MIN + largest_flush.max(stored / STORED_DIVISOR));
+        let target = usage.ballast_target(working);
 
         let ballast = self.open_ballast();
         let held = ballast.as_ref().ok().and_then(|file| file.len().ok()).unwrap_or(0);
@@ -223,6 +232,27 @@ impl Reserve {
         self.log_share.store(log_share, Ordering::Relaxed);
         self.allowance.store(i64::try_from(allowance).unwrap_or(i64::MAX), Ordering::Relaxed);
         self.is_full.store(is_refused || spare < required + margin, Ordering::Relaxed);
+    }
+
+    /// Stops counting the store with this `source`. If it is the last one, the ballast shrinks at
+    /// once to what that store needs. The store must still hold its lock on the directory.
+    pub fn shrink_for_close(&self, source: Arc<UsageSource>) {
+        let mut state = self.lock();
+        let usage = source();
+        let own = Arc::downgrade(&source);
+        state.stores.retain(|store| store.strong_count() > 0 && !store.ptr_eq(&own));
+        if !state.stores.is_empty() {
+            return;
+        }
+
+        let is_tiny = usage.stored + usage.unflushed < TINY_STORE_LEN;
+        let len = if is_tiny { 0 } else { usage.ballast_target(WORKING_SPACE_MAX) };
+        if let Ok(file) = self.open_ballast()
+            && file.len().is_ok_and(|held| held > len)
+        {
+            // A ballast that stays too large only takes space.
+            let _ = file.allocate(len);
+        }
     }
 
     /// Runs `write`, which needs about `len` bytes of space, and releases ballast until it fits.
@@ -399,6 +429,10 @@ impl Disk for ReservedDisk {
 
     fn readers_max(&self) -> usize {
         self.inner.readers_max()
+    }
+
+    fn is_short_of_descriptors(&self) -> bool {
+        self.inner.is_short_of_descriptors()
     }
 
     fn now(&self) -> Duration {

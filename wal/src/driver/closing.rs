@@ -4,8 +4,9 @@ use super::preallocation::ignore_full;
 use super::waiters::WakeReason;
 use super::{Shared, lock};
 use crate::disk::io_error;
+use crate::segments::create::unthrottled;
 use crate::write::Core;
-use crate::{Error, Result};
+use crate::{Error, Lsn, Result};
 
 /// How many segments are tried when the write of a header fails.
 pub(super) const HEADER_ATTEMPTS: usize = 2;
@@ -89,21 +90,72 @@ impl Shared {
         }
     }
 
-    /// Implements [`Wal::close`](crate::Wal::close).
-    pub(crate) fn close(&self) -> Result<()> {
+    /// Implements [`Wal::seal`](crate::Wal::seal).
+    pub(crate) fn seal(&self) -> Result<()> {
+        let sequence = self.lock().core.segments().active().header.sequence;
+        self.seal_while(|core| core.segments().active().header.sequence == sequence)
+    }
+
+    /// Moves a closing log to the smallest segments, and durably trims it through `unneeded`.
+    fn shrink(&self, unneeded: Lsn) -> Result<()> {
+        self.lock().core.pool_mut().shrink();
+        self.preallocate_all()?;
+
+        let mut state = self.lock_idle()?;
+        let core = &mut state.core;
+        core.try_finish_resize();
+        let is_oversized = core.segments().active().segment.len > core.pool().segment_size();
+        let drops_active = is_oversized && unneeded >= core.last();
+        drop(state);
+
+        // Only a sealed segment can be trimmed, and only a later header records that.
+        if drops_active {
+            self.seal()?;
+        }
+        self.lock().core.trim(unneeded);
+        if self.lock().core.segments().is_trim_pending() {
+            self.seal()?;
+        }
+        Ok(())
+    }
+
+    /// Removes the files that a closed log does not need. The reserve stays, because the disk may
+    /// be full when the log is opened again.
+    fn remove_free_segments(&self) -> Result<()> {
+        // The first round moves the released segments into the pool.
+        self.preallocate_one(&mut unthrottled)?;
+        self.lock().core.pool_mut().keep_only_reserve();
+        self.preallocate_all()
+    }
+
+    /// Implements [`Wal::close`](crate::Wal::close), and with `unneeded` also
+    /// [`Wal::shrink_and_close`](crate::Wal::shrink_and_close).
+    pub(crate) fn close(&self, unneeded: Option<Lsn>) -> Result<()> {
         let mut state = self.lock();
         let failure = state.core.failure();
         if let Some(Error::Closed) = failure {
             return Ok(());
         }
         state.core.begin_close();
+        // Shrinking needs space, and would fence a suspect tail that its owner wants to keep.
+        let may_shrink = !state.core.pool().is_full() && !state.core.fence().is_needed;
+        let unneeded = unneeded.filter(|_| may_shrink);
         drop(state);
+
         let flushed = match failure {
             None => self.drain().and_then(|()| self.wait_for_writes()),
             Some(_) => Ok(()),
         };
+        // A failure to shrink leaves a larger log. If it stops the log, that is reported below.
+        if let Some(unneeded) = unneeded.filter(|_| flushed.is_ok()) {
+            let _ = self.shrink(unneeded);
+        }
+
         let marked = flushed.and_then(|()| self.write_marker(true));
         let marked = marked.and_then(|()| self.write_closing_footer());
+        if unneeded.is_some() && marked.is_ok() {
+            let _ = self.remove_free_segments();
+        }
 
         // Close under the same lock that finds the log idle. A write that another thread started in
         // between could land in a directory that another process owns by then.

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::throttle::Throttle;
 use super::{Shared, State};
+use crate::disk::OpenMode;
 use crate::pool::{Job, Lane, Next};
 use crate::segments::create::unthrottled;
 use crate::{Lsn, Result};
@@ -21,6 +22,8 @@ const MARKER_DELAY: Duration = Duration::from_millis(20);
 const SHRINK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a log must receive no appends before it frees its buffers.
 const RELEASE_DELAY: Duration = Duration::from_secs(1);
+/// The largest segment that gives up its descriptor. Larger ones are few, and worth recycling.
+const SHARED_DESCRIPTOR_LEN_MAX: u64 = 8 << 20;
 
 /// A log's connection to its worker. It is kept under the log's lock.
 #[derive(Default)]
@@ -92,6 +95,7 @@ impl Worker {
 
         // Footers come before preallocation, which can take seconds.
         let mut has_written = shared.write_footers();
+        shared.save_descriptors();
 
         // The throttle sleeps, which must not keep other logs from getting their segments.
         let mut throttle = Throttle::default();
@@ -149,6 +153,25 @@ impl Shared {
         state.worker.job = Some(job);
         state.notify_worker();
         Ok(())
+    }
+
+    /// Lets a process with many logs stay within its limit on open files. Small sealed segments
+    /// then share descriptors in the same way as tables do.
+    fn save_descriptors(&self) {
+        if !self.disk.is_short_of_descriptors() {
+            return;
+        }
+        self.lock().core.pool_mut().lower_goal();
+
+        // A repair gives the name of a segment to another file.
+        let Ok(_layout) = self.layout.try_lock() else { return };
+        let next =
+            || self.lock().core.segments().writable_sealed(SHARED_DESCRIPTOR_LEN_MAX).cloned();
+        while let Some(live) = next() {
+            // After a failure the segment keeps its descriptor, and the next turn tries again.
+            let Ok(file) = self.disk.open(&live.segment.path, OpenMode::Immutable) else { return };
+            self.lock().core.make_read_only(&live, file);
+        }
     }
 
     /// Does the worker's job once, for a log that has no worker.

@@ -64,6 +64,10 @@ impl FooterQueue {
         self.due = self.sequences.len();
     }
 
+    pub(super) fn contains(&self, sequence: u64) -> bool {
+        self.sequences.contains(&sequence)
+    }
+
     pub(super) fn is_due(&self) -> bool {
         self.due > 0
     }

@@ -245,6 +245,25 @@ impl SegmentPool {
         self.retired.extend(stale.map(FreeSegment::unused));
     }
 
+    /// Keeps only the next segment and the reserve ready from now on.
+    pub(crate) fn lower_goal(&mut self) {
+        self.goal = STAGED_COUNT;
+    }
+
+    /// Starts a resize to the smallest size, for a log that is closing.
+    pub(crate) fn shrink(&mut self) {
+        self.lower_goal();
+        self.cancel_request();
+        self.sizer.shrink();
+        self.retire_stale_staged();
+    }
+
+    /// Retires all segments but the reserve, for a log that will start no other segment.
+    pub(crate) fn keep_only_reserve(&mut self) {
+        self.goal = 1;
+        self.retired.extend(self.ready.drain(self.ready.len().min(1)..));
+    }
+
     /// Whether the segment size adapts to the write rate.
     pub(crate) fn is_adaptive(&self) -> bool {
         !self.sizer.is_fixed()

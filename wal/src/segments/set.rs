@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use super::{FooterQueue, FooterWrite, LiveSegment, SegmentPool};
 use crate::Lsn;
+use crate::disk::File;
 use crate::format::segment::{Segment, SegmentHeader};
 
 /// How many of the oldest segments may be recycled before a durable header records their trim.
@@ -49,7 +50,7 @@ pub(crate) struct SegmentSet {
     dropped: Vec<Arc<LiveSegment>>,
     /// Segments that are no longer needed but have not been recycled or removed yet.
     released: Vec<Arc<LiveSegment>>,
-    /// The files that are corrupt or missing, and must not be recycled.
+    /// The files that must not be recycled: they are corrupt, missing, or open only for reading.
     unusable: Vec<PathBuf>,
     /// The last trimmed LSN.
     trimmed: Lsn,
@@ -119,6 +120,11 @@ impl SegmentSet {
     pub(crate) fn contains(&self, sequence: u64) -> bool {
         self.active.header.sequence == sequence
             || self.sealed.iter().any(|one| one.header.sequence == sequence)
+    }
+
+    /// Whether no durable header records the last trim.
+    pub(crate) fn is_trim_pending(&self) -> bool {
+        self.trimmed > self.durable_header.trimmed
     }
 
     /// Whether a truncation has not been made durable yet.
@@ -269,6 +275,26 @@ impl SegmentSet {
         Some(Lsn(live.sealed_end().0 - 1))
     }
 
+    /// A sealed segment of at most `len_max` bytes that is open for writing although its footer has
+    /// been submitted.
+    pub(crate) fn writable_sealed(&self, len_max: u64) -> Option<&Arc<LiveSegment>> {
+        self.sealed.iter().find(|live| {
+            live.segment.len <= len_max
+                && !self.footers.contains(live.header.sequence)
+                && !self.unusable.contains(&live.segment.path)
+        })
+    }
+
+    /// Reads the sealed segment `old` through `file` from now on, unless it has been trimmed
+    /// meanwhile. Its file is removed instead of being recycled.
+    pub(crate) fn make_read_only(&mut self, old: &Arc<LiveSegment>, file: Arc<dyn File>) {
+        if let Some(live) = self.sealed.iter_mut().find(|live| Arc::ptr_eq(live, old)) {
+            let segment = Segment { file, ..old.segment.clone() };
+            *live = Arc::new(old.in_file(segment, old.index().to_vec()));
+            self.unusable.push(old.segment.path.clone());
+        }
+    }
+
     /// Moves released segments without readers into `pool`, and returns the files that are no
     /// longer wanted and can be removed safely.
     pub(crate) fn recycle_into(&mut self, pool: &mut SegmentPool) -> Vec<Segment> {
@@ -328,7 +354,9 @@ impl SegmentSet {
 
     /// Whether a full pool gains a segment when another header is durable, and none before.
     fn header_frees_segment(&self, pool: &SegmentPool) -> bool {
-        let fits = |live: &&Arc<LiveSegment>| live.segment.len == pool.segment_size();
+        let fits = |live: &&Arc<LiveSegment>| {
+            live.segment.len == pool.segment_size() && !self.unusable.contains(&live.segment.path)
+        };
         let mut recyclable = self.unpinned().filter(fits).peekable();
         if recyclable.peek().is_some() {
             return recyclable.all(|live| self.awaits_header(live));

@@ -5,7 +5,7 @@
 //!
 //! | event | new size |
 //! |---|---|
-//! | two segments' worth is written within [`WINDOW`] | four times the current size |
+//! | two segments' worth is written within [`WINDOW`] | four times the current size, up to [`BUSY_SIZE_MAX`] |
 //! | an append does not fit | the smallest step that fits it |
 //! | another [`FILES_PER_STEP`] sealed segments accumulate | at least the next step |
 //! | the log is nearly idle for [`SHRINK_AFTER`] | the smallest that the file count allows |
@@ -18,8 +18,11 @@ use std::time::Duration;
 use crate::format::frame::BLOCK_LEN;
 use crate::format::segment::segment_capacity;
 
-/// The ratio between consecutive sizes. With the default bounds there are five sizes.
+/// The ratio between consecutive sizes.
 const GROWTH: u64 = 4;
+/// The write rate alone leads to no larger size. A busy log holds about six segments besides its
+/// records, and starting one every 24 MiB costs little.
+const BUSY_SIZE_MAX: u64 = 24 << 20;
 /// The period over which written bytes are counted.
 const WINDOW: Duration = Duration::from_secs(5);
 /// The log counts as idle while it writes at most this fraction of a segment per window. The
@@ -133,7 +136,7 @@ impl SegmentSizer {
         self.target = match self.is_idle(now) {
             _ if floor > self.size => self.max.min(self.size * GROWTH),
             true => floor,
-            false if is_fast => self.max.min(self.size * GROWTH),
+            false if is_fast => self.max.min(BUSY_SIZE_MAX).min(self.size * GROWTH).max(self.size),
             false => self.size,
         };
 
@@ -156,6 +159,11 @@ impl SegmentSizer {
         if needed > self.size {
             (self.target, self.is_required) = (self.target.max(needed), true);
         }
+    }
+
+    /// Starts a resize to the smallest size.
+    pub(super) fn shrink(&mut self) {
+        self.target = self.min;
     }
 
     /// Adopts the target size.
@@ -201,7 +209,7 @@ mod tests {
     fn a_steady_rate_settles_on_one_size() {
         assert_eq!(sizes(BOUNDS.0, 10 << 10), [0; 0]);
         assert_eq!(sizes(BOUNDS.0, 1 << 20), [1024, 4096]);
-        assert_eq!(sizes(BOUNDS.0, 32 << 20), [1024, 4096, 16384, 65536]);
+        assert_eq!(sizes(BOUNDS.0, 32 << 20), [1024, 4096, 16384, 24576]);
         assert_eq!(sizes(BOUNDS.1, 2 << 20), [0; 0]);
         assert_eq!(sizes(BOUNDS.1, 500 << 10), [256, 1024, 4096]);
         assert_eq!(sizes(BOUNDS.1, 0), [256]);

@@ -47,7 +47,7 @@ struct CloseOnDrop(Arc<Shared>);
 impl Drop for CloseOnDrop {
     fn drop(&mut self) {
         // A caller that cares about errors calls `close` itself.
-        let _ = self.0.close();
+        let _ = self.0.close(None);
     }
 }
 
@@ -202,7 +202,17 @@ impl Wal {
     ///
     /// [`Error::Poisoned`] if some records could not be made durable. The log is closed anyway.
     pub fn close(&self) -> Result<()> {
-        self.shared.close()
+        self.shared.close(None)
+    }
+
+    /// Like [`close`](Wal::close), but also [trims](Wal::trim) the log through `unneeded` and gives
+    /// its preallocated space back. If no record is needed, two of the smallest segments remain.
+    ///
+    /// # Errors
+    ///
+    /// As for [`close`](Wal::close). A failure to free space is not an error.
+    pub fn shrink_and_close(&self, unneeded: Lsn) -> Result<()> {
+        self.shared.close(Some(unneeded))
     }
 }
 
@@ -409,8 +419,7 @@ impl Wal {
     ///
     /// [`Error::Full`] if no segment is available, [`Error::Poisoned`] or [`Error::Closed`].
     pub fn seal(&self) -> Result<()> {
-        let sequence = self.shared.lock().core.segments().active().header.sequence;
-        self.shared.seal_while(|core| core.segments().active().header.sequence == sequence)
+        self.shared.seal()
     }
 
     /// The LSN after the last durable record of the segment that contains `lsn`, if there is one.

@@ -31,7 +31,7 @@ use super::in_flight::{InFlightWrites, WriteKind};
 use super::pending::PendingGroups;
 use super::plan::Plan;
 use super::retry::RetryBudget;
-use crate::disk::{ALIGNMENT_MAX, Buffer, DurableWrite};
+use crate::disk::{ALIGNMENT_MAX, Buffer, DurableWrite, File};
 use crate::format::footer::Footer;
 use crate::format::frame::FLAG_CLOSED;
 use crate::format::group::{Group, GroupLocation, PendingGroup};
@@ -698,6 +698,11 @@ impl Core {
         self.segments.mark_unusable(path)
     }
 
+    /// See [`SegmentSet::make_read_only`].
+    pub(crate) fn make_read_only(&mut self, old: &Arc<LiveSegment>, file: Arc<dyn File>) {
+        self.segments.make_read_only(old, file);
+    }
+
     /// Switches to the file that a repair has written in place of a sealed segment.
     pub(crate) fn replace_segment(&mut self, segment: &Segment, index: &[(Lsn, u64)]) {
         let is_header_durable = !self.in_flight.has_header() && self.is_active_usable();
@@ -749,7 +754,7 @@ impl Core {
     }
 
     /// Switches to the staged segments if no accepted record depends on the old size.
-    fn try_finish_resize(&mut self) {
+    pub(crate) fn try_finish_resize(&mut self) {
         let Some(size) = self.pool.staged_size() else { return };
         let is_safe = match size > self.pool.segment_size() {
             true => self.pending.segments_planned() == 0,

@@ -16,7 +16,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use super::path_check::PathCheck;
 use super::root::Identity;
@@ -33,6 +33,13 @@ use crate::{Error, Result};
 const BOUNCE_MAX: usize = 1 << 20;
 
 const _: () = assert!(BOUNCE_MAX.is_multiple_of(ALIGNMENT_MAX), "bounced pieces stay aligned");
+
+/// The number of files that this process has open for durable writes.
+static LOG_FILES: AtomicUsize = AtomicUsize::new(0);
+
+pub(super) fn open_log_files() -> usize {
+    LOG_FILES.load(Ordering::Relaxed)
+}
 
 /// The system call that syncs a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,6 +101,7 @@ pub(crate) struct RealFile {
 
 impl Drop for RealFile {
     fn drop(&mut self) {
+        LOG_FILES.fetch_sub(usize::from(self.log), Ordering::Relaxed);
         if *self.is_marked.get_mut() {
             orphaned_writes::unmark(&self.file);
         }
@@ -131,6 +139,8 @@ impl RealFile {
         // A new file is written under a temporary name and then renamed, so it is not checked.
         let path_check = (mode == OpenMode::Log).then(|| PathCheck::new(&path, identity));
         let (file, is_marked) = (Arc::new(file), AtomicBool::new(false));
+
+        LOG_FILES.fetch_add(usize::from(log), Ordering::Relaxed);
         Ok(Self { file, is_marked, path, log, direct, alignment, sync, path_check })
     }
 

@@ -206,4 +206,8 @@ impl Disk for RealDisk {
     fn readers_max(&self) -> usize {
         READERS_MAX
     }
+
+    fn is_short_of_descriptors(&self) -> bool {
+        file::open_log_files() > immutable::descriptors_max()
+    }
 }

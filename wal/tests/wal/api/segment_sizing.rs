@@ -240,3 +240,58 @@ fn every_fault_at_every_operation_of_growing_and_shrinking() {
         }
     }
 }
+
+/// Returns a log that has grown to the largest segments.
+fn grown(disk: &SimulatedDisk) -> Wal {
+    let wal = open(disk, options()).unwrap();
+    write(&wal, 80).unwrap();
+    assert_eq!(wal.stats().segment_size, MAX);
+    wal
+}
+
+#[test]
+fn a_log_that_is_no_longer_needed_shrinks_to_two_small_segments_when_it_closes() {
+    let disk = SimulatedDisk::new(1);
+    let wal = grown(&disk);
+    let last = wal.last();
+    wal.shrink_and_close(last).unwrap();
+    assert!(disk.used() < 3 * MIN, "{:?}", disk.files());
+
+    disk.power_cut();
+    let (wal, recovery) = Wal::open(disk.mount(), Path::new(DIR), options()).unwrap();
+    assert!(recovery.closed);
+    assert_eq!((wal.first(), wal.last()), (last.next(), last));
+}
+
+#[test]
+fn a_fault_while_a_closing_log_shrinks_loses_nothing() {
+    for kept in [0, 3] {
+        for fault in [Fault::PowerCut, Fault::Kill, Fault::Eio, Fault::Enospc] {
+            for at in (1..).step_by(stride(3, 1)) {
+                let disk = SimulatedDisk::new(at);
+                let wal = grown(&disk);
+                let last = wal.last();
+                let failing = disk.operations() + at;
+                disk.set_survival(Survival::of(500));
+                disk.fail_at(failing, fault);
+
+                let _ = wal.shrink_and_close(Lsn(last.0 - kept));
+                if disk.operations() < failing {
+                    break;
+                }
+                disk.clear_faults();
+                if disk.restart().is_none() {
+                    disk.power_cut();
+                }
+                drop(wal);
+
+                let what = format!("{fault:?} at {at}, {kept} kept");
+                let wal = open(&disk, options()).unwrap_or_else(|error| panic!("{what}: {error}"));
+                let found = read(&wal, wal.first(), payload).unwrap();
+                assert!(wal.first().0 <= last.0 - kept + 1, "{what}");
+                assert!(found.into_iter().eq(wal.first().0..=last.0), "{what}");
+                assert_eq!(wal.last(), last, "{what}");
+            }
+        }
+    }
+}
