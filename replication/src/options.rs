@@ -43,8 +43,8 @@ pub struct Options {
     /// A leader rejects proposals as overloaded while its log has this many bytes that are not yet
     /// committed and applied. Default: 256 MiB.
     pub uncommitted_len_max: u64,
-    /// The bytes of log kept for members that lag. A member that lags further gets a snapshot.
-    /// Default: 1 GiB.
+    /// The bytes of log kept for members that lag. A member that lags further gets a snapshot,
+    /// after which the log is kept for it until it has caught up. Default: 1 GiB.
     pub retention_bytes_max: u64,
     /// A leader rejects proposals as overloaded while a voter that was in sync lags by more than
     /// this many bytes. It does not wait for a voter that is down. Default: no limit, because a

@@ -435,7 +435,7 @@ impl GroupReplica {
             let must_wait = round.entry_len().is_some_and(|len| {
                 self.is_leader()
                     && !self.replica.has_stopped()
-                    && (self.is_changing_members() || !self.replica.db().log().reserve(1, len))
+                    && (self.is_changing_members() || !self.may_append(1, len))
             });
             if must_wait {
                 return;
@@ -683,12 +683,17 @@ impl GroupReplica {
         Some(proposal)
     }
 
-    /// Whether the log has segments for `proposal` after `offer`. If not, it is preallocating them,
-    /// and its hook starts another round when they are ready.
+    /// Whether the log has room for `proposal` after `offer`.
     fn has_log_space(&self, offer: &Offer, proposal: &Proposal) -> bool {
         let len = offer.len + proposal.entries.iter().map(Vec::len).sum::<usize>();
         let count = offer.entries.len() + proposal.entries.len();
-        !self.is_leader() || self.replica.db().log().reserve(count, len)
+        !self.is_leader() || self.may_append(count, len)
+    }
+
+    /// Whether the log takes `count` entries of `len` bytes now. If not, its hook starts another
+    /// round when it has preallocated segments, and so does each tick while a peer catches up.
+    fn may_append(&self, count: usize, len: usize) -> bool {
+        !self.replica.is_throttling() && self.replica.db().log().reserve(count, len)
     }
 
     fn is_changing_members(&self) -> bool {

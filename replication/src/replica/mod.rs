@@ -41,7 +41,7 @@ use crate::recovery::state::{Resign, StateRepair};
 use crate::recovery::tail::TailRepair;
 use crate::recovery::{self, Next};
 use crate::snapshot::receive::{Installed, Receiver};
-use crate::snapshot::retention;
+use crate::snapshot::retention::Retention;
 use crate::snapshot::send::{ChunkRequest, Sender};
 use crate::{
     Envelope, Error, Event, HardState, Member, MemberRole, Options, Outcome, Output, Participation,
@@ -58,6 +58,7 @@ pub struct Replica {
     reads: Reads,
     monitor: Monitor,
     sender: Sender,
+    retention: Retention,
     receiver: Receiver,
     rejoin: Rejoin,
     tail_repair: TailRepair,
@@ -101,6 +102,7 @@ impl Replica {
             reads: Reads::new(&core.options, run_id),
             monitor: Monitor::default(),
             sender: Sender::default(),
+            retention: Retention::default(),
             receiver: Receiver::new(Arc::clone(&disk), &core.options.db.group.dir(dir)),
             rejoin: Rejoin::new(run_id),
             tail_repair: TailRepair::default(),
@@ -166,6 +168,7 @@ impl Replica {
 
     /// Accepts or rejects a proposal like [`Event::Propose`], but does not start replicating it.
     /// A driver uses this to batch several proposals, and steps the replica after the last one.
+    /// It must hold proposals back itself while the replica [is throttling](Self::is_throttling).
     ///
     /// # Errors
     ///
@@ -313,6 +316,12 @@ impl Replica {
         self.core.log().has_unapplied_change()
     }
 
+    /// Whether writers must wait so that a peer can catch up after a snapshot. Until a later tick
+    /// ends that, [`Event::Propose`] is rejected as [`Overloaded`](RejectReason::Overloaded).
+    pub fn is_throttling(&self) -> bool {
+        self.retention.is_throttling(&self.core)
+    }
+
     /// The number of messages from peers that were rejected as invalid.
     pub fn refused_messages(&self) -> u64 {
         self.invalid_messages
@@ -408,6 +417,9 @@ impl Replica {
                 let received = self.receive(envelope, output);
                 self.invalid_messages += u64::from(matches!(received, Err(Error::Message { .. })));
                 received?;
+            }
+            Event::Propose { token, .. } if self.retention.is_throttling(core) => {
+                output.outcomes.push(Outcome::Refused { token, reason: RejectReason::Overloaded });
             }
             Event::Propose { token, entries } => {
                 self.proposals.propose(core, &self.full_disks, token, entries, output)?;
@@ -530,7 +542,7 @@ impl Replica {
             self.restart_raft()?;
             self.snapshot_installed(&installed, output)?;
         }
-        retention::trim_log(&mut self.core, &mut self.sender);
+        self.retention.tick(&mut self.core, &mut self.sender);
         Ok(())
     }
 

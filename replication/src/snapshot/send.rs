@@ -7,7 +7,6 @@ use strandline_engine::{Checkpoint, CheckpointFile, Index};
 use strandline_wal::disk::Pacer;
 
 use super::CHUNK_LEN_MAX;
-use crate::consensus::Progress;
 use crate::core::Core;
 use crate::message::{FileOffer, SnapshotBody};
 use crate::recovery::rejoin::Rejoin;
@@ -31,13 +30,25 @@ pub(crate) struct ChunkRequest {
     pub(crate) len: u32,
 }
 
+/// A peer for which the log is kept, during its transfer or while it fetches the entries after it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pin {
+    pub(super) peer: ReplicaId,
+    /// The peer needs the entries after this index.
+    pub(super) index: Index,
+    /// The size of its snapshot, and how many bytes of that have been sent.
+    pub(super) snapshot_len: u64,
+    pub(super) sent: u64,
+    /// The ticks since the peer last showed progress.
+    pub(super) idle_ticks: u64,
+}
+
 /// The snapshots that a leader is sending.
 #[derive(Default)]
 pub(crate) struct Sender {
     transfers: BTreeMap<ReplicaId, Outgoing>,
-    /// Peers that have installed a snapshot and still lack flushed entries after it. Holds each
-    /// one's match index and the ticks since that last moved.
-    catching_up: BTreeMap<ReplicaId, (Index, u64)>,
+    /// Peers that have installed a snapshot and are still far behind.
+    catching_up: BTreeMap<ReplicaId, Pin>,
     /// Peers that have asked for a snapshot because their state is corrupt.
     corrupt: BTreeSet<ReplicaId>,
     /// Bytes that may still be sent in this tick. A negative value is borrowed from later ticks.
@@ -64,6 +75,8 @@ struct Outgoing {
     /// The highest position of any attempt. A peer with a full disk restarts repeatedly, which must
     /// not count as progress.
     furthest: u64,
+    /// The bytes of the chunks that have been sent, including repeated ones.
+    sent: u64,
     queue: VecDeque<ChunkRequest>,
 }
 
@@ -90,8 +103,21 @@ impl Outgoing {
             starts,
             reached: 0,
             furthest: 0,
+            sent: 0,
             queue: VecDeque::new(),
         }
+    }
+
+    fn pin(&self, peer: ReplicaId) -> Option<Pin> {
+        let snapshot_len = self.starts.last().copied().unwrap_or(0);
+        self.pins_log.then(|| Pin {
+            peer,
+            index: self.checkpoint.index(),
+            snapshot_len,
+            // A peer that keeps starting again must not slow the writers for ever.
+            sent: self.sent.min(snapshot_len),
+            idle_ticks: self.idle_ticks,
+        })
     }
 
     /// Records that the peer has requested everything before this offset. A request for the very
@@ -146,11 +172,10 @@ fn refresh_snapshot_meta(core: &mut Core) -> Result<()> {
 }
 
 impl Sender {
-    /// The index after which transfers need the log to be kept.
-    pub(super) fn pinned(&self) -> Option<Index> {
-        let pinning = self.transfers.values().filter(|transfer| transfer.pins_log);
-        let checkpoints = pinning.map(|transfer| transfer.checkpoint.index());
-        checkpoints.chain(self.catching_up.values().map(|(matched, _)| *matched)).min()
+    /// The peer that needs the oldest entries.
+    pub(super) fn oldest_pin(&self) -> Option<Pin> {
+        let receiving = self.transfers.iter().filter_map(|(peer, transfer)| transfer.pin(*peer));
+        receiving.chain(self.catching_up.values().copied()).min_by_key(|pin| pin.index)
     }
 
     /// Stops keeping log entries for transfers. The transfers continue, because a peer that has one
@@ -287,8 +312,8 @@ impl Sender {
         let Some(transfer) = self.transfers.get(&peer).filter(|transfer| transfer.id == id) else {
             return false;
         };
-        if installed && transfer.pins_log {
-            self.catching_up.insert(peer, (transfer.checkpoint.index(), 0));
+        if let Some(pin) = transfer.pin(peer).filter(|_| installed) {
+            self.catching_up.insert(peer, Pin { idle_ticks: 0, ..pin });
         }
         // A peer that is still corrupt will ask again.
         self.corrupt.remove(&peer);
@@ -308,7 +333,7 @@ impl Sender {
         let debt_ticks = CHUNK_INTERVAL_TIMEOUTS * i64::from(core.options.election_ticks);
         self.budget = (rate + self.budget.max(-rate.saturating_mul(debt_ticks))).min(rate);
         let idle_ticks_max = core.election_timeouts(STALL_TIMEOUTS);
-        self.track_catch_up(&core.consensus.progress(), core.applier.flushed(), idle_ticks_max);
+        self.track_catch_up(core, idle_ticks_max);
         self.transfers.retain(|peer, transfer| {
             transfer.idle_ticks += 1;
             if transfer.idle_ticks > idle_ticks_max {
@@ -324,13 +349,18 @@ impl Sender {
         Ok(())
     }
 
-    /// Keeps pinning the log for a peer until it has all flushed entries or stops making progress.
-    fn track_catch_up(&mut self, progress: &[Progress], flushed: Index, idle_ticks_max: u64) {
-        self.catching_up.retain(|id, (matched, idle_ticks)| {
+    /// Keeps pinning the log for a peer until the next trim would spare it anyway, or until it stops
+    /// making progress.
+    fn track_catch_up(&mut self, core: &Core, idle_ticks_max: u64) {
+        let progress = core.consensus.progress();
+        self.catching_up.retain(|id, pin| {
             let Some(peer) = progress.iter().find(|peer| peer.id == *id) else { return false };
-            *idle_ticks = if peer.matched > matched.0 { 0 } else { *idle_ticks + 1 };
-            *matched = Index(peer.matched).max(*matched);
-            *matched < flushed && *idle_ticks <= idle_ticks_max
+            pin.idle_ticks = if peer.matched > pin.index.0 { 0 } else { pin.idle_ticks + 1 };
+            pin.index = pin.index.max(Index(peer.matched));
+
+            let is_far = pin.index < core.applier.flushed()
+                || core.log().bytes_after(pin.index.0) > core.options.retention_bytes_max / 2;
+            is_far && pin.idle_ticks <= idle_ticks_max
         });
     }
 
@@ -355,6 +385,7 @@ impl Sender {
                 match read.map(|found| found.map(Bytes::from_owner)) {
                     Ok(Some(bytes)) => {
                         transfer.advance(file, offset.saturating_add(u64::from(len)));
+                        transfer.sent += bytes.len() as u64;
                         self.budget -= i64::try_from(bytes.len()).expect("a chunk is small");
                         core.send(*peer, SnapshotBody::Chunk { id, file, offset, bytes }, output);
                         true

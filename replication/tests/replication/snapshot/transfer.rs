@@ -2,6 +2,7 @@
 
 use crate::common;
 
+use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 
 use common::{Cluster, options, voters};
@@ -215,13 +216,15 @@ fn a_dead_receiver_does_not_pin_files_and_log_for_ever() {
         let status = cluster.replica(leader).status();
         status.peers.iter().find(|peer| peer.id.0 == away).unwrap().sending
     };
-    assert!(sending(&cluster).is_some());
+    let snapshot_len = sending(&cluster).unwrap().bytes_total;
     let mut longest = 0;
     for _ in 0..60 {
         fill(&mut cluster, leader, 10);
-        longest = longest.max(cluster.replica(leader).db().log().stats().segments_in_use);
+        longest = longest.max(cluster.replica(leader).db().log().stats().live_bytes);
     }
-    assert!(longest <= 4 * 2 + 2, "{longest} segments of 64 KiB, at most 4 times 128 KiB");
+    // The log may pass its limit by two segments before the next tick.
+    let limit = 4 * (128 << 10) + 2 * snapshot_len;
+    assert!(longest <= limit + (128 << 10), "{longest} bytes, with a limit of {limit}");
     cluster.rounds(1200);
     assert!(sending(&cluster).is_none());
     cluster.open(away).unwrap();
@@ -297,17 +300,69 @@ fn the_log_after_a_snapshot_is_kept_until_the_peer_has_it() {
     cluster.converge();
 }
 
-/// If a transfer were abandoned when its log is trimmed, a large state would never arrive.
+/// Regression: the writers outran the transfer, the log after the snapshot was trimmed, and the peer
+/// got one snapshot after another.
 #[test]
-fn a_transfer_completes_although_the_log_after_it_is_trimmed() {
+fn writers_that_outrun_a_transfer_are_slowed_until_the_peer_has_caught_up() {
+    let mut cluster = cluster_with(8, |options| options.snapshot_bytes_per_tick = 2 << 10);
+    let (leader, away) = left_behind(&mut cluster);
+    let throttled_from = Cell::new(None);
+    let has_caught_up = |cluster: &Cluster| {
+        cluster.replica(away).status().applied.0 + 20 > cluster.replica(leader).status().last.0
+    };
+
+    let offers = offers_until(&mut cluster, leader, |cluster| {
+        if throttled_from.get().is_none() && cluster.replica(leader).is_throttling() {
+            throttled_from.set(Some(cluster.replica(leader).status().last));
+        }
+        has_caught_up(cluster)
+    });
+    assert_eq!((offers, has_caught_up(&cluster)), (1, true));
+
+    let throttled_from = throttled_from.get().expect("the writers were slowed");
+    assert!(cluster.replica(leader).status().last.0 > throttled_from.0 + 10, "but not stopped");
+    cluster.converge();
+    assert!(!cluster.replica(leader).is_throttling());
+}
+
+/// The peer disappears while writers wait for it. When it returns, the log after its snapshot is
+/// gone. If the transfer had been abandoned too, a large state might never arrive.
+#[test]
+fn a_stalled_transfer_loses_its_log_and_delays_no_writer_but_completes() {
     let mut cluster = cluster_with(8, |options| options.snapshot_bytes_per_tick = 2 << 10);
     let (leader, away) = left_behind(&mut cluster);
     let before = cluster.replica(away).status().first;
-    let offers =
-        offers_until(&mut cluster, leader, |cluster| cluster.replica(away).status().first > before);
-    assert_eq!(offers, 1);
-    let has = cluster.replica(away).status().applied;
-    assert!(cluster.replica(leader).status().first > has, "the log was kept");
+    offers_until(&mut cluster, leader, |cluster| cluster.replica(leader).is_throttling());
+
+    cluster.isolate(away);
+    let pinned = cluster.replica(leader).status().first;
+    offers_until(&mut cluster, leader, |cluster| cluster.replica(leader).status().first > pinned);
+    let status = cluster.replica(leader).status();
+    assert!(status.first > pinned && status.peers.iter().any(|peer| peer.sending.is_some()));
+
+    cluster.heal();
+    cluster.until("installed", |cluster| cluster.replica(away).status().first > before);
+    assert!(cluster.replica(leader).status().first > cluster.replica(away).status().applied);
+    cluster.converge();
+}
+
+/// Regression: an idle follower kept up to `retention_bytes_max` of log for ever.
+#[test]
+fn a_follower_keeps_its_log_only_while_the_group_is_busy() {
+    let mut cluster = cluster_with(9, |options| {
+        options.retention_bytes_max = 1 << 30;
+        options.db.engine.memtable_size = 64 << 20;
+    });
+    let leader = cluster.elect();
+    let follower = (1..=3).find(|id| *id != leader).unwrap();
+    let log_len = |cluster: &Cluster| cluster.replica(follower).db().log().stats().live_bytes;
+    while log_len(&cluster) < 9 << 20 {
+        cluster.propose(leader, &[&[7; 20_000]]);
+        cluster.round();
+    }
+
+    assert_eq!(cluster.replica(follower).status().first.0, 1);
+    cluster.until("the log is trimmed", |cluster| cluster.replica(follower).status().first.0 > 1);
     cluster.converge();
 }
 
