@@ -15,6 +15,10 @@ use crate::manifest::version::Version;
 /// The share of garbage, in percent, from which it is reclaimed while disk space is scarce.
 const SCARCE_GARBAGE_PERCENT: u32 = 5;
 
+/// A rewrite of several value files keeps at most this many bytes. Its inputs take space until it
+/// ends, so short rewrites keep the store smaller.
+const REWRITE_LEN_MAX: usize = 16 << 20;
+
 /// Decides which kind of compaction runs next.
 #[derive(Default)]
 pub(crate) struct Scheduler {
@@ -116,7 +120,8 @@ fn rewrite_values(version: &Version, options: &Options, is_disk_full: bool) -> O
     let files = version.values.all();
     let usage: Vec<_> = files.iter().map(|file| file.usage).collect();
     // Keep the output no larger than that of a flush.
-    let live_max = if is_disk_full { 0 } else { u64::try_from(options.memtable_size).ok()? };
+    let len_max = options.memtable_size.min(REWRITE_LEN_MAX);
+    let live_max = if is_disk_full { 0 } else { u64::try_from(len_max).ok()? };
     let run = &files[rewrite::pick(&usage, options.garbage_percent_max, live_max)?];
     let tables = run.iter().map(|file| (VALUES, file.table.meta().id)).collect();
     Some(Task::Merge(Inputs { tables, to: VALUES }))
