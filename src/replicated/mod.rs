@@ -10,9 +10,10 @@
 //! use strandline::replicated::NodeOptions;
 //!
 //! # let dir = tempfile::tempdir()?;
-//! # let peers = format!("1={}", std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?);
-//! // A real cluster lists three or five nodes: "1=10.0.0.1:7101,2=10.0.0.2:7101,...".
-//! let db = Db::options().replicated(NodeOptions::new(1, &peers)).open(&dir)?;
+//! # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+//! // A real cluster lists three or five nodes, "10.0.0.1:7101,10.0.0.2:7101,...", and needs no `init`.
+//! let node = NodeOptions::new(&address, &address).init(true);
+//! let db = Db::options().replicated(node).open(&dir)?;
 //! db.put("order:1", "paid")?;
 //! assert_eq!(db.get("order:1")?.unwrap(), "paid");
 //! # Ok::<(), Box<dyn std::error::Error>>(())

@@ -33,8 +33,8 @@ use crate::{Db, Error, Options, Position, Result};
 /// use strandline::replicated::{Node, NodeOptions};
 ///
 /// # let dir = tempfile::tempdir()?;
-/// # let peers = format!("1={}", std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?);
-/// let node = Node::open(&dir, NodeOptions::new(1, &peers))?;
+/// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+/// let node = Node::open(&dir, NodeOptions::new(&address, &address).init(true))?;
 /// let orders = node.store("orders", &Db::options())?;
 /// orders.put("order:1", "paid")?;
 /// node.close()?;
