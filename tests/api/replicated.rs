@@ -294,9 +294,9 @@ fn a_backup_is_restored_as_a_new_cluster() {
 
 #[test]
 fn a_lone_survivor_is_read_and_copied_if_stale_data_is_asked_for() {
-    let mut cluster = Cluster::new(2);
-    cluster.peers[1].push_str("+witness");
-    let nodes = [1, 2].map(|id| cluster.open(id, &Db::options()));
+    let cluster = Cluster::unfounded(2);
+    let hosts = [1, 2].map(|id| Node::open(cluster.dir(id), cluster.options(id).witness(id == 2)));
+    let nodes = hosts.map(|host| host.unwrap().store("default", &Db::options()).unwrap());
     nodes[0].put("flushed", "").unwrap();
     nodes[0].compact_range(..).unwrap();
     nodes[0].put("logged", "").unwrap();
