@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_engine::DbOptions;
-use strandline_wal::disk::RealDisk;
+use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
 use crate::commit::journal::PageCache;
+use crate::store::is_of_node;
 use crate::{Db, Durability, Error, MemoryBudget, Result};
 
 /// A builder for opening a store. No option is saved, so each can change at the next opening.
@@ -28,19 +29,31 @@ pub struct Options {
     pub(crate) durability: Durability,
     pub(crate) sync_interval: Duration,
     pub(crate) is_read_only: bool,
+    pub(crate) creates: bool,
     #[cfg(feature = "replicated")]
     pub(crate) node: Option<crate::replicated::NodeOptions>,
+    #[cfg(feature = "replicated")]
+    pub(crate) stale_replica: Option<strandline_engine::GroupId>,
 }
+
+/// The size of the first WAL segments. A closed store keeps two, and should take less than 256 KiB.
+const SEGMENT_SIZE_MIN: u64 = 96 << 10;
 
 impl Default for Options {
     fn default() -> Self {
+        let mut engine = DbOptions { shrink_on_close: true, ..DbOptions::default() };
+        engine.wal.segment_size_min = SEGMENT_SIZE_MIN;
+
         Self {
-            engine: DbOptions::default(),
+            engine,
             durability: Durability::Disk,
             sync_interval: Duration::from_secs(1),
             is_read_only: false,
+            creates: true,
             #[cfg(feature = "replicated")]
             node: None,
+            #[cfg(feature = "replicated")]
+            stale_replica: None,
         }
     }
 }
@@ -72,7 +85,8 @@ impl Options {
     }
 
     /// Sets the size at which a memtable is flushed to a table, from 1 byte to 2 GiB. The default
-    /// is 64 MiB. A memory budget or a volume of less than 8 GiB may lower it.
+    /// is 64 MiB. A memory budget or a volume of less than 8 GiB may lower it, and a store with
+    /// little data uses as little as half.
     pub fn memtable_size(mut self, bytes: usize) -> Self {
         self.engine.engine.memtable_size = bytes;
         self
@@ -94,19 +108,56 @@ impl Options {
         self
     }
 
+    /// Sets whether [`open`](Self::open) creates a store that does not exist, which is the default.
+    /// Otherwise it fails with [`Error::NotFound`], and creates no directory either.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// let opened = strandline::Db::options().create(false).open(dir.path().join("typo"));
+    /// assert!(matches!(opened, Err(strandline::Error::NotFound { .. })));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn create(mut self, creates: bool) -> Self {
+        self.creates = creates;
+        self
+    }
+
     /// Opens an existing store without changing any file, which also works on a read-only file
-    /// system. Writes fail with [`Error::ReadOnly`]. Any number of readers can share a directory,
-    /// but not with a writer: to read beside one, open a [checkpoint](Db::checkpoint).
+    /// system. Writes fail with [`Error::ReadOnly`].
+    ///
+    /// Any number of readers can share a directory with each other and with its writer. A reader
+    /// sees every write that was acknowledged before it was opened, and later ones after
+    /// [`Db::catch_up`]. Until then, the files that it has open keep their space on the disk.
     pub fn read_only(mut self, is_read_only: bool) -> Self {
         self.is_read_only = is_read_only;
         self
     }
 
-    /// Makes the store one replica of a [replicated store](crate::replicated).
+    /// Makes the store one replica of a [replicated store](crate::replicated). Needs the feature
+    /// `replicated`.
     #[cfg(feature = "replicated")]
     pub fn replicated(mut self, node: crate::replicated::NodeOptions) -> Self {
         self.node = Some(node);
         self
+    }
+
+    /// Opens one replica in a node's directory [read-only](Self::read_only), without the other
+    /// nodes. Use this to read or [copy](Db::checkpoint) the data of a lone survivor. `id` is the
+    /// store's [`Status::id`](crate::replicated::Status::id), which is 1 for the store `default`.
+    /// Needs the feature `replicated`.
+    ///
+    /// The data is consistent, but **may be stale**. Its last writes may also be ones that were
+    /// never acknowledged, and that the cluster discards.
+    ///
+    /// ```no_run
+    /// let survivor = strandline::Db::options().stale_replica(1).open("data")?;
+    /// survivor.checkpoint("rescued")?;
+    /// # Ok::<(), strandline::Error>(())
+    /// ```
+    #[cfg(feature = "replicated")]
+    pub fn stale_replica(mut self, id: u64) -> Self {
+        self.stale_replica = Some(strandline_engine::GroupId(id));
+        self.read_only(true)
     }
 
     /// Changes settings of the engine and the WAL, for the project's fuzzer and benchmarks.
@@ -120,15 +171,19 @@ impl Options {
     ///
     /// # Errors
     ///
-    /// Those of [`Db::open`], and [`Error::InvalidArgument`] if an option is out of range.
+    /// Those of [`Db::open`], [`Error::NotFound`], and [`Error::InvalidArgument`] if an option is out of range.
     pub fn open(&self, path: impl AsRef<Path>) -> Result<Db> {
         self.validate()?;
+        if !self.creates || self.is_read_only {
+            check_exists(path.as_ref())?;
+        }
+
         #[cfg(feature = "replicated")]
         if let Some(node) = &self.node {
             return crate::replicated::Node::open_store(path.as_ref(), node.clone(), self);
         }
         if self.is_read_only {
-            return crate::read_only::open(path.as_ref(), self);
+            return crate::read_only::open(path.as_ref(), self).map(|store| Db::of(store.into()));
         }
 
         let disk = RealDisk::open(path.as_ref(), self.engine.sync_method)?;
@@ -142,4 +197,12 @@ impl Options {
         }
         Ok(self.engine.engine.validate()?)
     }
+}
+
+fn check_exists(path: &Path) -> Result<()> {
+    let disk = RealDisk::open(path, Some(SyncMethod::PortableFsync))?;
+    if disk.exists(&strandline_engine::state_dir(path))? || is_of_node(&disk, path)? {
+        return Ok(());
+    }
+    Err(Error::NotFound { path: path.into() })
 }

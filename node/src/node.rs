@@ -58,6 +58,7 @@ pub struct Node {
 #[derive(Debug)]
 struct Inner {
     dir: PathBuf,
+    local_address: std::net::SocketAddr,
     nodes: NodeList,
     /// Set by [`Node::hand_over`].
     is_stopping: AtomicBool,
@@ -98,10 +99,12 @@ impl Node {
         if !caller.security().is_authenticated() && !nodes.is_loopback() {
             return Err(Error::Unauthenticated);
         }
+        let local_address = listener.local_addr().map_err(Error::System)?;
         let network = Network::start(dir, nodes.clone(), listener, caller, controller);
         let network = network.map_err(Error::System)?;
         let inner = Arc::new(Inner {
             dir: dir.to_owned(),
+            local_address,
             nodes,
             is_stopping: AtomicBool::new(false),
             groups: watch::Sender::default(),
@@ -117,6 +120,11 @@ impl Node {
         let weak = node.downgrade();
         node.serve(service::RECOVERY, move |_, _| recover::serve(weak.clone()));
         Ok(node)
+    }
+
+    /// The address on which this node listens for its peers.
+    pub fn local_address(&self) -> std::net::SocketAddr {
+        self.inner.local_address
     }
 
     /// This node's id.

@@ -1,4 +1,4 @@
-//! A store that is replicated across several processes with Raft.
+//! A store that is replicated across several processes with Raft. Needs the feature `replicated`.
 //!
 //! It is the same [`Db`](crate::Db), opened with
 //! [`Options::replicated`](crate::Options::replicated). Any node accepts writes and reads. A write
@@ -10,21 +10,23 @@
 //! use strandline::replicated::NodeOptions;
 //!
 //! # let dir = tempfile::tempdir()?;
-//! # let peers = format!("1={}", std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?);
-//! // A real cluster lists three or five nodes: "1=10.0.0.1:7101,2=10.0.0.2:7101,...".
-//! let db = Db::options().replicated(NodeOptions::new(1, &peers)).open(&dir)?;
+//! # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+//! // A real cluster lists three or five nodes, "10.0.0.1:7101,10.0.0.2:7101,...", and needs no `init`.
+//! let node = NodeOptions::new(&address, &address).init(true);
+//! let db = Db::options().replicated(node).open(&dir)?;
 //! db.put("order:1", "paid")?;
 //! assert_eq!(db.get("order:1")?.unwrap(), "paid");
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
 //! [`Db::group`](crate::Db::group) leads to the members and the leader. A [`Node`] hosts several
-//! independent stores, or runs your own state [`Machine`].
+//! independent stores.
 //!
 //! A node waits for the others only at its first start, until it has founded or joined its cluster.
 //! Requests wait for a leader, for about the
 //! [request timeout](NodeOptions::request_timeout). Each read, snapshot and transaction starts with
-//! a round trip to a majority, which blocks. The store needs no async runtime.
+//! a round trip to a majority. [`Db::snapshot_async`](crate::Db::snapshot_async) and
+//! [`Db::transact_async`](crate::Db::transact_async) wait for it without blocking, on any runtime.
 
 mod group;
 mod local_data;
@@ -33,7 +35,6 @@ mod options;
 #[doc(hidden)]
 pub mod protocol;
 
-pub use crate::raft::machine::{Command, Machine};
 pub use group::{Group, Status};
 pub use node::{Node, Recovery, restore};
 pub use options::NodeOptions;

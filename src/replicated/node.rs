@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, Once, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use strandline_node as node;
@@ -11,11 +11,10 @@ use strandline_replication::cluster::{DEFAULT_DATABASE, RecoveryPlan};
 use strandline_wal::disk::{RealDisk, SyncMethod};
 
 use super::local_data::bring_local_store;
-use super::{Machine, ModeChange, NodeOptions};
+use super::{ModeChange, NodeOptions};
 use crate::backup::{self, Point, Restored, Target};
 use crate::commit::writer::Log;
-use crate::raft::applier::{Applier, describe_mismatch, machine_in_force};
-use crate::raft::format::MachineId;
+use crate::raft::applier::Applier;
 use crate::raft::proposer::Proposer;
 use crate::raft::replica::Replica;
 use crate::store::{Lifecycle, Store};
@@ -23,22 +22,19 @@ use crate::write::lock;
 use crate::write::waiting::block_on;
 use crate::{Db, Error, Options, Position, Result};
 
-/// The service that answers a group's id with the node's [`MachineId`] for it.
-pub(super) const MACHINE_SERVICE: u8 = 128;
-
 /// One process's membership in a cluster, which hosts up to 32 independent stores.
 ///
 /// Each store has its own log, leader and members, so a slow or failed one does not hold up the
-/// others. They share the node's directory, port and connections. For a single store without a
-/// state machine, [`Options::replicated`] is simpler.
+/// others. They share the node's directory, port and connections. For a single store,
+/// [`Options::replicated`] is simpler.
 ///
 /// ```
 /// use strandline::Db;
 /// use strandline::replicated::{Node, NodeOptions};
 ///
 /// # let dir = tempfile::tempdir()?;
-/// # let peers = format!("1={}", std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?);
-/// let node = Node::open(&dir, NodeOptions::new(1, &peers))?;
+/// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+/// let node = Node::open(&dir, NodeOptions::new(&address, &address).init(true))?;
 /// let orders = node.store("orders", &Db::options())?;
 /// orders.put("order:1", "paid")?;
 /// node.close()?;
@@ -51,16 +47,9 @@ struct Inner {
     /// It is shared so that a forked child can keep it from being dropped.
     joining: Arc<Joining>,
     join_timeout: Duration,
-    /// Whether the node answers for the machines of its stores.
-    serves_machines: Once,
     options: NodeOptions,
-    stores: Arc<Mutex<BTreeMap<GroupId, Hosted>>>,
+    stores: Mutex<BTreeMap<GroupId, Weak<Store>>>,
     lifecycle: Lifecycle,
-}
-
-struct Hosted {
-    store: Weak<Store>,
-    machine: Option<MachineId>,
 }
 
 /// The steps that bring a cluster back into service. See [`Node::recover`].
@@ -112,9 +101,8 @@ impl Node {
         Ok(Node(Arc::new(Inner {
             joining: Arc::new(Joining::start(dir, node_options)?),
             join_timeout,
-            serves_machines: Once::new(),
             options,
-            stores: Arc::default(),
+            stores: Mutex::default(),
             lifecycle: Lifecycle::new(),
         })))
     }
@@ -122,71 +110,41 @@ impl Node {
     /// Waits until the node belongs to a cluster.
     fn member(&self) -> Result<node::Node> {
         self.0.lifecycle.check()?;
-        let node = self.0.joining.wait(self.0.join_timeout)?;
-
-        let hosted = Arc::clone(&self.0.stores);
-        self.0.serves_machines.call_once(|| {
-            node.serve(MACHINE_SERVICE, move |_, group| {
-                let hosted = lock(&hosted);
-                let found = hosted.iter().find(|(id, _)| id.0.to_le_bytes()[..] == group[..]);
-                let machine = found.map(|(_, hosted)| hosted.machine.as_ref());
-                let answer =
-                    machine.map(|machine| machine.map(MachineId::encode).unwrap_or_default());
-                std::future::ready(answer.ok_or_else(|| "the store is not open there".into()))
-            });
-        });
-        Ok(node)
+        Ok(self.0.joining.wait(self.0.join_timeout)?)
     }
 
     /// Implements [`Options::replicated`].
     pub(crate) fn open_store(dir: &Path, node: NodeOptions, options: &Options) -> Result<Db> {
-        let options = Options { node: None, ..options.clone() };
+        let options = Options { node: None, creates: true, ..options.clone() };
         check_options(&options)?;
 
         // A node that has just been fenced would otherwise release its port only a little later.
         let node = Node::open(dir, node)?;
-        node.start(DEFAULT_DATABASE, &options, None, true)
-            .inspect_err(|_| drop(node.clone().close()))
+        node.start(DEFAULT_DATABASE, &options, true).inspect_err(|_| drop(node.clone().close()))
     }
 
     /// Opens this node's replica of the store `name`. Every member of the store must open it.
     ///
     /// The store `default` is the one that [`Options::replicated`] opens. Any other is created by
     /// the first call in the cluster, with a replica on every node, and a node that joins later adds
-    /// its own. Both need a majority. A name starts with a letter and has up to 64 letters, digits, hyphens and underscores.
+    /// its own. Both need a majority. A name starts with a letter and has up to 64 letters, digits,
+    /// hyphens and underscores.
     ///
     /// # Errors
     ///
     /// [`Error::InvalidArgument`] if the name is invalid or the store is already open.
     /// [`Error::Unavailable`] says what a new node is still waiting for at its
-    /// [join timeout](NodeOptions::join_timeout).
-    /// [`Error::MachineMismatch`] if the store has a state machine. Otherwise as for [`Db::open`].
+    /// [join timeout](NodeOptions::join_timeout). Otherwise as for [`Db::open`].
     pub fn store(&self, name: &str, options: &Options) -> Result<Db> {
-        self.start(name, options, None, false)
+        self.start(name, options, false)
     }
 
-    /// Like [`store`](Node::store), with a state machine that executes commands.
-    ///
-    /// # Errors
-    ///
-    /// As for [`store`](Node::store). [`Error::MachineMismatch`] means that `machine` cannot
-    /// execute the version that the directory records.
-    pub fn store_with(&self, name: &str, options: &Options, machine: impl Machine) -> Result<Db> {
-        self.start(name, options, Some(Box::new(machine)), false)
-    }
-
-    fn start(
-        &self,
-        name: &str,
-        options: &Options,
-        machine: Option<Box<dyn Machine>>,
-        owns_node: bool,
-    ) -> Result<Db> {
+    fn start(&self, name: &str, options: &Options, owns_node: bool) -> Result<Db> {
         check_options(options)?;
         let node = self.member()?;
         let stores = &self.0.stores;
-        let applier = Applier::new(machine)?;
-        let (machine, mismatch) = (applier.machine_id().cloned(), Arc::clone(applier.mismatch()));
+        let applier = Applier::new();
+        let recent = applier.recent_writes();
         let disk = Arc::new(RealDisk::open(node.dir(), Some(SyncMethod::PortableFsync))?);
 
         let group_options = self.0.options.of_group(options);
@@ -194,27 +152,14 @@ impl Node {
         let group = match name {
             DEFAULT_DATABASE => node.group_with(group_options, applier),
             _ => node.named_group_with(name, group_options, applier),
-        };
-        // Opening replays the log, whose commands may need another machine.
-        let explain = |error: node::Error| match mismatch.get() {
-            Some(reason) => Error::MachineMismatch(reason.clone()),
-            None => error.into(),
-        };
-        let group = group.map_err(explain)?;
+        }?;
         let (id, engine) = (group.id(), group.db().clone());
-        let proposer = Proposer::new(group, node.dir(), machine.clone(), mismatch, timeout);
-        let replica = Replica::start(proposer, node.clone(), owns_node)?;
-
-        // A corrupt state is about to be replaced, and the applier checks every command anyway.
-        if let Ok(Some(in_force)) = machine_in_force(&engine.view())
-            && !machine.as_ref().is_some_and(|own| own.can_execute(&in_force))
-        {
-            return Err(Error::MachineMismatch(describe_mismatch(machine.as_ref(), &in_force)));
-        }
+        let proposer = Proposer::new(group, node.dir(), timeout);
+        let replica = Replica::start(proposer, recent, node.clone(), owns_node)?;
 
         let store =
             Arc::new(Store::new(engine, Log::Replicated(replica), disk, node.dir(), options)?);
-        lock(stores).insert(id, Hosted { store: Arc::downgrade(&store), machine });
+        lock(stores).insert(id, Arc::downgrade(&store));
         Ok(Db::of(store))
     }
 
@@ -262,7 +207,7 @@ impl Node {
     pub fn close(self) -> Result<()> {
         self.0.lifecycle.close()?;
         let hosted = std::mem::take(&mut *lock(&self.0.stores));
-        let stores = hosted.values().filter_map(|hosted| hosted.store.upgrade());
+        let stores = hosted.values().filter_map(Weak::upgrade);
         let closed: Vec<_> = stores.map(|store| store.close()).collect();
         closed.into_iter().chain([self.0.joining.close().map_err(Error::from)]).collect()
     }
@@ -279,7 +224,9 @@ impl Drop for Inner {
 
 fn check_options(options: &Options) -> Result<()> {
     let reason = if options.is_read_only {
-        "a replica cannot be opened read-only; open a checkpoint of it instead"
+        "a replica cannot be opened read-only; use `Options::stale_replica` instead"
+    } else if !options.creates {
+        "a node creates its directory when it is opened, so its stores cannot forbid that"
     } else if options.node.is_some() {
         "the options of a node's store must not name a node of their own"
     } else {
@@ -289,9 +236,8 @@ fn check_options(options: &Options) -> Result<()> {
 }
 
 /// Restores the cluster that is backed up in `target` into the empty directory `dir`. Open the
-/// directory as one founder of a new cluster, whose other founders are empty. `target` must have a backup of every store, including `default`.
-///
-/// `machine` returns the state machine, if any, of the store with a given [id](super::Status::id).
+/// directory as one founder of a new cluster, whose other founders are empty. `target` must have a
+/// backup of every store, including `default`.
 ///
 /// # Errors
 ///
@@ -300,11 +246,7 @@ pub fn restore(
     target: &Target,
     dir: impl AsRef<Path>,
     point: &Point,
-    mut machine: impl FnMut(u64) -> Option<Box<dyn Machine>>,
 ) -> backup::Result<Vec<Restored>> {
-    node::backup::restore(target, dir, point, &GroupOptions::default(), |group| {
-        // Without its machine, the replay of a command fails with a message that names it.
-        let applier = Applier::new(machine(group.0)).or_else(|_| Applier::new(None));
-        applier.ok().map(|applier| Box::new(applier) as _)
-    })
+    let applier = |_| Some(Box::new(Applier::new()) as _);
+    node::backup::restore(target, dir, point, &GroupOptions::default(), applier)
 }

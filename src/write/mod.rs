@@ -9,11 +9,19 @@ use strandline_engine::KeyspaceId;
 use crate::{Durability, Position};
 use history::ReadSet;
 
+pub(crate) mod closure;
 pub(crate) mod history;
 pub(crate) mod waiting;
 
 /// The keyspace in which a replicated store keeps its own records. Programs never see it.
 pub(crate) const INTERNAL_KEYSPACE: &str = "strandline.internal";
+
+/// The keyspace that records the outcome of each [load](crate::load). Programs never see it.
+pub(crate) const LOADS_KEYSPACE: &str = "strandline.loads";
+
+pub(crate) fn is_internal(name: &str) -> bool {
+    name == INTERNAL_KEYSPACE || name == LOADS_KEYSPACE
+}
 
 /// Something that is ready to be committed.
 pub(crate) struct Write {
@@ -28,7 +36,7 @@ pub(crate) enum Action {
     Batch(engine::Batch),
     CreateKeyspace(String),
     DropKeyspace(KeyspaceId),
-    /// An encoded request that only a replicated store executes, such as a command.
+    /// An encoded request that only a replicated store executes, such as taking the lease.
     #[cfg(feature = "replicated")]
     Request(Vec<u8>),
 }
@@ -69,14 +77,11 @@ impl Write {
 #[derive(Debug)]
 pub(crate) struct Done {
     pub position: Position,
-    /// The reply to a command.
-    #[cfg_attr(not(feature = "replicated"), expect(dead_code))]
-    pub reply: Vec<u8>,
 }
 
 impl Done {
     pub(crate) fn at(index: u64) -> Self {
-        Self { position: Position(index), reply: Vec::new() }
+        Self { position: Position(index) }
     }
 }
 

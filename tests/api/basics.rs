@@ -3,27 +3,75 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_lite::future::block_on;
-use strandline::{Db, Durability, Error, Expiring, MemoryBudget, Position};
+use strandline::{Db, Durability, Error, MemoryBudget, Position, Snapshot};
 use strandline_engine as engine;
 use strandline_wal::disk::RealDisk;
 
 use crate::{keys, open};
 
 #[test]
-fn a_directory_has_one_writer_or_any_number_of_readers() {
+fn a_directory_has_one_writer_and_any_number_of_readers() {
     let (dir, db) = open();
-    let read_only = Db::options().read_only(true);
+    let _readers = [(); 2].map(|()| Db::options().read_only(true).open(&dir).unwrap());
     assert!(matches!(Db::open(&dir), Err(Error::Locked(_))));
-    assert!(matches!(read_only.open(&dir), Err(Error::Locked(_))));
     db.close().unwrap();
-
-    let readers = [(); 2].map(|()| read_only.open(&dir).unwrap());
-    assert!(matches!(Db::open(&dir), Err(Error::Locked(_))));
-    drop(readers);
     Db::open(&dir).unwrap();
+}
+
+#[test]
+fn a_reader_sees_whole_commits_while_the_writer_flushes_and_compacts() {
+    const KEYS: u8 = 20;
+    let dir = tempfile::tempdir().unwrap();
+    let db = Db::options().memtable_size(256 << 10).open(&dir).unwrap();
+    let write = |round: u64| {
+        let mut batch = db.batch();
+        let value = round.to_le_bytes().repeat(200);
+        (0..KEYS).for_each(|key| batch.put(&db, [key], &value).unwrap());
+        batch.set_durability(if round % 50 < 25 { Durability::Disk } else { Durability::Memory });
+        assert_eq!(batch.commit().unwrap(), Position(round));
+    };
+    let check = |snapshot: &Snapshot, reader: &Db| {
+        let value = snapshot.position().0.to_le_bytes().repeat(200);
+        let equal = snapshot.iter(reader).filter(|pair| pair.as_ref().unwrap().1 == value);
+        assert_eq!(equal.count(), usize::from(KEYS));
+    };
+
+    write(1);
+    db.compact_range(..).unwrap();
+    let reader = Db::options().read_only(true).open(&dir).unwrap();
+    let (first, acknowledged) = (reader.snapshot(), AtomicU64::new(1));
+
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for round in 2..=400 {
+                write(round);
+                acknowledged.store(round, Ordering::SeqCst);
+            }
+        });
+        while !writer.is_finished() {
+            let before = Position(acknowledged.load(Ordering::SeqCst));
+            match reader.catch_up() {
+                Err(Error::Unavailable(_)) => continue,
+                position => assert!(position.unwrap() >= before),
+            }
+            check(&reader.snapshot(), &reader);
+        }
+    });
+
+    // The writer has removed the tables of the first snapshot, and reused the names of new ones.
+    assert_eq!(reader.catch_up().unwrap(), Position(400));
+    write(401);
+    db.compact_range(..).unwrap();
+    check(&first, &reader);
+
+    let copy = tempfile::tempdir().unwrap();
+    assert_eq!(reader.checkpoint(&copy).unwrap(), Position(400));
+    let copy = Db::open(&copy).unwrap();
+    check(&copy.snapshot(), &copy);
 }
 
 fn contents(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -51,13 +99,12 @@ fn a_read_only_store_replays_its_log_and_changes_no_file() {
         db.transact(|tx| tx.put(&db, "key", "")),
         db.keyspace("new").map(drop),
         db.compact_range(..),
-        Expiring::new((*db).clone()).delete("absent"),
-        Expiring::new((*db).clone()).purge().map(drop),
+        db.compare_and_swap("absent", Some(b""), None).map(drop),
     ];
     assert!(refused.iter().all(|result| matches!(result, Err(Error::ReadOnly))), "{refused:?}");
     db.close().unwrap();
 
-    assert!(matches!(read_only.open(dir.path().join("absent")), Err(Error::InvalidArgument(_))));
+    assert!(matches!(read_only.open(dir.path().join("absent")), Err(Error::NotFound { .. })));
     assert!(contents(dir.path()) == before && !dir.path().join("absent").exists());
 }
 
@@ -156,4 +203,37 @@ fn a_directory_of_an_earlier_format_is_refused() {
     copy_dir(&earlier, dir.path());
     let error = Db::open(&dir).unwrap_err().to_string();
     assert!(error.contains("has format version"), "{error}");
+}
+
+#[test]
+fn a_temporary_store_can_be_compacted_and_copied_to_a_real_disk() {
+    let (db, dir) = (Db::temporary().unwrap(), tempfile::tempdir().unwrap());
+    block_on(db.put_async("key", [1; 5000])).unwrap();
+    db.compact_range(..).unwrap();
+    assert_eq!(keys(Db::temporary().unwrap().iter()), "");
+
+    db.checkpoint(&dir).unwrap();
+    assert_eq!(keys(Db::options().create(false).open(&dir).unwrap().iter()), "key");
+}
+
+#[test]
+fn keys_and_sizes_are_listed_without_reading_large_values() {
+    let (dir, db) = open();
+    let value: Vec<u8> = (0..50_000_u32).flat_map(u32::to_le_bytes).collect();
+    ["a", "b", "c"].iter().for_each(|key| db.put(key, &value).unwrap());
+    db.compact_range(..).unwrap();
+    db.delete_range("b".."c").unwrap();
+    db.close().unwrap();
+
+    // The largest file holds the values, and is now corrupt in the middle of the first.
+    let state = contents(&engine::state_dir(dir.path()));
+    let (path, mut bytes) = state.into_iter().max_by_key(|(_, bytes)| bytes.len()).unwrap();
+    bytes[1000] ^= 1;
+    std::fs::write(path, bytes).unwrap();
+
+    let db = Db::options().scrub_rate(0).open(&dir).unwrap();
+    let sizes: Vec<_> = db.iter().sizes().rev().map(Result::unwrap).collect();
+    assert_eq!(sizes, [(b"c".into(), 200_000), (b"a".into(), 200_000)]);
+    assert!(db.contains_key("a").unwrap() && !db.contains_key("b").unwrap());
+    assert!(matches!(db.get("a"), Err(Error::Corruption(_))));
 }

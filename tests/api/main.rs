@@ -15,6 +15,7 @@ mod maintenance;
 mod model;
 mod recovery;
 mod replicated;
+mod space;
 
 use std::time::{Duration, Instant};
 

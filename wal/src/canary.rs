@@ -92,8 +92,6 @@ pub const GAP_ACKNOWLEDGED: u8 = 39;
 /// Committed entries are supplied to repair a log whose entry before the corruption was never
 /// committed.
 pub const REPAIRED_BEHIND_ANOTHER_TERM: u8 = 43;
-/// A tail hint declares records durable that have only been accepted.
-pub const TAIL_HINT_AHEAD_OF_DISK: u8 = 45;
 /// A restart forgets the newest membership change.
 pub const MEMBERS_FORGOTTEN: u8 = 46;
 /// A directory is locked while writes of an earlier process to it are still in flight.
@@ -154,12 +152,18 @@ pub const FAILED_REQUEST_NOT_UNDONE: u8 = 116;
 pub const CANCELLED_WAITER_SERVED: u8 = 117;
 /// A round without changes publishes its messages before earlier rounds are committed.
 pub const BROADCAST_BEFORE_COMMIT: u8 = 118;
+/// A replica delivers a broadcast that a later one has overtaken.
+pub const LATE_BROADCAST_DELIVERED: u8 = 127;
 /// A waiter gets an element whose removal is in no round.
 pub const WAITER_SERVED_OUTSIDE_ROUND: u8 = 119;
 /// The parts of a large round include the head of the new collection.
 pub const HEAD_IN_PART: u8 = 120;
 /// A round with changes replies before its entry is committed.
 pub const REPLY_BEFORE_COMMIT: u8 = 121;
+/// Background deletion removes only a few rows with each request.
+pub const DELETION_SLOWED: u8 = 160;
+/// A collection is deleted as a range while a mover is copying its rows.
+pub const RANGE_DELETED_DURING_MOVE: u8 = 161;
 /// The vote of a replica that may have lost acknowledged entries counts like any other.
 pub const CONDITIONAL_VOTE_COUNTED: u8 = 53;
 /// A save of the hard state writes only one slot, so a corrupt slot can lose a vote.

@@ -131,7 +131,10 @@ impl Engine {
         }
         let Some(flush) = flushing.as_mut() else { return Ok(Worked::Idle) };
         match flush.step(SLICE_LEN) {
-            Ok(false) => return Ok(Worked::Done),
+            Ok(false) => {
+                Counters::add(&self.counters.slices, 1);
+                return Ok(Worked::Done);
+            }
             Ok(true) => {}
             Err(error) => {
                 flushing.take().expect("a job is running").abandon();
@@ -330,6 +333,7 @@ impl Engine {
     fn continue_compaction(&self, slot: usize, job: &mut Option<Compaction>) -> Result<Worked> {
         let running = job.as_mut().expect("a job is running");
         if !running.step(SLICE_LEN)? {
+            Counters::add(&self.counters.slices, 1);
             return Ok(Worked::Done);
         }
         let mut edit = running.finish()?;
@@ -375,8 +379,9 @@ impl Engine {
             let claims = compacting.claims().avoiding(compacting.corrupt.keys().copied().collect());
             task = compacting.scheduler.pick(version, &self.options, claims);
             if task.is_none() {
-                let is_alone = compacting.claims.is_empty();
-                if is_alone && compacting.scheduler.dead_bytes.estimate_next(version) {
+                // A rewrite takes long, and the garbage that arrives meanwhile must not stay hidden.
+                let are_tables_idle = compacting.claims.values().all(Claim::is_of_values);
+                if are_tables_idle && compacting.scheduler.dead_bytes.estimate_next(version) {
                     return Ok(Worked::Done);
                 }
                 compacting.idle_at = Some(version.number);

@@ -7,11 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeBounds;
 use std::rc::Rc;
+use std::time::SystemTime;
 
 use strandline::{Change, Db};
 
 use crate::outcome::{Failure, FailureKind};
-use crate::program::{DEFAULT, Edit, Write, quoted};
+use crate::program::{DEFAULT, Edit, LONG_TTL, Write, quoted};
 
 /// The contents of a keyspace.
 pub(crate) type Pairs = BTreeMap<Vec<u8>, Rc<[u8]>>;
@@ -49,7 +50,10 @@ impl State {
         for Write { keyspace, edit } in writes {
             let pairs = next.pairs_mut(keyspace);
             match edit {
-                Edit::Put(key, value) => drop(pairs.insert(key.clone(), value.bytes().into())),
+                Edit::PutWithTtl(key, _, ttl) if ttl.is_zero() => drop(pairs.remove(key)),
+                Edit::Put(key, value) | Edit::PutWithTtl(key, value, _) => {
+                    drop(pairs.insert(key.clone(), value.bytes().into()))
+                }
                 Edit::Delete(key) => drop(pairs.remove(key)),
                 Edit::DeleteRange(range) => pairs.retain(|key, _| !range.contains(key)),
                 Edit::DeletePrefix(prefix) => pairs.retain(|key, _| !key.starts_with(prefix)),
@@ -62,7 +66,13 @@ impl State {
         let mut next = self.clone();
         for change in changes {
             match change {
-                Change::Put { keyspace, key, value } => {
+                // The clock of the simulated disk starts at the epoch.
+                Change::Put { keyspace, key, expires_at: Some(time), .. }
+                    if *time < SystemTime::UNIX_EPOCH + LONG_TTL =>
+                {
+                    next.pairs_mut(keyspace).remove(key);
+                }
+                Change::Put { keyspace, key, value, .. } => {
                     next.pairs_mut(keyspace).insert(key.clone(), value[..].into());
                 }
                 Change::Delete { keyspace, key } => drop(next.pairs_mut(keyspace).remove(key)),
@@ -71,7 +81,6 @@ impl State {
                     .retain(|key, _| key < start || end.as_ref().is_some_and(|end| key >= end)),
                 Change::CreateKeyspace(name) => drop(next.0.insert(name.clone(), Rc::default())),
                 Change::DropKeyspace(name) => drop(next.0.remove(name)),
-                Change::Command(_) => panic!("the feed of a local store reported a command"),
             }
         }
         next
@@ -190,9 +199,14 @@ impl Model {
         let recovered = format!("the store recovered to commit {position}");
 
         if position < required {
-            let missing = at(required).expect("it was acknowledged").state.difference(found);
+            let state = &at(required).expect("it was acknowledged").state;
+            let missing = state.difference(found);
             let message = format!("{recovered}, but had acknowledged commit {required}: {missing}");
-            return Err(Failure { kind: FailureKind::LostWrite, message });
+
+            // With a kind of its own, shrinking cannot turn a lost key into this.
+            let kind =
+                if state == found { FailureKind::LostCommit } else { FailureKind::LostWrite };
+            return Err(Failure { kind, message });
         }
         let Some(version) = at(position).filter(|version| version.state == *found) else {
             let unknown = || "that commit was refused, or was gone at an earlier opening".into();

@@ -50,6 +50,7 @@ fn a_disk_that_ignores_fsync_loses_a_write_in_a_few_steps() {
     });
     let (program, failure) = lost.expect("a write is lost");
     assert!(program.lines().len() <= 5, "{program}");
+    assert!(!failure.message.contains("the contents are equal"), "{failure}");
     assert_eq!(run(&program, TIMEOUT).1, Some(failure));
 }
 
@@ -65,18 +66,17 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
     const CANARIES: &[(u8, u64)] = &[
         (canary::NO_DIRECTORY_SYNC_AFTER_CREATE, 0),
         (canary::NO_DIRECTORY_SYNC_AFTER_RENAME, 0),
-        (canary::CORRUPTION_TAKEN_FOR_TORN_TAIL, 55),
-        (canary::SYNC_ERROR_IGNORED, 3),
-        (canary::SYNC_RETRIED_AND_BELIEVED, 3),
+        (canary::CORRUPTION_TAKEN_FOR_TORN_TAIL, 81),
+        (canary::SYNC_ERROR_IGNORED, 4),
+        (canary::SYNC_RETRIED_AND_BELIEVED, 4),
         (canary::RECOVERY_TRUSTS_PAGE_CACHE, 56),
         (canary::RECYCLED_GROUPS_VALID_AGAIN, 0),
-        (canary::CHECKSUM_NOT_VERIFIED, 65),
+        (canary::CHECKSUM_NOT_VERIFIED, 220),
         (canary::COMPACTION_DROPS_NEEDED, 0),
-        (canary::POSITION_NOT_COVERED, 134),
+        (canary::POSITION_NOT_COVERED, 193),
         (canary::REWRITE_DROPS_LIVE_VALUE, 35),
         (canary::SEGMENT_BEGINS_EARLY, 34),
         (canary::GAP_ACKNOWLEDGED, 62),
-        (canary::TAIL_HINT_AHEAD_OF_DISK, 5),
         (canary::BLOCK_VERIFIED_ONLY_ONCE, 280),
         (canary::RESERVE_SPENT_ON_GROWTH, 34),
         (canary::RESERVE_NOT_HELD, 34),

@@ -395,6 +395,12 @@ impl Group {
         }
     }
 
+    /// Whether this replica is a follower that is about to be removed. It gets entries for about
+    /// another second, in which its node should finish the requests that depend on it.
+    pub fn is_leaving(&self) -> bool {
+        self.replicated().is_some_and(Replicated::is_leaving)
+    }
+
     /// Whether the cluster map no longer lists this replica. It then serves no more requests.
     pub fn is_removed(&self) -> bool {
         let status = self.replicated().map(Replicated::status);

@@ -8,17 +8,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use strandline_engine::{Changes, Db, Entry, EntryKind, Error, GroupId, Index, KeyspaceId};
-use strandline_engine::{Result, View};
+use strandline_engine::{Range, Result, View};
 use strandline_replication::cluster::SlotSet;
 use strandline_replication::group::{Executor, Machine, ROUND, ReplyBuffer, ReplyCache};
 
 use super::broadcasts::Broadcasts;
+use super::expiry::Tally;
 use super::watches::ReplicaWatches;
 use super::{Host, RedisExecutor, RoundLimits};
 use crate::acl::{SharedUsers, UserTable};
 use crate::encoding::databases::{self, Databases, Directory};
 use crate::encoding::head::Head;
-use crate::encoding::{DATA, REPLIES, key};
+use crate::encoding::{DATA, ELEMENTS, REPLIES, key};
 use crate::error::malformed;
 use crate::session::{Broker, Delivery, Message, Outlet, Relays, Waiters, key_changes, lock};
 use crate::slots::{Ledger, RowKey, Shard, SharedSlots};
@@ -37,6 +38,8 @@ pub struct Shared {
     pub cache: Cache,
     /// The number of expired keys that this node's executor has deleted since the restart.
     pub swept: AtomicU64,
+    /// How much has been written, and how far deletion has come, since the restart.
+    pub tally: Tally,
     /// The users created with `ACL SETUSER`.
     pub users: SharedUsers,
     /// The subscribers on this node.
@@ -73,6 +76,11 @@ impl Shared {
         Self { slots: SharedSlots::sharded(group), ..Self::default() }
     }
 
+    /// Returns the bytes of the names of the keys that feeds have yet to send.
+    pub fn unexported_len(&self) -> usize {
+        self.listeners.unsent_len()
+    }
+
     /// Tells the tracking clients that any key of this group may have changed.
     pub fn flush_caches(&self) {
         self.broker.tracking().flush();
@@ -82,7 +90,19 @@ impl Shared {
     /// Takes a broadcast of the leader or the primary. Its messages are delivered once the round
     /// before it is installed. A malformed one is ignored.
     pub fn receive_broadcast(&self, bytes: &[u8]) {
+        self.queue_broadcast(&mut lock(&self.broadcasts), bytes);
+    }
+
+    /// Like [`receive_broadcast`](Self::receive_broadcast), unless it would be out of order. The
+    /// log can reach a replica on another path than the broadcasts of a leader.
+    pub(super) fn receive_from_leader(&self, bytes: &[u8]) {
         let mut broadcasts = lock(&self.broadcasts);
+        if !broadcasts.is_overtaken(bytes) {
+            self.queue_broadcast(&mut broadcasts, bytes);
+        }
+    }
+
+    fn queue_broadcast(&self, broadcasts: &mut Broadcasts, bytes: &[u8]) {
         self.broker.send_to_replicas(bytes);
         broadcasts.push(bytes);
 
@@ -126,6 +146,7 @@ impl Default for Shared {
             directory: Directory::new(&Databases::default()),
             cache: Cache::new(),
             swept: AtomicU64::new(0),
+            tally: Tally::default(),
             users: SharedUsers::default(),
             broker: Arc::default(),
             outlet: OnceLock::new(),
@@ -341,18 +362,25 @@ impl Machine for RedisMachine {
         let Pending { events, messages, .. } = &mut self.pending;
         lock(&self.shared.broadcasts).take(number - 1, events.iter().len(), messages);
 
-        let listeners = self.shared.listeners.begin_round(index);
+        let listeners = self.shared.listeners.begin_round(index, entry.header.time_ms);
         let (mut databases, first_event) = (None, self.pending.events.iter().len());
+        let mut put_rows = 0;
         for change in round {
             match change? {
                 Change::Row(keyspace, key, value) => {
                     self.install_row((keyspace, key, value), changes)?;
+                    put_rows += u64::from(value.is_some());
                     // Every change to a value also writes its head.
                     if keyspace == DATA {
                         listeners.iter().for_each(|keys| keys.note(key, index));
                     } else if !listeners.is_empty() && key.starts_with(key::FUNCTIONS_PREFIX) {
                         listeners.iter().for_each(|keys| keys.note(LIBRARIES, index));
+                    } else if keyspace == crate::encoding::ELEMENTS {
+                        listeners.iter().for_each(|keys| keys.note_row(key, index));
                     }
+                }
+                Change::Range(start, end) => {
+                    changes.delete_range(ELEMENTS, &Range::half_open(start, Some(end)))?;
                 }
                 Change::Counter(position, value) => {
                     let bytes = databases.get_or_insert_with(|| self.counters.databases.encode());
@@ -384,13 +412,17 @@ impl Machine for RedisMachine {
                     self.shared.relays.note_read(token, key);
                 }
                 Change::Event(event) => self.pending.events.push(event),
-                Change::Message(topic, channel, payload) => self.pending.messages.push(Message {
-                    index,
-                    position: self.pending.events.iter().len(),
-                    topic,
-                    channel: channel.to_vec(),
-                    payload: payload.to_vec(),
-                }),
+                Change::Message(topic, channel, payload) => {
+                    // Earlier broadcasts must be taken now, or else be dropped.
+                    let Pending { events, messages, .. } = &mut self.pending;
+                    let position = events.iter().len();
+                    let mut broadcasts = lock(&self.shared.broadcasts);
+                    broadcasts.take(number - 1, position, messages);
+                    broadcasts.last_logged = number;
+
+                    let (channel, payload) = (channel.to_vec(), payload.to_vec());
+                    messages.push(Message { index, position, topic, channel, payload });
+                }
                 Change::Delivery(ticket, position, reply) => {
                     if self.shared.waiters.contains(ticket) {
                         let delivery = Delivery { position, reply: reply.to_vec(), index };
@@ -399,6 +431,7 @@ impl Machine for RedisMachine {
                 }
             }
         }
+        self.shared.tally.count_writes(put_rows, entry.command.len());
         if let Some(bytes) = databases {
             self.counters.databases = Databases::decode(&bytes)?;
             self.shared.directory.publish_moves(&self.counters.databases);
@@ -482,7 +515,9 @@ impl Machine for RedisMachine {
         self.pending.writers.clear();
         self.pending.messages.clear();
         lock(&self.shared.replica_watches).restored(self.counters.round);
-        lock(&self.shared.broadcasts).delivered = self.counters.round;
+        let mut broadcasts = lock(&self.shared.broadcasts);
+        (broadcasts.delivered, broadcasts.last_logged) = (self.counters.round, 0);
+        drop(broadcasts);
 
         // The log may have nothing more to apply, so readers need the databases now.
         self.counters.restores = self.shared.restores.fetch_add(1, Ordering::AcqRel) + 1;

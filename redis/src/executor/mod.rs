@@ -79,7 +79,7 @@ const USERS_MAX: usize = 64;
 
 const NOT_LOCAL: &str = "ERR Script attempted to access a non local key in a cluster node";
 
-/// The sizes of rounds in bytes.
+/// The sizes of rounds. Lengths are in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct RoundLimits {
     /// A round takes no further request once its entry is this long.
@@ -88,11 +88,20 @@ pub struct RoundLimits {
     pub entry_len: usize,
     /// A part takes no further row once it is this long.
     pub part_len: usize,
+    /// More consecutive rows of garbage than this are deleted as one range. Fewer are deleted one
+    /// by one, because the engine keeps a range tombstone in memory until its rows are compacted
+    /// away.
+    pub single_deletions: usize,
 }
 
 impl Default for RoundLimits {
     fn default() -> Self {
-        Self { round_len: 1 << 20, entry_len: ENTRY_WRITE_LEN_MAX, part_len: 8 << 20 }
+        Self {
+            round_len: 1 << 20,
+            entry_len: ENTRY_WRITE_LEN_MAX,
+            part_len: 8 << 20,
+            single_deletions: 128,
+        }
     }
 }
 
@@ -149,6 +158,25 @@ impl Request<'_> {
         self.origin.is_some() && !is_publish
     }
 
+    /// Whether `CLIENT PAUSE WRITE` holds it back.
+    fn is_held_by_pause(&self) -> bool {
+        let writes = |args: Args<'_>| {
+            let command = args.get(0).and_then(table::find);
+            command.is_some_and(|command| {
+                command.check_shape(args).is_ok()
+                    && (command.may_write() || command.changes_functions(args))
+            })
+        };
+        match self.envelope.opcode {
+            OPCODE_COMMAND => writes(self.args.rest(2)),
+            OPCODE_TRANSACTION => {
+                let mut steps = protocol::steps(self.args.rest(2)).into_iter().flatten();
+                steps.any(|step| matches!(step, Step::Command(args) if writes(args)))
+            }
+            opcode => opcode == expiry::OPCODE_SWEEP,
+        }
+    }
+
     fn sender(&self) -> Sender {
         self.origin.map_or(Sender::Client(self.envelope.client), |_| Sender::Peer)
     }
@@ -194,13 +222,14 @@ impl Draft {
         let mut apply = Apply::new(Layered { overlay, base }, state, effects, cache, header);
         apply.broker = Some(&shared.broker);
         apply.is_disk_full = self.is_disk_full;
+        apply.single_deletions = shared.limits.single_deletions;
 
         let (mut expired, first_event) = (0, apply.effects.events.iter().len());
         let mut reads = (self.tracker != 0).then(UndeclaredReads::default);
         apply.atomically(reply, |apply, reply| {
             let reads = reads.as_mut();
             action(&mut Calls::new(apply, host, reads, self.is_proxied), reply)?;
-            if may_write {
+            if may_write && !host.is_paused() {
                 expired = apply.delete_expired(Hash::delete_expired_in_passing)?;
                 for (database, name) in apply.take_long_strings() {
                     apply.start_request();
@@ -403,6 +432,9 @@ impl RedisExecutor {
         request: Request<'_>,
         replies: &mut Vec<u8>,
     ) -> Result<Option<Stop>> {
+        if Draft::host(&self.draft.shared).is_paused() && request.is_held_by_pause() {
+            return Ok(Some(Stop::Paused));
+        }
         if request.envelope.opcode == OPCODE_COMMAND {
             return self.command(base, request, replies);
         }
@@ -416,7 +448,7 @@ impl RedisExecutor {
                 reply.integer(self.blocked.cancel(ticket).into());
             }
             opcode => {
-                let mut swept = 0;
+                let (mut swept, changes) = (0, self.draft.changes);
                 self.change(base, &request.header, reply, |calls, _, reply| {
                     let apply = &mut *calls.apply;
                     match opcode {
@@ -425,8 +457,7 @@ impl RedisExecutor {
                             expiry::sweep(apply, args).map(|count| swept = count)
                         }
                         expiry::OPCODE_RECLAIM_KEYS => expiry::reclaim_keys(apply, args),
-                        expiry::OPCODE_RECLAIM_ELEMENTS => expiry::discard_unfinished(apply)
-                            .and_then(|()| expiry::reclaim_elements(apply)),
+                        expiry::OPCODE_RECLAIM_ELEMENTS => expiry::reclaim_elements(apply, args),
                         acl::OPCODE_SET_USER | acl::OPCODE_DELETE_USERS => {
                             if let Some(text) = calls.host.refusal(true) {
                                 return Err(CommandError::other(text).into());
@@ -437,6 +468,9 @@ impl RedisExecutor {
                     }
                 })?;
                 self.draft.shared.swept.fetch_add(swept, Ordering::Relaxed);
+                if self.draft.changes != changes {
+                    self.draft.shared.tally.count_progress(opcode);
+                }
             }
         }
         Ok(None)
@@ -978,7 +1012,7 @@ impl Executor for RedisExecutor {
 
     fn listener(&self) -> Listener {
         let shared = self.draft.shared.clone();
-        Box::new(move |bytes| shared.receive_broadcast(bytes))
+        Box::new(move |bytes| shared.receive_from_leader(bytes))
     }
 
     fn end_round(&mut self, entry: &mut Vec<u8>) -> bool {
@@ -999,7 +1033,9 @@ impl Executor for RedisExecutor {
             Change::Growth.push(entry);
         }
 
-        // The rows come first, because a mover needs those of a slot that this round seals.
+        overlay.deleted_ranges().for_each(|(start, end)| Change::Range(start, end).push(entry));
+
+        // The rows come next, because a mover needs those of a slot that this round seals.
         for (keyspace, key, value) in overlay.changed(0) {
             if !(has_parts && effects.is_new(keyspace, key)) {
                 Change::Row(keyspace, key, value).push(entry);

@@ -301,6 +301,12 @@ impl GroupReplica {
         self.replica.set_retention_bytes_max(bytes);
     }
 
+    /// Makes a leader keep a running voter for this many ticks after it could have removed it, so
+    /// that its node can settle the requests of its clients. The default is 0.
+    pub fn set_removal_grace_ticks(&mut self, ticks: u64) {
+        self.follower.set_grace_ticks(ticks);
+    }
+
     /// The state shared with the state machine.
     pub fn shared(&self) -> &Arc<Shared> {
         &self.shared
@@ -435,7 +441,7 @@ impl GroupReplica {
             let must_wait = round.entry_len().is_some_and(|len| {
                 self.is_leader()
                     && !self.replica.has_stopped()
-                    && (self.is_changing_members() || !self.replica.db().log().reserve(1, len))
+                    && (self.is_changing_members() || !self.may_append(1, len))
             });
             if must_wait {
                 return;
@@ -608,8 +614,8 @@ impl GroupReplica {
             PeerMessage::Busy => {
                 self.execution().inspect(|execution| execution.note_busy(self.now.steady_us));
             }
-            PeerMessage::Broadcast(bytes) => {
-                self.execution().inspect(|execution| execution.receive(&bytes));
+            PeerMessage::Broadcast { term, serial, bytes } => {
+                self.execution().inspect(|execution| execution.receive(term, serial, &bytes));
             }
             PeerMessage::WaitRequest { id, entry } => {
                 let copies = Copies::count(&self.replica.status(), entry);
@@ -683,12 +689,17 @@ impl GroupReplica {
         Some(proposal)
     }
 
-    /// Whether the log has segments for `proposal` after `offer`. If not, it is preallocating them,
-    /// and its hook starts another round when they are ready.
+    /// Whether the log has room for `proposal` after `offer`.
     fn has_log_space(&self, offer: &Offer, proposal: &Proposal) -> bool {
         let len = offer.len + proposal.entries.iter().map(Vec::len).sum::<usize>();
         let count = offer.entries.len() + proposal.entries.len();
-        !self.is_leader() || self.replica.db().log().reserve(count, len)
+        !self.is_leader() || self.may_append(count, len)
+    }
+
+    /// Whether the log takes `count` entries of `len` bytes now. If not, its hook starts another
+    /// round when it has preallocated segments, and so does each tick while a peer catches up.
+    fn may_append(&self, count: usize, len: usize) -> bool {
+        !self.replica.is_throttling() && self.replica.db().log().reserve(count, len)
     }
 
     fn is_changing_members(&self) -> bool {
@@ -809,13 +820,12 @@ impl GroupReplica {
 
     /// Sends the released broadcasts to the members that have data.
     fn send_broadcasts(&self, effects: &mut Effects) {
-        for bytes in self.execution().map(|execution| execution.take_outbox()).unwrap_or_default() {
+        for message in self.execution().map(|execution| execution.take_outbox()).unwrap_or_default()
+        {
             let status = self.replica.status();
             let peers = status.peers.iter().filter(|peer| peer.role != crate::MemberRole::Witness);
             let nodes = other_hosts(status.id, peers.map(|peer| peer.id)).into_iter();
-            effects
-                .messages
-                .extend(nodes.map(|node| (node, PeerMessage::Broadcast(bytes.clone()))));
+            effects.messages.extend(nodes.map(|node| (node, message.clone())));
         }
     }
 

@@ -48,14 +48,16 @@ impl Drop for Registration<'_> {
 impl Connection {
     /// Streams to a replica until the connection ends.
     pub(super) async fn stream_to_replica(&mut self, request: Request) {
-        // A stream does not delay a shutdown. Its acknowledgements keep `timeout` from closing it.
+        // The replica's acknowledgements keep `timeout` from closing it.
         self.slot.idle.set(true);
         let ended = match (request, self.server.standalone().cloned()) {
             (Request::Entries { node, host, port, from, timeline }, Some(store)) => {
                 self.stream_entries(&store, node, host, port, from, timeline).await
             }
             (Request::FullSync { node }, Some(store)) => self.stream_checkpoint(&store, node).await,
-            (Request::Rdb { is_psync, slots }, _) => self.stream_rdb(is_psync, slots).await,
+            (Request::Rdb { is_psync, slots, copied }, _) => {
+                self.stream_rdb(is_psync, slots, copied).await
+            }
             (_, None) => Err("a cluster node has no REPLICAOF replicas".into()),
         };
         if let Err(reason) = ended {
@@ -86,6 +88,10 @@ impl Connection {
             self.send().await?;
             return Ok(());
         }
+        if let Err(error) = store.replication().note_replica() {
+            tracing::debug!(%error, "cannot save the replication state");
+        }
+
         let feed = ReplicaFeed::new(store.redis().broker.clone(), self.client.id);
         self.server.stats.partial_syncs.fetch_add(1, Ordering::Relaxed);
         self.accept("STREAM").await?;

@@ -151,6 +151,10 @@ pub trait Disk: Send + Sync + fmt::Debug {
     fn readers_max(&self) -> usize {
         1
     }
+    /// Returns whether the logs of this process hold more than their share of its descriptors.
+    fn is_short_of_descriptors(&self) -> bool {
+        false
+    }
     /// Returns the time on a monotonic clock with an arbitrary origin. It is used for batching
     /// decisions and statistics, never for correctness.
     fn now(&self) -> Duration {
@@ -259,8 +263,6 @@ pub trait WriteQueue: Send + Sync + fmt::Debug {
     }
     /// Makes the [`completion_fd`](WriteQueue::completion_fd) readable, to wake the event loop.
     fn notify(&self) {}
-    /// Releases the memory that the queue has pinned to speed up later writes.
-    fn release_memory(&self) {}
 }
 
 /// The guard of a lock file. Dropping it releases the lock.

@@ -1,5 +1,5 @@
 //! The background worker of a log, which is a job on the [pool](crate::pool). It preallocates
-//! segments, writes footers and tail hints, marks idle tails and shrinks idle logs. It creates at
+//! segments, writes footers, marks idle tails and shrinks idle logs. It creates at
 //! most one segment per turn.
 //!
 //! The worker sleeps until its log notifies it. It sets a timer only while the log needs a marker
@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::throttle::Throttle;
 use super::{Shared, State};
+use crate::disk::OpenMode;
 use crate::pool::{Job, Lane, Next};
 use crate::segments::create::unthrottled;
 use crate::{Lsn, Result};
@@ -21,6 +22,8 @@ const MARKER_DELAY: Duration = Duration::from_millis(20);
 const SHRINK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a log must receive no appends before it frees its buffers.
 const RELEASE_DELAY: Duration = Duration::from_secs(1);
+/// The largest segment that gives up its descriptor. Larger ones are few, and worth recycling.
+const SHARED_DESCRIPTOR_LEN_MAX: u64 = 8 << 20;
 
 /// A log's connection to its worker. It is kept under the log's lock.
 #[derive(Default)]
@@ -49,7 +52,6 @@ impl State {
         let will_need_marker = core.needs_marker() || core.has_writes_in_flight();
         if core.pool().next_size().is_some()
             || core.segments().is_footer_due()
-            || core.is_tail_hint_due()
             || (will_need_marker && !self.worker.is_watching)
         {
             self.notify_worker();
@@ -91,10 +93,9 @@ impl Worker {
             (self.last, self.since) = (last, Instant::now());
         }
 
-        // The tail hint comes first, because commits may be about to reach the scan limit.
-        let mut has_written = shared.write_tail_hint();
         // Footers come before preallocation, which can take seconds.
-        has_written |= shared.write_footers();
+        let mut has_written = shared.write_footers();
+        shared.save_descriptors();
 
         // The throttle sleeps, which must not keep other logs from getting their segments.
         let mut throttle = Throttle::default();
@@ -119,7 +120,8 @@ impl Worker {
         }
 
         if is_idle && self.since.elapsed() >= RELEASE_DELAY {
-            shared.release_memory();
+            // Readers then find the records on the disk.
+            shared.lock().core.release_buffers();
         }
         self.schedule(&mut shared.lock(), has_more, may_need_marker && !is_idle)
     }
@@ -127,7 +129,6 @@ impl Worker {
     fn schedule(&mut self, state: &mut State, has_more: bool, is_busy: bool) -> Next {
         let core = &state.core;
         self.must_reap &= core.has_writes_in_flight();
-        // The marker is still due if a tail hint had to be written first.
         let is_write_due = core.needs_marker() || core.segments().is_footer_due();
         let watches = is_busy || is_write_due || state.loop_awaits_segment || self.must_reap;
         let next = match () {
@@ -154,16 +155,28 @@ impl Shared {
         Ok(())
     }
 
-    /// Frees the buffers of an idle log. Readers then find its records on the disk.
-    fn release_memory(&self) {
-        self.lock().core.release_buffers();
-        self.queue.release_memory();
+    /// Lets a process with many logs stay within its limit on open files. Small sealed segments
+    /// then share descriptors in the same way as tables do.
+    fn save_descriptors(&self) {
+        if !self.disk.is_short_of_descriptors() {
+            return;
+        }
+        self.lock().core.pool_mut().lower_goal();
+
+        // A repair gives the name of a segment to another file.
+        let Ok(_layout) = self.layout.try_lock() else { return };
+        let next =
+            || self.lock().core.segments().writable_sealed(SHARED_DESCRIPTOR_LEN_MAX).cloned();
+        while let Some(live) = next() {
+            // After a failure the segment keeps its descriptor, and the next turn tries again.
+            let Ok(file) = self.disk.open(&live.segment.path, OpenMode::Immutable) else { return };
+            self.lock().core.make_read_only(&live, file);
+        }
     }
 
     /// Does the worker's job once, for a log that has no worker.
     pub(crate) fn maintain(&self, is_idle: bool) -> Result<()> {
         self.write_footers();
-        self.write_tail_hint();
         self.preallocate_all()?;
         if is_idle {
             self.write_marker(false)?;
@@ -172,13 +185,6 @@ impl Shared {
             }
         }
         Ok(())
-    }
-
-    /// Starts the write of a tail hint if one is due, and returns whether it did. The core handles
-    /// a failure.
-    fn write_tail_hint(&self) -> bool {
-        let write = self.lock_now().core.tail_hint();
-        write.map(|write| self.perform_and_leave(write)).is_some()
     }
 
     /// Starts a new segment if that lets an idle log free disk space, and returns whether it did.

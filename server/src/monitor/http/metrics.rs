@@ -51,6 +51,7 @@ pub(super) fn render(server: &Server) -> String {
     metrics.add_clients(server);
     metrics.add_cluster(&snapshot);
     metrics.add_replicas(&snapshot);
+    metrics.add_backlogs(&snapshot);
     server.stores().iter().for_each(|store| metrics.add_storage(store));
     let (mut registry, mut text) = (Registry::with_prefix("strandline"), String::new());
     registry.register_collector(Box::new(metrics));
@@ -87,7 +88,7 @@ impl Metrics {
 impl Metrics {
     fn add_node(&mut self, server: &Server, snapshot: &Snapshot) {
         let own = snapshot.own();
-        let is_ready = snapshot.readiness().iter().all(|(_, failure)| failure.is_none());
+        let is_ready = snapshot.readiness(server).iter().all(|(_, failure)| failure.is_none());
         self.with(&[("version", &own.version), ("node", &snapshot.node_id)]);
         self.gauge("build_info", 1, "Always 1. The labels give the version and the node id.");
         self.with(&[]);
@@ -208,6 +209,18 @@ impl Metrics {
             self.gauge("corrupt", replica.corruption.is_some(),
                 "Whether the replica has corruption that is not repaired.");
             self.counter("repairs", replica.repairs, "Repairs of corrupt data.");
+        }
+    }
+
+    fn add_backlogs(&mut self, snapshot: &Snapshot) {
+        for backlog in &snapshot.own().backlogs {
+            self.with(&[("group", &backlog.group), ("backlog", &backlog.name)]);
+            self.gauge("backlog_age_seconds", backlog.age_ms / 1000,
+                "How long background work has waited.");
+            self.gauge("backlog_stalled", backlog.is_stalled,
+                "Whether that work is due and makes no progress.");
+            self.labels.push(("unit", backlog.unit.clone()));
+            self.gauge("backlog_size", backlog.size, "The amount of that work.");
         }
     }
 

@@ -1,6 +1,7 @@
 //! The stores of one node.
 
 pub mod ownership;
+pub mod position;
 pub(super) mod read_failures;
 pub mod replication;
 mod standalone;
@@ -13,7 +14,7 @@ use strandline_engine::View;
 use strandline_node::GroupId;
 
 pub use standalone::StandaloneStore;
-pub use store::Store;
+pub use store::{Deletion, Store};
 
 /// One store for each group of which this node has a replica. A cluster node may have none.
 #[derive(Debug, Default)]

@@ -1,0 +1,314 @@
+//! The disks of a read-only store and of its checkpoints.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use strandline_wal::Result as DiskResult;
+use strandline_wal::disk::{
+    Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, RealDisk, Submitted, WriteQueue,
+    descriptors_max,
+};
+
+use crate::write::lock;
+
+const PAGE_LEN: usize = 4096;
+
+/// The bytes that are read at a time when a file is frozen.
+const FREEZE_LEN: usize = 64 << 10;
+
+/// Reads the real files, and keeps all changes in memory.
+#[derive(Debug)]
+pub(super) struct CopyOnWrite {
+    real: RealDisk,
+    /// The files that were opened for writing, and `None` for those that were removed.
+    changed: Mutex<BTreeMap<PathBuf, Option<Arc<Shadow>>>>,
+    /// The number of tables that were opened.
+    tables: AtomicUsize,
+}
+
+impl CopyOnWrite {
+    pub(super) fn new(real: RealDisk) -> Self {
+        Self { real, changed: Mutex::default(), tables: AtomicUsize::new(0) }
+    }
+
+    /// Copies a file that is being appended to into memory. It is read from its end, so that the
+    /// copy has everything that was written before any part of it.
+    pub(super) fn freeze(&self, path: &Path) -> DiskResult<()> {
+        let file = self.real.open(path, OpenMode::Read)?;
+        let copy = Arc::new(Shadow { original: None, pages: Mutex::default() });
+
+        let mut buffer = vec![0; FREEZE_LEN];
+        for chunk in (0..file.len()?.div_ceil(FREEZE_LEN as u64)).rev() {
+            let offset = chunk * FREEZE_LEN as u64;
+            let len = file.read_at(&mut buffer, offset)?;
+            copy.write_at(&buffer[..len], offset)?;
+        }
+        self.set(path, Some(copy));
+        Ok(())
+    }
+
+    /// Returns the writable stand-in for an existing file.
+    fn shadow(&self, path: &Path) -> DiskResult<Arc<Shadow>> {
+        let mut changed = lock(&self.changed);
+        if let Some(known) = changed.get(path) {
+            return known.clone().ok_or_else(|| io_error("open", path, ErrorKind::NotFound.into()));
+        }
+
+        let original = self.real.open(path, OpenMode::Read)?;
+        let pages = Mutex::new(Pages { len: original.len()?, written: BTreeMap::new() });
+        let shadow = Arc::new(Shadow { original: Some(original), pages });
+        changed.insert(path.into(), Some(Arc::clone(&shadow)));
+        Ok(shadow)
+    }
+
+    fn set(&self, path: &Path, file: Option<Arc<Shadow>>) {
+        lock(&self.changed).insert(path.into(), file);
+    }
+
+    fn is_changed(&self, path: &Path) -> bool {
+        lock(&self.changed).contains_key(path)
+    }
+}
+
+impl Disk for CopyOnWrite {
+    fn create_dir_all(&self, _: &Path) -> DiskResult<()> {
+        Ok(())
+    }
+
+    fn list(&self, dir: &Path) -> DiskResult<Vec<String>> {
+        let mut names = BTreeSet::from_iter(self.real.list(dir)?);
+        for (path, file) in
+            lock(&self.changed).iter().filter(|(path, _)| path.parent() == Some(dir))
+        {
+            let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            match file {
+                Some(_) => names.insert(name),
+                None => names.remove(&name),
+            };
+        }
+        Ok(names.into_iter().collect())
+    }
+
+    fn open(&self, path: &Path, mode: OpenMode) -> DiskResult<Arc<dyn File>> {
+        match mode {
+            // The writer may have used the same name meanwhile. Its file is then hidden.
+            OpenMode::Create | OpenMode::CreateLog => {
+                let shadow = Arc::new(Shadow { original: None, pages: Mutex::default() });
+                self.set(path, Some(Arc::clone(&shadow)));
+                Ok(shadow)
+            }
+            OpenMode::Write | OpenMode::Log => Ok(self.shadow(path)?),
+            _ if self.is_changed(path) => Ok(self.shadow(path)?),
+            // A table keeps its descriptor, because the writer may remove it. The limit is a
+            // quarter of the process's descriptors, which leaves room for catching up.
+            _ if mode == OpenMode::Immutable
+                && self.tables.fetch_add(1, Ordering::Relaxed) < 2 * descriptors_max() =>
+            {
+                self.real.open(path, OpenMode::Read)
+            }
+            _ => self.real.open(path, mode),
+        }
+    }
+
+    fn exists(&self, path: &Path) -> DiskResult<bool> {
+        let known = lock(&self.changed).get(path).map(Option::is_some);
+        known.map_or_else(|| self.real.exists(path), Ok)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> DiskResult<()> {
+        self.link(from, to)?;
+        self.remove(from)
+    }
+
+    fn remove(&self, path: &Path) -> DiskResult<()> {
+        self.set(path, None);
+        Ok(())
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> DiskResult<()> {
+        self.set(to, Some(self.shadow(from)?));
+        Ok(())
+    }
+
+    fn sync_dir(&self, _: &Path) -> DiskResult<()> {
+        Ok(())
+    }
+
+    fn lock(&self, _: &Path) -> DiskResult<Box<dyn Lock>> {
+        Ok(Box::new(NoLock))
+    }
+
+    fn write_queue(&self) -> DiskResult<Box<dyn WriteQueue>> {
+        Ok(Box::new(Immediate))
+    }
+
+    fn profile(&self) -> Profile {
+        self.real.profile()
+    }
+}
+
+#[derive(Debug)]
+struct NoLock;
+
+impl Lock for NoLock {}
+
+/// A real disk that refuses hard links.
+#[derive(Debug)]
+pub(super) struct WithoutLinks(pub RealDisk);
+
+impl Disk for WithoutLinks {
+    fn link(&self, _: &Path, to: &Path) -> DiskResult<()> {
+        Err(io_error("link", to, ErrorKind::Unsupported.into()))
+    }
+
+    fn create_dir_all(&self, dir: &Path) -> DiskResult<()> {
+        self.0.create_dir_all(dir)
+    }
+
+    fn list(&self, dir: &Path) -> DiskResult<Vec<String>> {
+        self.0.list(dir)
+    }
+
+    fn open(&self, path: &Path, mode: OpenMode) -> DiskResult<Arc<dyn File>> {
+        self.0.open(path, mode)
+    }
+
+    fn exists(&self, path: &Path) -> DiskResult<bool> {
+        self.0.exists(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> DiskResult<()> {
+        self.0.rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> DiskResult<()> {
+        self.0.remove(path)
+    }
+
+    fn sync_dir(&self, dir: &Path) -> DiskResult<()> {
+        self.0.sync_dir(dir)
+    }
+
+    fn lock(&self, path: &Path) -> DiskResult<Box<dyn Lock>> {
+        self.0.lock(path)
+    }
+
+    fn write_queue(&self) -> DiskResult<Box<dyn WriteQueue>> {
+        self.0.write_queue()
+    }
+
+    fn profile(&self) -> Profile {
+        self.0.profile()
+    }
+}
+
+/// A file whose changes are in memory.
+#[derive(Debug)]
+struct Shadow {
+    original: Option<Arc<dyn File>>,
+    pages: Mutex<Pages>,
+}
+
+#[derive(Debug, Default)]
+struct Pages {
+    len: u64,
+    /// The changed pages, by their offset.
+    written: BTreeMap<u64, Vec<u8>>,
+}
+
+impl Shadow {
+    /// Reads the original bytes, which are zero beyond the end of the original.
+    fn read_original(&self, into: &mut [u8], offset: u64) -> DiskResult<()> {
+        let len = self.original.as_ref().map_or(Ok(0), |file| file.read_at(into, offset))?;
+        into[len..].fill(0);
+        Ok(())
+    }
+}
+
+/// Splits `len` bytes at `offset` at page boundaries. Yields the offset of each page, and the
+/// part's range within that page and within the bytes.
+fn parts(
+    offset: u64,
+    len: usize,
+) -> impl Iterator<Item = (u64, std::ops::Range<usize>, std::ops::Range<usize>)> {
+    let mut done = 0;
+    std::iter::from_fn(move || {
+        let position = offset + done as u64;
+        let start = (position % PAGE_LEN as u64) as usize;
+        let count = (PAGE_LEN - start).min(len - done);
+        done += count;
+        (count > 0).then(|| (position - start as u64, start..start + count, done - count..done))
+    })
+}
+
+impl File for Shadow {
+    fn read_at(&self, into: &mut [u8], offset: u64) -> DiskResult<usize> {
+        let pages = lock(&self.pages);
+        let len = (into.len() as u64).min(pages.len.saturating_sub(offset)) as usize;
+        self.read_original(&mut into[..len], offset)?;
+
+        for (page, in_page, in_bytes) in parts(offset, len) {
+            if let Some(page) = pages.written.get(&page) {
+                into[in_bytes].copy_from_slice(&page[in_page]);
+            }
+        }
+        Ok(len)
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> DiskResult<()> {
+        let mut pages = lock(&self.pages);
+        pages.len = pages.len.max(offset + bytes.len() as u64);
+
+        for (start, in_page, in_bytes) in parts(offset, bytes.len()) {
+            if let Some(page) = pages.written.get_mut(&start) {
+                page[in_page].copy_from_slice(&bytes[in_bytes]);
+                continue;
+            }
+            // Most writes repeat what is there, or fill a new file with zeros.
+            let mut page = vec![0; PAGE_LEN];
+            self.read_original(&mut page, start)?;
+            if page[in_page.clone()] != bytes[in_bytes.clone()] {
+                page[in_page].copy_from_slice(&bytes[in_bytes]);
+                pages.written.insert(start, page);
+            }
+        }
+        Ok(())
+    }
+
+    fn sync(&self) -> DiskResult<()> {
+        Ok(())
+    }
+
+    fn len(&self) -> DiskResult<u64> {
+        Ok(lock(&self.pages).len)
+    }
+
+    fn allocate(&self, len: u64) -> DiskResult<()> {
+        lock(&self.pages).len = len;
+        Ok(())
+    }
+}
+
+#[derive(Debug)]
+struct Immediate;
+
+impl WriteQueue for Immediate {
+    fn submit(&self, write: DurableWrite) -> Submitted {
+        Submitted::Done(write.file.write_at(&write.bytes, write.offset))
+    }
+
+    fn complete(&self) -> Vec<Completion> {
+        Vec::new()
+    }
+}
+
+pub(super) fn io_error(
+    operation: &'static str,
+    path: &Path,
+    source: std::io::Error,
+) -> strandline_wal::Error {
+    strandline_wal::Error::Io { operation, path: path.into(), offset: 0, source }
+}
