@@ -48,7 +48,7 @@ impl Listeners {
     /// Returns the bytes that all sets take.
     pub(crate) fn unsent_len(&self) -> usize {
         let sets: Vec<_> = lock(&self.0).1.iter().filter_map(Weak::upgrade).collect();
-        sets.iter().filter_map(|set| lock(&set.0).as_ref().map(|keys| keys.len)).sum()
+        sets.iter().filter_map(|set| lock(&set.0).as_ref().map(Keys::len)).sum()
     }
 
     /// Returns the sets for the round at `index`, which the machine is about to install.
@@ -71,6 +71,13 @@ pub(crate) struct ChangedKeys(Mutex<Option<Keys>>);
 struct Keys {
     heads: LastChanges,
     rows: LastChanges,
+}
+
+impl Keys {
+    /// Returns the bytes that the keys take.
+    fn len(&self) -> usize {
+        self.heads.len + self.rows.len
+    }
 }
 
 #[derive(Debug, Default)]
@@ -128,7 +135,7 @@ impl ChangedKeys {
     fn change(&self, change: impl FnOnce(&mut Keys)) {
         lock(&self.0).take_if(|keys| {
             change(keys);
-            keys.heads.len + keys.rows.len > CHANGED_LEN_MAX
+            keys.len() > CHANGED_LEN_MAX
         });
     }
 
