@@ -8,9 +8,9 @@
 //! use strandline_node::{Batch, GroupOptions, KeyspaceId, Node, NodeOptions, Read};
 //!
 //! # let dir = tempfile::tempdir()?;
-//! # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-//! // A real cluster lists three or five nodes: "1=10.0.0.1:7101,2=10.0.0.2:7101,...".
-//! let node = Node::open(dir.path(), NodeOptions::new(1, &format!("1={address}"))?)?;
+//! # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+//! // A real cluster lists three or five nodes: "10.0.0.1:7101,10.0.0.2:7101,...".
+//! let node = Node::open(dir.path(), NodeOptions::new(&address, &address)?.init(true))?;
 //! let orders = node.group(GroupOptions::default())?;
 //!
 //! let mut batch = Batch::new();

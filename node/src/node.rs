@@ -167,8 +167,8 @@ impl Node {
     /// use strandline_node::{Node, NodeInfo, NodeOptions};
     ///
     /// # let dir = tempfile::tempdir()?;
-    /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-    /// let node = Node::open(dir.path(), NodeOptions::new(1, &format!("1={address}"))?)?;
+    /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+    /// let node = Node::open(dir.path(), NodeOptions::new(&address, &address)?.init(true))?;
     /// let change = MapChange::add_node(&NodeInfo::parse_peer("2=127.0.0.1:1")?);
     /// let map = pollster::block_on(node.change_map(change))?;
     /// assert_eq!((map.version, map.nodes.len()), (2, 2));
@@ -191,8 +191,8 @@ impl Node {
     /// use strandline_node::{ModeChange, Node, NodeOptions, Route};
     ///
     /// # let dir = tempfile::tempdir()?;
-    /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-    /// let node = Node::open(dir.path(), NodeOptions::new(1, &format!("1={address}"))?)?;
+    /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+    /// let node = Node::open(dir.path(), NodeOptions::new(&address, &address)?.init(true))?;
     /// node.set_mode(ModeChange { route: Some(Route::Chain), ..ModeChange::default() })?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
@@ -267,8 +267,8 @@ impl Node {
     /// use strandline_node::{GroupOptions, Node, NodeOptions};
     ///
     /// # let dir = tempfile::tempdir()?;
-    /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-    /// let node = Node::open(dir.path(), NodeOptions::new(1, &format!("1={address}"))?)?;
+    /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+    /// let node = Node::open(dir.path(), NodeOptions::new(&address, &address)?.init(true))?;
     /// let orders = node.named_group("orders", GroupOptions::default())?;
     /// let users = node.named_group("users", GroupOptions::default())?;
     /// assert_ne!(orders.id(), users.id());
@@ -397,8 +397,8 @@ impl Node {
     /// use strandline_node::{Node, NodeOptions};
     ///
     /// # let dir = tempfile::tempdir()?;
-    /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-    /// let node = Node::open(dir.path(), NodeOptions::new(1, &format!("1={address}"))?)?;
+    /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+    /// let node = Node::open(dir.path(), NodeOptions::new(&address, &address)?.init(true))?;
     /// node.serve(128, |_from, body| async move { Ok(body.to_ascii_uppercase()) });
     /// let response = pollster::block_on(node.request(node.id(), 128, b"hello".to_vec()))?;
     /// assert_eq!(response, b"HELLO");

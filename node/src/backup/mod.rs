@@ -6,9 +6,9 @@
 //!
 //! # let dir = tempfile::tempdir()?;
 //! # let (old, new, url) = (dir.path().join("old"), dir.path().join("new"), dir.path().join("b"));
-//! # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-//! # let (peers, url) = (format!("1={address}"), url.to_str().unwrap());
-//! let node = Node::open(old, NodeOptions::new(1, &peers)?)?;
+//! # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+//! # let url = url.to_str().unwrap();
+//! let node = Node::open(old, NodeOptions::new(&address, &address)?.init(true))?;
 //! let orders = node.group(GroupOptions::default())?;
 //! let mut batch = Batch::new();
 //! batch.put(KeyspaceId::DEFAULT, b"order:1", b"paid")?;
@@ -20,7 +20,7 @@
 //!
 //! // The restored directory founds a new cluster of one node, to which others can be added.
 //! backup::restore(&target, &new, &Point::Latest, &GroupOptions::default(), |_| None)?;
-//! let node = Node::open(new, NodeOptions::new(1, &peers)?.cluster_id(2))?;
+//! let node = Node::open(new, NodeOptions::new(&address, &address)?.init(true))?;
 //! let orders = node.group(GroupOptions::default())?;
 //! assert!(orders.read()?.get(KeyspaceId::DEFAULT, b"order:1")?.is_some());
 //! # assert!(!node.dir().join("RESTORED").exists());

@@ -74,8 +74,8 @@ impl Node {
     /// use strandline_node::{Node, NodeOptions};
     ///
     /// # let dir = tempfile::tempdir()?;
-    /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-    /// let node = Node::open(dir.path(), NodeOptions::new(1, &format!("1={address}"))?)?;
+    /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+    /// let node = Node::open(dir.path(), NodeOptions::new(&address, &address)?.init(true))?;
     /// let plan = pollster::block_on(node.plan_recovery())?;
     /// // Show the plan to an operator first.
     /// let done = pollster::block_on(node.recover(&plan.silent))?;

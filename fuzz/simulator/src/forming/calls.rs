@@ -197,7 +197,7 @@ impl World {
         if !member.processes.accept(place.node, from.run, now.0) {
             return Ok(Verdict::Duplicate);
         }
-        member.located.insert(place.node, caller);
+        member.locate(place.node, caller);
 
         self.displace_twin(caller, place.node, host)?;
         Ok(Verdict::Linked(
@@ -243,7 +243,7 @@ impl World {
         };
         let Purpose::Link(id) = call.purpose else {
             if member.controller.liveness().suspected.contains(&place.node) {
-                member.located.insert(place.node, peer);
+                member.locate(place.node, peer);
             }
             return Ok(());
         };

@@ -112,10 +112,7 @@ impl World {
         }
         if let Some(map) = effects.map {
             self.audit.adopted(own, &map)?;
-            let located = &mut self.member(host).expect("the node is a member").located;
-            located.retain(|id, at| {
-                map.nodes.get(id).is_some_and(|one| one.peer_address != address(*at))
-            });
+            self.member(host).expect("the node is a member").forget_recorded_addresses();
         }
 
         for (to, bytes) in effects.messages {

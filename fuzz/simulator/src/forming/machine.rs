@@ -116,6 +116,17 @@ impl Member {
         Position { group: Position::MAP, directory: controller.directory(), index }
     }
 
+    pub(super) fn locate(&mut self, peer: NodeId, host: Host) {
+        self.located.insert(peer, host);
+        self.forget_recorded_addresses();
+    }
+
+    pub(super) fn forget_recorded_addresses(&mut self) {
+        let nodes = &self.controller.map().nodes;
+        self.located
+            .retain(|id, at| nodes.get(id).is_some_and(|one| one.peer_address != address(*at)));
+    }
+
     pub(super) fn identity(&self) -> (ClusterId, NodeId) {
         (self.controller.map().cluster, self.controller.own())
     }
