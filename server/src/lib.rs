@@ -31,6 +31,7 @@ pub mod commands;
 pub mod config;
 pub mod connection;
 pub mod error;
+mod export;
 #[cfg(test)]
 mod golden;
 pub mod monitor;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use strandline_node::{NodeId, Result};
+use strandline_node::Result;
 
 use crate::state::Server;
 
@@ -16,10 +16,4 @@ pub(crate) fn start(server: &Arc<Server>) -> Result<()> {
         let usages = store.map(|store| store.redis().slots.usages()).unwrap_or_default();
         usages.into_iter().map(|(slot, usage)| (slot, usage.bytes)).collect()
     })
-}
-
-/// Returns the reply to `MEMBER PROGRESS`, which is empty when no work is left.
-pub(crate) async fn progress(server: &Server, subject: NodeId) -> String {
-    let Some(node) = server.node() else { return String::new() };
-    node.planner_progress(subject).await.unwrap_or_default()
 }

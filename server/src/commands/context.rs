@@ -1,5 +1,7 @@
 //! The state of a connection that its commands read and change.
 
+use std::sync::Arc;
+
 use strandline_redis::commands::{Command, Trait};
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::Protocol;
@@ -12,7 +14,7 @@ use crate::state::{Server, auth};
 
 /// Whether a client wants replies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ReplyMode {
+pub(crate) enum ReplyMode {
     /// Send all replies.
     #[default]
     On,
@@ -24,30 +26,30 @@ pub enum ReplyMode {
 
 /// The settings that a client has chosen for its connection.
 #[derive(Debug, Default)]
-pub struct State {
+pub(crate) struct ClientState {
     /// The selected database.
-    pub database: usize,
+    pub(crate) database: usize,
     /// The named database, and the store of the current command.
-    pub route: Route,
+    pub(crate) route: Route,
     /// The RESP version.
-    pub protocol: Protocol,
+    pub(crate) protocol: Protocol,
     /// The user that it has authenticated as.
-    pub login: auth::Login,
+    pub(crate) login: auth::Login,
     /// Set by `CLIENT REPLY`.
-    pub reply_mode: ReplyMode,
+    pub(crate) reply_mode: ReplyMode,
     /// Whether `READONLY` has allowed bounded-stale reads.
-    pub reads_stale: bool,
+    pub(crate) reads_stale: bool,
     /// The transaction and the subscriptions.
-    pub session: Session,
+    pub(crate) session: Session,
     /// The proxy, for a client of `forward-port`.
-    pub proxy: Option<Box<Proxy>>,
+    pub(crate) proxy: Option<Box<Proxy>>,
     /// Whether a proxy has opened this connection for one of its clients, and has sent `PROXIED`.
-    pub is_proxied: bool,
+    pub(crate) is_proxied: bool,
     /// Whether the client is connected to `sentinel-port`.
-    pub is_sentinel: bool,
+    pub(crate) is_sentinel: bool,
 }
 
-impl State {
+impl ClientState {
     pub(crate) fn shows_shards(&self) -> bool {
         self.route.is_sharded() && self.proxy.is_none()
     }
@@ -62,7 +64,7 @@ impl State {
     }
 
     /// Returns whether the client expects only messages. RESP2 cannot tell them from replies.
-    pub fn is_listening(&self) -> bool {
+    pub(crate) fn is_listening(&self) -> bool {
         self.session.is_subscribed() && self.protocol == Protocol::Resp2
     }
 
@@ -81,23 +83,23 @@ impl State {
 }
 
 /// The state available to a connection or administration command.
-pub struct Context<'a> {
+pub(crate) struct Context<'a> {
     /// The state shared by all connections.
-    pub server: &'a Server,
+    pub(crate) server: &'a Arc<Server>,
     /// The client's entry in the registry.
-    pub client: &'a Client,
+    pub(crate) client: &'a Client,
     /// The connection's settings.
-    pub state: &'a mut State,
+    pub(crate) state: &'a mut ClientState,
 }
 
 impl Context<'_> {
     /// Returns whether the client sees a Redis Cluster, and not what looks like a single server.
-    pub fn shows_shards(&self) -> bool {
+    pub(crate) fn shows_shards(&self) -> bool {
         self.state.shows_shards()
     }
 
     /// Returns whether the client sees a single server that consists of several nodes.
-    pub fn covers_all_nodes(&self) -> bool {
+    pub(crate) fn covers_all_nodes(&self) -> bool {
         self.server.node().is_some() && !self.shows_shards()
     }
 

@@ -1,12 +1,14 @@
 //! The commands that need the connection, the server or the cluster. The data commands are in
 //! [`strandline_redis`].
 
-pub mod admin;
+pub(crate) mod admin;
 pub(crate) mod cluster;
 mod context;
 pub(crate) mod functions;
+mod next;
 pub mod proxy;
 pub(crate) mod sentinel;
 pub mod session;
 
-pub use context::{Context, ReplyMode, State};
+pub(crate) use context::{ClientState, Context, ReplyMode};
+pub(crate) use next::{Next, Wait};

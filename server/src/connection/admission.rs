@@ -5,21 +5,16 @@
 //! safe to retry.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use strandline_engine::BATCH_LEN_MAX;
 use strandline_node::clock;
-use strandline_redis::commands::{Command, Handler, table};
+use strandline_redis::commands::{Command, Handler};
 use strandline_redis::encoding::head::PAYLOAD_LEN_MAX;
 use strandline_redis::error::{CommandError, DISK_FULL};
 use strandline_redis::resp::Args;
-use strandline_replication::cluster::DEFAULT_DATABASE;
 
-use super::{Connection, Step};
-use crate::commands::State;
+use crate::commands::ClientState;
 use crate::config;
-use crate::state::audit;
-use crate::state::overload::{Account, Verdict};
 use crate::state::stores::replication::state::admission_flags;
 
 /// An upper bound on the overhead of one key in a write batch: two prefixes and two operation
@@ -30,11 +25,15 @@ const OPERATION_LEN: usize = 100;
 pub(super) const NO_AUTH: &str = "NOAUTH Authentication required.";
 
 /// The reply to an administrative command on a node that does not know the users yet.
-const NO_USERS: &str = "CLUSTERDOWN this node has not received the cluster's users yet; the \
+pub(super) const NO_USERS: &str = "CLUSTERDOWN this node has not received the cluster's users yet; the \
      command was not executed. Try again, or log in as a user from aclfile.";
 
 /// Checks a request as far as is possible without reading data.
-pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<(), CommandError> {
+pub(super) fn admit(
+    command: &Command,
+    args: Args<'_>,
+    state: &ClientState,
+) -> Result<(), CommandError> {
     if !state.login.is_authenticated() && !command.flags.contains(&"no_auth") {
         return Err(CommandError::other(NO_AUTH));
     }
@@ -61,50 +60,6 @@ pub(super) fn admit(command: &Command, args: Args<'_>, state: &State) -> Result<
     let is_queued = state.session.in_transaction()
         || state.proxy.as_ref().is_some_and(|proxy| proxy.in_transaction());
     if is_queued { Ok(()) } else { check(args) }
-}
-
-impl Connection {
-    /// Holds back an administrative command, at `place` in the table, while the node cannot know
-    /// whether its sender needs a password. Such a node has no store, so data commands wait anyway.
-    pub(super) fn wait_for_users(&mut self, place: usize) -> Option<Step> {
-        let command = &table::COMMANDS[place];
-        let must_wait = self.state.login.is_assumed(&self.server.users)
-            && audit::is_logged(command, self.input.args())
-            // An operator must be able to stop a node that finds no cluster, or to found one on it.
-            && command.name != "shutdown"
-            && !(command.name == "member" && self.input.args().is(1, "init"));
-        must_wait.then(|| match self.state.route.may_wait(&self.server) {
-            true => Step::Wait,
-            false => self.reject(place, NO_USERS),
-        })
-    }
-
-    /// Applies the rate limits and load shedding to the current request, which is the command at
-    /// `place` in the table. Returns `None` if it may be executed now.
-    pub(super) fn throttle(&mut self, place: usize) -> Option<Step> {
-        let len = self.input.args().from(0).map(<[u8]>::len).sum();
-        let user = self.state.login.user().map_or("", |user| user.name());
-        let named_database = Some(self.state.route.database()).filter(|it| *it != DEFAULT_DATABASE);
-        let account = Account { user, named_database, database: self.state.database };
-        match self.gate.check(account, len, clock::steady_us()) {
-            Verdict::Admit => None,
-            Verdict::Delay(delay) => Some(Step::Delay(delay)),
-            Verdict::Reject(text) => {
-                self.gate.count_rejection();
-                Some(self.reject(place, &text))
-            }
-        }
-    }
-
-    /// Completes the earlier requests and waits for the rest of `delay`.
-    pub(super) async fn wait_for_rate_limit(&mut self, delay: Duration) {
-        let deadline = tokio::time::Instant::now() + delay;
-        self.commit_batch().await;
-        self.send_what_fits();
-        self.reads.release_view();
-        tokio::time::sleep_until(deadline).await;
-        self.forget_state();
-    }
 }
 
 /// The reply to a write on a replica.

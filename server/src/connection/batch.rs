@@ -12,6 +12,7 @@ use strandline_engine::{ENTRY_HEADER_LEN, EntryHeader};
 use strandline_redis::request::{self, Envelope};
 use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_redis::session::OwnedArgs;
+use strandline_redis::slots::Closed;
 use tokio::time::Instant;
 
 use super::KEPT_LEN_MAX;
@@ -65,6 +66,8 @@ pub(super) struct Batch {
     later_start: usize,
     /// A reusable buffer for the executor's replies.
     spare_replies: Vec<u8>,
+    /// The slot for which the executor has refused a request of [`Role::Unrouted`].
+    closed: Option<Closed>,
 }
 
 impl Batch {
@@ -130,6 +133,16 @@ impl Batch {
                 _ => {}
             }
         }
+    }
+
+    /// Records that the first request, whose caller routes it, has met a slot that is not open.
+    pub(super) fn note_closed(&mut self, closed: Closed) {
+        self.closed = Some(closed);
+    }
+
+    /// Returns the slot that was noted since the last call.
+    pub(super) fn take_closed(&mut self) -> Option<Closed> {
+        self.closed.take()
     }
 
     pub(super) fn first_role(&mut self) -> &mut Role {

@@ -10,8 +10,9 @@ use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
 use super::parts::{Input, READ_LEN};
-use super::{Connection, KEPT_LEN_MAX, PAUSE_SLICE};
+use super::{Connection, KEPT_LEN_MAX, OUTPUT_LEN_MAX, PAUSE_SLICE};
 use crate::commands::proxy::FAREWELL;
+use crate::commands::session::messages::evict_subscriber;
 use crate::config::OutputLimit;
 use crate::state::overload::UNCOUNTED_LEN;
 
@@ -129,7 +130,7 @@ impl Connection {
             }
             self.check_output_limit(self.output.len() - sent)?;
             if self.state.session.has_overflowed() {
-                self.evict_subscriber();
+                evict_subscriber(&self.server, &self.client);
                 return Err(ErrorKind::OutOfMemory.into());
             }
             let reads = !has_ended && self.input.pending_len() < UNREAD_LEN_MAX;
@@ -234,22 +235,37 @@ impl Connection {
         let len = u64::try_from(len).unwrap_or(u64::MAX);
         self.server.stats.output_bytes.fetch_add(len, Ordering::Relaxed);
     }
-}
 
-/// Writes all bytes. Fails only if the peer accepts nothing for the whole timeout.
-pub(super) async fn write_all(
-    output: &mut (impl AsyncWrite + Unpin),
-    mut bytes: &[u8],
-    stalled: Duration,
-) -> std::io::Result<()> {
-    while !bytes.is_empty() {
-        let written = tokio::time::timeout(stalled, output.write(bytes)).await;
-        match written.map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))?? {
-            0 => return Err(std::io::ErrorKind::WriteZero.into()),
-            count => bytes = &bytes[count..],
+    /// Waits for input or for a message. Returns false if the client has closed the connection.
+    async fn receive_or_message(&mut self) -> std::io::Result<bool> {
+        let invalidated = self.state.invalidation_ready(&self.client);
+        if self.state.session.subscriber.is_none() {
+            return tokio::select! {
+                biased;
+                len = self.receive() => Ok(len? > 0),
+                () = invalidated => Ok(true),
+            };
         }
+        self.input.make_room();
+        let len = tokio::select! {
+            biased;
+            len = self.stream.read_buf(self.input.buffer()) => len?,
+            () = self.state.session.message_ready() => return Ok(true),
+            () = invalidated => return Ok(true),
+        };
+        self.count_input(len);
+        Ok(len > 0)
     }
-    tokio::time::timeout(stalled, output.flush()).await?
+
+    /// Moves invalidations and messages to the output. Returns false if the connection must close.
+    pub(super) fn take_messages(&mut self) -> bool {
+        self.state.take_messages(&self.server, &self.client, &mut self.output, OUTPUT_LEN_MAX)
+    }
+
+    /// Moves invalidations to the output. Every tracked read must have been answered or be blocked.
+    pub(super) fn take_invalidations(&mut self) {
+        self.state.take_invalidations(&self.server, &self.client, &mut self.output);
+    }
 }
 
 /// Lets the thread's other ready connections run first.

@@ -26,10 +26,8 @@ pub mod listener;
 mod mailbox;
 mod parts;
 pub(crate) mod proposal;
-mod rdb_stream;
-mod replica_stream;
-pub mod session;
-mod waiting;
+mod routing;
+mod session;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -39,28 +37,30 @@ use std::time::{Duration, Instant};
 use strandline_engine::Error;
 use strandline_node::LogId;
 use strandline_node::clock::{self, Randomness};
-use strandline_redis::commands::{BlockingRequest, Command, Handler, Trait, table};
+use strandline_redis::commands::{BlockingRequest, Command, Handler, Trait};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::resp::{Args, Limits, Parsed, Reply};
 use strandline_redis::session::OwnedArgs;
-use strandline_redis::slots::Closed;
 use strandline_redis::state::reader::Lookups;
+use strandline_replication::cluster::DEFAULT_DATABASE;
 
-use crate::commands::admin::{self, Next};
-use crate::commands::{Context, ReplyMode, State};
+use crate::commands::session::pubsub::topic_of;
+use crate::commands::{ClientState, Context, Next, ReplyMode, admin};
 use crate::connection::event_loop::Slot;
 use crate::connection::mailbox::Mailbox;
 use crate::net::socket;
 use crate::state::client::Client;
-use crate::state::overload::Gate;
+use crate::state::overload::{Account, Gate, Verdict};
 use crate::state::routing::Route;
 use crate::state::scripts::NO_SCRIPT;
 use crate::state::stores::replication::state::admission_flags::READ_ONLY;
-use crate::state::{Server, audit};
+use crate::state::takeover::{Socket, Takeover};
+use crate::state::{CommandId, Server, audit};
 use batch::{Batch, Role};
 use io::yield_to_others;
 use parts::{Input, LastWrites, Proposer, ReadOutcome, ReadState};
+use session::{ReadJob, Reads, blocking, copies, everywhere, forwarding, transaction, users};
 
 /// Replies are sent once they reach this size. The output buffer exceeds it by at most one reply.
 const OUTPUT_LEN_MAX: usize = 256 << 10;
@@ -106,7 +106,6 @@ impl Lane {
 }
 
 /// The result of processing one request.
-#[derive(Debug, PartialEq, Eq)]
 enum Step {
     /// It was answered or added to the write batch.
     Done,
@@ -124,8 +123,8 @@ enum Step {
     ConfirmFirst,
     /// It must be retried after this delay, which a rate limit imposes.
     Delay(Duration),
-    /// It is the read at this position in the table, and needs the disk.
-    Cold(usize),
+    /// It is this read, and needs the disk.
+    Cold(CommandId),
     /// It is a read that may block.
     Block(BlockingRequest),
     /// It needs a further action. `is_muted` suppresses that action's reply.
@@ -156,7 +155,7 @@ pub struct Connection {
     client: Arc<Client>,
     slot: Rc<Slot>,
     stream: socket::Stream,
-    state: State,
+    state: ClientState,
     gate: Gate,
     input: Input,
     /// Unsent replies.
@@ -179,7 +178,7 @@ impl Connection {
         slot: Rc<Slot>,
         stream: socket::Stream,
     ) -> Self {
-        let mut state = State::default();
+        let mut state = ClientState::default();
         state.login.refresh(&server.users, &client);
         let is_on = |port| client.local_address.has_port(port);
         state.route = Route::new(stream.is_tls());
@@ -291,15 +290,18 @@ impl Connection {
                 Outcome::DoneThenClose => stays_open = false,
                 Outcome::Abandoned => return false,
             }
-            self.end_tracked_request();
+            if self.state.session.tracker.is_some() {
+                self.state.end_tracked_request(&self.client, self.input.args());
+            }
             self.input.advance(len);
             self.gate.finish_request(len);
             requests += 1;
         }
         self.commit_batch().await;
-        match stays_open {
-            true => self.take_invalidations(),
-            false => self.end_tracking(),
+        if stays_open {
+            self.take_invalidations();
+        } else {
+            self.state.end_tracking(&self.client);
         }
         self.forget_state();
         self.state.route.end();
@@ -319,14 +321,14 @@ impl Connection {
                 self.commit_batch().await;
                 return Outcome::Done;
             }
-            Step::Cold(place) => {
-                if Box::pin(self.read_cold(place)).await {
+            Step::Cold(id) => {
+                if Box::pin(self.read_cold(id)).await {
                     return Outcome::Done;
                 }
             }
             Step::Block(request) => {
                 self.reads.release_view();
-                return Outcome::after(Box::pin(self.read_blocking(request)).await);
+                return Outcome::after(Box::pin(blocking::read_blocking(self, request)).await);
             }
             Step::Next { next, is_muted } => {
                 return Outcome::after(self.perform_alone(next, is_muted).await);
@@ -379,6 +381,74 @@ impl Connection {
         stays_open
     }
 
+    /// Performs the action that a command asked for. Returns false if the connection must close.
+    async fn perform(&mut self, next: Next) -> bool {
+        match next {
+            Next::Continue | Next::Refresh => {}
+            Next::Close => return false,
+            Next::Shutdown => {
+                let server = self.server.clone();
+                let _ = tokio::task::spawn_blocking(move || server.stop()).await;
+                return false;
+            }
+            Next::Later(answer) => {
+                let write = answer.await;
+                write(&mut Reply::new(&mut self.output, self.state.protocol));
+            }
+            Next::Stream(stream) => {
+                Box::pin(self.hand_over(stream)).await;
+                return false;
+            }
+            Next::Exec => return transaction::execute_transaction(self).await,
+            Next::Cluster(args) => everywhere::manage_cluster(self, args.args()).await,
+            Next::Everywhere(args) => everywhere::execute_everywhere(self, args.args()).await,
+            Next::Pause(timeout_ms) => {
+                let is_complete = everywhere::complete_pause(self, timeout_ms).await;
+                let result =
+                    is_complete.then_some(()).ok_or_else(|| everywhere::PAUSE_INCOMPLETE.into());
+                self.answer(result, |reply, ()| reply.ok());
+            }
+            Next::Replicas(wait) => {
+                let counted = if self.state.is_proxied {
+                    copies::count_copies_for_proxy(self, wait).await
+                } else {
+                    copies::count_copies(self, wait, &self.last_writes).await
+                };
+                self.answer(counted, |reply, bytes| reply.raw(&bytes));
+            }
+            Next::Propose { opcode, arguments } => {
+                users::change_users(self, opcode, &arguments).await
+            }
+        }
+        true
+    }
+
+    /// Sends the earlier replies, and lets `stream` use the socket until it ends or the node stops.
+    async fn hand_over(&mut self, stream: Box<dyn Takeover>) {
+        // The receiver's acknowledgements keep `timeout` from closing it.
+        self.slot.idle.set(true);
+
+        let slot = self.slot.clone();
+        let streaming = async {
+            self.send().await?;
+            let socket = Socket {
+                server: &self.server,
+                client: &self.client,
+                route: &self.state.route,
+                stream: &mut self.stream,
+            };
+            stream.run(socket).await
+        };
+        let ended = tokio::select! {
+            ended = streaming => ended,
+            () = slot.dismissed() => Ok(()),
+        };
+
+        if let Err(reason) = ended {
+            tracing::info!(client = %self.client.address, %reason, "stopped streaming to a replica");
+        }
+    }
+
     /// Makes the next read take a new view and a new confirmation. This node may not yet have
     /// applied the client's latest writes.
     fn forget_state(&mut self) {
@@ -390,6 +460,21 @@ impl Connection {
         !self.batch.is_empty()
     }
 
+    /// Enters the keys that the current request will read, if the client tracks them.
+    fn track_request(&mut self) -> Option<Step> {
+        self.state.session.tracker.as_ref()?;
+
+        // A blocked client receives invalidations, so no read may wait behind it in the batch.
+        if self.batch.roles().last().is_some_and(|role| matches!(role, Role::Blocking { .. })) {
+            return Some(Step::CommitFirst);
+        }
+
+        if self.state.track_request(&self.server, &self.client, self.input.args()) {
+            self.reads.release_view();
+        }
+        None
+    }
+
     /// Takes the request just parsed through its life: it is checked, routed and throttled, and
     /// then queued in a transaction, added to the batch or executed. The row of the command in the
     /// table decides each branch.
@@ -399,22 +484,22 @@ impl Connection {
     fn step(&mut self) -> Step {
         // On `forward-port`, other nodes execute the data commands.
         if self.state.proxy.is_some()
-            && let Some(step) = self.step_proxy()
+            && let Some(step) = forwarding::step_proxy(self)
         {
             return step;
         }
 
         // Check the arguments, the permissions and the role of the node.
-        let place = match self.admit() {
-            Ok(place) => place,
+        let id = match self.admit() {
+            Ok(id) => id,
             Err(step) => return step,
         };
         if self.state.login.is_early()
-            && let Some(step) = self.wait_for_users(place)
+            && let Some(step) = self.wait_for_users(id)
         {
             return step;
         }
-        let command = &table::COMMANDS[place];
+        let command = id.command();
         let lane = Lane::of(command, self.input.args());
 
         // Keep the order of the pipeline, choose the store and apply the rate limits.
@@ -422,21 +507,21 @@ impl Connection {
             return step;
         }
         if !self.state.route.is_direct()
-            && let Some(step) = self.route_request(place)
+            && let Some(step) = self.route_request(id)
         {
             return step;
         }
         if command.has_data()
             && !self.gate.admit_quickly()
-            && let Some(step) = self.throttle(place)
+            && let Some(step) = self.throttle(id)
         {
             return step;
         }
 
         // `CLIENT PAUSE` holds a transaction at its `EXEC`, so it does not delay queuing.
         if self.state.session.queues(command) {
-            self.audit(place);
-            return self.enqueue(place);
+            self.audit(id);
+            return transaction::enqueue(self, id);
         }
         let writes = command.may_write()
             || self.state.session.commits_writes(command)
@@ -448,29 +533,30 @@ impl Connection {
         // A read that follows no write needs no executor.
         let is_collecting = self.is_collecting();
         if lane == Lane::Read && !is_collecting {
-            return self.read_now(place);
+            return self.read_now(id);
         }
 
         // Everything else that touches data joins the batch, and `commit_batch` gets its reply.
-        self.count_call(place);
+        self.count_call(id);
         if lane != Lane::Exec {
             self.show_to_monitors(self.input.args());
         }
         match lane {
             Lane::Write if command.runs_script() => self.collect_script(command),
             Lane::Write | Lane::Read => self.collect(command),
-            Lane::Watch if !self.state.session.in_transaction() => self.collect_watch(),
-            Lane::Exec if self.state.session.can_collect_exec(is_collecting) => self.collect_exec(),
-            _ => self.execute(place),
+            Lane::Watch if !self.state.session.in_transaction() => transaction::collect_watch(self),
+            Lane::Exec if self.state.session.can_collect_exec(is_collecting) => {
+                transaction::collect_exec(self)
+            }
+            _ => self.execute(id),
         }
     }
 
     /// Looks up the current request, and checks it as far as that is possible without data. Returns
-    /// its position in the command table.
-    #[expect(clippy::result_large_err, reason = "the caller returns the step as it is")]
-    fn admit(&mut self) -> Result<usize, Step> {
+    /// the id of its command.
+    fn admit(&mut self) -> Result<CommandId, Step> {
         let args = self.input.args();
-        let Some(place) = table::index_for_client(args.at(0)) else {
+        let Some(id) = CommandId::for_client(args.at(0)) else {
             return Err(match () {
                 () if admission::is_http(args) && self.is_collecting() => Step::CommitFirst,
                 () if admission::is_http(args) => Step::Next { next: Next::Close, is_muted: true },
@@ -478,7 +564,7 @@ impl Connection {
                 () => self.refuse(&admission::unknown_command(args)),
             });
         };
-        let (command, login) = (&table::COMMANDS[place], &self.state.login);
+        let (command, login) = (id.command(), &self.state.login);
         let permitted = admission::admit(command, args, &self.state).and_then(|()| {
             let deny = |denied| login.deny(denied, &self.server.users, &self.client);
             login
@@ -486,18 +572,18 @@ impl Connection {
                 .map_err(deny)
         });
         if let Err(refusal) = permitted {
-            return Err(self.reject(place, &refusal.to_string()));
+            return Err(self.reject(id, &refusal.to_string()));
         }
         if let Some(text) = self.state.refused_while_listening(command) {
             return Err(self.refuse(&text));
         }
 
         let flags = self.server.admission_flags();
-        let Some(text) = admission::refused_now(command, flags) else { return Ok(place) };
+        let Some(text) = admission::refused_now(command, flags) else { return Ok(id) };
         let is_local_message = flags & READ_ONLY != 0
             && command.has(Trait::Publishes)
             && !self.state.session.in_transaction();
-        Err(if is_local_message { self.publish_locally() } else { self.reject(place, text) })
+        Err(if is_local_message { self.publish_locally() } else { self.reject(id, text) })
     }
 
     /// Returns a step if the current request must wait for the batch or for this node to catch up.
@@ -533,6 +619,48 @@ impl Connection {
         (must_catch_up && self.state.route.is_direct() && is_behind()).then_some(Step::ConfirmFirst)
     }
 
+    /// Holds back an administrative command while the node cannot know
+    /// whether its sender needs a password. Such a node has no store, so data commands wait anyway.
+    fn wait_for_users(&mut self, id: CommandId) -> Option<Step> {
+        let command = id.command();
+        let must_wait = self.state.login.is_assumed(&self.server.users)
+            && audit::is_logged(command, self.input.args())
+            // An operator must be able to stop a node that finds no cluster, or to found one on it.
+            && command.name != "shutdown"
+            && !(command.name == "member" && self.input.args().is(1, "init"));
+        must_wait.then(|| match self.state.route.may_wait(&self.server) {
+            true => Step::Wait,
+            false => self.reject(id, admission::NO_USERS),
+        })
+    }
+
+    /// Applies the rate limits and load shedding to the current request, which is the command
+    /// `id`. Returns `None` if it may be executed now.
+    fn throttle(&mut self, id: CommandId) -> Option<Step> {
+        let len = self.input.args().from(0).map(<[u8]>::len).sum();
+        let user = self.state.login.user().map_or("", |user| user.name());
+        let named_database = Some(self.state.route.database()).filter(|it| *it != DEFAULT_DATABASE);
+        let account = Account { user, named_database, database: self.state.database };
+        match self.gate.check(account, len, clock::steady_us()) {
+            Verdict::Admit => None,
+            Verdict::Delay(delay) => Some(Step::Delay(delay)),
+            Verdict::Reject(text) => {
+                self.gate.count_rejection();
+                Some(self.reject(id, &text))
+            }
+        }
+    }
+
+    /// Completes the earlier requests and waits for the rest of `delay`.
+    async fn wait_for_rate_limit(&mut self, delay: Duration) {
+        let deadline = tokio::time::Instant::now() + delay;
+        self.commit_batch().await;
+        self.send_what_fits();
+        self.reads.release_view();
+        tokio::time::sleep_until(deadline).await;
+        self.forget_state();
+    }
+
     /// Adds the current script to the batch. The cache that decides `NOSCRIPT` is this node's.
     fn collect_script(&mut self, command: &Command) -> Step {
         let script = self.input.args().at(1);
@@ -544,15 +672,28 @@ impl Connection {
         self.collect(command)
     }
 
-    fn count_call(&self, place: usize) {
-        self.client.last_command.store(place + 1, Ordering::Relaxed);
-        self.server.stats.commands[place].calls.fetch_add(1, Ordering::Relaxed);
-        self.audit(place);
+    /// Executes the current `PUBLISH` or `SPUBLISH` on a `REPLICAOF` replica. As in Redis, the
+    /// message reaches only the replica's own subscribers.
+    fn publish_locally(&mut self) -> Step {
+        let args = self.input.args();
+        let broker = self.state.route.broker(&self.server);
+        let count = broker.publish(topic_of(args).0, args.at(1), args.at(2));
+        self.respond(|reply| reply.count(count))
+    }
+
+    fn show_to_monitors(&self, args: Args<'_>) {
+        self.state.show_to_monitors(&self.server, &self.client, args);
+    }
+
+    fn count_call(&self, id: CommandId) {
+        self.client.last_command.store(id.index() + 1, Ordering::Relaxed);
+        self.server.stats.commands[id.index()].calls.fetch_add(1, Ordering::Relaxed);
+        self.audit(id);
     }
 
     /// Logs the current request if it is destructive or administrative.
-    fn audit(&self, place: usize) {
-        let command = &table::COMMANDS[place];
+    fn audit(&self, id: CommandId) {
+        let command = id.command();
         if audit::may_log(command) {
             let sender = Some((&*self.client, self.state.route.database()));
             let args = self.input.args();
@@ -568,19 +709,19 @@ impl Connection {
     }
 
     /// Executes a connection or administration command.
-    fn execute(&mut self, place: usize) -> Step {
-        let command = &table::COMMANDS[place];
+    fn execute(&mut self, id: CommandId) -> Step {
+        let command = id.command();
         let (before, mode, started) = (self.output.len(), self.state.reply_mode, Instant::now());
         let args = self.input.args();
-        let (server, state) = (&*self.server, &mut self.state);
+        let (server, state) = (&self.server, &mut self.state);
         let mut reply = Reply::new(&mut self.output, state.protocol);
         let mut context = Context { server, client: &self.client, state };
-        let done = admin::handler(place)(&mut context, args, &mut reply);
+        let done = admin::handler(id)(&mut context, args, &mut reply);
 
         // Like messages, the confirmations of subscriptions ignore `CLIENT REPLY`.
         let is_push =
             done.is_ok() && (command.has(Trait::Subscribes) || command.has(Trait::Unsubscribes));
-        let next = self.finish(place, done, (before, started), Lookups::default());
+        let next = self.finish(id, done, (before, started), Lookups::default());
         // The new mode already applies to the reply of `CLIENT REPLY` itself.
         let is_muted = self.state.reply_mode != ReplyMode::On;
         if is_muted && !is_push {
@@ -596,8 +737,8 @@ impl Connection {
     }
 
     /// Executes a read on the committed state, once that is known to be current.
-    fn read_now(&mut self, place: usize) -> Step {
-        let command = &table::COMMANDS[place];
+    fn read_now(&mut self, id: CommandId) -> Step {
+        let command = id.command();
         let Handler::Read(handler) = command.handler else { unreachable!("it is a read") };
         let args = self.input.args();
         let blocking = BlockingRequest::parse(command, args);
@@ -617,7 +758,7 @@ impl Connection {
         match outcome.as_ref().map(|outcome| &outcome.result) {
             // The slot has left since the read was routed. Routing it again finds out where to.
             Some(Err(Failure::Refused(CommandError::Closed(_)))) => return Step::Wait,
-            Some(Err(Failure::Store(Error::NotInMemory(_)))) => return Step::Cold(place),
+            Some(Err(Failure::Store(Error::NotInMemory(_)))) => return Step::Cold(id),
             _ => {}
         }
         if self.server.client_memory.must_wait(self.output.len() - before) {
@@ -625,7 +766,7 @@ impl Connection {
             self.output.shrink_to(KEPT_LEN_MAX);
             return Step::Delay(MEMORY_PAUSE);
         }
-        self.count_call(place);
+        self.count_call(id);
         self.show_to_monitors(self.input.args());
         let Some(ReadOutcome { result, lookups, needs_upkeep }) = outcome else {
             return Step::Block(blocking.expect("only a blocking read has not run"));
@@ -637,7 +778,7 @@ impl Connection {
             self.output.truncate(before);
             return self.collect(command);
         }
-        self.finish(place, result, (before, started), lookups);
+        self.finish(id, result, (before, started), lookups);
         if self.state.take_muting() {
             self.output.truncate(before);
         }
@@ -646,13 +787,14 @@ impl Connection {
 
     /// Executes the current request, which is a read that needs the disk. Returns false if it must
     /// be routed again.
-    async fn read_cold(&mut self, place: usize) -> bool {
+    async fn read_cold(&mut self, id: CommandId) -> bool {
         self.send_what_fits();
         self.reads.release_view();
         let command = OwnedArgs::new(self.input.args().from(0));
-        let reads = self.read_from_disk(&[(self.state.database, command.args())], false).await;
+        let commands = [(self.state.database, command.args())];
+        let reads = ReadJob::new(self, false).run_on_disk_thread(&commands).await;
         self.reads.set_clock(self.state.route.now_ms());
-        if Closed::parse(&reads.replies).is_some() {
+        if reads.closed.is_some() {
             self.wait_for_route().await;
             return false;
         }
@@ -662,14 +804,23 @@ impl Connection {
             return false;
         }
 
-        self.count_call(place);
+        self.count_call(id);
         self.show_to_monitors(command.args());
         if reads.needs_upkeep && self.may_do_upkeep() {
-            self.collect(&table::COMMANDS[place]);
+            self.collect(id.command());
         } else {
             self.respond(|reply| reply.raw(&reads.replies));
         }
         true
+    }
+
+    /// Executes read commands, each with its database, against one view. The replies follow the
+    /// header of an array if `is_array`.
+    async fn read_together(&mut self, commands: &[(usize, Args<'_>)], is_array: bool) -> Reads {
+        match ReadJob::new(self, is_array).run(commands, false) {
+            Some(reads) => reads,
+            None => ReadJob::new(self, is_array).run_on_disk_thread(commands).await,
+        }
     }
 
     /// Returns whether a read that needs upkeep may go to the executor.
@@ -682,7 +833,7 @@ impl Connection {
     /// Records a command that began at a length of the output and at a time, and writes its error.
     fn finish<T>(
         &mut self,
-        place: usize,
+        id: CommandId,
         done: Result<T, Failure>,
         (before, started): (usize, Instant),
         lookups: Lookups,
@@ -691,7 +842,7 @@ impl Connection {
             (done.map_err(|it| session::into_error(&self.server, it)), started.elapsed());
         let (args, error) = (self.input.args(), done.as_ref().err());
         let sender = Sender::Client(self.client.id);
-        self.server.record(&Executed { place, args, sender, elapsed, lookups, error });
+        self.server.record(&Executed { place: id.index(), args, sender, elapsed, lookups, error });
         if let Some(error) = error {
             self.output.truncate(before);
             self.answer_error(&error.to_string());
@@ -701,9 +852,9 @@ impl Connection {
         done.ok()
     }
 
-    /// Refuses the command at `place` in the table before it is executed.
-    fn reject(&mut self, place: usize, text: &str) -> Step {
-        self.server.stats.commands[place].rejected.fetch_add(1, Ordering::Relaxed);
+    /// Refuses the command `id` before it is executed.
+    fn reject(&mut self, id: CommandId, text: &str) -> Step {
+        self.server.stats.commands[id.index()].rejected.fetch_add(1, Ordering::Relaxed);
         self.refuse(text)
     }
 
@@ -716,6 +867,17 @@ impl Connection {
         self.respond(|reply| reply.error(replaced.as_deref().unwrap_or(text)))
     }
 
+    /// Returns one reply in the client's protocol.
+    fn encode_reply(&self, write: impl FnOnce(&mut Reply<'_>)) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        write(&mut Reply::new(&mut bytes, self.state.protocol));
+        bytes
+    }
+
+    fn draw_ticket(&mut self) -> u64 {
+        self.randomness.draw().max(1)
+    }
+
     /// Replies to the current request, unless the client has turned replies off.
     fn respond(&mut self, answer: impl FnOnce(&mut Reply<'_>)) -> Step {
         if !self.state.take_muting() {
@@ -726,5 +888,13 @@ impl Connection {
 
     fn answer_error(&mut self, text: &str) {
         Reply::new(&mut self.output, self.state.protocol).error(text);
+    }
+
+    /// Replies with the value in `result`, or with its error.
+    fn answer<T>(&mut self, result: Result<T, String>, write: impl FnOnce(&mut Reply<'_>, T)) {
+        match result {
+            Ok(value) => write(&mut Reply::new(&mut self.output, self.state.protocol), value),
+            Err(text) => self.answer_error(&text),
+        }
     }
 }

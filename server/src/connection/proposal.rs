@@ -7,18 +7,19 @@ use strandline_engine::{EntryHeader, EntryKind};
 use strandline_node::{Completion, Failure, Refusal};
 use strandline_redis::commands::{BlockingRequest, Command, Handler};
 use strandline_redis::encoding::slot::slot_of;
-use strandline_redis::error::{DISK_FULL, THROTTLED};
 use strandline_redis::executor::{OPCODE_COMMAND, Stop};
 use strandline_redis::request::Envelope;
 use strandline_redis::resp::Args;
 use strandline_redis::session::OwnedArgs;
+use strandline_redis::slots::Closed;
 use tokio::time::Instant;
 
 use super::batch::Role;
-use super::session::blocking::Wait;
-use super::waiting::UNCONFIRMED;
+use super::routing::UNCONFIRMED;
+use super::session::blocking::{self, Wait};
+use super::session::forwarding;
 use super::{Connection, OUTPUT_LEN_MAX, Step};
-use crate::state::routing::UNKNOWN;
+use crate::state::routing::{UNKNOWN, refusal_text};
 use crate::state::scripts::NO_SCRIPT;
 
 /// How often a batch is proposed again after its whole round was refused for lack of disk space. A
@@ -30,9 +31,6 @@ pub(super) const ELECTION_PAUSE: Duration = Duration::from_millis(5);
 
 /// The interval between the attempts at a write, if only the leader knows of a `CLIENT PAUSE`.
 const PAUSED_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-
-const BUSY: &str = "BUSY the leader is running a slow script or command; the command was not \
-                    executed. SCRIPT KILL on the leader stops a script.";
 
 /// Returns an `EVALSHA` or `EVALSHA_RO` with the `source` of its script in place of the digest.
 pub(super) fn with_source(args: Args<'_>, source: &[u8]) -> OwnedArgs {
@@ -50,16 +48,18 @@ impl Connection {
         let is_muted = self.state.take_muting();
         let seed = self.randomness.draw();
         let args = self.input.args();
-        let role =
-            match (BlockingRequest::parse(command, args), self.local_receivers(command, args)) {
-                (Some(BlockingRequest { timeout_ms, .. }), _) => {
-                    Role::Blocking { timeout_ms, deadline: None }
-                }
-                (_, Some(receivers)) => Role::Publish(Some(receivers)),
-                _ if command.runs_script() => Role::Script,
-                _ if matches!(command.handler, Handler::Read(_)) => Role::Read,
-                _ => Role::Write,
-            };
+        let role = match (
+            BlockingRequest::parse(command, args),
+            self.state.local_receivers(&self.server, command, args),
+        ) {
+            (Some(BlockingRequest { timeout_ms, .. }), _) => {
+                Role::Blocking { timeout_ms, deadline: None }
+            }
+            (_, Some(receivers)) => Role::Publish(Some(receivers)),
+            _ if command.runs_script() => Role::Script,
+            _ if matches!(command.handler, Handler::Read(_)) => Role::Read,
+            _ => Role::Write,
+        };
 
         let slot = command.key_positions(args).next().map_or(0, |at| slot_of(args.at(at)));
         let start = self.request_start(OPCODE_COMMAND, command.is_brief(), slot, seed);
@@ -85,7 +85,7 @@ impl Connection {
         let database = u16::try_from(self.state.database).expect("there are 16 databases");
         let header =
             EntryHeader { database, slot, seed, ..EntryHeader::of_kind(EntryKind::COMMAND) };
-        let (client, tracker) = (self.client.id, self.tracking_token());
+        let (client, tracker) = (self.client.id, self.state.tracking_token());
         let is_proxied = self.state.is_proxied && self.state.route.is_sharded();
         (header, Envelope { opcode, is_brief, is_proxied, client, ticket: 0, tracker })
     }
@@ -93,7 +93,7 @@ impl Connection {
     /// Executes the collected requests, and appends their replies to the output.
     pub(super) async fn commit_batch(&mut self) {
         if self.state.proxy.is_some() {
-            self.forward_batch().await;
+            forwarding::forward_batch(self).await;
         }
         if self.batch.is_empty() {
             return;
@@ -120,12 +120,18 @@ impl Connection {
         std::mem::replace(&mut self.output, earlier)
     }
 
-    /// Executes one request that a server command has built, and returns its reply.
-    pub(super) async fn execute_built(&mut self, opcode: u16, arguments: &[&[u8]]) -> Vec<u8> {
+    /// Executes one request that a server command has built, and returns its reply. If a slot was
+    /// not open, the reply is an error, and the slot is returned too.
+    pub(super) async fn execute_built(
+        &mut self,
+        opcode: u16,
+        arguments: &[&[u8]],
+    ) -> (Vec<u8>, Option<Closed>) {
         let start = self.request_start(opcode, false, 0, 0);
         let arguments = arguments.iter().copied();
-        self.execute_alone(|this| this.batch.push(start, arguments, Role::Unrouted, (0, false)))
-            .await
+        let push = |this: &mut Self| this.batch.push(start, arguments, Role::Unrouted, (0, false));
+        let reply = self.execute_alone(push).await;
+        (reply, self.batch.take_closed())
     }
 
     /// Ends the connection in the middle of a batch, so that none of its later requests runs.
@@ -152,7 +158,7 @@ impl Connection {
             // These futures are large, and most batches need none of them.
             (Some(Stop::Blocked), wait, _) => {
                 let wait = wait.expect("only a command with a ticket blocks");
-                Box::pin(self.await_delivery(wait, last.term)).await;
+                Box::pin(blocking::await_delivery(self, wait, last.term)).await;
             }
             (_, wait, Some(failure)) => Box::pin(self.fail_batch(&failure, wait)).await,
             (stop, wait, None) => {
@@ -169,7 +175,10 @@ impl Connection {
         match stop {
             Stop::Closed(closed) => {
                 let waited = match self.batch.first_role() {
-                    Role::Unrouted => Err(closed.to_string()),
+                    Role::Unrouted => {
+                        self.batch.note_closed(closed);
+                        Err(closed.to_string())
+                    }
                     _ => self.wait_for_slot(closed.slot).await,
                 };
                 waited.unwrap_or_else(|text| self.fail_first(&text));
@@ -257,7 +266,7 @@ impl Connection {
                 (_, Failure::Unknown) => self.fail_as_unknown(),
             }
         }
-        delivery.into_iter().for_each(|delivery| self.accept_delivery(&delivery, 0));
+        delivery.into_iter().for_each(|delivery| blocking::accept_delivery(self, &delivery, 0));
     }
 
     /// Returns whether the whole batch was refused because this node is losing its replica.
@@ -299,7 +308,7 @@ impl Connection {
         let began = Instant::now();
         let mut full_refusals = 0;
         loop {
-            let wait = may_block.then(|| self.begin_wait());
+            let wait = may_block.then(|| blocking::begin_wait(self));
             let (group, protocol) = (self.state.route.store().group(), self.state.protocol);
             let completion =
                 self.proposer.propose(group, &mut self.batch, protocol, began, timeout).await;
@@ -343,27 +352,5 @@ impl Connection {
                 return (completion, None);
             }
         }
-    }
-}
-
-/// The error reply for a request that the group refused. Its code tells clients whether to retry.
-pub(crate) fn refusal_text(refusal: &Refusal) -> String {
-    match refusal {
-        Refusal::Overloaded => THROTTLED.into(),
-        Refusal::Busy => BUSY.into(),
-        Refusal::DiskFull => DISK_FULL.into(),
-        Refusal::Overwritten | Refusal::Closed => {
-            format!("TRYAGAIN {refusal}; the command was not executed")
-        }
-        Refusal::NotLeader(_) => format!("READONLY {refusal}"),
-        Refusal::Storage(reason) => format!("MISCONF {reason}"),
-        Refusal::NotReady(reason) => format!("TRYAGAIN {reason}"),
-        Refusal::TooFewNodes(reason) => format!("NOREPLICAS {reason}"),
-        Refusal::TooFewInSync { .. } => format!("NOREPLICAS {refusal}"),
-        Refusal::Invalid(reason) => format!("ERR {reason}"),
-        Refusal::Witness | Refusal::Corrupt | Refusal::Leaving | Refusal::Stopped => {
-            format!("CLUSTERDOWN {refusal}; ask another node")
-        }
-        _ => format!("CLUSTERDOWN {refusal}; the command was not executed, try again"),
     }
 }

@@ -23,6 +23,7 @@
 //! |---|---|
 //! | [`role_change`] | `REPLICAOF` and `FAILOVER` |
 //! | [`follower`], [`upstream`] | the replica's side |
+//! | `stream` | the primary's side |
 //! | [`frame`] | the wire format |
 //!
 //! The role, the history and the list of replicas belong to the store, and are in
@@ -31,4 +32,5 @@
 pub mod follower;
 pub mod frame;
 pub mod role_change;
+pub(crate) mod stream;
 pub mod upstream;

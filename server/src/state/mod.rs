@@ -5,6 +5,7 @@ pub mod auth;
 pub mod backups;
 pub mod client;
 pub mod cluster;
+mod command_id;
 pub mod events;
 pub mod overload;
 pub mod routing;
@@ -13,6 +14,8 @@ pub mod server;
 pub mod shutdown;
 pub mod stats;
 pub mod stores;
+pub(crate) mod takeover;
 
+pub(crate) use command_id::CommandId;
 pub use server::Server;
 pub use stores::{StandaloneStore, Store, Stores};

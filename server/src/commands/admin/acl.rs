@@ -6,9 +6,9 @@ use strandline_redis::commands::{CATEGORIES, table};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 
+use super::numbers;
 use super::object::{help, subcommand_arity, unknown_subcommand};
-use super::{Next, numbers};
-use crate::commands::Context;
+use crate::commands::{Context, Next};
 use crate::state::Server;
 use crate::state::auth::{self, Users};
 

@@ -3,10 +3,10 @@
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 
+use super::numbers;
 use super::object::{help, subcommand_arity, unknown_subcommand};
-use super::{Next, numbers};
 use crate::backup::{self, job};
-use crate::commands::Context;
+use crate::commands::{Context, Next};
 
 type Result<T = Next> = std::result::Result<T, Failure>;
 

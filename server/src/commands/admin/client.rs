@@ -7,10 +7,10 @@ use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::Interrupt;
 
+use super::numbers;
 use super::object::{help, subcommand_arity, unknown_subcommand};
-use super::{Next, numbers};
 use crate::commands::session::tracking;
-use crate::commands::{Context, ReplyMode};
+use crate::commands::{Context, Next, ReplyMode};
 use crate::net::socket::Address;
 use crate::state::client::{Client, redirection};
 

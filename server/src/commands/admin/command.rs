@@ -1,11 +1,12 @@
 //! `COMMAND`: describes the command table to clients.
 
-use super::object::{help, subcommand_arity, unknown_subcommand};
-use super::{Command, Next, pattern, table};
-use crate::commands::Context;
 use strandline_redis::commands::numbered;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
+
+use super::object::{help, subcommand_arity, unknown_subcommand};
+use super::{Command, pattern, table};
+use crate::commands::{Context, Next};
 
 type Result<T = Next> = std::result::Result<T, Failure>;
 

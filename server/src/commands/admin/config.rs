@@ -1,11 +1,12 @@
 //! `CONFIG`: reads and changes the current settings.
 
-use super::object::{help, subcommand_arity, unknown_subcommand};
-use super::{Next, pattern};
-use crate::commands::Context;
-use crate::config::{ConfigError, Origin};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
+
+use super::object::{help, subcommand_arity, unknown_subcommand};
+use super::pattern;
+use crate::commands::{Context, Next};
+use crate::config::{ConfigError, Origin};
 
 type Result<T = Next> = std::result::Result<T, Failure>;
 

@@ -6,8 +6,8 @@ use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
-use super::{Next, numbers};
-use crate::commands::{Context, ReplyMode};
+use super::numbers;
+use crate::commands::{Context, Next, ReplyMode};
 use crate::state::Server;
 
 /// The Redis version whose commands and replies this server implements.

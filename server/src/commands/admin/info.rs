@@ -6,8 +6,7 @@
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
 
-use Section::{Keyspace, OfClient, OfServer};
-use strandline_node::clock;
+use strandline_node::{NodeId, clock};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Reply};
@@ -15,12 +14,14 @@ use strandline_redis::session::Topic;
 use strandline_wal::Space;
 
 use super::connection::REDIS_VERSION;
+use super::replication;
 use super::table::COMMANDS;
-use super::{Next, replication};
-use crate::commands::Context;
+use crate::commands::{Context, Next};
+use crate::monitor::status::Snapshot;
 use crate::state::stats::Stats;
 use crate::state::stats::figures::{self, CLIENTS, COUNTERS, Figures, MEMORY};
 use crate::state::{Server, Store};
+use Section::{Keyspace, OfClient, OfServer};
 
 /// The client that asks, as far as the description of the server depends on it.
 #[derive(Clone, Copy)]
@@ -94,6 +95,25 @@ pub(super) fn info(
     }
     reply.verbatim(&info_text(Audience::of(connection), args, None));
     Ok(Next::Continue)
+}
+
+/// `STATUS`: asks the other nodes for their state, and replies with that of the cluster as JSON.
+pub(super) fn status(
+    connection: &mut Context<'_>,
+    _: Args<'_>,
+    _: &mut Reply<'_>,
+) -> Result<Next, Failure> {
+    let server = connection.server.clone();
+    let is_tls = connection.state.route.is_tls();
+
+    let json = async move {
+        let mut status = Snapshot::gather(&server).await;
+        for node in &mut status.nodes {
+            node.address = server.peers.address(NodeId(node.id), &node.address, is_tls);
+        }
+        Ok(status.json())
+    };
+    Ok(Next::reply_later(json, |reply, json| reply.bulk(json.as_bytes())))
 }
 
 fn is_asked(args: Args<'_>, section: &str, is_default: bool) -> bool {

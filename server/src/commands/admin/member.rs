@@ -17,14 +17,13 @@
 
 use std::fmt::Write;
 
-use strandline_node::cluster::MapChange;
-use strandline_node::{NodeId, NodeInfo, NodeList, TICK};
+use strandline_node::cluster::{ChangeError, MapChange};
+use strandline_node::{Node, NodeId, NodeInfo, NodeList, TICK};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 use strandline_replication::{MemberRole, PeerStatus, Role, Status};
 
-use super::Next;
-use crate::commands::Context;
+use crate::commands::{Context, Next};
 use crate::monitor::status::peer_state;
 
 /// `MEMBER`
@@ -33,8 +32,10 @@ pub(super) fn member(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<Next, Failure> {
-    if (args.is(1, "move") || args.is(1, "cancel")) && connection.server.node().is_some() {
-        return Ok(Next::ChangeMap(crate::cluster::moves::command::parse(args)?));
+    if (args.is(1, "move") || args.is(1, "cancel"))
+        && let Some(node) = connection.server.node()
+    {
+        return Ok(propose(node, crate::cluster::moves::command::parse(args)?));
     }
     if args.is(1, "transfer") && args.len() <= 3 || args.is(1, "init") && args.len() == 2 {
         return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
@@ -45,13 +46,13 @@ pub(super) fn member(
         return Err(CommandError::Other(format!("CLUSTERDOWN {absence}").into()).into());
     }
     if args.is(1, "recover") {
-        return super::recover::parse(args);
+        return super::recover::recover(connection.server.node(), args);
     }
     if args.is(1, "mode") {
         return super::mode::mode(connection.server.node(), args, reply);
     }
     let standalone = || CommandError::other("ERR this node is standalone: it has no cluster");
-    connection.server.node().ok_or_else(standalone)?;
+    let node = connection.server.node().ok_or_else(standalone)?;
     if args.is(1, "list") && args.len() == 2 {
         let cluster = connection.state.route.require()?.group().status().cluster;
         let cluster = cluster.ok_or_else(standalone)?;
@@ -63,7 +64,7 @@ pub(super) fn member(
         return Ok(Next::Continue);
     }
     let change = match args.len() {
-        3 if args.is(1, "progress") => return Ok(Next::Progress(id(args.at(2))?)),
+        3 if args.is(1, "progress") => return Ok(progress(node, id(args.at(2))?)),
         3 | 4 if args.is(1, "remove") && (args.len() == 3 || args.is(3, "force")) => {
             MapChange::RemoveMember { node: id(args.at(2))?, is_forced: args.len() == 4 }
         }
@@ -74,7 +75,7 @@ pub(super) fn member(
             return Err(CommandError::other(text).into());
         }
     };
-    Ok(Next::ChangeMap(change))
+    Ok(propose(node, change))
 }
 
 fn parse_balancing(args: Args<'_>) -> Result<MapChange, CommandError> {
@@ -164,6 +165,26 @@ fn line(
         }
     }
     line
+}
+
+/// Makes a change of the cluster map, and replies once it is decided.
+pub(super) fn propose(node: &Node, change: MapChange) -> Next {
+    let node = node.clone();
+    Next::ok_later(async move {
+        node.change_map(change).await.map(drop).map_err(|error| match error {
+            strandline_node::Error::Map(ChangeError::NoQuorum) => format!("CLUSTERDOWN {error}"),
+            strandline_node::Error::Map(ChangeError::Overloaded) => format!("TRYAGAIN {error}"),
+            strandline_node::Error::Map(ChangeError::Unknown) => format!("UNKNOWN {error}"),
+            error => format!("ERR {error}"),
+        })
+    })
+}
+
+/// Replies with the work that is left after `subject` was added or began to leave.
+fn progress(node: &Node, subject: NodeId) -> Next {
+    let node = node.clone();
+    let left = async move { Ok(node.planner_progress(subject).await.unwrap_or_default()) };
+    Next::reply_later(left, |reply, left| reply.bulk(left.as_bytes()))
 }
 
 #[cfg(test)]

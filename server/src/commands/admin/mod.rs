@@ -10,11 +10,12 @@ mod command;
 mod config;
 mod connection;
 mod info;
+mod leadership;
 mod member;
 mod mode;
-pub(crate) mod recover;
+mod recover;
 mod replicaof;
-pub mod replication;
+pub(crate) mod replication;
 mod server;
 
 use std::sync::LazyLock;
@@ -25,8 +26,9 @@ use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::OwnedArgs;
 
-use crate::commands::Context;
 use crate::commands::session::{pubsub, transaction};
+use crate::commands::{Context, Next};
+use crate::state::CommandId;
 
 pub(crate) use self::command::describe_commands;
 pub(crate) use self::connection::named_database;
@@ -34,85 +36,17 @@ pub(crate) use self::connection::named_database;
 pub(crate) use info::{Audience, info_text};
 
 /// Executes a connection or administration command.
-pub type Handler = fn(&mut Context<'_>, Args<'_>, &mut Reply<'_>) -> Result<Next, Failure>;
+pub(crate) type Handler = fn(&mut Context<'_>, Args<'_>, &mut Reply<'_>) -> Result<Next, Failure>;
 
-/// The arguments of `WAIT` or `WAITAOF`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wait {
-    /// The number of replicas to wait for.
-    pub replicas: usize,
-    /// For `WAITAOF`, whether to wait for the leader's disk too. `None` for `WAIT`.
-    pub local: Option<bool>,
-    /// The timeout, or 0 to wait forever.
-    pub timeout_ms: u64,
-}
-
-/// The connection's next action after a connection or administration command.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Next {
-    /// Executes the next request.
-    Continue,
-    /// Executes the next request with a new view and the current time.
-    Refresh,
-    /// Replies to `CLIENT TRACKING ON` once the node learns of all changes.
-    StartTracking,
-    /// Executes the open transaction.
-    Exec,
-    /// Executes a command that may wait for other nodes, such as `CLUSTER` or `DATABASE`.
-    Cluster(OwnedArgs),
-    /// Executes a command that concerns all groups that the node leads, or all nodes.
-    Everywhere(OwnedArgs),
-    /// Sends the replies and closes the connection.
-    Close,
-    /// Passes a pause of this many milliseconds, or its end, to the other nodes, and replies.
-    Pause(u64),
-    /// Sleeps for this many milliseconds.
-    Sleep(u64),
-    /// Waits until all acknowledged writes are on disk.
-    Sync,
-    /// Waits until enough replicas have the client's writes, and replies with their number.
-    Replicas(Wait),
-    /// Sends a command to the cluster and replies with its result.
-    Command(strandline_node::AdminCommand),
-    /// Plans a recovery from a lost majority, and carries it out if the lost nodes are given.
-    Recover(Option<std::collections::BTreeSet<strandline_node::NodeId>>),
-    /// Changes the cluster map and replies with the result.
-    ChangeMap(strandline_node::cluster::MapChange),
-    /// Replies with the work that is left after this node was added or began to leave.
-    Progress(strandline_node::NodeId),
-    /// Asks the leader of a group to hand over to another node.
-    HandOver {
-        /// The group.
-        group: strandline_node::GroupId,
-        /// Its leader.
-        leader: strandline_node::NodeId,
-    },
-    /// Starts or stops following a primary and replies with the result.
-    Follow(crate::replicaof::role_change::RoleChange),
-    /// Turns this connection into a replication stream to a replica.
-    Stream(crate::state::stores::replication::replicas::Request),
-    /// Changes the replicated users and sends the reply.
-    Propose {
-        /// The opcode of the request.
-        opcode: u16,
-        /// Its arguments.
-        arguments: Vec<String>,
-    },
-    /// Asks the other nodes for their state, and replies with the status of the cluster as JSON.
-    Status,
-    /// Asks the server to stop.
-    Shutdown,
-}
-
-/// Returns the handler of the command at `position` in the command table.
+/// Returns the handler of the command `id`.
 ///
 /// # Panics
 ///
 /// If that command is a data command.
-pub fn handler(position: usize) -> Handler {
+pub(crate) fn handler(id: CommandId) -> Handler {
     static HANDLERS: LazyLock<Vec<Option<Handler>>> =
         LazyLock::new(|| COMMANDS.iter().map(|command| by_name(command.name)).collect());
-    HANDLERS[position].expect("every server command has a handler")
+    HANDLERS[id.index()].expect("every server command has a handler")
 }
 
 fn by_name(name: &str) -> Option<Handler> {
@@ -144,7 +78,7 @@ fn by_name(name: &str) -> Option<Handler> {
         "command" => command::command,
         "config" => config::config,
         "info" => info::info,
-        "status" => |_, _, _| Ok(Next::Status),
+        "status" => info::status,
         "time" => server::time,
         "slowlog" => server::slowlog,
         "latency" => server::latency,

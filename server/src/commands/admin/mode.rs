@@ -15,7 +15,7 @@ use strandline_node::{GroupId, Hop, Mode, ModeChange, ModeStatus, Node, NodeId};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 
-use super::Next;
+use crate::commands::Next;
 
 pub(super) fn mode(
     node: Option<&Node>,
@@ -24,7 +24,7 @@ pub(super) fn mode(
 ) -> Result<Next, Failure> {
     let node = node.ok_or(CommandError::other("ERR this node is standalone: it has no cluster"))?;
     if args.len() > 2 {
-        return Ok(Next::ChangeMap(MapChange::SetMode(parse_change(args)?)));
+        return Ok(super::member::propose(node, MapChange::SetMode(parse_change(args)?)));
     }
     let map = node.map().ok_or(CommandError::other("CLUSTERDOWN this node is fenced"))?;
     reply.array(map.groups.len());

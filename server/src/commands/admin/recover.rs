@@ -13,25 +13,24 @@ use strandline_node::{Node, NodeId};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::Args;
 
-use super::Next;
 use super::member::id;
+use crate::commands::Next;
 
-pub(super) fn parse(args: Args<'_>) -> Result<Next, Failure> {
-    if args.len() == 2 {
-        return Ok(Next::Recover(None));
-    }
-    if !args.is(2, "confirm") {
+/// Plans a recovery from a lost majority, and carries it out if the lost nodes are given.
+pub(super) fn recover(node: Option<&Node>, args: Args<'_>) -> Result<Next, Failure> {
+    let lost = if args.len() == 2 {
+        None
+    } else if args.is(2, "confirm") {
+        Some((3..args.len()).map(|at| id(args.at(at))).collect::<Result<_, _>>()?)
+    } else {
         return Err(CommandError::other("ERR MEMBER RECOVER [CONFIRM [ID ...]]").into());
-    }
-    let lost = (3..args.len()).map(|at| id(args.at(at))).collect::<Result<_, _>>()?;
-    Ok(Next::Recover(Some(lost)))
+    };
+
+    Ok(Next::reply_later(run(node.cloned(), lost), |reply, json| reply.bulk(json.as_bytes())))
 }
 
 /// Plans a recovery, and carries it out if `lost` confirms it. Returns the plan or an error reply.
-pub(crate) async fn run(
-    node: Option<&Node>,
-    lost: Option<BTreeSet<NodeId>>,
-) -> Result<String, String> {
+async fn run(node: Option<Node>, lost: Option<BTreeSet<NodeId>>) -> Result<String, String> {
     let node = node.ok_or("ERR this node is standalone: it has no cluster")?;
     let plan = match lost {
         Some(lost) => node.recover(&lost).await,

@@ -9,14 +9,15 @@ use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 use strandline_replication::cluster::{SLOT_COUNT, SlotSet};
 
-use super::Next;
-use crate::commands::Context;
+use crate::commands::{Context, Next};
 use crate::config::{Config, Target, is_in_host};
+use crate::export::Export;
 use crate::replicaof::frame;
 use crate::replicaof::role_change::RoleChange;
+use crate::replicaof::stream::{ReplicaStream, Request};
 use crate::state::StandaloneStore;
 use crate::state::stores::replication::link_state::LinkState;
-use crate::state::stores::replication::replicas::{Lag, LogEnd, ReplicaInfo, Request};
+use crate::state::stores::replication::replicas::{Lag, LogEnd, ReplicaInfo};
 
 type Result<T = Next> = std::result::Result<T, Failure>;
 
@@ -73,6 +74,7 @@ pub(super) fn follow(
         );
         return Ok(Next::Continue);
     }
+    let stream = |request| Next::Stream(Box::new(ReplicaStream { store: store.clone(), request }));
     let node = u128::from_str_radix(&text(args, 3), 16).ok();
     if args.is(1, "from") && matches!(args.len(), 7 | 8) {
         // The host becomes part of INFO, so it must not contain separators.
@@ -82,14 +84,14 @@ pub(super) fn follow(
         let from = text(args, 5).parse().ok().map(Index);
         let timeline = u128::from_str_radix(&text(args, 6), 16).ok();
         if let (Some(node), Some(port), Some(from), Some(timeline)) = (node, port, from, timeline) {
-            return Ok(Next::Stream(Request::Entries { node, host, port, from, timeline }));
+            return Ok(stream(Request::Entries { node, host, port, from, timeline }));
         }
     }
     if args.is(1, "copy")
         && args.len() == 4
         && let Some(node) = node
     {
-        return Ok(Next::Stream(Request::FullSync { node }));
+        return Ok(stream(Request::FullSync { node }));
     }
     if args.is(1, "leave")
         && args.len() == 4
@@ -122,7 +124,7 @@ pub(super) fn sync(_: &mut Context<'_>, args: Args<'_>, _: &mut Reply<'_>) -> Re
     let list = args.get(1).and_then(|id| id.strip_prefix(b"after:")).map(String::from_utf8_lossy);
     let copied = list.map(|list| list.split_terminator(',').map(str::parse).collect()).transpose();
     let copied = copied.map_err(|_| CommandError::other("ERR Invalid position"))?;
-    Ok(Next::Stream(Request::Rdb { is_psync: args.len() > 1, slots, copied }))
+    Ok(Next::Stream(Box::new(Export { is_psync: args.len() > 1, slots, copied })))
 }
 
 /// `REPLCONF option value ...`. The accepted options only describe the receiver.

@@ -11,11 +11,11 @@ use strandline_redis::resp::{Args, Reply};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_replication::{PeerStatus, RecoveryStatus, Role, Status};
 
-use super::{Audience, Next, Wait, numbers, replicaof};
-use crate::commands::Context;
+use super::{Audience, leadership, numbers, replicaof};
+use crate::commands::{Context, Next, Wait};
 use crate::config::Target;
 use crate::monitor::status::peer_state;
-use crate::replicaof::role_change::RoleChange;
+use crate::replicaof::role_change::{self, RoleChange};
 use crate::state::Server;
 
 type Result = std::result::Result<Next, Failure>;
@@ -92,7 +92,7 @@ pub(super) fn replicaof(
         return Err(CommandError::other("ERR REPLICAOF not allowed in cluster mode.").into());
     }
     let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
-        return Ok(Next::Follow(change));
+        return Ok(change_role(connection, change));
     };
     let (leader, nodes, own) = (leader(&cluster), &cluster.nodes, cluster.nodes.own);
     let refusal = |text: String| Err(CommandError::Other(text.into()).into());
@@ -123,13 +123,22 @@ pub(super) fn replicaof(
             Ok(Next::Continue)
         }
         // The caller wants the target to lead. A leadership transfer does that safely.
-        Some(leader) if leader.id == own => Ok(Next::Command(AdminCommand::Transfer(asked.id))),
+        Some(leader) if leader.id == own => {
+            Ok(leadership::transfer(connection, AdminCommand::Transfer(asked.id)))
+        }
         _ => refusal(format!(
             "ERR the cluster elects its leader: {leads}; to change that, type FAILOVER TO {} on \
              the leader",
             asked.address.replace(':', " ")
         )),
     }
+}
+
+/// Changes the role of a standalone server, and replies with the result.
+fn change_role(connection: &Context<'_>, change: RoleChange) -> Next {
+    let server = connection.server.clone();
+    let changed = async move { role_change::change_role(&server, change).await };
+    Next::reply_later(changed, |reply, text| reply.simple(&text))
 }
 
 /// Returns whether `target` is the node's client address. All loopback names are equivalent.
@@ -165,9 +174,9 @@ pub(super) fn failover(
     }
     let (to, timeout) = replicaof::failover(args)?;
     let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
-        return Ok(Next::Follow(RoleChange::TransferLeadership { to, timeout }));
+        return Ok(change_role(connection, RoleChange::TransferLeadership { to, timeout }));
     };
-    let Some(to) = to else { return Ok(Next::Command(AdminCommand::StepDown)) };
+    let Some(to) = to else { return Ok(leadership::transfer(connection, AdminCommand::StepDown)) };
     let is_target = |node: &NodeInfo| {
         let address = connection.state.route.address(connection.server, node.id, &node.address);
         is_at(node, &to) || is_at(&NodeInfo { address, ..node.clone() }, &to)
@@ -175,7 +184,7 @@ pub(super) fn failover(
     let node = cluster.nodes.all().find(|node| is_target(node) && !node.is_witness);
     let node =
         node.ok_or(CommandError::other("ERR FAILOVER target HOST and PORT is not a replica."))?;
-    Ok(Next::Command(AdminCommand::Transfer(node.id)))
+    Ok(leadership::transfer(connection, AdminCommand::Transfer(node.id)))
 }
 
 /// `READONLY`: allows reads from this node's local state if it is at most `stale-read-max-ms` old.

@@ -1,17 +1,21 @@
 //! Commands about the server as a whole, such as `SLOWLOG`, `DEBUG` and `SHUTDOWN`.
 
-use super::connection::REDIS_VERSION;
-use super::object::{help, subcommand_arity, unknown_subcommand};
-use super::{Next, numbers};
-use crate::commands::Context;
-use crate::config::DebugAccess;
-use crate::net::is_public;
+use std::time::{Duration, Instant};
+
 use strandline_node::clock;
 use strandline_redis::commands::functions;
 use strandline_redis::commands::table::COMMANDS;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::OwnedArgs;
+
+use super::connection::REDIS_VERSION;
+use super::numbers;
+use super::object::{help, subcommand_arity, unknown_subcommand};
+use crate::commands::{Context, Next};
+use crate::config::DebugAccess;
+use crate::net::is_public;
+use crate::state::{Server, Store};
 
 type Result<T = Next> = std::result::Result<T, Failure>;
 
@@ -169,10 +173,14 @@ pub(super) fn debug(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Re
         (b"sleep", 3) => {
             let seconds = std::str::from_utf8(args.at(2)).ok().and_then(|text| text.parse().ok());
             let seconds: f64 = seconds.ok_or(CommandError::NotFloat)?;
-            let slept = std::time::Duration::try_from_secs_f64(seconds.clamp(0.0, SLEEP_MAX_S));
+            let slept = Duration::try_from_secs_f64(seconds.clamp(0.0, SLEEP_MAX_S));
             reply.ok();
             let ms = slept.map_or(0, |slept| u64::try_from(slept.as_millis()).unwrap_or(0));
-            return Ok(Next::Sleep(ms));
+            let sleep = async move {
+                tokio::time::sleep(Duration::from_millis(ms)).await;
+                Ok(())
+            };
+            return Ok(Next::reply_later(sleep, |_, ()| {}));
         }
         (b"digest", 2) => {
             let digest = connection.state.route.require()?.db().digest()?;
@@ -245,8 +253,35 @@ pub(super) fn shutdown(_: &mut Context<'_>, args: Args<'_>, _: &mut Reply<'_>) -
 }
 
 /// `SAVE`: replies when every acknowledged write is on disk. It writes no RDB file.
-pub(super) fn save(_: &mut Context<'_>, _: Args<'_>, _: &mut Reply<'_>) -> Result {
-    Ok(Next::Sync)
+pub(super) fn save(context: &mut Context<'_>, _: Args<'_>, _: &mut Reply<'_>) -> Result {
+    let server = context.server.clone();
+    Ok(Next::ok_later(async move {
+        wait_for_disk(&server).await.map_err(|why| format!("ERR not everything is on disk: {why}"))
+    }))
+}
+
+/// Waits, up to the write timeout, until everything applied so far is on disk.
+async fn wait_for_disk(server: &Server) -> std::result::Result<(), String> {
+    for store in server.stores() {
+        wait_for_store(&store, server.write_timeout()).await?;
+    }
+    Ok(())
+}
+
+async fn wait_for_store(store: &Store, timeout: Duration) -> std::result::Result<(), String> {
+    let wanted = store.db().applied();
+    let deadline = Instant::now() + timeout;
+    store.group().drive();
+    while store.db().durable() < wanted {
+        if let Some(reason) = store.group().failure() {
+            return Err(reason.to_string());
+        }
+        if Instant::now() >= deadline {
+            return Err("it takes longer than write-timeout-ms; try again".into());
+        }
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    Ok(())
 }
 
 /// `BGREWRITEAOF` is refused, because a backup script that trusted it would copy a file that was

@@ -7,9 +7,9 @@ use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 use strandline_replication::cluster::Health;
 
-use super::{Master, View};
-use crate::commands::Context;
-use crate::commands::admin::{Audience, Next};
+use super::{Master, View, fail_over};
+use crate::commands::admin::Audience;
+use crate::commands::{Context, Next};
 use crate::state::Server;
 
 /// The commands that a connection on `sentinel-port` may use.
@@ -95,7 +95,9 @@ pub(crate) fn sentinel(
         ("failover", 3) => {
             let Master { group, leader, .. } = named()?;
             let leader = leader.ok_or_else(|| error("INPROG an election is in progress"))?;
-            return Ok(Next::HandOver { group: *group, leader });
+            let server = connection.server.clone();
+            let group = *group;
+            return Ok(Next::ok_later(async move { fail_over(&server, group, leader).await }));
         }
         (
             "myid"

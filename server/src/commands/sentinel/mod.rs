@@ -146,11 +146,7 @@ pub(crate) fn attach(server: &Arc<Server>, node: &Node) {
 /// # Errors
 ///
 /// The text of the error reply.
-pub(crate) async fn fail_over(
-    server: &Server,
-    group: GroupId,
-    leader: NodeId,
-) -> Result<(), String> {
+async fn fail_over(server: &Server, group: GroupId, leader: NodeId) -> Result<(), String> {
     let node = server.node().expect("only a cluster node knows a leader");
     let started = node.request(leader, service::FAILOVER, group.0.to_le_bytes().to_vec()).await;
     started.map(drop).map_err(|error| format!("NOGOODSLAVE the leader cannot hand over: {error}"))

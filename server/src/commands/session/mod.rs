@@ -2,6 +2,8 @@
 //! and tracking. The [connection](crate::connection::session) does the waiting and the delivery.
 
 mod claim;
+mod invalidations;
+pub(crate) mod messages;
 pub(crate) mod pubsub;
 pub(crate) mod tracking;
 pub(crate) mod transaction;

@@ -8,8 +8,7 @@ use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::{Subscriber, Topic, listed_len};
 
 use super::Session;
-use crate::commands::Context;
-use crate::commands::admin::Next;
+use crate::commands::{Context, Next};
 use crate::state::routing::peers::NAMES_LEN_MAX;
 
 /// The reply to a client of the proxy whose node does not get the messages of its channels.

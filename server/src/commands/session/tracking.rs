@@ -7,11 +7,10 @@ use strandline_node::clock::Randomness;
 use strandline_redis::commands::numbers;
 use strandline_redis::error::{CommandError, Result};
 use strandline_redis::resp::{Args, Reply, parse_unsigned};
-use strandline_redis::session::Broker;
+use strandline_redis::session::{Broker, Inbox};
 
 use crate::cluster::feeds;
-use crate::commands::Context;
-use crate::commands::admin::Next;
+use crate::commands::{Context, Next};
 use crate::state::client::{TrackingOptions, redirection};
 use crate::state::cluster::Feeds;
 use crate::state::routing::NO_REPLICA;
@@ -129,13 +128,25 @@ pub(crate) fn tracking(
     tracker.prefixes.extend(prefixes);
     let token = (options.ignores_own || !options.is_broadcast).then_some(tracker.token);
     state.proxy.iter_mut().for_each(|proxy| proxy.set_tracking(args.at(0), token));
+    let feeds = tracker.feeds.clone();
     state.session.report(context.client);
-
     if is_new {
-        return Ok(Next::StartTracking);
+        return Ok(start(feeds, context.client.inbox.clone()));
     }
     reply.ok();
     Ok(Next::Continue)
+}
+
+/// Ends the `CLIENT TRACKING ON` that has created the tracker. A feed begins by invalidating
+/// everything, which this client need not hear because it has cached nothing yet.
+fn start(feeds: Option<Arc<Feeds>>, inbox: Arc<Inbox>) -> Next {
+    Next::ok_later(async move {
+        if let Some(feeds) = feeds {
+            feeds::wait_until_open(&feeds).await;
+        }
+        inbox.take_own();
+        Ok(())
+    })
 }
 
 fn parse(

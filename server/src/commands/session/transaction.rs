@@ -8,8 +8,8 @@ use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::OwnedArgs;
 
 use super::{Claim, Session};
-use crate::commands::Context;
-use crate::commands::admin::Next;
+use crate::commands::{Context, Next};
+use crate::state::CommandId;
 use crate::state::client::Client;
 use crate::state::routing::{CROSS_SLOT, Miss, slot_of_command};
 
@@ -19,8 +19,8 @@ pub(crate) const DISCARDED: &str = "EXECABORT Transaction discarded because of";
 /// The commands of an open transaction.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
-    /// The position of each command in the table, and its arguments.
-    pub(crate) commands: Vec<(usize, OwnedArgs)>,
+    /// Each command, and its arguments.
+    pub(crate) commands: Vec<(CommandId, OwnedArgs)>,
     pub(crate) size: usize,
     pub(crate) has_writes: bool,
     pub(crate) has_scripts: bool,
@@ -38,7 +38,7 @@ impl Queue {
     }
 
     pub(crate) fn commands(&self) -> impl Iterator<Item = (&'static Command, Args<'_>)> {
-        self.commands.iter().map(|(place, args)| (&table::COMMANDS[*place], args.args()))
+        self.commands.iter().map(|(id, args)| (id.command(), args.args()))
     }
 
     /// Returns the data commands with their databases, if the transaction starts in `database`.
@@ -92,9 +92,10 @@ impl Session {
             return Err(Miss::permanent(CROSS_SLOT));
         }
         let watched = self.watches.slot.map(Ok);
-        let queued = queue.commands.iter().filter_map(|(place, args)| {
-            slot_of_command(&table::COMMANDS[*place], args.args()).transpose()
-        });
+        let queued = queue
+            .commands
+            .iter()
+            .filter_map(|(id, args)| slot_of_command(id.command(), args.args()).transpose());
         queued.chain(watched).try_fold(None, |first, slot| match (first, slot?) {
             (Some(first), slot) if first != slot => Err(Miss::permanent(CROSS_SLOT)),
             (_, slot) => Ok(Some(slot)),

@@ -8,7 +8,7 @@ use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::state::reader::{Lookups, Reader, Source};
 
-use crate::commands::State;
+use crate::commands::ClientState;
 
 /// The clock is read again after commands have run for this long.
 const CLOCK_REFRESH_INTERVAL: Duration = Duration::from_millis(1);
@@ -78,7 +78,7 @@ impl ReadState {
     /// read the wrong rows.
     pub(crate) fn execute(
         &mut self,
-        state: &State,
+        state: &ClientState,
         handler: ReadHandler,
         args: Args<'_>,
         is_single: bool,

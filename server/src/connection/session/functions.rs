@@ -9,7 +9,7 @@ use std::sync::Arc;
 use strandline_redis::commands::functions;
 use strandline_redis::resp::Args;
 
-use super::error_text;
+use super::{error_text, everywhere};
 use crate::commands::functions::combine;
 use crate::connection::Connection;
 use crate::connection::admission::READ_ONLY;
@@ -19,43 +19,41 @@ use crate::state::routing::NO_REPLICA;
 const NO_SLOTS: &str =
     "ERR this node has no slots; it will receive the libraries together with its first slots";
 
-impl Connection {
-    /// Executes a subcommand that needs the executor in `stores`, and returns the reply.
-    pub(super) async fn manage_functions(
-        &mut self,
-        mut stores: Vec<Arc<Store>>,
-        args: Args<'_>,
-    ) -> Vec<u8> {
-        let (is_change, route) = (functions::is_change(args), &self.state.route);
-        let refusal = match route.is_sharded() {
-            true if is_change && stores.iter().any(|it| !it.is_leader()) => Some(READ_ONLY.into()),
-            true => route.check_all(&self.server, is_change).err().map(|miss| miss.text),
-            false => stores.is_empty().then(|| NO_REPLICA.into()),
-        };
-        if let Some(text) = refusal {
-            return self.encode_reply(|reply| reply.error(&text));
-        }
-        if stores.is_empty() {
-            return self.manage_without_slots(args);
-        }
-
-        if !is_change {
-            stores.truncate(1);
-        }
-        let mut replies = Vec::new();
-        for store in stores {
-            replies.push(self.execute_unsealed(store, args).await);
-        }
-        combine(replies)
+/// Executes a subcommand that needs the executor in `stores`, and returns the reply.
+pub(super) async fn manage_functions(
+    connection: &mut Connection,
+    mut stores: Vec<Arc<Store>>,
+    args: Args<'_>,
+) -> Vec<u8> {
+    let (is_change, route) = (functions::is_change(args), &connection.state.route);
+    let refusal = match route.is_sharded() {
+        true if is_change && stores.iter().any(|it| !it.is_leader()) => Some(READ_ONLY.into()),
+        true => route.check_all(&connection.server, is_change).err().map(|miss| miss.text),
+        false => stores.is_empty().then(|| NO_REPLICA.into()),
+    };
+    if let Some(text) = refusal {
+        return connection.encode_reply(|reply| reply.error(&text));
+    }
+    if stores.is_empty() {
+        return manage_without_slots(connection, args);
     }
 
-    fn manage_without_slots(&self, args: Args<'_>) -> Vec<u8> {
-        self.encode_reply(|reply| match functions::is_change(args) {
-            // `redis-cli --cluster add-node` restores the libraries of the cluster on a new node.
-            true if args.is(1, "flush") || args.is(1, "restore") => reply.ok(),
-            true => reply.error(NO_SLOTS),
-            false => functions::inspect(None, args, reply)
-                .unwrap_or_else(|failure| reply.error(&error_text(&self.server, failure))),
-        })
+    if !is_change {
+        stores.truncate(1);
     }
+    let mut replies = Vec::new();
+    for store in stores {
+        replies.push(everywhere::execute_unsealed(connection, store, args).await);
+    }
+    combine(replies)
+}
+
+fn manage_without_slots(connection: &Connection, args: Args<'_>) -> Vec<u8> {
+    connection.encode_reply(|reply| match functions::is_change(args) {
+        // `redis-cli --cluster add-node` restores the libraries of the cluster on a new node.
+        true if args.is(1, "flush") || args.is(1, "restore") => reply.ok(),
+        true => reply.error(NO_SLOTS),
+        false => functions::inspect(None, args, reply)
+            .unwrap_or_else(|failure| reply.error(&error_text(&connection.server, failure))),
+    })
 }

@@ -1,44 +1,49 @@
-//! Executes transactions, blocking commands and routed commands, and delivers messages and
-//! invalidations. Their logic is in [`strandline_redis::executor`] and
-//! [`strandline_redis::session`], and their state in [`commands::session`](crate::commands::session).
-//! This module adds the sockets and the waiting.
+//! The commands that take more than one step: transactions, blocking commands, `WAIT`, forwarded
+//! commands, and those that span several groups.
+//!
+//! Each module drives a connection through the few operations that the connection offers: choose a
+//! store, read, propose a batch and send. The logic of the commands is in
+//! [`strandline_redis::executor`], and a client's state is in its `Session`.
 
 pub(super) mod blocking;
-mod forwarding;
+pub(super) mod copies;
+pub(super) mod everywhere;
+pub(super) mod forwarding;
 mod functions;
-mod pubsub;
-mod routed;
-mod tracking;
-mod transaction;
+pub(super) mod transaction;
+pub(super) mod users;
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use strandline_engine::Error;
 use strandline_node::disk_reads;
-use strandline_redis::commands::{Handler, table};
+use strandline_redis::commands::Handler;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_redis::session::OwnedArgs;
+use strandline_redis::slots::Closed;
 use strandline_redis::state::reader::{Reader, Source};
 use tokio::sync::oneshot;
 
 use super::Connection;
 use crate::state::stores::with_view;
-use crate::state::{Server, Store};
+use crate::state::{CommandId, Server, Store};
 
-/// The result of [`Connection::read_together`].
+/// The result of a [`ReadJob`].
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     /// The concatenated replies.
     pub(super) replies: Vec<u8>,
     /// Whether [`Reader::needs_upkeep`] holds for a command.
     pub(super) needs_upkeep: bool,
+    /// The first slot that was not open. The reply of its command is an error.
+    pub(super) closed: Option<Closed>,
 }
 
 /// Read commands and everything that they need, so that any thread can execute them.
-struct ReadJob {
+pub(super) struct ReadJob {
     server: Arc<Server>,
     store: Arc<Store>,
     client: u64,
@@ -48,8 +53,36 @@ struct ReadJob {
 }
 
 impl ReadJob {
+    /// Prepares reads in the current store. The replies follow the header of an array if `is_array`.
+    pub(super) fn new(connection: &mut Connection, is_array: bool) -> ReadJob {
+        ReadJob {
+            server: connection.server.clone(),
+            store: connection.state.route.store().clone(),
+            client: connection.client.id,
+            protocol: connection.state.protocol,
+            seed: connection.randomness.draw(),
+            is_array,
+        }
+    }
+
+    /// Executes the commands on a thread that may wait for the disk. The other connections of this
+    /// thread continue meanwhile.
+    pub(super) async fn run_on_disk_thread(self, commands: &[(usize, Args<'_>)]) -> Reads {
+        let copy = |(database, args): &(usize, Args<'_>)| (*database, OwnedArgs::new(args.from(0)));
+        let owned: Vec<_> = commands.iter().map(copy).collect();
+
+        let (sender, receiver) = oneshot::channel();
+        disk_reads::spawn(move || {
+            let commands: Vec<_> =
+                owned.iter().map(|(database, args)| (*database, args.args())).collect();
+            // The client may have left.
+            let _ = sender.send(self.run(&commands, true));
+        });
+        receiver.await.ok().flatten().expect("a read that may wait ends with a reply")
+    }
+
     /// Returns `None` if a command needs the disk and `may_wait` is false.
-    fn run(&self, commands: &[(usize, Args<'_>)], may_wait: bool) -> Option<Reads> {
+    pub(super) fn run(&self, commands: &[(usize, Args<'_>)], may_wait: bool) -> Option<Reads> {
         let (redis, now_ms, mut scratch) = (self.store.redis(), self.store.now_ms(), Vec::new());
         with_view(&self.store, |view| {
             let in_memory = (!may_wait).then(|| view.without_waiting());
@@ -60,8 +93,8 @@ impl ReadJob {
                 reply.array(commands.len());
             }
             for (number, &(database, args)) in (0..).zip(commands) {
-                let place = table::index_of(args.at(0)).expect("the command was found before");
-                let Handler::Read(handler) = table::COMMANDS[place].handler else {
+                let id = CommandId::of(args.at(0));
+                let Handler::Read(handler) = id.command().handler else {
                     unreachable!("the caller passes only read commands")
                 };
                 let (database, seed) = (redis.directory.get(database), self.seed ^ number);
@@ -75,57 +108,24 @@ impl ReadJob {
                 };
                 let (sender, error) = (Sender::Client(self.client), error.as_ref());
                 let (elapsed, lookups) = (started.elapsed(), reader.lookups);
-                self.server.record(&Executed { place, args, sender, elapsed, lookups, error });
-                error.inspect(|error| reply.error(&error.to_string()));
+                self.server.record(&Executed {
+                    place: id.index(),
+                    args,
+                    sender,
+                    elapsed,
+                    lookups,
+                    error,
+                });
+                if let Some(error) = error {
+                    reply.error(&error.to_string());
+                }
+                if let Some(CommandError::Closed(closed)) = error {
+                    reads.closed.get_or_insert(*closed);
+                }
                 reads.needs_upkeep |= reader.needs_upkeep();
             }
             Some(reads)
         })
-    }
-}
-
-impl Connection {
-    /// Executes read commands, each with its database, against one view. The replies follow the
-    /// header of an array if `is_array`.
-    pub(super) async fn read_together(
-        &mut self,
-        commands: &[(usize, Args<'_>)],
-        is_array: bool,
-    ) -> Reads {
-        match self.read_job(is_array).run(commands, false) {
-            Some(reads) => reads,
-            None => self.read_from_disk(commands, is_array).await,
-        }
-    }
-
-    /// Like [`read_together`](Self::read_together), on a thread that may wait for the disk. The
-    /// other connections of this thread continue meanwhile.
-    pub(super) async fn read_from_disk(
-        &mut self,
-        commands: &[(usize, Args<'_>)],
-        is_array: bool,
-    ) -> Reads {
-        let copy = |(database, args): &(usize, Args<'_>)| (*database, OwnedArgs::new(args.from(0)));
-        let (job, owned) = (self.read_job(is_array), commands.iter().map(copy).collect::<Vec<_>>());
-        let (sender, receiver) = oneshot::channel();
-        disk_reads::spawn(move || {
-            let commands: Vec<_> =
-                owned.iter().map(|(database, args)| (*database, args.args())).collect();
-            // The client may have left.
-            let _ = sender.send(job.run(&commands, true));
-        });
-        receiver.await.ok().flatten().expect("a read that may wait ends with a reply")
-    }
-
-    fn read_job(&mut self, is_array: bool) -> ReadJob {
-        ReadJob {
-            server: self.server.clone(),
-            store: self.state.route.store().clone(),
-            client: self.client.id,
-            protocol: self.state.protocol,
-            seed: self.randomness.draw(),
-            is_array,
-        }
     }
 }
 

@@ -9,23 +9,23 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use strandline_client::split_array;
-use strandline_redis::commands::{Command, Trait, numbers, table};
+use strandline_redis::commands::{Command, Trait, numbers};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::{CommandError, Result};
 use strandline_redis::executor::{Executed, OPCODE_TRANSACTION, OPCODE_WATCH, Sender, Transaction};
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::OwnedArgs;
-use strandline_redis::slots::Closed;
 use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 
-use super::{error_text, into_error};
-use crate::commands::Context;
-use crate::commands::admin::{self, Next, Wait};
+use super::{copies, error_text, into_error};
 use crate::commands::session::Claim;
 use crate::commands::session::transaction::{DISCARDED, Queue, Watches, selected_by};
+use crate::commands::{Context, Next, Wait, admin};
 use crate::connection::batch::{Role, append_reply};
 use crate::connection::proposal::with_source;
+use crate::connection::routing::moving_text;
 use crate::connection::{Connection, Step, admission};
+use crate::state::CommandId;
 use crate::state::routing::NO_REPLICA;
 use crate::state::scripts::NO_SCRIPT;
 
@@ -50,283 +50,295 @@ enum Delivery {
     Merged,
 }
 
-impl Connection {
-    /// Adds the current request to the open transaction.
-    pub(in crate::connection) fn enqueue(&mut self, place: usize) -> Step {
-        let (command, args) = (&table::COMMANDS[place], self.input.args());
-        // The commands after `SELECT` would run in a database that the connection cannot enter.
-        let leaves_group = command.has(Trait::Selects)
-            && match numbers::database(args.at(1)) {
-                Ok(number) => number > 0 && self.state.route.is_sharded(),
-                Err(_) => admin::named_database(&self.server, args.at(1)).is_some(),
-            };
-        if leaves_group || !command.fits_transaction(args) {
-            return self.refuse("ERR Command not allowed inside a transaction");
-        }
-        if let Some(queue) = self.state.session.queue.as_mut().filter(|queue| !queue.is_aborted) {
-            let args = OwnedArgs::new(args.from(0));
-            queue.size += args.size();
-            if queue.size > QUEUE_LEN_MAX {
-                let text =
-                    format!("ERR the transaction is over the limit of {QUEUE_LEN_MAX} bytes");
-                return self.refuse(&text);
-            }
-            queue.has_writes |= command.may_write() || command.changes_functions(args.args());
-            queue.has_scripts |= command.is_scripting();
-            queue.needs_merging |= !command.has_data() && !command.has(Trait::Stateless);
-            queue.selected = selected_by(command, args.args()).or(queue.selected);
-            queue.commands.push((place, args));
-            self.state.session.report(&self.client);
-        }
-        self.respond(|reply| reply.simple("QUEUED"))
-    }
-
-    /// Adds the current request, which is `WATCH key [key ...]`, to the batch.
-    pub(in crate::connection) fn collect_watch(&mut self) -> Step {
-        let ticket = self.draw_ticket();
-        let args = self.input.args();
-        let (header, mut envelope) = self.request_start(OPCODE_WATCH, true, slot_of(args.at(1)), 0);
-        let (watches, store) = (&mut self.state.session.watches, self.state.route.store());
-        let size: usize = args.from(1).map(|key| key.len() + WATCH_OVERHEAD).sum();
-        if watches.size + size > WATCHES_LEN_MAX {
-            return self.refuse(&format!(
-                "ERR the watched keys are over the limit of {WATCHES_LEN_MAX} bytes"
-            ));
-        }
-        watches.size += size;
-        let first = *watches.slot.get_or_insert(header.slot);
-        watches.spans_slots |= args.from(1).any(|key| slot_of(key) != first);
-
-        let is_first = watches.claim.is_none();
-        let claim = watches.claim.get_or_insert_with(|| Claim::new(store, ticket).into()).clone();
-        watches.is_broken |= !claim.is_in(store);
-        envelope.ticket = claim.ticket();
-        let flag = [u8::from(is_first)];
-        let arguments = [&flag[..]].into_iter().chain(args.from(1));
-        let (role, is_muted) = (Role::Watch { claim, is_first }, self.state.take_muting());
-        self.batch.push((header, envelope), arguments, role, (self.output.len(), is_muted));
-        self.collected()
-    }
-
-    /// Adds the open transaction to the batch.
-    pub(in crate::connection) fn collect_exec(&mut self) -> Step {
-        let (queue, watches) = self.state.session.end_transaction(&self.client);
-        if let Some(reply) = self.check_transaction(&queue, &watches) {
-            return self.respond(|out| out.raw(&reply));
-        }
-        for (place, args) in &queue.commands {
-            self.server.stats.commands[*place].calls.fetch_add(1, Ordering::Relaxed);
-            self.show_to_monitors(args.args());
-        }
-        self.show_to_monitors(self.input.args());
-        let is_muted = self.state.take_muting();
-        self.push_transaction(&queue, watches, Delivery::Whole { is_muted });
-        self.collected()
-    }
-
-    /// Returns the reply to `EXEC` if it is certain that the transaction cannot run.
-    fn check_transaction(&self, queue: &Queue, watches: &Watches) -> Option<Vec<u8>> {
-        let error = |text: &str| {
-            self.server.stats.count_error(text);
-            Some(self.encode_reply(|reply| reply.error(text)))
+/// Adds the current request to the open transaction.
+pub(in crate::connection) fn enqueue(connection: &mut Connection, id: CommandId) -> Step {
+    let (command, args) = (id.command(), connection.input.args());
+    // The commands after `SELECT` would run in a database that the connection cannot enter.
+    let leaves_group = command.has(Trait::Selects)
+        && match numbers::database(args.at(1)) {
+            Ok(number) => number > 0 && connection.state.route.is_sharded(),
+            Err(_) => admin::named_database(&connection.server, args.at(1)).is_some(),
         };
-        // Permissions and the role of the node may have changed since the commands were queued.
-        let (flags, login) = (self.server.admission_flags(), &self.state.login);
-        let mut database = self.state.database;
-        for (command, args) in queue.commands() {
-            database = selected_by(command, args).unwrap_or(database);
-            if let Err(denied) = login.check(command, args, database) {
-                let denied = login.deny(denied, &self.server.users, &self.client);
-                return error(&format!("{DISCARDED}: {denied}"));
-            }
-            if let Some(text) = admission::refused_now(command, flags) {
-                return error(&format!("{DISCARDED}: {text}"));
-            }
+    if leaves_group || !command.fits_transaction(args) {
+        return connection.refuse("ERR Command not allowed inside a transaction");
+    }
+    if let Some(queue) = connection.state.session.queue.as_mut().filter(|queue| !queue.is_aborted) {
+        let args = OwnedArgs::new(args.from(0));
+        queue.size += args.size();
+        if queue.size > QUEUE_LEN_MAX {
+            let text = format!("ERR the transaction is over the limit of {QUEUE_LEN_MAX} bytes");
+            return connection.refuse(&text);
         }
+        queue.has_writes |= command.may_write() || command.changes_functions(args.args());
+        queue.has_scripts |= command.is_scripting();
+        queue.needs_merging |= !command.has_data() && !command.has(Trait::Stateless);
+        queue.selected = selected_by(command, args.args()).or(queue.selected);
+        queue.commands.push((id, args));
+        connection.state.session.report(&connection.client);
+    }
+    connection.respond(|reply| reply.simple("QUEUED"))
+}
 
-        if !queue.commands().any(|(command, _)| command.has_data() || command.is_scripting())
-            && watches.is_empty()
-        {
-            return None;
+/// Adds the current request, which is `WATCH key [key ...]`, to the batch.
+pub(in crate::connection) fn collect_watch(connection: &mut Connection) -> Step {
+    let ticket = connection.draw_ticket();
+    let args = connection.input.args();
+    let (header, mut envelope) =
+        connection.request_start(OPCODE_WATCH, true, slot_of(args.at(1)), 0);
+    let (watches, store) = (&mut connection.state.session.watches, connection.state.route.store());
+    let size: usize = args.from(1).map(|key| key.len() + WATCH_OVERHEAD).sum();
+    if watches.size + size > WATCHES_LEN_MAX {
+        return connection.refuse(&format!(
+            "ERR the watched keys are over the limit of {WATCHES_LEN_MAX} bytes"
+        ));
+    }
+    watches.size += size;
+    let first = *watches.slot.get_or_insert(header.slot);
+    watches.spans_slots |= args.from(1).any(|key| slot_of(key) != first);
+
+    let is_first = watches.claim.is_none();
+    let claim = watches.claim.get_or_insert_with(|| Claim::new(store, ticket).into()).clone();
+    watches.is_broken |= !claim.is_in(store);
+    envelope.ticket = claim.ticket();
+    let flag = [u8::from(is_first)];
+    let arguments = [&flag[..]].into_iter().chain(args.from(1));
+    let (role, is_muted) = (Role::Watch { claim, is_first }, connection.state.take_muting());
+    connection.batch.push((header, envelope), arguments, role, (connection.output.len(), is_muted));
+    connection.collected()
+}
+
+/// Adds the open transaction to the batch.
+pub(in crate::connection) fn collect_exec(connection: &mut Connection) -> Step {
+    let (queue, watches) = connection.state.session.end_transaction(&connection.client);
+    if let Some(reply) = check_transaction(connection, &queue, &watches) {
+        return connection.respond(|out| out.raw(&reply));
+    }
+    for (id, args) in &queue.commands {
+        connection.server.stats.commands[id.index()].calls.fetch_add(1, Ordering::Relaxed);
+        connection.show_to_monitors(args.args());
+    }
+    connection.show_to_monitors(connection.input.args());
+    let is_muted = connection.state.take_muting();
+    push_transaction(connection, &queue, watches, Delivery::Whole { is_muted });
+    connection.collected()
+}
+
+/// Returns the reply to `EXEC` if it is certain that the transaction cannot run.
+fn check_transaction(connection: &Connection, queue: &Queue, watches: &Watches) -> Option<Vec<u8>> {
+    let error = |text: &str| {
+        connection.server.stats.count_error(text);
+        Some(connection.encode_reply(|reply| reply.error(text)))
+    };
+    // Permissions and the role of the node may have changed since the commands were queued.
+    let (flags, login) = (connection.server.admission_flags(), &connection.state.login);
+    let mut database = connection.state.database;
+    for (command, args) in queue.commands() {
+        database = selected_by(command, args).unwrap_or(database);
+        if let Err(denied) = login.check(command, args, database) {
+            let denied = login.deny(denied, &connection.server.users, &connection.client);
+            return error(&format!("{DISCARDED}: {denied}"));
         }
-        let Some(store) = self.state.route.get() else { return error(NO_REPLICA) };
-        let is_elsewhere = watches.claim.as_ref().is_some_and(|claim| !claim.is_in(store));
-        (watches.is_broken || is_elsewhere).then(|| self.encode_reply(|reply| reply.null_array()))
+        if let Some(text) = admission::refused_now(command, flags) {
+            return error(&format!("{DISCARDED}: {text}"));
+        }
     }
 
-    /// Adds the request for a transaction to the batch.
-    fn push_transaction(&mut self, queue: &Queue, watches: Watches, delivery: Delivery) {
-        let is_whole = delivery != Delivery::Merged;
-        let receivers = queue.commands().enumerate().filter(|_| is_whole);
-        let receivers = receivers
-            .filter_map(|(at, (command, args))| Some((at, self.local_receivers(command, args)?)))
-            .collect();
-
-        // The script cache belongs to this node, so it is consulted here and in order.
-        let commands = queue.commands().filter(|(command, _)| is_whole || is_in_request(command));
-        let steps: Vec<_> =
-            commands.map(|(command, args)| (args, self.resolve_script(command, args))).collect();
-        let mut transaction = Transaction::default();
-        for (args, resolved) in &steps {
-            match resolved {
-                None => transaction.push(args.from(0)),
-                Some(Ok(command)) => transaction.push(command.args().from(0)),
-                Some(Err(reply)) => transaction.push_reply(reply),
-            }
-        }
-
-        let is_brief = queue.commands().all(|(command, _)| command.is_brief());
-        let seed = self.randomness.draw();
-        let (header, mut envelope) = self.request_start(OPCODE_TRANSACTION, is_brief, 0, seed);
-        envelope.ticket = watches.claim.as_ref().map_or(0, |claim| claim.ticket());
-        let user = if queue.has_scripts { self.state.login.description() } else { &[] };
-        let arguments = [user].into_iter().chain(transaction.arguments());
-        let role =
-            Role::Transaction { has_scripts: queue.has_scripts, watch: watches.claim, receivers };
-        let is_muted = delivery == Delivery::Whole { is_muted: true };
-        self.batch.push((header, envelope), arguments, role, (self.output.len(), is_muted));
+    if !queue.commands().any(|(command, _)| command.has_data() || command.is_scripting())
+        && watches.is_empty()
+    {
+        return None;
     }
+    let Some(store) = connection.state.route.get() else { return error(NO_REPLICA) };
+    let is_elsewhere = watches.claim.as_ref().is_some_and(|claim| !claim.is_in(store));
+    (watches.is_broken || is_elsewhere).then(|| connection.encode_reply(|reply| reply.null_array()))
+}
 
-    /// Returns the command that replaces a scripting command of a transaction, or else its reply.
-    fn resolve_script(
-        &self,
-        command: &Command,
-        args: Args<'_>,
-    ) -> Option<Result<OwnedArgs, Vec<u8>>> {
-        let scripts = &self.server.scripts;
-        if command.names_script() {
-            let missing = || self.encode_reply(|reply| reply.error(NO_SCRIPT));
-            return Some(
-                scripts
-                    .source(args.at(1))
-                    .map(|source| with_source(args, &source))
-                    .ok_or_else(missing),
-            );
-        }
-        if command.carries_script() {
-            scripts.remember(args.at(1));
-        } else if command.has(Trait::ManagesScripts) {
-            return Some(Err(self.encode_reply(|reply| {
-                let managed = scripts.manage(args, reply);
-                managed.unwrap_or_else(|failure| reply.error(&error_text(&self.server, failure)));
-            })));
-        }
-        None
-    }
-
-    /// Executes the open transaction by itself. Returns false if the connection must close.
-    pub(in crate::connection) async fn execute_transaction(&mut self) -> bool {
-        let (queue, watches) = self.state.session.end_transaction(&self.client);
-        let (replies, is_from_executor) = match self.check_transaction(&queue, &watches) {
-            Some(reply) => (reply, false),
-            None => match self.read_transaction(&queue, &watches).await {
-                Some(replies) => (replies, false),
-                None => {
-                    let push =
-                        |this: &mut Self| this.push_transaction(&queue, watches, Delivery::Merged);
-                    (self.execute_alone(push).await, true)
-                }
-            },
-        };
-
-        let mut stays_open = true;
-        match split_array(&replies) {
-            Some(mut elements) => {
-                // The executor has followed `SELECT` too, but the connection gives its own reply.
-                let mut sent = queue.commands().filter(|(command, _)| is_in_request(command));
-                elements.retain(|_| {
-                    !is_from_executor
-                        || sent.next().is_some_and(|(command, _)| !command.has(Trait::Selects))
-                });
-                stays_open = self.merge_replies(&queue, elements).await;
-            }
-            None => self.output.extend_from_slice(&replies),
-        }
-        self.show_to_monitors(OwnedArgs::new([&b"exec"[..]]).args());
-        stays_open
-    }
-
-    /// Returns the array of the replies of the data commands, or an error, unless the transaction
-    /// needs the executor.
-    async fn read_transaction(&mut self, queue: &Queue, watches: &Watches) -> Option<Vec<u8>> {
-        if queue.has_writes || queue.has_scripts || !watches.is_empty() {
-            return None;
-        }
-        let commands = queue.data_commands(self.state.database);
-        if commands.is_empty() {
-            return Some(self.encode_reply(|reply| reply.array(0)));
-        }
-        if !self.is_readable()
-            && let Err(text) = self.confirm_read().await
-        {
-            return Some(self.encode_reply(|reply| reply.error(&text)));
-        }
-
-        let reads = self.read_together(&commands, true).await;
-        if reads.needs_upkeep && self.may_do_upkeep() {
-            return None;
-        }
-        let parts = self.state.route.is_sharded().then(|| split_array(&reads.replies)).flatten();
-        let closed = parts.into_iter().flatten().find_map(Closed::parse);
-        let moving = |closed| Closed { is_sealed: true, ..closed }.to_string();
-        Some(closed.map_or(reads.replies, |closed| {
-            self.encode_reply(|reply| reply.error(&moving(closed)))
-        }))
-    }
-
-    /// Writes the reply of `EXEC`, running each server command when its position is reached.
-    /// Returns false if the connection must close.
-    async fn merge_replies(&mut self, queue: &Queue, data_replies: Vec<&[u8]>) -> bool {
-        Reply::new(&mut self.output, self.state.protocol).array(queue.len());
-        let (mut data_replies, mut stays_open) = (data_replies.into_iter(), true);
-        for (place, args) in &queue.commands {
-            self.server.stats.commands[*place].calls.fetch_add(1, Ordering::Relaxed);
-            self.show_to_monitors(args.args());
-            let command = &table::COMMANDS[*place];
-            if command.has_data() || command.is_scripting() {
-                let reply = data_replies.next().expect("each has a reply");
-                let receivers = self.local_receivers(command, args.args());
-                append_reply(&mut self.output, reply, receivers);
-                continue;
-            }
-            let next = match self.run_server_command(*place, args.args()) {
-                // A transaction cannot wait, and this shard knows nothing about the others.
-                Next::Replicas(wait) if self.state.is_proxied && self.state.route.is_sharded() => {
-                    let none = self.encode_copies(wait, strandline_node::Copies::default());
-                    self.output.extend_from_slice(&none);
-                    Next::Continue
-                }
-                Next::Replicas(wait) => Next::Replicas(Wait { replicas: 0, timeout_ms: 1, ..wait }),
-                next => next,
-            };
-            stays_open &= Box::pin(self.perform(next)).await;
-        }
-        stays_open
-    }
-
-    fn run_server_command(&mut self, place: usize, args: Args<'_>) -> Next {
-        let is_over_limit = self.output.len() > READ_REPLY_LEN_MAX;
-        let mut reply = Reply::new(&mut self.output, self.state.protocol);
-        // `SELECT` runs even when the reply is too large. The data commands queued after it have
-        // already run in the new database, so the connection must switch to it too.
-        if is_over_limit && !table::COMMANDS[place].has(Trait::Selects) {
-            let (limit, unit) = (READ_REPLY_LEN_MAX, "bytes in one reply");
-            reply.error(&CommandError::OverBudget { limit, unit }.to_string());
-            return Next::Continue;
-        }
-        let (server, mark) = (&*self.server, reply.mark());
-        let mut context = Context { server, client: &self.client, state: &mut self.state };
-        let started = Instant::now();
-        let done = admin::handler(place)(&mut context, args, &mut reply);
-        let done = done.map_err(|failure| into_error(server, failure));
-
-        let (sender, elapsed) = (Sender::Client(self.client.id), started.elapsed());
-        let (lookups, error) = (Default::default(), done.as_ref().err());
-        server.record(&Executed { place, args, sender, elapsed, lookups, error });
-        done.unwrap_or_else(|error| {
-            reply.rewind(mark);
-            reply.error(&error.to_string());
-            Next::Continue
+/// Adds the request for a transaction to the batch.
+fn push_transaction(
+    connection: &mut Connection,
+    queue: &Queue,
+    watches: Watches,
+    delivery: Delivery,
+) {
+    let is_whole = delivery != Delivery::Merged;
+    let receivers = queue.commands().enumerate().filter(|_| is_whole);
+    let receivers = receivers
+        .filter_map(|(at, (command, args))| {
+            Some((at, connection.state.local_receivers(&connection.server, command, args)?))
         })
+        .collect();
+
+    // The script cache belongs to this node, so it is consulted here and in order.
+    let commands = queue.commands().filter(|(command, _)| is_whole || is_in_request(command));
+    let steps: Vec<_> =
+        commands.map(|(command, args)| (args, resolve_script(connection, command, args))).collect();
+    let mut transaction = Transaction::default();
+    for (args, resolved) in &steps {
+        match resolved {
+            None => transaction.push(args.from(0)),
+            Some(Ok(command)) => transaction.push(command.args().from(0)),
+            Some(Err(reply)) => transaction.push_reply(reply),
+        }
     }
+
+    let is_brief = queue.commands().all(|(command, _)| command.is_brief());
+    let seed = connection.randomness.draw();
+    let (header, mut envelope) = connection.request_start(OPCODE_TRANSACTION, is_brief, 0, seed);
+    envelope.ticket = watches.claim.as_ref().map_or(0, |claim| claim.ticket());
+    let user = if queue.has_scripts { connection.state.login.description() } else { &[] };
+    let arguments = [user].into_iter().chain(transaction.arguments());
+    let role =
+        Role::Transaction { has_scripts: queue.has_scripts, watch: watches.claim, receivers };
+    let is_muted = delivery == Delivery::Whole { is_muted: true };
+    connection.batch.push((header, envelope), arguments, role, (connection.output.len(), is_muted));
+}
+
+/// Returns the command that replaces a scripting command of a transaction, or else its reply.
+fn resolve_script(
+    connection: &Connection,
+    command: &Command,
+    args: Args<'_>,
+) -> Option<Result<OwnedArgs, Vec<u8>>> {
+    let scripts = &connection.server.scripts;
+    if command.names_script() {
+        let missing = || connection.encode_reply(|reply| reply.error(NO_SCRIPT));
+        return Some(
+            scripts.source(args.at(1)).map(|source| with_source(args, &source)).ok_or_else(missing),
+        );
+    }
+    if command.carries_script() {
+        scripts.remember(args.at(1));
+    } else if command.has(Trait::ManagesScripts) {
+        return Some(Err(connection.encode_reply(|reply| {
+            let managed = scripts.manage(args, reply);
+            managed.unwrap_or_else(|failure| reply.error(&error_text(&connection.server, failure)));
+        })));
+    }
+    None
+}
+
+/// Executes the open transaction by itself. Returns false if the connection must close.
+pub(in crate::connection) async fn execute_transaction(connection: &mut Connection) -> bool {
+    let (queue, watches) = connection.state.session.end_transaction(&connection.client);
+    let (replies, is_from_executor) = match check_transaction(connection, &queue, &watches) {
+        Some(reply) => (reply, false),
+        None => match read_transaction(connection, &queue, &watches).await {
+            Some(replies) => (replies, false),
+            None => {
+                let push = |this: &mut Connection| {
+                    push_transaction(this, &queue, watches, Delivery::Merged)
+                };
+                (connection.execute_alone(push).await, true)
+            }
+        },
+    };
+
+    let mut stays_open = true;
+    match split_array(&replies) {
+        Some(mut elements) => {
+            // The executor has followed `SELECT` too, but the connection gives its own reply.
+            let mut sent = queue.commands().filter(|(command, _)| is_in_request(command));
+            elements.retain(|_| {
+                !is_from_executor
+                    || sent.next().is_some_and(|(command, _)| !command.has(Trait::Selects))
+            });
+            stays_open = merge_replies(connection, &queue, elements).await;
+        }
+        None => connection.output.extend_from_slice(&replies),
+    }
+    connection.show_to_monitors(OwnedArgs::new([&b"exec"[..]]).args());
+    stays_open
+}
+
+/// Returns the array of the replies of the data commands, or an error, unless the transaction
+/// needs the executor.
+async fn read_transaction(
+    connection: &mut Connection,
+    queue: &Queue,
+    watches: &Watches,
+) -> Option<Vec<u8>> {
+    if queue.has_writes || queue.has_scripts || !watches.is_empty() {
+        return None;
+    }
+    let commands = queue.data_commands(connection.state.database);
+    if commands.is_empty() {
+        return Some(connection.encode_reply(|reply| reply.array(0)));
+    }
+    if !connection.is_readable()
+        && let Err(text) = connection.confirm_read().await
+    {
+        return Some(connection.encode_reply(|reply| reply.error(&text)));
+    }
+
+    let reads = connection.read_together(&commands, true).await;
+    if reads.needs_upkeep && connection.may_do_upkeep() {
+        return None;
+    }
+    Some(reads.closed.map_or(reads.replies, |closed| {
+        connection.encode_reply(|reply| reply.error(&moving_text(closed.slot)))
+    }))
+}
+
+/// Writes the reply of `EXEC`, running each server command when its position is reached.
+/// Returns false if the connection must close.
+async fn merge_replies(
+    connection: &mut Connection,
+    queue: &Queue,
+    data_replies: Vec<&[u8]>,
+) -> bool {
+    Reply::new(&mut connection.output, connection.state.protocol).array(queue.len());
+    let (mut data_replies, mut stays_open) = (data_replies.into_iter(), true);
+    for (id, args) in &queue.commands {
+        connection.server.stats.commands[id.index()].calls.fetch_add(1, Ordering::Relaxed);
+        connection.show_to_monitors(args.args());
+        let command = id.command();
+        if command.has_data() || command.is_scripting() {
+            let reply = data_replies.next().expect("each has a reply");
+            let receivers =
+                connection.state.local_receivers(&connection.server, command, args.args());
+            append_reply(&mut connection.output, reply, receivers);
+            continue;
+        }
+        let next = match run_server_command(connection, *id, args.args()) {
+            // A transaction cannot wait, and this shard knows nothing about the others.
+            Next::Replicas(wait)
+                if connection.state.is_proxied && connection.state.route.is_sharded() =>
+            {
+                let none =
+                    copies::encode_copies(connection, wait, strandline_node::Copies::default());
+                connection.output.extend_from_slice(&none);
+                Next::Continue
+            }
+            Next::Replicas(wait) => Next::Replicas(Wait { replicas: 0, timeout_ms: 1, ..wait }),
+            next => next,
+        };
+        stays_open &= Box::pin(connection.perform(next)).await;
+    }
+    stays_open
+}
+
+fn run_server_command(connection: &mut Connection, id: CommandId, args: Args<'_>) -> Next {
+    let is_over_limit = connection.output.len() > READ_REPLY_LEN_MAX;
+    let mut reply = Reply::new(&mut connection.output, connection.state.protocol);
+    // `SELECT` runs even when the reply is too large. The data commands queued after it have
+    // already run in the new database, so the connection must switch to it too.
+    if is_over_limit && !id.command().has(Trait::Selects) {
+        let (limit, unit) = (READ_REPLY_LEN_MAX, "bytes in one reply");
+        reply.error(&CommandError::OverBudget { limit, unit }.to_string());
+        return Next::Continue;
+    }
+    let (server, mark) = (&connection.server, reply.mark());
+    let mut context = Context { server, client: &connection.client, state: &mut connection.state };
+    let started = Instant::now();
+    let done = admin::handler(id)(&mut context, args, &mut reply);
+    let done = done.map_err(|failure| into_error(server, failure));
+
+    let (sender, elapsed) = (Sender::Client(connection.client.id), started.elapsed());
+    let (lookups, error) = (Default::default(), done.as_ref().err());
+    server.record(&Executed { place: id.index(), args, sender, elapsed, lookups, error });
+    done.unwrap_or_else(|error| {
+        reply.rewind(mark);
+        reply.error(&error.to_string());
+        Next::Continue
+    })
 }

@@ -91,12 +91,12 @@ impl Record {
 /// ```
 #[derive(Debug)]
 pub struct Events {
-    state: Mutex<State>,
+    state: Mutex<EventLog>,
     sender: broadcast::Sender<Record>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct EventLog {
     reporter: u64,
     /// The newest events, oldest first.
     recent: VecDeque<Record>,
@@ -125,7 +125,7 @@ impl Events {
         }
     }
 
-    fn publish(&self, mut state: MutexGuard<'_, State>, event: Event) {
+    fn publish(&self, mut state: MutexGuard<'_, EventLog>, event: Event) {
         let mut record = Record::new(event, state.reporter);
         if let Some(last) = record.condition.as_ref().and_then(|name| state.conditions.get(name)) {
             if last.begins() && record.begins() {
@@ -180,12 +180,12 @@ impl Events {
         self.lock().reporter = node;
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, EventLog> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
+impl EventLog {
     fn insert(&mut self, record: Record) {
         if let Some(name) = record.condition.as_ref().filter(|_| record.is_alert())
             && self.conditions.get(name).is_none_or(|last| last.time_ms < record.time_ms)

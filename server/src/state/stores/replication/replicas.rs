@@ -9,7 +9,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use strandline_engine::{Db, Index};
-use strandline_replication::cluster::SlotSet;
 
 /// The most replicas that are remembered. A new one displaces the one that has been disconnected
 /// longest.
@@ -91,38 +90,6 @@ impl ReplicaInfo {
         let silence = now.saturating_duration_since(self.heard);
         self.is_online() && silence.as_secs() <= lag_max.as_secs()
     }
-}
-
-/// A replica's request for a stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Request {
-    /// Asks for the entries from an index on.
-    Entries {
-        /// The replica's node id.
-        node: u128,
-        /// Its `replica-announce-ip`, if that is set.
-        host: Option<String>,
-        /// Its port for clients.
-        port: u16,
-        /// The first entry that it lacks.
-        from: Index,
-        /// The timeline of the preceding entry.
-        timeline: u128,
-    },
-    /// Asks for a checkpoint.
-    FullSync {
-        /// The replica's node id.
-        node: u128,
-    },
-    /// Asks for the data in the formats of Redis.
-    Rdb {
-        /// Whether the command is `PSYNC` and not `SYNC`.
-        is_psync: bool,
-        /// The slots of a sharded database.
-        slots: Option<SlotSet>,
-        /// If the receiver is an export, the positions that its copy has reached.
-        copied: Option<Vec<crate::state::stores::position::Position>>,
-    },
 }
 
 /// The connected and recently disconnected replicas.

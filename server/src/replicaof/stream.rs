@@ -4,22 +4,21 @@
 //! Only durable entries are sent, so a replica never has an entry that its primary could lose. The
 //! stream has no backlog buffer. It reads the log, which is retained for the [`Replicas`].
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_engine::{Checkpoint, Db, Index};
 use strandline_node::clock;
-use strandline_redis::resp::Reply;
 use strandline_redis::session::ReplicaFeed;
 use strandline_replication::FileOffer;
 use strandline_wal::Lsn;
 use tokio::io::AsyncReadExt;
 
-use super::Connection;
-use super::io::write_all;
 use crate::replicaof::frame::{self, Frame};
 use crate::state::StandaloneStore;
-use crate::state::stores::replication::replicas::{Replicas, Request};
+use crate::state::stores::replication::replicas::Replicas;
+use crate::state::takeover::{Ended, Socket, Streaming, Takeover, write_all};
 
 /// The longest interval between frames.
 const HEARTBEAT: Duration = Duration::from_secs(1);
@@ -33,9 +32,6 @@ const PART_LEN: usize = 256 << 10;
 /// The longest frame that is accepted from a replica.
 const INPUT_LEN_MAX: usize = 4096;
 
-/// Why a stream has ended.
-type Ended = Box<dyn std::error::Error>;
-
 /// Marks the replica as disconnected when it is dropped.
 struct Registration<'a>(&'a Replicas, u64);
 
@@ -45,82 +41,104 @@ impl Drop for Registration<'_> {
     }
 }
 
-impl Connection {
-    /// Streams to a replica until the connection ends.
-    pub(super) async fn stream_to_replica(&mut self, request: Request) {
-        // The replica's acknowledgements keep `timeout` from closing it.
-        self.slot.idle.set(true);
-        let ended = match (request, self.server.standalone().cloned()) {
-            (Request::Entries { node, host, port, from, timeline }, Some(store)) => {
-                self.stream_entries(&store, node, host, port, from, timeline).await
-            }
-            (Request::FullSync { node }, Some(store)) => self.stream_checkpoint(&store, node).await,
-            (Request::Rdb { is_psync, slots, copied }, _) => {
-                self.stream_rdb(is_psync, slots, copied).await
-            }
-            (_, None) => Err("a cluster node has no REPLICAOF replicas".into()),
-        };
-        if let Err(reason) = ended {
-            tracing::info!(client = %self.client.address, %reason, "stopped streaming to a replica");
-        }
-    }
+/// A replica's request for a stream.
+pub(crate) enum Request {
+    /// Asks for the entries from an index on.
+    Entries {
+        /// The replica's node id.
+        node: u128,
+        /// Its `replica-announce-ip`, if that is set.
+        host: Option<String>,
+        /// Its port for clients.
+        port: u16,
+        /// The first entry that it lacks.
+        from: Index,
+        /// The timeline of the preceding entry.
+        timeline: u128,
+    },
+    /// Asks for a checkpoint.
+    FullSync {
+        /// The replica's node id.
+        node: u128,
+    },
+}
 
-    async fn accept(&mut self, text: &str) -> std::io::Result<()> {
-        Reply::new(&mut self.output, self.state.protocol).simple(text);
-        self.send().await
-    }
+/// A stream that a replica has asked for.
+pub(crate) struct ReplicaStream {
+    pub(crate) store: Arc<StandaloneStore>,
+    pub(crate) request: Request,
+}
 
+impl Takeover for ReplicaStream {
+    fn run(self: Box<Self>, socket: Socket<'_>) -> Streaming<'_> {
+        Box::pin(async move {
+            let mut sender = Sender { socket, store: &self.store };
+            match self.request {
+                Request::Entries { node, host, port, from, timeline } => {
+                    sender.stream_entries(node, host, port, from, timeline).await
+                }
+                Request::FullSync { node } => sender.stream_checkpoint(node).await,
+            }
+        })
+    }
+}
+
+/// Sends the data of a store to one replica.
+struct Sender<'a, 'b> {
+    socket: Socket<'a>,
+    store: &'b StandaloneStore,
+}
+
+impl Sender<'_, '_> {
     async fn stream_entries(
         &mut self,
-        store: &StandaloneStore,
         node: u128,
         host: Option<String>,
         port: u16,
         from: Index,
         timeline: u128,
     ) -> Result<(), Ended> {
+        let store = self.store;
         let before = Index(from.0.saturating_sub(1));
         let known = store.replication().history().at(before).map_or(0, |one| one.id);
         let is_ours = from.0 > 0 && before <= store.db().durable();
         if !is_ours || before > Index(0) && known != timeline {
-            self.server.stats.refused_syncs.fetch_add(1, Ordering::Relaxed);
-            self.answer_error("ERR the log has changed meanwhile: ask again");
-            self.send().await?;
+            self.socket.server.stats.refused_syncs.fetch_add(1, Ordering::Relaxed);
+            let text = "ERR the log has changed meanwhile: ask again";
+            self.socket.reply(|reply| reply.error(text)).await?;
             return Ok(());
         }
         if let Err(error) = store.replication().note_replica() {
             tracing::debug!(%error, "cannot save the replication state");
         }
 
-        let feed = ReplicaFeed::new(store.redis().broker.clone(), self.client.id);
-        self.server.stats.partial_syncs.fetch_add(1, Ordering::Relaxed);
-        self.accept("STREAM").await?;
+        let feed = ReplicaFeed::new(store.redis().broker.clone(), self.socket.client.id);
+        self.socket.server.stats.partial_syncs.fetch_add(1, Ordering::Relaxed);
+        self.socket.reply(|reply| reply.simple("STREAM")).await?;
         let replicas = store.replicas();
-        let host = host.unwrap_or_else(|| self.client.address.ip().to_canonical().to_string());
-        replicas.begin(self.client.id, node, host, port, before, store.db().durable());
-        let _registration = Registration(replicas, self.client.id);
-        self.server.refresh_admission();
-        tracing::info!(client = %self.client.address, port, %from, "streaming to a replica");
-        let client = self.client.clone();
+        let host =
+            host.unwrap_or_else(|| self.socket.client.address.ip().to_canonical().to_string());
+        replicas.begin(self.socket.client.id, node, host, port, before, store.db().durable());
+        let _registration = Registration(replicas, self.socket.client.id);
+        self.socket.server.refresh_admission();
+        tracing::info!(client = %self.socket.client.address, port, %from, "streaming to a replica");
+        let client = self.socket.client;
         let heard = |durable| {
             client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
             replicas.heard(client.id, durable)
         };
-        let (run_id, stalled) = (&self.server.run_id, self.server.stall_timeout());
-        let (input, output) = tokio::io::split(&mut self.stream);
+        let (run_id, stalled) = (&self.socket.server.run_id, self.socket.server.stall_timeout());
+        let (input, output) = tokio::io::split(&mut *self.socket.stream);
         tokio::select! {
             ended = send_entries(store, run_id, output, from, &feed, stalled) => ended,
             ended = receive(input, heard) => ended,
         }
     }
 
-    async fn stream_checkpoint(
-        &mut self,
-        store: &StandaloneStore,
-        node: u128,
-    ) -> Result<(), Ended> {
-        self.server.stats.full_syncs.fetch_add(1, Ordering::Relaxed);
-        self.accept("FULLSYNC").await?;
+    async fn stream_checkpoint(&mut self, node: u128) -> Result<(), Ended> {
+        let store = self.store;
+        self.socket.server.stats.full_syncs.fetch_add(1, Ordering::Relaxed);
+        self.socket.reply(|reply| reply.simple("FULLSYNC")).await?;
         let db = store.db().clone();
         // Flush first, so that the checkpoint is recent and the replica has less log to fetch
         // afterwards. If the disk is full, the older checkpoint will do.
@@ -128,7 +146,7 @@ impl Connection {
         while tokio::time::timeout(HEARTBEAT, &mut flushing).await.is_err() {
             let mut beat = Vec::new();
             Frame::Heartbeat { durable: store.db().durable() }.encode(&mut beat);
-            write_all(&mut self.stream, &beat, self.server.stall_timeout()).await?;
+            self.socket.send(&beat).await?;
         }
         let checkpoint = checkpoint_for(store, node);
         let index = checkpoint.index();
@@ -144,8 +162,8 @@ impl Connection {
         let files = files.into_iter().map(named).collect();
         let mut bytes = Vec::new();
         Frame::FullSync { index, history, files }.encode(&mut bytes);
-        tracing::info!(client = %self.client.address, %index, "starting a full sync");
-        let stalled = self.server.stall_timeout();
+        tracing::info!(client = %self.socket.client.address, %index, "starting a full sync");
+
         let mut pacer = store.db().pacer().urgent();
         for (file, len) in lens.into_iter().enumerate() {
             let mut offset = 0;
@@ -159,18 +177,18 @@ impl Connection {
                 Frame::Part { file, offset, bytes: &part }.encode(&mut bytes);
                 offset += u64::try_from(part.len())?;
                 if bytes.len() >= PART_LEN {
-                    write_all(&mut self.stream, &bytes, stalled).await?;
+                    self.socket.send(&bytes).await?;
                     bytes.clear();
-                    self.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
+                    self.socket.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
                     // Let the other connections of this thread run.
                     tokio::task::yield_now().await;
                 }
             }
         }
         Frame::FullSyncEnd.encode(&mut bytes);
-        write_all(&mut self.stream, &bytes, stalled).await?;
+        self.socket.send(&bytes).await?;
         // The replica closes the connection once it has everything.
-        while self.stream.read(&mut [0; 64]).await? > 0 {}
+        while self.socket.stream.read(&mut [0; 64]).await? > 0 {}
         Ok(())
     }
 }

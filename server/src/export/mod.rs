@@ -26,13 +26,12 @@ use strandline_replication::cluster::SlotSet;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{Semaphore, mpsc};
 
-use super::Connection;
-use super::io::write_all;
 use crate::state::Store;
 use crate::state::routing::{NO_REPLICA, Need};
 use crate::state::stores::StandaloneStore;
 use crate::state::stores::position::Position;
 use crate::state::stores::replication::state::random_id;
+use crate::state::takeover::{Ended, Socket, Streaming, Takeover};
 
 /// Each stream holds old files of the store, and a thread while it reads them.
 static STREAMS: Semaphore = Semaphore::const_new(16);
@@ -48,9 +47,6 @@ const PIECE_LEN: usize = 256 << 10;
 
 const PING: &[u8] = b"*1\r\n$4\r\nPING\r\n";
 const ACK: &[u8] = b"*3\r\n$8\r\nREPLCONF\r\n$3\r\nACK\r\n$1\r\n0\r\n";
-
-/// Why a stream has ended.
-type Ended = Box<dyn std::error::Error>;
 
 /// Passes bytes from a blocking thread to the connection.
 struct Pieces(mpsc::Sender<Vec<u8>>);
@@ -103,14 +99,31 @@ impl Source {
     }
 }
 
-impl Connection {
+/// An export that a receiver has asked for.
+pub(crate) struct Export {
+    /// Whether the command is `PSYNC` and not `SYNC`.
+    pub(crate) is_psync: bool,
+    /// The slots of a sharded database.
+    pub(crate) slots: Option<SlotSet>,
+    /// If the receiver is `strandline export`, the positions that its copy has reached.
+    pub(crate) copied: Option<Vec<Position>>,
+}
+
+impl Takeover for Export {
+    fn run(self: Box<Self>, socket: Socket<'_>) -> Streaming<'_> {
+        Box::pin(async move { Exporter { socket }.stream_rdb(*self).await })
+    }
+}
+
+/// Sends the keys and their changes to one receiver.
+struct Exporter<'a> {
+    socket: Socket<'a>,
+}
+
+impl Exporter<'_> {
     /// Streams the keys of `slots`, or of an unsharded database, until the connection ends.
-    pub(super) async fn stream_rdb(
-        &mut self,
-        is_psync: bool,
-        slots: Option<SlotSet>,
-        copied: Option<Vec<Position>>,
-    ) -> Result<(), Ended> {
+    async fn stream_rdb(&mut self, export: Export) -> Result<(), Ended> {
+        let Export { is_psync, slots, copied } = export;
         let opened = match STREAMS.try_acquire() {
             Ok(permit) => {
                 self.open_sources(slots, copied.as_deref()).await.map(|opened| (permit, opened))
@@ -119,26 +132,24 @@ impl Connection {
         };
         let (_permit, sources) = match opened {
             Ok(opened) => opened,
-            Err(text) => {
-                self.answer_error(&text);
-                return Ok(self.send().await?);
-            }
+            Err(text) => return Ok(self.socket.reply(|reply| reply.error(&text)).await?),
         };
 
-        self.server.stats.full_syncs.fetch_add(1, Ordering::Relaxed);
+        self.socket.server.stats.full_syncs.fetch_add(1, Ordering::Relaxed);
 
         // The size is not known in advance, so a random marker ends the file.
         let marker = format!("{:040x}", random_id());
+        let mut header = Vec::new();
         if copied.is_some() {
             let positions = sources.iter().filter_map(|source| source.position.as_ref());
             let positions: Vec<_> = positions.map(Position::to_string).collect();
-            write!(self.output, "+FULLRESYNC {} 0\r\n", positions.join(","))?;
+            write!(header, "+FULLRESYNC {} 0\r\n", positions.join(","))?;
         } else if is_psync {
-            write!(self.output, "+FULLRESYNC {:040x} 0\r\n", random_id())?;
+            write!(header, "+FULLRESYNC {:040x} 0\r\n", random_id())?;
         }
-        write!(self.output, "$EOF:{marker}\r\n")?;
-        self.send().await?;
-        tracing::info!(client = %self.client.address, "exporting a snapshot");
+        write!(header, "$EOF:{marker}\r\n")?;
+        self.socket.reply(|reply| reply.raw(&header)).await?;
+        tracing::info!(client = %self.socket.client.address, "exporting a snapshot");
 
         let now_ms = sources[0].store.now_ms();
         let snapshot = move |sources: &mut [Source], out: &mut dyn Write| {
@@ -155,7 +166,7 @@ impl Connection {
         slots: Option<SlotSet>,
         copied: Option<&[Position]>,
     ) -> Result<Vec<Source>, String> {
-        let route = &self.state.route;
+        let route = self.socket.route;
         if route.is_sharded() && slots.is_none() {
             return Err("ERR this node has only a part of a sharded database; run `strandline \
                         export` with the client port of any node"
@@ -168,7 +179,9 @@ impl Connection {
             let Some(slot) = left.iter().next() else { return Ok(sources) };
             let store = match route.get().filter(|_| !route.is_sharded()) {
                 Some(store) => store.clone(),
-                None => route.find(&self.server, slot, Need::Leader).map_err(|miss| miss.text)?,
+                None => {
+                    route.find(self.socket.server, slot, Need::Leader).map_err(|miss| miss.text)?
+                }
             };
             if store.group().is_witness() {
                 return Err(NO_REPLICA.into());
@@ -200,7 +213,7 @@ impl Connection {
             tokio::time::sleep(PAUSE_MIN).await;
         }
 
-        let standalone = self.server.standalone().cloned();
+        let standalone = self.socket.server.standalone().cloned();
         let open = move || {
             if let Some(copied) = copied {
                 let checked = copied.check(&store, standalone.as_deref());
@@ -224,7 +237,8 @@ impl Connection {
 
     /// Waits until `store` has every write that has been acknowledged. An error is the reply.
     async fn catch_up(&self, store: &Store) -> Result<(), String> {
-        match tokio::time::timeout(self.server.write_timeout(), store.group().confirm_read()).await
+        match tokio::time::timeout(self.socket.server.write_timeout(), store.group().confirm_read())
+            .await
         {
             Ok(Ok(())) => Ok(()),
             _ => Err("TRYAGAIN this node cannot confirm that its data is up to date".into()),
@@ -280,7 +294,7 @@ impl Connection {
         let end = tokio::time::Instant::now() + time;
         while tokio::time::Instant::now() < end
             && let Ok(read) =
-                tokio::time::timeout_at(end, self.stream.read_buf(&mut requests.bytes)).await
+                tokio::time::timeout_at(end, self.socket.stream.read_buf(&mut requests.bytes)).await
         {
             if !read.is_ok_and(|len| len > 0) {
                 return Ok(false);
@@ -330,7 +344,7 @@ impl Connection {
     }
 
     async fn send_piece(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
-        write_all(&mut self.stream, bytes, self.server.stall_timeout()).await
+        self.socket.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
+        self.socket.send(bytes).await
     }
 }

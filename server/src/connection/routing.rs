@@ -1,0 +1,254 @@
+//! Chooses the store for a request, and waits until that store can serve it.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use strandline_redis::commands::{Command, Trait, numbered};
+use strandline_redis::resp::Args;
+use strandline_redis::session::OwnedArgs;
+use strandline_redis::slots::Closed;
+use tokio::time::timeout;
+
+use super::proposal::ELECTION_PAUSE;
+use crate::commands::Next;
+use crate::commands::session::pubsub::NO_MESSAGES;
+use crate::connection::{Connection, Step};
+use crate::state::routing::{Miss, NO_REPLICA, Need, refusal_text, slot_of_command};
+use crate::state::{CommandId, Store};
+
+/// The interval at which a waiting command looks for its slot again.
+pub(super) const WAIT_SLICE: Duration = Duration::from_millis(2);
+
+/// The reply to a read that no majority confirmed in time.
+pub(super) const UNCONFIRMED: &str =
+    "CLUSTERDOWN no majority of the nodes answers in time, so the read was not executed; try again";
+
+/// The reply to a proxy that sends a command for all groups without `INSLOT`.
+pub(super) const ONLY_ONE_SHARD: &str =
+    "ERR the proxy did not know yet that the database is sharded; repeat the command";
+
+/// The store that a request needs.
+enum Target {
+    /// It touches no data.
+    Current,
+    /// The store of this slot.
+    Slot(u16, Need),
+    /// It names no key, and so concerns the shard that clients see on this node. The current store
+    /// will not do, because an earlier read may have chosen a replica of another node's shard.
+    Own(Need),
+}
+
+/// Returns whether a command concerns all keys of the node in a sharded database.
+pub(super) fn spans_slots(command: &Command) -> bool {
+    command.has(Trait::SpansSlots)
+}
+
+pub(super) fn moving_text(slot: u16) -> String {
+    Closed { slot, is_sealed: true }.to_string()
+}
+
+impl Connection {
+    /// Selects the store for the current request. Returns a step if it cannot be executed there
+    /// now.
+    pub(super) fn route_request(&mut self, id: CommandId) -> Option<Step> {
+        let command = id.command();
+        let args = self.input.args();
+        let is_collecting = self.is_collecting();
+        let (route, in_transaction) = (&self.state.route, self.state.session.in_transaction());
+        // A proxy wraps these commands in `INSLOT`, unless it took the database for unsharded.
+        let needs_all_groups = || spans_slots(command) || command.changes_functions(args);
+        if self.state.is_proxied && route.is_sharded() && needs_all_groups() {
+            return Some(self.refuse(ONLY_ONE_SHARD));
+        }
+
+        let is_broadcast = command.has(Trait::Publishes) && !command.has(Trait::ShardChannels);
+        let is_wide = route.is_sharded() && (spans_slots(command) || is_broadcast);
+        let complete = match is_wide && spans_slots(command) {
+            true => route.check_all(&self.server, command.is_write()),
+            false => Ok(()),
+        };
+        if is_wide && !in_transaction && complete.is_ok() {
+            let everywhere = Next::Everywhere(OwnedArgs::new(args.from(0)));
+            return Some(match () {
+                () if is_collecting => Step::CommitFirst,
+                () if self.server.is_paused(command.is_write()) => Step::Paused,
+                () => self.defer(id, everywhere),
+            });
+        }
+        let found = complete.and_then(|()| self.target(command, args)).and_then(|target| {
+            Ok(match target {
+                Target::Current => None,
+                Target::Slot(slot, need) if route.covers(slot, need) => None,
+                Target::Slot(slot, need) => {
+                    Some((route.find(&self.server, slot, need)?, Some(need)))
+                }
+                Target::Own(need) => Some((route.find_own(&self.server, need)?, None)),
+            })
+        });
+        match found {
+            Ok(None) => None,
+            Ok(Some((store, _))) if is_collecting && !route.is_at(&store) => {
+                Some(Step::CommitFirst)
+            }
+            Ok(Some((store, need))) => {
+                self.enter(store, need);
+                self.state.route.stop_waiting();
+                None
+            }
+            Err(_) if is_collecting => Some(Step::CommitFirst),
+            Err(miss) if miss.is_transient && self.state.route.may_wait(&self.server) => {
+                Some(Step::Wait)
+            }
+            Err(miss) if miss.text.starts_with("MOVED") && self.prefers_to_reconnect() => {
+                Some(Step::Leave)
+            }
+            Err(Miss { text, .. }) => {
+                // A redirected `EXEC` ends its transaction, and the client needs the plain error.
+                if command.has(Trait::Commits) {
+                    self.state.session.discard(&self.client);
+                }
+                // The proxy leaves only subscriptions to its node, and its clients cannot follow.
+                let is_stranded = self.state.proxy.is_some() && text.starts_with("MOVED");
+                Some(self.refuse(if is_stranded { NO_MESSAGES } else { &text }))
+            }
+        }
+    }
+
+    /// Returns whether this node's replica of an unsharded database has left since the client
+    /// connected. Such a client may not follow redirections, but it does reconnect.
+    fn prefers_to_reconnect(&self) -> bool {
+        self.state.route.was_direct() && self.state.proxy.is_none()
+    }
+
+    fn target(&self, command: &Command, args: Args<'_>) -> Result<Target, Miss> {
+        let (route, session) = (&self.state.route, &self.state.session);
+        let is_data = command.has_data();
+        if !route.is_sharded() {
+            let needs_store =
+                is_data || command.has(Trait::Subscribes) || command.has(Trait::Unsubscribes);
+            let slot = slot_of_command(command, args).ok().flatten().unwrap_or(0);
+            return Ok(match needs_store || command.has(Trait::Watches) {
+                true => Target::Slot(slot, Need::Replica),
+                false => Target::Current,
+            });
+        }
+        if command.has(Trait::UnshardedOnly) {
+            let name = command.name.to_uppercase();
+            return Err(Miss::permanent(format!("ERR {name} is not allowed in cluster mode")));
+        }
+        if numbered::inner_command(command, args).is_some_and(|(inner, _)| spans_slots(inner)) {
+            return Err(Miss::permanent(
+                "ERR a numbered request cannot span the slots of a sharded database",
+            ));
+        }
+        let is_wide =
+            spans_slots(command) || session.queues(command) && command.changes_functions(args);
+        if is_wide && self.server.serving(route.database()).len() > 1 {
+            return Err(Miss::permanent(
+                "ERR this node leads several groups, which one transaction cannot span",
+            ));
+        }
+        let (slot, writes) = if command.has(Trait::Commits) {
+            (session.slot()?, session.commits_writes(command))
+        } else {
+            (slot_of_command(command, args)?, command.may_write())
+        };
+        let need = match () {
+            () if writes => Need::Write,
+            () if self.state.reads_stale || command.has(Trait::Subscribes) => Need::Replica,
+            () => Need::Leader,
+        };
+        let has_data = || writes || !self.server.serving(route.database()).is_empty();
+        Ok(match slot {
+            Some(slot) => Target::Slot(slot, need),
+            None if is_data || command.has(Trait::Commits) && has_data() => Target::Own(need),
+            None => Target::Current,
+        })
+    }
+
+    /// Counts the current request, and leaves its execution to `next`.
+    fn defer(&mut self, id: CommandId, next: Next) -> Step {
+        self.count_call(id);
+        self.show_to_monitors(self.input.args());
+        Step::Next { next, is_muted: self.state.take_muting() }
+    }
+
+    /// Makes `store` the current store. The write batch must be empty if that is a change.
+    pub(super) fn enter(&mut self, store: Arc<Store>, need: Option<Need>) {
+        let is_change = !self.state.route.is_at(&store);
+        self.state.route.enter(store, need);
+        if is_change {
+            self.forget_state();
+        }
+    }
+
+    /// Pauses a request that waits for its slot, and then looks at the cluster afresh.
+    pub(super) async fn wait_for_route(&mut self) {
+        self.send_what_fits();
+        self.reads.release_view();
+        tokio::time::sleep(WAIT_SLICE).await;
+        self.state.route.begin(&self.server);
+        self.forget_state();
+    }
+
+    /// Waits until the current store serves `slot` again, for a command that cannot change its
+    /// store.
+    ///
+    /// # Errors
+    ///
+    /// The redirection or the error for the client.
+    pub(super) async fn wait_for_slot(&mut self, slot: u16) -> Result<(), String> {
+        loop {
+            if !self.state.route.may_wait(&self.server) {
+                return Err(moving_text(slot));
+            }
+            tokio::time::sleep(WAIT_SLICE).await;
+            let route = &self.state.route;
+            match route.find(&self.server, slot, Need::Leader) {
+                Ok(store) if route.is_at(&store) => return Ok(()),
+                Ok(_) => return Err(route.moved_here(&self.server, slot)),
+                Err(miss) if miss.is_transient => {}
+                Err(miss) => return Err(miss.text),
+            }
+        }
+    }
+
+    /// Waits until this node's state is recent enough for all reads received so far.
+    pub(super) async fn confirm_read(&self) -> Result<(), String> {
+        let store = self.state.route.get().ok_or(NO_REPLICA)?;
+        let (group, mut error) = (store.group(), None);
+        let confirmed = async {
+            loop {
+                match group.confirm_read().await {
+                    // A stopping node has no time to wait for an election.
+                    result if self.server.shutdown.is_asked() => return result,
+                    Err(refusal) if refusal.is_due_to_election() => error = Some(refusal),
+                    result => return result,
+                }
+                tokio::time::sleep(ELECTION_PAUSE).await;
+            }
+        };
+        let result = match timeout(self.server.write_timeout(), confirmed).await {
+            Ok(result) => result.map_err(|refusal| refusal_text(&refusal)),
+            Err(_) => Err(error.map_or(UNCONFIRMED.into(), |refusal| refusal_text(&refusal))),
+        };
+
+        // The next command must see the replica's own users, and not the copy in the map.
+        if result.is_ok() && self.state.login.is_early() {
+            self.server.users.note_confirmed(store.redis());
+        }
+        result
+    }
+
+    /// Whether a read needs no confirmation. After `READONLY`, a state of bounded age is enough.
+    pub(super) fn is_readable(&self) -> bool {
+        // A value that is older than a watch would defeat it.
+        let max_age_us = match self.state.reads_stale && !self.state.session.is_watching() {
+            true => self.server.live.stale_read_max_us.load(Ordering::Relaxed),
+            false => 0,
+        };
+        let max_age = Duration::from_micros(max_age_us);
+        self.state.route.get().is_some_and(|store| store.group().is_readable(max_age))
+    }
+}

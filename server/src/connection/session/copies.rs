@@ -1,0 +1,68 @@
+//! `WAIT` and `WAITAOF`, which count the copies of the writes of a client.
+
+use strandline_node::Copies;
+
+use crate::commands::Wait;
+use crate::connection::Connection;
+use crate::connection::parts::LastWrites;
+use crate::connection::routing::ONLY_ONE_SHARD;
+use crate::state::routing::Need;
+
+/// The reply to `WAIT` when the leader is unknown or does not respond.
+const NO_LEADER: &str = "CLUSTERDOWN the leader cannot be reached to count replicas: try again";
+
+/// Waits for copies of `writes`, and returns the encoded reply to `WAIT` or `WAITAOF`.
+pub(in crate::connection) async fn count_copies(
+    connection: &Connection,
+    wait: Wait,
+    writes: &LastWrites,
+) -> Result<Vec<u8>, String> {
+    let wanted = Copies { replicas: wait.replicas, on_leader: wait.local == Some(true) };
+    let store = connection.state.route.get();
+    let counting =
+        writes.wait(&connection.server, store, wanted, wait.timeout_ms, &connection.stream);
+    let copies = tokio::select! {
+        biased;
+        copies = counting => copies,
+        () = connection.count_while_blocked() => {
+            connection.evict_blocked().await;
+            None
+        }
+    };
+
+    // A shutdown ends the wait early, but a proxy can continue it on the next leader.
+    let copies =
+        copies.filter(|_| !(connection.state.is_proxied && connection.server.shutdown.is_asked()));
+    Ok(encode_copies(connection, wait, copies.ok_or(NO_LEADER)?))
+}
+
+pub(in crate::connection) fn encode_copies(
+    connection: &Connection,
+    wait: Wait,
+    copies: Copies,
+) -> Vec<u8> {
+    connection.encode_reply(|reply| {
+        if wait.local.is_some() {
+            reply.array(2);
+            reply.integer(i64::from(copies.on_leader));
+        }
+        reply.count(copies.replicas);
+    })
+}
+
+/// The client of a proxy may have written through a connection that is gone, so the positions
+/// of its writes are not known. All that the group has acknowledged is counted instead.
+pub(in crate::connection) async fn count_copies_for_proxy(
+    connection: &mut Connection,
+    wait: Wait,
+) -> Result<Vec<u8>, String> {
+    if connection.state.route.is_sharded() {
+        return Err(ONLY_ONE_SHARD.into());
+    }
+
+    let store =
+        connection.state.route.find(&connection.server, 0, Need::Replica).map_err(|it| it.text)?;
+    connection.enter(store, None);
+    connection.confirm_read().await?;
+    count_copies(connection, wait, &LastWrites::default()).await
+}

@@ -1,0 +1,320 @@
+//! Executes the commands that concern several groups or all nodes, one group after another.
+
+use std::sync::Arc;
+
+use strandline_client::split_array;
+use strandline_redis::commands::{Command, Handler, functions, table};
+use strandline_redis::encoding::key;
+use strandline_redis::encoding::slot::slot_of;
+use strandline_redis::error::CommandError;
+use strandline_redis::executor::OPCODE_COMMAND;
+use strandline_redis::resp::{Args, Reply, parse_unsigned};
+use strandline_redis::slots::Ownership;
+use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
+use strandline_replication::cluster::SlotSet;
+
+use super::functions::manage_functions;
+use super::{copies, error_text};
+use crate::cluster::relay;
+use crate::commands::admin::replication::parse_wait;
+use crate::commands::{self, Context};
+use crate::connection::Connection;
+use crate::connection::admission::READ_ONLY;
+use crate::connection::parts::LastWrites;
+use crate::connection::routing::{WAIT_SLICE, moving_text, spans_slots};
+use crate::state::routing::{Need, peers};
+use crate::state::{Store, audit};
+
+/// The reply to `CLIENT PAUSE` or `CLIENT UNPAUSE` if it may not be in effect everywhere.
+pub(in crate::connection) const PAUSE_INCOMPLETE: &str =
+    "UNKNOWN a node or a leader has not confirmed the change of the pause; repeat the command";
+
+/// Returns whether a command counts copies, which `INSLOT` does for one group.
+fn is_wait(command: &Command) -> bool {
+    matches!(command.name, "wait" | "waitaof")
+}
+
+/// Returns the slots of a store, if they include `slot` and none is being handed over.
+fn settled_slots(store: &Store, slot: u16) -> Option<Arc<Ownership>> {
+    store.redis().slots.ownership().filter(|it| it.sealed.is_empty() && it.open.contains(slot))
+}
+
+/// Returns the contents of a bulk string.
+fn contents(bulk: &[u8]) -> &[u8] {
+    let start = bulk.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+    bulk.get(start..bulk.len().saturating_sub(2)).unwrap_or_default()
+}
+
+/// Executes `CLUSTER` or `DATABASE`.
+pub(in crate::connection) async fn manage_cluster(connection: &mut Connection, args: Args<'_>) {
+    let mut bytes = Vec::new();
+    let mut reply = Reply::new(&mut bytes, connection.state.protocol);
+    let server = &connection.server;
+    let mut context = Context { server, client: &connection.client, state: &mut connection.state };
+    match commands::cluster::execute(server, &mut context, args, &mut reply).await {
+        Ok(()) => connection.output.extend_from_slice(&bytes),
+        Err(failure) => connection.answer_error(&error_text(&connection.server, failure)),
+    }
+    connection.state.route.begin(&connection.server);
+}
+
+/// Executes `FUNCTION`, or in a sharded database `PUBLISH` or a command on all keys that this node
+/// serves.
+pub(in crate::connection) async fn execute_everywhere(connection: &mut Connection, args: Args<'_>) {
+    let command = table::find(args.at(0)).expect("the command was found before");
+    let database = connection.state.route.database();
+    let stores = connection.server.serving(database);
+    let result = match (command.name, command.handler) {
+        ("publish", _) => {
+            let count = relay::publish(&connection.server, database, args.at(1), args.at(2));
+            Ok(connection.encode_reply(|reply| {
+                reply.count(count + connection.state.remote_receivers(&connection.server, args))
+            }))
+        }
+        (_, Handler::Write { .. }) => flush_stores(connection, stores, args).await,
+        ("function", _) => Ok(manage_functions(connection, stores, args).await),
+        ("inslot", _) => execute_in_slot(connection, args).await,
+        ("scan", _) => scan_stores(connection, stores, args).await,
+        (name, _) => read_stores(connection, stores, name, args).await,
+    };
+    let (Ok(reply) | Err(reply)) = result;
+    connection.output.extend_from_slice(&reply);
+}
+
+/// `INSLOT slot command [argument ...]`: executes a command without keys in the group that owns
+/// `slot`. The reply has the ranges of slots that the command covered, and then its own reply.
+async fn execute_in_slot(connection: &mut Connection, args: Args<'_>) -> Result<Vec<u8>, Vec<u8>> {
+    let (command, slot, store) = check_in_slot(connection, args)
+        .map_err(|text| connection.encode_reply(|reply| reply.error(&text)))?;
+    if is_wait(command) {
+        let counted = wait_in_slot(connection, slot, store, args.rest(2)).await;
+        return counted.map_err(|text| connection.encode_reply(|reply| reply.error(&text)));
+    }
+
+    let moving = connection.encode_reply(|reply| reply.error(&moving_text(slot)));
+    let Some(before) = settled_slots(&store, slot) else { return Err(moving) };
+
+    // Anyone can send `INSLOT`, so its command is logged only after it has passed the checks.
+    let sender = Some((&*connection.client, connection.state.route.database()));
+    audit::log(&connection.server.stores, sender, command, args.rest(2));
+    let result = match command.handler {
+        Handler::Server => match execute_unsealed(connection, store.clone(), args.rest(2)).await {
+            // The proxy must also visit the other groups after an error of the command itself.
+            reply if reply.starts_with(b"-") && !reply.starts_with(b"-ERR") => {
+                return Err(reply);
+            }
+            reply => reply,
+        },
+        Handler::Write { .. } => {
+            flush_stores(connection, vec![store.clone()], args.rest(2)).await?
+        }
+        _ => read_store(connection, store.clone(), args.rest(2)).await?,
+    };
+    if !store.redis().slots.ownership().is_some_and(|after| Arc::ptr_eq(&before, &after)) {
+        return Err(moving);
+    }
+    Ok(with_slots(connection, &before.open, &result))
+}
+
+/// Counts the copies of all writes that were acknowledged for the slots of one group.
+async fn wait_in_slot(
+    connection: &mut Connection,
+    slot: u16,
+    store: Arc<Store>,
+    args: Args<'_>,
+) -> Result<Vec<u8>, String> {
+    let wait = parse_wait(&connection.server, args).map_err(|error| error.to_string())?;
+
+    // After the confirmation, this replica has applied every earlier write to the slots that it
+    // owns, whichever leader or group took it. Later moves therefore do not matter.
+    connection.enter(store.clone(), None);
+    connection.confirm_read().await?;
+    let covered = settled_slots(&store, slot).ok_or_else(|| moving_text(slot))?;
+
+    let counted = copies::count_copies(connection, wait, &LastWrites::default()).await?;
+    Ok(with_slots(connection, &covered.open, &counted))
+}
+
+/// Encodes the reply of `INSLOT`.
+fn with_slots(connection: &Connection, slots: &SlotSet, result: &[u8]) -> Vec<u8> {
+    connection.encode_reply(|reply| {
+        reply.array(2);
+        reply.array(2 * slots.ranges().count());
+        let bounds = slots.ranges().flat_map(|range| [*range.start(), *range.end()]);
+        bounds.for_each(|slot| reply.integer(slot.into()));
+        reply.raw(result);
+    })
+}
+
+/// Every user may send `INSLOT`, so the permissions of its inner command are checked here.
+fn check_in_slot(
+    connection: &Connection,
+    args: Args<'_>,
+) -> Result<(&'static Command, u16, Arc<Store>), String> {
+    let (route, inner) = (&connection.state.route, args.rest(2));
+    let is_function =
+        table::own_name(inner.at(0)) == "function" && functions::needs_executor(inner);
+    let command = table::find_for_client(inner.at(0));
+    let is_wide = |command: &&Command| spans_slots(command) || is_wait(command) || is_function;
+    let command = command.filter(is_wide).filter(|_| route.is_sharded());
+    let slot = parse_unsigned(args.at(1)).and_then(|slot| u16::try_from(slot).ok());
+    let (command, slot) = command.zip(slot).ok_or(
+        "ERR INSLOT needs a sharded database, a slot, and a command such as SCAN that has no keys",
+    )?;
+    crate::connection::admission::admit(command, inner, &connection.state)
+        .map_err(|it| it.to_string())?;
+    connection
+        .state
+        .login
+        .check(command, inner, connection.state.database)
+        .map_err(|it| CommandError::from(it).to_string())?;
+    let writes = command.is_write() || command.changes_functions(inner);
+    let need = if writes { Need::Write } else { Need::Leader };
+    Ok((command, slot, route.find(&connection.server, slot, need).map_err(|miss| miss.text)?))
+}
+
+/// Executes a read in one store. An error is returned as its encoded reply.
+async fn read_store(
+    connection: &mut Connection,
+    store: Arc<Store>,
+    args: Args<'_>,
+) -> Result<Vec<u8>, Vec<u8>> {
+    connection.enter(store, None);
+    if !connection.is_readable() {
+        let confirmed = connection.confirm_read().await;
+        confirmed.map_err(|text| connection.encode_reply(|reply| reply.error(&text)))?;
+    }
+    let reads = connection.read_together(&[(0, args)], false).await;
+    let mut reply = reads.replies;
+    if reads.needs_upkeep && connection.may_do_upkeep() {
+        let arguments: Vec<_> = [&b""[..]].into_iter().chain(args.from(0)).collect();
+        let (executed, _) = connection.execute_built(OPCODE_COMMAND, &arguments).await;
+        // A group that cannot write still serves reads.
+        if !executed.starts_with(b"-") {
+            reply = executed;
+        }
+    }
+    if reply.starts_with(b"-") { Err(reply) } else { Ok(reply) }
+}
+
+/// `DBSIZE`, `KEYS` and `RANDOMKEY`
+async fn read_stores(
+    connection: &mut Connection,
+    mut stores: Vec<Arc<Store>>,
+    name: &str,
+    args: Args<'_>,
+) -> Result<Vec<u8>, Vec<u8>> {
+    let first = connection.randomness.draw().checked_rem(stores.len() as u64).unwrap_or(0);
+    stores.rotate_left(usize::try_from(first).expect("it is below the length"));
+    let (mut count, mut keys) = (0, Vec::new());
+    for store in stores {
+        let reply = read_store(connection, store, args).await?;
+        let header_len = reply.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+        let number = parse_unsigned(reply[1..header_len].trim_ascii_end());
+        if name == "randomkey" && number.is_some() {
+            return Ok(reply);
+        }
+        count += usize::try_from(number.unwrap_or(0)).unwrap_or(0);
+        keys.extend_from_slice(&reply[header_len..]);
+        if keys.len() > READ_REPLY_LEN_MAX {
+            return Err(b"-ERR too many keys for one reply; use SCAN\r\n".to_vec());
+        }
+    }
+    Ok(connection.encode_reply(|reply| match name {
+        "dbsize" => reply.count(count),
+        "randomkey" => reply.null(),
+        _ => {
+            reply.array(count);
+            reply.raw(&keys);
+        }
+    }))
+}
+
+/// `SCAN`. A cursor starts with a slot, so it means the same in every store. One call reads the
+/// store with the next slot, and stops at the first slot of another store.
+async fn scan_stores(
+    connection: &mut Connection,
+    stores: Vec<Arc<Store>>,
+    args: Args<'_>,
+) -> Result<Vec<u8>, Vec<u8>> {
+    let cursor = parse_unsigned(args.at(1)).filter(|cursor| *cursor <= key::CURSOR_MAX);
+    let from = key::slot_of_cursor(cursor.ok_or(&b"-ERR invalid cursor\r\n"[..])?);
+    let next_slot = |store: Arc<Store>| {
+        let held = store.redis().slots.ownership()?.held();
+        let range = held.ranges().find(|range| *range.end() >= from)?;
+        Some((from.max(*range.start()), store))
+    };
+    let mut ahead: Vec<_> = stores.into_iter().filter_map(next_slot).collect();
+    ahead.sort_by_key(|(slot, _)| *slot);
+    let Some((first, store)) = ahead.first().cloned() else {
+        return Ok(b"*2\r\n$1\r\n0\r\n*0\r\n".to_vec());
+    };
+    let page = read_store(connection, store, args).await?;
+    let Some(end) = ahead.iter().map(|(slot, _)| *slot).find(|slot| *slot > first) else {
+        return Ok(page);
+    };
+    let parts = split_array(&page).expect("the reply of SCAN is an array");
+    let (next, limit) = (parse_unsigned(contents(parts[0])), key::cursor_of_slot(end));
+    let next = next.filter(|next| (1..limit).contains(next)).unwrap_or(limit);
+    let mut keys = split_array(parts[1]).expect("the keys are an array");
+    keys.retain(|key| slot_of(contents(key)) < end);
+    Ok(connection.encode_reply(|reply| {
+        reply.array(2);
+        reply.bulk(next.to_string().as_bytes());
+        reply.array(keys.len());
+        keys.iter().for_each(|key| reply.raw(key));
+    }))
+}
+
+/// `FLUSHDB` and `FLUSHALL`, in one store after another.
+async fn flush_stores(
+    connection: &mut Connection,
+    stores: Vec<Arc<Store>>,
+    args: Args<'_>,
+) -> Result<Vec<u8>, Vec<u8>> {
+    if stores.iter().any(|store| !store.is_leader()) {
+        return Err(connection.encode_reply(|reply| reply.error(READ_ONLY)));
+    }
+    for store in stores {
+        let reply = execute_unsealed(connection, store, args).await;
+        if reply.starts_with(b"-") {
+            return Err(reply);
+        }
+    }
+    Ok(connection.encode_reply(|reply| reply.ok()))
+}
+
+/// Executes a command that concerns a whole group, which refuses it while it hands over a slot.
+pub(super) async fn execute_unsealed(
+    connection: &mut Connection,
+    store: Arc<Store>,
+    args: Args<'_>,
+) -> Vec<u8> {
+    let arguments: Vec<_> = [&b""[..]].into_iter().chain(args.from(0)).collect();
+    connection.enter(store, None);
+    loop {
+        let (reply, closed) = connection.execute_built(OPCODE_COMMAND, &arguments).await;
+        if closed.is_none() || !connection.state.route.may_wait(&connection.server) {
+            return reply;
+        }
+        tokio::time::sleep(WAIT_SLICE).await;
+    }
+}
+
+/// Passes this node's pause on, and waits for the writes in progress. Returns whether that has
+/// succeeded. As in Redis Cluster, the client port of a sharded database pauses only its node.
+pub(in crate::connection) async fn complete_pause(
+    connection: &Connection,
+    timeout_ms: u64,
+) -> bool {
+    let route = &connection.state.route;
+    let is_alone = route.is_sharded() && connection.state.proxy.is_none();
+    if is_alone || connection.server.node().is_none() {
+        return timeout_ms == 0 || peers::finish_writes(&connection.server).await.is_some();
+    }
+
+    // A follower's replication offset stands still only when it has applied those writes.
+    let must_catch_up = timeout_ms > 0 && route.is_direct() && route.store().has_data();
+    peers::pause_others(&connection.server, timeout_ms).await
+        && (!must_catch_up || connection.confirm_read().await.is_ok())
+}
