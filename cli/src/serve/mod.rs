@@ -76,7 +76,7 @@ fn serve(settings: &SettingFlags, config: Config) -> Result<()> {
 }
 
 /// Prints one line per listening socket and notifies the service manager.
-fn announce_ready(config: &Config, node: &start::Node) {
+fn announce_ready(config: &Config, node: &start::RunningServer) {
     let addresses = node.addresses().into_iter().map(|address| address.to_string());
     let socket = config.unixsocket.as_ref().map(|path| path.display().to_string());
     let mut output = std::io::stdout().lock();

@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use rustix::process::{WaitOptions, wait};
+use strandline_server::commands::Server;
 use strandline_server::config::logging;
 use strandline_server::runtime::start;
-use strandline_server::state::Server;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::config::flags::SettingFlags;

@@ -15,8 +15,7 @@ use strandline_node::{GroupId, NodeId, service};
 
 use super::{Message, back_up, candidates, configured_url, groups, open_archiver, schedule};
 use crate::config::backup_url;
-use crate::state::Server;
-use crate::state::backups::{JobState, Summary, Task, TaskState, lock};
+use crate::state::backups::{Backups, JobState, Summary, Task, TaskState, lock};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A task is cancelled and forgotten when its job has not polled it for this long.
@@ -40,18 +39,18 @@ pub(super) struct Poll {
 }
 
 /// Starts backing up all groups to `url`, and returns the id of the job.
-pub(crate) fn start(server: &Server, url: String) -> Result<u64, String> {
+pub(crate) fn start(backups: &Arc<Backups>, url: String) -> Result<u64, String> {
     backup_url::check(&url)?;
-    let mut jobs = lock(&server.backups.jobs.jobs);
+    let mut jobs = lock(&backups.jobs.jobs);
     if jobs.iter().any(|(_, job)| !job.is_finished) {
         return Err("Background save already in progress".into());
     }
-    let server = server.backups.server.get().and_then(std::sync::Weak::upgrade);
-    let (id, server) = (Randomness::new().draw() >> 1, server.ok_or("the server is not running")?);
+    let id = Randomness::new().draw() >> 1;
+    let backups = backups.clone();
     let thread = std::thread::Builder::new().name("backup-job".into()).spawn(move || {
-        let error = run(&server, id, &url).err();
+        let error = run(&backups, id, &url).err();
         error.iter().for_each(|error| tracing::warn!(url, error, "a requested backup has failed"));
-        server.backups.jobs.update(id, |job| (job.is_finished, job.error) = (true, error));
+        backups.jobs.update(id, |job| (job.is_finished, job.error) = (true, error));
     });
     thread.map_err(|error| format!("cannot start a thread: {error}"))?;
     if jobs.len() == JOBS_MAX {
@@ -62,19 +61,19 @@ pub(crate) fn start(server: &Server, url: String) -> Result<u64, String> {
 }
 
 /// Returns the state of one of the latest jobs.
-pub(crate) fn state(server: &Server, id: u64) -> Option<JobState> {
-    let jobs = lock(&server.backups.jobs.jobs);
+pub(crate) fn state(backups: &Backups, id: u64) -> Option<JobState> {
+    let jobs = lock(&backups.jobs.jobs);
     jobs.iter().find(|(known, _)| *known == id).map(|(_, job)| job.clone())
 }
 
-fn run(server: &Arc<Server>, job: u64, url: &str) -> Result<(), String> {
+fn run(backups: &Arc<Backups>, job: u64, url: &str) -> Result<(), String> {
     let back_up = |attempt, groups: &[GroupId]| {
         if attempt > 0 {
             std::thread::sleep(NEW_GROUP_PAUSE);
         }
-        run_tasks(server, job, job + attempt, groups, url)
+        run_tasks(backups, job, job + attempt, groups, url)
     };
-    back_up_all(|| groups(server), back_up)
+    back_up_all(|| groups(backups), back_up)
 }
 
 /// Backs up all groups, and starts again if one is created meanwhile. The archives record the
@@ -97,7 +96,7 @@ fn back_up_all(
 
 /// Backs up `groups` for `job`. `round` tells these tasks from those of its earlier attempts.
 fn run_tasks(
-    server: &Arc<Server>,
+    backups: &Arc<Backups>,
     job: u64,
     round: u64,
     groups: &[GroupId],
@@ -105,18 +104,18 @@ fn run_tasks(
 ) -> Result<(), String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
-    let placed = groups.iter().map(|&group| Ok((group, place(server, group, url)?)));
+    let placed = groups.iter().map(|&group| Ok((group, place(backups, group, url)?)));
     let placed = placed.collect::<Result<Vec<_>, String>>()?;
     if placed.is_empty() {
         return Err("this node knows no data yet; wait until the cluster has been formed".into());
     }
     let mut may_finish = false;
-    while !server.shutdown.is_asked() {
+    while !backups.core.shutdown.is_asked() {
         let mut states = Vec::new();
         for (group, peer) in &placed {
             let request = Poll { job: round, group: group.0, url: url.into(), may_finish };
-            let state = match server.node().zip(*peer) {
-                None => poll(server, &request)?,
+            let state = match backups.core.node().zip(*peer) {
+                None => poll(backups, &request)?,
                 Some((node, peer)) => {
                     let sent = node.request(peer, service::BACKUP, Message::Poll(request).encode());
                     let reply =
@@ -131,7 +130,7 @@ fn run_tasks(
         }
         may_finish = states.iter().all(|state| state.backup.is_some());
         let is_finished = states.iter().all(|state| state.is_finished);
-        server.backups.jobs.update(job, |job| job.groups = states);
+        backups.jobs.update(job, |job| job.groups = states);
         if is_finished {
             return Ok(());
         }
@@ -143,20 +142,20 @@ fn run_tasks(
 /// Chooses the node that backs up a group, or `None` for this one. The configured target has the
 /// tables of the node that archives the group. For any other target, the node that was asked is
 /// preferred.
-fn place(server: &Server, group: GroupId, url: &str) -> Result<Option<NodeId>, String> {
-    let Some(node) = server.node() else { return Ok(None) };
+fn place(backups: &Backups, group: GroupId, url: &str) -> Result<Option<NodeId>, String> {
+    let Some(node) = backups.core.node() else { return Ok(None) };
     let candidates = candidates(node, group);
     let first = *candidates.first().ok_or(format!("all nodes of group {group} are down"))?;
-    let is_scheduled = configured_url(server).as_deref() == Some(url);
-    let reporters = lock(&server.backups.reporters);
+    let is_scheduled = configured_url(backups).as_deref() == Some(url);
+    let reporters = lock(&backups.reporters);
     let first = reporters.get(&group).and_then(|it| it.latest_among(&candidates)).unwrap_or(first);
     let is_own = first == node.id() || !is_scheduled && candidates.contains(&node.id());
     Ok((!is_own).then_some(first))
 }
 
 /// Returns the state of a task, after starting it if this is the first poll.
-pub(super) fn poll(server: &Arc<Server>, poll: &Poll) -> Result<TaskState, String> {
-    let mut tasks = lock(&server.backups.jobs.tasks);
+pub(super) fn poll(backups: &Arc<Backups>, poll: &Poll) -> Result<TaskState, String> {
+    let mut tasks = lock(&backups.jobs.tasks);
     tasks.retain(|_, task| {
         let is_abandoned = lock(&task.polled).0.elapsed() > ABANDONED_AFTER;
         if is_abandoned {
@@ -169,7 +168,7 @@ pub(super) fn poll(server: &Arc<Server>, poll: &Poll) -> Result<TaskState, Strin
         if tasks.values().filter(|task| !lock(&task.state).is_finished).count() >= TASKS_MAX {
             return Err("too many backups are running; wait for them to end".into());
         }
-        tasks.insert(key, Task::start(server.clone(), poll.clone())?);
+        tasks.insert(key, Task::start(backups.clone(), poll.clone())?);
     }
     let task = &tasks[&key];
     *lock(&task.polled) = (Instant::now(), poll.may_finish);
@@ -178,19 +177,19 @@ pub(super) fn poll(server: &Arc<Server>, poll: &Poll) -> Result<TaskState, Strin
 }
 
 impl Task {
-    fn start(server: Arc<Server>, poll: Poll) -> Result<Arc<Task>, String> {
+    fn start(backups: Arc<Backups>, poll: Poll) -> Result<Arc<Task>, String> {
         let polled = Mutex::new((Instant::now(), false));
         let task =
             Arc::new(Task { progress: Progress::default(), state: Mutex::default(), polled });
         let running = task.clone();
         let thread = std::thread::Builder::new().name("backup".into()).spawn(move || {
             let (group, url) = (GroupId(poll.group), &poll.url);
-            let error = running.run(&server, group, url).err().map(|error| error.to_string());
+            let error = running.run(&backups, group, url).err().map(|error| error.to_string());
             if error.is_some() {
                 // Scripts that use `BGSAVE` look for the failure in `INFO`.
                 let status =
                     crate::state::backups::Status { error: error.clone(), ..Default::default() };
-                super::publish_status(&server, group, url, status);
+                super::publish_status(&backups, group, url, status);
             }
             let mut state = lock(&running.state);
             (state.is_finished, state.error) = (true, error);
@@ -198,11 +197,11 @@ impl Task {
         thread.map(|_| task).map_err(|error| format!("cannot start a thread: {error}"))
     }
 
-    fn run(&self, server: &Arc<Server>, group: GroupId, url: &str) -> backup::Result<()> {
-        let shared = schedule::archiver_of(server, group, url).unwrap_or_default();
+    fn run(&self, backups: &Arc<Backups>, group: GroupId, url: &str) -> backup::Result<()> {
+        let shared = schedule::archiver_of(backups, group, url).unwrap_or_default();
         let mut slot = lock(&shared.archiver);
-        let archiver = open_archiver(server, &mut slot, group, url)?;
-        let created = back_up(server, &shared, archiver, url, &self.progress)?;
+        let archiver = open_archiver(backups, &mut slot, group, url)?;
+        let created = back_up(backups, &shared, archiver, url, &self.progress)?;
         lock(&self.state).backup = Some(Summary {
             group: group.0,
             url: archiver.archive().store_url().into(),
@@ -219,11 +218,11 @@ impl Task {
             let (polled, may_finish) = *lock(&self.polled);
             if may_finish {
                 let mut slot = lock(&shared.archiver);
-                let archiver = open_archiver(server, &mut slot, group, url)?;
+                let archiver = open_archiver(backups, &mut slot, group, url)?;
                 archiver.archive_log()?;
-                let all = groups(server).into_iter().map(|group| (group, 0));
+                let all = groups(backups).into_iter().map(|group| (group, 0));
                 return super::check_complete(archiver.archive(), all);
-            } else if polled.elapsed() > ABANDONED_AFTER || server.shutdown.is_asked() {
+            } else if polled.elapsed() > ABANDONED_AFTER || backups.core.shutdown.is_asked() {
                 return Err(Error::Cancelled);
             }
             std::thread::sleep(POLL_INTERVAL);

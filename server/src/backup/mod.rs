@@ -24,8 +24,7 @@ use strandline_node::backup::{self, Archive, Archiver, Created, Error, Progress,
 use strandline_node::{GroupId, Node, NodeId, clock, service};
 use strandline_replication::cluster::Health;
 
-use crate::state::Server;
-use crate::state::backups::{Reporters, SharedArchiver, Status, lock};
+use crate::state::backups::{Backups, Reporters, SharedArchiver, Status, lock};
 use crate::state::events::Event;
 use job::Poll;
 
@@ -51,9 +50,9 @@ impl Message {
 }
 
 /// Returns the status of the group that is furthest behind, or `None` without `backup-to`.
-pub fn status(server: &Server) -> Option<Status> {
-    configured_url(server)?;
-    let (groups, known) = (groups(server), lock(&server.backups.groups));
+pub fn status(backups: &Backups) -> Option<Status> {
+    configured_url(backups)?;
+    let (groups, known) = (groups(backups), lock(&backups.groups));
     let all: Vec<Status> =
         groups.iter().map(|id| known.get(id).cloned().unwrap_or_default()).collect();
     Some(Status {
@@ -67,21 +66,16 @@ pub fn status(server: &Server) -> Option<Status> {
     })
 }
 
-/// Enables the backups of a server that has just been created.
-pub(crate) fn start(server: &Arc<Server>) {
-    let _ = server.backups.server.set(Arc::downgrade(server));
-}
-
 /// Registers the handler for other nodes' backup status reports and polls of backup tasks.
-pub(crate) fn serve(server: &Arc<Server>, node: &Node) {
-    let server = Arc::downgrade(server);
+pub(crate) fn serve(backups: &Arc<Backups>, node: &Node) {
+    let backups = Arc::downgrade(backups);
     node.serve(service::BACKUP, move |from, bytes| {
-        let answer = match (server.upgrade(), serde_json::from_slice(&bytes)) {
-            (Some(server), Ok(Message::Status { group, url, status })) => {
-                record(&server, Some(from), GroupId(group), &url, status);
+        let answer = match (backups.upgrade(), serde_json::from_slice(&bytes)) {
+            (Some(backups), Ok(Message::Status { group, url, status })) => {
+                record(&backups, Some(from), GroupId(group), &url, status);
                 Ok(Vec::new())
             }
-            (Some(server), Ok(Message::Poll(poll))) => job::poll(&server, &poll)
+            (Some(backups), Ok(Message::Poll(poll))) => job::poll(&backups, &poll)
                 .map(|state| serde_json::to_vec(&state).expect("a state is plain data")),
             (None, _) => Err("the node is shutting down".into()),
             (_, Err(error)) => Err(format!("the request is malformed: {error}")),
@@ -90,18 +84,16 @@ pub(crate) fn serve(server: &Arc<Server>, node: &Node) {
     });
 }
 
-pub(crate) fn configured_url(server: &Server) -> Option<String> {
-    server.config().backup_to.clone()
+pub(crate) fn configured_url(backups: &Backups) -> Option<String> {
+    backups.core.config().backup_to.clone()
 }
 
 /// Returns all groups of the cluster, or the one of a standalone server.
-fn groups(server: &Server) -> Vec<GroupId> {
-    match server.standalone() {
-        Some(store) => vec![store.id()],
-        None => {
-            let map = server.node().and_then(|node| node.map());
-            map.iter().flat_map(|map| map.groups.keys().copied()).collect()
-        }
+fn groups(backups: &Backups) -> Vec<GroupId> {
+    let map = backups.core.node().and_then(Node::map);
+    match map {
+        Some(map) => map.groups.keys().copied().collect(),
+        None => backups.core.stores.standalone().iter().map(|store| store.id()).collect(),
     }
 }
 
@@ -124,7 +116,7 @@ fn candidates(node: &Node, group: GroupId) -> Vec<NodeId> {
 
 /// Returns the archiver in `slot`, after opening it if there is none.
 fn open_archiver<'a>(
-    server: &Server,
+    backups: &Arc<Backups>,
     slot: &'a mut Option<Archiver>,
     group: GroupId,
     url: &str,
@@ -134,18 +126,18 @@ fn open_archiver<'a>(
     }
 
     let absent = || Error::Unavailable(format!("this node has no replica of group {group}"));
-    let store = server.store(group).ok_or_else(absent)?;
-    let dir = server.config().dir.clone();
-    let node = server.node();
+    let store = backups.core.store(group).ok_or_else(absent)?;
+    let dir = backups.core.config().dir.clone();
+    let node = backups.core.node();
     let mut archiver = backup::archiver(node, store.group(), &dir, PROGRAM, &Target::open(url)?)?;
 
-    let server = server.backups.server.get().cloned().unwrap_or_default();
+    let backups = Arc::downgrade(backups);
     let url = url.to_owned();
     archiver.on_archived(move || {
-        if let Some(server) = server.upgrade()
-            && configured_url(&server).as_ref() == Some(&url)
+        if let Some(backups) = backups.upgrade()
+            && configured_url(&backups).as_ref() == Some(&url)
         {
-            lock(&server.backups.archived).insert(group, Instant::now());
+            lock(&backups.archived).insert(group, Instant::now());
         }
     });
     Ok(slot.insert(archiver))
@@ -173,7 +165,7 @@ fn check_complete(
 /// Takes a backup with the `archiver` in `shared`. If `url` is the configured target, also reports
 /// it and applies the retention.
 fn back_up(
-    server: &Server,
+    backups: &Backups,
     shared: &SharedArchiver,
     archiver: &mut Archiver,
     url: &str,
@@ -181,18 +173,18 @@ fn back_up(
 ) -> backup::Result<Created> {
     shared.is_backing_up.store(true, Ordering::Relaxed);
     if archiver.times_ms().is_none() {
-        announce(server, archiver.archive().group(), url);
+        announce(backups, archiver.archive().group(), url);
     }
 
     let created = archiver.backup(progress).inspect(|created| {
-        if configured_url(server).as_deref() == Some(url) {
+        if configured_url(backups).as_deref() == Some(url) {
             let (group, name) = (archiver.archive().group().0, created.backup.name());
-            let problem = lock(&server.backups.incomplete).clone();
+            let problem = lock(&backups.incomplete).clone();
             if problem.is_none() {
-                server.events.emit(Event::BackupCompleted { group, name });
+                backups.core.events.emit(Event::BackupCompleted { group, name });
             }
-            publish(server, archiver, url, problem);
-            prune(server, shared, archiver);
+            publish(backups, archiver, url, problem);
+            prune(backups, shared, archiver);
         }
     });
     shared.is_backing_up.store(false, Ordering::Relaxed);
@@ -203,9 +195,9 @@ fn back_up(
 ///
 /// If slots have moved, a restore needs one moment that all archives cover. The previous backup is
 /// therefore kept until the other groups have been archived up to the newest.
-fn prune(server: &Server, shared: &SharedArchiver, archiver: &Archiver) {
-    let keep = server.config().backup_keep;
-    let needs_spare = keep == 1 && !have_others_caught_up(server, archiver);
+fn prune(backups: &Backups, shared: &SharedArchiver, archiver: &Archiver) {
+    let keep = backups.core.config().backup_keep;
+    let needs_spare = keep == 1 && !have_others_caught_up(backups, archiver);
     shared.has_spare_backup.store(needs_spare, Ordering::Relaxed);
 
     let (archive, group) = (archiver.archive(), archiver.archive().group().0);
@@ -217,33 +209,34 @@ fn prune(server: &Server, shared: &SharedArchiver, archiver: &Archiver) {
 }
 
 /// Returns whether all other groups are archived up to the newest backup of `archiver`.
-fn have_others_caught_up(server: &Server, archiver: &Archiver) -> bool {
+fn have_others_caught_up(backups: &Backups, archiver: &Archiver) -> bool {
     let Some((backup_ms, _)) = archiver.times_ms() else { return false };
-    let (groups, known) = (groups(server), lock(&server.backups.groups));
+    let (groups, known) = (groups(backups), lock(&backups.groups));
     let mut others = groups.iter().filter(|group| **group != archiver.archive().group());
     others.all(|group| known.get(group).is_some_and(|it| it.last_archive_ms >= backup_ms))
 }
 
 /// Tells this node and all others how far a group is backed up.
-fn publish(server: &Server, archiver: &Archiver, url: &str, error: Option<String>) {
+fn publish(backups: &Backups, archiver: &Archiver, url: &str, error: Option<String>) {
     let (last_backup_ms, last_archive_ms) = archiver.times_ms().unwrap_or_default();
     let status = Status { last_backup_ms, last_archive_ms, error, ..Status::default() };
-    publish_status(server, archiver.archive().group(), url, status);
+    publish_status(backups, archiver.archive().group(), url, status);
 }
 
 /// Tells all nodes that a backup is running.
-fn announce(server: &Server, group: GroupId, url: &str) {
-    let error = lock(&server.backups.groups).get(&group).and_then(|status| status.error.clone());
-    publish_status(server, group, url, Status { error, ..Status::default() });
+fn announce(backups: &Backups, group: GroupId, url: &str) {
+    let error = lock(&backups.groups).get(&group).and_then(|status| status.error.clone());
+    publish_status(backups, group, url, Status { error, ..Status::default() });
 }
 
-fn publish_status(server: &Server, group: GroupId, url: &str, status: Status) {
+fn publish_status(backups: &Backups, group: GroupId, url: &str, status: Status) {
     // The archived time stays this node's own, because it tells the others who is at work.
     let last_archive_ms = status.last_archive_ms;
-    let merged = record(server, server.node().map(Node::id), group, url, status);
+    let merged = record(backups, backups.core.node().map(Node::id), group, url, status);
     let status = Status { last_archive_ms, ..merged };
 
-    let Some((node, map)) = server.node().and_then(|node| node.map().map(|map| (node, map))) else {
+    let Some((node, map)) = backups.core.node().and_then(|node| node.map().map(|map| (node, map)))
+    else {
         return;
     };
     let message = Message::Status { group: group.0, url: url.into(), status }.encode();
@@ -255,20 +248,20 @@ fn publish_status(server: &Server, group: GroupId, url: &str, status: Status) {
 /// Merges a report into the status of a group, and returns the result. `from` is `None` on a
 /// standalone server.
 fn record(
-    server: &Server,
+    backups: &Backups,
     from: Option<NodeId>,
     group: GroupId,
     url: &str,
     report: Status,
 ) -> Status {
-    if configured_url(server).as_deref() != Some(url) {
+    if configured_url(backups).as_deref() != Some(url) {
         return report;
     }
 
     if let Some(from) = from {
-        let (now, mut reporters) = (Instant::now(), lock(&server.backups.reporters));
+        let (now, mut reporters) = (Instant::now(), lock(&backups.reporters));
         if reporters.entry(group).or_insert_with(|| Reporters::new(now)).note(from, &report, now) {
-            lock(&server.backups.archived).insert(group, now);
+            lock(&backups.archived).insert(group, now);
         }
     }
 
@@ -282,7 +275,7 @@ fn record(
         }
     };
 
-    let mut groups = lock(&server.backups.groups);
+    let mut groups = lock(&backups.groups);
     let status = groups.entry(group).or_default();
     status.last_backup_ms = merge(status.last_backup_ms, report.last_backup_ms);
     status.last_archive_ms = merge(status.last_archive_ms, report.last_archive_ms);

@@ -19,9 +19,9 @@ use super::{
     announce, back_up, candidates, check_complete, configured_url, groups, have_others_caught_up,
     open_archiver, prune, publish, publish_status,
 };
+use crate::state::Store;
 use crate::state::backups::{Age, Backups, Reporters, SharedArchiver, Status, Worker, lock};
 use crate::state::events::Event;
-use crate::state::{Server, Store};
 
 /// How often a worker checks whether anything is due, and retries after a failure.
 const TICK: Duration = Duration::from_secs(1);
@@ -38,71 +38,71 @@ const STALLED: &str = "its log has not been archived for 45 seconds";
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Starts and stops workers as the settings and the cluster change. Housekeeping calls this.
-pub(crate) fn review(server: &Arc<Server>) {
+pub(crate) fn review(backups: &Arc<Backups>) {
     // `stop` takes the workers under this lock, so none is started after it.
-    let mut workers = lock(&server.backups.workers);
-    if server.shutdown.is_asked() {
+    let mut workers = lock(&backups.workers);
+    if backups.core.shutdown.is_asked() {
         return;
     }
-    let Some(url) = configured_url(server) else { return workers.clear() };
+    let Some(url) = configured_url(backups) else { return workers.clear() };
 
-    let mut stores = server.stores();
+    let mut stores = backups.core.stores();
     workers.retain(|_, worker| {
         worker.url == url
             && stores.iter().any(|store| Arc::as_ptr(store) == worker.store.as_ptr())
             && worker.thread.as_ref().is_some_and(|thread| !thread.is_finished())
     });
-    stores.retain(|store| is_due(server, store.id(), workers.get(&store.id())));
+    stores.retain(|store| is_due(backups, store.id(), workers.get(&store.id())));
     workers.retain(|group, _| stores.iter().any(|store| store.id() == *group));
     if workers.is_empty() {
-        lock(&server.backups.incomplete).take();
+        lock(&backups.incomplete).take();
     }
 
     for store in stores {
-        let worker = workers.entry(store.id()).or_insert_with(|| start(server, &store, &url));
-        announce_backup(server, store.id(), worker);
-        check_stalled(server, store.id(), worker);
-        check_overdue(server, store.id(), worker);
+        let worker = workers.entry(store.id()).or_insert_with(|| start(backups, &store, &url));
+        announce_backup(backups, store.id(), worker);
+        check_stalled(backups, store.id(), worker);
+        check_overdue(backups, store.id(), worker);
     }
 }
 
 /// Returns the archiver with which this node's schedule writes a group to `url`, if it does.
 pub(super) fn archiver_of(
-    server: &Arc<Server>,
+    backups: &Arc<Backups>,
     group: GroupId,
     url: &str,
 ) -> Option<Arc<SharedArchiver>> {
     // The target may have been set a moment ago.
-    review(server);
-    let workers = lock(&server.backups.workers);
+    review(backups);
+    let workers = lock(&backups.workers);
     workers.get(&group).filter(|worker| worker.url == url).map(|worker| worker.archiver.clone())
 }
 
 /// Returns whether this node must have a worker for a group.
-fn is_due(server: &Server, group: GroupId, worker: Option<&Worker>) -> bool {
-    let Some(node) = server.node() else { return true };
+fn is_due(backups: &Backups, group: GroupId, worker: Option<&Worker>) -> bool {
+    let Some(node) = backups.core.node() else { return true };
     let candidates = candidates(node, group);
     let Some(rank) = candidates.iter().position(|id| *id == node.id()) else { return false };
 
-    let (now, mut reporters) = (Instant::now(), lock(&server.backups.reporters));
+    let (now, mut reporters) = (Instant::now(), lock(&backups.reporters));
     let reporters = reporters.entry(group).or_insert_with(|| Reporters::new(now));
     reporters.is_due(&candidates[..rank], worker.map(|worker| worker.started), now)
 }
 
 /// A worker reports nothing during a backup, and other nodes would stand in for it.
-fn announce_backup(server: &Server, group: GroupId, worker: &mut Worker) {
+fn announce_backup(backups: &Backups, group: GroupId, worker: &mut Worker) {
     if !worker.archiver.is_backing_up.load(Ordering::Relaxed) {
         worker.announced = Instant::now();
     } else if worker.announced.elapsed() >= Archiver::LOG_INTERVAL {
         worker.announced = Instant::now();
-        announce(server, group, &worker.url);
+        announce(backups, group, &worker.url);
     }
 }
 
 /// Stops all workers and jobs. A worker that hangs on its target is left behind.
-pub(crate) fn stop(server: &Server) {
-    server.backups.jobs.cancel();
-    let workers = std::mem::take(&mut *lock(&server.backups.workers)).into_values();
+pub(crate) fn stop(backups: &Backups) {
+    backups.jobs.cancel();
+    let workers = std::mem::take(&mut *lock(&backups.workers)).into_values();
     let threads: Vec<_> = workers.filter_map(|mut worker| worker.thread.take()).collect();
     let started = Instant::now();
     while !threads.iter().all(JoinHandle::is_finished) && started.elapsed() < STOP_TIMEOUT {
@@ -110,11 +110,11 @@ pub(crate) fn stop(server: &Server) {
     }
 }
 
-fn start(server: &Arc<Server>, store: &Arc<Store>, url: &str) -> Worker {
+fn start(backups: &Arc<Backups>, store: &Arc<Store>, url: &str) -> Worker {
     let ((stop, stopped), progress) = (mpsc::channel(), Arc::<Progress>::default());
     let (archiver, started) = (Arc::<SharedArchiver>::default(), Instant::now());
     let schedule = Schedule {
-        server: server.clone(),
+        backups: backups.clone(),
         group: store.id(),
         url: url.into(),
         progress: progress.clone(),
@@ -148,34 +148,33 @@ fn is_stalled(backups: &Backups, group: GroupId, started: Instant, now: Instant)
 }
 
 /// This is checked outside the worker, which may hang without an error.
-fn check_stalled(server: &Server, group: GroupId, worker: &mut Worker) {
-    let is_stalled = is_stalled(&server.backups, group, worker.started, Instant::now());
+fn check_stalled(backups: &Backups, group: GroupId, worker: &mut Worker) {
+    let is_stalled = is_stalled(backups, group, worker.started, Instant::now());
     if is_stalled && !worker.is_stalled {
-        let known =
-            lock(&server.backups.groups).get(&group).and_then(|status| status.error.clone());
+        let known = lock(&backups.groups).get(&group).and_then(|status| status.error.clone());
         let error = known.or_else(|| Some(STALLED.into()));
-        publish_status(server, group, &worker.url, Status { error, ..Status::default() });
+        publish_status(backups, group, &worker.url, Status { error, ..Status::default() });
     }
     if is_stalled {
-        server.events.emit(Event::BackupFailed { group: group.0, reason: STALLED.into() });
+        backups.core.events.emit(Event::BackupFailed { group: group.0, reason: STALLED.into() });
     }
     worker.is_stalled = is_stalled;
 }
 
-fn check_overdue(server: &Server, group: GroupId, worker: &mut Worker) {
-    let last_ms = lock(&server.backups.groups).get(&group).map_or(0, |it| it.last_backup_ms);
+fn check_overdue(backups: &Backups, group: GroupId, worker: &mut Worker) {
+    let last_ms = lock(&backups.groups).get(&group).map_or(0, |it| it.last_backup_ms);
     let age = match last_ms {
         0 => worker.started.elapsed(),
         _ => worker.newest.age(last_ms, clock::now_ms()).unwrap_or_default(),
     };
-    let limit = server.config().backup_every * 3 / 2 + OVERDUE_GRACE;
+    let limit = backups.core.config().backup_every * 3 / 2 + OVERDUE_GRACE;
     if age > limit && worker.started.elapsed() > OVERDUE_GRACE {
-        server.events.emit(Event::BackupOverdue { group: group.0, age_s: age.as_secs() });
+        backups.core.events.emit(Event::BackupOverdue { group: group.0, age_s: age.as_secs() });
     }
 }
 
 struct Schedule {
-    server: Arc<Server>,
+    backups: Arc<Backups>,
     group: GroupId,
     url: String,
     progress: Arc<Progress>,
@@ -217,14 +216,14 @@ impl Schedule {
     /// Does whatever is due, and returns whether there was anything.
     fn work(&mut self) -> backup::Result<bool> {
         let mut slot = lock(&self.shared.archiver);
-        let archiver = open_archiver(&self.server, &mut slot, self.group, &self.url)?;
+        let archiver = open_archiver(&self.backups, &mut slot, self.group, &self.url)?;
         if self.shared.has_spare_backup.load(Ordering::Relaxed)
-            && have_others_caught_up(&self.server, archiver)
+            && have_others_caught_up(&self.backups, archiver)
         {
-            prune(&self.server, &self.shared, archiver);
+            prune(&self.backups, &self.shared, archiver);
         }
 
-        let every = self.server.config().backup_every;
+        let every = self.backups.core.config().backup_every;
         let mut is_backup_due = |archiver: &Archiver| {
             let age = |(time_ms, _)| self.newest.age(time_ms, clock::now_ms());
             archiver.times_ms().and_then(age).is_none_or(|age| age >= every)
@@ -247,7 +246,8 @@ impl Schedule {
         }
         self.archived = None;
         if is_backup_due(archiver) {
-            let created = back_up(&self.server, &self.shared, archiver, &self.url, &self.progress)?;
+            let created =
+                back_up(&self.backups, &self.shared, archiver, &self.url, &self.progress)?;
             self.newest = Age::since(created.backup.time_ms(), started);
         }
         self.archived = Some(started);
@@ -258,12 +258,12 @@ impl Schedule {
     /// Looks for the backups that have been reported for the other groups. One worker of each node
     /// does this.
     fn check_target(&self, archiver: &Archiver) -> backup::Result<()> {
-        let backups = &self.server.backups;
+        let backups = &self.backups;
         if lock(&backups.workers).keys().next() != Some(&self.group) {
             return Ok(());
         }
 
-        let groups = groups(&self.server);
+        let groups = groups(&self.backups);
         let known = lock(&backups.groups).clone();
         let reported = groups.iter().filter_map(|id| Some((*id, known.get(id)?.last_backup_ms)));
         let problem = match check_complete(archiver.archive(), reported.filter(|one| one.1 != 0)) {
@@ -277,8 +277,8 @@ impl Schedule {
     /// Returns whether a success of this worker ends a failure that is open. That of another node
     /// which is still failing does not, unless this worker has just taken over.
     fn ends_failure(&self, is_first: bool) -> bool {
-        let own = self.server.node().map_or(0, |node| node.id().0);
-        self.server.events.open().iter().any(|record| match &record.event {
+        let own = self.backups.core.node().map_or(0, |node| node.id().0);
+        self.backups.core.events.open().iter().any(|record| match &record.event {
             Event::BackupFailed { group, reason } if *group == self.group.0 => {
                 is_first || record.reporter == own || reason == STALLED
             }
@@ -289,25 +289,25 @@ impl Schedule {
     fn report(&self, error: Option<Error>, is_first: bool) {
         let group = self.group.0;
         let error = error.map(|error| error.to_string());
-        let error = error.or_else(|| lock(&self.server.backups.incomplete).clone());
+        let error = error.or_else(|| lock(&self.backups.incomplete).clone());
         // A node that cannot confirm its state succeeds without archiving anything.
-        let is_stalled = is_stalled(&self.server.backups, self.group, self.started, Instant::now());
+        let is_stalled = is_stalled(&self.backups, self.group, self.started, Instant::now());
         let error = error.or_else(|| is_stalled.then(|| STALLED.into()));
 
         match &error {
             Some(reason) => {
-                self.server.events.emit(Event::BackupFailed { group, reason: reason.clone() })
+                self.backups.core.events.emit(Event::BackupFailed { group, reason: reason.clone() })
             }
             None if self.ends_failure(is_first) => {
-                self.server.events.emit(Event::BackupResumed { group })
+                self.backups.core.events.emit(Event::BackupResumed { group })
             }
             None => {}
         }
         match &*lock(&self.shared.archiver) {
-            Some(archiver) => publish(&self.server, archiver, &self.url, error),
+            Some(archiver) => publish(&self.backups, archiver, &self.url, error),
             None => {
                 let status = Status { error, ..Status::default() };
-                publish_status(&self.server, self.group, &self.url, status);
+                publish_status(&self.backups, self.group, &self.url, status);
             }
         }
     }
@@ -319,7 +319,11 @@ mod tests {
 
     #[test]
     fn an_archive_is_stalled_unless_it_makes_progress() {
-        let backups = Backups::default();
+        let backups = Backups::new(Arc::new(crate::state::Core::new(
+            Default::default(),
+            None,
+            Default::default(),
+        )));
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let stalled = |seconds| is_stalled(&backups, GroupId::FIRST, start, at(seconds));

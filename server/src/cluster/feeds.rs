@@ -21,8 +21,7 @@ use strandline_redis::session::{Broker, Relay};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::state::Server;
-use crate::state::cluster::Feeds;
+use crate::state::Core;
 
 /// A poll is answered after this long even if nothing has changed.
 const POLL_WAIT: Duration = Duration::from_millis(500);
@@ -33,6 +32,19 @@ const IDLE_MAX: Duration = Duration::from_secs(5);
 /// The interval at which the set of groups is checked, and a failed feed is opened again.
 const PERIOD: Duration = Duration::from_millis(100);
 
+/// The feeds of each database that has tracking clients on this node.
+#[derive(Debug, Default)]
+pub(crate) struct FeedRegistry(Mutex<BTreeMap<String, Weak<Feeds>>>);
+
+/// The feeds of one database.
+#[derive(Debug)]
+pub(crate) struct Feeds {
+    broker: Arc<Broker>,
+    database: String,
+    /// Whether all of them have been opened at least once.
+    are_open: AtomicBool,
+}
+
 /// Ignores poisoning, because no panic can leave the guarded data inconsistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -40,17 +52,21 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Returns the feeds of a database, which run until the last reference is dropped. A server that
 /// is not in a cluster has none.
-pub(crate) fn subscribe(server: &Server, database: &str) -> Option<Arc<Feeds>> {
-    let (node, mut all) = (server.node()?, lock(&server.feeds.by_database));
+pub(crate) fn subscribe(
+    core: &Arc<Core>,
+    registry: &FeedRegistry,
+    database: &str,
+) -> Option<Arc<Feeds>> {
+    let (node, mut all) = (core.node()?, lock(&registry.0));
     all.retain(|_, feeds| feeds.strong_count() > 0);
     if let Some(feeds) = all.get(database).and_then(Weak::upgrade) {
         return Some(feeds);
     }
 
-    let (broker, database) = (server.broker_of(database), database.to_owned());
+    let (broker, database) = (core.broker_of(database), database.to_owned());
     let feeds = Arc::new(Feeds { broker, database, are_open: AtomicBool::new(false) });
     all.insert(feeds.database.clone(), Arc::downgrade(&feeds));
-    node.spawn(supervise(lock(&server.feeds.server).clone(), Arc::downgrade(&feeds)));
+    node.spawn(supervise(Arc::downgrade(core), Arc::downgrade(&feeds)));
     Some(feeds)
 }
 
@@ -75,14 +91,14 @@ impl Drop for Follower {
 }
 
 /// Keeps one feed for each group of the database whose data is not on this node.
-async fn supervise(weak: Weak<Server>, feeds: Weak<Feeds>) {
+async fn supervise(weak: Weak<Core>, feeds: Weak<Feeds>) {
     let mut followers = BTreeMap::<GroupId, Follower>::new();
-    while let Some((server, feeds)) = weak.upgrade().zip(feeds.upgrade()) {
-        let routing = server.routing();
+    while let Some((core, feeds)) = weak.upgrade().zip(feeds.upgrade()) {
+        let routing = core.routing();
         let groups = routing.map().into_iter().flat_map(|map| &map.groups);
         let remote: Vec<GroupId> = groups
             .filter(|(_, group)| group.database == feeds.database)
-            .filter(|(id, _)| !server.store(**id).is_some_and(|store| store.has_data()))
+            .filter(|(id, _)| !core.store(**id).is_some_and(|store| store.has_data()))
             .map(|(id, _)| *id)
             .collect();
 
@@ -102,14 +118,13 @@ async fn supervise(weak: Weak<Server>, feeds: Weak<Feeds>) {
 
         let are_open = followers.values().all(|it| it.is_open.load(Ordering::Acquire));
         let were_open = feeds.are_open.fetch_or(are_open, Ordering::AcqRel);
-        drop((server, feeds));
+        drop((core, feeds));
         sleep(if are_open || were_open { PERIOD } else { PERIOD / 20 }).await;
     }
 }
 
-async fn follow(weak: Weak<Server>, group: GroupId, broker: Arc<Broker>, is_open: Arc<AtomicBool>) {
-    let source =
-        |server: Arc<Server>| Some((server.node()?.clone(), server.routing().leader(group)));
+async fn follow(weak: Weak<Core>, group: GroupId, broker: Arc<Broker>, is_open: Arc<AtomicBool>) {
+    let source = |core: Arc<Core>| Some((core.node()?.clone(), core.routing().leader(group)));
     while let Some((node, leader)) = weak.upgrade().and_then(source) {
         let request = [group.0, Randomness::new().draw()].map(u64::to_le_bytes).concat();
         // A leader that is replaced remains a replica, and so remains a good source.
@@ -134,12 +149,11 @@ struct Outlet {
 }
 
 /// Starts to answer the polls of other nodes.
-pub(crate) fn serve(server: &Arc<Server>, node: &Node) {
-    *lock(&server.feeds.server) = Arc::downgrade(server);
-    let (server, outlets) = (Arc::downgrade(server), Arc::new(Mutex::new(BTreeMap::new())));
+pub(crate) fn serve(core: &Arc<Core>, node: &Node) {
+    let (core, outlets) = (Arc::downgrade(core), Arc::new(Mutex::new(BTreeMap::new())));
     let all = outlets.clone();
     node.serve(service::INVALIDATIONS, move |_, request| {
-        let relay = server.upgrade().and_then(|server| open(&server, &mut lock(&all), &request));
+        let relay = core.upgrade().and_then(|core| open(&core, &mut lock(&all), &request));
         async move {
             let relay = relay.ok_or("this node has no data of the group")?;
             let _ = timeout(POLL_WAIT, poll_fn(|context| relay.poll_ready(context))).await;
@@ -155,10 +169,10 @@ pub(crate) fn serve(server: &Arc<Server>, node: &Node) {
 }
 
 /// Returns the relay of the feed that a poll names, and opens that feed if it is new.
-fn open(server: &Server, outlets: &mut BTreeMap<u64, Outlet>, poll: &[u8]) -> Option<Arc<Relay>> {
+fn open(core: &Core, outlets: &mut BTreeMap<u64, Outlet>, poll: &[u8]) -> Option<Arc<Relay>> {
     let ([group, token], []) = poll.as_chunks::<8>() else { return None };
     let (group, token) = (GroupId(u64::from_le_bytes(*group)), u64::from_le_bytes(*token));
-    let redis = server.store(group).filter(|store| store.has_data())?.redis().clone();
+    let redis = core.store(group).filter(|store| store.has_data())?.redis().clone();
     if outlets.get(&token).is_some_and(|outlet| !Arc::ptr_eq(&outlet.redis, &redis)) {
         outlets.remove(&token);
     }

@@ -9,7 +9,7 @@ use strandline_node::{Group, Node};
 use strandline_replication::cluster::{CommitRule, GroupPlan};
 use strandline_replication::{Participation, RecoveryStatus};
 
-use crate::state::Server;
+use crate::state::cluster::ClusterState;
 use crate::state::routing::peers;
 
 /// The interval at which a starting node checks its replicas.
@@ -20,24 +20,24 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const LAG_MAX: Duration = Duration::from_secs(1);
 
 /// Starts to watch for both events.
-pub(crate) fn watch(server: &Arc<Server>, node: &Node) {
-    node.spawn(await_catch_up(Arc::downgrade(server), node.clone()));
-    node.spawn(await_removal(Arc::downgrade(server), node.clone()));
+pub(crate) fn watch(cluster: &Arc<ClusterState>, node: &Node) {
+    node.spawn(await_catch_up(Arc::downgrade(cluster), node.clone()));
+    node.spawn(await_removal(Arc::downgrade(cluster), node.clone()));
 }
 
 /// Makes the node ready once each of its replicas could take the place of another in a majority.
 ///
 /// Replicas that it gets later do not count. Rebalancing would otherwise make all nodes unready.
-async fn await_catch_up(server: Weak<Server>, node: Node) {
+async fn await_catch_up(cluster: Weak<ClusterState>, node: Node) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(map) = node.map() else { continue };
-        let Some(alive) = server.upgrade() else { return };
+        let Some(alive) = cluster.upgrade() else { return };
 
         let own = node.id();
         let placed = map.groups.iter().filter(|(_, plan)| plan.placement_on(own).is_some());
         let groups: Option<Vec<_>> =
-            placed.map(|(id, plan)| Some((alive.store(*id)?.group().clone(), plan))).collect();
+            placed.map(|(id, plan)| Some((alive.core.store(*id)?.group().clone(), plan))).collect();
         drop(alive);
 
         let Some(groups) = groups else { continue };
@@ -46,7 +46,9 @@ async fn await_catch_up(server: Weak<Server>, node: Node) {
 
         // The map may have changed while the node was down.
         if are_current && node.map().is_some_and(|newest| newest.version == map.version) {
-            server.upgrade().inspect(|server| server.has_caught_up.store(true, Ordering::Relaxed));
+            cluster
+                .upgrade()
+                .inspect(|cluster| cluster.has_caught_up.store(true, Ordering::Relaxed));
             return;
         }
     }
@@ -78,7 +80,7 @@ async fn has_caught_up(node: &Node, group: &Group, plan: &GroupPlan) -> bool {
 }
 
 /// Disconnects the subscribers and the clients of the proxy when the node leaves the map.
-async fn await_removal(server: Weak<Server>, node: Node) {
+async fn await_removal(cluster: Weak<ClusterState>, node: Node) {
     let mut maps = node.watch_map();
     for is_member in [true, false] {
         let is_reached = maps.wait_for(|map| {
@@ -89,7 +91,7 @@ async fn await_removal(server: Weak<Server>, node: Node) {
         }
     }
 
-    let Some(server) = server.upgrade() else { return };
-    server.shutdown.note_removal();
-    server.brokers().iter().for_each(|(_, broker)| broker.cut_off());
+    let Some(cluster) = cluster.upgrade() else { return };
+    cluster.core.shutdown.note_removal();
+    cluster.core.brokers().iter().for_each(|(_, broker)| broker.cut_off());
 }

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use strandline_node::Result;
 
-use crate::state::Server;
+use crate::state::Core;
 
 /// Makes a cluster node take part in automatic repair and balancing.
-pub(crate) fn start(server: &Arc<Server>) -> Result<()> {
-    let Some(node) = server.node() else { return Ok(()) };
-    let zone = server.config().zone.clone();
-    let server = Arc::downgrade(server);
+pub(crate) fn start(core: &Arc<Core>) -> Result<()> {
+    let Some(node) = core.node() else { return Ok(()) };
+    let zone = core.config().zone.clone();
+    let core = Arc::downgrade(core);
     node.start_planner(zone, move |group| {
-        let store = server.upgrade().and_then(|server| server.store(group));
+        let store = core.upgrade().and_then(|core| core.store(group));
         let usages = store.map(|store| store.redis().slots.usages()).unwrap_or_default();
         usages.into_iter().map(|(slot, usage)| (slot, usage.bytes)).collect()
     })

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use strandline_node::{Index, Node, service};
 use strandline_redis::session::{Outlet, Topic};
 
-use crate::state::Server;
+use crate::state::Core;
 use crate::state::Store;
 
 /// The group, the index and the number of a message within its entry. The group is 0 for a message
@@ -25,11 +25,11 @@ type Position = [u64; 3];
 const AFTER_ENTRY: u64 = u64::MAX;
 
 /// Sends a message to the subscribers on all nodes. Returns the number of those on this node.
-pub(crate) fn publish(server: &Server, database: &str, channel: &[u8], payload: &[u8]) -> usize {
-    if let Some(node) = server.node() {
+pub(crate) fn publish(core: &Core, database: &str, channel: &[u8], payload: &[u8]) -> usize {
+    if let Some(node) = core.node() {
         send(node, &encode([0; 3], [database.as_bytes(), channel, payload]), false);
     }
-    server.broker_of(database).publish(Topic::Channel, channel, payload)
+    core.broker_of(database).publish(Topic::Channel, channel, payload)
 }
 
 fn send(node: &Node, message: &[u8], includes_own: bool) {
@@ -41,14 +41,14 @@ fn send(node: &Node, message: &[u8], includes_own: bool) {
 }
 
 /// Starts to deliver the messages that arrive from other nodes.
-pub(crate) fn listen(server: &Arc<Server>, node: &Node) {
-    let (server, newest) = (Arc::downgrade(server), Mutex::new(BTreeMap::new()));
+pub(crate) fn listen(core: &Arc<Core>, node: &Node) {
+    let (core, newest) = (Arc::downgrade(core), Mutex::new(BTreeMap::new()));
     node.serve(service::PUBSUB, move |_, message| {
-        if let Some((server, (position, database, channel, payload))) =
-            server.upgrade().zip(decode(&message))
+        if let Some((core, (position, database, channel, payload))) =
+            core.upgrade().zip(decode(&message))
             && is_new(&mut newest.lock().unwrap_or_else(PoisonError::into_inner), position)
         {
-            server.broker_of(database).publish(Topic::Channel, channel, payload);
+            core.broker_of(database).publish(Topic::Channel, channel, payload);
         }
         std::future::ready(Ok(Vec::new()))
     });
@@ -63,12 +63,12 @@ fn is_new(newest: &mut BTreeMap<u64, Position>, position: Position) -> bool {
 }
 
 /// Returns the outlet through which a replica of a sharded database publishes.
-pub(crate) fn outlet(server: Weak<Server>, store: &Arc<Store>) -> Outlet {
+pub(crate) fn outlet(core: Weak<Core>, store: &Arc<Store>) -> Outlet {
     let (group, database, store) = (store.id(), store.database().to_owned(), Arc::downgrade(store));
     let replica = store.clone();
     let publish = move |index: Index, number: u64, channel: &[u8], payload: &[u8]| {
-        let server = server.upgrade();
-        if let Some(node) = server.as_ref().and_then(|server| server.node()) {
+        let core = core.upgrade();
+        if let Some(node) = core.as_ref().and_then(|core| core.node()) {
             let parts = [database.as_bytes(), channel, payload];
             let position = match replica.upgrade().filter(|_| index == Index(0)) {
                 Some(store) => [group.0, store.group().committed_in_log().0, AFTER_ENTRY],

@@ -6,7 +6,7 @@ use std::time::Duration;
 use strandline_node::{GroupId, Node, NodeId};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange};
 
-use crate::state::{Server, Store};
+use crate::state::{Core, Store};
 
 /// The longest wait for the first group to confirm a read.
 const CONFIRM_MAX: Duration = Duration::from_millis(500);
@@ -14,20 +14,20 @@ const CONFIRM_MAX: Duration = Duration::from_millis(500);
 /// Returns whether a node has the users in its replica of the first group. A sharded cluster keeps
 /// them in the map instead. An unsharded one has a copy there for witnesses, proxies and nodes that
 /// are catching up.
-fn stores_users(server: &Server, map: &ClusterMap, node: NodeId) -> bool {
-    !server.is_sharded(DEFAULT_DATABASE)
+fn stores_users(core: &Core, map: &ClusterMap, node: NodeId) -> bool {
+    !core.is_sharded(DEFAULT_DATABASE)
         && map.hosts(GroupId::FIRST, node)
         && map.nodes.get(&node).is_some_and(|entry| !entry.is_witness)
 }
 
 /// Passes the users in `map` to the server.
-pub(crate) fn take_users(server: &Server, node: &Node, map: &ClusterMap) {
-    server.users.follow_map(map.version, &map.users, stores_users(server, map, node.id()));
+pub(crate) fn take_users(core: &Core, node: &Node, map: &ClusterMap) {
+    core.users.follow_map(map.version, &map.users, stores_users(core, map, node.id()));
 }
 
 /// Returns the store whose state machine holds the users, if this node has it.
-fn user_store(server: &Server) -> Option<Arc<Store>> {
-    server.main_store().filter(|_| !server.is_sharded(DEFAULT_DATABASE))
+fn user_store(core: &Core) -> Option<Arc<Store>> {
+    core.main_store().filter(|_| !core.is_sharded(DEFAULT_DATABASE))
 }
 
 /// Returns whether the store has now applied every change that was committed before the call.
@@ -36,17 +36,17 @@ async fn confirm(store: &Store) -> bool {
 }
 
 /// Ends the catch-up of this node's users if its replica of the first group is current.
-pub(crate) async fn catch_up(server: &Server) {
-    if let Some(store) = user_store(server)
+pub(crate) async fn catch_up(core: &Core) {
+    if let Some(store) = user_store(core)
         && confirm(&store).await
     {
-        server.users.note_confirmed(store.redis());
+        core.users.note_confirmed(store.redis());
     }
 }
 
 /// Returns the change that updates the copy in the map, if this node leads the first group.
-pub(crate) async fn users_for_map(server: &Server, map: &ClusterMap) -> Option<MapChange> {
-    let store = user_store(server).filter(|store| store.is_leader() && store.has_data())?;
+pub(crate) async fn users_for_map(core: &Core, map: &ClusterMap) -> Option<MapChange> {
+    let store = user_store(core).filter(|store| store.is_leader() && store.has_data())?;
     let change = || {
         let mut after = Vec::new();
         store.redis().users.table().encode(&mut after);

@@ -10,7 +10,8 @@ use super::proxy::Proxy;
 use super::session::Session;
 use crate::state::client::Client;
 use crate::state::routing::Route;
-use crate::state::{Server, auth};
+use crate::state::stats::figures::Figures;
+use crate::state::{Core, auth};
 
 /// Whether a client wants replies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -85,7 +86,7 @@ impl ClientState {
 /// The state available to a connection or administration command.
 pub(crate) struct Context<'a> {
     /// The state shared by all connections.
-    pub(crate) server: &'a Arc<Server>,
+    pub(crate) core: &'a Arc<Core>,
     /// The client's entry in the registry.
     pub(crate) client: &'a Client,
     /// The connection's settings.
@@ -100,7 +101,7 @@ impl Context<'_> {
 
     /// Returns whether the client sees a single server that consists of several nodes.
     pub(crate) fn covers_all_nodes(&self) -> bool {
-        self.server.node().is_some() && !self.shows_shards()
+        self.core.node().is_some() && !self.shows_shards()
     }
 
     /// Switches the connection to the named database.
@@ -116,7 +117,7 @@ impl Context<'_> {
             let text = "ERR turn client tracking off before changing the named database";
             return Err(CommandError::other(text));
         }
-        state.route.select(self.server, name)?;
+        state.route.select(self.core, name)?;
         (state.session.subscriber, state.database) = (None, 0);
         Ok(())
     }
@@ -124,7 +125,7 @@ impl Context<'_> {
     /// Authenticates the connection as the user `name`. `user@database` also selects a named
     /// database, which is the only way for most clients to choose one. A failure changes nothing.
     pub(crate) fn log_in(&mut self, name: &[u8], password: &[u8]) -> Result<(), CommandError> {
-        let users = &self.server.users;
+        let users = &self.core.users;
         let login = std::str::from_utf8(name).ok().map(|name| users.split_login(name));
         let user = login.and_then(|(name, _)| users.get(name));
         let Some(user) = user.filter(|user| user.accepts(password)) else {
@@ -142,7 +143,38 @@ impl Context<'_> {
 
     /// Returns the connection to the state of a new one, for `RESET`.
     pub(crate) fn log_out(&mut self) {
-        self.state.login.set(self.server.users.anonymous(), self.client);
+        self.state.login.set(self.core.users.anonymous(), self.client);
         self.state.proxy.iter_mut().for_each(|proxy| **proxy = Default::default());
+    }
+}
+
+/// The client that asks, as far as the description of the server depends on it.
+#[derive(Clone, Copy)]
+pub(crate) struct Audience<'a> {
+    pub(crate) core: &'a Core,
+    /// The name of its database.
+    pub(crate) database: &'a str,
+    pub(crate) is_tls: bool,
+    /// Whether it is connected to `forward-port`, which looks like one standalone master.
+    pub(crate) is_forwarded: bool,
+    /// The sums of the other nodes' figures, if they are to be added to those of this node.
+    pub(crate) others: Option<&'a Figures>,
+}
+
+impl<'a> Audience<'a> {
+    pub(crate) fn of(connection: &'a Context<'_>) -> Self {
+        let (core, route) = (connection.core, &connection.state.route);
+        let is_forwarded = connection.state.proxy.is_some();
+        Self {
+            core,
+            database: route.database(),
+            is_tls: route.is_tls(),
+            is_forwarded,
+            others: None,
+        }
+    }
+
+    pub(crate) fn sees_shards(&self) -> bool {
+        self.core.is_sharded(self.database) && !self.is_forwarded
     }
 }

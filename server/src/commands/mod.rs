@@ -8,7 +8,9 @@ pub(crate) mod functions;
 mod next;
 pub mod proxy;
 pub(crate) mod sentinel;
+mod server;
 pub mod session;
 
-pub(crate) use context::{ClientState, Context, ReplyMode};
+pub(crate) use context::{Audience, ClientState, Context, ReplyMode};
 pub(crate) use next::{Next, Wait};
+pub use server::Server;

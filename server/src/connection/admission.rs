@@ -15,7 +15,7 @@ use strandline_redis::resp::Args;
 
 use crate::commands::ClientState;
 use crate::config;
-use crate::state::stores::replication::state::admission_flags;
+use crate::state::stores::admission_flags;
 
 /// An upper bound on the overhead of one key in a write batch: two prefixes and two operation
 /// headers.

@@ -29,10 +29,10 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::task::{AbortHandle, LocalSet};
 
+use crate::commands::Server;
 use crate::connection::Connection;
 use crate::connection::mailbox::Mailbox;
 use crate::net::socket::Accepted;
-use crate::state::Server;
 use crate::state::client::Client;
 
 /// A busy thread flushes its appends after this many turns. A turn handles a few dozen requests.
@@ -233,7 +233,7 @@ impl EventLoop {
     fn poll_completions(&self) {
         // The caller takes the completions next, so they need no wake-up.
         self.inbox.mailbox.stay_awake();
-        if self.server.standalone().is_some_and(|store| store.group().poll_completions()) {
+        if self.server.stores.poll_completions() {
             self.inbox.mailbox.request_flush();
         }
     }

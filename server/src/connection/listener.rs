@@ -20,7 +20,7 @@ use crate::error::{Error, Result};
 use crate::net::addresses::{self, allows_open_access, is_reachable};
 use crate::net::socket::{Accepted, Address};
 use crate::net::tls::ClientTls;
-use crate::state::Server;
+use crate::state::Core;
 
 /// The pause after a failed accept. The usual cause is a lack of file descriptors, which lasts
 /// until connections close.
@@ -191,13 +191,13 @@ impl Acceptor {
     }
 
     /// Returns the next connection with its remote and local address.
-    async fn accept(&self, server: &Server) -> io::Result<(Accepted, Address, Address)> {
+    async fn accept(&self, core: &Core) -> io::Result<(Accepted, Address, Address)> {
         match self {
             Self::Tcp(listener, tls) => {
                 let (stream, remote) = listener.accept().await?;
                 let stream = stream.into_std()?;
                 stream.set_nodelay(true)?;
-                set_keepalive(&stream, server.config().tcp_keepalive);
+                set_keepalive(&stream, core.config().tcp_keepalive);
                 let local = Address::Tcp(stream.local_addr()?);
                 Ok((Accepted::Tcp(stream, tls.clone()), Address::Tcp(remote), local))
             }
@@ -215,7 +215,7 @@ impl Acceptor {
 ///
 /// Fails if the socket cannot be registered with the runtime.
 pub async fn accept(
-    server: Arc<Server>,
+    core: Arc<Core>,
     listener: Listener,
     threads: Vec<Arc<Inbox>>,
 ) -> io::Result<()> {
@@ -223,8 +223,8 @@ pub async fn accept(
     let mut threads = threads.iter().cycle();
     loop {
         let accepted = tokio::select! {
-            accepted = acceptor.accept(&server) => accepted,
-            () = server.shutdown.asked() => return Ok(()),
+            accepted = acceptor.accept(&core) => accepted,
+            () = core.shutdown.asked() => return Ok(()),
         };
         let (socket, remote, local) = match accepted {
             Ok(accepted) => accepted,
@@ -234,15 +234,15 @@ pub async fn accept(
                 continue;
             }
         };
-        let clients_max = clients_at_most(server.config().maxclients);
-        let is_known = !server.needs_password() && !matches!(socket, Accepted::Tcp(_, Some(_)));
-        match server.clients.admit(remote, local, clients_max, is_known) {
+        let clients_max = clients_at_most(core.config().maxclients);
+        let is_known = !core.needs_password() && !matches!(socket, Accepted::Tcp(_, Some(_)));
+        match core.clients.admit(remote, local, clients_max, is_known) {
             Some(client) => {
-                server.stats.connections.fetch_add(1, Ordering::Relaxed);
+                core.stats.connections.fetch_add(1, Ordering::Relaxed);
                 threads.next().expect("there is a connection thread").connect(socket, client);
             }
             None => {
-                server.stats.rejected_connections.fetch_add(1, Ordering::Relaxed);
+                core.stats.rejected_connections.fetch_add(1, Ordering::Relaxed);
                 reject(socket);
             }
         }

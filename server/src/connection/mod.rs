@@ -46,7 +46,7 @@ use strandline_redis::state::reader::Lookups;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
 use crate::commands::session::pubsub::topic_of;
-use crate::commands::{ClientState, Context, Next, ReplyMode, admin};
+use crate::commands::{ClientState, Context, Next, ReplyMode, Server, admin};
 use crate::connection::event_loop::Slot;
 use crate::connection::mailbox::Mailbox;
 use crate::net::socket;
@@ -54,9 +54,9 @@ use crate::state::client::Client;
 use crate::state::overload::{Account, Gate, Verdict};
 use crate::state::routing::Route;
 use crate::state::scripts::NO_SCRIPT;
-use crate::state::stores::replication::state::admission_flags::READ_ONLY;
+use crate::state::stores::admission_flags::READ_ONLY;
 use crate::state::takeover::{Socket, Takeover};
-use crate::state::{CommandId, Server, audit};
+use crate::state::{CommandId, audit};
 use batch::{Batch, Role};
 use io::yield_to_others;
 use parts::{Input, LastWrites, Proposer, ReadOutcome, ReadState};
@@ -432,7 +432,7 @@ impl Connection {
         let streaming = async {
             self.send().await?;
             let socket = Socket {
-                server: &self.server,
+                core: &self.server,
                 client: &self.client,
                 route: &self.state.route,
                 stream: &mut self.stream,
@@ -715,8 +715,8 @@ impl Connection {
         let args = self.input.args();
         let (server, state) = (&self.server, &mut self.state);
         let mut reply = Reply::new(&mut self.output, state.protocol);
-        let mut context = Context { server, client: &self.client, state };
-        let done = admin::handler(id)(&mut context, args, &mut reply);
+        let mut context = Context { core: &server.core, client: &self.client, state };
+        let done = admin::execute(server, id, &mut context, args, &mut reply);
 
         // Like messages, the confirmations of subscriptions ignore `CLIENT REPLY`.
         let is_push =

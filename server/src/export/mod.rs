@@ -28,7 +28,6 @@ use tokio::sync::{Semaphore, mpsc};
 
 use crate::state::Store;
 use crate::state::routing::{NO_REPLICA, Need};
-use crate::state::stores::StandaloneStore;
 use crate::state::stores::position::Position;
 use crate::state::stores::replication::state::random_id;
 use crate::state::takeover::{Ended, Socket, Streaming, Takeover};
@@ -77,14 +76,14 @@ struct Requests {
 struct Source {
     feed: Feed,
     store: Arc<Store>,
-    standalone: Option<Arc<StandaloneStore>>,
+
     /// The last position that the receiver was told, if it is an export.
     position: Option<Position>,
 }
 
 impl Source {
     fn present_position(&self) -> Position {
-        Position::of(&self.store, self.standalone.as_deref(), self.feed.last_entry())
+        Position::of(&self.store, self.feed.last_entry())
     }
 
     fn write_changes(&mut self, now_ms: u64, out: &mut dyn Write) -> Result<(), FeedError> {
@@ -135,7 +134,7 @@ impl Exporter<'_> {
             Err(text) => return Ok(self.socket.reply(|reply| reply.error(&text)).await?),
         };
 
-        self.socket.server.stats.full_syncs.fetch_add(1, Ordering::Relaxed);
+        self.socket.core.stats.full_syncs.fetch_add(1, Ordering::Relaxed);
 
         // The size is not known in advance, so a random marker ends the file.
         let marker = format!("{:040x}", random_id());
@@ -180,7 +179,7 @@ impl Exporter<'_> {
             let store = match route.get().filter(|_| !route.is_sharded()) {
                 Some(store) => store.clone(),
                 None => {
-                    route.find(self.socket.server, slot, Need::Leader).map_err(|miss| miss.text)?
+                    route.find(self.socket.core, slot, Need::Leader).map_err(|miss| miss.text)?
                 }
             };
             if store.group().is_witness() {
@@ -213,10 +212,9 @@ impl Exporter<'_> {
             tokio::time::sleep(PAUSE_MIN).await;
         }
 
-        let standalone = self.socket.server.standalone().cloned();
         let open = move || {
             if let Some(copied) = copied {
-                let checked = copied.check(&store, standalone.as_deref());
+                let checked = copied.check(&store);
                 checked.map_err(|reason| format!("DIVERGED {reason}"))?;
             }
             let feed = match Feed::open(store.db().clone(), store.redis().clone(), slots) {
@@ -225,7 +223,7 @@ impl Exporter<'_> {
                 Err(error) => return Err(format!("ERR {error}")),
             };
 
-            let mut source = Source { feed, store, standalone, position: None };
+            let mut source = Source { feed, store, position: None };
             if is_export {
                 source.feed.set_export(format!("strandline-{:x}", random_id()).as_bytes());
                 source.position = Some(source.present_position());
@@ -237,7 +235,7 @@ impl Exporter<'_> {
 
     /// Waits until `store` has every write that has been acknowledged. An error is the reply.
     async fn catch_up(&self, store: &Store) -> Result<(), String> {
-        match tokio::time::timeout(self.socket.server.write_timeout(), store.group().confirm_read())
+        match tokio::time::timeout(self.socket.core.write_timeout(), store.group().confirm_read())
             .await
         {
             Ok(Ok(())) => Ok(()),

@@ -11,9 +11,9 @@ use strandline_node::clock;
 use strandline_redis::executor::expiry;
 
 use super::TICK;
-use crate::state::stats::Backlog;
+use crate::state::Store;
+use crate::state::stats::{Backlog, Monitor};
 use crate::state::stores::replication::link_state::LinkState;
-use crate::state::{Server, Store};
 
 /// The backlogs are read once in this many ticks of the monitor.
 pub(super) const TICKS: u32 = 4;
@@ -70,14 +70,14 @@ pub(super) struct Backlogs {
 
 impl Backlogs {
     /// Returns all backlogs of the node. Call it once in [`TICKS`] ticks.
-    pub(super) fn read(&mut self, server: &Server) -> Vec<Backlog> {
+    pub(super) fn read(&mut self, monitor: &Monitor) -> Vec<Backlog> {
         let mut readings = Vec::new();
-        for store in server.stores() {
-            let own = deletions(&store).into_iter().chain(storage(server, &store));
-            let own = own.chain([snapshots(server, &store), exports(&store)]);
+        for store in monitor.core.stores() {
+            let own = deletions(&store).into_iter().chain(storage(monitor, &store));
+            let own = own.chain([snapshots(monitor, &store), exports(&store)]);
             readings.extend(own.map(|reading| (store.id().0, reading)));
         }
-        readings.extend(archive(server).map(|reading| (0, reading)));
+        readings.extend(archive(monitor).map(|reading| (0, reading)));
         self.follow(readings)
     }
 
@@ -131,7 +131,7 @@ fn deletions(store: &Store) -> [Reading; expiry::Backlog::ALL.len()] {
 }
 
 /// Reads the backlogs of the engine and of the log.
-fn storage(server: &Server, store: &Store) -> [Reading; 3] {
+fn storage(monitor: &Monitor, store: &Store) -> [Reading; 3] {
     let (engine, log) = store.db().stats();
     let worked = engine.slices + engine.flushes + engine.compactions + engine.rewrites;
     let worked = Some(worked + engine.moves + engine.tables_removed);
@@ -141,7 +141,8 @@ fn storage(server: &Server, store: &Store) -> [Reading; 3] {
     let garbage = engine.values.garbage_bytes;
     let must_collect = garbage > GARBAGE_BYTES_MIN.max(2 * engine.values.live_bytes);
 
-    let retained_max = server.config().retention_bytes_max.saturating_mul(RETENTION_FACTOR_MAX);
+    let retained_max =
+        monitor.core.config().retention_bytes_max.saturating_mul(RETENTION_FACTOR_MAX);
     let must_trim = log.live_bytes > retained_max.saturating_add(LOG_SLACK_BYTES);
     [
         Reading::of_bytes("compaction", engine.sealed_bytes + level_0.bytes, must_compact, worked),
@@ -152,7 +153,7 @@ fn storage(server: &Server, store: &Store) -> [Reading; 3] {
 
 /// Reads the snapshots that a leader is sending, or the full sync that a `REPLICAOF` replica is
 /// receiving.
-fn snapshots(server: &Server, store: &Store) -> Reading {
+fn snapshots(monitor: &Monitor, store: &Store) -> Reading {
     let mut transfers = Vec::new();
     if let Some(cluster) = store.group().status().cluster {
         let peers = cluster.replica.peers.iter().filter(|peer| peer.is_active);
@@ -160,7 +161,7 @@ fn snapshots(server: &Server, store: &Store) -> Reading {
         transfers.extend(sending.map(|transfer| (transfer.bytes, transfer.bytes_total)));
     }
     if let Some(LinkState::Syncing(done, total)) =
-        server.standalone().map(|store| store.replication().link())
+        monitor.standalone.as_ref().map(|store| store.replication().link())
     {
         transfers.push((done, total));
     }
@@ -178,8 +179,8 @@ fn exports(store: &Store) -> Reading {
 }
 
 /// Reads the time for which writes have not been archived. The backups raise their own alerts.
-fn archive(server: &Server) -> Option<Reading> {
-    let archived_ms = crate::backup::status(server)?.last_archive_ms;
+fn archive(monitor: &Monitor) -> Option<Reading> {
+    let archived_ms = crate::backup::status(&monitor.backups)?.last_archive_ms;
     let age = (archived_ms > 0)
         .then(|| Duration::from_millis(clock::now_ms().saturating_sub(archived_ms)));
     let size = age.unwrap_or_default().as_secs();

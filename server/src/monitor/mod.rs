@@ -29,10 +29,9 @@ use tokio::time::MissedTickBehavior;
 use crate::config::{AuthClients, Config};
 use crate::error;
 use crate::net::tls::ClientTls;
-use crate::state::Server;
 use crate::state::events::{Event, Mode, Record};
-use crate::state::stats::Certificate;
 use crate::state::stats::history::Totals;
+use crate::state::stats::{Certificate, Monitor};
 use alerts::Channel;
 use backlogs::Backlogs;
 use status::{Snapshot, exchange};
@@ -75,28 +74,28 @@ impl Setup {
 
     /// Returns the function of the monitor thread, which runs until shutdown is requested. Events
     /// that are emitted after this call reach the channels.
-    pub fn attach(self, server: Arc<Server>) -> impl FnOnce() -> std::io::Result<()> {
-        let subscribe = |channel| (channel, server.events.subscribe());
+    pub fn attach(self, monitor: Arc<Monitor>) -> impl FnOnce() -> std::io::Result<()> {
+        let subscribe = |channel| (channel, monitor.core.events.subscribe());
         let channels: Vec<_> = self.channels.into_iter().map(subscribe).collect();
-        let own_events = server.events.subscribe();
+        let own_events = monitor.core.events.subscribe();
         move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             let _entered = runtime.enter();
             if let Some(listener) = self.listener {
-                runtime.spawn(http::serve(server.clone(), listener.try_into()?, self.tls));
+                runtime.spawn(http::serve(monitor.clone(), listener.try_into()?, self.tls));
             }
             for (channel, queue) in channels {
-                let server = server.clone();
-                runtime.spawn(async move { channel.deliver(queue, &server.monitor.alerts).await });
+                let monitor = monitor.clone();
+                runtime.spawn(async move { channel.deliver(queue, &monitor.alerts).await });
             }
-            if server.config().forward_port != 0 {
-                runtime.spawn(ports::watch(server.clone()));
+            if monitor.core.config().forward_port != 0 {
+                runtime.spawn(ports::watch(monitor.clone()));
             }
-            runtime.spawn(announce(server.clone(), own_events));
+            runtime.spawn(announce(monitor.clone(), own_events));
             runtime.block_on(async {
                 tokio::select! {
-                    () = watch(&server) => {}
-                    () = server.shutdown.asked() => {}
+                    () = watch(&monitor) => {}
+                    () = monitor.core.shutdown.asked() => {}
                 }
             });
             // A webhook's name lookup cannot be cancelled and must not delay the shutdown.
@@ -107,10 +106,10 @@ impl Setup {
 }
 
 /// Sends this node's events to the other nodes.
-async fn announce(server: Arc<Server>, mut events: Receiver<Record>) {
+async fn announce(monitor: Arc<Monitor>, mut events: Receiver<Record>) {
     loop {
         match events.recv().await {
-            Ok(record) => exchange::announce(&server, record),
+            Ok(record) => exchange::announce(&monitor, record),
             Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => return,
         }
@@ -118,8 +117,8 @@ async fn announce(server: Arc<Server>, mut events: Receiver<Record>) {
 }
 
 /// Samples the node and reports its events. It never returns.
-async fn watch(server: &Arc<Server>) {
-    let mut watcher = Watcher::new(Duration::from_millis(server.config().election_ms));
+async fn watch(monitor: &Arc<Monitor>) {
+    let mut watcher = Watcher::new(Duration::from_millis(monitor.core.config().election_ms));
     let (mut debounce, mut is_serving, mut reachable) = (mode::Debounce::default(), false, 1);
     let mut backlogs = Backlogs::default();
     let mut interval = tokio::time::interval(TICK);
@@ -127,46 +126,46 @@ async fn watch(server: &Arc<Server>) {
     for tick in 0_u64.. {
         interval.tick().await;
         // A server can become a cluster node at any time.
-        if let Some(node) = server.node().filter(|_| !is_serving) {
-            server.events.set_reporter(node.id().0);
-            exchange::serve(server, node);
+        if let Some(node) = monitor.core.node().filter(|_| !is_serving) {
+            monitor.core.events.set_reporter(node.id().0);
+            exchange::serve(monitor, node);
             is_serving = true;
         }
         if tick.is_multiple_of(CERTIFICATE_TICKS) {
-            let certificates = certificates(&server.config().clone());
-            server.monitor.observed().certificates = certificates;
+            let certificates = certificates(&monitor.core.config().clone());
+            monitor.observed().certificates = certificates;
         }
         if tick.is_multiple_of(backlogs::TICKS.into()) {
-            let backlogs = backlogs.read(server);
-            server.monitor.observed().backlogs = backlogs;
+            let backlogs = backlogs.read(monitor);
+            monitor.observed().backlogs = backlogs;
         }
-        let totals = Totals::of(&server.stats, &server.overload, &server.stores);
-        server.monitor.observed().history.record(totals);
+        let totals = Totals::of(&monitor.core.stats, &monitor.overload, &monitor.core.stores);
+        monitor.observed().history.record(totals);
 
-        let snapshot = Snapshot::local(server);
-        server.overload.tick(clock::steady_us(), snapshot.own().activity.sync_p50_us);
-        report_mode(server, &snapshot, &mut debounce);
-        let due = watcher.tick(&snapshot, &server.events.open());
+        let snapshot = Snapshot::local(monitor);
+        monitor.overload.tick(clock::steady_us(), snapshot.own().activity.sync_p50_us);
+        report_mode(monitor, &snapshot, &mut debounce);
+        let due = watcher.tick(&snapshot, &monitor.core.events.open());
         // Before reporting, and when nodes come into reach, learn what the others have reported.
         let answering = snapshot.nodes.iter().filter(|node| node.is_up).count();
         let answering = if snapshot.has_leader { answering } else { 1 };
         if std::mem::replace(&mut reachable, answering) < answering || !due.is_empty() {
-            exchange::fetch_events(server).await;
+            exchange::fetch_events(monitor).await;
         }
-        due.into_iter().for_each(|event| server.events.emit_change(event));
+        due.into_iter().for_each(|event| monitor.core.events.emit_change(event));
     }
 }
 
-fn report_mode(server: &Server, snapshot: &Snapshot, debounce: &mut mode::Debounce) {
-    let ((mode, cause), previous) = (mode::current(server, snapshot), snapshot.own().mode);
+fn report_mode(monitor: &Monitor, snapshot: &Snapshot, debounce: &mut mode::Debounce) {
+    let ((mode, cause), previous) = (mode::current(monitor, snapshot), snapshot.own().mode);
     let node = snapshot.node_id;
     let event = |previous| Event::ModeChanged { node, mode, previous, cause: cause.into() };
     if debounce.is_due(previous, mode) {
-        server.monitor.observed().mode = (mode, cause.into());
-        server.events.emit(event(previous));
+        monitor.observed().mode = (mode, cause.into());
+        monitor.core.events.emit(event(previous));
     } else if mode != Mode::Shedding {
         // This node may have been shedding when it last stopped.
-        server.events.emit_change(event(Mode::Shedding));
+        monitor.core.events.emit_change(event(Mode::Shedding));
     }
 }
 

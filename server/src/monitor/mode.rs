@@ -1,22 +1,22 @@
 //! Derives a node's [`Mode`] from its state. The mode only reports: the causes act by themselves.
 
 use super::status::Snapshot;
-use crate::state::Server;
 use crate::state::events::Mode;
-use crate::state::stores::replication::state::admission_flags::NO_REPLICAS;
+use crate::state::stats::Monitor;
+use crate::state::stores::admission_flags::NO_REPLICAS;
 
 /// A mode other than shedding is adopted after this many ticks, so that an election is not
 /// reported.
 const HOLD_TICKS: u32 = 16;
 
 /// Returns the mode that the node is in at this moment, and its cause.
-pub(super) fn current(server: &Server, snapshot: &Snapshot) -> (Mode, &'static str) {
+pub(super) fn current(monitor: &Monitor, snapshot: &Snapshot) -> (Mode, &'static str) {
     let own = snapshot.own();
     let is_draining = snapshot.node(snapshot.node_id).is_some_and(|node| node.is_draining);
     let has_stopped = own.replicas.iter().any(|replica| replica.failure.is_some());
     let is_full = own.replicas.iter().any(|replica| replica.is_disk_full);
     let is_quorum_full = own.replicas.iter().any(|replica| replica.is_quorum_full);
-    let lacks_replicas = server.admission_flags() & NO_REPLICAS != 0;
+    let lacks_replicas = monitor.core.admission_flags() & NO_REPLICAS != 0;
     let lacks_in_sync = snapshot.groups.iter().any(|group| {
         let in_sync = group.members.iter().filter(|member| member.is_in_sync == Some(true));
         group.member(snapshot.node_id).is_some() && in_sync.count() < group.min_in_sync.into()
@@ -24,9 +24,13 @@ pub(super) fn current(server: &Server, snapshot: &Snapshot) -> (Mode, &'static s
     // A new group has nothing to read before its first election.
     let lacks_leader = own.replicas.iter().any(|it| it.leader.is_none() && it.committed > 0);
     let lacks_primary = own.primary.as_ref().is_some_and(|link| link.state == "offline");
-    let is_congested = server.in_flight.available_permits() < server.permits() / 8;
+    let is_congested = monitor.core.in_flight.available_permits() < monitor.core.permits() / 8;
     let causes = [
-        (server.overload.is_shedding(), Mode::Shedding, "requests arrive faster than it can serve"),
+        (
+            monitor.overload.is_shedding(),
+            Mode::Shedding,
+            "requests arrive faster than it can serve",
+        ),
         (is_draining, Mode::Draining, "its replicas are moving to other nodes"),
         (has_stopped, Mode::ReadOnly, "a storage error has stopped the log"),
         (is_full, Mode::ReadOnly, "the disk is full"),

@@ -14,31 +14,32 @@ use strandline_replication::cluster::Health;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
-use crate::state::Server;
 use crate::state::routing::dial;
+use crate::state::stats::Monitor;
 
 /// The pause between two rounds of checks.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// Keeps the list of unreachable nodes up to date. It never returns.
-pub(super) async fn watch(server: Arc<Server>) {
-    let is_tls_only = server.config().is_tls_only();
+pub(super) async fn watch(monitor: Arc<Monitor>) {
+    let is_tls_only = monitor.core.config().is_tls_only();
     let mut tried = BTreeSet::new();
     loop {
         sleep(INTERVAL).await;
-        let routing = server.routing();
+        let routing = monitor.core.routing();
 
         let mut checks = Vec::new();
         for (id, node) in routing.map().into_iter().flat_map(|map| &map.nodes) {
-            let is_up = routing.liveness().health(*id) == Health::Up && server.peers.knows(*id);
+            let is_up =
+                routing.liveness().health(*id) == Health::Up && monitor.core.peers.knows(*id);
             if !is_up || node.is_witness || node.is_proxy {
                 continue;
             }
             let is_new = tried.insert(node.address.clone());
             for is_tls in [false, true] {
-                let has_failed = server.proxy_breakers.has_failed(&node.address, is_tls);
+                let has_failed = monitor.breakers.has_failed(&node.address, is_tls);
                 if has_failed || is_new && is_tls == is_tls_only {
-                    let result = check(&server, &node.address, is_tls);
+                    let result = check(&monitor, &node.address, is_tls);
                     // One failure is not reported, because the node may only be starting.
                     let reason = async move { result.await.err().filter(|_| has_failed) };
                     checks.push(async move { Some((id.0, reason.await?)) });
@@ -47,14 +48,14 @@ pub(super) async fn watch(server: Arc<Server>) {
         }
 
         let unreachable: BTreeMap<_, _> = join_all(checks).await.into_iter().flatten().collect();
-        server.monitor.observed().unreachable = unreachable;
+        monitor.observed().unreachable = unreachable;
     }
 }
 
 /// Connects as the proxy would. Any reply will do, even an error.
-async fn check(server: &Server, address: &str, is_tls: bool) -> Result<(), String> {
+async fn check(monitor: &Monitor, address: &str, is_tls: bool) -> Result<(), String> {
     let exchange = async {
-        let mut stream = dial(server, address, is_tls).await?;
+        let mut stream = dial(&monitor.core, address, is_tls).await?;
         stream.write_all(b"PROXIED\r\n").await?;
         stream.flush().await?;
 
@@ -66,9 +67,9 @@ async fn check(server: &Server, address: &str, is_tls: bool) -> Result<(), Strin
             _ => Err(io::Error::other("the port does not answer commands")),
         }
     };
-    let result = timeout(server.write_timeout(), exchange).await;
+    let result = timeout(monitor.core.write_timeout(), exchange).await;
     let result = result.unwrap_or_else(|elapsed| Err(elapsed.into()));
 
-    server.proxy_breakers.record(address, is_tls, result.is_ok());
+    monitor.breakers.record(address, is_tls, result.is_ok());
     result.map_err(|error| if is_tls { format!("with TLS: {error}") } else { error.to_string() })
 }

@@ -23,7 +23,7 @@ use crate::state::stores::replication::full_sync::{self, Incoming};
 use crate::state::stores::replication::link_state::LinkState;
 use crate::state::stores::replication::state::Assignment;
 use crate::state::stores::replication::timeline::{Relation, TimelineHistory};
-use crate::state::{Server, StandaloneStore, Store};
+use crate::state::{Core, StandaloneStore, Store};
 
 /// The first pause before reconnecting. It is short so that a restarted primary is found quickly.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -178,7 +178,7 @@ fn full_sync_failed(target: &Target, error: Error) -> Ended {
 }
 
 /// Follows the assigned primary, whenever there is one, until the node stops.
-pub fn run(server: &Server, store: &StandaloneStore) {
+pub fn run(core: &Core, store: &StandaloneStore) {
     let replication = store.replication();
     let (mut pause, mut epoch) = (Duration::ZERO, u64::MAX);
     while let Some(assignment) = replication.wait_for_assignment() {
@@ -186,7 +186,7 @@ pub fn run(server: &Server, store: &StandaloneStore) {
             (epoch, pause) = (assignment.epoch, Duration::ZERO);
         }
         let began = Instant::now();
-        let ended = match follow(server, store, &assignment) {
+        let ended = match follow(core, store, &assignment) {
             Ok(never) => match never {},
             Err(ended) => ended,
         };
@@ -198,7 +198,7 @@ pub fn run(server: &Server, store: &StandaloneStore) {
         if replication.set_down(assignment.epoch, &ended.to_string(), is_refused) {
             tracing::warn!(primary = %assignment.target, "not following: {ended}");
         }
-        server.refresh_admission();
+        store.refresh_admission(core);
         pause = next_pause(pause, began.elapsed(), was_syncing);
         replication.pause(assignment.epoch, pause);
     }
@@ -207,18 +207,14 @@ pub fn run(server: &Server, store: &StandaloneStore) {
 /// Following never succeeds; it only ends with a reason.
 enum Never {}
 
-fn follow(
-    server: &Server,
-    store: &StandaloneStore,
-    assignment: &Assignment,
-) -> Result<Never, Ended> {
+fn follow(core: &Core, store: &StandaloneStore, assignment: &Assignment) -> Result<Never, Ended> {
     let (replication, db) = (store.replication(), store.db());
-    let config = server.config().clone();
+    let config = core.config().clone();
     let mut upstream = Upstream::connect(&config, &assignment.target, &assignment.password)?;
-    let mut hello = upstream.hello(&server.run_id)?;
-    if assignment.hands_over && can_take_over(store, &server.run_id, &hello) {
+    let mut hello = upstream.hello(&core.run_id)?;
+    if assignment.hands_over && can_take_over(store, &core.run_id, &hello) {
         complete_failover(store, assignment, &mut upstream)?;
-        hello = upstream.hello(&server.run_id)?;
+        hello = upstream.hello(&core.run_id)?;
     }
     let handle = upstream.handle().map_err(upstream::Error::Lost)?;
     if !replication.connected(assignment.epoch, handle, &hello.path) {
@@ -237,7 +233,7 @@ fn follow(
     let has = |discard_for| hello.history.list().iter().any(|timeline| timeline.id == discard_for);
     let plan = plan(
         store,
-        &server.run_id,
+        &core.run_id,
         &assignment.target,
         &hello,
         assignment.discard_for.is_some_and(has),
@@ -249,13 +245,13 @@ fn follow(
         return Err(Ended::Changed);
     }
     match plan {
-        Plan::Entries(from) => take_entries(server, store, assignment, &mut upstream, &hello, from),
-        Plan::FullSync { last } => full_sync_with(server, store, assignment, &mut upstream, last),
+        Plan::Entries(from) => take_entries(core, store, assignment, &mut upstream, &hello, from),
+        Plan::FullSync { last } => full_sync_with(core, store, assignment, &mut upstream, last),
         Plan::Discard => {
             if has_keys(store) {
                 tracing::warn!(primary = %assignment.target, "discarding this node's data, as requested");
             }
-            full_sync_with(server, store, assignment, &mut upstream, Index(0))
+            full_sync_with(core, store, assignment, &mut upstream, Index(0))
         }
     }
 }
@@ -279,9 +275,9 @@ fn complete_failover(
 }
 
 /// Returns the port at which the primary reaches this node after `FAILOVER`.
-fn announced_port(server: &Server) -> u16 {
-    let first = server.addresses().first().map_or(0, |address| address.port());
-    let config = server.config();
+fn announced_port(core: &Core) -> u16 {
+    let first = core.addresses().first().map_or(0, |address| address.port());
+    let config = core.config();
     match (config.replica_announce_port, config.tls_port) {
         (port @ 1.., _) => port,
         (_, port @ 1..) if config.tls_replication => port,
@@ -290,7 +286,7 @@ fn announced_port(server: &Server) -> u16 {
 }
 
 fn take_entries(
-    server: &Server,
+    core: &Core,
     store: &StandaloneStore,
     assignment: &Assignment,
     upstream: &mut Upstream,
@@ -301,8 +297,8 @@ fn take_entries(
     let before = Index(from.0 - 1);
     let timeline = replication.history().at(before).map_or(0, |timeline| timeline.id);
     let node = replication.node();
-    let port = announced_port(server);
-    let host = server.config().replica_announce_ip.clone().unwrap_or_default();
+    let port = announced_port(core);
+    let host = core.config().replica_announce_ip.clone().unwrap_or_default();
     let request = [
         "FOLLOW",
         "FROM",
@@ -316,10 +312,10 @@ fn take_entries(
     upstream.ask(&request[..request.len() - usize::from(host.is_empty())])?;
     tracing::info!(primary = %assignment.target, %from, "following");
     replication.heard(assignment.epoch, hello.last);
-    server.refresh_admission();
+    store.refresh_admission(core);
     let mut ended = None;
     let result = upstream.take_frames(|answer, frame, more| {
-        match take_frame(store, &server.run_id, assignment, answer, frame, more) {
+        match take_frame(store, &core.run_id, assignment, answer, frame, more) {
             Ok(()) => Ok(None),
             Err(Ended::Link(error)) => Err(error),
             Err(other) => {
@@ -405,7 +401,7 @@ fn take_frame(
 }
 
 fn full_sync_with(
-    server: &Server,
+    core: &Core,
     store: &StandaloneStore,
     assignment: &Assignment,
     upstream: &mut Upstream,
@@ -427,7 +423,7 @@ fn full_sync_with(
     });
     if staged? {
         tracing::info!(%index, "the full sync is complete; reopening the store");
-        server.shutdown.ask_restart();
+        core.shutdown.ask_restart();
     } else {
         discard();
     }

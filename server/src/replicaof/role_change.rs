@@ -16,10 +16,10 @@ use super::follower::{self, FollowError};
 use super::frame;
 use super::upstream::{Error, Hello, Upstream};
 use crate::config::{Config, Target};
+use crate::state::stores::admission_flags;
 use crate::state::stores::replication::link_state::LinkState;
 use crate::state::stores::replication::replicas::ReplicaInfo;
-use crate::state::stores::replication::state::admission_flags;
-use crate::state::{Server, StandaloneStore};
+use crate::state::{Core, StandaloneStore};
 
 /// A requested change of role.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,10 +57,13 @@ type Requester = oneshot::Sender<Result<String, String>>;
 /// # Errors
 ///
 /// The error reply. The role is then unchanged, unless the reply says otherwise.
-pub async fn change_role(server: &Arc<Server>, change: RoleChange) -> Result<String, String> {
-    let store = server.standalone().ok_or("ERR a cluster elects its leaders")?.clone();
+pub async fn change_role(
+    core: &Arc<Core>,
+    store: Arc<StandaloneStore>,
+    change: RoleChange,
+) -> Result<String, String> {
     let (requester, answer) = oneshot::channel();
-    let server = server.clone();
+    let core = core.clone();
     // `CLIENT KILL` can cancel the connection's task at any await point, and half a role change
     // would leave writes blocked. So the change runs in its own task.
     tokio::task::spawn_local(async move {
@@ -70,17 +73,17 @@ pub async fn change_role(server: &Arc<Server>, change: RoleChange) -> Result<Str
         }
         let (before, password) = (store.replication().follows(), store.replication().password());
         let done = match change {
-            RoleChange::Lead => lead(&server, &store).await,
+            RoleChange::Lead => lead(&core, &store).await,
             RoleChange::TransferLeadership { to, timeout } => {
-                transfer_leadership(&server, &store, to, timeout, &requester).await
+                transfer_leadership(&core, &store, to, timeout, &requester).await
             }
             RoleChange::Follow { target, may_discard } => {
-                follow(&server, &store, target, may_discard).await
+                follow(&core, &store, target, may_discard).await
             }
         };
         if let Some(old) = before.filter(|old| store.replication().follows().as_ref() != Some(old))
         {
-            leave(server.config().clone(), old, password, store.replication().node());
+            leave(core.config().clone(), old, password, store.replication().node());
         }
 
         // The client may have disconnected.
@@ -102,12 +105,12 @@ fn leave(config: Config, primary: Target, password: String, node: u128) {
     let _ = std::thread::Builder::new().name("leave".into()).spawn(tell);
 }
 
-async fn lead(server: &Server, store: &Arc<StandaloneStore>) -> Result<String, String> {
+async fn lead(core: &Core, store: &Arc<StandaloneStore>) -> Result<String, String> {
     let replication = store.replication();
     if replication.follows().is_none() {
         // Writes are still blocked if a failover was interrupted.
         replication.set(admission_flags::READ_ONLY, false);
-        server.refresh_admission();
+        store.refresh_admission(core);
         return Ok("OK".into());
     }
     let on = store.clone();
@@ -120,13 +123,13 @@ async fn lead(server: &Server, store: &Arc<StandaloneStore>) -> Result<String, S
         })
     });
     led.await?.map_err(|error| format!("ERR {error}: this node stays a replica"))?;
-    server.refresh_admission();
+    store.refresh_admission(core);
     tracing::info!("this node is a primary now");
     Ok("OK".into())
 }
 
 async fn follow(
-    server: &Server,
+    core: &Core,
     store: &Arc<StandaloneStore>,
     target: Target,
     may_discard: bool,
@@ -139,13 +142,13 @@ async fn follow(
         replication.go();
         return Ok("OK Already connected to specified master".into());
     }
-    let typed = server.config().masterauth.clone();
+    let typed = core.config().masterauth.clone();
     if typed.len() > PASSWORD_LEN_MAX {
         return Err(format!("ERR masterauth has more than {PASSWORD_LEN_MAX} bytes"));
     }
     // The password of an earlier primary may also work for the new one.
     let password = if typed.is_empty() { replication.password() } else { typed };
-    let (config, run_id) = (server.config().clone(), server.run_id.clone());
+    let (config, run_id) = (core.config().clone(), core.run_id.clone());
     let (asked, given) = (target.clone(), password.clone());
     let hello = blocking(move || Upstream::connect(&config, &asked, &given)?.hello(&run_id));
     let (hello, trouble) = match hello.await? {
@@ -160,12 +163,11 @@ async fn follow(
     };
     let was_blocked = replication.admission_flags() & admission_flags::READ_ONLY != 0;
     let kept =
-        block_writes_and_follow(server, store, &target, hello.as_ref(), may_discard, &password)
-            .await;
+        block_writes_and_follow(core, store, &target, hello.as_ref(), may_discard, &password).await;
     if kept.is_err() {
         replication.set(admission_flags::READ_ONLY, was_blocked);
     }
-    server.refresh_admission();
+    store.refresh_admission(core);
     kept?;
     tracing::info!(primary = %target, "this node is a replica now");
     Ok(match trouble {
@@ -183,15 +185,15 @@ async fn follow(
 
 /// Blocks writes, compares the logs once they are stable, and records the new primary.
 async fn block_writes_and_follow(
-    server: &Server,
+    core: &Core,
     store: &Arc<StandaloneStore>,
     target: &Target,
     hello: Option<&Hello>,
     may_discard: bool,
     password: &str,
 ) -> Result<(), String> {
-    block_writes(server, store).await?;
-    let (on, run_id) = (store.clone(), server.run_id.clone());
+    block_writes(core, store).await?;
+    let (on, run_id) = (store.clone(), core.run_id.clone());
     let (target, hello, password) = (target.clone(), hello.cloned(), password.to_owned());
     blocking(move || {
         let timeline = |hello: &Hello| hello.history.at(hello.last).or(hello.history.newest());
@@ -211,15 +213,15 @@ async fn block_writes_and_follow(
 }
 
 /// Refuses new writes, and waits until no client or housekeeping write is in flight.
-async fn block_writes(server: &Server, store: &Arc<StandaloneStore>) -> Result<(), String> {
+async fn block_writes(core: &Core, store: &Arc<StandaloneStore>) -> Result<(), String> {
     let replication = store.replication();
     if replication.admission_flags() & admission_flags::READ_ONLY != 0 {
         return Ok(());
     }
     replication.set(admission_flags::READ_ONLY, true);
-    let all = u32::try_from(server.permits()).unwrap_or(u32::MAX);
-    let quiet = server.in_flight.acquire_many(all);
-    let quiet = tokio::time::timeout(server.write_timeout(), quiet).await;
+    let all = u32::try_from(core.permits()).unwrap_or(u32::MAX);
+    let quiet = core.in_flight.acquire_many(all);
+    let quiet = tokio::time::timeout(core.write_timeout(), quiet).await;
     // The permits are released at once. A write that gets them next sees the flag.
     drop(quiet.map_err(
         |_| "ERR writes are still waiting for the disk: nothing has changed; try again",
@@ -232,7 +234,7 @@ async fn block_writes(server: &Server, store: &Arc<StandaloneStore>) -> Result<(
 /// Performs a planned failover. Writes are refused until the replica has caught up. The replica is
 /// then promoted, and this node follows it. Other replicas keep following this node.
 async fn transfer_leadership(
-    server: &Server,
+    core: &Core,
     store: &Arc<StandaloneStore>,
     to: Option<Target>,
     timeout: Duration,
@@ -243,10 +245,10 @@ async fn transfer_leadership(
         return Err("ERR FAILOVER is not valid when server is a replica.".into());
     }
     let (node, target) = choose(store, to).await?;
-    let (on, password) = (store.clone(), replica_password(&server.config()));
+    let (on, password) = (store.clone(), replica_password(&core.config()));
     let next = target.clone();
     replication.catching_up.store(true, Ordering::Release);
-    let caught_up = catch_up(server, store, node, &target, timeout, requester).await;
+    let caught_up = catch_up(core, store, node, &target, timeout, requester).await;
     // From here on, `FAILOVER ABORT` is too late.
     let is_wanted = replication.catching_up.swap(false, Ordering::AcqRel);
     let kept = match caught_up {
@@ -261,13 +263,13 @@ async fn transfer_leadership(
     };
     if let Err(text) = kept {
         replication.set(admission_flags::READ_ONLY, false);
-        server.refresh_admission();
+        store.refresh_admission(core);
         return Err(format!("ERR {text}: nothing has changed, and this node is still the primary"));
     }
-    if let Err(text) = promote(server, store, target.clone()).await {
+    if let Err(text) = promote(core, store, target.clone()).await {
         let on = store.clone();
         let stayed = blocking(move || on.replication().stay()).await?;
-        server.refresh_admission();
+        store.refresh_admission(core);
         return Err(match stayed {
             Ok(()) => {
                 format!("ERR {text}: nothing has changed, and this node is still the primary")
@@ -280,7 +282,7 @@ async fn transfer_leadership(
         });
     }
     replication.go();
-    server.refresh_admission();
+    store.refresh_admission(core);
     tracing::info!(primary = %target, "the failover is complete");
     Ok("OK".into())
 }
@@ -327,7 +329,7 @@ async fn replica_at(
 
 /// Blocks writes, and waits until the replica has the whole log on disk.
 async fn catch_up(
-    server: &Server,
+    core: &Core,
     store: &Arc<StandaloneStore>,
     node: u128,
     target: &Target,
@@ -335,7 +337,7 @@ async fn catch_up(
     requester: &Requester,
 ) -> Result<(), String> {
     let began = Instant::now();
-    block_writes(server, store).await.map_err(|text| text.trim_start_matches("ERR ").to_owned())?;
+    block_writes(core, store).await.map_err(|text| text.trim_start_matches("ERR ").to_owned())?;
     store.group().drive();
     loop {
         let last = Index(store.db().log().last().0);
@@ -359,12 +361,8 @@ async fn catch_up(
 }
 
 /// Promotes a replica. An error means that it has certainly not been promoted.
-async fn promote(
-    server: &Server,
-    store: &Arc<StandaloneStore>,
-    target: Target,
-) -> Result<(), String> {
-    let (config, run_id) = (server.config().clone(), server.run_id.clone());
+async fn promote(core: &Core, store: &Arc<StandaloneStore>, target: Target) -> Result<(), String> {
+    let (config, run_id) = (core.config().clone(), core.run_id.clone());
     let (store, password) = (store.clone(), replica_password(&config));
     blocking(move || {
         let mut replica =

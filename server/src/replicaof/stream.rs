@@ -103,7 +103,7 @@ impl Sender<'_, '_> {
         let known = store.replication().history().at(before).map_or(0, |one| one.id);
         let is_ours = from.0 > 0 && before <= store.db().durable();
         if !is_ours || before > Index(0) && known != timeline {
-            self.socket.server.stats.refused_syncs.fetch_add(1, Ordering::Relaxed);
+            self.socket.core.stats.refused_syncs.fetch_add(1, Ordering::Relaxed);
             let text = "ERR the log has changed meanwhile: ask again";
             self.socket.reply(|reply| reply.error(text)).await?;
             return Ok(());
@@ -113,21 +113,21 @@ impl Sender<'_, '_> {
         }
 
         let feed = ReplicaFeed::new(store.redis().broker.clone(), self.socket.client.id);
-        self.socket.server.stats.partial_syncs.fetch_add(1, Ordering::Relaxed);
+        self.socket.core.stats.partial_syncs.fetch_add(1, Ordering::Relaxed);
         self.socket.reply(|reply| reply.simple("STREAM")).await?;
         let replicas = store.replicas();
         let host =
             host.unwrap_or_else(|| self.socket.client.address.ip().to_canonical().to_string());
         replicas.begin(self.socket.client.id, node, host, port, before, store.db().durable());
         let _registration = Registration(replicas, self.socket.client.id);
-        self.socket.server.refresh_admission();
+        store.refresh_admission(self.socket.core);
         tracing::info!(client = %self.socket.client.address, port, %from, "streaming to a replica");
         let client = self.socket.client;
         let heard = |durable| {
             client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
             replicas.heard(client.id, durable)
         };
-        let (run_id, stalled) = (&self.socket.server.run_id, self.socket.server.stall_timeout());
+        let (run_id, stalled) = (&self.socket.core.run_id, self.socket.core.stall_timeout());
         let (input, output) = tokio::io::split(&mut *self.socket.stream);
         tokio::select! {
             ended = send_entries(store, run_id, output, from, &feed, stalled) => ended,
@@ -137,7 +137,7 @@ impl Sender<'_, '_> {
 
     async fn stream_checkpoint(&mut self, node: u128) -> Result<(), Ended> {
         let store = self.store;
-        self.socket.server.stats.full_syncs.fetch_add(1, Ordering::Relaxed);
+        self.socket.core.stats.full_syncs.fetch_add(1, Ordering::Relaxed);
         self.socket.reply(|reply| reply.simple("FULLSYNC")).await?;
         let db = store.db().clone();
         // Flush first, so that the checkpoint is recent and the replica has less log to fetch

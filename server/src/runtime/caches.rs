@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use strandline_redis::executor::expiry::ActiveExpiry;
 
-use crate::state::{Server, Store};
+use crate::state::{Core, Store};
 
 /// A replica counts as behind when its state may be this old, or a key has been expired for this
 /// long. The caches are emptied whenever it has been behind for as long again.
@@ -16,14 +16,14 @@ const LAG_MAX: Duration = Duration::from_secs(1);
 
 /// Applies the limits to the tracking tables of all databases, and counts them against
 /// `maxmemory-clients`. The tables that have clients get equal parts.
-pub(super) fn limit_tables(server: &Server) {
-    let brokers = server.brokers();
+pub(super) fn limit_tables(core: &Core) {
+    let brokers = core.brokers();
     let tables = || brokers.iter().map(|(_, broker)| broker.tracking());
     let in_use = tables().filter(|table| table.counts().clients > 0).count();
 
-    let keys_max = server.config().tracking_table_max_keys;
-    let len_max = server.client_memory.tracked_len_max() / in_use.max(1);
-    server.client_memory.set_tracked(tables().map(|table| table.limit(keys_max, len_max)).sum());
+    let keys_max = core.config().tracking_table_max_keys;
+    let len_max = core.client_memory.tracked_len_max() / in_use.max(1);
+    core.client_memory.set_tracked(tables().map(|table| table.limit(keys_max, len_max)).sum());
 }
 
 /// The state that is kept between the checks of one store.

@@ -11,9 +11,9 @@ use strandline_redis::executor::machine::Shared;
 use strandline_redis::executor::{Calls, Executed, Host, Sender};
 use strandline_redis::resp::{Args, Reply};
 
-use crate::commands::admin::{Audience, describe_commands, info_text};
+use crate::commands::admin::{describe_commands, info_text};
+use crate::commands::{Audience, Server};
 use crate::connection::admission;
-use crate::state::Server;
 use crate::state::overload::UNCOUNTED_LEN;
 
 const SHUTTING_DOWN: &str = "TRYAGAIN this node is shutting down; the command was not executed";
@@ -84,10 +84,15 @@ impl Host for ServerHost {
         }
 
         let server = self.server.upgrade().ok_or(CommandError::other(SHUTTING_DOWN))?;
-        let (server, database) = (&*server, &self.database[..]);
-        let audience =
-            Audience { server, database, is_tls: false, is_forwarded: false, others: None };
-        reply.verbatim(&info_text(audience, args, None));
+
+        let audience = Audience {
+            core: &server,
+            database: &self.database,
+            is_tls: false,
+            is_forwarded: false,
+            others: None,
+        };
+        reply.verbatim(&info_text(&server.monitor, audience, args, None));
         Ok(())
     }
 

@@ -18,12 +18,13 @@ use strandline_node::clock;
 use strandline_redis::executor::expiry::{ActiveExpiry, Due};
 use strandline_wal::Space;
 
+use crate::commands::Server;
 use crate::runtime::caches::{self, CacheWatch};
 use crate::runtime::watch::Watch;
 use crate::state::stats::Stats;
 use crate::state::stores::Deletion;
 use crate::state::stores::replication::replicas::LogEnd;
-use crate::state::{Server, StandaloneStore, Store};
+use crate::state::{StandaloneStore, Store};
 
 /// The interval between checks. Expired keys are hidden at once; deleting them only frees space.
 const PERIOD: Duration = Duration::from_millis(100);
@@ -98,7 +99,7 @@ pub fn run(server: &Arc<Server>) {
     while !server.shutdown.is_asked() {
         std::thread::sleep(rest);
         server.refresh_admission();
-        crate::backup::review(server);
+        crate::backup::review(&server.backups);
         caches::limit_tables(server);
         rate.check(&server.stats);
         let mut known = std::mem::take(&mut all);

@@ -11,9 +11,10 @@ use strandline_wal::disk::{Disk, RealDisk};
 use super::start;
 use crate::cluster::relay;
 use crate::cluster::users::{catch_up, take_users, users_for_map};
+use crate::commands::Server;
 use crate::error::Result;
+use crate::state::Store;
 use crate::state::stores::ownership;
-use crate::state::{Server, Store};
 
 /// The interval at which the users in the map are compared with those in the first group.
 const USERS_INTERVAL: Duration = Duration::from_millis(500);
@@ -31,13 +32,13 @@ pub(super) fn begin(server: &Arc<Server>) -> Result<()> {
         server.users.join_cluster();
     }
 
-    let forming = server.forming().expect("the server is a cluster node");
+    let forming = server.cluster.forming().expect("the server is a cluster node");
     forming.joining.wait(Duration::ZERO).map_or(Ok(()), |node| attach(server, node))
 }
 
 /// Waits until the node has a cluster, and attaches it. After an error, the server stops.
 pub(super) fn attach_when_joined(server: &Arc<Server>) -> Result<()> {
-    let forming = server.forming().expect("the server is a cluster node");
+    let forming = server.cluster.forming().expect("the server is a cluster node");
     while !server.shutdown.is_asked() {
         let attached = match forming.joining.wait(SHUTDOWN_INTERVAL) {
             Err(strandline_node::Error::Waiting(_)) => continue,
@@ -56,7 +57,7 @@ pub(super) fn attach_when_joined(server: &Arc<Server>) -> Result<()> {
 fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     server.users.join_cluster();
     server.set_node(node.clone());
-    crate::backup::serve(server, &node);
+    crate::backup::serve(&server.backups, &node);
     let config = server.config().clone();
     if server.needs_password() && !config.authenticates_peers() {
         tracing::warn!(
@@ -87,13 +88,13 @@ fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     }
     node.map().inspect(|map| take_users(server, &node, map));
     node.spawn(follow_map(Arc::downgrade(server), node.clone()));
-    relay::listen(server, &node);
-    crate::cluster::lifecycle::watch(server, &node);
-    crate::cluster::feeds::serve(server, &node);
-    crate::state::routing::peers::attach(server, &node);
-    crate::commands::sentinel::attach(server, &node);
-    crate::cluster::moves::start(server, &node);
-    crate::cluster::planner::start(server)?;
+    relay::listen(&server.core, &node);
+    crate::cluster::lifecycle::watch(&server.cluster, &node);
+    crate::cluster::feeds::serve(&server.core, &node);
+    crate::state::routing::peers::attach(&server.core, &node);
+    crate::commands::sentinel::attach(&server.core, &node);
+    crate::cluster::moves::start(&server.cluster, &node);
+    crate::cluster::planner::start(&server.core)?;
     Ok(())
 }
 
@@ -106,7 +107,7 @@ async fn follow_map(server: Weak<Server>, node: Node) {
         let Some(server) = server.upgrade() else { return };
         let Some(map) = node.map() else { continue };
         if let Some(before) = known.replace(map.clone()) {
-            server.hints().observe(&before, &map);
+            server.cluster.hints().observe(&before, &map);
             for name in before.databases.keys().filter(|name| !map.databases.contains_key(*name)) {
                 server.broker_of(name).cut_off();
             }
@@ -167,7 +168,10 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
         let store = Store::new(group.clone(), redis, database, disk.clone(), dir);
         let store = Arc::new(store);
         if is_sharded {
-            store.redis().outlet.get_or_init(|| relay::outlet(Arc::downgrade(&server), &store));
+            store
+                .redis()
+                .outlet
+                .get_or_init(|| relay::outlet(Arc::downgrade(&server.core), &store));
         }
         server.add_store(store);
     };

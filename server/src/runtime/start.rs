@@ -15,21 +15,22 @@ use strandline_node::{GroupOptions, Joining, NodeOptions, check_zone};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
 use crate::cluster::forming;
+use crate::commands::Server;
 use crate::config::{Config, Deployment};
 use crate::connection::event_loop::{EventLoop, Inbox};
 use crate::connection::listener::{self, Listener};
 use crate::error::{Error, Result};
 use crate::replicaof::follower;
 use crate::runtime::{housekeeping, member};
+use crate::state::StandaloneStore;
 use crate::state::cluster::Forming;
 use crate::state::cluster::membership_file::MembershipFile;
 use crate::state::stores::ownership;
-use crate::state::{Server, StandaloneStore, Stores};
 use crate::{monitor, net};
 
-/// A running node.
+/// A running server, with its threads.
 #[derive(Debug)]
-pub struct Node {
+pub struct RunningServer {
     server: Arc<Server>,
     /// The threads that serve clients. They exit at shutdown.
     serving: Vec<JoinHandle<std::io::Result<()>>>,
@@ -48,12 +49,12 @@ pub struct Node {
 /// # Errors
 ///
 /// If a setting is invalid, an address is in use, or the store cannot be opened.
-pub fn start(config: Config) -> Result<Node> {
+pub fn start(config: Config) -> Result<RunningServer> {
     start_on(config, Vec::new())
 }
 
 /// Starts a node on existing listeners, or binds new ones if the list is empty.
-fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
+fn start_on(config: Config, listeners: Vec<Listener>) -> Result<RunningServer> {
     config.validate()?;
     monitor::Setup::check(&config)?;
     if config.deployment() == Deployment::Standalone {
@@ -78,11 +79,8 @@ fn start_on(config: Config, listeners: Vec<Listener>) -> Result<Node> {
     if has_local_data {
         options = with_standalone_store(options, db_options(&config));
     }
-    let forming = Forming::new(Joining::start(&dir, options)?, saved);
-
-    let server = Server::with_stores(Stores::default(), config);
-    server.set_forming(forming);
-    serve(server, listeners, member::begin)
+    let forming = Forming::new(Arc::new(Joining::start(&dir, options)?), saved);
+    serve(Server::for_cluster(forming, config), listeners, member::begin)
 }
 
 /// Checks that a cluster node can use its directory, and returns whether that holds the data of a
@@ -187,7 +185,7 @@ pub(super) fn group_options(config: &Config) -> GroupOptions {
 pub fn start_with(
     config: Config,
     open: impl FnOnce(&Path) -> Result<StandaloneStore>,
-) -> Result<Node> {
+) -> Result<RunningServer> {
     start_standalone(config, Vec::new(), open)
 }
 
@@ -200,14 +198,14 @@ fn start_standalone(
     config: Config,
     listeners: Vec<Listener>,
     open: impl FnOnce(&Path) -> Result<StandaloneStore>,
-) -> Result<Node> {
+) -> Result<RunningServer> {
     let listeners = bind(&config, listeners)?;
     let store = open(&config.dir)?;
     let last = Index(store.db().log().last().0);
     let state = if last.0 == 0 { "open, and empty" } else { "open" };
     tracing::info!(dir = &*config.dir.to_string_lossy(), sync_method = %store.sync_method(), "the store is {state}");
     let began = store.replication().begin(last, &config.replicaof, &config.masterauth);
-    serve(Server::new(store, config), listeners, |_| Ok(began?))
+    serve(Server::with_store(store, config), listeners, |_| Ok(began?))
 }
 
 /// Calls `prepare`, and then accepts connections. After an error, everything is closed again.
@@ -215,16 +213,16 @@ fn serve(
     server: Server,
     listeners: Vec<Listener>,
     prepare: impl FnOnce(&Arc<Server>) -> Result<()>,
-) -> Result<Node> {
+) -> Result<RunningServer> {
     let threads = match server.config().io_threads {
         0 => (std::thread::available_parallelism().map_or(1, usize::from) / 2).max(1),
         threads => threads,
     };
     let server = Arc::new(server);
-    crate::backup::start(&server);
+
     server.refresh_admission();
     server.set_addresses(addresses_of(&listeners));
-    let mut node = Node {
+    let mut node = RunningServer {
         server,
         serving: Vec::new(),
         housekeeping: None,
@@ -245,7 +243,7 @@ fn serve(
     Ok(node)
 }
 
-impl Node {
+impl RunningServer {
     fn spawn(
         &mut self,
         listeners: Vec<Listener>,
@@ -253,7 +251,7 @@ impl Node {
         monitor: monitor::Setup,
     ) -> std::io::Result<()> {
         let thread = std::thread::Builder::new().name("monitor".into());
-        self.serving.push(thread.spawn(monitor.attach(self.server.clone()))?);
+        self.serving.push(thread.spawn(monitor.attach(self.server.monitor.clone()))?);
         if let Some(store) = self.server.standalone() {
             super::host::attach(&self.server, store.redis(), store.database());
         }
@@ -271,7 +269,7 @@ impl Node {
             let thread = std::thread::Builder::new().name("listener".into());
             self.serving.push(thread.spawn(move || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-                runtime.block_on(listener::accept(server, listener, inboxes))
+                runtime.block_on(listener::accept(server.core.clone(), listener, inboxes))
             })?);
         }
         let server = self.server.clone();
@@ -303,8 +301,8 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// As for [`start`] and [`finish`](Node::finish).
-    pub fn restart(mut self) -> Result<Node> {
+    /// As for [`start`] and [`finish`](RunningServer::finish).
+    pub fn restart(mut self) -> Result<RunningServer> {
         let listeners = std::mem::take(&mut self.listeners);
         let config = self.server.config().clone();
         self.finish()?;
@@ -346,12 +344,12 @@ impl Node {
         if self.housekeeping.is_some_and(|thread| thread.join().is_err()) {
             first_error = first_error.or(Some(Error::Panicked("housekeeping".into())));
         }
-        crate::backup::stop(&self.server);
+        crate::backup::stop(&self.server.backups);
         // A node closes its groups together, so that their leadership transfers overlap.
         let mut closed: Vec<_> =
-            self.server.forming().iter().map(|forming| forming.joining.close()).collect();
+            self.server.cluster.forming().iter().map(|forming| forming.joining.close()).collect();
         closed.extend(self.server.stores().iter().map(|store| store.close()));
-        if let Some(forming) = self.server.forming() {
+        if let Some(forming) = self.server.cluster.forming() {
             forming.unlock();
         }
         let closed: strandline_node::Result<()> = closed.into_iter().collect();

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -11,13 +11,12 @@ use serde::{Deserialize, Serialize};
 use strandline_node::backup::{Archiver, Progress};
 use strandline_node::{GroupId, NodeId};
 
-use super::{Server, Store};
+use crate::state::{Core, Store};
 
 /// The state of a server's backups.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Backups {
-    /// The server that owns this, for the threads that commands start.
-    pub(crate) server: OnceLock<Weak<Server>>,
+    pub(crate) core: Arc<Core>,
     pub(crate) workers: Mutex<BTreeMap<GroupId, Worker>>,
     /// The status of each group in the configured target, as the responsible nodes report it.
     pub(crate) groups: Mutex<BTreeMap<GroupId, Status>>,
@@ -46,6 +45,18 @@ pub struct Status {
 }
 
 impl Backups {
+    pub(crate) fn new(core: Arc<Core>) -> Self {
+        Self {
+            core,
+            workers: Mutex::default(),
+            groups: Mutex::default(),
+            reporters: Mutex::default(),
+            archived: Mutex::default(),
+            incomplete: Mutex::default(),
+            jobs: Jobs::default(),
+        }
+    }
+
     /// Whether `BGSAVE` or `BACKUP CREATE` is running on this node.
     pub fn is_job_running(&self) -> bool {
         self.jobs.is_running()

@@ -17,5 +17,5 @@ pub mod stores;
 pub(crate) mod takeover;
 
 pub(crate) use command_id::CommandId;
-pub use server::Server;
+pub use server::Core;
 pub use stores::{StandaloneStore, Store, Stores};

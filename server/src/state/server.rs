@@ -3,38 +3,36 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, Weak};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, Weak};
 use std::time::{Duration, Instant};
 
 use strandline_node::clock::{self, Randomness};
-use strandline_node::{GroupId, Node};
+use strandline_node::{GroupId, Joining, Node};
 use strandline_redis::commands::table::COMMANDS;
 use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::session::Broker;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use tokio::sync::Semaphore;
 
-use crate::config::{Config, ConfigError, Origin, OutputLimits, Target};
+use crate::config::{Config, ConfigError, OutputLimits};
 use crate::net::addresses::{allows_open_access, is_reachable};
 use crate::state::auth::{self, Users};
 use crate::state::client::Clients;
-use crate::state::cluster::{Forming, Hints, Moves};
 use crate::state::events::Events;
-use crate::state::overload::{ClientMemory, Overload};
+use crate::state::overload::ClientMemory;
 use crate::state::routing::Routing;
 use crate::state::routing::peers::Peers;
 use crate::state::scripts::Scripts;
 use crate::state::shutdown::Shutdown;
-use crate::state::stats::{Monitor, SlowCommand, SlowLog, Stats};
+use crate::state::stats::{SlowCommand, SlowLog, Stats};
+use crate::state::stores::Role;
 use crate::state::stores::read_failures::ReadFailures;
-use crate::state::stores::replication::link_state::LinkState;
-use crate::state::stores::replication::state::admission_flags;
-use crate::state::{StandaloneStore, Store, Stores};
+use crate::state::{Store, Stores};
 
-/// The bytes that one permit of [`Server::in_flight`] represents.
+/// The bytes that one permit of [`Core::in_flight`] represents.
 pub const PERMIT_LEN: usize = 1024;
 
-/// [`Server::job_timeout`] as a multiple of `write-timeout-ms`.
+/// [`Core::job_timeout`] as a multiple of `write-timeout-ms`.
 const JOB_TIMEOUT_FACTOR: u32 = 10;
 
 /// A stopping node waits this long, or two election timeouts, for other nodes to take over.
@@ -89,21 +87,19 @@ impl Pause {
     }
 }
 
-/// The state shared by all threads of a server.
+/// The state that every feature of a server needs. It knows none of them.
 #[derive(Debug)]
-pub struct Server {
+pub struct Core {
     /// The data.
     pub(crate) stores: Stores,
     /// Set once this server is a member of a cluster.
     node: OnceLock<Node>,
     /// Set if the server belongs to a cluster, or waits for one.
-    forming: OnceLock<Forming>,
+    joining: Option<Arc<Joining>>,
     /// `cluster-enabled`
     is_cluster_enabled: bool,
     /// The last result of [`routing`](Self::routing).
     routing: Mutex<Arc<Routing>>,
-    /// The state of the `CLUSTER` command.
-    hints: Mutex<Hints>,
     /// The subscriptions of this node's clients in the default database.
     pub broker: Arc<Broker>,
     /// The subscriptions in each of the other databases.
@@ -116,12 +112,6 @@ pub struct Server {
     pub users: Users,
     /// The script cache.
     pub scripts: Scripts,
-    /// The scheduled and requested backups.
-    pub backups: crate::state::backups::Backups,
-    /// The circuit breakers of the proxy.
-    pub proxy_breakers: crate::state::routing::Breakers,
-    /// The changes that this node follows for its tracking clients.
-    pub feeds: crate::state::cluster::FeedRegistry,
     /// The connected clients.
     pub clients: Clients,
     /// The memory that their unsent replies hold.
@@ -132,12 +122,6 @@ pub struct Server {
     pub stats: Stats,
     /// Events for the log, the dashboard and the alert channels.
     pub events: Events,
-    /// The mode, the history of activity and the counters of alerts.
-    pub monitor: Monitor,
-    /// Rate limits and load shedding.
-    pub overload: Arc<Overload>,
-    /// The slot moves that this node is carrying out.
-    pub moves: Moves,
     /// The read failures logged so far.
     read_failures: ReadFailures,
     /// The state of `CLIENT PAUSE`.
@@ -148,8 +132,6 @@ pub struct Server {
     permits: usize,
     /// Signals all threads to stop.
     pub shutdown: Shutdown,
-    /// Whether the replicas of a cluster node have caught up since it started.
-    pub has_caught_up: AtomicBool,
     /// When the server started.
     pub started: Instant,
     /// A random id of this process: 40 hexadecimal digits.
@@ -158,56 +140,52 @@ pub struct Server {
     addresses: Mutex<Vec<SocketAddr>>,
 }
 
-impl Server {
-    /// Creates the shared state around an open store.
-    pub fn new(store: StandaloneStore, config: Config) -> Self {
-        Self::with_stores(Stores::of(store), config)
+impl Core {
+    /// Creates the state of a standalone server around its open store.
+    pub(crate) fn standalone(store: Arc<Store>, config: Config) -> Self {
+        Self::new(Stores::of(store), None, config)
     }
 
-    /// Creates the shared state. A cluster node starts without stores.
-    pub(crate) fn with_stores(stores: Stores, config: Config) -> Self {
+    /// Creates the state of a cluster node, which starts without stores.
+    pub(crate) fn clustered(joining: Arc<Joining>, config: Config) -> Self {
+        Self::new(Stores::default(), Some(joining), config)
+    }
+
+    pub(crate) fn new(stores: Stores, joining: Option<Arc<Joining>>, config: Config) -> Self {
         let redis = stores.standalone().map(|store| store.redis().clone());
         let mut randomness = Randomness::new();
         let digits: String = (0..3).map(|_| format!("{:016x}", randomness.draw())).collect();
         let permits = (config.bytes_of(config.in_flight_bytes_max) / PERMIT_LEN)
             .clamp(1, Semaphore::MAX_PERMITS);
-        let server = Self {
+        let core = Self {
             broker: redis.as_ref().map(|redis| redis.broker.clone()).unwrap_or_default(),
             brokers: Mutex::default(),
             users: Users::new(redis),
             stores,
             node: OnceLock::new(),
-            forming: OnceLock::new(),
+            joining,
             is_cluster_enabled: config.cluster_enabled,
             routing: Mutex::default(),
-            hints: Mutex::default(),
             config: RwLock::new(config),
             live: Live::default(),
             scripts: Scripts::default(),
-            backups: crate::state::backups::Backups::default(),
-            proxy_breakers: Default::default(),
-            feeds: Default::default(),
             clients: Clients::default(),
             client_memory: Arc::default(),
             peers: Peers::default(),
             stats: Stats::default(),
             events: Events::default(),
-            monitor: Monitor::default(),
-            overload: Arc::default(),
-            moves: Moves::default(),
             read_failures: ReadFailures::default(),
             pause: Pause::default(),
             in_flight: Arc::new(Semaphore::new(permits)),
             permits,
             shutdown: Shutdown::default(),
-            has_caught_up: AtomicBool::new(false),
             started: Instant::now(),
             run_id: digits[..40].to_owned(),
             addresses: Mutex::default(),
         };
-        server.peers.watch(&server.broker);
-        server.take_effect(&server.config());
-        server
+        core.peers.watch(&core.broker);
+        core.take_effect(&core.config());
+        core
     }
 
     /// Returns one store for each group of which this node has a replica. There may be none.
@@ -267,11 +245,6 @@ impl Server {
         routing.clone()
     }
 
-    /// Locks the state of the `CLUSTER` command.
-    pub(crate) fn hints(&self) -> MutexGuard<'_, Hints> {
-        self.hints.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns whether a database is sharded. Until there is a cluster map, the settings decide.
     pub fn is_sharded(&self, database: &str) -> bool {
         match self.node().and_then(Node::map) {
@@ -280,15 +253,10 @@ impl Server {
         }
     }
 
-    /// Returns the state with which a server founds or joins its cluster, unless it is standalone.
-    pub(crate) fn forming(&self) -> Option<&Forming> {
-        self.forming.get()
-    }
-
     /// Returns why a cluster node serves nothing: it has no cluster yet, was removed or is fenced.
     pub fn absence(&self) -> Option<String> {
         let Some(node) = self.node() else {
-            let waited = self.forming()?.joining.wait(Duration::ZERO);
+            let waited = self.joining.as_ref()?.wait(Duration::ZERO);
             return Some(
                 waited.map_or_else(|error| error.to_string(), |_| "this node is starting".into()),
             );
@@ -299,16 +267,6 @@ impl Server {
         }
         let is_removed = node.map().is_some_and(|map| !map.nodes.contains_key(&node.id()));
         is_removed.then(|| "this node was removed from its cluster; stop it".into())
-    }
-
-    /// Makes this a server that belongs to a cluster, or waits for one.
-    pub(crate) fn set_forming(&self, forming: Forming) {
-        assert!(self.forming.set(forming).is_ok(), "this is set once, at start-up");
-    }
-
-    /// Returns the store if this is a standalone server.
-    pub fn standalone(&self) -> Option<&Arc<StandaloneStore>> {
-        self.stores.standalone()
     }
 
     /// Starts to serve from a replica that has been opened.
@@ -386,15 +344,24 @@ impl Server {
         assert!(self.node.set(node).is_ok(), "a server joins only one cluster");
     }
 
-    /// Returns the commands that `REPLICAOF` replication currently forbids; see
-    /// [`admission_flags`].
-    pub fn admission_flags(&self) -> u8 {
-        self.standalone().map_or(0, |store| store.replication().admission_flags())
+    fn role(&self) -> Option<&dyn Role> {
+        self.stores.standalone()?.role()
     }
 
-    /// Returns the primary that this server follows after `REPLICAOF`.
-    pub fn primary(&self) -> Option<Target> {
-        self.standalone()?.replication().follows()
+    /// Returns whether the data is a copy of that of another server, as opposed to a group's.
+    pub(crate) fn is_copy(&self) -> bool {
+        self.role().is_some_and(Role::is_copy)
+    }
+
+    /// Returns whether this server has, or will have, other nodes and named databases.
+    pub(crate) fn is_clustered(&self) -> bool {
+        self.joining.is_some()
+    }
+
+    /// Returns the commands that the role of the node currently forbids; see
+    /// [`admission_flags`](crate::state::stores::admission_flags).
+    pub fn admission_flags(&self) -> u8 {
+        self.role().map_or(0, Role::admission_flags)
     }
 
     /// Returns the current settings. `CONFIG SET` waits for the guard, so do not keep it.
@@ -402,69 +369,24 @@ impl Server {
         self.config.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Applies all changes of a `CONFIG SET`, or none.
-    ///
-    /// # Errors
-    ///
-    /// The error of the first invalid change.
-    pub fn change_config(&self, changes: &[(String, String)]) -> Result<(), ConfigError> {
+    /// Applies all changes of a `CONFIG SET`, or none. `accept` gets the current and the new
+    /// settings, and is the last step that can fail.
+    pub(crate) fn replace_config(
+        &self,
+        changes: &[(String, String)],
+        accept: impl FnOnce(&Config, &Config) -> Result<(), ConfigError>,
+    ) -> Result<(), ConfigError> {
         let mut current = self.config.write().unwrap_or_else(PoisonError::into_inner);
         let changed = current.with_changes(changes)?;
         if changes.iter().any(|(name, _)| name.eq_ignore_ascii_case("requirepass")) {
             self.check_requirepass(&changed)?;
         }
-        // A replica uses the saved password, so the change fails if it cannot be saved.
-        if changes.iter().any(|(name, _)| {
-            crate::config::find(name).is_some_and(|found| found.name == "masterauth")
-        }) && let Some(store) = self.standalone()
-            && let Err(error) = store.replication().set_password(&changed.masterauth)
-        {
-            return Err(ConfigError::Invalid {
-                name: "masterauth",
-                value: String::new(),
-                expected: format!("it cannot be saved: {error}; nothing has changed"),
-                origin: Origin::Command,
-            });
-        }
+        accept(&current, &changed)?;
+
         changed.warn_about_unused(&current);
-        let has_new_target = current.backup_to != changed.backup_to;
         *current = changed;
         self.take_effect(&current);
-        drop(current);
-        if has_new_target {
-            self.backups.forget_status();
-        }
-        self.refresh_admission();
         Ok(())
-    }
-
-    /// Recomputes which commands are refused because of the replication state. It is called after
-    /// each change of that state and several times a second.
-    pub fn refresh_admission(&self) {
-        let Some(store) = self.standalone() else { return };
-        let replication = store.replication();
-        // The disk may still be full.
-        let _ = replication.save_deferred();
-        let (wanted, lag_s, serves_stale) = {
-            let config = self.config();
-            (
-                config.min_replicas_to_write,
-                config.min_replicas_max_lag,
-                config.replica_serve_stale_data,
-            )
-        };
-        let is_replica = replication.admission_flags() & admission_flags::READ_ONLY != 0;
-        let replicas = store.replicas();
-        let is_alone = !is_replica
-            && wanted > 0
-            && lag_s > 0
-            && replicas.responsive(Duration::from_secs(lag_s)) < wanted;
-        replication.set(admission_flags::NO_REPLICAS, is_alone);
-        // A primary is also read-only during a failover, but its data is not stale.
-        let is_stale = replication.follows().is_some()
-            && !serves_stale
-            && !matches!(replication.link(), LinkState::Up { .. });
-        replication.set(admission_flags::STALE, is_stale);
     }
 
     /// Copies the frequently read settings into [`Live`], and passes the others on.
@@ -487,7 +409,6 @@ impl Server {
         self.client_memory.set_budget(config.bytes_of(config.maxmemory_clients));
         self.brokers().iter().for_each(|(_, broker)| self.limit_queues(broker));
         self.users.configure(config);
-        self.overload.configure(config);
         self.configure_stores(config);
     }
 
@@ -576,7 +497,7 @@ impl Server {
 
     /// Logs a read error and returns the error reply for it.
     pub fn read_failed(&self, error: &strandline_engine::Error) -> String {
-        if let Some(store) = self.standalone() {
+        if let Some(store) = self.stores.standalone() {
             self.read_failures.report(error, store.location().1);
         }
         format!("ERR the store cannot be read: {error}")
@@ -621,35 +542,5 @@ impl Server {
     /// Returns the listening addresses.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::path::Path;
-
-    use strandline_engine::DbOptions;
-    use strandline_wal::disk::SimulatedDisk;
-
-    use super::*;
-
-    /// The client must not get `OK` while the replica keeps using the old password.
-    #[test]
-    fn masterauth_is_refused_if_it_cannot_be_saved() {
-        let disk = SimulatedDisk::new(1);
-        let store =
-            StandaloneStore::open_on(disk.clone(), Path::new("/node"), DbOptions::default())
-                .unwrap();
-        let server = Server::new(store, Config::default());
-        let replication = server.standalone().unwrap().replication();
-        replication.follow(Target { host: "far".into(), port: 7 }, "old", None).unwrap();
-        let change = [("masterauth".to_owned(), "new".to_owned())];
-        disk.set_full(true);
-        assert!(server.change_config(&change).is_err());
-        assert_eq!((&*server.config().masterauth, &*replication.password()), ("", "old"));
-        disk.set_full(false);
-        server.change_config(&change).unwrap();
-        assert_eq!((&*server.config().masterauth, &*replication.password()), ("new", "new"));
-        server.standalone().unwrap().close().unwrap();
     }
 }

@@ -9,7 +9,7 @@ use strandline_redis::resp::{Protocol, Reply};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 use crate::net::socket::Stream;
-use crate::state::Server;
+use crate::state::Core;
 use crate::state::client::Client;
 use crate::state::routing::Route;
 
@@ -27,7 +27,7 @@ pub(crate) trait Takeover {
 
 /// The parts of a connection that a stream may use.
 pub(crate) struct Socket<'a> {
-    pub(crate) server: &'a Server,
+    pub(crate) core: &'a Core,
     pub(crate) client: &'a Client,
     pub(crate) route: &'a Route,
     pub(crate) stream: &'a mut Stream,
@@ -40,13 +40,13 @@ impl Socket<'_> {
         let mut bytes = Vec::new();
         write(&mut Reply::new(&mut bytes, Protocol::Resp2));
 
-        self.server.stats.output_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        self.core.stats.output_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         self.send(&bytes).await
     }
 
     /// Sends bytes of the stream.
     pub(crate) async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
-        write_all(self.stream, bytes, self.server.stall_timeout()).await
+        write_all(self.stream, bytes, self.core.stall_timeout()).await
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use strandline_server::config::{Config, Origin};
 use strandline_server::error::Error;
-use strandline_server::runtime::start::{Node, start};
+use strandline_server::runtime::start::{RunningServer, start};
 
 use crate::common::directory::Directory;
 
@@ -24,7 +24,7 @@ fn config(dir: &Path, settings: &[(&str, &str)]) -> Config {
 struct Client(TcpStream);
 
 impl Client {
-    fn new(node: &Node) -> Self {
+    fn new(node: &RunningServer) -> Self {
         let stream = TcpStream::connect(node.addresses()[0]).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         stream.set_nodelay(true).unwrap();

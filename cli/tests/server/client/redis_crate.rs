@@ -14,7 +14,7 @@ use redis::{
     SetOptions, Value, ValueType,
 };
 use strandline_server::config::{Config, Origin};
-use strandline_server::runtime::start::{Node, start};
+use strandline_server::runtime::start::{RunningServer, start};
 
 use crate::common::directory::Directory;
 
@@ -22,7 +22,7 @@ use crate::common::directory::Directory;
 const PATIENCE: Option<Duration> = Some(Duration::from_secs(300));
 const PROTOCOLS: [&str; 2] = ["resp2", "resp3"];
 
-fn serve(dir: &Directory, settings: &[(&str, &str)]) -> Node {
+fn serve(dir: &Directory, settings: &[(&str, &str)]) -> RunningServer {
     let mut config = Config::default();
     let dir = dir.0.to_str().unwrap();
     let common = [("port", "0"), ("dir", dir), ("write-timeout-ms", "60000")];
@@ -32,7 +32,7 @@ fn serve(dir: &Directory, settings: &[(&str, &str)]) -> Node {
     start(config).unwrap()
 }
 
-fn client(node: &Node, user: &str, rest: &str) -> Client {
+fn client(node: &RunningServer, user: &str, rest: &str) -> Client {
     let address = node.addresses()[0];
     Client::open(format!("redis://{user}{address}/{rest}")).unwrap()
 }

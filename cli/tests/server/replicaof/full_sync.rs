@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use strandline_engine::DbOptions;
 use strandline_server::config::{Config, Origin};
-use strandline_server::runtime::start::{Node, start_with};
+use strandline_server::runtime::start::{RunningServer, start_with};
 use strandline_server::state::StandaloneStore;
 use strandline_wal::disk::{RealDisk, SyncMethod};
 
@@ -16,7 +16,7 @@ use crate::common::directory::Directory;
 use crate::common::process::Client;
 
 /// Starts a node whose log is trimmed after a few hundred kilobytes.
-fn short_log(dir: &Directory) -> Node {
+fn short_log(dir: &Directory) -> RunningServer {
     let mut config = Config::default();
     let settings = [("port", "0"), ("dir", dir.0.to_str().unwrap()), ("write-timeout-ms", "60000")];
     for (name, value) in settings {

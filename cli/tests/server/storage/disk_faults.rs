@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use strandline_engine::DbOptions;
 use strandline_server::config::{Config, Origin};
-use strandline_server::runtime::start::{Node, start_with};
+use strandline_server::runtime::start::{RunningServer, start_with};
 use strandline_server::state::StandaloneStore;
 use strandline_wal::Result;
 use strandline_wal::disk::{
@@ -16,11 +16,11 @@ use strandline_wal::disk::{
     WriteQueue, WriterThreads,
 };
 
-fn node(disk: Arc<dyn Disk>, write_timeout_ms: &str) -> Node {
+fn node(disk: Arc<dyn Disk>, write_timeout_ms: &str) -> RunningServer {
     node_with(disk, &[("write-timeout-ms", write_timeout_ms)])
 }
 
-fn node_with(disk: Arc<dyn Disk>, settings: &[(&str, &str)]) -> Node {
+fn node_with(disk: Arc<dyn Disk>, settings: &[(&str, &str)]) -> RunningServer {
     let open = |dir: &Path| Ok(StandaloneStore::open_on(disk, dir, DbOptions::default())?);
     start_with(config(settings), open).unwrap()
 }
@@ -102,7 +102,7 @@ impl Disk for StallingDisk {
 struct Client(BufReader<TcpStream>);
 
 impl Client {
-    fn new(node: &Node) -> Self {
+    fn new(node: &RunningServer) -> Self {
         let stream = TcpStream::connect(node.addresses()[0]).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         Self(BufReader::new(stream))
@@ -366,7 +366,7 @@ fn slow_reads_do_not_time_out_writes() {
 }
 
 /// Waits until the node has reported an event whose description contains `words`.
-fn await_event(node: &Node, words: &str) {
+fn await_event(node: &RunningServer, words: &str) {
     let recent = || Some(format!("{:?}", node.server().events.recent()));
     crate::common::process::await_answer(words, recent, |events| events.contains(words));
 }

@@ -14,8 +14,8 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use crate::state::Server;
 use crate::state::Store;
+use crate::state::cluster::ClusterState;
 
 /// The interval at which the groups are examined although neither the map nor a leader has changed.
 const IDLE_PERIOD: Duration = Duration::from_millis(200);
@@ -26,8 +26,8 @@ const GATHER_PAUSE: Duration = Duration::from_millis(200);
 const SMALL_MOVE_BYTES: u64 = 1 << 20;
 
 /// Starts the driver. It ends when the node is closed.
-pub(crate) fn start(server: &Arc<Server>, node: &Node) {
-    node.spawn(supervise(Arc::downgrade(server), node.watch_liveness()));
+pub(crate) fn start(cluster: &Arc<ClusterState>, node: &Node) {
+    node.spawn(supervise(Arc::downgrade(cluster), node.watch_liveness()));
 }
 
 fn is_responsible(store: &Store) -> bool {
@@ -35,9 +35,9 @@ fn is_responsible(store: &Store) -> bool {
     store.redis().slots.ownership().is_some() && !group.is_closed() && group.status().is_leader
 }
 
-async fn supervise(weak: Weak<Server>, mut leaders: watch::Receiver<Arc<Liveness>>) {
+async fn supervise(weak: Weak<ClusterState>, mut leaders: watch::Receiver<Arc<Liveness>>) {
     let mut tasks: BTreeMap<GroupId, JoinHandle<()>> = BTreeMap::new();
-    while let Some(stores) = weak.upgrade().map(|server| server.stores()) {
+    while let Some(stores) = weak.upgrade().map(|cluster| cluster.core.stores()) {
         tasks.retain(|_, task| !task.is_finished());
         for store in stores.into_iter().filter(|store| is_responsible(store)) {
             tasks.entry(store.id()).or_insert_with(|| tokio::spawn(manage(weak.clone(), store)));
@@ -49,13 +49,15 @@ async fn supervise(weak: Weak<Server>, mut leaders: watch::Receiver<Arc<Liveness
 }
 
 /// Manages the slots of one group for as long as this node leads it.
-async fn manage(weak: Weak<Server>, store: Arc<Store>) {
-    let Some(node) = weak.upgrade().and_then(|server| server.node().cloned()) else { return };
+async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
+    let Some(node) = weak.upgrade().and_then(|cluster| cluster.core.node().cloned()) else {
+        return;
+    };
     let mut maps = node.watch_map();
     let mut manager = SlotManager::new(store.id(), store.redis().clone(), Randomness::new().draw());
     while is_responsible(&store)
         && let Some(map) = node.map()
-        && let Some(rate) = weak.upgrade().map(|server| server.config().slot_move_rate)
+        && let Some(rate) = weak.upgrade().map(|cluster| cluster.core.config().slot_move_rate)
     {
         let own = store.clone();
         let stepped = spawn_blocking(move || {
@@ -64,7 +66,7 @@ async fn manage(weak: Weak<Server>, store: Arc<Store>) {
         });
         let Ok((returned, action)) = stepped.await else { break };
         manager = returned;
-        weak.upgrade().inspect(|server| server.moves.report(store.id(), manager.progress()));
+        weak.upgrade().inspect(|cluster| cluster.moves.report(store.id(), manager.progress()));
         match action {
             Ok(Action::Propose(group, entry)) => {
                 manager.answered(node.propose_to(group, &entry).await.ok().as_deref());
@@ -85,7 +87,7 @@ async fn manage(weak: Weak<Server>, store: Arc<Store>) {
             }
         }
     }
-    weak.upgrade().inspect(|server| server.moves.report(store.id(), None));
+    weak.upgrade().inspect(|cluster| cluster.moves.report(store.id(), None));
 }
 
 /// Records the end of a move in the map. Returns the intent of that move, if this has succeeded.

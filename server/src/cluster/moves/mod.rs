@@ -12,7 +12,7 @@ use strandline_replication::cluster::{
     ClusterMap, Database, MapChange, MoveIntent, SlotMove, SlotSet,
 };
 
-use crate::state::Server;
+use crate::state::Core;
 
 pub use command::parse_slots;
 pub(crate) use driver::start;
@@ -28,12 +28,12 @@ const PROMISED_BYTES_MAX: u64 = 4 << 20;
 ///
 /// The reason, without an error code, if the move could not be started or was cancelled.
 pub async fn move_slots(
-    server: &Server,
+    core: &Core,
     database: &str,
     slots: SlotSet,
     to: GroupId,
 ) -> Result<(), String> {
-    let node = node_of(server)?;
+    let node = node_of(core)?;
     let ids = start_moves(node, database, &slots, to).await?;
     let mut maps = node.watch_map();
     loop {
@@ -60,14 +60,9 @@ pub(crate) fn promised<'a>(
 
 /// Whether `slot` is promised by a group that has promised too much data. Only a node with a
 /// replica of that group can tell, and `redis-cli` asks the group's leader about every slot.
-pub(crate) fn is_overcommitted(
-    server: &Server,
-    map: &ClusterMap,
-    database: &str,
-    slot: u16,
-) -> bool {
+pub(crate) fn is_overcommitted(core: &Core, map: &ClusterMap, database: &str, slot: u16) -> bool {
     let order = promised(map, database).find(|one| one.slots.contains(slot));
-    let Some(source) = order.and_then(|order| server.store(order.from)) else { return false };
+    let Some(source) = order.and_then(|order| core.store(order.from)) else { return false };
 
     let orders = promised(map, database).filter(|one| one.from == source.id());
     let bytes: u64 = orders.map(|one| source.redis().slots.total(&one.slots).bytes).sum();
@@ -102,8 +97,8 @@ async fn start_moves(
 
 const NO_MAP: &str = "this node has not received the cluster map yet";
 
-fn node_of(server: &Server) -> Result<&Node, String> {
-    server.node().ok_or_else(|| "this node is not part of a cluster".to_owned())
+fn node_of(core: &Core) -> Result<&Node, String> {
+    core.node().ok_or_else(|| "this node is not part of a cluster".to_owned())
 }
 
 fn database_in<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Database, String> {

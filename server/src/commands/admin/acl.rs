@@ -9,7 +9,7 @@ use strandline_redis::resp::{Args, Reply};
 use super::numbers;
 use super::object::{help, subcommand_arity, unknown_subcommand};
 use crate::commands::{Context, Next};
-use crate::state::Server;
+use crate::state::Core;
 use crate::state::auth::{self, Users};
 
 type Result<T = Next> = std::result::Result<T, CommandError>;
@@ -49,7 +49,7 @@ pub(super) fn acl(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> std::result::Result<Next, Failure> {
-    let users = &context.server.users;
+    let users = &context.core.users;
     let subcommand = String::from_utf8_lossy(args.at(1)).to_ascii_lowercase();
     match (subcommand.as_str(), args.len()) {
         ("setuser" | "deluser", _)
@@ -81,7 +81,7 @@ pub(super) fn acl(
         ("genpass", 2 | 3) => reply.bulk(generate_password(args)?.as_bytes()),
         ("dryrun", 4..) => dry_run(users, args, context.state.database, reply)?,
         ("load", 2) => {
-            load(context.server)?;
+            load(context.core)?;
             reply.ok();
         }
         ("log", 2 | 3) => log(users, args, reply)?,
@@ -212,15 +212,15 @@ fn dry_run(users: &Users, args: Args<'_>, database: usize, reply: &mut Reply<'_>
     Ok(())
 }
 
-fn load(server: &Server) -> Result<()> {
-    let config = server.config();
+fn load(core: &Core) -> Result<()> {
+    let config = core.config();
     if config.aclfile.is_none() {
         return Err(error("This server is not configured to use an ACL file: set aclfile"));
     }
-    if auth::allows_anonymous(&config).map_err(error)? && server.is_exposed(&config) {
+    if auth::allows_anonymous(&config).map_err(error)? && core.is_exposed(&config) {
         return Err(error("this file would let other machines connect without a password"));
     }
-    server.users.load_file(&config).map_err(error)
+    core.users.load_file(&config).map_err(error)
 }
 
 fn log(users: &Users, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {

@@ -1,12 +1,15 @@
 //! `BGSAVE`, `LASTSAVE` and `BACKUP`.
 
+use std::sync::Arc;
+
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 
 use super::numbers;
 use super::object::{help, subcommand_arity, unknown_subcommand};
 use crate::backup::{self, job};
-use crate::commands::{Context, Next};
+use crate::commands::Next;
+use crate::state::backups::Backups;
 
 type Result<T = Next> = std::result::Result<T, Failure>;
 
@@ -16,49 +19,39 @@ const NO_TARGET: CommandError = CommandError::other(
      `strandline backup create --to URL`. To wait until writes are on disk, use SAVE or WAITAOF",
 );
 
-fn start(connection: &Context<'_>, url: Option<String>) -> Result<u64> {
-    let url = url.or_else(|| backup::configured_url(connection.server)).ok_or(NO_TARGET)?;
+fn start(backups: &Arc<Backups>, url: Option<String>) -> Result<u64> {
+    let url = url.or_else(|| backup::configured_url(backups)).ok_or(NO_TARGET)?;
     let refused = |reason| CommandError::Other(format!("ERR {reason}").into()).into();
-    job::start(connection.server, url).map_err(refused)
+    job::start(backups, url).map_err(refused)
 }
 
 /// `BGSAVE [SCHEDULE]`: starts a backup to the configured target.
-pub(super) fn bgsave(
-    connection: &mut Context<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result {
+pub(super) fn bgsave(backups: &Arc<Backups>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     if args.len() > 1 + usize::from(args.is(1, "schedule")) {
         return Err(CommandError::Syntax.into());
     }
-    start(connection, None)?;
+    start(backups, None)?;
     reply.simple("Background saving started");
     Ok(Next::Continue)
 }
 
 /// `LASTSAVE`: the Unix time of the newest backup, or 0 if none is known.
-pub(super) fn lastsave(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let last_backup_ms =
-        backup::status(connection.server).map_or(0, |status| status.last_backup_ms);
+pub(super) fn lastsave(backups: &Arc<Backups>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let last_backup_ms = backup::status(backups).map_or(0, |status| status.last_backup_ms);
     reply.integer((last_backup_ms / 1000).cast_signed());
     Ok(Next::Continue)
 }
 
 /// `BACKUP CREATE [url] | STATUS id | HELP`
-pub(super) fn backup(
-    connection: &mut Context<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result {
+pub(super) fn backup(backups: &Arc<Backups>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
         (b"create", 2 | 3) => {
             let url = args.get(2).map(|url| String::from_utf8(url.to_vec())).transpose();
             let url = url.map_err(|_| CommandError::other("ERR the URL is not valid UTF-8"))?;
-            reply.integer(start(connection, url)?.cast_signed());
+            reply.integer(start(backups, url)?.cast_signed());
         }
         (b"status", 3) => {
-            let state =
-                job::state(connection.server, numbers::integer(args.at(2))?.cast_unsigned());
+            let state = job::state(backups, numbers::integer(args.at(2))?.cast_unsigned());
             let state = state.ok_or(CommandError::other("ERR this node knows no such backup"))?;
             reply.bulk(serde_json::json!(state).to_string().as_bytes());
         }

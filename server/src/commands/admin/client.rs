@@ -9,6 +9,7 @@ use strandline_redis::session::Interrupt;
 
 use super::numbers;
 use super::object::{help, subcommand_arity, unknown_subcommand};
+use crate::cluster::feeds::FeedRegistry;
 use crate::commands::session::tracking;
 use crate::commands::{Context, Next, ReplyMode};
 use crate::net::socket::Address;
@@ -28,6 +29,7 @@ pub(super) fn checked_name(name: &[u8]) -> std::result::Result<String, CommandEr
 
 /// `CLIENT subcommand ...`
 pub(super) fn client(
+    feeds: &FeedRegistry,
     connection: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
@@ -54,7 +56,7 @@ pub(super) fn client(
         ("kill", 3..) => return kill(connection, args, reply),
         ("pause", 3 | 4) => return pause(connection, args),
         ("unpause", 2) => {
-            connection.server.pause.set(0, false);
+            connection.core.pause.set(0, false);
             return Ok(Next::Pause(0));
         }
         ("no-evict", 3) => {
@@ -67,7 +69,7 @@ pub(super) fn client(
         }
         ("reply", 3) => set_reply_mode(connection, args, reply)?,
         ("unblock", 3 | 4) => reply.integer(i64::from(unblock(connection, args)?)),
-        ("tracking", 3..) => return tracking::tracking(connection, args, reply),
+        ("tracking", 3..) => return tracking::tracking(feeds, connection, args, reply),
         ("caching", 3) => tracking::caching(connection, args).map(|()| reply.ok())?,
         ("trackinginfo", 2) => tracking::describe(connection, reply),
         ("getredir", 2) => reply.integer(redirection(connection.client.activity().tracking)),
@@ -136,7 +138,7 @@ fn unblock(connection: &Context<'_>, args: Args<'_>) -> Result<bool> {
         _ => Interrupt::Timeout,
     };
     let id = u64::try_from(numbers::integer(args.at(2))?).ok();
-    let client = id.and_then(|id| connection.server.clients.get(id));
+    let client = id.and_then(|id| connection.core.clients.get(id));
     let waiter = client.and_then(|client| client.activity().waiter.clone());
     Ok(waiter.is_some_and(|waiter| waiter.interrupt(interrupt)))
 }
@@ -164,7 +166,7 @@ pub(crate) fn list(
     others: &[(String, bool)],
     reply: &mut Reply<'_>,
 ) -> Result<()> {
-    let mut clients = connection.server.clients.all();
+    let mut clients = connection.core.clients.all();
     if args.len() == 4 && args.is(2, "type") {
         let has_type = parse_type(args.at(3))?;
         clients.retain(|client| has_type(client));
@@ -310,11 +312,11 @@ fn kill(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
         Filter::parse(args)?
     };
     if let Some(user) =
-        filter.user.as_ref().filter(|user| connection.server.users.get(user).is_none())
+        filter.user.as_ref().filter(|user| connection.core.users.get(user).is_none())
     {
         return Err(CommandError::Other(format!("ERR No such user '{user}'").into()).into());
     }
-    let all = connection.server.clients.all();
+    let all = connection.core.clients.all();
     let meant: Vec<Arc<Client>> =
         all.into_iter().filter(|client| filter.means(client, own_id)).collect();
     if is_old_form && meant.is_empty() {
@@ -344,7 +346,7 @@ fn pause(connection: &Context<'_>, args: Args<'_>) -> Result<Next> {
             return Err(CommandError::other("ERR CLIENT PAUSE mode must be WRITE or ALL").into());
         }
     };
-    connection.server.pause.set(timeout, all);
+    connection.core.pause.set(timeout, all);
     Ok(Next::Pause(timeout))
 }
 

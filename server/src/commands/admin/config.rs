@@ -5,23 +5,19 @@ use strandline_redis::resp::{Args, Reply};
 
 use super::object::{help, subcommand_arity, unknown_subcommand};
 use super::pattern;
-use crate::commands::{Context, Next};
+use crate::commands::{Next, Server};
 use crate::config::{ConfigError, Origin};
 
 type Result<T = Next> = std::result::Result<T, Failure>;
 
 /// `CONFIG GET | SET | RESETSTAT | REWRITE | HELP`
-pub(super) fn config(
-    connection: &mut Context<'_>,
-    args: Args<'_>,
-    reply: &mut Reply<'_>,
-) -> Result {
+pub(super) fn config(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let subcommand = args.at(1).to_ascii_lowercase();
     match (subcommand.as_slice(), args.len()) {
-        (b"get", 3..) => get(connection, args, reply),
-        (b"set", 4..) if args.len().is_multiple_of(2) => set(connection, args, reply)?,
+        (b"get", 3..) => get(server, args, reply),
+        (b"set", 4..) if args.len().is_multiple_of(2) => set(server, args, reply)?,
         (b"resetstat", 2) => {
-            connection.server.stats.reset();
+            server.stats.reset();
             reply.ok();
         }
         (b"rewrite", 2) => {
@@ -59,11 +55,11 @@ const HIDDEN: [&str; 1] = ["key-load-delay"];
 /// These show the current primary, which `REPLICAOF` may have changed since start-up.
 const FOLLOWS: [&str; 2] = ["replicaof", "slaveof"];
 
-fn get(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) {
-    let config = connection.server.config();
+fn get(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) {
+    let config = server.config();
     let known = config.all().map(|(name, value, _)| (name, value));
     let known = known.filter(|(name, _)| !FOLLOWS.contains(name));
-    let target = connection.server.primary();
+    let target = server.primary();
     let target = target.map_or(String::new(), |target| target.as_words());
     let follows = FOLLOWS.iter().map(|name| (*name, target.clone()));
     let is_wanted = |name: &str| {
@@ -80,7 +76,7 @@ fn get(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) {
     }
 }
 
-fn set(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
+fn set(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
     let text = |at| String::from_utf8_lossy(args.at(at)).into_owned();
     if let Some(at) = (2..args.len()).find(|at| std::str::from_utf8(args.at(*at)).is_err()) {
         // A lossy conversion would silently change a password.
@@ -93,7 +89,7 @@ fn set(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resul
             return Err(failed(name, "duplicate parameter"));
         }
     }
-    match connection.server.change_config(&changes) {
+    match server.change_config(&changes) {
         Ok(()) => {
             reply.ok();
             Ok(())

@@ -8,7 +8,7 @@ use strandline_replication::cluster::DEFAULT_DATABASE;
 
 use super::numbers;
 use crate::commands::{Context, Next, ReplyMode};
-use crate::state::Server;
+use crate::state::Core;
 
 /// The Redis version whose commands and replies this server implements.
 pub(super) const REDIS_VERSION: &str = "7.4.0";
@@ -76,8 +76,8 @@ pub(super) fn proxied(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Rep
 }
 
 /// Returns the argument of `SELECT` if it is meant as the name of a database in a cluster.
-pub(crate) fn named_database<'a>(server: &Server, argument: &'a [u8]) -> Option<&'a str> {
-    let is_name = server.standalone().is_none() && argument.first()?.is_ascii_alphabetic();
+pub(crate) fn named_database<'a>(core: &Core, argument: &'a [u8]) -> Option<&'a str> {
+    let is_name = core.is_clustered() && argument.first()?.is_ascii_alphabetic();
     str::from_utf8(argument).ok().filter(|name| is_name && name.len() <= 256)
 }
 
@@ -88,7 +88,7 @@ pub(super) fn select(
     reply: &mut Reply<'_>,
 ) -> Result {
     let mut next = Next::Continue;
-    if let Some(name) = named_database(connection.server, args.at(1)) {
+    if let Some(name) = named_database(connection.core, args.at(1)) {
         connection.select_named(name)?;
         next = Next::Refresh;
     } else {
@@ -119,7 +119,7 @@ pub(super) fn auth(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Rep
         2 => (None, args.at(1)),
         _ => (Some(args.at(1)), args.at(2)),
     };
-    let default = connection.server.users.get(strandline_redis::acl::DEFAULT_USER);
+    let default = connection.core.users.get(strandline_redis::acl::DEFAULT_USER);
     if user.is_none()
         && default.is_some_and(|default| default.passwords().is_none() && default.is_enabled())
     {
@@ -196,7 +196,7 @@ fn greet(connection: &Context<'_>, reply: &mut Reply<'_>) {
     reply.integer(if connection.state.protocol == Protocol::Resp3 { 3 } else { 2 });
     reply.bulk(b"id");
     reply.integer(i64::try_from(connection.client.id).unwrap_or(i64::MAX));
-    let is_replica = connection.server.primary().is_some();
+    let is_replica = connection.core.is_copy();
     let role = if is_replica { "replica" } else { "master" };
     let mode = if connection.shows_shards() { "cluster" } else { "standalone" };
     for (name, value) in [("mode", mode), ("role", role)] {

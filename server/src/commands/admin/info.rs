@@ -4,6 +4,7 @@
 //! The remaining constants are either true, such as `evicted_keys:0`, or describe no condition.
 
 use std::fmt::Write;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use strandline_node::{NodeId, clock};
@@ -16,49 +17,22 @@ use strandline_wal::Space;
 use super::connection::REDIS_VERSION;
 use super::replication;
 use super::table::COMMANDS;
-use crate::commands::{Context, Next};
+use crate::commands::{Audience, Context, Next};
 use crate::monitor::status::Snapshot;
-use crate::state::stats::Stats;
-use crate::state::stats::figures::{self, CLIENTS, COUNTERS, Figures, MEMORY};
-use crate::state::{Server, Store};
-use Section::{Keyspace, OfClient, OfServer};
-
-/// The client that asks, as far as the description of the server depends on it.
-#[derive(Clone, Copy)]
-pub(crate) struct Audience<'a> {
-    pub(crate) server: &'a Server,
-    /// The name of its database.
-    pub(crate) database: &'a str,
-    pub(crate) is_tls: bool,
-    /// Whether it is connected to `forward-port`, which looks like one standalone master.
-    pub(crate) is_forwarded: bool,
-    /// The sums of the other nodes' figures, if they are to be added to those of this node.
-    pub(crate) others: Option<&'a Figures>,
-}
-
-impl<'a> Audience<'a> {
-    pub(crate) fn of(connection: &'a Context<'_>) -> Self {
-        let (server, route) = (connection.server, &connection.state.route);
-        let is_forwarded = connection.state.proxy.is_some();
-        Self {
-            server,
-            database: route.database(),
-            is_tls: route.is_tls(),
-            is_forwarded,
-            others: None,
-        }
-    }
-
-    fn sees_shards(&self) -> bool {
-        self.server.is_sharded(self.database) && !self.is_forwarded
-    }
-}
+use crate::state::backups::Backups;
+use crate::state::routing::peers;
+use crate::state::stats::figures::{self, CLIENTS, COUNTERS, MEMORY};
+use crate::state::stats::{Monitor, Stats};
+use crate::state::{Core, Store};
+use Section::{Keyspace, OfClient, OfFeatures, OfServer};
 
 /// Writes one section.
 enum Section {
-    OfServer(fn(&Server, &mut String) -> std::fmt::Result),
+    OfServer(fn(&Core, &mut String) -> std::fmt::Result),
     /// This depends on the port or the database of the connection.
     OfClient(fn(Audience<'_>, &mut String) -> std::fmt::Result),
+    /// This also describes features of the server.
+    OfFeatures(fn(&Monitor, Audience<'_>, &mut String) -> std::fmt::Result),
     Keyspace,
 }
 
@@ -67,14 +41,14 @@ const SECTIONS: &[(&str, bool, Section)] = &[
     ("server", true, OfClient(server)),
     ("clients", true, OfClient(clients)),
     ("memory", true, OfClient(memory)),
-    ("persistence", true, OfServer(persistence)),
-    ("stats", true, OfClient(stats)),
-    ("replication", true, OfClient(replication::info)),
+    ("persistence", true, OfFeatures(persistence)),
+    ("stats", true, OfFeatures(stats)),
+    ("replication", true, OfFeatures(replication)),
     ("cpu", true, OfServer(cpu)),
     ("modules", true, OfServer(modules)),
     ("commandstats", false, OfClient(commandstats)),
     ("errorstats", true, OfServer(errorstats)),
-    ("strandline", true, OfServer(strandline)),
+    ("strandline", true, OfFeatures(strandline)),
     ("cluster", true, OfClient(cluster)),
     ("sentinel", false, OfClient(crate::commands::sentinel::info)),
     ("keyspace", true, Keyspace),
@@ -85,6 +59,7 @@ const SECTIONS_OF_ALL_NODES: [&str; 5] = ["clients", "memory", "stats", "command
 
 /// `INFO [section ...]`
 pub(super) fn info(
+    monitor: &Monitor,
     connection: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
@@ -93,23 +68,38 @@ pub(super) fn info(
     if connection.state.proxy.is_some() && SECTIONS_OF_ALL_NODES.iter().any(covers_all_nodes) {
         return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
     }
-    reply.verbatim(&info_text(Audience::of(connection), args, None));
+    reply.verbatim(&info_text(monitor, Audience::of(connection), args, None));
     Ok(Next::Continue)
+}
+
+/// `INFO` on `forward-port`, where the figures of the other nodes are added to those of this one.
+pub(super) async fn info_of_all_nodes(
+    monitor: &Monitor,
+    connection: &Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) {
+    let database = connection.state.route.database();
+    let (keys, others) = peers::totals(connection.core, database).await;
+
+    let audience = Audience { others: Some(&others), ..Audience::of(connection) };
+    reply.verbatim(&info_text(monitor, audience, args, Some(&keys)));
 }
 
 /// `STATUS`: asks the other nodes for their state, and replies with that of the cluster as JSON.
 pub(super) fn status(
+    monitor: &Arc<Monitor>,
     connection: &mut Context<'_>,
     _: Args<'_>,
     _: &mut Reply<'_>,
 ) -> Result<Next, Failure> {
-    let server = connection.server.clone();
+    let monitor = monitor.clone();
     let is_tls = connection.state.route.is_tls();
 
     let json = async move {
-        let mut status = Snapshot::gather(&server).await;
+        let mut status = Snapshot::gather(&monitor).await;
         for node in &mut status.nodes {
-            node.address = server.peers.address(NodeId(node.id), &node.address, is_tls);
+            node.address = monitor.core.peers.address(NodeId(node.id), &node.address, is_tls);
         }
         Ok(status.json())
     };
@@ -124,6 +114,7 @@ fn is_asked(args: Args<'_>, section: &str, is_default: bool) -> bool {
 
 /// Returns the reply to `INFO`. `keys` replaces this node's numbers by those of the whole database.
 pub(crate) fn info_text(
+    monitor: &Monitor,
     audience: Audience<'_>,
     args: Args<'_>,
     keys: Option<&[(u64, u64)]>,
@@ -139,8 +130,9 @@ pub(crate) fn info_text(
             // Writing to a string cannot fail.
             let _ = write!(text, "# {title}\r\n");
             let _ = match section {
-                OfServer(write) => write(audience.server, &mut text),
+                OfServer(write) => write(audience.core, &mut text),
                 OfClient(write) => write(audience, &mut text),
+                OfFeatures(write) => write(monitor, audience, &mut text),
                 Keyspace => keyspace(audience, keys, &mut text),
             };
         }
@@ -149,12 +141,12 @@ pub(crate) fn info_text(
 }
 
 fn server(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
-    let server = audience.server;
-    let uptime_s = server.started.elapsed().as_secs();
+    let core = audience.core;
+    let uptime_s = core.started.elapsed().as_secs();
     let port = if audience.is_forwarded {
-        server.config().forward_port
+        core.config().forward_port
     } else {
-        server.addresses().first().map_or(0, |address| address.port())
+        core.addresses().first().map_or(0, |address| address.port())
     };
     write!(out, "redis_version:{REDIS_VERSION}\r\n")?;
     write!(out, "redis_git_sha1:00000000\r\nredis_git_dirty:0\r\nredis_build_id:0\r\n")?;
@@ -164,7 +156,7 @@ fn server(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     write!(out, "os:{} {}\r\n", std::env::consts::OS, std::env::consts::ARCH)?;
     write!(out, "arch_bits:{}\r\nmultiplexing_api:epoll\r\n", usize::BITS)?;
     write!(out, "process_id:{}\r\nprocess_supervised:no\r\n", std::process::id())?;
-    write!(out, "run_id:{}\r\ntcp_port:{port}\r\n", server.run_id)?;
+    write!(out, "run_id:{}\r\ntcp_port:{port}\r\n", core.run_id)?;
     write!(out, "server_time_usec:{}\r\n", clock::now_us())?;
     write!(out, "uptime_in_seconds:{uptime_s}\r\nuptime_in_days:{}\r\n", uptime_s / 86400)?;
     write!(out, "hz:10\r\nconfigured_hz:10\r\nlru_clock:0\r\nexecutable:\r\nconfig_file:\r\n")?;
@@ -172,38 +164,39 @@ fn server(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
 }
 
 fn clients(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
-    for (name, value) in figures::added_up(CLIENTS, audience.server, audience.others) {
+    for (name, value) in figures::added_up(CLIENTS, audience.core, audience.others) {
         write!(out, "{name}:{value}\r\n")?;
     }
-    let clients = audience.server.clients.all();
+    let clients = audience.core.clients.all();
     let unsent = clients.iter().map(|client| client.unsent_len.load(Ordering::Relaxed));
     write!(out, "client_recent_max_output_buffer:{}\r\n", unsent.max().unwrap_or(0))
 }
 
 fn memory(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
-    write!(out, "number_of_cached_scripts:{}\r\n", audience.server.scripts.cached_count())?;
-    for (name, bytes) in figures::added_up(MEMORY, audience.server, audience.others) {
+    write!(out, "number_of_cached_scripts:{}\r\n", audience.core.scripts.cached_count())?;
+    for (name, bytes) in figures::added_up(MEMORY, audience.core, audience.others) {
         write!(out, "{name}:{bytes}\r\n{name}_human:{}M\r\n", bytes >> 20)?;
     }
     write!(out, "maxmemory_policy:noeviction\r\n")?;
     write!(out, "active_defrag_running:0\r\nlazyfree_pending_objects:0\r\n")
 }
 
-fn persistence(server: &Server, out: &mut String) -> std::fmt::Result {
+fn persistence(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    let core = audience.core;
     let is_failing = |store: &Store| store.group().failure().is_some() || store.is_disk_full();
-    let status = if server.stores().iter().any(|store| is_failing(store)) { "err" } else { "ok" };
+    let status = if core.stores().iter().any(|store| is_failing(store)) { "err" } else { "ok" };
     write!(out, "loading:0\r\nasync_loading:0\r\nrdb_changes_since_last_save:0\r\n")?;
-    backups(server, out)?;
+    backups(&monitor.backups, out)?;
     write!(out, "aof_enabled:1\r\naof_rewrite_in_progress:0\r\naof_rewrite_scheduled:0\r\n")?;
     write!(out, "aof_last_rewrite_time_sec:-1\r\naof_current_rewrite_time_sec:-1\r\n")?;
     write!(out, "aof_last_bgrewrite_status:ok\r\naof_last_write_status:{status}\r\n")?;
-    scrubbing(server, out)?;
-    server.main_store().map_or(Ok(()), |store| log(&store.db().stats().1, out))
+    scrubbing(core, out)?;
+    core.main_store().map_or(Ok(()), |store| log(&store.db().stats().1, out))
 }
 
 /// Describes the scrubbing of all groups, and the corruption that is known in their files.
-fn scrubbing(server: &Server, out: &mut String) -> std::fmt::Result {
-    let stores = server.stores();
+fn scrubbing(core: &Core, out: &mut String) -> std::fmt::Result {
+    let stores = core.stores();
     let dbs = || stores.iter().map(|store| store.db());
 
     let bytes: u64 = dbs().map(|db| db.stats().0.scrubbed_bytes).sum();
@@ -218,8 +211,8 @@ fn scrubbing(server: &Server, out: &mut String) -> std::fmt::Result {
 }
 
 /// Describes the backups in `backup-to`, partly in the fields that Redis has for RDB files.
-fn backups(server: &Server, out: &mut String) -> std::fmt::Result {
-    let status = crate::backup::status(server);
+fn backups(backups: &Backups, out: &mut String) -> std::fmt::Result {
+    let status = crate::backup::status(backups);
     write!(out, "backup_enabled:{}\r\n", u8::from(status.is_some()))?;
     let crate::state::backups::Status { last_backup_ms, last_archive_ms, error, .. } =
         status.unwrap_or_default();
@@ -230,7 +223,7 @@ fn backups(server: &Server, out: &mut String) -> std::fmt::Result {
         "backup_archived_time:{}\r\nbackup_last_error:{error}\r\n",
         last_archive_ms / 1000
     )?;
-    write!(out, "rdb_bgsave_in_progress:{}\r\n", u8::from(server.backups.is_job_running()))?;
+    write!(out, "rdb_bgsave_in_progress:{}\r\n", u8::from(backups.is_job_running()))?;
     write!(out, "rdb_last_save_time:{}\r\n", last_backup_ms / 1000)?;
     write!(out, "rdb_last_bgsave_status:{result}\r\n")
 }
@@ -263,13 +256,13 @@ fn log(log: &strandline_wal::Stats, out: &mut String) -> std::fmt::Result {
     Ok(())
 }
 
-fn stats(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
-    let server = audience.server;
-    for (name, value) in figures::added_up(COUNTERS, server, audience.others) {
+fn stats(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    let core = audience.core;
+    for (name, value) in figures::added_up(COUNTERS, core, audience.others) {
         write!(out, "{name}:{value}\r\n")?;
     }
     write!(out, "evicted_keys:0\r\n")?;
-    let tracked = server.broker.tracking().counts();
+    let tracked = core.broker.tracking().counts();
     write!(
         out,
         "tracking_total_keys:{}\r\ntracking_total_items:{}\r\n",
@@ -277,21 +270,25 @@ fn stats(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     )?;
     write!(out, "tracking_total_prefixes:{}\r\n", tracked.prefixes)?;
     // The snapshots between the nodes of a cluster are not counted.
-    if server.standalone().is_some() {
-        let Stats { full_syncs, partial_syncs, refused_syncs, .. } = &server.stats;
+    if monitor.standalone.is_some() {
+        let Stats { full_syncs, partial_syncs, refused_syncs, .. } = &core.stats;
         for (name, counter) in
             [("full", full_syncs), ("partial_ok", partial_syncs), ("partial_err", refused_syncs)]
         {
             write!(out, "sync_{name}:{}\r\n", counter.load(Ordering::Relaxed))?;
         }
     }
-    let [channels, patterns, shards] = Topic::ALL.map(|topic| server.broker.name_count(topic));
+    let [channels, patterns, shards] = Topic::ALL.map(|topic| core.broker.name_count(topic));
     write!(out, "pubsub_channels:{channels}\r\npubsub_patterns:{patterns}\r\n")?;
     write!(out, "pubsubshard_channels:{shards}\r\nlatest_fork_usec:0\r\n")
 }
 
+fn replication(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    replication::info(monitor.standalone.as_ref(), audience, out)
+}
+
 /// Writes the user and system CPU time in seconds.
-fn cpu(_: &Server, out: &mut String) -> std::fmt::Result {
+fn cpu(_: &Core, out: &mut String) -> std::fmt::Result {
     /// The unit of CPU times in `/proc`.
     const TICKS_PER_SECOND: u32 = 100;
     let text = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
@@ -304,12 +301,12 @@ fn cpu(_: &Server, out: &mut String) -> std::fmt::Result {
     write!(out, "used_cpu_sys_children:0.000000\r\nused_cpu_user_children:0.000000\r\n")
 }
 
-fn modules(_: &Server, _: &mut String) -> std::fmt::Result {
+fn modules(_: &Core, _: &mut String) -> std::fmt::Result {
     Ok(())
 }
 
 fn commandstats(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
-    for (command, stats) in COMMANDS.iter().zip(&audience.server.stats.commands) {
+    for (command, stats) in COMMANDS.iter().zip(&audience.core.stats.commands) {
         let [calls, nanoseconds, rejected, failed] =
             figures::of_command(command.name, stats, audience.others);
         if calls == 0 && rejected == 0 {
@@ -329,22 +326,23 @@ fn commandstats(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     Ok(())
 }
 
-fn errorstats(server: &Server, out: &mut String) -> std::fmt::Result {
-    let codes = server.stats.error_codes();
+fn errorstats(core: &Core, out: &mut String) -> std::fmt::Result {
+    let codes = core.stats.error_codes();
     codes.iter().try_for_each(|(code, count)| write!(out, "errorstat_{code}:count={count}\r\n"))
 }
 
 /// Writes the fields that have no Redis equivalent.
-fn strandline(server: &Server, out: &mut String) -> std::fmt::Result {
-    let ((mode, cause), counters) = (server.monitor.mode(), &server.overload.counters);
+fn strandline(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    let core = audience.core;
+    let ((mode, cause), counters) = (monitor.mode(), &monitor.overload.counters);
     write!(out, "service_mode:{}\r\nservice_mode_cause:{cause}\r\n", mode.name())?;
     for (name, counter) in
         [("delayed", &counters.delayed), ("limited", &counters.limited), ("shed", &counters.shed)]
     {
         write!(out, "{name}_commands:{}\r\n", counter.load(Ordering::Relaxed))?;
     }
-    let Some(store) = server.main_store() else { return Ok(()) };
-    let (engine, stores) = (store.db().stats().0, server.stores());
+    let Some(store) = core.main_store() else { return Ok(()) };
+    let (engine, stores) = (store.db().stats().0, core.stores());
     let stopped = stores.iter().find_map(|store| store.group().failure());
     let stopped = stopped.unwrap_or("").replace(['\r', '\n'], " ");
     let all: Vec<_> = stores.iter().map(|store| store.db().stats()).collect();
@@ -378,7 +376,7 @@ fn keyspace(
     whole: Option<&[(u64, u64)]>,
     out: &mut String,
 ) -> std::fmt::Result {
-    let stores = audience.server.serving(audience.database);
+    let stores = audience.core.serving(audience.database);
     for number in 0..DATABASE_COUNT {
         let parts = stores.iter().map(|store| store.redis().directory.get(number));
         let own = parts.fold((0, 0), |sum, it| (sum.0 + it.keys, sum.1 + it.expires));

@@ -33,7 +33,7 @@ pub(super) fn member(
     reply: &mut Reply<'_>,
 ) -> Result<Next, Failure> {
     if (args.is(1, "move") || args.is(1, "cancel"))
-        && let Some(node) = connection.server.node()
+        && let Some(node) = connection.core.node()
     {
         return Ok(propose(node, crate::cluster::moves::command::parse(args)?));
     }
@@ -41,23 +41,23 @@ pub(super) fn member(
         return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
     }
     if let Some(absence) =
-        connection.server.absence().filter(|_| connection.server.routing().map().is_none())
+        connection.core.absence().filter(|_| connection.core.routing().map().is_none())
     {
         return Err(CommandError::Other(format!("CLUSTERDOWN {absence}").into()).into());
     }
     if args.is(1, "recover") {
-        return super::recover::recover(connection.server.node(), args);
+        return super::recover::recover(connection.core.node(), args);
     }
     if args.is(1, "mode") {
-        return super::mode::mode(connection.server.node(), args, reply);
+        return super::mode::mode(connection.core.node(), args, reply);
     }
     let standalone = || CommandError::other("ERR this node is standalone: it has no cluster");
-    let node = connection.server.node().ok_or_else(standalone)?;
+    let node = connection.core.node().ok_or_else(standalone)?;
     if args.is(1, "list") && args.len() == 2 {
         let cluster = connection.state.route.require()?.group().status().cluster;
         let cluster = cluster.ok_or_else(standalone)?;
-        let (server, route) = (connection.server, &connection.state.route);
-        let fit = |node: &NodeInfo| route.address(server, node.id, &node.address);
+        let (core, route) = (connection.core, &connection.state.route);
+        let fit = |node: &NodeInfo| route.address(core, node.id, &node.address);
         let lines = lines(&cluster.nodes, &cluster.replica, fit);
         reply.array(lines.len());
         lines.iter().for_each(|line| reply.bulk(line.as_bytes()));

@@ -27,29 +27,71 @@ use strandline_redis::resp::{Args, Reply};
 use strandline_redis::session::OwnedArgs;
 
 use crate::commands::session::{pubsub, transaction};
-use crate::commands::{Context, Next};
+use crate::commands::{Context, Next, Server};
 use crate::state::CommandId;
+use crate::state::routing::peers;
 
 pub(crate) use self::command::describe_commands;
 pub(crate) use self::connection::named_database;
 
-pub(crate) use info::{Audience, info_text};
+pub(crate) use info::info_text;
 
-/// Executes a connection or administration command.
-pub(crate) type Handler = fn(&mut Context<'_>, Args<'_>, &mut Reply<'_>) -> Result<Next, Failure>;
+/// Executes a command that needs only the core and the client's state.
+type PlainHandler = fn(&mut Context<'_>, Args<'_>, &mut Reply<'_>) -> Result<Next, Failure>;
 
-/// Returns the handler of the command `id`.
+/// Passes the state of a feature to one of its commands.
+type FeatureHandler =
+    fn(&Server, &mut Context<'_>, Args<'_>, &mut Reply<'_>) -> Result<Next, Failure>;
+
+#[derive(Clone, Copy)]
+enum Handler {
+    Plain(PlainHandler),
+    Feature(FeatureHandler),
+}
+
+/// Executes the command `id`.
 ///
 /// # Panics
 ///
-/// If that command is a data command.
-pub(crate) fn handler(id: CommandId) -> Handler {
+/// If that is a data command.
+pub(crate) fn execute(
+    server: &Server,
+    id: CommandId,
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<Next, Failure> {
     static HANDLERS: LazyLock<Vec<Option<Handler>>> =
         LazyLock::new(|| COMMANDS.iter().map(|command| by_name(command.name)).collect());
-    HANDLERS[id.index()].expect("every server command has a handler")
+
+    match HANDLERS[id.index()].expect("every server command has a handler") {
+        Handler::Plain(handler) => handler(context, args, reply),
+        Handler::Feature(handler) => handler(server, context, args, reply),
+    }
+}
+
+/// Executes a command whose handler has returned [`Next::Cluster`].
+pub(crate) async fn execute_waiting(
+    server: &Server,
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<(), Failure> {
+    match table::own_name(args.at(0)) {
+        "client" => client::list(context, args, &peers::clients(server).await, reply),
+        "info" => {
+            info::info_of_all_nodes(&server.monitor, context, args, reply).await;
+            Ok(())
+        }
+        _ => crate::commands::cluster::execute(&server.cluster, context, args, reply).await,
+    }
 }
 
 fn by_name(name: &str) -> Option<Handler> {
+    plain_handler(name).map(Handler::Plain).or(feature_handler(name).map(Handler::Feature))
+}
+
+fn plain_handler(name: &str) -> Option<PlainHandler> {
     Some(match name {
         "ping" => connection::ping,
         "echo" => connection::echo,
@@ -58,7 +100,6 @@ fn by_name(name: &str) -> Option<Handler> {
         "hello" => connection::hello,
         "auth" => connection::auth,
         "select" => connection::select,
-        "client" => client::client,
         "multi" => transaction::multi,
         "exec" => transaction::exec,
         "discard" => transaction::discard,
@@ -76,37 +117,55 @@ fn by_name(name: &str) -> Option<Handler> {
         "inslot" => |_, args, _| Ok(Next::Everywhere(OwnedArgs::new(args.from(0)))),
         "sentinel" => crate::commands::sentinel::sentinel,
         "command" => command::command,
-        "config" => config::config,
-        "info" => info::info,
-        "status" => info::status,
         "time" => server::time,
         "slowlog" => server::slowlog,
         "latency" => server::latency,
-        "debug" => server::debug,
         "shutdown" => server::shutdown,
         "save" => server::save,
-        "bgsave" => backup::bgsave,
-        "lastsave" => backup::lastsave,
-        "backup" => backup::backup,
         "bgrewriteaof" => server::no_dump,
         "acl" => acl::acl,
         "lolwut" => server::lolwut,
         "module" => server::module,
-        "role" => replication::role,
-        "replicaof" => replication::replicaof,
-        "slaveof" => replication::replicaof,
-        "follow" => replicaof::follow,
         "sync" | "psync" => replicaof::sync,
         "replconf" => replicaof::replconf,
-        "failover" => replication::failover,
         "member" => member::member,
         "wait" | "waitaof" => {
-            |context, args, _| Ok(Next::Replicas(replication::parse_wait(context.server, args)?))
+            |context, args, _| Ok(Next::Replicas(replication::parse_wait(context.core, args)?))
         }
-        "script" => |context, args, reply| {
-            context.server.scripts.manage(args, reply).map(|()| Next::Continue)
-        },
+        "script" => {
+            |context, args, reply| context.core.scripts.manage(args, reply).map(|()| Next::Continue)
+        }
         "function" => server::function,
+        _ => return None,
+    })
+}
+
+fn feature_handler(name: &str) -> Option<FeatureHandler> {
+    Some(match name {
+        "client" => {
+            |server, context, args, reply| client::client(&server.feeds, context, args, reply)
+        }
+        "config" => |server, _, args, reply| config::config(server, args, reply),
+        "debug" => |server, context, args, reply| server::debug(server, context, args, reply),
+        "info" => |server, context, args, reply| info::info(&server.monitor, context, args, reply),
+        "status" => {
+            |server, context, args, reply| info::status(&server.monitor, context, args, reply)
+        }
+        "bgsave" => |server, _, args, reply| backup::bgsave(&server.backups, args, reply),
+        "lastsave" => |server, _, args, reply| backup::lastsave(&server.backups, args, reply),
+        "backup" => |server, _, args, reply| backup::backup(&server.backups, args, reply),
+        "role" => |server, context, args, reply| {
+            replication::role(server.standalone(), context, args, reply)
+        },
+        "replicaof" | "slaveof" => |server, context, args, reply| {
+            replication::replicaof(server.standalone(), context, args, reply)
+        },
+        "failover" => |server, context, args, reply| {
+            replication::failover(server.standalone(), context, args, reply)
+        },
+        "follow" => |server, context, args, reply| {
+            replicaof::follow(server.standalone(), context, args, reply)
+        },
         _ => return None,
     })
 }

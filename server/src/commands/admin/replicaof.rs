@@ -1,6 +1,7 @@
 //! The replication commands of a standalone server. See [`crate::replicaof`].
 
 use std::fmt::Write;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -41,12 +42,13 @@ pub(super) fn parse_role_change(args: Args<'_>) -> std::result::Result<RoleChang
 /// `FOLLOW HELLO | FROM | COPY | LEAVE`, which a replica sends to its primary. See
 /// `docs/format/replication-stream.md`.
 pub(super) fn follow(
+    standalone: Option<&Arc<StandaloneStore>>,
     connection: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
-    let server = connection.server;
-    let Some(store) = server.standalone() else {
+    let core = connection.core;
+    let Some(store) = standalone else {
         return Err(CommandError::other(
             "ERR a cluster node cannot have REPLICAOF replicas; add a node to the cluster \
              instead",
@@ -62,7 +64,7 @@ pub(super) fn follow(
     }
     if args.is(1, "hello") && args.len() == 4 {
         let db = store.db();
-        let path = store.replication().path(&server.run_id);
+        let path = store.replication().path(&core.run_id);
         let (first, last) = (db.log().first(), db.durable());
         // Include the timeline of a primary that has written nothing yet, because `DISCARD` refers
         // to it.

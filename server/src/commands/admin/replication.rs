@@ -1,6 +1,7 @@
 //! Redis's replication commands: roles, replicas and failover.
 
 use std::fmt::Write;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -11,12 +12,12 @@ use strandline_redis::resp::{Args, Reply};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_replication::{PeerStatus, RecoveryStatus, Role, Status};
 
-use super::{Audience, leadership, numbers, replicaof};
-use crate::commands::{Context, Next, Wait};
+use super::{leadership, numbers, replicaof};
+use crate::commands::{Audience, Context, Next, Wait};
 use crate::config::Target;
 use crate::monitor::status::peer_state;
 use crate::replicaof::role_change::{self, RoleChange};
-use crate::state::Server;
+use crate::state::{Core, StandaloneStore};
 
 type Result = std::result::Result<Next, Failure>;
 
@@ -24,16 +25,21 @@ type Result = std::result::Result<Next, Failure>;
 const LONE_MASTER: &[u8] = b"*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n";
 
 /// `ROLE`
-pub(super) fn role(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) fn role(
+    standalone: Option<&Arc<StandaloneStore>>,
+    connection: &mut Context<'_>,
+    _: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
     if connection.state.is_sentinel {
-        crate::commands::sentinel::role(connection.server, reply);
+        crate::commands::sentinel::role(connection.core, reply);
         return Ok(Next::Continue);
     }
     if connection.state.proxy.is_some() {
         reply.raw(LONE_MASTER);
         return Ok(Next::Continue);
     }
-    if let Some(store) = connection.server.standalone() {
+    if let Some(store) = standalone {
         return replicaof::role(store, reply);
     }
 
@@ -83,6 +89,7 @@ fn leader(cluster: &ClusterStatus) -> Option<&NodeInfo> {
 
 /// `REPLICAOF NO ONE | host port`. In a cluster, elections decide the roles.
 pub(super) fn replicaof(
+    standalone: Option<&Arc<StandaloneStore>>,
     connection: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
@@ -92,7 +99,7 @@ pub(super) fn replicaof(
         return Err(CommandError::other("ERR REPLICAOF not allowed in cluster mode.").into());
     }
     let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
-        return Ok(change_role(connection, change));
+        return Ok(change_role(standalone, connection, change));
     };
     let (leader, nodes, own) = (leader(&cluster), &cluster.nodes, cluster.nodes.own);
     let refusal = |text: String| Err(CommandError::Other(text.into()).into());
@@ -135,9 +142,14 @@ pub(super) fn replicaof(
 }
 
 /// Changes the role of a standalone server, and replies with the result.
-fn change_role(connection: &Context<'_>, change: RoleChange) -> Next {
-    let server = connection.server.clone();
-    let changed = async move { role_change::change_role(&server, change).await };
+fn change_role(
+    standalone: Option<&Arc<StandaloneStore>>,
+    connection: &Context<'_>,
+    change: RoleChange,
+) -> Next {
+    let core = connection.core.clone();
+    let store = standalone.cloned().ok_or("ERR a cluster elects its leaders");
+    let changed = async move { role_change::change_role(&core, store?, change).await };
     Next::reply_later(changed, |reply, text| reply.simple(&text))
 }
 
@@ -155,6 +167,7 @@ fn is_at(node: &NodeInfo, target: &Target) -> bool {
 
 /// `FAILOVER [TO host port] [TIMEOUT ms] | ABORT`: transfers leadership without losing a write.
 pub(super) fn failover(
+    standalone: Option<&Arc<StandaloneStore>>,
     connection: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
@@ -164,8 +177,7 @@ pub(super) fn failover(
         return Err(CommandError::other(text).into());
     }
     if args.len() == 2 && args.is(1, "abort") {
-        let catching_up =
-            connection.server.standalone().map(|store| &store.replication().catching_up);
+        let catching_up = standalone.map(|store| &store.replication().catching_up);
         if !catching_up.is_some_and(|catching_up| catching_up.swap(false, Ordering::AcqRel)) {
             return Err(CommandError::other("ERR No failover in progress.").into());
         }
@@ -174,11 +186,15 @@ pub(super) fn failover(
     }
     let (to, timeout) = replicaof::failover(args)?;
     let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
-        return Ok(change_role(connection, RoleChange::TransferLeadership { to, timeout }));
+        return Ok(change_role(
+            standalone,
+            connection,
+            RoleChange::TransferLeadership { to, timeout },
+        ));
     };
     let Some(to) = to else { return Ok(leadership::transfer(connection, AdminCommand::StepDown)) };
     let is_target = |node: &NodeInfo| {
-        let address = connection.state.route.address(connection.server, node.id, &node.address);
+        let address = connection.state.route.address(connection.core, node.id, &node.address);
         is_at(node, &to) || is_at(&NodeInfo { address, ..node.clone() }, &to)
     };
     let node = cluster.nodes.all().find(|node| is_target(node) && !node.is_witness);
@@ -208,10 +224,7 @@ pub(super) fn readwrite(
 
 /// Parses `WAIT replicas timeout`, which counts the replicas that have a client's acknowledged
 /// writes, or `WAITAOF local replicas timeout`, which also reports on the leader's disk.
-pub(crate) fn parse_wait(
-    server: &Server,
-    args: Args<'_>,
-) -> std::result::Result<Wait, CommandError> {
+pub(crate) fn parse_wait(core: &Core, args: Args<'_>) -> std::result::Result<Wait, CommandError> {
     let local = match (args.len() == 4).then(|| numbers::integer(args.at(1))).transpose()? {
         None => None,
         Some(local @ 0..=1) => Some(local == 1),
@@ -222,13 +235,13 @@ pub(crate) fn parse_wait(
     let replicas = usize::try_from(numbers::integer(args.at(args.len() - 2))?).unwrap_or(0);
     let timeout_ms = timeout(args.at(args.len() - 1))?;
 
-    refuse_on_replica(server, if local.is_some() { "WAITAOF" } else { "WAIT" })?;
+    refuse_on_replica(core, if local.is_some() { "WAITAOF" } else { "WAIT" })?;
     Ok(Wait { replicas, local, timeout_ms })
 }
 
 /// A replica accepts no writes, so there is nothing to wait for.
-fn refuse_on_replica(server: &Server, name: &str) -> std::result::Result<(), CommandError> {
-    if server.primary().is_none() {
+fn refuse_on_replica(core: &Core, name: &str) -> std::result::Result<(), CommandError> {
+    if !core.is_copy() {
         return Ok(());
     }
     Err(CommandError::Other(
@@ -258,7 +271,7 @@ fn host_and_port(node: &NodeInfo) -> (&str, u16) {
 
 /// Returns the host and the port at which this client reaches a node.
 fn endpoint<'a>(audience: Audience<'_>, node: &'a NodeInfo) -> (&'a str, u16) {
-    let address = audience.server.peers.address(node.id, &node.address, audience.is_tls);
+    let address = audience.core.peers.address(node.id, &node.address, audience.is_tls);
     (host_and_port(node).0, crate::config::split_address(&address).map_or(0, |(_, port)| port))
 }
 
@@ -270,14 +283,18 @@ fn data<'a>(nodes: &'a NodeList, status: &Status) -> Vec<(&'a NodeInfo, PeerStat
 }
 
 /// Writes the replication section of `INFO`.
-pub(super) fn info(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+pub(super) fn info(
+    standalone: Option<&Arc<StandaloneStore>>,
+    audience: Audience<'_>,
+    out: &mut String,
+) -> std::fmt::Result {
     // The forward port accepts every command, whichever nodes lead.
     if audience.is_forwarded {
         write!(out, "role:master\r\nconnected_slaves:0\r\nmaster_repl_offset:0\r\n")?;
     } else {
-        group_info(audience, out)?;
+        group_info(standalone, audience, out)?;
     }
-    audience.server.node().map_or(Ok(()), |node| map_info(node, out))
+    audience.core.node().map_or(Ok(()), |node| map_info(node, out))
 }
 
 /// Writes the fields about the cluster map and the failure detector.
@@ -305,17 +322,20 @@ fn map_info(node: &Node, out: &mut String) -> std::fmt::Result {
     Ok(())
 }
 
-fn group_info(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
-    let server = audience.server;
-    if let Some(store) = server.standalone() {
-        return replicaof::info(store, &server.config(), out);
+fn group_info(
+    standalone: Option<&Arc<StandaloneStore>>,
+    audience: Audience<'_>,
+    out: &mut String,
+) -> std::fmt::Result {
+    let core = audience.core;
+    if let Some(store) = standalone {
+        return replicaof::info(store, &core.config(), out);
     }
 
-    let found =
-        server.main_store().and_then(|store| Some((store.group().status().cluster?, store)));
+    let found = core.main_store().and_then(|store| Some((store.group().status().cluster?, store)));
     let Some((cluster, store)) = found else {
         // As in `role`, only a sharded node is a master before it has a replica.
-        let role = if server.is_sharded(DEFAULT_DATABASE) {
+        let role = if core.is_sharded(DEFAULT_DATABASE) {
             "role:master"
         } else {
             "role:slave\r\nmaster_host:\r\nmaster_port:0\r\nmaster_link_status:down"
@@ -369,7 +389,7 @@ fn group_info(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
         super::mode::info(&status, out)?;
     }
     write!(out, "master_failover_state:no-failover\r\n")?;
-    write!(out, "master_replid:{}\r\nmaster_replid2:{}\r\n", server.run_id, "0".repeat(40))?;
+    write!(out, "master_replid:{}\r\nmaster_replid2:{}\r\n", core.run_id, "0".repeat(40))?;
     write!(out, "master_repl_offset:{applied}\r\nsecond_repl_offset:-1\r\n")?;
     write!(out, "cluster_id:{}\r\nnode_id:{}\r\n", cluster.nodes.cluster, cluster.nodes.own)?;
     write!(out, "leader_id:{}\r\n", status.leader.map_or(0, |id| NodeId::hosting(id).0))?;
@@ -384,7 +404,7 @@ fn group_info(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     )?;
     write!(out, "state_corruption:{}\r\n", status.state_corruption.as_deref().unwrap_or("none"))?;
     write!(out, "states_replaced:{}\r\n", status.states_replaced)?;
-    let age_us_max = server.live.stale_read_max_us.load(Ordering::Relaxed);
+    let age_us_max = core.live.stale_read_max_us.load(Ordering::Relaxed);
     // -1 means not known yet. Asking starts a measurement.
     let age = group.staleness(Duration::from_micros(age_us_max));
     let age_ms = age.map_or("-1".to_owned(), |age| age.as_micros().div_ceil(1000).to_string());

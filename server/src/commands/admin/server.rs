@@ -12,10 +12,10 @@ use strandline_redis::session::OwnedArgs;
 use super::connection::REDIS_VERSION;
 use super::numbers;
 use super::object::{help, subcommand_arity, unknown_subcommand};
-use crate::commands::{Context, Next};
+use crate::commands::{Context, Next, Server};
 use crate::config::DebugAccess;
 use crate::net::is_public;
-use crate::state::{Server, Store};
+use crate::state::{Core, Store};
 
 type Result<T = Next> = std::result::Result<T, Failure>;
 
@@ -37,7 +37,7 @@ pub(super) fn slowlog(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
-    let mut slow = connection.server.stats.slow();
+    let mut slow = connection.core.stats.slow();
     match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
         (b"len", 2) => reply.count(slow.entries().len()),
         (b"reset", 2) => {
@@ -76,7 +76,7 @@ pub(super) fn latency(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
-    let stats = &connection.server.stats;
+    let stats = &connection.core.stats;
     let is_named = |name: &str| args.len() == 2 || (2..args.len()).any(|at| args.is(at, name));
     match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
         (b"latest", 2) => {
@@ -160,8 +160,13 @@ fn write_histograms(reply: &mut Reply<'_>, histograms: &[(&str, Vec<(u64, u64)>)
 }
 
 /// `DEBUG`: the subcommands that tests and tools use.
-pub(super) fn debug(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let is_allowed = match connection.server.config().enable_debug_command {
+pub(super) fn debug(
+    server: &Server,
+    connection: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    let is_allowed = match connection.core.config().enable_debug_command {
         DebugAccess::Local => !is_public(connection.client.address.ip()),
         access => access == DebugAccess::All,
     };
@@ -191,7 +196,7 @@ pub(super) fn debug(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Re
                 "active-expire".to_owned(),
                 if args.at(2) == b"0" { "no" } else { "yes" }.to_owned(),
             );
-            connection.server.change_config(&[change]).map_err(|error| {
+            server.change_config(&[change]).map_err(|error| {
                 Failure::from(CommandError::Other(format!("ERR {error}").into()))
             })?;
             reply.ok();
@@ -254,16 +259,16 @@ pub(super) fn shutdown(_: &mut Context<'_>, args: Args<'_>, _: &mut Reply<'_>) -
 
 /// `SAVE`: replies when every acknowledged write is on disk. It writes no RDB file.
 pub(super) fn save(context: &mut Context<'_>, _: Args<'_>, _: &mut Reply<'_>) -> Result {
-    let server = context.server.clone();
+    let core = context.core.clone();
     Ok(Next::ok_later(async move {
-        wait_for_disk(&server).await.map_err(|why| format!("ERR not everything is on disk: {why}"))
+        wait_for_disk(&core).await.map_err(|why| format!("ERR not everything is on disk: {why}"))
     }))
 }
 
 /// Waits, up to the write timeout, until everything applied so far is on disk.
-async fn wait_for_disk(server: &Server) -> std::result::Result<(), String> {
-    for store in server.stores() {
-        wait_for_store(&store, server.write_timeout()).await?;
+async fn wait_for_disk(core: &Core) -> std::result::Result<(), String> {
+    for store in core.stores() {
+        wait_for_store(&store, core.write_timeout()).await?;
     }
     Ok(())
 }
@@ -323,5 +328,5 @@ pub(super) fn function(context: &mut Context<'_>, args: Args<'_>, reply: &mut Re
     }
     let view = context.state.route.get().map(|store| store.view());
     let rows = view.as_ref().map(|view| view as &dyn strandline_engine::Read);
-    context.server.scripts.manage_functions(rows, args, reply).map(|()| Next::Continue)
+    context.core.scripts.manage_functions(rows, args, reply).map(|()| Next::Continue)
 }

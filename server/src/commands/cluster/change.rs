@@ -13,9 +13,9 @@ use strandline_replication::cluster::{
 
 use super::{Result, change_map, error, member, named_node, slot, text, unmatched};
 use crate::commands::Context;
-use crate::state::cluster::Forming;
 use crate::state::cluster::membership_file::Membership;
-use crate::state::{Server, Store};
+use crate::state::cluster::{ClusterState, Forming};
+use crate::state::{Core, Store};
 
 /// How long a command waits for the groups to follow a change that is already in the map.
 const SETTLE_MAX: Duration = Duration::from_secs(10);
@@ -27,40 +27,40 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Executes a subcommand whose reply is `OK`.
 pub(super) async fn execute(
-    server: &Arc<Server>,
+    cluster: &ClusterState,
     context: &Context<'_>,
     name: &str,
     args: Args<'_>,
 ) -> Result {
     let database = context.state.route.database();
     match (name, args.len()) {
-        ("addslots" | "addslotsrange", 3..) => add_slots(server, context, slots(args)?).await,
-        ("setslot", 4 | 5) => super::set_slot::execute(server, database, args).await,
+        ("addslots" | "addslotsrange", 3..) => add_slots(cluster, context, slots(args)?).await,
+        ("setslot", 4 | 5) => super::set_slot::execute(cluster, database, args).await,
         ("saveconfig", 2) => Ok(()),
         ("meet" | "replicate" | "failover" | "forget" | "reset", _)
             if database != DEFAULT_DATABASE =>
         {
             Err(error("this changes the whole cluster; select the default database first"))
         }
-        ("meet", 4 | 5) => meet(server, args).await,
-        ("replicate", 3) => replicate(server, named_node(server, args, 2)?).await,
-        ("failover", 2) => fail_over(server).await,
+        ("meet", 4 | 5) => meet(cluster, args).await,
+        ("replicate", 3) => replicate(&cluster.core, named_node(&cluster.core, args, 2)?).await,
+        ("failover", 2) => fail_over(&cluster.core).await,
         ("failover", 3) if args.is(2, "force") || args.is(2, "takeover") => Err(error(
             "a majority elects a new leader by itself, and a takeover without one could lose \
              acknowledged writes; after a permanent loss, use `strandline cluster recover`",
         )),
-        ("forget", 3) => forget(server, args).await,
-        ("reset", 2) => reset(server, false).await,
+        ("forget", 3) => forget(cluster, args).await,
+        ("reset", 2) => reset(cluster, false).await,
         ("reset", 3) if args.is(2, "soft") || args.is(2, "hard") => {
-            reset(server, args.is(2, "hard")).await
+            reset(cluster, args.is(2, "hard")).await
         }
         ("failover" | "reset", 3) => Err(CommandError::Syntax.into()),
-        ("delslots" | "delslotsrange", 3..) => delete_slots(server, Some(slots(args)?)).await,
-        ("flushslots", 2) => delete_slots(server, None).await,
+        ("delslots" | "delslotsrange", 3..) => delete_slots(cluster, Some(slots(args)?)).await,
+        ("flushslots", 2) => delete_slots(cluster, None).await,
         ("set-config-epoch", 3) => {
             let epoch = parse_integer(args.at(2)).and_then(|epoch| u64::try_from(epoch).ok());
             let epoch = epoch.ok_or_else(|| error("Invalid config epoch specified"))?;
-            let (forming, saved, _turn) = new_node(server).await.ok_or_else(|| {
+            let (forming, saved, _turn) = new_node(cluster).await.ok_or_else(|| {
                 error("The user can assign a config epoch only when the node does not know any other node.")
             })?;
             forming.set(Membership { epoch, ..saved }).map_err(error)
@@ -94,9 +94,9 @@ fn slots(args: Args<'_>) -> Result<SlotSet> {
 
 /// Returns the saved state of a node that waits for `CLUSTER MEET`, and the turn to change it.
 async fn new_node(
-    server: &Server,
+    cluster: &ClusterState,
 ) -> Option<(&Forming, Membership, tokio::sync::MutexGuard<'_, ()>)> {
-    let forming = server.forming()?;
+    let forming = cluster.forming()?;
     let turn = forming.turn.lock().await;
     Some((forming, forming.get().filter(|_| !forming.has_joined())?, turn))
 }
@@ -115,44 +115,38 @@ fn claim(forming: &Forming, saved: Membership, slots: SlotSet) -> Result {
 /// Runs `work` on a thread that may block, and then waits until the server uses its node. The work
 /// finishes even if the client disconnects.
 async fn join_by<T: Send + 'static>(
-    server: &Arc<Server>,
+    cluster: &ClusterState,
     work: impl FnOnce(&Joining) -> strandline_node::Result<T> + Send + 'static,
 ) -> Result<T> {
-    let shared = server.clone();
-    let done =
-        tokio::task::spawn_blocking(move || shared.forming().map(|forming| work(&forming.joining)));
-    let done = done
-        .await
-        .map_err(error)?
-        .ok_or_else(|| error("this node is standalone; start it with --join"))?;
+    let forming = cluster.forming();
+    let forming = forming.ok_or_else(|| error("this node is standalone; start it with --join"))?;
+    let joining = forming.joining.clone();
+
+    let done = tokio::task::spawn_blocking(move || work(&joining)).await.map_err(error)?;
     let result = done.map_err(error)?;
 
-    wait_until(server, SETTLE_MAX, || server.node().is_some()).await;
-    member(server).map(|_| result)
+    wait_until(&cluster.core, SETTLE_MAX, || cluster.core.node().is_some()).await;
+    member(&cluster.core).map(|_| result)
 }
 
 /// `MEMBER INIT`: founds a cluster on a node that is waiting for one.
-pub(super) async fn init(server: &Arc<Server>, context: &Context<'_>) -> Result {
+pub(super) async fn init(cluster: &ClusterState, context: &Context<'_>) -> Result {
     let local = context.client.local_address.ip();
-    join_by(server, move |joining| {
+    join_by(cluster, move |joining| {
         joining.note_address(local);
         joining.init()
     })
     .await?;
 
-    settle(server, DEFAULT_DATABASE).await;
+    settle(&cluster.core, DEFAULT_DATABASE).await;
     Ok(())
 }
 
 /// Waits until `is_done` holds. Returns false if `limit` passes first.
-pub(super) async fn wait_until(
-    server: &Server,
-    limit: Duration,
-    is_done: impl Fn() -> bool,
-) -> bool {
+pub(super) async fn wait_until(core: &Core, limit: Duration, is_done: impl Fn() -> bool) -> bool {
     let started = Instant::now();
     while !is_done() {
-        if started.elapsed() > limit || server.shutdown.is_asked() {
+        if started.elapsed() > limit || core.shutdown.is_asked() {
             return false;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -162,9 +156,9 @@ pub(super) async fn wait_until(
 
 /// Waits a while for each group of the database to be led by its preferred leader, and for this
 /// node's new replicas to start. Tools compare the nodes' views right after a change.
-pub(super) async fn settle(server: &Server, database: &str) -> bool {
+pub(super) async fn settle(core: &Core, database: &str) -> bool {
     let is_settled = || {
-        let routing = server.routing();
+        let routing = core.routing();
         let Some(map) = routing.map() else { return false };
         map.groups_of(database).all(|(id, plan)| {
             let wanted =
@@ -176,13 +170,13 @@ pub(super) async fn settle(server: &Server, database: &str) -> bool {
                 });
                 !store.is_leader() || has_slots
             };
-            is_led && server.store(id).is_none_or(is_open)
+            is_led && core.store(id).is_none_or(is_open)
         })
     };
-    wait_until(server, SETTLE_MAX, is_settled).await
+    wait_until(core, SETTLE_MAX, is_settled).await
 }
 
-async fn meet(server: &Arc<Server>, args: Args<'_>) -> Result {
+async fn meet(cluster: &ClusterState, args: Args<'_>) -> Result {
     let port = |at: usize, kind: &str| {
         let port = text(args, at).parse::<u16>().ok().filter(|port| *port > 0);
         port.ok_or_else(|| error(format!("Invalid TCP {kind} port specified: {}", text(args, at))))
@@ -197,15 +191,15 @@ async fn meet(server: &Arc<Server>, args: Args<'_>) -> Result {
     } else {
         format!("{host}:{peer_port}")
     };
-    let name = join_by(server, move |joining| joining.meet(&address)).await?;
+    let name = join_by(cluster, move |joining| joining.meet(&address)).await?;
 
-    let knows = || server.routing().map().is_some_and(|map| map.node_named(&name).is_some());
-    if !wait_until(server, SETTLE_MAX, knows).await {
+    let knows = || cluster.core.routing().map().is_some_and(|map| map.node_named(&name).is_some());
+    if !wait_until(&cluster.core, SETTLE_MAX, knows).await {
         return Err(error(
             "the node has joined, but this one has not received the new cluster map",
         ));
     }
-    settle(server, DEFAULT_DATABASE).await;
+    settle(&cluster.core, DEFAULT_DATABASE).await;
     Ok(())
 }
 
@@ -214,10 +208,10 @@ fn refuse_busy(slots: &SlotSet, assigned: &SlotSet) -> Result {
     busy.map_or(Ok(()), |slot| Err(error(format!("Slot {slot} is already busy"))))
 }
 
-async fn add_slots(server: &Arc<Server>, context: &Context<'_>, slots: SlotSet) -> Result {
+async fn add_slots(cluster: &ClusterState, context: &Context<'_>, slots: SlotSet) -> Result {
     let database = context.state.route.database();
-    if let Some((forming, saved, turn)) = new_node(server).await {
-        if server.config().witness || server.config().proxy_only {
+    if let Some((forming, saved, turn)) = new_node(cluster).await {
+        if cluster.core.config().witness || cluster.core.config().proxy_only {
             return Err(error("a witness or a proxy cannot own slots"));
         }
         refuse_busy(&slots, &saved.slots)?;
@@ -233,16 +227,16 @@ async fn add_slots(server: &Arc<Server>, context: &Context<'_>, slots: SlotSet) 
         if !founds_cluster {
             return Ok(());
         }
-        join_by(server, |joining| joining.wait(SETTLE_MAX)).await?;
+        join_by(cluster, |joining| joining.wait(SETTLE_MAX)).await?;
     } else {
-        let (node, map) = member(server)?;
+        let (node, map) = member(&cluster.core)?;
         refuse_busy(
             &slots,
             &map.databases.get(database).map(|it| it.slots.assigned()).unwrap_or_default(),
         )?;
         give_slots(node, database, node.id(), slots).await?;
     }
-    settle(server, database).await;
+    settle(&cluster.core, database).await;
     Ok(())
 }
 
@@ -258,8 +252,8 @@ pub(super) async fn give_slots(
 }
 
 /// `DELSLOTS`, or `FLUSHSLOTS` if `slots` is `None`.
-async fn delete_slots(server: &Server, slots: Option<SlotSet>) -> Result {
-    let (forming, saved, _turn) = new_node(server).await.ok_or_else(|| {
+async fn delete_slots(cluster: &ClusterState, slots: Option<SlotSet>) -> Result {
+    let (forming, saved, _turn) = new_node(cluster).await.ok_or_else(|| {
         error("a slot of a cluster keeps its data and always has an owner; move it with CLUSTER SETSLOT slot NODE id")
     })?;
     let claimed = saved.slots.clone();
@@ -270,18 +264,18 @@ async fn delete_slots(server: &Server, slots: Option<SlotSet>) -> Result {
     claim(forming, saved, claimed.difference(&slots))
 }
 
-async fn replicate(server: &Server, primary: NodeId) -> Result {
-    let (node, _) = member(server)?;
+async fn replicate(core: &Core, primary: NodeId) -> Result {
+    let (node, _) = member(core)?;
     change_map(node, MapChange::Role(RoleChange::Replicate { node: node.id(), primary })).await?;
     Ok(())
 }
 
-async fn fail_over(server: &Server) -> Result {
-    let (node, map) = member(server)?;
+async fn fail_over(core: &Core) -> Result {
+    let (node, map) = member(core)?;
     let primary = map.nodes.get(&node.id()).and_then(|own| own.replicates);
     let primary = primary.ok_or_else(|| error("You should send CLUSTER FAILOVER to a replica"))?;
     change_map(node, MapChange::Role(RoleChange::Failover { node: node.id(), primary })).await?;
-    match settle(server, DEFAULT_DATABASE).await {
+    match settle(core, DEFAULT_DATABASE).await {
         true => Ok(()),
         false => Err(CommandError::other(
             "TRYAGAIN the roles are swapped, but this node has not caught up and taken over yet",
@@ -291,15 +285,18 @@ async fn fail_over(server: &Server) -> Result {
 }
 
 /// Removes a node from the whole cluster. `redis-cli` sends this to every other node in turn.
-async fn forget(server: &Server, args: Args<'_>) -> Result {
-    let id = match named_node(server, args, 2) {
+async fn forget(cluster: &ClusterState, args: Args<'_>) -> Result {
+    let id = match named_node(&cluster.core, args, 2) {
         Ok(id) => id,
         Err(unknown) => {
-            let is_forgotten = || server.hints().forgotten.contains(&text(args, 2));
-            return wait_until(server, LAG_MAX, is_forgotten).await.then_some(()).ok_or(unknown);
+            let is_forgotten = || cluster.hints().forgotten.contains(&text(args, 2));
+            return wait_until(&cluster.core, LAG_MAX, is_forgotten)
+                .await
+                .then_some(())
+                .ok_or(unknown);
         }
     };
-    let (node, map) = member(server)?;
+    let (node, map) = member(&cluster.core)?;
     if id == node.id() {
         return Err(error("I tried hard but I can't forget myself..."));
     }
@@ -320,9 +317,9 @@ async fn forget(server: &Server, args: Args<'_>) -> Result {
         change_map(node, MapChange::RemoveMember { node: id, is_forced: false }).await
     {
         // Another node may have completed the removal a moment ago.
-        return wait_until(server, LAG_MAX, is_gone).await.then_some(()).ok_or(failure);
+        return wait_until(&cluster.core, LAG_MAX, is_gone).await.then_some(()).ok_or(failure);
     }
-    match wait_until(server, FORGET_MAX, is_gone).await {
+    match wait_until(&cluster.core, FORGET_MAX, is_gone).await {
         true => Ok(()),
         false => Err(CommandError::other(
             "TRYAGAIN the node's replicas are still being rebuilt elsewhere; it is removed when \
@@ -333,13 +330,13 @@ async fn forget(server: &Server, args: Args<'_>) -> Result {
 }
 
 /// Makes this node a new one, unless that could lose data.
-async fn reset(server: &Server, is_hard: bool) -> Result {
-    let found = server.forming().and_then(|forming| Some((forming, forming.get()?)));
+async fn reset(cluster: &ClusterState, is_hard: bool) -> Result {
+    let found = cluster.forming().and_then(|forming| Some((forming, forming.get()?)));
     let (forming, saved) = found.ok_or_else(|| {
         error("the setting join names this node's cluster; change it, and empty the directory")
     })?;
     let has_left = || {
-        let Ok((node, map)) = member(server) else { return false };
+        let Ok((node, map)) = member(&cluster.core) else { return false };
         let hosts = map.groups.keys().any(|group| map.hosts(*group, node.id()));
         map.nodes.get(&node.id()).is_none_or(|own| own.is_draining && !hosts)
     };
@@ -348,24 +345,26 @@ async fn reset(server: &Server, is_hard: bool) -> Result {
     let is_leaving = |(node, map): (&Node, Arc<ClusterMap>)| {
         map.nodes.get(&node.id()).is_some_and(|own| own.is_draining)
     };
-    if member(server).is_ok_and(is_leaving) {
+    if member(&cluster.core).is_ok_and(is_leaving) {
         // The map that completes its removal may still be on its way.
-        wait_until(server, SETTLE_MAX, has_left).await;
+        wait_until(&cluster.core, SETTLE_MAX, has_left).await;
     }
     let mut all_permits = None;
     if is_member && !has_left() {
-        let (_, map) = member(server)?;
+        let (_, map) = member(&cluster.core)?;
         if map.nodes.len() > 1 {
             return Err(error(
                 "this node is still a member; send CLUSTER FORGET to another node first",
             ));
         }
         // A write that was acknowledged after the check below would be erased.
-        let all =
-            server.in_flight.acquire_many(u32::try_from(server.permits()).unwrap_or(u32::MAX));
+        let all = cluster
+            .core
+            .in_flight
+            .acquire_many(u32::try_from(cluster.core.permits()).unwrap_or(u32::MAX));
         let all = tokio::time::timeout(SETTLE_MAX, all).await.ok().and_then(|all| all.ok());
         all_permits = Some(all.ok_or_else(|| error("writes are in progress; try again"))?);
-        for store in server.stores() {
+        for store in cluster.core.stores() {
             let confirmed = tokio::time::timeout(SETTLE_MAX, store.group().confirm_read()).await;
             if !matches!(confirmed, Ok(Ok(()))) || store.key_count() > 0 {
                 return Err(error(
@@ -385,7 +384,7 @@ async fn reset(server: &Server, is_hard: bool) -> Result {
     }
 
     if is_member || !forming.joining.claim_slots(fresh.slots) {
-        server.shutdown.ask_restart();
+        cluster.core.shutdown.ask_restart();
     } else {
         forming.joining.rename(fresh.name);
     }

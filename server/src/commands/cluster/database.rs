@@ -34,12 +34,12 @@ pub(super) async fn execute(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
-    let server = context.server;
+    let core = context.core;
     if args.is(1, "help") && args.len() == 2 {
         help(reply, HELP);
         return Ok(());
     }
-    let (node, map) = member(server)?;
+    let (node, map) = member(core)?;
     let existing = || {
         let name = text(args, 2);
         let known = map.databases.contains_key(&name);
@@ -52,7 +52,7 @@ pub(super) async fn execute(
             return Ok(());
         }
         ("create", 3..) => {
-            let copies = server.config().cluster_copies;
+            let copies = core.config().cluster_copies;
             parse_create(&map, args, copies, node.liveness().suspected.clone())?
         }
         ("drop", 3) => DatabaseChange::Drop { name: existing()?, last_group: map.last_group },
@@ -68,7 +68,7 @@ pub(super) async fn execute(
     };
     change_map(node, MapChange::Database(change)).await?;
     if args.is(1, "create") {
-        settle(server, &text(args, 2)).await;
+        settle(core, &text(args, 2)).await;
     }
     reply.ok();
     Ok(())

@@ -15,6 +15,7 @@ use super::{Result, error, member, slot};
 use crate::commands::Context;
 use crate::config::split_address;
 use crate::state::Store;
+use crate::state::cluster::ClusterState;
 use crate::state::stores::with_view;
 
 /// A node as Redis Cluster clients see it.
@@ -43,13 +44,13 @@ pub(super) struct Topology {
 
 impl Topology {
     /// Describes the connection's database.
-    pub(super) fn of(context: &Context<'_>) -> Result<Topology> {
-        let (server, name) = (context.server, context.state.route.database());
-        let routing = server.routing();
+    pub(super) fn of(cluster: &ClusterState, context: &Context<'_>) -> Result<Topology> {
+        let (core, name) = (context.core, context.state.route.database());
+        let routing = core.routing();
         let (Some(map), Some(database)) = (routing.map(), routing.database(name)) else {
-            return Self::of_new_node(context);
+            return Self::of_new_node(cluster, context);
         };
-        let own = server.node().map(|node| node.id());
+        let own = core.node().map(|node| node.id());
         let mut slots = BTreeMap::<NodeId, SlotSet>::new();
         let (mut leaderless, mut fewest) = (0, None::<usize>);
         for group in database.slots.groups() {
@@ -65,7 +66,7 @@ impl Topology {
             let master = entry.replicates.filter(|_| !slots.contains_key(id));
             Shown {
                 entry: NodeEntry {
-                    address: context.state.route.address(server, *id, &entry.address),
+                    address: context.state.route.address(core, *id, &entry.address),
                     ..entry.clone()
                 },
                 is_own: Some(*id) == own,
@@ -76,7 +77,7 @@ impl Topology {
             }
         };
         let may_serve =
-            routing.is_complete(name) || !server.live.needs_all_slots.load(Ordering::Relaxed);
+            routing.is_complete(name) || !core.live.needs_all_slots.load(Ordering::Relaxed);
         Ok(Topology {
             nodes: map.nodes.iter().map(show).collect(),
             version: map.version,
@@ -86,10 +87,9 @@ impl Topology {
         })
     }
 
-    fn of_new_node(context: &Context<'_>) -> Result<Topology> {
-        let Some(forming) = context.server.forming().filter(|_| context.server.node().is_none())
-        else {
-            return member(context.server).and(Err(error("the database has been dropped")));
+    fn of_new_node(cluster: &ClusterState, context: &Context<'_>) -> Result<Topology> {
+        let Some(forming) = cluster.forming().filter(|_| context.core.node().is_none()) else {
+            return member(context.core).and(Err(error("the database has been dropped")));
         };
         let (epoch, slots) =
             forming.get().map(|saved| (saved.epoch, saved.slots)).unwrap_or_default();
@@ -101,7 +101,7 @@ impl Topology {
             master: None,
             slots,
         };
-        let copies = (context.server.config().cluster_copies, 0);
+        let copies = (context.core.config().cluster_copies, 0);
         Ok(Topology { version: own.epoch, nodes: vec![own], is_ok: false, leaderless: 0, copies })
     }
 
@@ -260,9 +260,9 @@ async fn store_of(context: &Context<'_>, slot: u16) -> Result<Option<Arc<Store>>
     let holds = |store: &Arc<Store>| {
         store.redis().slots.ownership().is_some_and(|ownership| ownership.held().contains(slot))
     };
-    let mut stores = context.server.serving(context.state.route.database()).into_iter();
+    let mut stores = context.core.serving(context.state.route.database()).into_iter();
     let Some(store) = stores.find(holds) else { return Ok(None) };
-    match tokio::time::timeout(context.server.write_timeout(), store.group().confirm_read()).await {
+    match tokio::time::timeout(context.core.write_timeout(), store.group().confirm_read()).await {
         Ok(Ok(())) => Ok(Some(store)),
         _ => Err(CommandError::other("CLUSTERDOWN the group of the slot has no majority").into()),
     }
@@ -276,13 +276,18 @@ pub(super) async fn count_keys(context: &Context<'_>, slot: u16, reply: &mut Rep
 }
 
 /// `CLUSTER GETKEYSINSLOT slot count`
-pub(super) async fn keys(context: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+pub(super) async fn keys(
+    cluster: &ClusterState,
+    context: &Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
     let count = parse_integer(args.at(3)).and_then(|count| usize::try_from(count).ok());
     let (Ok(slot @ ..SLOT_COUNT), Some(count)) = (slot(args.at(2)), count) else {
         return Err(error("Invalid slot or number of keys"));
     };
     // `redis-cli` migrates the listed keys one by one. With none, it goes on to `SETSLOT NODE`.
-    let is_migrating = context.server.hints().migrating.contains(slot);
+    let is_migrating = cluster.hints().migrating.contains(slot);
     let store = if is_migrating { None } else { store_of(context, slot).await? };
     let keys = match store {
         None => Vec::new(),

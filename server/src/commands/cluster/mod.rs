@@ -28,7 +28,8 @@ use strandline_replication::cluster::{ChangeError, ClusterMap, MapChange, SLOT_C
 
 use crate::cluster::users::take_users;
 use crate::commands::Context;
-use crate::state::Server;
+use crate::state::Core;
+use crate::state::cluster::ClusterState;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
@@ -51,16 +52,16 @@ fn slot(argument: &[u8]) -> Result<u16> {
 }
 
 /// Returns this server's node and its map.
-fn member(server: &Server) -> Result<(&Node, Arc<ClusterMap>)> {
-    let found = server.node().and_then(|node| Some((node, node.map()?)));
+fn member(core: &Core) -> Result<(&Node, Arc<ClusterMap>)> {
+    let found = core.node().and_then(|node| Some((node, node.map()?)));
     found.ok_or_else(|| {
-        error(server.absence().unwrap_or("this node does not belong to a cluster".into()))
+        error(core.absence().unwrap_or("this node does not belong to a cluster".into()))
     })
 }
 
 /// Finds the node whose name is argument `at`.
-fn named_node(server: &Server, args: Args<'_>, at: usize) -> Result<NodeId> {
-    let (name, routing) = (text(args, at), server.routing());
+fn named_node(core: &Core, args: Args<'_>, at: usize) -> Result<NodeId> {
+    let (name, routing) = (text(args, at), core.routing());
     let found = routing.map().and_then(|map| map.node_named(&name));
     found.ok_or_else(|| error(format!("Unknown node {name}")))
 }
@@ -81,45 +82,34 @@ fn map_failure(failure: strandline_node::Error) -> Failure {
 }
 
 /// Applies an entry of `ACL` to the users in the cluster map, and returns its reply.
-pub(crate) async fn change_users(server: &Server, opcode: u16, args: Args<'_>) -> Result<Vec<u8>> {
-    let (node, _) = member(server)?;
+pub(crate) async fn change_users(core: &Core, opcode: u16, args: Args<'_>) -> Result<Vec<u8>> {
+    let (node, _) = member(core)?;
     // The change itself does not matter. It returns the newest map.
     let map = change_map(node, MapChange::ReviewAcceptors).await?;
     let (before, mut bytes) = (map.users.clone(), Vec::new());
     let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
     let after = UserTable::edit(&before, map.version + 1, opcode, args, &mut reply)?;
     let map = change_map(node, MapChange::SetUsers { before, after }).await?;
-    take_users(server, node, &map);
+    take_users(core, node, &map);
     Ok(bytes)
 }
 
 /// Executes `CLUSTER`, `DATABASE`, or a form of another command that involves all nodes.
 pub(crate) async fn execute(
-    server: &Arc<Server>,
+    cluster: &ClusterState,
     context: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
     match strandline_redis::commands::table::own_name(args.at(0)) {
         "member" if args.is(1, "init") => {
-            change::init(server, context).await?;
+            change::init(cluster, context).await?;
             reply.ok();
             return Ok(());
         }
-        "member" => return transfer::execute(server, args, reply).await,
+        "member" => return transfer::execute(&cluster.core, args, reply).await,
         "database" => return database::execute(context, args, reply).await,
-        "client" => {
-            let others = crate::state::routing::peers::clients(server).await;
-            return crate::commands::admin::client::list(context, args, &others, reply);
-        }
-        "info" => {
-            let database = context.state.route.database();
-            let (keys, others) = crate::state::routing::peers::totals(server, database).await;
-            let audience = crate::commands::admin::Audience::of(context);
-            let audience = crate::commands::admin::Audience { others: Some(&others), ..audience };
-            reply.verbatim(&crate::commands::admin::info_text(audience, args, Some(&keys)));
-            return Ok(());
-        }
+
         _ => {}
     }
 
@@ -131,20 +121,20 @@ pub(crate) async fn execute(
     match (subcommand.as_str(), args.len()) {
         ("help", 2) => help(reply, HELP),
         ("keyslot", 3) => reply.count(slot_of(args.at(2)).into()),
-        ("myid", 2) => describe::Topology::of(context)?.my_id(reply),
-        ("info", 2) => describe::Topology::of(context)?.info(reply),
+        ("myid", 2) => describe::Topology::of(cluster, context)?.my_id(reply),
+        ("info", 2) => describe::Topology::of(cluster, context)?.info(reply),
         ("nodes", 2) => {
-            set_slot::await_promised(server, context.state.route.database()).await;
-            describe::Topology::of(context)?.nodes(reply);
+            set_slot::await_promised(cluster, context.state.route.database()).await;
+            describe::Topology::of(cluster, context)?.nodes(reply);
         }
-        ("slots", 2) => describe::Topology::of(context)?.slots(reply),
-        ("shards", 2) => describe::Topology::of(context)?.shards(reply),
-        ("bumpepoch", 2) => describe::Topology::of(context)?.epoch(reply),
+        ("slots", 2) => describe::Topology::of(cluster, context)?.slots(reply),
+        ("shards", 2) => describe::Topology::of(cluster, context)?.shards(reply),
+        ("bumpepoch", 2) => describe::Topology::of(cluster, context)?.epoch(reply),
         ("replicas" | "slaves", 3) => {
-            describe::Topology::of(context)?.replicas(&text(args, 2), reply)?;
+            describe::Topology::of(cluster, context)?.replicas(&text(args, 2), reply)?;
         }
         ("countkeysinslot", 3) => describe::count_keys(context, slot(args.at(2))?, reply).await?,
-        ("getkeysinslot", 4) => describe::keys(context, args, reply).await?,
+        ("getkeysinslot", 4) => describe::keys(cluster, context, args, reply).await?,
         ("links", 2) => {
             return Err(error("there is no cluster bus; see `strandline cluster status`"));
         }
@@ -152,7 +142,7 @@ pub(crate) async fn execute(
             return Err(error("failure reports are not kept; CLUSTER NODES shows fail? and fail"));
         }
         (name, _) => {
-            change::execute(server, context, name, args).await?;
+            change::execute(cluster, context, name, args).await?;
             reply.ok();
         }
     }

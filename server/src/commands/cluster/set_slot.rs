@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use super::change::{give_slots, settle, wait_until};
 use super::{Result, change_map, error, map_failure, member, named_node, slot, text};
 use crate::cluster::moves::{is_overcommitted, move_slots, promised};
-use crate::state::Server;
+use crate::state::cluster::ClusterState;
 
 /// How long a node waits for the map with a promise that the target may just have made. Asking the
 /// acceptors instead would cost each of them an fsync.
@@ -29,11 +29,11 @@ const PROMISE_LAG_MAX: Duration = Duration::from_millis(50);
 /// move that is stuck therefore does not delay it for ever.
 const PROMISE_WAIT_MAX: Duration = Duration::from_secs(3);
 
-pub(super) async fn execute(server: &Server, database: &str, args: Args<'_>) -> Result {
+pub(super) async fn execute(cluster: &ClusterState, database: &str, args: Args<'_>) -> Result {
     let number = slot(args.at(2))?;
     let slots = SlotSet::range(number..=number);
     let clear_hints = || {
-        let mut hints = server.hints();
+        let mut hints = cluster.hints();
         hints.importing = hints.importing.difference(&slots);
         hints.migrating = hints.migrating.difference(&slots);
     };
@@ -41,15 +41,15 @@ pub(super) async fn execute(server: &Server, database: &str, args: Args<'_>) -> 
     match (text(args, 3).to_ascii_lowercase().as_str(), args.len()) {
         ("stable", 4) => clear_hints(),
         (action @ ("importing" | "migrating"), 5) => {
-            named_node(server, args, 4)?;
-            let hints = &mut *server.hints();
+            named_node(&cluster.core, args, 4)?;
+            let hints = &mut *cluster.hints();
             let set =
                 if action == "importing" { &mut hints.importing } else { &mut hints.migrating };
             *set = set.union(&slots);
         }
         ("node", 5) => {
-            let to = named_node(server, args, 4)?;
-            Assignment { server, database, slot: number, to }.carry_out().await?;
+            let to = named_node(&cluster.core, args, 4)?;
+            Assignment { cluster, database, slot: number, to }.carry_out().await?;
             clear_hints();
         }
         _ => {
@@ -63,26 +63,27 @@ pub(super) async fn execute(server: &Server, database: &str, args: Args<'_>) -> 
 
 /// Waits a while for the moves that are promised now, so that a tool sees the slots where it has
 /// just put them.
-pub(super) async fn await_promised(server: &Server, database: &str) {
-    let Some(promised_at) = server.hints().promised_at else { return };
+pub(super) async fn await_promised(cluster: &ClusterState, database: &str) {
+    let Some(promised_at) = cluster.hints().promised_at else { return };
     let unmoved = |map: &ClusterMap| {
         SlotSet::from_ranges(promised(map, database).flat_map(|one| one.slots.ranges()))
     };
-    let Ok((_, before)) = member(server) else { return };
+    let Ok((_, before)) = member(&cluster.core) else { return };
     let slots = unmoved(&before);
 
     // The reply is made from the routing table, which follows the node's map.
     let have_moved = || {
         let is_done =
             |map: &ClusterMap| map.version >= before.version && unmoved(map).is_disjoint(&slots);
-        server.routing().map().is_some_and(|map| is_done(map))
+        cluster.core.routing().map().is_some_and(|map| is_done(map))
     };
-    wait_until(server, PROMISE_WAIT_MAX.saturating_sub(promised_at.elapsed()), have_moved).await;
+    wait_until(&cluster.core, PROMISE_WAIT_MAX.saturating_sub(promised_at.elapsed()), have_moved)
+        .await;
 }
 
 /// A request to give a slot to a node.
 struct Assignment<'a> {
-    server: &'a Server,
+    cluster: &'a ClusterState,
     database: &'a str,
     slot: u16,
     to: NodeId,
@@ -90,14 +91,14 @@ struct Assignment<'a> {
 
 impl Assignment<'_> {
     async fn carry_out(&self) -> Result {
-        let (node, map) = member(self.server)?;
+        let (node, map) = member(&self.cluster.core)?;
         if !self.is_assigned(&map) {
             let entry = map.nodes.get(&self.to);
             if entry.is_some_and(|it| it.is_witness || it.is_proxy || it.replicates.is_some()) {
                 return Err(error("Target node is not a master"));
             }
 
-            let is_importing = self.server.hints().importing.contains(self.slot);
+            let is_importing = self.cluster.hints().importing.contains(self.slot);
             let is_assigned = if is_importing {
                 self.promise(node, &map).await?
             } else {
@@ -110,7 +111,7 @@ impl Assignment<'_> {
         }
 
         let has_room =
-            |map: &ClusterMap| !is_overcommitted(self.server, map, self.database, self.slot);
+            |map: &ClusterMap| !is_overcommitted(&self.cluster.core, map, self.database, self.slot);
         let map = await_map(node, has_room).await?;
         if !self.is_assigned(&map) {
             return Err(error(
@@ -118,7 +119,7 @@ impl Assignment<'_> {
             ));
         }
         if self.promised_group(&map).is_some() {
-            self.server.hints().promised_at = Some(Instant::now());
+            self.cluster.hints().promised_at = Some(Instant::now());
         }
         Ok(())
     }
@@ -138,7 +139,7 @@ impl Assignment<'_> {
 
     /// Moves the slot and waits until that is done, unless the newest map has it assigned already.
     async fn move_now(&self, node: &Node) -> Result {
-        let Assignment { server, database, to, .. } = *self;
+        let Assignment { cluster, database, to, .. } = *self;
 
         // The planner would undo the move. This also fetches the newest map.
         let manual = DatabaseChange::SetBalanced { name: database.to_owned(), is_balanced: false };
@@ -157,11 +158,11 @@ impl Assignment<'_> {
 
         if map.own_group(database, to).is_none() {
             map = give_slots(node, database, to, SlotSet::default()).await?;
-            settle(server, database).await;
+            settle(&cluster.core, database).await;
         }
         let group = map.own_group(database, to);
         let group = group.ok_or_else(|| error("the target has no group; try again"))?;
-        move_slots(server, database, self.slots(), group).await.map_err(error)
+        move_slots(&cluster.core, database, self.slots(), group).await.map_err(error)
     }
 
     /// Whether the slot is promised to the node, or is there and not promised to another.

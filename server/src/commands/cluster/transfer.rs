@@ -11,7 +11,7 @@ use strandline_redis::resp::{Args, Reply};
 
 use super::change::wait_until;
 use super::{Result, error, member, text};
-use crate::state::{Server, Store};
+use crate::state::{Core, Store};
 
 /// Raft abandons a transfer after an election timeout, so it is requested several times.
 const ATTEMPTS_MAX: usize = 5;
@@ -21,10 +21,10 @@ const NOT_TRANSFERRED: &str = "TRYAGAIN leadership has not been transferred; the
      be down, lagging or recovering: see 'strandline cluster status'";
 
 /// Replies with each group and its new leader.
-pub(super) async fn execute(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let (node, map) = member(server)?;
+pub(super) async fn execute(core: &Core, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let (node, map) = member(core)?;
     let find = |address: String| {
-        let found = server.peers.node_at(&map, &address);
+        let found = core.peers.node_at(&map, &address);
         found.ok_or_else(|| error(format!("{address} is not a node of this cluster")))
     };
     let target = (args.len() == 3).then(|| find(text(args, 2))).transpose()?;
@@ -33,7 +33,7 @@ pub(super) async fn execute(server: &Server, args: Args<'_>, reply: &mut Reply<'
     }
 
     // Check all groups first, so that a refusal changes nothing.
-    let mut led = server.stores();
+    let mut led = core.stores();
     led.retain(|store| store.is_leader());
     for store in &led {
         let copies = map.groups.get(&store.id()).into_iter().flat_map(|plan| &plan.replicas);
@@ -54,8 +54,7 @@ pub(super) async fn execute(server: &Server, args: Args<'_>, reply: &mut Reply<'
             // A refusal shows below, as a group without a successor.
             let _ = tokio::time::timeout(ATTEMPT_TIMEOUT, store.group().admin(command)).await;
         }
-        wait_until(server, ATTEMPT_TIMEOUT, || led.iter().all(|one| successor(one).is_some()))
-            .await;
+        wait_until(core, ATTEMPT_TIMEOUT, || led.iter().all(|one| successor(one).is_some())).await;
 
         let Some(leaders) = led.iter().map(successor).collect::<Option<Vec<_>>>() else { continue };
         reply.array(led.len());

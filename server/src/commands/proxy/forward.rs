@@ -20,8 +20,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::OK;
 use super::plan::error;
 use super::upstream::Upstream;
-use crate::state::Server;
-use crate::state::routing::{Routing, UNKNOWN, dial};
+use crate::state::Core;
+use crate::state::routing::{Breakers, Routing, UNKNOWN, dial};
 
 /// The pause before a request is repeated. The first `MOVED` is followed without one.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
@@ -35,7 +35,9 @@ const REROUTED: &str = "TRYAGAIN the slot's leader has changed; the command was 
 #[derive(Debug)]
 pub struct Cluster<'a> {
     /// The node that the client is connected to.
-    pub server: &'a Server,
+    pub core: &'a Core,
+    /// The nodes that it has failed to reach.
+    pub breakers: &'a Breakers,
     /// The name of the client's database.
     pub database: &'a str,
     /// The number of its logical database.
@@ -48,11 +50,11 @@ pub struct Cluster<'a> {
 
 impl Cluster<'_> {
     pub(super) fn routing(&self) -> Arc<Routing> {
-        self.server.routing()
+        self.core.routing()
     }
 
     pub(super) fn is_sharded(&self) -> bool {
-        self.server.is_sharded(self.database)
+        self.core.is_sharded(self.database)
     }
 
     /// Returns the outcome of a request for a slot whose leader is not known.
@@ -65,7 +67,7 @@ impl Cluster<'_> {
     }
 
     fn node_at(&self, address: &str) -> Option<NodeId> {
-        self.server.peers.node_at(self.routing().map()?, address)
+        self.core.peers.node_at(self.routing().map()?, address)
     }
 
     fn is_down(&self, address: &str) -> bool {
@@ -81,15 +83,15 @@ impl Cluster<'_> {
             return None;
         }
 
-        let store = self.server.serving(self.database).pop();
+        let store = self.core.serving(self.database).pop();
         store.filter(|store| store.has_data() && !store.group().is_leaving())?;
-        routing.address(self.server.node()?.id())
+        routing.address(self.core.node()?.id())
     }
 
     /// Returns the arguments of the `SELECT` commands that lead to the client's database after
     /// logging in as `user`. A login of the form `user@database` has already selected a database.
     pub(super) fn selections(&self, user: Option<&str>) -> Vec<String> {
-        let selected = user.and_then(|user| self.server.users.split_login(user).1);
+        let selected = user.and_then(|user| self.core.users.split_login(user).1);
         let mut names = Vec::new();
         if self.database != selected.unwrap_or(DEFAULT_DATABASE) {
             names.push(self.database.to_owned());
@@ -343,20 +345,19 @@ impl Forwarder {
                 requests[*at].is_blocking
                     && matches!(outcomes[*at], Outcome::Moved(_) | Outcome::Dismissed)
             };
-            if pending.iter().any(was_evicted) && began.elapsed() > cluster.server.write_timeout() {
+            if pending.iter().any(was_evicted) && began.elapsed() > cluster.core.write_timeout() {
                 deadline = None;
             }
 
             pending =
                 to_repeat(requests, &outcomes, &pending, routing.is_sharded(cluster.database));
             pending.retain(|at| !requests[*at].waits_for_new_entries);
-            if cluster.server.shutdown.is_leaving() {
+            if cluster.core.shutdown.is_leaving() {
                 pending.retain(|at| !requests[*at].is_blocking);
             }
 
             // A stopping node has no time to wait for an election, but follows one redirection.
-            let is_late =
-                |deadline| Instant::now() >= deadline || cluster.server.shutdown.is_asked();
+            let is_late = |deadline| Instant::now() >= deadline || cluster.core.shutdown.is_asked();
             if pending.is_empty() || deadline.is_some_and(is_late) {
                 return (outcomes, by_address.into_keys().next().map(str::to_owned));
             }
@@ -371,7 +372,7 @@ impl Forwarder {
             if deadline.is_some() || redirects.is_empty() {
                 sleep(RETRY_PAUSE).await;
             }
-            deadline.get_or_insert_with(|| Instant::now() + cluster.server.job_timeout());
+            deadline.get_or_insert_with(|| Instant::now() + cluster.core.job_timeout());
         }
     }
 
@@ -422,23 +423,23 @@ impl Forwarder {
                 Err(outcome) => return (None, vec![outcome; requests.len()]),
             },
         };
-        let (server, is_blocking) = (cluster.server, requests.iter().any(|it| it.is_blocking));
+        let (core, is_blocking) = (cluster.core, requests.iter().any(|it| it.is_blocking));
         // A running node answers within its own timeouts, unless the command blocks.
         let gives_up = |silence| {
-            !is_blocking && silence > 2 * server.job_timeout()
-                || silence > server.write_timeout() && cluster.is_down(address)
+            !is_blocking && silence > 2 * core.job_timeout()
+                || silence > core.write_timeout() && cluster.is_down(address)
         };
         let bytes = requests.iter().map(|request| &request.bytes[..]).collect::<Vec<_>>().concat();
         let (counts, mut replies) = (requests.iter().map(|it| it.reply_count), Vec::new());
         let recall = async {
-            if is_blocking { server.shutdown.leaving().await } else { std::future::pending().await }
+            if is_blocking { core.shutdown.leaving().await } else { std::future::pending().await }
         };
         let result = upstream
             .exchange(
                 &bytes,
                 counts,
                 &mut replies,
-                server.client_memory.share_for_gathering(),
+                core.client_memory.share_for_gathering(),
                 gives_up,
                 recall,
             )
@@ -459,37 +460,37 @@ impl Forwarder {
         let has_failed_watch = requests.iter().zip(&outcomes).any(|(request, outcome)| {
             request.is_watch && !matches!(outcome, Outcome::Final(reply) if reply == OK)
         });
-        let is_recalled = is_blocking && server.shutdown.is_leaving();
+        let is_recalled = is_blocking && core.shutdown.is_leaving();
         ((result.is_ok() && !has_failed_watch && !is_recalled).then_some(upstream), outcomes)
     }
 
     /// Opens a connection. Its error is the outcome of the requests that needed it.
     async fn connect(&self, cluster: &Cluster<'_>, address: &str) -> Result<Upstream, Outcome> {
-        let server = cluster.server;
+        let core = cluster.core;
         // The password and the data of a client with TLS must not travel on without it.
-        let is_tls = cluster.is_tls || server.config().is_tls_only();
-        if !server.proxy_breakers.allows(address, is_tls) {
+        let is_tls = cluster.is_tls || core.config().is_tls_only();
+        if !cluster.breakers.allows(address, is_tls) {
             return Err(unreachable_node(address, &"it has failed repeatedly"));
         }
         let mut replies = Vec::new();
         let connecting = async {
-            let mut upstream = Upstream::new(dial(server, address, is_tls).await?);
+            let mut upstream = Upstream::new(dial(core, address, is_tls).await?);
             let (bytes, counts) = (self.handshake.concat(), self.handshake.iter().map(|_| 1));
             upstream
                 .exchange(
                     &bytes,
                     counts,
                     &mut replies,
-                    server.client_memory.share_for_gathering(),
+                    core.client_memory.share_for_gathering(),
                     |_| false,
                     std::future::pending(),
                 )
                 .await
                 .map(|()| upstream)
         };
-        let connected = timeout(server.write_timeout(), connecting).await;
+        let connected = timeout(core.write_timeout(), connecting).await;
         let connected = connected.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        server.proxy_breakers.record(address, is_tls, connected.is_ok());
+        cluster.breakers.record(address, is_tls, connected.is_ok());
         let upstream = connected.map_err(|cause| unreachable_node(address, &cause))?;
         match replies.into_iter().find(|reply| reply.starts_with(b"-")) {
             Some(refusal) => Err(Outcome::Final(refusal)),

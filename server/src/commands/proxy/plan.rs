@@ -77,7 +77,7 @@ impl Plan {
             "mset" if args.len() % 2 == 1 => Some(Merge::Ok),
             _ => None,
         };
-        let splits_mset = || cluster.server.live.splits_mset.load(Ordering::Relaxed);
+        let splits_mset = || cluster.core.live.splits_mset.load(Ordering::Relaxed);
         match merge.filter(|_| spans_slots()) {
             Some(Merge::Ok) if !splits_mset() => Self::Reply(error(NOT_SPLIT)),
             Some(merge) => Self::split(merge, command, args),

@@ -8,9 +8,8 @@ use strandline_redis::resp::{Args, Reply};
 use strandline_replication::cluster::Health;
 
 use super::{Master, View, fail_over};
-use crate::commands::admin::Audience;
-use crate::commands::{Context, Next};
-use crate::state::Server;
+use crate::commands::{Audience, Context, Next};
+use crate::state::Core;
 
 /// The commands that a connection on `sentinel-port` may use.
 pub(crate) const COMMANDS_OF_THE_PORT: [&str; 14] = [
@@ -64,7 +63,7 @@ pub(crate) fn sentinel(
         HELP.iter().for_each(|line| reply.simple(line));
         return Ok(Next::Continue);
     }
-    let view = View::of(connection.server, connection.state.route.is_tls()).ok_or_else(|| {
+    let view = View::of(connection.core, connection.state.route.is_tls()).ok_or_else(|| {
         error("ERR this node is not part of a running cluster; see 'strandline cluster init'")
     })?;
 
@@ -95,9 +94,9 @@ pub(crate) fn sentinel(
         ("failover", 3) => {
             let Master { group, leader, .. } = named()?;
             let leader = leader.ok_or_else(|| error("INPROG an election is in progress"))?;
-            let server = connection.server.clone();
+            let core = connection.core.clone();
             let group = *group;
-            return Ok(Next::ok_later(async move { fail_over(&server, group, leader).await }));
+            return Ok(Next::ok_later(async move { fail_over(&core, group, leader).await }));
         }
         (
             "myid"
@@ -127,8 +126,8 @@ pub(crate) fn sentinel(
 }
 
 /// Writes the reply of `ROLE` on the Sentinel port.
-pub(crate) fn role(server: &Server, reply: &mut Reply<'_>) {
-    let masters = View::of(server, false).map(|view| view.masters).unwrap_or_default();
+pub(crate) fn role(core: &Core, reply: &mut Reply<'_>) {
+    let masters = View::of(core, false).map(|view| view.masters).unwrap_or_default();
     reply.array(2);
     reply.bulk(b"sentinel");
     reply.array(masters.len());
@@ -137,7 +136,7 @@ pub(crate) fn role(server: &Server, reply: &mut Reply<'_>) {
 
 /// Writes the section `sentinel` of `INFO`.
 pub(crate) fn info(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
-    let Some(view) = View::of(audience.server, audience.is_tls) else {
+    let Some(view) = View::of(audience.core, audience.is_tls) else {
         return write!(out, "sentinel_masters:0\r\n");
     };
     write!(out, "sentinel_masters:{}\r\nsentinel_tilt:0\r\n", view.masters.len())?;

@@ -12,7 +12,7 @@ use strandline_node::{GroupId, NodeId};
 use strandline_replication::cluster::Health;
 
 use super::{Master, View};
-use crate::state::Server;
+use crate::state::Core;
 
 /// The interval between two comparisons. It adds to the time in which a client learns of a failover.
 const INTERVAL: Duration = Duration::from_millis(20);
@@ -29,22 +29,22 @@ struct Announced {
 }
 
 /// Runs until the server is dropped.
-pub(super) async fn publish(server: Weak<Server>) {
+pub(super) async fn publish(core: Weak<Core>) {
     // Clients with and without TLS are told of different ports.
     let (mut plain, mut tls) = (BTreeMap::new(), BTreeMap::new());
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let Some(server) = server.upgrade() else { return };
-        publish_changes(&server, false, &mut plain);
-        if server.config().tls_port != 0 {
-            publish_changes(&server, true, &mut tls);
+        let Some(core) = core.upgrade() else { return };
+        publish_changes(&core, false, &mut plain);
+        if core.config().tls_port != 0 {
+            publish_changes(&core, true, &mut tls);
         }
     }
 }
 
 /// Tells the clients that use TLS, or the others, how the view differs from `announced`.
-fn publish_changes(server: &Server, is_tls: bool, announced: &mut BTreeMap<GroupId, Announced>) {
-    let Some(view) = View::of(server, is_tls) else { return };
+fn publish_changes(core: &Core, is_tls: bool, announced: &mut BTreeMap<GroupId, Announced>) {
+    let Some(view) = View::of(core, is_tls) else { return };
     announced.retain(|group, _| view.map.groups.contains_key(group));
     let events: Vec<Event> = (view.masters.iter())
         .flat_map(|master| announced.entry(master.group).or_default().update(&view, master))
@@ -53,11 +53,11 @@ fn publish_changes(server: &Server, is_tls: bool, announced: &mut BTreeMap<Group
         return;
     }
 
-    let mut clients = server.clients.all();
+    let mut clients = core.clients.all();
     clients.retain(|client| client.is_tls.load(Ordering::Relaxed) == is_tls);
     let ids = clients.iter().map(|client| client.id).collect();
     for (channel, message) in events {
-        server.broker.publish_to(&ids, channel.as_bytes(), message.as_bytes());
+        core.broker.publish_to(&ids, channel.as_bytes(), message.as_bytes());
     }
 }
 

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use strandline_node::{AdminCommand, GroupId, Node, NodeId, service};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, Health, Liveness, NodeEntry};
 
-use crate::state::Server;
+use crate::state::Core;
 
 pub(crate) use commands::{COMMANDS_OF_THE_PORT, info, role, sentinel};
 
@@ -63,8 +63,8 @@ struct View {
 
 impl View {
     /// Returns `None` on a standalone server, until the cluster has formed, and on a removed node.
-    fn of(server: &Server, is_tls: bool) -> Option<Self> {
-        let node = server.node()?;
+    fn of(core: &Core, is_tls: bool) -> Option<Self> {
+        let node = core.node()?;
         let (map, liveness) = (node.map()?, node.liveness());
         map.nodes.get(&node.id())?;
         let unsharded = map.groups.iter().filter(|(_, plan)| {
@@ -73,7 +73,7 @@ impl View {
         let masters = unsharded.map(|(group, plan)| {
             let is_default = plan.database == DEFAULT_DATABASE;
             let name = match is_default {
-                true => server.config().sentinel_name.clone(),
+                true => core.config().sentinel_name.clone(),
                 false => plan.database.clone(),
             };
             let (leader, term) = leader_of(node, &liveness, *group);
@@ -87,7 +87,7 @@ impl View {
         });
         let masters = masters.collect();
         let addresses = (map.nodes.iter())
-            .map(|(id, entry)| (*id, server.peers.address(*id, &entry.address, is_tls)))
+            .map(|(id, entry)| (*id, core.peers.address(*id, &entry.address, is_tls)))
             .collect();
         Some(Self { own: node.id(), map, liveness, masters, addresses })
     }
@@ -127,12 +127,12 @@ fn leader_of(node: &Node, liveness: &Liveness, group: GroupId) -> (Option<NodeId
 }
 
 /// Starts publishing Sentinel's events, and accepts requests for a failover from other nodes.
-pub(crate) fn attach(server: &Arc<Server>, node: &Node) {
-    node.spawn(events::publish(Arc::downgrade(server)));
-    let server = Arc::downgrade(server);
+pub(crate) fn attach(core: &Arc<Core>, node: &Node) {
+    node.spawn(events::publish(Arc::downgrade(core)));
+    let core = Arc::downgrade(core);
     node.serve(service::FAILOVER, move |_, bytes: Vec<u8>| {
         let id = bytes.try_into().ok().map(|id| GroupId(u64::from_le_bytes(id)));
-        let store = server.upgrade().zip(id).and_then(|(server, id)| server.store(id));
+        let store = core.upgrade().zip(id).and_then(|(core, id)| core.store(id));
         async move {
             let store = store.ok_or("this node has no replica of the group")?;
             let started = store.group().admin(AdminCommand::StepDown).await;
@@ -146,8 +146,8 @@ pub(crate) fn attach(server: &Arc<Server>, node: &Node) {
 /// # Errors
 ///
 /// The text of the error reply.
-async fn fail_over(server: &Server, group: GroupId, leader: NodeId) -> Result<(), String> {
-    let node = server.node().expect("only a cluster node knows a leader");
+async fn fail_over(core: &Core, group: GroupId, leader: NodeId) -> Result<(), String> {
+    let node = core.node().expect("only a cluster node knows a leader");
     let started = node.request(leader, service::FAILOVER, group.0.to_le_bytes().to_vec()).await;
     started.map(drop).map_err(|error| format!("NOGOODSLAVE the leader cannot hand over: {error}"))
 }

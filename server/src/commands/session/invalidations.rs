@@ -19,7 +19,7 @@ use strandline_redis::session::Invalidation;
 
 use crate::commands::ClientState;
 use crate::commands::session::tracking::QUEUED_LEN_MAX;
-use crate::state::Server;
+use crate::state::Core;
 use crate::state::client::Client;
 
 /// The channel on which a RESP2 client receives invalidations.
@@ -70,12 +70,7 @@ impl ClientState {
     /// Enters the keys that a request will read. This is repeated for every attempt. Returns
     /// whether the request needs a new view: an older one could miss a change that was reported
     /// before the keys were entered.
-    pub(crate) fn track_request(
-        &mut self,
-        server: &Server,
-        client: &Client,
-        args: Args<'_>,
-    ) -> bool {
+    pub(crate) fn track_request(&mut self, core: &Core, client: &Client, args: Args<'_>) -> bool {
         let Some(command) = table::find_for_client(args.at(0)) else { return false };
         let database = self.session.database(self.database);
         // An invalidation would tell the client about a key that it may not read.
@@ -87,11 +82,11 @@ impl ClientState {
         let in_transaction = self.is_in_transaction();
         let Some(tracker) = &mut self.session.tracker else { return false };
         let (table, token) = (tracker.broker.tracking(), tracker.token);
-        let keys_max = server.live.tracked_keys_max.load(Ordering::Relaxed);
+        let keys_max = core.live.tracked_keys_max.load(Ordering::Relaxed);
         match command.handler {
             // The leader can reply before this node has installed the write, and the client must
             // not find the old value in its cache then.
-            Handler::Write { .. } if server.node().is_some() && !tracker.options.ignores_own => {
+            Handler::Write { .. } if core.node().is_some() && !tracker.options.ignores_own => {
                 table.revoke(token, keys_of(command, args));
             }
             Handler::Write { .. } => {}
@@ -156,7 +151,7 @@ impl ClientState {
     /// entered its keys must have been answered, unless it is blocked.
     pub(crate) fn take_invalidations(
         &mut self,
-        server: &Server,
+        core: &Core,
         client: &Client,
         output: &mut Vec<u8>,
     ) {
@@ -176,7 +171,7 @@ impl ClientState {
 
         // A prefix can match keys whose names the user must not learn.
         if tracker.options.is_broadcast {
-            self.login.refresh(&server.users, client);
+            self.login.refresh(&core.users, client);
             let user = self.login.user();
             own.retain_mut(|message| {
                 let Invalidation::Keys(keys) = message else { return true };
@@ -187,7 +182,7 @@ impl ClientState {
         let Some(id) = tracker.options.redirect else {
             return own.iter().filter(|_| is_resp3).for_each(|it| write_invalidation(reply, it));
         };
-        if !server.clients.get(id).is_some_and(|target| target.inbox.redirect(own)) {
+        if !core.clients.get(id).is_some_and(|target| target.inbox.redirect(own)) {
             tracker.options.is_broken = true;
             self.session.report(client);
             if is_resp3 {

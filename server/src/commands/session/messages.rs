@@ -10,7 +10,7 @@ use strandline_redis::session::{OwnedArgs, Topic};
 
 use crate::commands::ClientState;
 use crate::commands::session::pubsub::topic_of;
-use crate::state::Server;
+use crate::state::Core;
 use crate::state::client::Client;
 
 /// A line of `MONITOR` is cut off at about this many bytes.
@@ -22,19 +22,19 @@ impl ClientState {
     /// permission for a channel or for `MONITOR`.
     pub(crate) fn take_messages(
         &mut self,
-        server: &Server,
+        core: &Core,
         client: &Client,
         output: &mut Vec<u8>,
         len_max: usize,
     ) -> bool {
-        self.take_invalidations(server, client, output);
+        self.take_invalidations(core, client, output);
         let ClientState { session, login, protocol, .. } = self;
         let Some(subscriber) = &mut session.subscriber else { return true };
         if subscriber.has_overflowed() {
-            evict_subscriber(server, client);
+            evict_subscriber(core, client);
             return false;
         }
-        login.refresh(&server.users, client);
+        login.refresh(&core.users, client);
         if std::mem::replace(&mut session.checked_version, login.version()) != login.version() {
             let is_allowed = |topic| {
                 let mut names = subscriber.names(topic).iter();
@@ -59,28 +59,28 @@ impl ClientState {
     /// count in the reply, which may come from the leader and count its own.
     pub(crate) fn local_receivers(
         &self,
-        server: &Server,
+        core: &Core,
         command: &Command,
         args: Args<'_>,
     ) -> Option<usize> {
-        let broker = self.route.broker(server);
-        command.has(Trait::Publishes).then(|| {
-            broker.reach(topic_of(args).0, args.at(1)) + self.remote_receivers(server, args)
-        })
+        let broker = self.route.broker(core);
+        command
+            .has(Trait::Publishes)
+            .then(|| broker.reach(topic_of(args).0, args.at(1)) + self.remote_receivers(core, args))
     }
 
     /// Returns the subscribers on other nodes that the reply of `PUBLISH` or `SPUBLISH` counts.
-    pub(crate) fn remote_receivers(&self, server: &Server, args: Args<'_>) -> usize {
+    pub(crate) fn remote_receivers(&self, core: &Core, args: Args<'_>) -> usize {
         if self.shows_shards() {
             return 0;
         }
-        self.route.broker(server).remote_reach(topic_of(args).0, args.at(1))
+        self.route.broker(core).remote_reach(topic_of(args).0, args.at(1))
     }
 
     /// Sends a command to the clients that have run `MONITOR`. Administrative commands are left out
     /// and credentials are hidden, because they can contain passwords.
-    pub(crate) fn show_to_monitors(&self, server: &Server, client: &Client, args: Args<'_>) {
-        let broker = self.route.broker(server);
+    pub(crate) fn show_to_monitors(&self, core: &Core, client: &Client, args: Args<'_>) {
+        let broker = self.route.broker(core);
         if !broker.has_monitors()
             || table::find(args.at(0)).is_none_or(|command| command.flags.contains(&"admin"))
         {
@@ -104,8 +104,8 @@ impl ClientState {
 }
 
 /// Reports that the client is being disconnected because its queue has overflowed.
-pub(crate) fn evict_subscriber(server: &Server, client: &Client) {
-    server.stats.evicted_clients.fetch_add(1, Ordering::Relaxed);
+pub(crate) fn evict_subscriber(core: &Core, client: &Client) {
+    core.stats.evicted_clients.fetch_add(1, Ordering::Relaxed);
     tracing::warn!(client = client.id, "disconnected a subscriber that reads too slowly");
 }
 

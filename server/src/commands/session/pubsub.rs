@@ -35,10 +35,10 @@ impl Context<'_> {
             }
         }
 
-        if self.server.standalone().is_none() {
-            let broker = route.broker(self.server);
+        if self.core.is_clustered() {
+            let broker = route.broker(self.core);
             let new = args.from(1).filter(|name| broker.subscribers(topic, name) == 0);
-            let all = self.server.brokers();
+            let all = self.core.brokers();
             let lengths = all.iter().map(|(_, one)| one.names_len()).chain(new.map(listed_len));
             if lengths.sum::<usize>() > NAMES_LEN_MAX {
                 let text = "ERR the clients of this node subscribe to too many different channels";
@@ -49,7 +49,7 @@ impl Context<'_> {
     }
 
     fn subscriber(&mut self) -> &mut Subscriber {
-        let (broker, id) = (self.state.route.broker(self.server), self.client.id);
+        let (broker, id) = (self.state.route.broker(self.core), self.client.id);
         self.state.session.subscriber.get_or_insert_with(|| Subscriber::new(broker.clone(), id))
     }
 }
@@ -125,7 +125,7 @@ pub(crate) fn pubsub(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<Next> {
-    let broker = context.state.route.broker(context.server);
+    let broker = context.state.route.broker(context.core);
     describe_subscribers(broker, context.covers_all_nodes(), args, reply).map(|()| Next::Continue)
 }
 

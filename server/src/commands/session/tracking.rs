@@ -9,10 +9,9 @@ use strandline_redis::error::{CommandError, Result};
 use strandline_redis::resp::{Args, Reply, parse_unsigned};
 use strandline_redis::session::{Broker, Inbox};
 
-use crate::cluster::feeds;
+use crate::cluster::feeds::{self, FeedRegistry, Feeds};
 use crate::commands::{Context, Next};
 use crate::state::client::{TrackingOptions, redirection};
-use crate::state::cluster::Feeds;
 use crate::state::routing::NO_REPLICA;
 
 /// The most prefixes of one client, and their greatest length. Every change is compared with them.
@@ -72,6 +71,7 @@ fn error(text: impl std::fmt::Display) -> CommandError {
 
 /// `CLIENT TRACKING ON|OFF [REDIRECT id] [PREFIX prefix ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`
 pub(crate) fn tracking(
+    registry: &FeedRegistry,
     context: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
@@ -94,18 +94,17 @@ pub(crate) fn tracking(
     if !args.is(2, "on") {
         return Err(CommandError::Syntax.into());
     }
-    let (server, state) = (context.server, &mut *context.state);
+    let (core, state) = (context.core, &mut *context.state);
     let prefixes = check(options, prefixes, state.session.tracker.as_deref())?;
     let needs_feeds = state.proxy.is_some() || !state.route.is_sharded();
-    if needs_feeds && server.node().is_none() && state.route.get().is_none_or(|it| it.is_sharded())
-    {
+    if needs_feeds && core.node().is_none() && state.route.get().is_none_or(|it| it.is_sharded()) {
         return Err(CommandError::other(NO_REPLICA).into());
     }
 
     let is_new = state.session.tracker.is_none();
     let tracker = state.session.tracker.get_or_insert_with(|| {
         Box::new(Tracker {
-            broker: state.route.broker(server).clone(),
+            broker: state.route.broker(core).clone(),
             token: Randomness::new().draw().max(1),
             options,
             prefixes: BTreeSet::new(),
@@ -114,7 +113,9 @@ pub(crate) fn tracking(
             queued: Vec::new(),
             queued_len: 0,
             has_sent: false,
-            feeds: needs_feeds.then(|| feeds::subscribe(server, state.route.database())).flatten(),
+            feeds: needs_feeds
+                .then(|| feeds::subscribe(core, registry, state.route.database()))
+                .flatten(),
         })
     });
     tracker.options = options;
@@ -168,7 +169,7 @@ fn parse(
                     return Err(error("A client can only redirect to a single other client"));
                 }
                 let id = u64::try_from(numbers::integer(id)?).ok();
-                let id = id.filter(|id| context.server.clients.get(*id).is_some());
+                let id = id.filter(|id| context.core.clients.get(*id).is_some());
                 let missing = || error("The client ID you want redirect to does not exist");
                 options.redirect = Some(id.ok_or_else(missing)?);
             }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use strandline_node::{Copies, GroupId, LogId};
 
 use crate::net::socket::Stream;
-use crate::state::{Server, Store};
+use crate::state::{Core, Store};
 
 /// The interval between checks of the replicas' progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -29,7 +29,7 @@ impl LastWrites {
     /// Returns `None` if no leader could be asked.
     pub(crate) async fn wait(
         &self,
-        server: &Server,
+        core: &Core,
         current: Option<&Arc<Store>>,
         wanted: Copies,
         timeout_ms: u64,
@@ -37,7 +37,7 @@ impl LastWrites {
     ) -> Option<Copies> {
         let written = self.0.iter();
         let mut writes: Vec<_> =
-            written.filter_map(|(id, write)| Some((server.store(*id)?, *write))).collect();
+            written.filter_map(|(id, write)| Some((core.store(*id)?, *write))).collect();
         if writes.is_empty() {
             writes.push((current?.clone(), LogId::default()));
         }
@@ -55,17 +55,17 @@ impl LastWrites {
                 return None;
             }
 
-            known = copies(server, &writes).await.or(known);
+            known = copies(&writes).await.or(known);
             let has_come = |copies: Copies| {
                 copies.replicas >= wanted.replicas && (copies.on_leader || !wanted.on_leader)
             };
             let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
-            if known.is_some_and(has_come) || is_late || server.shutdown.is_asked() {
+            if known.is_some_and(has_come) || is_late || core.shutdown.is_asked() {
                 return known;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
             // A client that has closed its end may still read the reply, so wait a little longer.
-            let last = Instant::now() + server.write_timeout();
+            let last = Instant::now() + core.write_timeout();
             if deadline.is_none_or(|deadline| deadline > last) && stream.has_closed().await {
                 deadline = Some(last);
             }
@@ -75,12 +75,11 @@ impl LastWrites {
 
 /// Counts the copies of the least replicated of `writes`. Returns `None` if that is not known
 /// now.
-async fn copies(server: &Server, writes: &[(Arc<Store>, LogId)]) -> Option<Copies> {
+async fn copies(writes: &[(Arc<Store>, LogId)]) -> Option<Copies> {
     let mut fewest = Copies { on_leader: true, replicas: usize::MAX };
     for (store, write) in writes {
         let copies = store.group().copies(*write).await?;
-        let followers = server.standalone().map(|store| store.replicas().having(write.index));
-        let replicas = copies.replicas + followers.unwrap_or(0);
+        let replicas = copies.replicas + store.outside_copies(write.index);
         fewest.on_leader &= copies.on_leader;
         fewest.replicas = fewest.replicas.min(replicas);
     }

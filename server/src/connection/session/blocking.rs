@@ -25,7 +25,7 @@ use crate::connection::proposal::ELECTION_PAUSE;
 use crate::connection::routing::moving_text;
 use crate::connection::{Connection, admission};
 use crate::state::CommandId;
-use crate::state::stores::replication::state::admission_flags;
+use crate::state::stores::admission_flags;
 
 /// The interval at which a blocked client checks its permissions and the role of the node.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

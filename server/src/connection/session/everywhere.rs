@@ -50,8 +50,9 @@ pub(in crate::connection) async fn manage_cluster(connection: &mut Connection, a
     let mut bytes = Vec::new();
     let mut reply = Reply::new(&mut bytes, connection.state.protocol);
     let server = &connection.server;
-    let mut context = Context { server, client: &connection.client, state: &mut connection.state };
-    match commands::cluster::execute(server, &mut context, args, &mut reply).await {
+    let mut context =
+        Context { core: &server.core, client: &connection.client, state: &mut connection.state };
+    match commands::admin::execute_waiting(server, &mut context, args, &mut reply).await {
         Ok(()) => connection.output.extend_from_slice(&bytes),
         Err(failure) => connection.answer_error(&error_text(&connection.server, failure)),
     }

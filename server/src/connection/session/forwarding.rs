@@ -69,7 +69,14 @@ async fn forward_until_closed(connection: &mut Connection, proxy: &mut Proxy) ->
     let (server, database) =
         (connection.server.clone(), connection.state.route.database().to_owned());
     let Cluster { number, protocol, is_tls, .. } = cluster(connection);
-    let cluster = Cluster { server: &server, database: &database, number, protocol, is_tls };
+    let cluster = Cluster {
+        core: &server,
+        breakers: &server.breakers,
+        database: &database,
+        number,
+        protocol,
+        is_tls,
+    };
 
     // A client that has closed its end may still read the reply of `WAIT`.
     let is_counting = proxy.is_counting_copies();
@@ -122,5 +129,12 @@ async fn await_close(connection: &Connection, linger: Option<Duration>) {
 fn cluster(connection: &Connection) -> Cluster<'_> {
     let (number, protocol) = (connection.state.database, connection.state.protocol);
     let (database, is_tls) = (connection.state.route.database(), connection.state.route.is_tls());
-    Cluster { server: &connection.server, database, number, protocol, is_tls }
+    Cluster {
+        core: &connection.server,
+        breakers: &connection.server.breakers,
+        database,
+        number,
+        protocol,
+        is_tls,
+    }
 }

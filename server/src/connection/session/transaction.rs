@@ -328,9 +328,10 @@ fn run_server_command(connection: &mut Connection, id: CommandId, args: Args<'_>
         return Next::Continue;
     }
     let (server, mark) = (&connection.server, reply.mark());
-    let mut context = Context { server, client: &connection.client, state: &mut connection.state };
+    let mut context =
+        Context { core: &server.core, client: &connection.client, state: &mut connection.state };
     let started = Instant::now();
-    let done = admin::handler(id)(&mut context, args, &mut reply);
+    let done = admin::execute(server, id, &mut context, args, &mut reply);
     let done = done.map_err(|failure| into_error(server, failure));
 
     let (sender, elapsed) = (Sender::Client(connection.client.id), started.elapsed());

@@ -71,13 +71,13 @@ pub(super) async fn require(
     request: Request,
     next: Next,
 ) -> Response {
-    let (server, headers) = (&site.server, request.headers());
-    let is_open = allows_open_access(&server.config()) && !server.needs_password();
+    let (monitor, headers) = (&site.monitor, request.headers());
+    let is_open = allows_open_access(&monitor.core.config()) && !monitor.core.needs_password();
     let is_allowed = if is_open || !site.is_public && names_this_machine(headers) {
         Some(true)
     } else if headers.contains_key(AUTHORIZATION) {
         let mut penalties = site.penalties.lock().unwrap_or_else(PoisonError::into_inner);
-        penalties.attempt(remote, Instant::now(), || has_login(&server.users, headers))
+        penalties.attempt(remote, Instant::now(), || has_login(&monitor.core.users, headers))
     } else {
         Some(false)
     };

@@ -8,17 +8,18 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use prometheus_client::collector::Collector;
-pub(super) use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use strandline_redis::commands::table::COMMANDS;
 
 use crate::monitor::status::{Member, Snapshot};
-use crate::state::Server;
 use crate::state::Store;
 use crate::state::events::Mode;
+use crate::state::stats::Monitor;
 use crate::state::stats::histogram::{BOUNDS_US, Histogram};
+
+pub(super) use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 
 type Labels = Vec<(&'static str, String)>;
 
@@ -45,14 +46,14 @@ struct Metrics {
 }
 
 /// Returns all metrics in the Prometheus text format.
-pub(super) fn render(server: &Server) -> String {
-    let (mut metrics, snapshot) = (Metrics::default(), Snapshot::local(server));
-    metrics.add_node(server, &snapshot);
-    metrics.add_clients(server);
+pub(super) fn render(monitor: &Monitor) -> String {
+    let (mut metrics, snapshot) = (Metrics::default(), Snapshot::local(monitor));
+    metrics.add_node(monitor, &snapshot);
+    metrics.add_clients(monitor);
     metrics.add_cluster(&snapshot);
     metrics.add_replicas(&snapshot);
     metrics.add_backlogs(&snapshot);
-    server.stores().iter().for_each(|store| metrics.add_storage(store));
+    monitor.core.stores().iter().for_each(|store| metrics.add_storage(store));
     let (mut registry, mut text) = (Registry::with_prefix("strandline"), String::new());
     registry.register_collector(Box::new(metrics));
     prometheus_text::encode(&mut text, &registry).expect("writing to a string cannot fail");
@@ -86,21 +87,21 @@ impl Metrics {
 
 #[rustfmt::skip]
 impl Metrics {
-    fn add_node(&mut self, server: &Server, snapshot: &Snapshot) {
+    fn add_node(&mut self, monitor: &Monitor, snapshot: &Snapshot) {
         let own = snapshot.own();
-        let is_ready = snapshot.readiness(server).iter().all(|(_, failure)| failure.is_none());
+        let is_ready = snapshot.readiness(monitor).iter().all(|(_, failure)| failure.is_none());
         self.with(&[("version", &own.version), ("node", &snapshot.node_id)]);
         self.gauge("build_info", 1, "Always 1. The labels give the version and the node id.");
         self.with(&[]);
         self.gauge("uptime_seconds", own.uptime_s, "Time since the server started.");
         self.gauge("ready", is_ready, "Whether /readyz succeeds.");
         self.gauge("memory_resident_bytes", own.memory_bytes, "Resident memory of the process.");
-        self.gauge("memory_budget_bytes", server.config().memory_budget(), "The memory budget.");
+        self.gauge("memory_budget_bytes", monitor.core.config().memory_budget(), "The memory budget.");
         self.gauge("disk_size_bytes", own.disk_bytes, "Size of the file system of the data.");
         self.gauge("disk_free_bytes", own.disk_free_bytes, "Free space in that file system.");
         self.counter("slow_commands", own.slow_commands, "Commands over slowlog-log-slower-than.");
         self.gauge("connections", own.clients, "Open client connections.");
-        self.gauge("connections_max", server.config().maxclients, "maxclients.");
+        self.gauge("connections_max", monitor.core.config().maxclients, "maxclients.");
         if let Some(backup) = &snapshot.backup {
             self.gauge("backup_last_success_timestamp_seconds", backup.last_backup_ms / 1000,
                 "Time of the newest backup of the group that is furthest behind.");
@@ -109,7 +110,7 @@ impl Metrics {
             self.gauge("backup_failed", backup.error.is_some(),
                 "Whether the last attempt to back up or archive has failed.");
         }
-        let alerts = &server.monitor.alerts;
+        let alerts = &monitor.alerts;
         for (result, count) in [("delivered", &alerts.delivered), ("dropped", &alerts.dropped)] {
             self.with(&[("result", &result)]);
             self.counter("alerts", count.load(Relaxed), "Alerts for the script and the webhook.");
@@ -133,8 +134,8 @@ impl Metrics {
         }
     }
 
-    fn add_clients(&mut self, server: &Server) {
-        let (stats, overload) = (&server.stats, &server.overload);
+    fn add_clients(&mut self, monitor: &Monitor) {
+        let (stats, overload) = (&monitor.core.stats, &monitor.overload);
         let counters: [(_, &AtomicU64, _); 9] = [
             ("connections_accepted", &stats.connections, "Accepted connections."),
             ("connections_rejected", &stats.rejected_connections, "Connections over maxclients."),

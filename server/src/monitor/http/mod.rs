@@ -31,7 +31,7 @@ use crate::net;
 use crate::net::addresses::allows_open_access;
 use crate::net::socket::Stream;
 use crate::net::tls::ClientTls;
-use crate::state::Server;
+use crate::state::stats::Monitor;
 use crate::state::stats::history::Sample;
 
 /// The most connections at once. A new one replaces the oldest, so idle connections cannot lock out
@@ -61,7 +61,7 @@ const JSON: &str = "application/json";
 
 #[derive(Debug)]
 struct Site {
-    server: Arc<Server>,
+    monitor: Arc<Monitor>,
     /// Whether other machines can reach the port.
     is_public: bool,
     gathers: Semaphore,
@@ -93,15 +93,15 @@ pub(super) fn bind(config: &Config) -> Result<Option<std::net::TcpListener>> {
 /// Accepts connections until the task is dropped.
 ///
 /// With `tls`, the port serves HTTPS too. If clients must use TLS, only this machine may do without.
-pub(super) async fn serve(server: Arc<Server>, listener: TcpListener, tls: Option<ClientTls>) {
-    let is_tls_only = server.config().is_tls_only();
+pub(super) async fn serve(monitor: Arc<Monitor>, listener: TcpListener, tls: Option<ClientTls>) {
+    let is_tls_only = monitor.core.config().is_tls_only();
     let address = listener.local_addr().ok();
     if let Some(address) = address {
         tracing::info!("the dashboard is at http://{address}/");
     }
     let is_public = address.is_none_or(|address| net::is_public(address.ip()));
     let (gathers, penalties) = (Semaphore::new(GATHERS_MAX), Mutex::default());
-    let router = router(Arc::new(Site { server, is_public, gathers, penalties }));
+    let router = router(Arc::new(Site { monitor, is_public, gathers, penalties }));
     let mut connections: VecDeque<JoinHandle<()>> = VecDeque::new();
     loop {
         let Ok((stream, remote)) = listener.accept().await else {
@@ -164,12 +164,12 @@ async fn add_headers(response: Response) -> impl IntoResponse {
 }
 
 async fn metrics(State(site): State<Arc<Site>>) -> impl IntoResponse {
-    ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::render(&site.server))
+    ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::render(&site.monitor))
 }
 
 async fn status(State(site): State<Arc<Site>>) -> impl IntoResponse {
     let _permit = site.gathers.acquire().await;
-    ([(CONTENT_TYPE, JSON)], Snapshot::gather(&site.server).await.json() + "\n")
+    ([(CONTENT_TYPE, JSON)], Snapshot::gather(&site.monitor).await.json() + "\n")
 }
 
 /// `/history.json?from=UNIX_SECONDS`: the combined samples of all nodes.
@@ -180,7 +180,7 @@ async fn history(State(site): State<Arc<Site>>, uri: Uri) -> Response {
     };
     let _permit = site.gathers.acquire().await;
     let now_s = strandline_node::clock::now_ms() / 1000;
-    let mut samples = Sample::combine(exchange::histories(&site.server, from_s).await);
+    let mut samples = Sample::combine(exchange::histories(&site.monitor, from_s).await);
     // Not every node has taken the sample of the current second yet.
     samples.retain(|sample| sample.time_s < now_s);
     let body = serde_json::to_string(&samples).expect("samples are plain data");
@@ -188,14 +188,14 @@ async fn history(State(site): State<Arc<Site>>, uri: Uri) -> Response {
 }
 
 async fn livez(State(site): State<Arc<Site>>) -> impl IntoResponse {
-    match site.server.monitor.is_stuck() {
+    match site.monitor.is_stuck() {
         true => (StatusCode::SERVICE_UNAVAILABLE, "a connection thread is stuck\n"),
         false => (StatusCode::OK, "ok\n"),
     }
 }
 
 async fn readyz(State(site): State<Arc<Site>>) -> impl IntoResponse {
-    let checks = Snapshot::local(&site.server).readiness(&site.server);
+    let checks = Snapshot::local(&site.monitor).readiness(&site.monitor);
     let failed =
         checks.iter().filter_map(|(name, reason)| Some(format!("{name}: {}\n", (*reason)?)));
     match failed.collect::<String>() {

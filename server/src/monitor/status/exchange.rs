@@ -13,8 +13,8 @@ use tokio::task::JoinSet;
 
 use super::NodeReport;
 use super::view::View;
-use crate::state::Server;
 use crate::state::events::Record;
+use crate::state::stats::Monitor;
 use crate::state::stats::history::Sample;
 
 /// How long to wait for the other nodes. A frozen node must not freeze the dashboard.
@@ -34,51 +34,49 @@ enum Request {
 }
 
 /// Answers the requests of other nodes from now on.
-pub(in crate::monitor) fn serve(server: &Arc<Server>, node: &Node) {
+pub(in crate::monitor) fn serve(monitor: &Arc<Monitor>, node: &Node) {
     // The server owns the node, so a strong reference would keep both alive.
-    let server = Arc::downgrade(server);
+    let monitor = Arc::downgrade(monitor);
     node.serve(service::STATUS, move |_, request| {
-        let server = server.upgrade().ok_or("the server has stopped");
-        std::future::ready(server.map_err(str::to_owned).and_then(|server| {
-            answer(&server, &request).map_err(|error| format!("invalid status request: {error}"))
+        let monitor = monitor.upgrade().ok_or("the server has stopped");
+        std::future::ready(monitor.map_err(str::to_owned).and_then(|monitor| {
+            answer(&monitor, &request).map_err(|error| format!("invalid status request: {error}"))
         }))
     });
 }
 
-fn answer(server: &Server, request: &[u8]) -> serde_json::Result<Vec<u8>> {
+fn answer(monitor: &Monitor, request: &[u8]) -> serde_json::Result<Vec<u8>> {
     match serde_json::from_slice(request)? {
-        Request::Report => serde_json::to_vec(&NodeReport::of(server)),
-        Request::History(from_s) => {
-            serde_json::to_vec(&server.monitor.observed().history.since(from_s))
-        }
-        Request::Events => serde_json::to_vec(&server.events.known()),
+        Request::Report => serde_json::to_vec(&NodeReport::of(monitor)),
+        Request::History(from_s) => serde_json::to_vec(&monitor.observed().history.since(from_s)),
+        Request::Events => serde_json::to_vec(&monitor.core.events.known()),
         Request::Event(record) => {
-            server.events.merge([record]);
+            monitor.core.events.merge([record]);
             Ok(Vec::new())
         }
     }
 }
 
 /// Returns the reports of the other nodes.
-pub(super) async fn reports(server: &Server) -> BTreeMap<u64, NodeReport> {
-    ask_all(server, &Request::Report).await
+pub(super) async fn reports(monitor: &Monitor) -> BTreeMap<u64, NodeReport> {
+    ask_all(monitor, &Request::Report).await
 }
 
 /// Returns the samples of each node from a Unix time on.
-pub(in crate::monitor) async fn histories(server: &Server, from_s: u64) -> Vec<Vec<Sample>> {
-    let others = ask_all(server, &Request::History(from_s)).await.into_values();
-    others.chain([server.monitor.observed().history.since(from_s)]).collect()
+pub(in crate::monitor) async fn histories(monitor: &Monitor, from_s: u64) -> Vec<Vec<Sample>> {
+    let others = ask_all(monitor, &Request::History(from_s)).await.into_values();
+    others.chain([monitor.observed().history.since(from_s)]).collect()
 }
 
 /// Merges the events that the other nodes know.
-pub(in crate::monitor) async fn fetch_events(server: &Server) {
-    let known: BTreeMap<u64, Vec<Record>> = ask_all(server, &Request::Events).await;
-    server.events.merge(known.into_values().flatten());
+pub(in crate::monitor) async fn fetch_events(monitor: &Monitor) {
+    let known: BTreeMap<u64, Vec<Record>> = ask_all(monitor, &Request::Events).await;
+    monitor.core.events.merge(known.into_values().flatten());
 }
 
 /// Tells the other nodes about an event. One that misses it fetches it before it reports anything.
-pub(in crate::monitor) fn announce(server: &Server, record: Record) {
-    let Some(node) = server.node() else { return };
+pub(in crate::monitor) fn announce(monitor: &Monitor, record: Record) {
+    let Some(node) = monitor.core.node() else { return };
     let request = encode(&Request::Event(record));
     for peer in peers(node) {
         node.notify(peer, service::STATUS, request.clone());
@@ -86,9 +84,9 @@ pub(in crate::monitor) fn announce(server: &Server, record: Record) {
 }
 
 /// Sends a request to every other node that is up, and returns the replies that arrive in time.
-async fn ask_all<T: DeserializeOwned>(server: &Server, request: &Request) -> BTreeMap<u64, T> {
+async fn ask_all<T: DeserializeOwned>(monitor: &Monitor, request: &Request) -> BTreeMap<u64, T> {
     let (mut replies, mut pending) = (BTreeMap::new(), JoinSet::new());
-    let Some(node) = server.node() else { return replies };
+    let Some(node) = monitor.core.node() else { return replies };
     for peer in peers(node) {
         let (node, request) = (node.clone(), encode(request));
         pending.spawn(async move { (peer, node.request(peer, service::STATUS, request).await) });

@@ -23,8 +23,8 @@ use strandline_replication::cluster::{
     ClusterMap, CommitRule, GroupPlan, MoveIntent, Route, SlotSet,
 };
 
-use crate::state::Server;
 use crate::state::events::{Event, Record};
+use crate::state::stats::Monitor;
 use view::View;
 
 pub use crate::state::stats::Backlog;
@@ -176,13 +176,13 @@ pub struct MoveStatus {
 
 impl Snapshot {
     /// Takes a snapshot without asking other nodes.
-    pub fn local(server: &Server) -> Snapshot {
-        Snapshot::assemble(server, BTreeMap::new())
+    pub fn local(monitor: &Monitor) -> Snapshot {
+        Snapshot::assemble(monitor, BTreeMap::new())
     }
 
     /// Takes a snapshot with the reports of all nodes that answer in time.
-    pub async fn gather(server: &Server) -> Snapshot {
-        Snapshot::assemble(server, exchange::reports(server).await)
+    pub async fn gather(monitor: &Monitor) -> Snapshot {
+        Snapshot::assemble(monitor, exchange::reports(monitor).await)
     }
 
     /// Returns a node by its id.
@@ -201,26 +201,27 @@ impl Snapshot {
         serde_json::to_string(self).expect("a snapshot is plain data")
     }
 
-    fn assemble(server: &Server, mut reports: BTreeMap<u64, NodeReport>) -> Snapshot {
-        let node_id = server.node().map_or(0, |node| node.id().0);
-        reports.insert(node_id, NodeReport::of(server));
+    fn assemble(monitor: &Monitor, mut reports: BTreeMap<u64, NodeReport>) -> Snapshot {
+        let node_id = monitor.core.node().map_or(0, |node| node.id().0);
+        reports.insert(node_id, NodeReport::of(monitor));
         let mut snapshot = Snapshot {
             time_ms: clock::now_ms(),
             node_id,
-            cluster_id: server.node().map(|node| node.cluster_id().0),
-            absence: server.absence(),
-            backup: crate::backup::status(server),
-            events: server.events.recent(),
+            cluster_id: monitor.core.node().map(|node| node.cluster_id().0),
+            absence: monitor.core.absence(),
+            backup: crate::backup::status(&monitor.backups),
+            events: monitor.core.events.recent(),
             ..Snapshot::default()
         };
-        match server.node().and_then(View::of) {
+        match monitor.core.node().and_then(View::of) {
             Some(view) => snapshot.add_cluster(&view, &reports),
-            None if server.standalone().is_some() => snapshot.add_standalone(&reports[&node_id]),
+            None if monitor.standalone.is_some() => snapshot.add_standalone(&reports[&node_id]),
             None => {}
         }
         // This node may not have joined yet, or may have been removed.
         if snapshot.node(node_id).is_none() {
-            let address = server.addresses().first().map(ToString::to_string).unwrap_or_default();
+            let address =
+                monitor.core.addresses().first().map(ToString::to_string).unwrap_or_default();
             snapshot.nodes.push(NodeStatus { id: node_id, address, is_up: true, ..<_>::default() });
         }
         let (groups, first) = (&snapshot.groups, snapshot.groups.first());
@@ -233,8 +234,8 @@ impl Snapshot {
         snapshot.has_leader =
             first.is_some() && groups.iter().all(|group| group.leadership.leader_id.is_some());
         snapshot.first_group = first.map(|group| group.leadership.clone()).unwrap_or_default();
-        snapshot.problems = problems::find(&snapshot, server.events.open());
-        if let Some(cause) = server.node().and_then(|node| node.fenced()) {
+        snapshot.problems = problems::find(&snapshot, monitor.core.events.open());
+        if let Some(cause) = monitor.core.node().and_then(|node| node.fenced()) {
             let event = Event::NodeFenced { node: node_id, cause: cause.to_owned() };
             snapshot.problems.insert(0, event.into());
         }

@@ -1,15 +1,14 @@
 //! Derives from a snapshot what needs attention, and whether this node is ready for clients.
 
-use std::sync::atomic::Ordering;
-
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use serde::Serialize;
 use strandline_replication::cluster::SLOT_COUNT;
 
 use super::{Member, NodeReport, NodeStatus, Snapshot};
-use crate::state::Server;
 use crate::state::events::{Event, Mode, Record, Severity};
+use crate::state::stats::Monitor;
 
 /// A replica that lacks this many bytes lags. Ordinary bursts stay far below it.
 const LAG_BYTES_MAX: u64 = 16 << 20;
@@ -214,7 +213,7 @@ impl Snapshot {
     ///
     /// Overload and a full disk do not fail a check. They usually affect all nodes at once, and
     /// taking every node out of service would also stop the requests that still succeed.
-    pub fn readiness(&self, server: &Server) -> [(&'static str, Option<&'static str>); 5] {
+    pub fn readiness(&self, monitor: &Monitor) -> [(&'static str, Option<&'static str>); 5] {
         let (own, fails) = (self.own(), |is_failing: bool, reason| is_failing.then_some(reason));
         let is_broken = own.replicas.iter().any(|replica| {
             // A standalone server has no other copy, so it keeps serving its intact files.
@@ -226,8 +225,9 @@ impl Snapshot {
         };
         let is_copying = own.primary.as_ref().is_some_and(|link| link.state != "online")
             || !own.replicas.is_empty() && own.replicas.iter().all(|it| it.is_catching_up);
-        let is_behind = self.cluster_id.is_some() && !server.has_caught_up.load(Ordering::Relaxed);
-        let is_leaving = own.mode == Mode::Draining || server.shutdown.is_leaving();
+        let is_behind =
+            self.cluster_id.is_some() && !monitor.cluster.has_caught_up.load(Ordering::Relaxed);
+        let is_leaving = own.mode == Mode::Draining || monitor.core.shutdown.is_leaving();
         [
             ("storage", fails(is_broken, "a replica on this node has stopped or is corrupt")),
             ("leader", fails(!has_leader, "this node knows no leader")),

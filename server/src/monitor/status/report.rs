@@ -12,9 +12,9 @@ use strandline_wal::Space;
 
 use crate::state::events::Mode;
 use crate::state::stats::history::Sample;
-use crate::state::stats::{Backlog, Certificate};
+use crate::state::stats::{Backlog, Certificate, Monitor};
 use crate::state::stores::replication::link_state::LinkState;
-use crate::state::{Server, StandaloneStore, Store};
+use crate::state::{StandaloneStore, Store};
 
 /// A node's description of itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -147,12 +147,12 @@ pub struct Member {
 
 impl NodeReport {
     /// Describes this node. It does no I/O other than reading `/proc` and asking for the free space.
-    pub fn of(server: &Server) -> NodeReport {
-        let observed = server.monitor.observed();
+    pub fn of(monitor: &Monitor) -> NodeReport {
+        let observed = monitor.observed();
         let (mode, mode_cause) = observed.mode.clone();
         let mut report = NodeReport {
             version: env!("CARGO_PKG_VERSION").into(),
-            uptime_s: server.started.elapsed().as_secs(),
+            uptime_s: monitor.core.started.elapsed().as_secs(),
             mode,
             mode_cause,
             activity: observed.history.last(),
@@ -163,17 +163,18 @@ impl NodeReport {
             ..NodeReport::default()
         };
         drop(observed);
-        report.moves = server.moves.progress();
-        report.clients = server.clients.count();
+        report.moves = monitor.cluster.moves.progress();
+        report.clients = monitor.core.clients.count();
         report.memory_bytes = crate::state::stats::figures::resident_bytes();
-        report.slow_commands = server.stats.slow_commands.load(Ordering::Relaxed);
-        let dir = server.config().dir.clone();
+        report.slow_commands = monitor.core.stats.slow_commands.load(Ordering::Relaxed);
+        let dir = monitor.core.config().dir.clone();
         if let Ok(disk) = rustix::fs::statvfs(dir) {
             report.disk_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
             report.disk_free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
         }
-        report.replicas = server.stores().iter().map(|store| ReplicaReport::of(store)).collect();
-        if let Some(store) = server.standalone() {
+        report.replicas =
+            monitor.core.stores().iter().map(|store| ReplicaReport::of(store)).collect();
+        if let Some(store) = &monitor.standalone {
             report.add_standalone(store);
         }
         report

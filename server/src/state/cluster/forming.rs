@@ -1,6 +1,6 @@
 //! The way of a server into its cluster.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use strandline_node::Joining;
@@ -10,7 +10,7 @@ use super::membership_file::{Membership, MembershipFile};
 /// The state with which a server founds or joins a cluster.
 #[derive(Debug)]
 pub(crate) struct Forming {
-    pub(crate) joining: Joining,
+    pub(crate) joining: Arc<Joining>,
     /// What `CLUSTER` commands have set on a node without the setting `join`.
     saved: Option<(MembershipFile, Mutex<Membership>)>,
     /// Held while that is being changed.
@@ -18,7 +18,10 @@ pub(crate) struct Forming {
 }
 
 impl Forming {
-    pub(crate) fn new(joining: Joining, saved: Option<(MembershipFile, Membership)>) -> Forming {
+    pub(crate) fn new(
+        joining: Arc<Joining>,
+        saved: Option<(MembershipFile, Membership)>,
+    ) -> Forming {
         let saved = saved.map(|(file, membership)| (file, Mutex::new(membership)));
         Forming { joining, saved, turn: Default::default() }
     }

@@ -9,7 +9,7 @@ use strandline_node::breaker::CircuitBreaker;
 use strandline_node::clock;
 
 use crate::net::socket::Stream;
-use crate::state::Server;
+use crate::state::Core;
 
 /// The time between two attempts to connect to a node that keeps failing.
 const BREAKER_COOLDOWN: Duration = Duration::from_millis(100);
@@ -51,12 +51,12 @@ impl Breakers {
 }
 
 /// Connects to the client port, with or without TLS, of the node that announces `address`.
-pub(crate) async fn dial(server: &Server, address: &str, is_tls: bool) -> io::Result<Stream> {
-    let tls = is_tls.then(|| server.config().outgoing_tls());
+pub(crate) async fn dial(core: &Core, address: &str, is_tls: bool) -> io::Result<Stream> {
+    let tls = is_tls.then(|| core.config().outgoing_tls());
     let tls = tls.transpose().map_err(io::Error::other)?;
 
-    let node = server.routing().map().and_then(|map| server.peers.node_at(map, address));
-    let fitting = node.map(|id| server.peers.address(id, address, is_tls));
+    let node = core.routing().map().and_then(|map| core.peers.node_at(map, address));
+    let fitting = node.map(|id| core.peers.address(id, address, is_tls));
     Stream::connect(fitting.as_deref().unwrap_or(address), tls).await
 }
 

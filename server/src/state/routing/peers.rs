@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::config::split_address;
-use crate::state::Server;
+use crate::state::Core;
 use crate::state::stats::figures::{self, Figures};
 
 /// A long poll is answered after this time at the latest, well within the limit of a request.
@@ -125,22 +125,22 @@ impl Peers {
     }
 }
 
-fn own_ports(server: &Server) -> Ports {
-    let config = server.config();
+fn own_ports(core: &Core) -> Ports {
+    let config = core.config();
     Ports { plain: config.port, tls: config.tls_port }
 }
 
 /// Starts to answer the other nodes, and to follow them.
-pub(crate) fn attach(server: &Arc<Server>, node: &Node) {
-    server.peers.ports().insert(node.id(), own_ports(server));
+pub(crate) fn attach(core: &Arc<Core>, node: &Node) {
+    core.peers.ports().insert(node.id(), own_ports(core));
 
-    let weak = Arc::downgrade(server);
+    let weak = Arc::downgrade(core);
     node.serve(service::CLIENTS, move |_, request| answer(weak.clone(), request));
-    node.spawn(follow_all(Arc::downgrade(server), node.clone()));
+    node.spawn(follow_all(Arc::downgrade(core), node.clone()));
 }
 
-async fn answer(server: Weak<Server>, request: Vec<u8>) -> Result<Vec<u8>, String> {
-    let upgrade = || server.upgrade().ok_or("the server has stopped");
+async fn answer(core: Weak<Core>, request: Vec<u8>) -> Result<Vec<u8>, String> {
+    let upgrade = || core.upgrade().ok_or("the server has stopped");
     let encoded = match postcard::from_bytes(&request).map_err(|error| error.to_string())? {
         Request::Follow { known, wants_sharded } => {
             let mut changes = upgrade()?.peers.changes.subscribe();
@@ -158,8 +158,8 @@ async fn answer(server: Weak<Server>, request: Vec<u8>) -> Result<Vec<u8>, Strin
             postcard::to_stdvec(&lines.collect::<Vec<_>>())
         }
         Request::Totals(database) => {
-            let server = upgrade()?;
-            postcard::to_stdvec(&(led_keys(&server, &database), figures::all(&server)))
+            let core = upgrade()?;
+            postcard::to_stdvec(&(led_keys(&core, &database), figures::all(&core)))
         }
         Request::Committed(group) => {
             let led = upgrade()?.store(GroupId(group)).filter(|store| store.is_leader());
@@ -167,28 +167,28 @@ async fn answer(server: Weak<Server>, request: Vec<u8>) -> Result<Vec<u8>, Strin
             postcard::to_stdvec(&status.map(|status| status.replica.committed.0))
         }
         Request::Pause(timeout_ms) => {
-            let server = upgrade()?;
-            server.pause.set(timeout_ms, false);
-            let led = if timeout_ms == 0 { Some(Vec::new()) } else { finish_writes(&server).await };
+            let core = upgrade()?;
+            core.pause.set(timeout_ms, false);
+            let led = if timeout_ms == 0 { Some(Vec::new()) } else { finish_writes(&core).await };
             postcard::to_stdvec(&led.ok_or("the writes in progress have not finished")?)
         }
     };
     encoded.map_err(|error| error.to_string())
 }
 
-fn update(server: &Server, known: &Version, wants_sharded: bool) -> Update {
+fn update(core: &Core, known: &Version, wants_sharded: bool) -> Update {
     // The version is read first, so that a change in between is sent again.
-    let version = (server.run_id.clone(), *server.peers.changes.borrow());
+    let version = (core.run_id.clone(), *core.peers.changes.borrow());
     let subscriptions = (version != *known).then(|| {
-        let brokers = server.brokers().into_iter();
-        let wanted = brokers.filter(|(name, _)| wants_sharded || !server.is_sharded(name));
+        let brokers = core.brokers().into_iter();
+        let wanted = brokers.filter(|(name, _)| wants_sharded || !core.is_sharded(name));
         wanted.map(|(name, broker)| (name, broker.counts())).collect()
     });
-    Update { version, ports: own_ports(server), subscriptions }
+    Update { version, ports: own_ports(core), subscriptions }
 }
 
-fn led_keys(server: &Server, database: &str) -> Vec<(u64, KeyCounts)> {
-    let stores = server.stores();
+fn led_keys(core: &Core, database: &str) -> Vec<(u64, KeyCounts)> {
+    let stores = core.stores();
     let led = stores.iter().filter(|store| store.database() == database && store.is_leader());
     led.map(|store| {
         let numbered = (0..DATABASE_COUNT).map(|number| store.redis().directory.get(number));
@@ -198,14 +198,14 @@ fn led_keys(server: &Server, database: &str) -> Vec<(u64, KeyCounts)> {
 }
 
 /// Follows each node from when it enters the map. Node ids are never used again.
-async fn follow_all(server: Weak<Server>, node: Node) {
+async fn follow_all(core: Weak<Core>, node: Node) {
     let mut maps = node.watch_map();
     let mut followed = BTreeSet::from([node.id()]);
     loop {
         let map = maps.borrow_and_update().clone();
         for peer in map.iter().flat_map(|map| map.nodes.keys()) {
             if followed.insert(*peer) {
-                node.spawn(follow(server.clone(), node.clone(), *peer));
+                node.spawn(follow(core.clone(), node.clone(), *peer));
             }
         }
         if maps.changed().await.is_err() {
@@ -215,9 +215,9 @@ async fn follow_all(server: Weak<Server>, node: Node) {
 }
 
 /// Keeps what this node knows about `peer` up to date, until the peer leaves the cluster.
-async fn follow(server: Weak<Server>, node: Node, peer: NodeId) {
+async fn follow(core: Weak<Core>, node: Node, peer: NodeId) {
     // In a sharded database, only the forward port counts the subscribers of other nodes.
-    let wants_sharded = server.upgrade().is_some_and(|one| one.config().forward_port != 0);
+    let wants_sharded = core.upgrade().is_some_and(|one| one.config().forward_port != 0);
     let mut known = Version::default();
     // A broker exists only while it is used, and must not forget the peer's subscriptions.
     let mut brokers: Vec<Arc<Broker>> = Vec::new();
@@ -225,11 +225,11 @@ async fn follow(server: Weak<Server>, node: Node, peer: NodeId) {
     while node.map().is_some_and(|map| map.nodes.contains_key(&peer)) {
         let request = Request::Follow { known: known.clone(), wants_sharded };
         let update = ask::<Update>(&node, peer, &request).await;
-        let Some(server) = server.upgrade() else { return };
+        let Some(core) = core.upgrade() else { return };
 
         let mut pause = Duration::ZERO;
         let subscriptions = if let Some(update) = update {
-            server.peers.ports().insert(peer, update.ports);
+            core.peers.ports().insert(peer, update.ports);
             known = update.version;
             update.subscriptions
         } else {
@@ -243,7 +243,7 @@ async fn follow(server: Weak<Server>, node: Node, peer: NodeId) {
             for (database, counts) in subscriptions {
                 let names: usize = counts.iter().map(BTreeMap::len).sum();
                 pause += PAUSE_PER_NAME * u32::try_from(names).unwrap_or(u32::MAX);
-                let broker = server.broker_of(&database);
+                let broker = core.broker_of(&database);
                 broker.set_remote(peer.0, Some(counts));
                 current.push(broker);
             }
@@ -252,7 +252,7 @@ async fn follow(server: Weak<Server>, node: Node, peer: NodeId) {
             brokers = current;
         }
 
-        drop(server);
+        drop(core);
         sleep(pause).await;
     }
     brokers.iter().for_each(|broker| broker.set_remote(peer.0, None));
@@ -264,17 +264,17 @@ async fn ask<T: DeserializeOwned>(node: &Node, peer: NodeId, request: &Request) 
 }
 
 /// Returns the other nodes that are up.
-fn running_peers(server: &Server) -> Vec<NodeId> {
-    let own = server.node().map(Node::id);
-    let routing = server.routing();
+fn running_peers(core: &Core) -> Vec<NodeId> {
+    let own = core.node().map(Node::id);
+    let routing = core.routing();
     let peers = routing.map().into_iter().flat_map(|map| map.nodes.keys().copied());
     peers.filter(|id| Some(*id) != own && routing.liveness().health(*id) == Health::Up).collect()
 }
 
 /// Asks the other nodes that are up, and returns the answers that arrive in time.
-async fn ask_all<T: DeserializeOwned>(server: &Server, request: &Request) -> Vec<(NodeId, T)> {
-    let Some(node) = server.node() else { return Vec::new() };
-    let answers = running_peers(server).into_iter().map(|peer| async move {
+async fn ask_all<T: DeserializeOwned>(core: &Core, request: &Request) -> Vec<(NodeId, T)> {
+    let Some(node) = core.node() else { return Vec::new() };
+    let answers = running_peers(core).into_iter().map(|peer| async move {
         Some((peer, timeout(ANSWER_MAX, ask::<T>(node, peer, request)).await.ok()??))
     });
     join_all(answers).await.into_iter().flatten().collect()
@@ -287,12 +287,12 @@ pub(crate) async fn committed_by_leader(node: &Node, group: &Group) -> Option<In
 }
 
 /// Waits for the writes in progress in the groups that this node leads, and returns their ids.
-pub(crate) async fn finish_writes(server: &Server) -> Option<Vec<u64>> {
-    let mut stores = server.stores();
+pub(crate) async fn finish_writes(core: &Core) -> Option<Vec<u64>> {
+    let mut stores = core.stores();
     stores.retain(|store| store.is_leader());
 
     let finished = join_all(stores.iter().map(|store| store.finish_writes()));
-    let finished = timeout(server.write_timeout(), finished).await.ok()?;
+    let finished = timeout(core.write_timeout(), finished).await.ok()?;
     let ids = stores.iter().map(|store| store.id().0);
     finished.into_iter().all(|is_finished| is_finished).then(|| ids.collect())
 }
@@ -302,23 +302,23 @@ pub(crate) async fn finish_writes(server: &Server) -> Option<Vec<u64>> {
 ///
 /// A leader's executor enforces the pause for the nodes that were not told. The followers are told
 /// so that it outlasts a change of leader.
-pub(crate) async fn pause_others(server: &Server, timeout_ms: u64) -> bool {
-    let answers = ask_all::<Vec<u64>>(server, &Request::Pause(timeout_ms)).await;
+pub(crate) async fn pause_others(core: &Core, timeout_ms: u64) -> bool {
+    let answers = ask_all::<Vec<u64>>(core, &Request::Pause(timeout_ms)).await;
     let has_answered = |peer: &NodeId| answers.iter().any(|(node, _)| node == peer);
-    let is_known_to_all = running_peers(server).iter().all(has_answered);
+    let is_known_to_all = running_peers(core).iter().all(has_answered);
     if timeout_ms == 0 || !is_known_to_all {
         return is_known_to_all;
     }
 
-    let Some(mut paused) = finish_writes(server).await else { return false };
+    let Some(mut paused) = finish_writes(core).await else { return false };
     paused.extend(answers.into_iter().flat_map(|(_, led)| led));
-    server.routing().map().is_some_and(|map| map.groups.keys().all(|id| paused.contains(&id.0)))
+    core.routing().map().is_some_and(|map| map.groups.keys().all(|id| paused.contains(&id.0)))
 }
 
 /// Returns the lines of `CLIENT LIST` from the other nodes, each with whether it is a subscriber's.
-pub(crate) async fn clients(server: &Server) -> Vec<(String, bool)> {
+pub(crate) async fn clients(core: &Core) -> Vec<(String, bool)> {
     let mut all = Vec::new();
-    for (node, lines) in ask_all::<Vec<(String, bool)>>(server, &Request::Clients).await {
+    for (node, lines) in ask_all::<Vec<(String, bool)>>(core, &Request::Clients).await {
         all.extend(lines.into_iter().filter_map(|(line, is_subscribed)| {
             // Each node counts from 1. With that id, `CLIENT KILL` would hit a client of this node.
             let (id, rest) = line.strip_prefix("id=")?.split_once(' ')?;
@@ -331,9 +331,9 @@ pub(crate) async fn clients(server: &Server) -> Vec<(String, bool)> {
 
 /// Adds up the keys of all groups of a database whose leaders answer, and the figures of the other
 /// nodes that answer.
-pub(crate) async fn totals(server: &Server, database: &str) -> (KeyCounts, Figures) {
+pub(crate) async fn totals(core: &Core, database: &str) -> (KeyCounts, Figures) {
     let request = Request::Totals(database.to_owned());
-    let answers = ask_all::<(Vec<(u64, KeyCounts)>, Figures)>(server, &request).await;
+    let answers = ask_all::<(Vec<(u64, KeyCounts)>, Figures)>(core, &request).await;
 
     // A deposed leader may report its group too, so the groups are collected by their ids.
     let (mut groups, mut others) = (BTreeMap::new(), Figures::new());
@@ -344,7 +344,7 @@ pub(crate) async fn totals(server: &Server, database: &str) -> (KeyCounts, Figur
             *sum = sum.saturating_add(value);
         }
     }
-    groups.extend(led_keys(server, database));
+    groups.extend(led_keys(core, database));
 
     let mut sums = vec![(0, 0); DATABASE_COUNT];
     for counts in groups.values() {

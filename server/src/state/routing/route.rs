@@ -14,7 +14,7 @@ use strandline_redis::slots::{Closed, Ownership};
 use strandline_replication::cluster::{DEFAULT_DATABASE, Database};
 
 use super::Routing;
-use crate::state::Server;
+use crate::state::Core;
 use crate::state::Store;
 
 /// The reply to a command that needs a replica on this node when there is none.
@@ -122,21 +122,21 @@ impl Route {
     }
 
     /// Returns the address at which this client reaches a node that announces `address`.
-    pub fn address(&self, server: &Server, node: NodeId, address: &str) -> String {
-        server.peers.address(node, address, self.is_tls)
+    pub fn address(&self, core: &Core, node: NodeId, address: &str) -> String {
+        core.peers.address(node, address, self.is_tls)
     }
 
     /// Selects the store for commands without keys, at the start of a pipeline.
-    pub fn begin(&mut self, server: &Server) {
+    pub fn begin(&mut self, core: &Core) {
         if self.store.as_ref().is_some_and(|store| store.is_standalone()) {
             return;
         }
         // This is a short cut for the default database of an ordinary cluster.
-        let first = server.store(GroupId::FIRST).filter(|store| {
+        let first = core.store(GroupId::FIRST).filter(|store| {
             self.named.is_none() && store.database() == DEFAULT_DATABASE && !store.is_sharded()
         });
-        self.is_sharded = first.is_none() && server.is_sharded(self.database());
-        self.store = first.or_else(|| server.serving(self.database()).into_iter().next());
+        self.is_sharded = first.is_none() && core.is_sharded(self.database());
+        self.store = first.or_else(|| core.serving(self.database()).into_iter().next());
         self.is_leaving = self.get().is_some_and(|store| store.group().is_leaving());
         self.was_direct |= self.is_direct();
         self.checked = None;
@@ -153,16 +153,16 @@ impl Route {
     /// # Errors
     ///
     /// If it does not exist. Nothing has changed then.
-    pub fn select(&mut self, server: &Server, name: &str) -> Result<(), CommandError> {
+    pub fn select(&mut self, core: &Core, name: &str) -> Result<(), CommandError> {
         let is_default = name == DEFAULT_DATABASE;
-        if !is_default && server.routing().database(name).is_none() {
+        if !is_default && core.routing().database(name).is_none() {
             let text = format!("ERR database {} does not exist", name.escape_debug());
             return Err(CommandError::Other(text.into()));
         }
         self.named =
-            (!is_default).then(|| Named { name: name.to_owned(), broker: server.broker_of(name) });
+            (!is_default).then(|| Named { name: name.to_owned(), broker: core.broker_of(name) });
         self.was_direct = false;
-        self.begin(server);
+        self.begin(core);
         Ok(())
     }
 
@@ -177,8 +177,8 @@ impl Route {
     }
 
     /// The subscriptions of the selected database.
-    pub fn broker<'a>(&'a self, server: &'a Server) -> &'a Arc<Broker> {
-        self.named.as_ref().map_or(&server.broker, |named| &named.broker)
+    pub fn broker<'a>(&'a self, core: &'a Core) -> &'a Arc<Broker> {
+        self.named.as_ref().map_or(&core.broker, |named| &named.broker)
     }
 
     /// Whether every command uses the current store, so that keys need not be examined.
@@ -239,10 +239,10 @@ impl Route {
     /// Returns whether a command may wait longer for a transient miss to pass. The limit is half of
     /// the write timeout. Once it is reached, the rest of the pipeline does not wait either.
     /// Nothing waits on a node that is stopping.
-    pub fn may_wait(&mut self, server: &Server) -> bool {
+    pub fn may_wait(&mut self, core: &Core) -> bool {
         self.checked = None;
         let waited = self.waiting_since.get_or_insert_with(Instant::now).elapsed();
-        waited < server.write_timeout() / 2 && !server.shutdown.is_asked()
+        waited < core.write_timeout() / 2 && !core.shutdown.is_asked()
     }
 
     /// Records that a command no longer waits.
@@ -255,32 +255,32 @@ impl Route {
     /// # Errors
     ///
     /// The redirection to another node, or the reason why no node can execute the command.
-    pub fn find(&self, server: &Server, slot: u16, need: Need) -> Result<Arc<Store>, Miss> {
-        let (routing, name) = (server.routing(), self.database());
+    pub fn find(&self, core: &Core, slot: u16, need: Need) -> Result<Arc<Store>, Miss> {
+        let (routing, name) = (core.routing(), self.database());
         let Some(database) = routing.database(name) else {
-            return Err(self.miss_database(server));
+            return Err(self.miss_database(core));
         };
         // Another node may have assigned the slots a moment ago.
         let owner = database.slots.owner(slot).ok_or_else(|| Miss::transient(NOT_SERVED))?;
-        if !routing.is_complete(name) && server.live.needs_all_slots.load(Ordering::Relaxed) {
+        if !routing.is_complete(name) && core.live.needs_all_slots.load(Ordering::Relaxed) {
             return Err(Miss::transient(INCOMPLETE));
         }
         let local = match database.is_sharded {
-            true => local_owner(server, name, slot, need)?,
-            false => server.serving(name).pop().filter(|store| !store.group().is_leaving()),
+            true => local_owner(core, name, slot, need)?,
+            false => core.serving(name).pop().filter(|store| !store.group().is_leaving()),
         };
         match local {
             Some(store) if need == Need::Write && lacks_copies(&store, &routing, database) => {
                 Err(Miss::transient(TOO_FEW_COPIES))
             }
             Some(store) => Ok(store),
-            None => Err(redirect(self, server, &routing, database, slot, owner)),
+            None => Err(redirect(self, core, &routing, database, slot, owner)),
         }
     }
 
     /// Returns the miss for a database that this node's map does not have.
-    fn miss_database(&self, server: &Server) -> Miss {
-        let Some(absence) = server.absence() else {
+    fn miss_database(&self, core: &Core) -> Miss {
+        let Some(absence) = core.absence() else {
             return match &self.named {
                 Some(Named { name, .. }) => {
                     Miss::permanent(format!("ERR database {name} has been dropped"))
@@ -290,9 +290,9 @@ impl Route {
         };
 
         // A node with a list usually has its cluster a moment after its start.
-        match server.node() {
+        match core.node() {
             Some(_) => Miss::permanent(format!("CLUSTERDOWN {absence}")),
-            None if server.config().join.is_some() => {
+            None if core.config().join.is_some() => {
                 Miss::transient(format!("CLUSTERDOWN {absence}"))
             }
             None => Miss::permanent(NOT_SERVED),
@@ -304,8 +304,8 @@ impl Route {
     /// # Errors
     ///
     /// If this node serves no slots, or only as a replica and the command writes.
-    pub fn find_own(&self, server: &Server, need: Need) -> Result<Arc<Store>, Miss> {
-        match server.serving(self.database()).into_iter().next() {
+    pub fn find_own(&self, core: &Core, need: Need) -> Result<Arc<Store>, Miss> {
+        match core.serving(self.database()).into_iter().next() {
             Some(store) if need == Need::Write && !store.is_leader() => {
                 Err(Miss::permanent(DEMOTED))
             }
@@ -320,15 +320,14 @@ impl Route {
     ///
     /// If it has no map yet, or a group that is listed under it has no leader. A `write` is also refused if this
     /// node leads nothing but should, because the client probably knows an older topology.
-    pub fn check_all(&self, server: &Server, is_write: bool) -> Result<(), Miss> {
-        let (routing, name) = (server.routing(), self.database());
-        if server.node().is_none() && server.config().join.is_none() {
+    pub fn check_all(&self, core: &Core, is_write: bool) -> Result<(), Miss> {
+        let (routing, name) = (core.routing(), self.database());
+        if core.node().is_none() && core.config().join.is_none() {
             return Ok(());
         }
-        let (node, map) =
-            server.node().zip(routing.map()).ok_or_else(|| self.miss_database(server))?;
+        let (node, map) = core.node().zip(routing.map()).ok_or_else(|| self.miss_database(core))?;
         let groups = routing.database(name).map(|it| it.slots.groups()).unwrap_or_default();
-        let is_led = |group: &GroupId| server.store(*group).is_some_and(|store| store.is_leader());
+        let is_led = |group: &GroupId| core.store(*group).is_some_and(|store| store.is_leader());
         let is_listed_here = |group: &&GroupId| routing.owner(**group) == Some(node.id());
         if !groups.iter().filter(is_listed_here).all(is_led) {
             return Err(Miss::transient(NO_LEADER));
@@ -340,22 +339,22 @@ impl Route {
 
     /// Returns the reply that sends a client to the node where its command belongs now. It is for a
     /// command that cannot change its store, so that node may be this one.
-    pub fn moved_here(&self, server: &Server, slot: u16) -> String {
-        let routing = server.routing();
-        let own = server.node().and_then(|node| Some((node.id(), routing.address(node.id())?)));
-        own.map_or(NO_REPLICA.to_owned(), |(id, own)| moved(slot, &self.address(server, id, own)))
+    pub fn moved_here(&self, core: &Core, slot: u16) -> String {
+        let routing = core.routing();
+        let own = core.node().and_then(|node| Some((node.id(), routing.address(node.id())?)));
+        own.map_or(NO_REPLICA.to_owned(), |(id, own)| moved(slot, &self.address(core, id, own)))
     }
 }
 
 /// Returns the store in which the slot is open. The groups know that earlier than the map does.
 fn local_owner(
-    server: &Server,
+    core: &Core,
     database: &str,
     slot: u16,
     need: Need,
 ) -> Result<Option<Arc<Store>>, Miss> {
     let mut miss = None;
-    for store in server.stores().into_iter().filter(|store| store.database() == database) {
+    for store in core.stores().into_iter().filter(|store| store.database() == database) {
         let Some(ownership) = store.redis().slots.ownership() else { continue };
         match ownership.check(slot) {
             Ok(()) if store.is_leader() || need == Need::Replica && store.has_data() => {
@@ -373,19 +372,19 @@ fn local_owner(
 /// Returns the miss for a slot that is not open on this node, and that the map gives to `owner`.
 fn redirect(
     route: &Route,
-    server: &Server,
+    core: &Core,
     routing: &Routing,
     database: &Database,
     slot: u16,
     mut owner: GroupId,
 ) -> Miss {
     // The source of a move gives up a slot before the map records the end of the move.
-    if server.store(owner).is_some_and(|store| store.is_leader())
+    if core.store(owner).is_some_and(|store| store.is_leader())
         && let Some(found) = database.moves.iter().find(|one| one.slots.contains(slot))
     {
         owner = found.to;
     }
-    let own = server.node().map(|node| node.id());
+    let own = core.node().map(|node| node.id());
     let Some(leader) = routing.leader(owner) else { return Miss::transient(NO_LEADER) };
     let Some(address) = routing.address(leader).filter(|_| Some(leader) != own) else {
         return Miss::transient(Closed { slot, is_sealed: true }.to_string());
@@ -398,8 +397,8 @@ fn redirect(
         routing.map().zip(own).and_then(|(map, own)| map.groups.get(&owner)?.placement_on(own));
     let is_opening =
         !database.is_sharded && placement.is_some_and(|placement| !placement.is_witness);
-    let lacks_port = route.is_tls && !server.peers.knows(leader);
-    let text = moved(slot, &route.address(server, leader, address));
+    let lacks_port = route.is_tls && !core.peers.knows(leader);
+    let text = moved(slot, &route.address(core, leader, address));
     Miss { text, is_transient: is_suspected || is_opening || lacks_port }
 }
 

@@ -6,21 +6,21 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use strandline_redis::commands::table::COMMANDS;
 
 use super::CommandStats;
-use crate::state::Server;
+use crate::state::Core;
 use crate::state::client::Activity;
 
 /// Values by the names of their fields in `INFO`.
 pub(crate) type Figures = BTreeMap<String, u64>;
 
 /// The name of a field, and the function that measures it on this node.
-type Figure = (&'static str, fn(&Server) -> u64);
+type Figure = (&'static str, fn(&Core) -> u64);
 
 /// The numbers of connections.
 pub(crate) const CLIENTS: &[Figure] = &[
-    ("connected_clients", |server| server.clients.count() as u64),
-    ("maxclients", |server| server.config().maxclients as u64),
-    ("blocked_clients", |server| count_clients(server, |it| it.waiter.is_some())),
-    ("tracking_clients", |server| count_clients(server, |it| it.tracking.is_some())),
+    ("connected_clients", |core| core.clients.count() as u64),
+    ("maxclients", |core| core.config().maxclients as u64),
+    ("blocked_clients", |core| count_clients(core, |it| it.waiter.is_some())),
+    ("tracking_clients", |core| count_clients(core, |it| it.tracking.is_some())),
 ];
 
 /// Amounts of memory, in bytes.
@@ -28,33 +28,33 @@ pub(crate) const MEMORY: &[Figure] = &[
     ("used_memory", |_| resident_bytes()),
     ("used_memory_rss", |_| resident_bytes()),
     ("used_memory_peak", |_| peak_resident_bytes().max(resident_bytes())),
-    ("used_memory_engine", |server| engine_bytes(server).unwrap_or(0)),
-    ("maxmemory", |server| server.config().memory_budget()),
+    ("used_memory_engine", |core| engine_bytes(core).unwrap_or(0)),
+    ("maxmemory", |core| core.config().memory_budget()),
 ];
 
 /// The counters of the section `stats`.
 pub(crate) const COUNTERS: &[Figure] = &[
-    ("total_commands_processed", |server| server.stats.calls()),
-    ("total_connections_received", |server| load(&server.stats.connections)),
-    ("rejected_connections", |server| load(&server.stats.rejected_connections)),
-    ("total_net_input_bytes", |server| load(&server.stats.input_bytes)),
-    ("total_net_output_bytes", |server| load(&server.stats.output_bytes)),
-    ("expired_keys", |server| load(&server.stats.expired_keys)),
-    ("keyspace_hits", |server| load(&server.stats.hits)),
-    ("keyspace_misses", |server| load(&server.stats.misses)),
-    ("total_error_replies", |server| load(&server.stats.errors)),
-    ("unknown_outcomes", |server| load(&server.stats.unknown_outcomes)),
-    ("evicted_clients", |server| load(&server.stats.evicted_clients)),
-    ("instantaneous_ops_per_sec", |server| load(&server.stats.calls_per_second)),
+    ("total_commands_processed", |core| core.stats.calls()),
+    ("total_connections_received", |core| load(&core.stats.connections)),
+    ("rejected_connections", |core| load(&core.stats.rejected_connections)),
+    ("total_net_input_bytes", |core| load(&core.stats.input_bytes)),
+    ("total_net_output_bytes", |core| load(&core.stats.output_bytes)),
+    ("expired_keys", |core| load(&core.stats.expired_keys)),
+    ("keyspace_hits", |core| load(&core.stats.hits)),
+    ("keyspace_misses", |core| load(&core.stats.misses)),
+    ("total_error_replies", |core| load(&core.stats.errors)),
+    ("unknown_outcomes", |core| load(&core.stats.unknown_outcomes)),
+    ("evicted_clients", |core| load(&core.stats.evicted_clients)),
+    ("instantaneous_ops_per_sec", |core| load(&core.stats.calls_per_second)),
 ];
 
 /// Returns all figures of this node.
-pub(crate) fn all(server: &Server) -> Figures {
+pub(crate) fn all(core: &Core) -> Figures {
     let figures = [CLIENTS, MEMORY, COUNTERS].into_iter().flatten();
     let mut all: Figures =
-        figures.map(|(name, measure)| ((*name).to_owned(), measure(server))).collect();
+        figures.map(|(name, measure)| ((*name).to_owned(), measure(core))).collect();
 
-    for (command, stats) in COMMANDS.iter().zip(&server.stats.commands) {
+    for (command, stats) in COMMANDS.iter().zip(&core.stats.commands) {
         let counts = COMMAND_FIELDS.iter().zip(of_command(command.name, stats, None));
         let used = counts.filter(|(_, count)| *count > 0);
         all.extend(used.map(|(field, count)| (command_figure(command.name, field), count)));
@@ -83,11 +83,11 @@ pub(crate) fn of_command(name: &str, stats: &CommandStats, others: Option<&Figur
 /// Returns the names and the values of `figures`: those of this node plus those in `others`.
 pub(crate) fn added_up(
     figures: &[Figure],
-    server: &Server,
+    core: &Core,
     others: Option<&Figures>,
 ) -> Vec<(&'static str, u64)> {
     let of_others = |name: &str| others.and_then(|others| others.get(name)).copied().unwrap_or(0);
-    let sum = |(name, measure): &Figure| (*name, measure(server).saturating_add(of_others(name)));
+    let sum = |(name, measure): &Figure| (*name, measure(core).saturating_add(of_others(name)));
     figures.iter().map(sum).collect()
 }
 
@@ -95,13 +95,13 @@ fn load(counter: &AtomicU64) -> u64 {
     counter.load(Ordering::Relaxed)
 }
 
-fn count_clients(server: &Server, is_counted: fn(&Activity) -> bool) -> u64 {
-    server.clients.all().iter().filter(|client| is_counted(&client.activity())).count() as u64
+fn count_clients(core: &Core, is_counted: fn(&Activity) -> bool) -> u64 {
+    core.clients.all().iter().filter(|client| is_counted(&client.activity())).count() as u64
 }
 
-fn engine_bytes(server: &Server) -> Option<u64> {
+fn engine_bytes(core: &Core) -> Option<u64> {
     // All stores share one budget.
-    Some(server.stores().first()?.db().memory_budget()?.usage().total() as u64)
+    Some(core.stores().first()?.db().memory_budget()?.usage().total() as u64)
 }
 
 /// Returns the resident memory of the process, or 0 if the system does not report it.

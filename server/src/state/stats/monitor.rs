@@ -2,24 +2,35 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicU64;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
 use super::history::History;
+use crate::state::backups::Backups;
+use crate::state::cluster::ClusterState;
 use crate::state::events::Mode;
+use crate::state::overload::Overload;
+use crate::state::routing::Breakers;
+use crate::state::{Core, StandaloneStore};
 
 /// A connection thread that has not run for this long is stuck.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
 
-/// The observations that the monitor thread shares with the others.
-#[derive(Debug, Default)]
+/// The features that the monitor reports on, and what it has observed.
+#[derive(Debug)]
 pub struct Monitor {
-    /// Delivered and dropped alerts.
-    pub alerts: AlertCounters,
-    observed: Mutex<Observed>,
+    pub(crate) core: Arc<Core>,
+    pub(crate) standalone: Option<Arc<StandaloneStore>>,
+    pub(crate) cluster: Arc<ClusterState>,
+    pub(crate) backups: Arc<Backups>,
+    pub(crate) breakers: Arc<Breakers>,
+    pub(crate) overload: Arc<Overload>,
+    /// The counters of the alert channels.
+    pub(crate) alerts: AlertCounters,
+    pub(crate) observed: Mutex<Observed>,
 }
 
 #[derive(Debug, Default)]

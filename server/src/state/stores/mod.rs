@@ -4,6 +4,7 @@ pub mod ownership;
 pub mod position;
 pub(super) mod read_failures;
 pub mod replication;
+mod role;
 mod standalone;
 mod store;
 
@@ -13,6 +14,8 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use strandline_engine::View;
 use strandline_node::GroupId;
 
+pub(crate) use role::Role;
+pub use role::admission_flags;
 pub use standalone::StandaloneStore;
 pub use store::{Deletion, Store};
 
@@ -20,19 +23,19 @@ pub use store::{Deletion, Store};
 #[derive(Debug, Default)]
 pub struct Stores {
     /// The store of a standalone server. It never changes, so hot paths reach it without a lock.
-    standalone: Option<Arc<StandaloneStore>>,
+    standalone: Option<Arc<Store>>,
     all: RwLock<BTreeMap<GroupId, Arc<Store>>>,
 }
 
 impl Stores {
     /// Creates the set of a standalone server.
-    pub fn of(store: StandaloneStore) -> Self {
-        let all = RwLock::new(BTreeMap::from([(store.id(), store.store().clone())]));
-        Self { standalone: Some(Arc::new(store)), all }
+    pub fn of(store: Arc<Store>) -> Self {
+        let all = RwLock::new(BTreeMap::from([(store.id(), store.clone())]));
+        Self { standalone: Some(store), all }
     }
 
     /// Returns the store of a standalone server.
-    pub fn standalone(&self) -> Option<&Arc<StandaloneStore>> {
+    pub fn standalone(&self) -> Option<&Arc<Store>> {
         self.standalone.as_ref()
     }
 
@@ -62,6 +65,12 @@ impl Stores {
             Some(store) => store.group().flush(),
             None => self.read().values().for_each(|store| store.group().flush()),
         }
+    }
+
+    /// Delivers the finished writes of a log that the connection threads drive. Returns whether they
+    /// must then [`flush`](Self::flush).
+    pub(crate) fn poll_completions(&self) -> bool {
+        self.standalone.as_ref().is_some_and(|store| store.group().poll_completions())
     }
 
     fn read(&self) -> RwLockReadGuard<'_, BTreeMap<GroupId, Arc<Store>>> {

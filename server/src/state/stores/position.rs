@@ -16,7 +16,7 @@ use strandline_engine::{Entry, Index};
 use strandline_node::GroupId;
 use strandline_wal::Lsn;
 
-use super::{StandaloneStore, Store};
+use super::Store;
 
 /// An entry in the history of a group. Its text is `GROUP/INDEX/TIME/ORIGIN`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,36 +32,22 @@ pub struct Position {
 }
 
 impl Position {
-    /// Returns the position of a committed entry. `standalone` is the same store, on a standalone
-    /// server. Without `time_ms`, this reads the log.
-    pub(crate) fn of(
-        store: &Store,
-        standalone: Option<&StandaloneStore>,
-        (index, time_ms): (Index, Option<u64>),
-    ) -> Position {
-        let origin = match standalone {
-            Some(store) => {
-                store.replication().history().at(index).map(|one| format!("{:x}", one.id))
-            }
-            None => store.group().status().cluster.map(|status| status.nodes.cluster.to_string()),
-        };
+    /// Returns the position of a committed entry. Without `time_ms`, this reads the log.
+    pub(crate) fn of(store: &Store, (index, time_ms): (Index, Option<u64>)) -> Position {
+        let origin = store.origin_of(index);
         let time_ms = time_ms.or_else(|| logged_time_ms(store, index));
         Position { group: store.id(), index, time_ms, origin: origin.unwrap_or_default() }
     }
 
     /// Checks that a store of the same group has this entry. This reads the log.
-    pub(crate) fn check(
-        &self,
-        store: &Store,
-        standalone: Option<&StandaloneStore>,
-    ) -> Result<(), Divergence> {
+    pub(crate) fn check(&self, store: &Store) -> Result<(), Divergence> {
         // Nothing has been copied from an empty log.
         if self.index == Index(0) {
             return Ok(());
         }
 
         let applied = store.db().applied();
-        let own = Position::of(store, standalone, (self.index, None));
+        let own = Position::of(store, (self.index, None));
         if own.origin != self.origin || own.origin.is_empty() {
             return Err(Divergence::Origin);
         }

@@ -2,18 +2,23 @@
 
 use std::ops::Deref;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
+use std::time::Duration;
 
-use strandline_engine::{DbOptions, Result};
+use strandline_engine::{DbOptions, Index, Result};
 use strandline_node::Group;
 use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_wal::disk::{Disk, RealDisk};
 
+use super::ownership;
+use super::replication::link_state::LinkState;
 use super::replication::replicas::Replicas;
 use super::replication::state_file::StateFile;
 use super::replication::{ReplicationState, full_sync, state};
-use super::{Store, ownership};
+use crate::config::{ConfigError, Origin};
+use crate::state::stores::{Role, admission_flags};
+use crate::state::{Core, Store};
 
 /// The only store of a standalone server. Code for `REPLICAOF` takes this type, so it cannot run on
 /// a cluster node. It dereferences to the [`Store`].
@@ -21,7 +26,7 @@ use super::{Store, ownership};
 pub struct StandaloneStore {
     store: Arc<Store>,
     replication: Arc<ReplicationState>,
-    replicas: Replicas,
+    replicas: Arc<Replicas>,
 }
 
 impl Deref for StandaloneStore {
@@ -67,8 +72,10 @@ impl StandaloneStore {
 
         let replication = Arc::new(ReplicationState::new(file));
         let store = Store::new(group, redis, DEFAULT_DATABASE.to_owned(), disk, dir.to_path_buf());
-        let store = Arc::new(store.with_role(replication.clone()));
-        Ok(Self { store, replication, replicas: Replicas::default() })
+        let replicas = Arc::<Replicas>::default();
+        let role =
+            PrimaryOrReplica { replication: replication.clone(), replicas: replicas.clone() };
+        Ok(Self { store: Arc::new(store.with_role(Box::new(role))), replication, replicas })
     }
 
     /// The store itself.
@@ -84,5 +91,86 @@ impl StandaloneStore {
     /// The `REPLICAOF` replicas of this node.
     pub fn replicas(&self) -> &Replicas {
         &self.replicas
+    }
+
+    /// Recomputes which commands are refused because of the replication state. It is called after
+    /// each change of that state and several times a second.
+    pub fn refresh_admission(&self, core: &Core) {
+        let replication = self.replication();
+        // The disk may still be full.
+        let _ = replication.save_deferred();
+        let (wanted, lag_s, serves_stale) = {
+            let config = core.config();
+            (
+                config.min_replicas_to_write,
+                config.min_replicas_max_lag,
+                config.replica_serve_stale_data,
+            )
+        };
+        let is_replica = replication.admission_flags() & admission_flags::READ_ONLY != 0;
+        let replicas = self.replicas();
+        let is_alone = !is_replica
+            && wanted > 0
+            && lag_s > 0
+            && replicas.responsive(Duration::from_secs(lag_s)) < wanted;
+        replication.set(admission_flags::NO_REPLICAS, is_alone);
+        // A primary is also read-only during a failover, but its data is not stale.
+        let is_stale = replication.follows().is_some()
+            && !serves_stale
+            && !matches!(replication.link(), LinkState::Up { .. });
+        replication.set(admission_flags::STALE, is_stale);
+    }
+
+    /// Saves the password of the primary. A replica uses the saved one, so a change of `masterauth`
+    /// fails if this does.
+    pub(crate) fn save_masterauth(&self, password: &str) -> std::result::Result<(), ConfigError> {
+        self.replication.set_password(password).map_err(|error| ConfigError::Invalid {
+            name: "masterauth",
+            value: String::new(),
+            expected: format!("it cannot be saved: {error}; nothing has changed"),
+            origin: Origin::Command,
+        })
+    }
+}
+
+/// Tells the store what `REPLICAOF` lets it do.
+#[derive(Debug)]
+struct PrimaryOrReplica {
+    replication: Arc<ReplicationState>,
+    replicas: Arc<Replicas>,
+}
+
+impl Role for PrimaryOrReplica {
+    fn admission_flags(&self) -> u8 {
+        self.replication.admission_flags()
+    }
+
+    fn may_clean_up(&self, store: &Store) -> bool {
+        let role = &self.replication;
+
+        // A restarted primary can still become a replica of its successor as long as it has
+        // appended nothing, so it waits a while for a sign that it has none.
+        let newest = role.history().newest();
+        let is_unused = newest.is_some_and(|newest| newest.first.0 > store.db().log().last().0);
+        // On a full disk, clients may be unable to write before housekeeping has freed space.
+        let must_wait = is_unused && role.awaits_replica() && !store.is_disk_full();
+        let blocking = admission_flags::READ_ONLY | admission_flags::NO_TIMELINE;
+        !must_wait && role.admission_flags() & blocking == 0
+    }
+
+    fn hold(&self) -> MutexGuard<'_, ()> {
+        self.replication.appending()
+    }
+
+    fn is_copy(&self) -> bool {
+        self.replication.follows().is_some()
+    }
+
+    fn copies_of(&self, index: Index) -> usize {
+        self.replicas.having(index)
+    }
+
+    fn origin_of(&self, index: Index) -> Option<u128> {
+        self.replication.history().at(index).map(|timeline| timeline.id)
     }
 }

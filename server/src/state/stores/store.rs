@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use strandline_engine::{Db, EntryHeader, EntryKind, View};
+use strandline_engine::{Db, EntryHeader, EntryKind, Index, View};
 use strandline_node::{Group, GroupId, MemberRole};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::executor::OPCODE_RELEASE;
@@ -13,8 +13,7 @@ use strandline_redis::executor::machine::Shared;
 use strandline_redis::request::{self, Envelope};
 use strandline_wal::disk::{Disk, SyncMethod};
 
-use crate::state::stores::replication::ReplicationState;
-use crate::state::stores::replication::state::admission_flags;
+use super::{Role, admission_flags};
 
 /// How long housekeeping waits for one of its entries before it attends to its other duties.
 const HOUSEKEEPING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -37,7 +36,7 @@ pub struct Store {
     database: String,
     redis: Arc<Shared>,
     /// The role of a standalone server, which decides whether it may clean up.
-    role: Option<Arc<ReplicationState>>,
+    role: Option<Box<dyn Role>>,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     /// The backlogs that are not empty, and when they were measured.
@@ -58,7 +57,7 @@ impl Store {
     }
 
     /// Makes this the store of a standalone server with the given role.
-    pub(super) fn with_role(self, role: Arc<ReplicationState>) -> Store {
+    pub(crate) fn with_role(self, role: Box<dyn Role>) -> Store {
         Store { role: Some(role), ..self }
     }
 
@@ -110,7 +109,7 @@ impl Store {
         &self.group
     }
 
-    /// Whether this is a standalone server. Only those take part in `REPLICAOF` replication.
+    /// Whether this is a standalone server. Its store has a local log, and is never removed.
     pub fn is_standalone(&self) -> bool {
         self.role.is_some()
     }
@@ -179,6 +178,24 @@ impl Store {
             (deletions, Instant::now());
     }
 
+    /// The role of the store of a standalone server.
+    pub(crate) fn role(&self) -> Option<&dyn Role> {
+        self.role.as_deref()
+    }
+
+    /// Counts the copies of the entry at `index` on servers that are not members of the group.
+    pub(crate) fn outside_copies(&self, index: Index) -> usize {
+        self.role.as_ref().map_or(0, |role| role.copies_of(index))
+    }
+
+    /// Names the history to which the entry at `index` belongs: its timeline, or else the cluster.
+    pub(crate) fn origin_of(&self, index: Index) -> Option<String> {
+        match &self.role {
+            Some(role) => role.origin_of(index).map(|id| format!("{id:x}")),
+            None => self.group.status().cluster.map(|status| status.nodes.cluster.to_string()),
+        }
+    }
+
     /// Whether this node leads the group and follows no other server.
     pub fn is_primary(&self) -> bool {
         let flags = self.role.as_ref().map_or(0, |role| role.admission_flags());
@@ -187,16 +204,7 @@ impl Store {
 
     /// Whether this node may change data that no client has asked it to change.
     pub fn may_clean_up(&self) -> bool {
-        let Some(role) = &self.role else { return true };
-
-        // A restarted primary can still become a replica of its successor as long as it has
-        // appended nothing, so it waits a while for a sign that it has none.
-        let newest = role.history().newest();
-        let is_unused = newest.is_some_and(|newest| newest.first.0 > self.db().log().last().0);
-        // On a full disk, clients may be unable to write before housekeeping has freed space.
-        let must_wait = is_unused && role.awaits_replica() && !self.is_disk_full();
-        let blocking = admission_flags::READ_ONLY | admission_flags::NO_TIMELINE;
-        !must_wait && role.admission_flags() & blocking == 0
+        self.role.as_ref().is_none_or(|role| role.may_clean_up(self))
     }
 
     /// Waits until the requests that have reached the executor are complete. Returns false if that
@@ -217,7 +225,7 @@ impl Store {
     /// if another node is responsible for housekeeping.
     pub fn propose_housekeeping(&self, request: &[u8]) -> bool {
         // The executor appends later, so a change of role must wait for the outcome.
-        let _appending = self.role.as_ref().map(|role| role.appending());
+        let _appending = self.role.as_ref().map(|role| role.hold());
         if !self.may_clean_up() || !self.group.status().is_leader {
             return false;
         }

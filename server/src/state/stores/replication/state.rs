@@ -18,20 +18,9 @@ use super::link_state::LinkState;
 use super::state_file::{Content, StateFile};
 use super::timeline::{Timeline, TimelineHistory};
 use crate::config::Target;
+use crate::state::stores::admission_flags;
 
 mod begin;
-
-/// The bits that make connections refuse commands.
-pub mod admission_flags {
-    /// This node is a replica, so writes are refused.
-    pub const READ_ONLY: u8 = 1;
-    /// Too few replicas are responsive, so writes are refused.
-    pub const NO_REPLICAS: u8 = 2;
-    /// This replica has lost its primary and must not serve stale data, so reads are refused.
-    pub const STALE: u8 = 4;
-    /// A full disk has kept this primary from recording its new timeline, so writes are refused.
-    pub const NO_TIMELINE: u8 = 8;
-}
 
 /// Cycles are detected in chains of up to this many replicas.
 const PATH_LEN_MAX: usize = 16;
