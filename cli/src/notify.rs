@@ -1,8 +1,8 @@
 //! `strandline notify test`: checks the alert channels.
 
 use clap::Subcommand;
+use strandline_server::core::events::{Event, Record};
 use strandline_server::monitor::alerts::Channel;
-use strandline_server::state::events::{Event, Record};
 
 use super::config::flags::SettingFlags;
 use super::error::{Error, Result};

@@ -9,11 +9,12 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`runtime`] | start, shutdown, housekeeping and the wiring of the parts |
-//! | [`connection`] | listeners, event loops and the life of a request |
-//! | [`commands`] | the commands that act on a connection, a server or a cluster, and the proxy |
-//! | [`monitor`] | the status, metrics, the dashboard and alerts |
-//! | [`cluster`], [`replicaof`], [`backup`] | membership and slot moves, `REPLICAOF`, and backups |
-//! | [`state`] | stores, routing, users, clients, counters, overload control and the event bus |
+//! | [`connection`] | sockets, the pipeline, the batch and the dispatch of commands |
+//! | [`monitor`] | the status, metrics, the dashboard, alerts and `INFO` |
+//! | [`cluster`], [`replicaof`], `sentinel`, [`backup`], `export` | one feature each, with its state, commands and tasks |
+//! | [`clients`] | logins, transactions, subscriptions, tracking and overload control |
+//! | [`proxy`] | the forwarding of commands to the nodes that own their slots |
+//! | [`core`] | stores, routing, users, counters and events, which all features share |
 //! | [`net`] | sockets, TLS and addresses |
 //! | [`error`] | the reasons why a server cannot start |
 //! | [`config`] | the settings |
@@ -26,16 +27,18 @@ const _: () = assert!(
 );
 
 pub mod backup;
+pub mod clients;
 pub mod cluster;
-pub mod commands;
 pub mod config;
 pub mod connection;
+pub mod core;
 pub mod error;
 mod export;
 #[cfg(test)]
 mod golden;
 pub mod monitor;
 pub mod net;
+pub mod proxy;
 pub mod replicaof;
 pub mod runtime;
-pub mod state;
+mod sentinel;

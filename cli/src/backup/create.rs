@@ -3,7 +3,7 @@
 use clap::Args;
 use indicatif::{HumanBytes, ProgressBar};
 use strandline_client::Reply;
-use strandline_server::state::backups::{JobState, Summary};
+use strandline_server::backup::state::{JobState, Summary};
 
 use super::TICK;
 use crate::cluster::Target;

@@ -16,7 +16,7 @@ use std::process::ExitCode;
 use clap::Args;
 use serde_json::{Value, json};
 use strandline_server::config::quoted;
-use strandline_server::state::stores::replication::state_file;
+use strandline_server::replicaof::store::state_file;
 use strandline_wal::{Lsn, Positions, Salvage, Tail};
 
 use super::store::{OfflineStore, StoreArgs};

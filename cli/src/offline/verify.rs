@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use strandline_backup::RESTORED_FILE;
 use strandline_engine::{ENTRY_HEADER_LEN, inspect_manifest, keyspace_create_entry};
 use strandline_redis::state::apply::KEYSPACES;
-use strandline_server::state::stores::replication::state_file;
+use strandline_server::replicaof::store::state_file;
 use strandline_wal::Tail;
 use strandline_wal::disk::Disk;
 

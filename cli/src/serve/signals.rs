@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use rustix::process::{WaitOptions, wait};
-use strandline_server::commands::Server;
 use strandline_server::config::logging;
+use strandline_server::connection::Server;
 use strandline_server::runtime::start;
 use tokio::signal::unix::{SignalKind, signal};
 

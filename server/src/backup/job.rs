@@ -14,8 +14,8 @@ use strandline_node::clock::Randomness;
 use strandline_node::{GroupId, NodeId, service};
 
 use super::{Message, back_up, candidates, configured_url, groups, open_archiver, schedule};
+use crate::backup::state::{Backups, JobState, Summary, Task, TaskState, lock};
 use crate::config::backup_url;
-use crate::state::backups::{Backups, JobState, Summary, Task, TaskState, lock};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A task is cancelled and forgotten when its job has not polled it for this long.
@@ -188,7 +188,7 @@ impl Task {
             if error.is_some() {
                 // Scripts that use `BGSAVE` look for the failure in `INFO`.
                 let status =
-                    crate::state::backups::Status { error: error.clone(), ..Default::default() };
+                    crate::backup::state::Status { error: error.clone(), ..Default::default() };
                 super::publish_status(&backups, group, url, status);
             }
             let mut state = lock(&running.state);

@@ -11,9 +11,11 @@
 //! | `job` | `BGSAVE` and `BACKUP CREATE` back up all groups now, on whichever nodes have them |
 //! | `restore` | restores all groups into one directory, and makes them agree on their slots |
 
+pub(crate) mod commands;
 pub(crate) mod job;
 pub mod restore;
 mod schedule;
+pub mod state;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,8 +26,8 @@ use strandline_node::backup::{self, Archive, Archiver, Created, Error, Progress,
 use strandline_node::{GroupId, Node, NodeId, clock, service};
 use strandline_replication::cluster::Health;
 
-use crate::state::backups::{Backups, Reporters, SharedArchiver, Status, lock};
-use crate::state::events::Event;
+use crate::backup::state::{Backups, Reporters, SharedArchiver, Status, lock};
+use crate::core::events::Event;
 use job::Poll;
 
 pub(crate) use schedule::{review, stop};
@@ -286,8 +288,8 @@ fn record(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backup::state::TaskState;
     use crate::golden::assert_json;
-    use crate::state::backups::TaskState;
 
     #[test]
     fn a_target_must_have_a_recent_backup_of_every_group() {

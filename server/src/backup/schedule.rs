@@ -19,9 +19,9 @@ use super::{
     announce, back_up, candidates, check_complete, configured_url, groups, have_others_caught_up,
     open_archiver, prune, publish, publish_status,
 };
-use crate::state::Store;
-use crate::state::backups::{Age, Backups, Reporters, SharedArchiver, Status, Worker, lock};
-use crate::state::events::Event;
+use crate::backup::state::{Age, Backups, Reporters, SharedArchiver, Status, Worker, lock};
+use crate::core::Store;
+use crate::core::events::Event;
 
 /// How often a worker checks whether anything is due, and retries after a failure.
 const TICK: Duration = Duration::from_secs(1);
@@ -319,7 +319,7 @@ mod tests {
 
     #[test]
     fn an_archive_is_stalled_unless_it_makes_progress() {
-        let backups = Backups::new(Arc::new(crate::state::Core::new(
+        let backups = Backups::new(Arc::new(crate::core::Core::new(
             Default::default(),
             None,
             Default::default(),

@@ -9,8 +9,8 @@ use strandline_node::{Group, Node};
 use strandline_replication::cluster::{CommitRule, GroupPlan};
 use strandline_replication::{Participation, RecoveryStatus};
 
-use crate::state::cluster::ClusterState;
-use crate::state::routing::peers;
+use crate::cluster::state::ClusterState;
+use crate::core::routing::peers;
 
 /// The interval at which a starting node checks its replicas.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

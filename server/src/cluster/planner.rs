@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use strandline_node::Result;
 
-use crate::state::Core;
+use crate::core::Core;
 
 /// Makes a cluster node take part in automatic repair and balancing.
 pub(crate) fn start(core: &Arc<Core>) -> Result<()> {

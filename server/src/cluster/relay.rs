@@ -14,8 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use strandline_node::{Index, Node, service};
 use strandline_redis::session::{Outlet, Topic};
 
-use crate::state::Core;
-use crate::state::Store;
+use crate::core::{Core, Store};
 
 /// The group, the index and the number of a message within its entry. The group is 0 for a message
 /// that no group has executed.

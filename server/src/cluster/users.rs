@@ -6,7 +6,7 @@ use std::time::Duration;
 use strandline_node::{GroupId, Node, NodeId};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange};
 
-use crate::state::{Core, Store};
+use crate::core::{Core, Store};
 
 /// The longest wait for the first group to confirm a read.
 const CONFIRM_MAX: Duration = Duration::from_millis(500);

@@ -13,9 +13,9 @@ use strandline_redis::encoding::head::PAYLOAD_LEN_MAX;
 use strandline_redis::error::{CommandError, DISK_FULL};
 use strandline_redis::resp::Args;
 
-use crate::commands::ClientState;
+use crate::clients::ClientState;
 use crate::config;
-use crate::state::stores::admission_flags;
+use crate::core::stores::admission_flags;
 
 /// An upper bound on the overhead of one key in a write batch: two prefixes and two operation
 /// headers.
@@ -37,8 +37,7 @@ pub(super) fn admit(
     if !state.login.is_authenticated() && !command.flags.contains(&"no_auth") {
         return Err(CommandError::other(NO_AUTH));
     }
-    if state.is_sentinel && !crate::commands::sentinel::COMMANDS_OF_THE_PORT.contains(&command.name)
-    {
+    if state.is_sentinel && !crate::sentinel::COMMANDS_OF_THE_PORT.contains(&command.name) {
         return Err(CommandError::other("ERR this is the Sentinel port; use the client port"));
     }
     command.check_shape(args)?;

@@ -16,7 +16,7 @@ use strandline_redis::slots::Closed;
 use tokio::time::Instant;
 
 use super::KEPT_LEN_MAX;
-use crate::commands::session::Claim;
+use crate::clients::session::Claim;
 
 /// A batch is full when it has this many requests or [`LEN_MAX`] bytes.
 const REQUESTS_MAX: usize = 1024;

@@ -29,11 +29,10 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::task::{AbortHandle, LocalSet};
 
-use crate::commands::Server;
-use crate::connection::Connection;
 use crate::connection::mailbox::Mailbox;
+use crate::connection::{Connection, Server};
+use crate::core::client::Client;
 use crate::net::socket::Accepted;
-use crate::state::client::Client;
 
 /// A busy thread flushes its appends after this many turns. A turn handles a few dozen requests.
 const TURNS_MAX: u32 = 4;

@@ -11,10 +11,10 @@ use tokio::time::Instant;
 
 use super::parts::{Input, READ_LEN};
 use super::{Connection, KEPT_LEN_MAX, OUTPUT_LEN_MAX, PAUSE_SLICE};
-use crate::commands::proxy::FAREWELL;
-use crate::commands::session::messages::evict_subscriber;
+use crate::clients::session::messages::evict_subscriber;
 use crate::config::OutputLimit;
-use crate::state::overload::UNCOUNTED_LEN;
+use crate::core::memory::UNCOUNTED_LEN;
+use crate::proxy::FAREWELL;
 
 /// The most request bytes buffered for a client that is not reading its replies.
 const UNREAD_LEN_MAX: usize = 256 << 20;

@@ -16,11 +16,11 @@ use tokio::net::{TcpListener, UnixListener};
 use super::descriptors::clients_at_most;
 use super::event_loop::Inbox;
 use crate::config::Config;
+use crate::core::Core;
 use crate::error::{Error, Result};
 use crate::net::addresses::{self, allows_open_access, is_reachable};
 use crate::net::socket::{Accepted, Address};
 use crate::net::tls::ClientTls;
-use crate::state::Core;
 
 /// The pause after a failed accept. The usual cause is a lack of file descriptors, which lasts
 /// until connections close.
@@ -66,7 +66,7 @@ pub(crate) fn check(config: &Config) -> Result<()> {
 /// Fails if clients on other machines could connect without any credentials.
 fn check_protection(config: &Config) -> Result<()> {
     let mut addresses = addresses::endpoints(config)?.into_iter().map(|endpoint| endpoint.address);
-    let is_open = crate::state::auth::allows_anonymous(config)?;
+    let is_open = crate::core::auth::allows_anonymous(config)?;
     match addresses.find(|address| is_open && is_reachable(config, *address)) {
         Some(address) if !allows_open_access(config) => return Err(Error::Public(address)),
         Some(address) => {

@@ -20,6 +20,7 @@
 pub(crate) mod admission;
 mod batch;
 pub mod descriptors;
+pub(crate) mod dispatch;
 pub mod event_loop;
 mod io;
 pub mod listener;
@@ -27,7 +28,10 @@ mod mailbox;
 mod parts;
 pub(crate) mod proposal;
 mod routing;
+mod server;
 mod session;
+
+pub use server::Server;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -45,18 +49,18 @@ use strandline_redis::session::OwnedArgs;
 use strandline_redis::state::reader::Lookups;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
-use crate::commands::session::pubsub::topic_of;
-use crate::commands::{ClientState, Context, Next, ReplyMode, Server, admin};
+use crate::clients::overload::{Account, Gate, Verdict};
+use crate::clients::session::pubsub::topic_of;
+use crate::clients::takeover::{Socket, Takeover};
+use crate::clients::{ClientState, Context, Next, ReplyMode};
 use crate::connection::event_loop::Slot;
 use crate::connection::mailbox::Mailbox;
+use crate::core::client::Client;
+use crate::core::routing::Route;
+use crate::core::scripts::NO_SCRIPT;
+use crate::core::stores::admission_flags::READ_ONLY;
+use crate::core::{CommandId, audit};
 use crate::net::socket;
-use crate::state::client::Client;
-use crate::state::overload::{Account, Gate, Verdict};
-use crate::state::routing::Route;
-use crate::state::scripts::NO_SCRIPT;
-use crate::state::stores::admission_flags::READ_ONLY;
-use crate::state::takeover::{Socket, Takeover};
-use crate::state::{CommandId, audit};
 use batch::{Batch, Role};
 use io::yield_to_others;
 use parts::{Input, LastWrites, Proposer, ReadOutcome, ReadState};
@@ -716,7 +720,7 @@ impl Connection {
         let (server, state) = (&self.server, &mut self.state);
         let mut reply = Reply::new(&mut self.output, state.protocol);
         let mut context = Context { core: &server.core, client: &self.client, state };
-        let done = admin::execute(server, id, &mut context, args, &mut reply);
+        let done = dispatch::execute(server, id, &mut context, args, &mut reply);
 
         // Like messages, the confirmations of subscriptions ignore `CLIENT REPLY`.
         let is_push =

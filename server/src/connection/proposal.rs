@@ -19,8 +19,8 @@ use super::routing::UNCONFIRMED;
 use super::session::blocking::{self, Wait};
 use super::session::forwarding;
 use super::{Connection, OUTPUT_LEN_MAX, Step};
-use crate::state::routing::{UNKNOWN, refusal_text};
-use crate::state::scripts::NO_SCRIPT;
+use crate::core::routing::{UNKNOWN, refusal_text};
+use crate::core::scripts::NO_SCRIPT;
 
 /// How often a batch is proposed again after its whole round was refused for lack of disk space. A
 /// round that is simply too large for the remaining space would be refused for ever.

@@ -11,11 +11,11 @@ use strandline_redis::slots::Closed;
 use tokio::time::timeout;
 
 use super::proposal::ELECTION_PAUSE;
-use crate::commands::Next;
-use crate::commands::session::pubsub::NO_MESSAGES;
+use crate::clients::Next;
+use crate::clients::session::pubsub::NO_MESSAGES;
 use crate::connection::{Connection, Step};
-use crate::state::routing::{Miss, NO_REPLICA, Need, refusal_text, slot_of_command};
-use crate::state::{CommandId, Store};
+use crate::core::routing::{Miss, NO_REPLICA, Need, refusal_text, slot_of_command};
+use crate::core::{CommandId, Store};
 
 /// The interval at which a waiting command looks for its slot again.
 pub(super) const WAIT_SLICE: Duration = Duration::from_millis(2);

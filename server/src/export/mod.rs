@@ -14,6 +14,9 @@
 //! receiver does not count as a replica for `WAIT`. An export sends the [`Position`]s of its copy
 //! in place of `?`, and is refused unless this node has them. See `docs/format/export-stream.md`.
 
+pub(crate) mod commands;
+mod position;
+
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,11 +29,11 @@ use strandline_replication::cluster::SlotSet;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{Semaphore, mpsc};
 
-use crate::state::Store;
-use crate::state::routing::{NO_REPLICA, Need};
-use crate::state::stores::position::Position;
-use crate::state::stores::replication::state::random_id;
-use crate::state::takeover::{Ended, Socket, Streaming, Takeover};
+use crate::clients::takeover::{Ended, Socket, Streaming, Takeover};
+use crate::core::Store;
+use crate::core::routing::{NO_REPLICA, Need};
+use crate::export::position::Position;
+use crate::replicaof::store::state::random_id;
 
 /// Each stream holds old files of the store, and a thread while it reads them.
 static STREAMS: Semaphore = Semaphore::const_new(16);

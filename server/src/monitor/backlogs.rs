@@ -11,9 +11,9 @@ use strandline_node::clock;
 use strandline_redis::executor::expiry;
 
 use super::TICK;
-use crate::state::Store;
-use crate::state::stats::{Backlog, Monitor};
-use crate::state::stores::replication::link_state::LinkState;
+use crate::core::Store;
+use crate::monitor::state::{Backlog, Monitor};
+use crate::replicaof::store::link_state::LinkState;
 
 /// The backlogs are read once in this many ticks of the monitor.
 pub(super) const TICKS: u32 = 4;

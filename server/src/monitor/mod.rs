@@ -11,9 +11,12 @@
 
 pub mod alerts;
 mod backlogs;
+pub mod history;
 pub mod http;
+pub(crate) mod info;
 mod mode;
 mod ports;
+pub mod state;
 pub mod status;
 mod watcher;
 
@@ -27,11 +30,11 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::MissedTickBehavior;
 
 use crate::config::{AuthClients, Config};
+use crate::core::events::{Event, Mode, Record};
 use crate::error;
+use crate::monitor::history::Totals;
+use crate::monitor::state::{Certificate, Monitor};
 use crate::net::tls::ClientTls;
-use crate::state::events::{Event, Mode, Record};
-use crate::state::stats::history::Totals;
-use crate::state::stats::{Certificate, Monitor};
 use alerts::Channel;
 use backlogs::Backlogs;
 use status::{Snapshot, exchange};

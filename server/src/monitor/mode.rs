@@ -1,9 +1,9 @@
 //! Derives a node's [`Mode`] from its state. The mode only reports: the causes act by themselves.
 
 use super::status::Snapshot;
-use crate::state::events::Mode;
-use crate::state::stats::Monitor;
-use crate::state::stores::admission_flags::NO_REPLICAS;
+use crate::core::events::Mode;
+use crate::core::stores::admission_flags::NO_REPLICAS;
+use crate::monitor::state::Monitor;
 
 /// A mode other than shedding is adopted after this many ticks, so that an election is not
 /// reported.

@@ -14,8 +14,8 @@ use strandline_replication::cluster::Health;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
-use crate::state::routing::dial;
-use crate::state::stats::Monitor;
+use crate::monitor::state::Monitor;
+use crate::proxy::dial;
 
 /// The pause between two rounds of checks.
 const INTERVAL: Duration = Duration::from_millis(500);

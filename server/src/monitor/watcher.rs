@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use super::TICK;
 use super::status::{Problem, Snapshot};
-use crate::state::events::{Event, Record};
+use crate::core::events::{Event, Record};
 
 /// How long a node must be down or up again. The failure detector has already waited.
 const HOLD_NODE: Duration = Duration::from_secs(1);
@@ -181,9 +181,9 @@ fn abandoned_backup(record: &Record, snapshot: &Snapshot) -> Option<Event> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::events::Events;
+    use crate::monitor::state::Certificate;
     use crate::monitor::status::*;
-    use crate::state::events::Events;
-    use crate::state::stats::Certificate;
 
     /// Five nodes that share their events at once.
     struct Cluster {

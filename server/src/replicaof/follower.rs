@@ -19,11 +19,12 @@ use strandline_replication::group::ROUND;
 use super::frame::{self, Frame};
 use super::upstream::{self, Hello, Upstream};
 use crate::config::Target;
-use crate::state::stores::replication::full_sync::{self, Incoming};
-use crate::state::stores::replication::link_state::LinkState;
-use crate::state::stores::replication::state::Assignment;
-use crate::state::stores::replication::timeline::{Relation, TimelineHistory};
-use crate::state::{Core, StandaloneStore, Store};
+use crate::core::{Core, Store};
+use crate::replicaof::store::StandaloneStore;
+use crate::replicaof::store::full_sync::{self, Incoming};
+use crate::replicaof::store::link_state::LinkState;
+use crate::replicaof::store::state::Assignment;
+use crate::replicaof::store::timeline::{Relation, TimelineHistory};
 
 /// The first pause before reconnecting. It is short so that a restarted primary is found quickly.
 const PAUSE_MIN: Duration = Duration::from_millis(20);

@@ -10,7 +10,7 @@
 use strandline_engine::Index;
 use strandline_replication::FileOffer;
 
-use crate::state::stores::replication::timeline::{Timeline, TimelineHistory};
+use crate::replicaof::store::timeline::{Timeline, TimelineHistory};
 
 /// The length of a frame header.
 pub const HEADER_LEN: usize = 12;

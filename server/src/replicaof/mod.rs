@@ -25,12 +25,13 @@
 //! | [`follower`], [`upstream`] | the replica's side |
 //! | `stream` | the primary's side |
 //! | [`frame`] | the wire format |
-//!
-//! The role, the history and the list of replicas belong to the store, and are in
-//! [`replication`](crate::state::stores::replication).
+//! | [`store`] | the role, the history and the list of replicas |
+//! | `commands` | `FOLLOW`, and the forms of `ROLE` and `INFO` that a standalone server has |
 
+pub(crate) mod commands;
 pub mod follower;
 pub mod frame;
 pub mod role_change;
+pub mod store;
 pub(crate) mod stream;
 pub mod upstream;

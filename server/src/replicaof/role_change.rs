@@ -16,10 +16,11 @@ use super::follower::{self, FollowError};
 use super::frame;
 use super::upstream::{Error, Hello, Upstream};
 use crate::config::{Config, Target};
-use crate::state::stores::admission_flags;
-use crate::state::stores::replication::link_state::LinkState;
-use crate::state::stores::replication::replicas::ReplicaInfo;
-use crate::state::{Core, StandaloneStore};
+use crate::core::Core;
+use crate::core::stores::admission_flags;
+use crate::replicaof::store::StandaloneStore;
+use crate::replicaof::store::link_state::LinkState;
+use crate::replicaof::store::replicas::ReplicaInfo;
 
 /// A requested change of role.
 #[derive(Clone, Debug, PartialEq, Eq)]

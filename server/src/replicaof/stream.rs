@@ -15,10 +15,10 @@ use strandline_replication::FileOffer;
 use strandline_wal::Lsn;
 use tokio::io::AsyncReadExt;
 
+use crate::clients::takeover::{Ended, Socket, Streaming, Takeover, write_all};
 use crate::replicaof::frame::{self, Frame};
-use crate::state::StandaloneStore;
-use crate::state::stores::replication::replicas::Replicas;
-use crate::state::takeover::{Ended, Socket, Streaming, Takeover, write_all};
+use crate::replicaof::store::StandaloneStore;
+use crate::replicaof::store::replicas::Replicas;
 
 /// The longest interval between frames.
 const HEARTBEAT: Duration = Duration::from_secs(1);

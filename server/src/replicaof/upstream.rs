@@ -12,7 +12,7 @@ use strandline_engine::Index;
 
 use super::frame::{self, Frame};
 use crate::config::{Config, Target};
-use crate::state::stores::replication::timeline::TimelineHistory;
+use crate::replicaof::store::timeline::TimelineHistory;
 
 /// The timeout for connecting.
 const CONNECT_MAX: Duration = Duration::from_secs(2);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use strandline_redis::executor::expiry::ActiveExpiry;
 
-use crate::state::{Core, Store};
+use crate::core::{Core, Store};
 
 /// A replica counts as behind when its state may be this old, or a key has been expired for this
 /// long. The caches are emptied whenever it has been behind for as long again.

@@ -11,10 +11,11 @@ use strandline_redis::executor::machine::Shared;
 use strandline_redis::executor::{Calls, Executed, Host, Sender};
 use strandline_redis::resp::{Args, Reply};
 
-use crate::commands::admin::{describe_commands, info_text};
-use crate::commands::{Audience, Server};
-use crate::connection::admission;
-use crate::state::overload::UNCOUNTED_LEN;
+use crate::clients::Audience;
+use crate::connection::dispatch::describe_commands;
+use crate::connection::{Server, admission};
+use crate::core::memory::UNCOUNTED_LEN;
+use crate::monitor::info::info_text;
 
 const SHUTTING_DOWN: &str = "TRYAGAIN this node is shutting down; the command was not executed";
 const NO_ROOM: &str =

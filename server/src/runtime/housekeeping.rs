@@ -18,13 +18,14 @@ use strandline_node::clock;
 use strandline_redis::executor::expiry::{ActiveExpiry, Due};
 use strandline_wal::Space;
 
-use crate::commands::Server;
+use crate::connection::Server;
+use crate::core::Store;
+use crate::core::stats::Stats;
+use crate::core::stores::Deletion;
+use crate::replicaof::store::StandaloneStore;
+use crate::replicaof::store::replicas::LogEnd;
 use crate::runtime::caches::{self, CacheWatch};
 use crate::runtime::watch::Watch;
-use crate::state::stats::Stats;
-use crate::state::stores::Deletion;
-use crate::state::stores::replication::replicas::LogEnd;
-use crate::state::{StandaloneStore, Store};
 
 /// The interval between checks. Expired keys are hidden at once; deleting them only frees space.
 const PERIOD: Duration = Duration::from_millis(100);

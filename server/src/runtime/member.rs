@@ -11,10 +11,10 @@ use strandline_wal::disk::{Disk, RealDisk};
 use super::start;
 use crate::cluster::relay;
 use crate::cluster::users::{catch_up, take_users, users_for_map};
-use crate::commands::Server;
+use crate::connection::Server;
+use crate::core::Store;
 use crate::error::Result;
-use crate::state::Store;
-use crate::state::stores::ownership;
+use crate::replicaof::store::ownership;
 
 /// The interval at which the users in the map are compared with those in the first group.
 const USERS_INTERVAL: Duration = Duration::from_millis(500);
@@ -90,9 +90,9 @@ fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     node.spawn(follow_map(Arc::downgrade(server), node.clone()));
     relay::listen(&server.core, &node);
     crate::cluster::lifecycle::watch(&server.cluster, &node);
-    crate::cluster::feeds::serve(&server.core, &node);
-    crate::state::routing::peers::attach(&server.core, &node);
-    crate::commands::sentinel::attach(&server.core, &node);
+    crate::clients::session::feeds::serve(&server.core, &node);
+    crate::core::routing::peers::attach(&server.core, &node);
+    crate::sentinel::attach(&server.core, &node);
     crate::cluster::moves::start(&server.cluster, &node);
     crate::cluster::planner::start(&server.core)?;
     Ok(())

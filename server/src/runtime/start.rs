@@ -15,17 +15,16 @@ use strandline_node::{GroupOptions, Joining, NodeOptions, check_zone};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
 use crate::cluster::forming;
-use crate::commands::Server;
+use crate::cluster::state::Forming;
+use crate::cluster::state::membership_file::MembershipFile;
 use crate::config::{Config, Deployment};
+use crate::connection::Server;
 use crate::connection::event_loop::{EventLoop, Inbox};
 use crate::connection::listener::{self, Listener};
 use crate::error::{Error, Result};
 use crate::replicaof::follower;
+use crate::replicaof::store::{StandaloneStore, ownership};
 use crate::runtime::{housekeeping, member};
-use crate::state::StandaloneStore;
-use crate::state::cluster::Forming;
-use crate::state::cluster::membership_file::MembershipFile;
-use crate::state::stores::ownership;
 use crate::{monitor, net};
 
 /// A running server, with its threads.

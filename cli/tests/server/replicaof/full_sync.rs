@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use strandline_engine::DbOptions;
 use strandline_server::config::{Config, Origin};
+use strandline_server::replicaof::store::StandaloneStore;
 use strandline_server::runtime::start::{RunningServer, start_with};
-use strandline_server::state::StandaloneStore;
 use strandline_wal::disk::{RealDisk, SyncMethod};
 
 use super::harness::{Process, client_of};

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use strandline_engine::DbOptions;
 use strandline_server::config::{Config, Origin};
+use strandline_server::replicaof::store::StandaloneStore;
 use strandline_server::runtime::start::{RunningServer, start_with};
-use strandline_server::state::StandaloneStore;
 use strandline_wal::Result;
 use strandline_wal::disk::{
     Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, SimulatedDisk, Submitted,

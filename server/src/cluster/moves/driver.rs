@@ -14,8 +14,8 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use crate::state::Store;
-use crate::state::cluster::ClusterState;
+use crate::cluster::state::ClusterState;
+use crate::core::Store;
 
 /// The interval at which the groups are examined although neither the map nor a leader has changed.
 const IDLE_PERIOD: Duration = Duration::from_millis(200);

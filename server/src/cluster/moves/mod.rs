@@ -12,7 +12,7 @@ use strandline_replication::cluster::{
     ClusterMap, Database, MapChange, MoveIntent, SlotMove, SlotSet,
 };
 
-use crate::state::Core;
+use crate::core::Core;
 
 pub use command::parse_slots;
 pub(crate) use driver::start;

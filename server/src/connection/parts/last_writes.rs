@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use strandline_node::{Copies, GroupId, LogId};
 
+use crate::core::{Core, Store};
 use crate::net::socket::Stream;
-use crate::state::{Core, Store};
 
 /// The interval between checks of the replicas' progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);

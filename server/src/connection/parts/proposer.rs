@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::connection::batch::Batch;
 use crate::connection::event_loop::Slot;
 use crate::connection::mailbox::Mailbox;
-use crate::state::server::PERMIT_LEN;
+use crate::core::PERMIT_LEN;
 
 /// The timeout is split into this many waits, and at least [`WAIT_PARTS_MIN`] of them must pass. A
 /// busy thread thus gets enough turns to flush and apply the batch before it times out.

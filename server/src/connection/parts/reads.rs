@@ -8,7 +8,7 @@ use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::state::reader::{Lookups, Reader, Source};
 
-use crate::commands::ClientState;
+use crate::clients::ClientState;
 
 /// The clock is read again after commands have run for this long.
 const CLOCK_REFRESH_INTERVAL: Duration = Duration::from_millis(1);

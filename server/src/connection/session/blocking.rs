@@ -18,14 +18,14 @@ use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::Reads;
-use crate::commands::proxy::RECALL;
-use crate::commands::session::Claim;
+use crate::clients::session::Claim;
 use crate::connection::batch::Role;
 use crate::connection::proposal::ELECTION_PAUSE;
 use crate::connection::routing::moving_text;
 use crate::connection::{Connection, admission};
-use crate::state::CommandId;
-use crate::state::stores::admission_flags;
+use crate::core::CommandId;
+use crate::core::stores::admission_flags;
+use crate::proxy::RECALL;
 
 /// The interval at which a blocked client checks its permissions and the role of the node.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

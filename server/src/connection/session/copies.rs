@@ -2,11 +2,11 @@
 
 use strandline_node::Copies;
 
-use crate::commands::Wait;
+use crate::clients::Wait;
 use crate::connection::Connection;
 use crate::connection::parts::LastWrites;
 use crate::connection::routing::ONLY_ONE_SHARD;
-use crate::state::routing::Need;
+use crate::core::routing::Need;
 
 /// The reply to `WAIT` when the leader is unknown or does not respond.
 const NO_LEADER: &str = "CLUSTERDOWN the leader cannot be reached to count replicas: try again";

@@ -15,15 +15,15 @@ use strandline_replication::cluster::SlotSet;
 
 use super::functions::manage_functions;
 use super::{copies, error_text};
+use crate::clients::Context;
 use crate::cluster::relay;
-use crate::commands::admin::replication::parse_wait;
-use crate::commands::{self, Context};
-use crate::connection::Connection;
+use crate::cluster::roles::parse_wait;
 use crate::connection::admission::READ_ONLY;
 use crate::connection::parts::LastWrites;
 use crate::connection::routing::{WAIT_SLICE, moving_text, spans_slots};
-use crate::state::routing::{Need, peers};
-use crate::state::{Store, audit};
+use crate::connection::{Connection, dispatch};
+use crate::core::routing::{Need, peers};
+use crate::core::{Store, audit};
 
 /// The reply to `CLIENT PAUSE` or `CLIENT UNPAUSE` if it may not be in effect everywhere.
 pub(in crate::connection) const PAUSE_INCOMPLETE: &str =
@@ -52,7 +52,7 @@ pub(in crate::connection) async fn manage_cluster(connection: &mut Connection, a
     let server = &connection.server;
     let mut context =
         Context { core: &server.core, client: &connection.client, state: &mut connection.state };
-    match commands::admin::execute_waiting(server, &mut context, args, &mut reply).await {
+    match dispatch::execute_waiting(server, &mut context, args, &mut reply).await {
         Ok(()) => connection.output.extend_from_slice(&bytes),
         Err(failure) => connection.answer_error(&error_text(&connection.server, failure)),
     }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use strandline_client::Failure;
 use tokio::io::Interest;
 
-use crate::commands::proxy::{Cluster, Proxy};
 use crate::connection::{Connection, Step, admission};
-use crate::state::CommandId;
+use crate::core::CommandId;
+use crate::proxy::{Cluster, Proxy};
 
 /// The interval at which a blocked client that has sent further requests is checked for having left.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);

@@ -10,11 +10,11 @@ use strandline_redis::commands::functions;
 use strandline_redis::resp::Args;
 
 use super::{error_text, everywhere};
-use crate::commands::functions::combine;
 use crate::connection::Connection;
 use crate::connection::admission::READ_ONLY;
-use crate::state::Store;
-use crate::state::routing::NO_REPLICA;
+use crate::core::Store;
+use crate::core::routing::NO_REPLICA;
+use crate::core::routing::functions::combine;
 
 const NO_SLOTS: &str =
     "ERR this node has no slots; it will receive the libraries together with its first slots";

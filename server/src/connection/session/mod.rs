@@ -28,9 +28,9 @@ use strandline_redis::state::reader::{Reader, Source};
 use tokio::sync::oneshot;
 
 use super::Connection;
-use crate::commands::Server;
-use crate::state::stores::with_view;
-use crate::state::{CommandId, Store};
+use crate::connection::Server;
+use crate::core::stores::with_view;
+use crate::core::{CommandId, Store};
 
 /// The result of a [`ReadJob`].
 #[derive(Debug, Default)]

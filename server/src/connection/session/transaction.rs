@@ -18,16 +18,17 @@ use strandline_redis::session::OwnedArgs;
 use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 
 use super::{copies, error_text, into_error};
-use crate::commands::session::Claim;
-use crate::commands::session::transaction::{DISCARDED, Queue, Watches, selected_by};
-use crate::commands::{Context, Next, Wait, admin};
+use crate::clients::commands::connection::named_database;
+use crate::clients::session::Claim;
+use crate::clients::session::transaction::{DISCARDED, Queue, Watches, selected_by};
+use crate::clients::{Context, Next, Wait};
 use crate::connection::batch::{Role, append_reply};
 use crate::connection::proposal::with_source;
 use crate::connection::routing::moving_text;
-use crate::connection::{Connection, Step, admission};
-use crate::state::CommandId;
-use crate::state::routing::NO_REPLICA;
-use crate::state::scripts::NO_SCRIPT;
+use crate::connection::{Connection, Step, admission, dispatch};
+use crate::core::CommandId;
+use crate::core::routing::NO_REPLICA;
+use crate::core::scripts::NO_SCRIPT;
 
 /// The maximum size of the watched keys of one connection in bytes.
 const WATCHES_LEN_MAX: usize = 8 << 20;
@@ -57,7 +58,7 @@ pub(in crate::connection) fn enqueue(connection: &mut Connection, id: CommandId)
     let leaves_group = command.has(Trait::Selects)
         && match numbers::database(args.at(1)) {
             Ok(number) => number > 0 && connection.state.route.is_sharded(),
-            Err(_) => admin::named_database(&connection.server, args.at(1)).is_some(),
+            Err(_) => named_database(&connection.server, args.at(1)).is_some(),
         };
     if leaves_group || !command.fits_transaction(args) {
         return connection.refuse("ERR Command not allowed inside a transaction");
@@ -331,7 +332,7 @@ fn run_server_command(connection: &mut Connection, id: CommandId, args: Args<'_>
     let mut context =
         Context { core: &server.core, client: &connection.client, state: &mut connection.state };
     let started = Instant::now();
-    let done = admin::execute(server, id, &mut context, args, &mut reply);
+    let done = dispatch::execute(server, id, &mut context, args, &mut reply);
     let done = done.map_err(|failure| into_error(server, failure));
 
     let (sender, elapsed) = (Sender::Client(connection.client.id), started.elapsed());

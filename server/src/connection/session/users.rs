@@ -4,9 +4,9 @@ use strandline_redis::session::OwnedArgs;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
 use super::error_text;
-use crate::commands;
+use crate::cluster::commands;
 use crate::connection::Connection;
-use crate::state::routing::NO_REPLICA;
+use crate::core::routing::NO_REPLICA;
 
 /// Changes the replicated users with a request of `ACL`, and appends the reply.
 pub(in crate::connection) async fn change_users(
@@ -18,8 +18,7 @@ pub(in crate::connection) async fn change_users(
         let args = OwnedArgs::new(
             [""].into_iter().chain(arguments.iter().map(|it| &it[..])).map(str::as_bytes),
         );
-        return match commands::cluster::change_users(&connection.server, opcode, args.args()).await
-        {
+        return match commands::change_users(&connection.server, opcode, args.args()).await {
             Ok(reply) => {
                 if !reply.starts_with(b"-") {
                     connection.state.login.mark_verified();

@@ -16,8 +16,8 @@ use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::config::{Config, ConfigError, Notified};
-use crate::state::events::Record;
-use crate::state::stats::AlertCounters;
+use crate::core::events::Record;
+use crate::monitor::state::AlertCounters;
 use script::Script;
 use webhook::Webhook;
 
@@ -161,7 +161,7 @@ mod tests {
 
     use super::*;
     use crate::config::Origin;
-    use crate::state::events::{Event, Events};
+    use crate::core::events::{Event, Events};
 
     fn script_channel(dir: &Path, body: &str) -> Channel {
         let path = dir.join("script");

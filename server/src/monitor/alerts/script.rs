@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStderr, Command};
 
 use crate::config::{Config, ConfigError, ENV_PREFIX};
-use crate::state::events::Record;
+use crate::core::events::Record;
 
 /// The number of bytes of error output that are kept.
 const OUTPUT_LEN_MAX: u64 = 2048;

@@ -6,7 +6,7 @@ use reqwest::header::CONTENT_TYPE;
 use reqwest::{Client, ClientBuilder, Url};
 
 use crate::config::{Config, ConfigError};
-use crate::state::events::Record;
+use crate::core::events::Record;
 
 #[derive(Debug)]
 pub(super) struct Webhook {

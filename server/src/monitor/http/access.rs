@@ -19,8 +19,8 @@ use strandline_redis::commands::table;
 use strandline_redis::session::OwnedArgs;
 
 use super::Site;
+use crate::core::auth::Users;
 use crate::net::addresses::allows_open_access;
-use crate::state::auth::Users;
 
 /// Each failed login counts against its address for this long, after the earlier ones.
 const PENALTY: Duration = Duration::from_secs(1);

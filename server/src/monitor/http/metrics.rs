@@ -13,11 +13,11 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use strandline_redis::commands::table::COMMANDS;
 
+use crate::core::Store;
+use crate::core::events::Mode;
+use crate::core::stats::histogram::{BOUNDS_US, Histogram};
+use crate::monitor::state::Monitor;
 use crate::monitor::status::{Member, Snapshot};
-use crate::state::Store;
-use crate::state::events::Mode;
-use crate::state::stats::Monitor;
-use crate::state::stats::histogram::{BOUNDS_US, Histogram};
 
 pub(super) use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 

@@ -27,12 +27,12 @@ use tokio::task::JoinHandle;
 use super::status::{Snapshot, exchange};
 use crate::config::Config;
 use crate::error::{Error, Result};
+use crate::monitor::history::Sample;
+use crate::monitor::state::Monitor;
 use crate::net;
 use crate::net::addresses::allows_open_access;
 use crate::net::socket::Stream;
 use crate::net::tls::ClientTls;
-use crate::state::stats::Monitor;
-use crate::state::stats::history::Sample;
 
 /// The most connections at once. A new one replaces the oldest, so idle connections cannot lock out
 /// a probe.
@@ -75,7 +75,7 @@ pub(super) fn address(config: &Config) -> Result<Option<SocketAddr>> {
     let address = resolved.and_then(|all| all.min_by_key(SocketAddr::is_ipv6));
     let address = address.ok_or_else(|| config.invalid("http", "the host does not resolve"))?;
     if net::is_public(address.ip())
-        && crate::state::auth::allows_anonymous(config)?
+        && crate::core::auth::allows_anonymous(config)?
         && !allows_open_access(config)
     {
         return Err(Error::Public(address));

@@ -13,9 +13,9 @@ use tokio::task::JoinSet;
 
 use super::NodeReport;
 use super::view::View;
-use crate::state::events::Record;
-use crate::state::stats::Monitor;
-use crate::state::stats::history::Sample;
+use crate::core::events::Record;
+use crate::monitor::history::Sample;
+use crate::monitor::state::Monitor;
 
 /// How long to wait for the other nodes. A frozen node must not freeze the dashboard.
 const ANSWER_MAX: Duration = Duration::from_millis(750);

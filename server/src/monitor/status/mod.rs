@@ -23,13 +23,12 @@ use strandline_replication::cluster::{
     ClusterMap, CommitRule, GroupPlan, MoveIntent, Route, SlotSet,
 };
 
-use crate::state::events::{Event, Record};
-use crate::state::stats::Monitor;
+use crate::core::events::{Event, Record};
+use crate::monitor::state::Monitor;
 use view::View;
 
-pub use crate::state::stats::Backlog;
+pub use crate::monitor::state::Backlog;
 pub use problems::Problem;
-pub(crate) use report::peer_state;
 pub use report::{Link, Member, NodeReport, ReplicaReport};
 
 /// The state of the cluster as one node sees it.
@@ -72,7 +71,7 @@ pub struct Snapshot {
     /// The slot moves in progress.
     pub moves: Vec<MoveStatus>,
     /// The state of the backups, or `None` without `backup-to`.
-    pub backup: Option<crate::state::backups::Status>,
+    pub backup: Option<crate::backup::state::Status>,
     /// The newest events of all nodes, newest first.
     #[serde(skip_deserializing)]
     pub events: Vec<Record>,

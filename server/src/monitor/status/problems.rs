@@ -7,8 +7,8 @@ use serde::Serialize;
 use strandline_replication::cluster::SLOT_COUNT;
 
 use super::{Member, NodeReport, NodeStatus, Snapshot};
-use crate::state::events::{Event, Mode, Record, Severity};
-use crate::state::stats::Monitor;
+use crate::core::events::{Event, Mode, Record, Severity};
+use crate::monitor::state::Monitor;
 
 /// A replica that lacks this many bytes lags. Ordinary bursts stay far below it.
 const LAG_BYTES_MAX: u64 = 16 << 20;

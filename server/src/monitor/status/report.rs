@@ -7,14 +7,16 @@ use serde::{Deserialize, Serialize};
 use strandline_node::{MemberRole, NodeId, PeerStatus, Status, TICK};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::moves::Progress;
-use strandline_replication::{Participation, PeerState, RecoveryStatus};
+use strandline_replication::{Participation, RecoveryStatus};
 use strandline_wal::Space;
 
-use crate::state::events::Mode;
-use crate::state::stats::history::Sample;
-use crate::state::stats::{Backlog, Certificate, Monitor};
-use crate::state::stores::replication::link_state::LinkState;
-use crate::state::{StandaloneStore, Store};
+use crate::cluster::roles::peer_state;
+use crate::core::Store;
+use crate::core::events::Mode;
+use crate::monitor::history::Sample;
+use crate::monitor::state::{Backlog, Certificate, Monitor};
+use crate::replicaof::store::StandaloneStore;
+use crate::replicaof::store::link_state::LinkState;
 
 /// A node's description of itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -165,7 +167,7 @@ impl NodeReport {
         drop(observed);
         report.moves = monitor.cluster.moves.progress();
         report.clients = monitor.core.clients.count();
-        report.memory_bytes = crate::state::stats::figures::resident_bytes();
+        report.memory_bytes = crate::core::stats::figures::resident_bytes();
         report.slow_commands = monitor.core.stats.slow_commands.load(Ordering::Relaxed);
         let dir = monitor.core.config().dir.clone();
         if let Ok(disk) = rustix::fs::statvfs(dir) {
@@ -284,14 +286,5 @@ impl Member {
             snapshot_percent: peer.sending.map(|sent| sent.bytes * 100 / sent.bytes_total.max(1)),
             is_state_corrupt: peer.is_corrupt,
         }
-    }
-}
-
-/// Returns the leader's replication state for a peer, in one word.
-pub(crate) fn peer_state(peer: &PeerStatus) -> &'static str {
-    match (peer.is_active, peer.state) {
-        (false, _) => "offline",
-        (true, PeerState::Snapshotting) => "snapshot",
-        (true, _) => "online",
     }
 }

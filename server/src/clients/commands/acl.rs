@@ -1,0 +1,255 @@
+//! `ACL`: inspects and changes users.
+
+use strandline_node::clock;
+use strandline_redis::acl::{self, DEFAULT_USER, Denied, User};
+use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
+use strandline_redis::commands::{CATEGORIES, numbers, table};
+use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::resp::{Args, Reply};
+
+use crate::clients::{Context, Next};
+use crate::core::Core;
+use crate::core::auth::{self, Users};
+
+type Result<T = Next> = std::result::Result<T, CommandError>;
+
+/// The maximum total size of the arguments of `SETUSER` and `DELUSER`, in bytes.
+const CHANGE_LEN_MAX: usize = 256 << 10;
+
+const HELP: &[&str] = &[
+    "ACL <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+    "CAT [<category>]",
+    "    List the categories, or the commands in <category>.",
+    "DELUSER <username> [<username> ...]",
+    "    Delete users on all nodes.",
+    "DRYRUN <username> <command> [<arg> ...]",
+    "    Report whether the user could run the command.",
+    "GENPASS [<bits>]",
+    "    Generate a random password.",
+    "GETUSER <username>",
+    "    Show a user's passwords and permissions.",
+    "LIST",
+    "    Show all users in the syntax of the ACL file.",
+    "LOAD",
+    "    Read this node's ACL file again.",
+    "LOG [<count> | RESET]",
+    "    Show or clear this node's recent denials.",
+    "SETUSER <username> [<rule> ...]",
+    "    Create or change a user on all nodes.",
+    "USERS",
+    "    List the names of all users.",
+    "WHOAMI",
+    "    Return the user of this connection.",
+];
+
+/// `ACL subcommand ...`
+pub(crate) fn acl(
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> std::result::Result<Next, Failure> {
+    let users = &context.core.users;
+    let subcommand = String::from_utf8_lossy(args.at(1)).to_ascii_lowercase();
+    match (subcommand.as_str(), args.len()) {
+        ("setuser" | "deluser", _)
+            if args.from(2).map(|arg| arg.len() + 1).sum::<usize>() > CHANGE_LEN_MAX =>
+        {
+            return Err(CommandError::CommandTooLarge.into());
+        }
+        ("setuser", 3..) => return Ok(set_user(users, args)?),
+        ("deluser", 3..) => return Ok(delete_users(users, args)?),
+        ("getuser", 3) => match users.get(&String::from_utf8_lossy(args.at(2))) {
+            Some(user) => describe(&user, reply),
+            None => reply.null(),
+        },
+        ("whoami", 2) => {
+            reply.bulk(context.state.login.user().map_or(DEFAULT_USER, |it| it.name()).as_bytes());
+        }
+        ("users", 2) => strings(reply, users.all().iter().map(|user| user.name())),
+        ("list", 2) => {
+            strings(reply, users.all().iter().map(|user| format!("user {} {user}", user.name())));
+        }
+        ("cat", 2) => strings(reply, CATEGORIES.iter()),
+        ("cat", 3) => {
+            let category = String::from_utf8_lossy(args.at(2)).to_ascii_lowercase();
+            if !CATEGORIES.contains(&category.as_str()) {
+                return Err(error(format!("Unknown category '{category}'")).into());
+            }
+            strings(reply, acl::commands_in_category(&category).iter());
+        }
+        ("genpass", 2 | 3) => reply.bulk(generate_password(args)?.as_bytes()),
+        ("dryrun", 4..) => dry_run(users, args, context.state.database, reply)?,
+        ("load", 2) => {
+            load(context.core)?;
+            reply.ok();
+        }
+        ("log", 2 | 3) => log(users, args, reply)?,
+        ("save", 2) => {
+            let text =
+                "the ACL file is never written: ACL SETUSER is already durable and replicated";
+            return Err(error(text).into());
+        }
+        ("help", 2) => help(reply, HELP),
+        (
+            "setuser" | "deluser" | "getuser" | "whoami" | "users" | "list" | "cat" | "genpass"
+            | "dryrun" | "load" | "log" | "save" | "help",
+            _,
+        ) => return Err(subcommand_arity(args).into()),
+        _ => return Err(unknown_subcommand(args).into()),
+    }
+    Ok(Next::Continue)
+}
+
+fn error(text: impl std::fmt::Display) -> CommandError {
+    CommandError::Other(format!("ERR {text}").into())
+}
+
+fn strings(reply: &mut Reply<'_>, items: impl ExactSizeIterator<Item = impl AsRef<str>>) {
+    reply.array(items.len());
+    items.for_each(|item| reply.bulk(item.as_ref().as_bytes()));
+}
+
+/// Validates the name of a user that a command is about to change.
+fn changeable<'a>(users: &Users, name: &'a [u8]) -> Result<&'a str> {
+    let name = acl::normalize_name(name)?;
+    if users.is_from_file(name) {
+        return Err(error(format!(
+            "user '{name}' is defined in aclfile or the settings: edit it, and run ACL LOAD or restart"
+        )));
+    }
+    Ok(name)
+}
+
+fn set_user(users: &Users, args: Args<'_>) -> Result {
+    let name = changeable(users, args.at(2))?;
+    let mut rules = acl::normalize_rules(args.from(3))?;
+    if let Some(requirepass) = users.requirepass_rule().filter(|_| name == DEFAULT_USER) {
+        if rules.iter().any(|rule| rule.eq_ignore_ascii_case("nopass")) {
+            return Err(error("requirepass would still apply: clear that setting first"));
+        }
+        // From now on the replicated passwords replace `requirepass`. Carry it over, so that adding
+        // a password does not lock out the clients that use the old one.
+        if !users.overrides_requirepass() && rules.iter().any(|rule| rule.starts_with(['#', '!'])) {
+            rules.insert(0, requirepass);
+        }
+    }
+    rules.insert(0, name.to_owned());
+    Ok(Next::Propose { opcode: acl::OPCODE_SET_USER, arguments: rules })
+}
+
+fn delete_users(users: &Users, args: Args<'_>) -> Result {
+    let names = args.from(2).map(|name| match changeable(users, name)? {
+        DEFAULT_USER => Err(error("The 'default' user cannot be removed")),
+        name => Ok(name.to_owned()),
+    });
+    Ok(Next::Propose { opcode: acl::OPCODE_DELETE_USERS, arguments: names.collect::<Result<_>>()? })
+}
+
+fn describe(user: &User, reply: &mut Reply<'_>) {
+    let mut flags = vec![if user.is_enabled() { "on" } else { "off" }];
+    flags.extend(user.passwords().is_none().then_some("nopass"));
+    reply.map(3 + permissions(user).len());
+    reply.bulk(b"flags");
+    reply.set(flags.len());
+    flags.iter().for_each(|flag| reply.bulk(flag.as_bytes()));
+    reply.bulk(b"passwords");
+    strings(reply, user.passwords().unwrap_or_default().iter());
+    describe_permissions(user, reply);
+    reply.bulk(b"selectors");
+    reply.array(user.selectors().len());
+    for selector in user.selectors() {
+        reply.map(permissions(selector).len());
+        describe_permissions(selector, reply);
+    }
+}
+
+/// Returns the name and the rules of each kind of permission. Redis has no `databases`, so only a
+/// restricted user gets that field.
+fn permissions(user: &User) -> Vec<(&'static str, String)> {
+    let rules = [user.command_rules(), user.key_rules(), user.channel_rules()];
+    let databases = user.database_rule().map(|rule| ("databases", rule));
+    ["commands", "keys", "channels"].into_iter().zip(rules).chain(databases).collect()
+}
+
+fn describe_permissions(user: &User, reply: &mut Reply<'_>) {
+    for (name, rules) in permissions(user) {
+        reply.bulk(name.as_bytes());
+        reply.bulk(rules.as_bytes());
+    }
+}
+
+fn generate_password(args: Args<'_>) -> Result<String> {
+    let bits = args.get(2).map(numbers::integer).transpose()?.unwrap_or(256);
+    let bits = usize::try_from(bits).ok().filter(|bits| (1..=4096).contains(bits));
+    let bits = bits.ok_or_else(|| error("ACL GENPASS takes a number of bits from 1 to 4096"))?;
+    let mut bytes = vec![0; bits.div_ceil(8)];
+    std::fs::File::open("/dev/urandom")
+        .and_then(|mut source| std::io::Read::read_exact(&mut source, &mut bytes))
+        .map_err(|source| error(format!("cannot read random bytes: {source}")))?;
+    let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    Ok(digits[..bits.div_ceil(4)].to_owned())
+}
+
+fn dry_run(users: &Users, args: Args<'_>, database: usize, reply: &mut Reply<'_>) -> Result<()> {
+    let (name, args) = (String::from_utf8_lossy(args.at(2)), args.rest(3));
+    let user = users.get(&name).ok_or_else(|| error(format!("User '{name}' not found")))?;
+    let command = table::find_for_client(args.at(0)).ok_or_else(|| {
+        error(format!("Command '{}' not found", String::from_utf8_lossy(args.at(0))))
+    })?;
+    command.check_shape(args)?;
+    let action = match user.check(command, args, database) {
+        Ok(()) => {
+            reply.ok();
+            return Ok(());
+        }
+        Err(Denied::Command(name)) => format!("run the '{name}' command"),
+        Err(Denied::Key(key)) => format!("access the '{}' key", key.escape_ascii()),
+        Err(Denied::Channel(name)) => format!("access the '{}' channel", name.escape_ascii()),
+        Err(Denied::Database(number)) => format!("access database {number}"),
+    };
+    reply.bulk(format!("This user has no permissions to {action}").as_bytes());
+    Ok(())
+}
+
+fn load(core: &Core) -> Result<()> {
+    let config = core.config();
+    if config.aclfile.is_none() {
+        return Err(error("This server is not configured to use an ACL file: set aclfile"));
+    }
+    if auth::allows_anonymous(&config).map_err(error)? && core.is_exposed(&config) {
+        return Err(error("this file would let other machines connect without a password"));
+    }
+    core.users.load_file(&config).map_err(error)
+}
+
+fn log(users: &Users, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
+    let mut log = users.log();
+    if args.is(2, "reset") {
+        log.clear();
+        reply.ok();
+        return Ok(());
+    }
+    let count = args.get(2).map(numbers::integer).transpose()?.unwrap_or(10);
+    let count = usize::try_from(count).unwrap_or(0).min(log.len());
+    reply.array(count);
+    for denial in log.iter().take(count) {
+        reply.map(7);
+        reply.bulk(b"count");
+        reply.count(denial.count);
+        for (name, value) in [
+            ("reason", denial.reason.as_bytes()),
+            ("context", b"toplevel"),
+            ("object", &denial.object),
+            ("username", &denial.user),
+        ] {
+            reply.bulk(name.as_bytes());
+            reply.bulk(value);
+        }
+        let age = std::time::Duration::from_millis(clock::now_ms().saturating_sub(denial.time_ms));
+        reply.bulk(b"age-seconds");
+        reply.double(age.as_secs_f64());
+        reply.bulk(b"client-info");
+        reply.bulk(denial.client.as_bytes());
+    }
+    Ok(())
+}

@@ -1,0 +1,180 @@
+//! The state of a connection that its commands read and change.
+
+use std::sync::Arc;
+
+use strandline_redis::commands::{Command, Trait};
+use strandline_redis::error::CommandError;
+use strandline_redis::resp::Protocol;
+
+use super::session::Session;
+use crate::core::client::Client;
+use crate::core::routing::Route;
+use crate::core::stats::figures::Figures;
+use crate::core::{Core, auth};
+use crate::proxy::Proxy;
+
+/// Whether a client wants replies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum ReplyMode {
+    /// Send all replies.
+    #[default]
+    On,
+    /// Send no replies.
+    Off,
+    /// Skip the next reply.
+    SkipNext,
+}
+
+/// The settings that a client has chosen for its connection.
+#[derive(Debug, Default)]
+pub(crate) struct ClientState {
+    /// The selected database.
+    pub(crate) database: usize,
+    /// The named database, and the store of the current command.
+    pub(crate) route: Route,
+    /// The RESP version.
+    pub(crate) protocol: Protocol,
+    /// The user that it has authenticated as.
+    pub(crate) login: auth::Login,
+    /// Set by `CLIENT REPLY`.
+    pub(crate) reply_mode: ReplyMode,
+    /// Whether `READONLY` has allowed bounded-stale reads.
+    pub(crate) reads_stale: bool,
+    /// The transaction and the subscriptions.
+    pub(crate) session: Session,
+    /// The proxy, for a client of `forward-port`.
+    pub(crate) proxy: Option<Box<Proxy>>,
+    /// Whether a proxy has opened this connection for one of its clients, and has sent `PROXIED`.
+    pub(crate) is_proxied: bool,
+    /// Whether the client is connected to `sentinel-port`.
+    pub(crate) is_sentinel: bool,
+}
+
+impl ClientState {
+    pub(crate) fn shows_shards(&self) -> bool {
+        self.route.is_sharded() && self.proxy.is_none()
+    }
+
+    /// Returns whether the reply to the current request must be dropped.
+    pub(crate) fn take_muting(&mut self) -> bool {
+        let is_muted = self.reply_mode != ReplyMode::On;
+        if self.reply_mode == ReplyMode::SkipNext {
+            self.reply_mode = ReplyMode::On;
+        }
+        is_muted
+    }
+
+    /// Returns whether the client expects only messages. RESP2 cannot tell them from replies.
+    pub(crate) fn is_listening(&self) -> bool {
+        self.session.is_subscribed() && self.protocol == Protocol::Resp2
+    }
+
+    /// Returns the error reply if the client's subscriptions rule out `command`.
+    pub(crate) fn refused_while_listening(&self, command: &Command) -> Option<String> {
+        let name = command.name;
+        let allowed = [Trait::Subscribes, Trait::Unsubscribes, Trait::WhileSubscribed];
+        let is_allowed = || allowed.into_iter().any(|one| command.has(one));
+        (self.is_listening() && !is_allowed()).then(|| {
+            format!(
+                "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
+                 RESET are allowed in this context"
+            )
+        })
+    }
+}
+
+/// The state available to a connection or administration command.
+pub(crate) struct Context<'a> {
+    /// The state shared by all connections.
+    pub(crate) core: &'a Arc<Core>,
+    /// The client's entry in the registry.
+    pub(crate) client: &'a Client,
+    /// The connection's settings.
+    pub(crate) state: &'a mut ClientState,
+}
+
+impl Context<'_> {
+    /// Returns whether the client sees a Redis Cluster, and not what looks like a single server.
+    pub(crate) fn shows_shards(&self) -> bool {
+        self.state.shows_shards()
+    }
+
+    /// Returns whether the client sees a single server that consists of several nodes.
+    pub(crate) fn covers_all_nodes(&self) -> bool {
+        self.core.node().is_some() && !self.shows_shards()
+    }
+
+    /// Switches the connection to the named database.
+    pub(crate) fn select_named(&mut self, name: &str) -> Result<(), CommandError> {
+        let state = &mut *self.state;
+        if state.route.database() == name {
+            return Ok(());
+        }
+        if state.session.is_subscribed() || state.session.is_monitor {
+            return Err(CommandError::other("ERR a subscriber cannot change its named database"));
+        }
+        if state.session.tracker.is_some() {
+            let text = "ERR turn client tracking off before changing the named database";
+            return Err(CommandError::other(text));
+        }
+        state.route.select(self.core, name)?;
+        (state.session.subscriber, state.database) = (None, 0);
+        Ok(())
+    }
+
+    /// Authenticates the connection as the user `name`. `user@database` also selects a named
+    /// database, which is the only way for most clients to choose one. A failure changes nothing.
+    pub(crate) fn log_in(&mut self, name: &[u8], password: &[u8]) -> Result<(), CommandError> {
+        let users = &self.core.users;
+        let login = std::str::from_utf8(name).ok().map(|name| users.split_login(name));
+        let user = login.and_then(|(name, _)| users.get(name));
+        let Some(user) = user.filter(|user| user.accepts(password)) else {
+            users.record("auth", b"AUTH", name, self.client);
+            let text = "WRONGPASS invalid username-password pair or user is disabled.";
+            return Err(CommandError::other(text));
+        };
+        if let Some((_, Some(database))) = login {
+            self.select_named(database)?;
+        }
+        self.state.login.set(Some(user), self.client);
+        self.state.proxy.iter_mut().for_each(|proxy| proxy.log_in(name, password));
+        Ok(())
+    }
+
+    /// Returns the connection to the state of a new one, for `RESET`.
+    pub(crate) fn log_out(&mut self) {
+        self.state.login.set(self.core.users.anonymous(), self.client);
+        self.state.proxy.iter_mut().for_each(|proxy| **proxy = Default::default());
+    }
+}
+
+/// The client that asks, as far as the description of the server depends on it.
+#[derive(Clone, Copy)]
+pub(crate) struct Audience<'a> {
+    pub(crate) core: &'a Core,
+    /// The name of its database.
+    pub(crate) database: &'a str,
+    pub(crate) is_tls: bool,
+    /// Whether it is connected to `forward-port`, which looks like one standalone master.
+    pub(crate) is_forwarded: bool,
+    /// The sums of the other nodes' figures, if they are to be added to those of this node.
+    pub(crate) others: Option<&'a Figures>,
+}
+
+impl<'a> Audience<'a> {
+    pub(crate) fn of(connection: &'a Context<'_>) -> Self {
+        let (core, route) = (connection.core, &connection.state.route);
+        let is_forwarded = connection.state.proxy.is_some();
+        Self {
+            core,
+            database: route.database(),
+            is_tls: route.is_tls(),
+            is_forwarded,
+            others: None,
+        }
+    }
+
+    pub(crate) fn sees_shards(&self) -> bool {
+        self.core.is_sharded(self.database) && !self.is_forwarded
+    }
+}

@@ -1,0 +1,16 @@
+//! What a server keeps and does for each client: its login, transaction, subscriptions and
+//! tracking, and overload control.
+//!
+//! It also defines what the commands of all features work with. A handler receives a `Context` and
+//! returns a `Next`. Nothing here reads a request or waits for a write; the
+//! [`connection`](crate::connection) does that.
+
+pub(crate) mod commands;
+mod context;
+mod next;
+pub mod overload;
+pub mod session;
+pub(crate) mod takeover;
+
+pub(crate) use context::{Audience, ClientState, Context, ReplyMode};
+pub(crate) use next::{Next, Wait};

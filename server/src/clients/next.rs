@@ -1,0 +1,76 @@
+//! What a command asks its connection to do after the command's handler has returned.
+//!
+//! A handler never waits. If its reply depends on another node or on the disk, it returns a future
+//! with [`Next::reply_later`]. The other variants are for work that needs the connection itself.
+
+use std::pin::Pin;
+
+use strandline_redis::resp::Reply;
+use strandline_redis::session::OwnedArgs;
+
+use crate::clients::takeover::Takeover;
+
+/// Writes the reply of a command that has waited.
+pub(crate) type Answer = Box<dyn FnOnce(&mut Reply<'_>)>;
+
+/// The arguments of `WAIT` or `WAITAOF`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Wait {
+    /// The number of replicas to wait for.
+    pub(crate) replicas: usize,
+    /// For `WAITAOF`, whether to wait for the leader's disk too. `None` for `WAIT`.
+    pub(crate) local: Option<bool>,
+    /// The timeout, or 0 to wait forever.
+    pub(crate) timeout_ms: u64,
+}
+
+/// The connection's next action after a connection or administration command.
+pub(crate) enum Next {
+    /// Executes the next request.
+    Continue,
+    /// Executes the next request with a new view and the current time.
+    Refresh,
+    /// Sends the replies and closes the connection.
+    Close,
+    /// Stops the server, and closes the connection.
+    Shutdown,
+    /// Waits for the future, and writes its answer.
+    Later(Pin<Box<dyn Future<Output = Answer>>>),
+    /// Hands the socket to a stream, and closes the connection when that ends.
+    Stream(Box<dyn Takeover>),
+    /// Executes the open transaction.
+    Exec,
+    /// Executes a command that reads the connection's state while it waits for other nodes.
+    Cluster(OwnedArgs),
+    /// Executes a command that concerns all groups that the node leads, or all nodes.
+    Everywhere(OwnedArgs),
+    /// Passes a pause of this many milliseconds, or its end, to the other nodes, and replies.
+    Pause(u64),
+    /// Waits until enough replicas have the client's writes, and replies with their number.
+    Replicas(Wait),
+    /// Changes the replicated users with this request, and sends the reply.
+    Propose { opcode: u16, arguments: Vec<String> },
+}
+
+impl Next {
+    /// Waits for `result`, and then replies with its value or its error. The future starts when the
+    /// connection has sent the earlier replies, and is dropped if the client is killed.
+    pub(crate) fn reply_later<T: 'static>(
+        result: impl Future<Output = Result<T, String>> + 'static,
+        write: fn(&mut Reply<'_>, T),
+    ) -> Next {
+        Next::Later(Box::pin(async move {
+            let result = result.await;
+            let answer: Answer = Box::new(move |reply| match result {
+                Ok(value) => write(reply, value),
+                Err(text) => reply.error(&text),
+            });
+            answer
+        }))
+    }
+
+    /// Like [`reply_later`](Self::reply_later), for a command that replies with `OK`.
+    pub(crate) fn ok_later(result: impl Future<Output = Result<(), String>> + 'static) -> Next {
+        Next::reply_later(result, |reply, ()| reply.ok())
+    }
+}

@@ -1,0 +1,79 @@
+//! Ends a wait or a watch in the executor when its client no longer needs it.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use strandline_engine::{EntryHeader, EntryKind};
+use strandline_redis::executor::OPCODE_RELEASE;
+use strandline_redis::request::{self, Envelope};
+
+use crate::core::Store;
+
+/// How often and at what interval the end of a claim is proposed while the group refuses it.
+const RELEASE_ATTEMPTS_MAX: u32 = 6_000;
+const RELEASE_PAUSE: Duration = Duration::from_millis(10);
+
+/// Something that the executor keeps for a client: a wait or a watch. Dropping this ends it there.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    store: Weak<Store>,
+    ticket: u64,
+    is_forgotten: AtomicBool,
+}
+
+impl Claim {
+    pub(crate) fn new(store: &Arc<Store>, ticket: u64) -> Self {
+        Self { store: Arc::downgrade(store), ticket, is_forgotten: AtomicBool::new(false) }
+    }
+
+    pub(crate) fn ticket(&self) -> u64 {
+        self.ticket
+    }
+
+    pub(crate) fn is_in(&self, store: &Arc<Store>) -> bool {
+        self.store.as_ptr() == Arc::as_ptr(store)
+    }
+
+    /// Returns the request that ends it.
+    pub(crate) fn release_request(&self) -> Vec<u8> {
+        let envelope = Envelope { ticket: self.ticket, ..Envelope::internal(OPCODE_RELEASE) };
+        let (header, mut bytes) = (EntryHeader::of_kind(EntryKind::COMMAND), Vec::new());
+        request::encode(&mut bytes, &header, envelope, std::iter::empty());
+        bytes
+    }
+
+    /// Records that the executor no longer has it.
+    pub(crate) fn forget(&self) {
+        self.is_forgotten.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        if *self.is_forgotten.get_mut() {
+            return;
+        }
+        let (store, request) = (self.store.clone(), self.release_request());
+        let propose = move || {
+            let store = store.upgrade().filter(|store| !store.group().is_closed())?;
+            Some(store.group().propose(&request))
+        };
+        let (Some(mut proposed), Ok(runtime)) = (propose(), tokio::runtime::Handle::try_current())
+        else {
+            return;
+        };
+
+        // A wait that stayed in the executor would take an element for a client that has left.
+        runtime.spawn(async move {
+            for _ in 0..RELEASE_ATTEMPTS_MAX {
+                if proposed.outcome().await.is_ok() {
+                    return;
+                }
+                tokio::time::sleep(RELEASE_PAUSE).await;
+                let Some(next) = propose() else { return };
+                proposed = next;
+            }
+        });
+    }
+}

@@ -1,0 +1,124 @@
+//! Delivers the messages of subscriptions and of `MONITOR` to the socket.
+
+use std::fmt::Write;
+use std::sync::atomic::Ordering;
+
+use strandline_node::clock;
+use strandline_redis::commands::{Command, Trait, table};
+use strandline_redis::resp::{Args, Reply};
+use strandline_redis::session::{OwnedArgs, Topic};
+
+use crate::clients::ClientState;
+use crate::clients::session::pubsub::topic_of;
+use crate::core::Core;
+use crate::core::client::Client;
+
+/// A line of `MONITOR` is cut off at about this many bytes.
+const MONITOR_LINE_LEN_MAX: usize = 1 << 20;
+
+impl ClientState {
+    /// Moves queued messages to the output, until that has `len_max` bytes. Returns false if the
+    /// connection must close, because it has missed messages, will get no more, or has lost the
+    /// permission for a channel or for `MONITOR`.
+    pub(crate) fn take_messages(
+        &mut self,
+        core: &Core,
+        client: &Client,
+        output: &mut Vec<u8>,
+        len_max: usize,
+    ) -> bool {
+        self.take_invalidations(core, client, output);
+        let ClientState { session, login, protocol, .. } = self;
+        let Some(subscriber) = &mut session.subscriber else { return true };
+        if subscriber.has_overflowed() {
+            evict_subscriber(core, client);
+            return false;
+        }
+        login.refresh(&core.users, client);
+        if std::mem::replace(&mut session.checked_version, login.version()) != login.version() {
+            let is_allowed = |topic| {
+                let mut names = subscriber.names(topic).iter();
+                login.user().is_some_and(|user| {
+                    names.all(|name| user.may_use_channel(name, topic == Topic::Pattern))
+                })
+            };
+            if subscriber.is_subscribed() && !Topic::ALL.into_iter().all(is_allowed) {
+                return false;
+            }
+            let monitor = table::find(b"monitor").expect("MONITOR is in the table");
+            let args = OwnedArgs::new([&b"monitor"[..]]);
+            if session.is_monitor && login.check(monitor, args.args(), 0).is_err() {
+                return false;
+            }
+        }
+        subscriber.take(&mut Reply::new(output, *protocol), len_max);
+        !subscriber.is_cut_off()
+    }
+
+    /// For `PUBLISH` and `SPUBLISH`, returns the number of subscribers to report. It replaces the
+    /// count in the reply, which may come from the leader and count its own.
+    pub(crate) fn local_receivers(
+        &self,
+        core: &Core,
+        command: &Command,
+        args: Args<'_>,
+    ) -> Option<usize> {
+        let broker = self.route.broker(core);
+        command
+            .has(Trait::Publishes)
+            .then(|| broker.reach(topic_of(args).0, args.at(1)) + self.remote_receivers(core, args))
+    }
+
+    /// Returns the subscribers on other nodes that the reply of `PUBLISH` or `SPUBLISH` counts.
+    pub(crate) fn remote_receivers(&self, core: &Core, args: Args<'_>) -> usize {
+        if self.shows_shards() {
+            return 0;
+        }
+        self.route.broker(core).remote_reach(topic_of(args).0, args.at(1))
+    }
+
+    /// Sends a command to the clients that have run `MONITOR`. Administrative commands are left out
+    /// and credentials are hidden, because they can contain passwords.
+    pub(crate) fn show_to_monitors(&self, core: &Core, client: &Client, args: Args<'_>) {
+        let broker = self.route.broker(core);
+        if !broker.has_monitors()
+            || table::find(args.at(0)).is_none_or(|command| command.flags.contains(&"admin"))
+        {
+            return;
+        }
+        let (now_us, database) = (clock::now_us(), self.database);
+        let (seconds, micros) = (now_us / 1_000_000, now_us % 1_000_000);
+        let mut line = format!("{seconds}.{micros:06} [{database} {}]", client.address);
+        for (at, argument) in args.from(0).enumerate() {
+            let follows_auth = || (at.saturating_sub(2)..at).any(|before| args.is(before, "auth"));
+            let is_secret = at > 0 && args.is(0, "auth") || args.is(0, "hello") && follows_auth();
+            let shown = if is_secret { b"(redacted)" } else { argument };
+            push_quoted(&mut line, &shown[..shown.len().min(MONITOR_LINE_LEN_MAX)]);
+            if line.len() > MONITOR_LINE_LEN_MAX {
+                line.push_str(" ...");
+                break;
+            }
+        }
+        broker.send_to_monitors(&line);
+    }
+}
+
+/// Reports that the client is being disconnected because its queue has overflowed.
+pub(crate) fn evict_subscriber(core: &Core, client: &Client) {
+    core.stats.evicted_clients.fetch_add(1, Ordering::Relaxed);
+    tracing::warn!(client = client.id, "disconnected a subscriber that reads too slowly");
+}
+
+/// Appends a space and a string in the quoting of `redis-cli`.
+fn push_quoted(line: &mut String, bytes: &[u8]) {
+    line.push_str(" \"");
+    for byte in bytes {
+        match byte {
+            b'\'' => line.push('\''),
+            0x07 => line.push_str("\\a"),
+            0x08 => line.push_str("\\b"),
+            _ => write!(line, "{}", byte.escape_ascii()).expect("a string accepts any text"),
+        }
+    }
+    line.push('"');
+}

@@ -1,0 +1,78 @@
+//! The commands that put a connection into a special state: transactions, subscriptions, `MONITOR`
+//! and tracking. The [connection](crate::connection) does the waiting and the delivery.
+
+mod claim;
+pub(crate) mod feeds;
+mod invalidations;
+pub(crate) mod messages;
+pub(crate) mod pubsub;
+pub(crate) mod tracking;
+pub(crate) mod transaction;
+
+pub(crate) use claim::Claim;
+
+use strandline_redis::session::{Subscriber, Topic};
+
+use crate::core::client::Client;
+
+/// The transaction and the subscriptions of one connection.
+#[derive(Debug, Default)]
+pub struct Session {
+    /// The commands since `MULTI`, or `None` outside a transaction.
+    pub(crate) queue: Option<transaction::Queue>,
+    pub(crate) watches: transaction::Watches,
+    /// `None` until the first subscription or `MONITOR`.
+    pub(crate) subscriber: Option<Subscriber>,
+    pub(crate) is_monitor: bool,
+    /// Set by `CLIENT TRACKING ON`.
+    pub(crate) tracker: Option<Box<tracking::Tracker>>,
+    /// The tracking token of the client for which a proxy has opened this connection, or 0.
+    pub(crate) proxied_token: u64,
+    /// The version of the users against which the subscriptions were last checked.
+    pub(crate) checked_version: u64,
+}
+
+impl Session {
+    /// Returns whether the client is between `MULTI` and `EXEC`.
+    pub fn in_transaction(&self) -> bool {
+        self.queue.is_some()
+    }
+
+    /// Returns whether the client watches any key.
+    pub(crate) fn is_watching(&self) -> bool {
+        !self.watches.is_empty()
+    }
+
+    /// Returns whether the client has any subscription.
+    pub fn is_subscribed(&self) -> bool {
+        self.subscriber.as_ref().is_some_and(Subscriber::is_subscribed)
+    }
+
+    /// Returns the bytes that the transaction, the watches, the subscriptions and the tracker hold.
+    pub(crate) fn held_len(&self) -> usize {
+        self.transaction_len()
+            + self.subscriber.as_ref().map_or(0, Subscriber::names_len)
+            + self.tracker.as_ref().map_or(0, |tracker| tracker.held_len())
+    }
+
+    /// Returns whether the client has missed messages and must be disconnected.
+    pub(crate) fn has_overflowed(&self) -> bool {
+        self.subscriber.as_ref().is_some_and(Subscriber::has_overflowed)
+    }
+
+    /// Ends the transaction, the watches, the subscriptions, the tracking and `MONITOR`.
+    pub fn reset(&mut self, client: &Client) {
+        *self = Self::default();
+        self.report(client);
+    }
+
+    /// Updates the client's line of `CLIENT LIST`.
+    pub(crate) fn report(&self, client: &Client) {
+        let mut activity = client.activity();
+        activity.queued = self.queue.as_ref().map(transaction::Queue::len);
+        activity.is_monitor = self.is_monitor;
+        activity.tracking = self.tracker.as_ref().map(|tracker| tracker.options());
+        activity.subscriptions = Topic::ALL
+            .map(|topic| self.subscriber.as_ref().map_or(0, |one| one.names(topic).len()));
+    }
+}

@@ -1,0 +1,159 @@
+//! The subscription commands, `PUBSUB` and `MONITOR`.
+
+use std::task::Poll;
+
+use strandline_redis::commands::{describe_subscribers, table};
+use strandline_redis::error::{CommandError, Result};
+use strandline_redis::resp::{Args, Reply};
+use strandline_redis::session::{Subscriber, Topic, listed_len};
+
+use super::Session;
+use crate::clients::{Context, Next};
+use crate::core::routing::peers::NAMES_LEN_MAX;
+
+/// The reply to a client of the proxy whose node does not get the messages of its channels.
+pub(crate) const NO_MESSAGES: &str =
+    "ERR this node has no replica that receives these messages; subscribe on a node that has one";
+
+const NO_EVENTS: &str = "ERR the proxy cannot report the keyspace events of a sharded database; \
+     subscribe on the client port of every node";
+
+/// The beginnings of the channels and patterns that ask for keyspace events.
+const EVENT_PREFIXES: [&[u8]; 3] = [b"__keyspace", b"__keyevent", b"__key*"];
+
+impl Context<'_> {
+    /// Refuses subscriptions that would miss messages, or that the other nodes could not count.
+    fn check_subscriptions(&self, topic: Topic, args: Args<'_>) -> Result {
+        let route = &self.state.route;
+        if self.state.proxy.is_some() {
+            let is_event = |name: &[u8]| EVENT_PREFIXES.iter().any(|start| name.starts_with(start));
+            if route.is_sharded() && topic != Topic::Shard && args.from(1).any(is_event) {
+                return Err(CommandError::other(NO_EVENTS).into());
+            }
+            if !route.is_sharded() && route.get().is_none_or(|store| !store.has_data()) {
+                return Err(CommandError::other(NO_MESSAGES).into());
+            }
+        }
+
+        if self.core.is_clustered() {
+            let broker = route.broker(self.core);
+            let new = args.from(1).filter(|name| broker.subscribers(topic, name) == 0);
+            let all = self.core.brokers();
+            let lengths = all.iter().map(|(_, one)| one.names_len()).chain(new.map(listed_len));
+            if lengths.sum::<usize>() > NAMES_LEN_MAX {
+                let text = "ERR the clients of this node subscribe to too many different channels";
+                return Err(CommandError::other(text).into());
+            }
+        }
+        Ok(())
+    }
+
+    fn subscriber(&mut self) -> &mut Subscriber {
+        let (broker, id) = (self.state.route.broker(self.core), self.client.id);
+        self.state.session.subscriber.get_or_insert_with(|| Subscriber::new(broker.clone(), id))
+    }
+}
+
+/// Returns the kind of subscription that a command changes, and the command's name in lower case.
+pub(crate) fn topic_of(args: Args<'_>) -> (Topic, Vec<u8>) {
+    let name = table::own_name(args.at(0)).as_bytes().to_vec();
+    let topic = match &name[..] {
+        b"psubscribe" | b"punsubscribe" => Topic::Pattern,
+        b"ssubscribe" | b"sunsubscribe" | b"spublish" => Topic::Shard,
+        _ => Topic::Channel,
+    };
+    (topic, name)
+}
+
+fn confirm(reply: &mut Reply<'_>, command: &[u8], name: Option<&[u8]>, count: usize) {
+    reply.push(3);
+    reply.bulk(command);
+    reply.bulk_or_null(name);
+    reply.count(count);
+}
+
+/// `SUBSCRIBE channel [channel ...]`, `PSUBSCRIBE` and `SSUBSCRIBE`
+pub(crate) fn subscribe(
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<Next> {
+    let (topic, command) = topic_of(args);
+    context.check_subscriptions(topic, args)?;
+
+    let subscriber = context.subscriber();
+    subscriber.check_room(args.from(1))?;
+    for name in args.from(1) {
+        subscriber.subscribe(topic, name);
+        confirm(reply, &command, Some(name), subscriber.count(topic));
+    }
+    context.state.session.report(context.client);
+    Ok(Next::Continue)
+}
+
+/// `UNSUBSCRIBE [channel ...]`, `PUNSUBSCRIBE` and `SUNSUBSCRIBE`
+pub(crate) fn unsubscribe(
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<Next> {
+    let ((topic, command), subscriber) = (topic_of(args), context.subscriber());
+    let names: Vec<Vec<u8>> = match args.len() {
+        1 => subscriber.names(topic).iter().cloned().collect(),
+        _ => args.from(1).map(<[u8]>::to_vec).collect(),
+    };
+    let mut counts = Vec::new();
+    for name in &names {
+        subscriber.unsubscribe(topic, name);
+        counts.push(subscriber.count(topic));
+    }
+    // After the confirmation, the client would mistake a message for the reply to a command.
+    subscriber.take(reply, usize::MAX);
+    if names.is_empty() {
+        confirm(reply, &command, None, subscriber.count(topic));
+    }
+    for (name, count) in names.iter().zip(counts) {
+        confirm(reply, &command, Some(name), count);
+    }
+    context.state.session.report(context.client);
+    Ok(Next::Continue)
+}
+
+/// `PUBSUB subcommand ...`, which covers all nodes unless the client sees a Redis Cluster.
+pub(crate) fn pubsub(
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<Next> {
+    let broker = context.state.route.broker(context.core);
+    describe_subscribers(broker, context.covers_all_nodes(), args, reply).map(|()| Next::Continue)
+}
+
+/// `MONITOR`
+pub(crate) fn monitor(
+    context: &mut Context<'_>,
+    _: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<Next> {
+    context.subscriber().set_monitor(true);
+    context.state.session.is_monitor = true;
+    context.state.session.report(context.client);
+    reply.ok();
+    Ok(Next::Continue)
+}
+
+impl Session {
+    /// Returns the bytes of the messages that wait, or `None` if the client expects none.
+    pub(crate) fn queued_len(&self) -> Option<usize> {
+        let subscriber = self.subscriber.as_ref();
+        subscriber.filter(|one| one.is_subscribed() || self.is_monitor).map(Subscriber::queued_len)
+    }
+
+    /// Waits until a message is queued for the client.
+    pub(crate) async fn message_ready(&self) {
+        std::future::poll_fn(|context| {
+            self.subscriber.as_ref().map_or(Poll::Pending, |one| one.poll_ready(context))
+        })
+        .await;
+    }
+}

@@ -1,0 +1,276 @@
+//! `CLIENT TRACKING` and its companions.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use strandline_node::clock::Randomness;
+use strandline_redis::commands::numbers;
+use strandline_redis::error::{CommandError, Result};
+use strandline_redis::resp::{Args, Reply, parse_unsigned};
+use strandline_redis::session::{Broker, Inbox};
+
+use crate::clients::session::feeds::{self, FeedRegistry, Feeds};
+use crate::clients::{Context, Next};
+use crate::core::client::{TrackingOptions, redirection};
+use crate::core::routing::NO_REPLICA;
+
+/// The most prefixes of one client, and their greatest length. Every change is compared with them.
+const PREFIXES_MAX: usize = 1024;
+const PREFIX_LEN_MAX: usize = 4 << 10;
+
+/// The most bytes of keys that are remembered for a transaction. One that reads more invalidates
+/// everything.
+pub(crate) const QUEUED_LEN_MAX: usize = 8 << 20;
+
+/// The tracking of one connection. Dropping it removes the client from the table.
+#[derive(Debug)]
+pub(crate) struct Tracker {
+    pub(crate) broker: Arc<Broker>,
+    pub(crate) token: u64,
+    pub(crate) options: TrackingOptions,
+    pub(crate) prefixes: BTreeSet<Vec<u8>>,
+    /// The sum of their lengths.
+    prefixes_len: usize,
+    /// Whether `CLIENT CACHING` applies to the next command or transaction.
+    pub(crate) has_exception: bool,
+    /// The keys that the open transaction will read, and their size.
+    pub(crate) queued: Vec<Vec<u8>>,
+    pub(crate) queued_len: usize,
+    /// Whether invalidations were sent since the current request began.
+    pub(crate) has_sent: bool,
+    /// Brings the changes of the groups that have no replica on this node.
+    pub(crate) feeds: Option<Arc<Feeds>>,
+}
+
+impl Tracker {
+    /// Returns whether the client caches the reply to its current command.
+    pub(crate) fn caches(&self) -> bool {
+        let TrackingOptions { is_broadcast, is_opt_in, .. } = self.options;
+        !is_broadcast && is_opt_in == self.has_exception
+    }
+
+    pub(crate) fn options(&self) -> TrackingOptions {
+        self.options
+    }
+
+    /// Returns the bytes of the prefixes, of which the table has a copy, and of the queued keys.
+    pub(crate) fn held_len(&self) -> usize {
+        2 * self.prefixes_len + self.queued_len.min(QUEUED_LEN_MAX)
+    }
+}
+
+impl Drop for Tracker {
+    fn drop(&mut self) {
+        self.broker.tracking().leave(self.token);
+    }
+}
+
+fn error(text: impl std::fmt::Display) -> CommandError {
+    CommandError::Other(format!("ERR {text}").into())
+}
+
+/// `CLIENT TRACKING ON|OFF [REDIRECT id] [PREFIX prefix ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`
+pub(crate) fn tracking(
+    registry: &FeedRegistry,
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<Next> {
+    if args.is(2, "as") && args.len() == 4 {
+        let token = parse_unsigned(args.at(3)).ok_or(CommandError::Syntax)?;
+        context.state.session.proxied_token = token;
+        reply.ok();
+        return Ok(Next::Continue);
+    }
+
+    let (options, prefixes) = parse(context, args)?;
+    if args.is(2, "off") {
+        context.state.proxy.iter_mut().for_each(|proxy| proxy.set_tracking(args.at(0), None));
+        context.state.session.tracker = None;
+        context.state.session.report(context.client);
+        reply.ok();
+        return Ok(Next::Continue);
+    }
+    if !args.is(2, "on") {
+        return Err(CommandError::Syntax.into());
+    }
+    let (core, state) = (context.core, &mut *context.state);
+    let prefixes = check(options, prefixes, state.session.tracker.as_deref())?;
+    let needs_feeds = state.proxy.is_some() || !state.route.is_sharded();
+    if needs_feeds && core.node().is_none() && state.route.get().is_none_or(|it| it.is_sharded()) {
+        return Err(CommandError::other(NO_REPLICA).into());
+    }
+
+    let is_new = state.session.tracker.is_none();
+    let tracker = state.session.tracker.get_or_insert_with(|| {
+        Box::new(Tracker {
+            broker: state.route.broker(core).clone(),
+            token: Randomness::new().draw().max(1),
+            options,
+            prefixes: BTreeSet::new(),
+            prefixes_len: 0,
+            has_exception: false,
+            queued: Vec::new(),
+            queued_len: 0,
+            has_sent: false,
+            feeds: needs_feeds
+                .then(|| feeds::subscribe(core, registry, state.route.database()))
+                .flatten(),
+        })
+    });
+    tracker.options = options;
+    tracker.broker.tracking().join(
+        tracker.token,
+        &context.client.inbox,
+        options.ignores_own,
+        &prefixes,
+    );
+    tracker.prefixes_len += prefixes.iter().map(Vec::len).sum::<usize>();
+    tracker.prefixes.extend(prefixes);
+    let token = (options.ignores_own || !options.is_broadcast).then_some(tracker.token);
+    state.proxy.iter_mut().for_each(|proxy| proxy.set_tracking(args.at(0), token));
+    let feeds = tracker.feeds.clone();
+    state.session.report(context.client);
+    if is_new {
+        return Ok(start(feeds, context.client.inbox.clone()));
+    }
+    reply.ok();
+    Ok(Next::Continue)
+}
+
+/// Ends the `CLIENT TRACKING ON` that has created the tracker. A feed begins by invalidating
+/// everything, which this client need not hear because it has cached nothing yet.
+fn start(feeds: Option<Arc<Feeds>>, inbox: Arc<Inbox>) -> Next {
+    Next::ok_later(async move {
+        if let Some(feeds) = feeds {
+            feeds::wait_until_open(&feeds).await;
+        }
+        inbox.take_own();
+        Ok(())
+    })
+}
+
+fn parse(
+    context: &Context<'_>,
+    args: Args<'_>,
+) -> Result<(TrackingOptions, Vec<Vec<u8>>), CommandError> {
+    let (mut options, mut prefixes, mut words) =
+        (TrackingOptions::default(), Vec::new(), args.from(3));
+    while let Some(word) = words.next() {
+        match &word.to_ascii_lowercase()[..] {
+            b"bcast" => options.is_broadcast = true,
+            b"optin" => options.is_opt_in = true,
+            b"optout" => options.is_opt_out = true,
+            b"noloop" => options.ignores_own = true,
+            b"prefix" => prefixes.push(words.next().ok_or(CommandError::Syntax)?.to_vec()),
+            b"redirect" => {
+                let id = words.next().ok_or(CommandError::Syntax)?;
+                if options.redirect.is_some() {
+                    return Err(error("A client can only redirect to a single other client"));
+                }
+                let id = u64::try_from(numbers::integer(id)?).ok();
+                let id = id.filter(|id| context.core.clients.get(*id).is_some());
+                let missing = || error("The client ID you want redirect to does not exist");
+                options.redirect = Some(id.ok_or_else(missing)?);
+            }
+            _ => return Err(CommandError::Syntax),
+        }
+    }
+    Ok((options, prefixes))
+}
+
+/// Checks that options fit each other and the `current` ones. Returns the prefixes that are new.
+fn check(
+    options: TrackingOptions,
+    mut prefixes: Vec<Vec<u8>>,
+    current: Option<&Tracker>,
+) -> Result<Vec<Vec<u8>>, CommandError> {
+    const SWITCH: &str = "before disabling tracking for this client, and then re-enabling it with \
+                          a different mode.";
+    let TrackingOptions { is_broadcast, is_opt_in, is_opt_out, .. } = options;
+    let before = current.map_or(options, Tracker::options);
+    if !is_broadcast && !prefixes.is_empty() {
+        return Err(error("PREFIX option requires BCAST mode to be enabled"));
+    } else if before.is_broadcast != is_broadcast {
+        return Err(error(format_args!("You can't switch BCAST mode on/off {SWITCH}")));
+    } else if is_broadcast && (is_opt_in || is_opt_out) {
+        return Err(error("OPTIN and OPTOUT are not compatible with BCAST"));
+    } else if is_opt_in && is_opt_out {
+        return Err(error("You can't specify both OPTIN mode and OPTOUT mode"));
+    } else if is_opt_in && before.is_opt_out || is_opt_out && before.is_opt_in {
+        return Err(error(format_args!("You can't switch OPTIN/OPTOUT mode {SWITCH}")));
+    }
+
+    let existing: Vec<_> = current.iter().flat_map(|tracker| &tracker.prefixes).collect();
+    if existing.len() + prefixes.len() > PREFIXES_MAX
+        || prefixes.iter().any(|prefix| prefix.len() > PREFIX_LEN_MAX)
+    {
+        let limit = format!("{PREFIXES_MAX} prefixes of {PREFIX_LEN_MAX} bytes each");
+        return Err(error(format_args!("a client can have at most {limit}")));
+    }
+    for (at, prefix) in prefixes.iter().enumerate() {
+        let earlier = existing.iter().map(|other| ("an existing", *other));
+        let later = prefixes[at + 1..].iter().map(|other| ("another provided", other));
+        let overlaps = |other: &Vec<u8>| other.starts_with(prefix) || prefix.starts_with(other);
+        if let Some((kind, other)) = earlier.chain(later).find(|(_, other)| overlaps(other)) {
+            return Err(error(format_args!(
+                "Prefix '{}' overlaps with {kind} prefix '{}'. Prefixes for a single client must \
+                 not overlap.",
+                prefix.escape_ascii(),
+                other.escape_ascii()
+            )));
+        }
+    }
+    if is_broadcast && prefixes.is_empty() && !existing.iter().any(|prefix| prefix.is_empty()) {
+        prefixes.push(Vec::new());
+    }
+    Ok(prefixes)
+}
+
+/// `CLIENT CACHING YES|NO`
+pub(crate) fn caching(context: &mut Context<'_>, args: Args<'_>) -> Result {
+    let tracker = context.state.session.tracker.as_mut().ok_or(CommandError::other(
+        "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or \
+         OPTOUT mode enabled",
+    ))?;
+    let (word, mode, is_valid) = match () {
+        () if args.is(2, "yes") => ("YES", "OPTIN", tracker.options.is_opt_in),
+        () if args.is(2, "no") => ("NO", "OPTOUT", tracker.options.is_opt_out),
+        () => return Err(CommandError::Syntax.into()),
+    };
+    if !is_valid {
+        let rule = format!("is only valid when tracking is enabled in {mode} mode.");
+        return Err(error(format_args!("CLIENT CACHING {word} {rule}")).into());
+    }
+    tracker.has_exception = true;
+    Ok(())
+}
+
+/// `CLIENT TRACKINGINFO`
+pub(crate) fn describe(context: &Context<'_>, reply: &mut Reply<'_>) {
+    let tracker = context.state.session.tracker.as_deref();
+    let options = tracker.map(Tracker::options).unwrap_or_default();
+    let has_exception = tracker.is_some_and(|tracker| tracker.has_exception);
+    let flags = [
+        (true, if tracker.is_some() { "on" } else { "off" }),
+        (options.is_broadcast, "bcast"),
+        (options.is_opt_in, "optin"),
+        (options.is_opt_in && has_exception, "caching-yes"),
+        (options.is_opt_out, "optout"),
+        (options.is_opt_out && has_exception, "caching-no"),
+        (options.ignores_own, "noloop"),
+        (options.is_broken, "broken_redirect"),
+    ];
+    let flags = flags.iter().filter(|(is_set, _)| *is_set);
+    let prefixes = tracker.iter().flat_map(|tracker| &tracker.prefixes);
+
+    reply.map(3);
+    reply.bulk(b"flags");
+    reply.set(flags.clone().count());
+    flags.for_each(|(_, name)| reply.bulk(name.as_bytes()));
+    reply.bulk(b"redirect");
+    reply.integer(redirection(tracker.map(Tracker::options)));
+    reply.bulk(b"prefixes");
+    reply.array(prefixes.clone().count());
+    prefixes.for_each(|prefix| reply.bulk(prefix));
+}

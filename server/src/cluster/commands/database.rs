@@ -1,0 +1,143 @@
+//! `DATABASE`: creates, lists and drops named databases.
+
+use std::collections::BTreeSet;
+
+use strandline_node::NodeId;
+use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
+use strandline_redis::error::CommandError;
+use strandline_redis::resp::{Args, Reply, parse_integer};
+use strandline_replication::cluster::{ClusterMap, Database, DatabaseChange, MapChange};
+
+use super::change::settle;
+use super::{Result, change_map, error, member, text};
+use crate::clients::Context;
+
+const HELP: &[&str] = &[
+    "DATABASE <subcommand> [<arg> ...]. SELECT <name> selects a database. Subcommands are:",
+    "BALANCE <name> (ON|OFF)",
+    "    Let the cluster spread the slots over the nodes, or leave that to the operator.",
+    "CREATE <name> [SHARDED] [COPIES <count>] [NODES <id> [<id> ...]]",
+    "    Create a database with its own replication groups.",
+    "DROP <name>",
+    "    Delete a database and all its keys.",
+    "LIST",
+    "    Describe all databases.",
+    "NODES <name> (ALL|<id> [<id> ...])",
+    "    Move a database to these nodes.",
+    "HELP",
+    "    Print this help.",
+];
+
+/// `DATABASE subcommand ...`
+pub(super) async fn execute(
+    context: &Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    let core = context.core;
+    if args.is(1, "help") && args.len() == 2 {
+        help(reply, HELP);
+        return Ok(());
+    }
+    let (node, map) = member(core)?;
+    let existing = || {
+        let name = text(args, 2);
+        let known = map.databases.contains_key(&name);
+        if known { Ok(name) } else { Err(error(format!("database {name} does not exist"))) }
+    };
+    let change = match (text(args, 1).to_ascii_lowercase().as_str(), args.len()) {
+        ("list", 2) => {
+            reply.array(map.databases.len());
+            map.databases.iter().for_each(|(name, one)| describe(&map, name, one, reply));
+            return Ok(());
+        }
+        ("create", 3..) => {
+            let copies = core.config().cluster_copies;
+            parse_create(&map, args, copies, node.liveness().suspected.clone())?
+        }
+        ("drop", 3) => DatabaseChange::Drop { name: existing()?, last_group: map.last_group },
+        ("balance", 4) if args.is(3, "on") || args.is(3, "off") => {
+            DatabaseChange::SetBalanced { name: existing()?, is_balanced: args.is(3, "on") }
+        }
+        ("balance", 4) => return Err(CommandError::Syntax.into()),
+        ("nodes", 4..) => DatabaseChange::SetNodes { name: existing()?, nodes: parse_nodes(args)? },
+        ("list" | "create" | "drop" | "balance" | "nodes" | "help", _) => {
+            return Err(subcommand_arity(args).into());
+        }
+        _ => return Err(unknown_subcommand(args).into()),
+    };
+    change_map(node, MapChange::Database(change)).await?;
+    if args.is(1, "create") {
+        settle(core, &text(args, 2)).await;
+    }
+    reply.ok();
+    Ok(())
+}
+
+/// Parses `NODES name (ALL | id ...)`.
+fn parse_nodes(args: Args<'_>) -> Result<BTreeSet<NodeId>> {
+    if args.len() == 4 && args.is(3, "all") {
+        return Ok(BTreeSet::new());
+    }
+
+    let id = |word| u64::try_from(parse_integer(word)?).ok().map(NodeId);
+    args.from(3).map(id).collect::<Option<_>>().ok_or_else(|| CommandError::Syntax.into())
+}
+
+/// Parses `CREATE name [SHARDED] [COPIES count] [NODES id ...]`. Without `COPIES`, a database has
+/// `default_copies` replicas, or one on each of its nodes if there are fewer.
+fn parse_create(
+    map: &ClusterMap,
+    args: Args<'_>,
+    default_copies: u8,
+    avoid: BTreeSet<NodeId>,
+) -> Result<DatabaseChange> {
+    let name = text(args, 2);
+    if map.databases.contains_key(&name) {
+        return Err(error(format!("database {name} already exists")));
+    }
+    let number = |at| args.get(at).and_then(parse_integer).and_then(|it| u64::try_from(it).ok());
+    let (mut database, mut copies, mut at) = (Database::default(), None, 3);
+    while at < args.len() {
+        if args.is(at, "sharded") {
+            database.is_sharded = true;
+        } else if args.is(at, "copies") {
+            at += 1;
+            let count = number(at).and_then(|count| u8::try_from(count).ok());
+            copies = Some(count.ok_or_else(|| error("COPIES takes a number from 1 to 255"))?);
+        } else if args.is(at, "nodes") && number(at + 1).is_some() {
+            while let Some(id) = number(at + 1) {
+                database.nodes.insert(NodeId(id));
+                at += 1;
+            }
+        } else {
+            return Err(CommandError::Syntax.into());
+        }
+        at += 1;
+    }
+    let available = u8::try_from(map.nodes_for(&database).count()).unwrap_or(u8::MAX);
+    let copies = copies.unwrap_or(default_copies.min(available));
+    let Database { is_sharded, nodes, .. } = database;
+    Ok(DatabaseChange::Create { name, is_sharded, copies, nodes, avoid })
+}
+
+fn describe(map: &ClusterMap, name: &str, database: &Database, reply: &mut Reply<'_>) {
+    let groups: BTreeSet<u64> = map.groups_of(name).map(|(id, _)| id.0).collect();
+    let placements = map.groups_of(name).flat_map(|(_, plan)| &plan.replicas);
+    let nodes: BTreeSet<u64> = placements.map(|placement| placement.node().0).collect();
+    reply.map(6);
+    reply.bulk(b"name");
+    reply.bulk(name.as_bytes());
+    let is_balanced = database.is_sharded && database.is_balanced;
+    for (field, is_on) in [("sharded", database.is_sharded), ("balanced", is_balanced)] {
+        reply.bulk(field.as_bytes());
+        reply.bulk(if is_on { b"yes" } else { b"no" });
+    }
+    reply.bulk(b"copies");
+    reply.count(database.copies.into());
+    for (field, ids) in [("groups", groups), ("nodes", nodes)] {
+        reply.bulk(field.as_bytes());
+        reply.array(ids.len());
+        ids.into_iter().for_each(|id| reply.unsigned(id));
+    }
+}

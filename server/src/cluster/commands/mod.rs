@@ -1,0 +1,207 @@
+//! The commands `CLUSTER` and `DATABASE`, which may wait for other nodes.
+//!
+//! Redis Cluster's terms correspond to the cluster map as follows:
+//!
+//! | Redis Cluster | here |
+//! |---|---|
+//! | a master and its slots | a node, and the slots of the groups that it leads |
+//! | a replica | a node that was told to `REPLICATE`; other copies are not shown |
+//! | the node id | [`NodeEntry::name`](strandline_replication::cluster::NodeEntry::name) |
+//! | the configuration epoch | the node's number, which is unique |
+//! | the current epoch | the version of the map |
+
+mod change;
+mod database;
+mod describe;
+mod set_slot;
+mod transfer;
+
+use std::sync::Arc;
+
+use strandline_node::{Node, NodeId};
+use strandline_redis::acl::UserTable;
+use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
+use strandline_redis::encoding::slot::slot_of;
+use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::resp::{Args, Protocol, Reply, parse_integer};
+use strandline_replication::cluster::{ChangeError, ClusterMap, MapChange, SLOT_COUNT};
+
+use crate::clients::Context;
+use crate::cluster::state::ClusterState;
+use crate::cluster::users::take_users;
+use crate::core::Core;
+
+type Result<T = ()> = std::result::Result<T, Failure>;
+
+/// Clients recognize the start of this text.
+const DISABLED: &str = "ERR This instance has cluster support disabled: there are no hash slots; \
+     for the nodes' roles see INFO replication or `strandline cluster status`";
+
+fn error(reason: impl std::fmt::Display) -> Failure {
+    CommandError::Other(format!("ERR {reason}").into()).into()
+}
+
+fn text(args: Args<'_>, at: usize) -> String {
+    let argument = args.at(at);
+    String::from_utf8_lossy(&argument[..argument.len().min(256)]).into_owned()
+}
+
+fn slot(argument: &[u8]) -> Result<u16> {
+    let slot = parse_integer(argument).and_then(|slot| u16::try_from(slot).ok());
+    slot.filter(|slot| *slot < SLOT_COUNT).ok_or_else(|| error("Invalid or out of range slot"))
+}
+
+/// Returns this server's node and its map.
+fn member(core: &Core) -> Result<(&Node, Arc<ClusterMap>)> {
+    let found = core.node().and_then(|node| Some((node, node.map()?)));
+    found.ok_or_else(|| {
+        error(core.absence().unwrap_or("this node does not belong to a cluster".into()))
+    })
+}
+
+/// Finds the node whose name is argument `at`.
+fn named_node(core: &Core, args: Args<'_>, at: usize) -> Result<NodeId> {
+    let (name, routing) = (text(args, at), core.routing());
+    let found = routing.map().and_then(|map| map.node_named(&name));
+    found.ok_or_else(|| error(format!("Unknown node {name}")))
+}
+
+/// Changes the cluster map, and returns a version that contains the change.
+async fn change_map(node: &Node, change: MapChange) -> Result<Arc<ClusterMap>> {
+    node.change_map(change).await.map_err(map_failure)
+}
+
+/// Returns the reply for a change of the map that has failed.
+fn map_failure(failure: strandline_node::Error) -> Failure {
+    let text = match failure {
+        strandline_node::Error::Map(ChangeError::Refused(reason)) => format!("ERR {reason}"),
+        strandline_node::Error::Map(ChangeError::Unknown) => format!("UNKNOWN {failure}"),
+        _ => format!("CLUSTERDOWN {failure}"),
+    };
+    CommandError::Other(text.into()).into()
+}
+
+/// Applies an entry of `ACL` to the users in the cluster map, and returns its reply.
+pub(crate) async fn change_users(core: &Core, opcode: u16, args: Args<'_>) -> Result<Vec<u8>> {
+    let (node, _) = member(core)?;
+    // The change itself does not matter. It returns the newest map.
+    let map = change_map(node, MapChange::ReviewAcceptors).await?;
+    let (before, mut bytes) = (map.users.clone(), Vec::new());
+    let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
+    let after = UserTable::edit(&before, map.version + 1, opcode, args, &mut reply)?;
+    let map = change_map(node, MapChange::SetUsers { before, after }).await?;
+    take_users(core, node, &map);
+    Ok(bytes)
+}
+
+/// Executes `CLUSTER`, `DATABASE`, or a form of another command that involves all nodes.
+pub(crate) async fn execute(
+    cluster: &ClusterState,
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    match strandline_redis::commands::table::own_name(args.at(0)) {
+        "member" if args.is(1, "init") => {
+            change::init(cluster, context).await?;
+            reply.ok();
+            return Ok(());
+        }
+        "member" => return transfer::execute(&cluster.core, args, reply).await,
+        "database" => return database::execute(context, args, reply).await,
+
+        _ => {}
+    }
+
+    // A client that probes the forward port with `CLUSTER` must not switch to cluster mode.
+    if !context.shows_shards() {
+        return Err(CommandError::other(DISABLED).into());
+    }
+    let subcommand = text(args, 1).to_ascii_lowercase();
+    match (subcommand.as_str(), args.len()) {
+        ("help", 2) => help(reply, HELP),
+        ("keyslot", 3) => reply.count(slot_of(args.at(2)).into()),
+        ("myid", 2) => describe::Topology::of(cluster, context)?.my_id(reply),
+        ("info", 2) => describe::Topology::of(cluster, context)?.info(reply),
+        ("nodes", 2) => {
+            set_slot::await_promised(cluster, context.state.route.database()).await;
+            describe::Topology::of(cluster, context)?.nodes(reply);
+        }
+        ("slots", 2) => describe::Topology::of(cluster, context)?.slots(reply),
+        ("shards", 2) => describe::Topology::of(cluster, context)?.shards(reply),
+        ("bumpepoch", 2) => describe::Topology::of(cluster, context)?.epoch(reply),
+        ("replicas" | "slaves", 3) => {
+            describe::Topology::of(cluster, context)?.replicas(&text(args, 2), reply)?;
+        }
+        ("countkeysinslot", 3) => describe::count_keys(context, slot(args.at(2))?, reply).await?,
+        ("getkeysinslot", 4) => describe::keys(cluster, context, args, reply).await?,
+        ("links", 2) => {
+            return Err(error("there is no cluster bus; see `strandline cluster status`"));
+        }
+        ("count-failure-reports", 3) => {
+            return Err(error("failure reports are not kept; CLUSTER NODES shows fail? and fail"));
+        }
+        (name, _) => {
+            change::execute(cluster, context, name, args).await?;
+            reply.ok();
+        }
+    }
+    Ok(())
+}
+
+/// Returns the error for a subcommand of `CLUSTER` that matched no handler.
+fn unmatched(args: Args<'_>) -> Failure {
+    let first_word = |line: &&str| line.split(' ').next().is_some_and(|name| args.is(1, name));
+    match HELP[1..].iter().any(first_word) || args.is(1, "slaves") {
+        true => subcommand_arity(args).into(),
+        false => unknown_subcommand(args).into(),
+    }
+}
+
+const HELP: &[&str] = &[
+    "CLUSTER <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+    "ADDSLOTS <slot> [<slot> ...]",
+    "ADDSLOTSRANGE <first> <last> [<first> <last> ...]",
+    "    Give unassigned slots to this node.",
+    "BUMPEPOCH",
+    "    Return this node's configuration epoch, which is always unique.",
+    "COUNTKEYSINSLOT <slot>",
+    "    Count this node's keys in a slot.",
+    "DELSLOTS <slot> [<slot> ...]",
+    "DELSLOTSRANGE <first> <last> [<first> <last> ...]",
+    "FLUSHSLOTS",
+    "    Take back slots, before this node has joined a cluster.",
+    "FAILOVER",
+    "    Swap the roles of this replica and its master.",
+    "FORGET <node-id>",
+    "    Rebuild a node's replicas elsewhere, and remove it from the whole cluster.",
+    "GETKEYSINSLOT <slot> <count>",
+    "    List this node's keys in a slot.",
+    "INFO",
+    "    Describe the state of the cluster.",
+    "KEYSLOT <key>",
+    "    Return the slot of a key.",
+    "MEET <host> <port> [<bus-port>]",
+    "    Put this node and another into one cluster. One of them must be new.",
+    "MYID",
+    "    Return the id of this node.",
+    "NODES",
+    "    List the nodes and their slots.",
+    "REPLICAS <node-id>",
+    "    List the nodes that replicate a master.",
+    "REPLICATE <node-id>",
+    "    Keep a copy of a master's slots on this node.",
+    "RESET [HARD|SOFT]",
+    "    Make a node that is alone and empty, or has been removed, a new node.",
+    "SAVECONFIG",
+    "    Do nothing: every change is on disk before its reply.",
+    "SET-CONFIG-EPOCH <epoch>",
+    "    Set the epoch that is shown until this node joins a cluster.",
+    "SETSLOT <slot> (IMPORTING <node-id>|MIGRATING <node-id>|STABLE|NODE <node-id>)",
+    "    NODE moves the slot with its keys. After IMPORTING, it may reply before that is done.",
+    "SHARDS",
+    "SLOTS",
+    "    List the slots and the nodes that serve them.",
+    "HELP",
+    "    Print this help.",
+];

@@ -1,0 +1,202 @@
+//! `MEMBER`: lists and changes the cluster's members. `strandline cluster` uses it.
+//!
+//! ```text
+//! MEMBER LIST                              one line per node
+//! MEMBER INIT                              founds a cluster on a node that is waiting for one
+//! MEMBER REMOVE ID [FORCE]                 starts a removal, which the cluster completes
+//! MEMBER KEEP ID                           cancels a removal
+//! MEMBER SET [GROUPS-PER-NODE count] [REBUILD-AFTER-MS time]
+//! MEMBER MOVE ... and MEMBER CANCEL ID     see the module `moves`
+//! MEMBER TRANSFER [HOST:PORT]              hands over the groups that this node leads
+//! MEMBER MODE ...                          see the module `mode`
+//! MEMBER PROGRESS ID                       the data that has yet to move; empty at the end
+//! ```
+//!
+//! Any node accepts a change, and replies once it is in the cluster map. The leader then follows the
+//! map, and `LIST` shows its progress. Repeating a change is harmless.
+
+pub(crate) mod mode;
+mod recover;
+
+use std::fmt::Write;
+
+use strandline_node::cluster::{ChangeError, MapChange};
+use strandline_node::{Node, NodeId, NodeInfo, NodeList, TICK};
+use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::resp::{Args, Reply};
+use strandline_replication::{MemberRole, PeerStatus, Role, Status};
+
+use crate::clients::{Context, Next};
+use crate::cluster::roles::peer_state;
+
+/// `MEMBER`
+pub(crate) fn member(
+    connection: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<Next, Failure> {
+    if (args.is(1, "move") || args.is(1, "cancel"))
+        && let Some(node) = connection.core.node()
+    {
+        return Ok(propose(node, crate::cluster::moves::command::parse(args)?));
+    }
+    if args.is(1, "transfer") && args.len() <= 3 || args.is(1, "init") && args.len() == 2 {
+        return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
+    }
+    if let Some(absence) =
+        connection.core.absence().filter(|_| connection.core.routing().map().is_none())
+    {
+        return Err(CommandError::Other(format!("CLUSTERDOWN {absence}").into()).into());
+    }
+    if args.is(1, "recover") {
+        return super::member::recover::recover(connection.core.node(), args);
+    }
+    if args.is(1, "mode") {
+        return super::member::mode::mode(connection.core.node(), args, reply);
+    }
+    let standalone = || CommandError::other("ERR this node is standalone: it has no cluster");
+    let node = connection.core.node().ok_or_else(standalone)?;
+    if args.is(1, "list") && args.len() == 2 {
+        let cluster = connection.state.route.require()?.group().status().cluster;
+        let cluster = cluster.ok_or_else(standalone)?;
+        let (core, route) = (connection.core, &connection.state.route);
+        let fit = |node: &NodeInfo| route.address(core, node.id, &node.address);
+        let lines = lines(&cluster.nodes, &cluster.replica, fit);
+        reply.array(lines.len());
+        lines.iter().for_each(|line| reply.bulk(line.as_bytes()));
+        return Ok(Next::Continue);
+    }
+    let change = match args.len() {
+        3 if args.is(1, "progress") => return Ok(progress(node, id(args.at(2))?)),
+        3 | 4 if args.is(1, "remove") && (args.len() == 3 || args.is(3, "force")) => {
+            MapChange::RemoveMember { node: id(args.at(2))?, is_forced: args.len() == 4 }
+        }
+        3 if args.is(1, "keep") => MapChange::KeepMember(id(args.at(2))?),
+        4 | 6 if args.is(1, "set") => parse_balancing(args)?,
+        _ => {
+            let text = "ERR MEMBER LIST | INIT | REMOVE ID [FORCE] | KEEP ID | PROGRESS ID | TRANSFER [HOST:PORT] | MODE | SET";
+            return Err(CommandError::other(text).into());
+        }
+    };
+    Ok(propose(node, change))
+}
+
+fn parse_balancing(args: Args<'_>) -> Result<MapChange, CommandError> {
+    let mut groups_per_node = None;
+    let mut rebuild_after_ms = None;
+    for at in (2..args.len()).step_by(2) {
+        if args.is(at, "groups-per-node") {
+            groups_per_node = Some(super::member::mode::value(args, at)?);
+        } else if args.is(at, "rebuild-after-ms") {
+            rebuild_after_ms = Some(super::member::mode::value(args, at)?);
+        } else {
+            return Err(CommandError::Syntax);
+        }
+    }
+    Ok(MapChange::SetBalancing { groups_per_node, rebuild_after_ms })
+}
+
+pub(crate) fn id(argument: &[u8]) -> Result<NodeId, CommandError> {
+    let id = std::str::from_utf8(argument).ok().and_then(|text| text.parse().ok());
+    match id {
+        Some(id) if id > 0 => Ok(NodeId(id)),
+        _ => Err(CommandError::other("ERR a node id must be 1 or more")),
+    }
+}
+
+/// Returns one `name=value,...` line for each member and each other known node. `fit` returns the
+/// address at which the client reaches a node.
+fn lines(nodes: &NodeList, status: &Status, fit: impl Fn(&NodeInfo) -> String) -> Vec<String> {
+    let mut ids: Vec<NodeId> = nodes.all().map(|node| node.id).collect();
+    ids.extend(status.membership.members.iter().map(|member| NodeId::hosting(member.id)));
+    ids.sort_unstable();
+    ids.dedup();
+    let line = |id: &NodeId| {
+        let member = status.membership.on_node(*id);
+        let peer = status.peers.iter().find(|peer| member.is_some_and(|it| it.id == peer.id));
+        let node = nodes.get(*id);
+        line(*id, node, &node.map(&fit).unwrap_or_default(), status, peer)
+    };
+    ids.iter().map(line).collect()
+}
+
+fn line(
+    id: NodeId,
+    node: Option<&NodeInfo>,
+    address: &str,
+    status: &Status,
+    peer: Option<&PeerStatus>,
+) -> String {
+    let peer_address = node.map_or("", |node| node.peer_address.as_str());
+    let role = match status.membership.on_node(id).map(|member| member.role) {
+        Some(MemberRole::Voter) => "voter",
+        Some(MemberRole::Learner) => "learner",
+        Some(MemberRole::Witness) => "witness",
+        None if status.membership.outgoing.iter().any(|it| NodeId::hosting(*it) == id) => "leaving",
+        None => "none",
+    };
+    let leads = u8::from(status.leader.map(NodeId::hosting) == Some(id));
+    let mut line =
+        format!("id={id},address={address},peer_address={peer_address},role={role},leads={leads}");
+    // Writing to a string cannot fail.
+    if id == NodeId::hosting(status.id) && status.role == Role::Leader {
+        let _ = write!(line, ",state=online,matched={},lag_entries=0,lag_bytes=0", status.durable);
+        let _ = write!(line, ",lag_ms=0");
+    }
+    if let Some(peer) = peer {
+        let lag_ms = peer.lag_ticks.saturating_mul(u64::try_from(TICK.as_millis()).unwrap_or(1));
+        let _ = write!(line, ",state={},matched={}", peer_state(peer), peer.matched);
+        let _ = write!(line, ",lag_entries={},lag_bytes={}", peer.lag_entries, peer.lag_bytes);
+        let _ = write!(line, ",lag_ms={lag_ms},state_corrupt={}", u8::from(peer.is_corrupt));
+        if let Some(transfer) = peer.sending {
+            let (sent, all) = (transfer.bytes, transfer.bytes_total);
+            let _ = write!(line, ",snapshot_sent={sent},snapshot_bytes={all}");
+        }
+    }
+    if id == NodeId::hosting(status.id) {
+        let _ = write!(
+            line,
+            ",recovery_status={}",
+            super::roles::recovery_status(status.recovery_status)
+        );
+        let _ = write!(line, ",state_corrupt={}", u8::from(status.state_corruption.is_some()));
+        if let Some(transfer) = status.receiving {
+            let (received, all) = (transfer.bytes, transfer.bytes_total);
+            let reused = transfer.bytes_reused;
+            let _ = write!(line, ",snapshot_received={received},snapshot_bytes={all}");
+            let _ = write!(line, ",snapshot_reused={reused}");
+        }
+    }
+    line
+}
+
+/// Makes a change of the cluster map, and replies once it is decided.
+pub(crate) fn propose(node: &Node, change: MapChange) -> Next {
+    let node = node.clone();
+    Next::ok_later(async move {
+        node.change_map(change).await.map(drop).map_err(|error| match error {
+            strandline_node::Error::Map(ChangeError::NoQuorum) => format!("CLUSTERDOWN {error}"),
+            strandline_node::Error::Map(ChangeError::Overloaded) => format!("TRYAGAIN {error}"),
+            strandline_node::Error::Map(ChangeError::Unknown) => format!("UNKNOWN {error}"),
+            error => format!("ERR {error}"),
+        })
+    })
+}
+
+/// Replies with the work that is left after `subject` was added or began to leave.
+fn progress(node: &Node, subject: NodeId) -> Next {
+    let node = node.clone();
+    let left = async move { Ok(node.planner_progress(subject).await.unwrap_or_default()) };
+    Next::reply_later(left, |reply, left| reply.bulk(left.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_ids_must_be_positive_integers() {
+        assert_eq!(id(b"7").ok(), Some(NodeId(7)));
+        assert!(id(b"0").is_err() && id(b"x").is_err());
+    }
+}

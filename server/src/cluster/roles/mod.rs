@@ -1,0 +1,438 @@
+//! Redis's replication commands: roles, replicas and failover.
+
+mod leadership;
+
+use std::fmt::Write;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use strandline_node::cluster::Health;
+use strandline_node::{AdminCommand, ClusterStatus, Node, NodeId, NodeInfo, NodeList};
+use strandline_redis::commands::numbers;
+use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::resp::{Args, Reply};
+use strandline_replication::cluster::DEFAULT_DATABASE;
+use strandline_replication::{PeerState, PeerStatus, RecoveryStatus, Role, Status};
+
+use crate::clients::{Audience, Context, Next, Wait};
+use crate::config::Target;
+use crate::core::Core;
+use crate::replicaof::commands as replicaof;
+use crate::replicaof::role_change::{self, RoleChange};
+use crate::replicaof::store::StandaloneStore;
+
+type Result = std::result::Result<Next, Failure>;
+
+/// The reply of `ROLE` for a master without replicas.
+const LONE_MASTER: &[u8] = b"*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n";
+
+/// `ROLE`
+pub(crate) fn role(
+    standalone: Option<&Arc<StandaloneStore>>,
+    connection: &mut Context<'_>,
+    _: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    if connection.state.is_sentinel {
+        crate::sentinel::role(connection.core, reply);
+        return Ok(Next::Continue);
+    }
+    if connection.state.proxy.is_some() {
+        reply.raw(LONE_MASTER);
+        return Ok(Next::Continue);
+    }
+    if let Some(store) = standalone {
+        return replicaof::role(store, reply);
+    }
+
+    let status = connection.state.route.get().map(|store| store.group().status());
+    let Some((applied, cluster)) =
+        status.and_then(|status| Some((status.applied, status.cluster?)))
+    else {
+        // A sharded node without data is a master without slots. Any other node is waiting for its
+        // replica, and must not attract the clients that look for the leader.
+        reply.raw(if connection.state.route.is_sharded() {
+            LONE_MASTER
+        } else {
+            b"*5\r\n$5\r\nslave\r\n$0\r\n\r\n:0\r\n$7\r\nconnect\r\n:0\r\n"
+        });
+        return Ok(Next::Continue);
+    };
+    let applied = integer_of(applied.0);
+    if cluster.replica.role != Role::Leader {
+        let leader = leader(&cluster);
+        let (host, port) = leader.map_or(("", 0), |node| endpoint(Audience::of(connection), node));
+        reply.array(5);
+        reply.bulk(b"slave");
+        reply.bulk(host.as_bytes());
+        reply.integer(i64::from(port));
+        reply.bulk(if leader.is_some() { b"connected" } else { b"connect" });
+        reply.integer(applied);
+        return Ok(Next::Continue);
+    }
+    reply.array(3);
+    reply.bulk(b"master");
+    reply.integer(applied);
+    let replicas = data(&cluster.nodes, &cluster.replica);
+    reply.array(replicas.len());
+    for (node, peer) in replicas {
+        let (host, port) = endpoint(Audience::of(connection), node);
+        reply.array(3);
+        reply.bulk(host.as_bytes());
+        reply.bulk(port.to_string().as_bytes());
+        reply.bulk(peer.matched.to_string().as_bytes());
+    }
+    Ok(Next::Continue)
+}
+
+fn leader(cluster: &ClusterStatus) -> Option<&NodeInfo> {
+    cluster.nodes.get(NodeId::hosting(cluster.replica.leader?))
+}
+
+/// `REPLICAOF NO ONE | host port`. In a cluster, elections decide the roles.
+pub(crate) fn replicaof(
+    standalone: Option<&Arc<StandaloneStore>>,
+    connection: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    let change = replicaof::parse_role_change(args)?;
+    if connection.state.route.is_sharded() {
+        return Err(CommandError::other("ERR REPLICAOF not allowed in cluster mode.").into());
+    }
+    let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
+        return Ok(change_role(standalone, connection, change));
+    };
+    let (leader, nodes, own) = (leader(&cluster), &cluster.nodes, cluster.nodes.own);
+    let refusal = |text: String| Err(CommandError::Other(text.into()).into());
+    let leads = leader.map_or("no node is known to lead".to_owned(), |node| {
+        format!("node {} at {} leads", node.id, node.address)
+    });
+    let RoleChange::Follow { target, .. } = change else {
+        if leader.is_some_and(|leader| leader.id == own) {
+            reply.simple("OK This node leads already");
+            return Ok(Next::Continue);
+        }
+        return refusal(format!(
+            "ERR the cluster elects its leader automatically: {leads}; to make this node the \
+             leader, type FAILOVER TO {} there",
+            nodes.get(own).map_or(String::new(), |node| node.address.replace(':', " "))
+        ));
+    };
+    let Some(asked) = nodes.all().find(|node| is_at(node, &target)) else {
+        return refusal(format!("ERR {target} is not a node of this cluster, and {leads}"));
+    };
+    match leader {
+        _ if asked.is_witness => {
+            refusal(format!("ERR node {} is a witness and cannot take over: {leads}", asked.id))
+        }
+        _ if asked.id == own => refusal("ERR this node cannot follow itself".into()),
+        Some(leader) if leader.id == asked.id => {
+            reply.simple("OK Already connected to specified master");
+            Ok(Next::Continue)
+        }
+        // The caller wants the target to lead. A leadership transfer does that safely.
+        Some(leader) if leader.id == own => {
+            Ok(leadership::transfer(connection, AdminCommand::Transfer(asked.id)))
+        }
+        _ => refusal(format!(
+            "ERR the cluster elects its leader: {leads}; to change that, type FAILOVER TO {} on \
+             the leader",
+            asked.address.replace(':', " ")
+        )),
+    }
+}
+
+/// Changes the role of a standalone server, and replies with the result.
+fn change_role(
+    standalone: Option<&Arc<StandaloneStore>>,
+    connection: &Context<'_>,
+    change: RoleChange,
+) -> Next {
+    let core = connection.core.clone();
+    let store = standalone.cloned().ok_or("ERR a cluster elects its leaders");
+    let changed = async move { role_change::change_role(&core, store?, change).await };
+    Next::reply_later(changed, |reply, text| reply.simple(&text))
+}
+
+/// Returns whether `target` is the node's client address. All loopback names are equivalent.
+fn is_at(node: &NodeInfo, target: &Target) -> bool {
+    let (host, port) = host_and_port(node);
+    let [host, wanted] = [host, &target.host].map(|host| host.trim_matches(['[', ']']));
+    let is_loopback = |host: &str| {
+        let address = host.parse::<std::net::IpAddr>();
+        host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|found| found.is_loopback())
+    };
+    let is_same = host.eq_ignore_ascii_case(wanted);
+    port == target.port && (is_same || is_loopback(host) && is_loopback(wanted))
+}
+
+/// `FAILOVER [TO host port] [TIMEOUT ms] | ABORT`: transfers leadership without losing a write.
+pub(crate) fn failover(
+    standalone: Option<&Arc<StandaloneStore>>,
+    connection: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    if connection.state.route.is_sharded() {
+        let text = "ERR FAILOVER not allowed in cluster mode. Use CLUSTER FAILOVER instead.";
+        return Err(CommandError::other(text).into());
+    }
+    if args.len() == 2 && args.is(1, "abort") {
+        let catching_up = standalone.map(|store| &store.replication().catching_up);
+        if !catching_up.is_some_and(|catching_up| catching_up.swap(false, Ordering::AcqRel)) {
+            return Err(CommandError::other("ERR No failover in progress.").into());
+        }
+        reply.ok();
+        return Ok(Next::Continue);
+    }
+    let (to, timeout) = replicaof::failover(args)?;
+    let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
+        return Ok(change_role(
+            standalone,
+            connection,
+            RoleChange::TransferLeadership { to, timeout },
+        ));
+    };
+    let Some(to) = to else { return Ok(leadership::transfer(connection, AdminCommand::StepDown)) };
+    let is_target = |node: &NodeInfo| {
+        let address = connection.state.route.address(connection.core, node.id, &node.address);
+        is_at(node, &to) || is_at(&NodeInfo { address, ..node.clone() }, &to)
+    };
+    let node = cluster.nodes.all().find(|node| is_target(node) && !node.is_witness);
+    let node =
+        node.ok_or(CommandError::other("ERR FAILOVER target HOST and PORT is not a replica."))?;
+    Ok(leadership::transfer(connection, AdminCommand::Transfer(node.id)))
+}
+
+/// `READONLY`: allows reads from this node's local state if it is at most `stale-read-max-ms` old.
+/// It has no effect on a standalone server.
+pub(crate) fn readonly(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    connection.state.reads_stale = true;
+    reply.ok();
+    Ok(Next::Continue)
+}
+
+/// `READWRITE`: makes reads linearizable again.
+pub(crate) fn readwrite(
+    connection: &mut Context<'_>,
+    _: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    connection.state.reads_stale = false;
+    reply.ok();
+    Ok(Next::Continue)
+}
+
+/// Parses `WAIT replicas timeout`, which counts the replicas that have a client's acknowledged
+/// writes, or `WAITAOF local replicas timeout`, which also reports on the leader's disk.
+pub(crate) fn parse_wait(core: &Core, args: Args<'_>) -> std::result::Result<Wait, CommandError> {
+    let local = match (args.len() == 4).then(|| numbers::integer(args.at(1))).transpose()? {
+        None => None,
+        Some(local @ 0..=1) => Some(local == 1),
+        Some(_) => {
+            return Err(CommandError::other("ERR value is out of range, must be between 0 and 1"));
+        }
+    };
+    let replicas = usize::try_from(numbers::integer(args.at(args.len() - 2))?).unwrap_or(0);
+    let timeout_ms = timeout(args.at(args.len() - 1))?;
+
+    refuse_on_replica(core, if local.is_some() { "WAITAOF" } else { "WAIT" })?;
+    Ok(Wait { replicas, local, timeout_ms })
+}
+
+/// A replica accepts no writes, so there is nothing to wait for.
+fn refuse_on_replica(core: &Core, name: &str) -> std::result::Result<(), CommandError> {
+    if !core.is_copy() {
+        return Ok(());
+    }
+    Err(CommandError::Other(
+        format!(
+            "ERR {name} cannot be used with replica instances. Please also note that since Redis 4.0 if a \
+             replica is configured to be writable (which is not the default) writes to replicas are just \
+             local and are not propagated."
+        )
+        .into(),
+    ))
+}
+
+fn timeout(argument: &[u8]) -> std::result::Result<u64, CommandError> {
+    let timeout = numbers::integer(argument)
+        .map_err(|_| CommandError::other("ERR timeout is not an integer or out of range"))?;
+    u64::try_from(timeout).map_err(|_| CommandError::other("ERR timeout is negative"))
+}
+
+fn integer_of(number: u64) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
+}
+
+fn host_and_port(node: &NodeInfo) -> (&str, u16) {
+    let (host, port) = node.address.rsplit_once(':').unwrap_or((&node.address, ""));
+    (host, port.parse().unwrap_or(0))
+}
+
+/// Returns the host and the port at which this client reaches a node.
+fn endpoint<'a>(audience: Audience<'_>, node: &'a NodeInfo) -> (&'a str, u16) {
+    let address = audience.core.peers.address(node.id, &node.address, audience.is_tls);
+    (host_and_port(node).0, crate::config::split_address(&address).map_or(0, |(_, port)| port))
+}
+
+/// Returns the followers that hold data, with the leader's view of each.
+fn data<'a>(nodes: &'a NodeList, status: &Status) -> Vec<(&'a NodeInfo, PeerStatus)> {
+    let peers = status.peers.iter();
+    let known = peers.filter_map(|peer| Some((nodes.get(NodeId::hosting(peer.id))?, peer.clone())));
+    known.filter(|(node, _)| !node.is_witness).collect()
+}
+
+/// Writes the replication section of `INFO`.
+pub(crate) fn info(
+    standalone: Option<&Arc<StandaloneStore>>,
+    audience: Audience<'_>,
+    out: &mut String,
+) -> std::fmt::Result {
+    // The forward port accepts every command, whichever nodes lead.
+    if audience.is_forwarded {
+        write!(out, "role:master\r\nconnected_slaves:0\r\nmaster_repl_offset:0\r\n")?;
+    } else {
+        group_info(standalone, audience, out)?;
+    }
+    audience.core.node().map_or(Ok(()), |node| map_info(node, out))
+}
+
+/// Writes the fields about the cluster map and the failure detector.
+fn map_info(node: &Node, out: &mut String) -> std::fmt::Result {
+    fn list<'a>(ids: impl Iterator<Item = &'a NodeId>) -> String {
+        ids.map(NodeId::to_string).collect::<Vec<_>>().join(",")
+    }
+    let (map, liveness, datagrams) = (node.map(), node.liveness(), node.datagram_stats());
+    let (version, checksum) = map.as_ref().map_or((0, 0), |map| (map.version, map.checksum()));
+    write!(out, "map_version:{version}\r\nmap_checksum:{checksum:08x}\r\n")?;
+    write!(out, "map_acceptors:{}\r\n", list(map.iter().flat_map(|map| map.acceptors.keys())))?;
+    for health in [Health::Suspected, Health::Down] {
+        let nodes = liveness.nodes.iter().filter(|(_, found)| **found == health);
+        write!(out, "nodes_{}:{}\r\n", health.name(), list(nodes.map(|(id, _)| id)))?;
+    }
+    for (name, count) in [
+        ("sent", datagrams.sent),
+        ("received", datagrams.received),
+        ("malformed", datagrams.malformed),
+        ("forged", datagrams.forged),
+        ("replayed", datagrams.replayed),
+    ] {
+        write!(out, "datagrams_{name}:{count}\r\n")?;
+    }
+    Ok(())
+}
+
+fn group_info(
+    standalone: Option<&Arc<StandaloneStore>>,
+    audience: Audience<'_>,
+    out: &mut String,
+) -> std::fmt::Result {
+    let core = audience.core;
+    if let Some(store) = standalone {
+        return replicaof::info(store, &core.config(), out);
+    }
+
+    let found = core.main_store().and_then(|store| Some((store.group().status().cluster?, store)));
+    let Some((cluster, store)) = found else {
+        // As in `role`, only a sharded node is a master before it has a replica.
+        let role = if core.is_sharded(DEFAULT_DATABASE) {
+            "role:master"
+        } else {
+            "role:slave\r\nmaster_host:\r\nmaster_port:0\r\nmaster_link_status:down"
+        };
+        return write!(out, "{role}\r\nconnected_slaves:0\r\n");
+    };
+    let group = store.group();
+    let (applied, status) = (group.db().applied(), &*cluster.replica);
+    if status.role == Role::Leader {
+        write!(out, "role:master\r\n")?;
+    } else {
+        let leader = leader(&cluster);
+        let (host, port) = leader.map_or(("", 0), |node| endpoint(audience, node));
+        // A follower forgets a leader that has been silent for an election timeout.
+        let (link, silent_s) = if leader.is_some() { ("up", 0) } else { ("down", -1) };
+        write!(out, "role:slave\r\nmaster_host:{host}\r\nmaster_port:{port}\r\n")?;
+        write!(out, "master_link_status:{link}\r\nmaster_last_io_seconds_ago:{silent_s}\r\n")?;
+        write!(out, "master_sync_in_progress:{}\r\n", u8::from(status.receiving.is_some()))?;
+        if let Some(transfer) = status.receiving {
+            let (received, all) = (transfer.bytes, transfer.bytes_total);
+            write!(out, "master_sync_total_bytes:{all}\r\n")?;
+            write!(out, "master_sync_read_bytes:{received}\r\n")?;
+            write!(out, "master_sync_left_bytes:{}\r\n", all.saturating_sub(received))?;
+        }
+        write!(out, "master_sync_lacks_room:{}\r\n", u8::from(status.lacks_room))?;
+        let is_unusable = status.unusable_snapshot.is_some();
+        write!(out, "master_sync_unusable:{}\r\n", u8::from(is_unusable))?;
+        write!(out, "slave_read_repl_offset:{applied}\r\n")?;
+        write!(out, "slave_repl_offset:{applied}\r\nslave_priority:100\r\n")?;
+        write!(out, "slave_read_only:1\r\nreplica_announced:1\r\n")?;
+    }
+    let replicas = data(&cluster.nodes, status);
+    write!(out, "connected_slaves:{}\r\n", replicas.iter().filter(|(_, p)| p.is_active).count())?;
+    for (number, (node, peer)) in replicas.iter().enumerate() {
+        let (host, port) = endpoint(audience, node);
+        let state = match peer_state(peer) {
+            "snapshot" => "send_bulk",
+            state => state,
+        };
+        let lag_s = peer.lag_ticks / TICKS_PER_SECOND;
+        write!(out, "slave{number}:ip={host},port={port},state={state},offset={},", peer.matched)?;
+        write!(out, "lag={lag_s},lag_entries={},lag_bytes={},", peer.lag_entries, peer.lag_bytes)?;
+        write!(out, "lag_ms={}", peer.lag_ticks * (1000 / TICKS_PER_SECOND))?;
+        if let Some(transfer) = peer.sending {
+            let (sent, all) = (transfer.bytes, transfer.bytes_total);
+            write!(out, ",snapshot_sent={sent},snapshot_bytes={all}")?;
+        }
+        write!(out, "\r\n")?;
+    }
+    if let Some(status) = group.mode_status() {
+        super::member::mode::info(&status, out)?;
+    }
+    write!(out, "master_failover_state:no-failover\r\n")?;
+    write!(out, "master_replid:{}\r\nmaster_replid2:{}\r\n", core.run_id, "0".repeat(40))?;
+    write!(out, "master_repl_offset:{applied}\r\nsecond_repl_offset:-1\r\n")?;
+    write!(out, "cluster_id:{}\r\nnode_id:{}\r\n", cluster.nodes.cluster, cluster.nodes.own)?;
+    write!(out, "leader_id:{}\r\n", status.leader.map_or(0, |id| NodeId::hosting(id).0))?;
+    write!(out, "term:{}\r\ncommitted:{}\r\n", status.term, status.committed)?;
+    write!(out, "min_match_index:{}\r\napplied:{applied}\r\n", status.min_match_index)?;
+    write!(out, "durable:{}\r\nlast:{}\r\n", status.durable, status.last)?;
+    write!(
+        out,
+        "first:{}\r\nrecovery_status:{}\r\n",
+        status.first,
+        recovery_status(status.recovery_status)
+    )?;
+    write!(out, "state_corruption:{}\r\n", status.state_corruption.as_deref().unwrap_or("none"))?;
+    write!(out, "states_replaced:{}\r\n", status.states_replaced)?;
+    let age_us_max = core.live.stale_read_max_us.load(Ordering::Relaxed);
+    // -1 means not known yet. Asking starts a measurement.
+    let age = group.staleness(Duration::from_micros(age_us_max));
+    let age_ms = age.map_or("-1".to_owned(), |age| age.as_micros().div_ceil(1000).to_string());
+    write!(out, "stale_read_max_ms:{}\r\nstaleness_ms:{age_ms}\r\n", age_us_max / 1000)?;
+    write!(out, "stale_reads:{}\r\nlease:{}\r\n", cluster.stale_reads, u8::from(status.has_lease))?;
+    write!(out, "lease_reads:{}\r\n", status.lease_reads)
+}
+
+/// Returns a replica's recovery status in one word.
+pub(crate) fn recovery_status(recovery_status: RecoveryStatus) -> &'static str {
+    match recovery_status {
+        RecoveryStatus::Normal => "normal",
+        RecoveryStatus::RecoveringTail => "recovering_tail",
+    }
+}
+
+/// Raft ticks per second; see [`TICK`](strandline_node::TICK).
+const TICKS_PER_SECOND: u64 = 100;
+const _: () = assert!(strandline_node::TICK.as_millis() == 10);
+
+/// Returns the leader's replication state for a peer, in one word.
+pub(crate) fn peer_state(peer: &PeerStatus) -> &'static str {
+    match (peer.is_active, peer.state) {
+        (false, _) => "offline",
+        (true, PeerState::Snapshotting) => "snapshot",
+        (true, _) => "online",
+    }
+}

@@ -1,0 +1,112 @@
+//! `CONFIG`: reads and changes the current settings.
+
+use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
+use strandline_redis::commands::pattern;
+use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::resp::{Args, Reply};
+
+use crate::clients::Next;
+use crate::config::{ConfigError, Origin};
+use crate::connection::Server;
+
+type Result<T = Next> = std::result::Result<T, Failure>;
+
+/// `CONFIG GET | SET | RESETSTAT | REWRITE | HELP`
+pub(super) fn config(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let subcommand = args.at(1).to_ascii_lowercase();
+    match (subcommand.as_slice(), args.len()) {
+        (b"get", 3..) => get(server, args, reply),
+        (b"set", 4..) if args.len().is_multiple_of(2) => set(server, args, reply)?,
+        (b"resetstat", 2) => {
+            server.stats.reset();
+            reply.ok();
+        }
+        (b"rewrite", 2) => {
+            return Err(CommandError::other(
+                "ERR The server does not change its configuration file: edit the file and validate \
+                 it with `strandline config check`",
+            )
+            .into());
+        }
+        (b"help", 2) => help(
+            reply,
+            &[
+                "CONFIG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+                "GET <pattern> [<pattern> ...]",
+                "    Return parameters matching the glob-like <pattern>s and their values.",
+                "SET <directive> <value> [<directive> <value> ...]",
+                "    Set the configuration <directive>s to <value>s.",
+                "RESETSTAT",
+                "    Reset statistics reported by the INFO command.",
+                "HELP",
+                "    Print this help.",
+            ],
+        ),
+        (b"get" | b"set" | b"resetstat" | b"rewrite" | b"help", _) => {
+            return Err(subcommand_arity(args).into());
+        }
+        _ => return Err(unknown_subcommand(args).into()),
+    }
+    Ok(Next::Continue)
+}
+
+/// Settings that a pattern does not match, as in Redis.
+const HIDDEN: [&str; 1] = ["key-load-delay"];
+
+/// These show the current primary, which `REPLICAOF` may have changed since start-up.
+const FOLLOWS: [&str; 2] = ["replicaof", "slaveof"];
+
+fn get(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) {
+    let config = server.config();
+    let known = config.all().map(|(name, value, _)| (name, value));
+    let known = known.filter(|(name, _)| !FOLLOWS.contains(name));
+    let target = server.primary();
+    let target = target.map_or(String::new(), |target| target.as_words());
+    let follows = FOLLOWS.iter().map(|name| (*name, target.clone()));
+    let is_wanted = |name: &str| {
+        args.from(2).any(|wanted| match HIDDEN.contains(&name) {
+            true => wanted.eq_ignore_ascii_case(name.as_bytes()),
+            false => pattern::matches(wanted, name.as_bytes(), true),
+        })
+    };
+    let found: Vec<_> = known.chain(follows).filter(|(name, _)| is_wanted(name)).collect();
+    reply.map(found.len());
+    for (name, value) in found {
+        reply.bulk(name.as_bytes());
+        reply.bulk(value.as_bytes());
+    }
+}
+
+fn set(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
+    let text = |at| String::from_utf8_lossy(args.at(at)).into_owned();
+    if let Some(at) = (2..args.len()).find(|at| std::str::from_utf8(args.at(*at)).is_err()) {
+        // A lossy conversion would silently change a password.
+        return Err(failed(&text(at & !1), "argument must be UTF-8"));
+    }
+    let changes: Vec<(String, String)> =
+        (2..args.len()).step_by(2).map(|at| (text(at), text(at + 1))).collect();
+    for (at, (name, _)) in changes.iter().enumerate() {
+        if changes[..at].iter().any(|(other, _)| other.eq_ignore_ascii_case(name)) {
+            return Err(failed(name, "duplicate parameter"));
+        }
+    }
+    match server.change_config(&changes) {
+        Ok(()) => {
+            reply.ok();
+            Ok(())
+        }
+        Err(ConfigError::Unknown { name, origin: Origin::Command }) => {
+            let text =
+                format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'");
+            Err(CommandError::Other(text.into()).into())
+        }
+        Err(ConfigError::Invalid { name, expected, .. }) => Err(failed(name, &expected)),
+        Err(ConfigError::Fixed { name }) => Err(failed(name, "can't set immutable config")),
+        Err(error) => Err(CommandError::Other(format!("ERR {error}").into()).into()),
+    }
+}
+
+fn failed(name: &str, reason: &str) -> Failure {
+    let text = format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}");
+    CommandError::Other(text.into()).into()
+}

@@ -1,0 +1,332 @@
+//! Commands about the server as a whole, such as `SLOWLOG`, `DEBUG` and `SHUTDOWN`.
+
+use std::time::{Duration, Instant};
+
+use strandline_node::clock;
+use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
+use strandline_redis::commands::table::COMMANDS;
+use strandline_redis::commands::{functions, numbers};
+use strandline_redis::error::{CommandError, Failure};
+use strandline_redis::resp::{Args, Reply};
+use strandline_redis::session::OwnedArgs;
+
+use crate::clients::commands::connection::REDIS_VERSION;
+use crate::clients::{Context, Next};
+use crate::config::DebugAccess;
+use crate::connection::Server;
+use crate::core::{Core, Store};
+use crate::net::is_public;
+
+type Result<T = Next> = std::result::Result<T, Failure>;
+
+/// The longest `DEBUG SLEEP`, in seconds.
+const SLEEP_MAX_S: f64 = 3600.0;
+
+/// `TIME`
+pub(super) fn time(_: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let now_us = clock::now_us();
+    reply.array(2);
+    reply.bulk((now_us / 1_000_000).to_string().as_bytes());
+    reply.bulk((now_us % 1_000_000).to_string().as_bytes());
+    Ok(Next::Continue)
+}
+
+/// `SLOWLOG GET | LEN | RESET | HELP`
+pub(super) fn slowlog(
+    connection: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    let mut slow = connection.core.stats.slow();
+    match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
+        (b"len", 2) => reply.count(slow.entries().len()),
+        (b"reset", 2) => {
+            slow.clear();
+            reply.ok();
+        }
+        (b"get", 2 | 3) => {
+            let count = args.get(2).map(numbers::integer).transpose()?.unwrap_or(10);
+            if count < -1 {
+                let text = "ERR count should be greater than or equal to -1";
+                return Err(CommandError::other(text).into());
+            }
+            let count = usize::try_from(count).unwrap_or(usize::MAX).min(slow.entries().len());
+            reply.array(count);
+            for command in slow.entries().take(count) {
+                reply.array(6);
+                for number in [command.id, command.time_s, command.microseconds] {
+                    reply.integer(i64::try_from(number).unwrap_or(i64::MAX));
+                }
+                reply.array(command.arguments.len());
+                command.arguments.iter().for_each(|argument| reply.bulk(argument));
+                reply.bulk(command.address.as_bytes());
+                reply.bulk(command.name.as_bytes());
+            }
+        }
+        (b"help", 2) => help(reply, &["SLOWLOG <subcommand>", "GET [<count>]", "LEN", "RESET"]),
+        (b"len" | b"reset" | b"get" | b"help", _) => return Err(subcommand_arity(args).into()),
+        _ => return Err(unknown_subcommand(args).into()),
+    }
+    Ok(Next::Continue)
+}
+
+/// `LATENCY`. Its only events are `command` and `fast-command`.
+pub(super) fn latency(
+    connection: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    let stats = &connection.core.stats;
+    let is_named = |name: &str| args.len() == 2 || (2..args.len()).any(|at| args.is(at, name));
+    match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
+        (b"latest", 2) => {
+            let spikes = stats.spikes();
+            reply.array(spikes.len());
+            for (event, history) in spikes.iter() {
+                let (time_s, duration_ms) = history.samples.back().copied().unwrap_or_default();
+                reply.array(4);
+                reply.bulk(event.as_bytes());
+                [time_s, duration_ms, history.longest_ms]
+                    .into_iter()
+                    .for_each(|number| reply.unsigned(number));
+            }
+        }
+        (b"history", 3) => {
+            let spikes = stats.spikes();
+            let history = spikes.iter().filter(|(event, _)| is_named(event));
+            let samples: Vec<_> = history.flat_map(|(_, history)| &history.samples).collect();
+            reply.array(samples.len());
+            for (time_s, duration_ms) in samples {
+                reply.array(2);
+                reply.unsigned(*time_s);
+                reply.unsigned(*duration_ms);
+            }
+        }
+        (b"reset", _) => {
+            let mut spikes = stats.spikes();
+            let before = spikes.len();
+            spikes.retain(|event, _| !is_named(event));
+            reply.count(before - spikes.len());
+        }
+        (b"histogram", _) => {
+            let commands =
+                COMMANDS.iter().zip(&stats.commands).filter(|(command, _)| is_named(command.name));
+            let histograms =
+                commands.map(|(command, stats)| (command.name, stats.histogram.cumulative()));
+            write_histograms(
+                reply,
+                &histograms.filter(|(_, buckets)| !buckets.is_empty()).collect::<Vec<_>>(),
+            );
+        }
+        (b"doctor", 2) => reply
+            .verbatim("There is no analysis; see LATENCY LATEST, LATENCY HISTOGRAM and SLOWLOG."),
+        (b"graph", _) => {
+            return Err(CommandError::other("ERR there are no graphs: use LATENCY HISTORY").into());
+        }
+        (b"help", 2) => help(
+            reply,
+            &[
+                "LATENCY <subcommand>",
+                "LATEST",
+                "HISTORY <event>",
+                "RESET [<event> ...]",
+                "HISTOGRAM [<command> ...]",
+                "DOCTOR",
+            ],
+        ),
+        (b"latest" | b"history" | b"doctor" | b"help", _) => {
+            return Err(subcommand_arity(args).into());
+        }
+        _ => return Err(unknown_subcommand(args).into()),
+    }
+    Ok(Next::Continue)
+}
+
+/// Writes the name of each command with its upper bounds and cumulative counts.
+fn write_histograms(reply: &mut Reply<'_>, histograms: &[(&str, Vec<(u64, u64)>)]) {
+    reply.map(histograms.len());
+    for (name, buckets) in histograms {
+        reply.bulk(name.as_bytes());
+        reply.map(2);
+        reply.bulk(b"calls");
+        reply.unsigned(buckets.last().map_or(0, |(_, total)| *total));
+        reply.bulk(b"histogram_usec");
+        reply.map(buckets.len());
+        for (bound_us, total) in buckets {
+            reply.unsigned(*bound_us);
+            reply.unsigned(*total);
+        }
+    }
+}
+
+/// `DEBUG`: the subcommands that tests and tools use.
+pub(super) fn debug(
+    server: &Server,
+    connection: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result {
+    let is_allowed = match connection.core.config().enable_debug_command {
+        DebugAccess::Local => !is_public(connection.client.address.ip()),
+        access => access == DebugAccess::All,
+    };
+    if !is_allowed {
+        let text = "ERR DEBUG command not allowed. See the setting enable-debug-command.";
+        return Err(CommandError::other(text).into());
+    }
+    match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
+        (b"sleep", 3) => {
+            let seconds = std::str::from_utf8(args.at(2)).ok().and_then(|text| text.parse().ok());
+            let seconds: f64 = seconds.ok_or(CommandError::NotFloat)?;
+            let slept = Duration::try_from_secs_f64(seconds.clamp(0.0, SLEEP_MAX_S));
+            reply.ok();
+            let ms = slept.map_or(0, |slept| u64::try_from(slept.as_millis()).unwrap_or(0));
+            let sleep = async move {
+                tokio::time::sleep(Duration::from_millis(ms)).await;
+                Ok(())
+            };
+            return Ok(Next::reply_later(sleep, |_, ()| {}));
+        }
+        (b"digest", 2) => {
+            let digest = connection.state.route.require()?.db().digest()?;
+            reply.simple(&format!("{digest:040x}"));
+        }
+        (b"set-active-expire", 3) => {
+            let change = (
+                "active-expire".to_owned(),
+                if args.at(2) == b"0" { "no" } else { "yes" }.to_owned(),
+            );
+            server.change_config(&[change]).map_err(|error| {
+                Failure::from(CommandError::Other(format!("ERR {error}").into()))
+            })?;
+            reply.ok();
+        }
+        (b"reload" | b"loadaof", _) => {
+            let text = "ERR there is no dump to reload: restart the server to test recovery";
+            return Err(CommandError::other(text).into());
+        }
+        // This only tunes an encoding of Redis.
+        (b"quicklist-packed-threshold", _) => reply.ok(),
+        (b"protocol", 3) => protocol(args, reply)?,
+        _ => return Err(unknown_subcommand(args).into()),
+    }
+    Ok(Next::Continue)
+}
+
+/// `DEBUG PROTOCOL type`: one reply of each type, for tests of clients.
+fn protocol(args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
+    match args.at(2).to_ascii_lowercase().as_slice() {
+        b"string" => reply.bulk(b"Hello World"),
+        b"integer" => reply.integer(12345),
+        // Redis replies with exactly this number.
+        #[allow(clippy::approx_constant)]
+        b"double" => reply.double(3.141),
+        b"null" => reply.null(),
+        b"true" => reply.boolean(true),
+        b"false" => reply.boolean(false),
+        b"verbatim" => reply.verbatim("This is a verbatim\nstring"),
+        b"array" => {
+            reply.array(3);
+            (0..3).for_each(|number| reply.integer(number));
+        }
+        b"set" => {
+            reply.set(3);
+            (0..3).for_each(|number| reply.integer(number));
+        }
+        b"map" => {
+            reply.map(3);
+            for number in 0..3 {
+                reply.integer(number);
+                reply.boolean(number == 1);
+            }
+        }
+        _ => return Err(CommandError::Syntax.into()),
+    }
+    Ok(())
+}
+
+/// `SHUTDOWN [NOSAVE | SAVE] [NOW] [FORCE] [ABORT]`: acknowledged writes are kept in any case.
+pub(super) fn shutdown(_: &mut Context<'_>, args: Args<'_>, _: &mut Reply<'_>) -> Result {
+    let words = ["nosave", "save", "now", "force"];
+    if args.is(1, "abort") {
+        return Err(CommandError::other("ERR No shutdown in progress.").into());
+    }
+    if (1..args.len()).any(|at| !words.iter().any(|word| args.is(at, word))) {
+        return Err(CommandError::Syntax.into());
+    }
+    Ok(Next::Shutdown)
+}
+
+/// `SAVE`: replies when every acknowledged write is on disk. It writes no RDB file.
+pub(super) fn save(context: &mut Context<'_>, _: Args<'_>, _: &mut Reply<'_>) -> Result {
+    let core = context.core.clone();
+    Ok(Next::ok_later(async move {
+        wait_for_disk(&core).await.map_err(|why| format!("ERR not everything is on disk: {why}"))
+    }))
+}
+
+/// Waits, up to the write timeout, until everything applied so far is on disk.
+async fn wait_for_disk(core: &Core) -> std::result::Result<(), String> {
+    for store in core.stores() {
+        wait_for_store(&store, core.write_timeout()).await?;
+    }
+    Ok(())
+}
+
+async fn wait_for_store(store: &Store, timeout: Duration) -> std::result::Result<(), String> {
+    let wanted = store.db().applied();
+    let deadline = Instant::now() + timeout;
+    store.group().drive();
+    while store.db().durable() < wanted {
+        if let Some(reason) = store.group().failure() {
+            return Err(reason.to_string());
+        }
+        if Instant::now() >= deadline {
+            return Err("it takes longer than write-timeout-ms; try again".into());
+        }
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    Ok(())
+}
+
+/// `BGREWRITEAOF` is refused, because a backup script that trusted it would copy a file that was
+/// never written.
+pub(super) fn no_dump(_: &mut Context<'_>, _: Args<'_>, _: &mut Reply<'_>) -> Result {
+    Err(CommandError::other(
+        "ERR this server writes no RDB or AOF file, because its data directory is always up to \
+         date. To wait until writes are on disk, use SAVE or WAITAOF; to back up, use BGSAVE \
+         or `strandline backup create`; to load the data of Redis, use `strandline import`",
+    )
+    .into())
+}
+
+/// `LOLWUT`
+pub(super) fn lolwut(_: &mut Context<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let line = "~-._.-~^~-._.-~^~-._  a strandline: nothing above it is lost";
+    reply.verbatim(&format!("{line}\nRedis ver. {REDIS_VERSION}\n"));
+    Ok(Next::Continue)
+}
+
+/// `MODULE LIST`, by which clients look for features. No module can be loaded.
+pub(super) fn module(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
+        (b"list", 2) => reply.array(0),
+        (b"help", 2) => help(reply, &["MODULE <subcommand>", "LIST"]),
+        (b"list" | b"help", _) => return Err(subcommand_arity(args).into()),
+        (b"load" | b"loadex" | b"unload", _) => {
+            return Err(CommandError::other("ERR this server cannot load Redis modules").into());
+        }
+        _ => return Err(unknown_subcommand(args).into()),
+    }
+    Ok(Next::Continue)
+}
+
+/// `FUNCTION subcommand ...`
+pub(super) fn function(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    if functions::needs_executor(args) {
+        return Ok(Next::Everywhere(OwnedArgs::new(args.from(0))));
+    }
+    let view = context.state.route.get().map(|store| store.view());
+    let rows = view.as_ref().map(|view| view as &dyn strandline_engine::Read);
+    context.core.scripts.manage_functions(rows, args, reply).map(|()| Next::Continue)
+}

@@ -1,0 +1,563 @@
+//! The state that all features of a server share: the stores, the routing table, the users, the
+//! registry of clients, the settings, the counters and the events.
+//!
+//! A feature receives a [`Core`] and its own state. Nothing here imports a feature.
+
+pub(crate) mod audit;
+pub mod auth;
+pub mod client;
+mod command_id;
+pub mod events;
+pub mod memory;
+pub mod routing;
+pub mod scripts;
+pub mod shutdown;
+pub mod stats;
+pub mod stores;
+
+pub(crate) use command_id::CommandId;
+pub use stores::{Store, Stores};
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, Weak};
+use std::time::{Duration, Instant};
+
+use strandline_node::clock::{self, Randomness};
+use strandline_node::{GroupId, Joining, Node};
+use strandline_redis::commands::table::COMMANDS;
+use strandline_redis::executor::{Executed, Sender};
+use strandline_redis::session::Broker;
+use strandline_replication::cluster::DEFAULT_DATABASE;
+use tokio::sync::Semaphore;
+
+use crate::config::{Config, ConfigError, OutputLimits};
+use crate::core::auth::Users;
+use crate::core::client::Clients;
+use crate::core::events::Events;
+use crate::core::memory::ClientMemory;
+use crate::core::routing::Routing;
+use crate::core::routing::peers::Peers;
+use crate::core::scripts::Scripts;
+use crate::core::shutdown::Shutdown;
+use crate::core::stats::{SlowCommand, SlowLog, Stats};
+use crate::core::stores::Role;
+use crate::core::stores::read_failures::ReadFailures;
+use crate::net::addresses::{allows_open_access, is_reachable};
+
+/// The bytes that one permit of [`Core::in_flight`] represents.
+pub const PERMIT_LEN: usize = 1024;
+
+/// [`Core::job_timeout`] as a multiple of `write-timeout-ms`.
+const JOB_TIMEOUT_FACTOR: u32 = 10;
+
+/// A stopping node waits this long, or two election timeouts, for other nodes to take over.
+const HAND_OVER_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
+/// After that, it keeps redirecting clients for this long. The other nodes hear of the new leaders
+/// with the next heartbeat, and a blocked client notices them within half a second.
+const REDIRECT_TIME: Duration = Duration::from_millis(750);
+
+/// Atomic copies of the settings that are read on hot paths.
+#[derive(Debug, Default)]
+pub struct Live {
+    /// `proto-max-bulk-len`
+    pub bulk_len_max: AtomicUsize,
+    /// `write-timeout-ms`
+    pub write_timeout_ms: AtomicU64,
+    /// `stall-timeout-ms`
+    pub stall_timeout_ms: AtomicU64,
+    /// `slowlog-log-slower-than`, in microseconds.
+    pub slower_than_us: AtomicI64,
+    /// `slowlog-max-len`
+    pub slow_len_max: AtomicUsize,
+    /// `latency-monitor-threshold`, in milliseconds.
+    pub spike_ms: AtomicU64,
+    /// `client-output-buffer-limit`
+    pub output_limits: RwLock<OutputLimits>,
+    /// `cluster-require-full-coverage`
+    pub needs_all_slots: AtomicBool,
+    /// `forward-split-mset`
+    pub splits_mset: AtomicBool,
+    /// `tracking-table-max-keys`
+    pub tracked_keys_max: AtomicUsize,
+    /// `stale-read-max-ms`, in microseconds.
+    pub stale_read_max_us: AtomicU64,
+}
+
+/// `CLIENT PAUSE`.
+#[derive(Debug, Default)]
+pub struct Pause {
+    /// The end of the pause, in milliseconds of a monotonic clock, or 0.
+    until_ms: AtomicU64,
+    /// Whether reads are paused too.
+    all: AtomicBool,
+}
+
+impl Pause {
+    /// Replaces the current pause. A `timeout_ms` of 0 ends it.
+    pub fn set(&self, timeout_ms: u64, includes_reads: bool) {
+        let until_ms = (clock::steady_us() / 1000).saturating_add(timeout_ms);
+        self.all.store(includes_reads, Ordering::Relaxed);
+        self.until_ms.store(if timeout_ms == 0 { 0 } else { until_ms }, Ordering::Relaxed);
+    }
+}
+
+/// The state that every feature of a server needs. It knows none of them.
+#[derive(Debug)]
+pub struct Core {
+    /// The data.
+    pub(crate) stores: Stores,
+    /// Set once this server is a member of a cluster.
+    node: OnceLock<Node>,
+    /// Set if the server belongs to a cluster, or waits for one.
+    joining: Option<Arc<Joining>>,
+    /// `cluster-enabled`
+    is_cluster_enabled: bool,
+    /// The last result of [`routing`](Self::routing).
+    routing: Mutex<Arc<Routing>>,
+    /// The subscriptions of this node's clients in the default database.
+    pub broker: Arc<Broker>,
+    /// The subscriptions in each of the other databases.
+    brokers: Mutex<BTreeMap<String, Weak<Broker>>>,
+    /// The current settings.
+    config: RwLock<Config>,
+    /// The frequently read settings.
+    pub live: Live,
+    /// The users and their permissions.
+    pub users: Users,
+    /// The script cache.
+    pub scripts: Scripts,
+    /// The connected clients.
+    pub clients: Clients,
+    /// The memory that their unsent replies hold.
+    pub client_memory: Arc<ClientMemory>,
+    /// The ports and the clients of the other nodes.
+    pub(crate) peers: Peers,
+    /// Counters for `INFO`.
+    pub stats: Stats,
+    /// Events for the log, the dashboard and the alert channels.
+    pub events: Events,
+    /// The read failures logged so far.
+    read_failures: ReadFailures,
+    /// The state of `CLIENT PAUSE`.
+    pub pause: Pause,
+    /// Limits the bytes of uncompleted writes, in units of [`PERMIT_LEN`].
+    pub in_flight: Arc<Semaphore>,
+    /// The total number of permits.
+    permits: usize,
+    /// Signals all threads to stop.
+    pub shutdown: Shutdown,
+    /// When the server started.
+    pub started: Instant,
+    /// A random id of this process: 40 hexadecimal digits.
+    pub run_id: String,
+    /// The listening addresses.
+    addresses: Mutex<Vec<SocketAddr>>,
+}
+
+impl Core {
+    /// Creates the state of a standalone server around its open store.
+    pub(crate) fn standalone(store: Arc<Store>, config: Config) -> Self {
+        Self::new(Stores::of(store), None, config)
+    }
+
+    /// Creates the state of a cluster node, which starts without stores.
+    pub(crate) fn clustered(joining: Arc<Joining>, config: Config) -> Self {
+        Self::new(Stores::default(), Some(joining), config)
+    }
+
+    pub(crate) fn new(stores: Stores, joining: Option<Arc<Joining>>, config: Config) -> Self {
+        let redis = stores.standalone().map(|store| store.redis().clone());
+        let mut randomness = Randomness::new();
+        let digits: String = (0..3).map(|_| format!("{:016x}", randomness.draw())).collect();
+        let permits = (config.bytes_of(config.in_flight_bytes_max) / PERMIT_LEN)
+            .clamp(1, Semaphore::MAX_PERMITS);
+        let core = Self {
+            broker: redis.as_ref().map(|redis| redis.broker.clone()).unwrap_or_default(),
+            brokers: Mutex::default(),
+            users: Users::new(redis),
+            stores,
+            node: OnceLock::new(),
+            joining,
+            is_cluster_enabled: config.cluster_enabled,
+            routing: Mutex::default(),
+            config: RwLock::new(config),
+            live: Live::default(),
+            scripts: Scripts::default(),
+            clients: Clients::default(),
+            client_memory: Arc::default(),
+            peers: Peers::default(),
+            stats: Stats::default(),
+            events: Events::default(),
+            read_failures: ReadFailures::default(),
+            pause: Pause::default(),
+            in_flight: Arc::new(Semaphore::new(permits)),
+            permits,
+            shutdown: Shutdown::default(),
+            started: Instant::now(),
+            run_id: digits[..40].to_owned(),
+            addresses: Mutex::default(),
+        };
+        core.peers.watch(&core.broker);
+        core.take_effect(&core.config());
+        core
+    }
+
+    /// Returns one store for each group of which this node has a replica. There may be none.
+    pub fn stores(&self) -> Vec<Arc<Store>> {
+        self.stores.all()
+    }
+
+    /// Returns this node's replica of a group.
+    pub fn store(&self, id: GroupId) -> Option<Arc<Store>> {
+        self.stores.get(id)
+    }
+
+    /// Returns the store of the default database that `INFO` and other commands without keys
+    /// describe, if this node has a replica of that database.
+    pub fn main_store(&self) -> Option<Arc<Store>> {
+        self.serving(DEFAULT_DATABASE).into_iter().next()
+    }
+
+    /// Returns the stores whose keys clients consider to be this node's. In a sharded database,
+    /// those are the groups that it leads, or else those of the node that it was told to replicate.
+    pub fn serving(&self, database: &str) -> Vec<Arc<Store>> {
+        let mut stores = self.stores();
+        stores.retain(|store| store.database() == database);
+        let routing = self.routing();
+        let Some(slots) = routing.database(database).filter(|it| it.is_sharded).map(|it| &it.slots)
+        else {
+            stores.retain(|store| database == DEFAULT_DATABASE || store.has_data());
+            return stores;
+        };
+        let (mut led, mut others): (Vec<_>, Vec<_>) =
+            stores.into_iter().partition(|it| it.is_leader());
+        let has_slots = |store: &Arc<Store>| {
+            let holds = store.redis().slots.ownership().is_some_and(|it| !it.held().is_empty());
+            holds || slots.ranges().any(|(_, group)| group == store.id())
+        };
+        led.retain(has_slots);
+        let own = self.node().and_then(|node| routing.map()?.nodes.get(&node.id()));
+        let primary = own.and_then(|own| own.replicates).filter(|_| led.is_empty());
+        others.retain(|it| primary.is_some() && routing.owner(it.id()) == primary && it.has_data());
+        [led, others].concat()
+    }
+
+    /// Returns the current cluster map together with the leaders of the groups.
+    pub fn routing(&self) -> Arc<Routing> {
+        let parts = self.node().and_then(|node| Some((node.map()?, node.liveness())));
+        let mut routing = self.routing.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((map, liveness)) =
+            parts.filter(|(map, liveness)| !routing.is_from(map, liveness))
+        {
+            *routing = Arc::new(Routing::new(map, liveness));
+        }
+
+        // A fenced node must not send clients anywhere on the strength of its old map.
+        if routing.map().is_some() && self.node().is_some_and(|node| node.fenced().is_some()) {
+            *routing = Arc::default();
+        }
+        routing.clone()
+    }
+
+    /// Returns whether a database is sharded. Until there is a cluster map, the settings decide.
+    pub fn is_sharded(&self, database: &str) -> bool {
+        match self.node().and_then(Node::map) {
+            Some(map) => map.databases.get(database).is_some_and(|database| database.is_sharded),
+            None => self.is_cluster_enabled,
+        }
+    }
+
+    /// Returns why a cluster node serves nothing: it has no cluster yet, was removed or is fenced.
+    pub fn absence(&self) -> Option<String> {
+        let Some(node) = self.node() else {
+            let waited = self.joining.as_ref()?.wait(Duration::ZERO);
+            return Some(
+                waited.map_or_else(|error| error.to_string(), |_| "this node is starting".into()),
+            );
+        };
+
+        if let Some(cause) = node.fenced() {
+            return Some(format!("this node is fenced: {cause}"));
+        }
+        let is_removed = node.map().is_some_and(|map| !map.nodes.contains_key(&node.id()));
+        is_removed.then(|| "this node was removed from its cluster; stop it".into())
+    }
+
+    /// Starts to serve from a replica that has been opened.
+    pub(crate) fn add_store(&self, store: Arc<Store>) {
+        self.stores.insert(store);
+        self.configure_stores(&self.config());
+    }
+
+    /// Stops serving from a replica that is about to be closed.
+    pub(crate) fn remove_store(&self, id: GroupId) {
+        self.stores.remove(id);
+        self.configure_stores(&self.config());
+    }
+
+    /// Returns the subscriptions of this node's clients in a database.
+    pub fn broker_of(&self, database: &str) -> Arc<Broker> {
+        if database == DEFAULT_DATABASE {
+            return self.broker.clone();
+        }
+        let mut brokers = self.brokers.lock().unwrap_or_else(PoisonError::into_inner);
+        brokers.retain(|_, broker| broker.strong_count() > 0);
+        brokers.get(database).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let broker = Arc::<Broker>::default();
+            self.peers.watch(&broker);
+            self.limit_queues(&broker);
+            brokers.insert(database.to_owned(), Arc::downgrade(&broker));
+            broker
+        })
+    }
+
+    /// Returns the subscriptions in each database that this node uses.
+    pub(crate) fn brokers(&self) -> Vec<(String, Arc<Broker>)> {
+        let named = self.brokers.lock().unwrap_or_else(PoisonError::into_inner);
+        let named =
+            named.iter().filter_map(|(name, broker)| Some((name.clone(), broker.upgrade()?)));
+        named.chain([(DEFAULT_DATABASE.to_owned(), self.broker.clone())]).collect()
+    }
+
+    /// Returns the current `client-output-buffer-limit`.
+    pub(crate) fn output_limits(&self) -> OutputLimits {
+        *self.live.output_limits.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn limit_queues(&self, broker: &Broker) {
+        let OutputLimits { pubsub, replica, .. } = self.output_limits();
+        let len_max = |hard| if hard == 0 { usize::MAX } else { hard };
+        broker.limit_queues(len_max(pubsub.hard), len_max(replica.hard));
+    }
+
+    /// Passes the submitted proposals of every store on to its log.
+    pub fn flush_stores(&self) {
+        self.stores.flush();
+    }
+
+    /// Returns the cluster node, or `None` if this server is not a member of a cluster.
+    pub fn node(&self) -> Option<&Node> {
+        self.node.get()
+    }
+
+    /// Hands the groups that this node leads to other nodes, and then requests the shutdown. It
+    /// blocks meanwhile. Clients are served until then, so no slot waits for them to leave.
+    pub fn stop(&self) {
+        // A group cannot be handed over while its executor is busy.
+        self.scripts.stop_slow(true);
+        let election_ms = self.config().election_ms;
+        let timeout = Duration::from_millis(2 * election_ms).max(HAND_OVER_TIMEOUT_MIN);
+        if self.node().is_some_and(|node| node.hand_over(timeout)) {
+            std::thread::sleep(REDIRECT_TIME);
+        }
+        self.shutdown.ask();
+    }
+
+    /// Makes this server a member of a cluster.
+    pub(crate) fn set_node(&self, node: Node) {
+        assert!(self.node.set(node).is_ok(), "a server joins only one cluster");
+    }
+
+    fn role(&self) -> Option<&dyn Role> {
+        self.stores.standalone()?.role()
+    }
+
+    /// Returns whether the data is a copy of that of another server, as opposed to a group's.
+    pub(crate) fn is_copy(&self) -> bool {
+        self.role().is_some_and(Role::is_copy)
+    }
+
+    /// Returns whether this server has, or will have, other nodes and named databases.
+    pub(crate) fn is_clustered(&self) -> bool {
+        self.joining.is_some()
+    }
+
+    /// Returns the commands that the role of the node currently forbids; see
+    /// [`admission_flags`](crate::core::stores::admission_flags).
+    pub fn admission_flags(&self) -> u8 {
+        self.role().map_or(0, Role::admission_flags)
+    }
+
+    /// Returns the current settings. `CONFIG SET` waits for the guard, so do not keep it.
+    pub fn config(&self) -> RwLockReadGuard<'_, Config> {
+        self.config.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Applies all changes of a `CONFIG SET`, or none. `accept` gets the current and the new
+    /// settings, and is the last step that can fail.
+    pub(crate) fn replace_config(
+        &self,
+        changes: &[(String, String)],
+        accept: impl FnOnce(&Config, &Config) -> Result<(), ConfigError>,
+    ) -> Result<(), ConfigError> {
+        let mut current = self.config.write().unwrap_or_else(PoisonError::into_inner);
+        let changed = current.with_changes(changes)?;
+        if changes.iter().any(|(name, _)| name.eq_ignore_ascii_case("requirepass")) {
+            self.check_requirepass(&changed)?;
+        }
+        accept(&current, &changed)?;
+
+        changed.warn_about_unused(&current);
+        *current = changed;
+        self.take_effect(&current);
+        Ok(())
+    }
+
+    /// Copies the frequently read settings into [`Live`], and passes the others on.
+    fn take_effect(&self, config: &Config) {
+        crate::config::logging::set_level(config);
+        let live = &self.live;
+        live.bulk_len_max.store(config.proto_max_bulk_len, Ordering::Relaxed);
+        live.write_timeout_ms.store(config.write_timeout_ms, Ordering::Relaxed);
+        live.stall_timeout_ms.store(config.stall_timeout_ms, Ordering::Relaxed);
+        live.slower_than_us.store(config.slowlog_log_slower_than, Ordering::Relaxed);
+        live.slow_len_max.store(config.slowlog_max_len, Ordering::Relaxed);
+        live.spike_ms.store(config.latency_monitor_threshold, Ordering::Relaxed);
+        live.needs_all_slots.store(config.cluster_require_full_coverage, Ordering::Relaxed);
+        live.tracked_keys_max.store(config.tracking_table_max_keys, Ordering::Relaxed);
+        live.splits_mset.store(config.forward_split_mset, Ordering::Relaxed);
+        live.stale_read_max_us.store(config.stale_read_max_ms * 1000, Ordering::Relaxed);
+        *live.output_limits.write().unwrap_or_else(PoisonError::into_inner) =
+            config.client_output_buffer_limit;
+
+        self.client_memory.set_budget(config.bytes_of(config.maxmemory_clients));
+        self.brokers().iter().for_each(|(_, broker)| self.limit_queues(broker));
+        self.users.configure(config);
+        self.configure_stores(config);
+    }
+
+    /// Applies the settings of the stores, which share the budgets.
+    fn configure_stores(&self, config: &Config) {
+        let stores = self.stores();
+        for store in &stores {
+            store.redis().cache.set_len_max(config.bytes_of(config.cache_bytes) / stores.len());
+            if let Some(budget) = store.db().memory_budget() {
+                budget.set_limit(config.engine_memory());
+            }
+            store.group().set_durability(config.durability);
+            store.redis().broker.set_flags(config.notify_keyspace_events);
+        }
+    }
+
+    /// Rejects a new `requirepass` that would have no effect or would leave the server open.
+    fn check_requirepass(&self, config: &Config) -> Result<(), ConfigError> {
+        let reason = if config.requirepass.is_none() {
+            (self.is_exposed(config) && auth::allows_anonymous(config)?)
+                .then_some("other machines can connect: to allow that, set protected-mode no first")
+        } else {
+            let reason = "the user default has its own passwords: change them with ACL SETUSER";
+            self.users.overrides_requirepass().then_some(reason)
+        };
+        reason.map_or(Ok(()), |reason| Err(config.invalid("requirepass", reason)))
+    }
+
+    /// Returns whether this server depends on passwords to keep other machines out.
+    pub(crate) fn is_exposed(&self, config: &Config) -> bool {
+        let is_reachable = |address| is_reachable(config, address);
+        !allows_open_access(config) && self.addresses().into_iter().any(is_reachable)
+    }
+
+    /// Whether clients must authenticate.
+    pub fn needs_password(&self) -> bool {
+        self.users.anonymous().is_none()
+    }
+
+    /// Adds the time and the outcome of a command to the statistics and to the slow log.
+    pub(crate) fn record(&self, executed: &Executed<'_>) {
+        let Executed { place, args, sender, elapsed, lookups, error } = *executed;
+        self.stats.commands[place].record(elapsed, error.is_some());
+        self.stats.count_lookups(lookups);
+
+        // As in Redis, a script is reported as slow, but not the commands that it calls.
+        if sender == Sender::Script {
+            crate::core::audit::log(&self.stores, None, &COMMANDS[place], args);
+            return;
+        }
+        error.inspect(|error| self.stats.count_error(&error.to_string()));
+
+        let microseconds = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
+        if (1..=microseconds / 1000).contains(&self.live.spike_ms.load(Ordering::Relaxed)) {
+            let event =
+                if COMMANDS[place].flags.contains(&"fast") { "fast-command" } else { "command" };
+            self.stats
+                .spikes()
+                .entry(event)
+                .or_default()
+                .record(clock::now_ms() / 1000, microseconds / 1000);
+        }
+        let slower_than_us = self.live.slower_than_us.load(Ordering::Relaxed);
+        if !u64::try_from(slower_than_us).is_ok_and(|limit| microseconds >= limit)
+            || COMMANDS[place].flags.contains(&"skip_slowlog")
+        {
+            return;
+        }
+        let client = match sender {
+            Sender::Client(id) | Sender::Waiter(Some(id)) => self.clients.get(id),
+            Sender::Peer | Sender::Script | Sender::Waiter(None) => None,
+        };
+        let command = SlowCommand {
+            id: 0,
+            time_s: clock::now_ms() / 1000,
+            microseconds,
+            arguments: SlowLog::keep(args.from(0)),
+            address: client
+                .as_ref()
+                .map_or_else(|| "?:0".into(), |client| client.address.to_string()),
+            name: client.map(|client| client.identity().name.clone()).unwrap_or_default(),
+        };
+        self.stats.slow_commands.fetch_add(1, Ordering::Relaxed);
+        self.stats.slow().push(command, self.live.slow_len_max.load(Ordering::Relaxed));
+    }
+
+    /// Logs a read error and returns the error reply for it.
+    pub fn read_failed(&self, error: &strandline_engine::Error) -> String {
+        if let Some(store) = self.stores.standalone() {
+            self.read_failures.report(error, store.location().1);
+        }
+        format!("ERR the store cannot be read: {error}")
+    }
+
+    /// Returns the total number of in-flight permits.
+    pub fn permits(&self) -> usize {
+        self.permits
+    }
+
+    /// Returns the time after which a write's outcome is reported as unknown.
+    pub fn write_timeout(&self) -> Duration {
+        Duration::from_millis(self.live.write_timeout_ms.load(Ordering::Relaxed))
+    }
+
+    /// Returns how long a script or a blocking pop waits for a leader, and then for its outcome.
+    ///
+    /// Job queues are built from these commands. They wait patiently for a reply, but lose or fail
+    /// a job if the reply is an error, so this timeout outlasts even a slow failover.
+    pub fn job_timeout(&self) -> Duration {
+        self.write_timeout() * JOB_TIMEOUT_FACTOR
+    }
+
+    /// Returns the time after which a client that does not read is disconnected.
+    pub fn stall_timeout(&self) -> Duration {
+        Duration::from_millis(self.live.stall_timeout_ms.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether `CLIENT PAUSE` currently holds back this kind of command.
+    pub fn is_paused(&self, is_write: bool) -> bool {
+        let until_ms = self.pause.until_ms.load(Ordering::Relaxed);
+        until_ms != 0
+            && (is_write || self.pause.all.load(Ordering::Relaxed))
+            && clock::steady_us() / 1000 < until_ms
+    }
+
+    /// Records the listening addresses.
+    pub fn set_addresses(&self, addresses: Vec<SocketAddr>) {
+        *self.addresses.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
+    }
+
+    /// Returns the listening addresses.
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        self.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}

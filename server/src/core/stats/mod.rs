@@ -1,0 +1,281 @@
+//! Counters of the server, and the log of slow commands.
+
+pub(crate) mod figures;
+pub mod histogram;
+pub mod latency;
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use strandline_redis::commands::table::{COMMANDS, own_name};
+use strandline_redis::state::reader::Lookups;
+
+use self::latency::{Histogram, Spikes};
+use crate::config::{self, backup_url};
+
+/// The most error codes that are counted separately, as in Redis. Scripts can invent any number.
+const ERROR_CODES_MAX: usize = 128;
+
+/// Counters of one command.
+#[derive(Debug, Default)]
+pub struct CommandStats {
+    /// The number of calls.
+    pub calls: AtomicU64,
+    /// The total execution time, excluding waits for the disk.
+    pub nanoseconds: AtomicU64,
+    /// The number of calls refused before execution.
+    pub rejected: AtomicU64,
+    /// The number of calls that were executed and returned an error.
+    pub failed: AtomicU64,
+    /// The execution times.
+    pub histogram: Histogram,
+}
+
+impl CommandStats {
+    pub(crate) fn record(&self, elapsed: Duration, has_failed: bool) {
+        let nanoseconds = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
+        self.nanoseconds.fetch_add(nanoseconds, Ordering::Relaxed);
+        self.histogram.record(nanoseconds / 1000);
+        if has_failed {
+            self.failed.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Counters since the start, or since `CONFIG RESETSTAT`.
+#[derive(Debug)]
+pub struct Stats {
+    /// Accepted connections.
+    pub connections: AtomicU64,
+    /// Connections refused because there were too many.
+    pub rejected_connections: AtomicU64,
+    /// Clients disconnected because slow ones held too much memory.
+    pub evicted_clients: AtomicU64,
+    /// Commands that have exceeded `slowlog-log-slower-than`.
+    pub slow_commands: AtomicU64,
+    /// Commands called within the last second.
+    pub calls_per_second: AtomicU64,
+    /// Lookups that found their key.
+    pub hits: AtomicU64,
+    /// Lookups that did not find their key.
+    pub misses: AtomicU64,
+    /// Bytes read from clients.
+    pub input_bytes: AtomicU64,
+    /// Bytes written to clients.
+    pub output_bytes: AtomicU64,
+    /// Keys deleted because they expired.
+    pub expired_keys: AtomicU64,
+    /// Full syncs and exports that this server has begun to send.
+    pub full_syncs: AtomicU64,
+    /// Requests of replicas for a stream of entries that were accepted.
+    pub partial_syncs: AtomicU64,
+    /// Those that were refused.
+    pub refused_syncs: AtomicU64,
+    /// Error replies.
+    pub errors: AtomicU64,
+    /// Error replies, by their code.
+    error_codes: Mutex<BTreeMap<String, u64>>,
+    /// Writes whose outcome was not known in time.
+    pub unknown_outcomes: AtomicU64,
+    /// Counters per command, in command table order.
+    pub commands: Vec<CommandStats>,
+    /// The slow log.
+    pub slow: Mutex<SlowLog>,
+    spikes: Mutex<Spikes>,
+}
+
+impl Default for Stats {
+    fn default() -> Self {
+        Self {
+            connections: AtomicU64::new(0),
+            rejected_connections: AtomicU64::new(0),
+            evicted_clients: AtomicU64::new(0),
+            slow_commands: AtomicU64::new(0),
+            calls_per_second: AtomicU64::new(0),
+            hits: AtomicU64::new(0),
+            misses: AtomicU64::new(0),
+            input_bytes: AtomicU64::new(0),
+            output_bytes: AtomicU64::new(0),
+            expired_keys: AtomicU64::new(0),
+            full_syncs: AtomicU64::new(0),
+            partial_syncs: AtomicU64::new(0),
+            refused_syncs: AtomicU64::new(0),
+            errors: AtomicU64::new(0),
+            error_codes: Mutex::default(),
+            unknown_outcomes: AtomicU64::new(0),
+            commands: COMMANDS.iter().map(|_| CommandStats::default()).collect(),
+            slow: Mutex::default(),
+            spikes: Mutex::default(),
+        }
+    }
+}
+
+impl Stats {
+    /// Sets all counters to zero.
+    pub fn reset(&self) {
+        let counters = [
+            &self.connections,
+            &self.rejected_connections,
+            &self.evicted_clients,
+            &self.hits,
+            &self.misses,
+            &self.input_bytes,
+            &self.output_bytes,
+            &self.expired_keys,
+            &self.full_syncs,
+            &self.partial_syncs,
+            &self.refused_syncs,
+            &self.errors,
+            &self.unknown_outcomes,
+        ];
+        let of_commands = self
+            .commands
+            .iter()
+            .flat_map(|stats| [&stats.calls, &stats.nanoseconds, &stats.rejected, &stats.failed]);
+        for counter in counters.into_iter().chain(of_commands) {
+            counter.store(0, Ordering::Relaxed);
+        }
+        self.commands.iter().for_each(|stats| stats.histogram.reset());
+        self.error_codes().clear();
+    }
+
+    /// Counts an error reply, whose text starts with its code.
+    pub fn count_error(&self, text: &str) {
+        self.errors.fetch_add(1, Ordering::Relaxed);
+        let is_code = |word: &&str| {
+            (1..=32).contains(&word.len())
+                && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        };
+        let code = text.split(' ').next().filter(is_code).unwrap_or("ERR");
+        let mut codes = self.error_codes();
+        if let Some(count) = codes.get_mut(code) {
+            *count += 1;
+        } else if codes.len() < ERROR_CODES_MAX {
+            codes.insert(code.to_owned(), 1);
+        }
+    }
+
+    /// Locks the numbers of error replies by their code.
+    pub fn error_codes(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
+        self.error_codes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the total number of commands called.
+    pub fn calls(&self) -> u64 {
+        self.commands.iter().map(|stats| stats.calls.load(Ordering::Relaxed)).sum()
+    }
+
+    /// Adds a command's hits and misses.
+    pub fn count_lookups(&self, lookups: Lookups) {
+        for (counter, count) in [(&self.hits, lookups.hits), (&self.misses, lookups.misses)] {
+            if count > 0 {
+                counter.fetch_add(count, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Locks the history of commands that exceeded `latency-monitor-threshold`.
+    pub fn spikes(&self) -> MutexGuard<'_, Spikes> {
+        self.spikes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the slow log.
+    pub fn slow(&self) -> MutexGuard<'_, SlowLog> {
+        self.slow.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// One slow command.
+#[derive(Clone, Debug)]
+pub struct SlowCommand {
+    /// A unique id, starting at 0.
+    pub id: u64,
+    /// The time of execution, in Unix seconds.
+    pub time_s: u64,
+    /// The execution time.
+    pub microseconds: u64,
+    /// The truncated arguments.
+    pub arguments: Vec<Vec<u8>>,
+    /// The client's address.
+    pub address: String,
+    /// The client's name.
+    pub name: String,
+}
+
+/// The slow commands, newest first.
+#[derive(Debug, Default)]
+pub struct SlowLog {
+    entries: VecDeque<SlowCommand>,
+    next_id: u64,
+}
+
+/// The limits on a slow command's arguments are the same as in Redis.
+const SLOW_ARGUMENTS_MAX: usize = 32;
+const SLOW_ARGUMENT_LEN_MAX: usize = 128;
+
+impl SlowLog {
+    /// Adds a command and drops the oldest ones beyond `len_max`.
+    pub fn push(&mut self, mut command: SlowCommand, len_max: usize) {
+        command.id = self.next_id;
+        self.next_id += 1;
+        self.entries.push_front(command);
+        self.entries.truncate(len_max);
+    }
+
+    /// Iterates over the entries, newest first.
+    pub fn entries(&self) -> impl ExactSizeIterator<Item = &SlowCommand> {
+        self.entries.iter()
+    }
+
+    /// Removes all entries.
+    pub fn clear(&mut self) {
+        self.entries.clear();
+    }
+
+    /// Prepares arguments for the slow log: truncates them and redacts passwords.
+    pub fn keep<'a>(arguments: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
+        let all: Vec<&[u8]> = arguments.collect();
+        let name = all.first().map_or("", |name| own_name(name));
+        let names_secret = |word: &&[u8]| std::str::from_utf8(word).is_ok_and(config::is_secret);
+        let shown = match name {
+            "auth" => 1,
+            "hello" | "acl" => 2,
+            "config" if all.iter().skip(2).any(names_secret) => 2,
+            _ => all.len(),
+        };
+
+        let takes_url = matches!(name, "backup" | "config");
+        let kept: Vec<Cow<'_, [u8]>> = (all.into_iter().enumerate())
+            .map(|(at, word)| match () {
+                () if at >= shown => Cow::Borrowed(&b"(redacted)"[..]),
+                () if takes_url => backup_url::redact(word),
+                () => Cow::Borrowed(word),
+            })
+            .collect();
+        Self::shorten(kept.iter().map(|word| &word[..]))
+    }
+
+    /// Truncates the argument list and each argument.
+    pub fn shorten<'a>(arguments: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
+        let count = arguments.len();
+        let kept = if count > SLOW_ARGUMENTS_MAX { SLOW_ARGUMENTS_MAX - 1 } else { count };
+        let mut short: Vec<Vec<u8>> = arguments
+            .take(kept)
+            .map(|argument| {
+                let rest = argument.len().saturating_sub(SLOW_ARGUMENT_LEN_MAX);
+                let mut bytes = argument[..argument.len() - rest].to_vec();
+                if rest > 0 {
+                    bytes.extend_from_slice(format!("... ({rest} more bytes)").as_bytes());
+                }
+                bytes
+            })
+            .collect();
+        if kept < count {
+            short.push(format!("... ({} more arguments)", count - kept).into_bytes());
+        }
+        short
+    }
+}

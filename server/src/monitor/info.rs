@@ -1,0 +1,390 @@
+//! `INFO`: server statistics, under the field names that Redis clients and tools expect.
+//!
+//! A field that is not measured is omitted, because a constant would keep an alert silent for ever.
+//! The remaining constants are either true, such as `evicted_keys:0`, or describe no condition.
+
+use std::fmt::Write;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use strandline_node::{NodeId, clock};
+use strandline_redis::commands::table::COMMANDS;
+use strandline_redis::encoding::databases::DATABASE_COUNT;
+use strandline_redis::error::Failure;
+use strandline_redis::resp::{Args, Reply};
+use strandline_redis::session::Topic;
+use strandline_wal::Space;
+
+use crate::backup::state::Backups;
+use crate::clients::commands::connection::REDIS_VERSION;
+use crate::clients::{Audience, Context, Next};
+use crate::cluster::roles;
+use crate::core::routing::peers;
+use crate::core::stats::Stats;
+use crate::core::stats::figures::{self, CLIENTS, COUNTERS, MEMORY};
+use crate::core::{Core, Store};
+use crate::monitor::state::Monitor;
+use crate::monitor::status::Snapshot;
+use Section::{Keyspace, OfClient, OfFeatures, OfServer};
+
+/// Writes one section.
+enum Section {
+    OfServer(fn(&Core, &mut String) -> std::fmt::Result),
+    /// This depends on the port or the database of the connection.
+    OfClient(fn(Audience<'_>, &mut String) -> std::fmt::Result),
+    /// This also describes features of the server.
+    OfFeatures(fn(&Monitor, Audience<'_>, &mut String) -> std::fmt::Result),
+    Keyspace,
+}
+
+/// The sections in output order. The flag marks the sections shown by default.
+const SECTIONS: &[(&str, bool, Section)] = &[
+    ("server", true, OfClient(server)),
+    ("clients", true, OfClient(clients)),
+    ("memory", true, OfClient(memory)),
+    ("persistence", true, OfFeatures(persistence)),
+    ("stats", true, OfFeatures(stats)),
+    ("replication", true, OfFeatures(replication)),
+    ("cpu", true, OfServer(cpu)),
+    ("modules", true, OfServer(modules)),
+    ("commandstats", false, OfClient(commandstats)),
+    ("errorstats", true, OfServer(errorstats)),
+    ("strandline", true, OfFeatures(strandline)),
+    ("cluster", true, OfClient(cluster)),
+    ("sentinel", false, OfClient(crate::sentinel::info)),
+    ("keyspace", true, Keyspace),
+];
+
+/// The sections for which the forward port asks the other nodes.
+const SECTIONS_OF_ALL_NODES: [&str; 5] = ["clients", "memory", "stats", "commandstats", "keyspace"];
+
+/// `INFO [section ...]`
+pub(crate) fn info(
+    monitor: &Monitor,
+    connection: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<Next, Failure> {
+    let covers_all_nodes = |section: &&str| is_asked(args, section, true);
+    if connection.state.proxy.is_some() && SECTIONS_OF_ALL_NODES.iter().any(covers_all_nodes) {
+        return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
+    }
+    reply.verbatim(&info_text(monitor, Audience::of(connection), args, None));
+    Ok(Next::Continue)
+}
+
+/// `INFO` on `forward-port`, where the figures of the other nodes are added to those of this one.
+pub(crate) async fn info_of_all_nodes(
+    monitor: &Monitor,
+    connection: &Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) {
+    let database = connection.state.route.database();
+    let (keys, others) = peers::totals(connection.core, database).await;
+
+    let audience = Audience { others: Some(&others), ..Audience::of(connection) };
+    reply.verbatim(&info_text(monitor, audience, args, Some(&keys)));
+}
+
+/// `STATUS`: asks the other nodes for their state, and replies with that of the cluster as JSON.
+pub(crate) fn status(
+    monitor: &Arc<Monitor>,
+    connection: &mut Context<'_>,
+    _: Args<'_>,
+    _: &mut Reply<'_>,
+) -> Result<Next, Failure> {
+    let monitor = monitor.clone();
+    let is_tls = connection.state.route.is_tls();
+
+    let json = async move {
+        let mut status = Snapshot::gather(&monitor).await;
+        for node in &mut status.nodes {
+            node.address = monitor.core.peers.address(NodeId(node.id), &node.address, is_tls);
+        }
+        Ok(status.json())
+    };
+    Ok(Next::reply_later(json, |reply, json| reply.bulk(json.as_bytes())))
+}
+
+fn is_asked(args: Args<'_>, section: &str, is_default: bool) -> bool {
+    let asked = |word: &str| (1..args.len()).any(|at| args.is(at, word));
+    let defaults = args.len() == 1 || asked("default");
+    asked("all") || asked("everything") || asked(section) || defaults && is_default
+}
+
+/// Returns the reply to `INFO`. `keys` replaces this node's numbers by those of the whole database.
+pub(crate) fn info_text(
+    monitor: &Monitor,
+    audience: Audience<'_>,
+    args: Args<'_>,
+    keys: Option<&[(u64, u64)]>,
+) -> String {
+    let mut text = String::new();
+    for (name, is_default, section) in SECTIONS {
+        if is_asked(args, name, *is_default) {
+            if !text.is_empty() {
+                text.push_str("\r\n");
+            }
+            let title = name[..1].to_uppercase() + &name[1..];
+            let title = if *name == "cpu" { "CPU" } else { &title };
+            // Writing to a string cannot fail.
+            let _ = write!(text, "# {title}\r\n");
+            let _ = match section {
+                OfServer(write) => write(audience.core, &mut text),
+                OfClient(write) => write(audience, &mut text),
+                OfFeatures(write) => write(monitor, audience, &mut text),
+                Keyspace => keyspace(audience, keys, &mut text),
+            };
+        }
+    }
+    text
+}
+
+fn server(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    let core = audience.core;
+    let uptime_s = core.started.elapsed().as_secs();
+    let port = if audience.is_forwarded {
+        core.config().forward_port
+    } else {
+        core.addresses().first().map_or(0, |address| address.port())
+    };
+    write!(out, "redis_version:{REDIS_VERSION}\r\n")?;
+    write!(out, "redis_git_sha1:00000000\r\nredis_git_dirty:0\r\nredis_build_id:0\r\n")?;
+    let mode = if audience.sees_shards() { "cluster" } else { "standalone" };
+    write!(out, "redis_mode:{mode}\r\n")?;
+    write!(out, "strandline_version:{}\r\n", env!("CARGO_PKG_VERSION"))?;
+    write!(out, "os:{} {}\r\n", std::env::consts::OS, std::env::consts::ARCH)?;
+    write!(out, "arch_bits:{}\r\nmultiplexing_api:epoll\r\n", usize::BITS)?;
+    write!(out, "process_id:{}\r\nprocess_supervised:no\r\n", std::process::id())?;
+    write!(out, "run_id:{}\r\ntcp_port:{port}\r\n", core.run_id)?;
+    write!(out, "server_time_usec:{}\r\n", clock::now_us())?;
+    write!(out, "uptime_in_seconds:{uptime_s}\r\nuptime_in_days:{}\r\n", uptime_s / 86400)?;
+    write!(out, "hz:10\r\nconfigured_hz:10\r\nlru_clock:0\r\nexecutable:\r\nconfig_file:\r\n")?;
+    write!(out, "io_threads_active:1\r\n")
+}
+
+fn clients(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    for (name, value) in figures::added_up(CLIENTS, audience.core, audience.others) {
+        write!(out, "{name}:{value}\r\n")?;
+    }
+    let clients = audience.core.clients.all();
+    let unsent = clients.iter().map(|client| client.unsent_len.load(Ordering::Relaxed));
+    write!(out, "client_recent_max_output_buffer:{}\r\n", unsent.max().unwrap_or(0))
+}
+
+fn memory(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    write!(out, "number_of_cached_scripts:{}\r\n", audience.core.scripts.cached_count())?;
+    for (name, bytes) in figures::added_up(MEMORY, audience.core, audience.others) {
+        write!(out, "{name}:{bytes}\r\n{name}_human:{}M\r\n", bytes >> 20)?;
+    }
+    write!(out, "maxmemory_policy:noeviction\r\n")?;
+    write!(out, "active_defrag_running:0\r\nlazyfree_pending_objects:0\r\n")
+}
+
+fn persistence(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    let core = audience.core;
+    let is_failing = |store: &Store| store.group().failure().is_some() || store.is_disk_full();
+    let status = if core.stores().iter().any(|store| is_failing(store)) { "err" } else { "ok" };
+    write!(out, "loading:0\r\nasync_loading:0\r\nrdb_changes_since_last_save:0\r\n")?;
+    backups(&monitor.backups, out)?;
+    write!(out, "aof_enabled:1\r\naof_rewrite_in_progress:0\r\naof_rewrite_scheduled:0\r\n")?;
+    write!(out, "aof_last_rewrite_time_sec:-1\r\naof_current_rewrite_time_sec:-1\r\n")?;
+    write!(out, "aof_last_bgrewrite_status:ok\r\naof_last_write_status:{status}\r\n")?;
+    scrubbing(core, out)?;
+    core.main_store().map_or(Ok(()), |store| log(&store.db().stats().1, out))
+}
+
+/// Describes the scrubbing of all groups, and the corruption that is known in their files.
+fn scrubbing(core: &Core, out: &mut String) -> std::fmt::Result {
+    let stores = core.stores();
+    let dbs = || stores.iter().map(|store| store.db());
+
+    let bytes: u64 = dbs().map(|db| db.stats().0.scrubbed_bytes).sum();
+    let passes = dbs().map(|db| db.scrub_passes()).min().unwrap_or(0);
+    write!(out, "scrubbed_bytes:{bytes}\r\nscrub_passes:{passes}\r\n")?;
+
+    // Clients split a value that contains commas into fields.
+    let as_value = |text: String| text.replace(['\r', '\n'], " ").replace(',', ";");
+    let first = dbs().flat_map(|db| db.findings()).next();
+    let first = first.map_or("none".into(), |error| as_value(error.to_string()));
+    write!(out, "corruption:{first}\r\n")
+}
+
+/// Describes the backups in `backup-to`, partly in the fields that Redis has for RDB files.
+fn backups(backups: &Backups, out: &mut String) -> std::fmt::Result {
+    let status = crate::backup::status(backups);
+    write!(out, "backup_enabled:{}\r\n", u8::from(status.is_some()))?;
+    let crate::backup::state::Status { last_backup_ms, last_archive_ms, error, .. } =
+        status.unwrap_or_default();
+    let result = if error.is_some() { "err" } else { "ok" };
+    let error = error.unwrap_or_default().replace(['\r', '\n'], " ");
+    write!(
+        out,
+        "backup_archived_time:{}\r\nbackup_last_error:{error}\r\n",
+        last_archive_ms / 1000
+    )?;
+    write!(out, "rdb_bgsave_in_progress:{}\r\n", u8::from(backups.is_job_running()))?;
+    write!(out, "rdb_last_save_time:{}\r\n", last_backup_ms / 1000)?;
+    write!(out, "rdb_last_bgsave_status:{result}\r\n")
+}
+
+/// Writes the log's counters. Sizes are in bytes and times in microseconds.
+fn log(log: &strandline_wal::Stats, out: &mut String) -> std::fmt::Result {
+    let sync_method = log.sync_method.map_or("none", strandline_wal::disk::SyncMethod::name);
+    let space = if log.space == Space::Full { "full" } else { "ok" };
+    write!(
+        out,
+        "wal_sync_method:{sync_method}\r\nlog_space:{space}\r\nlog_preallocated_segments:{}\r\n",
+        log.preallocated_segments
+    )?;
+    write!(out, "log_segments:{}\r\nlog_depth:{}\r\n", log.segments_in_use, log.depth)?;
+    write!(out, "log_depth_max_seen:{}\r\nlog_pending:{}\r\n", log.depth_max, log.pending_bytes)?;
+    write!(out, "log_syncs:{}\r\nlog_groups:{}\r\n", log.syncs, log.groups)?;
+    write!(
+        out,
+        "log_groups_idle:{}\r\nlog_groups_size:{}\r\n",
+        log.submitted_idle, log.submitted_size
+    )?;
+    write!(out, "log_groups_age:{}\r\nlog_rewrites:{}\r\n", log.submitted_age, log.rewrites)?;
+    write!(out, "log_payload:{}\r\nlog_written:{}\r\n", log.payload_bytes, log.device_bytes)?;
+    for (name, values) in [("sync_us", &log.sync_micros), ("group_bytes", &log.group_bytes)] {
+        for (part, percent) in [("p50", 50.0), ("p99", 99.0), ("p99_9", 99.9)] {
+            write!(out, "log_{name}_{part}:{}\r\n", values.percentile(percent))?;
+        }
+        write!(out, "log_{name}_max:{}\r\n", values.max())?;
+    }
+    Ok(())
+}
+
+fn stats(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    let core = audience.core;
+    for (name, value) in figures::added_up(COUNTERS, core, audience.others) {
+        write!(out, "{name}:{value}\r\n")?;
+    }
+    write!(out, "evicted_keys:0\r\n")?;
+    let tracked = core.broker.tracking().counts();
+    write!(
+        out,
+        "tracking_total_keys:{}\r\ntracking_total_items:{}\r\n",
+        tracked.keys, tracked.items
+    )?;
+    write!(out, "tracking_total_prefixes:{}\r\n", tracked.prefixes)?;
+    // The snapshots between the nodes of a cluster are not counted.
+    if monitor.standalone.is_some() {
+        let Stats { full_syncs, partial_syncs, refused_syncs, .. } = &core.stats;
+        for (name, counter) in
+            [("full", full_syncs), ("partial_ok", partial_syncs), ("partial_err", refused_syncs)]
+        {
+            write!(out, "sync_{name}:{}\r\n", counter.load(Ordering::Relaxed))?;
+        }
+    }
+    let [channels, patterns, shards] = Topic::ALL.map(|topic| core.broker.name_count(topic));
+    write!(out, "pubsub_channels:{channels}\r\npubsub_patterns:{patterns}\r\n")?;
+    write!(out, "pubsubshard_channels:{shards}\r\nlatest_fork_usec:0\r\n")
+}
+
+fn replication(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    roles::info(monitor.standalone.as_ref(), audience, out)
+}
+
+/// Writes the user and system CPU time in seconds.
+fn cpu(_: &Core, out: &mut String) -> std::fmt::Result {
+    /// The unit of CPU times in `/proc`.
+    const TICKS_PER_SECOND: u32 = 100;
+    let text = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    let fields = text.rsplit_once(") ").map_or("", |(_, rest)| rest);
+    let seconds = |at: usize| {
+        let ticks: u32 = fields.split(' ').nth(at).and_then(|text| text.parse().ok()).unwrap_or(0);
+        f64::from(ticks) / f64::from(TICKS_PER_SECOND)
+    };
+    write!(out, "used_cpu_sys:{:.6}\r\nused_cpu_user:{:.6}\r\n", seconds(12), seconds(11))?;
+    write!(out, "used_cpu_sys_children:0.000000\r\nused_cpu_user_children:0.000000\r\n")
+}
+
+fn modules(_: &Core, _: &mut String) -> std::fmt::Result {
+    Ok(())
+}
+
+fn commandstats(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    for (command, stats) in COMMANDS.iter().zip(&audience.core.stats.commands) {
+        let [calls, nanoseconds, rejected, failed] =
+            figures::of_command(command.name, stats, audience.others);
+        if calls == 0 && rejected == 0 {
+            continue;
+        }
+        let each = nanoseconds / calls.max(1);
+        write!(
+            out,
+            "cmdstat_{}:calls={calls},usec={},usec_per_call={}.{:02},rejected_calls={rejected},\
+             failed_calls={failed}\r\n",
+            command.name,
+            nanoseconds / 1000,
+            each / 1000,
+            each % 1000 / 10,
+        )?;
+    }
+    Ok(())
+}
+
+fn errorstats(core: &Core, out: &mut String) -> std::fmt::Result {
+    let codes = core.stats.error_codes();
+    codes.iter().try_for_each(|(code, count)| write!(out, "errorstat_{code}:count={count}\r\n"))
+}
+
+/// Writes the fields that have no Redis equivalent.
+fn strandline(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    let core = audience.core;
+    let ((mode, cause), counters) = (monitor.mode(), &monitor.overload.counters);
+    write!(out, "service_mode:{}\r\nservice_mode_cause:{cause}\r\n", mode.name())?;
+    for (name, counter) in
+        [("delayed", &counters.delayed), ("limited", &counters.limited), ("shed", &counters.shed)]
+    {
+        write!(out, "{name}_commands:{}\r\n", counter.load(Ordering::Relaxed))?;
+    }
+    let Some(store) = core.main_store() else { return Ok(()) };
+    let (engine, stores) = (store.db().stats().0, core.stores());
+    let stopped = stores.iter().find_map(|store| store.group().failure());
+    let stopped = stopped.unwrap_or("").replace(['\r', '\n'], " ");
+    let all: Vec<_> = stores.iter().map(|store| store.db().stats()).collect();
+    let stored_bytes: u64 = all.iter().map(|(engine, _)| engine.stored_bytes()).sum();
+    let is_full = all.iter().any(|(_, wal)| wal.space == Space::Full);
+
+    write!(out, "durability:{:?}\r\n", store.group().durability())?;
+    write!(
+        out,
+        "applied_index:{}\r\ndurable_index:{}\r\n",
+        store.db().applied(),
+        store.db().durable()
+    )?;
+    let values = engine.values;
+    write!(out, "stored_bytes:{stored_bytes}\r\n")?;
+    write!(out, "value_files:{}\r\nvalue_file_bytes:{}\r\n", values.files, values.bytes)?;
+    write!(out, "value_live_bytes:{}\r\n", values.live_bytes)?;
+    write!(out, "value_garbage_bytes:{}\r\n", values.garbage_bytes)?;
+    write!(out, "value_file_rewrites:{}\r\n", engine.rewrites)?;
+    let (hits, misses) = store.redis().cache.hits_and_misses();
+    write!(out, "cache_hits:{hits}\r\ncache_misses:{misses}\r\n")?;
+    write!(out, "log_full:{}\r\nstopped:{stopped}\r\n", u8::from(is_full))
+}
+
+fn cluster(audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
+    write!(out, "cluster_enabled:{}\r\n", u8::from(audience.sees_shards()))
+}
+
+fn keyspace(
+    audience: Audience<'_>,
+    whole: Option<&[(u64, u64)]>,
+    out: &mut String,
+) -> std::fmt::Result {
+    let stores = audience.core.serving(audience.database);
+    for number in 0..DATABASE_COUNT {
+        let parts = stores.iter().map(|store| store.redis().directory.get(number));
+        let own = parts.fold((0, 0), |sum, it| (sum.0 + it.keys, sum.1 + it.expires));
+        let (keys, expires) = whole.map_or(own, |whole| whole[number]);
+        if keys > 0 {
+            write!(out, "db{number}:keys={keys},expires={expires},avg_ttl=0\r\n")?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,104 @@
+//! The observations of the [monitor](crate::monitor) thread, which other threads read.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::ThreadId;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use super::history::History;
+use crate::backup::state::Backups;
+use crate::clients::overload::Overload;
+use crate::cluster::state::ClusterState;
+use crate::core::Core;
+use crate::core::events::Mode;
+use crate::proxy::Breakers;
+use crate::replicaof::store::StandaloneStore;
+
+/// A connection thread that has not run for this long is stuck.
+const STUCK_AFTER: Duration = Duration::from_secs(60);
+
+/// The features that the monitor reports on, and what it has observed.
+#[derive(Debug)]
+pub struct Monitor {
+    pub(crate) core: Arc<Core>,
+    pub(crate) standalone: Option<Arc<StandaloneStore>>,
+    pub(crate) cluster: Arc<ClusterState>,
+    pub(crate) backups: Arc<Backups>,
+    pub(crate) breakers: Arc<Breakers>,
+    pub(crate) overload: Arc<Overload>,
+    /// The counters of the alert channels.
+    pub(crate) alerts: AlertCounters,
+    pub(crate) observed: Mutex<Observed>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Observed {
+    /// The mode and its cause.
+    pub(crate) mode: (Mode, String),
+    pub(crate) history: History,
+    pub(crate) certificates: Vec<Certificate>,
+    /// The nodes whose client ports the proxy cannot reach, each with the error.
+    pub(crate) unreachable: BTreeMap<u64, String>,
+    pub(crate) backlogs: Vec<Backlog>,
+    /// When each connection thread last ran.
+    heartbeats: HashMap<ThreadId, Instant>,
+}
+
+impl Monitor {
+    /// Returns the node's mode, and its cause unless it is normal.
+    pub fn mode(&self) -> (Mode, String) {
+        self.observed().mode.clone()
+    }
+
+    /// Records that the calling connection thread is running. Call it about once a second.
+    pub fn heartbeat(&self) {
+        self.observed().heartbeats.insert(std::thread::current().id(), Instant::now());
+    }
+
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.observed().heartbeats.values().any(|beat| beat.elapsed() > STUCK_AFTER)
+    }
+
+    pub(crate) fn observed(&self) -> MutexGuard<'_, Observed> {
+        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Numbers of alerts since the start, over all channels.
+#[derive(Debug, Default)]
+pub struct AlertCounters {
+    /// Accepted by a channel.
+    pub delivered: AtomicU64,
+    /// Given up after the last attempt, or pushed out of a full queue.
+    pub dropped: AtomicU64,
+}
+
+/// Work that a node does in the background and has not done yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Backlog {
+    /// The kind of work, such as `expiry`.
+    pub name: String,
+    /// The group, or 0 if the work is that of all groups.
+    pub group: u64,
+    /// The amount of work.
+    pub size: u64,
+    /// The unit of `size`, in the plural.
+    pub unit: String,
+    /// How long the work has waited, or 0 if none is due.
+    pub age_ms: u64,
+    /// Whether it is due and has made no progress for a while.
+    pub is_stalled: bool,
+}
+
+/// A certificate file.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Certificate {
+    /// The path from the settings.
+    pub path: String,
+    /// The Unix time at which it expires.
+    pub expires_s: u64,
+}

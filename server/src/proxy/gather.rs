@@ -1,0 +1,337 @@
+//! Commands without keys, which concern every group of a database.
+//!
+//! Asking each leader once could miss a slot that moves in between, or count it twice. The proxy
+//! therefore wraps the command in `INSLOT`, which directs it to one group and reports the slots that
+//! the group had. It continues until the reported slots cover the whole database.
+
+use std::borrow::Cow;
+use std::time::{Duration, Instant};
+
+use strandline_client::split_array;
+use strandline_node::clock::Randomness;
+use strandline_redis::commands::{Command, functions, table};
+use strandline_redis::encoding::key::{CURSOR_MAX, cursor_of_slot, slot_of_cursor};
+use strandline_redis::encoding::slot::slot_of;
+use strandline_redis::resp::{Args, Protocol, Reply, parse_integer};
+use strandline_replication::cluster::SlotSet;
+
+use super::OK;
+use super::forward::{Cluster, Forwarder, Request};
+use super::plan::{encode, error, integer};
+use crate::core::routing::functions::combine;
+
+/// The number of times that moving slots may force a command to start again.
+const RESTARTS_MAX: usize = 100;
+
+/// The time that a group gets for `WAIT` after others have used up the timeout. It must also copy
+/// the writes that other clients have made meanwhile.
+const WAIT_GRACE: Duration = Duration::from_millis(200);
+
+const UNSETTLED: &str = "TRYAGAIN slots kept moving while the command visited the shards";
+
+/// On failure, the reply for the client.
+type Result<T> = std::result::Result<T, Vec<u8>>;
+
+/// The way in which a command visits the groups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Gather {
+    /// `SCAN` continues in the group that has the cursor's slot.
+    Scan,
+    /// `DBSIZE` adds the counts.
+    Size,
+    /// `KEYS` joins the lists.
+    Keys,
+    /// `RANDOMKEY` chooses among the groups' keys.
+    RandomKey,
+    /// `FLUSHDB` and `FLUSHALL`
+    Flush,
+    /// `FUNCTION` changes the libraries of every group, and reads those of one.
+    Functions,
+    /// `WAIT` and `WAITAOF` return the lowest counts. The groups share the timeout.
+    Wait,
+    /// `SCRIPT` goes to every leader, and returns the lowest numbers.
+    Broadcast,
+}
+
+impl Gather {
+    pub(super) fn of(command: &Command) -> Option<Self> {
+        Some(match command.name {
+            "scan" => Self::Scan,
+            "dbsize" => Self::Size,
+            "keys" => Self::Keys,
+            "randomkey" => Self::RandomKey,
+            "flushdb" | "flushall" => Self::Flush,
+            "function" => Self::Functions,
+            "wait" | "waitaof" => Self::Wait,
+            "script" => Self::Broadcast,
+            _ => return None,
+        })
+    }
+
+    /// Returns false if the command can simply be passed to the database's only group.
+    pub(super) fn applies_to(self, cluster: &Cluster<'_>) -> bool {
+        self == Self::Broadcast || cluster.is_sharded()
+    }
+
+    pub(super) async fn run(
+        self,
+        forwarder: &mut Forwarder,
+        cluster: &Cluster<'_>,
+        args: Args<'_>,
+    ) -> Vec<u8> {
+        let is_write = self == Self::Flush || self == Self::Functions && functions::is_change(args);
+        let countdown = (self == Self::Wait).then(Countdown::start);
+        let mut visitor = Visitor { forwarder, cluster, args, is_read: !is_write, countdown };
+        let result = match self {
+            Self::Scan => visitor.scan().await,
+            Self::Functions if is_write => visitor.visit_all().await.map(combine),
+            Self::Functions if functions::needs_executor(args) => {
+                visitor.visit(0).await.map(|(reply, _)| reply)
+            }
+            Self::Functions | Self::Broadcast => visitor.broadcast().await,
+            _ => visitor.visit_all().await.map(|replies| self.combine(&replies)),
+        };
+        result.unwrap_or_else(|error| error)
+    }
+
+    fn combine(self, replies: &[Vec<u8>]) -> Vec<u8> {
+        match self {
+            Self::Size => {
+                let sum: i64 = replies.iter().filter_map(|reply| integer(reply)).sum();
+                format!(":{sum}\r\n").into_bytes()
+            }
+            Self::Keys => {
+                array(replies.iter().flat_map(|reply| split_array(reply).unwrap_or_default()))
+            }
+            Self::RandomKey => {
+                let keys: Vec<_> = replies.iter().filter(|reply| bulk(reply).is_some()).collect();
+                let chosen = (Randomness::new().draw() as usize).checked_rem(keys.len());
+                chosen.map_or(&replies[0], |at| keys[at]).clone()
+            }
+            Self::Wait => {
+                replies.iter().fold(replies[0].clone(), |left, right| lowest(&left, right))
+            }
+            _ => OK.to_vec(),
+        }
+    }
+}
+
+/// Shares the timeout of `WAIT` or `WAITAOF` among the groups, which are asked one after another.
+struct Countdown {
+    started: Instant,
+    /// The lowest counts so far, in the order of the command's arguments.
+    counts: [i64; 2],
+}
+
+impl Countdown {
+    fn start() -> Self {
+        Self { started: Instant::now(), counts: [i64::MAX; 2] }
+    }
+
+    fn note(&mut self, reply: &[u8]) {
+        let parts = split_array(reply).unwrap_or_else(|| vec![reply]);
+        for (lowest, count) in self.counts.iter_mut().zip(parts.into_iter().filter_map(integer)) {
+            *lowest = count.min(*lowest);
+        }
+    }
+
+    /// Returns the command for the next group. It waits for no more copies than an earlier group
+    /// has, because they would not change the reply. The node reports an invalid argument.
+    fn next_command<'a>(&self, args: Args<'a>) -> Vec<Cow<'a, [u8]>> {
+        let mut words: Vec<_> = args.from(0).map(Cow::Borrowed).collect();
+        let [_, wanted @ .., timeout] = &mut words[..] else { return words };
+
+        for (word, lowest) in wanted.iter_mut().zip(self.counts) {
+            if parse_integer(word).is_some_and(|wanted| wanted > lowest) {
+                *word = lowest.to_string().into_bytes().into();
+            }
+        }
+
+        // A timeout of 0 means none, and stays as it is.
+        if let Some(ms) = parse_integer(timeout).filter(|ms| *ms > 0) {
+            let elapsed = self.started.elapsed();
+            let left = Duration::from_millis(ms.unsigned_abs()).saturating_sub(elapsed);
+            let is_first = self.counts[0] == i64::MAX;
+            let least = if is_first { Duration::from_millis(1) } else { WAIT_GRACE };
+            *timeout = left.max(least).as_millis().to_string().into_bytes().into();
+        }
+        words
+    }
+}
+
+/// Executes one command on several groups.
+struct Visitor<'a> {
+    forwarder: &'a mut Forwarder,
+    cluster: &'a Cluster<'a>,
+    args: Args<'a>,
+    is_read: bool,
+    countdown: Option<Countdown>,
+}
+
+impl Visitor<'_> {
+    /// Executes the command on the group of `slot`. Returns its reply and the slots that it covered.
+    async fn visit(&mut self, slot: u16) -> Result<(Vec<u8>, SlotSet)> {
+        let words = match &self.countdown {
+            Some(countdown) => countdown.next_command(self.args),
+            None => self.args.from(0).map(Cow::Borrowed).collect(),
+        };
+        let number = slot.to_string();
+        let wrapper = [b"inslot", number.as_bytes()];
+        let bytes = encode(wrapper.into_iter().chain(words.iter().map(|word| &word[..])));
+
+        let (is_read, is_blocking) = (self.is_read, self.countdown.is_some());
+        let request = Request { is_read, is_blocking, ..Request::write(slot, bytes) };
+        let reply = self.forwarder.execute(self.cluster, &[&request]).await.remove(0);
+        let visited = split_array(&reply).and_then(|parts| {
+            let slots = reported_slots(parts.first()?).filter(|slots| slots.contains(slot))?;
+            Some((parts.get(1)?.to_vec(), slots))
+        });
+        let (reply, slots) = visited.ok_or(reply)?;
+
+        self.countdown.iter_mut().for_each(|countdown| countdown.note(&reply));
+        Ok((reply, slots))
+    }
+
+    /// Returns the slots that `WAIT` leaves out. This client cannot have written to a slot that the
+    /// proxy knows as unassigned. Another client can, so other commands need all slots.
+    fn skipped_slots(&self) -> SlotSet {
+        let routing = self.cluster.routing();
+        let database = routing.database(self.cluster.database).filter(|_| self.countdown.is_some());
+        let assigned = database.map(|it| it.slots.assigned()).filter(|slots| !slots.is_empty());
+        assigned.map(|slots| slots.complement()).unwrap_or_default()
+    }
+
+    /// Returns the replies of groups that together covered each slot exactly once.
+    async fn visit_all(&mut self) -> Result<Vec<Vec<u8>>> {
+        let (mut replies, mut covered, mut restarts) = (Vec::new(), SlotSet::default(), 0);
+        let skipped = self.skipped_slots();
+        while let Some(slot) = covered.union(&skipped).complement().iter().next() {
+            let (reply, slots) = self.visit(slot).await.map_err(|refusal| {
+                let is_partial = !self.is_read && !covered.is_empty();
+                let name = table::own_name(self.args.at(0));
+                let change = if name == "function" { "changed" } else { "flushed" };
+                let partial = || error(&format!("UNKNOWN only some shards were {change}"));
+                if is_partial { partial() } else { refusal }
+            })?;
+            // A slot that is visited twice would change a sum or a list, but not the lowest count.
+            if self.is_read && self.countdown.is_none() && !slots.is_disjoint(&covered) {
+                (replies, covered, restarts) = (Vec::new(), SlotSet::default(), restarts + 1);
+            }
+            if restarts > RESTARTS_MAX {
+                return Err(error(UNSETTLED));
+            }
+            replies.push(reply);
+            covered = covered.union(&slots);
+        }
+        Ok(replies)
+    }
+
+    /// Returns one page of `SCAN`, cut off where the group's range of slots ends.
+    async fn scan(&mut self) -> Result<Vec<u8>> {
+        // The node reports an invalid cursor.
+        let cursor = number(self.args.at(1)).filter(|cursor| *cursor <= CURSOR_MAX).unwrap_or(0);
+        let slot = slot_of_cursor(cursor);
+        let (reply, slots) = self.visit(slot).await?;
+        let last = slots.ranges().find(|range| range.contains(&slot)).map_or(slot, |it| *it.end());
+        let Some([next, keys]) = split_array(&reply).and_then(|it| <[_; 2]>::try_from(it).ok())
+        else {
+            return Ok(reply);
+        };
+        let range_end = cursor_of_slot(last + 1);
+        let next = bulk(next).and_then(number).filter(|next| (1..range_end).contains(next));
+        let next = (next.unwrap_or(range_end) % (CURSOR_MAX + 1)).to_string();
+        let keys = split_array(keys).unwrap_or_default().into_iter();
+        let keys = array(keys.filter(|key| bulk(key).is_some_and(|key| slot_of(key) <= last)));
+        Ok([format!("*2\r\n${}\r\n{next}\r\n", next.len()).into_bytes(), keys].concat())
+    }
+
+    async fn broadcast(&mut self) -> Result<Vec<u8>> {
+        let routing = self.cluster.routing();
+        let mut leaders = routing.leaders(self.cluster.database);
+        // The client's writes and scripts go there, if this node has a replica.
+        leaders.extend(self.cluster.own_replica(&routing).filter(|own| !leaders.contains(own)));
+        // After `NOSCRIPT`, clients load the script and try only once more, perhaps on a new leader.
+        if self.args.is(1, "load") {
+            leaders.extend(routing.holders(self.cluster.database));
+            leaders.sort_unstable();
+            leaders.dedup();
+        }
+
+        let is_function = table::own_name(self.args.at(0)) == "function";
+        let request = Request { is_read: true, ..Request::write(0, encode(self.args.from(0))) };
+        let replies = self.forwarder.broadcast(self.cluster, &leaders, &request).await;
+        let (errors, replies): (Vec<_>, Vec<_>) =
+            replies.into_iter().partition(|it| it.starts_with(b"-"));
+        // SCRIPT KILL succeeds on the one node that runs a script, and a node that missed SCRIPT LOAD
+        // asks for the script later.
+        let needs_all = !self.args.is(1, "kill") && !self.args.is(1, "load");
+        if let Some(first) = errors.into_iter().next().filter(|_| needs_all || replies.is_empty()) {
+            return Err(first);
+        }
+        let chosen = match is_function {
+            // `FUNCTION STATS` has the longest reply on a node that is running a function.
+            true => replies.into_iter().max_by_key(Vec::len),
+            false => replies.into_iter().reduce(|left, right| lowest(&left, &right)),
+        };
+        chosen.ok_or_else(|| error("CLUSTERDOWN no group of the database has a leader"))
+    }
+}
+
+/// Returns the lower of two integer replies, or of each pair in two arrays, or else the first reply.
+fn lowest(left: &[u8], right: &[u8]) -> Vec<u8> {
+    if let (Some(left), Some(right)) = (split_array(left), split_array(right)) {
+        let pairs: Vec<Vec<u8>> = left.iter().zip(right).map(|(a, b)| lowest(a, b)).collect();
+        return array(pairs.iter().map(Vec::as_slice));
+    }
+    if integer(right) < integer(left) { right.to_vec() } else { left.to_vec() }
+}
+
+/// Decodes the slots in the reply of `INSLOT`: the first and the last slot of each range.
+fn reported_slots(reply: &[u8]) -> Option<SlotSet> {
+    let bound = |part: &&[u8]| u16::try_from(integer(part)?).ok();
+    let bounds: Vec<u16> = split_array(reply)?.iter().map(bound).collect::<Option<_>>()?;
+    Some(SlotSet::from_ranges(bounds.as_chunks().0.iter().map(|[first, last]| *first..=*last)))
+}
+
+fn number(text: &[u8]) -> Option<u64> {
+    str::from_utf8(text).ok()?.parse().ok()
+}
+
+/// Returns the content of a bulk string.
+pub(super) fn bulk(reply: &[u8]) -> Option<&[u8]> {
+    let start = reply.strip_prefix(b"$")?.iter().position(|byte| *byte == b'\n')? + 2;
+    reply.get(start..)?.strip_suffix(b"\r\n")
+}
+
+/// Encodes an array of encoded elements.
+fn array<'a>(elements: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
+    let (elements, mut bytes) = (elements.collect::<Vec<_>>(), Vec::new());
+    let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
+    reply.array(elements.len());
+    elements.into_iter().for_each(|element| reply.raw(element));
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_redis::session::OwnedArgs;
+
+    use super::*;
+
+    #[test]
+    fn a_group_after_the_timeout_gets_time_to_match_the_earlier_ones() {
+        for (command, reply, expected) in [
+            ("wait 2 0", ":1\r\n", "wait 1 0"),
+            ("wait 2 1", ":1\r\n", "wait 1 200"),
+            ("waitaof 1 1 1", "*2\r\n:0\r\n:2\r\n", "waitaof 0 1 200"),
+            ("wait x -1", ":1\r\n", "wait x -1"),
+        ] {
+            let args = OwnedArgs::new(command.split(' ').map(str::as_bytes));
+            let mut countdown = Countdown::start();
+            assert_eq!(countdown.next_command(args.args()).join(&b' '), command.as_bytes());
+
+            countdown.note(reply.as_bytes());
+            assert_eq!(countdown.next_command(args.args()).join(&b' '), expected.as_bytes());
+        }
+    }
+}

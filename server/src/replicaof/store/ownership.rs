@@ -1,0 +1,129 @@
+//! Keeps the directories of standalone servers and of cluster nodes apart, and converts the former.
+
+use std::path::Path;
+
+use strandline_engine::{Db, Error, Result, group_dir, log_dir};
+use strandline_node::backup::{Layout, prepare_founder};
+use strandline_replication::cluster::MAP_FILE;
+use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
+
+use crate::core::Store;
+use crate::replicaof::store::state_file::STATE_FILE;
+
+/// Refuses to open a cluster node's directory as standalone. The other nodes would never see its
+/// writes.
+///
+/// # Errors
+///
+/// If the directory belongs to a cluster node or cannot be read.
+pub fn refuse_cluster_directory(disk: &dyn Disk, dir: &Path) -> Result<()> {
+    let refused = |reason: String| Error::Malformed { what: "directory", offset: 0, reason };
+    match strandline_replication::identity(disk, dir) {
+        // A node need not have a replica of the first group.
+        Ok(None) if disk.exists(&dir.join(MAP_FILE))? => Err(refused(
+            "it belongs to a node of a cluster: start it with --join, or its earlier settings"
+                .into(),
+        )),
+        Ok(None) => Ok(()),
+        Ok(Some((cluster, node))) => Err(refused(format!(
+            "it belongs to node {node} of cluster {cluster}: start it with --join, or its earlier \
+             settings"
+        ))),
+        Err(error) => Err(refused(error.to_string())),
+    }
+}
+
+/// Returns the layout of a directory that was restored and has not been used since.
+///
+/// # Errors
+///
+/// If the restore is unfinished, or a standalone server cannot serve its data.
+pub fn check_restored(disk: &dyn Disk, dir: &Path) -> Result<Option<Layout>> {
+    Db::refuse_incomplete_restore(disk, dir)?;
+    match Layout::of_restored(dir)? {
+        Some(layout) if !layout.is_single() => Err(must_found_cluster()),
+        layout => Ok(layout),
+    }
+}
+
+fn must_found_cluster() -> Error {
+    let reason = "it was restored from a backup and must found a cluster: start it with --join, beside \
+                  nodes with empty directories";
+    Error::Malformed { what: "directory", offset: 0, reason: reason.into() }
+}
+
+/// Returns whether a standalone server has written to the directory. It changes nothing.
+///
+/// # Errors
+///
+/// If the directory cannot be read.
+pub fn is_standalone_with_data(dir: &Path) -> Result<bool> {
+    if !group_dir(dir).join(STATE_FILE).exists() {
+        return Ok(false);
+    }
+
+    let disk = RealDisk::open(dir, Some(SyncMethod::PortableFsync))?;
+    let is_empty = || strandline_wal::verify(&disk, &log_dir(dir)).is_ok_and(|log| log.last.0 == 0);
+    Ok(matches!(strandline_replication::identity(&disk, dir), Ok(None)) && !is_empty())
+}
+
+/// Closes a standalone store, and leaves its directory as a restore would, ready to found a cluster.
+/// After a crash at any step, the directory opens with all its data in either role.
+pub(crate) fn convert_to_founder(store: &Store, dir: &Path) -> strandline_node::Result<()> {
+    prepare_founder(store.db(), dir)?;
+    store.close()?;
+
+    let unmark = || -> Result<()> {
+        let disk = RealDisk::open(dir, Some(SyncMethod::PortableFsync))?;
+        disk.remove(&group_dir(dir).join(STATE_FILE))?;
+        Ok(disk.sync_dir(&group_dir(dir))?)
+    };
+    Ok(unmark()?)
+}
+
+/// Refuses to open a standalone directory with data as a cluster node. The other nodes would not
+/// have that data. A standalone directory with an empty log is accepted.
+///
+/// # Errors
+///
+/// If the directory holds a standalone store with data.
+pub fn refuse_standalone_directory(
+    disk: &dyn Disk,
+    dir: &Path,
+) -> std::result::Result<(), strandline_replication::Error> {
+    let path = group_dir(dir).join(STATE_FILE);
+    if !disk.exists(&path).map_err(Error::from)? {
+        return Ok(());
+    }
+    if strandline_replication::identity(disk, dir)?.is_some() {
+        return Ok(disk.remove(&path).map_err(Error::from)?);
+    }
+    // An empty log holds nothing to lose.
+    if strandline_wal::verify(disk, &log_dir(dir)).is_ok_and(|log| log.last.0 == 0) {
+        return Ok(());
+    }
+    let reason =
+        format!("{} marks this store as standalone: start it without --join", path.display());
+    Err(strandline_replication::Error::Identity { reason })
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_wal::disk::{SimulatedDisk, replace_file};
+    use strandline_wal::{Options, Wal};
+
+    use super::*;
+
+    #[test]
+    fn standalone_directory_error_says_how_to_start() {
+        let (disk, dir) = (SimulatedDisk::new(1), Path::new("/node"));
+        let options = Options { segment_size: 1 << 20, ..Options::default() };
+        let (wal, _) = Wal::open(disk.clone(), &log_dir(dir), options).unwrap();
+        replace_file(&*disk, &group_dir(dir).join(STATE_FILE), b"primary").unwrap();
+        refuse_standalone_directory(&*disk, dir).unwrap();
+        wal.wait(wal.append(b"record").unwrap()).unwrap();
+        wal.close().unwrap();
+        let refused = refuse_standalone_directory(&*disk, dir).unwrap_err().to_string();
+        assert!(refused.contains("without --join"), "{refused}");
+    }
+}

@@ -1,0 +1,175 @@
+//! The store of a standalone server, together with the state of `REPLICAOF`.
+
+use std::ops::Deref;
+use std::path::Path;
+use std::sync::{Arc, MutexGuard};
+use std::time::Duration;
+
+use strandline_engine::{DbOptions, Index, Result};
+use strandline_node::Group;
+use strandline_redis::executor::machine::{RedisMachine, Shared};
+use strandline_replication::cluster::DEFAULT_DATABASE;
+use strandline_wal::disk::{Disk, RealDisk};
+
+use super::link_state::LinkState;
+use super::replicas::Replicas;
+use super::state_file::StateFile;
+use super::{ReplicationState, full_sync, ownership, state};
+use crate::config::{ConfigError, Origin};
+use crate::core::stores::{Role, admission_flags};
+use crate::core::{Core, Store};
+
+/// The only store of a standalone server. Code for `REPLICAOF` takes this type, so it cannot run on
+/// a cluster node. It dereferences to the [`Store`].
+#[derive(Debug)]
+pub struct StandaloneStore {
+    store: Arc<Store>,
+    replication: Arc<ReplicationState>,
+    replicas: Arc<Replicas>,
+}
+
+impl Deref for StandaloneStore {
+    type Target = Store;
+
+    fn deref(&self) -> &Store {
+        &self.store
+    }
+}
+
+impl StandaloneStore {
+    /// Opens a standalone store in `dir`.
+    ///
+    /// # Errors
+    ///
+    /// If the directory is in use, corrupt, unreadable, a cluster node's, or in an unknown format.
+    pub fn open(dir: &Path, options: DbOptions) -> Result<Self> {
+        let disk = RealDisk::open(dir, options.sync_method)?;
+        Self::open_on(strandline_engine::with_reserve(Arc::new(disk), dir), dir, options)
+    }
+
+    /// Opens a standalone store in `dir` on `disk`.
+    ///
+    /// # Errors
+    ///
+    /// As for [`open`](Self::open).
+    pub fn open_on(disk: Arc<dyn Disk>, dir: &Path, options: DbOptions) -> Result<Self> {
+        ownership::refuse_cluster_directory(&*disk, dir)?;
+        let restored = ownership::check_restored(&*disk, dir)?;
+        let mut file = StateFile::open(disk.clone(), dir, state::random_id())?;
+        full_sync::remove_replaced_store(&file, dir)?;
+        let redis = Arc::new(Shared::default());
+        let group =
+            Group::open_local(disk.clone(), dir, options, RedisMachine::new(redis.clone()))?;
+        full_sync::install_staged(&mut file, group.db())?;
+        if let Some(layout) = restored {
+            // The file marks the directory as standalone, so it can no longer found a cluster.
+            file.save(file.get().clone())?;
+            layout.forget(dir)?;
+        } else if group.db().log().last().0 > 0 {
+            file.must_exist()?;
+        }
+
+        let replication = Arc::new(ReplicationState::new(file));
+        let store = Store::new(group, redis, DEFAULT_DATABASE.to_owned(), disk, dir.to_path_buf());
+        let replicas = Arc::<Replicas>::default();
+        let role =
+            PrimaryOrReplica { replication: replication.clone(), replicas: replicas.clone() };
+        Ok(Self { store: Arc::new(store.with_role(Box::new(role))), replication, replicas })
+    }
+
+    /// The store itself.
+    pub fn store(&self) -> &Arc<Store> {
+        &self.store
+    }
+
+    /// The primary that this node follows, if any, and the commands that it refuses as a result.
+    pub fn replication(&self) -> &ReplicationState {
+        &self.replication
+    }
+
+    /// The `REPLICAOF` replicas of this node.
+    pub fn replicas(&self) -> &Replicas {
+        &self.replicas
+    }
+
+    /// Recomputes which commands are refused because of the replication state. It is called after
+    /// each change of that state and several times a second.
+    pub fn refresh_admission(&self, core: &Core) {
+        let replication = self.replication();
+        // The disk may still be full.
+        let _ = replication.save_deferred();
+        let (wanted, lag_s, serves_stale) = {
+            let config = core.config();
+            (
+                config.min_replicas_to_write,
+                config.min_replicas_max_lag,
+                config.replica_serve_stale_data,
+            )
+        };
+        let is_replica = replication.admission_flags() & admission_flags::READ_ONLY != 0;
+        let replicas = self.replicas();
+        let is_alone = !is_replica
+            && wanted > 0
+            && lag_s > 0
+            && replicas.responsive(Duration::from_secs(lag_s)) < wanted;
+        replication.set(admission_flags::NO_REPLICAS, is_alone);
+        // A primary is also read-only during a failover, but its data is not stale.
+        let is_stale = replication.follows().is_some()
+            && !serves_stale
+            && !matches!(replication.link(), LinkState::Up { .. });
+        replication.set(admission_flags::STALE, is_stale);
+    }
+
+    /// Saves the password of the primary. A replica uses the saved one, so a change of `masterauth`
+    /// fails if this does.
+    pub(crate) fn save_masterauth(&self, password: &str) -> std::result::Result<(), ConfigError> {
+        self.replication.set_password(password).map_err(|error| ConfigError::Invalid {
+            name: "masterauth",
+            value: String::new(),
+            expected: format!("it cannot be saved: {error}; nothing has changed"),
+            origin: Origin::Command,
+        })
+    }
+}
+
+/// Tells the store what `REPLICAOF` lets it do.
+#[derive(Debug)]
+struct PrimaryOrReplica {
+    replication: Arc<ReplicationState>,
+    replicas: Arc<Replicas>,
+}
+
+impl Role for PrimaryOrReplica {
+    fn admission_flags(&self) -> u8 {
+        self.replication.admission_flags()
+    }
+
+    fn may_clean_up(&self, store: &Store) -> bool {
+        let role = &self.replication;
+
+        // A restarted primary can still become a replica of its successor as long as it has
+        // appended nothing, so it waits a while for a sign that it has none.
+        let newest = role.history().newest();
+        let is_unused = newest.is_some_and(|newest| newest.first.0 > store.db().log().last().0);
+        // On a full disk, clients may be unable to write before housekeeping has freed space.
+        let must_wait = is_unused && role.awaits_replica() && !store.is_disk_full();
+        let blocking = admission_flags::READ_ONLY | admission_flags::NO_TIMELINE;
+        !must_wait && role.admission_flags() & blocking == 0
+    }
+
+    fn hold(&self) -> MutexGuard<'_, ()> {
+        self.replication.appending()
+    }
+
+    fn is_copy(&self) -> bool {
+        self.replication.follows().is_some()
+    }
+
+    fn copies_of(&self, index: Index) -> usize {
+        self.replicas.having(index)
+    }
+
+    fn origin_of(&self, index: Index) -> Option<u128> {
+        self.replication.history().at(index).map(|timeline| timeline.id)
+    }
+}
