@@ -13,7 +13,7 @@ use crate::handles::retry::{transact, transact_async};
 use crate::keys::layout::Layout;
 use crate::read_only;
 use crate::store::Store;
-use crate::write::{Action, Write, is_internal};
+use crate::write::{Action, INTERNAL_KEYSPACE, Write, is_internal};
 use crate::{
     Batch, Bytes, ChangeFeed, Error, KeyType, Keyspace, Machine, Options, Position, Readable,
     Result, Snapshot, Statistics, Transaction, ValueType, View,

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use rustix::process::{WaitOptions, wait};
 use strandline_server::config::logging;
+use strandline_server::connection::Server;
 use strandline_server::runtime::start;
-use strandline_server::state::Server;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::config::flags::SettingFlags;

@@ -29,11 +29,10 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::task::{AbortHandle, LocalSet};
 
-use crate::connection::Connection;
 use crate::connection::mailbox::Mailbox;
+use crate::connection::{Connection, Server};
+use crate::core::client::Client;
 use crate::net::socket::Accepted;
-use crate::state::Server;
-use crate::state::client::Client;
 
 /// A busy thread flushes its appends after this many turns. A turn handles a few dozen requests.
 const TURNS_MAX: u32 = 4;
@@ -233,7 +232,7 @@ impl EventLoop {
     fn poll_completions(&self) {
         // The caller takes the completions next, so they need no wake-up.
         self.inbox.mailbox.stay_awake();
-        if self.server.standalone().is_some_and(|store| store.group().poll_completions()) {
+        if self.server.stores.poll_completions() {
             self.inbox.mailbox.request_flush();
         }
     }

@@ -19,8 +19,8 @@ use strandline_redis::commands::table;
 use strandline_redis::session::OwnedArgs;
 
 use super::Site;
+use crate::core::auth::Users;
 use crate::net::addresses::allows_open_access;
-use crate::state::auth::Users;
 
 /// Each failed login counts against its address for this long, after the earlier ones.
 const PENALTY: Duration = Duration::from_secs(1);
@@ -71,13 +71,13 @@ pub(super) async fn require(
     request: Request,
     next: Next,
 ) -> Response {
-    let (server, headers) = (&site.server, request.headers());
-    let is_open = allows_open_access(&server.config()) && !server.needs_password();
+    let (monitor, headers) = (&site.monitor, request.headers());
+    let is_open = allows_open_access(&monitor.core.config()) && !monitor.core.needs_password();
     let is_allowed = if is_open || !site.is_public && names_this_machine(headers) {
         Some(true)
     } else if headers.contains_key(AUTHORIZATION) {
         let mut penalties = site.penalties.lock().unwrap_or_else(PoisonError::into_inner);
-        penalties.attempt(remote, Instant::now(), || has_login(&server.users, headers))
+        penalties.attempt(remote, Instant::now(), || has_login(&monitor.core.users, headers))
     } else {
         Some(false)
     };

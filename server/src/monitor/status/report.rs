@@ -7,14 +7,16 @@ use serde::{Deserialize, Serialize};
 use strandline_node::{MemberRole, NodeId, PeerStatus, Status, TICK};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::moves::Progress;
-use strandline_replication::{Participation, PeerState, RecoveryStatus};
+use strandline_replication::{Participation, RecoveryStatus};
 use strandline_wal::Space;
 
-use crate::state::events::Mode;
-use crate::state::stats::history::Sample;
-use crate::state::stats::{Backlog, Certificate};
-use crate::state::stores::replication::link_state::LinkState;
-use crate::state::{Server, StandaloneStore, Store};
+use crate::cluster::roles::peer_state;
+use crate::core::Store;
+use crate::core::events::Mode;
+use crate::monitor::history::Sample;
+use crate::monitor::state::{Backlog, Certificate, Monitor};
+use crate::replicaof::store::StandaloneStore;
+use crate::replicaof::store::link_state::LinkState;
 
 /// A node's description of itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -147,12 +149,12 @@ pub struct Member {
 
 impl NodeReport {
     /// Describes this node. It does no I/O other than reading `/proc` and asking for the free space.
-    pub fn of(server: &Server) -> NodeReport {
-        let observed = server.monitor.observed();
+    pub fn of(monitor: &Monitor) -> NodeReport {
+        let observed = monitor.observed();
         let (mode, mode_cause) = observed.mode.clone();
         let mut report = NodeReport {
             version: env!("CARGO_PKG_VERSION").into(),
-            uptime_s: server.started.elapsed().as_secs(),
+            uptime_s: monitor.core.started.elapsed().as_secs(),
             mode,
             mode_cause,
             activity: observed.history.last(),
@@ -163,17 +165,18 @@ impl NodeReport {
             ..NodeReport::default()
         };
         drop(observed);
-        report.moves = server.moves.progress();
-        report.clients = server.clients.count();
-        report.memory_bytes = crate::state::stats::figures::resident_bytes();
-        report.slow_commands = server.stats.slow_commands.load(Ordering::Relaxed);
-        let dir = server.config().dir.clone();
+        report.moves = monitor.cluster.moves.progress();
+        report.clients = monitor.core.clients.count();
+        report.memory_bytes = crate::core::stats::figures::resident_bytes();
+        report.slow_commands = monitor.core.stats.slow_commands.load(Ordering::Relaxed);
+        let dir = monitor.core.config().dir.clone();
         if let Ok(disk) = rustix::fs::statvfs(dir) {
             report.disk_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
             report.disk_free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
         }
-        report.replicas = server.stores().iter().map(|store| ReplicaReport::of(store)).collect();
-        if let Some(store) = server.standalone() {
+        report.replicas =
+            monitor.core.stores().iter().map(|store| ReplicaReport::of(store)).collect();
+        if let Some(store) = &monitor.standalone {
             report.add_standalone(store);
         }
         report
@@ -283,14 +286,5 @@ impl Member {
             snapshot_percent: peer.sending.map(|sent| sent.bytes * 100 / sent.bytes_total.max(1)),
             is_state_corrupt: peer.is_corrupt,
         }
-    }
-}
-
-/// Returns the leader's replication state for a peer, in one word.
-pub(crate) fn peer_state(peer: &PeerStatus) -> &'static str {
-    match (peer.is_active, peer.state) {
-        (false, _) => "offline",
-        (true, PeerState::Snapshotting) => "snapshot",
-        (true, _) => "online",
     }
 }

@@ -1,0 +1,321 @@
+//! One replica's data: a group that runs the Redis state machine.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use strandline_engine::{Db, EntryHeader, EntryKind, Index, View};
+use strandline_node::{Group, GroupId, MemberRole};
+use strandline_redis::encoding::databases::DATABASE_COUNT;
+use strandline_redis::executor::OPCODE_RELEASE;
+use strandline_redis::executor::expiry::Backlog;
+use strandline_redis::executor::machine::Shared;
+use strandline_redis::request::{self, Envelope};
+use strandline_wal::disk::{Disk, SyncMethod};
+
+use super::{Role, admission_flags};
+
+/// How long housekeeping waits for one of its entries before it attends to its other duties.
+const HOUSEKEEPING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A backlog of rows that wait for deletion, as housekeeping has measured it.
+#[derive(Clone, Copy, Debug)]
+pub struct Deletion {
+    /// Its kind, which decides the unit of `size`.
+    pub backlog: Backlog,
+    /// Its size.
+    pub size: u64,
+    /// How long its oldest part has waited.
+    pub age: Duration,
+}
+
+/// The store of a standalone server, or a cluster node's replica of one group.
+#[derive(Debug)]
+pub struct Store {
+    group: Group,
+    database: String,
+    redis: Arc<Shared>,
+    /// The role of a standalone server, which decides whether it may clean up.
+    role: Option<Box<dyn Role>>,
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+    /// The backlogs that are not empty, and when they were measured.
+    deletions: Mutex<(Vec<Deletion>, Instant)>,
+}
+
+impl Store {
+    /// Wraps a group of `database`. `dir` is the node's directory.
+    pub fn new(
+        group: Group,
+        redis: Arc<Shared>,
+        database: String,
+        disk: Arc<dyn Disk>,
+        dir: PathBuf,
+    ) -> Store {
+        let deletions = Mutex::new((Vec::new(), Instant::now()));
+        Store { group, database, redis, role: None, disk, dir, deletions }
+    }
+
+    /// Makes this the store of a standalone server with the given role.
+    pub(crate) fn with_role(self, role: Box<dyn Role>) -> Store {
+        Store { role: Some(role), ..self }
+    }
+
+    /// The name of the database to which the group belongs.
+    pub fn database(&self) -> &str {
+        &self.database
+    }
+
+    /// Whether the group belongs to a sharded database.
+    pub fn is_sharded(&self) -> bool {
+        self.redis.slots.ownership().is_some()
+    }
+
+    /// Whether this node leads the group.
+    pub fn is_leader(&self) -> bool {
+        self.group.status().is_leader
+    }
+
+    /// The newest term of the group that this node knows. It is 0 on a standalone server.
+    pub fn term(&self) -> u64 {
+        self.group.status().cluster.map_or(0, |cluster| cluster.replica.term.0)
+    }
+
+    /// Whether this replica is a voter of its group and holds the data, unlike a witness.
+    pub fn has_data(&self) -> bool {
+        self.group.status().cluster.is_none_or(|cluster| {
+            let own = cluster.replica.membership.get(cluster.replica.id);
+            own.is_some_and(|own| own.role == MemberRole::Voter)
+        })
+    }
+
+    /// The number of replicas that vote, including witnesses.
+    pub fn voters(&self) -> usize {
+        self.group.status().cluster.map_or(1, |cluster| cluster.replica.membership.voters().len())
+    }
+
+    /// The number of keys in all numbered databases.
+    pub fn key_count(&self) -> u64 {
+        (0..DATABASE_COUNT).map(|number| self.redis.directory.get(number).keys).sum()
+    }
+
+    /// The id of the group.
+    pub fn id(&self) -> GroupId {
+        self.group.id()
+    }
+
+    /// The group, through which all writes go.
+    pub fn group(&self) -> &Group {
+        &self.group
+    }
+
+    /// Whether this is a standalone server. Its store has a local log, and is never removed.
+    pub fn is_standalone(&self) -> bool {
+        self.role.is_some()
+    }
+
+    /// The storage engine.
+    pub fn db(&self) -> &Db {
+        self.group.db()
+    }
+
+    /// A consistent view of everything that is applied on this node.
+    pub fn view(&self) -> View {
+        self.db().view()
+    }
+
+    /// Waits until the entries that flushed or swapped a database are visible. The directory shows
+    /// their effect a moment earlier, which would expose half of a transaction.
+    pub fn wait_for_moves(&self) {
+        while self.redis.directory.is_ahead() && self.group.failure().is_none() {
+            std::thread::yield_now();
+        }
+    }
+
+    /// Whether the databases and slots are still those of the directory's count `moves`, so that
+    /// what was read since then is valid.
+    pub fn is_unmoved(&self, moves: u64) -> bool {
+        let is_running = || self.group.failure().is_none() && !self.group.is_closed();
+        while self.db().is_restoring() && is_running() {
+            std::thread::yield_now();
+        }
+        self.redis.directory.moves() == moves
+    }
+
+    /// The databases and the value cache.
+    pub fn redis(&self) -> &Arc<Shared> {
+        &self.redis
+    }
+
+    /// The time by which keys expire, in milliseconds since the Unix epoch.
+    pub fn now_ms(&self) -> u64 {
+        self.group.now_ms()
+    }
+
+    /// The disk and the directory.
+    pub fn location(&self) -> (&Arc<dyn Disk>, &Path) {
+        (&self.disk, &self.dir)
+    }
+
+    /// How the log is synced.
+    pub fn sync_method(&self) -> SyncMethod {
+        self.disk.profile().sync_method
+    }
+
+    /// Whether this node's disk is full, so that it does not let the data grow.
+    pub fn is_disk_full(&self) -> bool {
+        self.db().log().stats().space == strandline_wal::Space::Full
+    }
+
+    /// Returns the backlogs of deletion that are not empty, and when they were measured.
+    pub fn deletions(&self) -> (Vec<Deletion>, Instant) {
+        self.deletions.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Replaces the backlogs of deletion with a new measurement.
+    pub fn set_deletions(&self, deletions: Vec<Deletion>) {
+        *self.deletions.lock().unwrap_or_else(PoisonError::into_inner) =
+            (deletions, Instant::now());
+    }
+
+    /// The role of the store of a standalone server.
+    pub(crate) fn role(&self) -> Option<&dyn Role> {
+        self.role.as_deref()
+    }
+
+    /// Counts the copies of the entry at `index` on servers that are not members of the group.
+    pub(crate) fn outside_copies(&self, index: Index) -> usize {
+        self.role.as_ref().map_or(0, |role| role.copies_of(index))
+    }
+
+    /// Names the history to which the entry at `index` belongs: its timeline, or else the cluster.
+    pub(crate) fn origin_of(&self, index: Index) -> Option<String> {
+        match &self.role {
+            Some(role) => role.origin_of(index).map(|id| format!("{id:x}")),
+            None => self.group.status().cluster.map(|status| status.nodes.cluster.to_string()),
+        }
+    }
+
+    /// Whether this node leads the group and follows no other server.
+    pub fn is_primary(&self) -> bool {
+        let flags = self.role.as_ref().map_or(0, |role| role.admission_flags());
+        flags & admission_flags::READ_ONLY == 0 && self.is_leader()
+    }
+
+    /// Whether this node may change data that no client has asked it to change.
+    pub fn may_clean_up(&self) -> bool {
+        self.role.as_ref().is_none_or(|role| role.may_clean_up(self))
+    }
+
+    /// Waits until the requests that have reached the executor are complete. Returns false if that
+    /// cannot be confirmed.
+    pub async fn finish_writes(&self) -> bool {
+        // Replies are released in order, and no wait has the ticket 0, so this changes nothing.
+        let (header, mut bytes) = (EntryHeader::of_kind(EntryKind::COMMAND), Vec::new());
+        request::encode(
+            &mut bytes,
+            &header,
+            Envelope::internal(OPCODE_RELEASE),
+            std::iter::empty(),
+        );
+        self.group.propose(&bytes).outcome().await.is_ok()
+    }
+
+    /// Proposes a housekeeping request and waits for it. Returns false if it was not executed, or
+    /// if another node is responsible for housekeeping.
+    pub fn propose_housekeeping(&self, request: &[u8]) -> bool {
+        // The executor appends later, so a change of role must wait for the outcome.
+        let _appending = self.role.as_ref().map(|role| role.hold());
+        if !self.may_clean_up() || !self.group.status().is_leader {
+            return false;
+        }
+        let outcome = self.group.propose(request).wait(HOUSEKEEPING_TIMEOUT);
+        outcome
+            .inspect_err(|failure| tracing::debug!(?failure, "housekeeping is postponed"))
+            .is_ok()
+    }
+
+    /// Makes everything durable, stops the store's threads and releases the directory.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Group::close`].
+    pub fn close(&self) -> strandline_node::Result<()> {
+        self.group.close()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::sync::mpsc::{Sender, channel};
+
+    use strandline_engine::{
+        Batch, Changes, DbOptions, Durability, Entry, InstallProgress, KeyspaceId, Result,
+    };
+    use strandline_redis::executor::RedisExecutor;
+    use strandline_replication::group::{Executor, Machine, ReplyBuffer};
+    use strandline_wal::disk::{SimulatedDisk, replace_file};
+
+    use super::*;
+
+    /// Sends a handle when it is to be restored, and waits until that is dropped.
+    struct Paused(Sender<Sender<()>>);
+
+    impl Machine for Paused {
+        fn apply(&mut self, _: &Entry<'_>, _: &mut Changes<'_>, _: ReplyBuffer<'_>) -> Result<()> {
+            Ok(())
+        }
+
+        fn restore(&mut self, _: &[u8]) -> Result<()> {
+            let (resume, resumed) = channel();
+            self.0.send(resume).unwrap();
+            let _ = resumed.recv();
+            Ok(())
+        }
+    }
+
+    /// A reader used to combine the rows of a snapshot with the databases from before it.
+    #[test]
+    fn readers_wait_while_a_snapshot_is_being_installed() {
+        let (paused, pauses) = channel();
+        let [source, store] = [1, 2].map(|seed| {
+            let (disk, dir) = (SimulatedDisk::new(seed), Path::new("/node"));
+            let machine = Paused(paused.clone());
+            let group = Group::open_local(disk.clone(), dir, DbOptions::default(), machine);
+            Store::new(group.unwrap(), Arc::default(), String::new(), disk, dir.into())
+        });
+        let mut batch = Batch::new();
+        batch.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
+        source.db().write(&batch, Durability::Disk).unwrap();
+        source.db().flush().unwrap();
+
+        let (checkpoint, staging, db) = (source.db().checkpoint(), Path::new("/new"), store.db());
+        store.disk.create_dir_all(staging).unwrap();
+        for (place, file) in checkpoint.files().iter().enumerate() {
+            let bytes = checkpoint.read(place, 0, usize::try_from(file.len).unwrap());
+            replace_file(&*store.disk, &staging.join(&file.name), &bytes.unwrap().unwrap())
+                .unwrap();
+        }
+        let (mut install, mut checked) = (db.begin_install(staging).unwrap(), BTreeSet::new());
+        while matches!(db.continue_install(&mut install, &mut checked), Ok(InstallProgress::Part)) {
+        }
+
+        std::thread::scope(|scope| {
+            scope.spawn(|| db.install(&install).unwrap());
+            let resume = pauses.recv().unwrap();
+            let connection =
+                scope.spawn(|| assert!(store.is_unmoved(store.redis.directory.moves())));
+            let executor = scope.spawn(|| {
+                RedisExecutor::new(store.redis.clone()).begin_round(db, 1, 0).unwrap();
+            });
+
+            // This gives a reader that does not wait the time to finish.
+            std::thread::sleep(Duration::from_millis(100));
+            assert!(!connection.is_finished() && !executor.is_finished());
+            drop(resume);
+        });
+        drop(checkpoint);
+        [source, store].iter().for_each(|store| store.close().unwrap());
+    }
+}

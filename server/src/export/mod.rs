@@ -1,0 +1,351 @@
+//! Answers `SYNC` and `PSYNC` as a Redis primary does: with an RDB file, and then with commands.
+//!
+//! ```text
+//!   receiver                              this node
+//!      ---- PSYNC ? -1 [SLOTS ...] ---->
+//!      <--- +FULLRESYNC, the RDB file --
+//!      ---- REPLCONF ACK --------------->   without it, nothing follows the file
+//!      <--- RESTORE, DEL, PING ---------
+//!      ---- REPLCONF GETACK ------------>
+//!      <--- REPLCONF ACK ---------------    after all writes that were acknowledged until then
+//! ```
+//!
+//! The data comes from one [`Feed`] for each group. There is no partial resynchronization, and the
+//! receiver does not count as a replica for `WAIT`. An export sends the [`Position`]s of its copy
+//! in place of `?`, and is refused unless this node has them. See `docs/format/export-stream.md`.
+
+pub(crate) mod commands;
+mod position;
+
+use std::io::{self, BufWriter, Write};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use strandline_node::clock;
+use strandline_redis::feed::{Feed, FeedError, write_command};
+use strandline_redis::resp::{Limits, Parsed, Parser, parse_unsigned};
+use strandline_replication::cluster::SlotSet;
+use tokio::io::AsyncReadExt;
+use tokio::sync::{Semaphore, mpsc};
+
+use crate::clients::takeover::{Ended, Socket, Streaming, Takeover};
+use crate::core::Store;
+use crate::core::routing::{NO_REPLICA, Need};
+use crate::export::position::Position;
+use crate::replicaof::store::state::random_id;
+
+/// Each stream holds old files of the store, and a thread while it reads them.
+static STREAMS: Semaphore = Semaphore::const_new(16);
+
+/// The shortest pause between two batches of changes.
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+/// The longest pause, and the interval of `PING`.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// How long a node waits for an entry that an export has copied from another node a moment ago.
+const COPIED_TIMEOUT: Duration = Duration::from_secs(2);
+/// The bytes that are handed from the reading thread to the connection at a time.
+const PIECE_LEN: usize = 256 << 10;
+
+const PING: &[u8] = b"*1\r\n$4\r\nPING\r\n";
+const ACK: &[u8] = b"*3\r\n$8\r\nREPLCONF\r\n$3\r\nACK\r\n$1\r\n0\r\n";
+
+/// Passes bytes from a blocking thread to the connection.
+struct Pieces(mpsc::Sender<Vec<u8>>);
+
+impl Write for Pieces {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let piece = &bytes[..bytes.len().min(PIECE_LEN)];
+        self.0.blocking_send(piece.to_vec()).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        Ok(piece.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The requests of the receiver.
+#[derive(Default)]
+struct Requests {
+    bytes: Vec<u8>,
+    has_acknowledged: bool,
+    wants_acknowledgement: bool,
+    /// The databases and names of the keys that it needs whole.
+    missing: Vec<(usize, Vec<u8>)>,
+}
+
+/// The feed of one group.
+struct Source {
+    feed: Feed,
+    store: Arc<Store>,
+
+    /// The last position that the receiver was told, if it is an export.
+    position: Option<Position>,
+}
+
+impl Source {
+    fn present_position(&self) -> Position {
+        Position::of(&self.store, self.feed.last_entry())
+    }
+
+    fn write_changes(&mut self, now_ms: u64, out: &mut dyn Write) -> Result<(), FeedError> {
+        let changes = self.feed.advance()?;
+
+        // The position comes first, so that the copy never has more than its position says.
+        if self.position.as_ref().is_some_and(|told| told.index != self.feed.last_entry().0) {
+            let position = self.position.insert(self.present_position()).to_string();
+            write_command(out, &[b"REPLCONF", b"POSITION", position.as_bytes()])?;
+        }
+        self.feed.write_changes(&changes, now_ms, out)
+    }
+}
+
+/// An export that a receiver has asked for.
+pub(crate) struct Export {
+    /// Whether the command is `PSYNC` and not `SYNC`.
+    pub(crate) is_psync: bool,
+    /// The slots of a sharded database.
+    pub(crate) slots: Option<SlotSet>,
+    /// If the receiver is `strandline export`, the positions that its copy has reached.
+    pub(crate) copied: Option<Vec<Position>>,
+}
+
+impl Takeover for Export {
+    fn run(self: Box<Self>, socket: Socket<'_>) -> Streaming<'_> {
+        Box::pin(async move { Exporter { socket }.stream_rdb(*self).await })
+    }
+}
+
+/// Sends the keys and their changes to one receiver.
+struct Exporter<'a> {
+    socket: Socket<'a>,
+}
+
+impl Exporter<'_> {
+    /// Streams the keys of `slots`, or of an unsharded database, until the connection ends.
+    async fn stream_rdb(&mut self, export: Export) -> Result<(), Ended> {
+        let Export { is_psync, slots, copied } = export;
+        let opened = match STREAMS.try_acquire() {
+            Ok(permit) => {
+                self.open_sources(slots, copied.as_deref()).await.map(|opened| (permit, opened))
+            }
+            Err(_) => Err("TRYAGAIN too many exports are running on this node".to_owned()),
+        };
+        let (_permit, sources) = match opened {
+            Ok(opened) => opened,
+            Err(text) => return Ok(self.socket.reply(|reply| reply.error(&text)).await?),
+        };
+
+        self.socket.core.stats.full_syncs.fetch_add(1, Ordering::Relaxed);
+
+        // The size is not known in advance, so a random marker ends the file.
+        let marker = format!("{:040x}", random_id());
+        let mut header = Vec::new();
+        if copied.is_some() {
+            let positions = sources.iter().filter_map(|source| source.position.as_ref());
+            let positions: Vec<_> = positions.map(Position::to_string).collect();
+            write!(header, "+FULLRESYNC {} 0\r\n", positions.join(","))?;
+        } else if is_psync {
+            write!(header, "+FULLRESYNC {:040x} 0\r\n", random_id())?;
+        }
+        write!(header, "$EOF:{marker}\r\n")?;
+        self.socket.reply(|reply| reply.raw(&header)).await?;
+        tracing::info!(client = %self.socket.client.address, "exporting a snapshot");
+
+        let now_ms = sources[0].store.now_ms();
+        let snapshot = move |sources: &mut [Source], out: &mut dyn Write| {
+            Feed::write_snapshot(sources.iter().map(|source| &source.feed), now_ms, out)?;
+            Ok(out.write_all(marker.as_bytes())?)
+        };
+        let sources = self.produce(sources, snapshot).await?;
+        self.stream_changes(sources).await
+    }
+
+    /// Opens feeds that have every write which was acknowledged before. An error is the reply.
+    async fn open_sources(
+        &self,
+        slots: Option<SlotSet>,
+        copied: Option<&[Position]>,
+    ) -> Result<Vec<Source>, String> {
+        let route = self.socket.route;
+        if route.is_sharded() && slots.is_none() {
+            return Err("ERR this node has only a part of a sharded database; run `strandline \
+                        export` with the client port of any node"
+                .into());
+        }
+
+        let mut left = slots.unwrap_or_else(SlotSet::all);
+        let mut sources = Vec::new();
+        loop {
+            let Some(slot) = left.iter().next() else { return Ok(sources) };
+            let store = match route.get().filter(|_| !route.is_sharded()) {
+                Some(store) => store.clone(),
+                None => {
+                    route.find(self.socket.core, slot, Need::Leader).map_err(|miss| miss.text)?
+                }
+            };
+            if store.group().is_witness() {
+                return Err(NO_REPLICA.into());
+            }
+            self.catch_up(&store).await?;
+
+            // Including `slot` makes the feed fail if that has just left.
+            let open =
+                store.redis().slots.ownership().map_or_else(SlotSet::all, |it| it.open.clone());
+            let slots = left.intersection(&open).union(&SlotSet::range(slot..=slot));
+            left = left.difference(&slots);
+            sources.push(self.open_source(store, slots, copied).await?);
+        }
+    }
+
+    /// Opens the feed of one group, if that has what was `copied` from it. An error is the reply.
+    async fn open_source(
+        &self,
+        store: Arc<Store>,
+        slots: SlotSet,
+        copied: Option<&[Position]>,
+    ) -> Result<Source, String> {
+        let is_export = copied.is_some();
+        let copied = copied.into_iter().flatten().find(|one| one.group == store.id()).cloned();
+        let started = Instant::now();
+        while copied.as_ref().is_some_and(|copied| store.db().applied() < copied.index)
+            && started.elapsed() < COPIED_TIMEOUT
+        {
+            tokio::time::sleep(PAUSE_MIN).await;
+        }
+
+        let open = move || {
+            if let Some(copied) = copied {
+                let checked = copied.check(&store);
+                checked.map_err(|reason| format!("DIVERGED {reason}"))?;
+            }
+            let feed = match Feed::open(store.db().clone(), store.redis().clone(), slots) {
+                Ok(feed) => feed,
+                Err(error @ FeedError::Moved) => return Err(format!("TRYAGAIN {error}")),
+                Err(error) => return Err(format!("ERR {error}")),
+            };
+
+            let mut source = Source { feed, store, position: None };
+            if is_export {
+                source.feed.set_export(format!("strandline-{:x}", random_id()).as_bytes());
+                source.position = Some(source.present_position());
+            }
+            Ok(source)
+        };
+        tokio::task::spawn_blocking(open).await.map_err(|error| format!("ERR {error}"))?
+    }
+
+    /// Waits until `store` has every write that has been acknowledged. An error is the reply.
+    async fn catch_up(&self, store: &Store) -> Result<(), String> {
+        match tokio::time::timeout(self.socket.core.write_timeout(), store.group().confirm_read())
+            .await
+        {
+            Ok(Ok(())) => Ok(()),
+            _ => Err("TRYAGAIN this node cannot confirm that its data is up to date".into()),
+        }
+    }
+
+    async fn stream_changes(&mut self, mut sources: Vec<Source>) -> Result<(), Ended> {
+        let (mut requests, mut pause, mut pinged) =
+            (Requests::default(), PAUSE_MIN, Instant::now());
+        while self.receive_for(pause, &mut requests).await? {
+            let missing = std::mem::take(&mut requests.missing);
+            // A receiver finds the marker only at the end of what it has received.
+            if !requests.has_acknowledged {
+                continue;
+            }
+            let must_acknowledge = std::mem::take(&mut requests.wants_acknowledgement);
+            if must_acknowledge {
+                let stores: Vec<_> = sources.iter().map(|source| source.store.clone()).collect();
+                for store in stores {
+                    self.catch_up(&store).await?;
+                }
+            }
+
+            let started = Instant::now();
+            let now_ms = sources[0].store.now_ms();
+            let changes = move |sources: &mut [Source], out: &mut dyn Write| {
+                for source in sources {
+                    missing
+                        .iter()
+                        .try_for_each(|(number, key)| source.feed.resend(*number, key))?;
+                    source.write_changes(now_ms, out)?;
+                }
+                Ok(())
+            };
+            sources = self.produce(sources, changes).await?;
+            // Keys that keep changing must not take a whole core.
+            pause = started.elapsed().clamp(PAUSE_MIN, PAUSE_MAX);
+
+            if must_acknowledge || pinged.elapsed() >= PAUSE_MAX {
+                pinged = Instant::now();
+                self.send_piece(if must_acknowledge { ACK } else { PING }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads requests for some time. Returns false if the receiver has closed the connection.
+    async fn receive_for(
+        &mut self,
+        time: Duration,
+        requests: &mut Requests,
+    ) -> Result<bool, Ended> {
+        let end = tokio::time::Instant::now() + time;
+        while tokio::time::Instant::now() < end
+            && let Ok(read) =
+                tokio::time::timeout_at(end, self.socket.stream.read_buf(&mut requests.bytes)).await
+        {
+            if !read.is_ok_and(|len| len > 0) {
+                return Ok(false);
+            }
+            loop {
+                let mut parser = Parser::new();
+                let parsed = parser.parse(&requests.bytes, &Limits::AFTER_AUTH);
+                let len = match parsed.map_err(|error| error.to_string())? {
+                    Parsed::Incomplete => break,
+                    Parsed::Nothing(len) => len,
+                    Parsed::Request(len) => {
+                        let args = parser.args(&requests.bytes);
+                        requests.has_acknowledged |= args.is(1, "ack");
+                        requests.wants_acknowledgement |= args.is(1, "getack");
+                        if args.len() == 4
+                            && args.is(1, "resend")
+                            && let Some(database) = parse_unsigned(args.at(2))
+                        {
+                            requests.missing.push((database as usize, args.at(3).to_vec()));
+                        }
+                        len
+                    }
+                };
+                requests.bytes.drain(..len);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Runs `work` on a thread that may wait for the disk, and sends what it writes.
+    async fn produce(
+        &mut self,
+        mut sources: Vec<Source>,
+        work: impl FnOnce(&mut [Source], &mut dyn Write) -> Result<(), FeedError> + Send + 'static,
+    ) -> Result<Vec<Source>, Ended> {
+        let (sender, mut pieces) = mpsc::channel(2);
+        let worker = tokio::task::spawn_blocking(move || -> Result<_, FeedError> {
+            let mut out = BufWriter::with_capacity(PIECE_LEN, Pieces(sender));
+            work(&mut sources, &mut out)?;
+            out.flush()?;
+            Ok(sources)
+        });
+        while let Some(piece) = pieces.recv().await {
+            self.send_piece(&piece).await?;
+        }
+        Ok(worker.await??)
+    }
+
+    async fn send_piece(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.socket.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
+        self.socket.send(bytes).await
+    }
+}
