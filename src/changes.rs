@@ -130,8 +130,8 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         only: Option<KeyspaceId>,
     ) -> Result<Self> {
         let wal = store.current()?.log().clone();
-        let (oldest, last) =
-            (Position(wal.first().0 - 1), Position(wal.last().0.max(store.applied().0)));
+        let oldest = Position(wal.first().0 - 1);
+        let last = Position(wal.last().0.max(store.applied().0));
         if position < oldest {
             return Err(Error::ChangesTrimmed { position, oldest });
         }
@@ -218,7 +218,8 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         // uncommitted records, which a new leader may replace.
         let last = writer.committed()?;
         let mut reader = wal.reader(Lsn(self.position.0 + 1));
-        let (mut entries, mut len) = (VecDeque::new(), 0);
+        let mut entries = VecDeque::new();
+        let mut len = 0;
         while reader.next_lsn().0 <= last.0 && len < READ_AHEAD_LEN {
             let records = match reader.next_records() {
                 Ok(Some(records)) => records,

@@ -430,7 +430,8 @@ impl Db {
     /// an error or a crash, remove the directory. Its first file marks it as incomplete, so
     /// [`open`](Db::open) refuses it.
     pub fn checkpoint(&self, path: impl AsRef<Path>) -> Result<Position> {
-        let (path, engine) = (path.as_ref(), self.store().current()?);
+        let path = path.as_ref();
+        let engine = self.store().current()?;
         let mut wal = strandline_wal::Options::default();
         let disk: Arc<dyn Disk> = match self.store().simulated_disk() {
             _ if self.store().is_read_only() => read_only::copying_disk(path)?,

@@ -106,10 +106,12 @@ pub fn crash_test<S: Default, E: Debug>(
     mut workload: impl FnMut(&TestDisk, &mut S) -> Result<(), E>,
     mut check: impl FnMut(&TestDisk, &S) -> Result<(), E>,
 ) -> u64 {
-    let (mut operation, mut checks) = (0, 0);
+    let mut operation = 0;
+    let mut checks = 0;
     loop {
         operation += 1;
-        let (disk, mut state) = (TestDisk(SimulatedDisk::new(operation)), S::default());
+        let disk = TestDisk(SimulatedDisk::new(operation));
+        let mut state = S::default();
         disk.0.fail_at(operation, Fault::PowerCut);
         let ended = workload(&disk, &mut state);
         let has_finished = !disk.0.is_down();

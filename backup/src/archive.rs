@@ -140,9 +140,10 @@ impl Target {
             stores.push(store.groups_among(&store.list("")?));
         }
         stores.retain(|archives| !archives.is_empty());
-        match stores.is_empty() {
-            true => Err(Error::NoBackup(format!("{} holds no backups; check the URL", self.url()))),
-            false => Ok(stores),
+        if stores.is_empty() {
+            Err(Error::NoBackup(format!("{} holds no backups; check the URL", self.url())))
+        } else {
+            Ok(stores)
         }
     }
 
@@ -255,7 +256,8 @@ impl Archive {
     /// [`Catalog::latest`]. Ignoring it would silently restore an old state, or prune a newer one.
     pub(crate) fn check_heads(&self, catalog: &Catalog) -> Result<()> {
         let Some(latest) = catalog.latest() else { return Ok(()) };
-        let (segments, (Index(reached), _)) = (self.segments()?, catalog.archived_until(latest));
+        let segments = self.segments()?;
+        let (Index(reached), _) = catalog.archived_until(latest);
         for Backup(manifest) in &catalog.backups {
             let is_newest = catalog.backups.last().is_some_and(|it| it.name() == manifest.name());
             if !catalog.heads.contains_key(&manifest.timeline)
@@ -270,9 +272,10 @@ impl Archive {
     pub(crate) fn read_chunk(&self, hash: &str) -> Result<Vec<u8>> {
         let key = format!("{CHUNKS}/{hash}");
         let bytes = self.target.get(&key)?;
-        match format::hash(&bytes) == hash {
-            true => Ok(bytes),
-            false => Err(self.invalid(&key, format::checksum_mismatch())),
+        if format::hash(&bytes) == hash {
+            Ok(bytes)
+        } else {
+            Err(self.invalid(&key, format::checksum_mismatch()))
         }
     }
 
@@ -305,7 +308,8 @@ impl Segments {
     /// Returns the segments that continue the base of `manifest` without a gap, and the index that
     /// they reach. Segments overlap if two nodes have archived at once.
     pub(crate) fn after_base(&self, manifest: &Manifest) -> (Vec<&SegmentName>, u64) {
-        let (mut run, mut last) = (Vec::new(), manifest.base.index);
+        let mut run = Vec::new();
+        let mut last = manifest.base.index;
         for segment in self.0.iter().filter(|segment| segment.timeline == manifest.timeline) {
             if segment.first <= last + 1 && segment.last > last {
                 last = segment.last;

@@ -113,7 +113,8 @@ impl Source for Embedded {
 pub fn standalone_name(disk: &dyn Disk, dir: &Path) -> Result<String> {
     static CREATION: std::sync::Mutex<()> = std::sync::Mutex::new(());
     let _guard = CREATION.lock();
-    let (path, mut id) = (dir.join(NAME_FILE), [0; 16]);
+    let path = dir.join(NAME_FILE);
+    let mut id = [0; 16];
     if disk.exists(&path)? {
         disk.open(&path, OpenMode::Read)?.read_at(&mut id, 0)?;
         if id.iter().all(u8::is_ascii_hexdigit) {
@@ -228,7 +229,8 @@ impl Archiver {
     fn resume_from(&mut self, catalog: &Catalog) -> Result<()> {
         let Some(Backup(latest)) = catalog.latest() else { return Ok(()) };
         let Some(head) = catalog.heads.get(&latest.timeline) else { return Ok(()) };
-        let (id, backup_time_ms) = (latest.timeline.clone(), Some(latest.time_ms));
+        let id = latest.timeline.clone();
+        let backup_time_ms = Some(latest.time_ms);
         if let Some(timeline) = self.timeline.as_mut().filter(|timeline| timeline.id == id) {
             timeline.backup_time_ms = backup_time_ms;
         } else if head.fingerprint != 0 && self.fingerprint(head.index)? == head.fingerprint {
@@ -299,7 +301,8 @@ impl Archiver {
         self.resume_from(&catalog)?;
         let tables = self.choose_tables(&catalog)?;
         let view = self.source.db().view();
-        let (index, time_ms) = (view.index().0, self.source.now_ms());
+        let index = view.index().0;
+        let time_ms = self.source.now_ms();
         let era = self.era_of_backup(&catalog, time_ms);
 
         // A restore takes these for the details at `time_ms`, however long the backup runs. If the
@@ -362,7 +365,8 @@ impl Archiver {
         let Some(Timeline { id, head, .. }) = &self.timeline else { return Ok(None) };
         let previous = catalog.backups.iter().rfind(|backup| backup.0.timeline == *id);
         let Some(Backup(previous)) = previous else { return Ok(None) };
-        let (segments, chunks) = (self.archive.segments()?, self.chunks()?);
+        let segments = self.archive.segments()?;
+        let chunks = self.chunks()?;
         let (run, last) = segments.after_base(previous);
         let log_len: u64 = run.iter().map(|segment| segment.len).sum();
         let is_reusable = last >= head.index
@@ -388,7 +392,8 @@ impl Archiver {
         let tables = catalog.backups.iter().flat_map(|backup| backup.0.base.files.iter().skip(1));
         let complete = tables.filter(|file| file.chunks.iter().all(|it| present.contains(it)));
         let known: BTreeMap<&str, &File> = complete.map(|file| (&*file.name, file)).collect();
-        let (listed, mut files) = (checkpoint.files(), Vec::new());
+        let listed = checkpoint.files();
+        let mut files = Vec::new();
         let new = listed.iter().filter(|file| !known.contains_key(&*file.name));
         progress.expect(new.map(|file| file.len).sum());
         let mut pacer = self.source.db().pacer();
@@ -526,7 +531,8 @@ impl Archiver {
 
         if is_current {
             head.time_ms = head.time_ms.max(started_ms.min(now_ms));
-            let (details, time_ms) = (self.source.details(), self.source.now_ms());
+            let details = self.source.details();
+            let time_ms = self.source.now_ms();
             if details != self.details {
                 self.put(&format::details_key(time_ms), format::encode_json(&details))?;
                 (self.details, head.details_ms) = (details, time_ms);
@@ -582,7 +588,8 @@ impl Archiver {
 
     /// Waits until the applied entries `first..=last` can be read, or `first` has been trimmed.
     fn await_committed(&self, first: u64, last: u64) -> Result<()> {
-        let (log, started) = (self.source.db().log(), Instant::now());
+        let log = self.source.db().log();
+        let started = Instant::now();
         while self.source.committed().0 < last && log.first().0 <= first {
             if started.elapsed() > COMMIT_TIMEOUT {
                 return Err(Error::Unavailable("its log does not become durable".into()));
@@ -593,9 +600,11 @@ impl Archiver {
     }
 
     fn put_segment(&mut self, timeline: &str, head: Head, entries: &[Vec<u8>]) -> Result<Head> {
-        let (first, last) = (head.index + 1, head.index + entries.len() as u64);
+        let first = head.index + 1;
+        let last = head.index + entries.len() as u64;
         let fingerprint = entries.last().map_or(0, |entry| format::fingerprint(entry));
-        let (previous, time_ms) = (head.fingerprint, self.source.now_ms());
+        let previous = head.fingerprint;
+        let time_ms = self.source.now_ms();
         let entries = entries.iter().map(Vec::as_slice).collect();
         let bytes = Segment { first, previous, time_ms, entries }.encode();
         let name = SegmentName { timeline: timeline.into(), first, last, len: bytes.len() as u64 };
@@ -627,7 +636,9 @@ impl std::fmt::Debug for Archiver {
 /// Reads up to one segment of the committed entries `first..=last`. Returns none if `first` has
 /// been trimmed.
 fn read_log(db: &Db, first: u64, last: u64) -> Result<Vec<Vec<u8>>> {
-    let (mut reader, mut entries, mut len) = (db.log().reader(Lsn(first)), Vec::new(), 0);
+    let mut reader = db.log().reader(Lsn(first));
+    let mut entries = Vec::new();
+    let mut len = 0;
     loop {
         let records = match reader.next_records() {
             Ok(Some(records)) => records,

@@ -184,7 +184,9 @@ impl SegmentName {
         let [timeline, first, last, len] = name.split('-').collect::<Vec<_>>()[..] else {
             return None;
         };
-        let (first, last, len) = (first.parse().ok()?, last.parse().ok()?, len.parse().ok()?);
+        let first = first.parse().ok()?;
+        let last = last.parse().ok()?;
+        let len = len.parse().ok()?;
         Some(Self { timeline: timeline.into(), first, last, len })
     }
 
@@ -245,15 +247,18 @@ impl<'a> Segment<'a> {
         }
         let segment = Self::decode_body(body).ok_or_else(|| corrupt("an entry is truncated"))?;
         let end = segment.first.checked_add(segment.entries.len() as u64);
-        match segment.first == name.first && end == name.last.checked_add(1) {
-            true => Ok(segment),
-            false => Err(corrupt("it holds other entries than its name says")),
+        if segment.first == name.first && end == name.last.checked_add(1) {
+            Ok(segment)
+        } else {
+            Err(corrupt("it holds other entries than its name says"))
         }
     }
 
     fn decode_body(mut rest: &'a [u8]) -> Option<Self> {
         let mut number = || Some(u64::from_le_bytes(rest.split_off(..8)?.try_into().ok()?));
-        let (first, previous, time_ms) = (number()?, number()?, number()?);
+        let first = number()?;
+        let previous = number()?;
+        let time_ms = number()?;
         let mut entries = Vec::new();
         while !rest.is_empty() {
             let len = u32::from_le_bytes(rest.split_off(..4)?.try_into().ok()?);

@@ -66,7 +66,8 @@ pub(crate) fn has_expired(name: &str) -> bool {
 
 impl Lease {
     pub(crate) fn take(archive: &Archive, holder: Holder, progress: &Progress) -> Result<Lease> {
-        let (archive, id) = (archive.clone(), random_id());
+        let archive = archive.clone();
+        let id = random_id();
         let mut lease = Lease { archive, holder, id, keys: Vec::new(), renewed_ms: None };
         lease.keep(progress)?;
         Ok(lease)
@@ -84,7 +85,8 @@ impl Lease {
             // A whole backup may have run unseen, and refer to objects that are about to be
             // deleted.
             Holder::Prune if age_ms.is_some_and(|age_ms| age_ms > LIFETIME_MS / 2) => {
-                let (url, reason) = (self.archive.url().into(), "the lease has expired".into());
+                let url = self.archive.url().into();
+                let reason = "the lease has expired".into();
                 Err(Error::Target { operation: "prune", url, reason })
             }
             Holder::Prune => self.renew().and_then(|()| self.check_others()),
@@ -98,10 +100,7 @@ impl Lease {
         let key = format!("{LEASES}/{}-{}-{}", self.holder.name(), now_ms + LIFETIME_MS, self.id);
         self.archive.target.put(&key, Vec::new())?;
         self.keys.push(key);
-        match self.keys.len() > 2 {
-            true => self.archive.target.delete(&self.keys.remove(0)),
-            false => Ok(()),
-        }
+        if self.keys.len() > 2 { self.archive.target.delete(&self.keys.remove(0)) } else { Ok(()) }
     }
 
     fn check_others(&self) -> Result<()> {
@@ -109,7 +108,8 @@ impl Lease {
             let Some((holder, expiry_ms, id)) = parse(&name) else { continue };
             let conflicts = self.holder == Holder::Prune || holder == Holder::Prune.name();
             if conflicts && id != self.id && !has_expired(&name) {
-                let (url, until) = (self.archive.url().into(), format_time(expiry_ms));
+                let url = self.archive.url().into();
+                let until = format_time(expiry_ms);
                 return Err(Error::Busy { url, holder: holder.into(), until });
             }
         }

@@ -154,7 +154,8 @@ impl Restore {
                 _ => (choose(archive, catalog, point)?, point.clone()),
             };
 
-            let (disk, dir) = (self.disk.clone(), &self.dir);
+            let disk = self.disk.clone();
+            let dir = &self.dir;
             remove_files(&*disk, &group.dir(dir))?;
             let options = DbOptions { group, ..options };
             let db = match machine(&backup)? {
@@ -257,7 +258,8 @@ fn choose(archive: &Archive, mut catalog: Catalog, point: &Point) -> Result<Back
         Point::Time(time_ms) => (backups().filter(|backup| backup.time_ms() <= *time_ms))
             .max_by_key(|backup| reach(backup).1.min(*time_ms)),
     };
-    let (chosen, oldest) = (chosen.cloned(), backups().next().cloned());
+    let chosen = chosen.cloned();
+    let oldest = backups().next().cloned();
     // A newer backup that is unreadable may belong to a newer timeline. Ignoring it would silently
     // restore an old state.
     let is_needed = |name: &String| match point {
@@ -338,7 +340,8 @@ impl<'a> Replay<'a> {
                 let reason = format!("a manifest names the file {}", file.name);
                 return Err(self.archive.invalid(format::BACKUPS, Invalid::Corrupt(reason)));
             }
-            let (local, mut offset) = (disk.open(&staging.join(&file.name), OpenMode::Create)?, 0);
+            let local = disk.open(&staging.join(&file.name), OpenMode::Create)?;
+            let mut offset = 0;
             for hash in &file.chunks {
                 self.lease.keep(self.progress)?;
                 let bytes = self.archive.read_chunk(hash)?;
@@ -375,7 +378,8 @@ impl<'a> Replay<'a> {
         self.apply(&run, *index, u64::MAX)?;
         let found = self.db.digest()?;
         if found != *expected {
-            let (backup, expected) = (self.manifest.name(), *expected);
+            let backup = self.manifest.name();
+            let expected = *expected;
             return Err(Error::DigestMismatch { backup, expected, found });
         }
         self.apply(&run, last, until_ms)?;
@@ -430,7 +434,9 @@ impl<'a> Replay<'a> {
 
     fn append(&mut self, entries: &[&[u8]], archived_ms: u64, until_ms: u64) -> Result<()> {
         let noop = EntryHeader::of_kind(EntryKind::NOOP).encode();
-        let (mut batch, mut len, mut newest) = (Vec::new(), 0, None);
+        let mut batch = Vec::new();
+        let mut len = 0;
+        let mut newest = None;
         for payload in entries {
             let header = Entry::decode(Index(0), payload)?.header;
             let has_time = self.manifest.program != EMBEDDED;

@@ -86,7 +86,8 @@ impl Archive {
         name: &'a SegmentName,
         ends: &mut BTreeMap<(&'a str, u64), u64>,
     ) -> Result<()> {
-        let (timeline, mut buffer) = (name.timeline.as_str(), Vec::new());
+        let timeline = name.timeline.as_str();
+        let mut buffer = Vec::new();
         let segment = self.read_segment(name, &mut buffer)?;
 
         let mut shared =

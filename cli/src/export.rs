@@ -106,7 +106,8 @@ fn export_file(args: &ExportArgs, options: &Options, node: &Endpoint) -> Result<
     };
 
     let format = choose_format(args, options, &snapshots)?;
-    let (mut out, mut keys) = (BufWriter::new(file.as_file()), 0_u64);
+    let mut out = BufWriter::new(file.as_file());
+    let mut keys = 0_u64;
     let mut writer = Writer::new(&mut out, format).map_err(failed)?;
     for snapshot in &snapshots {
         let read = snapshot.read("writing", options, |record| {
@@ -154,7 +155,8 @@ fn choose_format(args: &ExportArgs, options: &Options, snapshots: &[Snapshot]) -
 /// Restores a backup into a temporary directory, and returns a snapshot of one of its databases.
 fn read_backup(args: &ExportArgs, url: &str) -> Result<Snapshot> {
     let dir = temp_dir(args.temp_dir.as_deref(), "export")?;
-    let (store, path) = (dir.path().join("store"), dir.path().join("snapshot.rdb"));
+    let store = dir.path().join("store");
+    let path = dir.path().join("snapshot.rdb");
     let failed = |source| Error::Path { operation: "write", path: path.clone(), source };
     std::fs::create_dir(&store).map_err(failed)?;
     let point = args.at.as_ref().unwrap_or(&Point::Latest);

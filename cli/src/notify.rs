@@ -36,9 +36,11 @@ pub(super) fn run(Command::Test { json, settings }: &Command) -> Result<bool> {
 
     // The event comes from no node.
     let record = Record::new(Event::Test, 0);
-    let (mut results, mut is_good) = (Vec::new(), true);
+    let mut results = Vec::new();
+    let mut is_good = true;
     for channel in channels {
-        let (name, error) = (channel.name(), runtime.block_on(channel.send(&record)).err());
+        let name = channel.name();
+        let error = runtime.block_on(channel.send(&record)).err();
         is_good &= error.is_none();
         match (json, &error) {
             (true, _) => {}

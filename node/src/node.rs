@@ -472,7 +472,8 @@ impl Node {
     /// Returns whether this node is stopping, and should not wait for a leader of `group` because
     /// too many of its nodes are silent. That is usual when a whole cluster is being stopped.
     pub(crate) fn has_given_up_on(&self, group: GroupId) -> bool {
-        let (map, liveness) = (self.map(), self.liveness());
+        let map = self.map();
+        let liveness = self.liveness();
         let Some(plan) = map.as_ref().and_then(|map| map.groups.get(&group)) else { return false };
 
         // Only a majority can declare a node down, so a suspicion must do.

@@ -151,9 +151,10 @@ impl Closed {
 
 impl fmt::Display for Closed {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (code, reason) = match self.is_sealed {
-            true => ("TRYAGAIN", "is being moved"),
-            false => ("NOTOWNED", "does not belong to this group"),
+        let (code, reason) = if self.is_sealed {
+            ("TRYAGAIN", "is being moved")
+        } else {
+            ("NOTOWNED", "does not belong to this group")
         };
         write!(out, "{code} slot {} {reason}; the command was not executed", self.slot)
     }

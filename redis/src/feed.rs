@@ -255,7 +255,8 @@ impl Feed {
     ///
     /// Any [`FeedError`].
     pub fn write_changes(&self, changes: &Changes, now_ms: u64, out: &mut dyn Write) -> Result {
-        let (Changes { before, changed }, state) = (changes, &self.sent);
+        let Changes { before, changed } = changes;
+        let state = &self.sent;
         let mut out = Commands { out, database: None };
 
         // A database with another epoch has been flushed or swapped. `FLUSHDB` would also delete

@@ -96,9 +96,10 @@ impl Converter {
             host.note_returned_error(line);
 
             // A proxy or a cluster client would follow a redirection, and run the script again.
-            match depth == 1 && line.split_ascii_whitespace().next() == Some("MOVED") {
-                true => reply.error(&format!("ERR {line}")),
-                false => reply.error(line),
+            if depth == 1 && line.split_ascii_whitespace().next() == Some("MOVED") {
+                reply.error(&format!("ERR {line}"))
+            } else {
+                reply.error(line)
             }
         } else if let Value::String(text) = table.raw_get(&self.ok)? {
             reply.charge(text.as_bytes().len());

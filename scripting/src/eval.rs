@@ -118,9 +118,10 @@ impl Scripts {
 
     /// Returns whether a script was stopped.
     fn stop_slow_at(&self, now: Instant, is_shutting_down: bool) -> bool {
-        let (limit, cause) = match is_shutting_down {
-            true => (SHUTDOWN_TIME_MAX, Cause::Shutdown),
-            false => (TIME_MAX, Cause::TooSlow),
+        let (limit, cause) = if is_shutting_down {
+            (SHUTDOWN_TIME_MAX, Cause::Shutdown)
+        } else {
+            (TIME_MAX, Cause::TooSlow)
         };
         let running = lock(&self.running);
         let slow = running.values().filter(|progress| now - progress.began >= limit);
@@ -300,9 +301,10 @@ impl Scripts {
     fn kill(&self) -> Result {
         let running = lock(&self.running);
         running.values().for_each(|progress| progress.switch.kill());
-        match running.is_empty() {
-            true => Err(error("NOTBUSY No scripts in execution right now.")),
-            false => Ok(()),
+        if running.is_empty() {
+            Err(error("NOTBUSY No scripts in execution right now."))
+        } else {
+            Ok(())
         }
     }
 

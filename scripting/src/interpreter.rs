@@ -105,7 +105,8 @@ impl Interpreter {
 
     fn create() -> mlua::Result<Self> {
         let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::new())?;
-        let (run, json_settings) = (Rc::new(Run::default()), Rc::new(JsonSettings::default()));
+        let run = Rc::new(Run::default());
+        let json_settings = Rc::new(JsonSettings::default());
         let native = libraries::load(&lua, &run, &json_settings)?;
         stack::install(&lua, &native.get("redis")?)?;
         add_error_handling(&lua, &native, &run)?;
@@ -190,13 +191,15 @@ impl Interpreter {
         &mut self,
         source: &[u8],
     ) -> Result<Vec<functions::Function>, Error> {
-        let (library, environment) = (Library::parse(source)?, self.libraries.environment.clone());
+        let library = Library::parse(source)?;
+        let environment = self.libraries.environment.clone();
         let chunk = self.compile_chunk(library.code, LIBRARY_CHUNK_NAME, environment);
         let chunk = chunk
             .map_err(|it| Error::Invalid(format!("Error compiling function: {}", message(&it))))?;
 
         self.run.start(self.instructions_max.min(LOAD_INSTRUCTIONS_MAX));
-        let (callees, host) = ([&self.libraries.loader, &chunk], &mut NoCommands);
+        let callees = [&self.libraries.loader, &chunk];
+        let host = &mut NoCommands;
         let results =
             stack::call_script(&self.lua, callees, [&[]; 2], &self.run, host, &mut self.buffers);
         let registered = match (results, self.run.finish()) {
@@ -254,7 +257,8 @@ impl Interpreter {
         host: &mut dyn Host,
         reply: &mut Reply<'_>,
     ) -> Result<(), Error> {
-        let (function, runner) = (self.compile(script)?, self.runner.clone());
+        let function = self.compile(script)?;
+        let runner = self.runner.clone();
         self.call([&runner, &function], [keys, arguments], [script.sha(), CHUNK_NAME], host, reply)
     }
 

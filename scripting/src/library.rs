@@ -58,7 +58,8 @@ impl<'a> Library<'a> {
 
     /// Describes the functions that `functions.lua` has collected while the library ran.
     pub(crate) fn functions(&self, registered: &Table) -> mlua::Result<Vec<Function>> {
-        let (mut functions, mut len) = (Vec::new(), 0);
+        let mut functions = Vec::new();
+        let mut len = 0;
         for pair in registered.pairs::<String, Table>() {
             let (name, fields) = pair?;
             let description = fields.raw_get::<Option<LuaString>>("description")?;

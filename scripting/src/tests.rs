@@ -37,7 +37,8 @@ fn interpreter() -> Interpreter {
 
 /// Returns the RESP3 reply with a space in place of each CRLF.
 fn run(interpreter: &mut Interpreter, source: &str) -> Result<String, Error> {
-    let (mut host, mut out) = (TestHost(interpreter.kill_switch()), Vec::new());
+    let mut host = TestHost(interpreter.kill_switch());
+    let mut out = Vec::new();
     let script = Script::parse(source.as_bytes())?;
     let mut reply = Reply::new(&mut out, Protocol::Resp3);
     interpreter.run(&script, &[b"key"], &[b"argument"], &mut host, &mut reply)?;

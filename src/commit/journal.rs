@@ -197,7 +197,8 @@ impl Journal {
 /// Durably appends the entries in the files at `paths` that continue the WAL.
 fn replay(disk: &dyn Disk, paths: &[PathBuf], engine: &engine::Db, own: PageCache) -> Result<()> {
     // `runs` has the first and last index of each run that no power cut can have touched.
-    let (mut entries, mut runs) = (BTreeMap::new(), BTreeMap::<Index, Index>::new());
+    let mut entries = BTreeMap::new();
+    let mut runs = BTreeMap::<Index, Index>::new();
     for path in paths {
         let (cache, salt) = parse_name(path).ok_or_else(|| strandline_wal::Error::Foreign {
             path: path.clone(),

@@ -81,7 +81,8 @@ fn prepare(
     keyspace: KeyspaceId,
     layout: &Layout,
 ) -> Result<Option<Arc<Write>>> {
-    let (mut batch, mut size) = (engine::Batch::new(), 0);
+    let mut batch = engine::Batch::new();
+    let mut size = 0;
     let due = snapshot.view.range(keyspace, due_bounds(writer.now_ms()).to_range());
     for row in due.take(STEP_ROWS) {
         let (index_key, _) = row?;

@@ -110,7 +110,8 @@ impl Queue {
 
     fn next_round(&self) -> Vec<Queued> {
         let mut waiting = lock(&self.waiting);
-        let (mut round, mut size) = (Vec::new(), 0);
+        let mut round = Vec::new();
+        let mut size = 0;
         while round.len() < ROUND_LEN
             && size < ROUND_SIZE
             && let Some((_, queued)) = waiting.writes.pop_first()

@@ -53,7 +53,8 @@ impl Batch {
         edit: Edit<'_>,
         mut then: impl FnMut(&Op<'_>),
     ) -> Result<()> {
-        let (layout, keyspace) = (keyspace.layout(), keyspace.id_in(&self.store)?);
+        let layout = keyspace.layout();
+        let keyspace = keyspace.id_in(&self.store)?;
         let mut push = |key: &[u8], kind: OpKind<'_>| -> Result<()> {
             let op = Op { keyspace, key, kind };
             self.ops.push(op)?;

@@ -355,7 +355,8 @@ impl ScanRecorder {
             workspace.ranges_read.push((self.keyspace, self.bounds.clone()));
             workspace.ranges_read.len() - 1
         });
-        let (passed, remaining) = (&mut workspace.ranges_read[slot].1, merge.remaining());
+        let passed = &mut workspace.ranges_read[slot].1;
+        let remaining = merge.remaining();
         match &remaining.end {
             _ if !has_found => passed.clone_from(&self.bounds),
             _ if is_forward => passed.end.get_or_insert_default().clone_from(&remaining.start),

@@ -52,7 +52,8 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
     /// [`get`](Readable::get) after another.
     fn multi_get(&self, keys: &[impl AsKey<K>]) -> Result<Vec<Option<V::Owned>>> {
         let view = self.as_view();
-        let (layout, id) = (view.keyspace.layout(), view.id()?);
+        let layout = view.keyspace.layout();
+        let id = view.id()?;
         let keys = keys.iter().map(|key| Ok(layout.row_key(key.to_key()?)));
         let keys = keys.collect::<Result<Vec<_>>>()?;
 
@@ -75,7 +76,8 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
             return Ok(view.entry(&key)?.is_some());
         }
 
-        let (id, key) = (view.id()?, key.to_key()?);
+        let id = view.id()?;
+        let key = key.to_key()?;
         match view.source {
             Source::Latest => view.latest().has_row(id, &key),
             Source::Snapshot(snapshot) => snapshot.has_row(id, &key),
@@ -165,7 +167,8 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
 
     /// Returns the deadline and the encoded value of `key`, unless it is missing or has expired.
     fn entry(&self, key: &impl AsKey<K>) -> Result<Option<(Deadline, Value)>> {
-        let (layout, id) = (self.keyspace.layout(), self.id()?);
+        let layout = self.keyspace.layout();
+        let id = self.id()?;
         let key = layout.row_key(key.to_key()?);
         let row = match self.source {
             Source::Latest => self.keyspace.store().get(id, &key)?,
@@ -182,7 +185,8 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
     fn scan(&self, bounds: Result<Bounds>) -> Iter<K, V> {
         let layout = self.keyspace.layout();
         let scan = bounds.and_then(|bounds| {
-            let (id, bounds) = (self.id()?, layout.row_bounds(bounds));
+            let id = self.id()?;
+            let bounds = layout.row_bounds(bounds);
             match self.source {
                 Source::Latest => self.latest().scan(id, bounds),
                 Source::Snapshot(snapshot) => snapshot.scan(id, bounds),

@@ -134,7 +134,8 @@ impl Layout {
     /// Fails unless this keyspace can be used as `wanted`.
     pub(crate) fn check(&self, wanted: &Layout) -> Result<()> {
         if self.types != wanted.types {
-            let (found, wanted) = (&self.types, &wanted.types);
+            let found = &self.types;
+            let wanted = &wanted.types;
             return Err(self.wrong_type(&format!("it was created as <{found}>, not <{wanted}>")));
         }
         if wanted.expires && !self.expires {

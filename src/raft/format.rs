@@ -92,7 +92,8 @@ impl<'a> Body<'a> {
 /// number that tells apart two sessions with the same id, which a forced recovery can cause.
 pub(crate) fn request_prefix(header: EntryHeader, request: Request, owner: u32) -> Vec<u8> {
     let header = EntryHeader { kind: REQUEST, ..header }.encode();
-    let (session, number) = (request.session.to_le_bytes(), request.number.to_le_bytes());
+    let session = request.session.to_le_bytes();
+    let number = request.number.to_le_bytes();
     [&header[..], &session, &number, &owner.to_le_bytes()].concat()
 }
 
@@ -140,7 +141,8 @@ impl Reply {
         use Outcome::*;
         const ALL: [Outcome; 5] = [Done, Conflict, NoKeyspace, Busy, Expired];
 
-        let (mut input, mut replies) = (Input(bytes), Vec::new());
+        let mut input = Input(bytes);
+        let mut replies = Vec::new();
         while !input.0.is_empty() {
             let [code] = input.array()?;
             let outcome = ALL.into_iter().find(|outcome| *outcome as u8 == code);
@@ -179,7 +181,9 @@ impl Lease {
 
     pub(crate) fn decode(bytes: &[u8]) -> engine::Result<Self> {
         let mut input = Input(bytes);
-        let (session, term, since_ms) = (input.u64()?, input.u64()?, input.u64()?);
+        let session = input.u64()?;
+        let term = input.u64()?;
+        let since_ms = input.u64()?;
         Ok(Self { session, term, since_ms, length_ms: input.u32()? })
     }
 }
@@ -198,7 +202,8 @@ pub(crate) fn prove(
     let mut ranges = encode_ranges(reads.ranges());
     if ranges.len() > READS_LEN_MAX {
         let keyspaces = reads.ranges().chunk_by(|a, b| a.0 == b.0).map(|ranges| {
-            let ((keyspace, first), (_, last)) = (&ranges[0], &ranges[ranges.len() - 1]);
+            let (keyspace, first) = &ranges[0];
+            let (_, last) = &ranges[ranges.len() - 1];
             (*keyspace, Bounds { start: first.start.clone(), end: last.end.clone() })
         });
         ranges = encode_ranges(&keyspaces.collect::<Vec<_>>());
@@ -219,7 +224,9 @@ pub(crate) fn reads_of(proof: &[u8]) -> engine::Result<Option<(Index, ReadSet)>>
 
     let mut ranges = Vec::new();
     while !input.0.is_empty() {
-        let (keyspace, start, end) = (KeyspaceId(input.u32()?), input.bytes()?, input.bytes()?);
+        let keyspace = KeyspaceId(input.u32()?);
+        let start = input.bytes()?;
+        let end = input.bytes()?;
         let end = (!end.is_empty()).then(|| end.to_vec());
         ranges.push((keyspace, Bounds { start: start.to_vec(), end }));
     }
@@ -232,7 +239,8 @@ pub(crate) fn holds(proof: &[u8], state: &dyn Read) -> engine::Result<bool> {
         return Ok(true);
     }
     let mut input = Input(proof);
-    let (hash, _at) = (input.array::<32>()?, input.u64()?);
+    let hash = input.array::<32>()?;
+    let _at = input.u64()?;
     Ok(hash == hash_ranges(input.0, state)?)
 }
 
@@ -247,9 +255,12 @@ fn encode_ranges(ranges: &[(KeyspaceId, Bounds)]) -> Vec<u8> {
 }
 
 fn hash_ranges(ranges: &[u8], state: &dyn Read) -> engine::Result<[u8; 32]> {
-    let (mut input, mut hash) = (Input(ranges), Sha256::new());
+    let mut input = Input(ranges);
+    let mut hash = Sha256::new();
     while !input.0.is_empty() {
-        let (keyspace, start, end) = (KeyspaceId(input.u32()?), input.bytes()?, input.bytes()?);
+        let keyspace = KeyspaceId(input.u32()?);
+        let start = input.bytes()?;
+        let end = input.bytes()?;
         let mut add = |key: &[u8], value: &[u8]| {
             hash.update(
                 [keyspace.0, length(key), length(value)].map(u32::to_le_bytes).as_flattened(),

@@ -118,7 +118,8 @@ impl Proposer {
                 outcomes: Vec::new(),
                 deadline: Instant::now() + self.timeout,
             };
-            let (error, mut outcomes) = (round.commit().err(), round.outcomes);
+            let error = round.commit().err();
+            let mut outcomes = round.outcomes;
             let error = error.map(|error| if session.give_up() { Error::Unknown } else { error });
             outcomes.extend(jobs[outcomes.len()..].iter().filter_map(|_| error.clone().map(Err)));
             self.settle(jobs.into_iter().zip(outcomes).collect(), error);
@@ -289,7 +290,8 @@ impl Round<'_> {
 
     fn propose(&self, entries: &[Vec<u8>]) -> Completion {
         let (sender, completion) = mpsc::sync_channel(1);
-        let (tag, sink) = (Tag::default(), Arc::new(Sink(sender)));
+        let tag = Tag::default();
+        let sink = Arc::new(Sink(sender));
         let entries: Vec<&[u8]> = entries.iter().map(Vec::as_slice).collect();
         if self
             .proposer

@@ -57,7 +57,8 @@ fn real_disk(path: &Path) -> Result<RealDisk> {
 
 /// Returns an engine with every write that was acknowledged before the call.
 pub(crate) fn recover(path: &Path, options: &Options) -> Result<engine::Db> {
-    let (mut message, mut repeats) = (String::new(), 0);
+    let mut message = String::new();
+    let mut repeats = 0;
     for attempt in 0..ATTEMPTS_MAX {
         let error = match recover_once(path, options, attempt > 0) {
             Ok(engine) => return Ok(engine),

@@ -153,7 +153,8 @@ impl Node {
             DEFAULT_DATABASE => node.group_with(group_options, applier),
             _ => node.named_group_with(name, group_options, applier),
         }?;
-        let (id, engine) = (group.id(), group.db().clone());
+        let id = group.id();
+        let engine = group.db().clone();
         let proposer = Proposer::new(group, node.dir(), timeout);
         let replica = Replica::start(proposer, recent, node.clone(), owns_node)?;
 

@@ -172,7 +172,8 @@ impl History {
             return None;
         }
 
-        let (mut pending, mut size) = (Vec::new(), 0);
+        let mut pending = Vec::new();
+        let mut size = 0;
         for (_, footprint) in self.after(visible) {
             let write = footprint.write.upgrade()?;
             size += write.size();

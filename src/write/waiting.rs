@@ -66,7 +66,8 @@ pub(crate) fn block_on<T>(timeout: Duration, future: impl Future<Output = T>) ->
         }
     }
 
-    let (mut future, began) = (pin!(future), Instant::now());
+    let mut future = pin!(future);
+    let began = Instant::now();
     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {

@@ -258,9 +258,10 @@ impl Error {
     }
 
     fn io_advice(&self) -> String {
-        match self.is_unreadable() {
-            true => format!("; the data there cannot be read, so {REPAIR_ADVICE}"),
-            false => String::new(),
+        if self.is_unreadable() {
+            format!("; the data there cannot be read, so {REPAIR_ADVICE}")
+        } else {
+            String::new()
         }
     }
 }

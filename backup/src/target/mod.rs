@@ -58,7 +58,8 @@ impl Target {
             let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
             let objects = s3::Bucket::open(bucket)
                 .map_err(|reason| Error::InvalidInput(format!("cannot use {url}: {reason}")))?;
-            let (prefix, url) = (prefix.trim_matches('/').into(), url.trim_end_matches('/').into());
+            let prefix = prefix.trim_matches('/').into();
+            let url = url.trim_end_matches('/').into();
             return Ok(Target { objects: Arc::new(objects), prefix, url });
         }
         let dir = Path::new(url);

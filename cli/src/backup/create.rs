@@ -28,7 +28,8 @@ pub(super) fn run(args: &CreateArgs) -> Result<bool> {
         true => url.clone(),
         false => std::path::absolute(url).map_or(url.clone(), |path| path.display().to_string()),
     };
-    let (url, bar) = (args.to.as_ref().map(absolute), progress_bar(*json));
+    let url = args.to.as_ref().map(absolute);
+    let bar = progress_bar(*json);
     let groups = take(node, access, url.as_deref(), &bar)?;
     bar.finish_and_clear();
     let uploaded_bytes: u64 = groups.iter().map(|group| group.uploaded_bytes).sum();

@@ -38,13 +38,11 @@ fn for_each_archive<T: Send>(
 
 pub(super) fn list(args: &TargetArgs) -> Result<bool> {
     let catalogs = for_each_archive(args, "listing", |archive, _| archive.catalog())?;
-    match args.json {
-        true => {
-            let archives: Vec<_> =
-                catalogs.iter().map(|(a, catalog)| describe(a, catalog)).collect();
-            outln!("{}", json!({ "archives": archives }));
-        }
-        false => catalogs.iter().for_each(|(archive, catalog)| print(archive, catalog)),
+    if args.json {
+        let archives: Vec<_> = catalogs.iter().map(|(a, catalog)| describe(a, catalog)).collect();
+        outln!("{}", json!({ "archives": archives }));
+    } else {
+        catalogs.iter().for_each(|(archive, catalog)| print(archive, catalog))
     }
     Ok(catalogs.iter().all(|(_, catalog)| catalog.damaged.is_empty()))
 }
@@ -74,7 +72,8 @@ fn print(archive: &Archive, catalog: &Catalog) {
     outln!("{}", archive.url());
     outln!("  {:<26} {:<24} {:>12} {:>12}", "backup", "time", "index", "tables");
     for backup in &catalog.backups {
-        let (name, time) = (backup.name(), format_time(backup.time_ms()));
+        let name = backup.name();
+        let time = format_time(backup.time_ms());
         let size = HumanBytes(backup.table_bytes()).to_string();
         outln!("  {name:<26} {time:<24} {:>12} {size:>12}", backup.index().0);
     }
@@ -131,8 +130,10 @@ pub(super) fn prune(args: &PruneArgs) -> Result<bool> {
         for_each_archive(target, "pruning", |archive, it| archive.prune(*keep, *dry_run, it))?;
     let mut archives = Vec::new();
     for (archive, pruned) in results {
-        let (url, expired, kept, objects) =
-            (archive.url(), pruned.expired, pruned.kept, pruned.objects);
+        let url = archive.url();
+        let expired = pruned.expired;
+        let kept = pruned.kept;
+        let objects = pruned.objects;
         if !target.json {
             let verb = if *dry_run { "would delete" } else { "deleted" };
             outln!("{url}: {verb} {} backups and {objects} objects, {kept} remain", expired.len());

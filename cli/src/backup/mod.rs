@@ -69,7 +69,8 @@ pub(crate) fn with_progress<T: Send>(
     operation: impl FnOnce(&Progress) -> backup::Result<T> + Send,
 ) -> Result<T> {
     interrupt::watch()?;
-    let (progress, bar) = (Progress::default(), progress_bar(is_json).with_message(activity));
+    let progress = Progress::default();
+    let bar = progress_bar(is_json).with_message(activity);
     let result = std::thread::scope(|scope| {
         let thread = scope.spawn(|| operation(&progress));
         while !thread.is_finished() {

@@ -81,7 +81,9 @@ fn restore_into(args: &SourceArgs, dir: &Path) -> Result<(Outcome, f64)> {
 fn print(args: &SourceArgs, outcome: &Outcome, seconds: f64) -> bool {
     let mut groups = Vec::new();
     for Restored { group, backup, index, time_ms, digest, .. } in &outcome.groups {
-        let (name, time, digest) = (backup.name(), format_time(*time_ms), format!("{digest:016x}"));
+        let name = backup.name();
+        let time = format_time(*time_ms);
+        let digest = format!("{digest:016x}");
         if !args.target.json {
             outln!(
                 "group {group}: restored backup {name} to {time}, index {index}, digest {digest}"

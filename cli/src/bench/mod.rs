@@ -81,7 +81,8 @@ impl CommonArgs {
     fn dir(&self) -> PathBuf {
         self.dir.clone().unwrap_or_else(|| {
             // Many distributions keep /tmp in memory, but /var/tmp must survive a reboot.
-            let (usual, persistent) = (std::env::temp_dir(), PathBuf::from("/var/tmp"));
+            let usual = std::env::temp_dir();
+            let persistent = PathBuf::from("/var/tmp");
             let is_chosen = std::env::var_os("TMPDIR").is_some();
             if !is_chosen && is_tmpfs(&usual) && persistent.is_dir() { persistent } else { usual }
         })
@@ -237,9 +238,10 @@ fn run_layer(target: &Target) -> Result<bool> {
         Target::Recovery(args) => (recovery::run(args)?, &args.common),
         Target::RecoveryWriter(args) => return Err(recovery::write_and_wait(args)),
     };
-    match common.json {
-        true => outln!("{}", facts.json()),
-        false => out!("{}", facts.table()),
+    if common.json {
+        outln!("{}", facts.json())
+    } else {
+        out!("{}", facts.table())
     }
 
     let is_remote = matches!(target, Target::Server(args) if args.connect.is_some());

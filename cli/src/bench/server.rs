@@ -162,11 +162,10 @@ impl Task for Writer<'_> {
 
     fn take(&mut self, connection: usize, reply: Reply) {
         let due = self.asked[connection].pop_front().expect("a reply belongs to a request");
-        match reply.is_ok() {
-            true => self.times.note(due),
-            false => {
-                self.refusal.get_or_insert(reply);
-            }
+        if reply.is_ok() {
+            self.times.note(due)
+        } else {
+            self.refusal.get_or_insert(reply);
         }
     }
 }

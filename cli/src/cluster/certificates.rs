@@ -40,7 +40,8 @@ pub(super) fn make(args: &CertificatesArgs) -> Result<bool> {
     }
 
     names.iter().for_each(|name| outln!("{name}"));
-    let (dir, name) = (args.dir.display(), &args.name);
+    let dir = args.dir.display();
+    let name = &args.name;
     outln!(
         "start the nodes with: --cluster-tls-cert {dir}/{name}.pem --cluster-tls-key {dir}/{name}.key \
          --cluster-tls-ca {dir}/authority.pem"

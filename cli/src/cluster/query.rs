@@ -50,7 +50,8 @@ impl Target {
     pub(super) fn member_snapshot(&self) -> Result<Snapshot> {
         let snapshot = self.cluster_snapshot()?;
         if snapshot.map_version.is_none() {
-            let (node, summary) = (&self.node, &snapshot.summary);
+            let node = &self.node;
+            let summary = &snapshot.summary;
             let reason = format!("{node} is not a working member of a cluster. {summary}");
             return Err(Error::Refused { reason });
         }

@@ -152,9 +152,10 @@ fn print_outcome(args: &RecoverArgs, plan: &Plan, is_needed: bool) {
     } else if args.accept_data_loss {
         outln!("the recovery is recorded, but a group has not resumed yet; check the nodes' logs");
     } else {
-        let lost = match plan.silent_nodes.is_empty() {
-            true => String::new(),
-            false => format!(" --lost {}", list(&plan.silent_nodes)),
+        let lost = if plan.silent_nodes.is_empty() {
+            String::new()
+        } else {
+            format!(" --lost {}", list(&plan.silent_nodes))
         };
         outln!("nothing was changed; if the missing data cannot come back, run:");
         outln!("  strandline cluster recover --node {}{lost} --accept-data-loss", args.target.node);

@@ -59,7 +59,8 @@ enum Progress {
 
 /// Returns whether the node is removed, or with `--cancel`, whether it stays.
 pub(super) fn run(args: &RemoveArgs) -> Result<bool> {
-    let (target, id) = (&args.target, args.id);
+    let target = &args.target;
+    let id = args.id;
     let snapshot = target.member_snapshot()?;
     if args.cancel {
         return cancel(target, id);
@@ -117,7 +118,8 @@ fn addresses(args: &RemoveArgs, snapshot: &Snapshot) -> Vec<String> {
 impl Removal<'_> {
     /// Requests the removal, and waits until it has ended or the time is up.
     fn watch(&mut self, mut addresses: Vec<String>, timeout: Duration) -> Result<Progress> {
-        let (target, began) = (&self.args.target, Instant::now());
+        let target = &self.args.target;
+        let began = Instant::now();
         let mut printed = (began, String::new());
 
         loop {

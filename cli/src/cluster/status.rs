@@ -266,7 +266,8 @@ pub(super) fn move_line(status: &MoveStatus) -> String {
         None => "waiting".to_owned(),
         Some(Progress { is_sealed: true, .. }) => "handing over".to_owned(),
         Some(Progress { keys, keys_total, bytes, bytes_total, .. }) => {
-            let (sent, all) = (HumanBytes(bytes), HumanBytes(bytes_total.max(bytes)));
+            let sent = HumanBytes(bytes);
+            let all = HumanBytes(bytes_total.max(bytes));
             format!("{keys} of {} keys, {sent} of about {all}", keys_total.max(keys))
         }
     };

@@ -165,7 +165,8 @@ fn without_credentials(argument: &str) -> Option<String> {
 /// Returns only if there is no password or the program cannot be executed. The result has the URLs
 /// again that an earlier call has hidden.
 pub(crate) fn hide_secrets(arguments: &[OsString]) -> Result<Vec<OsString>> {
-    let (mut public, mut secrets) = (Vec::new(), Vec::new());
+    let mut public = Vec::new();
+    let mut secrets = Vec::new();
     let mut rest = arguments.iter().skip(1).peekable();
     while let Some(argument) = rest.next() {
         let text = argument.to_str().unwrap_or_default();

@@ -61,9 +61,10 @@ fn show(config: &Config, with_origin: bool, json: bool) {
         let is_secret = matches!(setting.kind, Kind::Secret) && !value.is_empty();
         let value = if is_secret { "(set)".to_owned() } else { value };
         if json {
-            let shown = match with_origin {
-                true => serde_json::json!({ "value": value, "origin": origin.to_string() }),
-                false => value.into(),
+            let shown = if with_origin {
+                serde_json::json!({ "value": value, "origin": origin.to_string() })
+            } else {
+                value.into()
             };
             object.insert(name.to_owned(), shown);
         } else if with_origin {

@@ -50,18 +50,18 @@ pub(super) fn run(args: &DemoArgs) -> Result<bool> {
     ] {
         outln!("  {name:<25} {value:>12}");
     }
-    match is_good {
-        true => outln!("all directories deleted: lost: 0, every acknowledged write was restored"),
-        false => {
-            outln!("NOT every acknowledged write was restored: this is a bug, please report it")
-        }
+    if is_good {
+        outln!("all directories deleted: lost: 0, every acknowledged write was restored")
+    } else {
+        outln!("NOT every acknowledged write was restored: this is a bug, please report it")
     }
     Ok(is_good)
 }
 
 fn show(args: &DemoArgs) -> Result<Report> {
     interrupt::watch()?;
-    let (data, elsewhere) = (temp_dir(None, "demo")?, temp_dir(None, "demo")?);
+    let data = temp_dir(None, "demo")?;
+    let elsewhere = temp_dir(None, "demo")?;
     let url = elsewhere.path().join("backups").display().to_string();
     let bar = progress_bar(args.json).with_message("starting the nodes");
     let count = args.nodes;
@@ -87,11 +87,13 @@ fn show(args: &DemoArgs) -> Result<Report> {
         progress.stop();
         (uploaded, writer.join().expect("writers do not panic"))
     });
-    let (full_backup_bytes, incremental_backup_bytes) = (full_backup_bytes?, back_up()?);
+    let full_backup_bytes = full_backup_bytes?;
+    let incremental_backup_bytes = back_up()?;
 
     bar.set_message("deleting all nodes, and restoring");
     drop((nodes, data));
-    let (lost_at, dir) = (Instant::now(), elsewhere.path().join("restored"));
+    let lost_at = Instant::now();
+    let dir = elsewhere.path().join("restored");
     restore::run(&Target::open(&url)?.only_store()?, &dir, &Point::Latest, &Restoring::default())?;
     let any_port = (std::net::Ipv4Addr::LOCALHOST, 0).into();
     let server = ServerProcess::start(&dir, any_port, &[], &elsewhere.path().join("log"))?;

@@ -104,9 +104,10 @@ pub(crate) fn run(args: DemoArgs) -> ExitCode {
         _ => show(&args, args.nodes),
     };
     let outcome = report.map(|report| {
-        match args.json {
-            true => outln!("{}", report.json()),
-            false => out!("{}", report.table()),
+        if args.json {
+            outln!("{}", report.json())
+        } else {
+            out!("{}", report.table())
         }
         report.is_good()
     });

@@ -89,7 +89,8 @@ impl Writer {
 
     fn queue(&mut self, intended: Instant) {
         let number = self.answered + self.outstanding.len();
-        let (key, value) = (self.key(number), number.to_string());
+        let key = self.key(number);
+        let value = number.to_string();
         let head = format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${VALUE_LEN}\r\n", key.len());
         let padding = &[b'0'; VALUE_LEN][value.len()..];
         for part in [head.as_bytes(), padding, value.as_bytes(), b"\r\n"] {
@@ -117,7 +118,8 @@ impl Writer {
 
     /// Counts the received replies.
     fn count_replies(&mut self, measured_from: Instant, tally: &mut Tally) {
-        let (now, mut used) = (Instant::now(), 0);
+        let now = Instant::now();
+        let mut used = 0;
         while let Ok(Some(len)) = Scanner::new(REPLY_LEN_MAX).scan(&self.unparsed[used..])
             && let Some(intended) = self.outstanding.pop_front()
         {
@@ -144,7 +146,8 @@ impl Writer {
     fn verify(&self, connection: &mut Connection) -> io::Result<(u64, u64)> {
         (0..KEYS).for_each(|key| connection.queue(&[b"GET", self.key(key).as_bytes()]));
         connection.send()?;
-        let (mut lost, mut wrong) = (0, 0);
+        let mut lost = 0;
+        let mut wrong = 0;
         for (acknowledged, is_uncertain) in &self.written {
             let found = match connection.reply()? {
                 Reply::Bulk(value) => String::from_utf8_lossy(&value).parse::<usize>().ok(),
@@ -165,7 +168,9 @@ fn drive(
     warm_up: Duration,
     measured: Duration,
 ) -> io::Result<Tally> {
-    let (began, mut tally, mut buffer) = (Instant::now(), Tally::default(), vec![0; 256 << 10]);
+    let began = Instant::now();
+    let mut tally = Tally::default();
+    let mut buffer = vec![0; 256 << 10];
     let end = began + warm_up + measured;
     let mut counts = vec![0; writers.len()];
     loop {
@@ -259,9 +264,10 @@ pub(super) fn run(args: &DemoArgs) -> Result<bool> {
         report.map_err(|source| Error::Connection { address: address.to_string(), source })?;
     let is_good = report.unanswered + report.lost + report.wrong == 0
         && report.writes_resumed_after_ms.is_some();
-    match args.json {
-        true => outln!("{}", serde_json::to_string(&report).expect("a report is plain data")),
-        false => print(&report, is_good),
+    if args.json {
+        outln!("{}", serde_json::to_string(&report).expect("a report is plain data"))
+    } else {
+        print(&report, is_good)
     }
     Ok(is_good)
 }
@@ -285,7 +291,8 @@ fn measure(args: &DemoArgs, address: SocketAddr) -> io::Result<Report> {
 
     bar.inc(1);
     bar.set_message(format!("sending {} writes per second", grouped(report.offered_per_s)));
-    let (pace, measured) = (Pace::Rate(report.offered_per_s), Duration::from_secs(args.seconds));
+    let pace = Pace::Rate(report.offered_per_s);
+    let measured = Duration::from_secs(args.seconds);
     let began = Instant::now();
     let tally = std::thread::scope(|scope| {
         let load = scope.spawn(|| drive(&mut writers, pace, WARM_UP, measured));
@@ -347,8 +354,9 @@ fn print(report: &Report, is_good: bool) {
     ] {
         outln!("  {name:<25} {value:>10}");
     }
-    match is_good {
-        true => outln!("twice the saturating load: every request was answered, and none was lost"),
-        false => outln!("the node did NOT handle the overload: this is a bug, please report it"),
+    if is_good {
+        outln!("twice the saturating load: every request was answered, and none was lost")
+    } else {
+        outln!("the node did NOT handle the overload: this is a bug, please report it")
     }
 }

@@ -111,7 +111,8 @@ fn run_contest(
     progress: &Progress,
     bar: &ProgressBar,
 ) -> Result<Report> {
-    let (contest, addresses) = (Contest::default(), nodes.addresses());
+    let contest = Contest::default();
+    let addresses = nodes.addresses();
     let mut report = std::thread::scope(|scope| {
         for (own, address) in (1..).zip(&addresses) {
             let contest = &contest;

@@ -86,9 +86,10 @@ impl Report {
             // Writing to a string cannot fail.
             let _ = writeln!(text, "  {name:<22} {value:>width$}");
         }
-        let verdict = match self.is_good() {
-            true => "kill -9 under full load: lost: 0, every acknowledged write was read back",
-            false => "NOT every acknowledged write was read back: this is a bug, please report it",
+        let verdict = if self.is_good() {
+            "kill -9 under full load: lost: 0, every acknowledged write was read back"
+        } else {
+            "NOT every acknowledged write was read back: this is a bug, please report it"
         };
         let _ = writeln!(text, "{verdict}");
         text

@@ -50,7 +50,8 @@ impl Client {
 
     /// Writes or reads one batch until no reply is an error, and returns the replies.
     fn run(&mut self, writer: usize, batch: u64, is_write: bool) -> Result<Vec<Reply>> {
-        let (began, tag) = (Instant::now(), tag_of(writer, batch));
+        let began = Instant::now();
+        let tag = tag_of(writer, batch);
         loop {
             interrupt::check()?;
             let address = *self.owners.entry(tag).or_insert(self.addresses[0]);
@@ -95,9 +96,10 @@ impl Client {
         let connection = self.connections.entry(address).or_insert(connection);
         for number in numbers(batch) {
             let key = format!("{{{}}}:{writer}:{number}", tag_of(writer, batch));
-            match is_write {
-                true => connection.queue(&[b"SET", key.as_bytes(), &value(writer, number)]),
-                false => connection.queue(&[b"GET", key.as_bytes()]),
+            if is_write {
+                connection.queue(&[b"SET", key.as_bytes(), &value(writer, number)])
+            } else {
+                connection.queue(&[b"GET", key.as_bytes()])
             }
         }
         connection.send()?;
@@ -125,7 +127,8 @@ struct Load {
 impl Load {
     /// Writes until the load is stopped, and then reads everything back.
     fn run(&self, addresses: &[SocketAddr], writer: usize) -> Result<Check> {
-        let (mut client, mut batches) = (Client::new(addresses), 0);
+        let mut client = Client::new(addresses);
+        let mut batches = 0;
         while !self.is_stopped.load(Ordering::Relaxed) {
             let began = Instant::now();
             client.run(writer, batches, true)?;
@@ -159,15 +162,16 @@ struct Cluster<'a> {
 impl Cluster<'_> {
     fn start(&mut self, index: usize) -> Result<()> {
         // The last node has the same list as the founders, although it is not in it.
-        let (id, founders) = (index + 1, self.addresses.len() - 1);
+        let id = index + 1;
+        let founders = self.addresses.len() - 1;
         let list = join_list(&self.addresses[..founders], &self.peers);
         let peer_port = self.peers[index].port();
         let flags = format!("--cluster-enabled yes --join {list} --cluster-port {peer_port}");
         let flags: Vec<String> = flags.split(' ').map(str::to_owned).collect();
 
         self.starts += 1;
-        let (dir, log) =
-            (self.dir.join(format!("node-{id}")), self.dir.join(format!("log-{}", self.starts)));
+        let dir = self.dir.join(format!("node-{id}"));
+        let log = self.dir.join(format!("log-{}", self.starts));
         self.processes[index] =
             Some(ServerProcess::start(&dir, self.addresses[index], &flags, &log)?);
         Ok(())
@@ -201,7 +205,8 @@ pub(super) fn show(args: &DemoArgs) -> Result<Report> {
         count => count as usize,
     };
     interrupt::watch()?;
-    let (temp, bar) = (temp_dir(None, "demo")?, progress_bar(args.json));
+    let temp = temp_dir(None, "demo")?;
+    let bar = progress_bar(args.json);
     let mut addresses = free_addresses(2 * (count + 1))?;
     let peers = addresses.split_off(count + 1);
     let processes = (0..=count).map(|_| None).collect();
@@ -213,9 +218,11 @@ pub(super) fn show(args: &DemoArgs) -> Result<Report> {
         (led.count() == count).then_some(())
     })?;
 
-    let (load, founders) = (Load::default(), cluster.addresses[..count].to_vec());
+    let load = Load::default();
+    let founders = cluster.addresses[..count].to_vec();
     let report = std::thread::scope(|scope| {
-        let (load, founders) = (&load, &founders);
+        let load = &load;
+        let founders = &founders;
         let writers: Vec<_> =
             (0..WRITERS).map(|at| scope.spawn(move || load.run(founders, at))).collect();
         let report = grow(args, &mut cluster, load, &bar);
@@ -239,7 +246,8 @@ fn grow(
     load: &Load,
     bar: &ProgressBar,
 ) -> Result<Report> {
-    let (began, count) = (Instant::now(), cluster.addresses.len());
+    let began = Instant::now();
+    let count = cluster.addresses.len();
     while began.elapsed().as_secs() < args.seconds {
         interrupt::check()?;
         std::thread::sleep(TICK);
@@ -265,7 +273,8 @@ fn grow(
         snapshot.groups.iter().find(|group| group.id == source)?.leadership.leader_id
     })?;
     bar.set_message(format!("kill -9 of node {victim}"));
-    let (killed, index) = (Instant::now(), victim as usize - 1);
+    let killed = Instant::now();
+    let index = victim as usize - 1;
     cluster.processes[index].take().map_or(Ok(()), ServerProcess::kill)?;
     std::thread::sleep(super::AFTERWARDS);
     cluster.start(index)?;
@@ -279,7 +288,8 @@ fn grow(
         ("slots_per_group", shares.join(" ")),
         ("balanced_after", format!("{} ms", report::milliseconds(added.elapsed()))),
     ];
-    let (nodes, seconds) = (count as u32, args.seconds);
+    let nodes = count as u32;
+    let seconds = args.seconds;
     Ok(Report { nodes, seconds, writes_per_s, ready_after, details, ..Report::default() })
 }
 

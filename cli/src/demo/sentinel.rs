@@ -17,9 +17,11 @@ const CONNECT_MAX: Duration = Duration::from_secs(2);
 
 pub(super) fn show(args: &DemoArgs) -> Result<Report> {
     under_load(args, args.nodes.max(3), &[], |nodes, progress, bar| {
-        let (mut master, subscription) = (String::new(), std::cell::Cell::new(None));
+        let mut master = String::new();
+        let subscription = std::cell::Cell::new(None);
         let choose = |nodes: &Nodes| {
-            let (leader, addresses) = (nodes.leader()?, nodes.addresses());
+            let leader = nodes.leader()?;
+            let addresses = nodes.addresses();
             let sentinel = addresses[(leader + 1) % addresses.len()];
             let mut connection =
                 Connection::open(sentinel, CONNECT_MAX).map_err(broken(sentinel))?;

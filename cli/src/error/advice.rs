@@ -64,7 +64,9 @@ const OWNER_FILE: u32 = 0o600;
 const OWNER_DIR: u32 = 0o700;
 
 fn permission_advice(user: u32, path: &Path, metadata: &Metadata) -> String {
-    let (owner, mode, path) = (metadata.uid(), metadata.mode() & 0o7777, path.display());
+    let owner = metadata.uid();
+    let mode = metadata.mode() & 0o7777;
+    let path = path.display();
     let needed = if metadata.is_dir() { OWNER_DIR } else { OWNER_FILE };
     if user != 0 && owner != user {
         return format!(

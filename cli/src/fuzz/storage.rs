@@ -57,15 +57,17 @@ struct Finding {
 /// Returns whether every program passed.
 pub(super) fn run(args: &StorageArgs) -> Result<bool> {
     let clock = || SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().subsec_nanos().into();
-    let (seed, started) = (args.seed.unwrap_or_else(clock), Instant::now());
+    let seed = args.seed.unwrap_or_else(clock);
+    let started = Instant::now();
     let campaign = explore(args, seed);
     let took = started.elapsed();
 
     let first = campaign.failures.iter().min_by_key(|(number, _)| *number).cloned();
     let finding = first.map(|(number, failure)| reduce(args, seed.wrapping_add(number), failure));
-    match args.json {
-        true => outln!("{}", to_json(seed, took, &campaign, finding.as_ref())),
-        false => print(seed, took, &campaign, finding.as_ref()),
+    if args.json {
+        outln!("{}", to_json(seed, took, &campaign, finding.as_ref()))
+    } else {
+        print(seed, took, &campaign, finding.as_ref())
     }
     match finding {
         Some(_) => Ok(false),
@@ -74,8 +76,10 @@ pub(super) fn run(args: &StorageArgs) -> Result<bool> {
 }
 
 fn explore(args: &StorageArgs, first_seed: u64) -> Campaign {
-    let (started, time) = (Instant::now(), Duration::from_secs(args.seconds));
-    let (next, has_failed) = (AtomicU64::new(0), AtomicBool::new(false));
+    let started = Instant::now();
+    let time = Duration::from_secs(args.seconds);
+    let next = AtomicU64::new(0);
+    let has_failed = AtomicBool::new(false);
     let bar = progress_bar(args.json);
     bar.set_length(args.seconds);
 

@@ -55,10 +55,7 @@ fn ignores_hangup() -> bool {
 
 /// Returns [`Error::Interrupted`] if a signal has arrived.
 pub(crate) fn check() -> Result<()> {
-    match INTERRUPTED.load(Ordering::Acquire) {
-        true => Err(Error::Interrupted),
-        false => Ok(()),
-    }
+    if INTERRUPTED.load(Ordering::Acquire) { Err(Error::Interrupted) } else { Ok(()) }
 }
 
 /// Returns whether the user has asked to finish, with SIGINT or SIGTERM.

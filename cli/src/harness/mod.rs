@@ -40,7 +40,9 @@ pub(super) fn require_free_space(dir: &Path, bytes: u64) -> Result<()> {
         return Ok(());
     }
 
-    let (dir, free, needed) = (dir.display(), free >> 20, bytes.div_ceil(1 << 20));
+    let dir = dir.display();
+    let free = free >> 20;
+    let needed = bytes.div_ceil(1 << 20);
     let reason = format!(
         "{dir} has {free} MiB free, but this run needs {needed} MiB; free some space or choose \
          another directory"

@@ -160,10 +160,7 @@ impl Drop for ServerProcess {
 pub(crate) fn program() -> Result<PathBuf> {
     let path = std::env::current_exe()
         .map_err(|source| Error::System { what: "the path of this executable", source })?;
-    match path.exists() {
-        true => Ok(path),
-        false => Ok(PathBuf::from("/proc/self/exe")),
-    }
+    if path.exists() { Ok(path) } else { Ok(PathBuf::from("/proc/self/exe")) }
 }
 
 /// Returns a command to which the user's own settings, such as a password, do not apply.

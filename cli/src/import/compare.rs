@@ -100,8 +100,8 @@ impl Comparison {
         destination: &mut Destination,
     ) -> Result<()> {
         let (keys, expected): (Vec<Vec<u8>>, Vec<Expected>) = batch.drain(..).unzip();
-        let (times, values) =
-            (destination.read(b"PEXPIRETIME", &keys)?, destination.read(b"DUMP", &keys)?);
+        let times = destination.read(b"PEXPIRETIME", &keys)?;
+        let values = destination.read(b"DUMP", &keys)?;
         let now_ms = now_ms();
         for (((key, expected), time), value) in keys.iter().zip(expected).zip(times).zip(values) {
             let sum = expected.digest.at(now_ms);
@@ -131,8 +131,10 @@ pub(super) fn with_snapshot(
     snapshots: &[Snapshot],
     destination: &mut Destination,
 ) -> Result<Comparison> {
-    let (mut comparison, mut batch, mut len, mut database) =
-        (Comparison::default(), Vec::new(), 0, 0);
+    let mut comparison = Comparison::default();
+    let mut batch = Vec::new();
+    let mut len = 0;
+    let mut database = 0;
     destination.select(database)?;
     let mut compare = |record: Record<'_>| {
         if record.database != database || batch.len() >= BATCH_KEYS || len >= BATCH_LEN {
@@ -220,12 +222,14 @@ pub(super) fn with_source(
     source: &Endpoint,
     destination: &mut Destination,
 ) -> Result<Comparison> {
-    let (mut comparison, bar) = (Comparison::default(), progress_bar(args.json));
+    let mut comparison = Comparison::default();
+    let bar = progress_bar(args.json);
     bar.set_message("comparing");
     let mut client = Client::connect(source)?;
     // One connection lists the keys, and the other reads them.
-    let (is_old, mut lister, too_large) =
-        (client.is_old(), Client::connect(source)?.0, Cell::new(0));
+    let is_old = client.is_old();
+    let mut lister = Client::connect(source)?.0;
+    let too_large = Cell::new(0);
     let mut databases = destination.databases()?;
     databases.extend(lister.databases()?);
     for database in databases {
@@ -279,8 +283,10 @@ fn digest_of(reply: &Reply) -> Result<Option<Digest>> {
 /// Adds up the hashes of the elements, so that their order matters only in a list. The times and
 /// counters of consumers are left out, because Redis does not replicate all of them exactly.
 fn digest(value: Value<'_>) -> Result<Digest> {
-    let (mut digest, mut position) = (Digest::default(), 0_u64);
-    let (mut group, mut consumer) = (Vec::new(), Vec::new());
+    let mut digest = Digest::default();
+    let mut position = 0_u64;
+    let mut group = Vec::new();
+    let mut consumer = Vec::new();
     value.decode(|element| {
         let mut hasher = DefaultHasher::new();
         let out = &mut hasher;

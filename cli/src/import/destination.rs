@@ -136,7 +136,8 @@ impl Destination {
 
     /// Returns the nodes that together send all keys of a source.
     pub(super) fn parts(&mut self) -> Result<Vec<Part>> {
-        let (nodes, is_strandline) = (self.nodes()?, self.is_strandline());
+        let nodes = self.nodes()?;
+        let is_strandline = self.is_strandline();
         if self.is_sharded && self.routes.len() != usize::from(SLOT_COUNT) {
             let reason = format!("{} does not know a node for every slot", self.seed);
             return Err(Error::Resync { reason });
@@ -304,12 +305,13 @@ impl Destination {
 
     fn check_database(&self, database: u64) -> Result<()> {
         let last = if self.is_sharded { 0 } else { DATABASE_COUNT as u64 - 1 };
-        match database <= last {
-            true => Ok(()),
-            false => Err(refused(format!(
+        if database <= last {
+            Ok(())
+        } else {
+            Err(refused(format!(
                 "the source uses database {database}, but the destination's last is {last}; move \
                  those keys in the source"
-            ))),
+            )))
         }
     }
 
@@ -492,7 +494,8 @@ impl Destination {
 
             // The page is cut off before the next slot of another group.
             let last = slots.ranges().find(|it| it.contains(&slot)).map_or(slot, |it| *it.end());
-            let ((next, mut keys), end) = (scanned(&reply)?, cursor_of_slot(last + 1));
+            let (next, mut keys) = scanned(&reply)?;
+            let end = cursor_of_slot(last + 1);
             keys.retain(|key| slot_of(key) <= last);
             cursor = next.and_then(|next| parse_unsigned(&next)).map_or(end, |next| next.min(end));
             each(self, &keys)?;

@@ -240,7 +240,8 @@ fn visit_postponed_fields(
         let scans = cursors.iter().map(|(key, cursor)| {
             command(&[b"HSCAN", key, cursor, b"COUNT", SCAN_COUNT, b"NOVALUES"])
         });
-        let (pages, mut queries) = (destination.read_all(scans.collect())?, Vec::new());
+        let pages = destination.read_all(scans.collect())?;
+        let mut queries = Vec::new();
         for ((key, _), page) in std::mem::take(&mut cursors).into_iter().zip(pages) {
             let (next, fields) = scanned(&successful("HSCAN", page)?)?;
             cursors.extend(next.map(|next| (key, next)));

@@ -33,7 +33,9 @@ pub(super) fn import(args: &Options, path: &Path, destination: &mut Destination)
         return Err(refused(format!("cannot import {}: it is empty", path.display())));
     }
 
-    let (mut unsupported, mut start, mut libraries) = (Unsupported::new(), 0, Vec::new());
+    let mut unsupported = Unsupported::new();
+    let mut start = 0;
+    let mut libraries = Vec::new();
     if let Some(base) = base {
         let mut too_distant = None;
         let file = base.read("checking", args, |record| {
@@ -72,9 +74,10 @@ pub(super) fn import(args: &Options, path: &Path, destination: &mut Destination)
     }
     log.read("copying", args, |database, command| {
         let is_skipped = keys_of(&command).iter().any(|key| !is_wanted(database, key));
-        match is_skipped && !is_deletion(&command) {
-            true => Ok(()),
-            false => Follower { args, database }.apply(command, destination, &mut report),
+        if is_skipped && !is_deletion(&command) {
+            Ok(())
+        } else {
+            Follower { args, database }.apply(command, destination, &mut report)
         }
     })?;
     destination.flush()?;
@@ -205,7 +208,8 @@ fn check(
 
     // Leaving out a key must not change what other keys contain.
     let check_alone = |database, command: Command| {
-        let (keys, name) = (keys_of(&command), command[0].to_ascii_uppercase());
+        let keys = keys_of(&command);
+        let name = command[0].to_ascii_uppercase();
         let is_left_out = |key: &&[u8]| unsupported.contains_key(&(database, key.to_vec()));
         let spreads = keys.len() > 1 && !is_deletion(&command) || name == b"MOVE";
         if name != b"SWAPDB" && !(spreads && keys.iter().any(is_left_out)) {

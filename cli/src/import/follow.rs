@@ -66,7 +66,8 @@ impl<'a> Stream<'a> {
         destination: &mut Destination,
         report: &mut Report,
     ) -> Result<()> {
-        let (offset, mut used) = (self.spool.read(&mut self.buffer, timeout)?, 0);
+        let offset = self.spool.read(&mut self.buffer, timeout)?;
+        let mut used = 0;
         while let Some(len) =
             self.scanner.scan(&self.buffer[used..]).map_err(broken("the source"))?
         {
@@ -103,17 +104,20 @@ pub(super) fn run(
     destination: &mut Destination,
     report: &mut Report,
 ) -> Result<()> {
-    let (bar, mut reported) = (progress_bar(args.json), Instant::now());
-    let (mut is_switching, mut last_offset) = (false, u64::MAX);
+    let bar = progress_bar(args.json);
+    let mut reported = Instant::now();
+    let mut is_switching = false;
+    let mut last_offset = u64::MAX;
     let mut timeout = Duration::ZERO;
     loop {
         streams.iter_mut().try_for_each(|stream| stream.advance(timeout, destination, report))?;
 
         if !is_switching && interrupt::is_asked_to_finish()? {
             is_switching = true;
-            match is_strandline {
-                true => streams.iter().for_each(|stream| stream.spool.request_mark()),
-                false => last_offset = replication_offset(source)?,
+            if is_strandline {
+                streams.iter().for_each(|stream| stream.spool.request_mark())
+            } else {
+                last_offset = replication_offset(source)?;
             }
         }
         if streams.iter().all(|stream| stream.is_marked || stream.spool.applied() >= last_offset) {

@@ -22,7 +22,8 @@ const ELEMENTS_MAX: usize = 1024;
 const LEN_MAX: usize = 1 << 20;
 
 pub(super) fn write(record: &Record<'_>, destination: &mut Destination) -> Result<()> {
-    let (key, expire_ms) = (&*record.key, record.expire_ms.unwrap_or(0).to_string());
+    let key = &*record.key;
+    let expire_ms = record.expire_ms.unwrap_or(0).to_string();
     destination.select(record.database)?;
     // Old versions of Redis could save an empty collection, which is no key.
     if record.elements == 0 {
@@ -73,7 +74,8 @@ fn build(record: &Record<'_>, key: &[u8], destination: &mut Destination) -> Resu
         Ok(())
     })?;
 
-    let (slice, field_times) = (Vec::new(), Vec::new());
+    let slice = Vec::new();
+    let field_times = Vec::new();
     let mut writer = Writer { key, destination, slice, slice_len: 0, field_times, stream };
     record.value.decode(|element| writer.add(element))?;
     writer.end_slice()?;
@@ -136,8 +138,9 @@ impl Writer<'_> {
                 self.send(&[&[b"XADD", key, &text(id)], strings].concat())
             }
             Element::StreamState { last_id, max_deleted_id, entries_added } => {
-                let (last, deleted, added) =
-                    (text(last_id), text(max_deleted_id), text(entries_added));
+                let last = text(last_id);
+                let deleted = text(max_deleted_id);
+                let added = text(entries_added);
                 let set_id =
                     [b"XSETID", key, &last, b"ENTRIESADDED", &added, b"MAXDELETEDID", &deleted];
                 self.stream.set_id = Some(command(&set_id));
@@ -148,7 +151,8 @@ impl Writer<'_> {
             }
             Element::Group { name, last_delivered, entries_read } => {
                 self.stream.group = name.to_vec();
-                let (id, read) = (text(last_delivered), entries_read.map_or(text(-1), text));
+                let id = text(last_delivered);
+                let read = entries_read.map_or(text(-1), text);
                 self.send(&[b"XGROUP", b"CREATE", key, name, &id, b"ENTRIESREAD", &read])
             }
             Element::Consumer { name, .. } => {
@@ -156,8 +160,11 @@ impl Writer<'_> {
                 self.send(&[b"XGROUP", b"CREATECONSUMER", key, &self.stream.group.clone(), name])
             }
             Element::Pending { id, delivered_ms, deliveries } => {
-                let (group, consumer) = (self.stream.group.clone(), self.stream.consumer.clone());
-                let (id, time, count) = (text(id), text(delivered_ms), text(deliveries));
+                let group = self.stream.group.clone();
+                let consumer = self.stream.consumer.clone();
+                let id = text(id);
+                let time = text(delivered_ms);
+                let count = text(deliveries);
                 let claim: [&[u8]; _] = [b"XCLAIM", key, &group, &consumer, b"0", &id];
                 let options: [&[u8]; _] =
                     [b"TIME", &time, b"RETRYCOUNT", &count, b"FORCE", b"JUSTID"];

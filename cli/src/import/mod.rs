@@ -403,7 +403,8 @@ fn load(
 
 /// Checks that the destination can hold every key of a snapshot. Returns its function libraries.
 fn check(args: &Options, snapshot: &Snapshot, destination: &Destination) -> Result<Vec<Vec<u8>>> {
-    let (mut count, mut named) = (0, Vec::new());
+    let mut count = 0;
+    let mut named = Vec::new();
     let file = snapshot.read("checking", args, |record| {
         let Some(feature) = record.unsupported else {
             if args.postpones {

@@ -283,7 +283,8 @@ impl Part {
         let ["+FULLRESYNC", id, offset] = line.split(' ').collect::<Vec<_>>()[..] else {
             return Err(unexpected(&line));
         };
-        let (id, offset) = (id.to_owned(), offset.parse().map_err(|_| unexpected(&line))?);
+        let id = id.to_owned();
+        let offset = offset.parse().map_err(|_| unexpected(&line))?;
         let header = node.read_line(&mut stream)?;
         let marker = header.strip_prefix("$EOF:").filter(|marker| marker.len() == MARKER_LEN);
         let len = header.strip_prefix('$').and_then(|len| len.parse::<u64>().ok());
@@ -291,7 +292,8 @@ impl Part {
 
         let failed = |source| Error::Path { operation: "write", path: path.into(), source };
         let mut file = fs::File::create(path).map_err(failed)?;
-        let (mut received, mut tail) = (0, Vec::new());
+        let mut received = 0;
+        let mut tail = Vec::new();
         while received < len && marker.is_none_or(|marker| tail != marker.as_bytes()) {
             interrupt::check()?;
             if stream.received().is_empty() {
@@ -338,7 +340,8 @@ impl Link {
     }
 
     fn run(&mut self, spool: &Weak<Spool>) -> Result<()> {
-        let (mut heard, mut acknowledged) = (Instant::now(), None::<Instant>);
+        let mut heard = Instant::now();
+        let mut acknowledged = None::<Instant>;
         while let Some(spool) = spool.upgrade() {
             let is_due = acknowledged.is_none_or(|at| at.elapsed() >= ACKNOWLEDGE_INTERVAL);
             if is_due {

@@ -70,7 +70,8 @@ impl Spool {
         if let Some(error) = state.failure.take() {
             return Err(error);
         }
-        let (count, len) = ((state.end - state.start).min(READ_LEN_MAX), into.len());
+        let count = (state.end - state.start).min(READ_LEN_MAX);
+        let len = into.len();
         into.resize(len + count as usize, 0);
         self.file.read_exact_at(&mut into[len..], state.start).map_err(self.failed("read"))?;
         state.start += count;

@@ -40,9 +40,10 @@ pub(crate) struct DoctorArgs {
 /// Runs the checks. Exits with 0 whatever they find, or 3 if they could not run.
 pub(crate) fn run(args: DoctorArgs) -> ExitCode {
     let outcome = examine(&args).map(|report| {
-        match args.json {
-            true => outln!("{}", report.json()),
-            false => out!("{}", report.text()),
+        if args.json {
+            outln!("{}", report.json())
+        } else {
+            out!("{}", report.text())
         }
         true
     });
@@ -67,9 +68,8 @@ struct Report {
 
 fn examine(args: &DoctorArgs) -> Result<Report> {
     // Check this first to give a better message than the probe would.
-    let directory = fs::metadata(&args.dir).and_then(|found| match found.is_dir() {
-        true => Ok(()),
-        false => Err(std::io::ErrorKind::NotADirectory.into()),
+    let directory = fs::metadata(&args.dir).and_then(|found| {
+        if found.is_dir() { Ok(()) } else { Err(std::io::ErrorKind::NotADirectory.into()) }
     });
     directory.map_err(|source| Error::Path {
         operation: "examine",

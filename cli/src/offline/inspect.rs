@@ -47,12 +47,10 @@ pub(crate) enum FileKind {
 /// Prints the file. Exits with 0 if it could be read and 3 if not.
 pub(crate) fn run(args: InspectArgs) -> ExitCode {
     let outcome = describe(&args).map(|text| {
-        match args.json {
-            true => outln!(
-                "{}",
-                serde_json::json!({"path": args.path.display().to_string(), "text": text})
-            ),
-            false => out!("{text}"),
+        if args.json {
+            outln!("{}", serde_json::json!({"path": args.path.display().to_string(), "text": text}))
+        } else {
+            out!("{text}")
         }
         true
     });

@@ -177,7 +177,8 @@ fn move_aside(state: &Path) -> String {
 /// Returns advice if all corruption outside the log can be fixed without a backup. Tables can be
 /// rebuilt from a valid log that was never trimmed.
 fn remedy(found: &verify::Report, store: &OfflineStore) -> Option<String> {
-    let (state, state_path) = (store.state(), store.file(state_file::STATE_FILE));
+    let state = store.state();
+    let state_path = store.file(state_file::STATE_FILE);
     let is_whole =
         found.first == 1 && found.log_corruptions.is_empty() && found.tail == Tail::Clean;
     let mut steps = Vec::new();

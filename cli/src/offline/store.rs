@@ -32,7 +32,8 @@ impl StoreArgs {
     /// Returns one selection for each group that this one covers. The group stays unnamed if the
     /// directory holds only the first.
     pub(crate) fn each_group(&self) -> Result<Vec<StoreArgs>> {
-        let (operation, path) = ("look for a store in", self.dir.clone());
+        let operation = "look for a store in";
+        let path = self.dir.clone();
         let stored = GroupId::stored_in(&self.dir);
         let stored = stored.map_err(|source| Error::Path { operation, path, source })?;
         if self.group.is_some() || stored.iter().all(|group| *group == GroupId::FIRST) {
@@ -78,7 +79,8 @@ pub(crate) struct OfflineStore {
 impl OfflineStore {
     /// Finds and locks the store. Fails if there is none or a server has it open.
     pub(crate) fn open(args: &StoreArgs) -> Result<OfflineStore> {
-        let (dir, group) = (args.dir.clone(), args.group());
+        let dir = args.dir.clone();
+        let group = args.group();
         let log = find_log(&dir, group)?;
         Ok(OfflineStore { disk: reading_disk(&dir)?, lock: lock(&log)?, dir, group, log })
     }

@@ -252,9 +252,10 @@ impl Corruption {
     /// Formats the corruption as a line of text.
     pub(crate) fn line(&self) -> String {
         let Corruption { file, offset, expected, found } = self;
-        match expected.is_empty() {
-            true => format!("CORRUPT {file}: {found}\n"),
-            false => format!("CORRUPT {file} at {offset}: expected {expected}, found {found}\n"),
+        if expected.is_empty() {
+            format!("CORRUPT {file}: {found}\n")
+        } else {
+            format!("CORRUPT {file} at {offset}: expected {expected}, found {found}\n")
         }
     }
 
@@ -275,7 +276,8 @@ impl Report {
     /// snapshot.
     fn compare(&mut self, store: &OfflineStore, has_manifest: bool, is_replica: bool) {
         let Some(flushed) = self.flushed else { return };
-        let (first, last) = (self.first, self.last);
+        let first = self.first;
+        let last = self.last;
         // Without tables, the log must start at the first position.
         if !has_manifest && first > 1 {
             self.flushed = None;
@@ -303,9 +305,10 @@ impl Report {
             expected: format!(
                 "a log that continues after position {flushed}, where the tables end"
             ),
-            found: match is_gone {
-                true => "no log: files are missing, or a volume is not mounted".into(),
-                false => format!("positions {first} to {last}"),
+            found: if is_gone {
+                "no log: files are missing, or a volume is not mounted".into()
+            } else {
+                format!("positions {first} to {last}")
             },
         });
     }

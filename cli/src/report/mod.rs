@@ -40,7 +40,8 @@ impl ReportFile {
 
     /// Writes the page. `style` is added to the common style sheet, and `body` follows the title.
     pub(crate) fn write(self, title: &str, style: &str, body: &str) -> Result<()> {
-        let (ReportFile { mut file, path }, common_style) = (self, include_str!("page.css"));
+        let ReportFile { mut file, path } = self;
+        let common_style = include_str!("page.css");
         let page = format!(
             "{HEAD}<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
              <link rel=\"icon\" href=\"data:,\">\n<title>{title}</title>\n\

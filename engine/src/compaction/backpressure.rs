@@ -83,7 +83,8 @@ fn ramp(value: u64, from: u64, to: u64) -> u64 {
         max
     } else {
         // Divide first if the product would overflow. The lost precision is negligible.
-        let (above, width) = (value - from, to - from);
+        let above = value - from;
+        let width = to - from;
         above.checked_mul(max).map_or_else(|| above / (width / max).max(1), |above| above / width)
     }
 }

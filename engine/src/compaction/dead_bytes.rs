@@ -70,9 +70,11 @@ fn estimate(version: &Version, level: usize, table: &Arc<Table>) -> Result<u64> 
     let blocks = table.block_count();
     let stride = blocks.div_ceil(BLOCKS_MAX);
     let mut cursor = table.uncached_cursor();
-    let (mut dead, mut sampled) = (0, 0);
+    let mut dead = 0;
+    let mut sampled = 0;
     for block in (0..blocks).step_by(stride) {
-        let (mut tombstones, mut others) = (Vec::new(), Vec::new());
+        let mut tombstones = Vec::new();
+        let mut others = Vec::new();
         cursor.enter_first_of(block)?;
         while let Some(cell) = cursor.cell().filter(|_| cursor.block() == Some(block)) {
             let keys = if cell.kind == CellKind::Delete { &mut tombstones } else { &mut others };
@@ -81,7 +83,8 @@ fn estimate(version: &Version, level: usize, table: &Arc<Table>) -> Result<u64> 
         }
         for keys in [tombstones, others].iter().filter(|keys| !keys.is_empty()) {
             let chosen = keys.iter().step_by(keys.len().div_ceil(LOOKUPS_PER_BLOCK));
-            let (count, mut sum) = (chosen.len() as u64, 0);
+            let count = chosen.len() as u64;
+            let mut sum = 0;
             for key in chosen {
                 let older = older_version(version, level, table, key)?;
                 sum += older.map_or(0, |older| large_value_bytes(key, &older));

@@ -114,7 +114,8 @@ impl<C: Cursor> MergeCursor<C> {
     fn turn(&mut self, direction: Direction) -> Result<()> {
         let Some(&top) = self.heap.first() else { return Ok(()) };
         let cell = self.children[top].cell().expect("the heap holds children on a cell");
-        let (key, index) = (cell.key.to_vec(), cell.index);
+        let key = cell.key.to_vec();
+        let index = cell.index;
         self.heap.clear();
         for (position, child) in self.children.iter_mut().enumerate() {
             if position == top {

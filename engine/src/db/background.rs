@@ -92,7 +92,8 @@ impl Background {
         trims: bool,
         retained_entries: u64,
     ) -> Arc<Self> {
-        let (kept, holds) = (AtomicU64::new(u64::MAX), LogHolds::default());
+        let kept = AtomicU64::new(u64::MAX);
+        let holds = LogHolds::default();
         Arc::new(Self {
             engine,
             committer,

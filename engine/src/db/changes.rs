@@ -293,7 +293,8 @@ impl<'a> Changes<'a> {
         keyspace: KeyspaceId,
         mut range: Range,
     ) -> impl Iterator<Item = Result<Pair>> + use<'_, 'a> {
-        let (overlay, full) = (self.overlay(), FullRange::new(keyspace, &range));
+        let overlay = self.overlay();
+        let full = FullRange::new(keyspace, &range);
         let mut pairs = self.base.range(keyspace, range.clone());
 
         std::iter::from_fn(move || {
@@ -330,7 +331,8 @@ impl<'a> Changes<'a> {
         keyspace: KeyspaceId,
         range: &Range,
     ) -> impl Iterator<Item = (Vec<u8>, Write)> + use<'_, 'a> {
-        let (mut rest, direction) = (FullRange::new(keyspace, range), range.direction);
+        let mut rest = FullRange::new(keyspace, range);
+        let direction = range.direction;
         let overlay = self.overlay();
         std::iter::from_fn(move || {
             if rest.start >= rest.end {
@@ -368,7 +370,8 @@ impl Read for Changes<'_> {
 
     fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
         if self.written_rows() > 0 {
-            let (overlay, key) = (self.overlay(), full_key(keyspace, key));
+            let overlay = self.overlay();
+            let key = full_key(keyspace, key);
             if let Some(write) = overlay.writes.get(&key) {
                 return Ok(write.clone());
             }
@@ -389,7 +392,8 @@ impl Read for Changes<'_> {
         }
         // Indexing the latest puts also removes them from the dead runs.
         drop(self.overlay());
-        let (full, direction) = (FullRange::new(keyspace, &range), range.direction);
+        let full = FullRange::new(keyspace, &range);
+        let direction = range.direction;
         let Some(range) = self.skip_dead_run(&full, range) else {
             return Box::new(std::iter::empty());
         };

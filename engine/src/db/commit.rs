@@ -135,7 +135,8 @@ impl Committer {
     /// that the caller can flush sealed memtables.
     pub(crate) fn replay(&self, wal: &Wal, relieve: &mut dyn FnMut()) -> Result<()> {
         let flushed = self.engine.flushed();
-        let (first, last) = (wal.first(), wal.durable());
+        let first = wal.first();
+        let last = wal.durable();
         if last.0 < flushed.0 || first.0 > flushed.0 + 1 {
             return Err(Error::Malformed {
                 what: "log",
@@ -314,9 +315,10 @@ impl Committer {
 
     /// Returns the error that stopped the store, if any.
     pub(crate) fn check(&self) -> Result<()> {
-        match self.has_failed.load(Ordering::Acquire) || self.applier.is_poisoned() {
-            true => self.lock().check(),
-            false => Ok(()),
+        if self.has_failed.load(Ordering::Acquire) || self.applier.is_poisoned() {
+            self.lock().check()
+        } else {
+            Ok(())
         }
     }
 

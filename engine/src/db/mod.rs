@@ -453,9 +453,10 @@ impl Db {
     }
 
     fn check_keyspace(&self, keyspace: KeyspaceId) -> Result<()> {
-        match self.inner.engine.has_keyspace(keyspace) {
-            true => Ok(()),
-            false => Err(Error::UnknownKeyspace { keyspace: keyspace.0.to_string() }),
+        if self.inner.engine.has_keyspace(keyspace) {
+            Ok(())
+        } else {
+            Err(Error::UnknownKeyspace { keyspace: keyspace.0.to_string() })
         }
     }
 

@@ -102,9 +102,10 @@ impl Db {
     ///
     /// [`Error::IncompleteRestore`] if it is, or any error of the disk.
     pub fn refuse_incomplete_restore(disk: &dyn Disk, dir: &Path) -> Result<()> {
-        match disk.exists(&dir.join(RESTORING_FILE))? {
-            true => Err(Error::IncompleteRestore { dir: dir.to_path_buf() }),
-            false => Ok(()),
+        if disk.exists(&dir.join(RESTORING_FILE))? {
+            Err(Error::IncompleteRestore { dir: dir.to_path_buf() })
+        } else {
+            Ok(())
         }
     }
 
@@ -124,7 +125,8 @@ impl Db {
         // it can recover from its peers.
         let must_exist = options.commit == Commit::WhenDurable
             && disk.exists(&options.group.state_dir(dir).join(crate::manifest::CURRENT))?;
-        let (background, allow_corrupt_tail) = (options.background, options.allow_corrupt_tail);
+        let background = options.background;
+        let allow_corrupt_tail = options.allow_corrupt_tail;
         let mut wal = options.wal.clone();
         wal.memory_max = options.engine.memory_budget.as_ref().map(MemoryBudget::wal_share);
         let wal = WalOptions { background, must_exist, allow_corrupt_tail, ..wal };
@@ -146,9 +148,10 @@ impl Db {
         let state = options.group.state_dir(dir);
         disk.create_dir_all(&state)?;
         space::fit_to_volume(&mut options.engine, &*disk);
-        let engine = match options.allow_corrupt_tail {
-            true => Engine::open_allowing_corruption(disk, &state, options.engine, wal.first()),
-            false => Engine::open(disk, &state, options.engine),
+        let engine = if options.allow_corrupt_tail {
+            Engine::open_allowing_corruption(disk, &state, options.engine, wal.first())
+        } else {
+            Engine::open(disk, &state, options.engine)
         };
         let mut engine = engine?;
         if options.background {
@@ -177,7 +180,8 @@ impl Db {
         let mut can_flush = true;
         committer.replay(&wal, &mut || {
             while can_flush && engine.stalled() {
-                let (flushed, compacted) = (background.flush(), background.compact());
+                let flushed = background.flush();
+                let compacted = background.compact();
                 if let (Ok(Worked::Idle), Ok(Worked::Idle)) = (&flushed, &compacted) {
                     break;
                 }

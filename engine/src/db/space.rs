@@ -122,9 +122,10 @@ impl Db {
             let _ = self.reclaim_space();
         }
 
-        match payloads.iter().any(|payload| self.may_grow(payload.as_ref())) {
-            true => Err(Error::DiskFull { dir: reserve.dir().to_path_buf() }),
-            false => Ok(()),
+        if payloads.iter().any(|payload| self.may_grow(payload.as_ref())) {
+            Err(Error::DiskFull { dir: reserve.dir().to_path_buf() })
+        } else {
+            Ok(())
         }
     }
 

@@ -91,7 +91,8 @@ impl Contents {
             ));
         }
         for (_, table) in &edit.added {
-            let (id, index) = (table.id.0, table.index_max.max(table.purged));
+            let id = table.id.0;
+            let index = table.index_max.max(table.purged);
             if index > flushed {
                 return Err(format!(
                     "table {id} with entry {index}, beyond flushed index {flushed}"

@@ -312,7 +312,9 @@ fn decode_table(input: &mut Input<'_>) -> Result<(u8, TableMeta), String> {
     let checksum = input.u32()?;
     let [size, cells, tombstones] = [input.u64()?, input.u64()?, input.u64()?];
     let [index_min, index_max] = [Index(input.u64()?), Index(input.u64()?)];
-    let (purged, digest, pointed) = (Index(input.u64()?), input.u64()?, input.u64()?);
+    let purged = Index(input.u64()?);
+    let digest = input.u64()?;
+    let pointed = input.u64()?;
     let smallest_len = input.len(FULL_KEY_LEN_MAX)?;
     let largest_len = input.len(FULL_KEY_LEN_MAX)?;
     let smallest = input.take(smallest_len)?.to_vec();

@@ -130,9 +130,10 @@ fn describe_edit(edit: &Edit) -> String {
     }
     for tombstone in &edit.range_tombstones {
         let keys = format!("keys {} .. {}", key(&tombstone.range.start), key(&tombstone.range.end));
-        item(match tombstone.is_none() {
-            true => format!("forget the range tombstones of {keys}"),
-            false => format!("range tombstone at {} for {keys}", tombstone.index),
+        item(if tombstone.is_none() {
+            format!("forget the range tombstones of {keys}")
+        } else {
+            format!("range tombstone at {} for {keys}", tombstone.index)
         });
     }
     out

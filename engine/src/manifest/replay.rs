@@ -88,22 +88,25 @@ impl Header {
             word.copy_from_slice(&header[at..at + 8]);
             u64::from_le_bytes(word)
         };
-        let (expected, found) =
-            (u32_at(HEADER_COVERED), crc32fast::hash(&header[..HEADER_COVERED]));
+        let expected = u32_at(HEADER_COVERED);
+        let found = crc32fast::hash(&header[..HEADER_COVERED]);
         if expected != found && !canary::is_on(canary::CHECKSUM_NOT_VERIFIED) {
             let found = format!("{found:#010x}");
             return Err(corruption(path, 0, format!("header checksum {expected:#010x}"), found));
         }
         let version = u16::from_le_bytes([header[8], header[9]]);
         if version != FORMAT_VERSION {
-            let (path, known) = (path.to_path_buf(), FORMAT_VERSION);
+            let path = path.to_path_buf();
+            let known = FORMAT_VERSION;
             return Err(strandline_wal::Error::FormatVersion { path, known, found: version });
         }
         if header[10..12] != [0; 2] || header[32..36] != [0; 4] {
             let found = "a reserved byte that is not zero".to_owned();
             return Err(corruption(path, 8, "a supported manifest header".into(), found));
         }
-        let (base_records, number, first_sequence) = (u32_at(12), u64_at(16), u64_at(24));
+        let base_records = u32_at(12);
+        let number = u64_at(16);
+        let first_sequence = u64_at(24);
         let header = Header { version, base_records, number, first_sequence };
         if header.number.max(header.first_sequence) > NUMBER_MAX || header.first_sequence == 0 {
             return Err(corruption(

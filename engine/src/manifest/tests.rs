@@ -121,7 +121,8 @@ fn corruption_before_a_valid_record_is_corruption() {
 fn an_unsynced_edit_behind_a_lost_marker_is_a_torn_tail() {
     let bytes = filled().visible_content(&path(1)).unwrap();
     let records = records(&bytes);
-    let (marker, last_edit) = (records[4].0, records[5].0);
+    let marker = records[4].0;
+    let last_edit = records[5].0;
     let last_marker = records[6].0;
     let mut torn = bytes[..last_marker].to_vec();
     torn[marker..last_edit].fill(0);

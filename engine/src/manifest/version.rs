@@ -95,7 +95,8 @@ impl Version {
             level.iter().map(|table| table.meta().size).sum()
         });
         let values = ValueFiles::new(values, &contents.usage);
-        let (range_tombstones, flushed) = (contents.range_tombstones.clone(), contents.flushed);
+        let range_tombstones = contents.range_tombstones.clone();
+        let flushed = contents.flushed;
         Version { levels, values, range_tombstones, flushed, keyspaces, bytes, number }
     }
 
@@ -148,7 +149,8 @@ impl Version {
         let after: Vec<_> = after.iter().collect();
         for run in after.split(|it| is_needed(it)) {
             if let Some((first, last)) = run.first().zip(run.last()) {
-                let (start, end) = (first.range.start.clone(), last.range.end.clone());
+                let start = first.range.start.clone();
+                let end = last.range.end.clone();
                 edit.range_tombstones.push(RangeTombstone::none_in(FullRange { start, end }));
             }
         }

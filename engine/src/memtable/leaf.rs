@@ -330,11 +330,13 @@ impl Leaf {
     /// Splits a full leaf and returns the upper half. When appending to the last leaf, the upper
     /// half is empty, so that keys inserted in order fill their leaves completely.
     pub(super) fn split(&mut self, sought: &SearchKey<'_>, is_last: bool) -> Leaf {
-        let middle = match is_last && self.count_before(sought) == self.len() {
-            true => self.len(),
-            false => self.len() / 2,
+        let middle = if is_last && self.count_before(sought) == self.len() {
+            self.len()
+        } else {
+            self.len() / 2
         };
-        let (lower, upper) = (self.part(0, middle), self.part(middle, self.len()));
+        let lower = self.part(0, middle);
+        let upper = self.part(middle, self.len());
         *self = lower;
         upper
     }

@@ -193,7 +193,8 @@ impl Memtable {
                 if !leaf.has_prefix_of(position, &sought) {
                     return None;
                 }
-                let (cells, number) = (leaf.cells(), leaf.number(position));
+                let cells = leaf.cells();
+                let number = leaf.number(position);
                 if cells.key(number) != full_key {
                     return None;
                 }
@@ -271,7 +272,8 @@ enum RunStart<'s> {
 impl<M: Deref<Target = Memtable>> MemtableCursor<M> {
     /// Creates an invalid cursor.
     pub(crate) fn new(memtable: M) -> Self {
-        let (run, next_run) = (Cells::default(), Cells::default());
+        let run = Cells::default();
+        let next_run = Cells::default();
         Self { memtable, run, next_run, at: 0, run_len: RUN_LEN_MIN }
     }
 
@@ -388,7 +390,8 @@ impl<M: Deref<Target = Memtable>> Cursor for MemtableCursor<M> {
             return None;
         }
         let (index, kind) = self.run.index_and_kind(self.at);
-        let (key, value) = (self.run.key(self.at), self.run.payload(self.at));
+        let key = self.run.key(self.at);
+        let value = self.run.payload(self.at);
         Some(Cell { key, index, kind, value })
     }
 

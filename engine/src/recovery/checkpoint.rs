@@ -83,7 +83,8 @@ impl Checkpoint {
         let manifest = CheckpointFile { name: MANIFEST_NAME.into(), len, checksum };
         let table = |table: &Arc<Table>| {
             let meta = table.meta();
-            let (name, len) = (meta.content_name(), meta.size);
+            let name = meta.content_name();
+            let len = meta.size;
             CheckpointFile { name, len, checksum: meta.checksum }
         };
         std::iter::once(manifest).chain(self.tables.iter().map(table)).collect()

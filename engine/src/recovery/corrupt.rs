@@ -46,12 +46,11 @@ fn read_contents(disk: &dyn Disk, dir: &Path) -> Result<Contents> {
     let number = read_current(disk, dir)?;
     let path = dir.join(manifest_name(number));
     let replayed = replay(&path, &read_file(disk, &path)?)?;
-    match replayed.number == number {
-        true => Ok(replayed.contents),
-        false => {
-            let found = format!("manifest {}", replayed.number);
-            Err(corruption(&path, 0, format!("manifest {number}"), found).into())
-        }
+    if replayed.number == number {
+        Ok(replayed.contents)
+    } else {
+        let found = format!("manifest {}", replayed.number);
+        Err(corruption(&path, 0, format!("manifest {number}"), found).into())
     }
 }
 

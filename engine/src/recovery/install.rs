@@ -188,7 +188,8 @@ impl Engine {
         let index = install.index();
         assert!(index >= self.applied(), "a checkpoint is not older than the state");
         let _guard = self.storage.lock_for_changes()?;
-        let (corruption, was_without_tables) = (self.corruption(), self.is_without_tables());
+        let corruption = self.corruption();
+        let was_without_tables = self.is_without_tables();
         // Running jobs would install tables of the old state.
         let mut flushing = self.flushing.lock().expect("an earlier flush panicked");
         if let Some(flush) = flushing.take() {

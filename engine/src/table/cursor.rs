@@ -192,7 +192,8 @@ impl Cursor for TableCursor {
 
     fn next(&mut self) -> Result<()> {
         let Some(at) = &mut self.at else { return Ok(()) };
-        let (number, offset) = (at.number, at.value.end);
+        let number = at.number;
+        let offset = at.value.end;
         let step = match Block::new(at.bytes.as_slice()) {
             Ok(block) if offset == block.cells_len() => return self.enter_first_of(number + 1),
             Ok(block) => block.cell_at(offset).and_then(|cell| {

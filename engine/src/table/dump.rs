@@ -60,7 +60,8 @@ impl Dump<'_> {
     }
 
     fn all(&mut self) {
-        let (id, len) = (self.id, self.file.len());
+        let id = self.id;
+        let len = self.file.len();
         self.line(format_args!("table {id}, {len} bytes"));
         self.line(format_args!(
             "0 header ({HEADER_LEN} bytes): magic, format version 1, table {id}"
@@ -84,7 +85,8 @@ impl Dump<'_> {
                 }
             }
         }
-        let (cells, errors) = (self.cells, self.errors);
+        let cells = self.cells;
+        let errors = self.errors;
         if cells > CELLS_SHOWN_MAX {
             self.line(format_args!("the first {CELLS_SHOWN_MAX} cells are shown"));
         }
@@ -140,15 +142,19 @@ impl Dump<'_> {
         decoded: &[u8],
     ) -> std::result::Result<(), super::format::block::Malformed> {
         let block = Block::new(decoded)?;
-        let (mut offset, mut key) = (0, Vec::new());
+        let mut offset = 0;
+        let mut key = Vec::new();
         while offset < block.cells_len() {
             let cell = block.cell_at(offset)?;
             cell.extend_key(&mut key)?;
             self.cells += 1;
             if self.cells <= CELLS_SHOWN_MAX {
-                let (shared, index, kind) = (cell.shared, cell.index, cell.kind);
+                let shared = cell.shared;
+                let index = cell.index;
+                let kind = cell.kind;
                 let value = &decoded[cell.value.clone()];
-                let (key, value) = (shown(&key), shown(value));
+                let key = shown(&key);
+                let value = shown(value);
                 self.line(format_args!(
                     "  +{offset:<4} {key} @{index} {kind:?} {value} (shares {shared})"
                 ));
@@ -160,7 +166,8 @@ impl Dump<'_> {
 
     fn sections(&mut self, parts: &Parts) {
         if let (Some(filter), Some(extent)) = (parts.filter, parts.footer.filter) {
-            let (Extent { offset, len }, shape) = (extent, filter.describe());
+            let Extent { offset, len } = extent;
+            let shape = filter.describe();
             self.line(format_args!("{offset} filter ({len} + {TRAILER_LEN} bytes): {shape}"));
         }
         let Extent { offset, len } = parts.footer.index;
@@ -173,19 +180,22 @@ impl Dump<'_> {
         self.line(format_args!("{offset} properties ({len} + {TRAILER_LEN} bytes):"));
         self.line(format_args!("  {} cells, {} of them tombstones", meta.cells, meta.tombstones));
         self.line(format_args!("  indexes {} to {}", meta.index_min, meta.index_max));
-        let (smallest, largest) = (shown(&meta.smallest), shown(&meta.largest));
+        let smallest = shown(&meta.smallest);
+        let largest = shown(&meta.largest);
         self.line(format_args!("  keys {smallest} to {largest}"));
         self.footer(&parts.footer);
     }
 
     fn footer(&mut self, footer: &Footer) {
         let offset = self.file.len() - FOOTER_LEN;
-        let (index, properties) = (footer.index.offset, footer.properties.offset);
+        let index = footer.index.offset;
+        let properties = footer.properties.offset;
         let filter = match footer.filter {
             Some(filter) => format!("filter at {}", filter.offset),
             None => "no filter".into(),
         };
-        let (id, count) = (footer.id, footer.block_count);
+        let id = footer.id;
+        let count = footer.block_count;
         self.line(format_args!(
             "{offset} footer ({FOOTER_LEN} bytes): {filter}, block index at {index}, properties at \
              {properties}, table {id}, {count} blocks, format version 1, checksum ok, magic"

@@ -240,7 +240,8 @@ impl Table {
         let mut ranges: Vec<(&[u8], &[u8])> = Vec::new();
         let overlapping = tombstones.overlapping(&meta.smallest, &meta.largest);
         for tombstone in overlapping.filter(|tombstone| tombstone.index > meta.index_max) {
-            let (start, end) = (&tombstone.range.start[..], &tombstone.range.end[..]);
+            let start = &tombstone.range.start[..];
+            let end = &tombstone.range.end[..];
             match ranges.last_mut() {
                 Some((_, last_end)) if *last_end == start => *last_end = end,
                 _ => ranges.push((start, end)),
@@ -426,7 +427,8 @@ impl Table {
     /// Verifies that a page of the metadata is as it was when the table was opened.
     pub(super) fn check_page(&self, page: usize, stored: &[u8]) -> Result<()> {
         let range = self.metadata.page_range(page);
-        let (expected, found) = (self.metadata.checksum(page), crc32fast::hash(stored));
+        let expected = self.metadata.checksum(page);
+        let found = crc32fast::hash(stored);
         if expected == found && stored.len() == range.len() {
             return Ok(());
         }

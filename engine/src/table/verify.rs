@@ -150,7 +150,8 @@ impl Table {
 
     /// Returns the number of the first block that ends after `offset`.
     fn first_block_after(&self, offset: usize) -> Result<usize> {
-        let (mut low, mut high) = (0, self.block_count());
+        let mut low = 0;
+        let mut high = self.block_count();
         while low < high {
             let middle = low + (high - low) / 2;
             if self.block_entry(middle, ReadMode::Cached)?.extent.with_trailer().end <= offset {
@@ -200,14 +201,16 @@ impl Table {
         }
         checksum.update(&tail.bytes);
 
-        let (expected, found) = (self.meta().checksum, checksum.finalize());
+        let expected = self.meta().checksum;
+        let found = checksum.finalize();
         if expected != found {
             let expected = format!("a file with the checksum {expected:#010x}");
             return Err(self.file_corruption(expected, format!("{found:#010x}")));
         }
 
         // A table that was opened without a manifest has no digest.
-        let (expected, found) = (self.meta().digest, digest.finish());
+        let expected = self.meta().digest;
+        let found = digest.finish();
         if expected != 0 && expected != found {
             let expected = format!("a table with the digest {expected:016x}");
             return Err(self.file_corruption(expected, format!("{found:016x}")));

@@ -111,7 +111,8 @@ impl DeadRanges {
     pub(crate) fn skip(&self, key: &[u8], at: Index, direction: Direction) -> Option<Vec<u8>> {
         let mut inner = self.lock();
         let (start, span) = inner.containing(key).filter(|(_, span)| span.since <= at)?;
-        let (mut start, mut end) = (start.clone(), span.end.clone());
+        let mut start = start.clone();
+        let mut end = span.end.clone();
         loop {
             let next = match direction {
                 Direction::Forward => inner.spans.get_key_value(&end),
@@ -186,7 +187,8 @@ impl Inner {
 
     /// Merges two adjacent spans unless that would hide one from recent readers.
     fn try_merge(&mut self, lower: &[u8], upper: &[u8]) -> bool {
-        let (a, b) = (self.spans[lower].since, self.spans[upper].since);
+        let a = self.spans[lower].since;
+        let b = self.spans[upper].since;
         if a != b && self.latest.0.saturating_sub(a.max(b).0) < MERGE_AGE {
             return false;
         }

@@ -28,7 +28,8 @@ impl Engine {
         }
         let samples = state.active.samples();
         let capacity = self.memtable_size() as u64;
-        let (puts, deletes) = (samples.puts.count(), samples.deletes.count());
+        let puts = samples.puts.count();
+        let deletes = samples.deletes.count();
         if deletes > capacity / BYTES_PER_TOMBSTONE && deletes >= puts / 4 {
             return true;
         }

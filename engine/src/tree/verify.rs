@@ -72,7 +72,8 @@ fn follow_all(
     table: &Arc<Table>,
     live: &mut BTreeMap<TableId, u64>,
 ) -> Result<()> {
-    let (mut cursor, mut pointed) = (table.uncached_cursor(), 0);
+    let mut cursor = table.uncached_cursor();
+    let mut pointed = 0;
     cursor.first()?;
     while let Some(cell) = cursor.cell() {
         if cell.kind == CellKind::Pointer {

@@ -411,7 +411,8 @@ impl Engine {
             }
             Task::Move { from, table } => self.move_down(version, from, table)?,
             Task::Merge(inputs) => {
-                let (storage, table_size) = (self.storage.clone(), self.options.table_size);
+                let storage = self.storage.clone();
+                let table_size = self.options.table_size;
                 return Ok(Some(Compaction::new(version, inputs, storage, table_size)));
             }
         }

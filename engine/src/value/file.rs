@@ -84,7 +84,8 @@ impl ValueFiles {
         let is_input = |file: &&ValueFile| inputs.iter().any(|(_, id)| *id == file.table.meta().id);
         let inputs: Vec<_> = self.files.iter().filter(is_input).collect();
         let (Some(first), Some(last)) = (inputs.first(), inputs.last()) else { return Ok(()) };
-        let (from, to) = (first.table.meta().index_min, last.table.meta().index_max);
+        let from = first.table.meta().index_min;
+        let to = last.table.meta().index_max;
         let live = Usage::sum(inputs.iter().map(|file| file.usage)).live();
         let is_within = |table: &TableMeta| from <= table.index_min && table.index_max <= to;
         if written.bytes == live && written.tables.iter().all(is_within) {

@@ -87,13 +87,15 @@ pub fn restore(
     options: &GroupOptions,
     mut machine: impl FnMut(GroupId) -> Option<Box<dyn Machine>>,
 ) -> Result<Vec<Restored>> {
-    let (archives, dir) = (target.only_store()?, dir.as_ref());
+    let archives = target.only_store()?;
+    let dir = dir.as_ref();
     let layout = Layout::at(&archives, point)?;
     let is_wanted = |archive: &&Archive| {
         layout.as_ref().is_none_or(|layout| layout.groups().any(|(id, _)| id == archive.group()))
     };
     let restore = Restore::begin(Arc::new(RealDisk::open(dir, options.db.sync_method)?), dir)?;
-    let (mut restored, progress) = (Vec::new(), Progress::default());
+    let mut restored = Vec::new();
+    let progress = Progress::default();
     for archive in archives.iter().filter(is_wanted) {
         let machine = |backup: &Backup| {
             if backup.program() != REPLICATED {

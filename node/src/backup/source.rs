@@ -72,7 +72,8 @@ impl Source for GroupSource {
             return Err("this node is stopping, and has no majority".into());
         }
 
-        let (mut deadline, mut reason) = (Delay::new(CONFIRM_TIMEOUT), "no leader answers".into());
+        let mut deadline = Delay::new(CONFIRM_TIMEOUT);
+        let mut reason = "no leader answers".into();
         while let Some(answer) = pollster::block_on(until(&mut deadline, self.group.confirm_read()))
         {
             match answer {
@@ -99,7 +100,8 @@ impl Source for GroupSource {
 
     /// The group's own threads do the work, because they also drive its log.
     fn flush(&self) -> Result<()> {
-        let (applied, started) = (self.db().applied(), Instant::now());
+        let applied = self.db().applied();
+        let started = Instant::now();
         self.db().request_flush();
         while self.db().flushed() < applied && started.elapsed() < FLUSH_TIMEOUT {
             if self.group.is_closed() {

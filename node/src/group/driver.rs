@@ -101,7 +101,8 @@ impl Runner {
             Next::After(until_idle_round())
         })?);
 
-        let (slot, successor) = (idle_driver.clone(), idle.clone());
+        let slot = idle_driver.clone();
+        let successor = idle.clone();
         let busy = Worker::dedicated("replica", move || {
             let driver = lock(&slot).take();
             if let Some(driver) = driver.and_then(Driver::run_until_idle) {
@@ -295,9 +296,10 @@ impl Driver {
             self.step(Input::Read { token });
         }
         let now = Instant::now();
-        match now >= self.next_tick {
-            true => self.tick(now),
-            false => self.step(Input::Flush),
+        if now >= self.next_tick {
+            self.tick(now)
+        } else {
+            self.step(Input::Flush)
         }
         self.mailbox.fresh_us.store(self.replica.fresh_us().unwrap_or(0), Ordering::Release);
         self.start_committing();
@@ -463,7 +465,8 @@ impl Driver {
 
     fn step(&mut self, input: Input) {
         let now = Now { steady_us: clock::steady_us(), wall_ms: clock::now_ms() };
-        let (is_map, mut stopped_by) = (matches!(input, Input::Map(_)), None);
+        let is_map = matches!(input, Input::Map(_));
+        let mut stopped_by = None;
         match self.replica.step(input, now, &mut self.effects) {
             Ok(()) => {}
             Err(error @ Error::Message { .. }) => tracing::debug!(%error, "rejected a message"),
@@ -515,7 +518,8 @@ impl Driver {
             .collect();
         for outcome in effects.outcomes.drain(..) {
             if let Outcome::RoleChanged { role, term, leader } = outcome {
-                let (group, leader) = (self.site.group.0, leader.map(|id| NodeId::hosting(id).0));
+                let group = self.site.group.0;
+                let leader = leader.map(|id| NodeId::hosting(id).0);
                 // One line for each election is enough. The other replicas would add several each.
                 if role == Role::Leader {
                     tracing::info!(?role, term = term.0, leader, group, "new role");
@@ -551,7 +555,8 @@ impl Driver {
     /// Queues a message. Returns the id of a forwarded proposal that could not be queued; all other
     /// messages may be lost without notice.
     fn send(&mut self, to: NodeId, message: &PeerMessage) -> Option<u64> {
-        let (peers, append) = (self.site.network.peers(), large_append(message));
+        let peers = self.site.network.peers();
+        let append = large_append(message);
         // Raft repeats an unanswered append after every heartbeat, which would fill a slow link with
         // copies.
         let last = self.large_appends.get(&to);
@@ -591,7 +596,8 @@ impl Driver {
         // refuse those writes, because their outcome would otherwise be unknown for a while.
         let linger =
             if self.replica.is_leader() { 2 * election_timeout / 3 } else { Duration::ZERO };
-        let (mut has_asked, mut idle_since) = (false, None);
+        let mut has_asked = false;
+        let mut idle_since = None;
         while Instant::now() < deadline && !self.mailbox.has_stopped.load(Ordering::Acquire) {
             if self.replica.is_leader() {
                 let status = self.replica.replica().status();

@@ -27,7 +27,8 @@ impl ExecutorThread {
     ) -> Result<Self> {
         let (wake, signals) = channel::bounded(1);
         let is_closed = Arc::new(AtomicBool::new(false));
-        let (running, has_ended) = (execution.clone(), is_closed.clone());
+        let running = execution.clone();
+        let has_ended = is_closed.clone();
         let worker = Arc::new(Worker::dedicated("executor", move || {
             let is_open = || !has_ended.load(Ordering::Acquire);
             while is_open() && signals.recv_timeout(LINGER).is_ok() && is_open() {
@@ -35,7 +36,8 @@ impl ExecutorThread {
             }
         })?);
 
-        let (signal, woken) = (wake.clone(), worker.clone());
+        let signal = wake.clone();
+        let woken = worker.clone();
         execution.set_waker(move || {
             let _ = signal.try_send(());
             woken.wake();

@@ -127,7 +127,8 @@ impl Health {
         log: &Stats,
     ) -> Option<Problem> {
         let successor = status.successor().map(|peer| peer.matched.0);
-        let (durable, last) = (status.durable.0, status.last.0);
+        let durable = status.durable.0;
+        let last = status.last.0;
         let positions = Positions { durable, last, successor: successor.unwrap_or(0) };
         let problem = self.check(now, positions, log, memory::left)?;
         // Without a quorum that has space, the next leader would refuse the same writes.

@@ -74,7 +74,8 @@ impl Local {
         }
         let helper = Arc::new(Helper::default());
         let (wake, signals) = channel::bounded(1);
-        let (state, store) = (helper.clone(), db.clone());
+        let state = helper.clone();
+        let store = db.clone();
         let thread = spawn("apply", move || state.run(&store, &signals));
         let local = Arc::new(Self {
             db: db.clone(),
@@ -97,7 +98,8 @@ impl Local {
     fn start_executor(self: &Arc<Self>) {
         let Some(execution) = self.shared.execution() else { return };
         let weak = Arc::downgrade(self);
-        let (db, appending) = (self.db.clone(), execution.clone());
+        let db = self.db.clone();
+        let appending = execution.clone();
         let thread = ExecutorThread::start(execution.clone(), db, move |round| {
             // The proposers may have no event loop, so the helper waits for the disk.
             if let Some(local) = weak.upgrade().filter(|local| local.append(&appending, round)) {
@@ -256,17 +258,19 @@ impl Local {
             return false;
         }
         let is_stalled = self.db.durable().0 < stalled_at && self.db.log().last().0 >= stalled_at;
-        match is_stalled {
-            true => self.wake_helper(),
-            false => self.stalled_at.store(0, Ordering::Relaxed),
+        if is_stalled {
+            self.wake_helper()
+        } else {
+            self.stalled_at.store(0, Ordering::Relaxed)
         }
         is_stalled
     }
 
     pub(super) fn durability(&self) -> Durability {
-        match self.acknowledges_early.load(Ordering::Relaxed) {
-            true => Durability::Memory,
-            false => Durability::Disk,
+        if self.acknowledges_early.load(Ordering::Relaxed) {
+            Durability::Memory
+        } else {
+            Durability::Disk
         }
     }
 

@@ -138,7 +138,8 @@ impl Group {
         keyspaces: usize,
         has_commands: bool,
     ) -> Result<Group> {
-        let (db, shared) = (replica.replica().db().clone(), replica.shared().clone());
+        let db = replica.replica().db().clone();
+        let shared = replica.shared().clone();
         log_recovery(&db);
         let progress = watch_progress(&shared);
         let limits = Limits::new(options, keyspaces, has_commands);

@@ -68,7 +68,8 @@ impl Replicated {
         options: &GroupOptions,
         progress: Arc<Notify>,
     ) -> Result<Self> {
-        let (db, nodes) = (replica.replica().db().clone(), replica.nodes().clone());
+        let db = replica.replica().db().clone();
+        let nodes = replica.nodes().clone();
         let (requests, received) = channel::unbounded();
         let mailbox = Arc::new(Mailbox {
             requests,
@@ -288,7 +289,8 @@ fn start_executor(
 ) -> Result<Option<ExecutorThread>> {
     let Some(execution) = replica.execution() else { return Ok(None) };
 
-    let (mailbox, dropping) = (mailbox.clone(), execution.clone());
+    let mailbox = mailbox.clone();
+    let dropping = execution.clone();
     let emit = move |round| {
         let unsent = mailbox.try_send(Request::Step(Input::Round(round)));
         // The replica has ended, and has invalidated the round. This refuses it.

@@ -60,9 +60,10 @@ impl Worker {
     /// Prevents further runs, and waits for the one in progress unless that is the caller.
     pub(super) fn stop(&self) -> Result<()> {
         self.job.stop();
-        match self.has_panicked.load(Ordering::Acquire) {
-            true => Err(Error::Panicked(self.name.into())),
-            false => Ok(()),
+        if self.has_panicked.load(Ordering::Acquire) {
+            Err(Error::Panicked(self.name.into()))
+        } else {
+            Ok(())
         }
     }
 }

@@ -87,7 +87,8 @@ impl HostThread {
             return Err(errors.swap_remove(0).1);
         }
         log_errors(errors);
-        let ((stop, stopped), node) = (mpsc::channel(), node.downgrade());
+        let (stop, stopped) = mpsc::channel();
+        let node = node.downgrade();
         let thread = std::thread::Builder::new().name("host".into());
         let thread = thread.spawn(move || host.run(&node, &stopped)).map_err(Error::System)?;
         Ok(HostThread(thread, stop))
@@ -247,7 +248,8 @@ fn disk(node: &Node) -> Result<Arc<dyn Disk>> {
 /// Renames a group's directory durably before it deletes it, so that a crash cannot leave a part of
 /// a replica behind.
 fn delete(dir: &Path, group: GroupId) {
-    let (path, groups) = (group.dir(dir), GroupId::parent_dir(dir));
+    let path = group.dir(dir);
+    let groups = GroupId::parent_dir(dir);
     let deleted = finish_deletions(dir)
         .and_then(|()| fs::rename(&path, path.with_extension(DELETED)))
         .and_then(|()| fs::File::open(groups)?.sync_all())

@@ -69,7 +69,8 @@ impl Layout {
             };
             (name.clone(), layout)
         });
-        let (cluster, users) = (Some(map.cluster.0), map.users.clone());
+        let cluster = Some(map.cluster.0);
+        let users = map.users.clone();
         Layout { cluster, databases: databases.collect(), last_group: map.last_group, users }
     }
 

@@ -102,7 +102,9 @@ struct Driver {
 
 impl Driver {
     async fn run(mut self, node: Weak<Inner>) {
-        let (mut version, mut changed, mut planned) = (0, Instant::now(), Instant::now());
+        let mut version = 0;
+        let mut changed = Instant::now();
+        let mut planned = Instant::now();
         loop {
             sleep(BUSY_INTERVAL).await;
             let Some(node) = Node::upgrade(&node) else { return };
@@ -159,14 +161,16 @@ fn planning_node(map: &ClusterMap, liveness: &Liveness) -> Option<NodeId> {
 async fn observe(node: &Node, liveness: &Liveness) -> Observations {
     let mut requests = JoinSet::new();
     for (peer, _) in liveness.nodes.iter().filter(|(_, health)| **health != Health::Down) {
-        let (node, peer) = (node.clone(), *peer);
+        let node = node.clone();
+        let peer = *peer;
         requests.spawn(async move {
             let request = node.request(peer, service::STATISTICS, Vec::new());
             let response = timeout(STATISTICS_TIMEOUT, request).await.ok()?.ok()?;
             Some((peer, postcard::from_bytes::<Statistics>(&response).ok()?))
         });
     }
-    let (mut seen, mut reports) = (Observations::default(), Vec::new());
+    let mut seen = Observations::default();
+    let mut reports = Vec::new();
     for (peer, statistics) in requests.join_all().await.into_iter().flatten() {
         if statistics.zone.len() <= ZONE_LEN_MAX {
             seen.running.insert(peer, statistics.zone);

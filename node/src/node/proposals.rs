@@ -65,7 +65,8 @@ pub(super) async fn serve(node: Weak<Inner>, request: Vec<u8>) -> Result<Vec<u8>
         Ok(replies) => (replies, None),
         Err(failure) => (Vec::new(), Some(failure)),
     };
-    let (executed, last) = (u64::from(failure.is_none()), LogId::default());
+    let executed = u64::from(failure.is_none());
+    let last = LogId::default();
     Ok(PeerMessage::ForwardReply { id: 0, executed, last, failure, replies }.encode(group))
 }
 

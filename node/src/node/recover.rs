@@ -117,7 +117,9 @@ impl Node {
         let not_ready = |reason: &str| Error::Refused(Refusal::NotReady(reason.to_owned()));
         let map = self.map().ok_or_else(|| not_ready("this node is fenced; ask another one"))?;
         let ask = |peer: &NodeId| {
-            let (node, peer, (sender, answer)) = (self.clone(), *peer, oneshot::channel());
+            let node = self.clone();
+            let peer = *peer;
+            let (sender, answer) = oneshot::channel();
             self.spawn(async move {
                 let _ = sender.send(node.request(peer, service::RECOVERY, Vec::new()).await);
             });

@@ -165,7 +165,8 @@ impl Datagrams {
         let mut state = lock(&self.state);
         let recipient = state.recipients.get_mut(&to)?;
         recipient.counter += 1;
-        let (sender, counter) = (self.own.0.to_le_bytes(), recipient.counter.to_le_bytes());
+        let sender = self.own.0.to_le_bytes();
+        let counter = recipient.counter.to_le_bytes();
         let mut bytes = [&MAGIC[..], &sender, &counter, payload].concat();
         let tag = recipient.mac.clone().chain_update(&bytes).finalize().into_bytes();
         bytes.extend_from_slice(&tag[..TAG_LEN]);
@@ -181,8 +182,8 @@ impl Datagrams {
         }
         let number_at =
             |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| bytes[at + byte]));
-        let (from, (signed, tag)) =
-            (NodeId(number_at(SENDER)), bytes.split_at(bytes.len() - TAG_LEN));
+        let from = NodeId(number_at(SENDER));
+        let (signed, tag) = bytes.split_at(bytes.len() - TAG_LEN);
         // The tag is checked first, so that a forged counter cannot move the window.
         let is_signed = |mac: &Hmac<Sha256>| {
             mac.clone().chain_update(signed).verify_truncated_left(tag).is_ok()

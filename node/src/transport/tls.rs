@@ -86,7 +86,8 @@ impl Tls {
         let configs = Reloading::new(paths.to_vec(), move || {
             let [certificate, key, authority] = &paths;
             let provider = provider()?;
-            let (key, chain) = (read_key(key)?, read_certificates("certificate", certificate)?);
+            let key = read_key(key)?;
+            let chain = read_certificates("certificate", certificate)?;
             let versions = &[&rustls::version::TLS13];
             let client = ClientConfig::builder_with_provider(provider.clone())
                 .with_protocol_versions(versions)?
@@ -173,7 +174,8 @@ impl ClientAcceptor {
     ) -> Result<Self, Error> {
         let paths = [certificate, key].into_iter().chain(auth.authority());
         let paths = paths.map(Path::to_owned).collect();
-        let (certificate, key) = (certificate.to_owned(), key.to_owned());
+        let certificate = certificate.to_owned();
+        let key = key.to_owned();
         let versions = match versions {
             Versions::Tls12 => vec![&rustls::version::TLS12],
             Versions::Tls13 => vec![&rustls::version::TLS13],
@@ -217,9 +219,10 @@ pub fn install_provider() -> Result<(), Error> {
 }
 
 fn provider() -> Result<Arc<rustls::crypto::CryptoProvider>, Error> {
-    match graviola::util::is_cpu_supported() {
-        true => Ok(Arc::new(rustls_graviola::default_provider())),
-        false => Err(Error::Processor),
+    if graviola::util::is_cpu_supported() {
+        Ok(Arc::new(rustls_graviola::default_provider()))
+    } else {
+        Err(Error::Processor)
     }
 }
 

@@ -134,9 +134,10 @@ impl User {
             (None, None) => target == command.name,
         };
         let deciding = self.commands.iter().rfind(|rule| matches(&rule.target));
-        match deciding.map_or(self.allows_all, |rule| rule.allows) {
-            true => Ok(()),
-            false => Err(Denied::Command(command.name.to_owned())),
+        if deciding.map_or(self.allows_all, |rule| rule.allows) {
+            Ok(())
+        } else {
+            Err(Denied::Command(command.name.to_owned()))
         }
     }
 
@@ -178,7 +179,8 @@ impl User {
             return Err(Denied::Key(b"*".to_vec()));
         }
         for (index, position) in command.key_positions(args).enumerate() {
-            let (key, (read, write)) = (args.at(position), required_access(command, args, index));
+            let key = args.at(position);
+            let (read, write) = required_access(command, args, index);
             let is_granted = self.keys.iter().any(|grant| {
                 (grant.read || !read)
                     && (grant.write || !write)
@@ -216,9 +218,12 @@ impl User {
     }
 
     fn has_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
-        self.channels.iter().any(|grant| match is_pattern {
-            true => grant == "*" || grant.as_bytes() == channel,
-            false => grant == "*" || pattern_matches(grant.as_bytes(), channel, false),
+        self.channels.iter().any(|grant| {
+            if is_pattern {
+                grant == "*" || grant.as_bytes() == channel
+            } else {
+                grant == "*" || pattern_matches(grant.as_bytes(), channel, false)
+            }
         })
     }
 }

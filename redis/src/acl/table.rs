@@ -97,7 +97,8 @@ impl UserTable {
         args: Args<'_>,
         reply: &mut Reply<'_>,
     ) -> crate::error::Result<Vec<u8>> {
-        let (mut table, mut after) = (Self::decode(before)?.0, Vec::new());
+        let mut table = Self::decode(before)?.0;
+        let mut after = Vec::new();
         table.change(version, opcode, args, reply)?;
         table.encode(&mut after);
         Ok(after)

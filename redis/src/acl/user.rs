@@ -417,7 +417,8 @@ impl User {
     /// Returns the user that `line` describes, or `None` if it is malformed.
     pub(crate) fn from_description(line: &str) -> Option<Self> {
         let mut words = line.split(' ');
-        let (created, name) = (words.next()?.parse().ok()?, words.next()?);
+        let created = words.next()?.parse().ok()?;
+        let name = words.next()?;
         let mut user = User::new(name, created);
         for rule in join_selectors(words.map(str::as_bytes)) {
             user.apply(str::from_utf8(&rule).ok()?).ok()?;

@@ -126,7 +126,8 @@ pub(crate) fn execute(
         return Err(CommandError::from(Closed { slot, is_sealed: true }).into());
     }
 
-    let (mut catalog, mut loaded) = (Catalog::read(&apply.changes)?, None);
+    let mut catalog = Catalog::read(&apply.changes)?;
+    let mut loaded = None;
     match (&args.at(1).to_ascii_lowercase()[..], args.len()) {
         (b"load", 3..) => loaded = Some(catalog.load(args, compile)?),
         (b"restore", 3 | 4) => catalog.restore(args, compile)?,
@@ -194,7 +195,9 @@ fn list(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
-    let (mut has_code, mut pattern, mut at) = (false, None, 2);
+    let mut has_code = false;
+    let mut pattern = None;
+    let mut at = 2;
     while let Some(word) = args.get(at) {
         if !has_code && args.is(at, "withcode") {
             has_code = true;
@@ -280,7 +283,8 @@ impl Catalog {
         if self.rows.remove(&row_key(LIBRARY_ROW, name)).is_none() {
             return Ok(false);
         }
-        let (prefix, mut removed) = (row_key(FUNCTION_ROW, &[]), BTreeSet::new());
+        let prefix = row_key(FUNCTION_ROW, &[]);
+        let mut removed = BTreeSet::new();
         for (key, value) in self.rows.iter().filter(|(key, _)| key.starts_with(&prefix)) {
             if decode(value)?.library.as_bytes() == name {
                 removed.insert(key.clone());

@@ -125,7 +125,8 @@ pub(super) fn apply(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply
     // This precedes `begin`, which uses up the number even if the request is rolled back.
     command.key_positions(args).try_for_each(|at| apply.admit(args.at(at)))?;
     let Request { session, number } = request;
-    let (named, request) = (request, Request { session: prefix ^ session, number });
+    let named = request;
+    let request = Request { session: prefix ^ session, number };
     let digest = digest(args);
     let stamp = apply.stamp_session(Some(request));
     match apply.with_sessions(|sessions, rows| sessions.begin(stamp, request, digest, rows))? {

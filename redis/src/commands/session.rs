@@ -198,7 +198,9 @@ impl BlockingRequest {
 
     /// Parses `[option ...] STREAMS key [key ...] id [id ...]`.
     fn parse_stream_read(args: Args<'_>) -> Option<Self> {
-        let (mut at, mut timeout_ms, mut group) = (1, None, None);
+        let mut at = 1;
+        let mut timeout_ms = None;
+        let mut group = None;
         while !args.is(at, "streams") {
             let next = args.get(at + 1)?;
             if args.is(at, "block") {

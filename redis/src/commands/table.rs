@@ -83,7 +83,8 @@ const FAMILIES: &[&[Command]] = &[
 ];
 
 const COUNT: usize = {
-    let (mut count, mut family) = (0, 0);
+    let mut count = 0;
+    let mut family = 0;
     while family < FAMILIES.len() {
         count += FAMILIES[family].len();
         family += 1;
@@ -94,7 +95,8 @@ const COUNT: usize = {
 /// All commands.
 pub static COMMANDS: &[Command] = &{
     let mut all = [FAMILIES[0][0]; COUNT];
-    let (mut index, mut family) = (0, 0);
+    let mut index = 0;
+    let mut family = 0;
     while family < FAMILIES.len() {
         let mut row = 0;
         while row < FAMILIES[family].len() {

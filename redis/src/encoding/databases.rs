@@ -166,7 +166,9 @@ impl Databases {
             let at = HEADER_LEN + number * DATABASE_LEN;
             Database { epoch: u32_at(at), keys: u64_at(at + 4), expires: u64_at(at + 12) }
         });
-        let (next_epoch, next_id, garbage) = (u32_at(4), u64_at(8), u64_at(16)..u64_at(24));
+        let next_epoch = u32_at(4);
+        let next_id = u64_at(8);
+        let garbage = u64_at(16)..u64_at(24);
         if list.iter().any(|database| database.epoch >= next_epoch)
             || next_id == 0
             || garbage.start > garbage.end

@@ -113,7 +113,8 @@ impl Blocked {
         let waiter = self.waiters.remove(&arrival)?;
         self.arrivals.remove(&waiter.ticket);
         self.evicted.remove(&arrival);
-        let (lines, class) = (&mut self.lines[waiter.database], waiter.class());
+        let lines = &mut self.lines[waiter.database];
+        let class = waiter.class();
         for key in waiter.keys() {
             let Some(classes) = lines.get_mut(key) else { continue };
             if classes.get_mut(&class).is_some_and(|line| line.remove(&arrival) && line.is_empty())

@@ -62,7 +62,8 @@ impl Broadcasts {
             let (_, changes) = round::decode(&bytes).expect("it was decoded when it was queued");
             for change in changes {
                 if let Ok(Change::Message(topic, channel, payload)) = change {
-                    let (channel, payload) = (channel.to_vec(), payload.to_vec());
+                    let channel = channel.to_vec();
+                    let payload = payload.to_vec();
                     messages.push(Message { index: Index(0), position, topic, channel, payload });
                 }
             }

@@ -242,7 +242,8 @@ impl ActiveExpiry {
         shared: &Shared,
         now_ms: u64,
     ) -> strandline_engine::Result<Option<u64>> {
-        let (view, ownership) = (db.view(), shared.slots.ownership());
+        let view = db.view();
+        let ownership = shared.slots.ownership();
         let mut rows = view.range(EXPIRY, expired(&self.expired, now_ms));
         let is_open = |key: &[u8]| may_expire(ownership.as_deref(), key);
         let Some(first) = rows.find(|row| row.as_ref().map_or(true, |(key, _)| is_open(key)))
@@ -422,7 +423,8 @@ pub(crate) fn discard_unfinished(apply: &mut Apply<'_, '_>) -> Result {
 
 /// Deletes expired keys and hash fields, and returns the number of those keys.
 pub(crate) fn sweep(apply: &mut Apply<'_, '_>, args: Args<'_>) -> Result<u64> {
-    let (mut from, mut count) = (start_key(args, 0)?.to_vec(), 0);
+    let mut from = start_key(args, 0)?.to_vec();
+    let mut count = 0;
     in_slices(apply, args, |apply, slice| sweep_slice(apply, &mut from, &mut count, slice))?;
     Ok(count)
 }

@@ -174,7 +174,8 @@ impl<'r, 'a, 'c> Calls<'r, 'a, 'c> {
         sender: Sender,
         reply: &mut Reply<'_>,
     ) -> Result {
-        let (command, host) = (&table::COMMANDS[place], self.host);
+        let command = &table::COMMANDS[place];
+        let host = self.host;
         if let Some(reads) = &mut self.reads {
             let keys = command.key_positions(args).map(|at| args.at(at));
             if command.runs_script() {

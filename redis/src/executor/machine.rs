@@ -106,7 +106,8 @@ impl Shared {
         self.broker.send_to_replicas(bytes);
         broadcasts.push(bytes);
 
-        let (last, mut messages) = (broadcasts.delivered, Vec::new());
+        let last = broadcasts.delivered;
+        let mut messages = Vec::new();
         broadcasts.take(last, 0, &mut messages);
         self.deliver(&Events::default(), &messages);
     }
@@ -349,7 +350,8 @@ impl Machine for RedisMachine {
         if entry.header.kind != ROUND {
             return Err(unsupported(entry));
         }
-        let (index, (number, round)) = (entry.index, round::decode(entry.command)?);
+        let index = entry.index;
+        let (number, round) = round::decode(entry.command)?;
         // A round holds absolute values that were computed from the round before it.
         if number != self.counters.round + 1 {
             let last = self.counters.round;
@@ -363,7 +365,8 @@ impl Machine for RedisMachine {
         lock(&self.shared.broadcasts).take(number - 1, events.iter().len(), messages);
 
         let listeners = self.shared.listeners.begin_round(index, entry.header.time_ms);
-        let (mut databases, first_event) = (None, self.pending.events.iter().len());
+        let mut databases = None;
+        let first_event = self.pending.events.iter().len();
         let mut put_rows = 0;
         for change in round {
             match change? {
@@ -420,7 +423,8 @@ impl Machine for RedisMachine {
                     broadcasts.take(number - 1, position, messages);
                     broadcasts.last_logged = number;
 
-                    let (channel, payload) = (channel.to_vec(), payload.to_vec());
+                    let channel = channel.to_vec();
+                    let payload = payload.to_vec();
                     messages.push(Message { index, position, topic, channel, payload });
                 }
                 Change::Delivery(ticket, position, reply) => {

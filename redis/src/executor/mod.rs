@@ -224,7 +224,8 @@ impl Draft {
         apply.is_disk_full = self.is_disk_full;
         apply.single_deletions = shared.limits.single_deletions;
 
-        let (mut expired, first_event) = (0, apply.effects.events.iter().len());
+        let mut expired = 0;
+        let first_event = apply.effects.events.iter().len();
         let mut reads = (self.tracker != 0).then(UndeclaredReads::default);
         apply.atomically(reply, |apply, reply| {
             let reads = reads.as_mut();
@@ -320,7 +321,8 @@ impl RedisExecutor {
         entry: &mut Vec<u8>,
     ) -> strandline_engine::Result<Option<Vec<u8>>> {
         let time_ms = Entry::decode(Index(0), &request)?.header.time_ms;
-        let (counters, mut bytes) = (shared.published.counters(), Vec::new());
+        let counters = shared.published.counters();
+        let mut bytes = Vec::new();
         let mut executor = Self::new(shared);
         executor.begin(base, counters, 1, time_ms)?;
         let work = Work { requests: &[request], origin: None, time_ms, must_wait: true };
@@ -362,12 +364,14 @@ impl RedisExecutor {
         work: Work<'_>,
         ReplyBuffer { bytes, format }: ReplyBuffer<'_>,
     ) -> strandline_engine::Result<(Progress, Option<Miss>)> {
-        let (mut progress, mut spans) = (Progress::default(), std::mem::take(&mut self.spans));
+        let mut progress = Progress::default();
+        let mut spans = std::mem::take(&mut self.spans);
         let protocol = Protocol::from_format(format);
         self.time_ms = work.time_ms;
         let began = Draft::host(&self.draft.shared).elapsed();
         for (position, request) in work.requests.iter().enumerate() {
-            let (before, publications) = (self.draft.changes, self.draft.publications);
+            let before = self.draft.changes;
+            let publications = self.draft.publications;
             let decoded = Entry::decode(Index(0), request).ok().and_then(|entry| {
                 let Entry { header, command, .. } = entry;
                 let envelope = request::decode(command, &mut spans).ok()?;
@@ -438,7 +442,8 @@ impl RedisExecutor {
         if request.envelope.opcode == OPCODE_COMMAND {
             return self.command(base, request, replies);
         }
-        let (ticket, args) = (request.envelope.ticket, request.args);
+        let ticket = request.envelope.ticket;
+        let args = request.args;
         let reply = &mut Reply::new(replies, request.protocol);
         match request.envelope.opcode {
             OPCODE_TRANSACTION => self.transaction(base, request, reply)?,
@@ -448,7 +453,8 @@ impl RedisExecutor {
                 reply.integer(self.blocked.cancel(ticket).into());
             }
             opcode => {
-                let (mut swept, changes) = (0, self.draft.changes);
+                let mut swept = 0;
+                let changes = self.draft.changes;
                 self.change(base, &request.header, reply, |calls, _, reply| {
                     let apply = &mut *calls.apply;
                     match opcode {
@@ -485,9 +491,10 @@ impl RedisExecutor {
         action: impl FnOnce(&mut Calls<'_, '_, '_>, &Watches, &mut Reply<'_>) -> Result,
     ) -> Result {
         let Draft { state, overlay, effects, .. } = &self.draft;
-        let (epochs, shard) = (state.databases.epochs(), state.shard.clone());
-        let (first_event, before) =
-            (effects.events.iter().len(), (overlay.writes(), effects.durable_len()));
+        let epochs = state.databases.epochs();
+        let shard = state.shard.clone();
+        let first_event = effects.events.iter().len();
+        let before = (overlay.writes(), effects.durable_len());
         let effects_len = effects.len();
         self.draft.run(base, header, reply, |calls, reply| action(calls, &self.watches, reply))?;
 
@@ -539,7 +546,8 @@ impl RedisExecutor {
             return Ok(Some(Stop::NoScript));
         }
 
-        let (user, start) = (self.user(request.args.at(1))?, replies.len());
+        let user = self.user(request.args.at(1))?;
+        let start = replies.len();
         let reply = &mut Reply::new(replies, request.protocol);
         let result = self.change(base, &request.header, reply, |calls, _, reply| {
             let mut calls = calls.with_user(user.as_deref());
@@ -561,7 +569,8 @@ impl RedisExecutor {
 
         // The keys are kept a second time, to find the waiters of each.
         let keys_len: usize = blocking.keys.clone().map(|at| args.at(at).len()).sum();
-        let (host, args) = (Draft::host(&self.draft.shared), OwnedArgs::new(args.from(0)));
+        let host = Draft::host(&self.draft.shared);
+        let args = OwnedArgs::new(args.from(0));
         let reservation = request.origin.map(|_| host.reserve_for_waiter(args.size() + keys_len));
         let reservation = reservation.transpose()?.flatten();
         self.blocked.add(Waiter {
@@ -665,10 +674,11 @@ impl RedisExecutor {
         let is_first = request.args.get(1).ok_or_else(malformed_request)? == [1];
         let mut keys = Vec::new();
         self.change(base, &request.header, reply, |Calls { apply, .. }, _, reply| {
-            let (database, epoch) =
-                (apply.database, apply.state.databases.get(apply.database).epoch);
+            let database = apply.database;
+            let epoch = apply.state.databases.get(apply.database).epoch;
             for key in request.args.from(2) {
-                let (found, key) = (apply.find(key)?, key.to_vec());
+                let found = apply.find(key)?;
+                let key = key.to_vec();
                 let is_live = found.live().is_some();
                 let has_expired_fields =
                     found.live().is_some_and(|head| head.has_expired_fields(apply.time_ms));
@@ -679,7 +689,8 @@ impl RedisExecutor {
         })?;
         // This comes last, because deleting a key that has already expired must not break the
         // watch.
-        let (shared, ticket) = (&self.draft.shared, request.envelope.ticket);
+        let shared = &self.draft.shared;
+        let ticket = request.envelope.ticket;
         let is_replica = Draft::host(shared).refusal(true).is_some();
         if is_replica && request.origin.is_none() && self.draft.state.shard.is_none() {
             lock(&shared.replica_watches).add(self.last_round(), ticket, is_first, keys.clone());
@@ -755,7 +766,8 @@ impl RedisExecutor {
         database: usize,
         key: &[u8],
     ) -> strandline_engine::Result<Option<Kind>> {
-        let (header, mut kind) = (self.header(database), None);
+        let header = self.header(database);
+        let mut kind = None;
         let mut unused = Vec::new();
         let reply = &mut Reply::new(&mut unused, Protocol::Resp2);
         match self.change(base, &header, reply, |calls, _, _| {
@@ -773,8 +785,10 @@ impl RedisExecutor {
         base: &dyn Read,
         waiter: &Waiter,
     ) -> strandline_engine::Result<Option<Vec<u8>>> {
-        let (header, mut bytes) = (self.header(waiter.database), Vec::new());
-        let (began, mut unlogged) = (Draft::host(&self.draft.shared).elapsed(), Vec::new());
+        let header = self.header(waiter.database);
+        let mut bytes = Vec::new();
+        let began = Draft::host(&self.draft.shared).elapsed();
+        let mut unlogged = Vec::new();
         let reply = &mut Reply::new(&mut bytes, waiter.protocol);
         let result = self.change(base, &header, reply, |calls, _, reply| {
             if canary::is_on(canary::WAITER_SERVED_OUTSIDE_ROUND) {
@@ -803,7 +817,8 @@ impl RedisExecutor {
             return Ok(None);
         }
 
-        let (host, args) = (Draft::host(&self.draft.shared), waiter.args.args());
+        let host = Draft::host(&self.draft.shared);
+        let args = waiter.args.args();
         host.record(&Executed {
             place: table::index_of(args.at(0)).expect("the command was found before"),
             args,
@@ -898,7 +913,8 @@ fn push_counters(entry: &mut Vec<u8>, before: &Databases, after: &Databases) {
     if before == after {
         return;
     }
-    let (before, after) = (before.encode(), after.encode());
+    let before = before.encode();
+    let after = after.encode();
     let words = before.as_chunks::<8>().0.iter().zip(after.as_chunks::<8>().0).enumerate();
     for (position, (_, word)) in words.filter(|(_, (old, new))| old != new) {
         Change::Counter(position, u64::from_le_bytes(*word)).push(entry);
@@ -1016,7 +1032,8 @@ impl Executor for RedisExecutor {
     }
 
     fn end_round(&mut self, entry: &mut Vec<u8>) -> bool {
-        let (len, limits) = (self.draft.round_len(), self.draft.shared.limits);
+        let len = self.draft.round_len();
+        let limits = self.draft.shared.limits;
         self.draft.publications = 0;
         let Draft { state, overlay, effects, changes, .. } = &mut self.draft;
         let ended = self.ended.as_mut().expect("a round has begun");

@@ -44,7 +44,8 @@ pub(crate) fn step(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<
     if matches!(step, Step::Import { .. }) {
         apply.grow()?;
     }
-    let (mut ledger, mut clearing) = (Ledger::clone(&before.ledger), before.clearing.clone());
+    let mut ledger = Ledger::clone(&before.ledger);
+    let mut clearing = before.clearing.clone();
     let epoch = apply.state.databases.get(0).epoch;
     let answer = ledger.apply(&step, epoch);
     match step {
@@ -89,7 +90,8 @@ fn present(ledger: &Ledger) -> SlotSet {
 
 /// Adds the keys of slots that have arrived to the database, and removes those that have left.
 fn transfer_counts(state: &mut State, before: &Ownership, after: &Ownership) {
-    let (before, after) = (before.held(), after.held());
+    let before = before.held();
+    let after = after.held();
     let gained = state.usage.sum(&after.difference(&before));
     let lost = state.usage.sum(&before.difference(&after));
     let database = state.databases.get_mut(0);
@@ -130,7 +132,8 @@ fn clear(
         (None, Some((epoch, slots))) => (epoch, slots.clone()),
         (None, None) => return Ok(None),
     };
-    let (mut done, mut next) = (Vec::new(), None);
+    let mut done = Vec::new();
+    let mut next = None;
     for slot in slots.iter() {
         if !slice.takes(0) {
             break;
@@ -174,7 +177,8 @@ fn clear_heads(
     range: Range,
     slice: &mut Slice,
 ) -> Result<Option<Vec<u8>>> {
-    let (mut rows, mut next) = (Vec::new(), None);
+    let mut rows = Vec::new();
+    let mut next = None;
     for row in apply.changes.range(DATA, range) {
         let (key, value) = row?;
         if !slice.takes(2 * key.len() + value.len()) {

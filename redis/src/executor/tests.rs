@@ -87,7 +87,9 @@ fn a_pipeline_is_one_entry_and_requests_that_change_nothing_are_none() {
 fn later_rounds_see_uncommitted_ones_and_readers_do_not() {
     let mut fixture = Fixture::new();
     let mut round = |line: &str| fixture.round(&[command_request(0, line)]);
-    let (first, second, third) = (round("incr n"), round("incr n"), round("incr n"));
+    let first = round("incr n");
+    let second = round("incr n");
+    let third = round("incr n");
     assert_eq!(flatten(&third.0), ":3");
     check(&mut fixture, &[("get n", "$-1")]);
 

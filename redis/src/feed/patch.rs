@@ -356,8 +356,8 @@ impl Patch<'_> {
         let last = text(after.last_id);
         self.run(b"XSETID", &[&last, b"ENTRIESADDED", &added, b"MAXDELETEDID", &deleted])?;
         for group in groups.iter().filter(|group| !old_groups.contains(group)) {
-            let (id, read) =
-                (text(group.last_delivered), group.entries_read.map_or(text(-1), text));
+            let id = text(group.last_delivered);
+            let read = group.entries_read.map_or(text(-1), text);
             (self.send)(&[b"XGROUP", b"SETID", self.key, &group.name, &id, b"ENTRIESREAD", &read])?;
         }
         Ok(true)
@@ -396,8 +396,9 @@ impl Patch<'_> {
                 return Ok(false);
             }
 
-            let (id, time, count) =
-                (text(id), text(pending.delivered_ms), text(pending.deliveries));
+            let id = text(id);
+            let time = text(pending.delivered_ms);
+            let count = text(pending.deliveries);
             let claim: [&[u8]; _] = [&group.name, &pending.consumer, b"0", &id];
             let options: [&[u8]; _] = [b"TIME", &time, b"RETRYCOUNT", &count, b"FORCE", b"JUSTID"];
             self.run(b"XCLAIM", &[&claim[..], &options].concat())?;

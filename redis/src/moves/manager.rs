@@ -64,9 +64,10 @@ impl SlotManager {
         let has_proposed = std::mem::take(&mut self.has_proposed);
         if let Some(step) = self.overdue_step(map) {
             self.has_proposed = !has_proposed;
-            return Ok(match has_proposed {
-                true => Action::Wait(RETRY_MS),
-                false => Action::Propose(self.group, step.encode(now_ms).into()),
+            return Ok(if has_proposed {
+                Action::Wait(RETRY_MS)
+            } else {
+                Action::Propose(self.group, step.encode(now_ms).into())
             });
         }
         let Some(order) = map.next_move_from(self.group) else {
@@ -97,7 +98,8 @@ impl SlotManager {
 
     /// Returns a step that the map calls for and that is not in the group's state yet.
     fn overdue_step(&self, map: &ClusterMap) -> Option<Step> {
-        let (plan, ledger) = (map.groups.get(&self.group)?, self.shared.published.ledger());
+        let plan = map.groups.get(&self.group)?;
+        let ledger = self.shared.published.ledger();
         if !plan.initial_slots.is_subset(ledger.granted()) {
             return Some(Step::Grant(plan.initial_slots.clone()));
         }

@@ -248,7 +248,8 @@ impl Mover {
     fn prepare(&mut self, db: &Db, databases: &Databases) -> Result<Option<MoverAction>> {
         // The rows of a flushed collection would be copied without the head that leads to their
         // deletion, so wait until active expiry has put them in the garbage queue.
-        let (view, slots) = (db.view(), &self.order.slots);
+        let view = db.view();
+        let slots = &self.order.slots;
         for epoch in databases.flushed_epochs_of_first() {
             for range in slots.ranges() {
                 if view.range(DATA, key::head_range(epoch, range)).next().transpose()?.is_some() {

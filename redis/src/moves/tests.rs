@@ -102,7 +102,8 @@ impl Group {
 
     fn read<T>(&self, action: impl FnOnce(&mut Reader<'_>) -> T) -> T {
         let source = Source::Newest { cache: &self.shared.cache, db: &self.db };
-        let (database, mut scratch) = (self.shared.directory.get(0), Vec::new());
+        let database = self.shared.directory.get(0);
+        let mut scratch = Vec::new();
         let reader = Reader::new(source, database, NOW_MS, 0, &mut scratch);
         action(&mut reader.owning(self.shared.slots.ownership()))
     }
@@ -359,7 +360,8 @@ fn the_rows_of_a_large_removal_are_reclaimed_wherever_the_slot_goes() {
 #[test]
 fn a_flush_of_either_group_cancels_a_move() {
     for flushes_source in [true, false] {
-        let (source, target) = (Group::new(1, slot()), Group::new(2, slot().complement()));
+        let source = Group::new(1, slot());
+        let target = Group::new(2, slot().complement());
         source.fill_hash("a", 2000);
         target.check(&[("set b 1", "+OK")]);
         let moving = Move::new(5, &source, &target, 1).steps(2);
@@ -390,7 +392,8 @@ fn the_fields_of_a_moved_hash_expire_in_the_target() {
 
 #[test]
 fn a_key_does_not_expire_while_it_is_being_imported() {
-    let (source, target) = (Group::new(1, slot()), Group::new(2, slot().complement()));
+    let source = Group::new(1, slot());
+    let target = Group::new(2, slot().complement());
     source.fill_hash("a", 200);
     source.check(&[("pexpire a 20", ":1")]);
     target.check(&[("set b 1 px 10", "+OK")]);
@@ -428,7 +431,8 @@ fn deletion_keeps_up_with_any_rate_of_writes() {
         ("collections", &[&format!("hset KEY{fields}"), "del KEY"]),
     ];
     for (name, lines) in workloads {
-        let (group, mut expiry) = (Group::new(1, SlotSet::all()), ActiveExpiry::default());
+        let group = Group::new(1, SlotSet::all());
+        let mut expiry = ActiveExpiry::default();
         let repetitions = if name == "collections" { 10 } else { 800 };
         let mut age_ms = 0;
         for second in 0..9 {

@@ -55,6 +55,7 @@ pub fn double(bytes: &[u8]) -> Result<f64, CommandError> {
 pub fn index_range(len: u64, start: i64, stop: i64) -> Range<u64> {
     let resolve = |index: i64| i128::from(index) + if index < 0 { i128::from(len) } else { 0 };
     let clamp = |index: i128| u64::try_from(index).unwrap_or(0).min(len);
-    let (start, end) = (clamp(resolve(start)), clamp(resolve(stop) + 1));
+    let start = clamp(resolve(start));
+    let end = clamp(resolve(stop) + 1);
     if start < end { start..end } else { 0..0 }
 }

@@ -5,7 +5,8 @@
 /// The algorithm backtracks only to the last star, so its cost is at most the product of the two
 /// lengths.
 pub fn matches(pattern: &[u8], text: &[u8], ignores_case: bool) -> bool {
-    let (mut at, mut text_at) = (0, 0);
+    let mut at = 0;
+    let mut text_at = 0;
     // The pattern offset after the last star, and the text offset up to which that star matches.
     let mut star: Option<(usize, usize)> = None;
     while text_at < text.len() || at < pattern.len() {

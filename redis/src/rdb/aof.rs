@@ -32,14 +32,17 @@ pub enum AofError {
 ///
 /// If a line is invalid or names a file in another directory, or if there are no files.
 pub fn manifest(text: &[u8]) -> Result<Vec<Vec<u8>>, AofError> {
-    let (mut base, mut increments, mut last_number) = (None, Vec::new(), None);
+    let mut base = None;
+    let mut increments = Vec::new();
+    let mut last_number = None;
     for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii)) {
         if line.is_empty() || line.starts_with(b"#") {
             continue;
         }
 
         // The words are quoted like those of an inline request.
-        let (line, mut parser) = ([line, b"\n"].concat(), Parser::new());
+        let line = [line, b"\n"].concat();
+        let mut parser = Parser::new();
         let invalid = || AofError::Manifest(number);
         let Ok(Parsed::Request(_)) = parser.parse(&line, &Limits::AFTER_AUTH) else {
             return Err(invalid());
@@ -91,7 +94,9 @@ impl<'a> Commands<'a> {
     ///
     /// If the file is truncated or corrupt. It must not be called again after that.
     pub fn next_group(&mut self) -> Result<Option<Vec<Arguments<'a>>>, AofError> {
-        let (start, mut group, mut in_transaction) = (self.offset, Vec::new(), false);
+        let start = self.offset;
+        let mut group = Vec::new();
+        let mut in_transaction = false;
         loop {
             let at = self.offset;
             let command = match self.command() {
@@ -142,7 +147,8 @@ impl<'a> Commands<'a> {
 
     /// Reads a line with `kind` and a number.
     fn header(&mut self, kind: u8) -> Result<usize, AofError> {
-        let (rest, malformed) = (self.rest(), AofError::Malformed(self.offset));
+        let rest = self.rest();
+        let malformed = AofError::Malformed(self.offset);
         if rest.first().is_some_and(|byte| *byte != kind) {
             return Err(malformed);
         }

@@ -94,7 +94,9 @@ impl<'a> Record<'a> {
         expire_ms: Option<i64>,
         payload: &'a [u8],
     ) -> Option<Self> {
-        let (value, mut elements, mut len) = (Value::from_payload(payload)?, 0, 0);
+        let value = Value::from_payload(payload)?;
+        let mut elements = 0;
+        let mut len = 0;
         let count = |element: Element<'_>| {
             (elements, len) = (elements + 1, len + data_len(element));
             Ok::<(), CommandError>(())
@@ -192,8 +194,10 @@ impl<'a> File<'a> {
     }
 
     fn step(&mut self) -> Result<Step<'a>, CommandError> {
-        let (input, mut expire_ms) = (&mut self.input, None);
-        let (is_valkey, mut has_metadata) = (self.version == VALKEY_VERSION, false);
+        let input = &mut self.input;
+        let mut expire_ms = None;
+        let is_valkey = self.version == VALKEY_VERSION;
+        let mut has_metadata = false;
         loop {
             match input.byte()? {
                 END => return Ok(Step::End),
@@ -215,7 +219,8 @@ impl<'a> File<'a> {
                 }
                 METADATA => has_metadata = unsupported::skip_metadata(input).map(|()| true)?,
                 AUX => {
-                    let (name, value) = (input.string()?, input.string()?);
+                    let name = input.string()?;
+                    let value = input.string()?;
                     if *name == *b"repl-stream-db" {
                         let database = parse_integer(&value).unwrap_or(0);
                         self.stream_database = u64::try_from(database).unwrap_or(0);
@@ -240,7 +245,9 @@ impl<'a> File<'a> {
         expire_ms: Option<i64>,
     ) -> Result<Record<'a>, CommandError> {
         let key = self.input.string()?;
-        let (start, mut elements, mut len) = (self.offset(), 0, 0);
+        let start = self.offset();
+        let mut elements = 0;
+        let mut len = 0;
         // A value does not say how long it is, so it must be decoded to find the next key.
         let unsupported = value::read(type_byte, &mut self.input, &mut |element| {
             (elements, len) = (elements + 1, len + data_len(element));

@@ -60,7 +60,8 @@ impl Value<'_> {
         family: Family,
         change: impl Fn(u64) -> u64,
     ) -> Result<Vec<u8>, CommandError> {
-        let (mut len, mut earliest_ms) = (0, FIELD_EXPIRE_MS_MAX);
+        let mut len = 0;
+        let mut earliest_ms = FIELD_EXPIRE_MS_MAX;
         self.decode(|element| -> Result<(), CommandError> {
             let Element::HashField(_, _, expire_ms) = element else { return Err(MALFORMED) };
             len += 1;
@@ -136,7 +137,9 @@ pub(super) fn decode<E: From<CommandError>>(
 ) -> Result<(), E> {
     if type_byte == VALKEY_EXPIRING_HASH {
         for _ in 0..input.number()? {
-            let (field, value, stored) = (input.string()?, input.string()?, input.signed(8)?);
+            let field = input.string()?;
+            let value = input.string()?;
+            let stored = input.signed(8)?;
             let expire_ms = (stored != -1).then(|| time(stored)).transpose()?;
             visit(Element::HashField(&field, &value, expire_ms))?;
         }
@@ -157,7 +160,9 @@ pub(super) fn decode<E: From<CommandError>>(
     let bytes = input.string()?;
     let mut triples = Listpack::open(&bytes)?;
     while !triples.is_empty() {
-        let (field, value, stored) = (triples.string()?, triples.string()?, triples.integer()?);
+        let field = triples.string()?;
+        let value = triples.string()?;
+        let stored = triples.integer()?;
         let expire_ms = (stored != 0).then(|| time(stored)).transpose()?;
         visit(Element::HashField(&field, &value, expire_ms))?;
     }

@@ -112,7 +112,8 @@ impl<'a> Input<'a> {
         if form < 3 {
             return Ok(decimal(self.signed(1 << form)?));
         }
-        let (compressed_len, len) = (self.number()?, self.number()?);
+        let compressed_len = self.number()?;
+        let len = self.number()?;
         let compressed = Input::new(self.bytes(compressed_len)?);
         let len = usize::try_from(len).unwrap_or(usize::MAX);
         self.expanded = self.expanded.map(|expanded| expanded.saturating_add(len));

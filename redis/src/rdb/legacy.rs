@@ -57,7 +57,8 @@ pub(super) fn zipmap(bytes: &[u8]) -> Result<Input<'_>> {
 pub(super) fn zipmap_pair<'a>(input: &mut Input<'a>) -> Result<(&'a [u8], &'a [u8])> {
     let len = short_or_long(input)?;
     let field = input.bytes(len)?;
-    let (len, unused) = (short_or_long(input)?, input.byte()?);
+    let len = short_or_long(input)?;
+    let unused = input.byte()?;
     let value = input.bytes(len)?;
     input.bytes(unused.into())?;
     Ok((field, value))

@@ -51,10 +51,12 @@ pub(super) fn decode<E: From<CommandError>>(
         let base = raw_id(&input.string()?)?;
         decode_block(base, Listpack::open(&input.string()?)?, &mut seen, visit)?;
     }
-    let (len, last_id) = (input.number()?, read_id(input)?);
+    let len = input.number()?;
+    let last_id = read_id(input)?;
     require(len == seen.len && last_id >= seen.last_id)?;
     let has_counters = type_byte != STREAM_1;
-    let (mut max_deleted_id, mut entries_added) = (StreamId::default(), len);
+    let mut max_deleted_id = StreamId::default();
+    let mut entries_added = len;
     if has_counters {
         // The first ID follows from the entries.
         read_id(input)?;
@@ -64,7 +66,8 @@ pub(super) fn decode<E: From<CommandError>>(
 
     let mut has_released = false;
     for _ in 0..input.number()? {
-        let (name, last_delivered) = (input.string()?, read_id(input)?);
+        let name = input.string()?;
+        let last_delivered = read_id(input)?;
         let entries_read = if has_counters { input.number()? } else { UNKNOWN };
         let entries_read = Some(entries_read).filter(|count| *count != UNKNOWN);
         visit(Element::Group { name: &name, last_delivered, entries_read })?;
@@ -97,7 +100,9 @@ fn decode_block<E: From<CommandError>>(
     seen: &mut Seen,
     visit: Visit<'_, E>,
 ) -> Result<(), E> {
-    let (live, _deleted, field_count) = (block.integer()?, block.integer()?, block.integer()?);
+    let live = block.integer()?;
+    let _deleted = block.integer()?;
+    let field_count = block.integer()?;
     let fields = read_strings(&mut block, field_count)?;
     require(block.integer()? == 0)?;
     let len_before = seen.len;
@@ -115,9 +120,10 @@ fn decode_block<E: From<CommandError>>(
         }
         require(id > seen.last_id && count > 0)?;
         *seen = Seen { len: seen.len + 1, last_id: id };
-        let strings: Vec<&[u8]> = match has_same_fields {
-            true => fields.iter().zip(&strings).flat_map(|(a, b)| [&**a, &**b]).collect(),
-            false => strings.iter().map(AsRef::as_ref).collect(),
+        let strings: Vec<&[u8]> = if has_same_fields {
+            fields.iter().zip(&strings).flat_map(|(a, b)| [&**a, &**b]).collect()
+        } else {
+            strings.iter().map(AsRef::as_ref).collect()
         };
         visit(Element::StreamEntry(id, &strings))?;
     }
@@ -149,7 +155,8 @@ fn decode_consumers<E: From<CommandError>>(
         require(unowned.insert(id, (read_time(input)?, input.number()?)).is_none())?;
     }
     for _ in 0..input.number()? {
-        let (name, seen_ms) = (input.string()?, read_time(input)?);
+        let name = input.string()?;
+        let seen_ms = read_time(input)?;
         let active_ms = match type_byte {
             STREAM_3.. => u64::try_from(input.signed(8)?).ok(),
             _ => Some(seen_ms),

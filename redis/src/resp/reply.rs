@@ -328,9 +328,10 @@ pub fn format_double(value: f64) -> String {
     let digits = mantissa.bytes().filter(u8::is_ascii_digit).count() as i32;
     // The value is its digits, as an integer, times ten to this power.
     let scale = exponent + 1 - digits;
-    match (-6..8).contains(&scale) || scale < 0 && exponent.abs() < 4 {
-        true => value.to_string(),
-        false => format!("{mantissa}e{exponent:+}"),
+    if (-6..8).contains(&scale) || scale < 0 && exponent.abs() < 4 {
+        value.to_string()
+    } else {
+        format!("{mantissa}e{exponent:+}")
     }
 }
 

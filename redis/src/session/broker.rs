@@ -191,7 +191,8 @@ impl Registry {
         if !self.flags.includes(event.class) {
             return;
         }
-        let (name, key) = (event.name.as_bytes(), event.key);
+        let name = event.name.as_bytes();
+        let key = event.key;
         for (letter, kind, suffix, payload) in
             [('K', "space", key, name), ('E', "event", name, key)]
         {
@@ -382,7 +383,8 @@ impl Broker {
         if registry.topics.iter().all(BTreeMap::is_empty) {
             return;
         }
-        let (mut events, mut position) = (events.iter(), 0);
+        let mut events = events.iter();
+        let mut position = 0;
         for message in messages {
             events.by_ref().take(message.position - position).for_each(|one| registry.notify(one));
             position = message.position;
@@ -558,9 +560,10 @@ impl Subscriber {
     /// Starts or stops receiving the lines of `MONITOR`.
     pub fn set_monitor(&self, is_on: bool) {
         let mut monitors = lock(&self.broker.monitors);
-        match is_on {
-            true => monitors.insert(self.id, self.queue.clone()),
-            false => monitors.remove(&self.id),
+        if is_on {
+            monitors.insert(self.id, self.queue.clone())
+        } else {
+            monitors.remove(&self.id)
         };
         self.broker.monitor_count.store(monitors.len(), Ordering::Relaxed);
     }
@@ -594,7 +597,8 @@ impl Subscriber {
 
     /// Moves queued messages to `reply`, until there are none or `len_max` bytes have been moved.
     pub fn take(&mut self, reply: &mut Reply<'_>, len_max: usize) {
-        let (mut frames, mut len) = (Vec::new(), 0);
+        let mut frames = Vec::new();
+        let mut len = 0;
         let mut queue = lock(&self.queue);
         while len < len_max
             && let Some(frame) = queue.frames.pop_front()

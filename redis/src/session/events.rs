@@ -74,10 +74,12 @@ struct Stored {
 impl Events {
     /// Appends an event.
     pub fn push(&mut self, Event { class, name, database, key }: Event<'_>) {
-        let (name_start, key_start) = (self.names.len(), self.keys.len());
+        let name_start = self.names.len();
+        let key_start = self.keys.len();
         self.names.push_str(name);
         self.keys.extend_from_slice(key);
-        let (name, key) = (name_start..self.names.len(), key_start..self.keys.len());
+        let name = name_start..self.names.len();
+        let key = key_start..self.keys.len();
         self.list.push(Stored { class, database, name, key });
     }
 

@@ -73,7 +73,8 @@ fn apply_notice<'a>(
     tracking: &Tracking,
     changes: &mut Vec<KeyChange<'a>>,
 ) -> Option<()> {
-    let (tag, token) = (*batch.split_off_first()?, take_varint(batch)?);
+    let tag = *batch.split_off_first()?;
+    let token = take_varint(batch)?;
     match tag {
         CHANGED => changes.push((take_sized(batch)?, Some(token).filter(|token| *token != 0))),
         READ_KEY => tracking.note_read(token, Some(take_sized(batch)?)),

@@ -315,7 +315,9 @@ impl Tracking {
     /// Returns the sizes of the table.
     pub fn counts(&self) -> TrackingCounts {
         let Table { members, readers, listeners, items, .. } = &*lock(&self.0);
-        let (clients, keys, prefixes) = (members.len(), readers.len(), listeners.len());
+        let clients = members.len();
+        let keys = readers.len();
+        let prefixes = listeners.len();
         TrackingCounts { clients, keys, items: *items, prefixes }
     }
 }

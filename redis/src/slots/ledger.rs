@@ -187,7 +187,8 @@ impl Ledger {
             Some(outgoing) if outgoing.stage == Stage::Sealed => Answer::Busy,
             _ if !slots.is_subset(&self.open) => Answer::Busy,
             _ => {
-                let (slots, stage) = (slots.clone(), Stage::Copying);
+                let slots = slots.clone();
+                let stage = Stage::Copying;
                 self.outgoing = Some(Outgoing { id, slots, mover, stage });
                 Answer::Done
             }
@@ -236,7 +237,8 @@ impl Ledger {
             if !slots.is_disjoint(&self.open) || present.any(|other| !other.is_disjoint(slots)) {
                 return Answer::Busy;
             }
-            let (slots, stage) = (slots.clone(), Stage::Copying);
+            let slots = slots.clone();
+            let stage = Stage::Copying;
             self.incoming.insert(source, Incoming { id, slots, pieces: 0, stage });
         }
         self.count_piece(piece);
@@ -269,7 +271,8 @@ impl Ledger {
         }
         if newest < Some(id) {
             // The record makes late pieces harmless.
-            let (slots, stage) = (SlotSet::default(), Stage::Cancelled);
+            let slots = SlotSet::default();
+            let stage = Stage::Cancelled;
             self.incoming.insert(source, Incoming { id, slots, pieces: 0, stage });
         }
         self.target_answer(Piece { source, id, number: 0 })

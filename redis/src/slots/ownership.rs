@@ -28,9 +28,10 @@ impl Ownership {
     ///
     /// If it is sealed or does not belong to the group.
     pub fn check(&self, slot: u16) -> Result<(), Closed> {
-        match self.open.contains(slot) {
-            true => Ok(()),
-            false => Err(Closed { slot, is_sealed: self.sealed.contains(slot) }),
+        if self.open.contains(slot) {
+            Ok(())
+        } else {
+            Err(Closed { slot, is_sealed: self.sealed.contains(slot) })
         }
     }
 

@@ -33,7 +33,8 @@ pub(crate) enum Row<'a> {
 impl<'a> Row<'a> {
     /// Removes a row from the start of `bytes`. Returns `None` if it is malformed.
     pub(crate) fn take(bytes: &mut &'a [u8]) -> Option<Row<'a>> {
-        let (kind, key) = (*bytes.split_off_first()?, take_sized(bytes)?);
+        let kind = *bytes.split_off_first()?;
+        let key = take_sized(bytes)?;
         let value = if kind & DELETION == 0 { Some(take_sized(bytes)?) } else { None };
         match kind & !DELETION {
             HEAD if key.len() >= key::PREFIX_LEN - key::EPOCH_LEN => Some(Row::Head(key, value)),

@@ -111,7 +111,8 @@ impl Effects {
         }
         entry.append(&mut self.log);
 
-        let (mut events, mut count) = (self.events.iter(), 0);
+        let mut events = self.events.iter();
+        let mut count = 0;
         for Message { position, topic, channel, payload, .. } in self.messages.drain(..) {
             events.by_ref().take(position - count).for_each(|one| Change::Event(one).push(entry));
             count = position;
@@ -251,9 +252,12 @@ impl<'a, 'c> Apply<'a, 'c> {
         action: impl FnOnce(&mut Self, &mut Reply<'_>) -> Result,
     ) -> Result {
         let savepoint = self.changes.overlay.savepoint();
-        let (databases, mark) = (self.state.databases.clone(), reply.mark());
-        let (events, usage) = (self.effects.events.iter().len(), self.effects.usage.len());
-        let (messages, messages_len) = (self.effects.messages.len(), self.effects.messages_len);
+        let databases = self.state.databases.clone();
+        let mark = reply.mark();
+        let events = self.effects.events.iter().len();
+        let usage = self.effects.usage.len();
+        let messages = self.effects.messages.len();
+        let messages_len = self.effects.messages_len;
 
         let new_rows_len = self.new_rows_len;
         reply.set_limit(ENTRY_REPLY_LEN_MAX);
@@ -284,7 +288,8 @@ impl<'a, 'c> Apply<'a, 'c> {
     /// Runs `action` with a reader that sees the writes of this request.
     pub fn read<T>(&mut self, action: impl FnOnce(&mut Reader<'_>) -> T) -> T {
         let database = *self.state.databases.get(self.database);
-        let (seed, mut scratch) = (self.random.bits(), Vec::new());
+        let seed = self.random.bits();
+        let mut scratch = Vec::new();
         let source = Source::View(&self.changes);
         let reader = Reader::new(source, database, self.time_ms, seed, &mut scratch);
         let ownership = self.state.shard.as_ref().map(|shard| shard.ownership.clone());
@@ -405,7 +410,8 @@ impl<'a, 'c> Apply<'a, 'c> {
 
     fn admit_slot(&self, slot: impl FnOnce() -> u16) -> Result<(), CommandError> {
         let Some(ownership) = self.ownership() else { return Ok(()) };
-        let (slot, mut used) = (slot(), self.slot.get());
+        let slot = slot();
+        let mut used = self.slot.get();
         if !(canary::is_on(canary::OWNERSHIP_NOT_CHECKED_AT_APPLY)
             && ownership.sealed.contains(slot))
         {
@@ -417,9 +423,10 @@ impl<'a, 'c> Apply<'a, 'c> {
 
     /// Checks that the database with this number exists.
     pub(crate) fn check_database(&self, number: usize) -> Result<(), CommandError> {
-        match number == 0 || self.state.shard.is_none() {
-            true => Ok(()),
-            false => Err(CommandError::other("ERR a sharded database has only the DB index 0")),
+        if number == 0 || self.state.shard.is_none() {
+            Ok(())
+        } else {
+            Err(CommandError::other("ERR a sharded database has only the DB index 0"))
         }
     }
 
@@ -565,7 +572,8 @@ impl<'a, 'c> Apply<'a, 'c> {
             self.delete_row(EXPIRY, &key::expiry_key(sweep_ms, data_key))?;
         }
         // The collection of a slot that has left is alive in another group and may return.
-        let (epoch, slot) = (key::epoch_of(data_key), key::slot_in(data_key));
+        let epoch = key::epoch_of(data_key);
+        let slot = key::slot_in(data_key);
         if self.state.shard.as_ref().is_some_and(|shard| shard.ledger.is_stale(epoch, slot)) {
             return Ok(());
         }
@@ -596,7 +604,8 @@ impl<'a, 'c> Apply<'a, 'c> {
 
     fn count_usage(&mut self, data_key: &[u8], old: Option<&Head>, after: impl FnOnce() -> Usage) {
         if self.state.shard.is_some() {
-            let (slot, before) = (key::slot_in(data_key), Usage::of_head(data_key, old));
+            let slot = key::slot_in(data_key);
+            let before = Usage::of_head(data_key, old);
             self.effects.usage.push(UsageChange::Key { slot, before, after: after() });
         }
     }
@@ -618,7 +627,8 @@ impl<'a, 'c> Apply<'a, 'c> {
             return self.discard_elements(new_id);
         }
         let header = head::header(kind, expire_ms);
-        let (value, is_new) = ([&header[..], payload], key.stored.is_none());
+        let value = [&header[..], payload];
+        let is_new = key.stored.is_none();
         self.put_row(DATA, &key.data_key, value)?;
         self.state.databases.get_mut(key.database).keys += u64::from(is_new);
         self.count_usage(&key.data_key, key.stored(), || {
@@ -701,7 +711,8 @@ impl<'a, 'c> Apply<'a, 'c> {
         value: [&[u8]; 2],
     ) -> Result {
         if value[0].len() + value[1].len() > VALUE_LEN_MAX {
-            let (limit, unit) = (VALUE_LEN_MAX, "bytes in one row");
+            let limit = VALUE_LEN_MAX;
+            let unit = "bytes in one row";
             return Err(CommandError::OverBudget { limit, unit }.into());
         }
         self.write_row(keyspace, key, Some(value.concat().into()))
@@ -715,7 +726,8 @@ impl<'a, 'c> Apply<'a, 'c> {
     /// A row that the engine refuses would stop every replica, so its limits are checked here.
     fn write_row(&mut self, keyspace: KeyspaceId, key: &[u8], value: Option<Value>) -> Result {
         if key.len() > KEY_LEN_MAX {
-            let (limit, unit) = (KEY_LEN_MAX, "bytes in one row key");
+            let limit = KEY_LEN_MAX;
+            let unit = "bytes in one row key";
             return Err(CommandError::OverBudget { limit, unit }.into());
         }
         let before = self.changes.overlay.round_len();

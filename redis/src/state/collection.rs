@@ -78,7 +78,8 @@ impl Collection {
 
     fn decode(kind: Kind, payload: &[u8]) -> Option<Self> {
         let (id, mut rest) = payload.split_first_chunk()?;
-        let (len, meta) = (take_varint(&mut rest)?, take_sized(&mut rest)?.to_vec());
+        let len = take_varint(&mut rest)?;
+        let meta = take_sized(&mut rest)?.to_vec();
         let storage = match u64::from_le_bytes(*id) {
             0 if packed_rows(rest).last().map_or(0, |row| row.end) != rest.len() => return None,
             0 => Storage::Packed(rest.to_vec()),
@@ -315,7 +316,8 @@ fn packed_rows(packed: &[u8]) -> impl Iterator<Item = PackedRow<'_>> {
     let mut rest = packed;
     std::iter::from_fn(move || {
         let start = packed.len() - rest.len();
-        let (key, value) = (take_sized(&mut rest)?, take_sized(&mut rest)?);
+        let key = take_sized(&mut rest)?;
+        let value = take_sized(&mut rest)?;
         Some(PackedRow { key, value, start, end: packed.len() - rest.len() })
     })
 }

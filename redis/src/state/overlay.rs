@@ -382,7 +382,8 @@ impl Read for Layered<'_> {
         keyspace: KeyspaceId,
         range: Range,
     ) -> Box<dyn Iterator<Item = Result<Pair>> + 'a> {
-        let (overlay, direction) = (&*self.overlay, range.direction);
+        let overlay = &*self.overlay;
+        let direction = range.direction;
         let rest = overlay.skip_dead_runs(keyspace, range.clone());
         if is_void(&rest) {
             return Box::new(std::iter::empty());

@@ -139,7 +139,8 @@ impl<'a> Reader<'a> {
             Bound::Included(key) | Bound::Excluded(key) => Some(key.clone()),
             Bound::Unbounded => None,
         };
-        let (start, end) = (key_of(&range.start), key_of(&range.end));
+        let start = key_of(&range.start);
+        let end = key_of(&range.end);
         let intersect = |part: Range| {
             let start = key_of(&part.start).max(start.clone())?;
             let end = key_of(&part.end).into_iter().chain(end.clone()).min()?;

@@ -75,7 +75,8 @@ fn a_scan_returns_every_member_that_stays() {
     {
         let mut fixture = Fixture::new();
         add(&mut fixture, command, 0..1_000);
-        let (mut cursor, mut seen) = ("0".to_owned(), BTreeSet::new());
+        let mut cursor = "0".to_owned();
+        let mut seen = BTreeSet::new();
         for step in 0.. {
             let (next, strings) = fixture.scan(&format!("{scan} k {cursor} count 7"));
             assert!(strings.len() <= 14);
@@ -104,7 +105,8 @@ fn scans_pause_in_a_long_run_of_tombstones_and_still_find_everything() {
     );
     fixture.call(&[vec!["del".into()], keys].concat());
     for (scan, expected) in [("scan", 1), ("zscan k", 400)] {
-        let (mut cursor, mut found) = ("0".to_owned(), 0);
+        let mut cursor = "0".to_owned();
+        let mut found = 0;
         loop {
             fixture.map.visited.set(0);
             let (next, strings) = fixture.scan(&format!("{scan} {cursor} count 1000"));
@@ -148,7 +150,9 @@ fn members_may_be_longer_than_the_keys_of_the_engine() {
 fn ranks_match_a_model_while_a_deep_tree_grows_and_shrinks() {
     let seed = super::test_seed();
     println!("seed {seed}");
-    let (mut random, mut fixture, mut model) = (Random::new(seed), Fixture::new(), BTreeSet::new());
+    let mut random = Random::new(seed);
+    let mut fixture = Fixture::new();
+    let mut model = BTreeSet::new();
     for step in 0..6_000 {
         let member =
             format!("{}{:04}", "x".repeat(random.below(3) as usize * 150), random.below(400));

@@ -368,7 +368,8 @@ impl Generator {
             }
         }
         if !template.starts_with('=') && words.len() > 1 && self.below(12) == 0 {
-            let (at, junk) = (1 + self.below(words.len() - 1), self.pick(&JUNK).to_owned());
+            let at = 1 + self.below(words.len() - 1);
+            let junk = self.pick(&JUNK).to_owned();
             match self.below(3) {
                 0 => words[at] = junk,
                 1 => words.push(junk),
@@ -391,7 +392,8 @@ impl Frame {
     fn read(input: &mut impl BufRead) -> Self {
         let mut line = String::new();
         input.read_line(&mut line).unwrap();
-        let (kind, len) = (line.chars().next().unwrap(), line[1..].trim_end().parse::<usize>());
+        let kind = line.chars().next().unwrap();
+        let len = line[1..].trim_end().parse::<usize>();
         match (kind, len) {
             ('$', Ok(len)) => {
                 let mut bytes = vec![0; len + 2];
@@ -565,9 +567,11 @@ struct Comparison {
 impl Comparison {
     fn start(oracle: Oracle) -> Option<Self> {
         let mut server = Server::start(oracle)?;
-        let (redis, mut subscriber) = (server.connect(), server.connect());
+        let redis = server.connect();
+        let mut subscriber = server.connect();
         subscriber.call(&["psubscribe", "*"]);
-        let (fixture, differences) = (Fixture::new(), Vec::new());
+        let fixture = Fixture::new();
+        let differences = Vec::new();
         Some(Self { oracle, _server: server, fixture, redis, subscriber, differences })
     }
 
@@ -596,9 +600,10 @@ impl Comparison {
             // Let Redis pop from a copy, and then remove the members that the machine chose.
             self.redis.call(&["copy", words[1], "copy"]);
         }
-        let theirs = match is_spop {
-            true => self.redis.call(&[&["spop", "copy"], &words[2..]].concat()),
-            false => self.redis.call(&words),
+        let theirs = if is_spop {
+            self.redis.call(&[&["spop", "copy"], &words[2..]].concat())
+        } else {
+            self.redis.call(&words)
         };
         if is_spop {
             self.redis.call(&["del", "copy"]);
@@ -798,8 +803,8 @@ fn large_removals_behave_as_in_redis() {
         comparison.compare(&["xadd", "r", &id.to_string(), "f", "v"]);
     }
     for _ in 0..6 {
-        let (mut members, mut elements) =
-            (generator.command(&["=zadd z"]), generator.command(&["=rpush l"]));
+        let mut members = generator.command(&["=zadd z"]);
+        let mut elements = generator.command(&["=rpush l"]);
         members.extend((0..8_000).map(|number| (number / 2).to_string()));
         elements
             .extend((0..4_000).map(|number| if number % 2 == 0 { 1 } else { number }.to_string()));

@@ -164,13 +164,15 @@ fn reads_do_not_pass_over_expired_fields() {
 fn a_large_hash_agrees_with_a_model_while_most_fields_expire() {
     let seed = super::test_seed();
     println!("seed {seed}");
-    let (mut random, mut fixture) = (Random::new(seed), Fixture::new());
+    let mut random = Random::new(seed);
+    let mut fixture = Fixture::new();
     let mut model = BTreeMap::<String, u64>::new();
     for _ in 0..80 {
         let kind = random.below(9);
         let count = if kind < 3 { 700 } else { 60 };
         let names: Vec<_> = (0..count).map(|_| format!("f{}", random.below(2_500))).collect();
-        let (fields, pairs) = (names.join(" "), names.join(" v ") + " v");
+        let fields = names.join(" ");
+        let pairs = names.join(" v ") + " v";
         let ttl = 1 + random.below(20);
         let expire_ms = fixture.now_ms + ttl;
 
@@ -211,10 +213,12 @@ fn a_large_hash_agrees_with_a_model_while_most_fields_expire() {
 fn random_commands_agree_with_a_model_while_time_passes() {
     let seed = super::test_seed();
     println!("seed {seed}");
-    let (mut random, mut fixture) = (Random::new(seed), Fixture::new());
+    let mut random = Random::new(seed);
+    let mut fixture = Fixture::new();
     let mut model = BTreeMap::<String, u64>::new();
     for _ in 0..3_000 {
-        let (field, ttl) = (format!("field{}", random.below(60)), 1 + random.below(300));
+        let field = format!("field{}", random.below(60));
+        let ttl = 1 + random.below(300);
         let expire_ms = fixture.now_ms + ttl;
         match random.below(8) {
             0 => _ = (fixture.run(&format!("hset h {field} v")), model.insert(field, u64::MAX)),

@@ -53,7 +53,8 @@ impl Read for Map {
         range: Range,
         skip_limit: usize,
     ) -> Box<dyn Iterator<Item = Result<ScanItem>> + 'a> {
-        let (mut rows, mut skipped) = (self.visit(keyspace, range), 0);
+        let mut rows = self.visit(keyspace, range);
+        let mut skipped = 0;
         Box::new(std::iter::from_fn(move || {
             while skipped <= skip_limit {
                 match rows.next()? {
@@ -104,7 +105,8 @@ impl Map {
 
 /// Calls `action` with the arguments of an inline request.
 pub(crate) fn with_args<T>(line: &str, action: impl FnOnce(Args<'_>) -> T) -> T {
-    let (mut parser, bytes) = (Parser::new(), format!("{line}\n").into_bytes());
+    let mut parser = Parser::new();
+    let bytes = format!("{line}\n").into_bytes();
     let parsed = parser.parse(&bytes, &Limits::AFTER_AUTH).unwrap();
     assert_eq!(parsed, Parsed::Request(bytes.len()), "{line}");
     action(parser.args(&bytes))
@@ -134,7 +136,8 @@ fn encode_for_executor<'a>(
     ticket: u64,
     arguments: impl Iterator<Item = &'a [u8]> + Clone,
 ) -> Vec<u8> {
-    let (header, mut bytes) = (EntryHeader::of_kind(EntryKind::COMMAND), Vec::new());
+    let header = EntryHeader::of_kind(EntryKind::COMMAND);
+    let mut bytes = Vec::new();
     requests::encode(
         &mut bytes,
         &header,
@@ -170,7 +173,8 @@ pub(crate) fn run_round(
     work: Work<'_>,
     protocol: Protocol,
 ) -> (Vec<u8>, Vec<Vec<u8>>) {
-    let (mut bytes, mut header) = (Vec::new(), round_entry(work.time_ms));
+    let mut bytes = Vec::new();
+    let mut header = round_entry(work.time_ms);
     // The group, and not the machine, reads the part between the header and the command.
     header.truncate(strandline_engine::ENTRY_HEADER_LEN);
     executor.begin(base, shared.published.counters(), serial, work.time_ms).unwrap();
@@ -178,7 +182,8 @@ pub(crate) fn run_round(
         .work([base; 2], work, ReplyBuffer { bytes: &mut bytes, format: protocol.format() })
         .unwrap();
 
-    let (mut entries, mut entry) = (Vec::new(), header.clone());
+    let mut entries = Vec::new();
+    let mut entry = header.clone();
     while executor.write_part(&mut entry) {
         entries.push(std::mem::replace(&mut entry, header.clone()));
     }
@@ -256,7 +261,8 @@ impl Fixture {
 
     /// Executes a request with binary or long arguments and returns the reply.
     pub(crate) fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Vec<u8> {
-        let (mut parser, bytes) = (Parser::new(), encode_request(words));
+        let mut parser = Parser::new();
+        let bytes = encode_request(words);
         assert_eq!(
             parser.parse(&bytes, &Limits::AFTER_AUTH).unwrap(),
             Parsed::Request(bytes.len())
@@ -273,7 +279,8 @@ impl Fixture {
             (Err(error), _) => Err(error.into()),
             (_, Handler::Server) => panic!("{} needs a server", command.name),
             (_, Handler::Read(handler)) => {
-                let (source, database) = (Source::View(&self.map), self.database);
+                let source = Source::View(&self.map);
+                let database = self.database;
                 let database = self.shared.directory.get(database);
                 Reader::new(source, database, self.now_ms, self.random.bits(), &mut Vec::new())
                     .owning(self.shared.slots.ownership())
@@ -328,7 +335,8 @@ impl Fixture {
 
     /// Installs the entry of a round.
     pub(crate) fn install(&mut self, payload: &[u8]) -> Result<()> {
-        let (index, mut batch) = (Index(self.last_index + 1), Batch::new());
+        let index = Index(self.last_index + 1);
+        let mut batch = Batch::new();
         let mut changes = Changes::new(&self.map, &mut batch);
         let reply = ReplyBuffer { bytes: &mut Vec::new(), format: 0 };
         self.machine.apply(&Entry::decode(index, payload)?, &mut changes, reply)?;

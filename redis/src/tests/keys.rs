@@ -242,7 +242,9 @@ fn counts_and_expiries_stay_exact() {
     let mut fixture = Fixture::new();
     let mut model: BTreeMap<u64, Option<u64>> = BTreeMap::new();
     for _ in 0..3000 {
-        let (key, other, ms) = (draw(20), draw(20), draw(50) + 1);
+        let key = draw(20);
+        let other = draw(20);
+        let ms = draw(50) + 1;
         fixture.now_ms += draw(3);
         let now_ms = fixture.now_ms;
         model.retain(|_, expire_ms| expire_ms.is_none_or(|expire_ms| expire_ms > now_ms));

@@ -64,7 +64,8 @@ fn edits_in_the_middle_of_a_long_list_write_little_and_keep_its_ends_cheap() {
 
 #[test]
 fn a_list_with_constant_removals_is_read_with_few_lookups() {
-    let (mut fixture, mut random) = (Fixture::new(), Random::new(1));
+    let mut fixture = Fixture::new();
+    let mut random = Random::new(1);
     let mut running: Vec<_> = (0..500).collect();
     fill(&mut fixture, "lpush k", 500, |number| format!("{number:036}"));
 
@@ -84,12 +85,14 @@ fn a_list_with_constant_removals_is_read_with_few_lookups() {
 fn a_list_matches_a_model_while_removed_rows_are_reclaimed() {
     let seed = super::test_seed();
     println!("seed {seed}");
-    let (mut random, mut fixture) = (Random::new(seed), Fixture::new());
+    let mut random = Random::new(seed);
+    let mut fixture = Fixture::new();
     let mut model = VecDeque::<String>::new();
 
     for step in 0..500 {
         let mut below = |bound: usize| random.below(bound.max(1) as u64) as usize;
-        let (count, index) = (1 + below([3, 40, 3_000][step % 3]), below(model.len()));
+        let count = 1 + below([3, 40, 3_000][step % 3]);
+        let index = below(model.len());
         let value = format!("{}{}", "x".repeat([0, 0, 100, 2_000][below(4)]), below(1_000));
         let is_left = below(2) == 0;
         match below(8) {
@@ -98,9 +101,8 @@ fn a_list_matches_a_model_while_removed_rows_are_reclaimed() {
                 let (divisor, modulus) = [(1_500, 9), (1, 3), (1, 1_000)][below(3)];
                 let value = |number: usize| (number / divisor % modulus).to_string();
                 fill(&mut fixture, if is_left { "lpush k" } else { "rpush k" }, count, value);
-                (0..count).map(value).for_each(|value| match is_left {
-                    true => model.push_front(value),
-                    false => model.push_back(value),
+                (0..count).map(value).for_each(|value| {
+                    if is_left { model.push_front(value) } else { model.push_back(value) }
                 });
             }
             _ if model.is_empty() => {}
@@ -127,21 +129,23 @@ fn a_list_matches_a_model_while_removed_rows_are_reclaimed() {
                 model = model.drain(start..end).collect();
             }
             _ => {
-                let (wanted, mut left) = (model[index].clone(), count);
+                let wanted = model[index].clone();
+                let mut left = count;
                 fixture.run(&format!("lrem k {}{count} {wanted}", if is_left { "" } else { "-" }));
                 let mut keeps = |one: &String| {
                     *one != wanted || left.checked_sub(1).map(|less| left = less).is_none()
                 };
-                model = match is_left {
-                    true => model.into_iter().filter(|one| keeps(one)).collect(),
-                    false => model
+                model = if is_left {
+                    model.into_iter().filter(|one| keeps(one)).collect()
+                } else {
+                    model
                         .into_iter()
                         .rev()
                         .filter(|one| keeps(one))
                         .collect::<Vec<_>>()
                         .into_iter()
                         .rev()
-                        .collect(),
+                        .collect()
                 };
             }
         }
@@ -176,7 +180,8 @@ fn large_removals_write_few_rows_and_the_rest_is_reclaimed() {
     let mut full: Option<(&str, Fixture)> = None;
     for (add, removal, expected, rest) in cases {
         if full.as_ref().is_none_or(|(name, _)| *name != add) {
-            let (mut fixture, start) = (Fixture::new(), format!("{add} k"));
+            let mut fixture = Fixture::new();
+            let start = format!("{add} k");
             match add {
                 "rpush" => fill(&mut fixture, &start, LEN, |at| {
                     if at % 2_000 == 7 { "other" } else { "same" }.into()

@@ -54,7 +54,8 @@ fn check(build: &str, changes: &[&str], reads: &[&str]) {
     for number in 1..=4000 {
         source.run(&build.replace('#', &number.to_string()));
     }
-    let (mut copy, (noted, _)) = (source.duplicate(), source.shared.listeners.add());
+    let mut copy = source.duplicate();
+    let (noted, _) = source.shared.listeners.add();
 
     let mut small = 0;
     for round in 0..ROUNDS {

@@ -34,7 +34,8 @@ pub(super) fn replace(
         None => [0; CHUNK_LEN],
     };
 
-    let (byte, bit) = (&mut chunk[(position % CHUNK_BITS / 8) as usize], 1 << (position % 8));
+    let byte = &mut chunk[(position % CHUNK_BITS / 8) as usize];
+    let bit = 1 << (position % 8);
     if (*byte & bit != 0) == is_set {
         return Ok(is_set);
     }
@@ -57,7 +58,8 @@ pub(super) struct ClearBits {
 
 impl ClearBits {
     pub(super) fn read(store: &dyn Store, rows: &Collection) -> Result<Self> {
-        let (mut chunks, mut set_bits) = (Vec::new(), 0);
+        let mut chunks = Vec::new();
+        let mut set_bits = 0;
         for row in rows.range(store, Range::prefix(PREFIX)) {
             let (key, value) = row?;
             let (number, _) = split_ordered(&key[PREFIX.len()..]).ok_or_else(|| rows.corrupt())?;
@@ -75,7 +77,8 @@ impl ClearBits {
         let count = self.chunks.partition_point(|(_, clear_before, _)| *clear_before <= rank);
         let Some((first, clear_before, chunk)) = self.chunks[..count].last() else { return rank };
 
-        let (mut position, mut left) = (*first, rank - clear_before);
+        let mut position = *first;
+        let mut left = rank - clear_before;
         for word in chunk.as_chunks().0 {
             let clear = !u64::from_le_bytes(*word);
             if left < clear.count_ones().into() {

@@ -138,7 +138,8 @@ pub(crate) fn reclaim(apply: &mut Apply<'_, '_>, id: u64, slice: &mut Slice) -> 
     let mut count = page_count(apply, &tree.rows)?;
     while count > 0 {
         let page = tree.rows.require(apply, &page_key(count - 1))?;
-        let (mut rest, mut tasks) = (&page[..], Vec::new());
+        let mut rest = &page[..];
+        let mut tasks = Vec::new();
         while !rest.is_empty() {
             tasks.push(Task::take(&mut rest).ok_or_else(|| tree.rows.corrupt())?);
         }
@@ -223,7 +224,9 @@ pub(crate) fn delete_rows(
     let is_row_by_row = is_leaving && !canary::is_on(canary::RANGE_DELETED_DURING_MOVE)
         || canary::is_on(canary::DELETION_SLOWED);
 
-    let (mut keys, mut len, mut next) = (Vec::new(), 0, None);
+    let mut keys = Vec::new();
+    let mut len = 0;
+    let mut next = None;
     for row in apply.changes.range(ELEMENTS, Range::half_open(start, Some(end))) {
         let (element_key, value) = row?;
         let row_len = element_key.len() + value.len();

@@ -53,9 +53,10 @@ pub struct Hash {
 impl Hash {
     /// Opens the hash in a collection, which may be new.
     pub fn open(store: &dyn Store, rows: Collection, now_ms: u64) -> Result<Self> {
-        let times = match rows.meta.is_empty() {
-            true => FieldTimes::default(),
-            false => FieldTimes::decode(&rows.meta).ok_or_else(|| rows.corrupt())?,
+        let times = if rows.meta.is_empty() {
+            FieldTimes::default()
+        } else {
+            FieldTimes::decode(&rows.meta).ok_or_else(|| rows.corrupt())?
         };
         let mut hash = Self {
             fields: rows.into(),
@@ -224,7 +225,8 @@ impl Hash {
         if self.times.has_bitmap
             && let Some(gap) = self.fields.position(apply, name)?
         {
-            let (last, rows) = (self.fields.len() - 1, &mut self.fields.rows);
+            let last = self.fields.len() - 1;
+            let rows = &mut self.fields.rows;
             if bitmap::replace(apply, rows, last, false)? {
                 bitmap::replace(apply, rows, gap, true)?;
             }
@@ -381,7 +383,8 @@ impl Hash {
         let mut rows = self.fields.rows;
         rows.meta.clear();
         if self.index.len > 0 {
-            let (count, last_node_id) = (self.index.len, self.index.last_id);
+            let count = self.index.len;
+            let last_node_id = self.index.last_id;
             let passed_ms = if self.expired > 0 { self.now_ms } else { 0 };
             FieldTimes { count, passed_ms, last_node_id, ..self.times }.push(&mut rows.meta);
         }

@@ -107,10 +107,12 @@ impl List {
         let mut number = || i64::try_from(take_varint(&mut meta)?).ok();
         let [left_len, right_len, left_gap, right_gap, spare, last_id] =
             [number()?, number()?, number()?, number()?, number()?, number()?];
-        let (start, ends_len) = (take_signed(&mut meta)?, left_len.checked_add(right_len)?);
+        let start = take_signed(&mut meta)?;
+        let ends_len = left_len.checked_add(right_len)?;
 
         self.used = start..start.checked_add(ends_len)?.checked_add(spare)?;
-        let (left, right) = (start.checked_add(left_gap)?, self.used.end.checked_sub(right_gap)?);
+        let left = start.checked_add(left_gap)?;
+        let right = self.used.end.checked_sub(right_gap)?;
         self.left = left..left.checked_add(left_len)?;
         self.right = right.checked_sub(right_len)?..right;
         self.tree.len = self.tree.rows.len.checked_sub(ends_len.cast_unsigned())?;
@@ -124,7 +126,9 @@ impl List {
         garbage::defer(apply, &mut self.tree.rows, &self.deferred)?;
 
         // Most of these numbers are 0 in a queue, so they take one byte each.
-        let (left_len, right_len, len) = (len_of(&self.left), len_of(&self.right), self.len());
+        let left_len = len_of(&self.left);
+        let right_len = len_of(&self.right);
+        let len = self.len();
         let left_gap = if left_len == 0 { 0 } else { self.left.start.abs_diff(self.used.start) };
         let right_gap = if right_len == 0 { 0 } else { self.right.end.abs_diff(self.used.end) };
         let spare = len_of(&self.used) - left_len - right_len;
@@ -263,7 +267,8 @@ impl List {
         let (left, mut ranks, right) = self.divide(&indexes);
         let (first, last) = if is_forward { (left, right) } else { (right, left) };
 
-        let (mut cursor, mut pending) = (self.tree.cursor(store), Vec::new());
+        let mut cursor = self.tree.cursor(store);
+        let mut pending = Vec::new();
         let middle = std::iter::from_fn(move || {
             if pending.is_empty() && !ranks.is_empty() {
                 let found = cursor.seek(if is_forward { ranks.start } else { ranks.end - 1 });
@@ -506,7 +511,8 @@ pub(super) fn runs_in(leaf: &Node) -> impl Iterator<Item = Result<Run, Corrupt>>
 
 /// Returns the pieces at `ranks` in a leaf whose first rank is `start`. They share its memory.
 fn leaf_pieces(leaf: &Node, mut start: u64, ranks: &Range<u64>) -> Result<Vec<Piece>, Corrupt> {
-    let (owner, bytes) = (Arc::new(leaf.clone()), leaf.as_ref());
+    let owner = Arc::new(leaf.clone());
+    let bytes = leaf.as_ref();
     let mut pieces = Vec::with_capacity(leaf.len());
     for at in 0..leaf.len() {
         let (span, count) = leaf.key_span(at)?;

@@ -37,13 +37,15 @@ pub use crate::state::collection::{Collection, Unmetered};
 pub fn duplicate(apply: &mut Apply<'_, '_>, rows: Collection) -> Result<Collection> {
     match rows.kind() {
         Kind::List if garbage::is_pending(apply, &rows)? => {
-            let (list, mut copy) = (List::open(rows)?, List::default());
+            let list = List::open(rows)?;
+            let mut copy = List::default();
             let elements: Vec<_> = list.iter(apply, End::Left).collect::<Result<_>>()?;
             elements.iter().try_for_each(|(_, element)| copy.push(apply, End::Right, element))?;
             copy.finish(apply)
         }
         Kind::SortedSet if garbage::is_pending(apply, &rows)? => {
-            let (set, mut copy) = (SortedSet::from(rows), SortedSet::default());
+            let set = SortedSet::from(rows);
+            let mut copy = SortedSet::default();
             let members: Vec<_> = set.iter(apply).collect::<Result<_>>()?;
             members.iter().try_for_each(|one| copy.update(apply, &one.name, None, one.score))?;
             copy.finish(apply)

@@ -57,7 +57,8 @@ pub struct SortedSet {
 
 impl From<Collection> for SortedSet {
     fn from(rows: Collection) -> Self {
-        let (len, mut meta) = (rows.len, &rows.meta[..]);
+        let len = rows.len;
+        let mut meta = &rows.meta[..];
         let last_id = take_varint(&mut meta).unwrap_or(0);
         let may_have_garbage = !meta.is_empty();
         Self { tree: Tree::new(rows, len, last_id), may_have_garbage, deferred: Vec::new() }
@@ -209,7 +210,8 @@ impl SortedSet {
         if score == self.at(store, last)?.score {
             return self.rank(store, score, name);
         }
-        let (mut low, mut high) = (0, self.len());
+        let mut low = 0;
+        let mut high = self.len();
         while low < high {
             let middle = low.midpoint(high);
             if self.at(store, middle)?.name.as_slice() < name {
@@ -258,7 +260,8 @@ impl SortedSet {
     ) -> impl Iterator<Item = Result<(u32, Option<Member>)>> + 'a {
         let mut range = strandline_engine::Range::prefix(b"m");
         range.start = Bound::Included([b"m", &ordered(cursor.into())[4..]].concat());
-        let (mut has_garbage, mut removed) = (None, 0);
+        let mut has_garbage = None;
+        let mut removed = 0;
         let items = self.tree.rows.range_bounded(store, range).map(move |row| {
             let (key, value) = row?;
             let (Some(hash), Some(name)) = (key.get(1..CURSOR_END), key.get(CURSOR_END + 1..))
@@ -310,7 +313,8 @@ pub(super) fn reclaim_members(
     slice: &mut Slice,
 ) -> Result {
     // Usually the tree has no key within the bounds of the leaf, and two searches settle them all.
-    let (first, last) = (leaf.entry(0)?.key, leaf.entry(leaf.len() - 1)?.key);
+    let first = leaf.entry(0)?.key;
+    let last = leaf.entry(leaf.len() - 1)?.key;
     let overlaps = tree.search(apply, last)? != (tree.rank(apply, first)?, false);
 
     for at in 0..leaf.len() {

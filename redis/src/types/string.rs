@@ -152,7 +152,8 @@ impl<'a> ByteString<'a> {
     ) -> Result {
         let range = range.start..range.end.min(self.len());
         let mut visit = |at: usize, part: &[u8]| {
-            let (start, end) = (range.start.max(at), range.end.min(at + part.len()));
+            let start = range.start.max(at);
+            let end = range.end.min(at + part.len());
             if start < end {
                 visit(start, &part[start - at..end - at])
             } else {
@@ -214,7 +215,8 @@ impl<'a> ByteString<'a> {
         };
 
         while !bytes.is_empty() {
-            let (number, offset) = (at / CHUNK_LEN, at % CHUNK_LEN);
+            let number = at / CHUNK_LEN;
+            let offset = at % CHUNK_LEN;
             let (part, rest) = bytes.split_at(bytes.len().min(CHUNK_LEN - offset));
             let may_exist = number * CHUNK_LEN < old_len;
             let old = if may_exist { rows.get(apply, &ordered(number as u64))? } else { None };

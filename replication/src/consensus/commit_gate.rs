@@ -61,14 +61,16 @@ impl Consensus {
     /// Takes back the part of a rise of the commit index that the gate does not allow.
     pub(super) fn enforce_commit_gate(&mut self) {
         let raft = &mut self.node.raft;
-        let (before, wanted) = (self.gate.passed, raft.raft_log.committed);
+        let before = self.gate.passed;
+        let wanted = raft.raft_log.committed;
         self.gate.passed = wanted;
         let is_rising = raft.state == StateRole::Leader && wanted > before;
         let Some(gate) = self.gate.gate.as_ref().filter(|_| is_rising) else { return };
         let matched = |id: &ReplicaId| raft.prs().get(id.0).map_or(0, |member| member.matched);
-        let held_by_all = match gate.term.0 == raft.term {
-            true => gate.members.iter().map(matched).min().unwrap_or(wanted),
-            false => 0,
+        let held_by_all = if gate.term.0 == raft.term {
+            gate.members.iter().map(matched).min().unwrap_or(wanted)
+        } else {
+            0
         };
         let allowed = held_by_all.clamp(before, wanted);
         (raft.raft_log.committed, self.gate.passed) = (allowed, allowed);

@@ -148,7 +148,8 @@ impl Consensus {
             ..Config::default()
         };
         // The commit index is not saved in general. A leader supplies what cannot be proved here.
-        let (term, vote) = (hard.term.0, hard.vote.0);
+        let term = hard.term.0;
+        let vote = hard.vote.0;
         let commit = log.proven_committed(hard).unwrap_or(applied).max(applied);
         let hard_state = HardState { term, vote, commit, ..HardState::default() };
         let start = RaftState::new(hard_state, conf_state(membership));
@@ -170,7 +171,9 @@ impl Consensus {
         )
         .map_err(|error| Error::InvalidOption { reason: error.to_string() })?;
         let election_ticks = u64::from(options.election_ticks);
-        let (id, seed, is_witness) = (options.id.0, options.seed, options.is_witness);
+        let id = options.id.0;
+        let seed = options.seed;
+        let is_witness = options.is_witness;
         let mut consensus = Self {
             node,
             id,
@@ -233,9 +236,10 @@ impl Consensus {
                 let is_pre = raft.state == StateRole::PreCandidate;
                 let term = raft.term + u64::from(is_pre);
                 let mut raw = Raw { from: self.id, to: self.id, term, ..Raw::default() };
-                raw.set_msg_type(match is_pre {
-                    true => MessageType::MsgRequestPreVoteResponse,
-                    false => MessageType::MsgRequestVoteResponse,
+                raw.set_msg_type(if is_pre {
+                    MessageType::MsgRequestPreVoteResponse
+                } else {
+                    MessageType::MsgRequestVoteResponse
                 });
                 let _ = raft.step(raw);
             }
@@ -404,7 +408,8 @@ impl Consensus {
         };
         self.reset_election_timeout();
         result.map_err(|error| raft_error(&error))?;
-        let (ours, theirs) = (self.log().last(), self.node.raft.raft_log.last_index());
+        let ours = self.log().last();
+        let theirs = self.node.raft.raft_log.last_index();
         assert_eq!(ours, theirs, "the log and Raft agree on the index of a proposal");
         Ok(())
     }
@@ -421,9 +426,8 @@ impl Consensus {
         let known = inner.entries().iter().position(|entry| new(&entry));
         let fresh = known.map_or(&[][..], |at| &inner.entries()[at..]);
         let first = fresh.first().map_or(0, |entry| entry.index);
-        let payload = |entry: &Entry| match entry.data.is_empty() {
-            true => generated_entry(entry),
-            false => entry.data.clone(),
+        let payload = |entry: &Entry| {
+            if entry.data.is_empty() { generated_entry(entry) } else { entry.data.clone() }
         };
         let entries = fresh.iter().map(payload).collect();
         let term_and_vote = inner.hs().map(|hard| (Term(hard.term), ReplicaId(hard.vote)));

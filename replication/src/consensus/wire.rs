@@ -22,7 +22,8 @@ pub(super) fn generated_entry(entry: &Entry) -> Bytes {
 impl Consensus {
     /// Converts an outgoing message. Returns `None` if it is not to be sent.
     pub(super) fn encode(&self, mut raw: Raw) -> Option<(ReplicaId, Message)> {
-        let (committed, committed_term) = (Index(raw.commit), Term(raw.commit_term));
+        let committed = Index(raw.commit);
+        let committed_term = Term(raw.commit_term);
         let context = raw.context.clone();
         let vote_kind = match raw.get_msg_type() {
             MessageType::MsgRequestPreVote | MessageType::MsgRequestPreVoteResponse => {

@@ -627,7 +627,9 @@ impl Execution {
         };
         let is_open = running.round.serial != running.round.first_serial;
         let executed = if is_open { Ok(()) } else { running.run(clock, now, is_brief) };
-        let (loads, mut open, mut has_broadcast) = (running.loads, None, false);
+        let loads = running.loads;
+        let mut open = None;
+        let mut has_broadcast = false;
         let time_ms = clock().wall_ms;
         let mut part = round::round_entry(time_ms);
         if executed.is_ok() && executor.write_part(&mut part) {

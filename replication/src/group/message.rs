@@ -310,7 +310,8 @@ impl<'a> Input<'a> {
     fn message(&mut self, kind: u8) -> Option<PeerMessage> {
         Some(match kind {
             FORWARD => {
-                let (id, term) = (self.word()?, self.word()?);
+                let id = self.word()?;
+                let term = self.word()?;
                 let count =
                     self.word().filter(|count| (1..=FORWARD_ENTRIES_MAX).contains(count))?;
                 let format = self.byte()?;
@@ -333,7 +334,8 @@ impl<'a> Input<'a> {
             },
             WAIT_REQUEST => PeerMessage::WaitRequest { id: self.word()?, entry: self.log_id()? },
             WAIT_REPLY => {
-                let (id, replicas) = (self.word()?, usize::try_from(self.word()?).ok()?);
+                let id = self.word()?;
+                let replicas = usize::try_from(self.word()?).ok()?;
                 let copies = match self.byte()? {
                     0 if replicas == 0 => None,
                     state @ (1 | 2) => Some(Copies { on_leader: state == 2, replicas }),

@@ -601,9 +601,10 @@ impl GroupReplica {
             }
             PeerMessage::ForwardReply { id, executed, last, failure, replies } => {
                 let Some(Forwarded { waiter, count, .. }) = self.take_forwarded(id) else { return };
-                match executed <= count && failure.is_none() == (executed == count) {
-                    true => Waiter { replies, ..waiter }.complete(executed, last, failure),
-                    false => waiter.fail(Failure::Unknown),
+                if executed <= count && failure.is_none() == (executed == count) {
+                    Waiter { replies, ..waiter }.complete(executed, last, failure)
+                } else {
+                    waiter.fail(Failure::Unknown)
                 }
             }
             // A deposed leader may still be sending its time.
@@ -777,7 +778,8 @@ impl GroupReplica {
         let header = Entry::decode(Index(0), &entries[0]).expect("the header was checked").header;
         entries[0][..ENTRY_HEADER_LEN]
             .copy_from_slice(&EntryHeader { seed: id, ..header }.encode());
-        let (term, format) = (self.term, waiter.format);
+        let term = self.term;
+        let format = waiter.format;
         let sent = Forwarded {
             waiter,
             count: count(&entries),

@@ -180,9 +180,10 @@ fn key(request: Request) -> [u8; 16] {
 
 fn encode(digest: u32, reply: &[u8]) -> Vec<u8> {
     let len = u64::try_from(reply.len()).unwrap_or(u64::MAX).to_le_bytes();
-    let (kind, body) = match reply.len() > CACHED_REPLY_LEN_MAX {
-        true => (KIND_TOO_LONG, &len[..]),
-        false => (KIND_REPLY, reply),
+    let (kind, body) = if reply.len() > CACHED_REPLY_LEN_MAX {
+        (KIND_TOO_LONG, &len[..])
+    } else {
+        (KIND_REPLY, reply)
     };
     [&[kind, 0, 0, 0], &digest.to_le_bytes()[..], body].concat()
 }

@@ -40,7 +40,9 @@ fn absorb(body: &mut Body, next: Body, len_max: usize) -> Option<Body> {
             let count = u64::try_from(entries.len()).expect("a length fits 64 bits");
             let continues = from == Index(previous.0 + count);
             if !continues || len(entries) + len(&more) > len_max {
-                let (previous, committed, entries) = (from, later, more);
+                let previous = from;
+                let committed = later;
+                let entries = more;
                 return Some(Body::Append { previous, previous_term, committed, entries });
             }
             *committed = later.max(*committed);

@@ -111,15 +111,18 @@ pub fn decode_shared(bytes: &Bytes) -> Result<Envelope> {
         let reason = format!("header declares a body of {body_len} bytes, found {found_len}");
         return Err(invalid(8, reason));
     }
-    let (stored, found) = (header.u32()?, checksum(bytes));
+    let stored = header.u32()?;
+    let found = checksum(bytes);
     if stored != found {
         return Err(invalid(
             12,
             format!("stored checksum is {stored:#010x}, computed {found:#010x}"),
         ));
     }
-    let (from, to) = (ReplicaId(header.u64()?), ReplicaId(header.u64()?));
-    let (cluster, term) = (header.u64()?, Term(header.u64()?));
+    let from = ReplicaId(header.u64()?);
+    let to = ReplicaId(header.u64()?);
+    let cluster = header.u64()?;
+    let term = Term(header.u64()?);
     if from.0 == 0 || to.0 == 0 {
         return Err(invalid(16, "replica id 0 is invalid".into()));
     }
@@ -290,7 +293,8 @@ fn encode_snapshot(body: &SnapshotBody, out: &mut Vec<u8>) -> u8 {
 fn decode_body(kind: u8, fields: &mut Fields<'_>) -> Result<Body> {
     Ok(match kind {
         APPEND => {
-            let (previous, previous_term) = (fields.index()?, fields.term()?);
+            let previous = fields.index()?;
+            let previous_term = fields.term()?;
             let committed = fields.index()?;
             let entries = fields.entries()?;
             Body::Append { previous, previous_term, committed, entries }
@@ -303,17 +307,21 @@ fn decode_body(kind: u8, fields: &mut Fields<'_>) -> Result<Body> {
             committed: fields.index()?,
         },
         HEARTBEAT => {
-            let (committed, lease_ticks) = (fields.index()?, fields.u32()?);
+            let committed = fields.index()?;
+            let lease_ticks = fields.u32()?;
             Body::Heartbeat { committed, context: fields.bytes()?, lease_ticks }
         }
         HEARTBEAT_ANSWER => {
             Body::HeartbeatAnswer { committed: fields.index()?, context: fields.bytes()? }
         }
         VOTE_REQUEST => {
-            let (last, last_term) = (fields.index()?, fields.term()?);
-            let (committed, committed_term) = (fields.index()?, fields.term()?);
+            let last = fields.index()?;
+            let last_term = fields.term()?;
+            let committed = fields.index()?;
+            let committed_term = fields.term()?;
             let run_id = fields.u64()?;
-            let (kind, is_transfer) = (fields.vote_kind()?, fields.bool()?);
+            let kind = fields.vote_kind()?;
+            let is_transfer = fields.bool()?;
             Body::VoteRequest {
                 kind,
                 last,
@@ -325,9 +333,12 @@ fn decode_body(kind: u8, fields: &mut Fields<'_>) -> Result<Body> {
             }
         }
         VOTE_ANSWER => {
-            let (committed, committed_term) = (fields.index()?, fields.term()?);
-            let (lost_in, run_id) = (fields.term()?, fields.u64()?);
-            let (kind, granted) = (fields.vote_kind()?, fields.bool()?);
+            let committed = fields.index()?;
+            let committed_term = fields.term()?;
+            let lost_in = fields.term()?;
+            let run_id = fields.u64()?;
+            let kind = fields.vote_kind()?;
+            let granted = fields.bool()?;
             Body::VoteAnswer { kind, granted, committed, committed_term, lost_in, run_id }
         }
         TIMEOUT_NOW => Body::TimeoutNow,
@@ -365,7 +376,8 @@ fn decode_snapshot(kind: u8, fields: &mut Fields<'_>) -> Result<SnapshotBody> {
     let id = fields.u64()?;
     Ok(match kind {
         SNAPSHOT_OFFER => {
-            let (index, term) = (fields.index()?, fields.term()?);
+            let index = fields.index()?;
+            let term = fields.term()?;
             let membership = fields.membership()?;
             let count = fields.u32()?;
             if count > FILES_MAX {
@@ -376,7 +388,8 @@ fn decode_snapshot(kind: u8, fields: &mut Fields<'_>) -> Result<SnapshotBody> {
             }
             let mut files = Vec::new();
             for _ in 0..count {
-                let (len, checksum) = (fields.u64()?, fields.u32()?);
+                let len = fields.u64()?;
+                let checksum = fields.u32()?;
                 let at = fields.at;
                 let name = String::from_utf8(fields.bytes()?.to_vec())
                     .map_err(|_| invalid(at, "a file's name is not UTF-8".into()))?;

@@ -70,12 +70,13 @@ pub(crate) fn validate(envelope: &Envelope, recipient: &Recipient) -> Result<()>
         Body::Heartbeat { committed, context, .. } => {
             check_leader(envelope, recipient)?;
             check_context(context)?;
-            match *committed > recipient.last && term >= recipient.term {
-                true => invalid(format!(
+            if *committed > recipient.last && term >= recipient.term {
+                invalid(format!(
                     "replica {from} commits entry {committed}, but this log ends at {}",
                     recipient.last
-                )),
-                false => Ok(()),
+                ))
+            } else {
+                Ok(())
             }
         }
         Body::Appended { last, .. }
@@ -88,19 +89,23 @@ pub(crate) fn validate(envelope: &Envelope, recipient: &Recipient) -> Result<()>
         {
             invalid(format!("entry {previous} was never sent: the log ends at {}", recipient.last))
         }
-        Body::TimeoutNow => match is_current && recipient.leader != Some(*from) {
-            true => invalid(format!("replica {from} transfers leadership but is not the leader")),
-            false => Ok(()),
-        },
+        Body::TimeoutNow => {
+            if is_current && recipient.leader != Some(*from) {
+                invalid(format!("replica {from} transfers leadership but is not the leader"))
+            } else {
+                Ok(())
+            }
+        }
         Body::HeartbeatAnswer { context, .. } => check_context(context),
         Body::ReadRequest { context } if context.len() > READ_CONTEXT_LEN => {
             invalid(format!("a read context of {} bytes is too long", context.len()))
         }
         Body::ReadAnswer { context, index } => {
             check_context(context)?;
-            match is_current && *index > recipient.last && recipient.is_leader {
-                true => invalid("a leader received a read index beyond its log".into()),
-                false => Ok(()),
+            if is_current && *index > recipient.last && recipient.is_leader {
+                invalid("a leader received a read index beyond its log".into())
+            } else {
+                Ok(())
             }
         }
         _ => Ok(()),
@@ -152,9 +157,10 @@ fn check_leader(envelope: &Envelope, recipient: &Recipient) -> Result<()> {
 }
 
 fn check_context(context: &[u8]) -> Result<()> {
-    match context.len() > CONTEXT_LEN_MAX {
-        true => invalid(format!("a context of {} bytes is too long", context.len())),
-        false => Ok(()),
+    if context.len() > CONTEXT_LEN_MAX {
+        invalid(format!("a context of {} bytes is too long", context.len()))
+    } else {
+        Ok(())
     }
 }
 

@@ -45,7 +45,8 @@ fn reject(tokens: Vec<u64>, reason: &RejectReason, output: &mut Output) {
 
 impl Reads {
     pub(crate) fn new(options: &Options, run_id: u64) -> Self {
-        let (rounds, lease) = (Rounds::new(options.id, run_id), Lease::new(options));
+        let rounds = Rounds::new(options.id, run_id);
+        let lease = Lease::new(options);
         Self { rounds, lease, asked_leader: None }
     }
 
@@ -85,7 +86,8 @@ impl Reads {
 
     /// Confirms the waiting reads by the lease, or starts a round for them.
     pub(crate) fn start_round(&mut self, core: &mut Core) {
-        let (consensus, now_us) = (&core.consensus, core.now_us());
+        let consensus = &core.consensus;
+        let now_us = core.now_us();
         let is_leader = consensus.is_leader();
         let is_new_leader = is_leader && !consensus.has_committed_in_term();
         if !self.rounds.has_waiting() && (is_leader || !self.rounds.needs_refresh(now_us)) {

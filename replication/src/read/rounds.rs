@@ -66,8 +66,11 @@ impl Rounds {
         let mut identity = [0; 16];
         identity[..8].copy_from_slice(&id.0.to_le_bytes());
         identity[8..].copy_from_slice(&run_id.to_le_bytes());
-        let (waiting, round, confirmed) = (Vec::new(), None, VecDeque::new());
-        let (fresh_us, keep) = (None, None);
+        let waiting = Vec::new();
+        let round = None;
+        let confirmed = VecDeque::new();
+        let fresh_us = None;
+        let keep = None;
         Self { identity, rounds: 0, requests: 0, waiting, round, confirmed, fresh_us, keep }
     }
 

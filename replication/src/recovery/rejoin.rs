@@ -108,9 +108,10 @@ fn needs_probes(core: &Core) -> bool {
 }
 
 fn finish_recovery(core: &mut Core) -> Result<()> {
-    match is_recovering(core) {
-        true => core.hard_state.save(core.hard_state.get().recovered()),
-        false => Ok(()),
+    if is_recovering(core) {
+        core.hard_state.save(core.hard_state.get().recovered())
+    } else {
+        Ok(())
     }
 }
 

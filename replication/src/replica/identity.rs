@@ -90,7 +90,8 @@ impl Identity {
                 core.consensus.log_mut().append(&[entry])? == Appended::Done;
             return Ok(Next::Continue);
         }
-        let (committed, committed_in) = (Index(core.log().last()), state.term);
+        let committed = Index(core.log().last());
+        let committed_in = state.term;
         core.hard_state.save(HardState { must_seed: false, committed, committed_in, ..state })?;
         Ok(Next::RestartRaft)
     }

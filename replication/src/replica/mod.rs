@@ -334,7 +334,8 @@ impl Replica {
     /// The replica's current role, indexes, membership and health.
     pub fn status(&self) -> Status {
         let Core { consensus, applier, .. } = &self.core;
-        let (log, membership) = (consensus.log(), applier.membership());
+        let log = consensus.log();
+        let membership = applier.membership();
         let is_leader = consensus.is_leader();
         let peer_status = |peer: Progress| PeerStatus {
             id: peer.id,
@@ -472,7 +473,8 @@ impl Replica {
         /// The file is read on the replica's thread, so a high scrub rate must not apply to it.
         const INTERVAL_MIN_US: u64 = 1_000_000;
 
-        let (passes, now_us) = (self.db().scrub_passes(), self.core.now_us());
+        let passes = self.db().scrub_passes();
+        let now_us = self.core.now_us();
         let (known_passes, scrubbed_at_us) = self.hard_state_scrubbed;
         if passes == known_passes || now_us < scrubbed_at_us + INTERVAL_MIN_US {
             return Ok(());
@@ -620,7 +622,8 @@ impl Replica {
                 recovery::log::answer_request(core, from, &message.body, output);
             }
             Body::Repair { .. } => {
-                let (tail, sender) = (&mut self.tail_repair, (from, message.term));
+                let tail = &mut self.tail_repair;
+                let sender = (from, message.term);
                 let next =
                     self.log_repair.receive_answer(core, tail, sender, message.body, output)?;
                 self.continue_with(next)?;
@@ -831,12 +834,14 @@ impl Replica {
 
     /// Sends the messages of `ready` that need not wait for the disk, and holds back the rest.
     fn send_or_hold_messages(&mut self, ready: Ready, output: &mut Output) -> Result<()> {
-        let (number, sends_now) = (ready.number, ready.sends_now);
+        let number = ready.number;
+        let sends_now = ready.sends_now;
         let mut messages = self.core.consensus.finish_ready(ready);
         self.rejoin.stamp_run_ids(&mut messages);
-        let skips_sync = canary::is_on(match self.core.consensus.is_leader() {
-            true => canary::LEADER_COUNTS_UNSYNCED,
-            false => canary::FOLLOWER_ACKNOWLEDGES_UNSYNCED,
+        let skips_sync = canary::is_on(if self.core.consensus.is_leader() {
+            canary::LEADER_COUNTS_UNSYNCED
+        } else {
+            canary::FOLLOWER_ACKNOWLEDGES_UNSYNCED
         });
         let last = if skips_sync { 0 } else { self.core.log().last() };
         let mut held = Vec::new();

@@ -38,10 +38,7 @@ pub(super) fn open_core(
     machine: Box<dyn StateMachine>,
 ) -> Result<(Core, Option<SetAside>)> {
     options.validate()?;
-    options.db.commit = match options.is_witness {
-        true => Commit::WithoutState,
-        false => Commit::External,
-    };
+    options.db.commit = if options.is_witness { Commit::WithoutState } else { Commit::External };
     let group_dir = options.db.group.dir(dir);
     let shared = Shared::default();
     shared.lock().membership = Membership::new(&options.members);
@@ -154,9 +151,10 @@ fn open_hard_state(
 ) -> Result<Option<HardStateFile>> {
     let Some(mut hard) = HardStateFile::open(disk, dir)? else { return Ok(None) };
     let state = hard.get();
-    let is_own = match options.starts_dormant {
-        true => NodeId::hosting(state.id) == NodeId::hosting(options.id),
-        false => state.id == options.id,
+    let is_own = if options.starts_dormant {
+        NodeId::hosting(state.id) == NodeId::hosting(options.id)
+    } else {
+        state.id == options.id
     };
     if state.cluster != options.cluster || !is_own {
         let reason = format!(

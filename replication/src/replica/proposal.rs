@@ -126,7 +126,8 @@ pub(super) fn propose_internal(core: &mut Core) -> Result<bool> {
     if !core.consensus.is_leader() || core.consensus.is_transferring() || core.lacks_state() {
         return Ok(false);
     }
-    let (applier, log) = (&core.applier, core.log());
+    let applier = &core.applier;
+    let log = core.log();
     let entry = if !applier.has_initial_members() && !log.has_membership_entries() {
         let members = encode_initial_members(&applier.membership().members);
         new_entry(core, EntryKind::MEMBERSHIP, &members)

@@ -87,9 +87,10 @@ impl FullDisks {
             let needed = core.log().bytes_after(peer.matched).saturating_mul(2);
             self.reports.get(&peer.id).is_some_and(|report| needed > report.room)
         };
-        match is_quorum_without(core, lacks_room) {
-            true => core.consensus.progress().into_iter().filter(lacks_room).collect(),
-            false => Vec::new(),
+        if is_quorum_without(core, lacks_room) {
+            core.consensus.progress().into_iter().filter(lacks_room).collect()
+        } else {
+            Vec::new()
         }
     }
 

@@ -46,7 +46,9 @@ pub(crate) fn sole_leader() -> Replica {
 /// An append of `count` entries, starting at index 1.
 fn append(from: u64, term: u64, count: usize) -> Event {
     let entries = vec![Bytes::from(command(term)); count];
-    let (previous, previous_term, committed) = (Index(0), Term(0), Index(0));
+    let previous = Index(0);
+    let previous_term = Term(0);
+    let committed = Index(0);
     let body = Body::Append { previous, previous_term, committed, entries };
     let message = Message { term: Term(term), body };
     Event::Received(Envelope { from: ReplicaId(from), to: ReplicaId(1), cluster: 1, message })

@@ -296,9 +296,12 @@ impl Receiver {
         if (incoming.from, incoming.id) != (from, id) || !incoming.accept(position, bytes)? {
             return Ok(());
         }
-        let written = incoming.write().and_then(|is_usable| match is_usable {
-            true => self.proceed(core, output),
-            false => self.reject(core, &"a file does not match its offered checksum", output),
+        let written = incoming.write().and_then(|is_usable| {
+            if is_usable {
+                self.proceed(core, output)
+            } else {
+                self.reject(core, &"a file does not match its offered checksum", output)
+            }
         });
         self.tolerate_full_disk(written)
     }

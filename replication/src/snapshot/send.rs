@@ -379,7 +379,8 @@ impl Sender {
                 let Some(ChunkRequest { file, offset, len }) = transfer.queue.pop_front() else {
                     return true;
                 };
-                let (id, at) = (transfer.id, usize::try_from(file).unwrap_or(usize::MAX));
+                let id = transfer.id;
+                let at = usize::try_from(file).unwrap_or(usize::MAX);
                 let wanted = usize::try_from(len.min(CHUNK_LEN_MAX)).expect("a chunk is small");
                 let read = pacer.run(wanted, || transfer.checkpoint.read(at, offset, wanted));
                 match read.map(|found| found.map(Bytes::from_owner)) {

@@ -141,7 +141,8 @@ impl Staging {
         }
         let progress = begin_progress(&*disk, dir, &files)?;
         let reused = files.iter().map(|file| file.here).sum();
-        let (dir, note_every) = (dir.to_path_buf(), NOTE_EVERY);
+        let dir = dir.to_path_buf();
+        let note_every = NOTE_EVERY;
         let pacer = Pacer::new(&*disk).urgent();
         Ok(Self { disk, dir, files, progress, pacer, reused, note_every })
     }
@@ -222,7 +223,8 @@ impl Staging {
     }
 
     fn append(&mut self, at: usize, bytes: &[u8]) -> Result<Wrote> {
-        let (path, part_path) = (self.path(at), self.part_path(at));
+        let path = self.path(at);
+        let part_path = self.part_path(at);
         let file = &mut self.files[at];
         let part = match &file.part {
             Some(part) => part,
@@ -275,10 +277,7 @@ impl Staging {
     }
 
     fn discard(&mut self, at: usize) -> Result<()> {
-        let path = match self.files[at].is_complete {
-            true => self.path(at),
-            false => self.part_path(at),
-        };
+        let path = if self.files[at].is_complete { self.path(at) } else { self.part_path(at) };
         self.disk.remove(&path)?;
         let file = &mut self.files[at];
         let corrupt = file.corrupt + 1;

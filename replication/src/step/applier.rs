@@ -244,9 +244,10 @@ impl Applier {
         }
         // A stalled engine gets a task on every tick, even an empty one. The task restarts flushes
         // that were abandoned on a full disk, and reports flushes that keep failing.
-        let is_due = match self.db.stalled() {
-            true => has_ticked,
-            false => has_entries && (has_ticked || !self.is_blocked),
+        let is_due = if self.db.stalled() {
+            has_ticked
+        } else {
+            has_entries && (has_ticked || !self.is_blocked)
         };
         if !is_due {
             return None;

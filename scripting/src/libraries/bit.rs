@@ -46,7 +46,8 @@ fn to_bits(number: f64) -> i32 {
 
 /// Returns the last `digits` hexadecimal digits, in upper case if `digits` is negative.
 fn to_hex(_: &Lua, (number, digits): (f64, Option<f64>)) -> Result<String> {
-    let (number, digits) = (to_bits(number), digits.map_or(8, to_bits));
+    let number = to_bits(number);
+    let digits = digits.map_or(8, to_bits);
     let text = if digits < 0 { format!("{number:08X}") } else { format!("{number:08x}") };
     Ok(text[8 - digits.unsigned_abs().min(8) as usize..].to_owned())
 }

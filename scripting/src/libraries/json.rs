@@ -64,7 +64,8 @@ impl JsonSettings {
 
 pub(super) fn load(lua: &Lua, run: &Rc<Run>, settings: &Rc<JsonSettings>) -> Result<Table> {
     let format: Function = lua.globals().get::<Table>("string")?.get("format")?;
-    let (shared, run) = (settings.clone(), run.clone());
+    let shared = settings.clone();
+    let run = run.clone();
     let encode = lua.create_function(move |lua, value: Value| {
         let mut encoder =
             Encoder { lua, run: &run, format: &format, settings: shared.0.get(), out: Vec::new() };
@@ -312,7 +313,8 @@ impl Decoder<'_> {
     fn value(&mut self, depth: usize) -> Result<Value> {
         match self.peek() {
             Some(b'[' | b'{') if depth >= self.settings.decode_max_depth.min(DEPTH_MAX) => {
-                let (depth, at) = (depth + 1, self.at + 1);
+                let depth = depth + 1;
+                let at = self.at + 1;
                 let text =
                     format!("Found too many nested data structures ({depth}) at character {at}");
                 Err(Error::runtime(text))
@@ -324,7 +326,8 @@ impl Decoder<'_> {
     }
 
     fn table(&mut self, is_object: bool, depth: usize) -> Result<Value> {
-        let (table, close) = (self.lua.create_table()?, if is_object { b'}' } else { b']' });
+        let table = self.lua.create_table()?;
+        let close = if is_object { b'}' } else { b']' };
         self.at += 1;
         if !is_object && self.settings.marks_arrays {
             table.set_metatable(Some(self.lua.create_table_from([(ARRAY_MARK, true)])?))?;

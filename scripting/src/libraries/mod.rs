@@ -114,7 +114,8 @@ pub(crate) fn number(value: &Value) -> Option<f64> {
 fn measure(table: &Table, run: &Run) -> Result<(usize, Option<usize>)> {
     // The size of the output does not bound the time, since even an emptied table is slow to visit.
     run.spend(1)?;
-    let (mut count, mut highest) = (0, Some(0));
+    let mut count = 0;
+    let mut highest = Some(0);
     table.for_each(|key: Value, _: Value| {
         let position = key.as_usize().filter(|position| *position > 0);
         highest = highest.zip(position).map(|(highest, position)| highest.max(position));

@@ -13,7 +13,8 @@ const PACK_DEPTH_MAX: usize = 16;
 
 pub(super) fn load(lua: &Lua, run: Rc<Run>) -> Result<Table> {
     let pack = lua.create_function(move |lua, arguments: Table| {
-        let (count, mut out) = (arguments.raw_get::<usize>("n")?, Vec::new());
+        let count = arguments.raw_get::<usize>("n")?;
+        let mut out = Vec::new();
         if count == 0 {
             return Err(Error::runtime("MessagePack pack needs input."));
         }
@@ -22,7 +23,8 @@ pub(super) fn load(lua: &Lua, run: Rc<Run>) -> Result<Table> {
     })?;
     let unpack = lua.create_function(|lua, arguments: Table| {
         let bytes = arguments.raw_get::<LuaString>(1)?.as_bytes();
-        let (mut input, mut results) = (&bytes[..], Results::new(lua)?);
+        let mut input = &bytes[..];
+        let mut results = Results::new(lua)?;
         while !input.is_empty() {
             results.push(unpack(lua, &mut input, 0)?)?;
         }
@@ -39,7 +41,8 @@ fn unpack_limit(lua: &Lua, arguments: Table) -> Result<Table> {
     let (limit, offset): (usize, Option<usize>) = (arguments.raw_get(2)?, arguments.raw_get(3)?);
     let input = bytes.get(offset.unwrap_or(0)..);
     let mut input = input.ok_or(Error::runtime("Start offset greater than input length."))?;
-    let (mut results, mut count) = (Results::new(lua)?, 0);
+    let mut results = Results::new(lua)?;
+    let mut count = 0;
     results.push(Value::Nil)?;
     while count < limit && !input.is_empty() {
         results.push(unpack(lua, &mut input, 0)?)?;

@@ -26,7 +26,8 @@ pub(super) fn load(lua: &Lua, run: &Rc<Run>) -> Result<Table> {
     let [finding, matching, stepping, replacing] = std::array::from_fn(|_| run.clone());
 
     let find = lua.create_function(move |lua, (subject, pattern, start, plain): Search| {
-        let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
+        let subject = subject.as_bytes();
+        let pattern = pattern.as_bytes();
         let start = offset_of(start, subject.len());
         let mut matcher = Matcher::new(&finding, &subject, &pattern);
 
@@ -43,7 +44,8 @@ pub(super) fn load(lua: &Lua, run: &Rc<Run>) -> Result<Table> {
     })?;
 
     let first_match = lua.create_function(move |lua, (subject, pattern, start, _): Search| {
-        let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
+        let subject = subject.as_bytes();
+        let pattern = pattern.as_bytes();
         let mut matcher = Matcher::new(&matching, &subject, &pattern);
         match matcher.search(offset_of(start, subject.len()), true)? {
             Some(found) => matcher.results(lua, &[], Some(found)),
@@ -54,7 +56,8 @@ pub(super) fn load(lua: &Lua, run: &Rc<Run>) -> Result<Table> {
     // Returns the offsets at which a match starts and ends and its captures, or nothing.
     let next_match = lua.create_function(
         move |lua, (subject, pattern, start, may_anchor, only_first): Step| {
-            let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
+            let subject = subject.as_bytes();
+            let pattern = pattern.as_bytes();
             let mut matcher = Matcher::new(&stepping, &subject, &pattern);
             let found = matcher.search(start, may_anchor)?;
             if only_first {
@@ -76,7 +79,8 @@ pub(super) fn load(lua: &Lua, run: &Rc<Run>) -> Result<Table> {
                 LuaString,
                 Option<f64>,
             )| {
-                let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
+                let subject = subject.as_bytes();
+                let pattern = pattern.as_bytes();
                 let mut matcher = Matcher::new(&replacing, &subject, &pattern);
                 let limit = limit.map_or(usize::MAX, |limit| limit as usize);
                 let (result, count) = matcher.replace(&with.as_bytes(), limit)?;
@@ -222,7 +226,8 @@ impl<'a> Matcher<'a> {
         quantifier: u8,
         depth: usize,
     ) -> Result<Option<usize>> {
-        let (mut at, rest) = (start, class.end + 1);
+        let mut at = start;
+        let rest = class.end + 1;
         if quantifier == b'-' {
             loop {
                 let end = self.match_from(at, rest, depth + 1)?;
@@ -339,7 +344,10 @@ impl<'a> Matcher<'a> {
     /// Replaces up to `limit` matches with a template, and returns the result and their number.
     fn replace(&mut self, template: &[u8], limit: usize) -> Result<(Vec<u8>, usize)> {
         let limit = if self.pattern.starts_with(b"^") { limit.min(1) } else { limit };
-        let (mut result, mut count, mut copied, mut from) = (Vec::new(), 0, 0, 0);
+        let mut result = Vec::new();
+        let mut count = 0;
+        let mut copied = 0;
+        let mut from = 0;
         while count < limit
             && let Some(found) = self.search(from, true)?
         {

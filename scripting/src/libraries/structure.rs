@@ -50,8 +50,10 @@ fn parse(format: &LuaString) -> Result<Vec<Field>> {
     if bytes.len() > FORMAT_LEN_MAX {
         return Err(Error::runtime("format too long"));
     }
-    let (mut rest, mut fields) = (&bytes[..], Vec::new());
-    let (mut is_big_endian, mut alignment_max) = (false, 1);
+    let mut rest = &bytes[..];
+    let mut fields = Vec::new();
+    let mut is_big_endian = false;
+    let mut alignment_max = 1;
     while let Some(&option) = rest.split_off_first() {
         let sign = if option.is_ascii_lowercase() { Kind::Signed } else { Kind::Unsigned };
         let (kind, size) = match option {
@@ -96,7 +98,8 @@ fn take_count(format: &mut &[u8], default: usize) -> Result<usize> {
 }
 
 fn pack(lua: &Lua, arguments: Table) -> Result<Table> {
-    let (mut out, mut position) = (Vec::new(), 1);
+    let mut out = Vec::new();
+    let mut position = 1;
     for field in parse(&arguments.raw_get(1)?)? {
         out.resize(out.len().next_multiple_of(field.alignment), 0);
         position += usize::from(field.kind != Kind::Padding);
@@ -166,9 +169,10 @@ fn unpack(lua: &Lua, arguments: Table) -> Result<Table> {
 
 fn unpack_number(field: Field, bytes: &[u8]) -> f64 {
     let append = |bits: u64, byte: &u8| bits << 8 | u64::from(*byte);
-    let bits = match field.is_big_endian {
-        true => bytes.iter().fold(0, append),
-        false => bytes.iter().rev().fold(0, append),
+    let bits = if field.is_big_endian {
+        bytes.iter().fold(0, append)
+    } else {
+        bytes.iter().rev().fold(0, append)
     };
     let unused_bits = 64 - 8 * field.size;
     match (field.kind, field.size) {

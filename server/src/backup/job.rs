@@ -183,7 +183,8 @@ impl Task {
             Arc::new(Task { progress: Progress::default(), state: Mutex::default(), polled });
         let running = task.clone();
         let thread = std::thread::Builder::new().name("backup".into()).spawn(move || {
-            let (group, url) = (GroupId(poll.group), &poll.url);
+            let group = GroupId(poll.group);
+            let url = &poll.url;
             let error = running.run(&backups, group, url).err().map(|error| error.to_string());
             if error.is_some() {
                 // Scripts that use `BGSAVE` look for the failure in `INFO`.

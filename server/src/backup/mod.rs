@@ -54,7 +54,8 @@ impl Message {
 /// Returns the status of the group that is furthest behind, or `None` without `backup-to`.
 pub fn status(backups: &Backups) -> Option<Status> {
     configured_url(backups)?;
-    let (groups, known) = (groups(backups), lock(&backups.groups));
+    let groups = groups(backups);
+    let known = lock(&backups.groups);
     let all: Vec<Status> =
         groups.iter().map(|id| known.get(id).cloned().unwrap_or_default()).collect();
     Some(Status {
@@ -101,7 +102,8 @@ fn groups(backups: &Backups) -> Vec<GroupId> {
 
 /// Returns the nodes that can back up a group, starting with the responsible one.
 fn candidates(node: &Node, group: GroupId) -> Vec<NodeId> {
-    let (map, liveness) = (node.map(), node.liveness());
+    let map = node.map();
+    let liveness = node.liveness();
     let plan = map.as_ref().and_then(|map| map.groups.get(&group));
     let copies = plan.iter().flat_map(|plan| &plan.replicas).filter(|it| !it.is_witness);
 
@@ -180,7 +182,8 @@ fn back_up(
 
     let created = archiver.backup(progress).inspect(|created| {
         if configured_url(backups).as_deref() == Some(url) {
-            let (group, name) = (archiver.archive().group().0, created.backup.name());
+            let group = archiver.archive().group().0;
+            let name = created.backup.name();
             let problem = lock(&backups.incomplete).clone();
             if problem.is_none() {
                 backups.core.events.emit(Event::BackupCompleted { group, name });
@@ -202,7 +205,8 @@ fn prune(backups: &Backups, shared: &SharedArchiver, archiver: &Archiver) {
     let needs_spare = keep == 1 && !have_others_caught_up(backups, archiver);
     shared.has_spare_backup.store(needs_spare, Ordering::Relaxed);
 
-    let (archive, group) = (archiver.archive(), archiver.archive().group().0);
+    let archive = archiver.archive();
+    let group = archiver.archive().group().0;
     match archive.prune(keep + usize::from(needs_spare), false, &Progress::default()) {
         // The next backup prunes again.
         Ok(_) | Err(Error::Busy { .. }) => {}
@@ -213,7 +217,8 @@ fn prune(backups: &Backups, shared: &SharedArchiver, archiver: &Archiver) {
 /// Returns whether all other groups are archived up to the newest backup of `archiver`.
 fn have_others_caught_up(backups: &Backups, archiver: &Archiver) -> bool {
     let Some((backup_ms, _)) = archiver.times_ms() else { return false };
-    let (groups, known) = (groups(backups), lock(&backups.groups));
+    let groups = groups(backups);
+    let known = lock(&backups.groups);
     let mut others = groups.iter().filter(|group| **group != archiver.archive().group());
     others.all(|group| known.get(group).is_some_and(|it| it.last_archive_ms >= backup_ms))
 }
@@ -261,7 +266,8 @@ fn record(
     }
 
     if let Some(from) = from {
-        let (now, mut reporters) = (Instant::now(), lock(&backups.reporters));
+        let now = Instant::now();
+        let mut reporters = lock(&backups.reporters);
         if reporters.entry(group).or_insert_with(|| Reporters::new(now)).note(from, &report, now) {
             lock(&backups.archived).insert(group, now);
         }

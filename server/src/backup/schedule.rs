@@ -84,7 +84,8 @@ fn is_due(backups: &Backups, group: GroupId, worker: Option<&Worker>) -> bool {
     let candidates = candidates(node, group);
     let Some(rank) = candidates.iter().position(|id| *id == node.id()) else { return false };
 
-    let (now, mut reporters) = (Instant::now(), lock(&backups.reporters));
+    let now = Instant::now();
+    let mut reporters = lock(&backups.reporters);
     let reporters = reporters.entry(group).or_insert_with(|| Reporters::new(now));
     reporters.is_due(&candidates[..rank], worker.map(|worker| worker.started), now)
 }
@@ -111,8 +112,10 @@ pub(crate) fn stop(backups: &Backups) {
 }
 
 fn start(backups: &Arc<Backups>, store: &Arc<Store>, url: &str) -> Worker {
-    let ((stop, stopped), progress) = (mpsc::channel(), Arc::<Progress>::default());
-    let (archiver, started) = (Arc::<SharedArchiver>::default(), Instant::now());
+    let (stop, stopped) = mpsc::channel();
+    let progress = Arc::<Progress>::default();
+    let archiver = Arc::<SharedArchiver>::default();
+    let started = Instant::now();
     let schedule = Schedule {
         backups: backups.clone(),
         group: store.id(),
@@ -126,7 +129,8 @@ fn start(backups: &Arc<Backups>, store: &Arc<Store>, url: &str) -> Worker {
     let thread = std::thread::Builder::new().name("backup".into());
     // If no thread can be started, the next review tries again.
     let thread = thread.spawn(move || schedule.run(&stopped)).ok();
-    let (url, store) = (url.into(), Arc::downgrade(store));
+    let url = url.into();
+    let store = Arc::downgrade(store);
     Worker {
         url,
         store,

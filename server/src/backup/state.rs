@@ -93,7 +93,8 @@ impl Reporters {
     /// work. One that reports no time is taking a backup, and an error has its own alert.
     /// Returns whether the node has archived since its last report.
     pub(crate) fn note(&mut self, node: NodeId, report: &Status, now: Instant) -> bool {
-        let (time_ms, known) = (report.last_archive_ms, self.archived.get(&node));
+        let time_ms = report.last_archive_ms;
+        let known = self.archived.get(&node);
         let has_archived = time_ms != 0 && known.is_none_or(|(known_ms, _)| *known_ms != time_ms);
         if has_archived {
             self.archived.insert(node, (time_ms, now));

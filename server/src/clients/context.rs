@@ -163,7 +163,8 @@ pub(crate) struct Audience<'a> {
 
 impl<'a> Audience<'a> {
     pub(crate) fn of(connection: &'a Context<'_>) -> Self {
-        let (core, route) = (connection.core, &connection.state.route);
+        let core = connection.core;
+        let route = &connection.state.route;
         let is_forwarded = connection.state.proxy.is_some();
         Self {
             core,

@@ -41,7 +41,8 @@ fn send(node: &Node, message: &[u8], includes_own: bool) {
 
 /// Starts to deliver the messages that arrive from other nodes.
 pub(crate) fn listen(core: &Arc<Core>, node: &Node) {
-    let (core, newest) = (Arc::downgrade(core), Mutex::new(BTreeMap::new()));
+    let core = Arc::downgrade(core);
+    let newest = Mutex::new(BTreeMap::new());
     node.serve(service::PUBSUB, move |_, message| {
         if let Some((core, (position, database, channel, payload))) =
             core.upgrade().zip(decode(&message))
@@ -63,7 +64,9 @@ fn is_new(newest: &mut BTreeMap<u64, Position>, position: Position) -> bool {
 
 /// Returns the outlet through which a replica of a sharded database publishes.
 pub(crate) fn outlet(core: Weak<Core>, store: &Arc<Store>) -> Outlet {
-    let (group, database, store) = (store.id(), store.database().to_owned(), Arc::downgrade(store));
+    let group = store.id();
+    let database = store.database().to_owned();
+    let store = Arc::downgrade(store);
     let replica = store.clone();
     let publish = move |index: Index, number: u64, channel: &[u8], payload: &[u8]| {
         let core = core.upgrade();

@@ -87,7 +87,8 @@ fn parse_toml(path: &Path, text: &str) -> Result<Vec<Assignment>> {
             DeValue::Array(items) => items.iter().map(text_of).collect::<Result<Vec<_>>>()?,
             _ => vec![text_of(value)?],
         };
-        let (name, line) = (name.get_ref().replace('_', "-"), line_of(text, at));
+        let name = name.get_ref().replace('_', "-");
+        let line = line_of(text, at);
         // TOML cannot repeat a key, so each item of these arrays is its own assignment.
         if !matches!(name.as_str(), "include" | "user" | "rename-command") {
             values = vec![values.join(" ")];

@@ -469,7 +469,8 @@ impl Config {
     pub fn invalid(&self, name: &str, reason: impl Into<String>) -> ConfigError {
         let setting = find(name).expect("the setting is in the table");
         let value = if matches!(setting.kind, Kind::Secret) { "" } else { self.get(name) };
-        let (value, origin) = (value.to_owned(), self.texts[name].1.clone());
+        let value = value.to_owned();
+        let origin = self.texts[name].1.clone();
         ConfigError::Invalid { name: setting.name, value, expected: reason.into(), origin }
     }
 

@@ -13,9 +13,10 @@ pub struct Target {
 
 impl fmt::Display for Target {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.host.contains(':') {
-            true => write!(out, "[{}]:{}", self.host, self.port),
-            false => write!(out, "{}:{}", self.host, self.port),
+        if self.host.contains(':') {
+            write!(out, "[{}]:{}", self.host, self.port)
+        } else {
+            write!(out, "{}:{}", self.host, self.port)
         }
     }
 }
@@ -24,7 +25,8 @@ impl Target {
     /// Parses `host port`.
     pub fn parse(text: &str) -> Option<Target> {
         let mut words = text.split_whitespace();
-        let (host, port) = (words.next()?, words.next()?);
+        let host = words.next()?;
+        let port = words.next()?;
         let port = port.parse().ok().filter(|port| *port > 0)?;
         let is_whole = words.next().is_none() && host.len() <= 253;
         is_whole.then(|| Target { host: host.to_owned(), port })

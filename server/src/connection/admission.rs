@@ -43,7 +43,8 @@ pub(super) fn admit(
     command.check_shape(args)?;
     let Handler::Write { check, .. } = command.handler else { return Ok(()) };
     // A write batch has a size limit. A key may be written twice, once for its expiry.
-    let (mut len, mut len_max) = (0, 0);
+    let mut len = 0;
+    let mut len_max = 0;
     for argument in args.from(1) {
         len += argument.len() + OPERATION_LEN;
         len_max = len_max.max(argument.len());

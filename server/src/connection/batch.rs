@@ -161,7 +161,8 @@ impl Batch {
     /// Replaces the command in the first request.
     pub(super) fn replace_first_command(&mut self, command: Args<'_>) {
         let (envelope, user) = self.with_first(|envelope, args| (envelope, args.at(1).to_vec()));
-        let (start, header) = (self.requests.len(), self.first_header());
+        let start = self.requests.len();
+        let header = self.first_header();
         let arguments = [&user[..]].into_iter().chain(command.from(0));
         request::encode(&mut self.requests, &header, envelope, arguments);
         self.items[0].bytes = start..self.requests.len();

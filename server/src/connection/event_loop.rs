@@ -163,7 +163,8 @@ impl EventLoop {
         inbox: Arc<Inbox>,
         completion_fd: Option<OwnedFd>,
     ) -> std::io::Result<()> {
-        let (parking, mailbox) = (server.clone(), inbox.mailbox.clone());
+        let parking = server.clone();
+        let mailbox = inbox.mailbox.clone();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .on_thread_park(move || flush_if_requested(&parking, &mailbox))
@@ -174,7 +175,8 @@ impl EventLoop {
         };
         let connections = RefCell::new(HashMap::new());
         let event_loop = Rc::new(EventLoop { server, inbox, connections, completion_fd });
-        let (busy, tasks) = (event_loop.clone(), LocalSet::new());
+        let busy = event_loop.clone();
+        let tasks = LocalSet::new();
         let mut serving = std::pin::pin!(tasks.run_until(event_loop.serve()));
         let mut turns = 0_u32;
         // A thread that is always busy never parks, so it must also flush between turns.
@@ -265,7 +267,8 @@ impl EventLoop {
         let task = Task { slot: slot.clone(), client: client.clone(), abort: None };
         self.connections.borrow_mut().insert(client.id, task);
         let registration = Registration { event_loop: self.clone(), id: client.id };
-        let (server, mailbox) = (self.server.clone(), self.inbox.mailbox.clone());
+        let server = self.server.clone();
+        let mailbox = self.inbox.mailbox.clone();
         let handle = tokio::task::spawn_local({
             let client = client.clone();
             async move {

@@ -110,9 +110,11 @@ impl Connection {
     /// read, so both sides would otherwise deadlock.
     async fn send_while_reading(&mut self) -> std::io::Result<()> {
         let stalled = self.server.stall_timeout();
-        let (mut sent, mut has_ended) = (0, !self.state.login.is_authenticated());
+        let mut sent = 0;
+        let mut has_ended = !self.state.login.is_authenticated();
         // A client that sends occasionally but never reads also counts as stalled.
-        let (mut moved, mut deadline) = (0, Instant::now() + stalled);
+        let mut moved = 0;
+        let mut deadline = Instant::now() + stalled;
         let mut share = self.server.client_memory.share();
         let mut progress = (0, Instant::now());
         while sent < self.output.len() || self.stream.needs_flush() {
@@ -162,7 +164,9 @@ impl Connection {
         if reads {
             self.input.make_room();
         }
-        let (stream, unsent, input) = (&mut self.stream, &self.output[sent..], self.input.buffer());
+        let stream = &mut self.stream;
+        let unsent = &self.output[sent..];
+        let input = self.input.buffer();
         std::future::poll_fn(|context| {
             let writer = Pin::new(&mut *stream);
             let written = match unsent {
@@ -334,7 +338,8 @@ impl Connection {
             return self.receive_or_message().await;
         }
 
-        let (mut share, began) = (self.server.client_memory.share(), Instant::now());
+        let mut share = self.server.client_memory.share();
+        let began = Instant::now();
         share.set(len);
         while !share.must_leave(began.elapsed() < SILENCE_MAX) {
             let received = tokio::time::timeout(POLL_INTERVAL, self.receive_or_message());

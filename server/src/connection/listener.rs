@@ -111,7 +111,8 @@ fn listen_on_tcp(config: &Config, tls: Option<&ClientTls>) -> Result<Vec<Listene
     let mut listeners: Vec<Listener> = Vec::new();
     let mut free_port = 0;
     for endpoint in addresses::endpoints(config)? {
-        let (mut address, is_any_port) = (endpoint.address, endpoint.address.port() == 0);
+        let mut address = endpoint.address;
+        let is_any_port = endpoint.address.port() == 0;
         if is_any_port {
             address.set_port(free_port);
         }

@@ -189,7 +189,8 @@ impl Connection {
         client.is_tls.store(stream.is_tls(), Ordering::Relaxed);
         state.proxy = is_on(server.config().forward_port).then(Box::default);
         state.is_sentinel = is_on(server.config().sentinel_port);
-        let (in_flight, permits) = (server.in_flight.clone(), server.permits());
+        let in_flight = server.in_flight.clone();
+        let permits = server.permits();
         Self {
             gate: Gate::new(server.overload.clone(), client.id),
             proposer: Proposer::new(in_flight, permits, mailbox, slot.clone(), client.id),
@@ -256,7 +257,8 @@ impl Connection {
         self.reads.set_clock(self.state.route.now_ms());
         self.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
 
-        let (mut stays_open, mut requests) = (self.take_messages(), 0);
+        let mut stays_open = self.take_messages();
+        let mut requests = 0;
         while stays_open {
             if self.output.len() > OUTPUT_LEN_MAX && self.send_in_between().await.is_err() {
                 return false;
@@ -265,12 +267,13 @@ impl Connection {
             if self.input.pending_len() > 0 {
                 self.state.login.refresh(&self.server.users, &self.client);
             }
-            let limits = match self.state.login.is_authenticated() {
-                true => Limits {
+            let limits = if self.state.login.is_authenticated() {
+                Limits {
                     bulk_len_max: self.server.live.bulk_len_max.load(Ordering::Relaxed),
                     ..Limits::AFTER_AUTH
-                },
-                false => Limits::BEFORE_AUTH,
+                }
+            } else {
+                Limits::BEFORE_AUTH
             };
             let len = match self.input.parse(&limits) {
                 Ok(Parsed::Incomplete) => break,
@@ -568,7 +571,8 @@ impl Connection {
                 () => self.refuse(&admission::unknown_command(args)),
             });
         };
-        let (command, login) = (id.command(), &self.state.login);
+        let command = id.command();
+        let login = &self.state.login;
         let permitted = admission::admit(command, args, &self.state).and_then(|()| {
             let deny = |denied| login.deny(denied, &self.server.users, &self.client);
             login
@@ -632,9 +636,12 @@ impl Connection {
             // An operator must be able to stop a node that finds no cluster, or to found one on it.
             && command.name != "shutdown"
             && !(command.name == "member" && self.input.args().is(1, "init"));
-        must_wait.then(|| match self.state.route.may_wait(&self.server) {
-            true => Step::Wait,
-            false => self.reject(id, admission::NO_USERS),
+        must_wait.then(|| {
+            if self.state.route.may_wait(&self.server) {
+                Step::Wait
+            } else {
+                self.reject(id, admission::NO_USERS)
+            }
         })
     }
 
@@ -715,9 +722,12 @@ impl Connection {
     /// Executes a connection or administration command.
     fn execute(&mut self, id: CommandId) -> Step {
         let command = id.command();
-        let (before, mode, started) = (self.output.len(), self.state.reply_mode, Instant::now());
+        let before = self.output.len();
+        let mode = self.state.reply_mode;
+        let started = Instant::now();
         let args = self.input.args();
-        let (server, state) = (&self.server, &mut self.state);
+        let server = &self.server;
+        let state = &mut self.state;
         let mut reply = Reply::new(&mut self.output, state.protocol);
         let mut context = Context { core: &server.core, client: &self.client, state };
         let done = dispatch::execute(server, id, &mut context, args, &mut reply);
@@ -754,7 +764,8 @@ impl Connection {
             None | Some(Ok(())) => {}
         }
 
-        let (before, started) = (self.output.len(), Instant::now());
+        let before = self.output.len();
+        let started = Instant::now();
         let outcome = blocking.is_none().then(|| {
             let seed = self.randomness.draw();
             self.reads.execute(&self.state, handler, args, is_single, seed, &mut self.output)
@@ -842,9 +853,10 @@ impl Connection {
         (before, started): (usize, Instant),
         lookups: Lookups,
     ) -> Option<T> {
-        let (done, elapsed) =
-            (done.map_err(|it| session::into_error(&self.server, it)), started.elapsed());
-        let (args, error) = (self.input.args(), done.as_ref().err());
+        let done = done.map_err(|it| session::into_error(&self.server, it));
+        let elapsed = started.elapsed();
+        let args = self.input.args();
+        let error = done.as_ref().err();
         let sender = Sender::Client(self.client.id);
         self.server.record(&Executed { place: id.index(), args, sender, elapsed, lookups, error });
         if let Some(error) = error {

@@ -85,7 +85,8 @@ impl Connection {
         let database = u16::try_from(self.state.database).expect("there are 16 databases");
         let header =
             EntryHeader { database, slot, seed, ..EntryHeader::of_kind(EntryKind::COMMAND) };
-        let (client, tracker) = (self.client.id, self.state.tracking_token());
+        let client = self.client.id;
+        let tracker = self.state.tracking_token();
         let is_proxied = self.state.is_proxied && self.state.route.is_sharded();
         (header, Envelope { opcode, is_brief, is_proxied, client, ticket: 0, tracker })
     }
@@ -236,7 +237,8 @@ impl Connection {
         {
             return self.fail_first(&text);
         }
-        let (command, database) = (self.batch.first_command(), self.batch.first_header().database);
+        let command = self.batch.first_command();
+        let database = self.batch.first_header().database;
         let reply = self.read_together(&[(database.into(), command.args())], false).await.replies;
         self.batch.answer(1, &reply, &mut self.output);
     }
@@ -309,7 +311,8 @@ impl Connection {
         let mut full_refusals = 0;
         loop {
             let wait = may_block.then(|| blocking::begin_wait(self));
-            let (group, protocol) = (self.state.route.store().group(), self.state.protocol);
+            let group = self.state.route.store().group();
+            let protocol = self.state.protocol;
             let completion =
                 self.proposer.propose(group, &mut self.batch, protocol, began, timeout).await;
 

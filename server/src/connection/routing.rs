@@ -55,7 +55,8 @@ impl Connection {
         let command = id.command();
         let args = self.input.args();
         let is_collecting = self.is_collecting();
-        let (route, in_transaction) = (&self.state.route, self.state.session.in_transaction());
+        let route = &self.state.route;
+        let in_transaction = self.state.session.in_transaction();
         // A proxy wraps these commands in `INSLOT`, unless it took the database for unsharded.
         let needs_all_groups = || spans_slots(command) || command.changes_functions(args);
         if self.state.is_proxied && route.is_sharded() && needs_all_groups() {
@@ -64,9 +65,10 @@ impl Connection {
 
         let is_broadcast = command.has(Trait::Publishes) && !command.has(Trait::ShardChannels);
         let is_wide = route.is_sharded() && (spans_slots(command) || is_broadcast);
-        let complete = match is_wide && spans_slots(command) {
-            true => route.check_all(&self.server, command.is_write()),
-            false => Ok(()),
+        let complete = if is_wide && spans_slots(command) {
+            route.check_all(&self.server, command.is_write())
+        } else {
+            Ok(())
         };
         if is_wide && !in_transaction && complete.is_ok() {
             let everywhere = Next::Everywhere(OwnedArgs::new(args.from(0)));
@@ -122,15 +124,17 @@ impl Connection {
     }
 
     fn target(&self, command: &Command, args: Args<'_>) -> Result<Target, Miss> {
-        let (route, session) = (&self.state.route, &self.state.session);
+        let route = &self.state.route;
+        let session = &self.state.session;
         let is_data = command.has_data();
         if !route.is_sharded() {
             let needs_store =
                 is_data || command.has(Trait::Subscribes) || command.has(Trait::Unsubscribes);
             let slot = slot_of_command(command, args).ok().flatten().unwrap_or(0);
-            return Ok(match needs_store || command.has(Trait::Watches) {
-                true => Target::Slot(slot, Need::Replica),
-                false => Target::Current,
+            return Ok(if needs_store || command.has(Trait::Watches) {
+                Target::Slot(slot, Need::Replica)
+            } else {
+                Target::Current
             });
         }
         if command.has(Trait::UnshardedOnly) {
@@ -217,7 +221,8 @@ impl Connection {
     /// Waits until this node's state is recent enough for all reads received so far.
     pub(super) async fn confirm_read(&self) -> Result<(), String> {
         let store = self.state.route.get().ok_or(NO_REPLICA)?;
-        let (group, mut error) = (store.group(), None);
+        let group = store.group();
+        let mut error = None;
         let confirmed = async {
             loop {
                 match group.confirm_read().await {
@@ -244,9 +249,10 @@ impl Connection {
     /// Whether a read needs no confirmation. After `READONLY`, a state of bounded age is enough.
     pub(super) fn is_readable(&self) -> bool {
         // A value that is older than a watch would defeat it.
-        let max_age_us = match self.state.reads_stale && !self.state.session.is_watching() {
-            true => self.server.live.stale_read_max_us.load(Ordering::Relaxed),
-            false => 0,
+        let max_age_us = if self.state.reads_stale && !self.state.session.is_watching() {
+            self.server.live.stale_read_max_us.load(Ordering::Relaxed)
+        } else {
+            0
         };
         let max_age = Duration::from_micros(max_age_us);
         self.state.route.get().is_some_and(|store| store.group().is_readable(max_age))

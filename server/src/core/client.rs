@@ -160,7 +160,8 @@ impl Client {
             command = format!("{command}|{}", String::from_utf8_lossy(args.at(1)).to_lowercase());
             query_len = request_len(args);
         }
-        let (user, activity) = (identity.user_name(), self.activity());
+        let user = identity.user_name();
+        let activity = self.activity();
         let [channels, patterns, shards] = activity.subscriptions;
         let queued = activity.queued.map_or("-1".into(), |count| count.to_string());
         let unsent = self.unsent_len.load(Ordering::Relaxed);

@@ -247,8 +247,9 @@ impl Exporter<'_> {
     }
 
     async fn stream_changes(&mut self, mut sources: Vec<Source>) -> Result<(), Ended> {
-        let (mut requests, mut pause, mut pinged) =
-            (Requests::default(), PAUSE_MIN, Instant::now());
+        let mut requests = Requests::default();
+        let mut pause = PAUSE_MIN;
+        let mut pinged = Instant::now();
         while self.receive_for(pause, &mut requests).await? {
             let missing = std::mem::take(&mut requests.missing);
             // A receiver finds the marker only at the end of what it has received.

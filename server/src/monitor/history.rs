@@ -83,7 +83,8 @@ impl Totals {
             ..Totals::default()
         };
         for store in stores.all() {
-            let (log, durable) = (store.db().log(), store.db().durable().0);
+            let log = store.db().log();
+            let durable = store.db().durable().0;
             totals.syncs.add(&log.stats().sync_micros);
             if log.last().0 > durable && store.group().failure().is_none() {
                 totals.unsynced.push((store.id().0, durable));
@@ -111,7 +112,8 @@ impl History {
         }
         let elapsed_ms = (now.steady_ms - before.steady_ms).max(1);
         let rate = |now: u64, before| now.saturating_sub(before) * 1000 / elapsed_ms;
-        let (latency, syncs) = (now.latency.since(&before.latency), now.syncs.since(&before.syncs));
+        let latency = now.latency.since(&before.latency);
+        let syncs = now.syncs.since(&before.syncs);
         self.samples.push_back(Sample {
             time_s: now.time_s,
             commands_per_s: rate(now.commands, before.commands),

@@ -335,7 +335,8 @@ fn errorstats(core: &Core, out: &mut String) -> std::fmt::Result {
 /// Writes the fields that have no Redis equivalent.
 fn strandline(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     let core = audience.core;
-    let ((mode, cause), counters) = (monitor.mode(), &monitor.overload.counters);
+    let (mode, cause) = monitor.mode();
+    let counters = &monitor.overload.counters;
     write!(out, "service_mode:{}\r\nservice_mode_cause:{cause}\r\n", mode.name())?;
     for (name, counter) in
         [("delayed", &counters.delayed), ("limited", &counters.limited), ("shed", &counters.shed)]
@@ -343,7 +344,8 @@ fn strandline(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> st
         write!(out, "{name}_commands:{}\r\n", counter.load(Ordering::Relaxed))?;
     }
     let Some(store) = core.main_store() else { return Ok(()) };
-    let (engine, stores) = (store.db().stats().0, core.stores());
+    let engine = store.db().stats().0;
+    let stores = core.stores();
     let stopped = stores.iter().find_map(|store| store.group().failure());
     let stopped = stopped.unwrap_or("").replace(['\r', '\n'], " ");
     let all: Vec<_> = stores.iter().map(|store| store.db().stats()).collect();

@@ -122,7 +122,9 @@ async fn announce(monitor: Arc<Monitor>, mut events: Receiver<Record>) {
 /// Samples the node and reports its events. It never returns.
 async fn watch(monitor: &Arc<Monitor>) {
     let mut watcher = Watcher::new(Duration::from_millis(monitor.core.config().election_ms));
-    let (mut debounce, mut is_serving, mut reachable) = (mode::Debounce::default(), false, 1);
+    let mut debounce = mode::Debounce::default();
+    let mut is_serving = false;
+    let mut reachable = 1;
     let mut backlogs = Backlogs::default();
     let mut interval = tokio::time::interval(TICK);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -160,7 +162,8 @@ async fn watch(monitor: &Arc<Monitor>) {
 }
 
 fn report_mode(monitor: &Monitor, snapshot: &Snapshot, debounce: &mut mode::Debounce) {
-    let ((mode, cause), previous) = (mode::current(monitor, snapshot), snapshot.own().mode);
+    let (mode, cause) = mode::current(monitor, snapshot);
+    let previous = snapshot.own().mode;
     let node = snapshot.node_id;
     let event = |previous| Event::ModeChanged { node, mode, previous, cause: cause.into() };
     if debounce.is_due(previous, mode) {

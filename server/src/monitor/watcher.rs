@@ -120,7 +120,8 @@ impl Watcher {
 
     /// Reports corruption that was found and repaired between two ticks. The disk needs a check.
     fn new_repairs(&mut self, snapshot: &Snapshot) -> Vec<Event> {
-        let (node, mut events) = (snapshot.node_id, Vec::new());
+        let node = snapshot.node_id;
+        let mut events = Vec::new();
         for replica in &snapshot.own().replicas {
             if self.repairs.insert(replica.group, replica.repairs).unwrap_or(0) < replica.repairs {
                 let reason = "it is being restored from an intact copy".into();

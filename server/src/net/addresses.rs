@@ -46,7 +46,8 @@ fn bound_hosts(config: &Config, port: u16) -> Result<Vec<(SocketAddr, bool)>> {
 
 /// Returns the TCP addresses for clients, beginning with those of `port`.
 pub(crate) fn endpoints(config: &Config) -> Result<Vec<Endpoint>> {
-    let (plain, tls) = (config.port, config.tls_port);
+    let plain = config.port;
+    let tls = config.tls_port;
     // `port 0` is how Redis is restricted to TLS or to a Unix socket. Opening a random port instead
     // would bypass that restriction.
     let has_plain = plain != 0 || (tls == 0 && config.unixsocket.is_none());

@@ -140,7 +140,8 @@ impl Stream {
     /// returns their length. One read yields only one record, which would hide a backlog. The next
     /// read reports an error or the end of the stream.
     pub(crate) fn read_more_records(&mut self, input: &mut Vec<u8>) -> usize {
-        let (before, context) = (input.len(), &mut Context::from_waker(Waker::noop()));
+        let before = input.len();
+        let context = &mut Context::from_waker(Waker::noop());
         while self.is_tls()
             && input.len() < input.capacity()
             && matches!(pin!(self.read_buf(input)).poll(context), Poll::Ready(Ok(1..)))

@@ -35,7 +35,8 @@ impl Breakers {
     }
 
     pub(crate) fn record(&self, address: &str, is_tls: bool, has_succeeded: bool) {
-        let (mut failing, port) = (self.failing(), (address.to_owned(), is_tls));
+        let mut failing = self.failing();
+        let port = (address.to_owned(), is_tls);
         if has_succeeded {
             failing.remove(&port);
         } else {

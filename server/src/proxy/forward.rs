@@ -137,7 +137,8 @@ impl Request {
 
     pub(super) fn of(command: &Command, slot: u16, bytes: Vec<u8>) -> Self {
         let is_script = command.is_scripting();
-        let (is_read, is_watch) = (!command.is_write() && !is_script, command.has(Trait::Watches));
+        let is_read = !command.is_write() && !is_script;
+        let is_watch = command.has(Trait::Watches);
         Self { is_read, is_script, is_watch, ..Self::write(slot, bytes) }
     }
 
@@ -320,7 +321,8 @@ impl Forwarder {
     ) -> (Vec<Outcome>, Option<String>) {
         let mut outcomes = vec![Outcome::Final(Vec::new()); requests.len()];
         let mut pending: Vec<usize> = (0..requests.len()).collect();
-        let (mut redirects, mut deadline) = (BTreeMap::<u16, String>::new(), None);
+        let mut redirects = BTreeMap::<u16, String>::new();
+        let mut deadline = None;
         loop {
             let routing = cluster.routing();
             // A replica that has refused a request may be unable to serve any, so retries skip it.
@@ -424,14 +426,16 @@ impl Forwarder {
                 Err(outcome) => return (None, vec![outcome; requests.len()]),
             },
         };
-        let (core, is_blocking) = (cluster.core, requests.iter().any(|it| it.is_blocking));
+        let core = cluster.core;
+        let is_blocking = requests.iter().any(|it| it.is_blocking);
         // A running node answers within its own timeouts, unless the command blocks.
         let gives_up = |silence| {
             !is_blocking && silence > 2 * core.job_timeout()
                 || silence > core.write_timeout() && cluster.is_down(address)
         };
         let bytes = requests.iter().map(|request| &request.bytes[..]).collect::<Vec<_>>().concat();
-        let (counts, mut replies) = (requests.iter().map(|it| it.reply_count), Vec::new());
+        let counts = requests.iter().map(|it| it.reply_count);
+        let mut replies = Vec::new();
         let recall = async {
             if is_blocking { core.shutdown.leaving().await } else { std::future::pending().await }
         };
@@ -476,7 +480,8 @@ impl Forwarder {
         let mut replies = Vec::new();
         let connecting = async {
             let mut upstream = Upstream::new(dial(core, address, is_tls).await?);
-            let (bytes, counts) = (self.handshake.concat(), self.handshake.iter().map(|_| 1));
+            let bytes = self.handshake.concat();
+            let counts = self.handshake.iter().map(|_| 1);
             upstream
                 .exchange(
                     &bytes,

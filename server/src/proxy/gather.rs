@@ -179,7 +179,8 @@ impl Visitor<'_> {
         let wrapper = [b"inslot", number.as_bytes()];
         let bytes = encode(wrapper.into_iter().chain(words.iter().map(|word| &word[..])));
 
-        let (is_read, is_blocking) = (self.is_read, self.countdown.is_some());
+        let is_read = self.is_read;
+        let is_blocking = self.countdown.is_some();
         let request = Request { is_read, is_blocking, ..Request::write(slot, bytes) };
         let reply = self.forwarder.execute(self.cluster, &[&request]).await.remove(0);
         let visited = split_array(&reply).and_then(|parts| {
@@ -203,7 +204,9 @@ impl Visitor<'_> {
 
     /// Returns the replies of groups that together covered each slot exactly once.
     async fn visit_all(&mut self) -> Result<Vec<Vec<u8>>> {
-        let (mut replies, mut covered, mut restarts) = (Vec::new(), SlotSet::default(), 0);
+        let mut replies = Vec::new();
+        let mut covered = SlotSet::default();
+        let mut restarts = 0;
         let skipped = self.skipped_slots();
         while let Some(slot) = covered.union(&skipped).complement().iter().next() {
             let (reply, slots) = self.visit(slot).await.map_err(|refusal| {
@@ -305,7 +308,8 @@ pub(super) fn bulk(reply: &[u8]) -> Option<&[u8]> {
 
 /// Encodes an array of encoded elements.
 fn array<'a>(elements: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
-    let (elements, mut bytes) = (elements.collect::<Vec<_>>(), Vec::new());
+    let elements = elements.collect::<Vec<_>>();
+    let mut bytes = Vec::new();
     let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
     reply.array(elements.len());
     elements.into_iter().for_each(|element| reply.raw(element));

@@ -194,7 +194,8 @@ pub(super) fn slot_of_command(command: &Command, args: Args<'_>) -> Option<u16> 
 
 /// Encodes a request.
 pub(super) fn encode<'a>(words: impl IntoIterator<Item = &'a [u8], IntoIter: Clone>) -> Vec<u8> {
-    let (words, mut bytes) = (words.into_iter(), Vec::new());
+    let words = words.into_iter();
+    let mut bytes = Vec::new();
     let mut request = Reply::new(&mut bytes, Protocol::Resp2);
     request.array(words.clone().count());
     words.for_each(|word| request.bulk(word));

@@ -63,7 +63,8 @@ pub(crate) fn follow(
     if args.is(1, "hello") && args.len() == 4 {
         let db = store.db();
         let path = store.replication().path(&core.run_id);
-        let (first, last) = (db.log().first(), db.durable());
+        let first = db.log().first();
+        let last = db.durable();
         // Include the timeline of a primary that has written nothing yet, because `DISCARD` refers
         // to it.
         let known = last.max(Index(1));
@@ -114,7 +115,8 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(10);
 pub(crate) fn failover(
     args: Args<'_>,
 ) -> std::result::Result<(Option<Target>, Duration), CommandError> {
-    let (mut to, mut timeout) = (None, CATCH_UP_MAX);
+    let mut to = None;
+    let mut timeout = CATCH_UP_MAX;
     let mut at = 1;
     while at < args.len() {
         match args.len() - at {
@@ -191,7 +193,8 @@ fn seconds(time: Duration) -> u64 {
 /// Writes the `replication` section of `INFO`.
 pub(crate) fn info(store: &StandaloneStore, config: &Config, out: &mut String) -> std::fmt::Result {
     let replication = store.replication();
-    let (applied, last) = (store.db().applied(), store.db().log().last());
+    let applied = store.db().applied();
+    let last = store.db().log().last();
     match replication.follows() {
         None => write!(out, "role:master\r\n")?,
         Some(target) => {
@@ -215,21 +218,25 @@ pub(crate) fn info(store: &StandaloneStore, config: &Config, out: &mut String) -
     write!(out, "downstream:{}\r\n", addresses.join(","))?;
     let end = LogEnd::of(store.db());
     for (number, replica) in replicas.iter().enumerate() {
-        let (host, port, durable) = (&replica.host, replica.port, replica.durable);
+        let host = &replica.host;
+        let port = replica.port;
+        let durable = replica.durable;
         let lag = seconds(replica.heard.elapsed());
         let Lag { entries, bytes, time } = store.replicas().lag(durable, end);
         write!(out, "slave{number}:ip={host},port={port},state=online,offset={durable},")?;
         write!(out, "lag={lag},lag_entries={entries},lag_bytes={bytes},")?;
         write!(out, "lag_ms={}\r\n", time.as_millis())?;
     }
-    let state = match replication.catching_up.load(Ordering::Relaxed) {
-        true => "waiting-for-sync",
-        false => "no-failover",
+    let state = if replication.catching_up.load(Ordering::Relaxed) {
+        "waiting-for-sync"
+    } else {
+        "no-failover"
     };
     write!(out, "master_failover_state:{state}\r\n")?;
     let history = replication.history();
     let mut newest = history.list().iter().rev();
-    let (own, before) = (newest.next(), newest.next());
+    let own = newest.next();
+    let before = newest.next();
     let id = |id: Option<u128>| format!("{:040x}", id.unwrap_or(0));
     write!(out, "master_replid:{}\r\n", id(own.map(|own| own.id)))?;
     write!(out, "master_replid2:{}\r\n", id(before.map(|before| before.id)))?;

@@ -104,7 +104,8 @@ fn cycle(path: &[String], run_id: &str, target: &Target) -> Option<String> {
 /// Whether the node that has sent `hello` follows this one directly, and has all of its entries and
 /// no others.
 pub fn can_take_over(store: &StandaloneStore, run_id: &str, hello: &Hello) -> bool {
-    let (last, history) = (Index(store.db().log().last().0), store.replication().history());
+    let last = Index(store.db().log().last().0);
+    let history = store.replication().history();
     hello.path.get(1).is_some_and(|id| id == run_id)
         && hello.last == last
         && history.relation(last, &hello.history, hello.last) == Relation::Prefix
@@ -181,7 +182,8 @@ fn full_sync_failed(target: &Target, error: Error) -> Ended {
 /// Follows the assigned primary, whenever there is one, until the node stops.
 pub fn run(core: &Core, store: &StandaloneStore) {
     let replication = store.replication();
-    let (mut pause, mut epoch) = (Duration::ZERO, u64::MAX);
+    let mut pause = Duration::ZERO;
+    let mut epoch = u64::MAX;
     while let Some(assignment) = replication.wait_for_assignment() {
         if epoch != assignment.epoch {
             (epoch, pause) = (assignment.epoch, Duration::ZERO);
@@ -209,7 +211,8 @@ pub fn run(core: &Core, store: &StandaloneStore) {
 enum Never {}
 
 fn follow(core: &Core, store: &StandaloneStore, assignment: &Assignment) -> Result<Never, Ended> {
-    let (replication, db) = (store.replication(), store.db());
+    let replication = store.replication();
+    let db = store.db();
     let config = core.config().clone();
     let mut upstream = Upstream::connect(&config, &assignment.target, &assignment.password)?;
     let mut hello = upstream.hello(&core.run_id)?;
@@ -342,7 +345,8 @@ fn take_frame(
     frame: Frame<'_>,
     more: bool,
 ) -> Result<(), Ended> {
-    let (replication, db) = (store.replication(), store.db());
+    let replication = store.replication();
+    let db = store.db();
     let malformed = |reason| Ended::Link(upstream::Error::Malformed(reason));
     match frame {
         Frame::Heartbeat { durable } => replication.heard(assignment.epoch, durable),
@@ -438,7 +442,8 @@ fn receive_checkpoint(
     upstream: &mut Upstream,
     last: Index,
 ) -> Result<(Index, TimelineHistory), Ended> {
-    let (replication, db) = (store.replication(), store.db());
+    let replication = store.replication();
+    let db = store.db();
     let (disk, dir) = store.location();
     let node = format!("{:032x}", replication.node());
     upstream.ask(&["FOLLOW", "COPY", &frame::VERSION.to_string(), &node])?;

@@ -72,7 +72,8 @@ pub async fn change_role(
         if requester.is_closed() {
             return;
         }
-        let (before, password) = (store.replication().follows(), store.replication().password());
+        let before = store.replication().follows();
+        let password = store.replication().password();
         let done = match change {
             RoleChange::Lead => lead(&core, &store).await,
             RoleChange::TransferLeadership { to, timeout } => {
@@ -150,7 +151,8 @@ async fn follow(
     // The password of an earlier primary may also work for the new one.
     let password = if typed.is_empty() { replication.password() } else { typed };
     let (config, run_id) = (core.config().clone(), core.run_id.clone());
-    let (asked, given) = (target.clone(), password.clone());
+    let asked = target.clone();
+    let given = password.clone();
     let hello = blocking(move || Upstream::connect(&config, &asked, &given)?.hello(&run_id));
     let (hello, trouble) = match hello.await? {
         Ok(hello) => (Some(hello), None),
@@ -194,8 +196,11 @@ async fn block_writes_and_follow(
     password: &str,
 ) -> Result<(), String> {
     block_writes(core, store).await?;
-    let (on, run_id) = (store.clone(), core.run_id.clone());
-    let (target, hello, password) = (target.clone(), hello.cloned(), password.to_owned());
+    let on = store.clone();
+    let run_id = core.run_id.clone();
+    let target = target.clone();
+    let hello = hello.cloned();
+    let password = password.to_owned();
     blocking(move || {
         let timeline = |hello: &Hello| hello.history.at(hello.last).or(hello.history.newest());
         let discard_for =
@@ -246,7 +251,8 @@ async fn transfer_leadership(
         return Err("ERR FAILOVER is not valid when server is a replica.".into());
     }
     let (node, target) = choose(store, to).await?;
-    let (on, password) = (store.clone(), replica_password(&core.config()));
+    let on = store.clone();
+    let password = replica_password(&core.config());
     let next = target.clone();
     replication.catching_up.store(true, Ordering::Release);
     let caught_up = catch_up(core, store, node, &target, timeout, requester).await;
@@ -364,7 +370,8 @@ async fn catch_up(
 /// Promotes a replica. An error means that it has certainly not been promoted.
 async fn promote(core: &Core, store: &Arc<StandaloneStore>, target: Target) -> Result<(), String> {
     let (config, run_id) = (core.config().clone(), core.run_id.clone());
-    let (store, password) = (store.clone(), replica_password(&config));
+    let store = store.clone();
+    let password = replica_password(&config);
     blocking(move || {
         let mut replica =
             Upstream::connect(&config, &target, &password).map_err(|error| error.to_string())?;

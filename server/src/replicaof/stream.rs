@@ -127,7 +127,8 @@ impl Sender<'_, '_> {
             client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
             replicas.heard(client.id, durable)
         };
-        let (run_id, stalled) = (&self.socket.core.run_id, self.socket.core.stall_timeout());
+        let run_id = &self.socket.core.run_id;
+        let stalled = self.socket.core.stall_timeout();
         let (input, output) = tokio::io::split(&mut *self.socket.stream);
         tokio::select! {
             ended = send_entries(store, run_id, output, from, &feed, stalled) => ended,
@@ -195,7 +196,8 @@ impl Sender<'_, '_> {
 
 /// Pins a checkpoint, and retains the log after it for `node`, which will ask for that next.
 fn checkpoint_for(store: &StandaloneStore, node: u128) -> Checkpoint {
-    let (db, replicas) = (store.db(), store.replicas());
+    let db = store.db();
+    let replicas = store.replicas();
     loop {
         let checkpoint = db.checkpoint();
         let index = checkpoint.index();
@@ -219,7 +221,8 @@ async fn send_entries(
 ) -> Result<(), Ended> {
     let db = store.db();
     let mut reader = db.log().reader(Lsn(from.0));
-    let (mut bytes, mut sent_path) = (Vec::new(), String::new());
+    let mut bytes = Vec::new();
+    let mut sent_path = String::new();
     loop {
         let moved = store.group().progress();
         tokio::pin!(moved);

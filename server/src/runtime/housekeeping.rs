@@ -58,7 +58,8 @@ struct Writes {
 
 impl Writes {
     fn check(&mut self, db: &Db, log_bytes: u64) {
-        let (applied, flushed) = (db.applied(), db.flushed());
+        let applied = db.applied();
+        let flushed = db.flushed();
         if applied != self.applied {
             (self.applied, self.since) = (applied, Instant::now());
         } else if self.since.elapsed() > IDLE_FLUSH_AFTER {
@@ -154,7 +155,8 @@ impl Duties {
     /// Completes a failed save of the replication state, and scrubs its file whenever the store has
     /// scrubbed its own.
     fn check_replication_state(&mut self, store: &StandaloneStore) -> Result<()> {
-        let (replication, db) = (store.replication(), store.db());
+        let replication = store.replication();
+        let db = store.db();
         replication.settle()?;
 
         let passes = db.scrub_passes();
@@ -233,7 +235,8 @@ const FULL_SYNC_RETENTION_FACTOR: u64 = 4;
 /// Retains the log that replicas need, up to a limit and only while the disk has space. A replica
 /// that falls further behind gets a full sync. `is_short` remembers that the warning was logged.
 fn retain_log(store: &StandaloneStore, kept_max: u64, is_short: &mut bool) {
-    let (replicas, db) = (store.replicas(), store.db());
+    let replicas = store.replicas();
+    let db = store.db();
     replicas.sample(LogEnd::of(db));
     let Some(needed) = replicas.needed() else { return db.keep_from(None) };
     let stats = db.log().stats();

@@ -100,7 +100,8 @@ fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
 
 /// Keeps the server's users, hints and subscribers in step with the map.
 async fn follow_map(server: Weak<Server>, node: Node) {
-    let (mut maps, mut known) = (node.watch_map(), node.map());
+    let mut maps = node.watch_map();
+    let mut known = node.map();
     let mut interval = CATCH_UP_INTERVAL;
     loop {
         let _ = tokio::time::timeout(interval, maps.changed()).await;
@@ -146,7 +147,9 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
         redis.users = server.users.new_table();
         super::host::attach(&server, &redis, &database);
     }
-    let (redis, server, disk) = (Arc::new(redis), server.clone(), disk.clone());
+    let redis = Arc::new(redis);
+    let server = server.clone();
+    let disk = disk.clone();
     let machine = Box::new(RedisMachine::new(redis.clone()));
     let on_change = move |group: Option<&Group>| {
         let Some(server) = server.upgrade() else { return };
@@ -164,7 +167,8 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
             server.users.read_from(redis.clone());
         }
         let dir = server.config().dir.clone();
-        let (redis, database) = (redis.clone(), database.clone());
+        let redis = redis.clone();
+        let database = database.clone();
         let store = Store::new(group.clone(), redis, database, disk.clone(), dir);
         let store = Arc::new(store);
         if is_sharded {

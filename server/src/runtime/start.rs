@@ -257,7 +257,8 @@ impl RunningServer {
         }
         let inboxes: Vec<Arc<Inbox>> = (0..threads).map(|_| Arc::default()).collect();
         for (number, inbox) in inboxes.iter().enumerate() {
-            let (server, inbox) = (self.server.clone(), inbox.clone());
+            let server = self.server.clone();
+            let inbox = inbox.clone();
             let polled = server.standalone().filter(|_| number == 0);
             let completion_fd = polled.map_or(Ok(None), |store| store.group().completion_fd())?;
             let thread = std::thread::Builder::new().name(format!("connections-{number}"));
@@ -265,7 +266,8 @@ impl RunningServer {
         }
         for listener in listeners {
             self.listeners.push(listener.try_clone()?);
-            let (server, inboxes) = (self.server.clone(), inboxes.clone());
+            let server = self.server.clone();
+            let inboxes = inboxes.clone();
             let thread = std::thread::Builder::new().name("listener".into());
             self.serving.push(thread.spawn(move || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

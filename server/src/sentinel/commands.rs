@@ -143,8 +143,9 @@ pub(crate) fn info(audience: Audience<'_>, out: &mut String) -> std::fmt::Result
     for (number, master) in view.masters.iter().enumerate() {
         let status = if master.leader.is_some() { "ok" } else { "odown" };
         let address = master.leader.map_or("", |leader| &view.addresses[&leader]);
-        let (name, replicas, nodes) =
-            (&master.name, master.replicas().count(), view.map.nodes.len());
+        let name = &master.name;
+        let replicas = master.replicas().count();
+        let nodes = view.map.nodes.len();
         write!(out, "master{number}:name={name},status={status},address={address},")?;
         write!(out, "slaves={replicas},sentinels={nodes}\r\n")?;
     }
@@ -236,9 +237,10 @@ impl View {
     fn check_quorum(&self, master: &Master) -> Result<String, String> {
         let usable = master.voters.iter().filter(|node| self.health(**node) == Health::Up).count();
         let needed = master.quorum();
-        match usable >= needed {
-            true => Ok(format!("OK {usable} usable Sentinels. An election needs {needed}")),
-            false => Err(format!("NOQUORUM {usable} usable Sentinels. An election needs {needed}")),
+        if usable >= needed {
+            Ok(format!("OK {usable} usable Sentinels. An election needs {needed}"))
+        } else {
+            Err(format!("NOQUORUM {usable} usable Sentinels. An election needs {needed}"))
         }
     }
 }

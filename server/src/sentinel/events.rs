@@ -31,7 +31,8 @@ struct Announced {
 /// Runs until the server is dropped.
 pub(super) async fn publish(core: Weak<Core>) {
     // Clients with and without TLS are told of different ports.
-    let (mut plain, mut tls) = (BTreeMap::new(), BTreeMap::new());
+    let mut plain = BTreeMap::new();
+    let mut tls = BTreeMap::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
         let Some(core) = core.upgrade() else { return };
@@ -89,7 +90,8 @@ impl Announced {
 
     /// Names a node in the form that Sentinel's messages use.
     fn describe(&self, view: &View, master: &Master, node: NodeId) -> String {
-        let (name, address) = (&master.name, spaced_address(view, node));
+        let name = &master.name;
+        let address = spaced_address(view, node);
         match &self.leader {
             Some((leader, at)) if *leader != node => {
                 format!("slave {} {address} @ {name} {at}", view.addresses[&node])

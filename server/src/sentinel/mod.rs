@@ -65,16 +65,18 @@ impl View {
     /// Returns `None` on a standalone server, until the cluster has formed, and on a removed node.
     fn of(core: &Core, is_tls: bool) -> Option<Self> {
         let node = core.node()?;
-        let (map, liveness) = (node.map()?, node.liveness());
+        let map = node.map()?;
+        let liveness = node.liveness();
         map.nodes.get(&node.id())?;
         let unsharded = map.groups.iter().filter(|(_, plan)| {
             map.databases.get(&plan.database).is_some_and(|database| !database.is_sharded)
         });
         let masters = unsharded.map(|(group, plan)| {
             let is_default = plan.database == DEFAULT_DATABASE;
-            let name = match is_default {
-                true => core.config().sentinel_name.clone(),
-                false => plan.database.clone(),
+            let name = if is_default {
+                core.config().sentinel_name.clone()
+            } else {
+                plan.database.clone()
             };
             let (leader, term) = leader_of(node, &liveness, *group);
             let placed =

@@ -90,9 +90,10 @@ impl IoBudget {
         }
 
         let (since, before) = timeline.samples[0];
-        let (end, factor) = match is_urgent {
-            true => (&mut timeline.urgent_end, URGENT_PAUSE_FACTOR),
-            false => (&mut timeline.end, PAUSE_FACTOR),
+        let (end, factor) = if is_urgent {
+            (&mut timeline.urgent_end, URGENT_PAUSE_FACTOR)
+        } else {
+            (&mut timeline.end, PAUSE_FACTOR)
         };
         if committed == before {
             *end = now;

@@ -68,7 +68,8 @@ impl Shared {
                 self.wait_for_writes()?;
                 continue;
             }
-            let (write, rewrites) = (core.seal_active(), core.counters().rewrites);
+            let write = core.seal_active();
+            let rewrites = core.counters().rewrites;
             drop(state);
             let Some(write) = write else {
                 let preallocated = self.preallocate_all();

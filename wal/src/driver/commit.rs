@@ -86,8 +86,10 @@ impl Shared {
     /// Submits and reaps until `lsn` is acknowledged. If `lsn` is `None`, it continues until the
     /// log stops or the thread is dismissed.
     fn drive<'a>(&'a self, mut state: MutexGuard<'a, State>, lsn: Option<Lsn>) -> Result<()> {
-        let (mut was_woken_to_lead, mut yielded) = (false, 0);
-        let (rewinds, dismissals) = (state.waiters.rewinds, state.waiters.dismissals);
+        let mut was_woken_to_lead = false;
+        let mut yielded = 0;
+        let rewinds = state.waiters.rewinds;
+        let dismissals = state.waiters.dismissals;
         loop {
             // A truncation or reset happens only after everything has been acknowledged.
             let is_acknowledged =

@@ -138,7 +138,8 @@ impl Shared {
     /// arrived. This is separate from preallocation because the hook may append.
     pub(super) fn announce_segment(&self) {
         let mut state = self.lock();
-        let (pool, has_events) = (state.core.pool(), state.core.options().events);
+        let pool = state.core.pool();
+        let has_events = state.core.options().events;
         let is_news = !has_events && !pool.is_awaited() && !pool.is_failing();
         if is_news
             && std::mem::take(&mut state.loop_awaits_segment)
@@ -228,7 +229,8 @@ impl Shared {
 
         if result.is_err() && state.core.lacks_segment() {
             state.core.abandon_rewrite();
-            let (waiters, has_loop) = (state.waiters.take_all(), state.core.options().events);
+            let waiters = state.waiters.take_all();
+            let has_loop = state.core.options().events;
             drop(state);
             waiters.wake(WakeReason::Retry);
             if has_loop {

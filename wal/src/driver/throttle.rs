@@ -83,7 +83,8 @@ impl Throttle {
                 if let Some(error) = core.failure() {
                     return Err(error);
                 }
-                let (pool, written) = (core.pool(), core.counters().device_bytes);
+                let pool = core.pool();
+                let written = core.counters().device_bytes;
                 let is_idle = std::mem::replace(&mut self.seen, written) == written
                     && !core.has_writes_in_flight();
                 // A disk that was full is reported as full until the pool is complete again.
@@ -112,7 +113,8 @@ impl Throttle {
             return Some(SLICE_LEN);
         };
         let price = |len: usize| len as u64 / ZEROS_PER_LOG_BYTE_MAX;
-        let (credit, share) = (written - spent, headroom.share(left));
+        let credit = written - spent;
+        let share = headroom.share(left);
         let (len, unspent) = if share >= price(SLICE_LEN) {
             (credit >= share).then_some((SLICE_LEN, 0))?
         } else {

@@ -128,7 +128,8 @@ impl Footer {
         if version != FORMAT_VERSION || reserved.into_iter().any(|byte| *byte != 0) {
             return None;
         }
-        let (first, end) = (Lsn(u64_at(head, 24)), Lsn(u64_at(head, 32)));
+        let first = Lsn(u64_at(head, 24));
+        let end = Lsn(u64_at(head, 32));
         if first == Lsn(0) || end <= first || end > Lsn::MAX {
             return None;
         }

@@ -189,7 +189,8 @@ impl GroupHeader {
         if u32_at(bytes, 0) != MAGIC {
             return Err(GroupDecodeError::NotAGroup);
         }
-        let (expected, found) = (u32_at(bytes, 60), header_crc(bytes, log_id));
+        let expected = u32_at(bytes, 60);
+        let found = header_crc(bytes, log_id);
         if expected != found && !canary::is_on(canary::CHECKSUM_NOT_VERIFIED) {
             return Err(GroupDecodeError::HeaderChecksum { expected, found });
         }

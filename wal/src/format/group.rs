@@ -36,9 +36,10 @@ impl<'a> FramedRecord<'a> {
             return Self { header, payload, crc: None, table: Vec::new() };
         }
         let (crc, table) = parts::checksum(payload);
-        let header = match table.is_empty() {
-            true => encode_header_before(kind, payload.len(), &crc),
-            false => encode_header_with(kind, payload.len(), &table),
+        let header = if table.is_empty() {
+            encode_header_before(kind, payload.len(), &crc)
+        } else {
+            encode_header_with(kind, payload.len(), &table)
         };
         Self { header, payload, crc: Some(crc), table }
     }
@@ -224,9 +225,10 @@ pub(crate) fn check_records(body: &[u8], count: u32) -> Result<(), GroupDecodeEr
         }
         found += 1;
     }
-    match at == body.len() && found == count {
-        true => Ok(()),
-        false => Err(GroupDecodeError::Length(u32::try_from(body.len()).unwrap_or(u32::MAX))),
+    if at == body.len() && found == count {
+        Ok(())
+    } else {
+        Err(GroupDecodeError::Length(u32::try_from(body.len()).unwrap_or(u32::MAX)))
     }
 }
 
@@ -269,9 +271,10 @@ pub(crate) fn records(
         if rest.is_empty() && found == count {
             return None;
         }
-        let decoded = match found < count && !rest.is_empty() {
-            true => crate::format::record::decode(rest),
-            false => Err(DecodeError::Count { expected: count, found }),
+        let decoded = if found < count && !rest.is_empty() {
+            crate::format::record::decode(rest)
+        } else {
+            Err(DecodeError::Count { expected: count, found })
         };
         Some(match decoded {
             Ok((record, taken)) => {

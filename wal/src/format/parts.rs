@@ -25,10 +25,7 @@ const CRC_LEN: usize = 4;
 
 /// The size of the table for a payload of this length, in bytes. 0 if it has only one part.
 pub(crate) fn table_len(payload_len: usize) -> usize {
-    match payload_len > PART_LEN {
-        true => payload_len.div_ceil(PART_LEN) * CRC_LEN,
-        false => 0,
-    }
+    if payload_len > PART_LEN { payload_len.div_ceil(PART_LEN) * CRC_LEN } else { 0 }
 }
 
 /// Accumulates the checksums of a payload, one part at a time.

@@ -150,8 +150,8 @@ impl SegmentHeader {
             let found = format!("{:02x?}", &bytes[0..4]);
             return corruption(0, "the magic bytes `SLSG`".into(), found);
         }
-        let (expected, found) =
-            (u32_at(bytes, HEADER_LEN - 4), crc32fast::hash(&bytes[..HEADER_LEN - 4]));
+        let expected = u32_at(bytes, HEADER_LEN - 4);
+        let found = crc32fast::hash(&bytes[..HEADER_LEN - 4]);
         if expected != found {
             return corruption(
                 0,
@@ -165,7 +165,8 @@ impl SegmentHeader {
             return Err(Error::FormatVersion { path, known: FORMAT_VERSION, found: version });
         }
         let unknown = |offset, expected: &str, found: String| {
-            let (path, expected) = (path.to_path_buf(), expected.into());
+            let path = path.to_path_buf();
+            let expected = expected.into();
             Err(Error::Unknown { path, offset, expected, found })
         };
         if version == 0 {

@@ -61,7 +61,8 @@ impl Records {
         &self,
     ) -> impl Iterator<Item = std::result::Result<(Lsn, Record<'_>), DecodeError>> {
         let bytes = &(*self.owner).as_ref()[self.body.clone()];
-        let (first, end) = (self.first, self.end);
+        let first = self.first;
+        let end = self.end;
         group::records(bytes, self.body_first, self.body_count).filter(move |record| match record {
             Ok((lsn, _)) => *lsn >= first && *lsn < end,
             Err(_) => true,
@@ -307,17 +308,15 @@ impl Reader {
     /// corruption.
     fn trimmed_or(&self, error: Error) -> Error {
         let state = self.shared.lock();
-        match self.next < state.core.first() {
-            true => state.core.out_of_range(self.next),
-            false => error,
-        }
+        if self.next < state.core.first() { state.core.out_of_range(self.next) } else { error }
     }
 }
 
 /// The offset of the valid group that contains `lsn`, if corruption separates it from the nearest
 /// index entry.
 fn find_after_corruption(in_use: &LiveSegment, lsn: Lsn) -> Option<u64> {
-    let (segment, header) = (&in_use.segment, &in_use.header);
+    let segment = &in_use.segment;
+    let header = &in_use.header;
     let mut window = Window::of_len(RESYNC_READ_LEN);
     let offset = in_use.offset_of(lsn);
     // A valid group provides its own LSN and chain. Otherwise the walk resumes at the next valid

@@ -143,11 +143,10 @@ pub(crate) fn recover(
     let (mut scan, is_corrupt) = accept(scan, (&active, &header), options, &mut window)?;
     let (sealed, free) = arrange(disk, &mut found, header)?;
     let is_suspect = scan.has_residue;
-    let tail = match is_suspect {
-        false => Tail::Clean,
-        true => {
-            Tail::Suspect { path: active.path.clone(), offset: scan.end_offset, first: scan.next }
-        }
+    let tail = if is_suspect {
+        Tail::Suspect { path: active.path.clone(), offset: scan.end_offset, first: scan.next }
+    } else {
+        Tail::Clean
     };
     // Nothing is appended to a corrupt segment either.
     scan.has_residue |= is_corrupt;
@@ -252,8 +251,8 @@ fn create(
     free: &[Segment],
 ) -> Result<(Recovered, Recovery)> {
     if options.must_exist {
-        let (path, expected) =
-            (dir.to_path_buf(), "an existing log, whose files are missing".into());
+        let path = dir.to_path_buf();
+        let expected = "an existing log, whose files are missing".into();
         let found = format!("{} segments, none of them in use", free.len());
         return Err(Error::Corruption { path, offset: 0, expected, found });
     }
@@ -261,7 +260,8 @@ fn create(
     remove_temporary_files(disk, dir, |_| true)?;
     free.iter().try_for_each(|segment| disk.remove(&segment.path))?;
     let id = SegmentId(free.iter().map(|segment| segment.id.0).max().unwrap_or(0) + 1);
-    let (log_id, (len, _)) = (options.new_log_id, options.segment_size_bounds());
+    let log_id = options.new_log_id;
+    let (len, _) = options.segment_size_bounds();
     let segment = create_segment(disk, dir, id, len, log_id, &mut unthrottled)?;
     let header = SegmentHeader {
         in_use: true,
@@ -273,7 +273,8 @@ fn create(
         trimmed: Lsn(0),
         previous: 0,
     };
-    let (file, bytes) = (segment.file.clone(), Arc::new(header.encode()));
+    let file = segment.file.clone();
+    let bytes = Arc::new(header.encode());
     write_now(queue, DurableWrite { id: 0, file, offset: 0, bytes })?;
     let active = LiveSegment::new(segment, header, Vec::new(), None);
     let recovered = Recovered {

@@ -95,7 +95,8 @@ impl Batch<'_> {
         if self.len + len > BATCH_LEN {
             self.send()?;
         }
-        let (file, bytes) = (segment.file.clone(), Arc::new(bytes));
+        let file = segment.file.clone();
+        let bytes = Arc::new(bytes);
         self.writes.push(DurableWrite { id: 0, file, offset, bytes });
         self.len += len;
         self.len_all += len;
@@ -161,12 +162,14 @@ pub(crate) fn write(
     // write.
     while !scan.has_residue && rewrite.next_offset + BLOCK_LEN <= markers_end {
         let last = Lsn(scan.next.0 - 1);
-        let (sequence, offset) = (header.sequence, rewrite.next_offset);
+        let sequence = header.sequence;
+        let offset = rewrite.next_offset;
         let place =
             GroupLocation { flags: 0, sequence, offset, durable: last, chain: rewrite.chain };
         let marker = PendingGroup::new(Buffer::with_capacity(4096), scan.next, false);
         let marker = marker.seal(header.log_id, place);
-        let (file, bytes) = (active.file.clone(), marker.bytes.clone());
+        let file = active.file.clone();
+        let bytes = marker.bytes.clone();
         write_now(queue, DurableWrite { id: 0, file, offset, bytes })?;
         rewrite.next_offset += marker.header.len_on_disk();
         rewrite.chain = marker.header.chain_after();

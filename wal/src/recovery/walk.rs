@@ -56,7 +56,8 @@ impl Gap {
             1 => format!("the group of position {}", self.first),
             _ => format!("the groups of positions {} to {}", self.first, self.end.0 - 1),
         };
-        let (path, offset) = (path.to_path_buf(), self.offset);
+        let path = path.to_path_buf();
+        let offset = self.offset;
         Error::Corruption { path, offset, expected, found: self.error.to_string() }
     }
 }
@@ -79,15 +80,16 @@ impl Walk {
         if self.next >= end {
             return None;
         }
-        let error = match self.offset + BLOCK_LEN <= segment.groups_end() {
-            true => match read_group(segment, header, self, window) {
+        let error = if self.offset + BLOCK_LEN <= segment.groups_end() {
+            match read_group(segment, header, self, window) {
                 Ok(group) => {
                     self.pass(&group);
                     return Some(Step::Group(group));
                 }
                 Err(error) => error,
-            },
-            false => GroupDecodeError::NotAGroup,
+            }
+        } else {
+            GroupDecodeError::NotAGroup
         };
         let gap = self.gap(segment, header, end, window, error);
         Some(Step::Gap(gap))

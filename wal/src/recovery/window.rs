@@ -121,9 +121,10 @@ impl Window {
 
     /// Moves the buffered data from `offset` on to the front, and returns its length.
     fn keep_from(&mut self, segment: &Segment, offset: u64) -> usize {
-        let from = match self.of == Some(segment.id) {
-            true => offset.checked_sub(self.start).and_then(|from| usize::try_from(from).ok()),
-            false => None,
+        let from = if self.of == Some(segment.id) {
+            offset.checked_sub(self.start).and_then(|from| usize::try_from(from).ok())
+        } else {
+            None
         };
         let len = self.bytes.len();
         let Some(from) = from.filter(|from| *from < len) else { return 0 };

@@ -173,14 +173,16 @@ fn write_replacement(
     supplied: &Supplied<'_>,
 ) -> Result<(Segment, Vec<(Lsn, u64)>)> {
     let header = in_use.header;
-    let (old, log_id) = (&in_use.segment, header.log_id);
+    let old = &in_use.segment;
+    let log_id = header.log_id;
     let created = shared.disk.open(path, OpenMode::CreateLog);
     let new = created
         .and_then(|file| create::fill(file, path, old.id, old.len, log_id))
         .map_err(|error| shared.space_error(error))?;
     let mut window = Window::new();
     let mut offsets = Vec::new();
-    let (mut offset, mut chain) = (GROUPS_START, header.chain);
+    let mut offset = GROUPS_START;
+    let mut chain = header.chain;
     for piece in pieces {
         let (group, bytes) = match piece {
             Piece::Valid(group) => relocate(old, *group, log_id, offset, chain, &mut window)?,
@@ -218,7 +220,8 @@ fn plan(
     is_missing: bool,
     done: &mut Repaired,
 ) -> Result<Option<Vec<Piece>>> {
-    let (segment, header) = (&in_use.segment, &in_use.header);
+    let segment = &in_use.segment;
+    let header = &in_use.header;
     let end = in_use.sealed_end();
     let mut window = Window::new();
     let mut walk = Walk::new(header);
@@ -234,7 +237,8 @@ fn plan(
                 pieces.push(Piece::Valid(group));
             }
             Step::Gap(gap) => {
-                let (first, behind) = (gap.first, gap.end);
+                let first = gap.first;
+                let behind = gap.end;
                 if first < supplied.first || behind > supplied.end() {
                     let lsn = if first < supplied.first { first.0 } else { behind.0 - 1 };
                     let last = supplied.end().0.saturating_sub(1);

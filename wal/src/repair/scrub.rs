@@ -47,7 +47,8 @@ impl ScrubRange {
         let sealed = core.segments().sealed().iter().find(|live| live.sealed_end() > lsn).cloned();
         let live = sealed.as_deref().unwrap_or(core.segments().active());
         let end = live.end.unwrap_or(Lsn::MAX).min(core.durable().next());
-        let (segment, header) = (live.segment.clone(), live.header);
+        let segment = live.segment.clone();
+        let header = live.header;
         let has_records = sealed.is_some() || (end > lsn && end > header.first);
         has_records.then_some(Self { segment, header, end, sealed })
     }
@@ -75,7 +76,8 @@ pub(crate) fn scrub(shared: &Shared, bytes: u64) -> Result<Scrub> {
             _ => {
                 // The open file stays readable after it is deleted, but a restart would miss it.
                 if matches!(shared.disk.exists(&segment.path), Ok(false)) {
-                    let (path, found) = (segment.path.clone(), "no such file".into());
+                    let path = segment.path.clone();
+                    let found = "no such file".into();
                     let missing = Corruption { path, offset: 0, first: header.first, end, found };
                     report(shared, &header, missing, &mut done);
                 }
@@ -88,7 +90,8 @@ pub(crate) fn scrub(shared: &Shared, bytes: u64) -> Result<Scrub> {
             let from = walk.offset;
             let Some(step) = walk.step(&segment, &header, end, &mut window) else { break };
             if let Step::Gap(gap) = step {
-                let (path, found) = (segment.path.clone(), gap.error.to_string());
+                let path = segment.path.clone();
+                let found = gap.error.to_string();
                 let corruption =
                     Corruption { path, offset: gap.offset, first: gap.first, end: gap.end, found };
                 report(shared, &header, corruption, &mut done);

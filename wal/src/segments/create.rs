@@ -96,7 +96,8 @@ fn write_free_segment(
     let slice_len = usize::try_from(len).unwrap_or(SLICE_LEN_MAX).min(SLICE_LEN_MAX);
     let mut zeros = Buffer::with_capacity(slice_len);
     zeros.resize(slice_len);
-    let (mut offset, mut unsynced) = (0, 0);
+    let mut offset = 0;
+    let mut unsynced = 0;
     while offset < len {
         if is_buffered && unsynced >= SLICE_LEN_MAX {
             file.sync()?;

@@ -101,9 +101,10 @@ impl SegmentPool {
     /// The size of the next segment to create, or `None` if the pool is complete.
     pub(crate) fn next_size(&self) -> Option<u64> {
         // The reserve comes before a resize: without it, a failed write must wait for a segment.
-        match self.is_resizing() && !self.ready.is_empty() {
-            true => (self.staged.len() < STAGED_COUNT).then_some(self.sizer.target()),
-            false => (self.ready.len() < self.goal.max(self.wanted)).then_some(self.sizer.size()),
+        if self.is_resizing() && !self.ready.is_empty() {
+            (self.staged.len() < STAGED_COUNT).then_some(self.sizer.target())
+        } else {
+            (self.ready.len() < self.goal.max(self.wanted)).then_some(self.sizer.size())
         }
     }
 

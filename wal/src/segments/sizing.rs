@@ -145,10 +145,8 @@ impl SegmentSizer {
         if self.target > limit {
             let is_too_large = self.size / 2 > limit && !self.is_promised;
             let fitting = self.steps(self.min).take_while(|size| *size <= limit).last();
-            self.target = match is_too_large {
-                true => fitting.unwrap_or(self.min),
-                false => self.target.min(self.size),
-            };
+            self.target =
+                if is_too_large { fitting.unwrap_or(self.min) } else { self.target.min(self.size) };
         }
     }
 

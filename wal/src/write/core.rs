@@ -524,7 +524,8 @@ impl Core {
 
     /// Retires the durable prefix of the writes in flight. Returns its bytes and its record count.
     fn advance_durable(&mut self) -> (u64, u32) {
-        let (mut bytes, mut records) = (0, 0_u32);
+        let mut bytes = 0;
+        let mut records = 0_u32;
         while let Some(kind) = self.in_flight.pop_durable() {
             let WriteKind::Group(group) = kind else {
                 self.fence.is_needed = false;

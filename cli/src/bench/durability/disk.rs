@@ -36,12 +36,15 @@ pub(super) fn limit(common: &CommonArgs, time: Duration) -> Result<DiskLimit> {
     file.sync()?;
 
     let speed = |threads: usize, len: u64| -> Result<Speed> {
-        let (bytes, part) = (buffer(len), FILE_LEN / threads as u64);
+        let bytes = buffer(len);
+        let part = FILE_LEN / threads as u64;
         let plan = Plan { threads, time, rate: None };
         let (times, took) = measure::run(&plan, 1, &|thread, pace, times| {
             let queue = disk.write_queue()?;
             while let Some(due) = pace.wait() {
-                let (id, file, bytes) = (times.count(), Arc::clone(&file), Arc::clone(&bytes));
+                let id = times.count();
+                let file = Arc::clone(&file);
+                let bytes = Arc::clone(&bytes);
                 let offset = thread as u64 * part + id * len % part;
                 match queue.submit(DurableWrite { id, file, offset, bytes }) {
                     Submitted::Done(result) => result?,

@@ -31,7 +31,8 @@ fn throughput_chart(results: &Results) -> String {
     chart(results, "Writes per second", String::new(), |row, load, y| {
         let speeds = load.iter().map(|row| row.speed.ops_per_s.max(earlier(row).unwrap_or(0.0)));
         let scale = PLOT_WIDTH / speeds.fold(1.0, f64::max);
-        let (top, width) = (y - 7.0, (scale * row.speed.ops_per_s).max(1.0));
+        let top = y - 7.0;
+        let width = (scale * row.speed.ops_per_s).max(1.0);
         let mut marks = format!("<rect x='{PLOT_LEFT}' y='{top}' width='{width:.1}' height='14'/>");
 
         let mut figure = count(row.speed.ops_per_s);
@@ -52,7 +53,9 @@ fn latency_chart(results: &Results) -> String {
 
     let bottom = height() - LINE_HEIGHT;
     let axis = (0..=decades as i32).map(|power| 10_f64.powi(power)).map(|micros| {
-        let (x, y, label) = (x(micros), bottom + 10.0, duration(micros).replace(".0", ""));
+        let x = x(micros);
+        let y = bottom + 10.0;
+        let label = duration(micros).replace(".0", "");
         format!(
             "<path class='grid' d='M{x:.1} {LINE_HEIGHT}V{bottom}'/>\
              <text x='{x:.1}' y='{y}' text-anchor='middle'>{label}</text>"
@@ -91,7 +94,9 @@ fn chart(
         let is_in_load = |row: &&Row| (row.writers, row.value_bytes) == (writers, value_bytes);
         let load: Vec<_> = results.rows.iter().filter(is_in_load).collect();
         for row in &load {
-            let (level, name, (marks, figure)) = (row.level, row.level.name(), draw(row, &load, y));
+            let level = row.level;
+            let name = row.level.name();
+            let (marks, figure) = draw(row, &load, y);
             svg += &format!(
                 "<text x='10' y='{y}'>{name}</text><g class='{level:?}'>{marks}</g>\
                  <text x='{WIDTH}' y='{y}' text-anchor='end'>{figure}</text>\n"

@@ -68,9 +68,10 @@ pub(super) fn run(args: &DurabilityArgs) -> Result<bool> {
     results.advise();
 
     let written = page.map_or(Ok(()), |page| html::write(page, &results));
-    match args.common.json {
-        true => outln!("{}", serde_json::to_string(&results).expect("the results are plain data")),
-        false => out!("{}", text::summary(&results)),
+    if args.common.json {
+        outln!("{}", serde_json::to_string(&results).expect("the results are plain data"))
+    } else {
+        out!("{}", text::summary(&results))
     }
     written.map(|()| results.recovery.lost == 0)
 }
@@ -87,7 +88,8 @@ fn read_baseline(path: &Path) -> Result<Results> {
 }
 
 fn measure(args: &DurabilityArgs) -> Result<Results> {
-    let (common, time) = (&args.common, Duration::from_secs(args.seconds) / MEASUREMENTS);
+    let common = &args.common;
+    let time = Duration::from_secs(args.seconds) / MEASUREMENTS;
     let bar = progress_bar(common.json).with_finish(indicatif::ProgressFinish::AndClear);
     bar.set_length(u64::from(MEASUREMENTS) + 1);
 
@@ -209,7 +211,8 @@ fn measure_recovery(args: &DurabilityArgs) -> Result<Recovery> {
     })?;
 
     let run = &facts.json()["runs"][0];
-    let (open_ms, lost) = (run["open_first_ms"].as_f64(), run["lost"].as_u64());
+    let open_ms = run["open_first_ms"].as_f64();
+    let lost = run["lost"].as_u64();
     let (open_ms, lost) = open_ms.zip(lost).expect("every run has these fields");
     Ok(Recovery { unflushed, open_ms, lost })
 }

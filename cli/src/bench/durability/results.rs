@@ -154,7 +154,8 @@ impl Results {
 
     fn find_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        let (machine, sync_micros) = (&self.machine, self.disk.serial.p50_us);
+        let machine = &self.machine;
+        let sync_micros = self.disk.serial.p50_us;
         let is_ram_disk = |name: &String| name.starts_with("ram") || name.starts_with("zram");
         if machine.in_memory || machine.device.as_ref().is_some_and(is_ram_disk) {
             warnings.push(in_memory_warning(Path::new(&machine.dir)));
@@ -177,8 +178,10 @@ impl Results {
 
     fn find_advice(&self) -> Option<Vec<String>> {
         let small = |level, writers| self.row(level, writers, SMALL_VALUE);
-        let (one, many) = (small(Level::Disk, 1)?, small(Level::Disk, 64)?);
-        let (memory, replicated) = (small(Level::Memory, 1)?, small(Level::Replicated, 1)?);
+        let one = small(Level::Disk, 1)?;
+        let many = small(Level::Disk, 64)?;
+        let memory = small(Level::Memory, 1)?;
+        let replicated = small(Level::Replicated, 1)?;
 
         let mut advice = vec![
             format!(

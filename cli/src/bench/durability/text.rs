@@ -64,7 +64,8 @@ fn disk(disk: &DiskLimit) -> String {
 }
 
 fn recovery(recovery: &Recovery) -> String {
-    let (time, writes) = (duration(1000.0 * recovery.open_ms), HumanCount(recovery.unflushed));
+    let time = duration(1000.0 * recovery.open_ms);
+    let writes = HumanCount(recovery.unflushed);
     format!("{time} to replay {writes} writes after kill -9; {} lost", recovery.lost)
 }
 

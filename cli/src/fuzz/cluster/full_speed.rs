@@ -67,7 +67,8 @@ pub(super) fn run(nemesis: &mut Nemesis<'_>, time: Duration, mut random: Random)
 
     nemesis.bar.set_message("writing at full speed");
     nemesis.bar.set_length((nemesis.history.now() + time).as_secs());
-    let (endpoints, is_stopped) = (nemesis.nodes.endpoints(), &AtomicBool::new(false));
+    let endpoints = nemesis.nodes.endpoints();
+    let is_stopped = &AtomicBool::new(false);
     let workloads = [ExpiringKeys, ExpiringLists, Queue, Overwrites].repeat(CLIENTS_PER_WORKLOAD);
 
     let (curves, have_all_written) = std::thread::scope(|scope| {
@@ -92,7 +93,8 @@ pub(super) fn run(nemesis: &mut Nemesis<'_>, time: Duration, mut random: Random)
 }
 
 fn observe(nemesis: &mut Nemesis<'_>, time: Duration) -> Step<Curves> {
-    let (began, mut curves) = (Instant::now(), Curves::default());
+    let began = Instant::now();
+    let mut curves = Curves::default();
     while began.elapsed() < time {
         nemesis.sleep(SAMPLE_INTERVAL_MIN.max(time / SAMPLES))?;
         for id in nemesis.nodes.ids() {
@@ -136,7 +138,8 @@ impl Curves {
         let failures = self.0.iter().filter_map(|(name, (bound, values))| {
             let third = values.len() / 3;
             let (earlier, last) = values.split_at(values.len() - third);
-            let (middle, last) = (median(&earlier[earlier.len() - third..])?, median(last)?);
+            let middle = median(&earlier[earlier.len() - third..])?;
+            let last = median(last)?;
 
             let limit = match bound {
                 Bound::Growth(slack) => middle + middle / 8 + slack * leniency,
@@ -164,7 +167,8 @@ fn write(
     mut random: Random,
     is_stopped: &AtomicBool,
 ) -> bool {
-    let (mut address, mut has_written) = (endpoints.pick(&mut random), false);
+    let mut address = endpoints.pick(&mut random);
+    let mut has_written = false;
     while !is_stopped.load(Ordering::Relaxed) {
         let mut connection = Connection::open(address, TIMEOUT).ok();
         while let Some(open) = connection.as_mut().filter(|_| !is_stopped.load(Ordering::Relaxed)) {

@@ -125,7 +125,8 @@ impl Operation {
 
 impl fmt::Display for Operation {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (begin, end) = (self.begin.as_secs_f64(), self.end.as_secs_f64());
+        let begin = self.begin.as_secs_f64();
+        let end = self.end.as_secs_f64();
         write!(out, "{begin:.3}-{end:.3} s, node {}: ", self.node)?;
         self.describe_action(out)?;
         match &self.outcome {

@@ -108,7 +108,8 @@ impl ClusterArgs {
         let applies = |fault: &&Fault| fault.applies_to(self.topology);
         let faults = &self.common.faults;
         if let Some(fault) = faults.iter().find(|fault| !applies(fault)) {
-            let (fault, topology) = (name(fault), name(&self.topology));
+            let fault = name(fault);
+            let topology = name(&self.topology);
             let reason = format!("the topology {topology} has no fault {fault}; leave it out");
             return Err(Error::Usage { reason });
         }
@@ -151,9 +152,10 @@ fn run_with(args: &ClusterArgs, soak: Option<&SoakArgs>) -> Result<bool> {
     require_free_space(&parent, soak.map_or(bytes, |soak| soak.space_needed(&faults)))?;
 
     let report = test(args, soak, faults, &Sandbox::create(&parent)?)?;
-    match args.common.json {
-        true => outln!("{}", report.json()),
-        false => out!("{}", report.text()),
+    if args.common.json {
+        outln!("{}", report.json())
+    } else {
+        out!("{}", report.text())
     }
     if let Some(page) = page {
         report.write_page(page)?;
@@ -177,7 +179,9 @@ fn test(
         File::create(&path).map_err(|source| Error::Path { operation: "create", path, source })?;
 
     let seed = args.common.seed.unwrap_or_else(clock_seed);
-    let (history, stalls, mut random) = (&History::new(), &Stalls::default(), Random::new(seed));
+    let history = &History::new();
+    let stalls = &Stalls::default();
+    let mut random = Random::new(seed);
     let (pace, records) = soak.map_or((Pace::BRISK, 0), |soak| (soak.pace(), soak.record_count()));
     let load = &Load::new(history, &endpoints, pace.pause_max_ms, records);
     let mut nemesis = Nemesis {
@@ -240,7 +244,8 @@ fn attack(
         soak.fill(nemesis, load, random.split())?;
     }
 
-    let (stalls, until) = (nemesis.stalls, nemesis.history.now() + time);
+    let stalls = nemesis.stalls;
+    let until = nemesis.history.now() + time;
     nemesis.bar.set_length(until.as_secs());
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(load, stalls);
@@ -264,9 +269,12 @@ fn finish(
     has_backups: bool,
     random: Random,
 ) -> Result<Option<(Anomaly, String)>> {
-    let read = |anomaly| match load.read_everything(Pace::BRISK.patience, random.clone())? {
-        true => Ok(()),
-        false => Err(Stop::Found(anomaly, "the final reads keep failing".into())),
+    let read = |anomaly| {
+        if load.read_everything(Pace::BRISK.patience, random.clone())? {
+            Ok(())
+        } else {
+            Err(Stop::Found(anomaly, "the final reads keep failing".into()))
+        }
     };
 
     nemesis.bar.set_message("reading everything and checking the history");

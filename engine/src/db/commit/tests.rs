@@ -24,7 +24,8 @@ fn batch(key: &[u8]) -> Batch {
 fn memory_write_returns_behind_a_pending_disk_write() {
     let db = open(&SimulatedDisk::new(1));
     db.append(&[batch(b"a").as_entry()], Durability::Disk).unwrap();
-    let (appending, writing) = (db.clone(), db.clone());
+    let appending = db.clone();
+    let writing = db.clone();
     let append = move || appending.append(&[batch(b"b").as_entry()], Durability::Memory);
     assert_eq!(returns(append).unwrap(), Index(2));
     assert_eq!(db.applied(), Index(0), "it is applied only after the first write is durable");
@@ -350,7 +351,8 @@ fn a_checkpoint_past_the_entry_recovers_a_replica_from_a_panic() {
         db.commit(Index(lsn.0))
     };
     let disk = SimulatedDisk::new(1);
-    let (broken, healthy) = (replica(&disk, true), replica(&SimulatedDisk::new(2), false));
+    let broken = replica(&disk, true);
+    let healthy = replica(&SimulatedDisk::new(2), false);
     assert!(matches!(commit(&broken, b"b"), Err(Error::ApplyPanicked { index: Index(1), .. })));
     commit(&healthy, b"b").unwrap();
     healthy.flush().unwrap();

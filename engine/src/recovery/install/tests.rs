@@ -216,7 +216,8 @@ fn table_with_the_same_crc_and_other_values_is_rejected() {
     assert_eq!((own.len, own.checksum), (meant.len, meant.checksum));
     assert_ne!(own.name, meant.name);
     // The wrong table is also rejected under the right name.
-    let (disk, staging) = (SimulatedDisk::new(2), Path::new(STAGING));
+    let disk = SimulatedDisk::new(2);
+    let staging = Path::new(STAGING);
     stage(&disk, staging, &ours).unwrap();
     stage(&disk, staging, &theirs).unwrap();
     disk.rename(&staging.join(own.name), &staging.join(meant.name)).unwrap();

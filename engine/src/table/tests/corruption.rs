@@ -183,7 +183,8 @@ fn a_block_in_a_wrong_place_is_refused() {
     let meta = write(&disk, &model, &options);
     let bytes = simulated.visible_content(&path()).unwrap();
     let blocks = blocks(&bytes);
-    let (first, second) = (blocks[1].range().unwrap(), blocks[2].range().unwrap());
+    let first = blocks[1].range().unwrap();
+    let second = blocks[2].range().unwrap();
     assert_eq!(first.len(), second.len(), "the test needs two blocks of one length");
     let mut swapped = bytes.clone();
     let len = first.len() + TRAILER_LEN;
@@ -217,7 +218,8 @@ fn garbage_with_valid_checksums_does_not_panic() {
                     let _ = inspect(&disk, &path());
                     let Ok(table) = table else { continue };
                     let _ = table.verify();
-                    let (mut forward, mut backward) = (table.cursor(), table.cursor());
+                    let mut forward = table.cursor();
+                    let mut backward = table.cursor();
                     for (key, Reverse(index)) in model.keys() {
                         let _ = table.get(key, *index);
                         let _ = forward.seek(key, *index);

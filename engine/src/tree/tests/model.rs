@@ -24,7 +24,8 @@ impl Run {
     fn new(seed: u64) -> Run {
         let disk = SimulatedDisk::new(seed);
         let engine = open(&disk).unwrap();
-        let (random, model) = (Random::new(seed), Model::new());
+        let random = Random::new(seed);
+        let model = Model::new();
         Run { seed, random, disk, engine, model, log: Vec::new(), views: Vec::new() }
     }
 
@@ -55,7 +56,8 @@ impl Run {
 
     /// Installs a checkpoint in a replica that has fallen behind, which then replays the rest.
     fn check_checkpoint(&mut self) {
-        let (checkpoint, disk) = (self.engine.checkpoint(), SimulatedDisk::new(self.seed));
+        let checkpoint = self.engine.checkpoint();
+        let disk = SimulatedDisk::new(self.seed);
         let replica = open(&disk).unwrap();
         let log = || (1..).map(Index).zip(&self.log);
 
@@ -88,7 +90,8 @@ impl Run {
             1 => Bound::Included(random_key(&mut self.random)),
             _ => Bound::Excluded(random_key(&mut self.random)),
         };
-        let (start, end) = (bound(), bound());
+        let start = bound();
+        let end = bound();
         let is_forward = self.random.chance(500);
         let direction = if is_forward { Direction::Forward } else { Direction::Backward };
         Range { start, end, direction }

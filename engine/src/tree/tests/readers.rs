@@ -21,7 +21,8 @@ fn readers_see_whole_batches_in_order() {
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
         for reader in 0..2_u64 {
-            let (engine, is_done) = (&engine, &is_done);
+            let engine = &engine;
+            let is_done = &is_done;
             scope.spawn(move || {
                 let mut last = 0;
                 while !is_done.load(Ordering::Relaxed) {
@@ -45,7 +46,8 @@ fn readers_see_whole_batches_in_order() {
             });
         }
         for worker in 0..2 {
-            let (engine, is_done) = (&engine, &is_done);
+            let engine = &engine;
+            let is_done = &is_done;
             scope.spawn(move || {
                 while !is_done.load(Ordering::Relaxed) {
                     let worked = if worker == 0 {

@@ -64,7 +64,8 @@ impl<C: Cursor> Cursor for Counting<'_, C> {
 /// Reads up to `limit` pairs, and returns them with the number of cursor moves.
 fn scan(view: &View, direction: Direction, limit: usize) -> (Vec<(u32, u32)>, usize) {
     let moves = Counter::new(0);
-    let (state, range) = (view.state(), Range { direction, ..Range::all() });
+    let state = view.state();
+    let range = Range { direction, ..Range::all() };
     let pairs =
         Visible::new(Counting(state.cursor(), &moves), state, view.index(), KEYSPACE, &range);
     let pairs = pairs.take(limit).map(Result::unwrap);
@@ -162,8 +163,9 @@ fn a_bounded_scan_pauses_and_resumes() {
         write(&engine, 0..30_000, Some(0));
         write(&engine, (0..30_000).filter(|key| key % 10_000 != 7), None);
         let view = engine.view();
-        let (mut range, mut keys, mut pauses) =
-            (Some(Range { direction, ..Range::all() }), Vec::new(), 0);
+        let mut range = Some(Range { direction, ..Range::all() });
+        let mut keys = Vec::new();
+        let mut pauses = 0;
         while let Some(rest) = range.take() {
             for item in view.range_bounded(KEYSPACE, rest.clone(), 100) {
                 match item.unwrap() {
@@ -236,9 +238,10 @@ fn skipping_dead_ranges_matches_a_sorted_map() {
             let run = start..start + u32::try_from(random.below(150)).unwrap();
             match random.below(100) {
                 0..10 => {
-                    match random.chance(500) {
-                        true => write(&engine, run.clone(), None),
-                        false => delete_range(&engine, &run),
+                    if random.chance(500) {
+                        write(&engine, run.clone(), None)
+                    } else {
+                        delete_range(&engine, &run)
                     }
                     model.retain(|key, _| !run.contains(key));
                 }

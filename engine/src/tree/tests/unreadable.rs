@@ -84,7 +84,8 @@ fn a_sector_that_is_bad_before_opening_is_named_or_opens_without_tables() {
 #[test]
 fn a_sector_that_becomes_bad_while_it_is_open_is_found() {
     let (disk, model) = filled(32);
-    let (mut by_reading, mut by_compacting) = (0, 0);
+    let mut by_reading = 0;
+    let mut by_compacting = 0;
     for (path, sector) in sectors(&disk).into_iter().filter(|(path, _)| is_table(path)) {
         // The sector is found first by a reader, by a compaction or by the scrubber.
         for first in 0..3 {
@@ -162,7 +163,8 @@ fn a_transient_error_never_opens_the_store_without_tables() {
     for _ in 0..2 {
         let whole = disk.fork(0);
         open(&whole).unwrap();
-        let (mut refused, mut opened) = (0, 0);
+        let mut refused = 0;
+        let mut opened = 0;
         for at in disk.operations() + 1..=whole.operations() {
             let fork = disk.fork(at);
             fork.fail_at(at, Fault::Eio);

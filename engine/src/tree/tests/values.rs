@@ -65,7 +65,8 @@ impl Store {
     }
 
     pub(super) fn put(&mut self, keyspace: u32, key: u64, len: usize) {
-        let (mut batch, mut value) = (Batch::new(), vec![0; len]);
+        let mut batch = Batch::new();
+        let mut value = vec![0; len];
         self.random.fill(&mut value);
         batch.put(KeyspaceId(keyspace), format!("key{key:04}").as_bytes(), &value).unwrap();
         self.append(&Logged::Batch(batch));
@@ -196,7 +197,8 @@ fn a_dropped_keyspace_gives_the_space_of_its_values_back() {
 fn a_rewrite_changes_neither_tables_nor_views() {
     let mut store = Store::new();
     store.make_garbage();
-    let (view, before) = (store.engine.view(), store.engine.stats().values.bytes);
+    let view = store.engine.view();
+    let before = store.engine.stats().values.bytes;
     let mut tree = store.tree();
     while store.engine.stats().rewrites == 0 {
         tree = store.tree();
@@ -285,8 +287,8 @@ fn a_checkpoint_brings_its_value_files_and_their_garbage() {
     store.fill(0, 500..550);
     let staging = Path::new("/staging");
     stage(&store.disk, staging, &source.engine.checkpoint()).unwrap();
-    let (mut install, mut checked) =
-        (store.engine.begin_install(staging).unwrap(), BTreeSet::new());
+    let mut install = store.engine.begin_install(staging).unwrap();
+    let mut checked = BTreeSet::new();
     while !matches!(
         store.engine.continue_install(&mut install, &mut checked).unwrap(),
         InstallProgress::All

@@ -137,10 +137,7 @@ impl Group {
     ///
     /// As for [`read`](Self::read).
     pub async fn read_stale_async(&self, max_age: Duration) -> Result<View> {
-        match self.is_readable(max_age) {
-            true => Ok(self.db().view()),
-            false => self.read_async().await,
-        }
+        if self.is_readable(max_age) { Ok(self.db().view()) } else { self.read_async().await }
     }
 
     /// Submits one encoded entry at once. [`Proposed::wait`] returns its outcome.
@@ -182,7 +179,8 @@ impl Group {
     }
 
     fn entry(&self, kind: EntryKind, parts: &[&[u8]]) -> Vec<u8> {
-        let (time_ms, seed) = (self.now_ms(), Randomness::new().draw());
+        let time_ms = self.now_ms();
+        let seed = Randomness::new().draw();
         let mut entry =
             EntryHeader { time_ms, seed, ..EntryHeader::of_kind(kind) }.encode().to_vec();
         parts.iter().for_each(|part| entry.extend_from_slice(part));

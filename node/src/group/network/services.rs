@@ -212,9 +212,10 @@ struct Sender {
 impl Sender {
     fn request(&self, to: NodeId, body: Vec<u8>, number: u64, service: u8) -> bool {
         let frame = encode(body, number, service);
-        match to == self.own {
-            true => self.exchange.receive_request(to, frame),
-            false => self.peers.send(to, Frame::Request(frame)),
+        if to == self.own {
+            self.exchange.receive_request(to, frame)
+        } else {
+            self.peers.send(to, Frame::Request(frame))
         }
     }
 
@@ -247,13 +248,16 @@ impl Services {
         exchange: Arc<Exchange>,
         mut queue: mpsc::Receiver<Received>,
     ) -> io::Result<Services> {
-        let (sender, handlers) = (Sender { own, peers, exchange }, Arc::<Handlers>::default());
+        let sender = Sender { own, peers, exchange };
+        let handlers = Arc::<Handlers>::default();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .thread_name("services-blocking")
             .build()?;
-        let (handle, (stop, mut stopped)) = (runtime.handle().clone(), oneshot::channel());
-        let (responder, registered) = (sender.clone(), handlers.clone());
+        let handle = runtime.handle().clone();
+        let (stop, mut stopped) = oneshot::channel();
+        let responder = sender.clone();
+        let registered = handlers.clone();
         let thread = std::thread::Builder::new().name("services".into()).spawn(move || {
             runtime.block_on(async {
                 loop {
@@ -324,7 +328,8 @@ fn serve(received: Received, handlers: &Handlers, sender: &Sender) {
     let Some(handler) = lock(handlers).get(&service).cloned() else {
         return sender.respond(from, Vec::new(), number, NO_SERVICE);
     };
-    let (handling, sender) = (handler(from, body), sender.clone());
+    let handling = handler(from, body);
+    let sender = sender.clone();
     tokio::spawn(async move {
         let (body, status) = match tokio::time::timeout(REQUEST_TIMEOUT, handling).await {
             Ok(Ok(body)) if body.len() <= REQUEST_LEN_MAX => (body, DONE),

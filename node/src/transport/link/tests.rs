@@ -85,7 +85,8 @@ fn both_ends_learn_the_peers_id() {
 
 #[test]
 fn both_ends_report_why_the_handshake_failed() {
-    let (one, two) = (identity(1, Some(SECRET)), identity(2, Some(SECRET)));
+    let one = identity(1, Some(SECRET));
+    let two = identity(2, Some(SECRET));
     let other = identity(2, Some(b"another secret of some length"));
     assert_refused!(handshake(&one, 2, &other), Error::Secret, Error::Secret);
     let bare = identity(2, None);
@@ -162,7 +163,8 @@ fn a_silent_peer_times_out() {
     });
     block_on(async {
         let (dialled, accepted) = pair().await;
-        let (one, two) = (identity(1, None), identity(2, None));
+        let one = identity(1, None);
+        let two = identity(2, None);
         let mut caller = None;
         let (dialled, accepted) = tokio::join!(
             Link::dial(dialled, &one, NodeId(2)),
@@ -259,7 +261,8 @@ fn golden() -> BTreeMap<&'static str, Vec<u8>> {
 #[test]
 fn the_bytes_are_those_of_the_golden_file() {
     let golden = golden();
-    let (one, two) = (identity(1, Some(SECRET)), identity(2, Some(SECRET)));
+    let one = identity(1, Some(SECRET));
+    let two = identity(2, Some(SECRET));
     let nonce = |first: u8| std::array::from_fn(|at| first + u8::try_from(at).unwrap());
     let dialer = one.hello(Role::Dialer, NodeId(2), HelloStatus::Accepted, nonce(0));
     let acceptor = two.hello(Role::Acceptor, NodeId(1), HelloStatus::Accepted, nonce(32));
@@ -291,7 +294,8 @@ fn the_bytes_are_those_of_the_golden_file() {
         let sealed = sealer.seal(&frame, frame.body());
         assert_eq!([&sealed.header[..], frame.body(), sealed.tag()].concat(), golden[title]);
     }
-    let (mut dialers, mut acceptors) = (Vec::new(), Vec::new());
+    let mut dialers = Vec::new();
+    let mut acceptors = Vec::new();
     sealer.keepalive(&mut dialers);
     assert_eq!(dialers, golden["dialer's frame 4: keepalive"]);
     Sealer::new(Some(acceptor_key)).keepalive(&mut acceptors);
@@ -310,7 +314,8 @@ mod with_tls {
         let key = dir.join(format!("{files}.key"));
         // Git does not preserve this mode.
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
-        let (certificate, authority) = (dir.join(format!("{files}.pem")), dir.join(authority));
+        let certificate = dir.join(format!("{files}.pem"));
+        let authority = dir.join(authority);
         let tls = Tls::load(&certificate, &key, &authority).unwrap();
         Identity { tls: Some(tls), ..identity(own, None) }
     }
@@ -345,7 +350,8 @@ mod with_tls {
     #[test]
     fn a_node_without_tls_reports_that_its_peer_uses_it() {
         let (dialled, accepted) = handshake(&valid(1), 2, &identity(2, None));
-        let (dialled, accepted) = (dialled.err().unwrap(), accepted.err().unwrap());
+        let dialled = dialled.err().unwrap();
+        let accepted = accepted.err().unwrap();
         assert!(accepted.to_string().contains("uses TLS"), "{accepted}");
         assert!(dialled.is_ordinary(), "{dialled}");
         let (dialled, accepted) = handshake(&identity(1, None), 2, &valid(2));

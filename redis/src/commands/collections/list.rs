@@ -92,7 +92,8 @@ fn lindex(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
 
 /// `LRANGE key start stop`
 fn lrange(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let (start, stop) = (numbers::integer(args.at(2))?, numbers::integer(args.at(3))?);
+    let start = numbers::integer(args.at(2))?;
+    let stop = numbers::integer(args.at(3))?;
     let list = read(reader, args)?;
     let indexes = numbers::index_range(list.len(), start, stop);
     reply.array((indexes.end - indexes.start) as usize);
@@ -106,7 +107,9 @@ fn lrange(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
 fn lpos(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     const ZERO_RANK: &str = "ERR RANK can't be zero: use 1 to start from the first match, 2 from \
                              the second ... or use negative to start from the end of the list";
-    let (mut rank, mut count, mut len_max) = (1, None, 0);
+    let mut rank = 1;
+    let mut count = None;
+    let mut len_max = 0;
     for at in (3..args.len()).step_by(2) {
         let value = args.get(at + 1).ok_or(CommandError::Syntax)?;
         if args.is(at, "rank") {
@@ -298,7 +301,8 @@ fn lrem(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
     let (key, mut list) = open(apply, args.at(1))?;
 
     // Adjacent matches form one range, which is removed at once however long it is.
-    let (store, mut ranges) = (Unmetered(apply), Vec::<Range<u64>>::new());
+    let store = Unmetered(apply);
+    let mut ranges = Vec::<Range<u64>>::new();
     let found = find(&list, &store, if count < 0 { Right } else { Left }, args.at(3), 0);
     for index in found.take(zero_as_unlimited(count.unsigned_abs())) {
         let index = index?;
@@ -324,7 +328,8 @@ fn lrem(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
 
 /// `LTRIM key start stop`
 fn ltrim(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let (start, stop) = (numbers::integer(args.at(2))?, numbers::integer(args.at(3))?);
+    let start = numbers::integer(args.at(2))?;
+    let stop = numbers::integer(args.at(3))?;
     let (key, mut list) = open(apply, args.at(1))?;
     reply.ok();
     let kept = numbers::index_range(list.len(), start, stop);

@@ -53,7 +53,9 @@ fn scan_dictionary(
         };
 
     // Read downwards, so that the page can end early if the items are large.
-    let (mut next, mut len, mut items) = (rest, 0, Vec::new());
+    let mut next = rest;
+    let mut len = 0;
+    let mut items = Vec::new();
     for position in positions.rev() {
         if ScanOptions::is_full(len) {
             next = position + 1;

@@ -116,7 +116,8 @@ fn evaluate<'a>(
     if operation == Operation::Intersection {
         sets.sort_by_key(Dictionary::len);
     }
-    let (mut seen, reader) = (std::collections::HashSet::new(), &*reader);
+    let mut seen = std::collections::HashSet::new();
+    let reader = &*reader;
     let (sources, others) =
         sets.split_at(if operation == Operation::Union { sets.len() } else { 1 });
     'members: for item in sources.iter().flat_map(|set| set.iter(reader)) {
@@ -182,7 +183,8 @@ fn sintercard(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) ->
         .ok()
         .filter(|count| *count <= args.len() - 2)
         .ok_or(CommandError::other("ERR Number of keys can't be greater than number of args"))?;
-    let (limit, mut count) = (parse_cardinality_limit(args.rest(2 + key_count))?, 0);
+    let limit = parse_cardinality_limit(args.rest(2 + key_count))?;
+    let mut count = 0;
     evaluate(reader, args.from(2).take(key_count), Operation::Intersection, |_| {
         count += 1;
         if count == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -251,7 +253,9 @@ fn pop_most(
     reply: &mut Reply<'_>,
 ) -> Result {
     // This is Knuth's selection sampling, which makes every subset equally likely.
-    let (mut random, mut unseen, mut wanted) = (apply.random, set.len(), count);
+    let mut random = apply.random;
+    let mut unseen = set.len();
+    let mut wanted = count;
     let mut kept = Vec::new();
     for item in set.iter(&Unmetered(apply)) {
         let item = item?;

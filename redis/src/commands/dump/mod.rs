@@ -219,7 +219,10 @@ fn encode_string<E: From<Failure>>(
 /// Parses the options of `RESTORE`, and returns `REPLACE` and `ABSTTL`. `IDLETIME` and `FREQ` only
 /// guide eviction, and keys are never evicted.
 fn parse_options(args: Args<'_>) -> Result<(bool, bool), CommandError> {
-    let (mut replaces, mut is_absolute, mut hint, mut at) = (false, false, None, 4);
+    let mut replaces = false;
+    let mut is_absolute = false;
+    let mut hint = None;
+    let mut at = 4;
     while at < args.len() {
         if args.is(at, "replace") {
             replaces = true;
@@ -303,7 +306,8 @@ fn restore_collection(
     }
 
     // Only the one that matches `kind` gets any elements.
-    let (mut list, mut sorted_set) = (List::default(), SortedSet::default());
+    let mut list = List::default();
+    let mut sorted_set = SortedSet::default();
     let mut dictionary = Dictionary::from(Collection::new(kind));
     value::decode(type_byte, input, &mut |element| -> Result {
         let is_new = match element {

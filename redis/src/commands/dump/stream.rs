@@ -112,7 +112,8 @@ pub(super) fn restore(
     input: &mut Input<'_>,
 ) -> Result<Collection> {
     let mut stream = Stream::open(Collection::new(Kind::Stream))?;
-    let (mut group, mut consumer) = (None, None);
+    let mut group = None;
+    let mut consumer = None;
     value::decode(type_byte, input, &mut |element| -> Result {
         match (element, &group, &consumer) {
             (Element::StreamEntry(id, strings), ..) => {

@@ -36,7 +36,8 @@ pub(crate) const COMMANDS: &[Command] = commands! {
 
 /// Parses the first two arguments as a longitude and a latitude.
 fn parse_point(args: Args<'_>) -> Result<Point, CommandError> {
-    let (longitude, latitude) = (numbers::double(args.at(0))?, numbers::double(args.at(1))?);
+    let longitude = numbers::double(args.at(0))?;
+    let latitude = numbers::double(args.at(1))?;
     let point = Point { longitude, latitude };
     if !point.is_valid() {
         let text = format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}");
@@ -79,9 +80,11 @@ fn geoadd(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
     let points = points.collect::<Result<Vec<_>, _>>()?;
     let key = apply.find(args.at(1))?;
     let mut set = SortedSet::from(key.collection(Kind::SortedSet)?);
-    let (len, mut changed) = (set.len(), 0);
+    let len = set.len();
+    let mut changed = 0;
     for (point, name) in points.into_iter().zip(args.from(start + 2).step_by(3)) {
-        let (before, score) = (set.score(apply, name)?, point.score());
+        let before = set.score(apply, name)?;
+        let score = point.score();
         if before.map_or(!xx, |before| !nx && before != score) {
             set.update(apply, name, before, score)?;
             changed += 1;

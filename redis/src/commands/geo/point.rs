@@ -67,7 +67,8 @@ impl Point {
 
     /// Returns the great-circle distance in metres, by the haversine formula.
     pub(super) fn distance(self, other: Self) -> f64 {
-        let (from, to) = (self.latitude.to_radians(), other.latitude.to_radians());
+        let from = self.latitude.to_radians();
+        let to = other.latitude.to_radians();
         let across = sin((other.longitude.to_radians() - self.longitude.to_radians()) / 2.0);
         if across == 0.0 {
             return EARTH_RADIUS * (to - from).abs();

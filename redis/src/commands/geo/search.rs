@@ -28,7 +28,8 @@ pub(super) enum Form {
 
 /// Returns the position of the destination of a `GEORADIUS` command whose options start at `START`.
 pub(super) fn store_position<const START: usize>(args: Args<'_>) -> Vec<usize> {
-    let (mut position, mut at) = (None, START);
+    let mut position = None;
+    let mut at = START;
     while at + 1 < args.len() {
         if args.is(at, "store") || args.is(at, "storedist") {
             at += 1;
@@ -79,7 +80,8 @@ fn parse_circle(args: Args<'_>) -> Result<(Shape, f64)> {
 
 /// Parses `width height unit`.
 fn parse_rectangle(args: Args<'_>) -> Result<(Shape, f64)> {
-    let (width, height) = (parse_length(args.at(0), "width")?, parse_length(args.at(1), "height")?);
+    let width = parse_length(args.at(0), "width")?;
+    let height = parse_length(args.at(1), "height")?;
     if width < 0.0 || height < 0.0 {
         return refuse("ERR height or width cannot be negative".into());
     }
@@ -230,7 +232,8 @@ impl<'a> Query<'a> {
         let Some((centre, (shape, unit))) = self.centre.zip(self.area) else {
             return Ok(Vec::new());
         };
-        let (count, mut found) = (self.count.unwrap_or(usize::MAX), Vec::new());
+        let count = self.count.unwrap_or(usize::MAX);
+        let mut found = Vec::new();
         let rank = |score: u64| set.rank_of_score(store, score as f64, false);
         'search: for scores in shape.cover(centre) {
             for member in set.range(store, rank(scores.start)?..rank(scores.end)?, Forward) {

@@ -95,7 +95,8 @@ fn renamenx(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) ->
 
 /// Renames a key, and returns whether it did.
 fn rename_key(apply: &mut Apply<'_, '_>, args: Args<'_>, replaces: bool) -> Result<bool> {
-    let (source, target) = (apply.find(args.at(1))?, apply.find(args.at(2))?);
+    let source = apply.find(args.at(1))?;
+    let target = apply.find(args.at(2))?;
     source.live().ok_or(CommandError::NoSuchKey)?;
     if args.at(1) == args.at(2) || !replaces && target.live().is_some() {
         return Ok(false);
@@ -118,7 +119,8 @@ fn copy_value(apply: &mut Apply<'_, '_>, source: &KeyState, target: &KeyState) -
 
 /// Parses the options of `COPY`, and returns the target database and whether to replace a key.
 fn parse_copy(args: Args<'_>) -> Result<(Option<usize>, bool), CommandError> {
-    let (mut database, mut replaces) = (None, false);
+    let mut database = None;
+    let mut replaces = false;
     let mut at = 3;
     while at < args.len() {
         if args.is(at, "replace") {

@@ -97,7 +97,10 @@ pub(super) fn scan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
     range.start = Bound::Included(key::cursor_start(epoch, cursor));
     let mut found = Vec::new();
     // Expired keys count as examined. Otherwise one call could run through all of them.
-    let (mut examined, mut len, mut last, mut next) = (0, 0, 0, 0);
+    let mut examined = 0;
+    let mut len = 0;
+    let mut last = 0;
+    let mut next = 0;
     let ranges = reader.held_ranges(range).into_iter();
     for row in ranges.flat_map(|range| range_bounded(reader.view(), DATA, range)) {
         let (data_key, value) = row?;
@@ -140,7 +143,8 @@ fn live_keys<'a>(
 /// `KEYS pattern`
 pub(super) fn keys(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let wanted = args.at(1);
-    let (mut found, mut len) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut len = 0;
     for data_key in live_keys(reader, Range::prefix(&key::epoch_prefix(reader.database.epoch))) {
         let data_key = data_key?;
         if wanted == b"*" || pattern::matches(wanted, key::user_key(&data_key), false) {

@@ -48,7 +48,8 @@ struct Options<'a> {
 
 impl<'a> Options<'a> {
     fn parse(args: Args<'a>, may_store: bool) -> Result<Self, CommandError> {
-        let (mut options, mut at) = (Self::default(), 2);
+        let mut options = Self::default();
+        let mut at = 2;
         while at < args.len() {
             let values = match (&args.at(at).to_ascii_lowercase()[..], args.get(at + 1)) {
                 (order @ (b"asc" | b"desc"), _) => {
@@ -120,7 +121,8 @@ fn select(reader: &mut Reader<'_>, head: &Head, options: &Options<'_>) -> Result
         return Err(CommandError::WrongType.into());
     }
     let rows = Collection::open(Some(head), head.kind())?;
-    let (len, window) = (rows.len, options.window(rows.len));
+    let len = rows.len;
+    let window = options.window(rows.len);
     // A set has no order to keep. It is sorted by member, so that the result is reproducible.
     let keeps_order = options.keeps_order && head.kind() != Kind::Set;
     let (indexes, direction) = match (keeps_order, options.is_descending) {

@@ -45,7 +45,9 @@ impl<'a> Claim<'a> {
     fn begin(apply: &Apply<'_, '_>, args: Args<'a>) -> Result<Self> {
         let (key, stream) = open(apply, args.at(1))?;
         let group = require_group(apply, &stream, args)?;
-        let (consumer_name, claimed, deleted) = (args.at(3), Vec::new(), Vec::new());
+        let consumer_name = args.at(3);
+        let claimed = Vec::new();
+        let deleted = Vec::new();
         Ok(Self { key, stream, group, consumer_name, consumer: None, claimed, deleted })
     }
 
@@ -119,7 +121,9 @@ pub(super) fn xclaim(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Repl
     let mut claim = Claim::begin(apply, args)?;
     let mut options = parse_min_idle(args, "XCLAIM")?;
     let ids: Vec<_> = args.from(5).map_while(|id| parse_id(id).ok()).collect();
-    let (mut at, mut last_id, now_ms) = (5 + ids.len(), StreamId::MIN, apply.time_ms);
+    let mut at = 5 + ids.len();
+    let mut last_id = StreamId::MIN;
+    let now_ms = apply.time_ms;
     while at < args.len() {
         let value = args.get(at + 1);
         let number = |value, name| -> Result<Option<u64>, CommandError> {
@@ -163,7 +167,9 @@ pub(super) fn xautoclaim(
     reply: &mut Reply<'_>,
 ) -> Result {
     let mut options = parse_min_idle(args, "XAUTOCLAIM")?;
-    let (mut ids, mut count, mut at) = (parse_range(args.at(5), b"+")?, 100, 6);
+    let mut ids = parse_range(args.at(5), b"+")?;
+    let mut count = 100;
+    let mut at = 6;
     while at < args.len() {
         if args.is(at, "count") && at + 1 < args.len() {
             at += 1;

@@ -26,7 +26,9 @@ enum Policy {
 /// Parses `[KEEPREF | DELREF | ACKED] IDS count id ...` in any order, and returns the unparsed IDs.
 fn parse(args: Args<'_>) -> Result<(Policy, Args<'_>), CommandError> {
     let policies = [("keepref", Policy::Keep), ("delref", Policy::Remove), ("acked", Policy::Wait)];
-    let (mut policy, mut ids, mut at) = (None, None, 0);
+    let mut policy = None;
+    let mut ids = None;
+    let mut at = 0;
     while at < args.len() {
         match policies.into_iter().find(|(word, _)| args.is(at, word)) {
             Some((_, named)) if policy.is_none() => policy = Some(named),
@@ -78,7 +80,8 @@ pub(super) fn delete(
     }
 
     let groups = if policy == Policy::Keep { Vec::new() } else { stream.groups(apply)? };
-    let (len_before, mut is_changed) = (stream.len(), false);
+    let len_before = stream.len();
+    let mut is_changed = false;
     for id in ids.from(0) {
         let id = parse_id(id)?;
         if let Some(group) = &own_group {

@@ -111,9 +111,11 @@ struct Options {
 
 impl Options {
     fn parse(args: Args<'_>, is_add: bool) -> Result<Self> {
-        let (mut options, mut at) = (Self::default(), 2);
+        let mut options = Self::default();
+        let mut at = 2;
         while at < args.len() && options.id.is_none() {
-            let (is_max_len, has_value) = (args.is(at, "maxlen"), at + 1 < args.len());
+            let is_max_len = args.is(at, "maxlen");
+            let has_value = at + 1 < args.len();
             if has_value && (is_max_len || args.is(at, "minid")) {
                 if options.threshold.is_some() {
                     return refuse(
@@ -127,9 +129,10 @@ impl Options {
                 }
                 at += 1;
                 let message = "ERR The MAXLEN argument must be >= 0.";
-                options.threshold = Some(match is_max_len {
-                    true => Threshold::MaxLen(non_negative(args.at(at), message)?),
-                    false => Threshold::MinId(parse_id(args.at(at))?),
+                options.threshold = Some(if is_max_len {
+                    Threshold::MaxLen(non_negative(args.at(at), message)?)
+                } else {
+                    Threshold::MinId(parse_id(args.at(at))?)
                 });
             } else if has_value && args.is(at, "limit") {
                 at += 1;
@@ -227,7 +230,8 @@ pub(super) fn xdel(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<
 /// `XSETID key id [ENTRIESADDED count] [MAXDELETEDID id]`
 pub(super) fn xsetid(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let id = parse_id(args.at(2))?;
-    let (mut entries_added, mut max_deleted_id) = (None, StreamId::MIN);
+    let mut entries_added = None;
+    let mut max_deleted_id = StreamId::MIN;
     for at in (3..args.len()).step_by(2) {
         let value = args.get(at + 1).ok_or(CommandError::Syntax)?;
         if args.is(at, "entriesadded") {

@@ -36,7 +36,9 @@ const HELP: &[&str] = &[
 
 /// Parses the options of `CREATE` and `SETID`, and returns `MKSTREAM` and `ENTRIESREAD`.
 fn parse_options(args: Args<'_>, is_create: bool) -> Result<(bool, Option<u64>), CommandError> {
-    let (mut makes_stream, mut entries_read, mut at) = (false, None, 5);
+    let mut makes_stream = false;
+    let mut entries_read = None;
+    let mut at = 5;
     while at < args.len() {
         if is_create && args.is(at, "mkstream") {
             makes_stream = true;

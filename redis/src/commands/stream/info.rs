@@ -39,9 +39,10 @@ pub(super) fn xpending(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Repl
     if !(6..=9).contains(&args.len()) {
         return Err(CommandError::Syntax.into());
     }
-    let (min_idle_ms, rest) = match args.is(3, "idle") {
-        true => (numbers::integer(args.at(4))?.max(0).unsigned_abs(), args.rest(5)),
-        false => (0, args.rest(3)),
+    let (min_idle_ms, rest) = if args.is(3, "idle") {
+        (numbers::integer(args.at(4))?.max(0).unsigned_abs(), args.rest(5))
+    } else {
+        (0, args.rest(3))
     };
     let count = parse_count(rest.get(2).ok_or(CommandError::Syntax)?)?;
     let ids = parse_range(rest.at(0), rest.at(1))?;

@@ -126,7 +126,8 @@ fn quoted(argument: &[u8]) -> String {
 }
 
 fn no_key_or_group(key: &[u8], group: &[u8], suffix: &str) -> CommandError {
-    let (key, group) = (quoted(key), quoted(group));
+    let key = quoted(key);
+    let group = quoted(group);
     CommandError::Other(
         format!("NOGROUP No such key {key} or consumer group {group}{suffix}").into(),
     )
@@ -134,7 +135,8 @@ fn no_key_or_group(key: &[u8], group: &[u8], suffix: &str) -> CommandError {
 
 /// Returns the error for a command that starts with `name subcommand key group`.
 fn no_group(args: Args<'_>) -> CommandError {
-    let (key, group) = (quoted(args.at(2)), quoted(args.at(3)));
+    let key = quoted(args.at(2));
+    let group = quoted(args.at(3));
     CommandError::Other(format!("NOGROUP No such consumer group {group} for key name {key}").into())
 }
 

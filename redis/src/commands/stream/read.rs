@@ -41,7 +41,10 @@ impl<'a> Request<'a> {
             );
             if is_group_read { Ok(()) } else { Err(CommandError::Other(text.into())) }
         };
-        let (mut count, mut names, mut no_ack, mut at) = (0, None, false, 1);
+        let mut count = 0;
+        let mut names = None;
+        let mut no_ack = false;
+        let mut at = 1;
         while !(args.is(at, "streams") && at + 1 < args.len()) {
             match args.get(at + 1) {
                 Some(value) if args.is(at, "block") => check_timeout(value)?,

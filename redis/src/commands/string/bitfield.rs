@@ -98,7 +98,9 @@ impl Field {
 }
 
 fn parse(args: Args<'_>) -> Result<Vec<(Field, Action)>, CommandError> {
-    let (mut operations, mut overflow, mut rest) = (Vec::new(), Overflow::Wrap, args.rest(2));
+    let mut operations = Vec::new();
+    let mut overflow = Overflow::Wrap;
+    let mut rest = args.rest(2);
     while !rest.is_empty() {
         if rest.is(0, "overflow") && rest.len() >= 2 {
             overflow = match &rest.at(1).to_ascii_lowercase()[..] {
@@ -160,7 +162,8 @@ pub(super) fn bitfield(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Re
     }
     let key = apply.find(args.at(1))?;
     let mut string = ByteString::open(key.live())?;
-    let (has_grown, mut is_changed) = (len > string.len(), false);
+    let has_grown = len > string.len();
+    let mut is_changed = false;
     if has_grown {
         string.grow(apply, len)?;
     }

@@ -182,7 +182,8 @@ fn find_bit(
     wanted: bool,
 ) -> Result<Option<usize>> {
     let without_match = if wanted { 0 } else { 0xff };
-    let (mut found, mut searched) = (None, bits.start);
+    let mut found = None;
+    let mut searched = bits.start;
     string.visit(store, bytes_of(&bits), |at, part| {
         if !wanted && searched < at * 8 {
             return ControlFlow::Break(());
@@ -246,7 +247,8 @@ fn combine(
 ) -> Result<Vec<u8>> {
     let mut result = if operation == "not" { vec![0xff; range.len()] } else { Vec::new() };
     for (index, source) in sources.iter().enumerate() {
-        let (intersects, mut end) = (operation == "and" && index > 0, 0);
+        let intersects = operation == "and" && index > 0;
+        let mut end = 0;
         source.visit(store, range.clone(), |at, part| {
             let start = at - range.start;
             result.resize(result.len().max(start + part.len()), 0);

@@ -85,7 +85,8 @@ fn locate(element: &[u8]) -> (usize, u8) {
 
 /// Returns the index and value of each register that is not 0 in a sparse encoding, in order.
 fn decode_sparse(mut runs: &[u8]) -> Result<Vec<(usize, u8)>, CommandError> {
-    let (mut registers, mut index) = (Vec::with_capacity(runs.len().min(REGISTERS)), 0);
+    let mut registers = Vec::with_capacity(runs.len().min(REGISTERS));
+    let mut index = 0;
     while index <= REGISTERS
         && let Some(&byte) = runs.split_off_first()
     {
@@ -93,7 +94,8 @@ fn decode_sparse(mut runs: &[u8]) -> Result<Vec<(usize, u8)>, CommandError> {
             0 => usize::from(byte),
             1 => usize::from(byte & 63) << 8 | usize::from(*runs.split_off_first().ok_or(CORRUPT)?),
             _ => {
-                let (value, more) = ((byte >> 2 & 31) + 1, usize::from(byte & 3));
+                let value = (byte >> 2 & 31) + 1;
+                let more = usize::from(byte & 3);
                 registers.extend((index..=index + more).map(|index| (index, value)));
                 more
             }
@@ -110,7 +112,8 @@ fn encode_sparse(registers: &[(usize, u8)]) -> Option<Vec<u8>> {
         Some(len) => bytes.extend([0x40 | (len >> 8) as u8, len as u8]),
     };
 
-    let (mut bytes, mut end) = (header(false), 0);
+    let mut bytes = header(false);
+    let mut end = 0;
     for run in registers.chunk_by(|one, next| *next == (one.0 + 1, one.1)) {
         let (index, value @ ..=SPARSE_VALUE_MAX) = run[0] else { return None };
         push_zeros(&mut bytes, index - end);
@@ -197,7 +200,8 @@ fn sigma(mut x: f64) -> f64 {
     if x == 1.0 {
         return f64::INFINITY;
     }
-    let (mut sum, mut weight) = (x, 1.0);
+    let mut sum = x;
+    let mut weight = 1.0;
     loop {
         x *= x;
         let next = sum + x * weight;
@@ -213,7 +217,8 @@ fn tau(mut x: f64) -> f64 {
     if x == 0.0 || x == 1.0 {
         return 0.0;
     }
-    let (mut sum, mut weight) = (1.0 - x, 0.5);
+    let mut sum = 1.0 - x;
+    let mut weight = 0.5;
     loop {
         x = x.sqrt();
         let next = sum - (1.0 - x) * (1.0 - x) * weight;
@@ -273,10 +278,13 @@ fn add_dense(
     let offset_of = |index: usize| HEADER_LEN + index / 4 * 3;
     let mut is_changed = false;
     for near in updates.chunk_by(|one, next| next.0 - one.0 < NEAR_REGISTERS) {
-        let (start, end) = (offset_of(near[0].0), offset_of(near[near.len() - 1].0) + 3);
-        let (mut bytes, mut is_raised) = (string.read(apply, start..end)?.into_owned(), false);
+        let start = offset_of(near[0].0);
+        let end = offset_of(near[near.len() - 1].0) + 3;
+        let mut bytes = string.read(apply, start..end)?.into_owned();
+        let mut is_raised = false;
         for &(index, value) in near {
-            let (three, shift) = (&mut bytes[offset_of(index) - start..][..3], index % 4 * 6);
+            let three = &mut bytes[offset_of(index) - start..][..3];
+            let shift = index % 4 * 6;
             let bits = u32::from_le_bytes([three[0], three[1], three[2], 0]);
             if bits >> shift & 63 < value.into() {
                 let bits = bits & !(63 << shift) | u32::from(value) << shift;
@@ -362,7 +370,8 @@ fn pfmerge(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
 
 /// `PFDEBUG GETREG|DECODE|ENCODING|TODENSE key`. As in Redis, `GETREG` also makes the value dense.
 fn pfdebug(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let (key, mut sketch) = (apply.find(args.at(2))?, Sketch::new());
+    let key = apply.find(args.at(2))?;
+    let mut sketch = Sketch::new();
     let bytes = ByteString::load(apply, key.live())?;
     let bytes = bytes.ok_or(CommandError::other("ERR The specified key does not exist"))?;
     sketch.merge(apply, key.live())?;
@@ -411,11 +420,13 @@ fn describe_runs(mut runs: &[u8]) -> String {
 /// `PFSELFTEST`: checks that both encodings keep the registers, and that the estimate is within six
 /// standard errors.
 fn pfselftest(_: &mut Reader<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let (mut sketch, mut added) = (Sketch::new(), 0_u64);
+    let mut sketch = Sketch::new();
+    let mut added = 0_u64;
     for count in [10, 100, 1_000, 10_000, 100_000] {
         (std::mem::replace(&mut added, count)..count)
             .for_each(|n| sketch.raise(locate(&n.to_le_bytes())));
-        let (mut decoded, bytes) = (Sketch::new(), sketch.encode());
+        let mut decoded = Sketch::new();
+        let bytes = sketch.encode();
         decoded.merge_encoded(bytes.len() == DENSE_LEN, &bytes[HEADER_LEN..])?;
         if decoded.registers != sketch.registers || sketch.count().abs_diff(count) > 1 + count / 20
         {

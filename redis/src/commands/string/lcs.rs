@@ -81,7 +81,8 @@ type Match = (usize, usize, usize);
 
 /// Returns the subsequence, and its contiguous matches from the last to the first.
 fn walk_back(lengths: &Lengths, one: &[u8], other: &[u8]) -> (Vec<u8>, Vec<Match>) {
-    let (mut i, mut j) = (one.len(), other.len());
+    let mut i = one.len();
+    let mut j = other.len();
     let mut common = Vec::new();
     let mut matches: Vec<Match> = Vec::new();
     while i > 0 && j > 0 {
@@ -104,7 +105,8 @@ fn walk_back(lengths: &Lengths, one: &[u8], other: &[u8]) -> (Vec<u8>, Vec<Match
 
 /// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN len] [WITHMATCHLEN]`
 pub(super) fn lcs(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let (one, other) = (reader.find(args.at(1))?, reader.find(args.at(2))?);
+    let one = reader.find(args.at(1))?;
+    let other = reader.find(args.at(2))?;
     if one.iter().chain(&other).any(|head| !head.kind().is_string()) {
         return Err(CommandError::other("ERR The specified keys must contain string values").into());
     }

@@ -75,7 +75,8 @@ fn strlen(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
 
 /// `GETRANGE key start end`
 fn getrange(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let (start, end) = (numbers::integer(args.at(2))?, numbers::integer(args.at(3))?);
+    let start = numbers::integer(args.at(2))?;
+    let end = numbers::integer(args.at(3))?;
     let head = reader.find(args.at(1))?;
     let string = ByteString::open(head.as_ref())?;
     reply.bulk(&string.read_part(reader, args.at(1), inclusive_range(string.len(), start, end))?);
@@ -90,7 +91,8 @@ fn inclusive_range(len: usize, start: i64, end: i64) -> std::ops::Range<usize> {
         return 0..0;
     }
     let resolve = |at: i64| if at < 0 { signed_len.saturating_add(at).max(0) } else { at };
-    let (start, end) = (resolve(start), resolve(end).min(signed_len - 1));
+    let start = resolve(start);
+    let end = resolve(end).min(signed_len - 1);
     if start > end || len == 0 {
         return 0..0;
     }

@@ -35,7 +35,9 @@ struct SetOptions<'a> {
 impl<'a> SetOptions<'a> {
     /// Parses the options of the command `name`. Only `SET` has `GET` and comparisons.
     fn parse(args: Args<'a>, name: &'static str) -> Result<Self, CommandError> {
-        let (mut options, mut expiry, mut at) = (Self::default(), None, 0);
+        let mut options = Self::default();
+        let mut expiry = None;
+        let mut at = 0;
         while at < args.len() {
             let condition = if args.is(at, "nx") {
                 Some(Condition::Absent)

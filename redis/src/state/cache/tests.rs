@@ -64,7 +64,8 @@ fn a_read_that_overlaps_a_write_is_not_cached() {
 /// Regression test: a node served cached values of its previous state after installing a snapshot.
 #[test]
 fn clearing_removes_entries_and_invalidates_tickets() {
-    let (cache, key) = (cache(), data_key(0, b"key"));
+    let cache = cache();
+    let key = data_key(0, b"key");
     cache.finish_write(replace(&cache, &key, "old"));
     assert_eq!(hit(&cache, &key), Some("old".into()));
     let other = data_key(0, b"other");
@@ -89,7 +90,8 @@ fn the_absence_of_a_key_is_cached_until_it_is_written() {
 #[test]
 fn a_new_key_is_cached_only_if_it_was_read() {
     let cache = cache();
-    let (asked, unasked) = (data_key(0, b"asked"), data_key(0, b"unasked"));
+    let asked = data_key(0, b"asked");
+    let unasked = data_key(0, b"unasked");
     cache.fill(&asked, ticket(&cache, &asked), None);
     create(&cache, &asked, "1");
     assert_eq!(hit(&cache, &asked).as_deref(), Some("1"));
@@ -103,7 +105,8 @@ fn a_new_key_is_cached_only_if_it_was_read() {
 
 #[test]
 fn a_deleted_and_recreated_key_is_not_cached_as_absent() {
-    let (cache, key) = (cache(), data_key(0, b"a"));
+    let cache = cache();
+    let key = data_key(0, b"a");
     let deleted = cache.begin_write(&key, None);
     let made = cache.begin_write(&key, Some([&encode_string(b"new", None), &[]]));
     cache.finish_write(deleted);

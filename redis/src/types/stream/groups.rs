@@ -348,7 +348,8 @@ impl Stream {
         decode: impl FnOnce([u64; N], &[u8]) -> T,
     ) -> Result<Option<T>> {
         let Some(row) = self.tree.rows.get(store, key)? else { return Ok(None) };
-        let (mut numbers, mut rest) = ([0; N], &row[..]);
+        let mut numbers = [0; N];
+        let mut rest = &row[..];
         for number in &mut numbers {
             *number = take_varint(&mut rest).ok_or_else(|| self.tree.rows.corrupt())?;
         }

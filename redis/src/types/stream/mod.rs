@@ -129,7 +129,8 @@ pub struct Stream {
 impl Stream {
     /// Opens the stream in a collection, which may be new.
     pub fn open(mut rows: Collection) -> Result<Self> {
-        let (len, meta) = (rows.len, std::mem::take(&mut rows.meta));
+        let len = rows.len;
+        let meta = std::mem::take(&mut rows.meta);
         let mut stream = Self {
             last_id: StreamId::MIN,
             max_deleted_id: StreamId::MIN,
@@ -163,7 +164,8 @@ impl Stream {
         self.tree.flush(apply)?;
         garbage::defer(apply, &mut self.tree.rows, &self.deferred)?;
 
-        let (Tree { mut rows, len, last_id, .. }, mut meta) = (self.tree, Vec::new());
+        let Tree { mut rows, len, last_id, .. } = self.tree;
+        let mut meta = Vec::new();
         for id in [self.first_id, self.last_id, self.max_deleted_id] {
             id.push(&mut meta);
         }
@@ -225,7 +227,8 @@ impl Stream {
     }
 
     fn entry_rows(&self, ids: RangeInclusive<StreamId>, direction: Direction) -> Option<Range> {
-        let (start, end) = (self.first_id.max(*ids.start()), self.last_id.min(*ids.end()));
+        let start = self.first_id.max(*ids.start());
+        let end = self.last_id.min(*ids.end());
         (!self.is_empty() && start <= end).then(|| Range {
             start: Bound::Included(self.row_key(start)),
             end: Bound::Included(self.row_key(end)),
@@ -315,11 +318,14 @@ impl Stream {
         }
 
         // Only the IDs of a small trim are kept, so a large one needs no memory.
-        let (mut ids, mut removed, mut first_id) = (Vec::new(), 0, None);
+        let mut ids = Vec::new();
+        let mut removed = 0;
+        let mut first_id = None;
         if count.min(self.len) > DIRECT_ROWS_MAX.max(self.len / 2) && through >= self.last_id {
             // It is faster to count the entries that stay.
             removed = count.min(self.len);
-            let (store, kept) = (Unmetered(apply), (self.len - removed) as usize);
+            let store = Unmetered(apply);
+            let kept = (self.len - removed) as usize;
             for entry in self.range(&store, StreamId::ALL, Direction::Backward).take(kept) {
                 first_id = Some(entry?.id);
             }

@@ -100,7 +100,8 @@ impl Tree {
         leaf_shape: Shape,
         mut choose: impl FnMut(&Node) -> Result<(usize, bool), Corrupt>,
     ) -> Result<(Vec<Step>, Step)> {
-        let (mut path, mut id) = (Vec::new(), ROOT);
+        let mut path = Vec::new();
+        let mut id = ROOT;
         loop {
             let node = if self.len == 0 { Node::new(leaf_shape) } else { self.take(store, id)? };
             let (at, stops) = choose(&node)?;
@@ -170,8 +171,10 @@ impl Tree {
 
     /// Merges the child at `at` into its left neighbour, if the result needs no split.
     fn merge(&mut self, store: &dyn Store, parent: &mut Node, at: usize) -> Result {
-        let (left_id, right) = (parent.entry(at - 1)?.child, parent.entry(at)?);
-        let (left_node, right_node) = (self.node(store, left_id)?, self.node(store, right.child)?);
+        let left_id = parent.entry(at - 1)?.child;
+        let right = parent.entry(at)?;
+        let left_node = self.node(store, left_id)?;
+        let right_node = self.node(store, right.child)?;
         let Some(merged) = left_node.merged(&right_node, right.key)? else { return Ok(()) };
 
         self.dirty.extend([(left_id, Some(merged)), (right.child, None)]);
@@ -223,7 +226,8 @@ impl Tree {
         detaches: bool,
     ) -> Result<Removed> {
         assert!(ranks.start <= ranks.end && ranks.end <= self.len, "the ranks are in the tree");
-        let (mut removed, mut remaining) = (Removed::default(), ranks.end - ranks.start);
+        let mut removed = Removed::default();
+        let mut remaining = ranks.end - ranks.start;
         while remaining > 0 {
             let mut rank = ranks.start;
             let (path, mut step) = self.take_path(store, Shape::Keys, |node| {
@@ -233,15 +237,17 @@ impl Tree {
                 Ok((at, may_detach && node.entry(at)?.count <= remaining))
             })?;
 
-            let (mut end, mut count) = (step.at, 0);
+            let mut end = step.at;
+            let mut count = 0;
             while end < step.node.len() {
                 let entry = step.node.entry(end)?;
                 if count + entry.count > remaining {
                     break;
                 }
-                match step.node.is_leaf() {
-                    true => removed.entries.push((entry.key.to_vec(), entry.count)),
-                    false => removed.subtrees.push(entry.child),
+                if step.node.is_leaf() {
+                    removed.entries.push((entry.key.to_vec(), entry.count))
+                } else {
+                    removed.subtrees.push(entry.child)
                 }
                 (end, count) = (end + 1, count + entry.count);
             }
@@ -263,7 +269,8 @@ impl Tree {
         if self.len == 0 {
             return Ok((0, false));
         }
-        let (mut id, mut rank) = (ROOT, 0);
+        let mut id = ROOT;
+        let mut rank = 0;
         for _ in 0..DEPTH_MAX {
             let node = self.node(store, id)?;
             let at = node.find_key(key)?;
@@ -342,7 +349,8 @@ impl Cursor<'_> {
 
         while let Some((ranks, node)) = self.path.last().filter(|(_, node)| !node.is_leaf()) {
             let (at, within) = node.find_rank(rank - ranks.start)?;
-            let (Entry { child, count, .. }, start) = (node.entry(at)?, rank - within);
+            let Entry { child, count, .. } = node.entry(at)?;
+            let start = rank - within;
             if within >= count || self.path.len() == DEPTH_MAX {
                 return Err(Corrupt.into());
             }

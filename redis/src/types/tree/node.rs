@@ -203,8 +203,10 @@ impl Node {
 
     /// Returns the position of `key` in a leaf, or of the child that covers it in an inner node.
     pub(super) fn find_key(&self, key: &[u8]) -> Result<usize> {
-        let (bytes, is_inner) = (self.as_ref(), !self.is_leaf());
-        let (mut low, mut high) = (usize::from(is_inner), self.len);
+        let bytes = self.as_ref();
+        let is_inner = !self.is_leaf();
+        let mut low = usize::from(is_inner);
+        let mut high = self.len;
         while low < high {
             let middle = low.midpoint(high);
             let order = self.parse(bytes, middle)?.0.key.cmp(key);
@@ -286,7 +288,8 @@ impl Node {
         let len = varint_len(count);
 
         if len != varint_len(entry.count) {
-            let (key, child) = (entry.key.to_vec(), entry.child);
+            let key = entry.key.to_vec();
+            let child = entry.child;
             self.remove(at..at + 1)?;
             self.insert(at, Entry { key: &key, count, child });
             return Ok(());

@@ -58,7 +58,9 @@ pub enum DatabaseChange {
 pub(super) fn edit(map: &mut ClusterMap, change: &DatabaseChange) -> Result<(), MapError> {
     match change {
         DatabaseChange::Create { name, is_sharded, copies, nodes, avoid } => {
-            let (is_sharded, copies, nodes) = (*is_sharded, *copies, nodes.clone());
+            let is_sharded = *is_sharded;
+            let copies = *copies;
+            let nodes = nodes.clone();
             let database =
                 Database { is_sharded, is_balanced: true, copies, nodes, ..Database::default() };
             create(map, name, database, avoid)

@@ -114,7 +114,8 @@ fn add_slots(
 }
 
 fn replicate(map: &mut ClusterMap, node: NodeId, primary: NodeId) -> Result<(), MapError> {
-    let (own, other) = (map.node_mut(node)?.clone(), map.node_mut(primary)?.clone());
+    let own = map.node_mut(node)?.clone();
+    let other = map.node_mut(primary)?.clone();
     let slots = &map.databases[DEFAULT_DATABASE].slots;
     if node == primary {
         return invalid("Can't replicate myself");

@@ -78,7 +78,8 @@ fn database_of<'a>(
 fn is_needed(database: &Database, order: &SlotMove) -> Result<bool, MapError> {
     let SlotMove { slots, from, to, .. } = order;
     if let Some(other) = database.moves.iter().find(|other| !other.slots.is_disjoint(slots)) {
-        let (busy, id) = (other.slots.intersection(slots), other.id);
+        let busy = other.slots.intersection(slots);
+        let id = other.id;
         return invalid(format!("slots {busy} are part of move {id}; wait for it, or cancel it"));
     }
     if slots.is_subset(&database.slots.slots_of(*to)) {

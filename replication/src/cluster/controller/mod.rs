@@ -369,7 +369,8 @@ impl Controller {
     }
 
     fn register_directory(&mut self) {
-        let (node, directory) = (self.own, self.directory());
+        let node = self.own;
+        let directory = self.directory();
         let entry = self.map.nodes.get(&node);
         if entry.is_some_and(|entry| entry.directory != Some(directory)) {
             self.suggest(MapChange::RegisterDirectory { node, directory });
@@ -390,7 +391,8 @@ impl Controller {
         mut map: Value,
         effects: &mut ControlEffects,
     ) -> std::result::Result<Arc<ClusterMap>, ChangeError> {
-        let (own, directory) = (self.own, self.directory());
+        let own = self.own;
+        let directory = self.directory();
         if !map.nodes.contains_key(&own) {
             return Err(MapError::UnknownNode(own).into());
         }
@@ -481,7 +483,8 @@ impl Controller {
         let (request, silent) = attempt.outstanding();
         self.attempt = Some(attempt);
         for acceptor in silent {
-            let (base, request) = (self.file.get().map.clone(), request.clone());
+            let base = self.file.get().map.clone();
+            let request = request.clone();
             let via = self.detector.next_hop(acceptor);
             self.send(acceptor, via, Message::Request { base, request }, effects);
         }
@@ -621,9 +624,10 @@ impl Controller {
                 (to, codec::encode(&Envelope { from, to, message }))
             };
             let datagram = encode(false);
-            match datagram.1.len() <= DATAGRAM_PAYLOAD_MAX {
-                true => effects.datagrams.push(datagram),
-                false => effects.messages.push(datagram),
+            if datagram.1.len() <= DATAGRAM_PAYLOAD_MAX {
+                effects.datagrams.push(datagram)
+            } else {
+                effects.messages.push(datagram)
             }
             if self.detector.misses_datagrams(to, self.now_us) {
                 effects.messages.push(encode(true));
@@ -642,9 +646,10 @@ impl Controller {
 
     fn send(&mut self, to: NodeId, via: NodeId, message: Message, effects: &mut ControlEffects) {
         let from = self.own;
-        match to == from {
-            true => self.local.push_back(message),
-            false => effects.messages.push((via, codec::encode(&Envelope { from, to, message }))),
+        if to == from {
+            self.local.push_back(message)
+        } else {
+            effects.messages.push((via, codec::encode(&Envelope { from, to, message })))
         }
     }
 }

@@ -399,7 +399,8 @@ fn any_damage_to_a_message_is_detected() {
 
 #[test]
 fn mutated_messages_with_valid_checksums_cause_no_panic() {
-    let (samples, mut random) = (samples(), Random::new(1));
+    let samples = samples();
+    let mut random = Random::new(1);
     let mut cluster = Cluster::stopped(2);
     for _ in 0..3000 {
         let mut bytes = samples[random.index(samples.len())].clone();
@@ -430,7 +431,8 @@ fn mutated_messages_with_valid_checksums_cause_no_panic() {
 fn each_of_fifty_nodes_sends_a_few_kilobytes_of_heartbeats_per_second() {
     let mut cluster = Cluster::founded(50);
     cluster.step(50, ControlInput::Leading(GroupId(50), Some(Term(3))));
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     for _ in 0..1_000_000 / TICK_US {
         let mut effects = ControlEffects::default();
         let controller = cluster.running.get_mut(&50).unwrap();

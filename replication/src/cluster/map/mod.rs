@@ -385,7 +385,8 @@ impl NodeEntry {
 
     /// Returns the entry in the form of a list of nodes.
     pub fn info(&self, id: NodeId) -> NodeInfo {
-        let (address, peer_address) = (self.address.clone(), self.peer_address.clone());
+        let address = self.address.clone();
+        let peer_address = self.peer_address.clone();
         NodeInfo { id, address, peer_address, is_witness: self.is_witness }
     }
 }

@@ -177,7 +177,8 @@ impl<'a> Cluster<'a> {
 
     /// Whether the group has a leader, and Raft's voters are the replicas that the map wants.
     fn is_settled(&self, group: GroupId) -> bool {
-        let (plan, report) = (&self.map.groups[&group], self.seen.groups.get(&group));
+        let plan = &self.map.groups[&group];
+        let report = self.seen.groups.get(&group);
         plan.leaving.is_empty()
             && report.is_some_and(|report| {
                 report.voters.len() == plan.replicas.len()
@@ -214,7 +215,8 @@ impl<'a> Scope<'a> {
         for owner in groups.values().filter_map(|plan| plan.preferred_leader) {
             owners.entry(owner).and_modify(|count| *count += 1);
         }
-        let (occupied, surplus) = (database.slots.groups(), BTreeSet::new());
+        let occupied = database.slots.groups();
+        let surplus = BTreeSet::new();
         let scope = Scope { cluster, name, database, groups, nodes, owners, occupied, surplus };
         Scope { surplus: groups::surplus(&scope), ..scope }
     }

@@ -61,14 +61,14 @@ pub(super) struct Placer<'a> {
 
 impl<'a> Placer<'a> {
     pub(super) fn new(scope: &'a Scope<'a>) -> Self {
-        let (map, seen) = (scope.cluster.map, scope.cluster.seen);
+        let map = scope.cluster.map;
+        let seen = scope.cluster.seen;
         let mut placer = Placer { scope, loads: BTreeMap::new(), incoming: BTreeMap::new() };
         for (id, plan) in &map.groups {
-            let is_comparable = match scope.database.is_sharded {
-                true => plan.database == scope.name && !scope.surplus.contains(id),
-                false => {
-                    plan.database != DEFAULT_DATABASE && !map.databases[&plan.database].is_sharded
-                }
+            let is_comparable = if scope.database.is_sharded {
+                plan.database == scope.name && !scope.surplus.contains(id)
+            } else {
+                plan.database != DEFAULT_DATABASE && !map.databases[&plan.database].is_sharded
             };
             for placement in &plan.replicas {
                 let report = seen.groups.get(id);
@@ -185,7 +185,8 @@ impl<'a> Placer<'a> {
     /// Adds a replica in place of the one on `old`. If no node could ever take it, a draining node
     /// gives it up all the same, whereas a lost node keeps it in case that node returns.
     fn replace(&self, group: GroupId, plan: &GroupPlan, old: Option<NodeId>) -> Option<Step> {
-        let (map, others) = (self.scope.cluster.map, others(plan, old));
+        let map = self.scope.cluster.map;
+        let others = others(plan, old);
         if others.len() >= usize::from(self.scope.database.copies) {
             return removal(group, plan, old?);
         }

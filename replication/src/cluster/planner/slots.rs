@@ -132,7 +132,9 @@ impl<'a> Weights<'a> {
         let mut ranges: Vec<_> = self.scope.database.slots.slots_of(group).ranges().collect();
         ranges.sort_by_key(|range| (range.len(), Reverse(*range.start())));
         let candidates = ranges.into_iter().flat_map(Iterator::rev);
-        let (mut chosen, mut weight, mut bytes) = (Vec::new(), 0, 0);
+        let mut chosen = Vec::new();
+        let mut weight = 0;
+        let mut bytes = 0;
         for slot in candidates.clone() {
             let size = self.bytes[usize::from(slot)];
             if weight + self.of_slot(slot) <= amount && bytes + size <= MOVE_BYTES_MAX {

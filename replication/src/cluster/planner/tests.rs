@@ -97,7 +97,8 @@ impl Model {
     fn observe(&mut self) -> Observations {
         let running = self.map.nodes.keys().filter(|node| !self.down.contains(node));
         let zone = |node: &NodeId| (*node, self.zones.get(node).cloned().unwrap_or_default());
-        let (running, lost) = (running.map(zone).collect(), self.lost.clone());
+        let running = running.map(zone).collect();
+        let lost = self.lost.clone();
         let mut seen = Observations { running, lost, groups: BTreeMap::new() };
         for (id, plan) in &self.map.groups {
             let founders = || plan.founders.iter().copied().collect();
@@ -211,9 +212,10 @@ fn a_cluster_stays_balanced_while_it_grows_to_fifty_nodes() {
     for size in 4..=50 {
         model.add(NodeEntry::default());
         let steps = model.settle().len();
-        let (moved, least) = (model.moved_share(), 1.0 / f64::from(size));
-        let (imbalance, map_len) =
-            (model.imbalance(), postcard::to_stdvec(&model.map).unwrap().len());
+        let moved = model.moved_share();
+        let least = 1.0 / f64::from(size);
+        let imbalance = model.imbalance();
+        let map_len = postcard::to_stdvec(&model.map).unwrap().len();
         println!(
             "{size} nodes: {steps} steps, moved {moved:.4} (share {least:.4}), fullest/emptiest \
              {imbalance:.3}, map {map_len} bytes"
@@ -300,7 +302,8 @@ fn proxies_get_nothing_and_witnesses_only_fill_a_gap() {
 #[test]
 fn a_database_stays_on_its_nodes_and_keeps_its_last_copy() {
     let mut model = Model::sharded(5);
-    let (name, nodes) = ("orders".to_owned(), [3, 4, 5].map(NodeId).into());
+    let name = "orders".to_owned();
+    let nodes = [3, 4, 5].map(NodeId).into();
     let create = DatabaseChange::Create {
         name,
         is_sharded: false,
@@ -323,7 +326,8 @@ fn a_database_stays_on_its_nodes_and_keeps_its_last_copy() {
 fn a_database_with_its_own_nodes_regains_a_copy_when_one_is_replaced() {
     for adds_first in [true, false] {
         let mut model = Model::sharded(3);
-        let (name, nodes) = ("orders".to_owned(), [1, 2, 3].map(NodeId).into());
+        let name = "orders".to_owned();
+        let nodes = [1, 2, 3].map(NodeId).into();
         let avoid = BTreeSet::new();
         let create = DatabaseChange::Create { name, is_sharded: false, copies: 3, nodes, avoid };
         model.change(MapChange::Database(create));
@@ -374,7 +378,8 @@ fn slots_that_an_operator_assigns_move_only_to_drain_a_node() {
 #[test]
 fn a_follower_keeps_its_replica_and_takes_over_from_a_lost_primary() {
     let mut model = Model::sharded(3);
-    let (node, primary) = (model.add(NodeEntry::default()), NodeId(1));
+    let node = model.add(NodeEntry::default());
+    let primary = NodeId(1);
     model.change(MapChange::Role(RoleChange::Replicate { node, primary }));
     model.settle();
     assert!(matches!(model.holders(1)[..], [1, _, 4]) && model.map.groups.len() == 3);
@@ -386,7 +391,9 @@ fn a_follower_keeps_its_replica_and_takes_over_from_a_lost_primary() {
 #[test]
 fn a_manual_transfer_of_leadership_moves_no_data() {
     let mut model = Model::sharded(3);
-    let (group, node, instead_of) = (GroupId(1), NodeId(2), Some(NodeId(1)));
+    let group = GroupId(1);
+    let node = NodeId(2);
+    let instead_of = Some(NodeId(1));
     model.change(MapChange::PreferLeader { group, node, instead_of });
     assert_eq!(model.settle(), []);
 }

@@ -163,7 +163,8 @@ impl PlanFollower {
             return Vec::new();
         }
         if self.leadership.term != status.term {
-            let (term, since) = (status.term, self.ticks);
+            let term = status.term;
+            let since = self.ticks;
             self.leadership = Leadership { term, since, ..Leadership::default() };
         }
         let plan = &map.groups[&self.group];

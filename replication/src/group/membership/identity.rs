@@ -64,18 +64,21 @@ fn check_member(plan: &GroupPlan, status: &Status) -> Verdict {
         // the seed. The logs can have changed since the operator's command compared them.
         let order = (status.last_term, status.last.0).cmp(&(recovery.last_term, recovery.last));
         let is_seed = *id == recovery.seed;
-        let is_usable = match is_seed {
-            true => order != Ordering::Less && !status.is_log_corrupt,
-            false => order != Ordering::Greater || canary::is_on(canary::NEWER_SURVIVOR_KEEPS_DATA),
+        let is_usable = if is_seed {
+            order != Ordering::Less && !status.is_log_corrupt
+        } else {
+            order != Ordering::Greater || canary::is_on(canary::NEWER_SURVIVOR_KEEPS_DATA)
         };
-        return match is_usable {
-            true => Verdict::Take(Assignment { id: *id, is_seed }),
-            false => Verdict::Fence,
+        return if is_usable {
+            Verdict::Take(Assignment { id: *id, is_seed })
+        } else {
+            Verdict::Fence
         };
     }
-    match plan.lists(status.id) || canary::is_on(canary::OLD_MEMBER_NOT_FENCED) {
-        true => Verdict::Participate,
-        false => Verdict::Fence,
+    if plan.lists(status.id) || canary::is_on(canary::OLD_MEMBER_NOT_FENCED) {
+        Verdict::Participate
+    } else {
+        Verdict::Fence
     }
 }
 

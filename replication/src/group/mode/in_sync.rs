@@ -74,7 +74,8 @@ impl InSyncTracker {
         if self.undecided.is_none() {
             let members = self.next_set(plan, view);
             if members != plan.in_sync || plan.in_sync_term != view.term {
-                let (epoch, term) = (plan.in_sync_epoch, view.term);
+                let epoch = plan.in_sync_epoch;
+                let term = view.term;
                 self.undecided = Some(InSyncChange { epoch, term, members });
             }
         }

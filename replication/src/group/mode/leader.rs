@@ -87,7 +87,8 @@ impl Leader {
         let position = |id: ReplicaId| plan.replicas.iter().position(|it| it.replica == id);
         let start = position(status.id);
         peers.sort_by_key(|peer| {
-            let (role, position) = (peer.role, position(peer.id));
+            let role = peer.role;
+            let position = position(peer.id);
             (role == MemberRole::Learner, role == MemberRole::Witness, position < start, position)
         });
         let end = LogId { index: status.last, term: status.last_term.0 };

@@ -208,9 +208,10 @@ impl ModeLayer {
             }
             ModeMessage::Acks(acks) => {
                 for ack in acks {
-                    match NodeId::hosting(ack.envelope.to) == own {
-                        true => delivered.push(ack.envelope),
-                        false => self.relay.pass_up(ack),
+                    if NodeId::hosting(ack.envelope.to) == own {
+                        delivered.push(ack.envelope)
+                    } else {
+                        self.relay.pass_up(ack)
                     }
                 }
             }

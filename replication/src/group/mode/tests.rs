@@ -54,7 +54,8 @@ impl Cluster {
             let mut db = DbOptions { background: false, ..DbOptions::default() };
             db.wal.segment_size = 2 << 20;
             db.wal.segment_size_min = 2 << 20;
-            let (members, is_witness) = (members.clone(), role == MemberRole::Witness);
+            let members = members.clone();
+            let is_witness = role == MemberRole::Witness;
             let options = Options { id, members, is_witness, seed: id.0, db, ..Options::default() };
             let options = Options { in_flight_messages_max, ..options };
             let config = GroupConfig { nodes: nodes(id.0), tick_us: TICK_US };
@@ -96,7 +97,8 @@ impl Cluster {
         if self.down.contains(&id) {
             return true;
         }
-        let (mut effects, now) = (Effects::default(), self.now);
+        let mut effects = Effects::default();
+        let now = self.now;
         self.node(id).step(input, now, &mut effects).unwrap();
         self.node(id).step(Input::Flush, now, &mut effects).unwrap();
         self.queue.extend(effects.apply.map(|task| (id, Input::Applied(task.run()))));

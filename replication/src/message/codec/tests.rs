@@ -7,7 +7,8 @@ use crate::{Member, MemberRole};
 
 fn bodies() -> Vec<Body> {
     let context = Bytes::from_static(b"12345678");
-    let (committed, committed_term) = (Index(5), Term(2));
+    let committed = Index(5);
+    let committed_term = Term(2);
     let members = [1, 2, 3].map(|id| Member { id: ReplicaId(id), role: MemberRole::Voter });
     vec![
         Body::Append {

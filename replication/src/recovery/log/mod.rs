@@ -90,8 +90,11 @@ struct Fetch {
 
 impl Fetch {
     fn new((first, end): (u64, u64), corrupt_end: u64, is_tail: bool) -> Self {
-        let (entries, failed) = (Vec::new(), BTreeSet::new());
-        let (asked, has_timed_out, leader) = (None, false, None);
+        let entries = Vec::new();
+        let failed = BTreeSet::new();
+        let asked = None;
+        let has_timed_out = false;
+        let leader = None;
         Self { first, end, corrupt_end, entries, asked, failed, has_timed_out, leader, is_tail }
     }
 
@@ -160,9 +163,10 @@ pub(crate) fn answer_request(core: &Core, from: ReplicaId, request: &Body, outpu
     let matches_end = end_term.0 > 0 && log.read_term(end.0) == Some(end_term.0);
     let before = first.0.saturating_sub(1);
     // In a log with holes, the in-memory term of an unreadable entry is only a guess.
-    let own_before_term = match log.has_holes() && before > core.applier.flushed().0 {
-        true => log.read_term(before),
-        false => log.term(before),
+    let own_before_term = if log.has_holes() && before > core.applier.flushed().0 {
+        log.read_term(before)
+    } else {
+        log.term(before)
     };
     let matches_start = own_before_term == Some(before_term.0)
         || canary::is_on(canary::REPAIRED_BEHIND_ANOTHER_TERM);
@@ -174,7 +178,8 @@ pub(crate) fn answer_request(core: &Core, from: ReplicaId, request: &Body, outpu
     };
     let is_trimmed = first.0 < log.first();
     let mut entries = Vec::new();
-    let (mut next, mut len) = (first.0, 0);
+    let mut next = first.0;
+    let mut len = 0;
     while !is_trimmed && next < end.0 && len < ANSWER_LEN_MAX {
         // Another peer may have the entries that are unreadable here.
         let Ok(more) = log.entries(next, end.0, ANSWER_LEN_MAX - len) else { break };
@@ -310,7 +315,8 @@ impl LogRepair {
         let wal = core.db().log();
         let segment_end = wal.segment_end(Lsn(first)).filter(|_| wal.first() <= Lsn(first));
         let trim_end = segment_end.map_or(end, |segment_end| segment_end.0.max(end));
-        let (flushed, applied) = (core.applier.flushed().0, core.applier.applied().0);
+        let flushed = core.applier.flushed().0;
+        let applied = core.applier.applied().0;
         if trim_end <= flushed + 1 && trim_end <= core.log().last() {
             // A replica without a state keeps the segment. A peer may need its other entries, and
             // corrupt tables can be rebuilt from a complete log.
@@ -433,9 +439,10 @@ impl LogRepair {
         let first_corrupt = needed.map(|corruption| corruption.first.0).min().unwrap_or(0);
         let last_valid = Index(first_corrupt.saturating_sub(1));
         // A witness keeps its valid prefix, because another voter may lack those entries.
-        match core.options.is_witness && last_valid > flushed {
-            true => core.db().truncate(last_valid)?,
-            false => core.db().reset_log(Index(flushed.0 + 1))?,
+        if core.options.is_witness && last_valid > flushed {
+            core.db().truncate(last_valid)?
+        } else {
+            core.db().reset_log(Index(flushed.0 + 1))?
         }
         Ok(Next::RestartRaft)
     }

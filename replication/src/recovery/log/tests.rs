@@ -23,7 +23,8 @@ fn an_answer_to_a_tail_request_does_not_repair_corruption() {
     let asked = Some((ReplicaId(2), 0));
     repair.current = Some(Fetch { asked, ..Fetch::new((1, last + 1), last + 1, false) });
     for (is_tail, is_used) in [(true, false), (false, true)] {
-        let (sender, mut output) = ((ReplicaId(2), Term(1)), Output::default());
+        let sender = (ReplicaId(2), Term(1));
+        let mut output = Output::default();
         let next = repair.receive_answer(core, tail, sender, answer(is_tail), &mut output);
         assert_eq!(next.unwrap(), Next::Continue);
         assert_eq!(repair.current.is_none(), is_used, "is_tail: {is_tail}");
@@ -35,7 +36,8 @@ fn an_answer_to_a_tail_request_does_not_repair_corruption() {
 fn discarding_the_log_keeps_applied_entries() {
     let mut replica = sole_leader();
     let (core, repair, _) = parts(&mut replica);
-    let (applied, term) = (core.applier.applied(), core.consensus.term());
+    let applied = core.applier.applied();
+    let term = core.consensus.term();
     repair.is_log_corrupt = true;
     let asked = Some((ReplicaId(2), 0));
     repair.current = Some(Fetch { asked, ..Fetch::new((3, applied.0 + 1), 4, false) });
@@ -52,10 +54,12 @@ fn discarding_the_log_keeps_applied_entries() {
 fn a_leader_that_times_out_does_not_cause_the_log_to_be_discarded() {
     let mut replica = sole_leader();
     let (core, repair, tail) = parts(&mut replica);
-    let (applied, term) = (core.applier.applied(), core.consensus.term());
+    let applied = core.applier.applied();
+    let term = core.consensus.term();
     repair.is_log_corrupt = true;
     repair.last_leader = Some(ReplicaId(2));
-    let (asked, leader) = (Some((ReplicaId(2), 1 << 20)), Some((ReplicaId(2), term)));
+    let asked = Some((ReplicaId(2), 1 << 20));
+    let leader = Some((ReplicaId(2), term));
     repair.current = Some(Fetch { asked, leader, ..Fetch::new((3, applied.0 + 1), 4, false) });
     assert_eq!(repair.tick(core, tail, &mut Output::default()).unwrap(), Next::Continue);
     assert!(repair.current.is_none(), "another round starts");

@@ -345,14 +345,16 @@ impl Log {
 
     /// The index after which about `part / whole` of the log's bytes follow.
     pub(crate) fn index_before_newest(&self, part: u64, whole: u64) -> Index {
-        let (mut low, mut high) = (self.first() - 1, self.last());
+        let mut low = self.first() - 1;
+        let mut high = self.last();
         let all = u128::from(self.bytes_after(low));
         let len = all * u128::from(part) / u128::from(whole.max(1));
         while low < high {
             let middle = low + (high - low) / 2;
-            match u128::from(self.bytes_after(middle)) <= len {
-                true => high = middle,
-                false => low = middle + 1,
+            if u128::from(self.bytes_after(middle)) <= len {
+                high = middle;
+            } else {
+                low = middle + 1;
             }
         }
         Index(high)

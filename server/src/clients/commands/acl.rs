@@ -191,7 +191,8 @@ fn generate_password(args: Args<'_>) -> Result<String> {
 }
 
 fn dry_run(users: &Users, args: Args<'_>, database: usize, reply: &mut Reply<'_>) -> Result<()> {
-    let (name, args) = (String::from_utf8_lossy(args.at(2)), args.rest(3));
+    let name = String::from_utf8_lossy(args.at(2));
+    let args = args.rest(3);
     let user = users.get(&name).ok_or_else(|| error(format!("User '{name}' not found")))?;
     let command = table::find_for_client(args.at(0)).ok_or_else(|| {
         error(format!("Command '{}' not found", String::from_utf8_lossy(args.at(0))))

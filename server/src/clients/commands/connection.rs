@@ -149,7 +149,8 @@ pub(crate) fn hello(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Re
             }
         });
     }
-    let (mut credentials, mut name) = (None, None);
+    let mut credentials = None;
+    let mut name = None;
     let mut at = 2;
     while at < args.len() {
         if args.is(at, "auth") && at + 2 < args.len() {

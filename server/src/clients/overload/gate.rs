@@ -93,9 +93,10 @@ impl Backlog {
         // Under overload, rounds grow gradually.
         let is_stall = duration_us >= STALL_US.max(4 * self.last_round_us);
         self.last_round_us = duration_us;
-        self.grace_us = match is_stall {
-            true => self.grace_us.max(STALL_GRACE_FACTOR * duration_us),
-            false => self.grace_us.saturating_sub(duration_us),
+        self.grace_us = if is_stall {
+            self.grace_us.max(STALL_GRACE_FACTOR * duration_us)
+        } else {
+            self.grace_us.saturating_sub(duration_us)
         };
         self.age_us = if is_long && self.grace_us == 0 { self.age_us + duration_us } else { 0 };
     }
@@ -191,13 +192,15 @@ impl Gate {
 
     fn look_up_limits(&mut self, account: Account<'_>) {
         let Account { user, named_database, database } = account;
-        let (version, known) = (self.overload.limits_version.load(Relaxed), &self.cached);
+        let version = self.overload.limits_version.load(Relaxed);
+        let known = &self.cached;
         if (known.version, &*known.user, known.named_database.as_deref(), known.database)
             != (version, user, named_database, database)
         {
             let name = named_database.map_or_else(|| database.to_string(), str::to_owned);
             let limits = self.overload.limits().limits.find(user, &name);
-            let (user, named_database) = (user.to_owned(), named_database.map(str::to_owned));
+            let user = user.to_owned();
+            let named_database = named_database.map(str::to_owned);
             self.cached = CachedLimits { version, user, named_database, database, limits };
         }
     }

@@ -36,7 +36,9 @@ impl Model {
     fn run(self, overload: &Arc<Overload>, seconds: u64) -> Outcome {
         overload.target_us.store(20_000, Relaxed);
         overload.tick(0, Some(self.sync_us));
-        let (end_us, mut now_us, mut in_time) = (seconds * SECOND_US, 0, 0);
+        let end_us = seconds * SECOND_US;
+        let mut now_us = 0;
+        let mut in_time = 0;
         let due_us = |id, number| {
             (number * self.connections + id) * self.request_us * 100 / self.load_percent
         };

@@ -38,7 +38,8 @@ impl Claim {
     /// Returns the request that ends it.
     pub(crate) fn release_request(&self) -> Vec<u8> {
         let envelope = Envelope { ticket: self.ticket, ..Envelope::internal(OPCODE_RELEASE) };
-        let (header, mut bytes) = (EntryHeader::of_kind(EntryKind::COMMAND), Vec::new());
+        let header = EntryHeader::of_kind(EntryKind::COMMAND);
+        let mut bytes = Vec::new();
         request::encode(&mut bytes, &header, envelope, std::iter::empty());
         bytes
     }
@@ -54,7 +55,8 @@ impl Drop for Claim {
         if *self.is_forgotten.get_mut() {
             return;
         }
-        let (store, request) = (self.store.clone(), self.release_request());
+        let store = self.store.clone();
+        let request = self.release_request();
         let propose = move || {
             let store = store.upgrade().filter(|store| !store.group().is_closed())?;
             Some(store.group().propose(&request))

@@ -57,13 +57,15 @@ pub(crate) fn subscribe(
     registry: &FeedRegistry,
     database: &str,
 ) -> Option<Arc<Feeds>> {
-    let (node, mut all) = (core.node()?, lock(&registry.0));
+    let node = core.node()?;
+    let mut all = lock(&registry.0);
     all.retain(|_, feeds| feeds.strong_count() > 0);
     if let Some(feeds) = all.get(database).and_then(Weak::upgrade) {
         return Some(feeds);
     }
 
-    let (broker, database) = (core.broker_of(database), database.to_owned());
+    let broker = core.broker_of(database);
+    let database = database.to_owned();
     let feeds = Arc::new(Feeds { broker, database, are_open: AtomicBool::new(false) });
     all.insert(feeds.database.clone(), Arc::downgrade(&feeds));
     node.spawn(supervise(Arc::downgrade(core), Arc::downgrade(&feeds)));
@@ -110,7 +112,8 @@ async fn supervise(weak: Weak<Core>, feeds: Weak<Feeds>) {
         }
         for id in remote {
             followers.entry(id).or_insert_with(|| {
-                let (broker, is_open) = (feeds.broker.clone(), Arc::<AtomicBool>::default());
+                let broker = feeds.broker.clone();
+                let is_open = Arc::<AtomicBool>::default();
                 let task = tokio::spawn(follow(weak.clone(), id, broker, is_open.clone()));
                 Follower { task, is_open }
             });
@@ -150,7 +153,8 @@ struct Outlet {
 
 /// Starts to answer the polls of other nodes.
 pub(crate) fn serve(core: &Arc<Core>, node: &Node) {
-    let (core, outlets) = (Arc::downgrade(core), Arc::new(Mutex::new(BTreeMap::new())));
+    let core = Arc::downgrade(core);
+    let outlets = Arc::new(Mutex::new(BTreeMap::new()));
     let all = outlets.clone();
     node.serve(service::INVALIDATIONS, move |_, request| {
         let relay = core.upgrade().and_then(|core| open(&core, &mut lock(&all), &request));
@@ -171,7 +175,8 @@ pub(crate) fn serve(core: &Arc<Core>, node: &Node) {
 /// Returns the relay of the feed that a poll names, and opens that feed if it is new.
 fn open(core: &Core, outlets: &mut BTreeMap<u64, Outlet>, poll: &[u8]) -> Option<Arc<Relay>> {
     let ([group, token], []) = poll.as_chunks::<8>() else { return None };
-    let (group, token) = (GroupId(u64::from_le_bytes(*group)), u64::from_le_bytes(*token));
+    let group = GroupId(u64::from_le_bytes(*group));
+    let token = u64::from_le_bytes(*token);
     let redis = core.store(group).filter(|store| store.has_data())?.redis().clone();
     if outlets.get(&token).is_some_and(|outlet| !Arc::ptr_eq(&outlet.redis, &redis)) {
         outlets.remove(&token);

@@ -81,7 +81,8 @@ impl ClientState {
 
         let in_transaction = self.is_in_transaction();
         let Some(tracker) = &mut self.session.tracker else { return false };
-        let (table, token) = (tracker.broker.tracking(), tracker.token);
+        let table = tracker.broker.tracking();
+        let token = tracker.token;
         let keys_max = core.live.tracked_keys_max.load(Ordering::Relaxed);
         match command.handler {
             // The leader can reply before this node has installed the write, and the client must
@@ -158,9 +159,12 @@ impl ClientState {
         if !self.expects_invalidations() {
             return;
         }
-        let (mut own, redirected) = (client.inbox.take_own(), client.inbox.take_redirected());
-        let (is_listening, protocol) = (self.is_listening(), self.protocol);
-        let (reply, is_resp3) = (&mut Reply::new(output, protocol), protocol == Protocol::Resp3);
+        let mut own = client.inbox.take_own();
+        let redirected = client.inbox.take_redirected();
+        let is_listening = self.is_listening();
+        let protocol = self.protocol;
+        let reply = &mut Reply::new(output, protocol);
+        let is_resp3 = protocol == Protocol::Resp3;
         if is_resp3 || is_listening {
             redirected.iter().for_each(|message| write_invalidation(reply, message));
         }

@@ -86,8 +86,10 @@ impl ClientState {
         {
             return;
         }
-        let (now_us, database) = (clock::now_us(), self.database);
-        let (seconds, micros) = (now_us / 1_000_000, now_us % 1_000_000);
+        let now_us = clock::now_us();
+        let database = self.database;
+        let seconds = now_us / 1_000_000;
+        let micros = now_us % 1_000_000;
         let mut line = format!("{seconds}.{micros:06} [{database} {}]", client.address);
         for (at, argument) in args.from(0).enumerate() {
             let follows_auth = || (at.saturating_sub(2)..at).any(|before| args.is(before, "auth"));

@@ -49,7 +49,8 @@ impl Context<'_> {
     }
 
     fn subscriber(&mut self) -> &mut Subscriber {
-        let (broker, id) = (self.state.route.broker(self.core), self.client.id);
+        let broker = self.state.route.broker(self.core);
+        let id = self.client.id;
         self.state.session.subscriber.get_or_insert_with(|| Subscriber::new(broker.clone(), id))
     }
 }
@@ -97,7 +98,8 @@ pub(crate) fn unsubscribe(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result<Next> {
-    let ((topic, command), subscriber) = (topic_of(args), context.subscriber());
+    let (topic, command) = topic_of(args);
+    let subscriber = context.subscriber();
     let names: Vec<Vec<u8>> = match args.len() {
         1 => subscriber.names(topic).iter().cloned().collect(),
         _ => args.from(1).map(<[u8]>::to_vec).collect(),

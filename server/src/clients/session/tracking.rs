@@ -94,7 +94,8 @@ pub(crate) fn tracking(
     if !args.is(2, "on") {
         return Err(CommandError::Syntax.into());
     }
-    let (core, state) = (context.core, &mut *context.state);
+    let core = context.core;
+    let state = &mut *context.state;
     let prefixes = check(options, prefixes, state.session.tracker.as_deref())?;
     let needs_feeds = state.proxy.is_some() || !state.route.is_sharded();
     if needs_feeds && core.node().is_none() && state.route.get().is_none_or(|it| it.is_sharded()) {
@@ -154,8 +155,9 @@ fn parse(
     context: &Context<'_>,
     args: Args<'_>,
 ) -> Result<(TrackingOptions, Vec<Vec<u8>>), CommandError> {
-    let (mut options, mut prefixes, mut words) =
-        (TrackingOptions::default(), Vec::new(), args.from(3));
+    let mut options = TrackingOptions::default();
+    let mut prefixes = Vec::new();
+    let mut words = args.from(3);
     while let Some(word) = words.next() {
         match &word.to_ascii_lowercase()[..] {
             b"bcast" => options.is_broadcast = true,

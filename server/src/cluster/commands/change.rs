@@ -256,7 +256,8 @@ pub(super) async fn give_slots(
     to: NodeId,
     slots: SlotSet,
 ) -> Result<Arc<ClusterMap>> {
-    let (database, avoid) = (database.to_owned(), node.liveness().suspected.clone());
+    let database = database.to_owned();
+    let avoid = node.liveness().suspected.clone();
     change_map(node, MapChange::Role(RoleChange::AddSlots { database, node: to, slots, avoid }))
         .await
 }
@@ -285,12 +286,13 @@ async fn fail_over(core: &Core) -> Result {
     let primary = map.nodes.get(&node.id()).and_then(|own| own.replicates);
     let primary = primary.ok_or_else(|| error("You should send CLUSTER FAILOVER to a replica"))?;
     change_map(node, MapChange::Role(RoleChange::Failover { node: node.id(), primary })).await?;
-    match settle(core, DEFAULT_DATABASE).await {
-        true => Ok(()),
-        false => Err(CommandError::other(
+    if settle(core, DEFAULT_DATABASE).await {
+        Ok(())
+    } else {
+        Err(CommandError::other(
             "TRYAGAIN the roles are swapped, but this node has not caught up and taken over yet",
         )
-        .into()),
+        .into())
     }
 }
 
@@ -329,13 +331,14 @@ async fn forget(cluster: &ClusterState, args: Args<'_>) -> Result {
         // Another node may have completed the removal a moment ago.
         return wait_until(&cluster.core, LAG_MAX, is_gone).await.then_some(()).ok_or(failure);
     }
-    match wait_until(&cluster.core, FORGET_MAX, is_gone).await {
-        true => Ok(()),
-        false => Err(CommandError::other(
+    if wait_until(&cluster.core, FORGET_MAX, is_gone).await {
+        Ok(())
+    } else {
+        Err(CommandError::other(
             "TRYAGAIN the node's replicas are still being rebuilt elsewhere; it is removed when \
              that is done, which `strandline cluster status` shows",
         )
-        .into()),
+        .into())
     }
 }
 

@@ -97,7 +97,9 @@ fn parse_create(
         return Err(error(format!("database {name} already exists")));
     }
     let number = |at| args.get(at).and_then(parse_integer).and_then(|it| u64::try_from(it).ok());
-    let (mut database, mut copies, mut at) = (Database::default(), None, 3);
+    let mut database = Database::default();
+    let mut copies = None;
+    let mut at = 3;
     while at < args.len() {
         if args.is(at, "sharded") {
             database.is_sharded = true;

@@ -45,14 +45,16 @@ pub(super) struct Topology {
 impl Topology {
     /// Describes the connection's database.
     pub(super) fn of(cluster: &ClusterState, context: &Context<'_>) -> Result<Topology> {
-        let (core, name) = (context.core, context.state.route.database());
+        let core = context.core;
+        let name = context.state.route.database();
         let routing = core.routing();
         let (Some(map), Some(database)) = (routing.map(), routing.database(name)) else {
             return Self::of_new_node(cluster, context);
         };
         let own = core.node().map(|node| node.id());
         let mut slots = BTreeMap::<NodeId, SlotSet>::new();
-        let (mut leaderless, mut fewest) = (0, None::<usize>);
+        let mut leaderless = 0;
+        let mut fewest = None::<usize>;
         for group in database.slots.groups() {
             let of_group = database.slots.slots_of(group);
             leaderless += if routing.leader(group).is_none() { of_group.len() } else { 0 };
@@ -219,10 +221,13 @@ impl Shown {
             (self.entry.is_witness || self.entry.is_proxy, "nofailover"),
         ];
         let flags: Vec<&str> = flags.iter().filter(|flag| flag.0).map(|flag| flag.1).collect();
-        let ((host, port), master) = (self.endpoint(), self.master.as_deref().unwrap_or("-"));
+        let (host, port) = self.endpoint();
+        let master = self.master.as_deref().unwrap_or("-");
         let (_, peer_port) = split_address(&self.entry.peer_address).unwrap_or_default();
         let link = if self.health == Health::Up { "connected" } else { "disconnected" };
-        let (name, flags, epoch) = (&self.entry.name, flags.join(","), self.epoch);
+        let name = &self.entry.name;
+        let flags = flags.join(",");
+        let epoch = self.epoch;
         let mut line =
             format!("{name} {host}:{port}@{peer_port} {flags} {master} 0 0 {epoch} {link}");
         if !self.slots.is_empty() {
@@ -292,8 +297,10 @@ pub(super) async fn keys(
     let keys = match store {
         None => Vec::new(),
         Some(store) => with_view(&store, |view| {
-            let (redis, mut scratch) = (store.redis(), Vec::new());
-            let (source, database) = (Source::View(view), redis.directory.get(0));
+            let redis = store.redis();
+            let mut scratch = Vec::new();
+            let source = Source::View(view);
+            let database = redis.directory.get(0);
             let reader = Reader::new(source, database, store.now_ms(), 0, &mut scratch);
             keys_in_slot(&reader.owning(redis.slots.ownership()), slot, count)
         })?,

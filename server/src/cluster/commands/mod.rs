@@ -61,7 +61,8 @@ fn member(core: &Core) -> Result<(&Node, Arc<ClusterMap>)> {
 
 /// Finds the node whose name is argument `at`.
 fn named_node(core: &Core, args: Args<'_>, at: usize) -> Result<NodeId> {
-    let (name, routing) = (text(args, at), core.routing());
+    let name = text(args, at);
+    let routing = core.routing();
     let found = routing.map().and_then(|map| map.node_named(&name));
     found.ok_or_else(|| error(format!("Unknown node {name}")))
 }
@@ -86,7 +87,8 @@ pub(crate) async fn change_users(core: &Core, opcode: u16, args: Args<'_>) -> Re
     let (node, _) = member(core)?;
     // The change itself does not matter. It returns the newest map.
     let map = change_map(node, MapChange::ReviewAcceptors).await?;
-    let (before, mut bytes) = (map.users.clone(), Vec::new());
+    let before = map.users.clone();
+    let mut bytes = Vec::new();
     let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
     let after = UserTable::edit(&before, map.version + 1, opcode, args, &mut reply)?;
     let map = change_map(node, MapChange::SetUsers { before, after }).await?;
@@ -152,9 +154,10 @@ pub(crate) async fn execute(
 /// Returns the error for a subcommand of `CLUSTER` that matched no handler.
 fn unmatched(args: Args<'_>) -> Failure {
     let first_word = |line: &&str| line.split(' ').next().is_some_and(|name| args.is(1, name));
-    match HELP[1..].iter().any(first_word) || args.is(1, "slaves") {
-        true => subcommand_arity(args).into(),
-        false => unknown_subcommand(args).into(),
+    if HELP[1..].iter().any(first_word) || args.is(1, "slaves") {
+        subcommand_arity(args).into()
+    } else {
+        unknown_subcommand(args).into()
     }
 }
 

@@ -59,7 +59,8 @@ pub(crate) fn member(
     if args.is(1, "list") && args.len() == 2 {
         let cluster = connection.state.route.require()?.group().status().cluster;
         let cluster = cluster.ok_or_else(standalone)?;
-        let (core, route) = (connection.core, &connection.state.route);
+        let core = connection.core;
+        let route = &connection.state.route;
         let fit = |node: &NodeInfo| route.address(core, node.id, &node.address);
         let lines = lines(&cluster.nodes, &cluster.replica, fit);
         reply.array(lines.len());
@@ -149,7 +150,8 @@ fn line(
         let _ = write!(line, ",lag_entries={},lag_bytes={}", peer.lag_entries, peer.lag_bytes);
         let _ = write!(line, ",lag_ms={lag_ms},state_corrupt={}", u8::from(peer.is_corrupt));
         if let Some(transfer) = peer.sending {
-            let (sent, all) = (transfer.bytes, transfer.bytes_total);
+            let sent = transfer.bytes;
+            let all = transfer.bytes_total;
             let _ = write!(line, ",snapshot_sent={sent},snapshot_bytes={all}");
         }
     }
@@ -161,7 +163,8 @@ fn line(
         );
         let _ = write!(line, ",state_corrupt={}", u8::from(status.state_corruption.is_some()));
         if let Some(transfer) = status.receiving {
-            let (received, all) = (transfer.bytes, transfer.bytes_total);
+            let received = transfer.bytes;
+            let all = transfer.bytes_total;
             let reused = transfer.bytes_reused;
             let _ = write!(line, ",snapshot_received={received},snapshot_bytes={all}");
             let _ = write!(line, ",snapshot_reused={reused}");

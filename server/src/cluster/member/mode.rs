@@ -58,7 +58,8 @@ pub(crate) fn value<T: FromStr<Err: Display>>(
 fn line(group: GroupId, plan: &GroupPlan) -> String {
     let Mode { route, commit, min_in_sync } = plan.mode();
     let in_sync = join(plan.in_sync.iter().copied().map(NodeId::hosting), " ");
-    let (database, is_pending) = (&plan.database, u8::from(plan.commit_changed_in.is_some()));
+    let database = &plan.database;
+    let is_pending = u8::from(plan.commit_changed_in.is_some());
     format!(
         "group={group},database={database},route={route},commit={commit},\
          min_in_sync={min_in_sync},commit_pending={is_pending},in_sync={in_sync}"

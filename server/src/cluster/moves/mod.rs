@@ -40,9 +40,10 @@ pub async fn move_slots(
         let map = node.map().ok_or(NO_MAP)?;
         if ids.iter().all(|id| *id <= map.version && map.moves().all(|one| one.id != *id)) {
             let left = slots.difference(&database_in(&map, database)?.slots.slots_of(to));
-            return match left.is_empty() {
-                true => Ok(()),
-                false => Err(format!("the move of slots {left} was cancelled; repeat the command")),
+            return if left.is_empty() {
+                Ok(())
+            } else {
+                Err(format!("the move of slots {left} was cancelled; repeat the command"))
             };
         }
         maps.changed().await.map_err(|_| "the node is shutting down")?;

@@ -104,7 +104,9 @@ pub(crate) fn replicaof(
     let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
         return Ok(change_role(standalone, connection, change));
     };
-    let (leader, nodes, own) = (leader(&cluster), &cluster.nodes, cluster.nodes.own);
+    let leader = leader(&cluster);
+    let nodes = &cluster.nodes;
+    let own = cluster.nodes.own;
     let refusal = |text: String| Err(CommandError::Other(text.into()).into());
     let leads = leader.map_or("no node is known to lead".to_owned(), |node| {
         format!("node {} at {} leads", node.id, node.address)
@@ -305,7 +307,9 @@ fn map_info(node: &Node, out: &mut String) -> std::fmt::Result {
     fn list<'a>(ids: impl Iterator<Item = &'a NodeId>) -> String {
         ids.map(NodeId::to_string).collect::<Vec<_>>().join(",")
     }
-    let (map, liveness, datagrams) = (node.map(), node.liveness(), node.datagram_stats());
+    let map = node.map();
+    let liveness = node.liveness();
+    let datagrams = node.datagram_stats();
     let (version, checksum) = map.as_ref().map_or((0, 0), |map| (map.version, map.checksum()));
     write!(out, "map_version:{version}\r\nmap_checksum:{checksum:08x}\r\n")?;
     write!(out, "map_acceptors:{}\r\n", list(map.iter().flat_map(|map| map.acceptors.keys())))?;
@@ -346,7 +350,8 @@ fn group_info(
         return write!(out, "{role}\r\nconnected_slaves:0\r\n");
     };
     let group = store.group();
-    let (applied, status) = (group.db().applied(), &*cluster.replica);
+    let applied = group.db().applied();
+    let status = &*cluster.replica;
     if status.role == Role::Leader {
         write!(out, "role:master\r\n")?;
     } else {
@@ -358,7 +363,8 @@ fn group_info(
         write!(out, "master_link_status:{link}\r\nmaster_last_io_seconds_ago:{silent_s}\r\n")?;
         write!(out, "master_sync_in_progress:{}\r\n", u8::from(status.receiving.is_some()))?;
         if let Some(transfer) = status.receiving {
-            let (received, all) = (transfer.bytes, transfer.bytes_total);
+            let received = transfer.bytes;
+            let all = transfer.bytes_total;
             write!(out, "master_sync_total_bytes:{all}\r\n")?;
             write!(out, "master_sync_read_bytes:{received}\r\n")?;
             write!(out, "master_sync_left_bytes:{}\r\n", all.saturating_sub(received))?;
@@ -383,7 +389,8 @@ fn group_info(
         write!(out, "lag={lag_s},lag_entries={},lag_bytes={},", peer.lag_entries, peer.lag_bytes)?;
         write!(out, "lag_ms={}", peer.lag_ticks * (1000 / TICKS_PER_SECOND))?;
         if let Some(transfer) = peer.sending {
-            let (sent, all) = (transfer.bytes, transfer.bytes_total);
+            let sent = transfer.bytes;
+            let all = transfer.bytes_total;
             write!(out, ",snapshot_sent={sent},snapshot_bytes={all}")?;
         }
         write!(out, "\r\n")?;

@@ -34,7 +34,8 @@ pub(crate) struct Membership {
 impl Membership {
     /// Creates the state of a new node.
     pub(crate) fn new() -> Self {
-        let (name, slots) = (random_hex(NAME_LEN), SlotSet::default());
+        let name = random_hex(NAME_LEN);
+        let slots = SlotSet::default();
         Self { version: VERSION, name, slots, epoch: 0, is_resetting: false }
     }
 }
@@ -81,7 +82,8 @@ impl MembershipFile {
 
     /// Replaces the file durably.
     pub(super) fn save(&self, membership: &Membership) -> io::Result<()> {
-        let (path, bytes) = (self.dir.join(MEMBERSHIP_FILE), serde_json::to_vec(membership)?);
+        let path = self.dir.join(MEMBERSHIP_FILE);
+        let bytes = serde_json::to_vec(membership)?;
         replace_file(&self.disk, &path, &bytes).map_err(io::Error::other)
     }
 }

@@ -64,9 +64,12 @@ fn get(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) {
     let target = target.map_or(String::new(), |target| target.as_words());
     let follows = FOLLOWS.iter().map(|name| (*name, target.clone()));
     let is_wanted = |name: &str| {
-        args.from(2).any(|wanted| match HIDDEN.contains(&name) {
-            true => wanted.eq_ignore_ascii_case(name.as_bytes()),
-            false => pattern::matches(wanted, name.as_bytes(), true),
+        args.from(2).any(|wanted| {
+            if HIDDEN.contains(&name) {
+                wanted.eq_ignore_ascii_case(name.as_bytes())
+            } else {
+                pattern::matches(wanted, name.as_bytes(), true)
+            }
         })
     };
     let found: Vec<_> = known.chain(follows).filter(|(name, _)| is_wanted(name)).collect();

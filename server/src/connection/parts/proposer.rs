@@ -21,7 +21,8 @@ const WAIT_PARTS_MIN: u32 = 6;
 
 /// Returns the completion of a proposal of which nothing is known to have been executed.
 fn failed(failure: Failure) -> Completion {
-    let (tag, last) = (Tag::default(), LogId::default());
+    let tag = Tag::default();
+    let last = LogId::default();
     Completion { tag, replies: Vec::new(), executed: 0, last, failure: Some(failure) }
 }
 

@@ -85,7 +85,8 @@ impl ReadState {
         seed: u64,
         output: &mut Vec<u8>,
     ) -> ReadOutcome {
-        let (store, before) = (state.route.store(), output.len());
+        let store = state.route.store();
+        let before = output.len();
         let directory = &store.redis().directory;
         loop {
             let moves = directory.moves();
@@ -99,11 +100,10 @@ impl ReadState {
             }
             let database = directory.get(state.database);
             let ownership = store.redis().slots.ownership();
-            let source = match is_single {
-                true => Source::Newest { cache: &store.redis().cache, db: store.db() },
-                false => {
-                    Source::View(self.view.get_or_insert_with(|| store.view().without_waiting()))
-                }
+            let source = if is_single {
+                Source::Newest { cache: &store.redis().cache, db: store.db() }
+            } else {
+                Source::View(self.view.get_or_insert_with(|| store.view().without_waiting()))
             };
             if !store.is_unmoved(moves) {
                 continue;

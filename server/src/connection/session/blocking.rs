@@ -89,7 +89,8 @@ fn is_null(reply: &[u8]) -> bool {
 
 /// Registers a wait for the blocking commands of the batch, before it is proposed.
 pub(in crate::connection) fn begin_wait(connection: &mut Connection) -> Wait {
-    let (id, store) = (connection.draw_ticket(), connection.state.route.store());
+    let id = connection.draw_ticket();
+    let store = connection.state.route.store();
     connection.batch.set_ticket(id);
     Wait {
         ticket: store.redis().waiters.register(id),
@@ -109,7 +110,8 @@ pub(in crate::connection) async fn await_delivery(
         unreachable!("only a blocking command has a ticket")
     };
     *deadline = deadline.or_else(|| deadline_after(*timeout_ms));
-    let (deadline, command) = (*deadline, connection.batch.first_command());
+    let deadline = *deadline;
+    let command = connection.batch.first_command();
     let input_len_max = begin_blocking(connection, &wait.ticket, &command);
     connection.batch.forget_receivers();
 
@@ -186,7 +188,8 @@ fn reason_to_end(
     command: &OwnedArgs,
     deadline: Option<Instant>,
 ) -> Option<End> {
-    let (args, login) = (command.args(), &mut connection.state.login);
+    let args = command.args();
+    let login = &mut connection.state.login;
     login.refresh(&connection.server.users, &connection.client);
     if !login.is_authenticated() {
         return Some(End::Error(admission::NO_AUTH.into()));
@@ -229,7 +232,8 @@ fn reason_to_withdraw(connection: &Connection, wait: &Wait, term: u64) -> Option
 
 /// Removes a wait from the executor. Returns true if the reply has arrived or never will.
 async fn withdraw(connection: &Connection, wait: &Wait) -> bool {
-    let (store, request) = (connection.state.route.store(), wait.claim.release_request());
+    let store = connection.state.route.store();
+    let request = wait.claim.release_request();
     let group = store.group();
     let is_stopping = connection.server.shutdown.is_asked();
     let patience = if is_stopping { LAST_WITHDRAWAL_MAX } else { connection.server.job_timeout() };
@@ -382,8 +386,8 @@ async fn wait_for_change(
     }
 
     connection.slot.idle.set(true);
-    let (invalidated, over_budget) =
-        (connection.state.invalidation_ready(&connection.client), connection.count_while_blocked());
+    let invalidated = connection.state.invalidation_ready(&connection.client);
+    let over_budget = connection.count_while_blocked();
     let received = tokio::select! {
         biased;
         () = std::future::poll_fn(|context| ticket.poll_woken(context)) => None,

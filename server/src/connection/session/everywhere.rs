@@ -152,7 +152,8 @@ fn check_in_slot(
     connection: &Connection,
     args: Args<'_>,
 ) -> Result<(&'static Command, u16, Arc<Store>), String> {
-    let (route, inner) = (&connection.state.route, args.rest(2));
+    let route = &connection.state.route;
+    let inner = args.rest(2);
     let is_function =
         table::own_name(inner.at(0)) == "function" && functions::needs_executor(inner);
     let command = table::find_for_client(inner.at(0));
@@ -207,7 +208,8 @@ async fn read_stores(
 ) -> Result<Vec<u8>, Vec<u8>> {
     let first = connection.randomness.draw().checked_rem(stores.len() as u64).unwrap_or(0);
     stores.rotate_left(usize::try_from(first).expect("it is below the length"));
-    let (mut count, mut keys) = (0, Vec::new());
+    let mut count = 0;
+    let mut keys = Vec::new();
     for store in stores {
         let reply = read_store(connection, store, args).await?;
         let header_len = reply.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
@@ -255,7 +257,8 @@ async fn scan_stores(
         return Ok(page);
     };
     let parts = split_array(&page).expect("the reply of SCAN is an array");
-    let (next, limit) = (parse_unsigned(contents(parts[0])), key::cursor_of_slot(end));
+    let next = parse_unsigned(contents(parts[0]));
+    let limit = key::cursor_of_slot(end);
     let next = next.filter(|next| (1..limit).contains(next)).unwrap_or(limit);
     let mut keys = split_array(parts[1]).expect("the keys are an array");
     keys.retain(|key| slot_of(contents(key)) < end);

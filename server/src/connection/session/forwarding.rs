@@ -66,8 +66,8 @@ async fn forward_until_closed(connection: &mut Connection, proxy: &mut Proxy) ->
         return proxy.forward(&cluster(connection)).await;
     }
     // A blocked client receives invalidations, so the command must not borrow the connection.
-    let (server, database) =
-        (connection.server.clone(), connection.state.route.database().to_owned());
+    let server = connection.server.clone();
+    let database = connection.state.route.database().to_owned();
     let Cluster { number, protocol, is_tls, .. } = cluster(connection);
     let cluster = Cluster {
         core: &server,
@@ -127,8 +127,10 @@ async fn await_close(connection: &Connection, linger: Option<Duration>) {
 }
 
 fn cluster(connection: &Connection) -> Cluster<'_> {
-    let (number, protocol) = (connection.state.database, connection.state.protocol);
-    let (database, is_tls) = (connection.state.route.database(), connection.state.route.is_tls());
+    let number = connection.state.database;
+    let protocol = connection.state.protocol;
+    let database = connection.state.route.database();
+    let is_tls = connection.state.route.is_tls();
     Cluster {
         core: &connection.server,
         breakers: &connection.server.breakers,

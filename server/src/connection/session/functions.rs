@@ -25,7 +25,8 @@ pub(super) async fn manage_functions(
     mut stores: Vec<Arc<Store>>,
     args: Args<'_>,
 ) -> Vec<u8> {
-    let (is_change, route) = (functions::is_change(args), &connection.state.route);
+    let is_change = functions::is_change(args);
+    let route = &connection.state.route;
     let refusal = match route.is_sharded() {
         true if is_change && stores.iter().any(|it| !it.is_leader()) => Some(READ_ONLY.into()),
         true => route.check_all(&connection.server, is_change).err().map(|miss| miss.text),

@@ -84,7 +84,9 @@ impl ReadJob {
 
     /// Returns `None` if a command needs the disk and `may_wait` is false.
     pub(super) fn run(&self, commands: &[(usize, Args<'_>)], may_wait: bool) -> Option<Reads> {
-        let (redis, now_ms, mut scratch) = (self.store.redis(), self.store.now_ms(), Vec::new());
+        let redis = self.store.redis();
+        let now_ms = self.store.now_ms();
+        let mut scratch = Vec::new();
         with_view(&self.store, |view| {
             let in_memory = (!may_wait).then(|| view.without_waiting());
             let source = Source::View(in_memory.as_ref().unwrap_or(view));
@@ -98,7 +100,8 @@ impl ReadJob {
                 let Handler::Read(handler) = id.command().handler else {
                     unreachable!("the caller passes only read commands")
                 };
-                let (database, seed) = (redis.directory.get(database), self.seed ^ number);
+                let database = redis.directory.get(database);
+                let seed = self.seed ^ number;
                 let mut reader = Reader::new(source, database, now_ms, seed, &mut scratch)
                     .owning(redis.slots.ownership());
 
@@ -107,8 +110,10 @@ impl ReadJob {
                     Err(Failure::Store(Error::NotInMemory(_))) => return None,
                     result => result.err().map(|failure| into_error(&self.server, failure)),
                 };
-                let (sender, error) = (Sender::Client(self.client), error.as_ref());
-                let (elapsed, lookups) = (started.elapsed(), reader.lookups);
+                let sender = Sender::Client(self.client);
+                let error = error.as_ref();
+                let elapsed = started.elapsed();
+                let lookups = reader.lookups;
                 self.server.record(&Executed {
                     place: id.index(),
                     args,

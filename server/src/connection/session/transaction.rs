@@ -53,7 +53,8 @@ enum Delivery {
 
 /// Adds the current request to the open transaction.
 pub(in crate::connection) fn enqueue(connection: &mut Connection, id: CommandId) -> Step {
-    let (command, args) = (id.command(), connection.input.args());
+    let command = id.command();
+    let args = connection.input.args();
     // The commands after `SELECT` would run in a database that the connection cannot enter.
     let leaves_group = command.has(Trait::Selects)
         && match numbers::database(args.at(1)) {
@@ -86,7 +87,8 @@ pub(in crate::connection) fn collect_watch(connection: &mut Connection) -> Step 
     let args = connection.input.args();
     let (header, mut envelope) =
         connection.request_start(OPCODE_WATCH, true, slot_of(args.at(1)), 0);
-    let (watches, store) = (&mut connection.state.session.watches, connection.state.route.store());
+    let watches = &mut connection.state.session.watches;
+    let store = connection.state.route.store();
     let size: usize = args.from(1).map(|key| key.len() + WATCH_OVERHEAD).sum();
     if watches.size + size > WATCHES_LEN_MAX {
         return connection.refuse(&format!(
@@ -103,7 +105,8 @@ pub(in crate::connection) fn collect_watch(connection: &mut Connection) -> Step 
     envelope.ticket = claim.ticket();
     let flag = [u8::from(is_first)];
     let arguments = [&flag[..]].into_iter().chain(args.from(1));
-    let (role, is_muted) = (Role::Watch { claim, is_first }, connection.state.take_muting());
+    let role = Role::Watch { claim, is_first };
+    let is_muted = connection.state.take_muting();
     connection.batch.push((header, envelope), arguments, role, (connection.output.len(), is_muted));
     connection.collected()
 }
@@ -131,7 +134,8 @@ fn check_transaction(connection: &Connection, queue: &Queue, watches: &Watches) 
         Some(connection.encode_reply(|reply| reply.error(text)))
     };
     // Permissions and the role of the node may have changed since the commands were queued.
-    let (flags, login) = (connection.server.admission_flags(), &connection.state.login);
+    let flags = connection.server.admission_flags();
+    let login = &connection.state.login;
     let mut database = connection.state.database;
     for (command, args) in queue.commands() {
         database = selected_by(command, args).unwrap_or(database);
@@ -288,7 +292,8 @@ async fn merge_replies(
     data_replies: Vec<&[u8]>,
 ) -> bool {
     Reply::new(&mut connection.output, connection.state.protocol).array(queue.len());
-    let (mut data_replies, mut stays_open) = (data_replies.into_iter(), true);
+    let mut data_replies = data_replies.into_iter();
+    let mut stays_open = true;
     for (id, args) in &queue.commands {
         connection.server.stats.commands[id.index()].calls.fetch_add(1, Ordering::Relaxed);
         connection.show_to_monitors(args.args());
@@ -324,19 +329,23 @@ fn run_server_command(connection: &mut Connection, id: CommandId, args: Args<'_>
     // `SELECT` runs even when the reply is too large. The data commands queued after it have
     // already run in the new database, so the connection must switch to it too.
     if is_over_limit && !id.command().has(Trait::Selects) {
-        let (limit, unit) = (READ_REPLY_LEN_MAX, "bytes in one reply");
+        let limit = READ_REPLY_LEN_MAX;
+        let unit = "bytes in one reply";
         reply.error(&CommandError::OverBudget { limit, unit }.to_string());
         return Next::Continue;
     }
-    let (server, mark) = (&connection.server, reply.mark());
+    let server = &connection.server;
+    let mark = reply.mark();
     let mut context =
         Context { core: &server.core, client: &connection.client, state: &mut connection.state };
     let started = Instant::now();
     let done = dispatch::execute(server, id, &mut context, args, &mut reply);
     let done = done.map_err(|failure| into_error(server, failure));
 
-    let (sender, elapsed) = (Sender::Client(connection.client.id), started.elapsed());
-    let (lookups, error) = (Default::default(), done.as_ref().err());
+    let sender = Sender::Client(connection.client.id);
+    let elapsed = started.elapsed();
+    let lookups = Default::default();
+    let error = done.as_ref().err();
     server.record(&Executed { place: id.index(), args, sender, elapsed, lookups, error });
     done.unwrap_or_else(|error| {
         reply.rewind(mark);

@@ -139,7 +139,8 @@ impl Events {
         // Having no subscriber is not an error.
         let _ = self.sender.send(record.clone());
         drop(state);
-        let (event, text) = (record.event.name(), &record.description);
+        let event = record.event.name();
+        let text = &record.description;
         match record.severity {
             Severity::Info => tracing::info!(event, "{text}"),
             Severity::Warning => tracing::warn!(event, "{text}"),

@@ -336,7 +336,8 @@ pub(crate) async fn totals(core: &Core, database: &str) -> (KeyCounts, Figures) 
     let answers = ask_all::<(Vec<(u64, KeyCounts)>, Figures)>(core, &request).await;
 
     // A deposed leader may report its group too, so the groups are collected by their ids.
-    let (mut groups, mut others) = (BTreeMap::new(), Figures::new());
+    let mut groups = BTreeMap::new();
+    let mut others = Figures::new();
     for (_, (led, figures)) in answers {
         groups.extend(led);
         for (name, value) in figures {

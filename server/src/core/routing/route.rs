@@ -255,7 +255,8 @@ impl Route {
     ///
     /// The redirection to another node, or the reason why no node can execute the command.
     pub fn find(&self, core: &Core, slot: u16, need: Need) -> Result<Arc<Store>, Miss> {
-        let (routing, name) = (core.routing(), self.database());
+        let routing = core.routing();
+        let name = self.database();
         let Some(database) = routing.database(name) else {
             return Err(self.miss_database(core));
         };
@@ -264,9 +265,10 @@ impl Route {
         if !routing.is_complete(name) && core.live.needs_all_slots.load(Ordering::Relaxed) {
             return Err(Miss::transient(INCOMPLETE));
         }
-        let local = match database.is_sharded {
-            true => local_owner(core, name, slot, need)?,
-            false => core.serving(name).pop().filter(|store| !store.group().is_leaving()),
+        let local = if database.is_sharded {
+            local_owner(core, name, slot, need)?
+        } else {
+            core.serving(name).pop().filter(|store| !store.group().is_leaving())
         };
         match local {
             Some(store) if need == Need::Write && lacks_copies(&store, &routing, database) => {
@@ -320,7 +322,8 @@ impl Route {
     /// If it has no map yet, or a group that is listed under it has no leader. A `write` is also refused if this
     /// node leads nothing but should, because the client probably knows an older topology.
     pub fn check_all(&self, core: &Core, is_write: bool) -> Result<(), Miss> {
-        let (routing, name) = (core.routing(), self.database());
+        let routing = core.routing();
+        let name = self.database();
         if core.node().is_none() && core.config().join.is_none() {
             return Ok(());
         }

@@ -69,7 +69,8 @@ impl Histogram {
     /// `None` if the histogram is empty.
     pub fn percentile_us(&self, percent: u64) -> Option<u64> {
         // Ranks are in hundredths, so that a single value is not placed at its bucket's bound.
-        let (mut rank, mut lower_us) = (self.count() * percent, 0);
+        let mut rank = self.count() * percent;
+        let mut lower_us = 0;
         for (count, upper_us) in self.counts.iter().map(|count| count * 100).zip(BOUNDS_US) {
             if count > 0 && rank <= count {
                 let width_us = if upper_us == u64::MAX { 0 } else { upper_us - lower_us };

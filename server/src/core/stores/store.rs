@@ -211,7 +211,8 @@ impl Store {
     /// cannot be confirmed.
     pub async fn finish_writes(&self) -> bool {
         // Replies are released in order, and no wait has the ticket 0, so this changes nothing.
-        let (header, mut bytes) = (EntryHeader::of_kind(EntryKind::COMMAND), Vec::new());
+        let header = EntryHeader::of_kind(EntryKind::COMMAND);
+        let mut bytes = Vec::new();
         request::encode(
             &mut bytes,
             &header,

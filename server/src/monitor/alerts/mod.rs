@@ -145,7 +145,8 @@ impl FailureLog {
         self.failures += 1;
         if self.logged.is_none_or(|logged| logged.elapsed() >= LOG_INTERVAL) {
             self.logged = Some(Instant::now());
-            let (channel, failures) = (self.channel, std::mem::take(&mut self.failures));
+            let channel = self.channel;
+            let failures = std::mem::take(&mut self.failures);
             tracing::warn!(
                 failures,
                 "{channel} failed: {reason}; check it with `strandline notify test`"

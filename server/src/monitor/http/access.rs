@@ -71,7 +71,8 @@ pub(super) async fn require(
     request: Request,
     next: Next,
 ) -> Response {
-    let (monitor, headers) = (&site.monitor, request.headers());
+    let monitor = &site.monitor;
+    let headers = request.headers();
     let is_open = allows_open_access(&monitor.core.config()) && !monitor.core.needs_password();
     let is_allowed = if is_open || !site.is_public && names_this_machine(headers) {
         Some(true)

@@ -47,14 +47,16 @@ struct Metrics {
 
 /// Returns all metrics in the Prometheus text format.
 pub(super) fn render(monitor: &Monitor) -> String {
-    let (mut metrics, snapshot) = (Metrics::default(), Snapshot::local(monitor));
+    let mut metrics = Metrics::default();
+    let snapshot = Snapshot::local(monitor);
     metrics.add_node(monitor, &snapshot);
     metrics.add_clients(monitor);
     metrics.add_cluster(&snapshot);
     metrics.add_replicas(&snapshot);
     metrics.add_backlogs(&snapshot);
     monitor.core.stores().iter().for_each(|store| metrics.add_storage(store));
-    let (mut registry, mut text) = (Registry::with_prefix("strandline"), String::new());
+    let mut registry = Registry::with_prefix("strandline");
+    let mut text = String::new();
     registry.register_collector(Box::new(metrics));
     prometheus_text::encode(&mut text, &registry).expect("writing to a string cannot fail");
     text
@@ -135,7 +137,8 @@ impl Metrics {
     }
 
     fn add_clients(&mut self, monitor: &Monitor) {
-        let (stats, overload) = (&monitor.core.stats, &monitor.overload);
+        let stats = &monitor.core.stats;
+let overload = &monitor.overload;
         let counters: [(_, &AtomicU64, _); 9] = [
             ("connections_accepted", &stats.connections, "Accepted connections."),
             ("connections_rejected", &stats.rejected_connections, "Connections over maxclients."),
@@ -226,7 +229,8 @@ impl Metrics {
     }
 
     fn add_storage(&mut self, store: &Store) {
-        let ((engine, log), mut syncs) = (store.db().stats(), Histogram::default());
+        let (engine, log) = store.db().stats();
+let mut syncs = Histogram::default();
         let (hits, misses) = store.redis().cache.hits_and_misses();
         syncs.add(&log.sync_micros);
         self.with(&[("group", &store.id().0)]);
@@ -253,9 +257,10 @@ impl Collector for Metrics {
             };
             let mut family = encoder.encode_descriptor(name, help, None, kind)?;
             for (labels, value) in samples {
-                match labels.is_empty() {
-                    true => value.encode(&mut family)?,
-                    false => value.encode(&mut family.encode_family(labels)?)?,
+                if labels.is_empty() {
+                    value.encode(&mut family)?
+                } else {
+                    value.encode(&mut family.encode_family(labels)?)?
                 }
             }
         }
@@ -272,7 +277,8 @@ impl Value {
                 let bound = |us| if us == u64::MAX { f64::INFINITY } else { seconds(us) };
                 let buckets: Vec<_> =
                     BOUNDS_US.map(bound).into_iter().zip(histogram.counts).collect();
-                let (sum, count) = (seconds(histogram.sum_us), histogram.count());
+                let sum = seconds(histogram.sum_us);
+                let count = histogram.count();
                 encoder.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
             }
         }

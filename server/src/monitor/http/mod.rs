@@ -100,7 +100,8 @@ pub(super) async fn serve(monitor: Arc<Monitor>, listener: TcpListener, tls: Opt
         tracing::info!("the dashboard is at http://{address}/");
     }
     let is_public = address.is_none_or(|address| net::is_public(address.ip()));
-    let (gathers, penalties) = (Semaphore::new(GATHERS_MAX), Mutex::default());
+    let gathers = Semaphore::new(GATHERS_MAX);
+    let penalties = Mutex::default();
     let router = router(Arc::new(Site { monitor, is_public, gathers, penalties }));
     let mut connections: VecDeque<JoinHandle<()>> = VecDeque::new();
     loop {
@@ -188,9 +189,10 @@ async fn history(State(site): State<Arc<Site>>, uri: Uri) -> Response {
 }
 
 async fn livez(State(site): State<Arc<Site>>) -> impl IntoResponse {
-    match site.monitor.is_stuck() {
-        true => (StatusCode::SERVICE_UNAVAILABLE, "a connection thread is stuck\n"),
-        false => (StatusCode::OK, "ok\n"),
+    if site.monitor.is_stuck() {
+        (StatusCode::SERVICE_UNAVAILABLE, "a connection thread is stuck\n")
+    } else {
+        (StatusCode::OK, "ok\n")
     }
 }
 

@@ -85,10 +85,12 @@ pub(in crate::monitor) fn announce(monitor: &Monitor, record: Record) {
 
 /// Sends a request to every other node that is up, and returns the replies that arrive in time.
 async fn ask_all<T: DeserializeOwned>(monitor: &Monitor, request: &Request) -> BTreeMap<u64, T> {
-    let (mut replies, mut pending) = (BTreeMap::new(), JoinSet::new());
+    let mut replies = BTreeMap::new();
+    let mut pending = JoinSet::new();
     let Some(node) = monitor.core.node() else { return replies };
     for peer in peers(node) {
-        let (node, request) = (node.clone(), encode(request));
+        let node = node.clone();
+        let request = encode(request);
         pending.spawn(async move { (peer, node.request(peer, service::STATUS, request).await) });
     }
     let deadline = tokio::time::Instant::now() + ANSWER_MAX;

@@ -223,7 +223,8 @@ impl Snapshot {
                 monitor.core.addresses().first().map(ToString::to_string).unwrap_or_default();
             snapshot.nodes.push(NodeStatus { id: node_id, address, is_up: true, ..<_>::default() });
         }
-        let (groups, first) = (&snapshot.groups, snapshot.groups.first());
+        let groups = &snapshot.groups;
+        let first = snapshot.groups.first();
         for node in &mut snapshot.nodes {
             node.report = reports.remove(&node.id);
             node.leads =
@@ -359,14 +360,16 @@ fn members(
     let members = plan.replicas.iter().map(|placement| {
         // The leader may still list the replica that a node had before it lost its disk, so members
         // are matched by their replica ids. One that the leader does not know has no vote yet.
-        let (NodeId(node), replica) = (placement.node(), placement.replica.0);
+        let NodeId(node) = placement.node();
+        let replica = placement.replica.0;
         let reported = leader.and_then(|it| it.members.iter().find(|it| it.replica == replica));
         let role = match leader {
             Some(_) => "learner",
             None if placement.is_witness => "witness",
             None => "voter",
         };
-        let (role, state) = (role.into(), "unknown".into());
+        let role = role.into();
+        let state = "unknown".into();
         let unknown = Member { node, replica, role, state, ..Member::default() };
         let mut member = reported.cloned().unwrap_or(unknown);
 

@@ -65,11 +65,13 @@ pub(in crate::monitor) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Pr
             events.push(Event::QuorumLost { group });
         }
         if status.copies() < status.copies_wanted.min(homes) {
-            let (copies, wanted) = (status.copies(), status.copies_wanted);
+            let copies = status.copies();
+            let wanted = status.copies_wanted;
             events.push(Event::CopiesMissing { group, copies, wanted });
         }
         for member in &status.members {
-            let (node, lag_bytes) = (member.node, member.lag_bytes);
+            let node = member.node;
+            let lag_bytes = member.lag_bytes;
             // A learner is expected to be behind, and a dead node has its own event.
             let is_expected =
                 member.role == "learner" || snapshot.node(node).is_none_or(|node| !node.is_up);
@@ -103,7 +105,8 @@ fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>)
     }
     events.extend(report.slow_sync_ms.map(|sync_ms| Event::DiskSlow { node, sync_ms }));
     for replica in &report.replicas {
-        let (group, corruption) = (replica.group, replica.corruption.clone());
+        let group = replica.group;
+        let corruption = replica.corruption.clone();
         events.extend(replica.failure.clone().map(|reason| Event::StorageFailed {
             group,
             node,
@@ -112,11 +115,14 @@ fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>)
         events.extend(corruption.map(|reason| Event::CorruptionFound { group, node, reason }));
     }
     for backlog in report.backlogs.iter().filter(|backlog| backlog.is_stalled) {
-        let (group, backlog) = (backlog.group, backlog.name.clone());
+        let group = backlog.group;
+        let backlog = backlog.name.clone();
         events.push(Event::BacklogStalled { group, node, backlog });
     }
     if report.mode == Mode::Shedding {
-        let (mode, previous, cause) = (report.mode, Mode::Normal, report.mode_cause.clone());
+        let mode = report.mode;
+        let previous = Mode::Normal;
+        let cause = report.mode_cause.clone();
         events.push(Event::ModeChanged { node, mode, previous, cause });
     }
     for certificate in &report.certificates {
@@ -199,7 +205,8 @@ fn transition(snapshot: &Snapshot) -> Option<String> {
     for group in &snapshot.groups {
         let is_away = |it: &&Member| it.state != "online" || it.is_in_sync == Some(false);
         if let Some(member) = group.members.iter().find(is_away) {
-            let (group, node) = (group.id, member.node);
+            let group = group.id;
+            let node = member.node;
             return Some(format!("The leader of group {group} has not confirmed node {node}."));
         }
     }
@@ -214,7 +221,8 @@ impl Snapshot {
     /// Overload and a full disk do not fail a check. They usually affect all nodes at once, and
     /// taking every node out of service would also stop the requests that still succeed.
     pub fn readiness(&self, monitor: &Monitor) -> [(&'static str, Option<&'static str>); 5] {
-        let (own, fails) = (self.own(), |is_failing: bool, reason| is_failing.then_some(reason));
+        let own = self.own();
+        let fails = |is_failing: bool, reason| is_failing.then_some(reason);
         let is_broken = own.replicas.iter().any(|replica| {
             // A standalone server has no other copy, so it keeps serving its intact files.
             replica.failure.is_some() || replica.corruption.is_some() && self.cluster_id.is_some()

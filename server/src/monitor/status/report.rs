@@ -208,7 +208,8 @@ impl NodeReport {
 
 impl ReplicaReport {
     fn of(store: &Store) -> ReplicaReport {
-        let (status, (engine, log)) = (store.group().status(), store.db().stats());
+        let status = store.group().status();
+        let (engine, log) = store.db().stats();
         let finding = store.db().findings().first().map(ToString::to_string);
         let corruption = engine.compaction_error.clone().or(finding);
         let directory = &store.redis().directory;
@@ -256,8 +257,10 @@ impl ReplicaReport {
         }
         if is_leader {
             let node = NodeId::hosting(status.id).0;
-            let (role, state) = ("voter".into(), "online".into());
-            let (replica, matched) = (status.id.0, status.durable.0);
+            let role = "voter".into();
+            let state = "online".into();
+            let replica = status.id.0;
+            let matched = status.durable.0;
             self.members.push(Member { node, replica, role, state, matched, ..Member::default() });
             self.members.extend(status.peers.iter().map(|peer| Member::of(peer, node)));
         }

@@ -16,7 +16,8 @@ pub(super) struct View {
 impl View {
     /// Returns `None` if the node is not in its cluster map, or has none.
     pub(super) fn of(node: &Node) -> Option<View> {
-        let (map, liveness) = (node.map()?, node.liveness());
+        let map = node.map()?;
+        let liveness = node.liveness();
         map.nodes.get(&node.id())?;
         let heard = map.acceptors.keys().filter(|id| liveness.health(**id) == Health::Up);
         let hears_majority = heard.count() > map.acceptors.len() / 2;

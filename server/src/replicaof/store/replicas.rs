@@ -159,7 +159,9 @@ impl Replicas {
     /// Registers a replica that is receiving a checkpoint at index `durable`. It counts as
     /// disconnected until it asks for the following entries.
     pub fn expect(&self, node: u128, durable: Index) {
-        let (host, port, goal) = (String::new(), 0, Index(u64::MAX));
+        let host = String::new();
+        let port = 0;
+        let goal = Index(u64::MAX);
         self.put(ReplicaInfo {
             node,
             host,
@@ -251,7 +253,8 @@ impl Replicas {
     /// Returns the responsive replica with the least lag. Being connected is not enough, because a
     /// connection outlives a power failure for a while.
     pub fn nearest(&self) -> Option<ReplicaInfo> {
-        let (list, now) = (self.lock(), Instant::now());
+        let list = self.lock();
+        let now = Instant::now();
         let there = list.iter().filter(|replica| replica.is_responsive(now, RESPONSIVE_WITHIN));
         there.max_by_key(|replica| replica.durable).cloned()
     }

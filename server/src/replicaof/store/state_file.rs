@@ -100,12 +100,11 @@ pub fn remedy(path: &Path) -> String {
 
 fn refused(path: &Path, offset: usize, reason: &str) -> Refused {
     // A user who inspects some other file must not be advised to overwrite it.
-    let advice = match path.ends_with(group_dir(Path::new("")).join(STATE_FILE)) {
-        true => remedy(path),
-        false => {
-            "this is not a replication state file, or a corrupt copy of DIR/groups/1/replication-state"
-                .into()
-        }
+    let advice = if path.ends_with(group_dir(Path::new("")).join(STATE_FILE)) {
+        remedy(path)
+    } else {
+        "this is not a replication state file, or a corrupt copy of DIR/groups/1/replication-state"
+            .into()
     };
     let reason = format!("{}: {reason}; {advice}", path.display());
     Refused::Malformed { what: "replication state file", offset, reason }
@@ -265,7 +264,8 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
     }
     let mut zeroed = bytes.to_vec();
     zeroed[8..12].fill(0);
-    let (found, expected) = (crc32fast::hash(&zeroed), number(&header[8..12]));
+    let found = crc32fast::hash(&zeroed);
+    let expected = number(&header[8..12]);
     if u64::from(found) != expected {
         return Err((
             8,
@@ -286,7 +286,9 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
     }
     let mut rest = Rest { bytes, at: HEADER_LEN };
     let copy = Index(rest.number(8)?);
-    let (host, setting, password) = (rest.text()?, rest.text()?, rest.text()?);
+    let host = rest.text()?;
+    let setting = rest.text()?;
+    let password = rest.text()?;
     let count = usize::try_from(rest.number(4)?).unwrap_or(usize::MAX);
     if count > TIMELINES_MAX {
         return Err((rest.at, format!("{count} timelines")));

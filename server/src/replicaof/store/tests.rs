@@ -81,7 +81,8 @@ impl Node {
     }
 
     fn relation(&self, other: &Node) -> Relation {
-        let (last, end) = (self.db.durable(), other.db.durable());
+        let last = self.db.durable();
+        let end = other.db.durable();
         self.replication.history().relation(last, &other.replication.history().until(end), end)
     }
 
@@ -104,11 +105,13 @@ impl Node {
 }
 
 fn check(nodes: &[Node], context: &str) -> (usize, usize) {
-    let (mut prefixes, mut diverged) = (0, 0);
+    let mut prefixes = 0;
+    let mut diverged = 0;
     let entries: Vec<_> = nodes.iter().map(Node::entries).collect();
     for (own, node) in nodes.iter().enumerate() {
         for (other, _) in nodes.iter().enumerate().filter(|(other, _)| *other != own) {
-            let (mine, theirs) = (&entries[own], &entries[other]);
+            let mine = &entries[own];
+            let theirs = &entries[other];
             match node.relation(&nodes[other]) {
                 Relation::Prefix => {
                     prefixes += usize::from(!mine.is_empty());
@@ -134,7 +137,8 @@ fn run(seed: u64) -> (usize, usize) {
     let mut nodes: Vec<Node> =
         (0..NODES).map(|_| Node::open(SimulatedDisk::new(random.next_u64()))).collect();
     let mut copies: Vec<(usize, Arc<SimulatedDisk>)> = Vec::new();
-    let (mut written, mut seen) = (0, (0, 0));
+    let mut written = 0;
+    let mut seen = (0, 0);
     for step in 0..STEPS {
         let at = random.index(NODES);
         let other = (at + 1 + random.index(NODES - 1)) % NODES;
@@ -200,7 +204,8 @@ fn histories_describe_the_logs_correctly() {
         std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
     };
     let from = number("STRANDLINE_SEED", 1);
-    let (mut prefixes, mut diverged) = (0, 0);
+    let mut prefixes = 0;
+    let mut diverged = 0;
     for seed in from..from + number("STRANDLINE_SEEDS", 60) {
         let seen = run(seed);
         (prefixes, diverged) = (prefixes + seen.0, diverged + seen.1);

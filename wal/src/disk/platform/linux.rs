@@ -65,7 +65,8 @@ pub(crate) fn file_system_magic(dir: &Path) -> Option<u64> {
 /// Returns the `/sys` directory of the whole disk that holds `dir`.
 pub(crate) fn device_directory(dir: &Path) -> Option<PathBuf> {
     let number = fs::metadata(dir).ok()?.dev();
-    let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+    let major = rustix::fs::major(number);
+    let minor = rustix::fs::minor(number);
     let node = fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).ok()?;
     if node.join("partition").exists() { Some(node.parent()?.to_path_buf()) } else { Some(node) }
 }

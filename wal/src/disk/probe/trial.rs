@@ -214,7 +214,8 @@ fn sequential_latencies(
 fn ring_throughput(file: &Arc<dyn File>, queue: &dyn WriteQueue, effort: Effort) -> Result<u64> {
     let bytes = zeros();
     let start = Instant::now();
-    let (mut submitted, mut ended) = (0, 0);
+    let mut submitted = 0;
+    let mut ended = 0;
     loop {
         let stop = submitted >= effort.concurrent || start.elapsed() >= effort.time_max;
         if submitted - ended < TOGETHER && (!stop || submitted == 0) {

@@ -134,11 +134,13 @@ impl RealFile {
             platform::disable_copy_on_write(&file);
         }
         let metadata = file.metadata().map_err(|error| io_error("stat", path, 0, error))?;
-        let (path, identity) = (path.to_path_buf(), Identity::of(&metadata));
+        let path = path.to_path_buf();
+        let identity = Identity::of(&metadata);
         let Access { alignment, sync, .. } = access;
         // A new file is written under a temporary name and then renamed, so it is not checked.
         let path_check = (mode == OpenMode::Log).then(|| PathCheck::new(&path, identity));
-        let (file, is_marked) = (Arc::new(file), AtomicBool::new(false));
+        let file = Arc::new(file);
+        let is_marked = AtomicBool::new(false);
 
         LOG_FILES.fetch_add(usize::from(log), Ordering::Relaxed);
         Ok(Self { file, is_marked, path, log, direct, alignment, sync, path_check })

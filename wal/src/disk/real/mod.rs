@@ -192,7 +192,8 @@ impl Disk for RealDisk {
     fn volume(&self, dir: &Path) -> Option<Volume> {
         let stats = rustix::fs::statvfs(&*self.root.resolve(dir).ok()?).ok()?;
         let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
-        let (total, available) = (bytes(stats.f_blocks), bytes(stats.f_bavail));
+        let total = bytes(stats.f_blocks);
+        let available = bytes(stats.f_bavail);
 
         // Some network and FUSE file systems report a size of zero.
         (total > 0).then_some(Volume { total, available })

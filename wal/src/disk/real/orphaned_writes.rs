@@ -74,7 +74,8 @@ pub(crate) fn release(lock: &Path) {
 ///
 /// Returns [`Error::Io`](crate::Error::Io) after [`TIMEOUT`], or if a file cannot be checked.
 pub(crate) fn wait(lock: &Path) -> Result<()> {
-    let (dir, begun) = (dir_of(lock), Instant::now());
+    let dir = dir_of(lock);
+    let begun = Instant::now();
     let failed =
         |path: &Path, error| io_error("wait for writes of an earlier process", path, 0, error);
     for entry in fs::read_dir(dir).map_err(|error| io_error("list", dir, 0, error))? {

@@ -160,9 +160,10 @@ impl Content {
             let mut bytes = [0; SECTOR];
             let bytes = &mut bytes[..sector.len()];
             if random.chance(PER_MILLE / 2) {
-                match sector.end <= stale.len() {
-                    true => stale.read(bytes, sector.start),
-                    false => random.fill(bytes),
+                if sector.end <= stale.len() {
+                    stale.read(bytes, sector.start)
+                } else {
+                    random.fill(bytes)
                 }
             }
             self.durable.write(sector.start, bytes);

@@ -177,7 +177,8 @@ impl Names {
 
     /// Renames `from` to `to`, replacing any file there.
     pub(super) fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
-        let (source, target) = (entry(&self.visible, from)?, entry(&self.visible, to)?);
+        let source = entry(&self.visible, from)?;
+        let target = entry(&self.visible, to)?;
         let node = *self.visible.get(&source).ok_or(ErrorKind::NotFound)?;
         match (node, self.visible.get(&target)) {
             // POSIX specifies that renaming one hard link of a file onto another does nothing.
@@ -222,7 +223,8 @@ impl Names {
     /// Creates a hard link.
     pub(super) fn link(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         let node = Node::File(self.file(from)?);
-        let (from, to) = (entry(&self.visible, from)?, entry(&self.visible, to)?);
+        let from = entry(&self.visible, from)?;
+        let to = entry(&self.visible, to)?;
         if self.visible.contains_key(&to) {
             return Err(ErrorKind::AlreadyExists.into());
         }

@@ -116,7 +116,8 @@ impl Pages {
 /// Iterates over the pages that `range` overlaps, yielding each index and the range within the
 /// page.
 fn pages_of(range: Range<usize>) -> impl Iterator<Item = (usize, Range<usize>)> {
-    let (first, end) = (range.start / PAGE, range.end.div_ceil(PAGE));
+    let first = range.start / PAGE;
+    let end = range.end.div_ceil(PAGE);
     let pages = if range.is_empty() { 0..0 } else { first..end };
     pages.map(move |index| {
         let start = index * PAGE;

@@ -118,9 +118,10 @@ impl State {
             let inside = self.queues.get_mut(&queue).expect("the queue exists");
             for flight in std::mem::take(&mut inside.flights) {
                 if self.is_issued(crash) {
-                    match crash == Fault::Kill && self.orphan_timing.chance(500) {
-                        true => self.orphaned_writes.push(flight.clone()),
-                        false => self.content(flight.file).write(flight.offset, &flight.bytes),
+                    if crash == Fault::Kill && self.orphan_timing.chance(500) {
+                        self.orphaned_writes.push(flight.clone())
+                    } else {
+                        self.content(flight.file).write(flight.offset, &flight.bytes)
                     }
                 }
                 let result = Err(flight_error(&flight, fault::down()));

@@ -338,7 +338,9 @@ impl State {
 
     /// Completes a durable write.
     pub(super) fn perform(&mut self, flight: &PendingWrite) -> io::Result<()> {
-        let (file, offset, bytes) = (flight.file, flight.offset, flight.bytes.as_slice());
+        let file = flight.file;
+        let offset = flight.offset;
+        let bytes = flight.bytes.as_slice();
         let whole_sectors = bytes.len() / SECTOR;
         let (count, error) = match flight.fault {
             None => {

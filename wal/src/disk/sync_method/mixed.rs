@@ -110,7 +110,8 @@ impl MixedQueue {
     fn ended(&self, ended: Vec<Completion>) -> Vec<Completion> {
         if !ended.is_empty() {
             self.in_flight.fetch_sub(ended.len(), Ordering::AcqRel);
-            let (now, mut router) = (Instant::now(), self.router());
+            let now = Instant::now();
+            let mut router = self.router();
             ended.iter().for_each(|one| router.end(one.id, now));
         }
         ended
@@ -127,9 +128,10 @@ impl WriteQueue for MixedQueue {
         let is_alone = self.in_flight.fetch_add(1, Ordering::AcqRel) == 0;
         // A ring that has rejected a write would block the calling thread from then on.
         let is_alone = is_alone && write.bytes.len() <= SMALL_LEN_MAX && !self.ring.has_refused();
-        let submitted = match is_alone && self.router().begin(write.id, Instant::now()) {
-            true => self.ring.submit(write),
-            false => self.threads.submit(write),
+        let submitted = if is_alone && self.router().begin(write.id, Instant::now()) {
+            self.ring.submit(write)
+        } else {
+            self.threads.submit(write)
         };
         if let Submitted::Done(_) = submitted {
             self.in_flight.fetch_sub(1, Ordering::AcqRel);

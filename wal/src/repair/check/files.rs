@@ -79,7 +79,8 @@ impl Files {
     pub(super) fn resolve_duplicates(&mut self, found: &mut Check, window: &mut Window) {
         let mut at = 0;
         while at + 1 < self.headed.len() {
-            let (one, other) = (&self.headed[at], &self.headed[at + 1]);
+            let one = &self.headed[at];
+            let other = &self.headed[at + 1];
             if one.1.sequence != other.1.sequence {
                 at += 1;
                 continue;
@@ -87,7 +88,8 @@ impl Files {
             let mut matches = |at: &(Segment, SegmentHeader, bool)| {
                 read_group(&at.0, &at.1, &Walk::new(&at.1), window).is_ok()
             };
-            let (first, second) = (matches(one), matches(other));
+            let first = matches(one);
+            let second = matches(other);
             if first == second {
                 found.blocked_reason = Some(format!(
                     "{} and {} claim to be the same segment: move one of them away",
@@ -125,9 +127,10 @@ impl Files {
         for segment in old {
             let sequence = sequence_in(&segment);
             found.sequence = found.sequence.max(sequence);
-            match sequence == newest.sequence {
-                true => self.headed.push((segment, newest, true)),
-                false => self.headerless.push((segment, None, false)),
+            if sequence == newest.sequence {
+                self.headed.push((segment, newest, true))
+            } else {
+                self.headerless.push((segment, None, false))
             }
         }
     }
@@ -193,7 +196,8 @@ impl Files {
     ) -> Option<SegmentHeader> {
         let bytes = first_group(segment);
         let group = GroupHeader::decode(&bytes, newest.log_id, sequence, GROUPS_START).ok()?;
-        let (first, chain) = (group.first, group.chain);
+        let first = group.first;
+        let chain = group.chain;
         if first.0 <= newest.trimmed.0 && sequence > newest.sequence {
             return None;
         }

@@ -142,7 +142,8 @@ fn check_segments(disk: &dyn Disk, dir: &Path, found: &mut Check) -> Result<()> 
     if let Some((segment, other, _)) =
         files.headed.iter().find(|(_, other, _)| other.log_id != newest.log_id)
     {
-        let (path, expected) = (segment.path.clone(), format!("log {:016x}", newest.log_id));
+        let path = segment.path.clone();
+        let expected = format!("log {:016x}", newest.log_id);
         found.blocked_reason =
             Some("the directory holds segments of two logs; move the foreign ones away".into());
         let other = format!("a segment of log {:016x}", other.log_id);
@@ -231,7 +232,8 @@ impl Check {
             }
             self.corruptions.push(missing(segment, header, self.trimmed));
             if rest.is_empty() {
-                let (first, chain) = (Lsn(self.trimmed.0 + 1), 0);
+                let first = Lsn(self.trimmed.0 + 1);
+                let chain = 0;
                 let end = header.first;
                 self.holes.push(Hole {
                     first,
@@ -252,7 +254,8 @@ impl Check {
         for at in 0..newest {
             self.walk_sealed(at, window)?;
         }
-        let (segment, header) = (self.parts[newest].segment.clone(), self.parts[newest].header);
+        let segment = self.parts[newest].segment.clone();
+        let header = self.parts[newest].header;
         let found = scan(&segment, &header, None, window);
         if let Some(error) = found.unsupported(&segment.path) {
             return Err(error);
@@ -281,7 +284,8 @@ impl Check {
         let newer = newer.or_else(|| found.missing_successor(&segment));
         let is_cut_off = found.ends_at_truncation(&segment, &header);
         if found.has_residue && found.evidence.is_none() && newer.is_none() && !is_cut_off {
-            let (path, offset) = (segment.path.clone(), found.end_offset);
+            let path = segment.path.clone();
+            let offset = found.end_offset;
             self.tail = Tail::Suspect { path, offset, first: found.next };
         }
         if let Some((offset, proven)) = found.evidence {
@@ -311,7 +315,8 @@ impl Check {
     fn walk_after_corruption(&mut self, offset: u64, proven: Lsn, window: &mut Window) {
         let newest = self.parts.len() - 1;
         let Part { segment, header, end, end_offset, chain, .. } = &self.parts[newest];
-        let (segment, header) = (segment.clone(), *header);
+        let segment = segment.clone();
+        let header = *header;
         let mut walk = Walk { offset: *end_offset, next: *end, chain: *chain };
         let behind = find_group_headers(&segment, header.log_id, window).into_iter();
         let behind = behind.filter(|group| group.sequence == header.sequence);
@@ -360,7 +365,9 @@ impl Check {
 
     fn walk_sealed(&mut self, at: usize, window: &mut Window) -> Result<()> {
         let Part { segment, header, end, .. } = &self.parts[at];
-        let (segment, header, end) = (segment.clone(), *header, *end);
+        let segment = segment.clone();
+        let header = *header;
+        let end = *end;
         let is_followed = self.parts[at].is_continued;
         let mut walk = Walk::new(&header);
         let mut is_whole = true;
@@ -387,7 +394,9 @@ impl Check {
                     let is_blocking = gap.end == end && !is_followed;
                     is_whole &= gap.end < end;
                     self.corruptions.push(gap.error(&segment.path));
-                    let (first, end, chain) = (gap.first, gap.end, before.chain);
+                    let first = gap.first;
+                    let end = gap.end;
+                    let chain = before.chain;
                     self.holes.push(Hole {
                         first,
                         end,

@@ -73,7 +73,8 @@ impl<'a> Extent<'a> {
 
     /// The holes in the surviving range of a segment.
     pub(super) fn holes_in(&self, part: usize) -> impl Iterator<Item = &'a Hole> {
-        let (trimmed, end) = (self.trimmed, self.end);
+        let trimmed = self.trimmed;
+        let end = self.end;
         self.found.holes_of(part).filter(move |hole| hole.first > trimmed && hole.first < end)
     }
 

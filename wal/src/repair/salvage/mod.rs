@@ -161,10 +161,7 @@ impl Salvage {
             chain = rewrite.perform(disk, dir)?;
         }
         if let Some((id, header, is_behind_rewrite)) = salvage.steps.cut {
-            let header = match is_behind_rewrite {
-                true => SegmentHeader { chain, ..header },
-                false => header,
-            };
+            let header = if is_behind_rewrite { SegmentHeader { chain, ..header } } else { header };
             begin_segment(disk, dir, id, &header)?;
         }
         salvage.is_applied = true;
@@ -234,9 +231,10 @@ impl Salvage {
         // The newest segment may be only in the page cache, and recovery will not rewrite it once a
         // newer segment exists.
         if part.needs_rewrite || is_repacked || (is_newest && extent.is_new()) {
-            let header = match begins_later {
-                true => SegmentHeader { first: extent.trimmed.next(), previous: 0, ..part.header },
-                false => part.header,
+            let header = if begins_later {
+                SegmentHeader { first: extent.trimmed.next(), previous: 0, ..part.header }
+            } else {
+                part.header
             };
             self.steps.rewrites.push(Rewrite {
                 segment: part.segment.clone(),
@@ -284,12 +282,14 @@ impl Salvage {
     fn describe(&mut self, found: &Check, extent: &Extent<'_>, needed: Lsn) {
         let range =
             |first: Lsn, end: Lsn| (first < end).then(|| Positions { first, last: Lsn(end.0 - 1) });
-        let (end, trimmed) = (extent.end, extent.trimmed);
+        let end = extent.end;
+        let trimmed = extent.trimmed;
         for hole in found.holes.iter().filter(|hole| has_records(hole)) {
             let positions = range(hole.first.max(needed), hole.end);
-            match hole.is_certain {
-                true => self.lost.extend(positions),
-                false => self.suspect.extend(positions),
+            if hole.is_certain {
+                self.lost.extend(positions)
+            } else {
+                self.suspect.extend(positions)
             }
             // A reader cannot pass the hole, so the rest of this segment counts as unreadable.
             let first = hole.first.max(trimmed.next());

@@ -41,7 +41,8 @@ impl Rewrite {
     }
 
     fn write(&self, disk: &dyn Disk, path: &Path) -> Result<u64> {
-        let (old, header) = (&self.segment, &self.header);
+        let old = &self.segment;
+        let header = &self.header;
         let file = disk.open(path, OpenMode::CreateLog)?;
         let new = create::fill(file, path, old.id, header.len, header.log_id)?;
         let mut window = Window::new();
@@ -79,7 +80,8 @@ impl Rewrite {
             // Verify the copy at the old length. The zeros that replace a cut-off part would look
             // like a new hole.
             let copy = Segment { len: old.len.min(new.len), ..new.clone() };
-            let (mut walk, mut window) = (Walk::new(&self.old), Window::new());
+            let mut walk = Walk::new(&self.old);
+            let mut window = Window::new();
             while let Some(step) = walk.step(&copy, &self.old, self.end, &mut window) {
                 if let Step::Gap(gap) = step {
                     self.check_known(&gap)?;

@@ -327,7 +327,8 @@ impl IoDepthTuner {
 
     fn other_depth(&self, seen: &Window) -> Option<usize> {
         let present = self.depth();
-        let (greater, smaller) = ((present * 2).min(self.depth_max), present / 2);
+        let greater = (present * 2).min(self.depth_max);
+        let smaller = present / 2;
         let up = seen.is_saturated && greater > present;
         let down = smaller > 0 && seen.in_flight_max > smaller;
         match (up, down) {

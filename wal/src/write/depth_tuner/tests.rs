@@ -41,8 +41,10 @@ fn finds_the_depth_with_the_highest_throughput() {
 fn noise_does_not_mislead_the_search() {
     for best in [1_usize, 4] {
         let mut tuner = IoDepthTuner::new(16, 0);
-        let (mut now, mut random) = (Duration::ZERO, 1_u64);
-        let (took, mut at_best) = (Duration::from_micros(200), 0);
+        let mut now = Duration::ZERO;
+        let mut random = 1_u64;
+        let took = Duration::from_micros(200);
+        let mut at_best = 0;
         for _ in 0..20_000 {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             let depth = tuner.depth();
@@ -99,7 +101,8 @@ fn run_threads(
     windows: u32,
     bytes: impl Fn(Setting) -> u64,
 ) {
-    let (mut now, took) = (Duration::ZERO, Duration::from_micros(200));
+    let mut now = Duration::ZERO;
+    let took = Duration::from_micros(200);
     for _ in 0..windows * WINDOW_SYNCS {
         tuner.submitted(now, Load { in_flight: tuner.depth(), outstanding: 64 * 256 });
         tuner.mark_saturated();

@@ -79,15 +79,13 @@ impl Graph {
             for &(to, dependency) in &self.edges[from] {
                 if reached_by[to].is_none() {
                     reached_by[to] = Some((from, dependency));
-                    match to < self.operations {
-                        true => queue.push_back(to),
-                        false => queue.push_front(to),
-                    }
+                    if to < self.operations { queue.push_back(to) } else { queue.push_front(to) }
                 }
             }
         }
 
-        let (mut cycle, mut at) = (Vec::new(), start);
+        let mut cycle = Vec::new();
+        let mut at = start;
         while at != start || cycle.is_empty() {
             let (from, dependency) = reached_by[at].expect("the search came this way");
             cycle.extend((from < self.operations).then_some((from, dependency)));

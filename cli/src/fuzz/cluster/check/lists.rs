@@ -67,7 +67,8 @@ fn check_own_writes(operation: &Operation, findings: &mut Findings) {
     let steps = steps(operation);
     for (at, step) in steps.iter().enumerate() {
         let Step::Read { key, values } = step else { continue };
-        let (earlier, later) = (appended(&steps[..at], *key), appended(&steps[at..], *key));
+        let earlier = appended(&steps[..at], *key);
+        let later = appended(&steps[at..], *key);
         if !values.ends_with(&earlier) || later.iter().any(|value| values.contains(value)) {
             let text = format!("a read of list {key} disagrees with its own transaction");
             findings.add(Anomaly::WrongAnswer, text, &[operation]);
@@ -77,7 +78,8 @@ fn check_own_writes(operation: &Operation, findings: &mut Findings) {
 
 impl<'a> Checker<'a> {
     fn new(operations: &'a [Operation]) -> Self {
-        let (mut lists, mut known_at) = (BTreeMap::<u32, List<'a>>::new(), HashMap::new());
+        let mut lists = BTreeMap::<u32, List<'a>>::new();
+        let mut known_at = HashMap::new();
         for (index, operation) in operations.iter().enumerate() {
             for step in steps(operation) {
                 match step {
@@ -118,7 +120,8 @@ impl<'a> Checker<'a> {
             };
             let Some(&(reader, _)) = list.reads.iter().find(misses) else { continue };
 
-            let (writer, reader) = (&self.operations[writer], &self.operations[reader]);
+            let writer = &self.operations[writer];
+            let reader = &self.operations[reader];
             let survives = |step: &Step| match step {
                 Step::Append { key, value } => self.survives(*key, *value),
                 Step::Read { .. } => false,
@@ -145,7 +148,8 @@ impl<'a> Checker<'a> {
     /// other.
     fn order(&self, key: u32, list: &List<'a>, findings: &mut Findings) -> Option<&'a [Value]> {
         let &(longest, order) = list.reads.iter().max_by_key(|(_, values)| values.len())?;
-        let (name, longest) = (format!("list {key}"), &self.operations[longest]);
+        let name = format!("list {key}");
+        let longest = &self.operations[longest];
         let writers: Writers<'_> = list
             .appends
             .iter()

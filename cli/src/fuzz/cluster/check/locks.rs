@@ -10,7 +10,8 @@ use crate::fuzz::cluster::history::{Action, Operation};
 use crate::fuzz::cluster::load::LEASE;
 
 pub(super) fn check(operations: &[Operation], findings: &mut Findings) {
-    let (mut grants, mut released_at) = (Vec::new(), HashMap::new());
+    let mut grants = Vec::new();
+    let mut released_at = HashMap::new();
     for operation in operations {
         match operation.action {
             Action::Acquire { lock, owner, token } if operation.is_done() => {

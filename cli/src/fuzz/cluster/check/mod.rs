@@ -121,7 +121,8 @@ fn check_origins(
     writers: &Writers<'_>,
     findings: &mut Findings,
 ) -> bool {
-    let (mut seen, mut is_good) = (HashSet::new(), true);
+    let mut seen = HashSet::new();
+    let mut is_good = true;
     for value in values {
         let writer = writers.get(value).copied();
         let (anomaly, problem) = match writer {

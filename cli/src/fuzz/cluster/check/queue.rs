@@ -54,7 +54,8 @@ pub(super) fn check(operations: &[Operation], findings: &mut Findings) {
     }
     for reader in operations.iter().filter(|operation| operation.is_done()) {
         if let Action::Inspect { queue, taken, waiting } = &reader.action {
-            let (name, queue) = (format!("queue {queue}"), queues.entry(*queue).or_default());
+            let name = format!("queue {queue}");
+            let queue = queues.entry(*queue).or_default();
             if queue.is_popped {
                 queue.check_popped(&name, waiting, reader, findings);
                 continue;

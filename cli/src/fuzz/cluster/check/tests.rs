@@ -7,7 +7,8 @@ use super::check;
 use crate::fuzz::cluster::history::{Action, Operation, Outcome, Record, Step, Value};
 
 fn done(begin: u64, end: u64, action: Action) -> Operation {
-    let (begin, end) = (Duration::from_millis(begin), Duration::from_millis(end));
+    let begin = Duration::from_millis(begin);
+    let end = Duration::from_millis(end);
     Operation { action, outcome: Outcome::Done, node: 1, begin, end }
 }
 
@@ -25,9 +26,10 @@ fn lists(text: &str) -> Action {
         let (key, rest) = word.split_once(['+', '=']).unwrap();
         let key = key.parse().unwrap();
         let values: Vec<Value> = rest.split_terminator(',').map(|it| it.parse().unwrap()).collect();
-        match word.contains('+') {
-            true => Step::Append { key, value: values[0] },
-            false => Step::Read { key, values },
+        if word.contains('+') {
+            Step::Append { key, value: values[0] }
+        } else {
+            Step::Read { key, values }
         }
     };
     Action::Lists { steps: text.split(' ').map(step).collect() }
@@ -71,7 +73,8 @@ fn values_need_one_write_that_may_have_happened() {
 
 #[test]
 fn reads_must_agree_with_each_other_and_with_their_own_transaction() {
-    let (one, two) = (txn(0, 9, "1+1"), txn(0, 9, "1+2"));
+    let one = txn(0, 9, "1+1");
+    let two = txn(0, 9, "1+2");
     expect(&[one, two, txn(1, 8, "1=1,2"), txn(1, 8, "1=2,1")], &[WrongAnswer]);
     expect(&[txn(0, 1, "1+1 1=")], &[WrongAnswer]);
     expect(&[txn(0, 1, "1=1 1+1")], &[WrongAnswer]);
@@ -104,7 +107,8 @@ fn a_serializable_history_must_also_agree_with_real_time() {
 fn balances_must_match_the_journal() {
     let transfer = |id| Action::Transfer { bank: 0, id, from: 0, to: 1, amount: 5 };
     let audit = |balances: [i64; 2], journal: Option<&[Value]>| {
-        let (balances, journal) = (balances.to_vec(), journal.map(<[_]>::to_vec));
+        let balances = balances.to_vec();
+        let journal = journal.map(<[_]>::to_vec);
         done(10, 11, Action::Audit { bank: 0, balances, journal })
     };
     let after =
@@ -173,7 +177,8 @@ fn a_record_has_its_newest_acknowledged_version_or_one_whose_outcome_is_unknown(
     let store = |version| Action::Store { record, version };
     let history = |version| {
         let read = done(10, 11, Action::Fetch { record, version });
-        let (first, second) = (done(2, 3, store(2)), done(4, 5, store(3)));
+        let first = done(2, 3, store(2));
+        let second = done(4, 5, store(3));
         [unknown(0, store(1)), first, second, refused(6, store(4)), done(9, 12, store(5)), read]
     };
 

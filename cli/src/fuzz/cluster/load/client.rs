@@ -69,7 +69,8 @@ impl<'a> Client<'a> {
         tag: u32,
         mut request: impl FnMut(&mut Connection) -> Answer<()>,
     ) -> (u64, Outcome) {
-        let (began, mut attempts) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut attempts = 0;
         loop {
             let route = self.routes.remove(&tag);
             let address = route.unwrap_or_else(|| self.endpoints.pick(&mut self.random));

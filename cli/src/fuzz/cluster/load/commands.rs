@@ -63,9 +63,10 @@ pub(super) fn execute(to: &mut Connection, action: &mut Action, by_script: bool)
         Action::Transfer { bank, id, from, to: payee, amount } => {
             let keys = [account(*bank, *from), account(*bank, *payee), key_name(*bank, "journal")];
             let arguments = [*amount, (*id).into(), OVERDRAFT_MAX].map(|it| it.to_string());
-            match by_script {
-                true => granted(eval(to, TRANSFER_SCRIPT, &keys, &arguments)?).map(drop)?,
-                false => transfer_by_watch(to, &keys, *amount, &arguments[1])?,
+            if by_script {
+                granted(eval(to, TRANSFER_SCRIPT, &keys, &arguments)?).map(drop)?
+            } else {
+                transfer_by_watch(to, &keys, *amount, &arguments[1])?
             }
         }
         Action::Audit { bank, balances, journal } => {
@@ -80,7 +81,8 @@ pub(super) fn execute(to: &mut Connection, action: &mut Action, by_script: bool)
             integer(&ask(to, &format!("RPUSH {} {job}", key_name(*queue, "waiting")))?)?;
         }
         Action::Take { queue, job } => {
-            let (waiting, taken) = (key_name(*queue, "waiting"), key_name(*queue, "taken"));
+            let waiting = key_name(*queue, "waiting");
+            let taken = key_name(*queue, "taken");
             let command = format!("BLMOVE {waiting} {taken} LEFT RIGHT {BLOCK_SECONDS}");
             *job = number(&granted(ask(to, &command)?)?)?;
         }

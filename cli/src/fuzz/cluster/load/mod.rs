@@ -219,7 +219,8 @@ impl<'a> Load<'a> {
         mut action: Action,
         by_script: bool,
     ) -> Option<Action> {
-        let (index, tag) = (self.history.begin(action.clone()), commands::tag_of(&action));
+        let index = self.history.begin(action.clone());
+        let tag = commands::tag_of(&action);
         let (node, outcome) = client.call(tag, |to| commands::execute(to, &mut action, by_script));
         let has_given_up = role == Role::Reader
             && self.history.now() - self.history.operations()[index].begin >= READER_TIMEOUT
@@ -252,9 +253,10 @@ impl<'a> Load<'a> {
             Role::LockUser => Action::Acquire { lock: number, owner: self.next_value(), token: 0 },
             Role::Updater => {
                 let record = records::lasting(below(random, self.records));
-                match random.chance(250) {
-                    true => Action::Store { record, version: self.next_value() },
-                    false => Action::Fetch { record, version: None },
+                if random.chance(250) {
+                    Action::Store { record, version: self.next_value() }
+                } else {
+                    Action::Fetch { record, version: None }
                 }
             }
             Role::Cacher if random.chance(500) => {
@@ -270,7 +272,8 @@ impl<'a> Load<'a> {
     }
 
     fn next_transaction(&self, appends_per_mille: u32, random: &mut Random) -> Action {
-        let (tag, len) = (below(random, TAGS), 1 + random.index(STEPS_MAX));
+        let tag = below(random, TAGS);
+        let len = 1 + random.index(STEPS_MAX);
         let step = |_| {
             let key = (self.oldest_list(tag) + below(random, ACTIVE_LISTS)) * TAGS + tag;
             if !random.chance(appends_per_mille) {

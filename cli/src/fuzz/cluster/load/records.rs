@@ -38,8 +38,10 @@ pub(super) fn tag_of(record: Record) -> u32 {
 }
 
 pub(super) fn store(to: &mut Connection, record: Record, version: Value) -> Answer<()> {
-    let (names, bytes) = (names(record), bytes(record, version));
-    let (hash, lifetime) = (hash(record), TIME_TO_LIVE.as_millis().to_string());
+    let names = names(record);
+    let bytes = bytes(record, version);
+    let hash = hash(record);
+    let lifetime = TIME_TO_LIVE.as_millis().to_string();
     let (start, end): (&[&[u8]], &[&[u8]]) = match record {
         Record::Strings(_) => (&[b"MSET"], &[]),
         Record::Fields(_) => (&[b"HSET", hash.as_bytes()], &[]),
@@ -56,7 +58,8 @@ pub(super) fn store(to: &mut Connection, record: Record, version: Value) -> Answ
 
 /// Returns the version of a record, after checking that all of its bytes belong to that version.
 pub(super) fn fetch(to: &mut Connection, record: Record) -> Answer<Option<Value>> {
-    let (names, hash) = (names(record), hash(record));
+    let names = names(record);
+    let hash = hash(record);
     let mut words: Vec<&[u8]> = match record {
         Record::Fields(_) => vec![b"HMGET", hash.as_bytes()],
         Record::Strings(_) | Record::Expiring(_) => vec![b"MGET"],

@@ -136,7 +136,8 @@ pub(super) struct Nemesis<'a> {
 impl Nemesis<'_> {
     /// Injects faults until the time is up or the history has an anomaly.
     pub(super) fn attack(&mut self, time: Duration) -> Step {
-        let (mut deck, mut checked) = (Vec::new(), 0);
+        let mut deck = Vec::new();
+        let mut checked = 0;
         while self.history.now() < time {
             if self.faults.is_empty() {
                 return self.sleep(time.saturating_sub(self.history.now()));
@@ -282,8 +283,10 @@ impl Nemesis<'_> {
         work: impl FnOnce(&mut Self) -> Step,
     ) -> Step {
         self.bar.set_message(description.clone());
-        let (index, begin) = (self.events.len(), self.history.now());
-        let (healed, planned_errors) = (None, None);
+        let index = self.events.len();
+        let begin = self.history.now();
+        let healed = None;
+        let planned_errors = None;
         self.events.push(Event { fault, description, begin, end: begin, healed, planned_errors });
 
         let result = work(self);
@@ -298,7 +301,8 @@ impl Nemesis<'_> {
             ids.swap(at, self.random.index(at + 1));
         }
 
-        let (slot, prefers_leader) = (self.busy_slot(), self.random.chance(750));
+        let slot = self.busy_slot();
+        let prefers_leader = self.random.chance(750);
         let group = self.nodes.groups().into_iter().find(|group| group.owns(slot));
         let leader = group.and_then(|group| group.leader_id).filter(|_| prefers_leader);
         ids.sort_by_key(|id| Some(*id) != leader);

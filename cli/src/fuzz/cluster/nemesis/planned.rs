@@ -28,7 +28,8 @@ impl Nemesis<'_> {
 
         let stalls = self.stalls.count();
         self.sleep(self.pace.calm)?;
-        let (index, begin) = (self.events.len(), self.history.now());
+        let index = self.events.len();
+        let begin = self.history.now();
         match fault {
             Fault::Restart => self.restart()?,
             Fault::Members => self.replace_member(failure)?,
@@ -109,7 +110,8 @@ impl Nemesis<'_> {
     }
 
     fn move_slots(&mut self, failure: Option<Fault>) -> Step {
-        let (slot, through) = (self.busy_slot(), self.nodes.ids()[0]);
+        let slot = self.busy_slot();
+        let through = self.nodes.ids()[0];
         let mut targets = self.nodes.groups();
         targets.retain(|group| !group.owns(slot));
         if targets.is_empty() {

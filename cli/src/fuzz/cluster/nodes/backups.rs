@@ -12,8 +12,8 @@ impl Nodes<'_> {
         &mut self,
         every: Duration,
     ) -> Result<(), String> {
-        let (every, target) =
-            (format!("{}s", every.as_secs()), self.backups().display().to_string());
+        let every = format!("{}s", every.as_secs());
+        let target = self.backups().display().to_string();
         for (name, value) in
             [("backup-every", &*every), ("backup-keep", "1"), ("backup-to", &target)]
         {

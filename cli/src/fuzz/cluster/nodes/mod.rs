@@ -192,8 +192,8 @@ impl<'a> Nodes<'a> {
 
     /// Starts a process at the client address of `place`.
     fn launch(&mut self, place: u64, dir: &Path, flags: &[String]) -> Result<ServerProcess> {
-        let (log, listen) =
-            (self.log_path(self.starts.len()), self.endpoints.address(place, Port::Client));
+        let log = self.log_path(self.starts.len());
+        let listen = self.endpoints.address(place, Port::Client);
         self.starts.push(place);
 
         ServerProcess::start_with(dir, listen, flags, &log, |command| {
@@ -246,7 +246,8 @@ impl<'a> Nodes<'a> {
     }
 
     fn spawn(&self, arguments: impl IntoIterator<Item: AsRef<OsStr>>) -> Result<Administration> {
-        let (program, path) = (process::program()?, self.sandbox.path().join("administration"));
+        let program = process::program()?;
+        let path = self.sandbox.path().join("administration");
         let failed = |source| Error::Path { operation: "create", path: path.clone(), source };
         let output = File::create(&path).map_err(failed)?;
 

@@ -39,7 +39,8 @@ impl Network {
         advertised: SocketAddr,
         to: SocketAddr,
     ) -> io::Result<()> {
-        let (listener, socket) = (TcpListener::bind(advertised)?, UdpSocket::bind(advertised)?);
+        let listener = TcpListener::bind(advertised)?;
+        let socket = UdpSocket::bind(advertised)?;
 
         let network = self.clone();
         thread::spawn(move || {

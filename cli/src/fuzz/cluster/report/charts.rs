@@ -55,7 +55,8 @@ pub(super) fn draw(samples: &[Sample], operations: &[Operation], events: &[Event
     let labels = LATENCIES.map(|micros| duration(micros).replace(".0", ""));
     charts.chart("p99 latency", labels, vec![(GREY, p99(operations, last.time))]);
 
-    let (Charts { svg, top, .. }, font) = (charts, "font-family='sans-serif' font-size='12'");
+    let Charts { svg, top, .. } = charts;
+    let font = "font-family='sans-serif' font-size='12'";
     format!(
         "<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 {WIDTH} {top}' {font}>\n\
          <rect width='100%' height='100%' fill='#fff'/><g fill='#1f2328'>\n{svg}</g></svg>\n"
@@ -90,7 +91,8 @@ fn p99(operations: &[Operation], end: Duration) -> Vec<(Duration, f64)> {
 impl Charts {
     fn legend(&mut self, owners: &[(&str, &str)]) {
         for (at, (owner, colour)) in owners.iter().enumerate() {
-            let (x, y) = (LEFT + 70.0 * at as f64, self.top);
+            let x = LEFT + 70.0 * at as f64;
+            let y = self.top;
             self.svg += &format!("<text x='{x}' y='{y}' fill='{colour}'>{owner}</text>\n");
         }
         self.top += LANE_HEIGHT;
@@ -101,7 +103,8 @@ impl Charts {
         for fault in events.iter().map(|event| event.fault).collect::<BTreeSet<Fault>>() {
             self.label(LEFT - 6.0, self.top + 9.0, "end", &name(&fault));
             for event in events.iter().filter(|event| event.fault == fault) {
-                let (x, y) = (self.x(event.begin), self.top);
+                let x = self.x(event.begin);
+                let y = self.top;
                 let width = (self.x(event.healed.unwrap_or(event.end)) - x).max(1.5);
                 self.svg += &format!(
                     "<rect x='{x:.1}' y='{y}' width='{width:.1}' height='10' fill='{GREY}'/>\n"
@@ -112,7 +115,8 @@ impl Charts {
     }
 
     fn chart(&mut self, title: &str, labels: [String; 5], lines: Vec<Line>) {
-        let (y, bottom) = (self.top + 20.0, self.top + 30.0 + PLOT_HEIGHT);
+        let y = self.top + 20.0;
+        let bottom = self.top + 30.0 + PLOT_HEIGHT;
         self.svg += &format!("<text x='{LEFT}' y='{y}' font-weight='bold'>{title}</text>\n");
         for (at, label) in labels.iter().enumerate() {
             let y = bottom - PLOT_HEIGHT * at as f64 / 4.0;

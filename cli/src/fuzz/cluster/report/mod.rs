@@ -58,9 +58,10 @@ impl Report {
                 text += &format!("  {line}\n");
             }
         }
-        match self.findings.is_empty() {
-            true => format!("{text}passed: {PASSED}\n"),
-            false => format!("{text}repeat the faults with: {}\n", self.command),
+        if self.findings.is_empty() {
+            format!("{text}passed: {PASSED}\n")
+        } else {
+            format!("{text}repeat the faults with: {}\n", self.command)
         }
     }
 
@@ -141,10 +142,12 @@ impl Report {
     }
 
     fn title(&self) -> String {
-        let (topology, seconds) = (name(&self.topology), self.took.as_secs());
-        match self.samples.is_empty() {
-            true => format!("Topology {topology}, {seconds} s under faults, seed {}", self.seed),
-            false => format!("Soak test, {seconds} s in all, seed {}", self.seed),
+        let topology = name(&self.topology);
+        let seconds = self.took.as_secs();
+        if self.samples.is_empty() {
+            format!("Topology {topology}, {seconds} s under faults, seed {}", self.seed)
+        } else {
+            format!("Soak test, {seconds} s in all, seed {}", self.seed)
         }
     }
 
@@ -224,8 +227,8 @@ impl Report {
         let header = ["began at", "lasted", "healed within", "errors of planned work"];
         let rows = self.events.iter().map(|event| {
             let began = format!("{:.1} s", event.begin.as_secs_f64());
-            let (lasted, healing) =
-                (time(Some(event.end - event.begin)), time(healing_time(event)));
+            let lasted = time(Some(event.end - event.begin));
+            let healing = time(healing_time(event));
             row(&event.description, [began, lasted, healing, optional(event.planned_errors)])
         });
         [row("fault", header.map(str::to_owned))].into_iter().chain(rows).collect()

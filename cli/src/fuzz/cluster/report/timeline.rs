@@ -57,7 +57,8 @@ fn draw_lane(fault: Fault, y: f64, events: &[Event], scale: &Scale) -> String {
     let class = if fault.is_planned() { "planned" } else { "failure" };
     let mut svg = format!("<text y='{}'>{}</text><g class='{class}'>", y + 7.0, name(&fault));
     for event in events.iter().filter(|event| event.fault == fault) {
-        let (x, height) = (scale.x(event.begin), scale.bottom - y);
+        let x = scale.x(event.begin);
+        let height = scale.bottom - y;
         let place = format!("x='{x:.1}' y='{y}' width='{:.1}'", (scale.x(event.end) - x).max(1.0));
         svg += &format!(
             "<rect class='band' {place} height='{height}'/>\
@@ -71,16 +72,19 @@ fn draw_lane(fault: Fault, y: f64, events: &[Event], scale: &Scale) -> String {
 fn draw_axes(top: f64, scale: &Scale) -> String {
     let mut svg = String::new();
     for micros in (POWER_MIN..=POWER_MAX).map(|power| 10_f64.powi(power)) {
-        let (y, label) = (scale.y(micros), duration(micros).replace(".0", ""));
+        let y = scale.y(micros);
+        let label = duration(micros).replace(".0", "");
         svg += &format!(
             "<path class='grid' d='M{LEFT} {y}h{PLOT_WIDTH}'/><text y='{y}'>{label}</text>"
         );
     }
 
-    let (seconds, bottom) = (scale.seconds as u64, scale.bottom);
+    let seconds = scale.seconds as u64;
+    let bottom = scale.bottom;
     let step = [1, 2, 5, 10, 30, 60, 120].into_iter().find(|step| seconds / step <= 15);
     for second in (0..=seconds).step_by(step.unwrap_or(300) as usize) {
-        let (x, y) = (scale.x(Duration::from_secs(second)), bottom + 12.0);
+        let x = scale.x(Duration::from_secs(second));
+        let y = bottom + 12.0;
         svg += &format!(
             "<path class='grid' d='M{x:.1} {top}V{bottom}'/>\
              <text x='{x:.1}' y='{y}' text-anchor='middle'>{second} s</text>\n"
@@ -105,7 +109,8 @@ fn draw_marks(operations: &[Operation], scale: &Scale) -> String {
     let mut svg = String::new();
     for (at, (kind, spots)) in MARKS.into_iter().zip(spots).enumerate() {
         let path: String = spots.iter().map(|(x, y)| format!("M{x} {y}h0")).collect();
-        let (x, y) = (LEFT + 100.0 * at as f64, scale.bottom + 2.0 * LANE_HEIGHT);
+        let x = LEFT + 100.0 * at as f64;
+        let y = scale.bottom + 2.0 * LANE_HEIGHT;
         svg += &format!(
             "<g class='{kind}'><path class='marks' d='{path}M{x} {y}h12'/></g>\
              <text x='{}' y='{y}'>{kind}</text>\n",

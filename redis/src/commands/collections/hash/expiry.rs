@@ -143,7 +143,10 @@ pub(super) fn hgetdel(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Rep
 
 /// Parses the arguments after the time of `HEXPIRE`, and returns the condition and the fields.
 fn parse_hexpire(args: Args<'_>) -> Result<(Option<&'static str>, Args<'_>), CommandError> {
-    let (mut condition, mut has_conflict, mut fields, mut at) = (None, false, None, 3);
+    let mut condition = None;
+    let mut has_conflict = false;
+    let mut fields = None;
+    let mut at = 3;
     while at < args.len() {
         if let Some(word) = ["nx", "xx", "gt", "lt"].into_iter().find(|word| args.is(at, word)) {
             has_conflict |= *condition.get_or_insert(word) != word;
@@ -234,16 +237,20 @@ struct Options<'a> {
 
 impl<'a> Options<'a> {
     fn parse(args: Args<'a>, now_ms: u64, is_set: bool) -> Result<Self, CommandError> {
-        let (name, width, word, other) = match is_set {
-            true => ("hsetex", 2, "KEEPTTL", NewExpiry::Keep),
-            false => ("hgetex", 1, "PERSIST", NewExpiry::Remove),
+        let (name, width, word, other) = if is_set {
+            ("hsetex", 2, "KEEPTTL", NewExpiry::Keep)
+        } else {
+            ("hgetex", 1, "PERSIST", NewExpiry::Remove)
         };
         let only_one = |words: &str| {
             CommandError::Other(
                 format!("ERR Only one of {words} arguments can be specified").into(),
             )
         };
-        let (mut expiry, mut fields_exist, mut key_exists, mut items) = (None, None, None, None);
+        let mut expiry = None;
+        let mut fields_exist = None;
+        let mut key_exists = None;
+        let mut items = None;
 
         let mut at = 2;
         while at < args.len() {

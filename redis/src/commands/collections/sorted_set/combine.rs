@@ -102,7 +102,8 @@ fn parse_options(
     stores: bool,
 ) -> Result<(Aggregate, bool), CommandError> {
     let is_weighted = operation != Operation::Difference;
-    let (mut aggregate, mut with_scores) = (SUM, false);
+    let mut aggregate = SUM;
+    let mut with_scores = false;
     while !args.is_empty() {
         if is_weighted && args.is(0, "weights") && args.len() > inputs.len() {
             for (input, weight) in inputs.iter_mut().zip(args.from(1)) {

@@ -205,11 +205,13 @@ fn zscan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
         return write_page(reply, 0, &[]);
     }
     let options = ScanOptions::parse(args.rest(3), Some(Kind::SortedSet))?;
-    let (mut members, mut next) = (Vec::new(), 0);
+    let mut members = Vec::new();
+    let mut next = 0;
     if set.len() <= SCAN_AT_ONCE_MAX {
         members = set.iter(reader).collect::<Result<_>>()?;
     } else {
-        let (mut len, mut last) = (0, cursor);
+        let mut len = 0;
+        let mut last = cursor;
         for item in set.scan(reader, cursor) {
             let (here, member) = item?;
             let is_full = members.len() >= options.count || ScanOptions::is_full(len);
@@ -287,7 +289,9 @@ fn add(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>, incr: b
     let (options, pairs) = AddOptions::parse(args, incr)?;
     let scores = pairs.from(0).step_by(2).map(numbers::double).collect::<Result<Vec<_>, _>>()?;
     let (key, mut set) = open(apply, args.at(1))?;
-    let (len, mut changed, mut after) = (set.len(), 0, None);
+    let len = set.len();
+    let mut changed = 0;
+    let mut after = None;
     for (score, name) in scores.into_iter().zip(pairs.from(1).step_by(2)) {
         let before = set.score(apply, name)?;
         after = options.new_score(before, score)?;
@@ -326,7 +330,8 @@ pub(super) fn pop_members(
     direction: Direction,
     count: u64,
 ) -> Result<Vec<Member>> {
-    let (len, count) = (set.len(), count.min(set.len()));
+    let len = set.len();
+    let count = count.min(set.len());
     let (ranks, event) =
         if direction == Forward { (0..count, "zpopmin") } else { (len - count..len, "zpopmax") };
     let members = set.drain(apply, ranks, direction)?;

@@ -109,7 +109,8 @@ impl Bounds {
 /// Returns the part of `ranks` at these offsets, counted from the end if `direction` is backward.
 fn within(ranks: Range<u64>, offsets: Range<u64>, direction: Direction) -> Range<u64> {
     let len = ranks.end - ranks.start;
-    let (near, far) = (offsets.start.min(len), offsets.end.min(len));
+    let near = offsets.start.min(len);
+    let far = offsets.end.min(len);
     match direction {
         Direction::Forward => ranks.start + near..ranks.start + far,
         Direction::Backward => ranks.end - far..ranks.end - near,
@@ -133,7 +134,9 @@ impl Query {
         stores: bool,
     ) -> Result<Self, CommandError> {
         let (mut by, mut direction) = fixed.unzip();
-        let (mut offset, mut count, mut with_scores) = (0, -1, false);
+        let mut offset = 0;
+        let mut count = -1;
+        let mut with_scores = false;
         let mut at = 2;
         while at < args.len() {
             if !stores && args.is(at, "withscores") {
@@ -153,7 +156,8 @@ impl Query {
             }
             at += 1;
         }
-        let (by, direction) = (by.unwrap_or(By::Rank), direction.unwrap_or(Direction::Forward));
+        let by = by.unwrap_or(By::Rank);
+        let direction = direction.unwrap_or(Direction::Forward);
         if by == By::Rank && count != -1 {
             return Err(CommandError::other(
                 "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or \

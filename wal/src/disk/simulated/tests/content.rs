@@ -52,7 +52,8 @@ fn sectors_of_an_unsynced_write_survive_independently() {
         file.write_at(&[2; 4096], 0).unwrap();
         disk.power_cut();
         let bytes = read(&disk, "a").unwrap();
-        let (old, new) = (sectors_with(&bytes, 1), sectors_with(&bytes, 2));
+        let old = sectors_with(&bytes, 1);
+        let new = sectors_with(&bytes, 2);
         assert!(old.iter().zip(&new).all(|(old, new)| old != new), "seed {seed}: a torn sector");
         subsets.insert(new);
     }
@@ -90,7 +91,9 @@ fn extreme_survival_settings_keep_nothing_or_everything() {
 #[test]
 fn a_length_may_survive_without_its_data_as_zeros_or_stale_bytes() {
     let only_lengths = Survival { sectors: 0, lengths: 1000, names: 1000 };
-    let (mut zeros, mut stale, mut noise) = (0, 0, 0);
+    let mut zeros = 0;
+    let mut stale = 0;
+    let mut noise = 0;
     for seed in 0..50 {
         let disk = disk(seed, only_lengths);
         durable_file(&disk, "removed", &[7; 1024]);

@@ -159,7 +159,9 @@ fn writes_in_flight_fail_when_the_disk_goes_down() {
 
 #[test]
 fn a_failed_sync_is_never_healed_by_a_later_one() {
-    let (mut lost, mut saw_new, mut saw_old) = (0, 0, 0);
+    let mut lost = 0;
+    let mut saw_new = 0;
+    let mut saw_old = 0;
     for seed in 0..100 {
         let disk = disk(seed, Survival::of(500));
         let file = durable_file(&disk, "a", &[1; 2048]);

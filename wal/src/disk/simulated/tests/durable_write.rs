@@ -128,7 +128,8 @@ fn a_waiting_caller_makes_progress_in_any_order() {
 fn queues_of_one_disk_do_not_see_each_others_completions() {
     let disk = disk(1, Survival::NOTHING);
     let log = durable_log(&disk, "log", 8192);
-    let (one, other) = (disk.write_queue().unwrap(), disk.write_queue().unwrap());
+    let one = disk.write_queue().unwrap();
+    let other = disk.write_queue().unwrap();
     disk.set_stepped(true);
     start(&*one, write_of(1, &log, 0, 1, 4096));
     start(&*other, write_of(2, &log, 4096, 2, 4096));
@@ -158,7 +159,8 @@ fn writes_in_flight_are_torn_by_a_power_cut() {
 
 #[test]
 fn writes_in_flight_are_whole_or_absent_after_a_kill_and_not_durable() {
-    let (mut whole, mut absent) = (0, 0);
+    let mut whole = 0;
+    let mut absent = 0;
     for seed in 0..50 {
         let disk = disk(seed, Survival::NOTHING);
         let log = durable_log(&disk, "log", 4096);

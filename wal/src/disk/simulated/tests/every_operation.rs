@@ -126,7 +126,8 @@ fn run_random_operations(seed: u64) -> u64 {
     let mut random = Random::new(seed);
     let mut queue = disk.write_queue().unwrap();
     for id in 0..300 {
-        let (one, other) = (path(["a", "b", "c"][random.index(3)]), path("d"));
+        let one = path(["a", "b", "c"][random.index(3)]);
+        let other = path("d");
         if random.chance(50) {
             let fault = Fault::ALL[random.index(Fault::ALL.len())];
             disk.fail_at(disk.operations() + 1 + random.below(5), fault);
@@ -217,7 +218,8 @@ fn the_disk_is_thread_safe() {
     let queue = disk.write_queue().unwrap();
     std::thread::scope(|scope| {
         for thread in 0..4 {
-            let (queue, log) = (&queue, &log);
+            let queue = &queue;
+            let log = &log;
             scope.spawn(move || {
                 for index in 0..16 {
                     let offset = thread * 65536 + index * 4096;

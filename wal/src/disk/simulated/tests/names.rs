@@ -35,7 +35,8 @@ fn syncing_a_directory_does_not_sync_file_contents() {
 
 #[test]
 fn an_unsynced_rename_may_be_undone_and_is_atomic() {
-    let (mut kept, mut undone) = (0, 0);
+    let mut kept = 0;
+    let mut undone = 0;
     for seed in 0..200 {
         let disk = disk(seed, Survival::of(500));
         durable_file(&disk, "current", b"old");
