@@ -3,19 +3,24 @@
 //! Every call that can wait releases the global interpreter lock (GIL), so that threads share
 //! fsyncs. Locks of this module are taken only without the GIL, which rules out a deadlock with it.
 
+mod waiting;
+
 use std::collections::BTreeMap;
 use std::ops::Bound as Limit;
 use std::path::PathBuf;
 use std::ptr::NonNull;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use pyo3::exceptions::{PyException, PyValueError};
+use pyo3::exceptions::{PyException, PyFileNotFoundError, PyValueError};
 use pyo3::prelude::*;
-use pyo3::pybacked::PyBackedBytes as Bytes;
-use pyo3::types::PyBytes;
-use strandline::replicated::NodeOptions;
-use strandline::{Db, Durability, Error, MemoryBudget};
+use pyo3::pybacked::PyBackedBytes;
+use pyo3::types::{PyBytes, PyMemoryView};
+use strandline::backup::{Point, Progress, Target};
+use strandline::replicated::{self, NodeOptions, Tls};
+use strandline::{Change, Db, Durability, Error, MemoryBudget, Position, Readable};
+
+use waiting::Waiting;
 
 /// An error on its way to Python.
 enum Failure {
@@ -33,6 +38,18 @@ impl From<Error> for Failure {
     }
 }
 
+impl From<PyErr> for Failure {
+    fn from(error: PyErr) -> Self {
+        Failure::Python(error)
+    }
+}
+
+impl From<strandline::backup::Error> for Failure {
+    fn from(error: strandline::backup::Error) -> Self {
+        Failure::Python(raise("BackupError", error.to_string()))
+    }
+}
+
 impl From<Failure> for PyErr {
     fn from(failure: Failure) -> Self {
         let error = match failure {
@@ -45,6 +62,9 @@ impl From<Failure> for PyErr {
         let class = match error {
             Error::InvalidArgument(reason) => return PyValueError::new_err(reason),
             Error::NestedTransaction => "NestedTransactionError",
+            Error::NotFound { .. } => return PyFileNotFoundError::new_err(error.to_string()),
+            Error::WrongType { .. } => return PyValueError::new_err(error.to_string()),
+            Error::ChangesTrimmed { .. } => "ChangesTrimmedError",
             Error::Conflict => "ConflictError",
             Error::Closed | Error::KeyspaceDropped { .. } | Error::Removed { .. } => "ClosedError",
             Error::Forked => "ForkedError",
@@ -82,12 +102,32 @@ fn to_bytes(py: Python<'_>, value: Option<strandline::Value>) -> Option<Py<PyByt
     value.map(|value| PyBytes::new(py, &value).unbind())
 }
 
+/// An argument of type `bytes`, `bytearray` or `memoryview`.
+struct Bytes(PyBackedBytes);
+
+impl<'a, 'py> FromPyObject<'a, 'py> for Bytes {
+    type Error = PyErr;
+
+    fn extract(object: Borrowed<'a, 'py, PyAny>) -> PyResult<Self> {
+        // The buffer can change once the GIL is released, so it is copied.
+        if object.is_instance_of::<PyMemoryView>() {
+            return Ok(Self(object.call_method0("tobytes")?.extract()?));
+        }
+        Ok(Self(object.extract()?))
+    }
+}
+
+impl AsRef<[u8]> for Bytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
 /// An inclusive start and an exclusive end.
 type Range = (Option<Bytes>, Option<Bytes>);
 
-fn limits((start, end): &Range) -> (Limit<&[u8]>, Limit<&[u8]>) {
-    let start = start.as_deref().map_or(Limit::Unbounded, Limit::Included);
-    (start, end.as_deref().map_or(Limit::Unbounded, Limit::Excluded))
+fn limits((start, end): Range) -> (Limit<Bytes>, Limit<Bytes>) {
+    (start.map_or(Limit::Unbounded, Limit::Included), end.map_or(Limit::Unbounded, Limit::Excluded))
 }
 
 fn seconds(seconds: f64) -> Result<Duration> {
@@ -114,22 +154,65 @@ impl Node {
         }
         Ok(Self(node.request_timeout(seconds(request_timeout)?)))
     }
+
+    fn with_tls(&self, certificate: PathBuf, key: PathBuf, authority: PathBuf) -> Result<Self> {
+        let tls = Tls::load(&certificate, &key, &authority);
+        let tls = tls.map_err(|error| Error::InvalidArgument(error.to_string()))?;
+        Ok(Self(self.0.clone().tls(tls)))
+    }
 }
 
 #[pyclass(frozen)]
 struct Keyspace(strandline::Keyspace);
 
-/// This class, [`Snapshot`], [`Transaction`] and [`Batch`] have the same methods for the reads and
-/// writes that they support.
-#[pyclass(frozen)]
-struct Store(Db);
-
-impl Store {
-    fn group(&self) -> strandline::Result<strandline::replicated::Group> {
-        let reason = "the store is not replicated";
-        self.0.group().ok_or_else(|| Error::InvalidArgument(reason.into()))
+#[pymethods]
+impl Keyspace {
+    fn name(&self) -> &str {
+        self.0.name()
     }
 }
+
+/// This class, [`Snapshot`], [`Transaction`] and [`Batch`] have the same methods for the reads and
+/// writes that they support.
+#[pyclass(frozen, subclass)]
+struct Store {
+    db: Db,
+    node: Option<replicated::Node>,
+    waiting: Waiting,
+}
+
+impl Store {
+    /// Runs a call that may wait for other nodes.
+    fn call<T: Send + 'static>(
+        &self,
+        py: Python<'_>,
+        work: impl FnOnce(Db) -> strandline::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let db = self.db.clone();
+        self.waiting.run(py, || work(db))
+    }
+
+    fn call_in<T: Send + 'static>(
+        &self,
+        py: Python<'_>,
+        keyspace: &Keyspace,
+        work: impl FnOnce(strandline::Keyspace) -> strandline::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let keyspace = keyspace.0.clone();
+        self.waiting.run(py, || work(keyspace))
+    }
+
+    fn group(&self) -> strandline::Result<replicated::Group> {
+        self.db.group().ok_or_else(not_replicated)
+    }
+}
+
+fn not_replicated() -> Error {
+    Error::InvalidArgument("the store is not replicated".into())
+}
+
+/// Whether a recovery is needed, the silent nodes, and the stores without a copy.
+type Recovery = (bool, Vec<u64>, Vec<u64>);
 
 #[pymethods]
 impl Store {
@@ -137,101 +220,166 @@ impl Store {
     fn new(
         py: Python<'_>,
         path: PathBuf,
-        syncs: bool,
-        is_read_only: bool,
+        flags: (bool, bool, bool, bool),
         memory_budget: Option<usize>,
+        retained_commits: u64,
         node: Option<Py<Node>>,
     ) -> Result<Self> {
+        let (syncs, is_read_only, creates, is_stale) = flags;
         let durability = if syncs { Durability::Disk } else { Durability::Memory };
-        let mut options = Db::options().durability(durability).read_only(is_read_only);
+        let options = Db::options().durability(durability).retain_commits(retained_commits);
+        let mut options = options.read_only(is_read_only).create(creates);
         if let Some(limit) = memory_budget {
             options = options.memory_budget(MemoryBudget::new(limit));
         }
-        if let Some(node) = node {
-            options = options.replicated(node.get().0.clone());
+        if is_stale {
+            options = options.stale_replica(1);
         }
-        run(py, || options.open(path)).map(Self)
+
+        let waiting = Waiting { uses_network: node.is_some() };
+        run(py, || {
+            let Some(node) = node else {
+                return Ok(Self { db: options.open(path)?, node: None, waiting });
+            };
+            let node = replicated::Node::open(path, node.get().0.clone())?;
+            Ok(Self { db: node.store("default", &options)?, node: Some(node), waiting })
+        })
     }
 
     fn default_keyspace(&self) -> Keyspace {
-        Keyspace((*self.0).clone())
+        Keyspace((*self.db).clone())
     }
 
-    fn keyspace(&self, py: Python<'_>, name: &str) -> Result<Keyspace> {
-        run(py, || self.0.keyspace(name)).map(Keyspace)
+    fn keyspace(&self, py: Python<'_>, name: String, expires: bool) -> Result<Keyspace> {
+        let open =
+            move |db: Db| if expires { db.expiring_keyspace(&name) } else { db.keyspace(&name) };
+        self.call(py, open).map(Keyspace)
     }
 
     fn keyspace_names(&self, py: Python<'_>) -> Result<Vec<String>> {
-        run(py, || self.0.keyspace_names())
+        self.call(py, |db| db.keyspace_names())
     }
 
     fn drop_keyspace(&self, py: Python<'_>, keyspace: &Keyspace) -> Result<()> {
-        run(py, || self.0.drop_keyspace(&keyspace.0))
+        let keyspace = keyspace.0.clone();
+        self.call(py, move |db| db.drop_keyspace(&keyspace))
     }
 
     fn get(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes) -> Result<Option<Py<PyBytes>>> {
-        Ok(to_bytes(py, run(py, || keyspace.0.get(&key))?))
+        Ok(to_bytes(py, self.call_in(py, keyspace, |keyspace| keyspace.get(key))?))
     }
 
-    fn scan(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Pairs {
-        Pairs(py.detach(|| keyspace.0.range(limits(&range))).into())
+    fn contains(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes) -> Result<bool> {
+        self.call_in(py, keyspace, |keyspace| keyspace.contains_key(key))
     }
 
-    fn put(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes, value: Bytes) -> Result<()> {
-        run(py, || keyspace.0.put(&key, &value))
+    fn scan(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<Pairs> {
+        self.call_in(py, keyspace, |keyspace| Ok(Pairs::of(keyspace.range(limits(range)))))
+    }
+
+    fn put(
+        &self,
+        py: Python<'_>,
+        keyspace: &Keyspace,
+        key: Bytes,
+        value: Bytes,
+        ttl: Option<f64>,
+    ) -> Result<()> {
+        let ttl = ttl.map(seconds).transpose()?;
+        self.call_in(py, keyspace, move |keyspace| match ttl {
+            Some(ttl) => keyspace.put_with_ttl(key, value, ttl),
+            None => keyspace.put(key, value),
+        })
     }
 
     fn delete(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes) -> Result<()> {
-        run(py, || keyspace.0.delete(&key))
+        self.call_in(py, keyspace, |keyspace| keyspace.delete(key))
     }
 
     fn delete_range(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<()> {
-        run(py, || keyspace.0.delete_range(limits(&range)))
+        self.call_in(py, keyspace, |keyspace| keyspace.delete_range(limits(range)))
     }
 
     fn batch(&self) -> Batch {
-        Batch(Some(self.0.batch()).into())
+        Batch(Some(self.db.batch()).into(), self.waiting)
     }
 
-    fn snapshot(&self, py: Python<'_>) -> Snapshot {
-        Snapshot(py.detach(|| self.0.snapshot()))
+    fn snapshot(&self, py: Python<'_>) -> Result<Snapshot> {
+        self.call(py, |db| Ok(Snapshot(db.snapshot())))
     }
 
-    fn transaction(&self, py: Python<'_>) -> Transaction {
-        Transaction(Slot::Owned(Box::new(py.detach(|| self.0.transaction()))).into())
+    fn transaction(&self, py: Python<'_>) -> Result<Transaction> {
+        let tx = self.call(py, |db| Ok(Box::new(db.transaction())))?;
+        Ok(Transaction(Slot::Owned(tx).into(), self.waiting))
     }
 
     fn transact(&self, py: Python<'_>, body: Py<PyAny>) -> Result<Py<PyAny>> {
+        if waiting::is_in_body() {
+            return Err(Error::NestedTransaction.into());
+        }
+
         // After a conflict, the store discards the error of an attempt and calls again. That must
         // not swallow a `KeyboardInterrupt` or a `SystemExit`.
         let mut exit: Option<PyErr> = None;
-        let attempt = |tx: &mut strandline::Transaction| {
+        let mut attempt = |tx: &mut strandline::Transaction| {
             if let Some(exit) = exit.take() {
                 return Err(Failure::Python(exit));
             }
 
-            let slot = Transaction(Slot::Lent(NonNull::from(tx)).into());
+            let slot = Transaction(Slot::Lent(NonNull::from(tx)).into(), self.waiting);
             let loan = Loan(Python::attach(|py| Py::new(py, slot)).map_err(Failure::Python)?);
             Python::attach(|py| {
-                body.call1(py, (&loan.0,)).map_err(|error| {
+                waiting::run_body(|| body.call1(py, (&loan.0,))).map_err(|error| {
                     exit = (!error.is_instance_of::<PyException>(py)).then(|| error.clone_ref(py));
                     Failure::Python(error)
                 })
             })
         };
-        py.detach(|| self.0.transact(attempt))
+
+        // The first attempt finds out whether a majority answers, so it must notice Ctrl-C.
+        if self.waiting.uses_network {
+            let mut tx = self.call(py, |db| Ok(db.transaction()))?;
+            let output = py.detach(|| attempt(&mut tx))?;
+            match self.waiting.run(py, || tx.commit()) {
+                Err(Failure::Store(Error::Conflict)) => {}
+                committed => return committed.map(|_| output),
+            }
+        }
+        py.detach(|| self.db.transact(attempt))
+    }
+
+    fn changes(&self, py: Python<'_>, keyspace: Option<&Keyspace>, after: u64) -> Result<Feed> {
+        let feed = match keyspace {
+            Some(keyspace) => self.call_in(py, keyspace, move |own| own.changes(Position(after))),
+            None => self.call(py, move |db| db.changes(Position(after))),
+        };
+        Ok(Feed(feed?.into()))
+    }
+
+    fn position(&self) -> u64 {
+        self.db.position().0
+    }
+
+    fn catch_up(&self, py: Python<'_>) -> Result<u64> {
+        run(py, || Ok(self.db.catch_up()?.0))
     }
 
     fn sync(&self, py: Python<'_>) -> Result<()> {
-        run(py, || self.0.sync())
+        run(py, || self.db.sync())
     }
 
     fn checkpoint(&self, py: Python<'_>, path: PathBuf) -> Result<()> {
-        run(py, || self.0.checkpoint(path).map(drop))
+        self.call(py, |db| db.checkpoint(path).map(drop))
+    }
+
+    fn backup(&self, py: Python<'_>, target: String) -> Result<()> {
+        let back_up =
+            move |db: Db| db.archiver(&Target::open(&target)?)?.backup(&Progress::default());
+        self.call(py, move |db| Ok(back_up(db).map(drop)))?.map_err(Failure::from)
     }
 
     fn statistics(&self, py: Python<'_>) -> Result<BTreeMap<&'static str, u64>> {
-        let all = run(py, || self.0.statistics())?;
+        let all = run(py, || self.db.statistics())?;
         Ok(BTreeMap::from([
             ("table_bytes", all.table_bytes),
             ("wal_bytes", all.wal_bytes),
@@ -248,11 +396,73 @@ impl Store {
     }
 
     fn remove_node(&self, py: Python<'_>, id: u64) -> Result<()> {
-        run(py, || self.group()?.remove_node(id))
+        let group = self.group()?;
+        self.waiting.run(py, move || group.remove_node(id))
+    }
+
+    /// Only plans the recovery unless the `lost` nodes are confirmed.
+    fn recover(&self, py: Python<'_>, lost: Option<Vec<u64>>) -> Result<Recovery> {
+        let node = self.node.clone().ok_or_else(not_replicated)?;
+        let recover = move || lost.map_or_else(|| node.plan_recovery(), |lost| node.recover(&lost));
+        let recovery = self.waiting.run(py, recover)?;
+        Ok((recovery.is_needed, recovery.silent_nodes, recovery.stores_without_copy))
     }
 
     fn close(&self, py: Python<'_>) -> Result<()> {
-        run(py, || self.0.clone().close())
+        run(py, || {
+            self.node.clone().map_or_else(|| self.db.clone().close(), replicated::Node::close)
+        })
+    }
+}
+
+#[pyfunction]
+fn restore(py: Python<'_>, target: &str, path: PathBuf, is_replicated: bool) -> Result<()> {
+    let restored = py.detach(|| {
+        let target = Target::open(target)?;
+        if is_replicated {
+            replicated::restore(&target, path, &Point::Latest).map(drop)
+        } else {
+            strandline::backup::restore(&target, path, &Point::Latest).map(drop)
+        }
+    });
+    Ok(restored?)
+}
+
+#[pyclass(frozen)]
+struct Feed(Mutex<strandline::ChangeFeed>);
+
+/// The fields of `Change` in Python: the kind, the keyspace, two byte strings and the expiry.
+type Fields = (&'static str, String, Option<Vec<u8>>, Option<Vec<u8>>, Option<f64>);
+
+#[pymethods]
+impl Feed {
+    fn next(&self, py: Python<'_>, timeout: Option<f64>) -> Result<Option<(u64, Vec<Fields>)>> {
+        let timeout = timeout.map_or(Ok(Duration::MAX), seconds)?;
+        let commit = waiting::poll_until(py, timeout, |slice| lock(&self.0).next_timeout(slice))?;
+        Ok(commit
+            .map(|commit| (commit.position.0, commit.changes.into_iter().map(fields).collect())))
+    }
+}
+
+fn fields(change: Change) -> Fields {
+    match change {
+        Change::Put { keyspace, key, value, expires_at } => {
+            let since =
+                expires_at.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
+            (
+                "put",
+                keyspace,
+                Some(key),
+                Some(value.to_vec()),
+                since.map(|since| since.as_secs_f64()),
+            )
+        }
+        Change::Delete { keyspace, key } => ("delete", keyspace, Some(key), None, None),
+        Change::DeleteRange { keyspace, start, end } => {
+            ("delete_range", keyspace, Some(start), end, None)
+        }
+        Change::CreateKeyspace(keyspace) => ("create_keyspace", keyspace, None, None, None),
+        Change::DropKeyspace(keyspace) => ("drop_keyspace", keyspace, None, None, None),
     }
 }
 
@@ -265,32 +475,65 @@ impl Snapshot {
         Ok(to_bytes(py, run(py, || self.0.get(&keyspace.0, &key))?))
     }
 
+    fn contains(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes) -> Result<bool> {
+        run(py, || self.0.view(&keyspace.0).contains_key(key))
+    }
+
     fn scan(&self, keyspace: &Keyspace, range: Range) -> Pairs {
-        Pairs(self.0.range(&keyspace.0, limits(&range)).into())
+        Pairs::of(self.0.range(&keyspace.0, limits(range)))
     }
 }
 
+/// The iterator is `None` once it has been turned into [`Sizes`].
 #[pyclass(frozen)]
-struct Pairs(Mutex<strandline::Iter>);
+struct Pairs(Mutex<Option<strandline::Iter>>);
+
+impl Pairs {
+    fn of(pairs: strandline::Iter) -> Self {
+        Self(Some(pairs).into())
+    }
+}
 
 #[pymethods]
 impl Pairs {
     fn step(&self, py: Python<'_>, is_reverse: bool) -> Result<Option<(Py<PyBytes>, Py<PyBytes>)>> {
-        let pair = run(py, || {
-            let mut pairs = lock(&self.0);
-            if is_reverse { pairs.next_back() } else { pairs.next() }.transpose()
-        })?;
+        let pair =
+            run(py, || lock(&self.0).as_mut().map_or(Ok(None), |all| step(all, is_reverse)))?;
         Ok(pair
             .map(|(key, value)| (PyBytes::new(py, &key).into(), PyBytes::new(py, &value).into())))
     }
 
+    fn sizes(&self, py: Python<'_>) -> Result<Sizes> {
+        let pairs = py.detach(|| lock(&self.0).take()).ok_or(Failure::Ended)?;
+        Ok(Sizes(Mutex::new(Box::new(pairs.sizes()))))
+    }
+}
+
+fn step<T>(
+    items: &mut impl DoubleEndedIterator<Item = strandline::Result<T>>,
+    is_reverse: bool,
+) -> strandline::Result<Option<T>> {
+    if is_reverse { items.next_back() } else { items.next() }.transpose()
+}
+
+type Size = (Vec<u8>, usize);
+
+#[pyclass(frozen)]
+struct Sizes(Mutex<Box<dyn DoubleEndedIterator<Item = strandline::Result<Size>> + Send>>);
+
+#[pymethods]
+impl Sizes {
+    fn step(&self, py: Python<'_>, is_reverse: bool) -> Result<Option<Size>> {
+        run(py, || step(&mut *lock(&self.0), is_reverse))
+    }
+
     fn count(&self, py: Python<'_>) -> Result<usize> {
-        run(py, || lock(&self.0).try_fold(0, |count, pair| pair.map(|_| count + 1)))
+        run(py, || lock(&self.0).try_fold(0, |count, size| size.map(|_| count + 1)))
     }
 }
 
 #[pyclass(frozen)]
-struct Batch(Mutex<Option<strandline::Batch>>);
+struct Batch(Mutex<Option<strandline::Batch>>, Waiting);
 
 impl Batch {
     fn with(
@@ -304,8 +547,19 @@ impl Batch {
 
 #[pymethods]
 impl Batch {
-    fn put(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes, value: Bytes) -> Result<()> {
-        self.with(py, |batch| batch.put(&keyspace.0, &key, &value))
+    fn put(
+        &self,
+        py: Python<'_>,
+        keyspace: &Keyspace,
+        key: Bytes,
+        value: Bytes,
+        ttl: Option<f64>,
+    ) -> Result<()> {
+        let ttl = ttl.map(seconds).transpose()?;
+        self.with(py, |batch| match ttl {
+            Some(ttl) => batch.put_with_ttl(&keyspace.0, key, value, ttl),
+            None => batch.put(&keyspace.0, key, value),
+        })
     }
 
     fn delete(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes) -> Result<()> {
@@ -313,19 +567,17 @@ impl Batch {
     }
 
     fn delete_range(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<()> {
-        self.with(py, |batch| batch.delete_range(&keyspace.0, limits(&range)))
+        self.with(py, |batch| batch.delete_range(&keyspace.0, limits(range)))
     }
 
     fn end(&self, py: Python<'_>, commits: bool) -> Result<()> {
-        py.detach(|| {
-            let batch = lock(&self.0).take().ok_or(Failure::Ended)?;
-            if commits { Ok(batch.commit().map(drop)?) } else { Ok(()) }
-        })
+        let batch = py.detach(|| lock(&self.0).take()).ok_or(Failure::Ended)?;
+        if commits { self.1.run(py, || batch.commit().map(drop)) } else { Ok(()) }
     }
 }
 
 #[pyclass(frozen)]
-struct Transaction(Mutex<Slot>);
+struct Transaction(Mutex<Slot>, Waiting);
 
 enum Slot {
     Owned(Box<strandline::Transaction>),
@@ -371,11 +623,26 @@ impl Transaction {
     }
 
     fn scan(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<Pairs> {
-        self.with(py, |tx| Ok(Pairs(tx.range(&keyspace.0, limits(&range)).into())))
+        self.with(py, |tx| Ok(Pairs::of(tx.range(&keyspace.0, limits(range)))))
     }
 
-    fn put(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes, value: Bytes) -> Result<()> {
-        self.with(py, |tx| tx.put(&keyspace.0, &key, &value))
+    fn contains(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes) -> Result<bool> {
+        self.with(py, |tx| tx.view(&keyspace.0).contains_key(key))
+    }
+
+    fn put(
+        &self,
+        py: Python<'_>,
+        keyspace: &Keyspace,
+        key: Bytes,
+        value: Bytes,
+        ttl: Option<f64>,
+    ) -> Result<()> {
+        let ttl = ttl.map(seconds).transpose()?;
+        self.with(py, |tx| match ttl {
+            Some(ttl) => tx.put_with_ttl(&keyspace.0, key, value, ttl),
+            None => tx.put(&keyspace.0, key, value),
+        })
     }
 
     fn delete(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes) -> Result<()> {
@@ -383,11 +650,11 @@ impl Transaction {
     }
 
     fn delete_range(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<()> {
-        self.with(py, |tx| tx.delete_range(&keyspace.0, limits(&range)))
+        self.with(py, |tx| tx.delete_range(&keyspace.0, limits(range)))
     }
 
     fn end(&self, py: Python<'_>, commits: bool) -> Result<()> {
-        py.detach(|| {
+        let tx = py.detach(|| {
             let mut slot = lock(&self.0);
             if matches!(*slot, Slot::Lent(_)) {
                 return Err(
@@ -395,16 +662,16 @@ impl Transaction {
                 );
             }
             match std::mem::replace(&mut *slot, Slot::Ended) {
-                Slot::Owned(tx) if commits => Ok(tx.commit().map(drop)?),
-                Slot::Owned(_) => Ok(()),
+                Slot::Owned(tx) => Ok(tx),
                 _ => Err(Failure::Ended),
             }
-        })
+        })?;
+        if commits { self.1.run(py, || tx.commit().map(drop)) } else { Ok(()) }
     }
 }
 
 #[pymodule]
 mod _native {
     #[pymodule_export]
-    use super::{Batch, Keyspace, Node, Pairs, Snapshot, Store, Transaction};
+    use super::{Batch, Feed, Keyspace, Node, Pairs, Sizes, Snapshot, Store, Transaction, restore};
 }

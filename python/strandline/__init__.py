@@ -3,17 +3,22 @@
     with strandline.open("data") as db:
         db[b"tide"] = b"high"  # Returns when the write is on disk.
 
-Keys and values are bytes. All objects can be shared between threads, whose writes share fsyncs.
+Keys and values are bytes. A `bytearray` or `memoryview` can be passed too.
+All objects can be shared between threads, whose writes share fsyncs.
 """
 
 from __future__ import annotations
 
+import os
+import weakref
 from collections.abc import Callable, ItemsView, Iterator, Mapping, MutableMapping, ValuesView
 from os import PathLike
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from . import _native
 from .errors import (
+    BackupError,
+    ChangesTrimmedError,
     ClosedError,
     ConflictError,
     CorruptionError,
@@ -30,9 +35,11 @@ from .errors import (
 )
 
 __all__ = [
-    "open", "Batch", "Db", "Keyspace", "Node", "Snapshot", "Transaction",
-    "ClosedError", "ConflictError", "CorruptionError", "DiskFullError", "Error", "ForkedError", "IncompatibleError",
-    "LockedError", "NestedTransactionError", "ReadOnlyError", "StorageError", "UnavailableError", "UnknownOutcomeError",
+    "open", "restore", "Batch", "Change", "Commit", "Db", "Feed", "Keyspace", "Node", "Recovery", "Snapshot",
+    "Transaction",
+    "BackupError", "ChangesTrimmedError", "ClosedError", "ConflictError", "CorruptionError", "DiskFullError", "Error",
+    "ForkedError", "IncompatibleError", "LockedError", "NestedTransactionError", "ReadOnlyError", "StorageError",
+    "UnavailableError", "UnknownOutcomeError",
 ]  # fmt: skip
 
 _T = TypeVar("_T")
@@ -74,18 +81,21 @@ class _Reads(_Handle, Mapping[bytes, bytes]):
             raise KeyError(key)
         return value
 
+    def __contains__(self, key: object) -> bool:
+        return bool(self._source.contains(self._keyspace, key))
+
     def __iter__(self) -> Iterator[bytes]:
-        return (key for key, _ in self.range())
+        return (key for key, _ in self.sizes())
 
     def __reversed__(self) -> Iterator[bytes]:
-        return (key for key, _ in self.range(reverse=True))
+        return (key for key, _ in self.sizes(reverse=True))
 
     def __len__(self) -> int:
         """Counts the keys, which reads all of them."""
-        return int(self._source.scan(self._keyspace, (None, None)).count())
+        return int(self._source.scan(self._keyspace, (None, None)).sizes().count())
 
     def __bool__(self) -> bool:
-        return next(self.range(), None) is not None
+        return next(self.sizes(), None) is not None
 
     def items(self) -> ItemsView[bytes, bytes]:
         return _Items(self)
@@ -100,6 +110,13 @@ class _Reads(_Handle, Mapping[bytes, bytes]):
         pairs = self._source.scan(self._keyspace, (start, end))
         return iter(lambda: pairs.step(reverse), None)
 
+    def sizes(
+        self, start: bytes | None = None, end: bytes | None = None, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, int]]:
+        """Like `range`, but yields the length of each value. Large values are not read."""
+        sizes = self._source.scan(self._keyspace, (start, end)).sizes()
+        return iter(lambda: sizes.step(reverse), None)
+
     def prefix(self, prefix: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Iterates over the pairs whose keys start with `prefix`."""
         stem = bytes.rstrip(b"" + prefix, b"\xff")
@@ -108,7 +125,11 @@ class _Reads(_Handle, Mapping[bytes, bytes]):
 
 class _Writes(_Handle):
     def __setitem__(self, key: bytes, value: bytes) -> None:
-        self._source.put(self._keyspace, key, value)
+        self.put(key, value)
+
+    def put(self, key: bytes, value: bytes, *, ttl: float | None = None) -> None:
+        """Sets `key` to `value`. In an expiring keyspace, the key disappears after `ttl` seconds."""
+        self._source.put(self._keyspace, key, value, ttl)
 
     def discard(self, key: bytes) -> None:
         """Deletes `key` without reading whether it exists."""
@@ -159,10 +180,82 @@ class Transaction(_Atomic, _Reads, MutableMapping[bytes, bytes]):
         self.discard(key)
 
 
-class Keyspace(_Writes, _Reads, MutableMapping[bytes, bytes]):
-    """An ordered mapping from bytes to bytes. Each method is atomic."""
+class Change(NamedTuple):
+    """`kind` is put, delete, delete_range, create_keyspace or drop_keyspace.
 
-    _source: _native.Store
+    For delete_range, `key` is the inclusive start and `value` the exclusive end, if there is one.
+    `expires_at` is in seconds since the Unix epoch.
+    """
+
+    kind: str
+    keyspace: str
+    key: bytes | None
+    value: bytes | None
+    expires_at: float | None
+
+
+class Commit(NamedTuple):
+    """The changes of one atomic write. Pass its `position` to `changes` to resume after it."""
+
+    position: int
+    changes: list[Change]
+
+
+class Feed(Iterator[Commit]):
+    """The durable commits of a store, in order. Iterating waits for new ones for ever."""
+
+    def __init__(self, feed: _native.Feed) -> None:
+        self._feed = feed
+
+    def __next__(self) -> Commit:
+        commit = self.poll(None)
+        assert commit is not None
+        return commit
+
+    def poll(self, timeout: float | None = 0) -> Commit | None:
+        """Returns the next commit, or `None` if there is none within `timeout` seconds."""
+        found = self._feed.next(timeout)
+        return found and Commit(found[0], [Change(*fields) for fields in found[1]])
+
+
+class Recovery(NamedTuple):
+    """Whether a cluster needs a recovery, the nodes that do not answer, and the stores that have no copy left."""
+
+    is_needed: bool
+    silent_nodes: list[int]
+    stores_without_copy: list[int]
+
+
+class _Store(_native.Store):
+    """Remembers where it was opened, so that its handles can be pickled."""
+
+    path: str
+    is_replica: bool
+
+
+# The stores that are open for writing, by process and path.
+_writers: weakref.WeakValueDictionary[tuple[int, str], _Store] = weakref.WeakValueDictionary()
+
+
+def _unpickle(path: str, is_replica: bool, name: str | None) -> Keyspace:
+    store = _writers.get((os.getpid(), path))
+    if store is None and is_replica:
+        raise ValueError("a replicated store cannot move to another process; open it there with stale=True")
+    db = open(path, read_only=True) if store is None else Db(store, store.default_keyspace())
+    return db if name is None else db.keyspace(name)
+
+
+class Keyspace(_Writes, _Reads, MutableMapping[bytes, bytes]):
+    """An ordered mapping from bytes to bytes. Each method is atomic.
+
+    The handle can be pickled. In another process, it becomes a read-only view as of its unpickling.
+    """
+
+    _source: _Store
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        name = None if isinstance(self, Db) else self._keyspace.name()
+        return _unpickle, (self._source.path, self._source.is_replica, name)
 
     def __delitem__(self, key: bytes) -> None:
         self.transact(lambda tx: tx.__delitem__(key))
@@ -198,6 +291,14 @@ class Keyspace(_Writes, _Reads, MutableMapping[bytes, bytes]):
         """Calls `body` with a transaction and commits it. After a conflict, it calls `body` again."""
         return self._source.transact(lambda tx: body(Transaction(tx, self._keyspace)))
 
+    def changes(self, after: int) -> Feed:
+        """Follows the commits after the position `after`. A `Db` reports those of all keyspaces."""
+        return Feed(self._source.changes(None if isinstance(self, Db) else self._keyspace, after))
+
+    def catch_up(self) -> int:
+        """Lets a read-only store see what its writer has acknowledged by now, and returns the position."""
+        return self._source.catch_up()
+
     def sync(self) -> None:
         """Waits until all earlier writes are on disk. Only a store with `sync=False` needs this."""
         self._source.sync()
@@ -212,9 +313,16 @@ class Db(Keyspace):
     def __exit__(self, kind: object, error: object, traceback: object) -> None:
         self.close()
 
-    def keyspace(self, name: str) -> Keyspace:
-        """Returns the keyspace with this name, and creates it if necessary."""
-        return Keyspace(self._source, self._source.keyspace(name))
+    def keyspace(self, name: str, *, expiring: bool = False) -> Keyspace:
+        """Returns the keyspace with this name, and creates it if necessary.
+
+        Only a keyspace that was created with `expiring=True` accepts a `ttl`.
+        """
+        return Keyspace(self._source, self._source.keyspace(name, expiring))
+
+    def position(self) -> int:
+        """Returns the position of the last commit that this node has applied."""
+        return self._source.position()
 
     def keyspace_names(self) -> list[str]:
         return self._source.keyspace_names()
@@ -225,6 +333,10 @@ class Db(Keyspace):
     def checkpoint(self, path: str | PathLike[str]) -> None:
         """Writes a consistent copy of the store to an empty directory."""
         self._source.checkpoint(path)
+
+    def backup(self, target: str | PathLike[str]) -> None:
+        """Adds an incremental backup to the directory `target`. See `restore`."""
+        self._source.backup(os.fspath(target))
 
     def statistics(self) -> dict[str, int]:
         """Returns sizes in bytes, and counts of the work done since the store was opened."""
@@ -237,8 +349,18 @@ class Db(Keyspace):
     def remove_node(self, id: int) -> None:
         self._source.remove_node(id)
 
+    def plan_recovery(self) -> Recovery:
+        """Returns what `recover` would do, and changes nothing."""
+        return Recovery(*self._source.recover(None))
+
+    def recover(self, lost: list[int]) -> Recovery:
+        """Continues without the nodes `lost`, which must stay stopped. Acknowledged writes can be lost."""
+        return Recovery(*self._source.recover(list(lost)))
+
     def close(self) -> None:
         """Syncs all writes and unlocks the directory. Closing twice is harmless."""
+        if _writers.get(key := (os.getpid(), self._source.path)) is self._source:
+            _writers.pop(key, None)
         self._source.close()
 
 
@@ -248,7 +370,8 @@ class Node:
     The first `open` waits until the node has joined their cluster, or until all of them run and have founded one.
     With `init=True` the node founds a cluster alone, unless a listed node belongs to one.
 
-    Nodes that other machines can reach need the same `secret_file`. `request_timeout` is in seconds.
+    Nodes that other machines can reach need the same `secret_file`, or `tls`: the files of the node's
+    certificate, its key and the authority. `request_timeout` is in seconds.
     """
 
     def __init__(
@@ -257,10 +380,13 @@ class Node:
         join: str,
         *,
         secret_file: str | PathLike[str] | None = None,
+        tls: tuple[str | PathLike[str], str | PathLike[str], str | PathLike[str]] | None = None,
         init: bool = False,
         request_timeout: float = 10.0,
     ) -> None:
         self._node = _native.Node(address, join, secret_file, init, request_timeout)
+        if tls is not None:
+            self._node = self._node.with_tls(*tls)
 
 
 def open(
@@ -268,7 +394,10 @@ def open(
     *,
     sync: bool = True,
     read_only: bool = False,
+    create: bool = True,
+    stale: bool = False,
     memory_budget: int | None = None,
+    retain_commits: int = 0,
     replicated: Node | None = None,
 ) -> Db:
     """Opens the store in the directory `path`, creating it if necessary.
@@ -276,8 +405,23 @@ def open(
     With `sync=False`, writes return at once, and survive the death of the process. A power cut
     may lose those of the last second.
     `memory_budget` limits caches and buffers to about that many bytes.
+    `read_only=True` also works while another process writes. `stale=True` reads a node's directory in
+    the same way, without its cluster. A feed can fall `retain_commits` commits behind.
     """
     if replicated is not None and not isinstance(replicated, Node):
         raise TypeError(f"expected a Node, not {type(replicated).__name__}")
-    store = _native.Store(path, sync, read_only, memory_budget, replicated._node if replicated else None)
+
+    flags = (sync, read_only, create, stale)
+    store = _Store(path, flags, memory_budget, retain_commits, replicated._node if replicated else None)
+    store.path, store.is_replica = os.path.realpath(path), stale or replicated is not None
+    if not (read_only or stale):
+        _writers[os.getpid(), store.path] = store
     return Db(store, store.default_keyspace())
+
+
+def restore(target: str | PathLike[str], path: str | PathLike[str], *, replicated: bool = False) -> None:
+    """Restores the latest backup in `target` into the empty directory `path`.
+
+    Pass `replicated=True` for the backup of a replicated store, and open it as the only node of a new cluster.
+    """
+    _native.restore(os.fspath(target), path, replicated)

@@ -26,7 +26,7 @@ class ReadOnlyError(Error):
 
 
 class LockedError(Error):
-    """The directory is already open."""
+    """The directory is already open for writing."""
 
 
 class DiskFullError(Error):
@@ -47,6 +47,14 @@ class UnavailableError(Error):
 
 class UnknownOutcomeError(Error):
     """A replicated write may or may not take effect. Once a later write succeeds, read to find out."""
+
+
+class ChangesTrimmedError(Error):
+    """The commits that a feed needs are gone. Start again from a snapshot, and raise `retain_commits`."""
+
+
+class BackupError(Error):
+    """A backup or a restore has failed."""
 
 
 class StorageError(Error):

@@ -1,14 +1,19 @@
 """Tests of the Python package. Run `python -m unittest discover python/tests` after installing it."""
 
+import multiprocessing
+import operator
 import os
+import pickle
 import shelve
+import signal
 import socket
 import subprocess
 import sys
 import tempfile
+import time
 import unittest
 from collections.abc import MutableMapping
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 
 import strandline
 
@@ -122,6 +127,44 @@ class Store(Case):
         self.assertRaises(strandline.ClosedError, next, pairs)
         self.assertRaises(strandline.ReadOnlyError, self.open(path, read_only=True).clear)
 
+    def test_keys_are_listed_and_memoryviews_are_accepted(self):
+        db = self.open()
+        db[memoryview(b"key")] = memoryview(b"a-b-c")[::2]
+        for source in (db, db.snapshot(), db.transaction()):
+            self.assertEqual(list(source.sizes(b"k")), [(b"key", 3)])
+            self.assertEqual((b"key" in source, b"other" in source, source[b"key"]), (True, False, b"abc"))
+        self.assertRaises(strandline.NestedTransactionError, db.transact, lambda _: db.pop(b"key"))
+
+    def test_the_feed_reports_that_a_key_has_expired(self):
+        db = self.open()
+        sessions = db.keyspace("sessions", expiring=True)
+        feed = sessions.changes(db.position())
+        self.assertIsNone(feed.poll())
+        self.assertRaises(ValueError, db.put, b"key", b"", ttl=1)
+
+        with sessions.batch() as batch:
+            batch.put(b"kept", b"", ttl=3600)
+            batch.put(b"gone", b"", ttl=0)
+        self.assertEqual(list(sessions), [b"kept"])
+        self.assertGreater(next(feed).changes[0].expires_at, time.time())
+        self.assertEqual(feed.poll(60).changes, [("delete", "sessions", b"gone", None, None)])
+
+    def test_a_backup_is_restored(self):
+        db, target, path = self.open(), self.directory(), self.directory()
+        self.assertRaises(strandline.BackupError, strandline.restore, target, self.directory())
+        self.assertRaises(FileNotFoundError, strandline.open, path, create=False)
+        db[b"key"] = b"value"
+        db.backup(target)
+        strandline.restore(target, path)
+        self.assertEqual(dict(self.open(path, create=False)), {b"key": b"value"})
+
+    def test_a_pickled_handle_reads_in_a_worker_process(self):
+        moons = self.open().keyspace("moons")
+        pickle.loads(pickle.dumps(moons))[b"io"] = b"hot"
+        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as workers:
+            self.assertEqual(workers.submit(operator.getitem, moons, b"io").result(), b"hot")
+            self.assertRaises(strandline.ReadOnlyError, workers.submit(operator.setitem, moons, b"io", b"").result)
+
     def test_a_forked_child_cannot_use_the_store(self):
         db = self.open()
         child = os.fork()
@@ -170,4 +213,17 @@ for number in itertools.count():
         nodes.pop(leader).close()
         first, second = nodes.values()
         first[b"later"] = b""
+        self.assertEqual(list(second), [b"before", b"later"])
+
+        # Without a majority, a call would raise `UnavailableError` after a minute.
+        first.close()
+        self.addCleanup(signal.signal, signal.SIGALRM, signal.signal(signal.SIGALRM, signal.default_int_handler))
+        for call in (lambda: second.put(b"later", b""), lambda: second.transact(len)):
+            with self.assertRaises(KeyboardInterrupt):
+                signal.setitimer(signal.ITIMER_REAL, 0.2)
+                call()
+
+        lost = second.plan_recovery().silent_nodes
+        self.assertEqual(len(lost), 2)
+        second.recover(lost)
         self.assertEqual(list(second), [b"before", b"later"])
