@@ -174,6 +174,7 @@ impl From<EngineError> for Error {
             EngineError::Malformed { .. } => Error::Corruption,
             _ => Error::Storage,
         };
+
         variant(StorageError::new(error))
     }
 }

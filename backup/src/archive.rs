@@ -134,7 +134,8 @@ impl Target {
     pub fn stores(&self) -> Result<Vec<Vec<Archive>>> {
         let names = self.list("")?;
         let mut stores = vec![self.groups_among(&names)];
-        for name in names.iter().filter(|it| it.starts_with("store-") || it.starts_with("cluster-"))
+        for name in
+            names.iter().filter(|name| name.starts_with("store-") || name.starts_with("cluster-"))
         {
             let store = self.child(name);
             stores.push(store.groups_among(&store.list("")?));
@@ -259,7 +260,8 @@ impl Archive {
         let segments = self.segments()?;
         let (Index(reached), _) = catalog.archived_until(latest);
         for Backup(manifest) in &catalog.backups {
-            let is_newest = catalog.backups.last().is_some_and(|it| it.name() == manifest.name());
+            let is_newest =
+                catalog.backups.last().is_some_and(|newest| newest.name() == manifest.name());
             if !catalog.heads.contains_key(&manifest.timeline)
                 && (is_newest || segments.after_base(manifest).1 > reached)
             {

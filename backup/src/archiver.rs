@@ -390,18 +390,21 @@ impl Archiver {
         let mut present = self.chunks()?;
         // The first file is the engine's manifest, whose name does not identify its contents.
         let tables = catalog.backups.iter().flat_map(|backup| backup.0.base.files.iter().skip(1));
-        let complete = tables.filter(|file| file.chunks.iter().all(|it| present.contains(it)));
+        let complete = tables.filter(|file| file.chunks.iter().all(|hash| present.contains(hash)));
         let known: BTreeMap<&str, &File> = complete.map(|file| (&*file.name, file)).collect();
+
         let listed = checkpoint.files();
         let mut files = Vec::new();
         let new = listed.iter().filter(|file| !known.contains_key(&*file.name));
         progress.expect(new.map(|file| file.len).sum());
+
         let mut pacer = self.source.db().pacer();
         for (position, file) in listed.iter().enumerate() {
             if let Some(known) = known.get(&*file.name) {
                 files.push(File::clone(known));
                 continue;
             }
+
             let mut chunks = Vec::new();
             for offset in (0..file.len).step_by(CHUNK_LEN as usize) {
                 let len = (file.len - offset).min(CHUNK_LEN) as usize;
@@ -417,6 +420,7 @@ impl Archiver {
             }
             files.push(File { name: file.name.clone(), len: file.len, chunks });
         }
+
         let replication_state_len = self.source.replication_state_len(checkpoint.machine_state());
         Ok(Base { index: checkpoint.index().0, replication_state_len, files })
     }
@@ -484,8 +488,8 @@ impl Archiver {
         let in_segment = if is_alone { None } else { self.last_entry_after(&id, head.index)? };
 
         // If the other archiver has pruned its segments, only its head names their last entry.
-        let in_head = stored.filter(|it| it.index > head.index);
-        let foreign = in_segment.or(in_head.map(|it| (it.index, Some(it.fingerprint))));
+        let in_head = stored.filter(|stored| stored.index > head.index);
+        let foreign = in_segment.or(in_head.map(|stored| (stored.index, Some(stored.fingerprint))));
 
         // A node that is cut off still archives what it has, but it cannot claim to be current.
         let started_ms = self.source.now_ms();

@@ -19,7 +19,9 @@ pub fn details_at(archives: &[Archive], point: &Point) -> Result<Option<Value>> 
     let mut catalogs = archives.iter().map(Archive::catalog).collect::<Result<Vec<_>>>()?;
     let backups = || catalogs.iter().flat_map(|catalog| &catalog.backups);
     if let Point::Backup(name) = point {
-        return Ok(backups().find(|it| it.name() == *name).map(|it| it.details().clone()));
+        return Ok(backups()
+            .find(|backup| backup.name() == *name)
+            .map(|backup| backup.details().clone()));
     }
 
     // A backup whose time is still to come precedes the latest state, but is older than all others.

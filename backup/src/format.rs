@@ -158,7 +158,7 @@ pub(crate) fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Invali
     struct Envelope<T> {
         content: T,
     }
-    let parts = bytes.strip_prefix(b"{\"sha256\":\"").and_then(|it| it.split_at_checked(64));
+    let parts = bytes.strip_prefix(b"{\"sha256\":\"").and_then(|rest| rest.split_at_checked(64));
     if parts.is_none_or(|(expected, rest)| hash(rest).as_bytes() != expected) {
         return Err(checksum_mismatch());
     }

@@ -56,7 +56,8 @@ impl Archive {
             old.iter().partition(|backup| Some(backup.name()) == latest || precedes_jump(backup));
         kept.extend(new);
         let expired: Vec<String> = expired.into_iter().map(Backup::name).collect();
-        let manifests: Vec<_> = expired.iter().map(|it| format!("{BACKUPS}/{it}.json")).collect();
+        let manifests: Vec<_> =
+            expired.iter().map(|name| format!("{BACKUPS}/{name}.json")).collect();
         let unused = self.unused_objects(&catalog, &kept)?;
         let pruned = Pruned { expired, kept: kept.len(), objects: manifests.len() + unused.len() };
         let Some(mut lease) = lease else { return Ok(pruned) };
@@ -97,7 +98,9 @@ impl Archive {
                     BACKUPS => name.ends_with(".tmp"),
                     CHUNKS => !chunks.contains(&*name),
                     LOG => SegmentName::parse(stem).is_some_and(|segment| {
-                        oldest_bases.get(&*segment.timeline).is_none_or(|it| segment.last <= *it)
+                        oldest_bases
+                            .get(&*segment.timeline)
+                            .is_none_or(|base| segment.last <= *base)
                     }),
                     HEADS => !oldest_bases.contains_key(stem),
                     DETAILS => stem.parse().is_ok_and(|time_ms: u64| time_ms < oldest_ms),

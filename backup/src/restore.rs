@@ -260,6 +260,7 @@ fn choose(archive: &Archive, mut catalog: Catalog, point: &Point) -> Result<Back
     };
     let chosen = chosen.cloned();
     let oldest = backups().next().cloned();
+
     // A newer backup that is unreadable may belong to a newer timeline. Ignoring it would silently
     // restore an old state.
     let is_needed = |name: &String| match point {
@@ -273,6 +274,7 @@ fn choose(archive: &Archive, mut catalog: Catalog, point: &Point) -> Result<Back
     if *point == Point::Latest {
         archive.check_heads(&catalog)?;
     }
+
     chosen.ok_or_else(|| {
         let url = archive.url();
         Error::NoBackup(match (oldest, point) {
@@ -373,7 +375,9 @@ impl<'a> Replay<'a> {
         if reached < last.max(*index) {
             return Err(self.archive.missing_log(reached));
         }
-        self.progress.expect(run.iter().filter(|it| it.first <= last).map(|it| it.len).sum());
+        self.progress.expect(
+            run.iter().filter(|segment| segment.first <= last).map(|segment| segment.len).sum(),
+        );
 
         self.apply(&run, *index, u64::MAX)?;
         let found = self.db.digest()?;

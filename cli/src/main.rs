@@ -108,6 +108,7 @@ fn main() -> ExitCode {
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(error::EXIT_USAGE));
         }
     };
+
     match arguments.command {
         Command::Serve(settings) => serve::run(&settings),
         Command::Cluster(command) => cluster::run(&command),

@@ -109,6 +109,7 @@ impl Options {
             (self.level_1_size > 0, "level_1_size must be at least 1 byte"),
             ((1..100).contains(&self.garbage_percent_max), "garbage_percent_max must be 1 to 99"),
         ];
+
         match checks.iter().find(|(is_fine, _)| !is_fine) {
             Some((_, reason)) => Err(Error::InvalidOption { reason: (*reason).to_owned() }),
             None => Ok(()),

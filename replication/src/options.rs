@@ -126,6 +126,7 @@ impl Options {
         let distinct = ids.windows(2).all(|pair| pair[0] != pair[1]);
         let own = self.members.iter().find(|member| member.id == self.id);
         let is_witness = own.is_none_or(|own| (own.role == MemberRole::Witness) == self.is_witness);
+
         let checks = [
             (is_witness, "is_witness must match this replica's role in members"),
             (!self.starts_dormant || ids.is_empty(), "with starts_dormant, members must be empty"),
@@ -159,6 +160,7 @@ impl Options {
             ),
             (self.snapshot_bytes_per_tick >= 1, "snapshot_bytes_per_tick must be at least 1"),
         ];
+
         match checks.iter().find(|(is_valid, _)| !is_valid) {
             Some((_, reason)) => Err(Error::InvalidOption { reason: (*reason).to_owned() }),
             None => Ok(()),

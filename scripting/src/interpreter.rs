@@ -156,8 +156,11 @@ impl Interpreter {
         }
         let environment = self.environment.clone();
         let function =
-            self.compile_chunk(script.code(), CHUNK_NAME, environment).map_err(|it| {
-                Error::Invalid(format!("Error compiling script (new function): {}", message(&it)))
+            self.compile_chunk(script.code(), CHUNK_NAME, environment).map_err(|error| {
+                Error::Invalid(format!(
+                    "Error compiling script (new function): {}",
+                    message(&error)
+                ))
             })?;
         self.compiled.insert(script.sha().to_owned(), function.clone());
         Ok(function)
@@ -194,8 +197,9 @@ impl Interpreter {
         let library = Library::parse(source)?;
         let environment = self.libraries.environment.clone();
         let chunk = self.compile_chunk(library.code, LIBRARY_CHUNK_NAME, environment);
-        let chunk = chunk
-            .map_err(|it| Error::Invalid(format!("Error compiling function: {}", message(&it))))?;
+        let chunk = chunk.map_err(|error| {
+            Error::Invalid(format!("Error compiling function: {}", message(&error)))
+        })?;
 
         self.run.start(self.instructions_max.min(LOAD_INSTRUCTIONS_MAX));
         let callees = [&self.libraries.loader, &chunk];
@@ -204,9 +208,10 @@ impl Interpreter {
             stack::call_script(&self.lua, callees, [&[]; 2], &self.run, host, &mut self.buffers);
         let registered = match (results, self.run.finish()) {
             (_, Some(_)) => Err("ERR FUNCTION LOAD timeout".to_owned()),
-            (Ok((true, Value::Table(table))), None) => {
-                library.functions(&table).map(|it| (it, table)).map_err(|it| message(&it))
-            }
+            (Ok((true, Value::Table(table))), None) => library
+                .functions(&table)
+                .map(|functions| (functions, table))
+                .map_err(|error| message(&error)),
             (Ok((_, problem)), None) => Err(error_text(&problem).unwrap_or_default()),
             (Err(error), None) => Err(message(&error)),
         };

@@ -47,7 +47,8 @@ impl<'a> Library<'a> {
             }
         }
         let name = name.ok_or_else(|| invalid("Library name was not given"))?;
-        if name.is_empty() || !name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_') {
+        if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        {
             return Err(invalid(INVALID_NAME));
         }
         if !engine.eq_ignore_ascii_case("lua") {

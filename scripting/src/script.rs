@@ -34,6 +34,7 @@ impl Script {
         if !source.starts_with(b"#!") {
             return Ok(script);
         }
+
         // The newline stays with the code so that errors report the right line numbers.
         let newline = source.iter().position(|byte| *byte == b'\n');
         script.code_start = newline.ok_or(Error::Invalid("Invalid script shebang".into()))?;
@@ -42,6 +43,7 @@ impl Script {
         if let Some(engine) = words.next().filter(|engine| *engine != "#!lua") {
             return Err(Error::Invalid(format!("Unexpected engine in script shebang: {engine}")));
         }
+
         for option in words {
             let unknown = || Error::Invalid(format!("Unknown lua shebang option: {option}"));
             let flags = option.strip_prefix("flags=").ok_or_else(unknown)?;

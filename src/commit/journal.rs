@@ -209,7 +209,8 @@ fn replay(disk: &dyn Disk, paths: &[PathBuf], engine: &engine::Db, own: PageCach
         let mut bytes = vec![0; usize::try_from(file.len()?).unwrap_or(usize::MAX)];
         let len = file.read_at(&mut bytes, 0)?;
 
-        for record in records(salt, &bytes[..len]).filter(|it| it.index > engine.applied()) {
+        for record in records(salt, &bytes[..len]).filter(|record| record.index > engine.applied())
+        {
             if !record.entry.is_empty() {
                 entries.insert(record.index, record.entry.to_vec());
             }

@@ -71,7 +71,8 @@ impl Recovery {
     /// Waits for a plan, whose steps have their own timeouts.
     fn wait_for(plan: impl Future<Output = node::Result<RecoveryPlan>>) -> Result<Self> {
         let plan = block_on(Duration::MAX, plan).ok_or(Error::Unknown)??;
-        let rebuilt = plan.groups.iter().map(|it| (it.group.0, Position(it.last.index.0)));
+        let rebuilt =
+            plan.groups.iter().map(|recovery| (recovery.group.0, Position(recovery.last.index.0)));
         Ok(Self {
             is_needed: !plan.is_empty(),
             silent_nodes: plan.silent.iter().map(|node| node.0).collect(),

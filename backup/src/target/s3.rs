@@ -72,7 +72,9 @@ impl Drop for Bucket {
 fn describe(error: Error) -> String {
     let mut text = error.to_string();
     let causes = std::iter::successors(std::error::Error::source(&error), |cause| cause.source());
-    if let Some(cause) = causes.last().map(ToString::to_string).filter(|it| !text.contains(it)) {
+    if let Some(cause) =
+        causes.last().map(ToString::to_string).filter(|cause| !text.contains(cause))
+    {
         text = format!("{text}: {cause}");
     }
     text.split_whitespace().collect::<Vec<_>>().join(" ")

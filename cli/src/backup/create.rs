@@ -24,9 +24,12 @@ pub(crate) struct CreateArgs {
 pub(super) fn run(args: &CreateArgs) -> Result<bool> {
     let Target { node, access, json } = &args.target;
     // The server has another working directory.
-    let absolute = |url: &String| match url.contains("://") {
-        true => url.clone(),
-        false => std::path::absolute(url).map_or(url.clone(), |path| path.display().to_string()),
+    let absolute = |url: &String| {
+        if url.contains("://") {
+            url.clone()
+        } else {
+            std::path::absolute(url).map_or(url.clone(), |path| path.display().to_string())
+        }
     };
     let url = args.to.as_ref().map(absolute);
     let bar = progress_bar(*json);
@@ -59,12 +62,14 @@ pub(crate) fn take(
         reply => reply.map_err(|source| Error::Connection { address: address.into(), source }),
     };
     let unexpected = |reply| Error::UnexpectedReply { command: "BACKUP", reply };
+
     let create: Vec<&[u8]> =
         ["BACKUP", "CREATE"].into_iter().chain(url).map(str::as_bytes).collect();
     let id = match ask(&create)? {
         Reply::Integer(id) => id.to_string(),
         reply => return Err(unexpected(format!("{reply:?}"))),
     };
+
     bar.set_message("backing up");
     loop {
         let reply = ask(&[b"BACKUP", b"STATUS", id.as_bytes()])?;
@@ -75,6 +80,7 @@ pub(crate) fn take(
         } else if state.is_finished {
             return Ok(state.groups.into_iter().filter_map(|group| group.backup).collect());
         }
+
         bar.set_length(state.groups.iter().map(|group| group.total_bytes).sum::<u64>().max(1));
         bar.set_position(state.groups.iter().map(|group| group.done_bytes).sum());
         std::thread::sleep(TICK);

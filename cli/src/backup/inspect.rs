@@ -32,7 +32,9 @@ fn for_each_archive<T: Send>(
 ) -> Result<Vec<(Archive, T)>> {
     with_progress(activity, args.json, |progress| {
         let archives = Target::open(&args.url)?.stores()?.into_iter().flatten();
-        archives.map(|archive| operation(&archive, progress).map(|it| (archive, it))).collect()
+        archives
+            .map(|archive| operation(&archive, progress).map(|result| (archive, result)))
+            .collect()
     })
 }
 
@@ -91,8 +93,8 @@ pub(super) fn verify(args: &TargetArgs) -> Result<bool> {
     let results = || results.iter().map(|(_, verified)| verified);
     let damage = results().flat_map(|verified| &verified.problems).map(ToString::to_string);
     let problems: Vec<String> = damage.chain(missing).collect();
-    let backups: usize = results().map(|it| it.backups).sum();
-    let objects: usize = results().map(|it| it.objects).sum();
+    let backups: usize = results().map(|verified| verified.backups).sum();
+    let objects: usize = results().map(|verified| verified.objects).sum();
     if args.json {
         outln!("{}", json!({ "backups": backups, "objects": objects, "problems": problems }));
     } else {
@@ -126,8 +128,9 @@ fn missing_groups(results: &[(Archive, Verified)]) -> Vec<String> {
 
 pub(super) fn prune(args: &PruneArgs) -> Result<bool> {
     let PruneArgs { target, keep, dry_run } = args;
-    let results =
-        for_each_archive(target, "pruning", |archive, it| archive.prune(*keep, *dry_run, it))?;
+    let results = for_each_archive(target, "pruning", |archive, progress| {
+        archive.prune(*keep, *dry_run, progress)
+    })?;
     let mut archives = Vec::new();
     for (archive, pruned) in results {
         let url = archive.url();

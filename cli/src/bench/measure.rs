@@ -174,6 +174,7 @@ pub(crate) fn run(
     });
     let took = started.elapsed();
     interrupt::check()?;
+
     let mut all = Times::new();
     for times in results {
         all.add(&times?);

@@ -252,6 +252,7 @@ fn measure(
         let db = Db::open(dir, options(args.common.sync_method))?;
         Ok::<_, Error>((started.elapsed(), db))
     };
+
     let (first, db) = open()?;
     let stats = db.stats().0;
     let mut run = Run {
@@ -265,6 +266,7 @@ fn measure(
     };
     db.close()?;
     drop(db);
+
     for _ in 1..args.rounds {
         let (took, db) = open()?;
         run.times.push(took);

@@ -48,12 +48,14 @@ pub(crate) fn run(args: &ServerArgs) -> Result<Report> {
             (node.address().to_string(), Options::default())
         }
     };
+
     let mut plan = args.load.plan();
     // A thread without a connection would have nothing to do.
     plan.threads = plan.threads.min(to_usize(args.connections));
     let connections = to_usize(args.connections);
     let value = args.load.value();
     let broken = |source| Error::Connection { address: address.clone(), source };
+
     let before = counted(connect(&address, &options)?).map_err(broken)?;
     let (times, took) = measure::run(&plan, args.pipeline, &|thread, pace, times| {
         let count = connections / plan.threads + usize::from(thread < connections % plan.threads);
@@ -78,6 +80,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<Report> {
         }
     })?;
     let after = counted(connect(&address, &options)?).map_err(broken)?;
+
     let counted = before.zip(after).map(|(before, after)| after.since(before));
     let key_bytes = u64::try_from(key(0).len()).expect("keys are short");
     let payload_bytes = times.count().saturating_mul(args.load.value_bytes + key_bytes);

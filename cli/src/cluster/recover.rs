@@ -97,9 +97,10 @@ fn has_resumed(target: &Target, done: &Plan) -> Result<bool> {
         };
         let is_back = |now: &Plan, group: u64| {
             !now.groups_without_copy.contains(&group)
-                && now.groups.iter().all(|it| it.group != group)
+                && now.groups.iter().all(|pending| pending.group != group)
         };
-        if now.is_some_and(|now| done.groups.iter().all(|it| is_back(&now, it.group))) {
+        if now.is_some_and(|now| done.groups.iter().all(|recovered| is_back(&now, recovered.group)))
+        {
             return Ok(true);
         }
         std::thread::sleep(POLL_INTERVAL);

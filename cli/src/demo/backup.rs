@@ -70,7 +70,7 @@ fn show(args: &DemoArgs) -> Result<Report> {
     let back_up = || -> Result<u64> {
         Ok(take(&address, &Access::default(), Some(&url), &bar)?
             .iter()
-            .map(|it| it.uploaded_bytes)
+            .map(|group| group.uploaded_bytes)
             .sum())
     };
 

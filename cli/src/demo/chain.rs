@@ -27,7 +27,7 @@ pub(super) fn show(args: &DemoArgs) -> Result<Report> {
             details.push(("leader_sent", copies(nodes, chain[0])));
             // If the chain is being re-linked just now, any follower will do.
             let others = nodes.addresses().len();
-            let victim = chain.get(chain.len() / 2).filter(|it| **it != chain[0]);
+            let victim = chain.get(chain.len() / 2).filter(|node| **node != chain[0]);
             let victim = victim.copied().unwrap_or((chain[0] + 1) % others);
             details.push(("killed", format!("node {}", victim + 1)));
             Ok(victim)
@@ -64,5 +64,6 @@ fn copies(nodes: &Nodes, leader: usize) -> String {
     let hundredths = number("peer_bytes_sent")
         .zip(number("log_payload"))
         .and_then(|(sent, logged)| (sent * 100).checked_div(logged));
-    hundredths.map_or("unknown".into(), |it| format!("{}.{:02} x its log", it / 100, it % 100))
+    hundredths
+        .map_or("unknown".into(), |ratio| format!("{}.{:02} x its log", ratio / 100, ratio % 100))
 }

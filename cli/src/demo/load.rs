@@ -214,6 +214,7 @@ impl Task for Writer<'_> {
 pub(crate) fn write(progress: &Progress, ledgers: Vec<Ledger>) -> Vec<Ledger> {
     let first = ledgers.first().map_or(0, |ledger| ledger.connection / ledgers.len());
     let mut writer = Writer { progress, ledgers };
+
     for attempt in first.. {
         if progress.is_stopped() {
             break;
@@ -225,6 +226,7 @@ pub(crate) fn write(progress: &Progress, ledgers: Vec<Ledger>) -> Vec<Ledger> {
             std::thread::sleep(RECONNECT);
             continue;
         };
+
         let mut stopped_at = None;
         loop {
             match pool.round(&mut writer, POLL_INTERVAL) {
@@ -319,6 +321,7 @@ pub(crate) fn read_back(
 ) -> Result<Check> {
     let broken = |source| Error::Connection { address: address.to_string(), source };
     let mut pool = Pool::open(&address.to_string(), &Options::default(), ledgers.len())?;
+
     let mut reader = Reader {
         ledgers,
         open: ledgers
@@ -331,6 +334,7 @@ pub(crate) fn read_back(
         check: Check::default(),
         unexpected: None,
     };
+
     let mut reported = 0;
     let total: u64 = ledgers.iter().map(Ledger::acknowledged).sum();
     loop {
@@ -342,6 +346,7 @@ pub(crate) fn read_back(
                 reply: format!("{unexpected:?}"),
             });
         }
+
         let done = reader.check.right + reader.check.lost + reader.check.wrong;
         progress(done - reported);
         reported = done;

@@ -173,6 +173,7 @@ fn drive(
     let mut buffer = vec![0; 256 << 10];
     let end = began + warm_up + measured;
     let mut counts = vec![0; writers.len()];
+
     loop {
         let now = Instant::now();
         for (writer, count) in writers.iter_mut().zip(&mut counts) {
@@ -194,6 +195,7 @@ fn drive(
             writer.exchange(&mut buffer)?;
             writer.count_replies(began + warm_up, &mut tally);
         }
+
         let is_answered = |writer: &Writer| writer.outstanding.is_empty();
         let is_over = now >= end + SETTLE_MAX || interrupt::check().is_err();
         if is_over || now >= end && writers.iter().all(is_answered) {

@@ -93,7 +93,7 @@ impl Contest {
 }
 
 fn ask(address: SocketAddr, command: &[&[u8]]) -> Option<Reply> {
-    Connection::open(address, CONNECT_MAX).and_then(|mut it| it.ask(command)).ok()
+    Connection::open(address, CONNECT_MAX).and_then(|mut connection| connection.ask(command)).ok()
 }
 
 pub(super) fn show(args: &DemoArgs) -> Result<Report> {
@@ -122,12 +122,14 @@ fn run_contest(
         contest.is_over.store(true, Ordering::Relaxed);
         report
     })?;
+
     bar.set_message("waiting until all nodes have the same map");
     let version = wait_for("the nodes did not reach the same map", || {
         let mut versions = addresses.iter().map(|at| Some(contest.observe(*at)?.version));
         let first = versions.next()??;
         versions.all(|version| version == Some(first)).then_some(first)
     })?;
+
     let conflicts = contest.conflicts.load(Ordering::Relaxed);
     report.details.extend([
         ("map_changes", contest.changes().to_string()),

@@ -52,25 +52,30 @@ impl Client {
     fn run(&mut self, writer: usize, batch: u64, is_write: bool) -> Result<Vec<Reply>> {
         let began = Instant::now();
         let tag = tag_of(writer, batch);
+
         loop {
             interrupt::check()?;
             let address = *self.owners.entry(tag).or_insert(self.addresses[0]);
             let error = match self.send(address, writer, batch, is_write) {
-                Ok(replies) => match replies.iter().find(|it| matches!(it, Reply::Error(_))) {
-                    Some(Reply::Error(text)) => text.clone(),
-                    _ => return Ok(replies),
-                },
+                Ok(replies) => {
+                    match replies.iter().find(|reply| matches!(reply, Reply::Error(_))) {
+                        Some(Reply::Error(text)) => text.clone(),
+                        _ => return Ok(replies),
+                    }
+                }
                 Err(error) => {
                     self.connections.remove(&address);
                     error.to_string()
                 }
             };
+
             if began.elapsed() > STEP_MAX {
                 return Err(Error::NotReady {
                     reason: "a slot stays unavailable".into(),
                     log: error,
                 });
             }
+
             let moved = match Failure::of(&error) {
                 Failure::NotExecuted(Cause::Moved(address)) => address.parse().ok(),
                 _ => None,
@@ -180,7 +185,8 @@ impl Cluster<'_> {
     fn ask(&self, words: &[&[u8]]) -> Result<Reply> {
         let running = self.processes.iter().position(Option::is_some).unwrap_or(0);
         let address = self.addresses[running];
-        let reply = Connection::open(address, CONNECT_MAX).and_then(|mut it| it.ask(words));
+        let reply =
+            Connection::open(address, CONNECT_MAX).and_then(|mut connection| connection.ask(words));
         reply.map_err(|source| Error::Connection { address: address.to_string(), source })
     }
 

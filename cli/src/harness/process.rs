@@ -59,6 +59,7 @@ impl ServerProcess {
         let refused =
             |source| Error::Path { operation: "create file", path: log.to_path_buf(), source };
         let log_file = File::create(log).map_err(refused)?;
+
         let mut command = command(&program);
         adjust(&mut command);
         let mut child = command
@@ -74,6 +75,7 @@ impl ServerProcess {
             .spawn()
             .map_err(|source| Error::Spawn { program, source })?;
         let stdout = child.stdout.take().expect("standard output is a pipe");
+
         // From here on, an early return kills the child.
         let mut node = ServerProcess { child, address };
         let lines = follow(stdout);

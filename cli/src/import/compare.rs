@@ -68,7 +68,10 @@ impl Digest {
     /// Returns the sum for the elements that neither server can have expired at `now_ms`. It is 0
     /// if there are none.
     fn at(&self, now_ms: i64) -> u64 {
-        let lasting = self.expiring.iter().filter(|it| it.0.cast_signed() > now_ms + CLOCK_SKEW_MS);
+        let lasting = self
+            .expiring
+            .iter()
+            .filter(|(expire_ms, _)| expire_ms.cast_signed() > now_ms + CLOCK_SKEW_MS);
         lasting.fold(self.sum, |sum, (_, hash)| sum.wrapping_add(*hash))
     }
 }
@@ -103,6 +106,7 @@ impl Comparison {
         let times = destination.read(b"PEXPIRETIME", &keys)?;
         let values = destination.read(b"DUMP", &keys)?;
         let now_ms = now_ms();
+
         for (((key, expected), time), value) in keys.iter().zip(expected).zip(times).zip(values) {
             let sum = expected.digest.at(now_ms);
             match value {
@@ -150,7 +154,10 @@ pub(super) fn with_snapshot(
         }
         Ok(())
     };
-    snapshots.iter().try_for_each(|it| it.read("comparing", args, &mut compare).map(drop))?;
+
+    snapshots
+        .iter()
+        .try_for_each(|snapshot| snapshot.read("comparing", args, &mut compare).map(drop))?;
     comparison.check(&mut batch, destination)?;
     Ok(comparison)
 }
@@ -167,7 +174,7 @@ impl Client {
     pub(super) fn is_old(&mut self) -> bool {
         self.0
             .check_allowed(&["PEXPIRETIME k"], "")
-            .is_err_and(|it| it.to_string().contains("unknown"))
+            .is_err_and(|error| error.to_string().contains("unknown"))
     }
 
     /// Returns the expiry time of each key that has one, from its remaining time.
@@ -225,28 +232,32 @@ pub(super) fn with_source(
     let mut comparison = Comparison::default();
     let bar = progress_bar(args.json);
     bar.set_message("comparing");
+
     let mut client = Client::connect(source)?;
     // One connection lists the keys, and the other reads them.
     let is_old = client.is_old();
     let mut lister = Client::connect(source)?.0;
     let too_large = Cell::new(0);
+
     let mut databases = destination.databases()?;
     databases.extend(lister.databases()?);
     for database in databases {
         client.0.select(database)?;
         lister.select(database)?;
         destination.select(database)?;
+
         lister.scan(|_, keys| {
             comparison
                 .check(&mut client.expect(keys.to_vec(), is_old, &too_large)?, destination)?;
             bar.set_message(format!("compared {} keys", comparison.compared));
             Ok(())
         })?;
+
         if !args.merge {
             destination.scan(|destination, keys| {
                 let exists = keys.iter().zip(client.read(b"EXISTS", keys, integer)?);
                 let extra: Vec<_> =
-                    exists.filter(|(_, count)| *count == 0).map(|it| it.0.clone()).collect();
+                    exists.filter(|(_, count)| *count == 0).map(|(key, _)| key.clone()).collect();
                 let times = extra.iter().zip(destination.read(b"PEXPIRETIME", &extra)?);
                 for ((key, time), value) in times.zip(destination.read(b"DUMP", &extra)?) {
                     let has_only_expiring_fields = digest_of(&value)
@@ -259,6 +270,7 @@ pub(super) fn with_source(
             })?;
         }
     }
+
     bar.finish_and_clear();
     comparison.too_large += too_large.get();
     Ok(comparison)
@@ -287,6 +299,7 @@ fn digest(value: Value<'_>) -> Result<Digest> {
     let mut position = 0_u64;
     let mut group = Vec::new();
     let mut consumer = Vec::new();
+
     value.decode(|element| {
         let mut hasher = DefaultHasher::new();
         let out = &mut hasher;
@@ -318,6 +331,7 @@ fn digest(value: Value<'_>) -> Result<Digest> {
             }
             Element::Pending { id, .. } => (&group, &consumer, id.ms, id.seq).hash(out),
         }
+
         (digest.sum, position) = (digest.sum.wrapping_add(hasher.finish()), position + 1);
         Ok::<(), CommandError>(())
     })?;

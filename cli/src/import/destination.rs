@@ -179,7 +179,7 @@ impl Destination {
         };
         let node = self.seed.to_string();
         let masters = self.ask_node(&node, &[b"SENTINEL", b"MASTERS"])?;
-        let name = masters.items().first().map(|it| field(it, "name")).unwrap_or_default();
+        let name = masters.items().first().map(|master| field(master, "name")).unwrap_or_default();
         let others = self.ask_node(&node, &[b"SENTINEL", b"SENTINELS", name.as_bytes()])?;
         let address = |other| format!("{}:{}", field(other, "ip"), field(other, "port"));
         Ok(others.items().iter().map(address).collect())
@@ -493,7 +493,10 @@ impl Destination {
                 self.ask_group(slot, &[b"SCAN", from.as_bytes(), b"COUNT", SCAN_COUNT])?;
 
             // The page is cut off before the next slot of another group.
-            let last = slots.ranges().find(|it| it.contains(&slot)).map_or(slot, |it| *it.end());
+            let last = slots
+                .ranges()
+                .find(|range| range.contains(&slot))
+                .map_or(slot, |range| *range.end());
             let (next, mut keys) = scanned(&reply)?;
             let end = cursor_of_slot(last + 1);
             keys.retain(|key| slot_of(key) <= last);
@@ -506,20 +509,23 @@ impl Destination {
     /// Executes independent requests, and returns one reply for each of their commands.
     fn execute(&mut self, requests: &[Request]) -> Result<Vec<Vec<Reply>>> {
         let mut replies = vec![Vec::new(); requests.len()];
-        let (mut waiting, started): (Vec<usize>, _) =
-            ((0..requests.len()).collect(), Instant::now());
+        let mut waiting: Vec<usize> = (0..requests.len()).collect();
+        let started = Instant::now();
         let seed = self.seed.to_string();
+
         while !waiting.is_empty() {
             let mut by_address: BTreeMap<String, Vec<usize>> = BTreeMap::new();
             for at in waiting.drain(..) {
                 let address = self.routes.get(&requests[at].slot).unwrap_or(&seed);
                 by_address.entry(address.clone()).or_default().push(at);
             }
+
             for (address, positions) in &by_address {
                 let connection = self.connection(address)?;
                 positions.iter().for_each(|at| queue(connection, &requests[*at].commands));
                 connection.send().map_err(broken(address))?;
             }
+
             for (address, at) in
                 by_address.iter().flat_map(|(a, all)| all.iter().map(move |at| (a, *at)))
             {
@@ -530,6 +536,7 @@ impl Destination {
                     waiting.push(at);
                 }
             }
+
             if !waiting.is_empty() {
                 std::thread::sleep(RETRY_PAUSE);
             }
@@ -639,7 +646,8 @@ fn receive(connection: &mut Connection, count: usize) -> io::Result<Vec<Reply>> 
     }
     let mut refusal = None;
     for _ in 0..count {
-        refusal = refusal.or(Some(connection.reply()?).filter(|it| matches!(it, Reply::Error(_))));
+        refusal =
+            refusal.or(Some(connection.reply()?).filter(|reply| matches!(reply, Reply::Error(_))));
     }
     match (refusal, connection.reply()?) {
         (None, Reply::Array(replies)) if replies.len() == count => Ok(replies),
@@ -674,12 +682,14 @@ fn databases_in(info: &Reply) -> Vec<u64> {
 fn own_slots(nodes: &str) -> Option<SlotSet> {
     // A line has the id, the address, the flags, the primary, four other fields and the slots.
     let mut lines = nodes.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let own = lines.clone().find(|line| line.get(2).is_some_and(|it| it.contains("myself")))?;
+    let own =
+        lines.clone().find(|line| line.get(2).is_some_and(|flags| flags.contains("myself")))?;
     let primary = lines.find(|line| line.first() == own.get(3)).unwrap_or(own);
 
     // A slot that is being moved, such as `[7-<-id]`, can have keys on both nodes.
     let range = |text: &&str| {
-        let mut numbers = text.trim_start_matches('[').split('-').map(|it| it.parse::<u16>().ok());
+        let mut numbers =
+            text.trim_start_matches('[').split('-').map(|part| part.parse::<u16>().ok());
         let first = numbers.next()??;
         let last = numbers.next().flatten().unwrap_or(first);
         (first <= last && last < SLOT_COUNT).then_some(first..=last)

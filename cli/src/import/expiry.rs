@@ -141,7 +141,8 @@ fn postpone_fields_in(command: &mut Command) -> Result<bool> {
 
     let mut at = 2;
     if is(0, "restore") {
-        let record = command.get(3).and_then(|it| Record::of_payload(0, &command[1], None, it));
+        let record =
+            command.get(3).and_then(|payload| Record::of_payload(0, &command[1], None, payload));
         let Some(payload) = record.as_ref().map(postpone_fields).transpose()?.flatten() else {
             return Ok(false);
         };

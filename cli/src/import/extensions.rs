@@ -74,6 +74,7 @@ impl Extensions {
         report: &mut Report,
     ) -> Result<()> {
         let words: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
+
         match words[..] {
             [b"REPLCONF", b"POSITION", list] => {
                 report.positions.update(&String::from_utf8_lossy(list));

@@ -70,7 +70,9 @@ pub(super) fn import(args: &Options, path: &Path, destination: &mut Destination)
     report.unsupported = unsupported.len() as u64;
     let is_wanted = |database, key: &[u8]| !unsupported.contains_key(&(database, key.to_vec()));
     if let Some(base) = base {
-        load(args, base, destination, &mut report, |it| is_wanted(it.database, &it.key))?;
+        load(args, base, destination, &mut report, |record| {
+            is_wanted(record.database, &record.key)
+        })?;
     }
     log.read("copying", args, |database, command| {
         let is_skipped = keys_of(&command).iter().any(|key| !is_wanted(database, key));
@@ -88,7 +90,8 @@ pub(super) fn import(args: &Options, path: &Path, destination: &mut Destination)
 /// Returns the files to load, in order. There is at least one.
 fn list(path: &Path) -> Result<Vec<PathBuf>> {
     let failed = |source| Error::Path { operation: "read", path: path.into(), source };
-    let is_manifest = |path: &Path| path.extension().is_some_and(|it| it == "manifest");
+    let is_manifest =
+        |path: &Path| path.extension().is_some_and(|extension| extension == "manifest");
     let mut manifest = path.to_path_buf();
     if path.is_dir() {
         let paths = std::fs::read_dir(path).map_err(failed)?.map(|entry| Ok(entry?.path()));
@@ -109,7 +112,7 @@ fn list(path: &Path) -> Result<Vec<PathBuf>> {
 
     let names = aof::manifest(&std::fs::read(&manifest).map_err(failed)?);
     let names =
-        names.map_err(|it| refused(format!("cannot import {}: {it}", manifest.display())))?;
+        names.map_err(|error| refused(format!("cannot import {}: {error}", manifest.display())))?;
     Ok(names.iter().map(|name| manifest.with_file_name(OsStr::from_bytes(name))).collect())
 }
 

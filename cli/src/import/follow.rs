@@ -206,6 +206,7 @@ impl Follower<'_> {
         report: &mut Report,
     ) -> Result<()> {
         check_merge(self.args, &command)?;
+
         let name = command.first().map(|name| String::from_utf8_lossy(name).to_ascii_lowercase());
         match name.as_deref().unwrap_or("ping") {
             "select" => {
@@ -238,6 +239,7 @@ impl Follower<'_> {
                 }
             }
         }
+
         report.changes += 1;
         Ok(())
     }
@@ -245,7 +247,7 @@ impl Follower<'_> {
 
 /// Returns whether a command is `FUNCTION FLUSH` or `FUNCTION RESTORE payload FLUSH`.
 fn flushes_functions(command: &Command) -> bool {
-    [1, 3].iter().any(|at| command.get(*at).is_some_and(|it| it.eq_ignore_ascii_case(b"flush")))
+    [1, 3].iter().any(|at| command.get(*at).is_some_and(|word| word.eq_ignore_ascii_case(b"flush")))
 }
 
 /// Returns the key that a `RESTORE` with an absolute time creates. It may be too large for one

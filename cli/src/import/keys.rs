@@ -116,6 +116,7 @@ fn text(value: impl ToString) -> Vec<u8> {
 impl Writer<'_> {
     fn add(&mut self, element: Element<'_>) -> Result<()> {
         let key = self.key;
+
         match element {
             Element::String(value) => self.set(value),
             Element::ListElement(element) => self.extend(b"RPUSH", &[element]),

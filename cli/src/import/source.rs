@@ -342,6 +342,7 @@ impl Link {
     fn run(&mut self, spool: &Weak<Spool>) -> Result<()> {
         let mut heard = Instant::now();
         let mut acknowledged = None::<Instant>;
+
         while let Some(spool) = spool.upgrade() {
             let is_due = acknowledged.is_none_or(|at| at.elapsed() >= ACKNOWLEDGE_INTERVAL);
             if is_due {
@@ -352,6 +353,7 @@ impl Link {
                 }
                 let _ = self.acknowledge(spool.applied());
             }
+
             // The first bytes may have arrived together with the snapshot or the reply to PSYNC.
             let filled =
                 if self.stream.received().is_empty() { self.stream.fill() } else { Ok(()) };

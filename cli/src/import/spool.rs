@@ -64,8 +64,9 @@ impl Spool {
     /// Appends the next bytes to `into`, after waiting up to `timeout` for some. Returns the
     /// replication offset at the end of `into`.
     pub(super) fn read(&self, into: &mut Vec<u8>, timeout: Duration) -> Result<u64> {
-        let waited =
-            self.appended.wait_timeout_while(self.lock(), timeout, |it| it.start == it.end);
+        let waited = self
+            .appended
+            .wait_timeout_while(self.lock(), timeout, |state| state.start == state.end);
         let mut state = waited.unwrap_or_else(PoisonError::into_inner).0;
         if let Some(error) = state.failure.take() {
             return Err(error);

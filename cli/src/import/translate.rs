@@ -50,8 +50,9 @@ pub(super) fn translate(command: Command) -> Result<Vec<Command>> {
 fn has_later_operator(name: &[u8], command: &Command) -> bool {
     match name {
         b"BITOP" => {
-            let is_known =
-                |word: &Vec<u8>| ["AND", "OR", "XOR", "NOT"].iter().any(|it| is(word, it));
+            let is_known = |word: &Vec<u8>| {
+                ["AND", "OR", "XOR", "NOT"].iter().any(|operator| is(word, operator))
+            };
             !command.get(1).is_none_or(is_known)
         }
         b"ZUNIONSTORE" | b"ZINTERSTORE" => {

@@ -106,6 +106,7 @@ impl Report {
                     .into(),
             );
         }
+
         match &disk.device {
             Some(device) if !device.needs_no_flush() && device.volatile_cache == Some(true) => {
                 advice.push(format!(
@@ -130,6 +131,7 @@ impl Report {
                  in a container, its seccomp profile; pwritev2 is nearly as good on many disks"
             ));
         }
+
         advice.extend(self.advice_on_speed());
         if self.descriptors.is_some_and(|count| count < DESCRIPTORS_MIN) {
             advice.push(format!(
@@ -214,6 +216,7 @@ impl Report {
                 }
             })
             .collect();
+
         json!({
             "dir": disk.dir.display().to_string(),
             "sync_method": disk.chosen.name(),

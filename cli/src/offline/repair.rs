@@ -268,6 +268,7 @@ impl Report {
                 ),
             };
         }
+
         if self.is_unfinished {
             let peer = self
                 .peer
@@ -289,6 +290,7 @@ impl Report {
         if let Some(blocked_reason) = &salvage.blocked_reason {
             return format!("nothing was changed: {blocked_reason}");
         }
+
         match (salvage.cut, salvage.is_needed()) {
             (Some(cut), _) => format!(
                 "nothing was changed: {}{RESTORE}; if there is none, discard the entries listed \
@@ -338,6 +340,7 @@ impl Report {
                 path.display()
             );
         }
+
         // A range has no known end only if the file is shorter than its header says.
         let (cut_off, suspect): (Vec<_>, Vec<_>) =
             salvage.suspect.iter().copied().partition(Positions::is_open);
@@ -355,6 +358,7 @@ impl Report {
                 text += &format!("{}: {words}\n", range(*positions));
             }
         }
+
         for (positions, words) in [
             (salvage.cut, "discarded: the corrupt entries and everything after them"),
             (salvage.trimmed, "trimmed: the tables hold them"),
@@ -369,6 +373,7 @@ impl Report {
                 text += &format!("{}: {words}\n", range(positions));
             }
         }
+
         for path in &salvage.restored {
             text += &format!("{}: its header, length or a marker is restored\n", path.display());
         }
@@ -376,6 +381,7 @@ impl Report {
             let tense = if salvage.is_applied { "is" } else { "would be" };
             text += &format!("{} {tense} kept as {}\n", from.display(), to.display());
         }
+
         text += &format!("{}\n", self.advice());
         text
     }
@@ -386,6 +392,7 @@ impl Report {
         let pair = |range: &Positions| json!([range.first.0, last(range)]);
         let all = |ranges: &[Positions]| ranges.iter().map(pair).collect::<Vec<_>>();
         let one = |range: Option<Positions>| range.as_ref().map_or(Value::Null, pair);
+
         let log_corruptions =
             self.log_corruptions.iter().chain(&self.other_corruptions).map(Corruption::json);
         let suspect = match &salvage.tail {
@@ -397,6 +404,7 @@ impl Report {
         let aside = salvage.backups.iter().map(|(from, to)| {
             json!({"file": from.display().to_string(), "kept_as": to.display().to_string()})
         });
+
         json!({
             "dir": dir.display().to_string(),
             "corruptions": log_corruptions.collect::<Vec<_>>(),

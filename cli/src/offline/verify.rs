@@ -143,6 +143,7 @@ pub(crate) fn verify_store(store: &OfflineStore) -> Result<Report> {
         copy: None,
         missing_state_file: None,
     };
+
     let state = store.state();
     let mut has_manifest = false;
     // A node that was killed just after its creation has only a log.
@@ -156,6 +157,7 @@ pub(crate) fn verify_store(store: &OfflineStore) -> Result<Report> {
             report.other_corruptions.push(of_store(error, &state)?);
         }
     }
+
     let state_path = store.file(state_file::STATE_FILE);
     let mut is_being_copied = false;
     if state_path.is_file() {
@@ -167,6 +169,7 @@ pub(crate) fn verify_store(store: &OfflineStore) -> Result<Report> {
             Err(error) => report.other_corruptions.push(of_store(error, &state_path)?),
         }
     }
+
     let identity = strandline_replication::stored_replica(&**disk, dir, *group);
     let is_replica = !matches!(identity, Ok(None));
     if let Err(error) = identity {
@@ -177,6 +180,7 @@ pub(crate) fn verify_store(store: &OfflineStore) -> Result<Report> {
             ..Corruption::default()
         });
     }
+
     if log.is_dir() {
         let found = strandline_wal::verify(&**disk, log)?;
         report.segments = u64::try_from(found.segments).unwrap_or(u64::MAX);
@@ -189,6 +193,7 @@ pub(crate) fn verify_store(store: &OfflineStore) -> Result<Report> {
             report.log_corruptions.push(Corruption::of(error)?);
         }
     }
+
     // The first server to open a restored directory creates the file.
     let is_restored = dir.join(RESTORED_FILE).exists();
     if !is_replica && !is_restored && !state_path.exists() && report.last > 0 {
@@ -199,6 +204,7 @@ pub(crate) fn verify_store(store: &OfflineStore) -> Result<Report> {
         }
         report.missing_state_file = Some(state_path);
     }
+
     // A replica that stopped during a full sync resumes it at start-up, so a mismatch is expected.
     if !is_being_copied {
         report.compare(store, has_manifest, is_replica);
@@ -278,6 +284,7 @@ impl Report {
         let Some(flushed) = self.flushed else { return };
         let first = self.first;
         let last = self.last;
+
         // Without tables, the log must start at the first position.
         if !has_manifest && first > 1 {
             self.flushed = None;
@@ -292,6 +299,7 @@ impl Report {
             });
             return;
         }
+
         // The log is created before the manifest and always has at least one segment.
         let is_gone = has_manifest && self.segments == 0;
         self.is_short = last < flushed && !is_replica;
@@ -299,6 +307,7 @@ impl Report {
         if !self.log_corruptions.is_empty() || !(is_gone || self.is_short || first > flushed + 1) {
             return;
         }
+
         self.other_corruptions.push(Corruption {
             file: store.log.display().to_string(),
             offset: 0,
@@ -326,6 +335,7 @@ impl Report {
             self.cells,
             describe_flushed(self.flushed)
         );
+
         if let Tail::Suspect { path, offset, first } = &self.tail {
             text += &format!(
                 "suspect {} at {offset}: position {first} and later were being written during a \
@@ -336,6 +346,7 @@ impl Report {
         for corruption in self.log_corruptions.iter().chain(&self.other_corruptions) {
             text += &corruption.line();
         }
+
         // The newest segment has no footer.
         let lacking = self.segments.saturating_sub(self.footers + 1);
         if lacking > 0 {
@@ -357,6 +368,7 @@ impl Report {
                 path.display()
             );
         }
+
         text += &match (self.log_corruptions.len() + self.other_corruptions.len(), &self.tail) {
             (0, _) if self.copy.is_some() => String::new(),
             (0, Tail::Clean) => "every record and every table is valid\n".to_owned(),

@@ -38,9 +38,11 @@ impl SignalHandler {
             let _entered = runtime.enter();
             signal(kind).map_err(failed)
         };
+
         let mut terminate = listen(SignalKind::terminate())?;
         let mut interrupt = listen(SignalKind::interrupt())?;
         let mut hangup = listen(SignalKind::hangup())?;
+
         let handler =
             Arc::new(Self { settings, server: Mutex::new(None), is_stopping: false.into() });
         let shared = handler.clone();
@@ -56,6 +58,7 @@ impl SignalHandler {
                 }
             }
         };
+
         let thread = std::thread::Builder::new().name("signals".into());
         thread.spawn(move || runtime.block_on(handle_signals)).map_err(failed)?;
         Ok(handler)

@@ -88,6 +88,7 @@ impl Flush {
             }
             None => cursor.first()?,
         }
+
         let mut spent = 0;
         while let Some(cell) = cursor.cell() {
             if self.retention.keeps(&cell) {
@@ -99,6 +100,7 @@ impl Flush {
                     self.table.add(cell)?;
                 }
             }
+
             spent += cell.key.len() + cell.value.len() + CELL_COST;
             if spent >= budget {
                 self.reached = Some((cell.key.to_vec(), cell.index));

@@ -153,7 +153,7 @@ impl Grandparents {
     /// table.
     pub(crate) fn new(version: &Version, level: u8, passed_max: u64) -> Self {
         let tables =
-            version.levels.get(usize::from(level) + 1).into_iter().flat_map(|it| it.iter());
+            version.levels.get(usize::from(level) + 1).into_iter().flat_map(|tables| tables.iter());
         let tables = tables.map(|table| (table.meta().largest.clone(), table.meta().weight()));
         Self { tables: tables.collect(), at: 0, passed: 0, passed_max }
     }

@@ -206,7 +206,8 @@ fn find_table<'a>(
     levels: usize,
     accepts: impl Fn(usize, &TableMeta) -> bool,
 ) -> Option<(usize, &'a TableMeta)> {
-    let mut tables = (0..levels).flat_map(|level| shape[level].iter().map(move |it| (level, *it)));
+    let mut tables =
+        (0..levels).flat_map(|level| shape[level].iter().map(move |table| (level, *table)));
     tables.find(|(level, table)| accepts(*level, table))
 }
 

@@ -33,8 +33,9 @@ const TABLE_BYTES_PER_BYTE: u64 = 256;
 pub(crate) fn remove_hidden(version: &Version) -> Option<Task> {
     let (pointing, plain): (Vec<_>, Vec<_>) =
         hidden_tables(version).partition(|(_, table)| table.pointed > 0);
-    let ids =
-        |tables: &[(u8, &TableMeta)]| tables.iter().map(|(level, it)| (*level, it.id)).collect();
+    let ids = |tables: &[(u8, &TableMeta)]| {
+        tables.iter().map(|(level, table)| (*level, table.id)).collect()
+    };
     if !plain.is_empty() {
         return Some(Task::Remove(ids(&plain)));
     }
@@ -44,8 +45,9 @@ pub(crate) fn remove_hidden(version: &Version) -> Option<Task> {
 
     // No other table can point to a value file outside the indexes that those tables span.
     let others = tables(version).map(|(_, table)| table.meta());
-    let others = others.filter(|it| it.pointed > 0 && !is_hidden(&version.range_tombstones, it));
-    let spanned = others.map(|it| (it.index_min, it.index_max));
+    let others =
+        others.filter(|table| table.pointed > 0 && !is_hidden(&version.range_tombstones, table));
+    let spanned = others.map(|table| (table.index_min, table.index_max));
     let spanned = spanned.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
     let files = version.values.all().iter().filter(|file| {
         let meta = file.table.meta();
@@ -102,7 +104,8 @@ pub(crate) fn rewrite_for_memory(version: &Version, options: &Options) -> Option
     }
 
     let density = |table: &TableMeta| {
-        let size: usize = pending(&version.range_tombstones, table).map(|it| it.size()).sum();
+        let size: usize =
+            pending(&version.range_tombstones, table).map(|tombstone| tombstone.size()).sum();
         ((size as u128) << u64::BITS) / u128::from(table.size.max(1))
     };
     let densities = tables(version).map(|(level, table)| (density(table.meta()), level, table));
@@ -130,8 +133,8 @@ pub(crate) fn hidden_bytes(tombstones: &RangeTombstones, table: &Table, options:
     // that block's pointers stay in it, because a single one of them can be huge.
     let excess = (meta.size / table.block_count().max(1) as u64).min(options.block_size as u64);
     // A failed read is recorded as corruption where that applies.
-    let estimate = |it: &RangeTombstone| table.estimate_size(&it.range).unwrap_or(0);
-    pending(tombstones, meta).map(|it| estimate(it).saturating_sub(excess)).sum()
+    let estimate = |tombstone: &RangeTombstone| table.estimate_size(&tombstone.range).unwrap_or(0);
+    pending(tombstones, meta).map(|tombstone| estimate(tombstone).saturating_sub(excess)).sum()
 }
 
 fn rewrite(level: u8, table: &Table) -> Task {
@@ -154,7 +157,9 @@ fn pending<'a>(
     tombstones: &'a RangeTombstones,
     table: &'a TableMeta,
 ) -> impl Iterator<Item = &'a RangeTombstone> {
-    tombstones.overlapping(&table.smallest, &table.largest).filter(|it| it.index > table.purged)
+    tombstones
+        .overlapping(&table.smallest, &table.largest)
+        .filter(|tombstone| tombstone.index > table.purged)
 }
 
 /// Returns whether the pending tombstones cover the table's key range without a gap.

@@ -228,7 +228,9 @@ impl<'a> Changes<'a> {
                     OpKind::Put(value) => Some(Value::from(value.to_vec())),
                     OpKind::Delete => None,
                     OpKind::DeleteRange { .. } => {
-                        op.deleted_range().into_iter().for_each(|it| overlay.delete_range(it));
+                        op.deleted_range()
+                            .into_iter()
+                            .for_each(|range| overlay.delete_range(range));
                         overlay.undo.push(None);
                         continue;
                     }
@@ -390,6 +392,7 @@ impl Read for Changes<'_> {
         if self.written_rows() == 0 {
             return self.base.range(keyspace, range);
         }
+
         // Indexing the latest puts also removes them from the dead runs.
         drop(self.overlay());
         let full = FullRange::new(keyspace, &range);
@@ -397,6 +400,7 @@ impl Read for Changes<'_> {
         let Some(range) = self.skip_dead_run(&full, range) else {
             return Box::new(std::iter::empty());
         };
+
         let mut writes = self.writes_in(keyspace, &range).peekable();
         let mut base = self.base_pairs(keyspace, range).peekable();
         let mut has_failed = false;
@@ -411,6 +415,7 @@ impl Read for Changes<'_> {
                         Direction::Backward => key > written,
                     },
                 };
+
                 if is_base_next {
                     return base.next().inspect(|pair| has_failed = pair.is_err());
                 }
@@ -423,6 +428,7 @@ impl Read for Changes<'_> {
             }
             None
         };
+
         let mut unstarted = Some(full);
         Box::new(std::iter::from_fn(move || {
             let mut deleted = 0;

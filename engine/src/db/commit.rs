@@ -147,6 +147,7 @@ impl Committer {
                 ),
             });
         }
+
         self.lock().reader = Some(wal.reader(Lsn(flushed.0 + 1)));
         loop {
             let mut applier = self.lock();
@@ -161,6 +162,7 @@ impl Committer {
                 Err(error) => return Err(error),
             };
             drop(applier);
+
             if is_done {
                 // Replace the reader, which pins the last segment that it read.
                 self.restart_reader(wal);
@@ -351,6 +353,7 @@ impl Applier {
         if self.limit <= engine.applied() {
             return Ok(false);
         }
+
         let records = match (self.unfinished.take(), &mut self.reader) {
             (Some(records), _) => Some(records),
             (None, Some(reader)) => {
@@ -368,6 +371,7 @@ impl Applier {
             }
             return Ok(is_overrun);
         };
+
         self.log_len += GROUP_OVERHEAD;
         let mut is_overrun = false;
         for record in records.iter() {
@@ -379,6 +383,7 @@ impl Applier {
             if lsn.0 > self.limit.0 {
                 break;
             }
+
             let has_sealed = self.apply(engine, Index(lsn.0), record.payload)?;
             if has_sealed && engine.is_overrun() {
                 // Apply the rest after a flush has freed memory.
@@ -389,6 +394,7 @@ impl Applier {
                 self.machine.published(engine.applied());
             }
         }
+
         if is_overrun || records.end().0 > self.limit.0.saturating_add(1) {
             self.unfinished = Some(records);
         }

@@ -220,7 +220,8 @@ impl Db {
 fn on_durable(committer: &Weak<Committer>, background: &Weak<Background>, durable: Index) {
     let Some(committer) = committer.upgrade() else { return };
     let mut relieve = || background.upgrade().iter().for_each(|background| background.relieve());
-    let request_sync = || background.upgrade().iter().for_each(|it| it.request_sync());
+    let request_sync =
+        || background.upgrade().iter().for_each(|background| background.request_sync());
     let apply = AssertUnwindSafe(|| committer.apply_durable(&mut relieve, &request_sync));
     // The hook runs inside the WAL's group commit. A panic must not unwind into it, or the waiting
     // writers would never be woken.

@@ -60,12 +60,14 @@ impl Contents {
                 ));
             }
         }
+
         if edit.next_table > NUMBER_MAX {
             return Err(format!(
                 "a next table number of {}, which is out of range",
                 edit.next_table
             ));
         }
+
         let mut added = BTreeSet::new();
         for (_, table) in &edit.added {
             let is_moved = edit.removed.iter().any(|(_, id)| *id == table.id);
@@ -83,6 +85,7 @@ impl Contents {
                 ));
             }
         }
+
         let flushed = edit.flushed.as_ref().map_or(self.flushed, |flushed| flushed.index);
         if flushed < self.flushed {
             return Err(format!(
@@ -99,10 +102,13 @@ impl Contents {
                 ));
             }
         }
-        if let Some(tombstone) = edit.range_tombstones.iter().find(|it| it.index > flushed) {
+        if let Some(tombstone) =
+            edit.range_tombstones.iter().find(|tombstone| tombstone.index > flushed)
+        {
             let index = tombstone.index;
             return Err(format!("a range tombstone at {index}, beyond flushed index {flushed}"));
         }
+
         for keyspace in &edit.keyspaces {
             let dropped = keyspace.dropped.unwrap_or(flushed);
             if keyspace.created > dropped || dropped > flushed {
@@ -110,6 +116,7 @@ impl Contents {
                 return Err(format!("keyspace {id} is inconsistent with flushed index {flushed}"));
             }
         }
+
         self.check_usage(edit)
     }
 

@@ -154,6 +154,7 @@ impl Edit {
             Some(flushed) => (flushed.index, flushed.machine_state.as_slice()),
             None => (Index(0), &[][..]),
         };
+
         put_u64(&mut bytes, self.next_table);
         put_u64(&mut bytes, index.0);
         put_count(&mut bytes, state.len());
@@ -161,6 +162,7 @@ impl Edit {
         put_count(&mut bytes, self.added.len());
         put_count(&mut bytes, self.removed.len());
         bytes.extend_from_slice(state);
+
         for keyspace in &self.keyspaces {
             bytes.extend_from_slice(&keyspace.id.0.to_le_bytes());
             put_count(&mut bytes, keyspace.name.len());
@@ -168,6 +170,7 @@ impl Edit {
             put_u64(&mut bytes, keyspace.dropped.map_or(0, |index| index.0));
             bytes.extend_from_slice(keyspace.name.as_bytes());
         }
+
         for (level, table) in &self.added {
             put_u64(&mut bytes, table.id.0);
             put_u64(&mut bytes, table.written_as.0);
@@ -186,16 +189,19 @@ impl Edit {
             bytes.extend_from_slice(&table.smallest);
             bytes.extend_from_slice(&table.largest);
         }
+
         for (level, id) in &self.removed {
             put_u64(&mut bytes, id.0);
             put_u64(&mut bytes, u64::from(*level));
         }
+
         put_count(&mut bytes, self.usage.len());
         for (id, usage) in &self.usage {
             for number in [id.0, usage.bytes, usage.garbage] {
                 put_u64(&mut bytes, number);
             }
         }
+
         put_count(&mut bytes, self.range_tombstones.len());
         for RangeTombstone { range, index } in &self.range_tombstones {
             put_u64(&mut bytes, index.0);
@@ -204,6 +210,7 @@ impl Edit {
             bytes.extend_from_slice(&range.start);
             bytes.extend_from_slice(&range.end);
         }
+
         bytes
     }
 }
@@ -315,10 +322,12 @@ fn decode_table(input: &mut Input<'_>) -> Result<(u8, TableMeta), String> {
     let purged = Index(input.u64()?);
     let digest = input.u64()?;
     let pointed = input.u64()?;
+
     let smallest_len = input.len(FULL_KEY_LEN_MAX)?;
     let largest_len = input.len(FULL_KEY_LEN_MAX)?;
     let smallest = input.take(smallest_len)?.to_vec();
     let largest = input.take(largest_len)?.to_vec();
+
     if smallest > largest || index_min > index_max || index_max > purged {
         return Err(format!("table {} with bounds in the wrong order", id.0));
     }
@@ -327,6 +336,7 @@ fn decode_table(input: &mut Input<'_>) -> Result<(u8, TableMeta), String> {
     {
         return Err(format!("table {} with a key that is too short", id.0));
     }
+
     let table = TableMeta {
         id,
         written_as,

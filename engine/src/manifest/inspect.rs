@@ -35,6 +35,7 @@ pub(super) fn describe(path: &Path, bytes: &[u8]) -> String {
             Err(error) => format!("header: {error}"),
         },
     );
+
     // Without a valid header, the position of the first record cannot be checked.
     let mut expected = header
         .as_ref()
@@ -70,6 +71,7 @@ pub(super) fn describe(path: &Path, bytes: &[u8]) -> String {
             }
         }
     }
+
     line(&mut out, bytes.len(), "end".into());
     out
 }
@@ -83,6 +85,7 @@ fn describe_edit(edit: &Edit) -> String {
     let mut item = |text: String| {
         write!(out, "\n            {text}").expect("writing to a string cannot fail");
     };
+
     if let Some(flushed) = &edit.flushed {
         let len = flushed.machine_state.len();
         item(format!("flushed up to {}, machine state of {len} bytes", flushed.index));
@@ -98,6 +101,7 @@ fn describe_edit(edit: &Edit) -> String {
             keyspace.id.0, keyspace.created
         ));
     }
+
     for (level, id) in &edit.removed {
         item(format!("remove table {} from {}", id.0, level_name(*level)));
     }
@@ -122,12 +126,14 @@ fn describe_edit(edit: &Edit) -> String {
             table.digest, table.pointed, table.purged
         ));
     }
+
     for (id, usage) in &edit.usage {
         item(format!(
             "value file {id} holds {} bytes, {} of them garbage",
             usage.bytes, usage.garbage
         ));
     }
+
     for tombstone in &edit.range_tombstones {
         let keys = format!("keys {} .. {}", key(&tombstone.range.start), key(&tombstone.range.end));
         item(if tombstone.is_none() {

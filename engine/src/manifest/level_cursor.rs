@@ -146,7 +146,7 @@ impl Cursor for LevelCursor {
         // newer table has none.
         let is_newer = |table: &Arc<Table>| table.meta().purged >= *index;
         if is_newer(&self.tables[position])
-            || !cursor.cell().is_some_and(|it| range.contains(it.key))
+            || !cursor.cell().is_some_and(|cell| range.contains(cell.key))
         {
             return Ok(());
         }

@@ -187,6 +187,7 @@ impl Manifest {
             }
             other => other,
         })?;
+
         let replayed = replay(&path, &bytes)?;
         if replayed.number != number {
             return Err(strandline_wal::Error::Foreign {
@@ -196,6 +197,7 @@ impl Manifest {
             }
             .into());
         }
+
         self.number = number;
         self.next_number = self.next_number.max(number + 1);
         self.next_sequence = replayed.next_sequence;
@@ -204,6 +206,7 @@ impl Manifest {
         self.contents = replayed.contents;
         self.offset = to_u64(bytes.len());
         self.base_len = self.offset;
+
         if !replayed.was_appended_to && replayed.torn_at.is_none() {
             // Opening writes nothing, so it is retried like a read.
             self.file = Some(twice(|| self.disk.open(&path, OpenMode::Write))?);
@@ -212,6 +215,7 @@ impl Manifest {
             self.health = Health::Ready;
             return Ok(());
         }
+
         match self.begin() {
             Err(Error::Wal(error)) if error.is_full() => Ok(()),
             other => other,
@@ -276,6 +280,7 @@ impl Manifest {
     pub(crate) fn append(&mut self, edit: &Edit) -> Result<()> {
         self.check()?;
         self.contents.check(edit).expect("an edit is made from the contents that it changes");
+
         if self.is_without_tables || edit.is_large() {
             // Write the edit as part of a new base. A crash then never leaves a valid but empty
             // state, and no record exceeds the size limit.
@@ -293,10 +298,12 @@ impl Manifest {
                 }
             };
         }
+
         let is_long = self.offset > 2 * self.base_len + APPENDED_LEN_MAX;
         if is_long || !matches!(self.health, Health::Ready) {
             self.begin()?;
         }
+
         let payload = edit.encode(self.position(), self.durable);
         if let Err(error) = self.write(&payload).and_then(|file| Ok(file.sync()?)) {
             self.fail(&error);
@@ -305,6 +312,7 @@ impl Manifest {
         self.durable = self.next_sequence;
         self.next_sequence += 1;
         self.contents.apply(edit).expect("checked before it was written");
+
         // The edit is durable even if its marker fails. A partly written marker must not be
         // overwritten, so the file is then retired.
         if self.write(&encode_marker(self.position(), self.durable)).is_ok() {

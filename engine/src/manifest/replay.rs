@@ -80,6 +80,7 @@ impl Header {
                 found: format!("\"{}\"", header[0..8].escape_ascii()),
             });
         }
+
         let u32_at = |at: usize| {
             u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
         };
@@ -88,12 +89,14 @@ impl Header {
             word.copy_from_slice(&header[at..at + 8]);
             u64::from_le_bytes(word)
         };
+
         let expected = u32_at(HEADER_COVERED);
         let found = crc32fast::hash(&header[..HEADER_COVERED]);
         if expected != found && !canary::is_on(canary::CHECKSUM_NOT_VERIFIED) {
             let found = format!("{found:#010x}");
             return Err(corruption(path, 0, format!("header checksum {expected:#010x}"), found));
         }
+
         let version = u16::from_le_bytes([header[8], header[9]]);
         if version != FORMAT_VERSION {
             let path = path.to_path_buf();
@@ -104,6 +107,7 @@ impl Header {
             let found = "a reserved byte that is not zero".to_owned();
             return Err(corruption(path, 8, "a supported manifest header".into(), found));
         }
+
         let base_records = u32_at(12);
         let number = u64_at(16);
         let first_sequence = u64_at(24);
@@ -153,11 +157,13 @@ pub(crate) struct Replayed {
 /// `Corruption`, `Foreign` or `FormatVersion`.
 pub(crate) fn replay(path: &Path, bytes: &[u8]) -> strandline_wal::Result<Replayed> {
     let header = Header::decode(path, bytes)?;
+
     let mut contents = Contents::new();
     let mut position = RecordPosition { number: header.number, sequence: header.first_sequence };
     let mut offset = HEADER_LEN;
     let mut records = 0_u32;
     let mut torn_at = None;
+
     while offset < bytes.len() {
         match record_at(bytes, offset).and_then(|decoded| check_position(decoded, position)) {
             Ok((record, taken)) => {
@@ -182,6 +188,7 @@ pub(crate) fn replay(path: &Path, bytes: &[u8]) -> strandline_wal::Result<Replay
             }
         }
     }
+
     if records < header.base_records && !canary::is_on(canary::CORRUPTION_TAKEN_FOR_TORN_TAIL) {
         let expected = format!("{} records or more", header.base_records);
         return Err(corruption(path, offset, expected, format!("{records}")));
@@ -190,6 +197,7 @@ pub(crate) fn replay(path: &Path, bytes: &[u8]) -> strandline_wal::Result<Replay
         let expected = "sorted levels and value files without overlap".into();
         corruption(path, offset, expected, reason)
     })?;
+
     Ok(Replayed {
         contents,
         number: header.number,

@@ -90,6 +90,7 @@ impl Version {
             position += 1;
             Arc::new(tables)
         });
+
         let bytes = std::array::from_fn(|position: usize| {
             let level: &Level = &levels[position];
             level.iter().map(|table| table.meta().size).sum()
@@ -135,19 +136,22 @@ impl Version {
 
         let shape = self.shape_after(&edit.removed, &edit.added);
         let is_needed = |RangeTombstone { range, index }: &RangeTombstone| {
-            let sorted = shape[1..].iter().flat_map(|it| overlapping(it, &range.start, &range.end));
+            let sorted =
+                shape[1..].iter().flat_map(|level| overlapping(level, &range.start, &range.end));
             let ignores_level_0 = canary::is_on(canary::RANGE_TOMBSTONE_FORGOTTEN_EARLY);
             let mut tables = shape[0].iter().filter(|_| !ignores_level_0).chain(sorted);
-            tables.any(|it| it.purged < *index && range.overlaps(&it.smallest, &it.largest))
+            tables.any(|table| {
+                table.purged < *index && range.overlaps(&table.smallest, &table.largest)
+            })
         };
 
-        edit.range_tombstones.retain(|it| it.is_none() || is_needed(it));
+        edit.range_tombstones.retain(|tombstone| tombstone.is_none() || is_needed(tombstone));
         let mut after = self.range_tombstones.clone();
-        edit.range_tombstones.iter().for_each(|it| after.set(it.clone()));
+        edit.range_tombstones.iter().for_each(|tombstone| after.set(tombstone.clone()));
 
         // One range clears a whole run of tombstones.
         let after: Vec<_> = after.iter().collect();
-        for run in after.split(|it| is_needed(it)) {
+        for run in after.split(|tombstone| is_needed(tombstone)) {
             if let Some((first, last)) = run.first().zip(run.last()) {
                 let start = first.range.start.clone();
                 let end = last.range.end.clone();

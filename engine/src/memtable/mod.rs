@@ -289,6 +289,7 @@ impl<M: Deref<Target = Memtable>> MemtableCursor<M> {
                     RunStart::After(_) => leaf.count_up_to(sought),
                     _ => leaf.count_before(sought),
                 };
+
                 leaf.copy(start, self.run_len, &mut self.run);
                 drop(leaf);
                 while self.run.len() < self.run_len && number + 1 < directory.leaves.len() {
@@ -303,6 +304,7 @@ impl<M: Deref<Target = Memtable>> MemtableCursor<M> {
                     RunStart::Before(sought) => directory.leaf_of(sought),
                     _ => directory.leaves.len() - 1,
                 };
+
                 // Count and copy under one lock. Otherwise a concurrent insert could shift cells
                 // out of the copied range, and a backward scan would miss them.
                 let mut leaf = directory.read_leaf(number);
@@ -323,6 +325,7 @@ impl<M: Deref<Target = Memtable>> MemtableCursor<M> {
                 self.at = self.run.len().saturating_sub(1);
             }
         }
+
         self.run_len = (self.run_len * 2).min(RUN_LEN_MAX);
     }
 

@@ -76,12 +76,14 @@ impl Engine {
             }
             Err(error) => as_corruption(error)?,
         };
+
         let names = disk.list(dir)?;
         let known = read_contents(&*disk, dir).ok();
         let reusable_files = known.iter().flat_map(Contents::tables);
         let reusable_files =
             reusable_files.map(|(_, meta)| (meta.content_name(), dir.join(file_name(meta.id))));
         let reusable_files = reusable_files.collect();
+
         let reaches_log = |contents: &Contents| contents.flushed.0 + 1 >= log_first.0;
         // If the log is complete, rebuild from it instead of using the manifest.
         let known = known.filter(reaches_log).filter(|_| log_first.0 > 1);
@@ -89,11 +91,13 @@ impl Engine {
             Some(contents) => contents.without_tables(),
             None => Contents { flushed: Index(log_first.0.max(1) - 1), ..Contents::new() },
         };
+
         let manifest = Manifest::detached(&disk, dir, &names, contents);
         let cache = options.block_cache();
         let open = |_: &_| unreachable!("there are no tables");
         let version = Arc::new(Version::open(manifest.contents(), open)?);
         let engine = Engine::of(disk, dir, options, (manifest, &names), cache, version);
+
         if log_first.0 <= 1 {
             engine.set_aside(&corruption);
             let _ = engine.rebuilt.set(corruption);
@@ -102,6 +106,7 @@ impl Engine {
             engine.uncertain.lock().expect(LIST_LOCK).extend(old);
             return Ok(engine);
         }
+
         engine.replace_state(|state| state.missing = Some(Arc::new(corruption)));
         *engine.reusable_files.lock().expect(LIST_LOCK) = reusable_files;
         Ok(engine)

@@ -162,16 +162,17 @@ impl Engine {
         let level = *level;
         let path = self.table_path(here.id);
         self.storage.disk.link(&install.staging.join(name), &path)?;
-        let found = match is_checked {
+        let found = if is_checked {
             // Open it anyway, so that the final installation does not fail on it.
-            true => self.open_table(&here).map(drop),
-            false => self.open_table(&here).and_then(|table| table.verify_checksums()),
+            self.open_table(&here).map(drop)
+        } else {
+            self.open_table(&here).and_then(|table| table.verify_checksums())
         };
         if let Err(error) = found {
             self.storage.disk.remove(&path)?;
             return Ok(Some(error));
         }
-        install.usage.extend(install.contents.usage.get(&meta.id).map(|it| (here.id, *it)));
+        install.usage.extend(install.contents.usage.get(&meta.id).map(|usage| (here.id, *usage)));
         install.waiting.pop_front();
         install.linked.push((level, here));
         Ok(None)
@@ -190,6 +191,7 @@ impl Engine {
         let _guard = self.storage.lock_for_changes()?;
         let corruption = self.corruption();
         let was_without_tables = self.is_without_tables();
+
         // Running jobs would install tables of the old state.
         let mut flushing = self.flushing.lock().expect("an earlier flush panicked");
         if let Some(flush) = flushing.take() {
@@ -199,9 +201,11 @@ impl Engine {
         if let Some(corruption) = &corruption {
             self.set_aside(corruption);
         }
+
         if !canary::is_on(canary::SNAPSHOT_NOT_SYNCED) {
             self.storage.disk.sync_dir(&self.storage.dir)?;
         }
+
         let edit = {
             let manifest = self.manifest();
             let contents = manifest.contents();
@@ -220,6 +224,7 @@ impl Engine {
                 ..Edit::default()
             }
         };
+
         let tables = edit.tables();
         let _applier = self.applier.lock().expect("an earlier apply panicked");
         install.is_owned_by_engine.store(true, Ordering::Relaxed);
@@ -233,6 +238,7 @@ impl Engine {
             state.missing = None;
             state.applied_min = index;
         })?;
+
         if corruption.is_some() {
             self.clear_corruption(was_without_tables);
         }

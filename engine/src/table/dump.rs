@@ -66,6 +66,7 @@ impl Dump<'_> {
         self.line(format_args!(
             "0 header ({HEADER_LEN} bytes): magic, format version 1, table {id}"
         ));
+
         match Parts::decode(self.file, 0, id) {
             Ok(parts) => {
                 for number in 0..parts.index.count() {
@@ -85,6 +86,7 @@ impl Dump<'_> {
                 }
             }
         }
+
         let cells = self.cells;
         let errors = self.errors;
         if cells > CELLS_SHOWN_MAX {

@@ -88,6 +88,7 @@ impl TableWriter {
     ) -> Result<Self> {
         let path = dir.join(file_name(id));
         let file = disk.open(&path, OpenMode::Create)?;
+
         Ok(Self {
             disk: Arc::clone(disk),
             path,

@@ -147,6 +147,7 @@ impl Engine {
         let seen = names.iter().filter_map(|name| crate::manifest::table_of_name(name));
         let unused = seen.map(|id| id.0.saturating_add(1)).max().unwrap_or(0);
         let next_table = Arc::new(AtomicU64::new(contents.next_table.max(unused)));
+
         let flushed = version.flushed;
         let confirmed = if manifest.is_confirmed() { flushed } else { Index(0) };
         let share = options.memory_budget.as_ref().map(MemoryBudget::join);
@@ -162,6 +163,7 @@ impl Engine {
             missing: None,
             mode: ReadMode::Cached,
         };
+
         Engine {
             storage: Storage {
                 disk,
@@ -296,7 +298,9 @@ impl Engine {
         self.state().active.insert(index, kept.map(|(_, op)| op), scratch);
 
         self.replace_state(|state| {
-            by_position.iter().for_each(|it| state.delete_range(it.range.clone(), index));
+            by_position
+                .iter()
+                .for_each(|deletion| state.delete_range(deletion.range.clone(), index));
             state.applied_min = index;
         });
     }
@@ -581,10 +585,10 @@ pub(crate) fn remove_orphans(
         let is_orphan = table.is_some()
             || manifest_number(name).is_some_and(|number| number != manifest.number())
             || name == CURRENT_TEMPORARY;
-        match manifest.is_confirmed() {
-            true if is_orphan => drop(disk.remove(&dir.join(name))),
-            true => {}
-            false => kept.extend(table),
+        if !manifest.is_confirmed() {
+            kept.extend(table);
+        } else if is_orphan {
+            let _ = disk.remove(&dir.join(name));
         }
     }
     kept

@@ -108,10 +108,12 @@ impl Engine {
                 *scrub = Scrub::default();
                 return true;
             };
+
             let id = table.meta().id;
             if id != scrub.table {
                 *scrub = Scrub::at(id);
             }
+
             match scrub.read(self, table, left) {
                 Ok(0) => table.check_file(std::mem::take(&mut scrub.checksum).finalize()),
                 Ok(count) => {

@@ -20,6 +20,7 @@ impl Engine {
         let counters = &self.counters;
         let files = state.version.values.all();
         let usage = state.version.values.usage();
+
         Stats {
             values: ValueFileStats {
                 files: files.len(),

@@ -124,6 +124,7 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
             };
             self.seek_to(bound)?;
         }
+
         while let Some(cell) = self.cursor.cell() {
             let is_in_range = match self.direction {
                 Direction::Forward => cell.key < &self.range.end[..],
@@ -135,6 +136,7 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
             if self.skips_left == 0 {
                 return Ok(Some(Step::Paused(cell.key[KEYSPACE_LEN..].to_vec())));
             }
+
             self.key.clear();
             self.key.extend_from_slice(cell.key);
             let newest = match self.direction {

@@ -126,10 +126,12 @@ impl Engine {
             Err(TryLockError::WouldBlock) => return Ok(Worked::Idle),
             Err(TryLockError::Poisoned(_)) => panic!("an earlier flush panicked"),
         };
+
         if flushing.is_none() {
             *flushing = self.next_flush(synced)?;
         }
         let Some(flush) = flushing.as_mut() else { return Ok(Worked::Idle) };
+
         match flush.step(SLICE_LEN) {
             Ok(false) => {
                 Counters::add(&self.counters.slices, 1);
@@ -141,6 +143,7 @@ impl Engine {
                 return Err(error);
             }
         }
+
         let mut flush = flushing.take().expect("a job is running");
         match flush.finish() {
             Ok(edit) => {
@@ -437,7 +440,10 @@ impl Engine {
         let count = if job.is_rewrite() { &counters.rewrites } else { &counters.compactions };
         Counters::add(count, 1);
         Counters::add(&counters.compaction_read_bytes, job.input_bytes());
-        Counters::add(&counters.compaction_written_bytes, tables.iter().map(|it| it.size).sum());
+        Counters::add(
+            &counters.compaction_written_bytes,
+            tables.iter().map(|table| table.size).sum(),
+        );
         Ok(())
     }
 
@@ -468,6 +474,7 @@ impl Engine {
     ) -> Result<()> {
         let mut manifest = self.manifest();
         edit.next_table = self.storage.next_table.load(Ordering::Relaxed);
+
         let opened: Result<Vec<Arc<Table>>> =
             tables.iter().map(|table| self.open_table(table)).collect();
         let opened = opened.inspect_err(|_| {
@@ -476,6 +483,7 @@ impl Engine {
                 let _ = self.storage.disk.remove(&self.table_path(table.id));
             }
         })?;
+
         // Versions change only under the manifest's lock, so this one stays current.
         let old = Arc::clone(&self.state().version);
         old.forget_range_tombstones(&mut edit);
@@ -486,6 +494,7 @@ impl Engine {
             uncertain.extend(tables.iter().map(|table| table.id));
             return Err(error);
         }
+
         let version = Arc::new(old.after(&edit, &opened, manifest.contents()));
         let kept: BTreeSet<TableId> = edit.added.iter().map(|(_, table)| table.id).collect();
         let gone: BTreeSet<TableId> = edit.removed.iter().map(|(_, id)| *id).collect();
@@ -493,6 +502,7 @@ impl Engine {
             gone.contains(&table.meta().id) && !kept.contains(&table.meta().id)
         };
         let obsolete: Vec<_> = old.tables().filter(is_gone).cloned().collect();
+
         let flushed = version.flushed;
         self.replace_state(|state| {
             state.version = version;
@@ -500,6 +510,7 @@ impl Engine {
         });
         self.confirmed.store(flushed.0, Ordering::Release);
         self.obsolete.lock().expect(LIST_LOCK).extend(obsolete);
+
         // This edit went to a manifest without the failed edits, and no older manifest can come
         // back.
         let uncertain = std::mem::take(&mut *self.uncertain.lock().expect(LIST_LOCK));

@@ -268,6 +268,7 @@ fn decode_op(bytes: &[u8], offset: usize) -> Result<(Op<'_>, usize)> {
     let Some((header, body)) = rest.split_first_chunk::<OP_HEADER_LEN>() else {
         return Err(malformed(format!("expected {OP_HEADER_LEN} bytes, found {}", rest.len())));
     };
+
     let u32_at = |at: usize| {
         u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
     };
@@ -280,6 +281,7 @@ fn decode_op(bytes: &[u8], offset: usize) -> Result<(Op<'_>, usize)> {
     if !is_within_limits {
         return Err(malformed(format!("a key of {key_len} and a value of {value_len} bytes")));
     }
+
     let Some(key_and_value) = body.get(..key_len + value_len) else {
         return Err(malformed(format!(
             "found {} bytes, expected {}",
@@ -288,6 +290,7 @@ fn decode_op(bytes: &[u8], offset: usize) -> Result<(Op<'_>, usize)> {
         )));
     };
     let (key, value) = key_and_value.split_at(key_len);
+
     let kind = match header[0] {
         TAG_PUT => OpKind::Put(value),
         TAG_DELETE if value.is_empty() => OpKind::Delete,

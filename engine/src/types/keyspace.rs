@@ -87,7 +87,7 @@ impl Keyspaces {
     /// Looks up a live or dropped keyspace by number.
     pub(crate) fn get(&self, id: KeyspaceId) -> Option<&Keyspace> {
         let position = id.0 as usize;
-        self.chunks.get(position / CHUNK_LEN)?.get(position % CHUNK_LEN).map(|it| &**it)
+        self.chunks.get(position / CHUNK_LEN)?.get(position % CHUNK_LEN).map(|keyspace| &**keyspace)
     }
 
     /// Returns the keyspace that the entry at `index` created, if any.
@@ -171,7 +171,8 @@ impl Keyspaces {
     /// Returns the keyspaces that were created or dropped since `older`.
     pub(crate) fn changed_since(&self, older: &Keyspaces) -> Vec<Keyspace> {
         let changed = |keyspace: &&Keyspace| older.get(keyspace.id) != Some(*keyspace);
-        let keyspaces = self.chunks.iter().flat_map(|chunk| chunk.iter().map(|it| &**it));
+        let keyspaces =
+            self.chunks.iter().flat_map(|chunk| chunk.iter().map(|keyspace| &**keyspace));
         keyspaces.filter(changed).cloned().collect()
     }
 

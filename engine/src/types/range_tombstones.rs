@@ -101,7 +101,8 @@ impl RangeTombstones {
         smallest: &[u8],
         largest: &[u8],
     ) -> impl Iterator<Item = &RangeTombstone> {
-        self.ending_after(smallest).take_while(move |it| &it.range.start[..] <= largest)
+        self.ending_after(smallest)
+            .take_while(move |tombstone| &tombstone.range.start[..] <= largest)
     }
 
     /// Returns the tombstone whose range contains `full_key`.
@@ -125,20 +126,20 @@ impl RangeTombstones {
         // chunk takes its successor along, so that removals do not leave many tiny chunks.
         let count = self.chunks.len();
         let first = self.first_chunk_ending_after(start).min(count.saturating_sub(1));
-        let is_short = self.chunks.get(first).is_some_and(|it| it.len() < CHUNK_LEN_MAX / 4);
+        let is_short = self.chunks.get(first).is_some_and(|chunk| chunk.len() < CHUNK_LEN_MAX / 4);
         let touched = self.chunks.partition_point(|chunk| chunk[0].range.start < *end);
         let last = touched.max(first + 1 + usize::from(is_short)).min(count);
         let mut run: Chunk =
             self.chunks.drain(first..last).flat_map(Arc::unwrap_or_clone).collect();
 
         // The outermost tombstones that the range overlaps keep their parts outside it.
-        let replaced =
-            first_ending_after(&run, start)..run.partition_point(|it| it.range.start < *end);
+        let replaced = first_ending_after(&run, start)
+            ..run.partition_point(|tombstone| tombstone.range.start < *end);
         let old = &run[replaced.clone()];
-        let before = old.first().filter(|it| it.range.start < *start);
-        let before = before.map(|it| it.part(&it.range.start, start));
-        let after = old.last().filter(|it| *end < it.range.end);
-        let after = after.map(|it| it.part(end, &it.range.end));
+        let before = old.first().filter(|first| first.range.start < *start);
+        let before = before.map(|first| first.part(&first.range.start, start));
+        let after = old.last().filter(|last| *end < last.range.end);
+        let after = after.map(|last| last.part(end, &last.range.end));
         let added = [before, (!new.is_none()).then(|| Arc::new(new)), after];
 
         for tombstone in added.iter().flatten() {
@@ -168,7 +169,11 @@ impl RangeTombstones {
     ) -> impl Iterator<Item = &'a RangeTombstone> + use<'a> {
         let mut chunks = self.chunks[self.first_chunk_ending_after(full_key)..].iter();
         let first = chunks.next().map(|chunk| &chunk[first_ending_after(chunk, full_key)..]);
-        first.into_iter().chain(chunks.map(|chunk| &chunk[..])).flatten().map(|it| &**it)
+        first
+            .into_iter()
+            .chain(chunks.map(|chunk| &chunk[..]))
+            .flatten()
+            .map(|tombstone| &**tombstone)
     }
 }
 

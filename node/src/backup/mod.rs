@@ -93,6 +93,7 @@ pub fn restore(
     let is_wanted = |archive: &&Archive| {
         layout.as_ref().is_none_or(|layout| layout.groups().any(|(id, _)| id == archive.group()))
     };
+
     let restore = Restore::begin(Arc::new(RealDisk::open(dir, options.db.sync_method)?), dir)?;
     let mut restored = Vec::new();
     let progress = Progress::default();
@@ -106,12 +107,15 @@ pub fn restore(
         };
         restored.push(restore.group(archive, point, options.db.clone(), machine, &progress)?);
     }
+
     let missing = || Error::NoBackup(format!("{} describes no cluster", target.url()));
     let layout = layout.ok_or_else(missing)?;
-    if let Some((id, _)) = layout.groups().find(|(id, _)| restored.iter().all(|it| it.group != *id))
+    if let Some((id, _)) =
+        layout.groups().find(|(id, _)| restored.iter().all(|done| done.group != *id))
     {
         return Err(Error::NoBackup(format!("{} has no backup of group {id}", target.url())));
     }
+
     restore.finish(Some(&layout.encode())).map(|()| restored)
 }
 

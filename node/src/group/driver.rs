@@ -506,16 +506,19 @@ impl Driver {
         for change in effects.map_changes.drain(..) {
             self.site.network.control().step(ControlInput::Suggest(change));
         }
+
         if let Some(task) = effects.apply.take() {
             // If the apply worker has panicked, dropping the task stops the replica.
             let _ = self.tasks.send(task);
             self.helpers.apply.wake();
         }
+
         let unsent: Vec<u64> = effects
             .messages
             .drain(..)
             .filter_map(|(to, message)| self.send(to, &message))
             .collect();
+
         for outcome in effects.outcomes.drain(..) {
             if let Outcome::RoleChanged { role, term, leader } = outcome {
                 let group = self.site.group.0;
@@ -530,11 +533,13 @@ impl Driver {
                 self.announce_leadership((role == Role::Leader).then_some(term));
             }
         }
+
         // A reader that is released below must already see the leader's clock.
         let offset_ms = self.replica.clock_offset_ms().unwrap_or(OWN_CLOCK);
         if self.mailbox.clock_offset_ms.load(Ordering::Relaxed) != offset_ms {
             self.mailbox.clock_offset_ms.store(offset_ms, Ordering::Release);
         }
+
         for (token, result) in effects.results.drain(..) {
             for responder in self.responders.remove(&token).unwrap_or_default() {
                 let _ = responder.send(result.clone());
@@ -545,9 +550,11 @@ impl Driver {
                 let _ = responder.send(copies);
             }
         }
+
         if std::mem::take(&mut effects.is_disk_full) {
             self.health.report_disk_full();
         }
+
         self.effects = effects;
         unsent.into_iter().for_each(|id| self.step(Input::NotSent(id)));
     }
@@ -596,6 +603,7 @@ impl Driver {
         // refuse those writes, because their outcome would otherwise be unknown for a while.
         let linger =
             if self.replica.is_leader() { 2 * election_timeout / 3 } else { Duration::ZERO };
+
         let mut has_asked = false;
         let mut idle_since = None;
         while Instant::now() < deadline && !self.mailbox.has_stopped.load(Ordering::Acquire) {
@@ -616,6 +624,7 @@ impl Driver {
             }
             self.busy_round();
         }
+
         self.replica.abandon_requests(&mut self.effects);
         self.perform_effects();
     }

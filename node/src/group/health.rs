@@ -92,6 +92,7 @@ impl Health {
             _ => {}
         }
         self.logged_corruption = status.state_corruption.is_some();
+
         if status.lacks_room && !self.logged_no_room {
             tracing::error!(
                 "the leader's snapshot does not fit on this disk beside the node's own state; free \
@@ -99,6 +100,7 @@ impl Health {
             );
         }
         self.logged_no_room = status.lacks_room;
+
         if let Some(reason) = status.unusable_snapshot.as_ref().filter(|_| !self.logged_unusable) {
             tracing::error!(
                 reason,
@@ -107,6 +109,7 @@ impl Health {
             );
         }
         self.logged_unusable = status.unusable_snapshot.is_some();
+
         let is_fenced = status.participation == Participation::Fenced;
         if is_fenced && !self.logged_fence {
             // This is routine: the planner moves replicas and deletes groups.
@@ -149,11 +152,13 @@ impl Health {
         if durable != self.durable.0 || last <= durable {
             self.durable = (durable, now);
         }
+
         let is_due = |at: Instant| now.duration_since(at) >= MEMORY_CHECK_INTERVAL;
         if self.memory_free_min > 0 && self.memory_checked.is_none_or(is_due) {
             self.memory_checked = Some(now);
             self.has_memory = free_memory().is_none_or(|free| free >= self.memory_free_min);
         }
+
         let is_full =
             std::mem::take(&mut self.was_disk_full) || log.is_full || log.space == Space::Full;
         let waited = now.duration_since(self.durable.1);

@@ -72,11 +72,13 @@ impl Local {
             let reason = "it holds the keyspaces of another program; use a separate directory";
             return Err(Error::Malformed { what: "directory", offset: 0, reason: reason.into() });
         }
+
         let helper = Arc::new(Helper::default());
         let (wake, signals) = channel::bounded(1);
         let state = helper.clone();
         let store = db.clone();
         let thread = spawn("apply", move || state.run(&store, &signals));
+
         let local = Arc::new(Self {
             db: db.clone(),
             shared,
@@ -91,6 +93,7 @@ impl Local {
             wake,
             thread: Mutex::new(Some(thread.expect("a thread can be started at startup"))),
         });
+
         local.start_executor();
         Ok(local)
     }
@@ -152,11 +155,13 @@ impl Local {
             waiter.fail(Failure::Refused(Refusal::Overloaded));
             return false;
         }
+
         if let Some(execution) = self.shared.execution() {
             let entries = entries.iter().map(|entry| entry.to_vec()).collect();
             execution.submit(Proposal { entries, waiter }, None, 0);
             return true;
         }
+
         let count = u64::try_from(entries.len()).expect("a length fits 64 bits");
         let durability = self.durability();
         let mut waiter = Some(waiter);
@@ -168,6 +173,7 @@ impl Local {
         let appended = self
             .create_keyspaces()
             .and_then(|()| self.db.append_then(entries, durability, register));
+
         match appended {
             Ok(last) if durability == Durability::Memory && self.db.applied() >= last => false,
             Ok(_) => {

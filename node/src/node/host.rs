@@ -168,6 +168,7 @@ impl Host {
             // The application has opened this group itself.
             return Ok(());
         }
+
         let replica = self.replicas.entry(id).or_default();
         let status = group.as_ref().and_then(|group| group.status().cluster);
         let is_wanted = map.groups[&id].placement_on(node.id()).is_some();
@@ -196,6 +197,7 @@ impl Host {
             }
             _ => replica.close(node, id),
         }
+
         let Hosted { machine, mut on_change } = (self.factory)(id, map);
         let mut options = self.options.clone();
         options.db.group = id;

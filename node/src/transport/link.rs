@@ -277,6 +277,7 @@ async fn send(
         if frames.is_empty() {
             sealer.keepalive(&mut buffer);
         }
+
         // The cost of the frames that have been taken but not yet released from the queue's budget.
         let mut leaving = 0;
         let mut frames = VecDeque::from(frames);
@@ -285,6 +286,7 @@ async fn send(
             // Move urgent frames ahead of bulk data.
             frames.make_contiguous().sort_by_key(|frame| !frame.is_urgent());
         }
+
         while let Some(frame) = frames.pop_front() {
             let mut body = frame.body();
             while frame.has_pieces() && body.len() > PIECE_LEN {
@@ -299,6 +301,7 @@ async fn send(
                 leaving += add_urgent(outgoing, &mut sealer, &mut buffer);
                 body = rest;
             }
+
             let sealed = sealer.seal(&frame, body);
             leaving += frame.cost();
             buffer.extend_from_slice(&sealed.header);
@@ -315,6 +318,7 @@ async fn send(
                 buffer.clear();
                 buffer.extend_from_slice(sealed.tag());
             }
+
             if !frames.is_empty() {
                 release(outgoing, &mut leaving);
             }
@@ -322,6 +326,7 @@ async fn send(
                 leaving += add_urgent(outgoing, &mut sealer, &mut buffer);
             }
         }
+
         write_both(&mut writer, &buffer, &[]).await?;
         // TLS may be holding back its last record.
         writer.flush().await.map_err(io_error("send frames"))?;
@@ -378,6 +383,7 @@ async fn receive(
     let mut buffer = Vec::new();
     let mut number = 0;
     let mut missed = 0;
+
     loop {
         // The buffer doubles, so it is at most twice as large as the data received.
         buffer.reserve(READ_LEN);
@@ -391,6 +397,7 @@ async fn receive(
             Ok(Ok(0)) => return Err(Error::Closed { operation: "receive frames" }),
             Ok(Ok(_)) => missed = 0,
         }
+
         let mut at = 0;
         while let Some(opened) = opener.open(&buffer[at..])? {
             at += opened.len;
@@ -400,6 +407,7 @@ async fn receive(
             number += 1;
         }
         buffer.drain(..at);
+
         if at >= READ_LEN {
             tokio::task::yield_now().await;
         }

@@ -188,12 +188,14 @@ impl Peers {
         if !security.is_authenticated() && !nodes.is_loopback() {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, crate::Error::Unauthenticated));
         }
+
         let identity = Identity::new(&nodes, security);
         listener.set_nonblocking(true)?;
         // Datagrams are only an optimization, so the node can run without them.
         let datagrams = Datagrams::bind(nodes.own, listener.local_addr()?).inspect_err(|error| {
             tracing::warn!(%error, "cannot bind the peer port for UDP; heartbeats will use TCP");
         });
+
         let queue = |node: &NodeInfo| (node.id, Arc::default());
         let shared = Arc::new(Shared {
             identity,
@@ -205,6 +207,7 @@ impl Peers {
             changed: Notify::new(),
             stopping: Notify::new(),
         });
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let peers = Peers { shared: shared.clone() };
         let thread = std::thread::Builder::new().name("links".into()).spawn(move || {
@@ -340,6 +343,7 @@ async fn run(
     let incoming = Arc::new(Incoming::default());
     dial_all(shared, greeter, &mut tasks, &mut calls);
     tasks.spawn(receive_datagrams(shared.clone()));
+
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {

@@ -208,13 +208,18 @@ impl User {
 
     /// Returns whether this user has read access to a key.
     pub fn may_read_key(&self, key: &[u8]) -> bool {
-        self.keys.iter().any(|it| it.read && pattern_matches(it.pattern.as_bytes(), key, false))
+        self.keys
+            .iter()
+            .any(|rule| rule.read && pattern_matches(rule.pattern.as_bytes(), key, false))
     }
 
     /// Returns whether this user may use a channel. A pattern of `PSUBSCRIBE` must equal one of the
     /// user's patterns, because matching one pattern against another could widen the access.
     pub fn may_use_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
-        [self].into_iter().chain(&self.selectors).any(|it| it.has_channel(channel, is_pattern))
+        [self]
+            .into_iter()
+            .chain(&self.selectors)
+            .any(|selector| selector.has_channel(channel, is_pattern))
     }
 
     fn has_channel(&self, channel: &[u8], is_pattern: bool) -> bool {

@@ -104,6 +104,7 @@ pub fn normalize_rule(rule: &[u8]) -> Result<String, RuleError> {
         [b'(', ..] => return Err(invalid("(...", "Unmatched parenthesis in acl selector")),
         _ => {}
     }
+
     let word = as_word(rule).ok_or_else(|| invalid("...", "Syntax error"))?;
     if let Some(target) = word.strip_prefix(['+', '-']).map(str::to_ascii_lowercase) {
         // A rule with the new name of a renamed command would match nothing.
@@ -289,6 +290,7 @@ impl User {
 
     fn apply_prefixed(&mut self, rule: &str) -> Result<(), &'static str> {
         const SYNTAX: &str = "Syntax error";
+
         match rule.split_at_checked(1).ok_or(SYNTAX)? {
             (sign @ ("+" | "-"), target) => {
                 let target = target.to_ascii_lowercase();

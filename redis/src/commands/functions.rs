@@ -210,7 +210,9 @@ fn list(
         }
         at += 1;
     }
-    libraries.retain(|name, _| pattern.is_none_or(|it| pattern_matches(it, name.as_bytes(), true)));
+    libraries.retain(|name, _| {
+        pattern.is_none_or(|pattern| pattern_matches(pattern, name.as_bytes(), true))
+    });
     let codes = libraries.keys().map(|name| has_code.then(|| code_of(name)).transpose());
     let codes: Vec<_> = codes.collect::<Result<_>>()?;
 
@@ -326,7 +328,9 @@ impl Catalog {
 
     /// `FUNCTION RESTORE payload [FLUSH | APPEND | REPLACE]`
     fn restore(&mut self, args: Args<'_>, compile: Compile<'_>) -> Result {
-        if args.len() == 4 && !["flush", "append", "replace"].iter().any(|it| args.is(3, it)) {
+        if args.len() == 4
+            && !["flush", "append", "replace"].iter().any(|policy| args.is(3, policy))
+        {
             let text =
                 "Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.";
             return Err(error(text.into()));

@@ -73,6 +73,7 @@ fn parse(args: Args<'_>) -> Result<Subcommand<'_>, CommandError> {
     if is_open {
         return Ok(Subcommand::Open);
     }
+
     let number = |at: usize| {
         let number = integer(args.at(at))?;
         u64::try_from(number).ok().filter(|number| *number > 0).ok_or(CommandError::other(
@@ -80,6 +81,7 @@ fn parse(args: Args<'_>) -> Result<Subcommand<'_>, CommandError> {
         ))
     };
     let request = Request { session: number(3)?, number: number(4)? };
+
     let inner = args.rest(COMMAND_AT);
     let command =
         table::find_for_client(inner.at(0)).filter(|command| !command.has(Trait::Numbered));
@@ -122,12 +124,14 @@ pub(super) fn apply(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply
         }
         Subcommand::Do { request, command, args } => (request, command, args),
     };
+
     // This precedes `begin`, which uses up the number even if the request is rolled back.
     command.key_positions(args).try_for_each(|at| apply.admit(args.at(at)))?;
     let Request { session, number } = request;
     let named = request;
     let request = Request { session: prefix ^ session, number };
     let digest = digest(args);
+
     let stamp = apply.stamp_session(Some(request));
     match apply.with_sessions(|sessions, rows| sessions.begin(stamp, request, digest, rows))? {
         RequestState::New => {

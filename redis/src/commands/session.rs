@@ -159,6 +159,7 @@ pub(crate) fn execute_in_entry(
             return Err(CommandError::Other(text.into()).into());
         }
     }
+
     Ok(())
 }
 
@@ -209,10 +210,12 @@ impl BlockingRequest {
             if args.is(at, "group") {
                 group = Some(at + 1);
             }
-            at += match () {
-                () if args.is(at, "group") => 3,
-                () if args.is(at, "noack") => 1,
-                () => 2,
+            at += if args.is(at, "group") {
+                3
+            } else if args.is(at, "noack") {
+                1
+            } else {
+                2
             };
         }
         let count = Some(args.len() - at - 1).filter(|count| count.is_multiple_of(2))? / 2;

@@ -150,7 +150,7 @@ pub fn index_of(name: &[u8]) -> Option<usize> {
 /// Like [`index_of`], but only for the names that clients may use.
 pub fn index_for_client(name: &[u8]) -> Option<usize> {
     let index = index_of(name)?;
-    let is_current = |it: &str| it.as_bytes().eq_ignore_ascii_case(name);
+    let is_current = |current: &str| current.as_bytes().eq_ignore_ascii_case(name);
     (RENAMED.get().is_none() || client_name(&COMMANDS[index]).is_some_and(is_current))
         .then_some(index)
 }

@@ -197,7 +197,8 @@ impl Blocked {
             self.evicted.insert(*arrival);
         }
         // These return if their rounds are dropped.
-        for Served { waiter, .. } in self.served.iter().filter(|it| must_leave(&it.waiter)) {
+        for Served { waiter, .. } in self.served.iter().filter(|served| must_leave(&served.waiter))
+        {
             waiter.is_evicted.store(true, Ordering::Relaxed);
         }
     }

@@ -154,7 +154,8 @@ impl Request<'_> {
     /// that its log does not show. It leaves out a `PUBLISH`, but cannot tell what a script did.
     fn must_log_messages(&self) -> bool {
         let command = self.args.get(2).filter(|_| self.envelope.opcode == OPCODE_COMMAND);
-        let is_publish = command.and_then(table::find).is_some_and(|it| it.has(Trait::Publishes));
+        let is_publish =
+            command.and_then(table::find).is_some_and(|command| command.has(Trait::Publishes));
         self.origin.is_some() && !is_publish
     }
 
@@ -442,6 +443,7 @@ impl RedisExecutor {
         if request.envelope.opcode == OPCODE_COMMAND {
             return self.command(base, request, replies);
         }
+
         let ticket = request.envelope.ticket;
         let args = request.args;
         let reply = &mut Reply::new(replies, request.protocol);
@@ -687,6 +689,7 @@ impl RedisExecutor {
             reply.ok();
             Ok(())
         })?;
+
         // This comes last, because deleting a key that has already expired must not break the
         // watch.
         let shared = &self.draft.shared;

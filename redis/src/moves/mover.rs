@@ -210,6 +210,7 @@ impl Mover {
         let SlotMove { id, from, to, .. } = self.order;
         let propose =
             |group, step: Step| Ok(MoverAction::Propose(group, step.encode(now_ms).into()));
+
         match self.phase {
             Phase::Begin => propose(
                 from,
@@ -278,11 +279,13 @@ impl Mover {
             self.read_changed(db, &mut rows)?;
             return Ok(Some(self.send(&rows, None, now_ms)));
         }
+
         let (read_ms, read_len) = self.last_read;
         let cost_ms = (read_len * 1000).checked_div(rate).unwrap_or(0);
         // The absolute difference keeps a clock that was set back from stopping the move.
         let wait_ms = cost_ms.saturating_sub(now_ms.abs_diff(read_ms));
         let is_due = wait_ms == 0;
+
         let sends_changes = changed >= PIECE_ROWS_MAX && !(is_due && self.was_last_piece_changes);
         if sends_changes {
             self.read_changed(db, &mut rows)?;

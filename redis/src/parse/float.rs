@@ -81,6 +81,7 @@ fn parse_decimal(bytes: &[u8]) -> Option<i128> {
     if whole.is_empty() && fraction.is_empty() {
         return None;
     }
+
     let mut mantissa: i128 = 0;
     for digit in whole.iter().chain(fraction) {
         if !digit.is_ascii_digit() {
@@ -88,6 +89,7 @@ fn parse_decimal(bytes: &[u8]) -> Option<i128> {
         }
         mantissa = mantissa.checked_mul(10)?.checked_add(i128::from(digit - b'0'))?;
     }
+
     let scale = i64::from(DECIMALS) + i64::from(exponent) - i64::try_from(fraction.len()).ok()?;
     let power = u32::try_from(scale.unsigned_abs()).ok()?;
     let units = if mantissa == 0 {
@@ -101,6 +103,7 @@ fn parse_decimal(bytes: &[u8]) -> Option<i128> {
             None => 0,
         }
     };
+
     if units >= WHOLE_MAX.checked_mul(ONE / 10)? {
         return None;
     }

@@ -52,9 +52,11 @@ fn match_one(pattern: &[u8], byte: u8, ignores_case: bool) -> (bool, usize) {
 fn match_class(pattern: &[u8], byte: u8, ignores_case: bool) -> (bool, usize) {
     let fold = |byte: u8| if ignores_case { byte.to_ascii_lowercase() } else { byte };
     let byte = fold(byte);
+
     let mut at = 1;
     let negated = pattern.get(at) == Some(&b'^');
     at += usize::from(negated);
+
     let mut found = false;
     loop {
         match pattern[at..] {
@@ -68,8 +70,8 @@ fn match_class(pattern: &[u8], byte: u8, ignores_case: bool) -> (bool, usize) {
                 at += 2;
             }
             [low, b'-', high, ..] => {
-                let (low, high) = (fold(low.min(high)), fold(low.max(high)));
-                found |= (low..=high).contains(&byte);
+                let range = fold(low.min(high))..=fold(low.max(high));
+                found |= range.contains(&byte);
                 at += 3;
             }
             [single, ..] => {

@@ -198,6 +198,7 @@ impl<'a> File<'a> {
         let mut expire_ms = None;
         let is_valkey = self.version == VALKEY_VERSION;
         let mut has_metadata = false;
+
         loop {
             match input.byte()? {
                 END => return Ok(Step::End),

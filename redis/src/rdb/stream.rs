@@ -105,6 +105,7 @@ fn decode_block<E: From<CommandError>>(
     let field_count = block.integer()?;
     let fields = read_strings(&mut block, field_count)?;
     require(block.integer()? == 0)?;
+
     let len_before = seen.len;
     while !block.is_empty() {
         let flags = block.integer()?;
@@ -118,6 +119,7 @@ fn decode_block<E: From<CommandError>>(
         if flags & DELETED != 0 {
             continue;
         }
+
         require(id > seen.last_id && count > 0)?;
         *seen = Seen { len: seen.len + 1, last_id: id };
         let strings: Vec<&[u8]> = if has_same_fields {
@@ -127,6 +129,7 @@ fn decode_block<E: From<CommandError>>(
         };
         visit(Element::StreamEntry(id, &strings))?;
     }
+
     Ok(require(u64::try_from(live) == Ok(seen.len - len_before))?)
 }
 

@@ -66,6 +66,7 @@ fn take_quoted(
             bytes.push(byte);
             continue;
         }
+
         if quote == b'\'' {
             if line.get(at) == Some(&b'\'') {
                 bytes.push(b'\'');
@@ -75,6 +76,7 @@ fn take_quoted(
             }
             continue;
         }
+
         let (unescaped, len) = unescape(&line[at..]).ok_or(Unbalanced)?;
         bytes.push(unescaped);
         at += len;

@@ -136,6 +136,7 @@ impl Parser {
                 Some(b'*') => {}
                 Some(_) => return self.parse_inline(buffer),
             }
+
             let too_big = ProtocolError::MultibulkHeaderTooBig;
             let Some(line) = take_line(buffer, 1, too_big)? else { return Ok(Parsed::Incomplete) };
             let count = parse_integer(&buffer[1..line]).ok_or(ProtocolError::MultibulkLength)?;
@@ -150,9 +151,11 @@ impl Parser {
                     ProtocolError::MultibulkLength
                 });
             }
+
             self.missing = Some(count);
             self.at = line + 2;
         }
+
         while self.missing != Some(0) {
             if !self.parse_bulk(buffer, limits)? {
                 return Ok(Parsed::Incomplete);
@@ -186,11 +189,13 @@ impl Parser {
                 len
             }
         };
+
         let end = self.at + len;
         let Some(line_end) = buffer.get(end..end + 2) else { return Ok(false) };
         if line_end != b"\r\n" {
             return Err(ProtocolError::ExpectedLineEnd);
         }
+
         self.spans.push(Span { start: self.at, end });
         self.at = end + 2;
         self.bulk_len = None;

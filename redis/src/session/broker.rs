@@ -609,6 +609,7 @@ impl Subscriber {
         }
         let moved = if queue.len == 0 { std::mem::take(&mut queue.moved) } else { BTreeSet::new() };
         drop(queue);
+
         for name in moved {
             if self.names(Topic::Shard).contains(&name) {
                 self.unsubscribe(Topic::Shard, &name);
@@ -621,6 +622,7 @@ impl Subscriber {
                 frames.push(frame.into());
             }
         }
+
         for frame in frames {
             match (reply.protocol(), frame.strip_prefix(b"*")) {
                 (Protocol::Resp3, Some(rest)) => {

@@ -147,10 +147,14 @@ struct Table {
 
 impl Table {
     fn insert(&mut self, token: u64, key: &[u8]) {
-        let Some(member) = self.members.get_mut(&token).filter(|it| !it.keys.contains(key)) else {
+        let Some(member) = self.members.get_mut(&token).filter(|member| !member.keys.contains(key))
+        else {
             return;
         };
-        let key = self.readers.get_key_value(key).map_or_else(|| key.into(), |it| it.0.clone());
+        let key = self
+            .readers
+            .get_key_value(key)
+            .map_or_else(|| key.into(), |(shared, _)| shared.clone());
         (self.items, self.len) = (self.items + 1, self.len + key.len() + OVERHEAD);
         member.keys.insert(key.clone());
         self.readers.entry(key).or_default().push(token);
@@ -183,7 +187,8 @@ impl Table {
             self.invalidate(key, |token, member| is_told(*writer, token, member));
         }
         for (prefix, tokens) in &self.listeners {
-            let matching: Vec<_> = changes.iter().filter(|it| it.0.starts_with(prefix)).collect();
+            let matching: Vec<_> =
+                changes.iter().filter(|(key, _)| key.starts_with(prefix)).collect();
             for token in tokens.iter().take_while(|_| !matching.is_empty()) {
                 let member = &self.members[token];
                 let told = matching.iter().filter(|(_, writer)| is_told(*writer, *token, member));

@@ -622,10 +622,12 @@ impl<'a, 'c> Apply<'a, 'c> {
         if old_id != new_id {
             self.discard_elements(old_id)?;
         }
+
         if expire_ms.is_some_and(|expire_ms| expire_ms <= self.time_ms) {
             self.remove_head(key)?;
             return self.discard_elements(new_id);
         }
+
         let header = head::header(kind, expire_ms);
         let value = [&header[..], payload];
         let is_new = key.stored.is_none();
@@ -634,6 +636,7 @@ impl<'a, 'c> Apply<'a, 'c> {
         self.count_usage(&key.data_key, key.stored(), || {
             Usage::of_key(&key.data_key, kind, payload, expire_ms.is_some())
         });
+
         self.notify_if_expired(key);
         if key.live().is_none() {
             self.notify(EventClass::New, "new", key);

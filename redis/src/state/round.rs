@@ -79,6 +79,7 @@ impl<'a> Change<'a> {
             numbers.iter().for_each(|number| push_varint(out, *number));
             strings.iter().for_each(|string| push_sized(out, string));
         };
+
         match self {
             Self::Row(keyspace, key, Some(value)) => push(PUT, &[keyspace.0.into()], &[key, value]),
             Self::Row(keyspace, key, None) => push(DELETE, &[keyspace.0.into()], &[key]),
@@ -116,6 +117,7 @@ impl<'a> Change<'a> {
         let below = |bytes: &mut &[u8], end: usize| {
             usize::try_from(take_varint(bytes)?).ok().filter(|number| *number < end)
         };
+
         let tag = *bytes.split_off_first()?;
         Some(match tag {
             PUT | DELETE => {

@@ -321,10 +321,12 @@ impl Hash {
         let has_news = hash.count_through(apply, hash.times.passed_ms)? < hash.expired;
         hash.purge(apply, |len| slice.takes(len))?;
 
-        match has_news {
-            true => hash.save(apply, key, &["hexpired"]),
-            false if hash.is_index_changed => hash.save(apply, key, &[]),
-            false => Ok(()),
+        if has_news {
+            hash.save(apply, key, &["hexpired"])
+        } else if hash.is_index_changed {
+            hash.save(apply, key, &[])
+        } else {
+            Ok(())
         }
     }
 

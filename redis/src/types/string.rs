@@ -160,6 +160,7 @@ impl<'a> ByteString<'a> {
                 ControlFlow::Continue(())
             }
         };
+
         match &self.0 {
             _ if range.is_empty() => {}
             Storage::Whole(bytes) => _ = visit(0, bytes),

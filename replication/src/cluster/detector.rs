@@ -226,18 +226,22 @@ impl Detector {
         let peers = self.peers.iter().map(|(id, peer)| (*id, &peer.latest));
         let reports: Vec<_> = peers.chain([(self.own, &self.report)]).collect();
         let suspected = &self.report.suspected;
+
         // The last report of a silent acceptor is out of date.
         let is_current = |id: &NodeId| acceptors.contains(id) && !suspected.contains(id);
         let judges: Vec<_> = reports.iter().filter(|(id, _)| is_current(id)).collect();
         let health = |id: &NodeId| {
             let votes = judges.iter().filter(|(_, report)| report.suspected.contains(id));
-            match votes.count() > acceptors.len() / 2 {
-                true => Health::Down,
-                false if suspected.contains(id) => Health::Suspected,
-                false => Health::Up,
+            if votes.count() > acceptors.len() / 2 {
+                Health::Down
+            } else if suspected.contains(id) {
+                Health::Suspected
+            } else {
+                Health::Up
             }
         };
         let nodes = reports.iter().map(|(id, _)| (*id, health(id))).collect();
+
         let mut leaders = BTreeMap::new();
         for (node, report) in &reports {
             for (group, term) in &report.leads {

@@ -192,7 +192,8 @@ impl<V> Proposer<V> {
             return;
         }
         self.promised.insert(from);
-        let ballot_of = |proposal: &Option<Proposal<V>>| proposal.as_ref().map(|it| it.ballot);
+        let ballot_of =
+            |proposal: &Option<Proposal<V>>| proposal.as_ref().map(|proposal| proposal.ballot);
         if ballot_of(&accepted) > ballot_of(&self.highest) {
             self.highest = accepted;
         }

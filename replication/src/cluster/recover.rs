@@ -108,7 +108,9 @@ impl RecoveryPlan {
         for (group, plan) in &map.groups {
             let replicas = reports.values().flat_map(|report| &report.replicas);
             let survivors: Vec<&Survivor> = replicas
-                .filter(|it| it.group == group.0 && plan.lists(it.placement.replica))
+                .filter(|survivor| {
+                    survivor.group == group.0 && plan.lists(survivor.placement.replica)
+                })
                 .collect();
             if !can_elect(&survivors) {
                 match rebuild(*group, plan, &survivors) {
@@ -149,32 +151,35 @@ impl RecoveryPlan {
 
 /// Whether the survivors have a leader or will elect one by themselves.
 fn can_elect(survivors: &[&Survivor]) -> bool {
-    let Some(newest) = survivors.iter().max_by_key(|it| it.last) else { return false };
+    let Some(newest) = survivors.iter().max_by_key(|survivor| survivor.last) else { return false };
     let is_sound = |id: &&ReplicaId| {
-        let survivor = survivors.iter().find(|it| it.placement.replica == **id);
-        survivor.is_some_and(|it| !it.is_recovering && !it.is_corrupt)
+        let survivor = survivors.iter().find(|survivor| survivor.placement.replica == **id);
+        survivor.is_some_and(|survivor| !survivor.is_recovering && !survivor.is_corrupt)
     };
     let is_majority = |ids: &[ReplicaId]| 2 * ids.iter().filter(is_sound).count() > ids.len();
     let [voters, outgoing] = &newest.voters;
-    survivors.iter().any(|it| it.is_leader)
+    survivors.iter().any(|survivor| survivor.is_leader)
         || is_majority(voters) && (outgoing.is_empty() || is_majority(outgoing))
 }
 
 fn rebuild(group: GroupId, plan: &GroupPlan, survivors: &[&Survivor]) -> Option<GroupRecovery> {
     // A founder may be empty because the group never started. Any other empty replica has simply
     // not received the data.
-    let has_data = |it: &Survivor| it.last.1 > 0 || plan.founders.contains(&it.placement.replica);
-    let copies =
-        survivors.iter().filter(|it| !it.placement.is_witness && !it.is_corrupt && has_data(it));
-    let seed = copies.max_by_key(|it| it.last)?;
-    let placements = || survivors.iter().map(|it| it.placement);
+    let has_data = |survivor: &Survivor| {
+        survivor.last.1 > 0 || plan.founders.contains(&survivor.placement.replica)
+    };
+    let copies = survivors.iter().filter(|survivor| {
+        !survivor.placement.is_witness && !survivor.is_corrupt && has_data(survivor)
+    });
+    let seed = copies.max_by_key(|survivor| survivor.last)?;
+    let placements = || survivors.iter().map(|survivor| survivor.placement);
     let is_missing = |id: &&ReplicaId| placements().all(|placement| placement.replica != **id);
     let missing = seed.voters.iter().flatten().filter(is_missing);
     Some(GroupRecovery {
         group,
         seed: seed.placement,
         last: LogId { index: Index(seed.last.1), term: seed.last.0.0 },
-        committed: Index(survivors.iter().map(|it| it.committed).max()?),
+        committed: Index(survivors.iter().map(|survivor| survivor.committed).max()?),
         others: placements().filter(|placement| *placement != seed.placement).collect(),
         missing: missing.map(|id| NodeId::hosting(*id)).collect(),
     })

@@ -147,12 +147,14 @@ impl Consensus {
             pre_vote: true,
             ..Config::default()
         };
+
         // The commit index is not saved in general. A leader supplies what cannot be proved here.
         let term = hard.term.0;
         let vote = hard.vote.0;
         let commit = log.proven_committed(hard).unwrap_or(applied).max(applied);
         let hard_state = HardState { term, vote, commit, ..HardState::default() };
         let start = RaftState::new(hard_state, conf_state(membership));
+
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let last = log.last();
         // A witness has no state to send.
@@ -170,6 +172,7 @@ impl Consensus {
             &logger,
         )
         .map_err(|error| Error::InvalidOption { reason: error.to_string() })?;
+
         let election_ticks = u64::from(options.election_ticks);
         let id = options.id.0;
         let seed = options.seed;
@@ -187,6 +190,7 @@ impl Consensus {
             in_flight_max,
             gate: GateState::default(),
         };
+
         consensus.reset_election_timeout();
         Ok(consensus)
     }
@@ -419,6 +423,7 @@ impl Consensus {
         if !self.node.has_ready() {
             return None;
         }
+
         let mut inner = self.node.ready();
         let log = &self.node.store().log;
         let new =
@@ -430,6 +435,7 @@ impl Consensus {
             if entry.data.is_empty() { generated_entry(entry) } else { entry.data.clone() }
         };
         let entries = fresh.iter().map(payload).collect();
+
         let term_and_vote = inner.hs().map(|hard| (Term(hard.term), ReplicaId(hard.vote)));
         let committed = inner.committed_entries().last().map(|entry| Index(entry.index));
         let read = |state: raft::ReadState| (Index(state.index), state.request_ctx);
@@ -438,6 +444,7 @@ impl Consensus {
         let number = inner.number();
         let snapshot = inner.snapshot().get_metadata().index;
         let snapshot = (snapshot > 0).then_some(Index(snapshot));
+
         Some(Ready {
             inner,
             number,

@@ -31,6 +31,7 @@ impl Consensus {
             }
             _ => VoteKind::Real,
         };
+
         let body = match raw.get_msg_type() {
             MessageType::MsgAppend => {
                 let entries = raw.take_entries().into_iter().map(|entry| self.payload(entry));
@@ -93,6 +94,7 @@ impl Consensus {
             },
             _ => return None,
         };
+
         // raft-rs sends read requests without a term.
         let term = if raw.term == 0 { self.node.raft.term } else { raw.term };
         Some((ReplicaId(raw.to), Message { term: Term(term), body }))
@@ -110,6 +112,7 @@ impl Consensus {
     /// Converts an incoming message. Returns `None` if it is not a Raft message.
     pub(super) fn decode(&self, from: ReplicaId, message: Message) -> Option<Raw> {
         let mut raw = Raw { from: from.0, to: self.id, term: message.term.0, ..Raw::default() };
+
         let kind = match message.body {
             Body::Append { previous, previous_term, committed, entries } => {
                 (raw.index, raw.log_term) = (previous.0, previous_term.0);
@@ -181,6 +184,7 @@ impl Consensus {
             | Body::RepairRequest { .. }
             | Body::Repair { .. } => return None,
         };
+
         raw.set_msg_type(kind);
         Some(raw)
     }

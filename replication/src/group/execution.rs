@@ -796,7 +796,9 @@ impl Execution {
         if canary::is_on(canary::REPLY_BEFORE_EARLIER_COMMIT)
             && let Some(held) = pipeline.held.iter_mut().find(|held| held.serial == serial)
         {
-            released.extend(held.outcome.clone().map(|it| (std::mem::take(&mut held.answers), it)));
+            released.extend(
+                held.outcome.clone().map(|outcome| (std::mem::take(&mut held.answers), outcome)),
+            );
         }
         drop(pipeline);
         complete(released);

@@ -203,7 +203,9 @@ impl StateMachine for GroupMachine {
         let mut entry = *entry;
         let mut forwarded = Vec::new();
         if entry.header.kind == ROUND {
-            self.shared.execution().inspect(|it| it.begin_install(entry.command.len()));
+            self.shared
+                .execution()
+                .inspect(|execution| execution.begin_install(entry.command.len()));
             entry.command = round::split(entry.command, |reply| forwarded.push(reply))?;
         }
 

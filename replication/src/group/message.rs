@@ -151,6 +151,7 @@ impl PeerMessage {
             out.push(kind);
             words.iter().for_each(|word| out.extend_from_slice(&word.to_le_bytes()));
         };
+
         match self {
             Self::Raft(envelope) => {
                 begin(RAFT, &[]);
@@ -185,6 +186,7 @@ impl PeerMessage {
                 out.push(copies.map_or(0, |copies| 1 + u8::from(copies.on_leader)));
             }
         }
+
         out
     }
 

@@ -279,7 +279,8 @@ impl Matcher {
             }
         }
         let found = self.registry.with_forwarded(|all| {
-            let sent = all.get_mut(&seed).filter(|it| it.is_traceable && it.term == entry.term)?;
+            let sent =
+                all.get_mut(&seed).filter(|sent| sent.is_traceable && sent.term == entry.term)?;
             if self.registry.needs_leaders_reply.load(Ordering::Acquire) {
                 sent.is_traceable = false;
                 return None;

@@ -188,6 +188,7 @@ impl GroupReplica {
         let keyspaces = machine.keyspaces().iter().map(|(name, _)| (*name).to_owned()).collect();
         let shared = Arc::new(Shared::default());
         let machine = Box::new(GroupMachine::new(machine, shared.clone()));
+
         let election_us = config.tick_us * u64::from(options.election_ticks);
         let seed = mix(mix(options.seed) ^ options.id.0);
         let timing =
@@ -195,9 +196,11 @@ impl GroupReplica {
         let mode = ModeLayer::new(options.db.group, timing);
         let follower = PlanFollower::new(options.db.group, options.election_ticks);
         let needs_map = options.starts_dormant;
+
         let mut replica = Replica::open(disk, dir, options, machine)?;
         // Only the map can tell whether a majority is enough, and the node may have lost its copy.
         replica.set_commit_gate(needs_map.then(CommitGate::default));
+
         let status = replica.status();
         let group = Self {
             nonce: mix(seed ^ replica.hard_state().open_count),
@@ -224,6 +227,7 @@ impl GroupReplica {
             error: None,
             output: Output::default(),
         };
+
         group.follow_role();
         Ok(group)
     }
@@ -238,6 +242,7 @@ impl GroupReplica {
         self.now = now;
         self.replica.set_time(now.steady_us);
         self.send_broadcasts(effects);
+
         match input {
             Input::Tick => {
                 self.end_round(Event::Tick, effects);
@@ -288,6 +293,7 @@ impl GroupReplica {
             Input::Applied(applied) => self.step_replica(Event::Applied(applied), effects),
             Input::Replica(event) => self.step_replica(event, effects),
         }
+
         self.error.take().map_or(Ok(()), Err)
     }
 
@@ -480,6 +486,7 @@ impl GroupReplica {
     fn tick(&mut self, effects: &mut Effects) {
         let Now { steady_us, wall_ms } = self.now;
         self.mode.tick(&mut self.replica, effects);
+
         // However long an election takes, the first entry of the new term settles the outcome.
         let awaits_election = |sent: &Forwarded| {
             sent.is_traceable && (self.leader.is_none() || sent.term < self.term)
@@ -490,18 +497,22 @@ impl GroupReplica {
         for sent in self.shared.registry.take_forwarded(is_late) {
             sent.waiter.fail(Failure::Unknown);
         }
+
         if self.is_leader() && self.clock.lead(steady_us) {
             let members = self.replica.status().peers.into_iter();
             let times = members.map(|peer| (NodeId::hosting(peer.id), PeerMessage::Time(wall_ms)));
             effects.messages.extend(times);
         }
-        self.execution().inspect(|it| it.set_quorum_full(self.replica.is_quorum_full()));
+
+        self.execution()
+            .inspect(|execution| execution.set_quorum_full(self.replica.is_quorum_full()));
         if self.execution().is_some_and(|execution| execution.check_busy(steady_us)) {
             let members = self.replica.status().peers.into_iter();
             effects
                 .messages
                 .extend(members.map(|peer| (NodeId::hosting(peer.id), PeerMessage::Busy)));
         }
+
         if self.follower.tick() {
             self.follow_map(effects);
         }
@@ -521,12 +532,14 @@ impl GroupReplica {
         let mut output = std::mem::take(&mut self.output);
         let result = self.replica.step(event, &mut output);
         self.note(result);
+
         if let Some(task) = output.apply.take() {
             effects.apply = Some(task);
         }
         for envelope in output.messages.drain(..) {
             self.mode.send(envelope, effects);
         }
+
         for outcome in output.outcomes.drain(..) {
             match outcome {
                 Outcome::Readable { token, .. }
@@ -564,6 +577,7 @@ impl GroupReplica {
                 outcome => effects.outcomes.push(outcome),
             }
         }
+
         self.output = output;
     }
 
@@ -665,6 +679,7 @@ impl GroupReplica {
             self.held.push(queued);
             return None;
         }
+
         let Queued { mut proposal, term } = queued;
         let is_well_formed = !proposal.entries.is_empty()
             && proposal.entries.iter().all(|entry| Entry::decode(Index(0), entry).is_ok());
@@ -680,10 +695,12 @@ impl GroupReplica {
             // A proposal is never forwarded twice.
             _ => Err(Refusal::NoLeader),
         };
+
         if let Err(refusal) = checked {
             proposal.waiter.fail(Failure::Refused(refusal));
             return None;
         }
+
         for entry in &mut proposal.entries {
             EntryHeader::stamp_time(entry, self.now.wall_ms).expect("the header was checked");
         }

@@ -96,6 +96,7 @@ pub fn decode_shared(bytes: &Bytes) -> Result<Envelope> {
     if bytes[0..4] != MAGIC {
         return Err(invalid(0, format!("wrong magic bytes {:02x?}", &bytes[0..4])));
     }
+
     let mut header = Fields { bytes, at: 4 };
     let version = header.u16()?;
     if version != VERSION {
@@ -105,12 +106,14 @@ pub fn decode_shared(bytes: &Bytes) -> Result<Envelope> {
     if header.u8()? != 0 {
         return Err(invalid(7, "a reserved byte is not zero".into()));
     }
+
     let body_len = usize::try_from(header.u32()?).unwrap_or(usize::MAX);
     let found_len = bytes.len() - ENVELOPE_HEADER_LEN;
     if body_len > BODY_LEN_MAX || body_len != found_len {
         let reason = format!("header declares a body of {body_len} bytes, found {found_len}");
         return Err(invalid(8, reason));
     }
+
     let stored = header.u32()?;
     let found = checksum(bytes);
     if stored != found {
@@ -119,6 +122,7 @@ pub fn decode_shared(bytes: &Bytes) -> Result<Envelope> {
             format!("stored checksum is {stored:#010x}, computed {found:#010x}"),
         ));
     }
+
     let from = ReplicaId(header.u64()?);
     let to = ReplicaId(header.u64()?);
     let cluster = header.u64()?;
@@ -126,6 +130,7 @@ pub fn decode_shared(bytes: &Bytes) -> Result<Envelope> {
     if from.0 == 0 || to.0 == 0 {
         return Err(invalid(16, "replica id 0 is invalid".into()));
     }
+
     let mut fields = Fields { bytes, at: ENVELOPE_HEADER_LEN };
     let body = decode_body(kind, &mut fields)?;
     if fields.at != bytes.len() {
@@ -374,6 +379,7 @@ fn decode_body(kind: u8, fields: &mut Fields<'_>) -> Result<Body> {
 
 fn decode_snapshot(kind: u8, fields: &mut Fields<'_>) -> Result<SnapshotBody> {
     let id = fields.u64()?;
+
     Ok(match kind {
         SNAPSHOT_OFFER => {
             let index = fields.index()?;
@@ -386,6 +392,7 @@ fn decode_snapshot(kind: u8, fields: &mut Fields<'_>) -> Result<SnapshotBody> {
                     format!("too many files in a snapshot offer: {count}"),
                 ));
             }
+
             let mut files = Vec::new();
             for _ in 0..count {
                 let len = fields.u64()?;

@@ -46,6 +46,7 @@ pub(crate) fn validate(envelope: &Envelope, recipient: &Recipient) -> Result<()>
     if *from == recipient.id || from.0 == 0 {
         return invalid(format!("invalid sender {from}"));
     }
+
     let term = message.term;
     if term.0 > NUMBER_MAX {
         return invalid(format!("term {term} exceeds the limit"));
@@ -58,6 +59,7 @@ pub(crate) fn validate(envelope: &Envelope, recipient: &Recipient) -> Result<()>
     if numbers(&message.body).into_iter().any(|number| number > NUMBER_MAX) {
         return invalid("an index or term exceeds the limit".into());
     }
+
     let is_current = term == recipient.term;
     match &message.body {
         Body::Append { previous, previous_term, entries, .. } => {

@@ -93,6 +93,7 @@ impl Reads {
         if !self.rounds.has_waiting() && (is_leader || !self.rounds.needs_refresh(now_us)) {
             return;
         }
+
         let start = RoundStart { at_us: now_us, led_in: is_leader.then(|| consensus.term()) };
         if is_leader && canary::is_on(canary::STALE_READ_ON_DEPOSED_LEADER)
             || is_new_leader && canary::is_on(canary::READ_BEFORE_FIRST_COMMIT)
@@ -102,6 +103,7 @@ impl Reads {
             }
             return;
         }
+
         if consensus.leader().is_none() || is_new_leader {
             return;
         }
@@ -112,6 +114,7 @@ impl Reads {
                 return;
             }
         }
+
         if let Some(context) = self.rounds.start(start) {
             core.consensus.request_read_index(context);
         }

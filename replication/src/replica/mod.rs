@@ -93,6 +93,7 @@ impl Replica {
         let run_id = open::run_id(core.options.seed, state.open_count);
         let mut log_repair = LogRepair::default();
         log_repair.raft_started(&core);
+
         Ok(Self {
             identity: Identity::default(),
             set_aside,
@@ -337,6 +338,7 @@ impl Replica {
         let log = consensus.log();
         let membership = applier.membership();
         let is_leader = consensus.is_leader();
+
         let peer_status = |peer: Progress| PeerStatus {
             id: peer.id,
             role: membership.get(peer.id).map_or(MemberRole::Voter, |member| member.role),
@@ -353,6 +355,7 @@ impl Replica {
         };
         let peers =
             consensus.progress().into_iter().filter(|peer| is_leader && peer.id != self.core.id());
+
         Status {
             id: self.core.id(),
             directory: self.core.hard_state.get().directory,
@@ -400,6 +403,7 @@ impl Replica {
     fn handle_event(&mut self, event: Event, output: &mut Output) -> Result<()> {
         let is_active = self.is_active();
         let core = &mut self.core;
+
         match event {
             Event::Tick if !is_active => {
                 core.applier.tick();
@@ -445,6 +449,7 @@ impl Replica {
             // Every step checks the durable index.
             Event::LogMoved | Event::Unreachable(_) | Event::Lost(_) => {}
         }
+
         Ok(())
     }
 
@@ -596,6 +601,7 @@ impl Replica {
         if !can_lead && matches!(envelope.message.body, Body::TimeoutNow) {
             return Ok(());
         }
+
         let recipient = Recipient {
             id: core.id(),
             cluster: core.options.cluster,
@@ -612,6 +618,7 @@ impl Replica {
             }
             return Err(error);
         }
+
         let Envelope { from, message, .. } = envelope;
         match message.body {
             Body::RepairRequest { .. } => {
@@ -654,6 +661,7 @@ impl Replica {
         {
             return Ok(());
         }
+
         let term = message.term;
         match message.body {
             Body::Snapshot(body) if term == core.consensus.term() => {
@@ -681,6 +689,7 @@ impl Replica {
             }
             _ => core.consensus.receive(from, message)?,
         }
+
         Ok(())
     }
 
@@ -691,6 +700,7 @@ impl Replica {
         output: &mut Output,
     ) -> Result<()> {
         let Self { core, sender, receiver, .. } = self;
+
         match body {
             SnapshotBody::Offer { id, index, files, .. } => {
                 receiver.receive_offer(core, (from, id), index, files, output)?;
@@ -712,6 +722,7 @@ impl Replica {
                 }
             }
         }
+
         Ok(())
     }
 

@@ -151,6 +151,7 @@ fn open_hard_state(
 ) -> Result<Option<HardStateFile>> {
     let Some(mut hard) = HardStateFile::open(disk, dir)? else { return Ok(None) };
     let state = hard.get();
+
     let is_own = if options.starts_dormant {
         NodeId::hosting(state.id) == NodeId::hosting(options.id)
     } else {
@@ -167,6 +168,7 @@ fn open_hard_state(
         );
         return Err(Error::Identity { reason });
     }
+
     let is_suspect = matches!(recovery.tail, Tail::Suspect { .. });
     let mut found = match recovery.last.0 {
         0 => state.without_log(),
@@ -177,6 +179,7 @@ fn open_hard_state(
     if found != state {
         hard.save(found)?;
     }
+
     if is_suspect {
         // The tail is cut only after the status is saved. In the other order, a crash would leave a
         // log that looks complete and a normal status.

@@ -111,5 +111,6 @@ impl FullDisks {
 /// Whether the leader and its active followers are a quorum without the `excluded` ones.
 fn is_quorum_without(core: &Core, excluded: impl Fn(&Progress) -> bool) -> bool {
     let counts = |peer: &Progress| peer.id == core.id() || peer.is_active && !excluded(peer);
-    core.consensus.is_quorum(core.consensus.progress().into_iter().filter(counts).map(|it| it.id))
+    core.consensus
+        .is_quorum(core.consensus.progress().into_iter().filter(counts).map(|peer| peer.id))
 }

@@ -237,18 +237,22 @@ impl Receiver {
         if core.consensus.leader() != Some(from) || core.consensus.is_leader() {
             return Ok(());
         }
+
         let repairs_state = core.applier.is_corrupt() && index >= core.applier.applied();
         if index <= core.consensus.committed() && !repairs_state {
             core.send(from, SnapshotBody::Done { id, installed: true }, output);
             return Ok(());
         }
-        if let Some(incoming) = self.current.as_ref().filter(|it| (it.from, it.id) == (from, id)) {
+        if let Some(incoming) =
+            self.current.as_ref().filter(|incoming| (incoming.from, incoming.id) == (from, id))
+        {
             if incoming.staging.is_complete() {
                 // Verification can take longer than the leader waits for a silent peer.
                 core.send(from, SnapshotBody::Fetch { id, file: 0, offset: 0, len: 0 }, output);
             }
             return Ok(());
         }
+
         validate_files(&files)?;
         let started =
             self.start(core, (from, id), index, files).and_then(|()| self.proceed(core, output));
@@ -308,7 +312,9 @@ impl Receiver {
 
     /// Handles the leader's notice that it has dropped the checkpoint.
     pub(crate) fn receive_gone(&mut self, from: ReplicaId, id: u64) {
-        let needs_it = |it: &Incoming| (it.from, it.id) == (from, id) && !it.staging.is_complete();
+        let needs_it = |incoming: &Incoming| {
+            (incoming.from, incoming.id) == (from, id) && !incoming.staging.is_complete()
+        };
         if self.current.as_ref().is_some_and(needs_it) {
             self.abandon();
         }
@@ -368,6 +374,7 @@ impl Receiver {
             // Raft ignored the snapshot, because the log had caught up in the meantime.
             return self.clear().map(|()| None);
         }
+
         let reason = match core.db().continue_install(install, &mut self.verified) {
             Ok(InstallProgress::Part) => {
                 incoming.idle_ticks = 0;
@@ -395,6 +402,7 @@ impl Receiver {
             // This need not stop the replica. A failing disk will also fail another operation.
             Err(error) => error.to_string(),
         };
+
         self.reject(core, &reason, output).map(|()| None)
     }
 

@@ -379,6 +379,7 @@ impl Sender {
                 let Some(ChunkRequest { file, offset, len }) = transfer.queue.pop_front() else {
                     return true;
                 };
+
                 let id = transfer.id;
                 let at = usize::try_from(file).unwrap_or(usize::MAX);
                 let wanted = usize::try_from(len.min(CHUNK_LEN_MAX)).expect("a chunk is small");

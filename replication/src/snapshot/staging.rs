@@ -98,6 +98,7 @@ impl Staging {
         disk.create_dir_all(dir)?;
         let noted = read_progress(&*disk, dir);
         let names = disk.list(dir)?;
+
         let offered: BTreeSet<&str> =
             offers.iter().skip(1).map(|offer| offer.name.as_str()).collect();
         let is_wanted =
@@ -106,12 +107,14 @@ impl Staging {
         for name in names.iter().filter(|name| *name != PROGRESS_FILE && !wanted.contains(name)) {
             disk.remove(&dir.join(name))?;
         }
+
         let mut files = Vec::with_capacity(offers.len());
         for offer in offers {
             let path = dir.join(&offer.name);
             let part = dir.join(format!("{}{PART_SUFFIX}", offer.name));
             let mut staged = Staged::new(offer);
             let name = &staged.offer.name;
+
             if wanted.contains(name) {
                 staged.is_complete = disk.open(&path, OpenMode::Read)?.len()? == staged.offer.len;
                 if !staged.is_complete {
@@ -134,11 +137,13 @@ impl Staging {
                     Err(error) => return Err(error),
                 }
             }
+
             if staged.is_complete {
                 staged.here = staged.offer.len;
             }
             files.push(staged);
         }
+
         let progress = begin_progress(&*disk, dir, &files)?;
         let reused = files.iter().map(|file| file.here).sum();
         let dir = dir.to_path_buf();
@@ -237,10 +242,12 @@ impl Staging {
                 file.part.insert(self.disk.open(&part_path, mode)?)
             }
         };
+
         part.write_at(bytes, file.here)?;
         file.checksum.update(bytes);
         file.here += to_u64(bytes.len());
         assert!(file.here <= file.offer.len, "no more is written than was offered");
+
         if file.here < file.offer.len {
             if file.here - file.noted >= self.note_every {
                 part.sync()?;
@@ -248,10 +255,12 @@ impl Staging {
             }
             return Ok(Wrote::Part);
         }
+
         if file.checksum.clone().finalize() != file.offer.checksum {
             self.discard(at)?;
             return Ok(Wrote::Mismatch);
         }
+
         if !canary::is_on(canary::SNAPSHOT_NOT_SYNCED) {
             part.sync()?;
         }

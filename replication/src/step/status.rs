@@ -89,7 +89,8 @@ impl Status {
     /// whose state is intact. Witnesses are excluded, and voters with disk space are preferred.
     pub fn successor(&self) -> Option<&PeerStatus> {
         // The peers include members that are being removed.
-        let stays = |id| self.membership.get(id).is_some_and(|it| it.role == MemberRole::Voter);
+        let stays =
+            |id| self.membership.get(id).is_some_and(|member| member.role == MemberRole::Voter);
         let may_lead = |peer: &&PeerStatus| peer.is_active && !peer.is_corrupt && stays(peer.id);
         self.peers.iter().filter(may_lead).max_by_key(|peer| (!peer.is_disk_full, peer.matched))
     }

@@ -126,6 +126,7 @@ fn encode(state: &HardState, sequence: u64) -> Vec<u8> {
     let mut bytes = vec![0; usize::try_from(SLOT_LEN).expect("a page")];
     bytes[0..4].copy_from_slice(&MAGIC);
     bytes[4..6].copy_from_slice(&VERSION.to_le_bytes());
+
     bytes[6] = match state.recovery_status {
         RecoveryStatus::Normal => 0,
         RecoveryStatus::RecoveringTail => 1,
@@ -134,6 +135,7 @@ fn encode(state: &HardState, sequence: u64) -> Vec<u8> {
     bytes[7] = flag(state.has_lost_log, HAS_LOST_LOG)
         | flag(state.is_dormant, IS_DORMANT)
         | flag(state.must_seed, MUST_SEED);
+
     let words = [
         sequence,
         state.cluster,
@@ -149,6 +151,7 @@ fn encode(state: &HardState, sequence: u64) -> Vec<u8> {
     for (place, word) in bytes[8..CHECKSUM_AT].as_chunks_mut::<8>().0.iter_mut().zip(words) {
         *place = word.to_le_bytes();
     }
+
     let checksum = crc32fast::hash(&bytes[..CHECKSUM_AT]);
     bytes[CHECKSUM_AT..LEN].copy_from_slice(&checksum.to_le_bytes());
     bytes
@@ -164,6 +167,7 @@ fn decode(bytes: &[u8]) -> std::result::Result<(HardState, u64), String> {
         word.copy_from_slice(&bytes[at..at + 8]);
         u64::from_le_bytes(word)
     };
+
     let version = u16::from_le_bytes([bytes[4], bytes[5]]);
     if bytes[0..4] == MAGIC && version != VERSION {
         return Err(format!("{UNSUPPORTED} {version}, expected {VERSION}"));
@@ -172,6 +176,7 @@ fn decode(bytes: &[u8]) -> std::result::Result<(HardState, u64), String> {
     if bytes[0..4] != MAGIC || bytes[CHECKSUM_AT..] != checksum.to_le_bytes() {
         return Err("wrong magic bytes or checksum".into());
     }
+
     let recovery_status = match bytes[6] {
         0 => RecoveryStatus::Normal,
         1 => RecoveryStatus::RecoveringTail,

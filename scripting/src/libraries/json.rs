@@ -219,10 +219,14 @@ impl Encoder<'_> {
         }
 
         let (count, Some(len @ 1..)) = measure(table, self.run)? else { return Ok(None) };
-        match sparse_ratio > 0 && len > sparse_safe && len > count.saturating_mul(sparse_ratio) {
-            false => Ok(Some(len)),
-            true if self.settings.converts_sparse => Ok(None),
-            true => Err(Error::runtime("Cannot serialise table: excessively sparse array")),
+        let is_sparse =
+            sparse_ratio > 0 && len > sparse_safe && len > count.saturating_mul(sparse_ratio);
+        if !is_sparse {
+            Ok(Some(len))
+        } else if self.settings.converts_sparse {
+            Ok(None)
+        } else {
+            Err(Error::runtime("Cannot serialise table: excessively sparse array"))
         }
     }
 

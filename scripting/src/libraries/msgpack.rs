@@ -38,7 +38,8 @@ pub(super) fn load(lua: &Lua, run: Rc<Run>) -> Result<Table> {
 /// followed by at most `limit` values.
 fn unpack_limit(lua: &Lua, arguments: Table) -> Result<Table> {
     let bytes = arguments.raw_get::<LuaString>(1)?.as_bytes();
-    let (limit, offset): (usize, Option<usize>) = (arguments.raw_get(2)?, arguments.raw_get(3)?);
+    let limit: usize = arguments.raw_get(2)?;
+    let offset: Option<usize> = arguments.raw_get(3)?;
     let input = bytes.get(offset.unwrap_or(0)..);
     let mut input = input.ok_or(Error::runtime("Start offset greater than input length."))?;
     let mut results = Results::new(lua)?;
@@ -103,11 +104,13 @@ fn truncated<E>(_: E) -> Error {
 /// the input announces cannot be trusted.
 fn unpack(lua: &Lua, input: &mut &[u8], depth: usize) -> Result<Value> {
     use Marker::*;
+
     check_depth(depth)?;
     let string = |input: &mut &[u8], len: u32| {
         let bytes = input.split_off(..len as usize).ok_or(()).map_err(truncated)?;
         lua.create_string(bytes).map(Value::String)
     };
+
     match decode::read_marker(&mut &input[..]).map_err(truncated)? {
         Null => decode::read_nil(input).map(|()| Value::Nil).map_err(truncated),
         True | False => decode::read_bool(input).map(Value::Boolean).map_err(truncated),

@@ -161,6 +161,7 @@ impl<'a> Matcher<'a> {
         if depth > DEPTH_MAX {
             return Err(Error::runtime("pattern too complex"));
         }
+
         loop {
             self.count_steps(1)?;
             let next = match self.pattern[item..] {
@@ -253,6 +254,7 @@ impl<'a> Matcher<'a> {
     /// subject and in the pattern.
     fn match_escape(&mut self, at: usize, item: usize) -> Result<Option<(usize, usize)>> {
         let rest = &self.subject[at..];
+
         match self.pattern[item + 1..] {
             [b'b', open, close, ..] => {
                 if rest.first() != Some(&open) {

@@ -46,10 +46,12 @@ pub(super) fn load(lua: &Lua) -> Result<Table> {
 fn parse(format: &LuaString) -> Result<Vec<Field>> {
     /// Bounds the memory of the parsed format, which is outside Lua's limit.
     const FORMAT_LEN_MAX: usize = 64 << 10;
+
     let bytes = format.as_bytes();
     if bytes.len() > FORMAT_LEN_MAX {
         return Err(Error::runtime("format too long"));
     }
+
     let mut rest = &bytes[..];
     let mut fields = Vec::new();
     let mut is_big_endian = false;
@@ -80,6 +82,7 @@ fn parse(format: &LuaString) -> Result<Vec<Field>> {
             b'c' => (Kind::Bytes, take_count(&mut rest, 1)?),
             _ => return Err(Error::runtime(format!("invalid format option '{}'", option as char))),
         };
+
         let alignment = if kind == Kind::Bytes { 1 } else { size.clamp(1, alignment_max) };
         fields.push(Field { kind, size, alignment, is_big_endian });
     }
@@ -137,6 +140,7 @@ fn unpack(lua: &Lua, arguments: Table) -> Result<Table> {
     let data = arguments.raw_get::<LuaString>(2)?.as_bytes();
     let start = arguments.raw_get::<Option<usize>>(3)?.unwrap_or(1);
     let mut offset = start.checked_sub(1).ok_or(Error::runtime("offset must be 1 or greater"))?;
+
     let mut results = Results::new(lua)?;
     for field in parse(&arguments.raw_get(1)?)? {
         offset = offset.checked_next_multiple_of(field.alignment).ok_or_else(too_short)?;
@@ -155,6 +159,7 @@ fn unpack(lua: &Lua, arguments: Table) -> Result<Table> {
         };
         let bytes = rest.get(..len).ok_or_else(too_short)?;
         offset += len + usize::from(field.kind == Kind::Terminated);
+
         match field.kind {
             Kind::Padding => {}
             Kind::Bytes | Kind::Terminated => {
@@ -163,6 +168,7 @@ fn unpack(lua: &Lua, arguments: Table) -> Result<Table> {
             _ => results.push(Value::Number(unpack_number(field, bytes)))?,
         }
     }
+
     results.push(Value::Number((offset + 1) as f64))?;
     results.finish()
 }

@@ -104,11 +104,13 @@ fn run_tasks(
 ) -> Result<(), String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
+
     let placed = groups.iter().map(|&group| Ok((group, place(backups, group, url)?)));
     let placed = placed.collect::<Result<Vec<_>, String>>()?;
     if placed.is_empty() {
         return Err("this node knows no data yet; wait until the cluster has been formed".into());
     }
+
     let mut may_finish = false;
     while !backups.core.shutdown.is_asked() {
         let mut states = Vec::new();
@@ -119,15 +121,18 @@ fn run_tasks(
                 Some((node, peer)) => {
                     let sent = node.request(peer, service::BACKUP, Message::Poll(request).encode());
                     let reply =
-                        runtime.block_on(sent).map_err(|it| format!("node {peer}: {it}"))?;
-                    serde_json::from_slice(&reply).map_err(|it| format!("node {peer}: {it}"))?
+                        runtime.block_on(sent).map_err(|error| format!("node {peer}: {error}"))?;
+                    serde_json::from_slice(&reply)
+                        .map_err(|error| format!("node {peer}: {error}"))?
                 }
             };
             states.push(state);
         }
+
         if let Some(error) = states.iter().find_map(|state| state.error.clone()) {
             return Err(error);
         }
+
         may_finish = states.iter().all(|state| state.backup.is_some());
         let is_finished = states.iter().all(|state| state.is_finished);
         backups.jobs.update(job, |job| job.groups = states);
@@ -148,7 +153,10 @@ fn place(backups: &Backups, group: GroupId, url: &str) -> Result<Option<NodeId>,
     let first = *candidates.first().ok_or(format!("all nodes of group {group} are down"))?;
     let is_scheduled = configured_url(backups).as_deref() == Some(url);
     let reporters = lock(&backups.reporters);
-    let first = reporters.get(&group).and_then(|it| it.latest_among(&candidates)).unwrap_or(first);
+    let first = reporters
+        .get(&group)
+        .and_then(|reporters| reporters.latest_among(&candidates))
+        .unwrap_or(first);
     let is_own = first == node.id() || !is_scheduled && candidates.contains(&node.id());
     Ok((!is_own).then_some(first))
 }

@@ -59,9 +59,9 @@ pub fn status(backups: &Backups) -> Option<Status> {
     let all: Vec<Status> =
         groups.iter().map(|id| known.get(id).cloned().unwrap_or_default()).collect();
     Some(Status {
-        last_backup_ms: all.iter().map(|it| it.last_backup_ms).min().unwrap_or(0),
-        last_archive_ms: all.iter().map(|it| it.last_archive_ms).min().unwrap_or(0),
-        error: all.into_iter().find_map(|it| it.error),
+        last_backup_ms: all.iter().map(|status| status.last_backup_ms).min().unwrap_or(0),
+        last_archive_ms: all.iter().map(|status| status.last_archive_ms).min().unwrap_or(0),
+        error: all.into_iter().find_map(|status| status.error),
         awaits_first_backup: groups
             .iter()
             .filter_map(|id| known.get(id))
@@ -105,15 +105,15 @@ fn candidates(node: &Node, group: GroupId) -> Vec<NodeId> {
     let map = node.map();
     let liveness = node.liveness();
     let plan = map.as_ref().and_then(|map| map.groups.get(&group));
-    let copies = plan.iter().flat_map(|plan| &plan.replicas).filter(|it| !it.is_witness);
+    let copies = plan.iter().flat_map(|plan| &plan.replicas).filter(|copy| !copy.is_witness);
 
     // A node that has lost its disk keeps its place in the plan, but gets a new generation. It can
     // archive nothing until it is rebuilt, and its log then cannot continue the archive.
     let mut copies: Vec<_> = copies.collect();
-    copies.sort_by_key(|it| it.replica.generation());
+    copies.sort_by_key(|copy| copy.replica.generation());
     copies
         .into_iter()
-        .map(|it| it.node())
+        .map(|copy| copy.node())
         .filter(|id| liveness.health(*id) != Health::Down)
         .collect()
 }
@@ -220,7 +220,7 @@ fn have_others_caught_up(backups: &Backups, archiver: &Archiver) -> bool {
     let groups = groups(backups);
     let known = lock(&backups.groups);
     let mut others = groups.iter().filter(|group| **group != archiver.archive().group());
-    others.all(|group| known.get(group).is_some_and(|it| it.last_archive_ms >= backup_ms))
+    others.all(|group| known.get(group).is_some_and(|status| status.last_archive_ms >= backup_ms))
 }
 
 /// Tells this node and all others how far a group is backed up.

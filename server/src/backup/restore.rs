@@ -51,11 +51,13 @@ pub fn run(
         // This is an embedded store, or restoring the first group explains what is wrong.
         None => archives.iter().take(1).collect(),
     };
+
     let restore = Restore::begin(Arc::new(RealDisk::open(dir, None)?), dir)?;
     let (groups, states) = restore_groups(&restore, &wanted, layout.as_ref(), point, progress)?;
     let Some(mut settled) = layout.clone() else {
         return restore.finish(None).map(|()| Outcome { groups, layout: None });
     };
+
     let result = settle(&mut settled, &owners(&states));
     if result.is_err() && *point == Point::Latest {
         drop(restore);
@@ -69,6 +71,7 @@ pub fn run(
              moving; restore a slightly earlier time with --at"
         ))
     })?;
+
     for (group, database) in settled.groups().filter(|(_, database)| database.is_sharded) {
         let time_ms = groups.iter().map(|group| group.time_ms).max().unwrap_or(0);
         let step = Step::Restart(database.groups[&group.0].clone());
@@ -82,6 +85,7 @@ pub fn run(
         let options = DbOptions { group, ..DbOptions::default() };
         restore.append(options, machine(group, true).0, &entry)?;
     }
+
     restore.finish(Some(&settled.encode()))?;
     Ok(Outcome { groups, layout: Some(settled) })
 }
@@ -160,7 +164,8 @@ fn restore_groups(
     let (mut groups, mut states) = Attempt::default();
     for archive in archives {
         let group = archive.group();
-        let mut sharded = layout.into_iter().flat_map(Layout::groups).filter(|it| it.1.is_sharded);
+        let mut sharded =
+            layout.into_iter().flat_map(Layout::groups).filter(|(_, database)| database.is_sharded);
         let (machine, shared) = machine(group, sharded.any(|(id, _)| id == group));
         let machine = |backup: &Backup| match backup.program() {
             EMBEDDED => Ok(None),

@@ -116,6 +116,7 @@ fn start(backups: &Arc<Backups>, store: &Arc<Store>, url: &str) -> Worker {
     let progress = Arc::<Progress>::default();
     let archiver = Arc::<SharedArchiver>::default();
     let started = Instant::now();
+
     let schedule = Schedule {
         backups: backups.clone(),
         group: store.id(),
@@ -129,6 +130,7 @@ fn start(backups: &Arc<Backups>, store: &Arc<Store>, url: &str) -> Worker {
     let thread = std::thread::Builder::new().name("backup".into());
     // If no thread can be started, the next review tries again.
     let thread = thread.spawn(move || schedule.run(&stopped)).ok();
+
     let url = url.into();
     let store = Arc::downgrade(store);
     Worker {
@@ -166,7 +168,7 @@ fn check_stalled(backups: &Backups, group: GroupId, worker: &mut Worker) {
 }
 
 fn check_overdue(backups: &Backups, group: GroupId, worker: &mut Worker) {
-    let last_ms = lock(&backups.groups).get(&group).map_or(0, |it| it.last_backup_ms);
+    let last_ms = lock(&backups.groups).get(&group).map_or(0, |status| status.last_backup_ms);
     let age = match last_ms {
         0 => worker.started.elapsed(),
         _ => worker.newest.age(last_ms, clock::now_ms()).unwrap_or_default(),
@@ -210,7 +212,7 @@ impl Schedule {
             }
         }
         if let Some(archiver) =
-            lock(&self.shared.archiver).as_mut().filter(|it| it.times_ms().is_some())
+            lock(&self.shared.archiver).as_mut().filter(|archiver| archiver.times_ms().is_some())
             && let Err(error) = archiver.archive_log()
         {
             tracing::warn!(group = self.group.0, %error, "the last log entries were not archived");

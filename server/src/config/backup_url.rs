@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 /// Returns the scheme, including `://`, if `word` is a URL that may contain credentials.
 fn scheme_before_credentials(word: &[u8]) -> Option<&[u8]> {
-    let (scheme, rest) = word.split_at(word.windows(3).position(|it| it == b"://")? + 3);
+    let (scheme, rest) = word.split_at(word.windows(3).position(|window| window == b"://")? + 3);
 
     // A secret key can contain a slash, which leaves only the colon in the place of the bucket.
     let bucket = rest.split(|byte| *byte == b'/').next()?;

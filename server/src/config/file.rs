@@ -69,6 +69,7 @@ fn parse_toml(path: &Path, text: &str) -> Result<Vec<Assignment>> {
     let table = DeTable::parse(text).map_err(|error| {
         malformed(error.span().map_or(0, |span| span.start), error.message().to_owned())
     })?;
+
     let mut assignments = Vec::new();
     for (name, value) in table.get_ref() {
         let at = name.span().start;
@@ -87,6 +88,7 @@ fn parse_toml(path: &Path, text: &str) -> Result<Vec<Assignment>> {
             DeValue::Array(items) => items.iter().map(text_of).collect::<Result<Vec<_>>>()?,
             _ => vec![text_of(value)?],
         };
+
         let name = name.get_ref().replace('_', "-");
         let line = line_of(text, at);
         // TOML cannot repeat a key, so each item of these arrays is its own assignment.
@@ -99,6 +101,7 @@ fn parse_toml(path: &Path, text: &str) -> Result<Vec<Assignment>> {
             line,
         }));
     }
+
     assignments.sort_by_key(|assignment| assignment.line);
     Ok(assignments)
 }

@@ -307,10 +307,12 @@ impl Config {
             expected,
             origin: origin.clone(),
         };
+
         let value = setting.kind.normalize(value).map_err(invalid)?;
         if setting.effect == Effect::Unsupported && !value.eq_ignore_ascii_case(setting.default) {
             return Err(invalid(format!("not supported. {}", setting.help)));
         }
+
         match (setting.name, value.as_str()) {
             ("include" | "listen" | "user" | "rename-command", "") => return Ok(()),
             // An unset shell variable must not turn a node of a cluster into a standalone server.
@@ -357,6 +359,7 @@ impl Config {
             ("appendfsync", "always") => self.set("durability", "disk", origin.clone())?,
             _ => {}
         }
+
         self.store(setting, value, origin);
         Ok(())
     }
@@ -557,7 +560,8 @@ impl Config {
 /// none of them. As in Redis, an empty value stands for the default.
 fn offered_tls_versions(text: &str) -> Option<String> {
     const VERSIONS: [&str; 4] = ["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"];
-    let known = |word: &str| VERSIONS.into_iter().find(|it| it.eq_ignore_ascii_case(word));
+    let known =
+        |word: &str| VERSIONS.into_iter().find(|version| version.eq_ignore_ascii_case(word));
     let named: Vec<_> = text.split_whitespace().map(known).collect::<Option<_>>()?;
 
     let mut offered = VERSIONS[2..].to_vec();

@@ -40,8 +40,10 @@ pub(super) fn admit(
     if state.is_sentinel && !crate::sentinel::COMMANDS_OF_THE_PORT.contains(&command.name) {
         return Err(CommandError::other("ERR this is the Sentinel port; use the client port"));
     }
+
     command.check_shape(args)?;
     let Handler::Write { check, .. } = command.handler else { return Ok(()) };
+
     // A write batch has a size limit. A key may be written twice, once for its expiry.
     let mut len = 0;
     let mut len_max = 0;
@@ -56,6 +58,7 @@ pub(super) fn admit(
     if len > BATCH_LEN_MAX {
         return Err(CommandError::CommandTooLarge);
     }
+
     // In a transaction, invalid arguments are an error of the command and do not abort the others.
     let is_queued = state.session.in_transaction()
         || state.proxy.as_ref().is_some_and(|proxy| proxy.in_transaction());

@@ -173,12 +173,14 @@ impl EventLoop {
             let _entered = runtime.enter();
             completion_fd.map(watch).transpose()?
         };
+
         let connections = RefCell::new(HashMap::new());
         let event_loop = Rc::new(EventLoop { server, inbox, connections, completion_fd });
         let busy = event_loop.clone();
         let tasks = LocalSet::new();
         let mut serving = std::pin::pin!(tasks.run_until(event_loop.serve()));
         let mut turns = 0_u32;
+
         // A thread that is always busy never parks, so it must also flush between turns.
         runtime.block_on(std::future::poll_fn(|context| {
             turns = turns.wrapping_add(1);
@@ -267,6 +269,7 @@ impl EventLoop {
         let task = Task { slot: slot.clone(), client: client.clone(), abort: None };
         self.connections.borrow_mut().insert(client.id, task);
         let registration = Registration { event_loop: self.clone(), id: client.id };
+
         let server = self.server.clone();
         let mailbox = self.inbox.mailbox.clone();
         let handle = tokio::task::spawn_local({
@@ -287,6 +290,7 @@ impl EventLoop {
                 }
             }
         });
+
         client.set_abort(handle.abort_handle());
         if let Some(task) = self.connections.borrow_mut().get_mut(&client.id) {
             task.abort = Some(handle.abort_handle());

@@ -117,10 +117,12 @@ impl Connection {
         let mut deadline = Instant::now() + stalled;
         let mut share = self.server.client_memory.share();
         let mut progress = (0, Instant::now());
+
         while sent < self.output.len() || self.stream.needs_flush() {
             if sent >= progress.0 + PROGRESS_LEN {
                 progress = (sent, Instant::now());
             }
+
             let queued = self.state.session.queued_len().unwrap_or(0);
             self.client.unsent_len.store(self.output.len() - sent + queued, Ordering::Relaxed);
             if !self.client.no_evict.load(Ordering::Relaxed) {
@@ -135,6 +137,7 @@ impl Connection {
                 evict_subscriber(&self.server, &self.client);
                 return Err(ErrorKind::OutOfMemory.into());
             }
+
             let reads = !has_ended && self.input.pending_len() < UNREAD_LEN_MAX;
             if moved >= READ_LEN {
                 (moved, deadline) = (0, Instant::now() + stalled);

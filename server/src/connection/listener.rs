@@ -222,6 +222,7 @@ pub async fn accept(
 ) -> io::Result<()> {
     let acceptor = Acceptor::new(listener)?;
     let mut threads = threads.iter().cycle();
+
     loop {
         let accepted = tokio::select! {
             accepted = acceptor.accept(&core) => accepted,
@@ -235,6 +236,7 @@ pub async fn accept(
                 continue;
             }
         };
+
         let clients_max = clients_at_most(core.config().maxclients);
         let is_known = !core.needs_password() && !matches!(socket, Accepted::Tcp(_, Some(_)));
         match core.clients.admit(remote, local, clients_max, is_known) {

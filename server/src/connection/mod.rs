@@ -189,6 +189,7 @@ impl Connection {
         client.is_tls.store(stream.is_tls(), Ordering::Relaxed);
         state.proxy = is_on(server.config().forward_port).then(Box::default);
         state.is_sentinel = is_on(server.config().sentinel_port);
+
         let in_flight = server.in_flight.clone();
         let permits = server.permits();
         Self {
@@ -230,10 +231,12 @@ impl Connection {
                 }
                 self.slot.idle.set(false);
             }
+
             self.gate.begin_round(clock::steady_us(), self.input.is_full());
             let stays_open = self.execute_requests().await;
             yield_to_others().await;
             let pause = self.gate.end_round(clock::steady_us(), || self.stream.unread_len());
+
             if self.send().await.is_err() {
                 return;
             }
@@ -243,11 +246,13 @@ impl Connection {
             if self.server.shutdown.is_asked() {
                 break;
             }
+
             self.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
             if let Some(pause) = pause {
                 tokio::time::sleep(pause).await;
             }
         }
+
         Box::pin(self.leave()).await;
     }
 
@@ -427,6 +432,7 @@ impl Connection {
                 users::change_users(self, opcode, &arguments).await
             }
         }
+
         true
     }
 
@@ -564,11 +570,15 @@ impl Connection {
     fn admit(&mut self) -> Result<CommandId, Step> {
         let args = self.input.args();
         let Some(id) = CommandId::for_client(args.at(0)) else {
-            return Err(match () {
-                () if admission::is_http(args) && self.is_collecting() => Step::CommitFirst,
-                () if admission::is_http(args) => Step::Next { next: Next::Close, is_muted: true },
-                () if !self.state.login.is_authenticated() => self.refuse(admission::NO_AUTH),
-                () => self.refuse(&admission::unknown_command(args)),
+            let is_http = admission::is_http(args);
+            return Err(if is_http && self.is_collecting() {
+                Step::CommitFirst
+            } else if is_http {
+                Step::Next { next: Next::Close, is_muted: true }
+            } else if !self.state.login.is_authenticated() {
+                self.refuse(admission::NO_AUTH)
+            } else {
+                self.refuse(&admission::unknown_command(args))
             });
         };
         let command = id.command();
@@ -650,7 +660,8 @@ impl Connection {
     fn throttle(&mut self, id: CommandId) -> Option<Step> {
         let len = self.input.args().from(0).map(<[u8]>::len).sum();
         let user = self.state.login.user().map_or("", |user| user.name());
-        let named_database = Some(self.state.route.database()).filter(|it| *it != DEFAULT_DATABASE);
+        let named_database =
+            Some(self.state.route.database()).filter(|name| *name != DEFAULT_DATABASE);
         let account = Account { user, named_database, database: self.state.database };
         match self.gate.check(account, len, clock::steady_us()) {
             Verdict::Admit => None,
@@ -853,7 +864,7 @@ impl Connection {
         (before, started): (usize, Instant),
         lookups: Lookups,
     ) -> Option<T> {
-        let done = done.map_err(|it| session::into_error(&self.server, it));
+        let done = done.map_err(|failure| session::into_error(&self.server, failure));
         let elapsed = started.elapsed();
         let args = self.input.args();
         let error = done.as_ref().err();

@@ -72,10 +72,12 @@ impl Connection {
         };
         if is_wide && !in_transaction && complete.is_ok() {
             let everywhere = Next::Everywhere(OwnedArgs::new(args.from(0)));
-            return Some(match () {
-                () if is_collecting => Step::CommitFirst,
-                () if self.server.is_paused(command.is_write()) => Step::Paused,
-                () => self.defer(id, everywhere),
+            return Some(if is_collecting {
+                Step::CommitFirst
+            } else if self.server.is_paused(command.is_write()) {
+                Step::Paused
+            } else {
+                self.defer(id, everywhere)
             });
         }
         let found = complete.and_then(|()| self.target(command, args)).and_then(|target| {
@@ -137,6 +139,7 @@ impl Connection {
                 Target::Current
             });
         }
+
         if command.has(Trait::UnshardedOnly) {
             let name = command.name.to_uppercase();
             return Err(Miss::permanent(format!("ERR {name} is not allowed in cluster mode")));
@@ -153,16 +156,20 @@ impl Connection {
                 "ERR this node leads several groups, which one transaction cannot span",
             ));
         }
+
         let (slot, writes) = if command.has(Trait::Commits) {
             (session.slot()?, session.commits_writes(command))
         } else {
             (slot_of_command(command, args)?, command.may_write())
         };
-        let need = match () {
-            () if writes => Need::Write,
-            () if self.state.reads_stale || command.has(Trait::Subscribes) => Need::Replica,
-            () => Need::Leader,
+        let need = if writes {
+            Need::Write
+        } else if self.state.reads_stale || command.has(Trait::Subscribes) {
+            Need::Replica
+        } else {
+            Need::Leader
         };
+
         let has_data = || writes || !self.server.serving(route.database()).is_empty();
         Ok(match slot {
             Some(slot) => Target::Slot(slot, need),

@@ -115,7 +115,8 @@ pub(crate) struct Denial {
 impl Users {
     /// Creates the users of a server without local settings.
     pub fn new(machine: Option<Arc<Shared>>) -> Self {
-        let version = machine.as_ref().map(|it| it.users.version().clone()).unwrap_or_default();
+        let version =
+            machine.as_ref().map(|shared| shared.users.version().clone()).unwrap_or_default();
         // Version 0 is reserved for a connection that has not looked up its user yet.
         version.fetch_add(1, Ordering::Release);
         let local = Mutex::new(Local { machine, ..Local::default() });
@@ -210,7 +211,7 @@ impl Users {
         strandline_redis::commands::table::rename(config.new_names());
         self.change_local(|local| {
             local.password_rule =
-                password.map(|it| format!("#{}", acl::hash_password(it.as_bytes())));
+                password.map(|password| format!("#{}", acl::hash_password(password.as_bytes())));
             local.log_len_max = config.acllog_max_len;
         });
     }
@@ -303,7 +304,7 @@ impl Users {
             return true;
         }
         let is_kept = |new: &[String]| {
-            old.passwords().is_some_and(|old| old.iter().all(|it| new.contains(it)))
+            old.passwords().is_some_and(|old| old.iter().all(|hash| new.contains(hash)))
         };
         new.is_enabled() && new.passwords().is_none_or(is_kept)
     }
@@ -331,7 +332,8 @@ impl Users {
 
     pub(crate) fn record(&self, reason: &'static str, object: &[u8], user: &[u8], client: &Client) {
         let [object, user] = [object, user].map(|bytes| &bytes[..bytes.len().min(LOGGED_LEN_MAX)]);
-        let (len_max, client) = (self.local().log_len_max, client.line(None));
+        let len_max = self.local().log_len_max;
+        let client = client.line(None);
         let mut log = self.log();
         let same = |old: &Denial| (old.reason, &*old.object, &*old.user) == (reason, object, user);
         let earlier = log.iter().position(same).and_then(|index| log.remove(index));

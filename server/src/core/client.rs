@@ -122,11 +122,12 @@ impl Client {
             (activity.queued.is_some(), 'x'),
             (activity.waiter.is_some(), 'b'),
             (activity.tracking.is_some(), 't'),
-            (activity.tracking.is_some_and(|it| it.is_broken), 'R'),
-            (activity.tracking.is_some_and(|it| it.is_broadcast), 'B'),
+            (activity.tracking.is_some_and(|tracking| tracking.is_broken), 'R'),
+            (activity.tracking.is_some_and(|tracking| tracking.is_broadcast), 'B'),
             (self.no_evict.load(Ordering::Relaxed), 'e'),
         ];
-        let flags: String = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, it)| it).collect();
+        let flags: String =
+            flags.iter().filter(|(is_set, _)| *is_set).map(|(_, letter)| letter).collect();
         if flags.is_empty() { "N".into() } else { flags }
     }
 
@@ -160,6 +161,7 @@ impl Client {
             command = format!("{command}|{}", String::from_utf8_lossy(args.at(1)).to_lowercase());
             query_len = request_len(args);
         }
+
         let user = identity.user_name();
         let activity = self.activity();
         let [channels, patterns, shards] = activity.subscriptions;
@@ -167,6 +169,7 @@ impl Client {
         let unsent = self.unsent_len.load(Ordering::Relaxed);
         let redirect = redirection(activity.tracking);
         let seconds = |since_ms: u64| now_ms.saturating_sub(since_ms) / 1000;
+
         format!(
             "id={} addr={} laddr={} fd=0 name={} age={} idle={} flags={} db={} sub={channels} \
              psub={patterns} ssub={shards} multi={queued} \
@@ -220,6 +223,7 @@ impl Clients {
             let evicted_id = by_id.values().find(is_unauthenticated)?.id;
             by_id.remove(&evicted_id)?.kill();
         }
+
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let now_ms = clock::now_ms();
         let client = Arc::new(Client {
@@ -240,6 +244,7 @@ impl Clients {
             abort: Mutex::default(),
             is_known: AtomicBool::new(is_known),
         });
+
         by_id.insert(id, client.clone());
         Some(client)
     }

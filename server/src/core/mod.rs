@@ -174,6 +174,7 @@ impl Core {
         let digits: String = (0..3).map(|_| format!("{:016x}", randomness.draw())).collect();
         let permits = (config.bytes_of(config.in_flight_bytes_max) / PERMIT_LEN)
             .clamp(1, Semaphore::MAX_PERMITS);
+
         let core = Self {
             broker: redis.as_ref().map(|redis| redis.broker.clone()).unwrap_or_default(),
             brokers: Mutex::default(),
@@ -200,6 +201,7 @@ impl Core {
             run_id: digits[..40].to_owned(),
             addresses: Mutex::default(),
         };
+
         core.peers.watch(&core.broker);
         core.take_effect(&core.config());
         core
@@ -227,21 +229,25 @@ impl Core {
         let mut stores = self.stores();
         stores.retain(|store| store.database() == database);
         let routing = self.routing();
-        let Some(slots) = routing.database(database).filter(|it| it.is_sharded).map(|it| &it.slots)
+        let Some(slots) =
+            routing.database(database).filter(|entry| entry.is_sharded).map(|entry| &entry.slots)
         else {
             stores.retain(|store| database == DEFAULT_DATABASE || store.has_data());
             return stores;
         };
         let (mut led, mut others): (Vec<_>, Vec<_>) =
-            stores.into_iter().partition(|it| it.is_leader());
+            stores.into_iter().partition(|store| store.is_leader());
         let has_slots = |store: &Arc<Store>| {
-            let holds = store.redis().slots.ownership().is_some_and(|it| !it.held().is_empty());
+            let holds =
+                store.redis().slots.ownership().is_some_and(|owned| !owned.held().is_empty());
             holds || slots.ranges().any(|(_, group)| group == store.id())
         };
         led.retain(has_slots);
         let own = self.node().and_then(|node| routing.map()?.nodes.get(&node.id()));
         let primary = own.and_then(|own| own.replicates).filter(|_| led.is_empty());
-        others.retain(|it| primary.is_some() && routing.owner(it.id()) == primary && it.has_data());
+        others.retain(|store| {
+            primary.is_some() && routing.owner(store.id()) == primary && store.has_data()
+        });
         [led, others].concat()
     }
 

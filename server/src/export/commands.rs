@@ -35,7 +35,8 @@ pub(crate) fn replconf(_: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_
         return Err(CommandError::Syntax.into());
     }
     let known = ["capa", "ip-address", "listening-port", "rdb-only", "version"];
-    if let Some(at) = (1..args.len()).step_by(2).find(|at| !known.iter().any(|it| args.is(*at, it)))
+    if let Some(at) =
+        (1..args.len()).step_by(2).find(|at| !known.iter().any(|option| args.is(*at, option)))
     {
         let text = format!("ERR Unrecognized REPLCONF option: {}", args.at(at).escape_ascii());
         return Err(CommandError::Other(text.into()).into());

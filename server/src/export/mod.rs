@@ -191,8 +191,11 @@ impl Exporter<'_> {
             self.catch_up(&store).await?;
 
             // Including `slot` makes the feed fail if that has just left.
-            let open =
-                store.redis().slots.ownership().map_or_else(SlotSet::all, |it| it.open.clone());
+            let open = store
+                .redis()
+                .slots
+                .ownership()
+                .map_or_else(SlotSet::all, |owned| owned.open.clone());
             let slots = left.intersection(&open).union(&SlotSet::range(slot..=slot));
             left = left.difference(&slots);
             sources.push(self.open_source(store, slots, copied).await?);
@@ -301,6 +304,7 @@ impl Exporter<'_> {
             if !read.is_ok_and(|len| len > 0) {
                 return Ok(false);
             }
+
             loop {
                 let mut parser = Parser::new();
                 let parsed = parser.parse(&requests.bytes, &Limits::AFTER_AUTH);
@@ -323,6 +327,7 @@ impl Exporter<'_> {
                 requests.bytes.drain(..len);
             }
         }
+
         Ok(true)
     }
 

@@ -382,7 +382,7 @@ fn keyspace(
     let stores = audience.core.serving(audience.database);
     for number in 0..DATABASE_COUNT {
         let parts = stores.iter().map(|store| store.redis().directory.get(number));
-        let own = parts.fold((0, 0), |sum, it| (sum.0 + it.keys, sum.1 + it.expires));
+        let own = parts.fold((0, 0), |sum, part| (sum.0 + part.keys, sum.1 + part.expires));
         let (keys, expires) = whole.map_or(own, |whole| whole[number]);
         if keys > 0 {
             write!(out, "db{number}:keys={keys},expires={expires},avg_ttl=0\r\n")?;

@@ -22,9 +22,11 @@ pub(super) fn current(monitor: &Monitor, snapshot: &Snapshot) -> (Mode, &'static
         group.member(snapshot.node_id).is_some() && in_sync.count() < group.min_in_sync.into()
     });
     // A new group has nothing to read before its first election.
-    let lacks_leader = own.replicas.iter().any(|it| it.leader.is_none() && it.committed > 0);
+    let lacks_leader =
+        own.replicas.iter().any(|replica| replica.leader.is_none() && replica.committed > 0);
     let lacks_primary = own.primary.as_ref().is_some_and(|link| link.state == "offline");
     let is_congested = monitor.core.in_flight.available_permits() < monitor.core.permits() / 8;
+
     let causes = [
         (
             monitor.overload.is_shedding(),
@@ -42,6 +44,7 @@ pub(super) fn current(monitor: &Monitor, snapshot: &Snapshot) -> (Mode, &'static
         (own.slow_sync_ms.is_some(), Mode::SlowingWrites, "the disk is slow"),
         (is_congested, Mode::SlowingWrites, "pending writes have reached in-flight-bytes-max"),
     ];
+
     let first = causes.into_iter().find(|(holds, ..)| *holds);
     first.map_or((Mode::Normal, ""), |(_, mode, cause)| (mode, cause))
 }

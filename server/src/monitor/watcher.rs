@@ -58,14 +58,19 @@ impl Watcher {
         let problems = snapshot.problems.iter().map(|Problem { event, .. }| event.clone());
         let mut present: Vec<Event> = problems.filter(|event| event.ending().is_some()).collect();
         present.extend(self.new_repairs(snapshot));
-        let is_open = |event: &Event| open.iter().any(|it| it.condition == event.condition());
+
+        let is_open =
+            |event: &Event| open.iter().any(|record| record.condition == event.condition());
         let is_present =
-            |it: &Record| present.iter().any(|event| event.condition() == it.condition);
-        let beginnings = present.iter().filter(|it| !is_open(it) && self.may_begin(it, snapshot));
+            |record: &Record| present.iter().any(|event| event.condition() == record.condition);
+        let beginnings =
+            present.iter().filter(|event| !is_open(event) && self.may_begin(event, snapshot));
         let ended = open.iter().filter(|record| !is_present(record) && may_end(record, snapshot));
         let endings = ended.filter_map(|record| record.event.ending());
-        let endings = endings.chain(open.iter().filter_map(|it| abandoned_backup(it, snapshot)));
+        let endings =
+            endings.chain(open.iter().filter_map(|record| abandoned_backup(record, snapshot)));
         let changes: Vec<Event> = beginnings.cloned().chain(endings).collect();
+
         let before = std::mem::take(&mut self.pending);
         for event in changes {
             let condition = event.condition().expect("it begins or ends one");
@@ -111,8 +116,11 @@ impl Watcher {
 
     fn new_terms(&mut self, snapshot: &Snapshot) -> Vec<Event> {
         let node = snapshot.node_id;
-        let led =
-            snapshot.own().replicas.iter().filter(|it| it.leader == Some(node) && it.term > 0);
+        let led = snapshot
+            .own()
+            .replicas
+            .iter()
+            .filter(|replica| replica.leader == Some(node) && replica.term > 0);
         led.filter(|replica| self.terms.insert(replica.group, replica.term) != Some(replica.term))
             .map(|replica| Event::LeaderChanged { group: replica.group, node, term: replica.term })
             .collect()
@@ -143,7 +151,8 @@ fn is_reporter(snapshot: &Snapshot) -> bool {
     // A node loses its replicas before it is removed, but may never hear of the removal. It would
     // then take all other nodes for dead.
     let has_replica = |id: &u64| snapshot.groups.iter().any(|group| group.member(*id).is_some());
-    let lowest = || snapshot.nodes.iter().filter(|it| it.is_up).map(|it| it.id).find(has_replica);
+    let lowest =
+        || snapshot.nodes.iter().filter(|node| node.is_up).map(|node| node.id).find(has_replica);
     leader.or_else(lowest) == Some(snapshot.node_id)
 }
 

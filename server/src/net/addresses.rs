@@ -51,6 +51,7 @@ pub(crate) fn endpoints(config: &Config) -> Result<Vec<Endpoint>> {
     // `port 0` is how Redis is restricted to TLS or to a Unix socket. Opening a random port instead
     // would bypass that restriction.
     let has_plain = plain != 0 || (tls == 0 && config.unixsocket.is_none());
+
     let mut endpoints = Vec::new();
     let mut ports = vec![(plain, has_plain, false), (tls, false, tls != 0)];
     let others = [("forward-port", config.forward_port), ("sentinel-port", config.sentinel_port)];
@@ -68,6 +69,7 @@ pub(crate) fn endpoints(config: &Config) -> Result<Vec<Endpoint>> {
         // These ports accept the kinds of connection that the client ports accept.
         ports.push((port, !config.is_tls_only(), tls != 0));
     }
+
     for (port, has_plain, has_tls) in ports {
         for (address, is_optional) in bound_hosts(config, port)? {
             let endpoint = Endpoint { address, has_plain, has_tls, is_optional };
@@ -98,6 +100,7 @@ pub fn peer_address(config: &Config, advertised: &str) -> Result<SocketAddr> {
             Some(address) => Ok(address),
         };
     }
+
     let Some((host, port)) = split_address(advertised) else {
         return Err(
             config.invalid("cluster-announce-ip", "it must be a host name or an IP address")
@@ -105,6 +108,7 @@ pub fn peer_address(config: &Config, advertised: &str) -> Result<SocketAddr> {
     };
     let localhost = IpAddr::from(Ipv4Addr::LOCALHOST);
     let own = host.parse().ok().or(host.eq_ignore_ascii_case("localhost").then_some(localhost));
+
     // Prefer the advertised address itself, then one that peers can reach, then the same family.
     let hosts = bound_hosts(config, port)?.into_iter().map(|(address, _)| address);
     let best = hosts.min_by_key(|address| {
@@ -112,6 +116,7 @@ pub fn peer_address(config: &Config, advertised: &str) -> Result<SocketAddr> {
         (Some(address.ip()) != own, !is_public(address.ip()), is_other_family)
     });
     let address = best.unwrap_or(SocketAddr::new(localhost, port));
+
     match own {
         // A cluster on loopback needs no secret, so its peer port must not follow a wildcard.
         Some(own) if !(is_public(own) || (is_authenticated && address.ip().is_unspecified())) => {

@@ -341,7 +341,11 @@ impl Forwarder {
             });
             let began = Instant::now();
             let attempted = self.attempt(cluster, batches.collect()).await.into_iter().flatten();
-            by_address.values().flatten().zip(attempted).for_each(|(at, it)| outcomes[*at] = it);
+            by_address
+                .values()
+                .flatten()
+                .zip(attempted)
+                .for_each(|(at, outcome)| outcomes[*at] = outcome);
 
             // The time for which a node has kept a command blocked is not time spent on retries.
             let was_evicted = |at: &usize| {
@@ -427,14 +431,14 @@ impl Forwarder {
             },
         };
         let core = cluster.core;
-        let is_blocking = requests.iter().any(|it| it.is_blocking);
+        let is_blocking = requests.iter().any(|request| request.is_blocking);
         // A running node answers within its own timeouts, unless the command blocks.
         let gives_up = |silence| {
             !is_blocking && silence > 2 * core.job_timeout()
                 || silence > core.write_timeout() && cluster.is_down(address)
         };
         let bytes = requests.iter().map(|request| &request.bytes[..]).collect::<Vec<_>>().concat();
-        let counts = requests.iter().map(|it| it.reply_count);
+        let counts = requests.iter().map(|request| request.reply_count);
         let mut replies = Vec::new();
         let recall = async {
             if is_blocking { core.shutdown.leaving().await } else { std::future::pending().await }
@@ -477,6 +481,7 @@ impl Forwarder {
         if !cluster.breakers.allows(address, is_tls) {
             return Err(unreachable_node(address, &"it has failed repeatedly"));
         }
+
         let mut replies = Vec::new();
         let connecting = async {
             let mut upstream = Upstream::new(dial(core, address, is_tls).await?);
@@ -494,10 +499,12 @@ impl Forwarder {
                 .await
                 .map(|()| upstream)
         };
+
         let connected = timeout(core.write_timeout(), connecting).await;
         let connected = connected.unwrap_or_else(|elapsed| Err(elapsed.into()));
         cluster.breakers.record(address, is_tls, connected.is_ok());
         let upstream = connected.map_err(|cause| unreachable_node(address, &cause))?;
+
         match replies.into_iter().find(|reply| reply.starts_with(b"-")) {
             Some(refusal) => Err(Outcome::Final(refusal)),
             None => Ok(upstream),

@@ -198,7 +198,8 @@ impl Visitor<'_> {
     fn skipped_slots(&self) -> SlotSet {
         let routing = self.cluster.routing();
         let database = routing.database(self.cluster.database).filter(|_| self.countdown.is_some());
-        let assigned = database.map(|it| it.slots.assigned()).filter(|slots| !slots.is_empty());
+        let assigned =
+            database.map(|database| database.slots.assigned()).filter(|slots| !slots.is_empty());
         assigned.map(|slots| slots.complement()).unwrap_or_default()
     }
 
@@ -235,8 +236,10 @@ impl Visitor<'_> {
         let cursor = number(self.args.at(1)).filter(|cursor| *cursor <= CURSOR_MAX).unwrap_or(0);
         let slot = slot_of_cursor(cursor);
         let (reply, slots) = self.visit(slot).await?;
-        let last = slots.ranges().find(|range| range.contains(&slot)).map_or(slot, |it| *it.end());
-        let Some([next, keys]) = split_array(&reply).and_then(|it| <[_; 2]>::try_from(it).ok())
+        let last =
+            slots.ranges().find(|range| range.contains(&slot)).map_or(slot, |range| *range.end());
+        let Some([next, keys]) =
+            split_array(&reply).and_then(|parts| <[_; 2]>::try_from(parts).ok())
         else {
             return Ok(reply);
         };
@@ -264,17 +267,18 @@ impl Visitor<'_> {
         let request = Request { is_read: true, ..Request::write(0, encode(self.args.from(0))) };
         let replies = self.forwarder.broadcast(self.cluster, &leaders, &request).await;
         let (errors, replies): (Vec<_>, Vec<_>) =
-            replies.into_iter().partition(|it| it.starts_with(b"-"));
+            replies.into_iter().partition(|reply| reply.starts_with(b"-"));
         // SCRIPT KILL succeeds on the one node that runs a script, and a node that missed SCRIPT LOAD
         // asks for the script later.
         let needs_all = !self.args.is(1, "kill") && !self.args.is(1, "load");
         if let Some(first) = errors.into_iter().next().filter(|_| needs_all || replies.is_empty()) {
             return Err(first);
         }
-        let chosen = match is_function {
+        let chosen = if is_function {
             // `FUNCTION STATS` has the longest reply on a node that is running a function.
-            true => replies.into_iter().max_by_key(Vec::len),
-            false => replies.into_iter().reduce(|left, right| lowest(&left, &right)),
+            replies.into_iter().max_by_key(Vec::len)
+        } else {
+            replies.into_iter().reduce(|left, right| lowest(&left, &right))
         };
         chosen.ok_or_else(|| error("CLUSTERDOWN no group of the database has a leader"))
     }

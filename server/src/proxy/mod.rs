@@ -214,6 +214,7 @@ impl Proxy {
         let batch = std::mem::take(&mut self.batch);
         self.batch_len = 0;
         self.forwarder.set_handshake(self.handshake(cluster));
+
         let reply = match &batch[..] {
             [Plan::Exec(request)] if !self.watched.is_empty() => {
                 self.watched.clear();

@@ -63,9 +63,10 @@ impl Plan {
 
     /// Plans a command outside a transaction.
     pub(super) fn new(cluster: &Cluster<'_>, command: &Command, args: Args<'_>) -> Self {
-        if let Some(gather) = Gather::of(command).filter(|it| it.applies_to(cluster)) {
+        if let Some(gather) = Gather::of(command).filter(|gather| gather.applies_to(cluster)) {
             return Self::Gather(gather, OwnedArgs::new(args.from(0)));
         }
+
         let slot = slot_of_command(command, args).unwrap_or(0);
         let spans_slots = || {
             command.key_positions(args).any(|at| slot_of(args.at(at)) != slot)
@@ -78,6 +79,7 @@ impl Plan {
             _ => None,
         };
         let splits_mset = || cluster.core.live.splits_mset.load(Ordering::Relaxed);
+
         match merge.filter(|_| spans_slots()) {
             Some(Merge::Ok) if !splits_mset() => Self::Reply(error(NOT_SPLIT)),
             Some(merge) => Self::split(merge, command, args),
@@ -89,7 +91,8 @@ impl Plan {
                     blocking.is_some() || Gather::of(command) == Some(Gather::Wait);
                 request.waits_for_new_entries = request.is_blocking
                     && command.name == "xread"
-                    && args.from(1).any(|it| it == b"$");
+                    && args.from(1).any(|argument| argument == b"$");
+
                 if request.is_watch {
                     Self::Watch(request)
                 } else if let Some(blocking) = blocking.filter(|_| request.waits_for_new_entries) {
@@ -148,7 +151,9 @@ impl Plan {
                     None => merge.combine(&parts, positions),
                     Some(first) if requests[0].is_read => first.clone(),
                     // Any other error would tell the client that nothing was written.
-                    Some(first) if errors.filter(|it| *it == first).count() == parts.len() => {
+                    Some(first)
+                        if errors.filter(|other| *other == first).count() == parts.len() =>
+                    {
                         first.clone()
                     }
                     Some(_) => error(PARTLY_EXECUTED),

@@ -60,6 +60,7 @@ pub(crate) fn follow(
             format!("ERR version {version} of FOLLOW is not supported; this server uses {known}");
         return Err(CommandError::Other(text.into()).into());
     }
+
     if args.is(1, "hello") && args.len() == 4 {
         let db = store.db();
         let path = store.replication().path(&core.run_id);
@@ -75,6 +76,7 @@ pub(crate) fn follow(
         );
         return Ok(Next::Continue);
     }
+
     let stream = |request| Next::Stream(Box::new(ReplicaStream { store: store.clone(), request }));
     let node = u128::from_str_radix(&text(args, 3), 16).ok();
     if args.is(1, "from") && matches!(args.len(), 7 | 8) {
@@ -88,12 +90,14 @@ pub(crate) fn follow(
             return Ok(stream(Request::Entries { node, host, port, from, timeline }));
         }
     }
+
     if args.is(1, "copy")
         && args.len() == 4
         && let Some(node) = node
     {
         return Ok(stream(Request::FullSync { node }));
     }
+
     if args.is(1, "leave")
         && args.len() == 4
         && let Some(node) = node
@@ -102,6 +106,7 @@ pub(crate) fn follow(
         reply.ok();
         return Ok(Next::Continue);
     }
+
     Err(CommandError::other(
         "ERR FOLLOW is an internal command; run REPLICAOF host port on the replica",
     )
@@ -118,6 +123,7 @@ pub(crate) fn failover(
     let mut to = None;
     let mut timeout = CATCH_UP_MAX;
     let mut at = 1;
+
     while at < args.len() {
         match args.len() - at {
             3.. if args.is(at, "to") => {
@@ -142,6 +148,7 @@ pub(crate) fn failover(
             _ => return Err(CommandError::Syntax),
         }
     }
+
     Ok((to, timeout))
 }
 
@@ -206,6 +213,7 @@ pub(crate) fn info(store: &StandaloneStore, config: &Config, out: &mut String) -
             write!(out, "slave_priority:100\r\nslave_read_only:1\r\nreplica_announced:1\r\n")?;
         }
     }
+
     let replicas = online(store);
     write!(out, "connected_slaves:{}\r\n", replicas.len())?;
     if config.min_replicas_to_write > 0 {
@@ -214,8 +222,9 @@ pub(crate) fn info(store: &StandaloneStore, config: &Config, out: &mut String) -
         write!(out, "min_slaves_good_slaves:{responsive}\r\n")?;
     }
     let addresses: Vec<String> =
-        replicas.iter().map(|it| format!("{}:{}", it.host, it.port)).collect();
+        replicas.iter().map(|replica| format!("{}:{}", replica.host, replica.port)).collect();
     write!(out, "downstream:{}\r\n", addresses.join(","))?;
+
     let end = LogEnd::of(store.db());
     for (number, replica) in replicas.iter().enumerate() {
         let host = &replica.host;
@@ -227,12 +236,14 @@ pub(crate) fn info(store: &StandaloneStore, config: &Config, out: &mut String) -
         write!(out, "lag={lag},lag_entries={entries},lag_bytes={bytes},")?;
         write!(out, "lag_ms={}\r\n", time.as_millis())?;
     }
+
     let state = if replication.catching_up.load(Ordering::Relaxed) {
         "waiting-for-sync"
     } else {
         "no-failover"
     };
     write!(out, "master_failover_state:{state}\r\n")?;
+
     let history = replication.history();
     let mut newest = history.list().iter().rev();
     let own = newest.next();
@@ -245,6 +256,7 @@ pub(crate) fn info(store: &StandaloneStore, config: &Config, out: &mut String) -
         Some(own) => write!(out, "second_repl_offset:{}\r\n", own.first)?,
         None => write!(out, "second_repl_offset:-1\r\n")?,
     }
+
     write!(out, "repl_backlog_active:1\r\nrepl_backlog_size:{}\r\n", config.retention_bytes_max)?;
     write!(out, "repl_backlog_first_byte_offset:{}\r\n", store.db().log().first())?;
     write!(
@@ -252,6 +264,7 @@ pub(crate) fn info(store: &StandaloneStore, config: &Config, out: &mut String) -
         "repl_backlog_histlen:{}\r\n",
         (last.0 + 1).saturating_sub(store.db().log().first().0)
     )?;
+
     write!(out, "node:{:032x}\r\n", replication.node())?;
     write!(out, "durable:{}\r\nlast:{last}\r\n", store.db().durable())
 }

@@ -161,10 +161,12 @@ fn refusal(target: &Target, common: Index, last: Index, hello: &Hello) -> String
 
 /// Returns the pause after an attempt that lasted `took`, given the previous pause.
 fn next_pause(before: Duration, took: Duration, was_syncing: bool) -> Duration {
-    match was_syncing {
-        true => (2 * before).clamp(PAUSE_MAX, FULL_SYNC_PAUSE_MAX),
-        false if took > PAUSE_MAX => PAUSE_MIN,
-        false => (2 * before).clamp(PAUSE_MIN, PAUSE_MAX),
+    if was_syncing {
+        (2 * before).clamp(PAUSE_MAX, FULL_SYNC_PAUSE_MAX)
+    } else if took > PAUSE_MAX {
+        PAUSE_MIN
+    } else {
+        (2 * before).clamp(PAUSE_MIN, PAUSE_MAX)
     }
 }
 
@@ -220,10 +222,12 @@ fn follow(core: &Core, store: &StandaloneStore, assignment: &Assignment) -> Resu
         complete_failover(store, assignment, &mut upstream)?;
         hello = upstream.hello(&core.run_id)?;
     }
+
     let handle = upstream.handle().map_err(upstream::Error::Lost)?;
     if !replication.connected(assignment.epoch, handle, &hello.path) {
         return Err(Ended::Changed);
     }
+
     // Only durable entries are compared and acknowledged.
     let last = Index(db.log().last().0);
     store.group().wait_durable(last)?;
@@ -234,6 +238,7 @@ fn follow(core: &Core, store: &StandaloneStore, assignment: &Assignment) -> Resu
         }
         store.redis().drop_waiting_broadcasts();
     }
+
     let has = |discard_for| hello.history.list().iter().any(|timeline| timeline.id == discard_for);
     let plan = plan(
         store,
@@ -248,6 +253,7 @@ fn follow(core: &Core, store: &StandaloneStore, assignment: &Assignment) -> Resu
     if plan != Plan::Discard && !replication.confirm_prefix(assignment.epoch, last)? {
         return Err(Ended::Changed);
     }
+
     match plan {
         Plan::Entries(from) => take_entries(core, store, assignment, &mut upstream, &hello, from),
         Plan::FullSync { last } => full_sync_with(core, store, assignment, &mut upstream, last),
@@ -314,9 +320,11 @@ fn take_entries(
         &host,
     ];
     upstream.ask(&request[..request.len() - usize::from(host.is_empty())])?;
+
     tracing::info!(primary = %assignment.target, %from, "following");
     replication.heard(assignment.epoch, hello.last);
     store.refresh_admission(core);
+
     let mut ended = None;
     let result = upstream.take_frames(|answer, frame, more| {
         match take_frame(store, &core.run_id, assignment, answer, frame, more) {
@@ -328,6 +336,7 @@ fn take_entries(
             }
         }
     });
+
     // Make the appended entries durable even though they can no longer be acknowledged.
     store.group().drive();
     match (ended, result) {
@@ -348,6 +357,7 @@ fn take_frame(
     let replication = store.replication();
     let db = store.db();
     let malformed = |reason| Ended::Link(upstream::Error::Malformed(reason));
+
     match frame {
         Frame::Heartbeat { durable } => replication.heard(assignment.epoch, durable),
         Frame::Timeline(timeline) => {
@@ -368,6 +378,7 @@ fn take_frame(
                     return Err(malformed("an entry of a kind that only a cluster has"));
                 }
             }
+
             let _appending = replication.appending();
             if !replication.is_current(assignment.epoch) {
                 return Err(Ended::Changed);
@@ -397,6 +408,7 @@ fn take_frame(
         }
         _ => return Err(malformed("an unexpected frame")),
     }
+
     if !more {
         let last = Index(db.log().last().0);
         store.group().wait_durable(last)?;
@@ -449,6 +461,7 @@ fn receive_checkpoint(
     upstream.ask(&["FOLLOW", "COPY", &frame::VERSION.to_string(), &node])?;
     tracing::info!(primary = %assignment.target, "starting a full sync");
     replication.set_link(assignment.epoch, LinkState::Syncing(0, 0));
+
     let mut incoming: Option<Incoming> = None;
     let mut failed = None;
     let result = upstream.take_frames(|_, frame, _| {
@@ -479,6 +492,7 @@ fn receive_checkpoint(
             }
         }
     });
+
     if !replication.is_current(assignment.epoch) {
         return Err(Ended::Changed);
     }
@@ -489,6 +503,7 @@ fn receive_checkpoint(
     let Some(incoming) = incoming else {
         return Err(upstream::Error::Malformed("the end of a full sync that never started").into());
     };
+
     let finished = incoming.finish(db, || replication.is_current(assignment.epoch));
     if !replication.is_current(assignment.epoch) {
         return Err(Ended::Changed);

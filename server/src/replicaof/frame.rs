@@ -190,6 +190,7 @@ impl Frame<'_> {
                 start
             }
         };
+
         finish(out, start);
     }
 }
@@ -208,6 +209,7 @@ pub fn decode(frame: &[u8]) -> Result<Frame<'_>, Reason> {
     if header[5..8] != [0, 0, 0] || checksum(frame) != expected {
         return Err("a frame with a wrong checksum");
     }
+
     let mut rest = &frame[HEADER_LEN..];
     let decoded = match header[4] {
         HEARTBEAT => Frame::Heartbeat { durable: index(&mut rest)? },
@@ -250,6 +252,7 @@ pub fn decode(frame: &[u8]) -> Result<Frame<'_>, Reason> {
         DURABLE => Frame::Durable(index(&mut rest)?),
         _ => return Err("a frame of an unknown kind"),
     };
+
     if rest.is_empty() { Ok(decoded) } else { Err("a frame with trailing bytes") }
 }
 

@@ -144,13 +144,16 @@ async fn follow(
         replication.go();
         return Ok("OK Already connected to specified master".into());
     }
+
     let typed = core.config().masterauth.clone();
     if typed.len() > PASSWORD_LEN_MAX {
         return Err(format!("ERR masterauth has more than {PASSWORD_LEN_MAX} bytes"));
     }
     // The password of an earlier primary may also work for the new one.
     let password = if typed.is_empty() { replication.password() } else { typed };
-    let (config, run_id) = (core.config().clone(), core.run_id.clone());
+
+    let config = core.config().clone();
+    let run_id = core.run_id.clone();
     let asked = target.clone();
     let given = password.clone();
     let hello = blocking(move || Upstream::connect(&config, &asked, &given)?.hello(&run_id));
@@ -164,6 +167,7 @@ async fn follow(
         }
         Err(error) => (None, Some(error.to_string())),
     };
+
     let was_blocked = replication.admission_flags() & admission_flags::READ_ONLY != 0;
     let kept =
         block_writes_and_follow(core, store, &target, hello.as_ref(), may_discard, &password).await;
@@ -172,6 +176,7 @@ async fn follow(
     }
     store.refresh_admission(core);
     kept?;
+
     tracing::info!(primary = %target, "this node is a replica now");
     Ok(match trouble {
         None => "OK".into(),
@@ -196,11 +201,13 @@ async fn block_writes_and_follow(
     password: &str,
 ) -> Result<(), String> {
     block_writes(core, store).await?;
+
     let on = store.clone();
     let run_id = core.run_id.clone();
     let target = target.clone();
     let hello = hello.cloned();
     let password = password.to_owned();
+
     blocking(move || {
         let timeline = |hello: &Hello| hello.history.at(hello.last).or(hello.history.newest());
         let discard_for =
@@ -251,6 +258,7 @@ async fn transfer_leadership(
         return Err("ERR FAILOVER is not valid when server is a replica.".into());
     }
     let (node, target) = choose(store, to).await?;
+
     let on = store.clone();
     let password = replica_password(&core.config());
     let next = target.clone();
@@ -268,11 +276,13 @@ async fn transfer_leadership(
         }
         Err(text) => Err(text),
     };
+
     if let Err(text) = kept {
         replication.set(admission_flags::READ_ONLY, false);
         store.refresh_admission(core);
         return Err(format!("ERR {text}: nothing has changed, and this node is still the primary"));
     }
+
     if let Err(text) = promote(core, store, target.clone()).await {
         let on = store.clone();
         let stayed = blocking(move || on.replication().stay()).await?;
@@ -288,6 +298,7 @@ async fn transfer_leadership(
             }
         });
     }
+
     replication.go();
     store.refresh_admission(core);
     tracing::info!(primary = %target, "the failover is complete");
@@ -346,6 +357,7 @@ async fn catch_up(
     let began = Instant::now();
     block_writes(core, store).await.map_err(|text| text.trim_start_matches("ERR ").to_owned())?;
     store.group().drive();
+
     loop {
         let last = Index(store.db().log().last().0);
         let replicas = store.replicas().all();
@@ -354,6 +366,7 @@ async fn catch_up(
         if replica.durable >= last {
             return Ok(());
         }
+
         if requester.is_closed() {
             return Err("the client has disconnected".into());
         }
@@ -369,7 +382,8 @@ async fn catch_up(
 
 /// Promotes a replica. An error means that it has certainly not been promoted.
 async fn promote(core: &Core, store: &Arc<StandaloneStore>, target: Target) -> Result<(), String> {
-    let (config, run_id) = (core.config().clone(), core.run_id.clone());
+    let config = core.config().clone();
+    let run_id = core.run_id.clone();
     let store = store.clone();
     let password = replica_password(&config);
     blocking(move || {

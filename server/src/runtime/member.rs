@@ -147,10 +147,12 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
         redis.users = server.users.new_table();
         super::host::attach(&server, &redis, &database);
     }
+
     let redis = Arc::new(redis);
     let server = server.clone();
     let disk = disk.clone();
     let machine = Box::new(RedisMachine::new(redis.clone()));
+
     let on_change = move |group: Option<&Group>| {
         let Some(server) = server.upgrade() else { return };
         let Some(group) = group else {
@@ -163,6 +165,7 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
             }
             return;
         };
+
         if holds_users {
             server.users.read_from(redis.clone());
         }
@@ -179,5 +182,6 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
         }
         server.add_store(store);
     };
+
     Hosted { machine, on_change: Box::new(on_change) }
 }

@@ -252,9 +252,11 @@ impl RunningServer {
     ) -> std::io::Result<()> {
         let thread = std::thread::Builder::new().name("monitor".into());
         self.serving.push(thread.spawn(monitor.attach(self.server.monitor.clone()))?);
+
         if let Some(store) = self.server.standalone() {
             super::host::attach(&self.server, store.redis(), store.database());
         }
+
         let inboxes: Vec<Arc<Inbox>> = (0..threads).map(|_| Arc::default()).collect();
         for (number, inbox) in inboxes.iter().enumerate() {
             let server = self.server.clone();
@@ -264,6 +266,7 @@ impl RunningServer {
             let thread = std::thread::Builder::new().name(format!("connections-{number}"));
             self.serving.push(thread.spawn(move || EventLoop::run(server, inbox, completion_fd))?);
         }
+
         for listener in listeners {
             self.listeners.push(listener.try_clone()?);
             let server = self.server.clone();
@@ -274,9 +277,11 @@ impl RunningServer {
                 runtime.block_on(listener::accept(server.core.clone(), listener, inboxes))
             })?);
         }
+
         let server = self.server.clone();
         let thread = std::thread::Builder::new().name("housekeeping".into());
         self.housekeeping = Some(thread.spawn(move || housekeeping::run(&server))?);
+
         let server = self.server.clone();
         if let Some(store) = server.standalone().cloned() {
             let thread = std::thread::Builder::new().name("follower".into());
@@ -328,6 +333,7 @@ impl RunningServer {
             store.replication().stop();
         }
         self.listeners.clear();
+
         let joined = self.forming.map(JoinHandle::join);
         let mut first_error = joined.and_then(|joined| {
             joined.unwrap_or_else(|_| Err(Error::Panicked("forming".into()))).err()
@@ -346,6 +352,7 @@ impl RunningServer {
         if self.housekeeping.is_some_and(|thread| thread.join().is_err()) {
             first_error = first_error.or(Some(Error::Panicked("housekeeping".into())));
         }
+
         crate::backup::stop(&self.server.backups);
         // A node closes its groups together, so that their leadership transfers overlap.
         let mut closed: Vec<_> =
@@ -354,6 +361,7 @@ impl RunningServer {
         if let Some(forming) = self.server.cluster.forming() {
             forming.unlock();
         }
+
         let closed: strandline_node::Result<()> = closed.into_iter().collect();
         match (first_error, closed) {
             (Some(error), _) => Err(error),

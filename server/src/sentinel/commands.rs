@@ -86,7 +86,7 @@ pub(crate) fn sentinel(
                 reply.array(2);
                 <[_; 2]>::from(view.address(leader))
                     .iter()
-                    .for_each(|it| reply.bulk(it.as_bytes()));
+                    .for_each(|part| reply.bulk(part.as_bytes()));
             }
             None => reply.null_array(),
         },

@@ -79,11 +79,13 @@ impl Announced {
         let Some(leader) = master.leader else { return events };
         let new = spaced_address(view, leader);
         if let Some((_, old)) =
-            self.leader.replace((leader, new.clone())).filter(|it| it.0 != leader)
+            self.leader.replace((leader, new.clone())).filter(|(previous, _)| *previous != leader)
         {
             events.push(("+failover-end", format!("master {} {old}", master.name)));
             events.push(("+switch-master", format!("{} {old} {new}", master.name)));
-            events.extend(master.replicas().map(|it| ("+slave", self.describe(view, master, it))));
+            events.extend(
+                master.replicas().map(|node| ("+slave", self.describe(view, master, node))),
+            );
         }
         events
     }

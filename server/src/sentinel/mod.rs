@@ -68,6 +68,7 @@ impl View {
         let map = node.map()?;
         let liveness = node.liveness();
         map.nodes.get(&node.id())?;
+
         let unsharded = map.groups.iter().filter(|(_, plan)| {
             map.databases.get(&plan.database).is_some_and(|database| !database.is_sharded)
         });
@@ -78,9 +79,12 @@ impl View {
             } else {
                 plan.database.clone()
             };
+
             let (leader, term) = leader_of(node, &liveness, *group);
-            let placed =
-                plan.replicas.iter().map(|it| (NodeId::hosting(it.replica), it.is_witness));
+            let placed = plan
+                .replicas
+                .iter()
+                .map(|placement| (NodeId::hosting(placement.replica), placement.is_witness));
             let data_nodes = placed.clone().filter(|(_, is_witness)| !is_witness);
             let data_nodes: Vec<_> = data_nodes.map(|(node, _)| node).collect();
             let leader = leader.filter(|leader| data_nodes.contains(leader));
@@ -88,6 +92,7 @@ impl View {
             Master { name, group: *group, leader, term, data_nodes, voters }
         });
         let masters = masters.collect();
+
         let addresses = (map.nodes.iter())
             .map(|(id, entry)| (*id, core.peers.address(*id, &entry.address, is_tls)))
             .collect();

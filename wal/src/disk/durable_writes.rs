@@ -44,6 +44,7 @@ pub(crate) fn write_all(
             first_failed = Some((id, result));
         }
     };
+
     let submitted = match queue.concurrency() {
         None => parallel_map(&writes, depth, |write| queue.submit(write.clone())),
         Some(_) => queue.submit_all(writes),
@@ -55,12 +56,14 @@ pub(crate) fn write_all(
             Submitted::Queued => queued += 1,
         }
     }
+
     while queued > 0 {
         for completion in queue.complete() {
             queued -= 1;
             ended(completion.id, completion.result);
         }
     }
+
     first_failed.map_or(Ok(()), |(_, result)| result)
 }
 

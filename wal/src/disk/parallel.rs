@@ -15,6 +15,7 @@ pub(crate) fn parallel_map<T: Sync, R: Send>(
     if threads <= 1 {
         return items.iter().map(act).collect();
     }
+
     let next = AtomicUsize::new(0);
     let work = || {
         let mut results = Vec::new();
@@ -24,6 +25,7 @@ pub(crate) fn parallel_map<T: Sync, R: Send>(
             results.push((at, act(item)));
         }
     };
+
     let mut results = std::thread::scope(|scope| {
         let others: Vec<_> = (1..threads)
             .map_while(|_| std::thread::Builder::new().spawn_scoped(scope, work).ok())
@@ -35,6 +37,7 @@ pub(crate) fn parallel_map<T: Sync, R: Send>(
         }
         results
     });
+
     results.sort_unstable_by_key(|(at, _)| *at);
     results.into_iter().map(|(_, result)| result).collect()
 }

@@ -62,12 +62,14 @@ impl Shared {
             if failures == 0 && !is_due(core) {
                 return Ok(());
             }
+
             if !core.is_idle() {
                 drop(state);
                 self.drain()?;
                 self.wait_for_writes()?;
                 continue;
             }
+
             let write = core.seal_active();
             let rewrites = core.counters().rewrites;
             drop(state);
@@ -78,6 +80,7 @@ impl Shared {
                 }
                 continue;
             };
+
             let result = self.perform_and_leave(write);
             self.wait_for_writes()?;
             let has_failed = self.lock().core.counters().rewrites > rewrites;

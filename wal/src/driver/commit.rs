@@ -102,17 +102,20 @@ impl Shared {
                 self.wake_next_leader(state);
                 return Err(error);
             }
+
             if state.core.lacks_segment() {
                 drop(state);
                 self.supply_segment();
                 state = self.lock_now();
                 continue;
             }
+
             let delay = lsn.and_then(|_| state.core.delay_until());
             if let Some(until) = delay.filter(|_| !state.waiters.is_delaying) {
                 state = self.delay_commit(state, until);
                 continue;
             }
+
             let reaper_submits = state.waiters.is_reaping && !state.core.has_full_group();
             let write =
                 if reaper_submits || delay.is_some() { None } else { state.core.next_write() };
@@ -128,6 +131,7 @@ impl Shared {
                 state = self.lock();
                 continue;
             }
+
             if state.waiters.queued > 0 && !state.waiters.is_reaping {
                 state.waiters.is_reaping = true;
                 drop(state);
@@ -135,6 +139,7 @@ impl Shared {
                 state = self.lock();
                 continue;
             }
+
             if lsn.is_some() && yielded < YIELDS_BEFORE_PARK && state.core.yields() {
                 yielded += 1;
                 drop(state);
@@ -142,6 +147,7 @@ impl Shared {
                 state = self.lock_now();
                 continue;
             }
+
             let group = state.core.filling_group();
             let handle = match lsn {
                 Some(lsn) => state.waiters.add(lsn, group, was_woken_to_lead),
@@ -294,6 +300,7 @@ impl Shared {
             all.wake(WakeReason::Retry);
             return;
         }
+
         let durable = state.core.durable();
         if durable > state.waiters.acknowledged {
             if let Some(budget) = self.disk.io_budget() {
@@ -309,6 +316,7 @@ impl Shared {
             }
             state.waiters.acknowledged = state.waiters.acknowledged.max(durable);
         }
+
         let next_leader = self.next_leader(&mut state);
         let acknowledged = state.waiters.take_acknowledged();
         drop(state);

@@ -75,13 +75,16 @@ impl Shared {
         disk.create_dir_all(dir)?;
         let dir_lock = disk.lock(&dir.join(LOCK_FILE))?;
         let queue = if options.events { disk.event_queue()? } else { disk.write_queue()? };
+
         let (recovered, recovery) = recovery::recover(&*disk, &*queue, dir, &options)?;
         let preallocator = Preallocator::new(dir, &disk.list(dir)?);
+
         let mut depth_max = disk.profile().depth_max.max(1);
         if options.depth_max > 0 {
             depth_max = depth_max.min(options.depth_max);
         }
         let limits = AppendLimits::new(&options);
+
         let state = State {
             core: Core::new(options, depth_max, recovered, disk.now()),
             waiters: Waiters::new(recovery.last),

@@ -76,6 +76,7 @@ impl Shared {
                 }
                 Err(refused) => refused,
             };
+
             let has_worker = state.worker.is_running();
             drop(state);
             let preallocated = match refused {
@@ -87,6 +88,7 @@ impl Shared {
                 Refused::NoSegment if has_worker => self.await_segment(),
                 Refused::NoSegment => self.preallocate_all(),
             };
+
             match preallocated {
                 Ok(()) => {}
                 // Try once more, because a log that is out of space may spend its reserve segment.
@@ -263,13 +265,16 @@ impl Shared {
             }
             files.removable.extend(core.maintain_pool().into_iter().map(|segment| segment.path));
         }
+
         self.remove_files(&mut files.removable)?;
         let Some(len) = self.next_segment_size() else { return Ok(false) };
+
         let log_id = self.lock().core.segments().active().header.log_id;
         let id = SegmentId(files.next_id);
         files.next_id += 1;
         let created = create_segment(&*self.disk, &self.dir, id, len, log_id, pace);
         self.disk.reserve().inspect(|reserve| reserve.measure());
+
         let now = self.disk.now();
         let mut state = self.lock();
         let pool = state.core.pool_mut();
@@ -278,6 +283,7 @@ impl Shared {
             Err(error) if pool.creation_failed(now, len, error.is_full()) => return Err(error),
             Err(_) => return Ok(true),
         }
+
         // Another round switches to the staged segments and removes the old ones.
         let is_staged = pool.staged_size().is_some();
         drop(state);

@@ -76,6 +76,7 @@ impl Throttle {
             let slices = u32::try_from(left / SLICE_LEN as u64).unwrap_or(u32::MAX);
             self.patience = WAIT_MAX / slices.max(1);
         }
+
         let began = Instant::now();
         loop {
             {
@@ -83,6 +84,7 @@ impl Throttle {
                 if let Some(error) = core.failure() {
                     return Err(error);
                 }
+
                 let pool = core.pool();
                 let written = core.counters().device_bytes;
                 let is_idle = std::mem::replace(&mut self.seen, written) == written
@@ -97,6 +99,7 @@ impl Throttle {
                     self.spent = Some(written);
                     return Ok(SLICE_LEN);
                 }
+
                 let left = left + pool.bytes_after_next();
                 if let Some(len) = self.earned_slice(Headroom::of(core), written, left) {
                     return Ok(len);

@@ -31,27 +31,35 @@ impl Shared {
         let mut old = Vec::new();
         let mut attempts = 0;
         let failed = || Error::Poisoned { reason: "the log could not be reset".into() };
+
         let mut state = loop {
             let mut state = self.lock_quiescent()?;
             if attempts > 0 && state.core.last() >= first {
                 // The header failed, but an append has since started another segment at `first`.
                 break state;
             }
+
             let rewrites = state.core.counters().rewrites;
             let Some((write, sealed)) = state.core.reset(first) else {
                 drop(state);
-                self.preallocate_all().map_err(|error| match error.is_full() {
-                    // The first attempt has already dropped the records.
-                    _ if attempts > 0 => failed(),
-                    true => Error::Full { path: self.dir.clone() },
-                    false => error,
+                self.preallocate_all().map_err(|error| {
+                    if attempts > 0 {
+                        // The first attempt has already dropped the records.
+                        failed()
+                    } else if error.is_full() {
+                        Error::Full { path: self.dir.clone() }
+                    } else {
+                        error
+                    }
                 })?;
                 continue;
             };
+
             state.waiters.rewind_to(last);
             drop(state);
             old.extend(sealed);
             self.forget_findings_after(last);
+
             // A failure shows in the rewrite counter.
             let _ = self.perform(write);
             let state = self.lock_idle()?;
@@ -63,6 +71,7 @@ impl Shared {
                 return Err(failed());
             }
         };
+
         state.core.finish_reset(old);
         state.notify_worker();
         Ok(())

@@ -131,11 +131,14 @@ impl Worker {
         self.must_reap &= core.has_writes_in_flight();
         let is_write_due = core.needs_marker() || core.segments().is_footer_due();
         let watches = is_busy || is_write_due || state.loop_awaits_segment || self.must_reap;
-        let next = match () {
-            () if has_more => Next::Now,
-            () if watches => Next::After(MARKER_DELAY),
-            () if core.can_shrink() || core.has_buffers() => Next::After(SHRINK_CHECK_INTERVAL),
-            () => Next::WhenWoken,
+        let next = if has_more {
+            Next::Now
+        } else if watches {
+            Next::After(MARKER_DELAY)
+        } else if core.can_shrink() || core.has_buffers() {
+            Next::After(SHRINK_CHECK_INTERVAL)
+        } else {
+            Next::WhenWoken
         };
         state.worker.is_watching = watches;
         next

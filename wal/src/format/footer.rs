@@ -122,17 +122,20 @@ impl Footer {
         if u32_at(head, 0) != MAGIC || u32_at(head, HEAD_LEN - 4) != crc(head, rest) {
             return None;
         }
+
         let count = usize::from(u16::from_le_bytes([head[6], head[7]]));
         let (index, padding) = rest.split_at_checked(count * INDEX_ENTRY_LEN)?;
         let reserved = head[52..HEAD_LEN - 4].iter().chain(padding);
         if version != FORMAT_VERSION || reserved.into_iter().any(|byte| *byte != 0) {
             return None;
         }
+
         let first = Lsn(u64_at(head, 24));
         let end = Lsn(u64_at(head, 32));
         if first == Lsn(0) || end <= first || end > Lsn::MAX {
             return None;
         }
+
         let place = |place: &[u8]| {
             let lsn = Lsn(first.0 + u64::from(u32_at(place, 0)));
             (lsn, u64::from(u32_at(place, 4)) * BLOCK_LEN)

@@ -189,15 +189,18 @@ impl GroupHeader {
         if u32_at(bytes, 0) != MAGIC {
             return Err(GroupDecodeError::NotAGroup);
         }
+
         let expected = u32_at(bytes, 60);
         let found = header_crc(bytes, log_id);
         if expected != found && !canary::is_on(canary::CHECKSUM_NOT_VERIFIED) {
             return Err(GroupDecodeError::HeaderChecksum { expected, found });
         }
+
         let version = u16::from_le_bytes([bytes[4], bytes[5]]);
         if version > FORMAT_VERSION {
             return Err(GroupDecodeError::FormatVersion(version));
         }
+
         let header = GroupHeader {
             flags: u16::from_le_bytes([bytes[6], bytes[7]]),
             sequence: u64_at(bytes, 8),
@@ -209,6 +212,7 @@ impl GroupHeader {
             chain: u64_at(bytes, 48),
             body_crc: u32_at(bytes, 56),
         };
+
         if header.sequence != sequence && !canary::is_on(canary::RECYCLED_GROUPS_VALID_AGAIN) {
             return Err(GroupDecodeError::Stale(header.sequence));
         }
@@ -216,6 +220,7 @@ impl GroupHeader {
             return Err(GroupDecodeError::Misplaced { offset: header.offset });
         }
         header.check_known(version)?;
+
         let impossible = [
             (
                 header.first == Lsn(0) || header.first > Lsn::MAX,

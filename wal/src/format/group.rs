@@ -267,10 +267,12 @@ pub(crate) fn records(
 ) -> impl Iterator<Item = Result<(Lsn, Record<'_>), DecodeError>> {
     let mut rest = body;
     let mut found = 0;
+
     std::iter::from_fn(move || {
         if rest.is_empty() && found == count {
             return None;
         }
+
         let decoded = if found < count && !rest.is_empty() {
             crate::format::record::decode(rest)
         } else {

@@ -139,6 +139,7 @@ impl SegmentHeader {
         let corruption = |offset, expected: String, found: String| {
             Err(Error::Corruption { path: path.to_path_buf(), offset, expected, found })
         };
+
         let Some(bytes) = bytes.first_chunk::<HEADER_LEN>() else {
             let found = format!("{} bytes", bytes.len());
             return corruption(0, format!("a segment header of {HEADER_LEN} bytes"), found);
@@ -150,6 +151,7 @@ impl SegmentHeader {
             let found = format!("{:02x?}", &bytes[0..4]);
             return corruption(0, "the magic bytes `SLSG`".into(), found);
         }
+
         let expected = u32_at(bytes, HEADER_LEN - 4);
         let found = crc32fast::hash(&bytes[..HEADER_LEN - 4]);
         if expected != found {
@@ -159,6 +161,7 @@ impl SegmentHeader {
                 format!("{found:#010x}"),
             );
         }
+
         let version = u16::from_le_bytes([bytes[4], bytes[5]]);
         if version > FORMAT_VERSION {
             let path = path.to_path_buf();
@@ -172,11 +175,13 @@ impl SegmentHeader {
         if version == 0 {
             return unknown(4, "a format version of 1 or higher", "0".into());
         }
+
         let in_use = match u16::from_le_bytes([bytes[6], bytes[7]]) {
             STATE_FREE => false,
             STATE_IN_USE => true,
             state => return unknown(6, "the state 1 (free) or 2 (in use)", state.to_string()),
         };
+
         let sequence = u64_at(bytes, 16);
         let back = u64::from(u32_at(bytes, 56));
         let header = SegmentHeader {
@@ -189,6 +194,7 @@ impl SegmentHeader {
             trimmed: Lsn(u64_at(bytes, 48)),
             previous: if back == 0 { 0 } else { sequence.saturating_sub(back) },
         };
+
         // A free segment has no position in the log, but its predecessor must still be possible.
         let is_placed = header.trimmed < header.first
             && header.first <= Lsn::MAX

@@ -125,6 +125,7 @@ impl Reader {
             let is_durable = self.next <= core.durable();
             (is_durable.then(|| self.find(core)).transpose()?, core.durable())
         };
+
         if !matches!(source, Some(Source::Sealed(_))) {
             // Release the previous segment so that it can be recycled.
             self.sealed = None;
@@ -133,6 +134,7 @@ impl Reader {
         if !matches!(source, Source::Active { .. }) {
             self.ahead = None;
         }
+
         let records = match source {
             Source::Recent(group) => {
                 let len = group.body().len();
@@ -146,6 +148,7 @@ impl Reader {
                 self.walk_active(&segment, &header, offset, durable)?
             }
         };
+
         let mut records = records;
         if records.first > self.next && !canary::is_on(canary::POSITION_NOT_COVERED) {
             return Err(Error::Corruption {
@@ -155,6 +158,7 @@ impl Reader {
                 found: format!("one that begins with position {}", records.first),
             });
         }
+
         records.end = records.end.min(durable.next());
         self.next = records.end;
         Ok(Some(records))

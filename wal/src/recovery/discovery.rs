@@ -54,6 +54,7 @@ pub(crate) fn discover(disk: &dyn Disk, dir: &Path) -> Result<Discovery> {
     let mut corrupt = Vec::new();
     let mut fronts = BTreeMap::new();
     let mut bytes_read = 0;
+
     let names = disk.list(dir)?;
     let ids: Vec<_> = names.iter().filter_map(|name| SegmentId::from_file_name(name)).collect();
     let found = parallel_map(&ids, disk.readers_max(), |id| {
@@ -61,6 +62,7 @@ pub(crate) fn discover(disk: &dyn Disk, dir: &Path) -> Result<Discovery> {
         let front = read_front(&segment)?;
         Ok((segment, front))
     });
+
     for found in found {
         let (segment, front) = found?;
         let id = segment.id;
@@ -75,6 +77,7 @@ pub(crate) fn discover(disk: &dyn Disk, dir: &Path) -> Result<Discovery> {
             Err(error) => return Err(error),
         }
     }
+
     in_use.sort_by_key(|(_, header)| header.sequence);
     if let Some(((_, newest), older)) = in_use.split_last()
         && let Some((segment, other)) = older.iter().find(|(_, h)| h.log_id != newest.log_id)
@@ -86,6 +89,7 @@ pub(crate) fn discover(disk: &dyn Disk, dir: &Path) -> Result<Discovery> {
         });
     }
     check_sequences(&in_use)?;
+
     let newest = in_use.last().map(|(segment, header)| (segment.id, *header));
     for segment in free.iter().chain(in_use.iter().map(|(segment, _)| segment)) {
         if let Some(Some(group)) = fronts.get(&segment.id) {
@@ -99,10 +103,12 @@ pub(crate) fn discover(disk: &dyn Disk, dir: &Path) -> Result<Discovery> {
         check_block(segment, GROUPS_START, group, newest, &mut None)?;
         bytes_read += window.bytes_read;
     }
+
     for (segment, mut error) in corrupt {
         bytes_read += check_headerless(&segment, newest, &mut error)?;
         free.push(segment);
     }
+
     Ok(Discovery { in_use, free, bytes_read, lacks_footer: false })
 }
 
@@ -174,6 +180,7 @@ fn check_block(
         // log.
         None => GroupHeader::is_likely(bytes, offset),
     };
+
     if !is_needed {
         return Ok(());
     }
@@ -214,6 +221,7 @@ pub(crate) fn arrange(
     if let Some((active, header)) = found.in_use.last() {
         check_len(active, header)?;
     }
+
     for (segment, header) in found.in_use.iter().rev().skip(1) {
         let is_trimmed = next.first.0 <= newest.trimmed.0 + 1;
         let is_continued = header.sequence == next.previous && header.first < next.first;
@@ -225,6 +233,7 @@ pub(crate) fn arrange(
         continued.push((segment.clone(), *header, next));
         next = *header;
     }
+
     let SegmentHeader { first: end, previous, .. } = next;
     if end.0 > newest.trimmed.0 + 1 {
         let path = found.in_use.last().map(|(segment, _)| segment.path.clone());
@@ -240,6 +249,7 @@ pub(crate) fn arrange(
             found: "no such file in its directory".into(),
         });
     }
+
     let footers = parallel_map(&continued, disk.readers_max(), |(segment, header, next)| {
         read_index(segment, header, next)
     });

@@ -256,13 +256,16 @@ fn create(
         let found = format!("{} segments, none of them in use", free.len());
         return Err(Error::Corruption { path, offset: 0, expected, found });
     }
+
     // The first segment may need the name of an unfinished one.
     remove_temporary_files(disk, dir, |_| true)?;
     free.iter().try_for_each(|segment| disk.remove(&segment.path))?;
+
     let id = SegmentId(free.iter().map(|segment| segment.id.0).max().unwrap_or(0) + 1);
     let log_id = options.new_log_id;
     let (len, _) = options.segment_size_bounds();
     let segment = create_segment(disk, dir, id, len, log_id, &mut unthrottled)?;
+
     let header = SegmentHeader {
         in_use: true,
         log_id,
@@ -276,6 +279,7 @@ fn create(
     let file = segment.file.clone();
     let bytes = Arc::new(header.encode());
     write_now(queue, DurableWrite { id: 0, file, offset: 0, bytes })?;
+
     let active = LiveSegment::new(segment, header, Vec::new(), None);
     let recovered = Recovered {
         segments: SegmentSet::new(VecDeque::new(), active, FooterQueue::default()),

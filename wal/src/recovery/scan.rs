@@ -215,6 +215,7 @@ impl Scan {
                 }
             }
         }
+
         if end.is_none() {
             self.unproven = window.held(segment, self.unproven_offset..self.end_offset);
         }
@@ -289,6 +290,7 @@ fn scan_remainder(segment: &Segment, header: &SegmentHeader, scan: &mut Scan, wi
         }
         Some(_) => true,
     };
+
     let mut offset = scan.end_offset;
     while offset + BLOCK_LEN <= segment.len && !(scan.is_rest && scan.evidence.is_some()) {
         let bytes = window.bytes(segment, offset, GROUP_HEADER_LEN);

@@ -127,11 +127,13 @@ pub(crate) fn write(
         segment.file.sync()?;
     }
     disk.sync_dir(dir)?;
+
     let mut rewrite = TailRewrite::none(scan);
     let depth = disk.profile().depth_max;
     let mut batch = Batch { queue, depth, writes: Vec::new(), len: 0, len_all: 0 };
     batch.add(active, 0, header.encode())?;
     batch.send()?;
+
     let mut offset = scan.unproven_offset;
     while offset < scan.end_offset {
         let len = SLICE_LEN.min(scan.end_offset - offset);
@@ -148,6 +150,7 @@ pub(crate) fn write(
     // The marker of a clean close was the last write of its process, so no hidden write follows it.
     let markers = if scan.closed { 1 } else { 2 };
     let markers_end = (scan.end_offset + markers * BLOCK_LEN).min(active.groups_end());
+
     // These must follow the newest header, which determines which segments are free.
     for in_use in sealed.iter().take(REUSED_EARLY_MAX) {
         batch.add(&in_use.segment, 0, in_use.header.encode())?;
@@ -158,6 +161,7 @@ pub(crate) fn write(
     }
     batch.send()?;
     rewrite.bytes_rewritten = batch.len_all;
+
     // A suspect tail or a full segment needs no marker. The next segment's header fences any hidden
     // write.
     while !scan.has_residue && rewrite.next_offset + BLOCK_LEN <= markers_end {

@@ -119,6 +119,7 @@ impl Walk {
             chain_after: None,
             error,
         };
+
         // An intact header says how long the corrupt body is.
         if let Some(group) = self.intact_header(segment, header, window) {
             self.pass(&group);
@@ -127,6 +128,7 @@ impl Walk {
             gap.group = Some(group);
             return gap;
         }
+
         let mut offset = before.offset + BLOCK_LEN;
         while offset + BLOCK_LEN <= segment.groups_end() {
             if let Ok(group) = read_unchained_group(segment, header, offset, window)
@@ -140,6 +142,7 @@ impl Walk {
             }
             offset += BLOCK_LEN;
         }
+
         *self = Self { offset: segment.len, next: end, chain: before.chain };
         gap
     }

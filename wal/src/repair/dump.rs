@@ -25,11 +25,13 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let id = SegmentId::from_file_name(name).unwrap_or(SegmentId(0));
     let segment = Segment { id, path: path.to_path_buf(), file, len };
+
     let mut text = String::new();
     let mut line = |line: String| {
         text.push_str(&line);
         text.push('\n');
     };
+
     line(format!("segment {} ({len} bytes)", path.display()));
     let header = match segment.read_header() {
         Ok(Some(header)) => header,
@@ -43,6 +45,7 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
             return Ok(text);
         }
     };
+
     line(format!(
         "0: {} of log {:016x}, sequence {} after {}, first position {}, trimmed up to {}, \
          chain {:016x}",
@@ -57,6 +60,7 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
     if !header.in_use {
         return Ok(text);
     }
+
     let mut window = Window::new();
     let found = scan(&segment, &header, None, &mut window);
     let mut offset = GROUPS_START;
@@ -68,6 +72,7 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
         line(describe(&group));
         offset += group.len_on_disk();
     }
+
     match (&found.error, found.evidence) {
         (_, Some((at, proven))) => line(format!(
             "{}: CORRUPT: expected position {}; the data at {at} proves that all records up to \
@@ -77,6 +82,7 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
         (Some(error), None) => line(format!("{}: the groups end: {error}", found.end_offset)),
         (None, None) => line(format!("{}: the segment is full", found.end_offset)),
     }
+
     // List any valid groups after the end as well.
     let mut offset = found.end_offset + BLOCK_LEN;
     while found.error.is_some() && offset + BLOCK_LEN <= segment.groups_end() {
@@ -92,6 +98,7 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
             }
         }
     }
+
     if let Some(footer) = segment.read_footer() {
         line(describe_footer(&footer, &segment, &header));
     }

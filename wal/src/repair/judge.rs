@@ -29,6 +29,7 @@ pub(super) fn verify_group(
     if common.is_empty() {
         return Ok(());
     }
+
     let segment = &in_use.segment;
     let corrupt = |found: &dyn std::fmt::Display| Error::Corruption {
         path: segment.path.clone(),
@@ -36,6 +37,7 @@ pub(super) fn verify_group(
         expected: format!("the group of position {}", group.first),
         found: found.to_string(),
     };
+
     let len = usize::try_from(group.body_len).expect("a group was in memory");
     let bytes = window.bytes(segment, group.offset, GROUP_HEADER_LEN + len);
     let mut rest = bytes.get(GROUP_HEADER_LEN..).unwrap_or(&[]);
@@ -78,6 +80,7 @@ pub(super) fn verify_gap(
         ];
         return Ok(gap.chain_after.is_some_and(|chain| after.contains(&chain)));
     };
+
     // The end of this group was truncated, so its checksum covers records that were not supplied.
     if group.end() > gap.end {
         return Ok(false);
@@ -85,6 +88,7 @@ pub(super) fn verify_gap(
     if (group.body_len, group.body_crc) == (built.body_len, built.body_crc) {
         return Ok(true);
     }
+
     let describe =
         |one: &GroupHeader| format!("{} bytes, checksum {:#010x}", one.body_len, one.body_crc);
     Err(Error::Mismatch { lsn: gap.first.0, expected: describe(group), found: describe(&built) })

@@ -179,10 +179,12 @@ fn write_replacement(
     let new = created
         .and_then(|file| create::fill(file, path, old.id, old.len, log_id))
         .map_err(|error| shared.space_error(error))?;
+
     let mut window = Window::new();
     let mut offsets = Vec::new();
     let mut offset = GROUPS_START;
     let mut chain = header.chain;
+
     for piece in pieces {
         let (group, bytes) = match piece {
             Piece::Valid(group) => relocate(old, *group, log_id, offset, chain, &mut window)?,
@@ -194,6 +196,7 @@ fn write_replacement(
                 (group.header, group.bytes.to_vec())
             }
         };
+
         if offset + group.len_on_disk() > new.groups_end() {
             return Err(Error::Mismatch {
                 lsn: group.first.0,
@@ -201,6 +204,7 @@ fn write_replacement(
                 found: format!("{} bytes at {offset}", group.len_on_disk()),
             });
         }
+
         write_aligned(&*new.file, &bytes, offset)?;
         if group.count > 0 {
             offsets.push((group.first, offset));
@@ -208,6 +212,7 @@ fn write_replacement(
         chain = group.chain_after();
         offset += group.len_on_disk();
     }
+
     new.file.write_at(&header.encode(), 0)?;
     new.file.sync()?;
     Ok((new, offsets))
@@ -230,6 +235,7 @@ fn plan(
     let mut is_corrupt = is_missing;
     let mut left = None;
     let mut chain = header.chain;
+
     while let Some(step) = walk.step(segment, header, end, &mut window) {
         match step {
             Step::Group(group) => {
@@ -264,6 +270,7 @@ fn plan(
         }
         chain = walk.chain;
     }
+
     match (is_corrupt, left) {
         (true, Some(error)) => Err(error),
         (true, None) => Ok(Some(pieces)),

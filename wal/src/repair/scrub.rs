@@ -59,6 +59,7 @@ pub(crate) fn scrub(shared: &Shared, bytes: u64) -> Result<Scrub> {
     let mut cursor = shared.scrub_cursor();
     let mut done = Scrub::default();
     let slice = bytes.clamp(*SLICE_LEN.start(), *SLICE_LEN.end());
+
     while done.bytes < bytes.max(1) && !done.finished {
         let range = {
             let core = &shared.lock().core;
@@ -71,6 +72,7 @@ pub(crate) fn scrub(shared: &Shared, bytes: u64) -> Result<Scrub> {
             (*cursor, done.finished) = (None, true);
             break;
         };
+
         let mut walk = match *cursor {
             Some((sequence, walk)) if sequence == header.sequence => walk,
             _ => {
@@ -84,6 +86,7 @@ pub(crate) fn scrub(shared: &Shared, bytes: u64) -> Result<Scrub> {
                 Walk::new(&header)
             }
         };
+
         // A window from an earlier step could hold blocks that have been written since.
         let mut window = Window::of_len(usize::try_from(slice).expect("a slice is small"));
         while done.bytes < bytes.max(1) {
@@ -98,6 +101,7 @@ pub(crate) fn scrub(shared: &Shared, bytes: u64) -> Result<Scrub> {
             }
             done.bytes += (walk.offset - from).max(1);
         }
+
         done.position = walk.next;
         // After corruption at the end of the active segment, the offset of the next group is
         // unknown.

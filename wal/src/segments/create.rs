@@ -42,6 +42,7 @@ pub(crate) fn create_segment(
         let source = std::io::ErrorKind::AlreadyExists.into();
         return Err(io_error("create", &path, 0, source));
     }
+
     let is_buffered = matches!(
         disk.profile().sync_method,
         SyncMethod::BufferedFdatasync | SyncMethod::PortableFsync
@@ -49,6 +50,7 @@ pub(crate) fn create_segment(
     let unfinished = path.with_extension(UNFINISHED);
     let file = disk.open(&unfinished, OpenMode::CreateLog)?;
     let mut name = &unfinished;
+
     let allocated =
         disk.reserve().map_or(Ok(()), |reserve| reserve.retry(len, || file.allocate(len)));
     let created = allocated.and_then(|()| {
@@ -62,6 +64,7 @@ pub(crate) fn create_segment(
         }
         Ok(Segment { id, path: path.clone(), file, len })
     });
+
     if created.is_err() {
         // If this fails too, recovery removes the file.
         let _ = disk.remove(name);
@@ -96,6 +99,7 @@ fn write_free_segment(
     let slice_len = usize::try_from(len).unwrap_or(SLICE_LEN_MAX).min(SLICE_LEN_MAX);
     let mut zeros = Buffer::with_capacity(slice_len);
     zeros.resize(slice_len);
+
     let mut offset = 0;
     let mut unsynced = 0;
     while offset < len {
@@ -109,6 +113,7 @@ fn write_free_segment(
         offset += u64::try_from(slice).expect("a slice is small");
         unsynced += slice;
     }
+
     let header = SegmentHeader {
         in_use: false,
         log_id,

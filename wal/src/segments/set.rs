@@ -168,12 +168,14 @@ impl SegmentSet {
             trimmed: self.trimmed,
             previous: has_records.then_some(old.sequence).or(newest_sealed).unwrap_or(0),
         };
+
         let next = LiveSegment::new(segment, header, Vec::new(), None);
         let mut finished = std::mem::replace(&mut self.active, next);
         finished.end = Some(first);
         let has_failed = std::mem::take(&mut self.has_failed);
         let on_disk = self.truncated.filter(|header| header.sequence == old.sequence);
         self.footers.push_finished(finished.segment.clone(), on_disk.unwrap_or(old), has_failed);
+
         // An empty segment is not part of the log. If a write to it failed, its file is left alone
         // until the log is reopened.
         if has_records {
@@ -181,6 +183,7 @@ impl SegmentSet {
         } else if !has_failed {
             self.dropped.push(Arc::new(finished));
         }
+
         self.newest_header = HeaderSummary::new(&self.sealed, &header);
         header
     }

@@ -133,11 +133,14 @@ impl SegmentSizer {
         }
         let floor = self.floor(sealed);
         let is_fast = self.target > self.size || self.window_bytes >= 2 * self.size;
-        self.target = match self.is_idle(now) {
-            _ if floor > self.size => self.max.min(self.size * GROWTH),
-            true => floor,
-            false if is_fast => self.max.min(BUSY_SIZE_MAX).min(self.size * GROWTH).max(self.size),
-            false => self.size,
+        self.target = if floor > self.size {
+            self.max.min(self.size * GROWTH)
+        } else if self.is_idle(now) {
+            floor
+        } else if is_fast {
+            self.max.min(BUSY_SIZE_MAX).min(self.size * GROWTH).max(self.size)
+        } else {
+            self.size
         };
 
         self.is_promised &= !self.is_idle(now);

@@ -262,6 +262,7 @@ impl Core {
         if waiting > 0 && waiting + append.len() > waiting_max {
             return Err(Refused::Backpressure);
         }
+
         self.try_finish_resize();
         let is_unchecked =
             canary::is_on(canary::HALF_BATCH_VISIBLE) && matches!(append, Append::Shared(_));
@@ -269,6 +270,7 @@ impl Core {
             Some(count) if count == 0 || count <= self.segments_available() || is_unchecked => {}
             needed => return Err(self.refuse(append.len(), needed)),
         }
+
         match append {
             Append::Shared(records) => {
                 for record in records {
@@ -757,10 +759,11 @@ impl Core {
     /// Switches to the staged segments if no accepted record depends on the old size.
     pub(crate) fn try_finish_resize(&mut self) {
         let Some(size) = self.pool.staged_size() else { return };
-        let is_safe = match size > self.pool.segment_size() {
-            true => self.pending.segments_planned() == 0,
+        let is_safe = if size > self.pool.segment_size() {
+            self.pending.segments_planned() == 0
+        } else {
             // Groups bound for the active segment might not fit into the smaller reserve.
-            false => self.is_idle(),
+            self.is_idle()
         };
         if is_safe {
             self.pool.finish_resize(self.now);

@@ -49,7 +49,7 @@ pub(super) fn limit(common: &CommonArgs, time: Duration) -> Result<DiskLimit> {
                 match queue.submit(DurableWrite { id, file, offset, bytes }) {
                     Submitted::Done(result) => result?,
                     Submitted::Queued => {
-                        queue.complete().into_iter().try_for_each(|it| it.result)?
+                        queue.complete().into_iter().try_for_each(|completion| completion.result)?
                     }
                 }
                 times.note(due);

@@ -204,7 +204,10 @@ fn test(
 
         let attacked = attack(&mut nemesis, load, soak, time, &probe, &mut random);
         drop(running);
-        (attacked, watcher.map(|it| it.join().expect("it does not panic")).unwrap_or_default())
+        (
+            attacked,
+            watcher.map(|thread| thread.join().expect("it does not panic")).unwrap_or_default(),
+        )
     });
 
     let ids = nemesis.nodes.ids();

@@ -95,6 +95,7 @@ impl BlockBuilder {
             self.first_key.clear();
             self.first_key.extend_from_slice(cell.key);
         }
+
         let shared = if self.is_empty() || self.since_restart == RESTART_INTERVAL {
             let offset = u32::try_from(self.bytes.len()).expect("a block is under 4 GiB");
             self.restarts.push(offset);
@@ -104,6 +105,7 @@ impl BlockBuilder {
             common_prefix_len(&self.last_key, cell.key)
         };
         self.since_restart += 1;
+
         let suffix = &cell.key[shared..];
         self.bytes.push(match cell.kind {
             CellKind::Put => 1,
@@ -116,6 +118,7 @@ impl BlockBuilder {
         push_varint(&mut self.bytes, cell.index.0);
         self.bytes.extend_from_slice(suffix);
         self.bytes.extend_from_slice(cell.value);
+
         self.last_key.truncate(shared);
         self.last_key.extend_from_slice(suffix);
         self.last_index = cell.index;
@@ -254,12 +257,14 @@ impl<'a> Block<'a> {
         let Some((restart, first)) = self.last_restart_before(key, index)? else {
             return Ok(Some((0, self.restart_cell(0)?)));
         };
+
         let mut matched = common_prefix_len(first.suffix, key);
         let mut offset = first.value.end;
         let end = match self.restarts.get(restart + 1) {
             Some(_) => self.restart_offset(restart + 1),
             None => self.cells.len(),
         };
+
         while offset < end {
             let cell = self.cell_at(offset)?;
             match cell.shared.cmp(&matched) {
@@ -275,6 +280,7 @@ impl<'a> Block<'a> {
             }
             offset = cell.value.end;
         }
+
         if end < self.cells.len() {
             return Ok(Some((end, self.restart_cell(restart + 1)?)));
         }
@@ -290,6 +296,7 @@ impl<'a> Block<'a> {
         let wanted = head(key, self.lead);
         let number = |head: &[u8; NUMBER_LEN]| u32::from_le_bytes(*head);
         let mut low = self.heads.partition_point(|head| number(head) < wanted);
+
         // The heads usually decide. Keys are compared only where the heads are equal.
         let equal = self.heads[low..].iter().take_while(|head| number(head) == wanted).count();
         let mut high = low + equal;
@@ -301,6 +308,7 @@ impl<'a> Block<'a> {
                 Ordering::Equal | Ordering::Greater => high = middle,
             }
         }
+
         let restart = low.saturating_sub(1);
         let cell = self.restart_cell(restart)?;
         // The search above is valid only if the key has the block's common prefix. Check that with
@@ -309,6 +317,7 @@ impl<'a> Block<'a> {
             offset: cell.value.start,
             expected: "a key with the block's common prefix",
         })?;
+
         match key[..key.len().min(lead.len())].cmp(lead) {
             Ordering::Less => Ok(None),
             Ordering::Equal => Ok((low > 0).then_some((restart, cell))),

@@ -89,11 +89,13 @@ pub(in crate::table) fn decode_header(file: &[u8], path: &Path) -> Result<TableI
             found: format!("{}", header[..VERSION_AT].escape_ascii()),
         }));
     }
+
     let crc_expected = Bytes(header).u32(HEADER_CRC_AT);
     let crc_found = crc32fast::hash(&header[..HEADER_CRC_AT]);
     if crc_expected != crc_found {
         return Err(Corruption::checksum(0, crc_expected, crc_found).of(path));
     }
+
     let version = Bytes(header).u16(VERSION_AT);
     if version > FORMAT_VERSION {
         let known = FORMAT_VERSION;
@@ -107,6 +109,7 @@ pub(in crate::table) fn decode_header(file: &[u8], path: &Path) -> Result<TableI
             Corruption::new(0, "format version 1 and reserved bytes of 0", "other values").of(path)
         );
     }
+
     Ok(TableId(Bytes(header).u64(HEADER_ID_AT)))
 }
 
@@ -164,10 +167,12 @@ impl Footer {
             let found = format!("{}", footer[FOOTER_MAGIC_AT..].escape_ascii());
             return Err(Corruption::new(offset, "the end of a table", found));
         }
+
         let crc_expected = Bytes(footer).u32(FOOTER_CRC_AT);
         if crc_expected != checksum(footer) {
             return Err(Corruption::checksum(offset, crc_expected, checksum(footer)));
         }
+
         let extent_at = |at: usize| Extent {
             offset: Bytes(footer).u64(at),
             len: Bytes(footer).u64(at + size_of::<u64>()),
@@ -180,6 +185,7 @@ impl Footer {
             id: TableId(Bytes(footer).u64(FOOTER_ID_AT)),
             block_count: Bytes(footer).u64(BLOCKS_AT),
         };
+
         // Re-encoding checks the format version, the reserved bytes and an absent filter's offset.
         if decoded.encode() != *footer {
             return Err(Corruption::new(offset, "a footer of format version 1", "something else"));
@@ -192,6 +198,7 @@ impl Footer {
                 format!("the footer of table {}", decoded.id.0),
             ));
         }
+
         let filter_end = decoded.filter.map_or(Some(decoded.index.offset), Extent::end);
         let contiguous = filter_end == Some(decoded.index.offset)
             && decoded.index.end() == Some(decoded.properties.offset)

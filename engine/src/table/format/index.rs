@@ -141,6 +141,7 @@ impl BlockIndex {
             .and_then(|count| count.checked_mul(ENTRY_LEN))
             .filter(|&start| start <= section.len() && start > 0)
             .ok_or_else(|| corruption(0, "as many entries as blocks"))?;
+
         let mut heads = Vec::with_capacity(keys_start / ENTRY_LEN);
         let mut block_offset = blocks.start;
         for number in 0..keys_start / ENTRY_LEN {
@@ -159,6 +160,7 @@ impl BlockIndex {
             }
             heads.push(head(separator, lead.len()));
         }
+
         if block_offset != blocks.end {
             return Err(corruption(
                 keys_start - ENTRY_LEN,
@@ -169,6 +171,7 @@ impl BlockIndex {
         if usize::try_from(keys_end).ok() != Some(section.len() - keys_start) {
             return Err(corruption(keys_start, "separator keys that fill the section"));
         }
+
         let start = extent.range().expect("the section was read").start;
         Ok(Self { start, lead: lead.len(), heads: heads.into() })
     }

@@ -53,6 +53,7 @@ pub(in crate::table) fn decode(
     let smallest_len = usize::try_from(fixed.u32(SMALLEST_LEN_AT)).map_err(|_| corruption())?;
     let largest_len = usize::try_from(fixed.u32(LARGEST_LEN_AT)).map_err(|_| corruption())?;
     let (smallest, largest) = keys.split_at_checked(smallest_len).ok_or_else(corruption)?;
+
     let meta = TableMeta {
         id,
         written_as: id,
@@ -68,6 +69,7 @@ pub(in crate::table) fn decode(
         cells: fixed.u64(CELLS_AT),
         tombstones: fixed.u64(TOMBSTONES_AT),
     };
+
     let sane = largest.len() == largest_len
         && meta.smallest <= meta.largest
         && meta.index_min <= meta.index_max

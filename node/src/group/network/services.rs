@@ -224,10 +224,11 @@ impl Sender {
             return;
         }
         let frame = encode(body, number, status);
-        match to == self.own {
-            true => self.exchange.receive_response(to, frame),
+        if to == self.own {
+            self.exchange.receive_response(to, frame);
+        } else {
             // The caller of a lost response times out.
-            false => _ = self.peers.send(to, Frame::Response(frame)),
+            let _ = self.peers.send(to, Frame::Response(frame));
         }
     }
 }
@@ -250,11 +251,13 @@ impl Services {
     ) -> io::Result<Services> {
         let sender = Sender { own, peers, exchange };
         let handlers = Arc::<Handlers>::default();
+
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .thread_name("services-blocking")
             .build()?;
         let handle = runtime.handle().clone();
+
         let (stop, mut stopped) = oneshot::channel();
         let responder = sender.clone();
         let registered = handlers.clone();
@@ -270,6 +273,7 @@ impl Services {
             // A blocking task may itself be waiting for this thread to end.
             runtime.shutdown_background();
         })?;
+
         Ok(Services { sender, handlers, runtime: handle, thread: Mutex::new(Some((thread, stop))) })
     }
 

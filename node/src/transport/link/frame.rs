@@ -264,6 +264,7 @@ impl Opener {
         let Some(header) = bytes.first_chunk::<HEADER_LEN>() else {
             return Ok(None);
         };
+
         let number = self.tags.number;
         let refused = |reason| Err(Error::Frame { number, reason });
         let kind = header[KIND];
@@ -273,12 +274,14 @@ impl Opener {
         if header[RESERVED..] != [0; HEADER_LEN - RESERVED] {
             return refused("a reserved byte is not zero");
         }
+
         let body_len = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
         let body_len = usize::try_from(body_len).unwrap_or(usize::MAX);
         let before = if has_pieces(kind) || kind == PIECE { self.pieces.len() } else { 0 };
         if body_len > len_max(kind) || before + body_len > BODY_LEN_MAX {
             return refused("it is too long");
         }
+
         let tag_len = if self.tags.mac.is_some() { TAG_LEN } else { 0 };
         let len = HEADER_LEN + body_len + tag_len;
         let Some(whole) = bytes.get(..len) else {
@@ -288,6 +291,7 @@ impl Opener {
         if let Some(mac) = self.tags.next(header, body) {
             mac.verify_truncated_left(tag).map_err(|_| Error::Altered { number })?;
         }
+
         if kind == PIECE {
             self.pieces.extend_from_slice(body);
             return Ok(Some(Opened { len, frame: None }));

@@ -204,12 +204,14 @@ impl Hello {
         if magic != MAGIC {
             return Err(Error::Magic { found: magic });
         }
+
         let version = u16::from_le_bytes([bytes[VERSION_AT], bytes[VERSION_AT + 1]]);
         let older_versions = bytes[OLDER];
         let oldest = version.saturating_sub(older_versions.into());
         if oldest > VERSION || version < VERSION - u16::from(OLDER_VERSIONS) {
             return Err(Error::Version { found: version });
         }
+
         match (bytes[ROLE], role) {
             (1, Role::Dialer) | (2, Role::Acceptor) => {}
             // This rejects a reflected hello.
@@ -223,6 +225,7 @@ impl Hello {
         if bytes[RESERVED..CLUSTER].iter().any(|byte| *byte != 0) {
             return Err(Error::Hello { reason: "a reserved byte is not zero" });
         }
+
         let status = HelloStatus::from_number(bytes[STATUS])?;
         let from = NodeId(number_at(bytes, FROM));
         let to = NodeId(number_at(bytes, TO));
@@ -231,6 +234,7 @@ impl Hello {
         if status == HelloStatus::Accepted && cluster != NO_CLUSTER && (from.0 == 0 || to.0 == 0) {
             return Err(Error::Hello { reason: "no node has the id 0" });
         }
+
         let nonce = array_at(bytes, NONCE);
         Ok(Hello { version, older_versions, role, is_protected, status, cluster, from, to, nonce })
     }

@@ -18,7 +18,9 @@ type Fingerprint = Vec<Option<(u64, u64, i64, i64)>>;
 
 fn fingerprint(paths: &[PathBuf]) -> Fingerprint {
     let files = paths.iter().map(|path| path.metadata().ok());
-    files.map(|file| file.map(|it| (it.ino(), it.len(), it.ctime(), it.ctime_nsec()))).collect()
+    files
+        .map(|file| file.map(|meta| (meta.ino(), meta.len(), meta.ctime(), meta.ctime_nsec())))
+        .collect()
 }
 
 /// A value that is built from files and rebuilt when they change.

@@ -107,6 +107,7 @@ fn lrange(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
 fn lpos(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     const ZERO_RANK: &str = "ERR RANK can't be zero: use 1 to start from the first match, 2 from \
                              the second ... or use negative to start from the end of the list";
+
     let mut rank = 1;
     let mut count = None;
     let mut len_max = 0;
@@ -125,12 +126,14 @@ fn lpos(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resul
             return Err(CommandError::Syntax.into());
         }
     }
+
     let list = read(reader, args)?;
     let store = Unmetered(reader);
     let found = find(&list, &store, if rank > 0 { Left } else { Right }, args.at(2), len_max);
     let mut skipped = 1..rank.unsigned_abs();
     let found = found.filter(|index| index.is_err() || skipped.next().is_none());
     let found: Vec<_> = found.take(zero_as_unlimited(count.unwrap_or(1))).collect::<Result<_>>()?;
+
     match count {
         Some(_) => reply.array(found.len()),
         None if found.is_empty() => reply.null(),

@@ -160,6 +160,7 @@ fn encode<E: From<Failure>>(
         push_len(&mut out, rows.len);
         Ok(rows)
     };
+
     match head.kind() {
         Kind::String | Kind::ChunkedString => {
             encode_string(store, &ByteString::open(Some(head))?, &mut out, spill)?;
@@ -252,6 +253,7 @@ fn restore(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
     if key.live().is_some() && !replaces {
         return Err(CommandError::other("BUSYKEY Target key name already exists.").into());
     }
+
     let mut expire_ms = match numbers::integer(args.at(2))? {
         ..0 => return Err(CommandError::other("ERR Invalid TTL value, must be >= 0").into()),
         0 => None,
@@ -261,6 +263,7 @@ fn restore(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
             Some(time.ok_or(CommandError::InvalidExpire("restore"))?.unsigned_abs())
         }
     };
+
     let damaged = CommandError::other("ERR DUMP payload version or checksum are wrong");
     let mut input = Input::for_entry(rdb::unseal(args.at(3)).ok_or(damaged)?);
     match input.array()? {
@@ -283,6 +286,7 @@ fn restore(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
         }
     }
     require(input.is_empty())?;
+
     if expire_ms.is_none_or(|expire_ms| expire_ms > apply.time_ms) {
         apply.notify(EventClass::Generic, "restore", &key);
     } else if key.live().is_some() {

@@ -84,6 +84,7 @@ fn encode_group<E: From<Failure>>(
     push_string(out, &group.name);
     push_id(out, group.last_delivered);
     push_len(out, group.entries_read.unwrap_or(UNKNOWN));
+
     push_len(out, stream.pending_count(store, group, None)?);
     for pending in stream.pending_range(store, group, None, StreamId::ALL)? {
         let pending = pending?;
@@ -92,6 +93,7 @@ fn encode_group<E: From<Failure>>(
         push_len(out, pending.deliveries);
         spill(out)?;
     }
+
     let consumers = stream.consumers(store, group)?;
     push_len(out, consumers.len() as u64);
     for consumer in &consumers {
@@ -114,6 +116,7 @@ pub(super) fn restore(
     let mut stream = Stream::open(Collection::new(Kind::Stream))?;
     let mut group = None;
     let mut consumer = None;
+
     value::decode(type_byte, input, &mut |element| -> Result {
         match (element, &group, &consumer) {
             (Element::StreamEntry(id, strings), ..) => {
@@ -146,5 +149,6 @@ pub(super) fn restore(
         }
         Ok(())
     })?;
+
     stream.finish(apply)
 }

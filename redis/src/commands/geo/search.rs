@@ -123,6 +123,7 @@ impl<'a> Query<'a> {
                 args.rest(3)
             }
         };
+
         while !rest.is_empty() {
             let values = match query.parse_common_option(rest)? {
                 Some(values) => values,
@@ -138,6 +139,7 @@ impl<'a> Query<'a> {
             };
             rest = rest.rest(1 + values);
         }
+
         query.validate(form)?;
         Ok(query)
     }
@@ -172,6 +174,7 @@ impl<'a> Query<'a> {
         args: Args<'_>,
     ) -> Result<usize> {
         let is_circle = self.area.map(|(shape, _)| matches!(shape, Shape::Circle { .. }));
+
         match (&args.at(0).to_ascii_lowercase()[..], args.len() - 1) {
             (b"storedist", _) if self.destination.is_some() => {
                 self.stores_distance = true;

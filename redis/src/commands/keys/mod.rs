@@ -207,7 +207,7 @@ fn flushall(apply: &mut Apply<'_, '_>, _: Args<'_>, reply: &mut Reply<'_>) -> Re
 
 fn parse_swapdb(args: Args<'_>) -> Result<(usize, usize), CommandError> {
     for (at, text) in [(1, "ERR invalid first DB index"), (2, "ERR invalid second DB index")] {
-        let number = numbers::integer(args.at(at)).ok().and_then(|it| i32::try_from(it).ok());
+        let number = numbers::integer(args.at(at)).ok().and_then(|index| i32::try_from(index).ok());
         number.ok_or(CommandError::other(text))?;
     }
     Ok((numbers::database(args.at(1))?, numbers::database(args.at(2))?))

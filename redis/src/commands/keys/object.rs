@@ -57,6 +57,7 @@ pub(super) fn object(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<
         );
         return Ok(());
     }
+
     let is_known = ["encoding", "refcount", "idletime", "freq"].iter().any(|word| args.is(1, word));
     if !is_known {
         return Err(unknown_subcommand(args).into());
@@ -64,6 +65,7 @@ pub(super) fn object(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<
     if args.len() != 3 {
         return Err(subcommand_arity(args).into());
     }
+
     let Some(head) = reader.find(args.at(2))? else {
         reply.null();
         return Ok(());
@@ -100,6 +102,7 @@ pub(super) fn memory(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<
         if has_samples {
             crate::commands::numbers::integer(args.at(4))?;
         }
+
         match reader.find(args.at(2))? {
             Some(head) => {
                 let len = PREFIX_LEN + args.at(2).len() + HEADER_LEN + head.payload().len();

@@ -95,6 +95,7 @@ pub(super) fn scan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
     let epoch = reader.database.epoch;
     let mut range = Range::prefix(&key::epoch_prefix(epoch));
     range.start = Bound::Included(key::cursor_start(epoch, cursor));
+
     let mut found = Vec::new();
     // Expired keys count as examined. Otherwise one call could run through all of them.
     let mut examined = 0;
@@ -111,6 +112,7 @@ pub(super) fn scan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
             next = here;
             break;
         };
+
         reader.budget().count_row(0)?;
         (examined, len, last) = (examined + 1, len + data_key.len() + value.len(), here);
         let head = Head::decode(value)?;
@@ -122,6 +124,7 @@ pub(super) fn scan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
             found.push(data_key);
         }
     }
+
     write_page(reply, next, &found.iter().map(|found| key::user_key(found)).collect::<Vec<_>>())
 }
 

@@ -50,6 +50,7 @@ impl<'a> Options<'a> {
     fn parse(args: Args<'a>, may_store: bool) -> Result<Self, CommandError> {
         let mut options = Self::default();
         let mut at = 2;
+
         while at < args.len() {
             let values = match (&args.at(at).to_ascii_lowercase()[..], args.get(at + 1)) {
                 (order @ (b"asc" | b"desc"), _) => {
@@ -120,6 +121,7 @@ fn select(reader: &mut Reader<'_>, head: &Head, options: &Options<'_>) -> Result
     if !matches!(head.kind(), Kind::List | Kind::Set | Kind::SortedSet) {
         return Err(CommandError::WrongType.into());
     }
+
     let rows = Collection::open(Some(head), head.kind())?;
     let len = rows.len;
     let window = options.window(rows.len);
@@ -130,6 +132,7 @@ fn select(reader: &mut Reader<'_>, head: &Head, options: &Options<'_>) -> Result
         (true, false) => (window.clone(), Forward),
         (true, true) => (len - window.end..len - window.start, Backward),
     };
+
     let keep = |element: &[u8]| -> Result<Vec<u8>> {
         reader.budget().count_bytes(STRING_OVERHEAD)?;
         Ok(element.to_vec())
@@ -147,6 +150,7 @@ fn select(reader: &mut Reader<'_>, head: &Head, options: &Options<'_>) -> Result
     if keeps_order {
         return elements;
     }
+
     let by = options.by.filter(|_| !options.keeps_order);
     let mut weighted = Vec::new();
     for element in elements? {
@@ -157,6 +161,7 @@ fn select(reader: &mut Reader<'_>, head: &Head, options: &Options<'_>) -> Result
             None => (parse_score(&element)?, None, element),
         });
     }
+
     weighted.sort_unstable_by(|a, b| a.partial_cmp(b).expect("scores are not NaN"));
     if options.is_descending {
         weighted.reverse();

@@ -120,6 +120,7 @@ fn parse_min_idle(args: Args<'_>, command: &str) -> Result<Options, CommandError
 pub(super) fn xclaim(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let mut claim = Claim::begin(apply, args)?;
     let mut options = parse_min_idle(args, "XCLAIM")?;
+
     let ids: Vec<_> = args.from(5).map_while(|id| parse_id(id).ok()).collect();
     let mut at = 5 + ids.len();
     let mut last_id = StreamId::MIN;
@@ -150,11 +151,13 @@ pub(super) fn xclaim(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Repl
         }
         at += if args.is(at, "force") || args.is(at, "justid") { 1 } else { 2 };
     }
+
     let advances = last_id > claim.group.last_delivered;
     if advances {
         claim.group.last_delivered = last_id;
         claim.stream.put_group(apply, &claim.group)?;
     }
+
     ids.into_iter().try_for_each(|id| claim.attempt(apply, id, &options))?;
     claim.write_claimed(reply, &options);
     claim.finish(apply, advances)
@@ -185,6 +188,7 @@ pub(super) fn xautoclaim(
         }
         at += 1;
     }
+
     let mut claim = Claim::begin(apply, args)?;
     let mut attempts = count * ATTEMPTS_PER_CLAIM;
     let cursor = loop {
@@ -196,6 +200,7 @@ pub(super) fn xautoclaim(
         claim.attempt(apply, id, &options)?;
         (attempts, ids) = (attempts - 1, after(id));
     };
+
     reply.array(3);
     write_id(reply, cursor);
     claim.write_claimed(reply, &options);

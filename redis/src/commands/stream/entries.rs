@@ -147,6 +147,7 @@ impl Options {
             }
             at += 1;
         }
+
         match (options.threshold, options.limit) {
             (None, Some(1..)) => refuse(
                 "ERR syntax error, LIMIT cannot be used without specifying a trimming strategy",
@@ -248,6 +249,7 @@ pub(super) fn xsetid(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Repl
             return Err(CommandError::Syntax.into());
         }
     }
+
     let (key, mut stream) = open(apply, args.at(1))?;
     key.live().ok_or(CommandError::NoSuchKey)?;
     if id < stream.max_deleted_id {
@@ -263,6 +265,7 @@ pub(super) fn xsetid(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Repl
             "ERR The entries_added specified in XSETID is smaller than the target stream length",
         );
     }
+
     stream.set_last_id(id);
     stream.entries_added = entries_added.unwrap_or(stream.entries_added);
     if max_deleted_id != StreamId::MIN {

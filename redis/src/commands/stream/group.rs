@@ -66,6 +66,7 @@ pub(super) fn xgroup(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Repl
         object::help(reply, HELP);
         return Ok(());
     }
+
     let (makes_stream, entries_read) = parse_options(args, name == "create")?;
     let (key, mut stream) = open(apply, args.at(2))?;
     if key.live().is_none() && !makes_stream {
@@ -75,6 +76,7 @@ pub(super) fn xgroup(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Repl
         )
         .into());
     }
+
     let event = match (name, stream.group(apply, args.at(3))?) {
         ("create", _) if args.len() <= 8 => {
             create(apply, &mut stream, args, entries_read)?;
@@ -115,6 +117,7 @@ pub(super) fn xgroup(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Repl
         }
         _ => return Err(subcommand_syntax("XGROUP", args).into()),
     };
+
     save(apply, &key, stream, event)
 }
 

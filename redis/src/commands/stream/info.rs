@@ -39,6 +39,7 @@ pub(super) fn xpending(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Repl
     if !(6..=9).contains(&args.len()) {
         return Err(CommandError::Syntax.into());
     }
+
     let (min_idle_ms, rest) = if args.is(3, "idle") {
         (numbers::integer(args.at(4))?.max(0).unsigned_abs(), args.rest(5))
     } else {
@@ -46,6 +47,7 @@ pub(super) fn xpending(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Repl
     };
     let count = parse_count(rest.get(2).ok_or(CommandError::Syntax)?)?;
     let ids = parse_range(rest.at(0), rest.at(1))?;
+
     let stream = Stream::open(reader.collection(args.at(1), Kind::Stream)?)?;
     let group = require_group(reader, &stream, args)?;
     let consumer = rest.get(3).map(|name| stream.consumer(reader, &group, name)).transpose()?;
@@ -53,10 +55,12 @@ pub(super) fn xpending(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Repl
         reply.array(0);
         return Ok(());
     }
+
     let idle_ms = |pending: &Pending| reader.now_ms.saturating_sub(pending.delivered_ms);
     let list = stream.pending_range(reader, &group, consumer.flatten().as_ref(), ids)?;
     let list = list.filter(|one| !one.as_ref().is_ok_and(|one| idle_ms(one) < min_idle_ms));
     let list = collect(list, count)?;
+
     reply.array(list.len());
     for pending in &list {
         reply.array(4);

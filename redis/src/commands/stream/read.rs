@@ -41,6 +41,7 @@ impl<'a> Request<'a> {
             );
             if is_group_read { Ok(()) } else { Err(CommandError::Other(text.into())) }
         };
+
         let mut count = 0;
         let mut names = None;
         let mut no_ack = false;
@@ -63,6 +64,7 @@ impl<'a> Request<'a> {
             }
             at += 2;
         }
+
         let rest = args.rest(at + 1);
         if !rest.len().is_multiple_of(2) {
             return Err(CommandError::other(if is_group_read {
@@ -76,6 +78,7 @@ impl<'a> Request<'a> {
         if is_group_read && names.is_none() {
             return Err(CommandError::other("ERR Missing GROUP option for XREADGROUP"));
         }
+
         let (group, consumer) = names.unwrap_or_default();
         let streams = rest.from(0).zip(rest.from(rest.len() / 2)).collect();
         let count = if count == 0 { usize::MAX } else { count };
@@ -166,6 +169,7 @@ pub(super) fn xreadgroup(
             [sign @ (b'$' | b'+')] => Err(meaningless_id(char::from(*sign))),
             id => parse_id(id),
         }?;
+
         let mut entries = Vec::new();
         if id == StreamId::MAX {
             let unread = stream.range(apply, after(group.last_delivered), Forward);
@@ -177,6 +181,7 @@ pub(super) fn xreadgroup(
                 continue;
             }
         }
+
         let is_active = !entries.is_empty() && !request.no_ack;
         let consumer =
             touch_consumer(apply, &key, &mut stream, &group, request.consumer, is_active)?;
@@ -196,6 +201,7 @@ pub(super) fn xreadgroup(
         save(apply, &key, stream, None)?;
         found.push((name, deliveries));
     }
+
     write_streams(reply, &found, write_deliveries);
     Ok(())
 }

@@ -91,6 +91,7 @@ fn bitcount(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
         return Ok(());
     };
     let string = ByteString::open(Some(&head))?;
+
     let (start, end) = match args.len() {
         2 => (0, -1),
         4 | 5 => (numbers::integer(args.at(2))?, numbers::integer(args.at(3))?),
@@ -101,11 +102,13 @@ fn bitcount(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> R
         reply.integer(0);
         return Ok(());
     }
+
     let bits_per_unit = match args.len() {
         5 if args.is(4, "bit") => 1,
         5 if !args.is(4, "byte") => return Err(CommandError::Syntax.into()),
         _ => 8,
     };
+
     let units = inclusive_range(string.len() * 8 / bits_per_unit, start, end);
     reply.count(count_ones(
         reader,
@@ -150,6 +153,7 @@ fn bitpos(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
         return Ok(());
     };
     let string = ByteString::open(Some(&head))?;
+
     if args.len() > 6 {
         return Err(CommandError::Syntax.into());
     }
@@ -160,11 +164,13 @@ fn bitpos(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Res
         _ => 8,
     };
     let end = args.get(4).map(numbers::integer).transpose()?;
+
     let len = string.len() * 8 / bits_per_unit;
     // Unlike BITCOUNT, this command clamps negative offsets before it compares them.
     let clamp = |offset: i64| offset.max(-(len as i64));
     let units = inclusive_range(len, clamp(start), clamp(end.unwrap_or(-1)));
     let bits = units.start * bits_per_unit..units.end * bits_per_unit;
+
     match find_bit(reader, &string, bits.clone(), wanted)? {
         Some(position) => reply.count(position),
         // Without an end, the string counts as followed by zeros.

@@ -375,6 +375,7 @@ fn pfdebug(apply: &mut Apply<'_, '_>, args: Args<'_>, reply: &mut Reply<'_>) -> 
     let bytes = ByteString::load(apply, key.live())?;
     let bytes = bytes.ok_or(CommandError::other("ERR The specified key does not exist"))?;
     sketch.merge(apply, key.live())?;
+
     let subcommand = String::from_utf8_lossy(&args.at(1)[..args.at(1).len().min(128)]);
     match subcommand.to_lowercase().as_str() {
         "encoding" => reply.simple(if sketch.is_dense { "dense" } else { "sparse" }),

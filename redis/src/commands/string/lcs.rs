@@ -111,10 +111,12 @@ pub(super) fn lcs(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>
         return Err(CommandError::other("ERR The specified keys must contain string values").into());
     }
     let options = parse(args)?;
+
     let one = &ByteString::load(reader, one.as_ref())?.unwrap_or_default();
     let other = &ByteString::load(reader, other.as_ref())?.unwrap_or_default();
     let lengths = Lengths::new(one, other)?;
     let (common, matches) = walk_back(&lengths, one, other);
+
     if options.len {
         reply.count(common.len());
     } else if options.idx {

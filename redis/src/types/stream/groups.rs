@@ -80,7 +80,8 @@ pub struct Pending {
 impl Pending {
     /// Creates the record of a delivery to `consumer`.
     pub fn new(id: StreamId, consumer: &Consumer, delivered_ms: u64, deliveries: u64) -> Self {
-        let (consumer, consumer_number) = (consumer.name.clone(), consumer.number);
+        let consumer_number = consumer.number;
+        let consumer = consumer.name.clone();
         Self { id, consumer, delivered_ms, deliveries, consumer_number }
     }
 }

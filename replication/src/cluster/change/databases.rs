@@ -151,6 +151,7 @@ fn create(
         Some(_) => return invalid(format!("database {name} already exists")),
         None => {}
     }
+
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     if !name.starts_with(|first: char| first.is_ascii_alphabetic())
         || name.len() > NAME_LEN_MAX
@@ -167,6 +168,7 @@ fn create(
     if let Some(unknown) = database.nodes.iter().find(|id| !map.nodes.contains_key(id)) {
         return Err(MapError::UnknownNode(*unknown));
     }
+
     let available: Vec<NodeId> =
         map.nodes_for(&database).filter(|id| !avoid.contains(id)).collect();
     let mut leaders = available.clone();
@@ -178,10 +180,12 @@ fn create(
             if leaders.is_empty() { 0 } else { available.len() }
         ));
     }
+
     if !database.is_sharded {
         leaders.sort_by_key(|id| map.placements_on(*id).count());
         leaders.truncate(1);
     }
+
     map.databases.insert(name.to_owned(), database);
     spread(map, name, &leaders, avoid);
     Ok(())
@@ -240,6 +244,7 @@ pub(super) fn new_group(
         let Some(best) = best else { break };
         chosen.push(best);
     }
+
     let placement = |id: &NodeId| Placement {
         replica: ReplicaId::new(*id, 0),
         is_witness: map.nodes[id].is_witness,
@@ -248,6 +253,7 @@ pub(super) fn new_group(
     let mut plan = GroupPlan::new(chosen.iter().map(placement).collect());
     (plan.database, plan.preferred_leader) = (name.to_owned(), Some(leader));
     let plan = plan.with_mode(map.mode_of(name));
+
     let id = map.new_group_id();
     map.groups.insert(id, plan);
     id

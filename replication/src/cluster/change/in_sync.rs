@@ -109,7 +109,10 @@ impl GroupPlan {
     }
 
     pub(super) fn data_replicas(&self) -> impl Iterator<Item = ReplicaId> {
-        self.replicas.iter().filter(|placement| !placement.is_witness).map(|it| it.replica)
+        self.replicas
+            .iter()
+            .filter(|placement| !placement.is_witness)
+            .map(|placement| placement.replica)
     }
 }
 
@@ -135,11 +138,13 @@ pub(super) fn set_mode(map: &mut ClusterMap, change: &ModeChange) -> Result<(), 
     if *min_in_sync == Some(0) {
         return Err(MapError::Invalid("min-in-sync must be at least 1".into()));
     }
+
     if database.is_none() {
         let mode = &mut map.default_mode;
         (mode.route, mode.commit) = (route.unwrap_or(mode.route), commit.unwrap_or(mode.commit));
         mode.min_in_sync = min_in_sync.unwrap_or(mode.min_in_sync);
     }
+
     for (group, plan) in &mut map.groups {
         if database.as_ref().is_some_and(|name| *name != plan.database) {
             continue;

@@ -66,6 +66,7 @@ pub(super) fn remove(map: &mut ClusterMap, id: NodeId) -> Result<(), MapError> {
     if let Some((name, _)) = map.databases.iter().find(|(_, database)| is_last(&database.nodes)) {
         return Err(MapError::Invalid(format!("node {id} is the only node of database {name}")));
     }
+
     if map.nodes.remove(&id).is_none() {
         return Ok(());
     }
@@ -74,6 +75,7 @@ pub(super) fn remove(map: &mut ClusterMap, id: NodeId) -> Result<(), MapError> {
             "node {id} is the only node that can decide the cluster map; start another node first"
         )));
     }
+
     for node in map.nodes.values_mut() {
         node.replicates.take_if(|followed| *followed == id);
     }

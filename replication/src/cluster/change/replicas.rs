@@ -102,12 +102,14 @@ pub(super) fn recover(
             seed.replica
         )));
     }
+
     let mut survivors: Vec<&Placement> =
         others.iter().filter(|other| plan.wants(other.replica)).collect();
     survivors.insert(0, seed);
     if plan.placement_on(seed.node()).is_none() {
         plan.replicas.insert(0, *seed);
     }
+
     // Every id changes, so that no old member can address a member of the rebuilt group.
     let mut new_ids = BTreeMap::new();
     for placement in &mut plan.replicas {
@@ -116,6 +118,7 @@ pub(super) fn recover(
         placement.directory = survivor.and_then(|survivor| survivor.directory);
         new_ids.extend(survivor.map(|survivor| (survivor.replica, placement.replica)));
     }
+
     let seed = new_ids[&seed.replica];
     plan.founders.clear();
     plan.leaving.clear();
@@ -124,6 +127,7 @@ pub(super) fn recover(
     plan.in_sync_epoch += 1;
     plan.recovery =
         Some(Recovery { seed, last_term: Term(last.term), last: last.index.0, new_ids });
+
     *map.plan_mut(group)? = plan;
     Ok(())
 }

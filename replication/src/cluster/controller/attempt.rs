@@ -67,6 +67,7 @@ impl Attempt {
         if ballot != current || !self.acceptors.contains(&from) {
             return Progress::Waiting(self);
         }
+
         match (self.phase, reply) {
             (_, Reply::Rejected { promised, .. }) => Progress::Rejected(promised),
             (Phase::Prepare(mut proposer), Reply::Promise { accepted, .. }) => {

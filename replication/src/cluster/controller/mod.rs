@@ -330,6 +330,7 @@ impl Controller {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -455,6 +456,7 @@ impl Controller {
             }
             Message::Reply { .. } => {}
         }
+
         Ok(())
     }
 
@@ -509,6 +511,7 @@ impl Controller {
         effects: &mut ControlEffects,
     ) -> Result<()> {
         let Some(attempt) = self.attempt.take() else { return Ok(()) };
+
         match attempt.on_reply(from, reply, || self.own_value(effects)) {
             Progress::Waiting(attempt) => self.attempt = Some(attempt),
             Progress::Proposed(attempt) => {
@@ -532,6 +535,7 @@ impl Controller {
                 self.due.paxos = self.now_us;
             }
         }
+
         Ok(())
     }
 

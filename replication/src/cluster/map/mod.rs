@@ -264,6 +264,7 @@ impl ClusterMap {
         };
         let plan = GroupPlan { initial_slots: SlotSet::all(), ..GroupPlan::new(replicas) };
         let entry = |node: &NodeInfo| (node.id, NodeEntry::new(nodes.cluster, node));
+
         ClusterMap {
             cluster: nodes.cluster,
             founded_ms: 0,

@@ -38,8 +38,9 @@ pub fn progress(
     }));
     for (id, plan) in map.groups.iter().filter(|(id, _)| !cluster.is_settled(**id)) {
         let voters = seen.groups.get(id).map(|report| &report.voters);
-        let new =
-            voters.map(|voters| plan.replicas.iter().find(|it| !voters.contains(&it.replica)));
+        let new = voters.map(|voters| {
+            plan.replicas.iter().find(|placement| !voters.contains(&placement.replica))
+        });
         tasks.push(match new {
             None => format!("group {id} has no leader"),
             Some(Some(placement)) if !is_awaited(&placement.node()) => continue,

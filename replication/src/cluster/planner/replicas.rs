@@ -72,7 +72,8 @@ impl<'a> Placer<'a> {
             };
             for placement in &plan.replicas {
                 let report = seen.groups.get(id);
-                let is_incoming = report.is_some_and(|it| !it.voters.contains(&placement.replica));
+                let is_incoming =
+                    report.is_some_and(|report| !report.voters.contains(&placement.replica));
                 *placer.loads.entry(placement.node()).or_default() += isize::from(is_comparable);
                 *placer.incoming.entry(placement.node()).or_default() += usize::from(is_incoming);
             }

@@ -162,11 +162,13 @@ impl PlanFollower {
         if status.role != Role::Leader || status.is_changing || is_stale {
             return Vec::new();
         }
+
         if self.leadership.term != status.term {
             let term = status.term;
             let since = self.ticks;
             self.leadership = Leadership { term, since, ..Leadership::default() };
         }
+
         let plan = &map.groups[&self.group];
         let read = self.report_departures(plan, status, changes);
         let step = match steps::next(plan, status, suspected) {
@@ -207,12 +209,16 @@ impl PlanFollower {
         let Leadership { since, removable_since, .. } = &mut self.leadership;
         changes.retain(|change| {
             let began = match *change {
-                MembershipChange::Remove(id) if may_have_clients(id) => match () {
-                    // Only the previous leader of a sharded group can have clients that write.
-                    () if is_sharded => *since,
-                    () if has_additions => self.ticks,
-                    () => *removable_since.entry(id).or_insert(self.ticks),
-                },
+                MembershipChange::Remove(id) if may_have_clients(id) => {
+                    if is_sharded {
+                        // Only the previous leader of a sharded group can have clients that write.
+                        *since
+                    } else if has_additions {
+                        self.ticks
+                    } else {
+                        *removable_since.entry(id).or_insert(self.ticks)
+                    }
+                }
                 _ => return true,
             };
             self.ticks - began >= self.grace_ticks
@@ -252,9 +258,11 @@ impl PlanFollower {
         let node = plan.preferred_leader.filter(|node| !suspected.contains(node))?;
         let to = plan.placement_on(node)?.replica;
         let peer = status.peers.iter().find(|peer| peer.id == to)?;
+
         // Without a majority of the acceptors, the map may have missed a manual transfer.
         let missing = map.acceptors.keys().filter(|node| suspected.contains(node)).count();
         let is_map_current = missing == 0 || 2 * missing < map.acceptors.len();
+
         let Leadership { since, transfers, early_transfers, .. } = &mut self.leadership;
         let is_new =
             *early_transfers < EARLY_TRANSFERS_MAX && status.last.0 <= NEW_GROUP_ENTRIES_MAX;
@@ -268,6 +276,7 @@ impl PlanFollower {
         {
             return None;
         }
+
         *since = self.ticks;
         if is_new {
             *early_transfers += 1;

@@ -64,7 +64,8 @@ impl Chain {
 
     /// Routes a message of this term. Returns the message to send now, if any.
     pub(super) fn route(&mut self, mut envelope: Envelope) -> Option<(NodeId, PeerMessage)> {
-        let direct = |it: Envelope| Some((NodeId::hosting(it.to), PeerMessage::Raft(it)));
+        let direct =
+            |envelope: Envelope| Some((NodeId::hosting(envelope.to), PeerMessage::Raft(envelope)));
         let Body::Append { previous, previous_term, entries, .. } = &mut envelope.message.body
         else {
             return direct(envelope);
@@ -112,6 +113,7 @@ impl Chain {
         is_cut: impl Fn(NodeId, NodeId) -> bool,
     ) {
         self.remove_stalled(leader, healthy, tick, election_ticks);
+
         let mut wanted = Vec::new();
         for member in healthy {
             let position = member.complete_at.or(self.sent_directly.get(&member.id).copied());
@@ -124,11 +126,14 @@ impl Chain {
                 wanted.push(member.id);
             }
         }
+
         let is_usable = |from: NodeId, to: NodeId| {
-            let is_avoided = self.avoided.get(&(from, to)).is_some_and(|it| tick < it.until_tick);
+            let is_avoided =
+                self.avoided.get(&(from, to)).is_some_and(|link| tick < link.until_tick);
             !is_avoided && !is_cut(from, to)
         };
         let order = arrange(leader, wanted, is_usable);
+
         for id in std::mem::replace(&mut self.members, order) {
             self.sent_directly.insert(id, self.sent);
         }
@@ -139,7 +144,9 @@ impl Chain {
     /// failed. The members after it cannot be judged, because nothing reaches them.
     fn remove_stalled(&mut self, leader: NodeId, healthy: &[Member], tick: u64, election: u64) {
         let is_stalled = |id: &ReplicaId| {
-            healthy.iter().any(|it| it.id == *id && it.stalled_ticks > STALL_TIMEOUTS * election)
+            healthy
+                .iter()
+                .any(|member| member.id == *id && member.stalled_ticks > STALL_TIMEOUTS * election)
         };
         let Some(first) = self.members.iter().position(is_stalled) else { return };
         let upstream = self.members[..first].last().map_or(leader, |id| NodeId::hosting(*id));

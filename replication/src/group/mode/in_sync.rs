@@ -66,8 +66,8 @@ impl InSyncTracker {
             *self = Self::default();
             return None;
         }
-        let joins = |it: &&Candidate| it.is_caught_up || self.joining.contains(&it.id);
-        let joining = view.healthy.iter().filter(joins).map(|it| it.id);
+        let joins = |member: &&Candidate| member.is_caught_up || self.joining.contains(&member.id);
+        let joining = view.healthy.iter().filter(joins).map(|member| member.id);
         self.joining = joining.filter(|id| !plan.in_sync.contains(id)).collect();
 
         self.undecided.take_if(|change| change.epoch != plan.in_sync_epoch);
@@ -109,20 +109,21 @@ impl InSyncTracker {
         if is_first_set && !view.is_rule_confirmed {
             return BTreeSet::new();
         }
-        let is_synced = |it: &Candidate| {
-            view.committed.is_some_and(|committed| it.matched >= committed)
+        let is_synced = |member: &Candidate| {
+            view.committed.is_some_and(|committed| member.matched >= committed)
                 || canary::is_on(canary::ADDED_BEFORE_SYNCED)
         };
-        let is_ready = |it: &Candidate| self.joining.contains(&it.id) && is_synced(it);
+        let is_ready = |member: &Candidate| self.joining.contains(&member.id) && is_synced(member);
         // The first set is recorded whole. Otherwise `min_in_sync` would refuse writes meanwhile.
-        let mut joining = view.healthy.iter().filter(|it| self.joining.contains(&it.id));
+        let mut joining = view.healthy.iter().filter(|member| self.joining.contains(&member.id));
         if is_first_set && !joining.all(is_ready) {
             return BTreeSet::new();
         }
         // Raft elects only a replica that has all committed entries on disk (rule 1).
         let is_new_leader = |id| id == view.id && plan.in_sync_term != view.term && !is_first_set;
-        let belongs =
-            |it: &&Candidate| plan.in_sync.contains(&it.id) || is_new_leader(it.id) || is_ready(it);
-        view.healthy.iter().filter(belongs).map(|it| it.id).collect()
+        let belongs = |member: &&Candidate| {
+            plan.in_sync.contains(&member.id) || is_new_leader(member.id) || is_ready(member)
+        };
+        view.healthy.iter().filter(belongs).map(|member| member.id).collect()
     }
 }

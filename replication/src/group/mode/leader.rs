@@ -82,15 +82,18 @@ impl Leader {
                 && !suspected.contains(&NodeId::hosting(peer.id))
         };
         let mut peers: Vec<&PeerStatus> = status.peers.iter().filter(is_healthy).collect();
+
         // The map's order is a ring that starts at the leader. Members whose acknowledgements
         // matter less come last.
-        let position = |id: ReplicaId| plan.replicas.iter().position(|it| it.replica == id);
+        let position =
+            |id: ReplicaId| plan.replicas.iter().position(|placement| placement.replica == id);
         let start = position(status.id);
         peers.sort_by_key(|peer| {
             let role = peer.role;
             let position = position(peer.id);
             (role == MemberRole::Learner, role == MemberRole::Witness, position < start, position)
         });
+
         let end = LogId { index: status.last, term: status.last_term.0 };
         let member = |peer: &PeerStatus| Member {
             id: peer.id,
@@ -99,6 +102,7 @@ impl Leader {
             complete_at: (peer.matched == status.last).then_some(end),
         };
         let healthy: Vec<Member> = peers.into_iter().map(member).collect();
+
         let suspects = |one: NodeId, other: NodeId| {
             self.reports.get(&one).is_some_and(|report| report.suspected.contains(&other))
         };
@@ -111,7 +115,7 @@ impl Leader {
     pub(super) fn review_in_sync(&mut self, facts: Facts<'_>) -> Option<&InSyncChange> {
         let Facts { status, plan, suspected, timing, .. } = facts;
         let is_data_voter =
-            |id| status.membership.get(id).is_some_and(|it| it.role == MemberRole::Voter);
+            |id| status.membership.get(id).is_some_and(|member| member.role == MemberRole::Voter);
         let is_healthy = |peer: &&PeerStatus| {
             is_data_voter(peer.id)
                 && plan.replicas.iter().any(|placement| placement.replica == peer.id)
@@ -139,7 +143,8 @@ impl Leader {
     /// later learns of its placement from a newer map.
     fn is_rule_confirmed(&self, Facts { status, plan, .. }: Facts<'_>) -> bool {
         let Some(version) = plan.commit_changed_in else { return true };
-        let knows = |node| self.reports.get(&node).is_some_and(|it| it.map_version >= version);
+        let knows =
+            |node| self.reports.get(&node).is_some_and(|report| report.map_version >= version);
         // During a change of the membership, a voter that has been removed can still be elected.
         !status.is_changing && other_nodes(status, plan).into_iter().all(knows)
             || canary::is_on(canary::COMMIT_RULE_NOT_CONFIRMED)

@@ -148,7 +148,7 @@ impl ModeLayer {
             replica.set_commit_gate(leader.in_sync.gate(&self.plan));
         }
         if let Some(change) =
-            change.filter(|it| is_repeat_due || self.requested.as_ref() != Some(it))
+            change.filter(|change| is_repeat_due || self.requested.as_ref() != Some(change))
         {
             self.requested = Some(change.clone());
             effects.map_changes.push(MapChange::SetInSync { group: self.group, change });
@@ -201,6 +201,7 @@ impl ModeLayer {
         effects: &mut Effects,
     ) -> Vec<Envelope> {
         let mut delivered = Vec::new();
+
         match message {
             ModeMessage::Relay { append, rest } => {
                 effects.messages.extend(self.relay.forward(from, &append, &rest));
@@ -223,11 +224,12 @@ impl ModeLayer {
             }
             ModeMessage::Report { term, map_version, suspected } => {
                 // A member that is in a later term may already have led it without the map.
-                if let Some(leader) = self.leader.as_mut().filter(|it| it.term() == term) {
+                if let Some(leader) = self.leader.as_mut().filter(|leader| leader.term() == term) {
                     leader.receive_report(from, map_version, suspected);
                 }
             }
         }
+
         delivered
     }
 

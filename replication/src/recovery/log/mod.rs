@@ -159,6 +159,7 @@ pub(crate) fn answer_request(core: &Core, from: ReplicaId, request: &Body, outpu
     let Body::RepairRequest { first, end, before_term, end_term, is_tail } = *request else {
         return;
     };
+
     let log = core.log();
     let matches_end = end_term.0 > 0 && log.read_term(end.0) == Some(end_term.0);
     let before = first.0.saturating_sub(1);
@@ -176,6 +177,7 @@ pub(crate) fn answer_request(core: &Core, from: ReplicaId, request: &Body, outpu
         Term(0) if matches_start => end.min(Index(core.applier.applied().0 + 1)),
         _ => first,
     };
+
     let is_trimmed = first.0 < log.first();
     let mut entries = Vec::new();
     let mut next = first.0;
@@ -190,6 +192,7 @@ pub(crate) fn answer_request(core: &Core, from: ReplicaId, request: &Body, outpu
         len += more.iter().map(|entry| u64::try_from(entry.len()).unwrap_or(0)).sum::<u64>();
         entries.extend(more);
     }
+
     let is_leader = core.consensus.is_leader();
     core.send(
         from,
@@ -306,10 +309,12 @@ impl LogRepair {
         if let Some((leader, term)) = leader.filter(|_| self.is_log_corrupt) {
             return self.discard_log(core, leader, term);
         }
+
         let is_blocked_leader = is_blocked_leader(core, first, end);
         if is_blocked_leader && !(core.log().is_idle() && core.applier.is_idle()) {
             return Ok(Next::Continue);
         }
+
         self.current = None;
         // Only whole segments can be trimmed, and this one may be gone already.
         let wal = core.db().log();
@@ -317,6 +322,7 @@ impl LogRepair {
         let trim_end = segment_end.map_or(end, |segment_end| segment_end.0.max(end));
         let flushed = core.applier.flushed().0;
         let applied = core.applier.applied().0;
+
         if trim_end <= flushed + 1 && trim_end <= core.log().last() {
             // A replica without a state keeps the segment. A peer may need its other entries, and
             // corrupt tables can be rebuilt from a complete log.
@@ -349,6 +355,7 @@ impl LogRepair {
         if is_leader && is_trimmed && self.is_log_corrupt {
             return self.discard_log(core, from, term);
         }
+
         let Some(fetch) = &mut self.current else { return Ok(Next::Continue) };
         let is_asked = fetch.asked.is_some_and(|(peer, _)| peer == from);
         // A late answer may be meant for a log that has since been replaced.
@@ -356,6 +363,7 @@ impl LogRepair {
         if !is_asked || !is_for_this_log || first.0 != fetch.next() || is_tail != fetch.is_tail {
             return Ok(Next::Continue);
         }
+
         fetch.leader = is_leader.then_some((from, term)).or(fetch.leader);
         fetch.asked = None;
         let count_max = usize::try_from(fetch.end - first.0).unwrap_or(usize::MAX);
@@ -368,6 +376,7 @@ impl LogRepair {
         } else {
             fetch.failed.insert(from);
         }
+
         match self.current.take_if(|fetch| fetch.next() >= fetch.end) {
             None => self.ask_next_peer(core, output),
             Some(fetch) if fetch.is_tail => {
@@ -387,6 +396,7 @@ impl LogRepair {
     ) -> Result<Next> {
         let record = |payload| Record { kind: Kind::ENTRY, payload };
         let records: Vec<Record<'_>> = fetch.entries.iter().map(|entry| record(entry)).collect();
+
         match core.db().log().repair(Lsn(fetch.first), &records) {
             Ok(repaired) => {
                 self.repaired += repaired.records;
@@ -406,6 +416,7 @@ impl LogRepair {
             Err(error) if error.is_full() => {}
             Err(error) => return Err(error.into()),
         }
+
         core.consensus.log_mut().close_readers();
         Ok(self.restart_if_repaired(core))
     }
@@ -425,14 +436,17 @@ impl LogRepair {
             self.current = None;
             return Ok(Next::Continue);
         }
+
         // If the corruption was found by a restart of Raft, the memtable may hold applied entries.
         assert!(core.applier.is_idle(), "a log-corrupt replica issues no apply tasks");
         match core.db().flush().and_then(|()| core.db().confirm()) {
             Err(error) if error.is_full() => return Ok(Next::Continue),
             flushed => flushed?,
         }
+
         core.hard_state.save(core.hard_state.get().without_log())?;
         self.current = None;
+
         let flushed = core.applier.flushed();
         let all = core.db().log().corruptions();
         let needed = all.iter().filter(|corruption| is_needed(core, corruption));

@@ -298,6 +298,7 @@ impl Log {
             Some(at) => cursors.remove(at),
             None => Cursor { reader: self.db.log().reader(Lsn(low)), records: None, next: low },
         };
+
         let mut entries = Vec::new();
         let mut len = 0;
         'filled: while cursor.next < high {
@@ -311,6 +312,7 @@ impl Log {
                     Err(_) => return Ok(entries),
                 },
             };
+
             // The entries share the reader's memory. For a sealed segment that is its mapping.
             let memory = Bytes::from_owner(records.clone());
             for record in records.iter() {
@@ -327,6 +329,7 @@ impl Log {
                 cursor.next += 1;
             }
         }
+
         // A reader that has reached the cache would only keep its segment from being reused.
         if cursor.next < self.first_in_memory() {
             cursors.push(cursor);

@@ -33,8 +33,10 @@ impl Log {
             has_failed_read: Cell::new(false),
             db,
         };
+
         log.terms.truncate(log.last);
         log.discard_if_diverged()?;
+
         let mut next = log.last + 1;
         while let Err(error) = log.load(next) {
             let Some((_, end)) = log.hole_at(log.last + 1)? else { return Err(error) };
@@ -46,6 +48,7 @@ impl Log {
             log.terms.push(end - 1, known);
             log.cache.clear();
         }
+
         log.applied(log.db.applied().0);
         Ok(log)
     }
@@ -86,6 +89,7 @@ impl Log {
         if flushed < wal.first().0 || flushed > wal.last().0 {
             return Ok(());
         }
+
         let mut read = self.read(flushed, flushed + 1, u64::MAX);
         if read.is_err() {
             while !wal.scrub(SCRUB_LEN)?.finished {}
@@ -103,6 +107,7 @@ impl Log {
             }
             Err(error) => return Err(error),
         };
+
         let terms = entries.first().map(|payload| header_of(flushed, payload)).transpose()?;
         if terms.map(|header| header.term) != self.terms.get(flushed) {
             self.db.reset_log(Index(flushed + 1))?;

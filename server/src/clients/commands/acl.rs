@@ -50,6 +50,7 @@ pub(crate) fn acl(
 ) -> std::result::Result<Next, Failure> {
     let users = &context.core.users;
     let subcommand = String::from_utf8_lossy(args.at(1)).to_ascii_lowercase();
+
     match (subcommand.as_str(), args.len()) {
         ("setuser" | "deluser", _)
             if args.from(2).map(|arg| arg.len() + 1).sum::<usize>() > CHANGE_LEN_MAX =>
@@ -63,7 +64,9 @@ pub(crate) fn acl(
             None => reply.null(),
         },
         ("whoami", 2) => {
-            reply.bulk(context.state.login.user().map_or(DEFAULT_USER, |it| it.name()).as_bytes());
+            reply.bulk(
+                context.state.login.user().map_or(DEFAULT_USER, |user| user.name()).as_bytes(),
+            );
         }
         ("users", 2) => strings(reply, users.all().iter().map(|user| user.name())),
         ("list", 2) => {
@@ -97,6 +100,7 @@ pub(crate) fn acl(
         ) => return Err(subcommand_arity(args).into()),
         _ => return Err(unknown_subcommand(args).into()),
     }
+
     Ok(Next::Continue)
 }
 
@@ -230,6 +234,7 @@ fn log(users: &Users, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
         reply.ok();
         return Ok(());
     }
+
     let count = args.get(2).map(numbers::integer).transpose()?.unwrap_or(10);
     let count = usize::try_from(count).unwrap_or(0).min(log.len());
     reply.array(count);
@@ -237,6 +242,7 @@ fn log(users: &Users, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
         reply.map(7);
         reply.bulk(b"count");
         reply.count(denial.count);
+
         for (name, value) in [
             ("reason", denial.reason.as_bytes()),
             ("context", b"toplevel"),
@@ -246,6 +252,7 @@ fn log(users: &Users, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
             reply.bulk(name.as_bytes());
             reply.bulk(value);
         }
+
         let age = std::time::Duration::from_millis(clock::now_ms().saturating_sub(denial.time_ms));
         reply.bulk(b"age-seconds");
         reply.double(age.as_secs_f64());

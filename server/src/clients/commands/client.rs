@@ -36,6 +36,7 @@ pub(crate) fn client(
 ) -> Result {
     let subcommand = String::from_utf8_lossy(args.at(1)).to_ascii_lowercase();
     let count = args.len();
+
     match (subcommand.as_str(), count) {
         ("id", 2) => reply.integer(i64::try_from(connection.client.id).unwrap_or(i64::MAX)),
         ("info", 2) => reply.verbatim(&format!("{}\n", connection.client.line(Some(args)))),
@@ -82,6 +83,7 @@ pub(crate) fn client(
         ) => return Err(subcommand_arity(args).into()),
         _ => return Err(unknown_subcommand(args).into()),
     }
+
     Ok(Next::Continue)
 }
 
@@ -183,6 +185,7 @@ pub(crate) fn list(
     } else if args.len() != 2 {
         return Err(CommandError::Syntax.into());
     }
+
     let line = |client: &Arc<Client>| {
         client.line((client.id == connection.client.id).then_some(args)) + "\n"
     };
@@ -191,6 +194,7 @@ pub(crate) fn list(
     });
     let others = others.map(|(line, _)| format!("{line}\n"));
     let lines: String = clients.iter().map(line).chain(others).collect();
+
     reply.verbatim(&lines);
     Ok(())
 }
@@ -246,6 +250,7 @@ impl Filter {
         if args.len() % 2 == 1 {
             return Err(CommandError::Syntax);
         }
+
         for at in (2..args.len()).step_by(2) {
             let value = args.at(at + 1);
             let text = String::from_utf8_lossy(value).into_owned();
@@ -311,20 +316,24 @@ fn kill(connection: &Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
     } else {
         Filter::parse(args)?
     };
+
     if let Some(user) =
         filter.user.as_ref().filter(|user| connection.core.users.get(user).is_none())
     {
         return Err(CommandError::Other(format!("ERR No such user '{user}'").into()).into());
     }
+
     let all = connection.core.clients.all();
     let meant: Vec<Arc<Client>> =
         all.into_iter().filter(|client| filter.means(client, own_id)).collect();
     if is_old_form && meant.is_empty() {
         return Err(CommandError::other("ERR No such client").into());
     }
+
     for client in meant.iter().filter(|client| client.id != own_id) {
         client.kill();
     }
+
     if is_old_form {
         reply.ok();
     } else {

@@ -149,6 +149,7 @@ pub(crate) fn hello(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Re
             }
         });
     }
+
     let mut credentials = None;
     let mut name = None;
     let mut at = 2;
@@ -165,6 +166,7 @@ pub(crate) fn hello(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Re
             return Err(CommandError::Other(text.into()).into());
         }
     }
+
     if let Some((user, password)) = credentials {
         connection.log_in(user, password)?;
     }
@@ -176,6 +178,7 @@ pub(crate) fn hello(connection: &mut Context<'_>, args: Args<'_>, reply: &mut Re
         )
         .into());
     }
+
     if let Some(name) = name {
         connection.client.identity().name = name;
     }

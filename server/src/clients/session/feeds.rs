@@ -119,7 +119,7 @@ async fn supervise(weak: Weak<Core>, feeds: Weak<Feeds>) {
             });
         }
 
-        let are_open = followers.values().all(|it| it.is_open.load(Ordering::Acquire));
+        let are_open = followers.values().all(|follower| follower.is_open.load(Ordering::Acquire));
         let were_open = feeds.are_open.fetch_or(are_open, Ordering::AcqRel);
         drop((core, feeds));
         sleep(if are_open || were_open { PERIOD } else { PERIOD / 20 }).await;

@@ -51,8 +51,11 @@ impl ClientState {
     /// Returns the token under which the executor reports this client's requests, or 0.
     pub(crate) fn tracking_token(&self) -> u64 {
         let session = &self.session;
-        let tracker = session.tracker.as_ref().filter(|it| it.caches() || it.options.ignores_own);
-        tracker.map_or(session.proxied_token, |it| it.token)
+        let tracker = session
+            .tracker
+            .as_ref()
+            .filter(|tracker| tracker.caches() || tracker.options.ignores_own);
+        tracker.map_or(session.proxied_token, |tracker| tracker.token)
     }
 
     /// Leaves the table, because the connection is about to close. It can linger for some time.
@@ -126,7 +129,8 @@ impl ClientState {
         // The invalidation of a read that has blocked may have left before its reply.
         if std::mem::take(&mut tracker.has_sent)
             && tracker.caches()
-            && let Some(command) = table::find(args.at(0)).filter(|it| it.takes(args.len()))
+            && let Some(command) =
+                table::find(args.at(0)).filter(|command| command.takes(args.len()))
             && !command.is_write()
             && BlockingRequest::parse(command, args).is_some()
         {
@@ -145,7 +149,9 @@ impl ClientState {
     /// Returns a future that ends when there are invalidations to take.
     pub(crate) fn invalidation_ready(&self, client: &Client) -> impl Future<Output = ()> + use<> {
         let inbox = self.expects_invalidations().then(|| client.inbox.clone());
-        poll_fn(move |context| inbox.as_ref().map_or(Poll::Pending, |it| it.poll_ready(context)))
+        poll_fn(move |context| {
+            inbox.as_ref().map_or(Poll::Pending, |inbox| inbox.poll_ready(context))
+        })
     }
 
     /// Moves invalidations to the output, or to the connection of `REDIRECT`. Every read that has
@@ -184,7 +190,10 @@ impl ClientState {
             });
         }
         let Some(id) = tracker.options.redirect else {
-            return own.iter().filter(|_| is_resp3).for_each(|it| write_invalidation(reply, it));
+            return own
+                .iter()
+                .filter(|_| is_resp3)
+                .for_each(|message| write_invalidation(reply, message));
         };
         if !core.clients.get(id).is_some_and(|target| target.inbox.redirect(own)) {
             tracker.options.is_broken = true;

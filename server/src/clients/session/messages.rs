@@ -28,12 +28,14 @@ impl ClientState {
         len_max: usize,
     ) -> bool {
         self.take_invalidations(core, client, output);
+
         let ClientState { session, login, protocol, .. } = self;
         let Some(subscriber) = &mut session.subscriber else { return true };
         if subscriber.has_overflowed() {
             evict_subscriber(core, client);
             return false;
         }
+
         login.refresh(&core.users, client);
         if std::mem::replace(&mut session.checked_version, login.version()) != login.version() {
             let is_allowed = |topic| {
@@ -45,12 +47,14 @@ impl ClientState {
             if subscriber.is_subscribed() && !Topic::ALL.into_iter().all(is_allowed) {
                 return false;
             }
+
             let monitor = table::find(b"monitor").expect("MONITOR is in the table");
             let args = OwnedArgs::new([&b"monitor"[..]]);
             if session.is_monitor && login.check(monitor, args.args(), 0).is_err() {
                 return false;
             }
         }
+
         subscriber.take(&mut Reply::new(output, *protocol), len_max);
         !subscriber.is_cut_off()
     }

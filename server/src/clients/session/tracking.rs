@@ -98,7 +98,10 @@ pub(crate) fn tracking(
     let state = &mut *context.state;
     let prefixes = check(options, prefixes, state.session.tracker.as_deref())?;
     let needs_feeds = state.proxy.is_some() || !state.route.is_sharded();
-    if needs_feeds && core.node().is_none() && state.route.get().is_none_or(|it| it.is_sharded()) {
+    if needs_feeds
+        && core.node().is_none()
+        && state.route.get().is_none_or(|store| store.is_sharded())
+    {
         return Err(CommandError::other(NO_REPLICA).into());
     }
 
@@ -235,10 +238,12 @@ pub(crate) fn caching(context: &mut Context<'_>, args: Args<'_>) -> Result {
         "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or \
          OPTOUT mode enabled",
     ))?;
-    let (word, mode, is_valid) = match () {
-        () if args.is(2, "yes") => ("YES", "OPTIN", tracker.options.is_opt_in),
-        () if args.is(2, "no") => ("NO", "OPTOUT", tracker.options.is_opt_out),
-        () => return Err(CommandError::Syntax.into()),
+    let (word, mode, is_valid) = if args.is(2, "yes") {
+        ("YES", "OPTIN", tracker.options.is_opt_in)
+    } else if args.is(2, "no") {
+        ("NO", "OPTOUT", tracker.options.is_opt_out)
+    } else {
+        return Err(CommandError::Syntax.into());
     };
     if !is_valid {
         let rule = format!("is only valid when tracking is enabled in {mode} mode.");

@@ -33,6 +33,7 @@ pub(super) async fn execute(
     args: Args<'_>,
 ) -> Result {
     let database = context.state.route.database();
+
     match (name, args.len()) {
         ("addslots" | "addslotsrange", 3..) => add_slots(cluster, context, slots(args)?).await,
         ("setslot", 4 | 5) => super::set_slot::execute(cluster, database, args).await,
@@ -167,8 +168,9 @@ pub(super) async fn settle(core: &Core, database: &str) -> bool {
         let Some(map) = routing.map() else { return false };
         map.groups_of(database).all(|(id, plan)| {
             let wanted =
-                plan.preferred_leader.filter(|it| !routing.liveness().suspected.contains(it));
-            let is_led = routing.leader(id).is_some_and(|it| wanted.is_none_or(|node| node == it));
+                plan.preferred_leader.filter(|node| !routing.liveness().suspected.contains(node));
+            let is_led =
+                routing.leader(id).is_some_and(|leader| wanted.is_none_or(|node| node == leader));
             let is_open = |store: Arc<Store>| {
                 let has_slots = store.redis().slots.ownership().is_none_or(|ownership| {
                     map.databases[database].slots.slots_of(id).is_subset(&ownership.held())
@@ -242,7 +244,7 @@ async fn add_slots(cluster: &ClusterState, context: &Context<'_>, slots: SlotSet
         let (node, map) = member(&cluster.core)?;
         refuse_busy(
             &slots,
-            &map.databases.get(database).map(|it| it.slots.assigned()).unwrap_or_default(),
+            &map.databases.get(database).map(|entry| entry.slots.assigned()).unwrap_or_default(),
         )?;
         give_slots(node, database, node.id(), slots).await?;
     }
@@ -308,10 +310,12 @@ async fn forget(cluster: &ClusterState, args: Args<'_>) -> Result {
                 .ok_or(unknown);
         }
     };
+
     let (node, map) = member(&cluster.core)?;
     if id == node.id() {
         return Err(error("I tried hard but I can't forget myself..."));
     }
+
     let others =
         |plan: &GroupPlan| plan.replicas.iter().any(|one| one.node() != id && !one.is_witness);
     for (group, _) in map.placements_on(id) {
@@ -324,6 +328,7 @@ async fn forget(cluster: &ClusterState, args: Args<'_>) -> Result {
             )));
         }
     }
+
     let is_gone = || node.map().is_some_and(|map| !map.nodes.contains_key(&id));
     if let Err(failure) =
         change_map(node, MapChange::RemoveMember { node: id, is_forced: false }).await
@@ -331,6 +336,7 @@ async fn forget(cluster: &ClusterState, args: Args<'_>) -> Result {
         // Another node may have completed the removal a moment ago.
         return wait_until(&cluster.core, LAG_MAX, is_gone).await.then_some(()).ok_or(failure);
     }
+
     if wait_until(&cluster.core, FORGET_MAX, is_gone).await {
         Ok(())
     } else {

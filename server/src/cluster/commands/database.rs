@@ -39,6 +39,7 @@ pub(super) async fn execute(
         help(reply, HELP);
         return Ok(());
     }
+
     let (node, map) = member(core)?;
     let existing = || {
         let name = text(args, 2);
@@ -66,6 +67,7 @@ pub(super) async fn execute(
         }
         _ => return Err(unknown_subcommand(args).into()),
     };
+
     change_map(node, MapChange::Database(change)).await?;
     if args.is(1, "create") {
         settle(core, &text(args, 2)).await;
@@ -96,7 +98,9 @@ fn parse_create(
     if map.databases.contains_key(&name) {
         return Err(error(format!("database {name} already exists")));
     }
-    let number = |at| args.get(at).and_then(parse_integer).and_then(|it| u64::try_from(it).ok());
+
+    let number =
+        |at| args.get(at).and_then(parse_integer).and_then(|value| u64::try_from(value).ok());
     let mut database = Database::default();
     let mut copies = None;
     let mut at = 3;
@@ -117,6 +121,7 @@ fn parse_create(
         }
         at += 1;
     }
+
     let available = u8::try_from(map.nodes_for(&database).count()).unwrap_or(u8::MAX);
     let copies = copies.unwrap_or(default_copies.min(available));
     let Database { is_sharded, nodes, .. } = database;

@@ -51,6 +51,7 @@ impl Topology {
         let (Some(map), Some(database)) = (routing.map(), routing.database(name)) else {
             return Self::of_new_node(cluster, context);
         };
+
         let own = core.node().map(|node| node.id());
         let mut slots = BTreeMap::<NodeId, SlotSet>::new();
         let mut leaderless = 0;
@@ -63,6 +64,7 @@ impl Topology {
             let of_node = slots.entry(routing.owner(group).unwrap_or_default()).or_default();
             *of_node = of_node.union(&of_group);
         }
+
         let show = |(id, entry): (&NodeId, &NodeEntry)| {
             // Clients do not expect a replica to have slots.
             let master = entry.replicates.filter(|_| !slots.contains_key(id));
@@ -78,6 +80,7 @@ impl Topology {
                 slots: slots.get(id).cloned().unwrap_or_default(),
             }
         };
+
         let may_serve =
             routing.is_complete(name) || !core.live.needs_all_slots.load(Ordering::Relaxed);
         Ok(Topology {

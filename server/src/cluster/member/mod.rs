@@ -43,17 +43,20 @@ pub(crate) fn member(
     if args.is(1, "transfer") && args.len() <= 3 || args.is(1, "init") && args.len() == 2 {
         return Ok(Next::Cluster(strandline_redis::session::OwnedArgs::new(args.from(0))));
     }
+
     if let Some(absence) =
         connection.core.absence().filter(|_| connection.core.routing().map().is_none())
     {
         return Err(CommandError::Other(format!("CLUSTERDOWN {absence}").into()).into());
     }
+
     if args.is(1, "recover") {
         return super::member::recover::recover(connection.core.node(), args);
     }
     if args.is(1, "mode") {
         return super::member::mode::mode(connection.core.node(), args, reply);
     }
+
     let standalone = || CommandError::other("ERR this node is standalone: it has no cluster");
     let node = connection.core.node().ok_or_else(standalone)?;
     if args.is(1, "list") && args.len() == 2 {
@@ -67,6 +70,7 @@ pub(crate) fn member(
         lines.iter().for_each(|line| reply.bulk(line.as_bytes()));
         return Ok(Next::Continue);
     }
+
     let change = match args.len() {
         3 if args.is(1, "progress") => return Ok(progress(node, id(args.at(2))?)),
         3 | 4 if args.is(1, "remove") && (args.len() == 3 || args.is(3, "force")) => {
@@ -114,7 +118,8 @@ fn lines(nodes: &NodeList, status: &Status, fit: impl Fn(&NodeInfo) -> String) -
     ids.dedup();
     let line = |id: &NodeId| {
         let member = status.membership.on_node(*id);
-        let peer = status.peers.iter().find(|peer| member.is_some_and(|it| it.id == peer.id));
+        let peer =
+            status.peers.iter().find(|peer| member.is_some_and(|member| member.id == peer.id));
         let node = nodes.get(*id);
         line(*id, node, &node.map(&fit).unwrap_or_default(), status, peer)
     };
@@ -129,16 +134,19 @@ fn line(
     peer: Option<&PeerStatus>,
 ) -> String {
     let peer_address = node.map_or("", |node| node.peer_address.as_str());
+    let mut outgoing = status.membership.outgoing.iter();
+    let is_leaving = outgoing.any(|replica| NodeId::hosting(*replica) == id);
     let role = match status.membership.on_node(id).map(|member| member.role) {
         Some(MemberRole::Voter) => "voter",
         Some(MemberRole::Learner) => "learner",
         Some(MemberRole::Witness) => "witness",
-        None if status.membership.outgoing.iter().any(|it| NodeId::hosting(*it) == id) => "leaving",
+        None if is_leaving => "leaving",
         None => "none",
     };
     let leads = u8::from(status.leader.map(NodeId::hosting) == Some(id));
     let mut line =
         format!("id={id},address={address},peer_address={peer_address},role={role},leads={leads}");
+
     // Writing to a string cannot fail.
     if id == NodeId::hosting(status.id) && status.role == Role::Leader {
         let _ = write!(line, ",state=online,matched={},lag_entries=0,lag_bytes=0", status.durable);
@@ -155,6 +163,7 @@ fn line(
             let _ = write!(line, ",snapshot_sent={sent},snapshot_bytes={all}");
         }
     }
+
     if id == NodeId::hosting(status.id) {
         let _ = write!(
             line,

@@ -35,12 +35,20 @@ pub(crate) fn mode(
 fn parse_change(args: Args<'_>) -> Result<ModeChange, CommandError> {
     let mut change = ModeChange::default();
     for at in (2..args.len()).step_by(2) {
-        match at + 1 < args.len() {
-            true if args.is(at, "route") => change.route = Some(value(args, at)?),
-            true if args.is(at, "commit") => change.commit = Some(value(args, at)?),
-            true if args.is(at, "min-in-sync") => change.min_in_sync = Some(value(args, at)?),
-            true if args.is(at, "database") => change.database = Some(value(args, at)?),
-            _ => return Err(CommandError::Syntax),
+        if at + 1 >= args.len() {
+            return Err(CommandError::Syntax);
+        }
+
+        if args.is(at, "route") {
+            change.route = Some(value(args, at)?);
+        } else if args.is(at, "commit") {
+            change.commit = Some(value(args, at)?);
+        } else if args.is(at, "min-in-sync") {
+            change.min_in_sync = Some(value(args, at)?);
+        } else if args.is(at, "database") {
+            change.database = Some(value(args, at)?);
+        } else {
+            return Err(CommandError::Syntax);
         }
     }
     Ok(change)

@@ -29,7 +29,8 @@ pub(crate) fn parse(args: Args<'_>) -> Result<MapChange, CommandError> {
 pub fn parse_slots(text: &str) -> Result<SlotSet, String> {
     let range = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last): (u16, u16) = (first.parse().ok()?, last.parse().ok()?);
+        let first: u16 = first.parse().ok()?;
+        let last: u16 = last.parse().ok()?;
         (first <= last && last < SLOT_COUNT).then_some(first..=last)
     };
     let ranges: Option<Vec<_>> = text.split(',').map(range).collect();

@@ -53,8 +53,10 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
     let Some(node) = weak.upgrade().and_then(|cluster| cluster.core.node().cloned()) else {
         return;
     };
+
     let mut maps = node.watch_map();
     let mut manager = SlotManager::new(store.id(), store.redis().clone(), Randomness::new().draw());
+
     while is_responsible(&store)
         && let Some(map) = node.map()
         && let Some(rate) = weak.upgrade().map(|cluster| cluster.core.config().slot_move_rate)
@@ -67,14 +69,16 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
         let Ok((returned, action)) = stepped.await else { break };
         manager = returned;
         weak.upgrade().inspect(|cluster| cluster.moves.report(store.id(), manager.progress()));
+
         match action {
             Ok(Action::Propose(group, entry)) => {
                 manager.answered(node.propose_to(group, &entry).await.ok().as_deref());
             }
             Ok(Action::ChangeMap(change)) => {
                 let ended = end_move(&node, change).await;
-                let is_small =
-                    manager.progress().is_some_and(|(_, it)| it.bytes < SMALL_MOVE_BYTES);
+                let is_small = manager
+                    .progress()
+                    .is_some_and(|(_, progress)| progress.bytes < SMALL_MOVE_BYTES);
                 if is_small && ended == Some(MoveIntent::Promised) {
                     sleep(GATHER_PAUSE).await;
                 }
@@ -87,6 +91,7 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
             }
         }
     }
+
     weak.upgrade().inspect(|cluster| cluster.moves.report(store.id(), None));
 }
 

@@ -104,6 +104,7 @@ pub(crate) fn replicaof(
     let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
         return Ok(change_role(standalone, connection, change));
     };
+
     let leader = leader(&cluster);
     let nodes = &cluster.nodes;
     let own = cluster.nodes.own;
@@ -111,6 +112,7 @@ pub(crate) fn replicaof(
     let leads = leader.map_or("no node is known to lead".to_owned(), |node| {
         format!("node {} at {} leads", node.id, node.address)
     });
+
     let RoleChange::Follow { target, .. } = change else {
         if leader.is_some_and(|leader| leader.id == own) {
             reply.simple("OK This node leads already");
@@ -122,6 +124,7 @@ pub(crate) fn replicaof(
             nodes.get(own).map_or(String::new(), |node| node.address.replace(':', " "))
         ));
     };
+
     let Some(asked) = nodes.all().find(|node| is_at(node, &target)) else {
         return refusal(format!("ERR {target} is not a node of this cluster, and {leads}"));
     };
@@ -181,6 +184,7 @@ pub(crate) fn failover(
         let text = "ERR FAILOVER not allowed in cluster mode. Use CLUSTER FAILOVER instead.";
         return Err(CommandError::other(text).into());
     }
+
     if args.len() == 2 && args.is(1, "abort") {
         let catching_up = standalone.map(|store| &store.replication().catching_up);
         if !catching_up.is_some_and(|catching_up| catching_up.swap(false, Ordering::AcqRel)) {
@@ -189,6 +193,7 @@ pub(crate) fn failover(
         reply.ok();
         return Ok(Next::Continue);
     }
+
     let (to, timeout) = replicaof::failover(args)?;
     let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
         return Ok(change_role(
@@ -197,6 +202,7 @@ pub(crate) fn failover(
             RoleChange::TransferLeadership { to, timeout },
         ));
     };
+
     let Some(to) = to else { return Ok(leadership::transfer(connection, AdminCommand::StepDown)) };
     let is_target = |node: &NodeInfo| {
         let address = connection.state.route.address(connection.core, node.id, &node.address);

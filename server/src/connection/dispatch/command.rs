@@ -20,6 +20,7 @@ pub(crate) fn describe_commands(args: Args<'_>, reply: &mut Reply<'_>) -> Result
         info(args, reply);
         return Ok(());
     };
+
     match (subcommand.to_ascii_lowercase().as_slice(), args.len()) {
         (b"count", 2) => reply.count(enabled().count()),
         (b"info", _) => info(args, reply),

@@ -14,6 +14,7 @@ type Result<T = Next> = std::result::Result<T, Failure>;
 /// `CONFIG GET | SET | RESETSTAT | REWRITE | HELP`
 pub(super) fn config(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let subcommand = args.at(1).to_ascii_lowercase();
+
     match (subcommand.as_slice(), args.len()) {
         (b"get", 3..) => get(server, args, reply),
         (b"set", 4..) if args.len().is_multiple_of(2) => set(server, args, reply)?,
@@ -47,6 +48,7 @@ pub(super) fn config(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> 
         }
         _ => return Err(unknown_subcommand(args).into()),
     }
+
     Ok(Next::Continue)
 }
 

@@ -50,6 +50,7 @@ pub(super) fn slowlog(
                 let text = "ERR count should be greater than or equal to -1";
                 return Err(CommandError::other(text).into());
             }
+
             let count = usize::try_from(count).unwrap_or(usize::MAX).min(slow.entries().len());
             reply.array(count);
             for command in slow.entries().take(count) {
@@ -67,6 +68,7 @@ pub(super) fn slowlog(
         (b"len" | b"reset" | b"get" | b"help", _) => return Err(subcommand_arity(args).into()),
         _ => return Err(unknown_subcommand(args).into()),
     }
+
     Ok(Next::Continue)
 }
 
@@ -78,6 +80,7 @@ pub(super) fn latency(
 ) -> Result {
     let stats = &connection.core.stats;
     let is_named = |name: &str| args.len() == 2 || (2..args.len()).any(|at| args.is(at, name));
+
     match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
         (b"latest", 2) => {
             let spikes = stats.spikes();
@@ -139,6 +142,7 @@ pub(super) fn latency(
         }
         _ => return Err(unknown_subcommand(args).into()),
     }
+
     Ok(Next::Continue)
 }
 
@@ -174,6 +178,7 @@ pub(super) fn debug(
         let text = "ERR DEBUG command not allowed. See the setting enable-debug-command.";
         return Err(CommandError::other(text).into());
     }
+
     match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
         (b"sleep", 3) => {
             let seconds = std::str::from_utf8(args.at(2)).ok().and_then(|text| text.parse().ok());
@@ -242,6 +247,7 @@ fn protocol(args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
         }
         _ => return Err(CommandError::Syntax.into()),
     }
+
     Ok(())
 }
 

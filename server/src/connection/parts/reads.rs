@@ -88,6 +88,7 @@ impl ReadState {
         let store = state.route.store();
         let before = output.len();
         let directory = &store.redis().directory;
+
         loop {
             let moves = directory.moves();
             // A single-key read may be newer than the view, and later reads must not go back.
@@ -98,6 +99,7 @@ impl ReadState {
             if has_moved {
                 store.wait_for_moves();
             }
+
             let database = directory.get(state.database);
             let ownership = store.redis().slots.ownership();
             let source = if is_single {
@@ -108,6 +110,7 @@ impl ReadState {
             if !store.is_unmoved(moves) {
                 continue;
             }
+
             let mut reader = Reader::new(source, database, self.now_ms, seed, &mut self.scratch)
                 .owning(ownership)
                 .without_waiting();

@@ -36,7 +36,11 @@ fn is_wait(command: &Command) -> bool {
 
 /// Returns the slots of a store, if they include `slot` and none is being handed over.
 fn settled_slots(store: &Store, slot: u16) -> Option<Arc<Ownership>> {
-    store.redis().slots.ownership().filter(|it| it.sealed.is_empty() && it.open.contains(slot))
+    store
+        .redis()
+        .slots
+        .ownership()
+        .filter(|slots| slots.sealed.is_empty() && slots.open.contains(slot))
 }
 
 /// Returns the contents of a bulk string.
@@ -164,12 +168,12 @@ fn check_in_slot(
         "ERR INSLOT needs a sharded database, a slot, and a command such as SCAN that has no keys",
     )?;
     crate::connection::admission::admit(command, inner, &connection.state)
-        .map_err(|it| it.to_string())?;
+        .map_err(|error| error.to_string())?;
     connection
         .state
         .login
         .check(command, inner, connection.state.database)
-        .map_err(|it| CommandError::from(it).to_string())?;
+        .map_err(|denied| CommandError::from(denied).to_string())?;
     let writes = command.is_write() || command.changes_functions(inner);
     let need = if writes { Need::Write } else { Need::Leader };
     Ok((command, slot, route.find(&connection.server, slot, need).map_err(|miss| miss.text)?))
@@ -208,6 +212,7 @@ async fn read_stores(
 ) -> Result<Vec<u8>, Vec<u8>> {
     let first = connection.randomness.draw().checked_rem(stores.len() as u64).unwrap_or(0);
     stores.rotate_left(usize::try_from(first).expect("it is below the length"));
+
     let mut count = 0;
     let mut keys = Vec::new();
     for store in stores {
@@ -223,6 +228,7 @@ async fn read_stores(
             return Err(b"-ERR too many keys for one reply; use SCAN\r\n".to_vec());
         }
     }
+
     Ok(connection.encode_reply(|reply| match name {
         "dbsize" => reply.count(count),
         "randomkey" => reply.null(),
@@ -242,6 +248,7 @@ async fn scan_stores(
 ) -> Result<Vec<u8>, Vec<u8>> {
     let cursor = parse_unsigned(args.at(1)).filter(|cursor| *cursor <= key::CURSOR_MAX);
     let from = key::slot_of_cursor(cursor.ok_or(&b"-ERR invalid cursor\r\n"[..])?);
+
     let next_slot = |store: Arc<Store>| {
         let held = store.redis().slots.ownership()?.held();
         let range = held.ranges().find(|range| *range.end() >= from)?;
@@ -252,16 +259,19 @@ async fn scan_stores(
     let Some((first, store)) = ahead.first().cloned() else {
         return Ok(b"*2\r\n$1\r\n0\r\n*0\r\n".to_vec());
     };
+
     let page = read_store(connection, store, args).await?;
     let Some(end) = ahead.iter().map(|(slot, _)| *slot).find(|slot| *slot > first) else {
         return Ok(page);
     };
+
     let parts = split_array(&page).expect("the reply of SCAN is an array");
     let next = parse_unsigned(contents(parts[0]));
     let limit = key::cursor_of_slot(end);
     let next = next.filter(|next| (1..limit).contains(next)).unwrap_or(limit);
     let mut keys = split_array(parts[1]).expect("the keys are an array");
     keys.retain(|key| slot_of(contents(key)) < end);
+
     Ok(connection.encode_reply(|reply| {
         reply.array(2);
         reply.bulk(next.to_string().as_bytes());

@@ -118,7 +118,12 @@ async fn forward_until_closed(connection: &mut Connection, proxy: &mut Proxy) ->
 }
 
 async fn await_close(connection: &Connection, linger: Option<Duration>) {
-    while connection.stream.ready(Interest::READABLE).await.is_ok_and(|it| !it.is_read_closed()) {
+    while connection
+        .stream
+        .ready(Interest::READABLE)
+        .await
+        .is_ok_and(|ready| !ready.is_read_closed())
+    {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
     if let Some(linger) = linger {

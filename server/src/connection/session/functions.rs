@@ -27,10 +27,12 @@ pub(super) async fn manage_functions(
 ) -> Vec<u8> {
     let is_change = functions::is_change(args);
     let route = &connection.state.route;
-    let refusal = match route.is_sharded() {
-        true if is_change && stores.iter().any(|it| !it.is_leader()) => Some(READ_ONLY.into()),
-        true => route.check_all(&connection.server, is_change).err().map(|miss| miss.text),
-        false => stores.is_empty().then(|| NO_REPLICA.into()),
+    let refusal = if !route.is_sharded() {
+        stores.is_empty().then(|| NO_REPLICA.into())
+    } else if is_change && stores.iter().any(|store| !store.is_leader()) {
+        Some(READ_ONLY.into())
+    } else {
+        route.check_all(&connection.server, is_change).err().map(|miss| miss.text)
     };
     if let Some(text) = refusal {
         return connection.encode_reply(|reply| reply.error(&text));
@@ -50,11 +52,15 @@ pub(super) async fn manage_functions(
 }
 
 fn manage_without_slots(connection: &Connection, args: Args<'_>) -> Vec<u8> {
-    connection.encode_reply(|reply| match functions::is_change(args) {
-        // `redis-cli --cluster add-node` restores the libraries of the cluster on a new node.
-        true if args.is(1, "flush") || args.is(1, "restore") => reply.ok(),
-        true => reply.error(NO_SLOTS),
-        false => functions::inspect(None, args, reply)
-            .unwrap_or_else(|failure| reply.error(&error_text(&connection.server, failure))),
+    connection.encode_reply(|reply| {
+        if !functions::is_change(args) {
+            functions::inspect(None, args, reply)
+                .unwrap_or_else(|failure| reply.error(&error_text(&connection.server, failure)))
+        } else if args.is(1, "flush") || args.is(1, "restore") {
+            // `redis-cli --cluster add-node` restores the libraries of the cluster on a new node.
+            reply.ok()
+        } else {
+            reply.error(NO_SLOTS)
+        }
     })
 }

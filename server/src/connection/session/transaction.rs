@@ -294,9 +294,11 @@ async fn merge_replies(
     Reply::new(&mut connection.output, connection.state.protocol).array(queue.len());
     let mut data_replies = data_replies.into_iter();
     let mut stays_open = true;
+
     for (id, args) in &queue.commands {
         connection.server.stats.commands[id.index()].calls.fetch_add(1, Ordering::Relaxed);
         connection.show_to_monitors(args.args());
+
         let command = id.command();
         if command.has_data() || command.is_scripting() {
             let reply = data_replies.next().expect("each has a reply");
@@ -305,6 +307,7 @@ async fn merge_replies(
             append_reply(&mut connection.output, reply, receivers);
             continue;
         }
+
         let next = match run_server_command(connection, *id, args.args()) {
             // A transaction cannot wait, and this shard knows nothing about the others.
             Next::Replicas(wait)

@@ -16,7 +16,9 @@ pub(in crate::connection) async fn change_users(
 ) {
     if connection.server.is_sharded(DEFAULT_DATABASE) {
         let args = OwnedArgs::new(
-            [""].into_iter().chain(arguments.iter().map(|it| &it[..])).map(str::as_bytes),
+            [""].into_iter()
+                .chain(arguments.iter().map(|argument| &argument[..]))
+                .map(str::as_bytes),
         );
         return match commands::change_users(&connection.server, opcode, args.args()).await {
             Ok(reply) => {
@@ -28,6 +30,7 @@ pub(in crate::connection) async fn change_users(
             Err(failure) => connection.answer_error(&error_text(&connection.server, failure)),
         };
     }
+
     let Some(store) = connection.server.main_store() else {
         return connection.answer_error(NO_REPLICA);
     };
@@ -35,6 +38,7 @@ pub(in crate::connection) async fn change_users(
     let arguments: Vec<_> = arguments.iter().map(String::as_bytes).collect();
     let (reply, _) = connection.execute_built(opcode, &arguments).await;
     connection.output.extend_from_slice(&reply);
+
     // The leader can reply before this node has applied the change. Wait for that, so a revoked
     // permission is already gone here. A failure does not undo the change.
     if connection.confirm_read().await.is_ok() && !reply.starts_with(b"-") {

@@ -141,6 +141,7 @@ pub(crate) fn attach(core: &Arc<Core>, node: &Node) {
 
 async fn answer(core: Weak<Core>, request: Vec<u8>) -> Result<Vec<u8>, String> {
     let upgrade = || core.upgrade().ok_or("the server has stopped");
+
     let encoded = match postcard::from_bytes(&request).map_err(|error| error.to_string())? {
         Request::Follow { known, wants_sharded } => {
             let mut changes = upgrade()?.peers.changes.subscribe();
@@ -173,6 +174,7 @@ async fn answer(core: Weak<Core>, request: Vec<u8>) -> Result<Vec<u8>, String> {
             postcard::to_stdvec(&led.ok_or("the writes in progress have not finished")?)
         }
     };
+
     encoded.map_err(|error| error.to_string())
 }
 

@@ -328,7 +328,8 @@ impl Route {
             return Ok(());
         }
         let (node, map) = core.node().zip(routing.map()).ok_or_else(|| self.miss_database(core))?;
-        let groups = routing.database(name).map(|it| it.slots.groups()).unwrap_or_default();
+        let groups =
+            routing.database(name).map(|database| database.slots.groups()).unwrap_or_default();
         let is_led = |group: &GroupId| core.store(*group).is_some_and(|store| store.is_leader());
         let is_listed_here = |group: &&GroupId| routing.owner(**group) == Some(node.id());
         if !groups.iter().filter(is_listed_here).all(is_led) {
@@ -386,11 +387,13 @@ fn redirect(
     {
         owner = found.to;
     }
+
     let own = core.node().map(|node| node.id());
     let Some(leader) = routing.leader(owner) else { return Miss::transient(NO_LEADER) };
     let Some(address) = routing.address(leader).filter(|_| Some(leader) != own) else {
         return Miss::transient(Closed { slot, is_sealed: true }.to_string());
     };
+
     // A leader that this node does not hear is probably about to be replaced.
     let is_suspected = routing.liveness().suspected.contains(&leader);
     // The clients of an unsharded database may not follow redirections, so they wait for a replica
@@ -400,6 +403,7 @@ fn redirect(
     let is_opening =
         !database.is_sharded && placement.is_some_and(|placement| !placement.is_witness);
     let lacks_port = route.is_tls && !core.peers.knows(leader);
+
     let text = moved(slot, &route.address(core, leader, address));
     Miss { text, is_transient: is_suspected || is_opening || lacks_port }
 }

@@ -93,7 +93,8 @@ impl Routing {
     /// Returns the addresses of the nodes that are up and have a copy of a part of a database.
     pub fn holders(&self, database: &str) -> Vec<&str> {
         let plans = self.map().into_iter().flat_map(|map| map.groups.values());
-        let replicas = plans.filter(|plan| plan.database == database).flat_map(|it| &it.replicas);
+        let replicas =
+            plans.filter(|plan| plan.database == database).flat_map(|plan| &plan.replicas);
         let nodes: BTreeSet<NodeId> =
             replicas.filter(|replica| !replica.is_witness).map(|replica| replica.node()).collect();
 

@@ -19,8 +19,8 @@ type Figure = (&'static str, fn(&Core) -> u64);
 pub(crate) const CLIENTS: &[Figure] = &[
     ("connected_clients", |core| core.clients.count() as u64),
     ("maxclients", |core| core.config().maxclients as u64),
-    ("blocked_clients", |core| count_clients(core, |it| it.waiter.is_some())),
-    ("tracking_clients", |core| count_clients(core, |it| it.tracking.is_some())),
+    ("blocked_clients", |core| count_clients(core, |activity| activity.waiter.is_some())),
+    ("tracking_clients", |core| count_clients(core, |activity| activity.tracking.is_some())),
 ];
 
 /// Amounts of memory, in bytes.

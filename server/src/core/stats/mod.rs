@@ -249,10 +249,14 @@ impl SlowLog {
 
         let takes_url = matches!(name, "backup" | "config");
         let kept: Vec<Cow<'_, [u8]>> = (all.into_iter().enumerate())
-            .map(|(at, word)| match () {
-                () if at >= shown => Cow::Borrowed(&b"(redacted)"[..]),
-                () if takes_url => backup_url::redact(word),
-                () => Cow::Borrowed(word),
+            .map(|(at, word)| {
+                if at >= shown {
+                    Cow::Borrowed(&b"(redacted)"[..])
+                } else if takes_url {
+                    backup_url::redact(word)
+                } else {
+                    Cow::Borrowed(word)
+                }
             })
             .collect();
         Self::shorten(kept.iter().map(|word| &word[..]))

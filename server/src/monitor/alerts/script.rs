@@ -38,6 +38,7 @@ impl Script {
         let mut child = self.spawn(record).map_err(|error| format!("cannot start it: {error}"))?;
         let mut group = ProcessGroup(child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)));
         let (mut stdin, stderr) = child.stdin.take().zip(child.stderr.take()).expect("pipes");
+
         let mut output = Vec::new();
         let status = {
             let talk = async {
@@ -58,6 +59,7 @@ impl Script {
             }
         };
         group.0 = None;
+
         let status = status.map_err(|error| format!("cannot wait for it: {error}"))?;
         let output = String::from_utf8_lossy(&output).trim().replace('\n', " | ");
         match (status.success(), output.is_empty()) {

@@ -94,6 +94,7 @@ impl Metrics {
         let is_ready = snapshot.readiness(monitor).iter().all(|(_, failure)| failure.is_none());
         self.with(&[("version", &own.version), ("node", &snapshot.node_id)]);
         self.gauge("build_info", 1, "Always 1. The labels give the version and the node id.");
+
         self.with(&[]);
         self.gauge("uptime_seconds", own.uptime_s, "Time since the server started.");
         self.gauge("ready", is_ready, "Whether /readyz succeeds.");
@@ -104,6 +105,7 @@ impl Metrics {
         self.counter("slow_commands", own.slow_commands, "Commands over slowlog-log-slower-than.");
         self.gauge("connections", own.clients, "Open client connections.");
         self.gauge("connections_max", monitor.core.config().maxclients, "maxclients.");
+
         if let Some(backup) = &snapshot.backup {
             self.gauge("backup_last_success_timestamp_seconds", backup.last_backup_ms / 1000,
                 "Time of the newest backup of the group that is furthest behind.");
@@ -112,20 +114,24 @@ impl Metrics {
             self.gauge("backup_failed", backup.error.is_some(),
                 "Whether the last attempt to back up or archive has failed.");
         }
+
         let alerts = &monitor.alerts;
         for (result, count) in [("delivered", &alerts.delivered), ("dropped", &alerts.dropped)] {
             self.with(&[("result", &result)]);
             self.counter("alerts", count.load(Relaxed), "Alerts for the script and the webhook.");
         }
+
         for mode in Mode::ALL {
             self.with(&[("mode", &mode.name())]);
             self.gauge("mode", mode == own.mode, "Whether the node is in this mode.");
         }
+
         for certificate in &own.certificates {
             self.with(&[("path", &certificate.path)]);
             self.gauge("certificate_expiry_timestamp_seconds", certificate.expires_s,
                 "Time at which a certificate expires.");
         }
+
         let primary = own.primary.iter().map(|link| ("primary", link));
         for (role, link) in primary.chain(own.followers.iter().map(|link| ("replica", link))) {
             self.with(&[("role", &role), ("address", &link.address)]);
@@ -138,7 +144,7 @@ impl Metrics {
 
     fn add_clients(&mut self, monitor: &Monitor) {
         let stats = &monitor.core.stats;
-let overload = &monitor.overload;
+        let overload = &monitor.overload;
         let counters: [(_, &AtomicU64, _); 9] = [
             ("connections_accepted", &stats.connections, "Accepted connections."),
             ("connections_rejected", &stats.rejected_connections, "Connections over maxclients."),
@@ -150,6 +156,7 @@ let overload = &monitor.overload;
             ("error_replies", &stats.errors, "Commands refused with an error."),
             ("unknown_outcomes", &stats.unknown_outcomes, "Writes answered with UNKNOWN."),
         ];
+
         self.with(&[]);
         for (name, counter, help) in counters {
             self.counter(name, counter.load(Relaxed), help);
@@ -158,12 +165,14 @@ let overload = &monitor.overload;
             "Commands delayed by a rate limit.");
         self.add("command_duration_seconds", Value::Durations(overload.latency.load().into()),
             "Time from reading a data command until its reply is ready.");
+
         let throttled = [("limit", &overload.counters.limited), ("overload", &overload.counters.shed)];
         for (reason, count) in throttled {
             self.with(&[("reason", &reason)]);
             self.counter("throttled_commands", count.load(Relaxed),
                 "Commands rejected by overload control.");
         }
+
         for (command, stats) in COMMANDS.iter().zip(&stats.commands) {
             let calls = stats.calls.load(Relaxed);
             if calls > 0 {

@@ -99,20 +99,24 @@ pub(super) async fn serve(monitor: Arc<Monitor>, listener: TcpListener, tls: Opt
     if let Some(address) = address {
         tracing::info!("the dashboard is at http://{address}/");
     }
+
     let is_public = address.is_none_or(|address| net::is_public(address.ip()));
     let gathers = Semaphore::new(GATHERS_MAX);
     let penalties = Mutex::default();
     let router = router(Arc::new(Site { monitor, is_public, gathers, penalties }));
+
     let mut connections: VecDeque<JoinHandle<()>> = VecDeque::new();
     loop {
         let Ok((stream, remote)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_RETRY).await;
             continue;
         };
+
         connections.retain(|task| !task.is_finished());
         if connections.len() >= CONNECTIONS_MAX {
             connections.pop_front().inspect(|oldest| oldest.abort());
         }
+
         let service = TowerToHyperService::new(router.clone().layer(Extension(remote.ip())));
         let mut tls = tls.clone();
         let allows_plain = !is_tls_only || !net::is_public(remote.ip());
@@ -129,6 +133,7 @@ pub(super) async fn serve(monitor: Arc<Monitor>, listener: TcpListener, tls: Opt
                 .serve_connection(TokioIo::new(stream), service);
             serving.await.ok()
         };
+
         connections.push_back(tokio::spawn(async move {
             // A client that is slow or disconnects concerns nobody else.
             let _ = tokio::time::timeout(REQUEST_MAX, connection).await;

@@ -212,6 +212,7 @@ impl Snapshot {
             events: monitor.core.events.recent(),
             ..Snapshot::default()
         };
+
         match monitor.core.node().and_then(View::of) {
             Some(view) => snapshot.add_cluster(&view, &reports),
             None if monitor.standalone.is_some() => snapshot.add_standalone(&reports[&node_id]),
@@ -223,17 +224,19 @@ impl Snapshot {
                 monitor.core.addresses().first().map(ToString::to_string).unwrap_or_default();
             snapshot.nodes.push(NodeStatus { id: node_id, address, is_up: true, ..<_>::default() });
         }
+
         let groups = &snapshot.groups;
         let first = snapshot.groups.first();
         for node in &mut snapshot.nodes {
             node.report = reports.remove(&node.id);
             node.leads =
-                groups.iter().filter(|it| it.leadership.leader_id == Some(node.id)).count();
+                groups.iter().filter(|group| group.leadership.leader_id == Some(node.id)).count();
             node.first_group = first.and_then(|group| group.member(node.id)).cloned();
         }
         snapshot.has_leader =
             first.is_some() && groups.iter().all(|group| group.leadership.leader_id.is_some());
         snapshot.first_group = first.map(|group| group.leadership.clone()).unwrap_or_default();
+
         snapshot.problems = problems::find(&snapshot, monitor.core.events.open());
         if let Some(cause) = monitor.core.node().and_then(|node| node.fenced()) {
             let event = Event::NodeFenced { node: node_id, cause: cause.to_owned() };
@@ -261,6 +264,7 @@ impl Snapshot {
         self.groups_per_node = Some(map.balancing.groups_per_node);
         self.rebuild_after_ms = Some(map.balancing.rebuild_after_ms);
         self.acceptors.extend(map.acceptors.keys().map(|id| id.0));
+
         self.nodes.extend(map.nodes.iter().map(|(id, entry)| NodeStatus {
             id: id.0,
             address: entry.address.clone(),
@@ -272,6 +276,7 @@ impl Snapshot {
             is_draining: entry.is_draining,
             ..NodeStatus::default()
         }));
+
         self.groups.extend(map.groups.keys().map(|id| GroupStatus::of(*id, view, reports)));
         for (name, database) in &map.databases {
             self.moves.extend(database.moves.iter().map(|one| MoveStatus {
@@ -306,7 +311,10 @@ impl GroupStatus {
 
     /// Returns the number of replicas that have been filled and vote.
     pub fn copies(&self) -> usize {
-        self.members.iter().filter(|it| it.role != "learner" && it.state != "missing").count()
+        self.members
+            .iter()
+            .filter(|member| member.role != "learner" && member.state != "missing")
+            .count()
     }
 
     fn of(id: GroupId, view: &View, reports: &BTreeMap<u64, NodeReport>) -> GroupStatus {
@@ -362,7 +370,8 @@ fn members(
         // are matched by their replica ids. One that the leader does not know has no vote yet.
         let NodeId(node) = placement.node();
         let replica = placement.replica.0;
-        let reported = leader.and_then(|it| it.members.iter().find(|it| it.replica == replica));
+        let reported = leader
+            .and_then(|leader| leader.members.iter().find(|member| member.replica == replica));
         let role = match leader {
             Some(_) => "learner",
             None if placement.is_witness => "witness",
@@ -374,7 +383,7 @@ fn members(
         let mut member = reported.cloned().unwrap_or(unknown);
 
         // Until that node has claimed a new id, neither the leader nor the map knows of the loss.
-        let own_id = |report: &NodeReport| report.replica(group.0).and_then(|it| it.id);
+        let own_id = |report: &NodeReport| report.replica(group.0).and_then(|own| own.id);
         if reports.get(&node).is_some_and(|report| own_id(report) != Some(replica)) {
             member.state = "missing".into();
         }

@@ -96,6 +96,7 @@ fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>)
     }
     let dead = report.followers.iter().filter(|link| link.state == "offline");
     events.extend(dead.map(|link| Event::ReplicaDown { address: link.address.clone() }));
+
     if report.replicas.iter().any(|replica| replica.is_disk_full) {
         events.push(Event::DiskFull { node });
     }
@@ -104,6 +105,7 @@ fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>)
         events.push(Event::DiskLow { node, free_bytes: report.disk_free_bytes });
     }
     events.extend(report.slow_sync_ms.map(|sync_ms| Event::DiskSlow { node, sync_ms }));
+
     for replica in &report.replicas {
         let group = replica.group;
         let corruption = replica.corruption.clone();
@@ -114,17 +116,20 @@ fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>)
         }));
         events.extend(corruption.map(|reason| Event::CorruptionFound { group, node, reason }));
     }
+
     for backlog in report.backlogs.iter().filter(|backlog| backlog.is_stalled) {
         let group = backlog.group;
         let backlog = backlog.name.clone();
         events.push(Event::BacklogStalled { group, node, backlog });
     }
+
     if report.mode == Mode::Shedding {
         let mode = report.mode;
         let previous = Mode::Normal;
         let cause = report.mode_cause.clone();
         events.push(Event::ModeChanged { node, mode, previous, cause });
     }
+
     for certificate in &report.certificates {
         let left_s = certificate.expires_s.cast_signed() - (now_ms / 1000).cast_signed();
         let days_left = left_s.div_euclid(DAY_S);
@@ -194,7 +199,7 @@ fn shortfall(snapshot: &Snapshot) -> Option<String> {
 fn transition(snapshot: &Snapshot) -> Option<String> {
     for NodeStatus { id, report, .. } in &snapshot.nodes {
         let Some(report) = report else { return Some(format!("Node {id} has not answered.")) };
-        if let Some(replica) = report.replicas.iter().find(|it| it.is_recovering_tail) {
+        if let Some(replica) = report.replicas.iter().find(|replica| replica.is_recovering_tail) {
             let group = replica.group;
             return Some(format!("Node {id} is recovering the end of the log of group {group}."));
         }
@@ -203,7 +208,8 @@ fn transition(snapshot: &Snapshot) -> Option<String> {
     // A node can be up and yet be cut off from a leader. Without a report from the leader, the
     // state of all members is unknown.
     for group in &snapshot.groups {
-        let is_away = |it: &&Member| it.state != "online" || it.is_in_sync == Some(false);
+        let is_away =
+            |member: &&Member| member.state != "online" || member.is_in_sync == Some(false);
         if let Some(member) = group.members.iter().find(is_away) {
             let group = group.id;
             let node = member.node;
@@ -232,10 +238,12 @@ impl Snapshot {
             replicas => replicas.iter().any(|replica| replica.leader.is_some()),
         };
         let is_copying = own.primary.as_ref().is_some_and(|link| link.state != "online")
-            || !own.replicas.is_empty() && own.replicas.iter().all(|it| it.is_catching_up);
+            || !own.replicas.is_empty()
+                && own.replicas.iter().all(|replica| replica.is_catching_up);
         let is_behind =
             self.cluster_id.is_some() && !monitor.cluster.has_caught_up.load(Ordering::Relaxed);
         let is_leaving = own.mode == Mode::Draining || monitor.core.shutdown.is_leaving();
+
         [
             ("storage", fails(is_broken, "a replica on this node has stopped or is corrupt")),
             ("leader", fails(!has_leader, "this node knows no leader")),

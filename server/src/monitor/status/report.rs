@@ -165,6 +165,7 @@ impl NodeReport {
             ..NodeReport::default()
         };
         drop(observed);
+
         report.moves = monitor.cluster.moves.progress();
         report.clients = monitor.core.clients.count();
         report.memory_bytes = crate::core::stats::figures::resident_bytes();
@@ -174,6 +175,7 @@ impl NodeReport {
             report.disk_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
             report.disk_free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
         }
+
         report.replicas =
             monitor.core.stores().iter().map(|store| ReplicaReport::of(store)).collect();
         if let Some(store) = &monitor.standalone {
@@ -213,6 +215,7 @@ impl ReplicaReport {
         let finding = store.db().findings().first().map(ToString::to_string);
         let corruption = engine.compaction_error.clone().or(finding);
         let directory = &store.redis().directory;
+
         let mut report = ReplicaReport {
             group: store.id().0,
             leader: status.leader.map(|node| node.0).or(status.is_leader.then_some(0)),
@@ -226,10 +229,13 @@ impl ReplicaReport {
             repairs: u64::from(store.db().rebuilt().is_some()) + engine.scrub_repairs,
             ..ReplicaReport::default()
         };
+
         if let Some(cluster) = status.cluster {
             report.add_raft(&cluster.replica, status.is_leader);
             for hop in store.group().mode_status().into_iter().flat_map(|mode| mode.hops) {
-                if let Some(member) = report.members.iter_mut().find(|it| it.node == hop.to.0) {
+                if let Some(member) =
+                    report.members.iter_mut().find(|member| member.node == hop.to.0)
+                {
                     (member.upstream, member.hop_lag_bytes) = (Some(hop.from.0), hop.lag_bytes);
                 }
             }

@@ -133,6 +133,7 @@ impl Replicas {
         let is_same = |replica: &&ReplicaInfo| replica.node == node;
         let goal =
             self.lock().iter().find(is_same).map_or(Index(0), |replica| replica.goal.min(last));
+
         if let Some(other) = self.lock().iter().find(is_other)
             && !self.has_warned.swap(true, Ordering::Relaxed)
         {
@@ -143,6 +144,7 @@ impl Replicas {
                 other.port
             );
         }
+
         let connection = Some(connection);
         self.put(ReplicaInfo {
             node,
@@ -212,7 +214,9 @@ impl Replicas {
     /// Records that a replica no longer follows this node. Its log stays, in case it returns.
     pub fn leave(&self, node: u128) {
         let mut list = self.lock();
-        list.iter_mut().filter(|it| it.node == node).for_each(|it| it.has_left = true);
+        list.iter_mut()
+            .filter(|replica| replica.node == node)
+            .for_each(|replica| replica.has_left = true);
     }
 
     /// Returns the replicas that are alive or should be. One that came back with an empty disk has
@@ -220,12 +224,14 @@ impl Replicas {
     pub fn expected(&self) -> Vec<ReplicaInfo> {
         let all = self.all();
         let is_replaced = |old: &ReplicaInfo| {
-            all.iter()
-                .any(|it| (&it.host, it.port) == (&old.host, old.port) && it.heard > old.heard)
+            all.iter().any(|other| {
+                (&other.host, other.port) == (&old.host, old.port) && other.heard > old.heard
+            })
         };
         // A replica has no address until its full sync has ended.
-        let is_expected =
-            |it: &&ReplicaInfo| it.port != 0 && (it.is_alive() || !it.has_left && !is_replaced(it));
+        let is_expected = |replica: &&ReplicaInfo| {
+            replica.port != 0 && (replica.is_alive() || !replica.has_left && !is_replaced(replica))
+        };
         all.iter().filter(is_expected).cloned().collect()
     }
 

@@ -262,6 +262,7 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
     if header[0..4] != MAGIC {
         return Err((0, "magic bytes are wrong".into()));
     }
+
     let mut zeroed = bytes.to_vec();
     zeroed[8..12].fill(0);
     let found = crc32fast::hash(&zeroed);
@@ -272,6 +273,7 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
             format!("the stored checksum is {expected:08x}, but the content has {found:08x}"),
         ));
     }
+
     let version = u16::from_le_bytes([header[4], header[5]]);
     if version != VERSION {
         return Err((
@@ -284,11 +286,13 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
     if flags & !(FOLLOWS | UNUSED | HAS_FULL_SYNC | HANDS_OVER | HAD_REPLICA) != 0 || !is_reserved {
         return Err((6, "an unknown flag, or a reserved byte that is not zero".into()));
     }
+
     let mut rest = Rest { bytes, at: HEADER_LEN };
     let copy = Index(rest.number(8)?);
     let host = rest.text()?;
     let setting = rest.text()?;
     let password = rest.text()?;
+
     let count = usize::try_from(rest.number(4)?).unwrap_or(usize::MAX);
     if count > TIMELINES_MAX {
         return Err((rest.at, format!("{count} timelines")));
@@ -303,6 +307,7 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
     }
     let history = TimelineHistory::from_list(list)
         .ok_or((rest.at, "timelines are out of order".to_owned()))?;
+
     let port = u16::from_le_bytes([header[12], header[13]]);
     let node = u128::from_le_bytes(*header[16..].first_chunk().expect("the header has 32 bytes"));
     let follows = (flags & FOLLOWS != 0).then_some(Target { host, port });

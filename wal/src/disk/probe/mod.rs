@@ -151,6 +151,7 @@ fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
         Err(error) if error.is_full() => None,
         Err(error) => return Err(error),
     };
+
     let mut sync_methods: Vec<SyncMethodReport> = Vec::new();
     for sync_method in PREFERENCE_ORDER {
         let is_sufficient = |report: &SyncMethodReport| {
@@ -169,6 +170,7 @@ fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
         };
         sync_methods.push(SyncMethodReport { sync_method, result });
     }
+
     let io_uring_refused =
         write_queue(SyncMethod::IoUring, dir).err().map(|error| error.to_string());
     let direct_alignment = file.and_then(|file| file.direct_alignment().ok());
@@ -177,6 +179,7 @@ fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
             sync_methods.iter().map(SyncMethodReport::to_string).collect::<Vec<_>>().join("; ");
         io_error("durable write", dir, 0, std::io::Error::other(refusals))
     })?;
+
     Ok(ProbeReport {
         dir: dir.to_path_buf(),
         sync_methods,
@@ -218,10 +221,12 @@ pub(crate) fn choose(
             }
         })
     };
+
     if sync_methods.iter().all(|report| matches!(report.result, ProbeResult::NotTried { .. })) {
         let why = "the disk is full, so no method could be tried; this one works everywhere";
         return Some((FALLBACK_SYNC_METHOD, why.into()));
     }
+
     let refused = |sync_method: SyncMethod| {
         let of_sync_method = |report: &&SyncMethodReport| report.sync_method == sync_method;
         let result = sync_methods.iter().find(of_sync_method).map(|report| &report.result);
@@ -232,6 +237,7 @@ pub(crate) fn choose(
             format!("{} is in memory, so no method can make writes durable", file_system.name);
         return Some((FALLBACK_SYNC_METHOD, why));
     }
+
     if timing(SyncMethod::IoUring).is_some() && timing(SyncMethod::Pwritev2).is_some() {
         return Some(choose_direct_method(device));
     }

@@ -86,7 +86,9 @@ fn take(path: &Path) -> Result<LockFile> {
 /// Locks the directory of a file named `LOCK`. Other lock files may share a directory with one.
 fn lock_directory(path: &Path) -> Result<Option<fs::File>> {
     let parent = path.parent().filter(|_| path.ends_with("LOCK"));
-    let Some(directory) = parent.and_then(|it| fs::File::open(it).ok()) else { return Ok(None) };
+    let Some(directory) = parent.and_then(|parent| fs::File::open(parent).ok()) else {
+        return Ok(None);
+    };
 
     match rustix::fs::flock(&directory, FlockOperation::NonBlockingLockExclusive) {
         Err(rustix::io::Errno::WOULDBLOCK) => Err(Error::Locked { path: path.to_path_buf() }),

@@ -156,6 +156,7 @@ impl Content {
             Effect::Length(len) => reach.max(*len),
             Effect::Write { offset, bytes } => reach.max(offset + bytes.len()),
         });
+
         for sector in sectors_of(len..reach) {
             let mut bytes = [0; SECTOR];
             let bytes = &mut bytes[..sector.len()];
@@ -168,6 +169,7 @@ impl Content {
             }
             self.durable.write(sector.start, bytes);
         }
+
         for (_, effect) in std::mem::take(&mut self.unsynced) {
             match effect {
                 Effect::Write { offset, bytes } => {
@@ -183,6 +185,7 @@ impl Content {
                 Effect::Length(_) => {}
             }
         }
+
         self.durable.resize(len);
         self.cache = self.durable.clone();
     }

@@ -180,6 +180,7 @@ impl SimulatedQueue {
                 ),
             })?;
         file.check_log(state, write.offset, write.bytes.len())?;
+
         let operation = Operation::DurableWrite;
         let path = file.path();
         state
@@ -187,6 +188,7 @@ impl SimulatedQueue {
             .map_err(|error| io_error(operation.name(), path, write.offset, error))?;
         let offset = bounded(write.offset, write.bytes.len())
             .map_err(|error| io_error(operation.name(), path, write.offset, error))?;
+
         let fault =
             state.begin(Some(self.generation), operation, path, write.offset, &write.bytes)?;
         let flight = PendingWrite {
@@ -198,6 +200,7 @@ impl SimulatedQueue {
             fault,
         };
         state.content(flight.file).users += 1;
+
         let crash = fault.filter(|fault| fault.is_crash());
         if let Some(crash) = crash {
             if state.is_issued(crash) {
@@ -205,6 +208,7 @@ impl SimulatedQueue {
             }
             return Err(state.fail(crash, operation, path, write.offset));
         }
+
         if state.stepped {
             let queue = state.queues.get_mut(&self.number).expect("queues are never removed");
             queue.flights.push(flight);

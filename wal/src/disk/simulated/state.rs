@@ -97,6 +97,7 @@ impl State {
     pub(super) fn new(seed: u64) -> Self {
         let mut random = Random::new(seed);
         let survival = Survival::draw(&mut random);
+
         State {
             random,
             orphan_timing: Random::new(seed.rotate_left(32)),
@@ -342,6 +343,7 @@ impl State {
         let offset = flight.offset;
         let bytes = flight.bytes.as_slice();
         let whole_sectors = bytes.len() / SECTOR;
+
         let (count, error) = match flight.fault {
             None => {
                 let end = self.growth_limit(file, offset + bytes.len());
@@ -355,10 +357,12 @@ impl State {
             }
             Some(fault) => (self.random.index(whole_sectors.max(1)) * SECTOR, fault.error()),
         };
+
         if flight.fault.is_some() || count < bytes.len() {
             self.content(file).write(offset, &bytes[..count]);
             return Err(error);
         }
+
         if self.lying {
             self.content(file).write(offset, bytes);
         } else if let Some(to) = self.misdirect.take() {

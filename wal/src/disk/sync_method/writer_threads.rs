@@ -135,24 +135,29 @@ impl Shared {
                 let Submitted::Done(result) = self.inner.submit(write) else {
                     unreachable!("the inner queue is a blocking one");
                 };
+
                 state = self.lock();
                 state.busy -= 1;
                 state.ended.push(Completion { id, result });
                 let is_first = state.ended.len() == 1;
                 let waiters = state.waiters;
                 drop(state);
+
                 if is_first {
                     self.event_fd.notify();
                 }
                 if waiters > 0 {
                     self.done.notify_all();
                 }
+
                 state = self.lock();
                 continue;
             }
+
             if state.closing {
                 return;
             }
+
             state.idle += 1;
             state = self.work.wait(state).unwrap_or_else(PoisonError::into_inner);
         }

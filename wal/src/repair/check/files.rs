@@ -85,6 +85,7 @@ impl Files {
                 at += 1;
                 continue;
             }
+
             let mut matches = |at: &(Segment, SegmentHeader, bool)| {
                 read_group(&at.0, &at.1, &Walk::new(&at.1), window).is_ok()
             };
@@ -97,6 +98,7 @@ impl Files {
                     other.0.path.display()
                 ));
             }
+
             let (segment, header, _) = self.headed.remove(if first { at + 1 } else { at });
             let error = Error::Corruption {
                 path: segment.path.clone(),
@@ -151,6 +153,7 @@ impl Files {
             })
             .collect();
         lost.sort_by_key(|(.., groups)| groups.iter().map(|group| group.sequence).max());
+
         for (segment, error, is_duplicate, groups) in lost {
             let sequence = groups.iter().map(|group| group.sequence).max().unwrap_or(0);
             found.sequence = found.sequence.max(sequence);
@@ -170,6 +173,7 @@ impl Files {
                 }
                 continue;
             }
+
             found.corruptions.push(error.unwrap_or_else(|| lost_header(&segment, sequence)));
             match self.rebuild_header(&segment, sequence, newest, window) {
                 Some(header) => {
@@ -201,6 +205,7 @@ impl Files {
         if first.0 <= newest.trimmed.0 && sequence > newest.sequence {
             return None;
         }
+
         // Segments differ in size, so an older file's length is trusted unless it is impossible.
         // Records that were cut off from it still show as a hole. For the newest file nothing would
         // show that.
@@ -218,6 +223,7 @@ impl Files {
             trimmed,
             previous: 0,
         };
+
         let before = self.headed.iter().rev();
         let mut before = before.filter(|one| one.1.sequence < sequence && one.1.first < first);
         let proven = before.find(|(segment, header, _)| {

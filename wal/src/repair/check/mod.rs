@@ -174,6 +174,7 @@ impl Check {
             if !is_group {
                 continue;
             }
+
             self.corruptions.push(match error {
                 Some(error) => error.duplicate(),
                 None => Error::Corruption {
@@ -187,6 +188,7 @@ impl Check {
             });
             self.unplaced.push((0, segment.clone()));
         }
+
         if !self.corruptions.is_empty() {
             self.blocked_reason = Some(
                 "no segment header is left to identify the log; restore the whole directory from \
@@ -211,6 +213,7 @@ impl Check {
                     found: format!("a file of {} bytes", segment.len),
                 });
             }
+
             self.parts.push(Part {
                 segment: segment.clone(),
                 header: *header,
@@ -220,16 +223,19 @@ impl Check {
                 needs_rewrite: is_cut || *was_rebuilt,
                 is_continued,
             });
+
             end = Some(header.first);
             if header.first.0 <= self.trimmed.0 + 1 {
                 break;
             }
+
             rest.retain(|one| one.1.first < header.first);
             is_continued = rest.iter().any(|one| one.1.sequence == header.previous);
             if is_continued {
                 rest.retain(|one| one.1.sequence <= header.previous);
                 continue;
             }
+
             self.corruptions.push(missing(segment, header, self.trimmed));
             if rest.is_empty() {
                 let first = Lsn(self.trimmed.0 + 1);
@@ -245,6 +251,7 @@ impl Check {
                 });
             }
         }
+
         self.parts.reverse();
     }
 
@@ -254,16 +261,19 @@ impl Check {
         for at in 0..newest {
             self.walk_sealed(at, window)?;
         }
+
         let segment = self.parts[newest].segment.clone();
         let header = self.parts[newest].header;
         let found = scan(&segment, &header, None, window);
         if let Some(error) = found.unsupported(&segment.path) {
             return Err(error);
         }
+
         self.groups += found.offsets.len();
         let part = &mut self.parts[newest];
         (part.end, part.end_offset, part.chain) = (found.next, found.end_offset, found.chain);
         self.seen = self.seen.max(found.next);
+
         let newer = self.unplaced.iter().find(|(number, _)| *number > header.sequence);
         let newer = newer.map(|(_, newer)| Error::Corruption {
             path: segment.path.clone(),
@@ -283,6 +293,7 @@ impl Check {
         let is_counted = newer.is_some();
         let newer = newer.or_else(|| found.missing_successor(&segment));
         let is_cut_off = found.ends_at_truncation(&segment, &header);
+
         if found.has_residue && found.evidence.is_none() && newer.is_none() && !is_cut_off {
             let path = segment.path.clone();
             let offset = found.end_offset;
@@ -291,6 +302,7 @@ impl Check {
         if let Some((offset, proven)) = found.evidence {
             self.walk_after_corruption(offset, proven, window);
         }
+
         if newer.is_some() || is_cut_off {
             if !is_counted {
                 self.seen = Lsn::MAX.next();
@@ -306,6 +318,7 @@ impl Check {
             });
             self.corruptions.extend(newer);
         }
+
         self.holes.sort_by_key(|hole| (hole.first, hole.end));
         Ok(())
     }
@@ -318,10 +331,12 @@ impl Check {
         let segment = segment.clone();
         let header = *header;
         let mut walk = Walk { offset: *end_offset, next: *end, chain: *chain };
+
         let behind = find_group_headers(&segment, header.log_id, window).into_iter();
         let behind = behind.filter(|group| group.sequence == header.sequence);
         let ends = behind.filter(|group| group.offset >= walk.offset).map(|group| group.end());
         let end = ends.max().unwrap_or(walk.next).max(proven.next());
+
         let mut recorded = Vec::new();
         loop {
             let before = walk;
@@ -344,6 +359,7 @@ impl Check {
                 }
             }
         }
+
         let proven = recorded.into_iter().max().unwrap_or(proven).max(proven);
         for hole in self.holes.iter_mut().filter(|hole| hole.part == newest) {
             hole.is_certain = hole.first <= proven;
@@ -354,6 +370,7 @@ impl Check {
                  were durable"
             );
         }
+
         let part = &mut self.parts[newest];
         (part.end, part.end_offset, part.chain) = (walk.next, walk.offset, walk.chain);
         self.seen = self.seen.max(end);
@@ -372,11 +389,13 @@ impl Check {
         let mut walk = Walk::new(&header);
         let mut is_whole = true;
         let unreadable = window.unreadable;
+
         let next = self.parts[at + 1].header;
         let footer = segment.read_footer();
         let footer = footer.filter(|footer| footer.is_of(&header, &next));
         let mut index = footer.iter().flat_map(|footer| &footer.index);
         let mut place = index.next();
+
         loop {
             let before = walk;
             match walk.step(&segment, &header, end, window) {
@@ -408,6 +427,7 @@ impl Check {
                 }
             }
         }
+
         let is_found = place.is_none_or(|(first, _)| *first >= end);
         self.footers += usize::from(footer.is_some() && is_found);
         let part = &mut self.parts[at];
@@ -423,6 +443,7 @@ impl Check {
                 found: format!("{} unreadable blocks", window.unreadable - unreadable),
             });
         }
+
         self.seen = self.seen.max(end);
         // This segment ends exactly where the next begins, so only the next header's link is wrong.
         if !is_followed && is_whole {

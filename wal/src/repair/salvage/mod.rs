@@ -143,12 +143,14 @@ impl Salvage {
         let _lock = disk.lock(&dir.join(LOCK_FILE))?;
         // The renames of an interrupted attempt may be only in the page cache.
         disk.sync_dir(dir)?;
+
         let mut salvage = Salvage::plan(disk, dir, needed)?;
         let consents = |cut: Positions| lose_from.is_some_and(|from| cut.first >= from);
         let is_refused = salvage.blocked_reason.is_some() || !salvage.cut.is_none_or(consents);
         if is_refused || !salvage.is_needed() {
             return Ok(salvage);
         }
+
         for (from, to) in &salvage.backups {
             rewrite::copy(disk, dir, from, to)?;
         }
@@ -156,6 +158,7 @@ impl Salvage {
             disk.rename(from, to)?;
             disk.sync_dir(dir)?;
         }
+
         let mut chain = 0;
         for rewrite in &salvage.steps.rewrites {
             chain = rewrite.perform(disk, dir)?;
@@ -164,6 +167,7 @@ impl Salvage {
             let header = if is_behind_rewrite { SegmentHeader { chain, ..header } } else { header };
             begin_segment(disk, dir, id, &header)?;
         }
+
         salvage.is_applied = true;
         Ok(salvage)
     }
@@ -203,10 +207,10 @@ impl Salvage {
     fn decide(&mut self, found: &Check, needed: Lsn) {
         let extent = Extent::new(found, needed);
         for at in 0..found.parts.len() {
-            match extent.keeps(at) {
-                true => self.keep(found, &extent, at),
-                false if extent.is_new() => self.discard(found, at),
-                false => {}
+            if extent.keeps(at) {
+                self.keep(found, &extent, at);
+            } else if extent.is_new() {
+                self.discard(found, at);
             }
         }
         let away = found.away.iter().map(|segment| (segment.path.clone(), PathBuf::new()));
@@ -228,6 +232,7 @@ impl Salvage {
         let begins_later = extent.begins_later(part);
         let has_marker = extent.holes_in(at).any(|hole| !has_records(hole));
         let is_repacked = begins_later || (has_marker && !extent.holes_in(at).any(has_records));
+
         // The newest segment may be only in the page cache, and recovery will not rewrite it once a
         // newer segment exists.
         if part.needs_rewrite || is_repacked || (is_newest && extent.is_new()) {
@@ -284,6 +289,7 @@ impl Salvage {
             |first: Lsn, end: Lsn| (first < end).then(|| Positions { first, last: Lsn(end.0 - 1) });
         let end = extent.end;
         let trimmed = extent.trimmed;
+
         for hole in found.holes.iter().filter(|hole| has_records(hole)) {
             let positions = range(hole.first.max(needed), hole.end);
             if hole.is_certain {
@@ -298,6 +304,7 @@ impl Salvage {
                 self.unreadable.extend(range(first, behind.min(end)));
             }
         }
+
         if let Some(hole) = extent.hole {
             // At least one record is lost, even if nothing is known about what followed.
             self.cut = range(end, found.seen.max(end.next()));
@@ -307,6 +314,7 @@ impl Salvage {
                 self.uncertain = range(found.parts[base].header.first.max(trimmed.next()), end);
             }
         }
+
         if trimmed > found.trimmed {
             self.trimmed = range(found.trimmed.next(), trimmed.next());
         }

@@ -45,6 +45,7 @@ impl Rewrite {
         let header = &self.header;
         let file = disk.open(path, OpenMode::CreateLog)?;
         let new = create::fill(file, path, old.id, header.len, header.log_id)?;
+
         let mut window = Window::new();
         let mut chain = header.chain;
         if self.is_repacked {
@@ -77,6 +78,7 @@ impl Rewrite {
                 write_aligned(&*new.file, &bytes, offset)?;
                 offset += left.min(SLICE_LEN);
             }
+
             // Verify the copy at the old length. The zeros that replace a cut-off part would look
             // like a new hole.
             let copy = Segment { len: old.len.min(new.len), ..new.clone() };
@@ -88,6 +90,7 @@ impl Rewrite {
                 }
             }
         }
+
         new.file.write_at(&header.encode(), 0)?;
         new.file.sync()?;
         Ok(chain)

@@ -53,7 +53,8 @@ impl Graph {
             }
         }
         for &index in committed {
-            let ended = done.partition_point(|it| operations[*it].end < operations[index].begin);
+            let ended =
+                done.partition_point(|other| operations[*other].end < operations[index].begin);
             if ended > 0 {
                 graph.add(first + ended - 1, index, Dependency::RealTime);
             }

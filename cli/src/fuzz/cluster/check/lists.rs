@@ -103,7 +103,10 @@ impl<'a> Checker<'a> {
                 let seen_at = seen_by.map(|(reader, _)| operations[*reader].end).min();
                 if let Some(time) = seen_at.filter(|_| !operations[*writer].outcome.has_no_effect())
                 {
-                    known_at.entry(*writer).and_modify(|it| *it = time.min(*it)).or_insert(time);
+                    known_at
+                        .entry(*writer)
+                        .and_modify(|known| *known = time.min(*known))
+                        .or_insert(time);
                 }
             }
         }
@@ -157,7 +160,9 @@ impl<'a> Checker<'a> {
             .collect();
         let is_good = check_origins(&name, order, longest, &writers, findings);
 
-        if let Some(&(other, values)) = list.reads.iter().find(|it| !order.starts_with(it.1)) {
+        if let Some(&(other, values)) =
+            list.reads.iter().find(|(_, values)| !order.starts_with(values))
+        {
             let other = &self.operations[other];
             check_origins(&name, values, other, &writers, findings);
             let text = format!("two reads of {name} disagree: {values:?} and {order:?}");
@@ -168,12 +173,15 @@ impl<'a> Checker<'a> {
     }
 
     fn add_dependencies(&self, list: &List<'_>, order: &[Value], graph: &mut Graph) {
-        let by_value: HashMap<_, _> = list.appends.iter().map(|it| (it.1, it.0)).collect();
+        let by_value: HashMap<_, _> =
+            list.appends.iter().map(|&(writer, value)| (value, writer)).collect();
         let writers: Vec<usize> = order.iter().map(|value| by_value[value]).collect();
         // Committed values that nobody has read follow all the others, in an unknown order.
         let unread = list.appends.iter().filter(|(_, value)| !order.contains(value));
-        let unread: Vec<usize> =
-            unread.map(|it| it.0).filter(|writer| self.known_at.contains_key(writer)).collect();
+        let unread: Vec<usize> = unread
+            .map(|(writer, _)| *writer)
+            .filter(|writer| self.known_at.contains_key(writer))
+            .collect();
         let next_after = |len: usize| writers.get(len..=len).unwrap_or(&unread);
 
         for (len, writer) in (1..).zip(&writers) {

@@ -30,12 +30,13 @@ pub(super) fn check(operations: &[Operation], findings: &mut Findings) {
     {
         let expiry = first.begin + LEASE - CLOCK_ERROR_MAX;
         let held_until = released_at.get(&owner).map_or(expiry, |time| expiry.min(*time));
-        let problem = match lock == next_lock {
-            true if token == next_token => "twice with the same token".to_owned(),
-            true if next.end < held_until => {
-                format!("although it was held until {:.3} s", held_until.as_secs_f64())
-            }
-            _ => continue,
+        let is_same_lock = lock == next_lock;
+        let problem = if is_same_lock && token == next_token {
+            "twice with the same token".to_owned()
+        } else if is_same_lock && next.end < held_until {
+            format!("although it was held until {:.3} s", held_until.as_secs_f64())
+        } else {
+            continue;
         };
         let text = format!("lock {lock} was granted {problem}");
         findings.add(Anomaly::LockHeldTwice, text, &[first, next]);

@@ -103,7 +103,9 @@ pub(super) fn check(operations: &[Operation]) -> Findings {
     locks::check(operations, &mut findings);
     records::check(operations, &mut findings);
 
-    for operation in operations.iter().filter(|it| matches!(it.outcome, Outcome::Unexpected(_))) {
+    for operation in
+        operations.iter().filter(|operation| matches!(operation.outcome, Outcome::Unexpected(_)))
+    {
         findings.add(Anomaly::WrongAnswer, "the reply makes no sense".into(), &[operation]);
     }
     findings
@@ -127,8 +129,10 @@ fn check_origins(
         let writer = writers.get(value).copied();
         let (anomaly, problem) = match writer {
             None => (Anomaly::WrongAnswer, "which nobody wrote to it"),
-            Some(it) if it.begin > reader.end => (Anomaly::WrongAnswer, "before it was written"),
-            Some(it) if it.outcome.has_no_effect() => {
+            Some(writer) if writer.begin > reader.end => {
+                (Anomaly::WrongAnswer, "before it was written")
+            }
+            Some(writer) if writer.outcome.has_no_effect() => {
                 (Anomaly::RefusedWriteApplied, "whose write was refused")
             }
             Some(_) if !seen.insert(value) => (Anomaly::DuplicatedWrite, "more than once"),
@@ -154,8 +158,10 @@ fn check_journal(
 
     let present: HashSet<_> = values.iter().collect();
     let is_due = |writer: &Operation| writer.is_done() && writer.end < reader.begin;
-    let mut lost: Vec<_> =
-        writers.iter().filter(|(value, it)| is_due(it) && !present.contains(value)).collect();
+    let mut lost: Vec<_> = writers
+        .iter()
+        .filter(|(value, writer)| is_due(writer) && !present.contains(value))
+        .collect();
     lost.sort_by_key(|(value, _)| **value);
     for (value, writer) in lost {
         findings.add(Anomaly::LostWrite, format!("{name} lacks {value}"), &[writer, reader]);

@@ -33,10 +33,14 @@ fn check_read(
     findings: &mut Findings,
 ) {
     let expires = matches!(record, Record::Expiring(_));
-    let newest = writes.iter().map(|it| it.1).rfind(|it| it.is_done() && it.end < reader.begin);
+    let newest = writes
+        .iter()
+        .map(|(_, writer)| *writer)
+        .rfind(|writer| writer.is_done() && writer.end < reader.begin);
     let Some(version) = version else {
-        let is_due =
-            |it: &&Operation| !expires || reader.end + CLOCK_ERROR_MAX < it.begin + TIME_TO_LIVE;
+        let is_due = |writer: &&Operation| {
+            !expires || reader.end + CLOCK_ERROR_MAX < writer.begin + TIME_TO_LIVE
+        };
         if let Some(newest) = newest.filter(is_due) {
             findings.add(Anomaly::LostWrite, format!("{record} is missing"), &[newest, reader]);
         }
@@ -44,7 +48,8 @@ fn check_read(
     };
 
     // A version is written again if the first attempt fails. Any attempt can explain the read.
-    let attempts = writes.iter().filter(|it| it.0 == version && it.1.begin <= reader.end);
+    let attempts =
+        writes.iter().filter(|(written, writer)| *written == version && writer.begin <= reader.end);
     let problems = attempts.map(|&(_, writer)| match newest {
         _ if writer.outcome.has_no_effect() => {
             Some((Anomaly::RefusedWriteApplied, "has a version that was refused", writer))

@@ -193,7 +193,9 @@ fn successful(reply: Reply) -> Answer<Reply> {
     Err(match Failure::of(&text) {
         Failure::NotExecuted(_) => Outcome::Refused(text),
         Failure::Unknown => Outcome::Unknown(text),
-        Failure::Final if REFUSALS.iter().any(|it| text.starts_with(it)) => Outcome::Refused(text),
+        Failure::Final if REFUSALS.iter().any(|prefix| text.starts_with(prefix)) => {
+            Outcome::Refused(text)
+        }
         Failure::Final => Outcome::Unexpected(text),
     })
 }

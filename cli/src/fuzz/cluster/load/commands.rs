@@ -62,7 +62,8 @@ pub(super) fn execute(to: &mut Connection, action: &mut Action, by_script: bool)
         Action::Lists { steps } => run_steps(to, steps, by_script)?,
         Action::Transfer { bank, id, from, to: payee, amount } => {
             let keys = [account(*bank, *from), account(*bank, *payee), key_name(*bank, "journal")];
-            let arguments = [*amount, (*id).into(), OVERDRAFT_MAX].map(|it| it.to_string());
+            let arguments =
+                [*amount, (*id).into(), OVERDRAFT_MAX].map(|argument| argument.to_string());
             if by_script {
                 granted(eval(to, TRANSFER_SCRIPT, &keys, &arguments)?).map(drop)?
             } else {
@@ -93,7 +94,7 @@ pub(super) fn execute(to: &mut Connection, action: &mut Action, by_script: bool)
             *job = number(element)?;
         }
         Action::Inspect { queue, taken, waiting } => {
-            let results = transact(to, &["taken", "waiting"].map(|it| read_list(*queue, it)))?;
+            let results = transact(to, &["taken", "waiting"].map(|list| read_list(*queue, list)))?;
             (*taken, *waiting) = (numbers(&results[0])?, numbers(&results[1])?);
         }
         Action::Acquire { lock, owner, token } => {
@@ -107,6 +108,7 @@ pub(super) fn execute(to: &mut Connection, action: &mut Action, by_script: bool)
         Action::Store { record, version } => records::store(to, *record, *version)?,
         Action::Fetch { record, version } => *version = records::fetch(to, *record)?,
     }
+
     Ok(())
 }
 
@@ -169,7 +171,11 @@ fn read_balances(reply: &Reply, count: usize) -> Answer<Vec<i64>> {
     if reply.items().len() != count {
         return Err(unexpected(reply));
     }
-    reply.items().iter().map(|it| if *it == Reply::Null { Ok(0) } else { number(it) }).collect()
+    reply
+        .items()
+        .iter()
+        .map(|item| if *item == Reply::Null { Ok(0) } else { number(item) })
+        .collect()
 }
 
 fn granted(reply: Reply) -> Answer<Reply> {

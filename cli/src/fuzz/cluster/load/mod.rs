@@ -234,6 +234,7 @@ impl<'a> Load<'a> {
 
     fn next_action(&self, role: Role, random: &mut Random) -> Action {
         let number = below(random, INSTANCES);
+
         match role {
             Role::Writer => self.next_transaction(500, random),
             Role::Reader => self.next_transaction(0, random),

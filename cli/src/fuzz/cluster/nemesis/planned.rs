@@ -54,7 +54,8 @@ impl Nemesis<'_> {
     }
 
     fn pick_disturbance(&mut self, fault: Fault) -> Option<Fault> {
-        let is_passing = |it: &&Fault| matches!(it, Fault::Kill | Fault::Pause | Fault::Partition);
+        let is_passing =
+            |candidate: &&Fault| matches!(candidate, Fault::Kill | Fault::Pause | Fault::Partition);
         let failures: Vec<Fault> = self.faults.iter().filter(is_passing).copied().collect();
         let is_long = matches!(fault, Fault::Move | Fault::Members);
         (is_long && !failures.is_empty() && self.random.chance(500))
@@ -65,8 +66,10 @@ impl Nemesis<'_> {
     fn errors_since(&mut self, begin: Duration) -> Step<Vec<Operation>> {
         // Operations that are stuck have not failed yet.
         let now = self.history.now();
-        let is_stuck = |it: &Operation| it.is_in_flight() && it.begin <= now;
-        let since = |operations: &[Operation]| operations.partition_point(|it| it.begin < begin);
+        let is_stuck = |operation: &Operation| operation.is_in_flight() && operation.begin <= now;
+        let since = |operations: &[Operation]| {
+            operations.partition_point(|operation| operation.begin < begin)
+        };
         let first = since(&self.history.operations());
         while self.history.operations()[first..].iter().any(is_stuck) {
             self.sleep(POLL_INTERVAL)?;
@@ -162,7 +165,8 @@ impl Nemesis<'_> {
             let reason = format!("`cluster {arguments}` is not done: {}", command.last_line());
             // A failure or an election can end the command, and it is safe to repeat.
             if has_succeeded == Some(false) {
-                command = nodes.administer(arguments, through).map_err(|it| it.to_string())?;
+                command =
+                    nodes.administer(arguments, through).map_err(|error| error.to_string())?;
             }
             if has_succeeded == Some(true) { Ok(()) } else { Err(reason) }
         })

@@ -40,7 +40,9 @@ struct Member {
 
 impl Group {
     pub(in crate::fuzz::cluster) fn owns(&self, slot: u16) -> bool {
-        self.slots.as_ref().is_none_or(|all| all.iter().any(|it| (it.0..=it.1).contains(&slot)))
+        self.slots
+            .as_ref()
+            .is_none_or(|all| all.iter().any(|&(first, last)| (first..=last).contains(&slot)))
     }
 }
 
@@ -133,7 +135,9 @@ impl Nodes<'_> {
     fn groups_on(&self, id: u64) -> Result<Vec<Group>, String> {
         let reply = self.ask(id, "STATUS")?;
         let status = reply.bytes().and_then(|json| serde_json::from_slice::<Status>(json).ok());
-        status.map(|it| it.groups).ok_or_else(|| format!("node {id} answers STATUS with {reply:?}"))
+        status
+            .map(|status| status.groups)
+            .ok_or_else(|| format!("node {id} answers STATUS with {reply:?}"))
     }
 
     fn ask(&self, id: u64, command: &str) -> Result<Reply, String> {
@@ -144,7 +148,8 @@ impl Nodes<'_> {
         let options = Options { timeout: ANSWER_MAX, ..Options::default() };
         let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
         let address = self.endpoints.address(id, Port::Client).to_string();
-        let reply = Connection::connect(&address, &options).and_then(|mut it| Ok(it.ask(&words)?));
+        let reply = Connection::connect(&address, &options)
+            .and_then(|mut connection| Ok(connection.ask(&words)?));
         reply.map_err(|error| format!("node {id} does not answer: {error}"))
     }
 }

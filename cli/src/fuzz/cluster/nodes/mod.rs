@@ -61,7 +61,7 @@ impl Endpoints {
         // Another program may listen on all addresses.
         let len = NODES_MAX * PORTS_PER_NODE;
         let is_free = |port: u16| TcpListener::bind((host, port)).is_ok();
-        let first_port = PORTS.step_by(len.into()).find(|it| (*it..it + len).all(is_free));
+        let first_port = PORTS.step_by(len.into()).find(|first| (*first..first + len).all(is_free));
         let source = std::io::Error::other(format!("ports in {PORTS:?} are in use on {host}"));
         let first_port = first_port.ok_or(Error::System { what: "free ports", source })?;
 

@@ -44,12 +44,20 @@ pub(super) fn draw(samples: &[Sample], operations: &[Operation], events: &[Event
     charts.lanes(events);
 
     for (at, title) in RESOURCES.into_iter().enumerate() {
-        let step = round_step(samples.iter().filter_map(|it| it.values[at]).max().unwrap_or(0));
-        let point = |it: &Sample| Some((it.time, it.values[at]? as f64 / (4.0 * step)));
+        let step =
+            round_step(samples.iter().filter_map(|sample| sample.values[at]).max().unwrap_or(0));
+        let point = |sample: &Sample| Some((sample.time, sample.values[at]? as f64 / (4.0 * step)));
         let lines = owners.iter().map(|&(owner, colour)| {
-            (colour, samples.iter().filter(|it| it.owner == owner).filter_map(point).collect())
+            (
+                colour,
+                samples.iter().filter(|sample| sample.owner == owner).filter_map(point).collect(),
+            )
         });
-        charts.chart(title, [0.0, 1.0, 2.0, 3.0, 4.0].map(|it| count(it * step)), lines.collect());
+        charts.chart(
+            title,
+            [0.0, 1.0, 2.0, 3.0, 4.0].map(|tick| count(tick * step)),
+            lines.collect(),
+        );
     }
 
     let labels = LATENCIES.map(|micros| duration(micros).replace(".0", ""));
@@ -73,10 +81,10 @@ fn round_step(max: u64) -> f64 {
 fn p99(operations: &[Operation], end: Duration) -> Vec<(Duration, f64)> {
     let interval = (end / INTERVALS).max(Duration::from_secs(1));
     let mut latencies = BTreeMap::<u32, Vec<Duration>>::new();
-    for it in operations.iter().filter(|it| it.begin < end) {
-        if !matches!(it.action, Action::Take { .. } | Action::Pop { .. }) {
-            let number = it.begin.div_duration_f64(interval) as u32;
-            latencies.entry(number).or_default().push(it.end - it.begin);
+    for operation in operations.iter().filter(|operation| operation.begin < end) {
+        if !matches!(operation.action, Action::Take { .. } | Action::Pop { .. }) {
+            let number = operation.begin.div_duration_f64(interval) as u32;
+            latencies.entry(number).or_default().push(operation.end - operation.begin);
         }
     }
 

@@ -93,12 +93,13 @@ impl Report {
                 "threads": threads,
             })
         });
+
         json!({
             "topology": name(&self.topology),
             "seed": self.seed,
             "seconds": self.took.as_secs_f64(),
             "passed": self.findings.is_empty(),
-            "acknowledged": self.operations.iter().filter(|it| it.is_done()).count(),
+            "acknowledged": self.operations.iter().filter(|operation| operation.is_done()).count(),
             "machine_stalls": self.stalls,
             "workloads": workloads.collect::<BTreeMap<_, _>>(),
             "faults": faults.collect::<Vec<_>>(),
@@ -204,7 +205,8 @@ impl Report {
         let mut rows = vec![row("fault", ["count", "healed within", "errors"].map(str::to_owned))];
         for (fault, events) in kinds {
             let healing = events.iter().filter_map(|event| healing_time(event)).max();
-            let errors = events.iter().filter_map(|it| it.planned_errors).reduce(|a, b| a + b);
+            let errors =
+                events.iter().filter_map(|event| event.planned_errors).reduce(|a, b| a + b);
             let cells = [events.len().to_string(), time(healing), optional(errors)];
             rows.push(row(&name(&fault), cells));
         }

@@ -104,6 +104,7 @@ fn parse_options(
     let is_weighted = operation != Operation::Difference;
     let mut aggregate = SUM;
     let mut with_scores = false;
+
     while !args.is_empty() {
         if is_weighted && args.is(0, "weights") && args.len() > inputs.len() {
             for (input, weight) in inputs.iter_mut().zip(args.from(1)) {

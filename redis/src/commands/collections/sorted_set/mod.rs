@@ -204,6 +204,7 @@ fn zscan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
     if set.is_empty() {
         return write_page(reply, 0, &[]);
     }
+
     let options = ScanOptions::parse(args.rest(3), Some(Kind::SortedSet))?;
     let mut members = Vec::new();
     let mut next = 0;
@@ -224,6 +225,7 @@ fn zscan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
             members.push(member);
         }
     }
+
     members.retain(|member| options.matches(&member.name));
     let scores: Vec<_> = members.iter().map(|member| format_double(member.score)).collect();
     let pairs = members.iter().zip(&scores).map(|(member, score)| [&member.name, score.as_bytes()]);

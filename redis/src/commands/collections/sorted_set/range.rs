@@ -156,6 +156,7 @@ impl Query {
             }
             at += 1;
         }
+
         let by = by.unwrap_or(By::Rank);
         let direction = direction.unwrap_or(Direction::Forward);
         if by == By::Rank && count != -1 {
@@ -169,6 +170,7 @@ impl Query {
                 "ERR syntax error, WITHSCORES not supported in combination with BYLEX",
             ));
         }
+
         let is_swapped = by != By::Rank && direction == Direction::Backward;
         let (min, max) =
             if is_swapped { (args.at(1), args.at(0)) } else { (args.at(0), args.at(1)) };

@@ -30,10 +30,12 @@ impl ReplicationState {
         if !password.is_empty() {
             password.clone_into(&mut content.password);
         }
+
         content.history.keep_until(last);
         if content.follows.is_none() {
             content.history.begin_after(last, random_id);
         }
+
         // A node that the file calls a replica stays one until the file has been changed.
         let leads = content.follows.is_none() && inner.follows().is_none();
         inner.awaits_replica_until =
@@ -46,6 +48,7 @@ impl ReplicationState {
             }
             saved => saved?,
         }
+
         self.set(admission_flags::READ_ONLY, inner.follows().is_some());
         if let Some(target) = inner.follows() {
             tracing::info!(primary = %target, "this node is a replica");

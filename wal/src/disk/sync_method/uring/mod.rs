@@ -120,6 +120,7 @@ impl UringQueue {
                 }
             }
         }
+
         let mut started = 0;
         while started < pushed {
             match persist_while_busy(|| match self.ring.submitter().submit()? {
@@ -135,6 +136,7 @@ impl UringQueue {
                 }
             }
         }
+
         assert_eq!(started, pushed, "the ring holds only the entries just pushed");
         (started, result)
     }
@@ -254,6 +256,7 @@ impl WriteQueue for UringQueue {
         let mut rest = Vec::new();
         let mut slots = Vec::new();
         let mut state = self.state();
+
         for write in writes {
             let free = state.slots.iter().position(Option::is_none).filter(|_| !state.refused);
             match (RealFile::of(&write), free) {
@@ -269,6 +272,7 @@ impl WriteQueue for UringQueue {
                 }
             }
         }
+
         let in_ring: Vec<usize> = slots.iter().map(|(_, slot)| *slot).collect();
         let (started, result) = self.start(&mut state, &in_ring);
         if let Err(error) = result {
@@ -278,6 +282,7 @@ impl WriteQueue for UringQueue {
             }
         }
         drop(state);
+
         for (outcome, write) in rest {
             outcomes[outcome] = Some(Submitted::Done(write_durably(&write)));
         }
