@@ -9,7 +9,7 @@ use crate::commands::table::COMMANDS;
 fn check_section(page: &str, expected: &str) {
     const BEGIN: &str = "<!-- Generated from the command table. -->\n";
     const END: &str = "<!-- End of the generated section. -->\n";
-    let path = format!("{}/../docs/{page}", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("{}/../../docs/{page}", env!("CARGO_MANIFEST_DIR"));
     let text = std::fs::read_to_string(&path).unwrap();
     let (before, rest) = text.split_once(BEGIN).unwrap();
     let (found, after) = rest.split_once(END).unwrap();
