@@ -40,7 +40,7 @@ pub(super) fn run(Command::Test { json, settings }: &Command) -> Result<bool> {
     let mut is_good = true;
     for channel in channels {
         let name = channel.name();
-        let error = runtime.block_on(channel.send(&record)).err();
+        let error = runtime.block_on(channel.send(&record)).err().map(|error| error.to_string());
         is_good &= error.is_none();
         match (json, &error) {
             (true, _) => {}

@@ -455,7 +455,7 @@ const UNSUPPORTED: &[Setting] = &[
     unsupported("lua-time-limit", COUNT, "5000",
         "Scripts have a fixed instruction limit. Stop one earlier with `SCRIPT KILL`."),
     unsupported("busy-reply-threshold", COUNT, "5000",
-        "Scripts never block other commands, so there is no `BUSY` reply. Use `SCRIPT KILL`."),
+        "Writers get `BUSY` after a fixed five seconds. Stop the script with `SCRIPT KILL`."),
     unsupported("replica-announced", Switch, "yes", "A primary always lists its replicas."),
     unsupported("acl-pubsub-default", Text, "resetchannels", "Give each user `allchannels`."),
     unsupported("bind-source-addr", Text, "", "Select the source address with a route."),

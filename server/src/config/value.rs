@@ -45,7 +45,7 @@ impl Kind {
     /// # Errors
     ///
     /// Returns a description of the expected value, in Redis's words where it has them.
-    pub fn normalize(self, value: &str) -> Result<String, String> {
+    pub(crate) fn normalize(self, value: &str) -> Result<String, String> {
         match self {
             Kind::Text | Kind::Path | Kind::Secret => Ok(value.to_owned()),
             Kind::Primary | Kind::Address if value.trim().is_empty() => Ok(String::new()),

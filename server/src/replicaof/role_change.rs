@@ -58,7 +58,7 @@ type Requester = oneshot::Sender<Result<String, String>>;
 /// # Errors
 ///
 /// The error reply. The role is then unchanged, unless the reply says otherwise.
-pub async fn change_role(
+pub(crate) async fn change_role(
     core: &Arc<Core>,
     store: Arc<StandaloneStore>,
     change: RoleChange,

@@ -25,8 +25,13 @@ pub(crate) fn parse(args: Args<'_>) -> Result<MapChange, CommandError> {
     }
 }
 
+/// The error of [`parse_slots`].
+#[derive(Debug, thiserror::Error)]
+#[error("slots are numbers from 0 to {}, as in 0-99,200", SLOT_COUNT - 1)]
+pub struct InvalidSlots;
+
 /// Parses slots and ranges of slots that are separated by commas.
-pub fn parse_slots(text: &str) -> Result<SlotSet, String> {
+pub fn parse_slots(text: &str) -> Result<SlotSet, InvalidSlots> {
     let range = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let first: u16 = first.parse().ok()?;
@@ -34,8 +39,7 @@ pub fn parse_slots(text: &str) -> Result<SlotSet, String> {
         (first <= last && last < SLOT_COUNT).then_some(first..=last)
     };
     let ranges: Option<Vec<_>> = text.split(',').map(range).collect();
-    let invalid = || format!("slots are numbers from 0 to {}, as in 0-99,200", SLOT_COUNT - 1);
-    ranges.map(SlotSet::from_ranges).ok_or_else(invalid)
+    ranges.map(SlotSet::from_ranges).ok_or(InvalidSlots)
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use strandline_replication::cluster::{
 
 use crate::core::Core;
 
-pub use command::parse_slots;
+pub use command::{InvalidSlots, parse_slots};
 pub(crate) use driver::start;
 
 /// The most data that a group may have promised and not yet moved before clients have to wait. A
@@ -27,7 +27,7 @@ const PROMISED_BYTES_MAX: u64 = 4 << 20;
 /// # Errors
 ///
 /// The reason, without an error code, if the move could not be started or was cancelled.
-pub async fn move_slots(
+pub(crate) async fn move_slots(
     core: &Core,
     database: &str,
     slots: SlotSet,

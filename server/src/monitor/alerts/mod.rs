@@ -73,8 +73,8 @@ impl Channel {
     ///
     /// # Errors
     ///
-    /// The reason why the destination did not accept it within the time limit.
-    pub async fn send(&self, record: &Record) -> Result<(), String> {
+    /// [`DeliveryError`] if the destination did not accept it within the time limit.
+    pub async fn send(&self, record: &Record) -> Result<(), DeliveryError> {
         let attempt = async {
             match &self.destination {
                 Destination::Script(script) => script.run(record).await,
@@ -83,7 +83,7 @@ impl Channel {
         };
         let limit = self.attempt_max;
         let outcome = tokio::time::timeout(limit, attempt).await;
-        outcome.unwrap_or_else(|_| Err(format!("it did not finish within {limit:?}")))
+        outcome.map_err(|_| DeliveryError::TimedOut(limit))?.map_err(DeliveryError::Failed)
     }
 
     /// Delivers the events from `queue` until their bus is dropped.
@@ -125,11 +125,22 @@ impl Channel {
             breaker.record(outcome.is_ok(), clock::steady_us());
             match outcome {
                 Ok(()) => return true,
-                Err(reason) => log.report(&reason),
+                Err(error) => log.report(&error.to_string()),
             }
         }
         false
     }
+}
+
+/// Why an attempt to deliver an event has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum DeliveryError {
+    /// The destination did not finish within this limit.
+    #[error("it did not finish within {0:?}")]
+    TimedOut(Duration),
+    /// The script or the webhook has failed, for this reason.
+    #[error("{0}")]
+    Failed(String),
 }
 
 /// Logs the failures of a channel at most once per [`LOG_INTERVAL`].
@@ -200,7 +211,7 @@ mod tests {
         channel.attempt_max = Duration::from_millis(50);
         let child = loop {
             let error = channel.send(&Record::new(Event::Test, 0)).await.unwrap_err();
-            assert!(error.starts_with("it did not finish within"), "{error}");
+            assert!(matches!(error, DeliveryError::TimedOut(_)), "{error}");
             match std::fs::read_to_string(dir.path().join("child")) {
                 Ok(child) if !child.is_empty() => break child,
                 _ => channel.attempt_max *= 2,
