@@ -341,6 +341,16 @@ impl Runner<'_> {
             let next = self.model.state().after_changes(&[Change::CreateKeyspace(name.into())]);
             let created =
                 if name == EXPIRING { db.expiring_keyspace(name) } else { db.keyspace(name) };
+
+            let current = self.model.current();
+            if current.reservation.is_none() {
+                if db.position().0 > current.position {
+                    self.model.reserve(true);
+                } else if let Err(error @ Error::Storage(_)) = created {
+                    self.model.reserve(false);
+                    return Err(error.into());
+                }
+            }
             self.settle(db, next, Durability::Disk, created.map(drop))?;
         }
         Ok(db.keyspace(name)?)
@@ -542,6 +552,10 @@ impl Runner<'_> {
     fn follow_changes(&mut self, db: &Db, count: u64) -> Result {
         let mut versions: Vec<_> = self.model.history().take(count as usize + 1).cloned().collect();
         let mut version = versions.pop().expect("there is a current version");
+
+        // The feed omits the reservation of the internal keyspace.
+        let reservation = self.model.current().reservation;
+        versions.retain(|later| Some(later.position) != reservation);
         let mut feed = match db.changes(Position(version.position)) {
             Err(Error::ChangesTrimmed { .. }) if count > self.setup.retained_commits => {
                 return Ok(());
@@ -560,7 +574,8 @@ impl Runner<'_> {
             self.model.sync_to(position);
             self.tally.reads += 1;
         }
-        let (last, durable) = (version.position, self.model.durable());
+        let last = reservation.filter(|at| *at == version.position + 1).unwrap_or(version.position);
+        let durable = self.model.durable();
         ensure(last >= durable, || format!("the feed ends at {last}, before commit {durable}"))
     }
 }

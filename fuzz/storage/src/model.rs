@@ -120,6 +120,8 @@ pub(crate) fn mismatch(expected: Option<&[u8]>, found: Option<&[u8]>) -> Option<
 pub(crate) struct Version {
     pub position: u64,
     pub state: State,
+    /// The position of the commit that has reserved the internal keyspace, which changes no state.
+    pub reservation: Option<u64>,
     previous: Option<Rc<Version>>,
 }
 
@@ -136,7 +138,7 @@ pub(crate) struct Model {
 impl Model {
     pub(crate) fn new() -> Model {
         let state = State([(DEFAULT.to_owned(), Rc::default())].into());
-        let current = Rc::new(Version { position: 0, state, previous: None });
+        let current = Rc::new(Version { position: 0, state, reservation: None, previous: None });
         Model { current, durable: 0, uncertain: None }
     }
 
@@ -172,7 +174,24 @@ impl Model {
 
     fn successor(&self, state: State) -> Rc<Version> {
         let previous = Some(Rc::clone(&self.current));
-        Rc::new(Version { position: self.current.position + 1, state, previous })
+        let reservation = self.current.reservation;
+        Rc::new(Version { position: self.current.position + 1, state, reservation, previous })
+    }
+
+    /// Records the durable commit that precedes a store's first named keyspace. Unless it
+    /// `is_acknowledged`, its outcome is open.
+    pub(crate) fn reserve(&mut self, is_acknowledged: bool) {
+        let position = self.current.position + 1;
+        let state = self.state().clone();
+        let previous = Some(Rc::clone(&self.current));
+        let version = Rc::new(Version { position, state, reservation: Some(position), previous });
+
+        if is_acknowledged {
+            self.current = version;
+            self.sync();
+        } else {
+            self.uncertain = Some(version);
+        }
     }
 
     /// Records that all acknowledged commits are durable.

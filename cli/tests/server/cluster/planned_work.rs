@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::thread;
 
-use super::harness::{Cluster, node_list};
+use super::harness::Cluster;
 use crate::common::process::{Client, await_answer, own_port};
 
 const WORKERS: usize = 8;
@@ -133,9 +133,8 @@ fn await_readiness(port: u16, expected: &str) {
 #[test]
 fn a_restarted_node_is_not_ready_until_it_has_caught_up() {
     let https = [own_port(), own_port(), own_port()];
-    let (ports, list) = node_list(3);
-    let mut cluster = Cluster::launch_nodes((ports, list + "+witness"), &[], |index| {
-        format!("http = '127.0.0.1:{}'", https[index]).leak()
+    let mut cluster = Cluster::launch(3, &[], |index| {
+        format!("http = '127.0.0.1:{}'\nwitness = {}", https[index], index == 2).leak()
     });
     https.into_iter().for_each(|port| await_readiness(port, "200 OK"));
 
