@@ -156,8 +156,8 @@ fn only_a_node_with_the_cluster_secret_can_join() {
     let first = Node::start(&format!("{} --requirepass word", flags[0]));
     let [second, wrong, without] = [&flags[0], &flags[1], ""].map(Node::start);
     assert_has(wrong.meet(&first), "different cluster secret");
-    assert_has(without.meet(&first), "different cluster secret");
-    assert_has(second.meet(&without), "different cluster secret");
+    assert_has(without.meet(&first), "only the peer has a cluster secret");
+    assert_has(second.meet(&without), "only this node has a cluster secret");
     assert_eq!(second.meet(&first), "OK");
     assert_has(second.ask("cluster info"), "cluster_known_nodes:2");
 }

@@ -219,8 +219,10 @@ fn a_cluster_grows_and_shrinks_under_load() {
     ask_owners(&nodes[..3], KEYS, |number| format!("set old{number} {number}"));
 
     let seconds = PATIENCE.as_secs();
+    let mut added = None;
     under_load(connect(&nodes[..3]), "new", || {
-        let new = start(own_port(), &format!("--cluster-port {}", own_port()));
+        // The node outlives its removal, and redirects the client until that has the new slots.
+        let new = added.insert(start(own_port(), &format!("--cluster-port {}", own_port())));
         await_member(new.port);
         new.client().await_answer("member progress 4", "");
         let keys = |status: &Value| -> Vec<u64> {

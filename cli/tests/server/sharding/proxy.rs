@@ -453,7 +453,7 @@ fn a_stopping_leader_lets_the_proxy_repeat_wait() {
 #[test]
 fn a_waiter_of_the_proxy_outlasts_a_restart_of_its_node() {
     let (port, mut owner) = (own_port(), Node::start(""));
-    let proxy = Node::start(&format!("--forward-port {port} --cluster-role proxy"));
+    let proxy = Node::start(&format!("--forward-port {port} --proxy-only yes"));
     owner.run("cluster addslotsrange 0 16383");
     assert_eq!(proxy.meet(&owner), "OK");
     let [mut waiter, mut client] = [(); 2].map(|()| Client::connect(port).unwrap());
