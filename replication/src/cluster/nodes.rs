@@ -65,7 +65,9 @@ impl Listed {
         parse: fn(&str) -> Result<Listed, &'static str>,
     ) -> Result<Vec<Listed>, Error> {
         let parse = |text: &str| {
-            parse(text).map_err(|reason| Error::Node { text: text.into(), reason, syntax })
+            let has_several = text.split([' ', ';']).filter(|part| part.contains(':')).count() > 1;
+            let parsed = if has_several { Err("a comma is missing") } else { parse(text) };
+            parsed.map_err(|reason| Error::Node { text: text.into(), reason, syntax })
         };
         let list = split_list(text)?.map(parse).collect::<Result<Vec<Listed>, Error>>()?;
         check_distinct(list.iter().flat_map(|node| [&node.address, &node.peer_address]))?;
@@ -359,10 +361,6 @@ fn parse_peer(text: &str) -> Result<Listed, &'static str> {
 }
 
 fn parse_address(text: &str) -> Result<(&str, u16), &'static str> {
-    if text.contains([' ', ';']) {
-        return Err("the addresses of a list are separated by commas");
-    }
-
     let (host, port) = text.rsplit_once(':').ok_or("there is no port after the host")?;
     let port = parse_port(port)?;
     check_host(host)?;
@@ -429,6 +427,14 @@ mod tests {
         assert!(nodes.get(NodeId(3)).unwrap().is_witness);
         assert!(!nodes.own().is_witness);
         assert!(nodes.get(NodeId(4)).is_none());
+    }
+
+    #[test]
+    fn a_list_with_another_separator_is_told_so() {
+        for text in ["a:1 b:1", "a:1@2;b:1@2"] {
+            let error = Listed::parse_servers(text).unwrap_err().to_string();
+            assert!(error.contains("a comma is missing"), "{error}");
+        }
     }
 
     #[test]
