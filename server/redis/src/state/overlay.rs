@@ -17,7 +17,7 @@ use strandline_engine::{Direction, KeyspaceId, Pair, Range, Read, Result, Value}
 use strandline_wal::canary;
 
 use crate::encoding::ELEMENTS;
-use crate::encoding::number::split_ordered;
+use crate::encoding::number::{ordered, split_ordered};
 
 /// The number of keyspaces, including the default one.
 const KEYSPACE_COUNT: usize = 4;
@@ -125,7 +125,7 @@ impl Overlay {
     /// Deletes the element rows from `start` up to `end`, which must be those of one collection.
     pub(crate) fn delete_range(&mut self, start: &[u8], end: &[u8]) {
         let (id, _) = split_ordered(start).expect("an element key starts with an id");
-        assert!(start < end && *end <= (id + 1).to_be_bytes()[..], "the range has one id");
+        assert!(start < end && *end <= ordered(id + 1)[..], "the range has one id");
 
         let bounds = (Bound::Included(start), Bound::Excluded(end));
         let own = self.rows[ELEMENTS.0 as usize].range::<[u8], _>(bounds);
