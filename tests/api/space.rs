@@ -19,7 +19,7 @@ fn put_all(db: &Db, keys: std::ops::Range<u64>) {
     let mut value = [0; 500];
     for key in keys {
         Random::new(key).fill(&mut value);
-        batch.put(db, key.to_be_bytes(), value).unwrap();
+        batch.put(db, format!("{key:08}"), value).unwrap();
     }
     batch.commit().unwrap();
 }

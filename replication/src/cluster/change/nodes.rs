@@ -141,13 +141,13 @@ pub(super) fn remove_member(
     map.node_mut(id)?.is_draining = true;
     let Some(group) = ordinary else { return Ok(()) };
 
-    // A retired replica never returns, so cancelling would have to rebuild it. The placement
+    // A retired replica never returns, so cancelling would have to rebuild it. A running node
     // therefore stays until the others have a running majority, and the planner then removes it.
     let mut next = map.clone();
     leave_group(&mut next, group, id)?;
     let staying = &next.groups[&group].replicas;
     let running = staying.iter().filter(|placement| !suspected.contains(&placement.node()));
-    if 2 * running.count() > staying.len() {
+    if suspected.contains(&id) || 2 * running.count() > staying.len() {
         *map = next;
     }
     Ok(())
@@ -267,6 +267,13 @@ mod tests {
         let pending = map.apply_avoiding(&removal(2, true), &down).unwrap().unwrap();
         let kept = pending.apply(&MapChange::KeepMember(NodeId(2))).unwrap().unwrap();
         assert_eq!(kept.groups, map.groups);
+    }
+
+    #[test]
+    fn a_dead_node_leaves_although_another_is_down() {
+        let down = BTreeSet::from([NodeId(2), NodeId(3)]);
+        let map = three().apply_avoiding(&removal(2, false), &down).unwrap().unwrap();
+        assert!(map.groups.values().all(|plan| plan.placement_on(NodeId(2)).is_none()));
     }
 
     #[test]

@@ -208,10 +208,12 @@ impl<'a> Placer<'a> {
         let cluster = self.scope.cluster;
         let leaving = holders(plan).find(|node| cluster.map.nodes[node].is_draining)?;
 
-        // Until the leader could carry the removal out, it must remain possible to cancel it.
+        // Until the leader could carry out the removal of a running node, it must remain possible to
+        // cancel it. Nodes that are down must go one by one, even if they are most of the group.
         let staying = || holders(plan).filter(|node| *node != leaving);
         let running = staying().filter(|node| cluster.is_running(*node)).count();
-        removal(group, plan, leaving).filter(|_| 2 * running > staying().count())
+        let may_leave = !cluster.is_running(leaving) || 2 * running > staying().count();
+        removal(group, plan, leaving).filter(|_| may_leave)
     }
 
     /// The best move of one of the group's replicas: its effect on the three criteria, the old node
