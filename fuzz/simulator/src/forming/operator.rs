@@ -1,7 +1,7 @@
 //! Faults, an operator's mistakes, and the repairs that the nodes ask for.
 
 use super::machine::{Directory, Member};
-use super::{Event, FAULTS_END, HOSTS, Host, LISTED, UNLISTED, World};
+use super::{Event, FAULTS_END, HOSTS, Host, LISTED, UNLISTED, World, address};
 use crate::world::network::Partition;
 use crate::world::swarm::FaultClass;
 use crate::world::time::{MILLISECOND, SECOND};
@@ -147,12 +147,23 @@ impl World {
             let directory = &self.machines[&host].directory;
             let is_lost = |cluster| viable.iter().all(|place| place.cluster != cluster);
             let is_surplus = directory.has_data && founder != Some(host);
-            if directory.is_fenced || directory.cluster.is_some_and(is_lost) || is_surplus {
+            let is_useless = directory.is_fenced || directory.cluster.is_some_and(is_lost);
+            if is_useless || is_surplus || self.has_address_of_another(host) {
                 self.trace(|| format!("the operator empties {host}"));
                 self.wipe(host)?;
             }
         }
         Ok(())
+    }
+
+    /// Whether a copied directory runs at another member's address, which it therefore cannot record.
+    fn has_address_of_another(&self, host: Host) -> bool {
+        self.machines[&host].member().is_some_and(|member| {
+            let mut nodes = member.controller.map().nodes.iter();
+            nodes.any(|(id, node)| {
+                *id != member.controller.own() && node.peer_address == address(host)
+            })
+        })
     }
 
     /// Whether a majority of the acceptors in the map of `member` still run on their directories.
