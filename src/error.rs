@@ -36,7 +36,7 @@ pub enum Error {
     WrongType {
         /// The name of the keyspace.
         keyspace: String,
-        /// What does not fit.
+        /// The mismatch.
         reason: String,
     },
     /// The keyspace of this handle was dropped.

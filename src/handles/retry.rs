@@ -26,7 +26,7 @@ const OVERRUNS_MAX: usize = 4;
 const EXCLUSIVE_AFTER_ATTEMPTS: usize = 16;
 const EXCLUSIVE_AFTER: Duration = Duration::from_millis(250);
 
-/// What the attempts so far have shown.
+/// The history of a transaction's attempts.
 struct Attempts {
     began: Instant,
     longest: Duration,

@@ -149,7 +149,7 @@ impl Read for Layered {
     }
 }
 
-/// What a [`Merge`] has found out about a value.
+/// The part of a value that a [`Merge`] has read.
 pub(crate) enum Content {
     Value(Value),
     /// Only after [`Merge::skip_values`].

@@ -16,7 +16,7 @@ pub enum Bytes {}
 /// Besides [`Bytes`], the feature `typed` admits all types that implement `Encode` and `Decode` of
 /// the `storekey` crate. Numbers, strings and tuples of them keep their order.
 pub trait KeyType: 'static {
-    /// What a read returns.
+    /// The type that a read returns.
     type Owned;
 
     #[doc(hidden)]
@@ -29,7 +29,7 @@ pub trait KeyType: 'static {
 /// `Deserialize`. They are stored as MessagePack, with the names of their fields. A later version
 /// of a struct can therefore read old values if its new fields have defaults.
 pub trait ValueType: 'static {
-    /// What a read returns.
+    /// The type that a read returns.
     type Owned;
 
     #[doc(hidden)]

@@ -37,7 +37,7 @@ enum Bug {
     RollbackIsIgnored,
 }
 
-/// What a node is, or has said that it is. Clusters are numbered in the order of their founding.
+/// A node's actual or reported stage. Clusters are numbered in the order of their founding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Stage {
     Waiting { has_data: bool },

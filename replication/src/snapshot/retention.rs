@@ -173,7 +173,7 @@ impl Throttle {
         let idle_ticks =
             if sent > 0 || pin.index > before.pin.index { 0 } else { before.idle_ticks + 1 };
         if before.is_stalled(core) {
-            // What was written during a stall is not charged.
+            // The bytes that were written during a stall are not charged.
             return Self { idle_ticks, ..fresh };
         }
 

@@ -1,4 +1,4 @@
-//! What a server keeps and does for each client: its login, transaction, subscriptions and
+//! The state and the commands of each client: its login, transaction, subscriptions and
 //! tracking, and overload control.
 //!
 //! It also defines what the commands of all features work with. A handler receives a `Context` and

@@ -1,4 +1,4 @@
-//! What a command asks its connection to do after the command's handler has returned.
+//! The work that a command leaves to its connection after the command's handler has returned.
 //!
 //! A handler never waits. If its reply depends on another node or on the disk, it returns a future
 //! with [`Next::reply_later`]. The other variants are for work that needs the connection itself.

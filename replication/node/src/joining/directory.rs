@@ -39,7 +39,7 @@ pub(super) struct Directory {
     disk: Arc<dyn Disk>,
 }
 
-/// What a directory without a map holds. It is locked for as long as this value lives.
+/// The contents of a directory without a map. It is locked for as long as this value lives.
 #[derive(Debug)]
 pub(super) struct Contents {
     pub(super) id: DirectoryId,

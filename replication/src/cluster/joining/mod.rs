@@ -78,7 +78,7 @@ pub struct Applicant {
     pub replaces: Option<(ClusterId, NodeId)>,
     /// The slots that `CLUSTER ADDSLOTS` has given it.
     pub slots: SlotSet,
-    /// What it is waiting for, as an operator is told.
+    /// The reason why it waits, as an operator is told.
     pub reason: String,
 }
 
@@ -143,7 +143,7 @@ fn yes_or_no(is_on: bool) -> &'static str {
 pub struct Call {
     /// The caller.
     pub from: Introduction,
-    /// What it wants.
+    /// Its request.
     pub purpose: Purpose,
     /// In a request for admission without a credential, the proof that the caller has the same
     /// password for its clients. Otherwise it is empty.

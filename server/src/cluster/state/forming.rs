@@ -11,7 +11,7 @@ use super::membership_file::{Membership, MembershipFile};
 #[derive(Debug)]
 pub(crate) struct Forming {
     pub(crate) joining: Arc<Joining>,
-    /// What `CLUSTER` commands have set on a node without the setting `join`.
+    /// The state that `CLUSTER` commands have set on a node without the setting `join`.
     saved: Option<(MembershipFile, Mutex<Membership>)>,
     /// Held while that is being changed.
     pub(crate) turn: tokio::sync::Mutex<()>,

@@ -14,7 +14,7 @@ pub(crate) use forming::Forming;
 pub(crate) use hints::Hints;
 pub use moves::Moves;
 
-/// What a server knows as a node of a cluster, apart from the map. A standalone server leaves it
+/// A server's state as a node of a cluster, apart from the map. A standalone server leaves it
 /// empty.
 #[derive(Debug)]
 pub struct ClusterState {

@@ -24,7 +24,7 @@ use crate::sync::lock;
 use crate::transport::link::Error;
 use crate::transport::{Greeter, Greeting};
 
-/// What an operator should do with a directory that must not be used again.
+/// The advice to an operator about a directory that must not be used again.
 const REJOIN: &str = "move the directory away and start the node again, so that it rejoins";
 
 /// How much longer a silent process with an open connection keeps its id from one at another address.
