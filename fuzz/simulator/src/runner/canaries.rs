@@ -221,13 +221,6 @@ pub const CANARIES: &[Canary] = &[
         by: &[Checker::Ownership],
     },
     Canary {
-        number: 161,
-        name: "a collection is deleted as a range while its slot is being copied",
-        seeds: 200,
-        profile: "sharded",
-        by: &[Checker::Ownership],
-    },
-    Canary {
         number: 67,
         name: "a watch does not notice that its key was written",
         seeds: 100,
@@ -485,6 +478,13 @@ pub const CANARIES: &[Canary] = &[
         seeds: 200,
         profile: "forming",
         by: &[Identity],
+    },
+    Canary {
+        number: 161,
+        name: "a collection is deleted as a range while its slot is being copied",
+        seeds: 200,
+        profile: "sharded",
+        by: &[Checker::Ownership],
     },
 ];
 
