@@ -100,8 +100,10 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidArgument`] if the group would lose its running majority or its last spare copy.
-    /// After [`Error::Unknown`] the cluster may still finish the work; call again to keep waiting.
+    /// [`InvalidArgument`](crate::Error::InvalidArgument) if the group would lose its running majority or
+    /// its last spare copy.
+    /// After [`Unknown`](crate::Error::Unknown) the cluster may still finish the work; call again to
+    /// keep waiting.
     pub fn remove_node(&self, id: u64) -> Result<()> {
         Ok(self.replica()?.group().remove_node(NodeId(id), false)?)
     }

@@ -68,8 +68,10 @@ fn a_younger_cluster_at_the_address_of_a_member_is_fenced_and_left_intact() {
     assert!(group.write(&batch("key", b"late")).is_err());
     assert_eq!(get(&members[0], "key"), Some(b"value".to_vec()));
 
+    // A fenced node closes its groups on a thread of its own, which keeps the port until it is done.
     drop((group, stranger));
-    assert!(Node::open(&dir, options).unwrap_err().to_string().contains(&cause));
+    let refusal = || Node::open(&dir, options.clone()).unwrap_err().to_string();
+    wait_for(|| refusal().contains(&cause).then_some(()));
     assert!(GroupId::FIRST.dir(&dir).exists());
 }
 
