@@ -276,7 +276,9 @@ async fn read_transaction(
     }
 
     let reads = connection.read_together(&commands, true).await;
-    if reads.needs_upkeep && connection.may_do_upkeep() {
+
+    // The executor also waits for a slot that is being handed over, or redirects the client.
+    if (reads.needs_upkeep || reads.closed.is_some()) && connection.may_do_upkeep() {
         return None;
     }
     Some(reads.closed.map_or(reads.replies, |closed| {
