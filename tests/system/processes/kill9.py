@@ -65,6 +65,8 @@ class Writer(threading.Thread):
         client.send(commands)
         for key, version in asked:
             reply = client.reply()
+            if isinstance(reply, ServerError) and reply.text.startswith("UNKNOWN"):
+                raise ConnectionError(reply.text)  # It may still take effect, like an unanswered write.
             if isinstance(reply, ServerError):
                 self.refused += 1
                 self.unknown[key].remove(version)
