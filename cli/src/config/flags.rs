@@ -6,11 +6,29 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, ValueHint, value_parser};
 use strandline_server::config::{
-    self, Config, ConfigError, Effect, Kind, OLD_NAMES, Origin, SECTIONS, Setting,
+    self, Config, ConfigError, Kind, OLD_NAMES, Origin, SECTIONS, Setting,
 };
 
 use crate::error::{Error, Result};
 use crate::harness::process::program;
+
+/// The settings that `--help` shows.
+const COMMON_SETTINGS: [&str; 12] = [
+    "listen",
+    "port",
+    "requirepass",
+    "tls-port",
+    "dir",
+    "durability",
+    "maxmemory",
+    "http",
+    "join",
+    "cluster-secret-file",
+    "cluster-enabled",
+    "backup-to",
+];
+const OTHER_SETTINGS: &str = "These are the common settings. `strandline config show` lists the \
+    others, and docs/reference/configuration.md is their reference.";
 
 /// Flags whose value is a password, and the environment variable that replaces each.
 const SECRET_FLAGS: [(&str, &str); 5] = [
@@ -62,7 +80,7 @@ impl clap::Args for SettingFlags {
         let flags = SECTIONS.iter().flat_map(|section| {
             section.settings.iter().map(|setting| flag(setting).help_heading(section.title))
         });
-        command.arg(file).arg(config).args(flags)
+        command.arg(file).arg(config).args(flags).after_help(OTHER_SETTINGS)
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -102,7 +120,7 @@ fn flag(setting: &Setting) -> Arg {
         .long(setting.name)
         .aliases(old_names.map(|(old, _)| *old))
         .action(ArgAction::Append)
-        .hide(matches!(setting.effect, Effect::None | Effect::Unsupported))
+        .hide(!COMMON_SETTINGS.contains(&setting.name))
         .help(help);
     match setting.kind {
         Kind::Switch => flag.value_name("yes|no").num_args(0..=1).default_missing_value("yes"),

@@ -20,6 +20,7 @@ pub(super) fn write(file: ReportFile, results: &Results) -> Result<()> {
         facts = report::facts(&text::facts(results)),
         throughput = throughput_chart(results),
         latency = latency_chart(results),
+        disk = disk_chart(results),
         table = report::table(&text::table(results)),
     );
     file.write("What durability costs on this machine", include_str!("page.css"), &body)
@@ -68,6 +69,21 @@ fn latency_chart(results: &Results) -> String {
              <circle class='hollow' cx='{p99:.1}' cy='{y}' r='4'/>"
         );
         (marks, format!("p50 {}", duration(row.speed.p50_us)))
+    })
+}
+
+/// Draws the share of the disk's limit that each row uses, and a mark for that limit.
+fn disk_chart(results: &Results) -> String {
+    let highest = results.rows.iter().map(|row| row.share_of_disk).fold(1.0, f64::max);
+    let scale = PLOT_WIDTH / highest;
+    let limit = PLOT_LEFT + scale;
+
+    chart(results, "Share of the disk limit", String::new(), |row, _, y| {
+        let top = y - 7.0;
+        let width = (scale * row.share_of_disk).max(1.0);
+        let mut marks = format!("<rect x='{PLOT_LEFT}' y='{top}' width='{width:.1}' height='14'/>");
+        marks += &format!("<path class='baseline' d='M{limit:.1} {}v20'/>", y - 10.0);
+        (marks, format!("{:.0}%", 100.0 * row.share_of_disk))
     })
 }
 

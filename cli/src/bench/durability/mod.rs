@@ -39,6 +39,9 @@ const FREE_PER_WRITTEN: u64 = 8;
 /// The writes that recovery has to replay, for each second of the benchmark and at most.
 const UNFLUSHED_PER_SECOND: u64 = 2000;
 const UNFLUSHED_MAX: u64 = 100_000;
+/// The machine is busy if other programs use this share of its processors during the sample.
+const BUSY_SHARE: f64 = 0.25;
+const BUSY_SAMPLE: Duration = Duration::from_millis(250);
 
 /// Flags of `bench` without a subcommand.
 #[derive(Debug, Args)]
@@ -61,11 +64,13 @@ pub(super) fn run(args: &DurabilityArgs) -> Result<bool> {
     // Mistakes in the arguments should show now, and not after a minute.
     let baseline = args.baseline.as_deref().map(read_baseline).transpose()?;
     let page = args.report.as_deref().map(ReportFile::prepare).transpose()?;
+    let busy = busy_warning();
 
     // A tmpfs is often too small as well, and more room would not make its results useful.
     let mut results = measure(args).inspect_err(|_| args.common.warn_if_in_memory())?;
     baseline.iter().for_each(|baseline| results.compare_with(baseline));
     results.advise();
+    results.warnings.extend(busy);
 
     let written = page.map_or(Ok(()), |page| html::write(page, &results));
     if args.common.json {
@@ -74,6 +79,34 @@ pub(super) fn run(args: &DurabilityArgs) -> Result<bool> {
         out!("{}", text::summary(&results))
     }
     written.map(|()| results.recovery.lost == 0)
+}
+
+/// Samples the processors, because the load average would still count the build of this program.
+fn busy_warning() -> Option<String> {
+    let (busy_before, all_before) = processor_ticks()?;
+    std::thread::sleep(BUSY_SAMPLE);
+    let (busy, all) = processor_ticks()?;
+
+    let share = (busy - busy_before) / (all - all_before).max(1.0);
+    let percent = 100.0 * share;
+    (share >= BUSY_SHARE).then(|| {
+        format!(
+            "Other programs used {percent:.0}% of the processors at the start. Run the benchmark \
+             on an idle machine."
+        )
+    })
+}
+
+/// Returns the busy time and the total time of all processors since the machine started.
+fn processor_ticks() -> Option<(f64, f64)> {
+    // The first line is: cpu user nice system idle iowait irq softirq steal.
+    let stat = std::fs::read_to_string("/proc/stat").ok()?;
+    let fields = stat.split_whitespace().skip(1).take(8);
+    let ticks: Vec<f64> = fields.filter_map(|field| field.parse::<f64>().ok()).collect();
+
+    let idle: f64 = ticks.get(3..5)?.iter().sum();
+    let all: f64 = ticks.iter().sum();
+    Some((all - idle, all))
 }
 
 fn read_baseline(path: &Path) -> Result<Results> {

@@ -60,6 +60,7 @@ fn the_durability_sweep_compares_with_a_baseline_and_leaves_only_its_report() {
     assert_eq!(found["recovery"]["lost"], 0, "{found}");
 
     let html = std::fs::read_to_string(&page).unwrap();
+    assert!(html.contains("Share of the disk limit"), "{html}");
     assert!(html.contains("<svg") && !html.contains("<script") && !html.contains("http"));
     assert_eq!(temp.path().read_dir().unwrap().count(), 2);
 }
