@@ -188,6 +188,14 @@ impl Detector {
         &self.report.suspected
     }
 
+    /// Whether a peer is neither suspected nor has been heard yet.
+    pub(super) fn has_unheard_peer(&self) -> bool {
+        let is_unheard = |(id, peer): (&NodeId, &Peer)| {
+            peer.latest.sequence == 0 && !self.suspected().contains(id)
+        };
+        self.peers.iter().any(is_unheard)
+    }
+
     /// Whether the peer's heartbeats must be requested over TCP.
     pub(super) fn misses_datagrams(&self, id: NodeId, now_us: u64) -> bool {
         // A late or repeated datagram does not postpone a suspicion, so it must not postpone the

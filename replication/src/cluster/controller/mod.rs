@@ -25,7 +25,7 @@ use strandline_wal::disk::simulated::Random;
 use self::attempt::{Attempt, Progress};
 use self::codec::{Envelope, Message, Value};
 use self::file::{MapFile, Record};
-use self::queue::Queue;
+use self::queue::{CHANGES_MAX, Queue};
 use super::detector::{Detector, HEARTBEAT_US};
 use super::paxos::{Acceptor, Ballot, Reply, Request};
 use super::{ClusterMap, DirectoryId, Health, Liveness, MapChange, MapError};
@@ -162,6 +162,8 @@ pub struct Controller {
     detector: Detector,
     liveness: Arc<Liveness>,
     queue: Queue,
+    /// Removals, with their tokens, that wait until the detector has an opinion of every node.
+    early_removals: Vec<(u64, MapChange)>,
     attempt: Option<Attempt>,
     /// The newest change that was waiting when `attempt` began.
     attempt_serial: u64,
@@ -227,6 +229,7 @@ impl Controller {
             detector: Detector::new(node, nonce),
             liveness: Arc::default(),
             queue: Queue::default(),
+            early_removals: Vec::new(),
             attempt: None,
             attempt_serial: 0,
             round: 0,
@@ -313,6 +316,9 @@ impl Controller {
             }
             ControlInput::Disconnected(peer) => self.detector.set_connected(peer, false),
             ControlInput::Learned(map) => return self.adopt(map, effects),
+            ControlInput::Change { token, change } if self.must_wait_for_detector(&change) => {
+                self.early_removals.push((token, change));
+            }
             ControlInput::Change { token, change } => {
                 self.queue.push(change, Some(token), self.now_us, &mut effects.results);
             }
@@ -338,6 +344,12 @@ impl Controller {
         self.now_us += self.config.tick_us;
         let now_us = self.now_us;
         self.queue.expire(now_us, &mut effects.results);
+        if !self.detector.has_unheard_peer() {
+            for (token, change) in self.early_removals.drain(..) {
+                self.queue.push(change, Some(token), now_us, &mut effects.results);
+            }
+        }
+
         if is_due(&mut self.due.heartbeat, now_us, HEARTBEAT_US) {
             self.send_heartbeats(effects);
             self.register_directory();
@@ -351,6 +363,14 @@ impl Controller {
         if is_due(&mut self.due.maintain, now_us, MAINTAIN_US) {
             self.maintain();
         }
+    }
+
+    /// A removal is judged by which nodes are running. Just after its start, this node would count
+    /// the dead ones too, and so refuse a harmless removal or allow one that costs the majority.
+    fn must_wait_for_detector(&self, change: &MapChange) -> bool {
+        matches!(change, MapChange::RemoveMember { .. } | MapChange::LeaveGroup { .. })
+            && self.detector.has_unheard_peer()
+            && self.early_removals.len() < CHANGES_MAX
     }
 
     /// Takes over from a proposer that has failed, and replaces acceptors that are down.

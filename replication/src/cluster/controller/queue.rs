@@ -7,7 +7,7 @@ use crate::cluster::{ClusterMap, MapChange, MapError};
 use crate::ids::NodeId;
 
 /// The most changes that can wait.
-const CHANGES_MAX: usize = 1024;
+pub(super) const CHANGES_MAX: usize = 1024;
 
 /// A change is given up after this long.
 const CHANGE_TIMEOUT_US: u64 = 10_000_000;

@@ -195,6 +195,18 @@ fn a_change_is_judged_by_the_newest_map() {
 }
 
 #[test]
+fn a_node_that_has_just_started_finds_out_who_is_down_before_it_judges_a_removal() {
+    let mut cluster = Cluster::founded(3);
+    cluster.crash(3);
+    for (node, is_allowed) in [(2, false), (3, true)] {
+        cluster.crash(1);
+        cluster.start(1);
+        let removal = MapChange::RemoveMember { node: NodeId(node), is_forced: false };
+        assert_eq!(cluster.change(1, removal).is_ok(), is_allowed, "node {node}");
+    }
+}
+
+#[test]
 fn an_accepted_value_survives_its_proposer_and_a_power_cut() {
     let mut cluster = Cluster::founded(3);
     cluster.drops =
