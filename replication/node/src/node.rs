@@ -119,6 +119,14 @@ impl Node {
         node.serve(service::PROPOSE, move |_, request| proposals::serve(weak.clone(), request));
         let weak = node.downgrade();
         node.serve(service::RECOVERY, move |_, _| recover::serve(weak.clone()));
+
+        let calls = node.inner.network.calls().clone();
+        let (checking, checked) = std::sync::mpsc::channel::<()>();
+        node.spawn(async move {
+            calls.fence_if_cloned().await;
+            drop(checking);
+        });
+        let _ = checked.recv();
         Ok(node)
     }
 

@@ -88,6 +88,21 @@ fn a_clone_of_a_running_node_is_fenced() {
     assert_undisturbed(&cluster);
 }
 
+/// A cluster of one has no peer either, and a peer that starts later would know neither process.
+#[test]
+fn a_clone_finds_its_original_without_the_help_of_a_peer() {
+    let mut cluster = start();
+    let clone = cluster.prepare_another();
+    (0..3).for_each(|index| cluster.kill(index));
+    copy(&cluster.data(2), &cluster.data(clone));
+    cluster.restart(2);
+
+    cluster.restart(clone);
+    assert_fenced(&mut cluster, clone);
+    (0..2).for_each(|index| cluster.restart(index));
+    assert_undisturbed(&cluster);
+}
+
 #[test]
 fn a_directory_that_has_been_replaced_is_fenced_when_it_returns() {
     let mut cluster = start();

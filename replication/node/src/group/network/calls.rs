@@ -15,6 +15,8 @@ use strandline_replication::cluster::joining::{
 };
 use strandline_replication::cluster::{ChangeError, ClusterMap, ControlInput, Health};
 use strandline_replication::group::{NodeId, NodeInfo};
+use tokio::sync::OnceCell;
+use tokio::time::timeout;
 
 use super::control::Control;
 use super::positions::Positions;
@@ -30,6 +32,9 @@ const REJOIN: &str = "move the directory away and start the node again, so that 
 /// How much longer a silent process with an open connection keeps its id from one at another address.
 const STALL_MAX_US: u64 = 5_000_000;
 
+/// The wait for an answer from a node's former address, where usually nothing runs any more.
+const FORMER_ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The state with which a member makes and answers calls.
 #[derive(Debug)]
 pub(crate) struct Calls {
@@ -40,6 +45,9 @@ pub(crate) struct Calls {
     processes: Mutex<Processes>,
     /// The time since which each peer has been calling this node a duplicate.
     duplicate_since_us: Mutex<BTreeMap<NodeId, u64>>,
+    /// The peer address that the map had for this node at its start, if it has another now.
+    former_address: Option<String>,
+    has_called_former_address: OnceCell<()>,
 }
 
 impl Calls {
@@ -49,8 +57,18 @@ impl Calls {
         control: Arc<Control>,
         positions: Positions,
     ) -> Self {
-        let processes = Mutex::default();
-        Calls { own, caller, control, positions, processes, duplicate_since_us: Mutex::default() }
+        let recorded =
+            control.map().and_then(|map| Some(map.nodes.get(&own)?.peer_address.clone()));
+        Calls {
+            own,
+            former_address: recorded.filter(|address| *address != caller.entry().peer_address),
+            has_called_former_address: OnceCell::new(),
+            caller,
+            control,
+            positions,
+            processes: Mutex::default(),
+            duplicate_since_us: Mutex::default(),
+        }
     }
 
     pub(crate) fn caller(&self) -> &Caller {
@@ -78,6 +96,32 @@ impl Calls {
              {REJOIN}"
         ));
         true
+    }
+
+    /// Fences the node if it has started at a new address while another process still runs as this
+    /// member at the old one. It must neither serve nor link before this returns. Peers cannot do
+    /// that in its place: a lone member has none, and one that restarts knows neither process.
+    pub(crate) async fn fence_if_cloned(&self) {
+        let Some(address) = &self.former_address else { return };
+        let check = || async {
+            let Standing::Member(own) = self.standing() else { return };
+            let call = self.call(address, Purpose::Look, FORMER_ADDRESS_TIMEOUT);
+            let Ok(Ok(Answer { from, .. })) = timeout(FORMER_ADDRESS_TIMEOUT, call).await else {
+                return;
+            };
+
+            let is_same =
+                |other: &Affiliation| (other.cluster, other.node) == (own.cluster, own.node);
+            if from.run != self.caller.run() && from.affiliation().is_some_and(is_same) {
+                self.control.fence(format!(
+                    "it is a clone: another process runs as node {} at {}; to add a node, start it \
+                     with an empty directory",
+                    self.own,
+                    from.label()
+                ));
+            }
+        };
+        self.has_called_former_address.get_or_init(check).await;
     }
 
     /// Calls the node at `address`, and fences this one if the answer shows a second cluster.
@@ -299,6 +343,7 @@ impl Greeter for Calls {
 
     fn approve(self: Arc<Self>, peer: NodeInfo) -> Greeting<Result<bool, Error>> {
         Box::pin(async move {
+            self.fence_if_cloned().await;
             let Standing::Member(own) = self.standing() else { return Ok(false) };
 
             let asked_us = steady_us();
