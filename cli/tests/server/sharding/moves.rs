@@ -175,6 +175,32 @@ fn a_move_ends_by_itself_after_a_crash_or_when_it_is_cancelled() {
 }
 
 #[test]
+fn a_transaction_that_only_reads_waits_while_its_slot_is_handed_over() {
+    let nodes = three_nodes();
+    let slot = slot_of(b"b");
+    let status = await_status(&nodes[2], is_at_rest);
+    let groups = [group_with(&status, slot_of(b"c")), group_with(&status, slot)];
+    nodes[0].client().await_answer("set b 1", "OK");
+
+    std::thread::scope(|scope| {
+        let mover = scope.spawn(|| {
+            for to in groups {
+                let repeat = || Some(cluster(&nodes[2], &format!("move {slot} --to {to}")).1);
+                await_answer("cluster move", repeat, |text| text.starts_with("moved slot"));
+            }
+        });
+
+        let mut clients = [nodes[0].client(), nodes[1].client()];
+        while !mover.is_finished() {
+            for client in &mut clients {
+                let replies = ["multi", "get b", "exec"].map(|line| client.ask(line));
+                assert!(!replies[2].starts_with("-TRYAGAIN"), "{replies:?}");
+            }
+        }
+    });
+}
+
+#[test]
 fn promised_slots_move_although_the_leader_of_their_source_is_killed() {
     const FIELDS: usize = 2000;
     let mut nodes = three_nodes();
