@@ -323,6 +323,13 @@ impl Consensus {
         }
     }
 
+    /// Notes a heartbeat of the known leader that was not passed to Raft.
+    pub(crate) fn hear_leader(&mut self) {
+        self.node.raft.election_elapsed = 0;
+        self.stalled_ticks = 0;
+        self.suspicion = None;
+    }
+
     pub(crate) fn campaign(&mut self) {
         // An error means that campaigning is not allowed now, and nothing has changed.
         let _ = self.node.campaign();

@@ -639,6 +639,9 @@ impl Replica {
             _ if self.log_repair.is_log_corrupt() => {
                 self.log_repair.note_leader(from, &message.body)
             }
+            Body::Heartbeat { .. } if core.pipeline.is_stalled() => {
+                self.answer_while_stalled(from, message, output)
+            }
             // While the log accepts nothing the message is dropped, as a network might drop it.
             _ if core.pipeline.is_stalled()
                 || self.receiver.waits_for_log()
@@ -646,6 +649,28 @@ impl Replica {
             _ => self.dispatch(from, message, output)?,
         }
         Ok(())
+    }
+
+    /// Answers a heartbeat of the known leader without Raft, which takes no input during a stall.
+    /// Followers that all wait for a new log segment would otherwise make their leader step down.
+    fn answer_while_stalled(&mut self, from: ReplicaId, heartbeat: Message, output: &mut Output) {
+        let core = &mut self.core;
+        let term = core.consensus.term();
+        if heartbeat.term != term || core.consensus.leader() != Some(from) {
+            return;
+        }
+
+        // The answer renews a lease, so the promise not to vote must be recorded first.
+        self.reads.lease_mut().admit(&heartbeat, term);
+        core.consensus.hear_leader();
+        if let Body::Heartbeat { context, .. } = heartbeat.body {
+            // The stalled entries are not in the log, so no commit index may count them.
+            core.send(
+                from,
+                Body::HeartbeatAnswer { committed: core.applier.applied(), context },
+                output,
+            );
+        }
     }
 
     /// Routes a valid message to Raft or to the part that handles it.

@@ -182,3 +182,27 @@ fn the_min_match_index_falls_when_a_voter_loses_its_log() {
     cluster.hangs = 0;
     cluster.until("all voters have the whole log again", has_all);
 }
+
+/// A follower waits in the same way for a new log segment, which a large value can need at any time.
+#[test]
+fn a_follower_whose_log_takes_no_entries_keeps_its_leader_in_office() {
+    let mut cluster = Cluster::empty(5);
+    for id in 1..=2 {
+        let mut options = options(id, &voters(&[1, 2]), 5);
+        options.db.wal.pending_size_max = options.db.wal.group_size_max;
+        cluster.add(options);
+    }
+    let leader = cluster.elect();
+    let follower = 3 - leader;
+    cluster.converge();
+    let term = cluster.replica(leader).status().term;
+
+    cluster.hangs = follower;
+    flood(&mut cluster, leader, follower, 200);
+    let status = cluster.replica(leader).status();
+    assert!(cluster.replica(follower).status().last < status.last, "the follower is stalled");
+    assert_eq!((cluster.leader(), status.term), (Some(leader), term));
+
+    cluster.hangs = 0;
+    cluster.converge();
+}
