@@ -43,6 +43,18 @@ impl Consensus {
         all
     }
 
+    /// Whether every entry that this replica may send next is in memory. `sender` is a peer whose
+    /// acknowledgement is about to be handled, which may resume the appends to it.
+    pub(crate) fn sends_from_memory(&self, sender: Option<ReplicaId>) -> bool {
+        let in_memory = self.log().first_in_memory();
+        !self.is_leader()
+            || self.node.raft.prs().iter().all(|(id, progress)| {
+                let keeps_up =
+                    progress.state == ProgressState::Replicate && progress.matched + 1 >= in_memory;
+                *id == self.id || keeps_up || progress.is_paused() && sender != Some(ReplicaId(*id))
+            })
+    }
+
     /// Records which peers are active and adjusts their windows. Called before each tick.
     pub(super) fn update_peers(&mut self) {
         let in_memory = self.log().first_in_memory();

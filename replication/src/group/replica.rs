@@ -14,7 +14,7 @@ use super::proposals::{Forwarded, lock};
 use super::time::LeaderClock;
 use super::{
     Accepted, AdminCommand, Completion, Copies, Execution, Failure, GroupMachine, LogId, Machine,
-    NodeId, NodeList, Now, PeerMessage, Proposal, Refusal, Round, Shared, Tag, Waiter,
+    ModeMessage, NodeId, NodeList, Now, PeerMessage, Proposal, Refusal, Round, Shared, Tag, Waiter,
     keyspace_entries,
 };
 use crate::cluster::{ClusterMap, MapChange};
@@ -295,6 +295,36 @@ impl GroupReplica {
         }
 
         self.error.take().map_or(Ok(()), Err)
+    }
+
+    /// Whether `input` and the [`Input::Flush`] after it would not wait for the disk, so that a
+    /// thread that must not block may step them. The caller judges the size of the input.
+    pub fn is_brief(&self, input: &Input) -> bool {
+        let is_brief = match input {
+            Input::Flush
+            | Input::Propose(_)
+            | Input::Round(_)
+            | Input::Read { .. }
+            | Input::Applied(_) => true,
+            Input::Received(_, message) => match message {
+                PeerMessage::Raft(envelope)
+                | PeerMessage::Mode(ModeMessage::Relay { append: envelope, .. }) => {
+                    self.replica.is_brief(envelope)
+                }
+                PeerMessage::Mode(ModeMessage::Acks(acks)) => {
+                    !self.is_leader() || acks.iter().all(|ack| self.replica.is_brief(&ack.envelope))
+                }
+                PeerMessage::Forward { .. }
+                | PeerMessage::ForwardReply { .. }
+                | PeerMessage::Broadcast { .. }
+                | PeerMessage::Time(_) => true,
+                _ => false,
+            },
+            _ => false,
+        };
+
+        // Held proposals may be large, and the end of any round can release them.
+        is_brief && self.held.is_empty() && self.rounds.is_empty() && self.replica.is_steady()
     }
 
     /// The replica, for its status and its store.

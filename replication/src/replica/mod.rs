@@ -8,6 +8,7 @@
 //!          entries applied:    change the membership, report outcomes, release reads
 //! ```
 
+mod brief;
 mod election;
 pub(crate) mod found;
 pub(crate) mod identity;

@@ -45,10 +45,17 @@ const TASK_BYTES_MAX: u64 = 16 << 20;
 pub struct ApplyTask {
     db: Db,
     last: Index,
+    unapplied_len: Option<u64>,
     ticket: Arc<()>,
 }
 
 impl ApplyTask {
+    /// The bytes of all entries that are not applied, if they were appended recently and the engine
+    /// has room for them. Running the task then involves no disk, unless the state machine reads.
+    pub fn unapplied_len(&self) -> Option<u64> {
+        self.unapplied_len
+    }
+
     /// The last entry that this task applies.
     pub fn last(&self) -> Index {
         self.last
@@ -244,17 +251,18 @@ impl Applier {
         }
         // A stalled engine gets a task on every tick, even an empty one. The task restarts flushes
         // that were abandoned on a full disk, and reports flushes that keep failing.
-        let is_due = if self.db.stalled() {
-            has_ticked
-        } else {
-            has_entries && (has_ticked || !self.is_blocked)
-        };
+        let is_stalled = self.db.stalled();
+        let is_due =
+            if is_stalled { has_ticked } else { has_entries && (has_ticked || !self.is_blocked) };
         if !is_due {
             return None;
         }
+
+        let is_in_memory = !is_stalled && self.applied.0 + 1 >= log.first_in_memory();
+        let unapplied_len = is_in_memory.then(|| log.bytes_after(self.applied.0));
         let ticket = Arc::new(());
         self.task = TaskState::Running(Arc::downgrade(&ticket));
-        Some(ApplyTask { db: self.db.clone(), last: self.task_end(log), ticket })
+        Some(ApplyTask { db: self.db.clone(), last: self.task_end(log), unapplied_len, ticket })
     }
 
     /// The last entry of the next task. A task has at least one entry, however large.

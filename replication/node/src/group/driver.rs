@@ -1,24 +1,20 @@
 //! Steps a [`GroupReplica`] and carries out its effects.
 //!
 //! ```text
-//! callers ---- proposals, queries --+                        +--> transport: messages
-//! transport -- frames --------------+--> channel --> replica +--> callers: answers, status
-//! log -------- durable moved -------+       ^                +--> apply thread: tasks
-//! apply thread -- results ----------+     ticks
+//! callers ---- proposals, queries --+                       +--> transport: messages
+//! transport -- messages ------------+--> round --> replica -+--> callers: answers, status
+//! log -------- durable moved -------+      ^                +--> apply thread: long tasks
+//! apply thread -- results ----------+    ticks
 //! ```
 //!
-//! Each round takes all queued requests before it flushes the replica, so a busy replica works in
-//! large batches. The state machine runs on another thread, so a slow command delays no heartbeat.
-//!
-//! A *busy* driver has a thread of its own. After [`LINGER`] with nothing but heartbeats, it
-//! becomes *idle*: it runs one round in each [`IDLE_PERIOD`], on a thread that all idle drivers
-//! share, and makes up for the ticks in between. Any other request makes it busy at once. The
-//! replica sees the same ticks and messages either way, so elections and leases do not depend on
-//! this state.
+//! A *round* steps the replica with some requests and then flushes it. The
+//! [`Runner`](super::runner::Runner) decides which thread runs it. The driver's own thread takes all
+//! queued requests into one round, so a replica under load works in large batches. A slow command
+//! or a large entry is left to another thread, so it delays no heartbeat.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crossbeam::channel::{Receiver, Sender};
@@ -30,17 +26,18 @@ use strandline_replication::group::{
 use strandline_replication::{
     ApplyTask, Body, Error, Event, Index, Outcome, Participation, Role, Status, Term,
 };
-use strandline_wal::pool::{Lane, Next};
 use tokio::sync::oneshot;
 
+use super::executor::run_round;
 use super::health::Health;
+use super::notices::Notices;
 use super::worker::{LINGER, Worker};
 use crate::group::network::Network;
 use crate::group::network::mailbox::{Mailbox, OWN_CLOCK, Query, Request, Responder};
 use crate::sync::lock;
 use crate::transport::Frame;
 use crate::transport::link::PIECE_LEN;
-use crate::{GroupOptions, Result, StorageError, clock};
+use crate::{GroupOptions, StorageError, clock};
 
 /// The unit of a replica's logical time.
 pub const TICK: Duration = Duration::from_millis(10);
@@ -48,9 +45,8 @@ pub const TICK: Duration = Duration::from_millis(10);
 /// The ticks in one round of an idle driver. This is the shortest interval between heartbeats.
 const IDLE_TICKS: u32 = 3;
 
-/// The interval between the rounds of an idle driver. It exceeds [`IDLE_TICKS`] a little, so that
-/// all of them are due although the previous round was late.
-const IDLE_PERIOD: Duration = Duration::from_millis(32);
+/// Requests, messages and entries up to this many bytes count as brief.
+pub(super) const BRIEF_LEN_MAX: usize = 32 << 10;
 
 /// The most requests in one round, so that a flooded replica still gets its ticks.
 const ROUND_REQUESTS_MAX: usize = 4096;
@@ -79,69 +75,6 @@ pub(super) struct Helpers {
     pub(super) apply: Worker,
 }
 
-/// Runs a [`Driver`] on its own thread or on the shared one.
-pub(super) struct Runner {
-    /// Empty while the driver is busy, and after it has ended.
-    idle_driver: Arc<Mutex<Option<Driver>>>,
-    busy: Worker,
-    idle: Arc<Worker>,
-}
-
-impl Runner {
-    pub(super) fn new() -> Result<Runner> {
-        let idle_driver = Arc::new(Mutex::new(None::<Driver>));
-
-        // Each worker takes the driver out, so that a panic drops it and releases its callers.
-        let slot = idle_driver.clone();
-        let idle = Arc::new(Worker::new("replica", Lane::Tick, move || {
-            let mut slot = lock(&slot);
-            let Some(mut driver) = slot.take() else { return Next::WhenWoken };
-            driver.idle_round();
-            *slot = Some(driver);
-            Next::After(until_idle_round())
-        })?);
-
-        let slot = idle_driver.clone();
-        let successor = idle.clone();
-        let busy = Worker::dedicated("replica", move || {
-            let driver = lock(&slot).take();
-            if let Some(driver) = driver.and_then(Driver::run_until_idle) {
-                *lock(&slot) = Some(driver);
-                successor.wake();
-            }
-        })?;
-        Ok(Runner { idle_driver, busy, idle })
-    }
-
-    pub(super) fn start(&self, driver: Driver) {
-        *lock(&self.idle_driver) = Some(driver);
-        self.wake();
-    }
-
-    /// Gives the driver its own thread, unless it has one.
-    pub(super) fn wake(&self) {
-        self.busy.wake();
-    }
-
-    /// Releases the workers, once the driver has ended.
-    pub(super) fn stop(&self) -> Result<()> {
-        self.busy.stop().and(self.idle.stop())
-    }
-}
-
-impl std::fmt::Debug for Runner {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("Runner").finish_non_exhaustive()
-    }
-}
-
-/// Returns the time until the next idle round. All drivers choose the same instants, so that one
-/// wake-up serves them all and their heartbeats share packets.
-fn until_idle_round() -> Duration {
-    let period_us = u64::from(IDLE_PERIOD.subsec_micros());
-    Duration::from_micros(period_us - clock::steady_us() % period_us)
-}
-
 pub(super) struct Driver {
     replica: GroupReplica,
     site: Site,
@@ -153,6 +86,11 @@ pub(super) struct Driver {
     is_committing: bool,
     /// Whether messages wait for those of the other idle drivers.
     is_corked: bool,
+    /// The peers for which this round has queued messages.
+    unflushed: Vec<NodeId>,
+    notices: Notices,
+    /// The task that the last step has issued.
+    task: Option<ApplyTask>,
     health: Health,
     election_timeout: Duration,
     /// The last tick that found work other than heartbeats.
@@ -213,6 +151,9 @@ impl Driver {
             helpers,
             is_committing: false,
             is_corked: false,
+            unflushed: Vec::new(),
+            notices: Notices::default(),
+            task: None,
             health: Health::new(options),
             election_timeout: options.election_timeout,
             busy_at: Instant::now(),
@@ -234,24 +175,21 @@ impl Driver {
         (driver, ended)
     }
 
-    /// Runs on the driver's own thread. Returns the driver unless it has been stopped.
-    fn run_until_idle(mut self) -> Option<Self> {
-        while !self.is_idle() {
-            if self.must_stop {
-                self.shut_down();
-                return None;
-            }
-            self.busy_round();
-        }
+    /// Runs a round on the driver's own thread, and returns when the next one is due at the latest.
+    pub(super) fn busy_round(&mut self) -> Instant {
+        self.round(self.requests.try_recv().ok());
+        self.notices.due().map_or(self.next_tick, |due| due.min(self.next_tick))
+    }
 
+    /// Releases the commit workers, when the driver leaves its own thread.
+    pub(super) fn become_idle(&mut self) {
         if std::mem::take(&mut self.is_committing) {
             self.replica.replica().db().log().dismiss_leaders();
         }
-        Some(self)
     }
 
     /// Runs on the shared thread, and so never waits for a request.
-    fn idle_round(&mut self) {
+    pub(super) fn idle_round(&mut self) {
         self.is_corked = true;
 
         // These ticks come before the queued messages. A lease that a heartbeat starts is therefore
@@ -269,15 +207,55 @@ impl Driver {
         }
     }
 
-    fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         !self.must_stop
             && self.next_tick > self.busy_at + LINGER
             && !self.mailbox.has_work.load(Ordering::Acquire)
     }
 
-    /// Waits for a request or the next tick, and runs a round.
-    fn busy_round(&mut self) {
-        self.round(self.requests.recv_deadline(self.next_tick).ok());
+    pub(super) fn must_stop(&self) -> bool {
+        self.must_stop
+    }
+
+    pub(super) fn requests(&self) -> &Receiver<Request> {
+        &self.requests
+    }
+
+    /// Whether `input` may have a [brief round](Self::brief_round). It must not overtake a request.
+    pub(super) fn is_brief(&self, input: &Input) -> bool {
+        self.requests.is_empty() && self.replica.is_brief(input)
+    }
+
+    /// Runs a round for one input on a thread that must not block. It never ticks, because a tick
+    /// may use the disk.
+    pub(super) fn brief_round(&mut self, input: Input) {
+        let has_proposals =
+            matches!(input, Input::Propose(_) | Input::Received(_, PeerMessage::Forward { .. }));
+        // Installing entries calls back into the program, and a client's thread may hold its locks.
+        let may_apply = matches!(input, Input::Received(..) | Input::Flush);
+
+        self.handle(Request::Step(input));
+        if has_proposals {
+            self.execute_briefly();
+        }
+        self.step(Input::Flush);
+        self.end_round(may_apply);
+    }
+
+    /// Runs the brief requests at the front of the executor's queue.
+    fn execute_briefly(&mut self) {
+        let Some(execution) = self.replica.execution().cloned() else { return };
+        let db = self.replica.replica().db().clone();
+
+        run_round(&execution, &db, true, |round| {
+            // The executor's thread may have queued an earlier round meanwhile.
+            let is_next = self.requests.is_empty();
+            if is_next && round.entry_len().is_none_or(|len| len <= BRIEF_LEN_MAX) {
+                self.step(Input::Round(round));
+            } else {
+                self.mailbox.step(Input::Round(round));
+            }
+        });
     }
 
     /// Handles `next` and the requests that are queued behind it, and ticks if that is due.
@@ -285,24 +263,73 @@ impl Driver {
         let mut handled = 0;
         while let Some(request) = next.take() {
             self.handle(request);
+            // A long task must not wait for the rest of the round.
+            if self.task.as_ref().is_some_and(|task| !self.is_brief_task(task)) {
+                self.hand_over_task();
+            }
+
             handled += 1;
             if handled < ROUND_REQUESTS_MAX {
                 next = self.requests.try_recv().ok();
             }
         }
+
         if !self.new_reads.is_empty() {
             let reads = std::mem::take(&mut self.new_reads);
             let token = self.register(reads);
             self.step(Input::Read { token });
         }
+
         let now = Instant::now();
         if now >= self.next_tick {
             self.tick(now)
         } else {
             self.step(Input::Flush)
         }
+
+        for (to, notice) in self.notices.take_due(now) {
+            self.send(to, &notice);
+        }
+        self.end_round(true);
+    }
+
+    fn end_round(&mut self, may_apply: bool) {
+        while may_apply && self.task.as_ref().is_some_and(|task| self.is_brief_task(task)) {
+            // A leader's clients wait for the task, whereas a follower's leader waits for its answer.
+            if !self.replica.is_leader() {
+                self.flush_peers();
+            }
+
+            let task = self.task.take().expect("it was just examined");
+            self.step(Input::Applied(task.run()));
+            self.step(Input::Flush);
+        }
+        self.hand_over_task();
+        self.flush_peers();
+
         self.mailbox.fresh_us.store(self.replica.fresh_us().unwrap_or(0), Ordering::Release);
         self.start_committing();
+    }
+
+    /// Whether a task only copies a few rows. A machine without an executor runs commands instead.
+    fn is_brief_task(&self, task: &ApplyTask) -> bool {
+        self.replica.execution().is_some()
+            && task.unapplied_len().is_some_and(|len| len <= BRIEF_LEN_MAX as u64)
+    }
+
+    fn hand_over_task(&mut self) {
+        if let Some(task) = self.task.take() {
+            // If the apply worker has panicked, dropping the task stops the replica.
+            let _ = self.tasks.send(task);
+            self.helpers.apply.wake();
+        }
+    }
+
+    fn flush_peers(&mut self) {
+        let peers = self.site.network.peers();
+        for peer in self.unflushed.drain(..).filter(|_| !self.is_corked) {
+            peers.flush_to(peer);
+        }
     }
 
     /// Wakes the commit workers if the log needs them. They also report its failure to the store.
@@ -321,6 +348,8 @@ impl Driver {
     fn tick(&mut self, now: Instant) {
         // A late tick delays the next one, because leases assume that ticks never run fast.
         self.next_tick = now + TICK;
+        self.notices.tick(now);
+
         let age_us_max = self.mailbox.max_age_us.swap(0, Ordering::Relaxed);
         if age_us_max > 0 {
             self.step(Input::Replica(Event::KeepFresh { age_us_max }));
@@ -420,15 +449,17 @@ impl Driver {
                 }
                 self.step(Input::Propose(patient));
             }
+            // The end of the round flushes the replica.
+            Request::Step(Input::Flush) => {}
             Request::Step(input) => {
                 if let Input::Disconnected(peer) = &input {
                     self.large_appends.remove(peer);
                 }
                 self.step(input);
             }
-            Request::Frame(from, frame) => {
-                self.mailbox.frame_bytes.fetch_sub(frame.cost(), Ordering::Relaxed);
-                self.receive(from, frame);
+            Request::Received(input, cost) => {
+                self.mailbox.frame_bytes.fetch_sub(cost, Ordering::Relaxed);
+                self.step(input);
             }
             Request::Query(query) => {
                 self.mailbox.queries.fetch_sub(1, Ordering::Relaxed);
@@ -436,9 +467,13 @@ impl Driver {
             }
             Request::Resign => self.has_resigned = true,
             Request::Stop => self.must_stop = true,
-            // The end of the round checks the log.
-            Request::LogMoved => {}
         }
+    }
+
+    /// Like [`brief_round`](Self::brief_round), for a linearizable read.
+    pub(super) fn brief_read(&mut self, responder: Responder) {
+        let token = self.register(vec![responder]);
+        self.brief_round(Input::Read { token });
     }
 
     fn query(&mut self, query: Query) {
@@ -456,16 +491,13 @@ impl Driver {
         }
     }
 
-    fn receive(&mut self, from: NodeId, frame: Frame) {
-        match PeerMessage::decode(frame.into_body()) {
-            Ok((_, message)) => self.step(Input::Received(from, message)),
-            Err(error) => tracing::warn!(%from, %error, "received a malformed message"),
-        }
-    }
-
     fn step(&mut self, input: Input) {
         let now = Now { steady_us: clock::steady_us(), wall_ms: clock::now_ms() };
         let is_map = matches!(input, Input::Map(_));
+        if let Input::Received(from, message) = &input {
+            self.notices.observe(*from, message);
+        }
+
         let mut stopped_by = None;
         match self.replica.step(input, now, &mut self.effects) {
             Ok(()) => {}
@@ -508,16 +540,18 @@ impl Driver {
         }
 
         if let Some(task) = effects.apply.take() {
-            // If the apply worker has panicked, dropping the task stops the replica.
-            let _ = self.tasks.send(task);
-            self.helpers.apply.wake();
+            assert!(self.task.replace(task).is_none(), "a replica has one task in flight");
         }
 
-        let unsent: Vec<u64> = effects
-            .messages
-            .drain(..)
-            .filter_map(|(to, message)| self.send(to, &message))
-            .collect();
+        let is_urgent = effects.messages.iter().any(|(_, message)| message.is_urgent());
+        let mut unsent = Vec::new();
+        for (to, message) in effects.messages.drain(..) {
+            unsent.extend(self.notices.pass(to, message).filter_map(|next| self.send(to, &next)));
+        }
+        // The rest of a round on the driver's own thread may wait for the disk.
+        if is_urgent {
+            self.flush_peers();
+        }
 
         for outcome in effects.outcomes.drain(..) {
             if let Outcome::RoleChanged { role, term, leader } = outcome {
@@ -577,8 +611,11 @@ impl Driver {
             PeerMessage::ForwardReply { .. } => Frame::Reply(bytes),
             _ => Frame::Data(bytes),
         };
-        let is_queued =
-            if self.is_corked { peers.send_corked(to, frame) } else { peers.send(to, frame) };
+
+        let is_queued = peers.send_corked(to, frame);
+        if !self.unflushed.contains(&to) {
+            self.unflushed.push(to);
+        }
         self.bytes_sent += if is_queued { len } else { 0 };
         match (is_queued, message, append) {
             (false, PeerMessage::Forward { id, .. }, _) => return Some(*id),
@@ -596,7 +633,7 @@ impl Driver {
     }
 
     /// Transfers leadership, so that the cluster need not wait for an election timeout.
-    fn shut_down(&mut self) {
+    pub(super) fn shut_down(mut self) {
         let election_timeout = self.election_timeout;
         let deadline = Instant::now() + TRANSFER_TIMEOUT_MIN.max(2 * election_timeout);
         // Followers keep forwarding until they hear of the new leader. A former leader stays to
@@ -622,11 +659,12 @@ impl Driver {
             {
                 break;
             }
-            self.busy_round();
+            self.round(self.requests.recv_deadline(self.next_tick).ok());
         }
 
         self.replica.abandon_requests(&mut self.effects);
         self.perform_effects();
+        self.flush_peers();
     }
 }
 
@@ -668,6 +706,7 @@ impl Drop for Driver {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::group::runner::IDLE_PERIOD;
 
     #[test]
     fn an_idle_round_makes_up_only_for_ticks_that_are_due_and_not_for_a_pause() {

@@ -14,7 +14,9 @@ mod executor;
 mod health;
 mod local;
 pub(crate) mod network;
+mod notices;
 mod replicated;
+mod runner;
 mod worker;
 
 use std::os::fd::OwnedFd;
@@ -174,13 +176,18 @@ impl Group {
         }
     }
 
-    /// Passes the submitted proposals to the disk or to the replica's thread. The caller's event
+    /// Passes the submitted proposals to the disk and the peers, and executes brief ones. The caller's event
     /// loop must watch [`completion_fd`](Self::completion_fd).
     pub fn flush(&self) {
         match &self.inner.kind {
             Kind::Local(local) => local.flush(),
-            Kind::Replicated(replicated) => replicated.flush(),
+            Kind::Replicated(replicated) => replicated.flush(true),
         }
+    }
+
+    /// Whether [`flush`](Self::flush) may have work to do.
+    pub fn has_unflushed(&self) -> bool {
+        self.replicated().is_none_or(Replicated::has_unflushed)
     }
 
     /// Like [`flush`](Self::flush), for a caller without an event loop. The group's own threads
@@ -188,7 +195,10 @@ impl Group {
     pub fn drive(&self) {
         match &self.inner.kind {
             Kind::Local(local) => local.drive(),
-            Kind::Replicated(replicated) => replicated.flush(),
+            // The caller may hold locks that executing its request would need.
+            Kind::Replicated(replicated) => {
+                replicated.flush(self.inner.shared.execution().is_none())
+            }
         }
     }
 

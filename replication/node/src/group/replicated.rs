@@ -1,10 +1,11 @@
 //! The callers' side of a replicated group.
 //!
-//! The replica runs on another thread (see [`driver`](super::driver)). Requests reach it through
-//! one channel, and it publishes its status in a [`Mailbox`] that any thread can read.
+//! Requests reach the replica through its [`Mailbox`], where it also publishes its status for any
+//! thread to read. The [`runner`](super::runner) decides which thread handles a request.
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use crossbeam::channel::{self, Receiver};
@@ -18,8 +19,9 @@ use strandline_replication::group::{
 use tokio::sync::{Notify, oneshot};
 
 use super::ClusterStatus;
-use super::driver::{Driver, Helpers, Runner, Site};
+use super::driver::{Driver, Helpers, Site};
 use super::executor::ExecutorThread;
+use super::runner::Runner;
 use super::worker::{LINGER, Worker};
 use crate::group::network::Network;
 use crate::group::network::control::Control;
@@ -37,6 +39,12 @@ const PROPOSALS_PER_FLUSH: usize = 64;
 
 /// The least time that the leader is given to count the copies of an entry.
 const COPIES_TIMEOUT_MIN: Duration = Duration::from_millis(250);
+
+thread_local! {
+    /// Whether this thread does nothing but write a log. Other threads that happen to complete a
+    /// write may hold locks of the engine, so they must not step a replica.
+    static IS_COMMIT_THREAD: Cell<bool> = const { Cell::new(false) };
+}
 
 pub(super) struct Replicated {
     db: Db,
@@ -88,7 +96,13 @@ impl Replicated {
             has_panicked: AtomicBool::new(false),
         });
         let notified = mailbox.clone();
-        replica.replica().set_log_hook(Box::new(move || notified.send(Request::LogMoved)));
+        replica.replica().set_log_hook(Box::new(move || {
+            if IS_COMMIT_THREAD.get() {
+                notified.step_here(Input::Flush);
+            } else {
+                notified.step(Input::Flush);
+            }
+        }));
 
         // The replica has at most one apply task in flight.
         let (tasks, queue) = channel::bounded(1);
@@ -120,23 +134,37 @@ impl Replicated {
         let mut proposals = lock(&self.proposals);
         proposals.push(Proposal { entries, waiter });
         if proposals.len() >= PROPOSALS_PER_FLUSH {
-            self.send_proposals(&mut proposals);
+            self.send_proposals(proposals, false);
         }
         true
     }
 
-    pub(super) fn flush(&self) {
-        self.send_proposals(&mut lock(&self.proposals));
+    pub(super) fn flush(&self, may_step: bool) {
+        self.send_proposals(lock(&self.proposals), may_step);
     }
 
-    /// The caller holds the lock, which keeps each client's proposals in order.
-    fn send_proposals(&self, proposals: &mut Vec<Proposal>) {
+    pub(super) fn has_unflushed(&self) -> bool {
+        !lock(&self.proposals).is_empty()
+    }
+
+    /// The lock keeps each client's proposals in order, until they are queued or have their turn.
+    fn send_proposals(&self, mut proposals: MutexGuard<'_, Vec<Proposal>>, may_step: bool) {
         if self.is_closed() {
             proposals
                 .drain(..)
                 .for_each(|late| late.waiter.fail(Failure::Refused(Refusal::Closed)));
-        } else if !proposals.is_empty() {
-            self.mailbox.send(Request::Step(Input::Propose(std::mem::take(proposals))));
+        }
+        if proposals.is_empty() {
+            return;
+        }
+
+        let input = Input::Propose(std::mem::take(&mut proposals));
+        match may_step.then(|| self.mailbox.brief_turn(&input)).flatten() {
+            Some(mut turn) => {
+                drop(proposals);
+                turn.run(|driver| driver.brief_round(input));
+            }
+            None => self.mailbox.step(input),
         }
     }
 
@@ -145,7 +173,7 @@ impl Replicated {
             return Err(Refusal::Witness);
         }
         let (responder, answer) = oneshot::channel();
-        self.mailbox.query(Query::Read(responder))?;
+        self.mailbox.read(responder)?;
         answer.await.unwrap_or(Err(Refusal::Closed))
     }
 
@@ -241,7 +269,7 @@ impl Replicated {
 
     pub(super) fn begin_close(&self) {
         if !self.is_closed.swap(true, Ordering::AcqRel) {
-            self.flush();
+            self.flush(false);
             // The replica transfers leadership while the links and the log still work.
             self.mailbox.send(Request::Stop);
         }
@@ -270,14 +298,20 @@ impl Replicated {
 }
 
 fn start_helpers(db: &Db, mailbox: &Arc<Mailbox>, tasks: Receiver<ApplyTask>) -> Result<Helpers> {
-    // The result is ignored, because the log also reports its errors to the replica.
-    let start_commit = |db: Db| Worker::dedicated("commit", move || drop(db.lead()));
+    let start_commit = |db: Db| {
+        Worker::dedicated("commit", move || {
+            IS_COMMIT_THREAD.set(true);
+            // The log also reports its errors to the replica.
+            let _ = db.lead();
+            IS_COMMIT_THREAD.set(false);
+        })
+    };
     let commit = (0..COMMIT_THREADS).map(|_| start_commit(db.clone())).collect::<Result<_>>()?;
 
     let mailbox = mailbox.clone();
     let apply = Worker::dedicated("apply", move || {
         while let Ok(task) = tasks.recv_timeout(LINGER) {
-            mailbox.step(Input::Applied(task.run()));
+            mailbox.step_here(Input::Applied(task.run()));
         }
     })?;
     Ok(Helpers { commit, apply })
@@ -292,7 +326,7 @@ fn start_executor(
     let mailbox = mailbox.clone();
     let dropping = execution.clone();
     let emit = move |round| {
-        let unsent = mailbox.try_send(Request::Step(Input::Round(round)));
+        let unsent = mailbox.step_here(Input::Round(round));
         // The replica has ended, and has invalidated the round. This refuses it.
         if let Some(Request::Step(Input::Round(round))) = unsent {
             dropping.accept(round);

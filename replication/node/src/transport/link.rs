@@ -1,7 +1,7 @@
 //! One connection between two nodes: a handshake, followed by frames.
 //!
 //! ```text
-//!   Link::dial --+                        +--> send: batches queued frames into few writes
+//!   Link::dial --+                        +--> Writer: batches queued frames into few writes
 //!                +--> handshake --> run --+
 //! Link::accept --+                        +--> receive: passes frames to a callback
 //! ```
@@ -21,14 +21,14 @@ mod handshake;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod writer;
 
-use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::io::{self, IoSlice};
+use std::io;
 use std::time::Duration;
 
 use strandline_replication::group::NodeId;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -43,6 +43,7 @@ use handshake::{
 };
 pub(crate) use handshake::{Identity, VERSION};
 use stream::Stream;
+pub(crate) use writer::Writer;
 
 use crate::transport::peers::Outgoing;
 use crate::transport::secret::{MAC_LEN, Secret};
@@ -54,12 +55,6 @@ pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 pub const MISSED_KEEPALIVES_MAX: u32 = 5;
 /// The timeout for each step of the handshake.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(3);
-/// Bodies up to this length are copied into one buffer and sent in a single write.
-const COPY_LEN_MAX: usize = 16 << 10;
-/// The buffer is written once it holds this many bytes.
-const WRITE_LEN: usize = 256 << 10;
-/// A long body is sent in pieces of this length. At 100 Mbit/s, one takes 5 ms.
-const PIECE_SENT_LEN: usize = 64 << 10;
 /// The least free space in the buffer for one read.
 const READ_LEN: usize = 64 << 10;
 /// A read buffer that has grown beyond this is freed when it is empty.
@@ -224,7 +219,7 @@ impl Link {
     /// Sends the queued frames until the connection ends.
     pub(crate) async fn send_from(self, outgoing: &Outgoing) -> Error {
         debug_assert_eq!(self.role, Role::Dialer, "only the dialer sends");
-        self.run(Some(outgoing), |number, _| {
+        self.run(outgoing, |number, _| {
             Err(Error::Frame { number, reason: "the acceptor must not send data" })
         })
         .await
@@ -233,145 +228,25 @@ impl Link {
     /// Passes each received frame to `take` until the connection ends.
     pub(crate) async fn receive_into(self, mut take: impl FnMut(Frame)) -> Error {
         debug_assert_eq!(self.role, Role::Acceptor, "only the acceptor receives");
-        self.run(None, |_, frame| {
+        // Nothing fills this queue, so only keepalives are sent.
+        self.run(&Outgoing::default(), |_, frame| {
             take(frame);
             Ok(())
         })
         .await
     }
 
-    async fn run(
-        self,
-        outgoing: Option<&Outgoing>,
-        take: impl FnMut(u64, Frame) -> Result<()>,
-    ) -> Error {
+    async fn run(self, outgoing: &Outgoing, take: impl FnMut(u64, Frame) -> Result<()>) -> Error {
         let (reader, writer) = tokio::io::split(self.stream);
         let ended = tokio::select! {
             ended = receive(reader, self.opener, take) => ended,
-            ended = send(writer, self.sealer, outgoing) => ended,
+            ended = Writer::new(writer, self.sealer).run(outgoing) => ended,
         };
         match ended {
             Ok(never) => match never {},
             Err(error) => error,
         }
     }
-}
-
-/// Sends queued frames, and keepalives while there are none.
-async fn send(
-    mut writer: impl AsyncWrite + Unpin,
-    mut sealer: Sealer,
-    outgoing: Option<&Outgoing>,
-) -> Result<Infallible> {
-    let mut buffer = Vec::with_capacity(READ_LEN);
-    loop {
-        let frames = match outgoing {
-            Some(outgoing) => {
-                timeout(KEEPALIVE_INTERVAL, outgoing.take()).await.unwrap_or_default()
-            }
-            None => {
-                tokio::time::sleep(KEEPALIVE_INTERVAL).await;
-                Vec::new()
-            }
-        };
-        if frames.is_empty() {
-            sealer.keepalive(&mut buffer);
-        }
-
-        // The cost of the frames that have been taken but not yet released from the queue's budget.
-        let mut leaving = 0;
-        let mut frames = VecDeque::from(frames);
-        let is_long = frames.iter().map(|frame| frame.body().len()).sum::<usize>() > PIECE_LEN;
-        if is_long {
-            // Move urgent frames ahead of bulk data.
-            frames.make_contiguous().sort_by_key(|frame| !frame.is_urgent());
-        }
-
-        while let Some(frame) = frames.pop_front() {
-            let mut body = frame.body();
-            while frame.has_pieces() && body.len() > PIECE_LEN {
-                let (piece, rest) = body.split_at(PIECE_SENT_LEN);
-                let sealed = sealer.seal_piece(piece);
-                buffer.extend_from_slice(&sealed.header);
-                write_both(&mut writer, &buffer, piece).await?;
-                buffer.clear();
-                buffer.extend_from_slice(sealed.tag());
-                // The other connections share this thread, and their heartbeats must not wait.
-                tokio::task::yield_now().await;
-                leaving += add_urgent(outgoing, &mut sealer, &mut buffer);
-                body = rest;
-            }
-
-            let sealed = sealer.seal(&frame, body);
-            leaving += frame.cost();
-            buffer.extend_from_slice(&sealed.header);
-            if body.len() <= COPY_LEN_MAX {
-                buffer.extend_from_slice(body);
-                buffer.extend_from_slice(sealed.tag());
-                if buffer.len() < WRITE_LEN {
-                    continue;
-                }
-                write_both(&mut writer, &buffer, &[]).await?;
-                buffer.clear();
-            } else {
-                write_both(&mut writer, &buffer, body).await?;
-                buffer.clear();
-                buffer.extend_from_slice(sealed.tag());
-            }
-
-            if !frames.is_empty() {
-                release(outgoing, &mut leaving);
-            }
-            if is_long {
-                leaving += add_urgent(outgoing, &mut sealer, &mut buffer);
-            }
-        }
-
-        write_both(&mut writer, &buffer, &[]).await?;
-        // TLS may be holding back its last record.
-        writer.flush().await.map_err(io_error("send frames"))?;
-        buffer.clear();
-        release(outgoing, &mut leaving);
-    }
-}
-
-/// Appends the queued urgent frames to `buffer` and returns their cost.
-fn add_urgent(outgoing: Option<&Outgoing>, sealer: &mut Sealer, buffer: &mut Vec<u8>) -> usize {
-    let mut cost = 0;
-    for frame in outgoing.map_or(Vec::new(), Outgoing::take_urgent) {
-        let sealed = sealer.seal(&frame, frame.body());
-        cost += frame.cost();
-        buffer.extend_from_slice(&sealed.header);
-        buffer.extend_from_slice(frame.body());
-        buffer.extend_from_slice(sealed.tag());
-    }
-    cost
-}
-
-fn release(outgoing: Option<&Outgoing>, leaving: &mut usize) {
-    if let Some(outgoing) = outgoing {
-        outgoing.left(std::mem::take(leaving));
-    }
-}
-
-/// Writes both slices, in one system call if possible.
-async fn write_both(
-    writer: &mut (impl AsyncWrite + Unpin),
-    first: &[u8],
-    second: &[u8],
-) -> Result<()> {
-    let mut slices = [IoSlice::new(first), IoSlice::new(second)];
-    let mut slices = &mut slices[..];
-    // This drops empty slices, because a write of zero bytes would look like a closed connection.
-    IoSlice::advance_slices(&mut slices, 0);
-    while !slices.is_empty() {
-        let written = writer.write_vectored(slices).await.map_err(io_error("send frames"))?;
-        if written == 0 {
-            return Err(Error::Closed { operation: "send frames" });
-        }
-        IoSlice::advance_slices(&mut slices, written);
-    }
-    Ok(())
 }
 
 /// Decodes frames as they arrive and passes them to `take`.

@@ -1,4 +1,5 @@
-//! Maintains the connections to all other nodes, on one thread.
+//! Maintains the connections to all other nodes. One thread receives, and sends what a sender cannot
+//! write at once.
 //!
 //! ```text
 //!   send(to, frame) --> queue of `to` --> connection that this node dialed --> node `to`
@@ -235,6 +236,14 @@ impl Peers {
     pub(crate) fn send_corked(&self, to: NodeId, frame: Frame) -> bool {
         let queues = self.shared.outgoing.read().unwrap_or_else(PoisonError::into_inner);
         queues.get(&to).is_some_and(|outgoing| outgoing.push_corked(frame))
+    }
+
+    /// Makes sure that the frames that are queued for one peer are sent.
+    pub(crate) fn flush_to(&self, to: NodeId) {
+        let queues = self.shared.outgoing.read().unwrap_or_else(PoisonError::into_inner);
+        if let Some(outgoing) = queues.get(&to) {
+            outgoing.flush();
+        }
     }
 
     /// Makes sure that all queued frames are sent.

@@ -58,7 +58,14 @@ impl Stores {
     pub fn flush(&self) {
         match &self.standalone {
             Some(store) => store.group().flush(),
-            None => self.read().values().for_each(|store| store.group().flush()),
+            None => {
+                // A flush may execute requests, which must not happen under the lock.
+                let groups = self.read();
+                let unflushed = groups.values().filter(|store| store.group().has_unflushed());
+                let unflushed: Vec<_> = unflushed.cloned().collect();
+                drop(groups);
+                unflushed.iter().for_each(|store| store.group().flush());
+            }
         }
     }
 

@@ -1,4 +1,4 @@
-//! The requests that reach a replica's thread, and the status that it publishes.
+//! The requests that reach a replica, and the status that it publishes.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -10,7 +10,8 @@ use strandline_replication::group::{
 };
 use tokio::sync::{Notify, oneshot};
 
-use crate::group::driver::Runner;
+use crate::group::driver::BRIEF_LEN_MAX;
+use crate::group::runner::{Runner, Turn};
 use crate::transport::Frame;
 
 /// The most bytes of received frames that wait for the replica. Further frames are dropped, and
@@ -30,10 +31,9 @@ pub(crate) type Responder = oneshot::Sender<std::result::Result<(), Refusal>>;
 #[derive(Debug)]
 pub(crate) enum Request {
     Step(Input),
-    Frame(NodeId, Frame),
+    /// A peer's message, and the bytes that it counts towards [`FRAME_BYTES_MAX`].
+    Received(Input, usize),
     Query(Query),
-    /// The log's durable position has moved.
-    LogMoved,
     /// The node is about to stop, so the replica should not lead.
     Resign,
     Stop,
@@ -83,7 +83,7 @@ impl Mailbox {
 
     /// Like [`send`](Self::send), but returns a request that can no longer be delivered.
     pub(crate) fn try_send(&self, request: Request) -> Option<Request> {
-        let is_routine = request.is_routine();
+        let is_routine = matches!(&request, Request::Step(input) | Request::Received(input, _) if is_routine(input));
         if let Err(SendError(unsent)) = self.requests.send(request) {
             return Some(unsent);
         }
@@ -100,14 +100,58 @@ impl Mailbox {
         self.send(Request::Step(input));
     }
 
-    /// Queues a message from a peer, unless too many are waiting.
-    pub(crate) fn receive_frame(&self, from: NodeId, frame: Frame) {
-        let cost = frame.cost();
-        if self.frame_bytes.fetch_add(cost, Ordering::Relaxed) > FRAME_BYTES_MAX {
-            self.frame_bytes.fetch_sub(cost, Ordering::Relaxed);
-            return;
+    /// Like [`step`](Self::step), but steps the replica on this thread if that is brief. Returns
+    /// the input if the replica has ended.
+    pub(crate) fn step_here(&self, input: Input) -> Option<Request> {
+        let Some(mut turn) = self.brief_turn(&input) else {
+            return self.try_send(Request::Step(input));
+        };
+        turn.run(|driver| driver.brief_round(input));
+        None
+    }
+
+    /// Returns a turn in which this thread must step `input`, if that is brief.
+    pub(in crate::group) fn brief_turn(&self, input: &Input) -> Option<Turn<'_>> {
+        let len = match input {
+            Input::Propose(all) => all.iter().flat_map(|one| &one.entries).map(Vec::len).sum(),
+            Input::Round(round) => round.entry_len().unwrap_or(0),
+            _ => 0,
+        };
+        let turn = (len <= BRIEF_LEN_MAX).then(|| self.runner.brief_turn(input))??;
+
+        if !is_routine(input) {
+            self.has_work.store(true, Ordering::Release);
         }
-        self.send(Request::Frame(from, frame));
+        Some(turn)
+    }
+
+    /// Passes on a message from a peer, unless too many are waiting. With `may_step`, a brief one is
+    /// handled on this thread.
+    pub(crate) fn receive_frame(&self, from: NodeId, frame: Frame, may_step: bool) {
+        let cost = frame.cost();
+        let input = match PeerMessage::decode(frame.into_body()) {
+            Ok((_, message)) => Input::Received(from, message),
+            Err(error) => return tracing::warn!(%from, %error, "received a malformed message"),
+        };
+
+        let is_short = may_step && cost <= BRIEF_LEN_MAX;
+        if let Some(mut turn) = is_short.then(|| self.brief_turn(&input)).flatten() {
+            turn.run(|driver| driver.brief_round(input));
+        } else if self.frame_bytes.fetch_add(cost, Ordering::Relaxed) > FRAME_BYTES_MAX {
+            self.frame_bytes.fetch_sub(cost, Ordering::Relaxed);
+        } else {
+            self.send(Request::Received(input, cost));
+        }
+    }
+
+    /// Starts confirming a linearizable read, on this thread if that is brief.
+    pub(crate) fn read(&self, responder: Responder) -> std::result::Result<(), Refusal> {
+        match self.brief_turn(&Input::Read { token: 0 }) {
+            Some(mut turn) => {
+                turn.run(|driver| driver.brief_read(responder)).ok_or(Refusal::Closed)
+            }
+            None => self.query(Query::Read(responder)),
+        }
     }
 
     pub(crate) fn query(&self, query: Query) -> std::result::Result<(), Refusal> {
@@ -119,16 +163,12 @@ impl Mailbox {
     }
 }
 
-impl Request {
-    /// Whether the request can wait for the next round of an idle driver.
-    fn is_routine(&self) -> bool {
-        match self {
-            // Most changes of the map concern other groups.
-            Request::Step(Input::Map(_)) => true,
-            Request::Frame(_, Frame::Urgent(bytes)) => {
-                PeerMessage::decode(bytes.clone()).is_ok_and(|(_, message)| message.is_routine())
-            }
-            _ => false,
-        }
+/// Whether an input can wait for the next round of an idle driver.
+fn is_routine(input: &Input) -> bool {
+    match input {
+        // Most changes of the map concern other groups.
+        Input::Map(_) => true,
+        Input::Received(_, message) => message.is_routine(),
+        _ => false,
     }
 }

@@ -8,7 +8,9 @@
 //! ```
 //!
 //! Dispatching never blocks, and each destination has its own bounded queue. A busy group therefore
-//! cannot delay or displace the frames that have arrived for another.
+//! cannot displace the frames that have arrived for another. The links thread handles a brief message
+//! itself, but spends at most half of its time on that. The groups' own threads take the rest, so
+//! that a busy node uses more cores.
 
 pub(crate) mod calls;
 pub(crate) mod control;
@@ -22,7 +24,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use strandline_replication::cluster::joining::Position;
 use strandline_replication::cluster::{ClusterMap, ControlInput, Controller};
@@ -42,6 +44,9 @@ use crate::{Error, Result};
 
 /// At shutdown, the last messages are given this long to leave.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// In each such period, the links thread steps replicas for at most half of the time.
+const STEPPING_PERIOD: Duration = Duration::from_millis(10);
 
 /// A node's connections to its peers. The node and each open group hold a reference, and the
 /// threads stop when the last one is dropped.
@@ -82,6 +87,7 @@ impl Network {
             exchange: exchange.clone(),
             control: control.clone(),
             calls: calls.clone(),
+            stepping: Mutex::new((Instant::now(), Duration::ZERO)),
         });
         let receiver = dispatcher.clone();
         let inbox = Arc::new(move |from, frame| receiver.receive(from, frame));
@@ -191,15 +197,8 @@ impl Routes {
         mailboxes.values().for_each(|mailbox| mailbox.step(input()));
     }
 
-    fn deliver(&self, from: NodeId, frame: Frame) {
-        let group = PeerMessage::group(frame.body());
-        let mailboxes = self.mailboxes.read().unwrap_or_else(PoisonError::into_inner);
-        match group.and_then(|group| mailboxes.get(&group)) {
-            Some(mailbox) => mailbox.receive_frame(from, frame),
-            None => {
-                tracing::debug!(%from, ?group, "dropped a message for a group that is not open")
-            }
-        }
+    fn mailbox(&self, group: GroupId) -> Option<Arc<Mailbox>> {
+        self.mailboxes.read().unwrap_or_else(PoisonError::into_inner).get(&group).cloned()
     }
 
     pub(crate) fn publish_map(&self, map: &Arc<ClusterMap>) {
@@ -219,12 +218,14 @@ struct Dispatcher {
     exchange: Arc<Exchange>,
     control: Arc<Control>,
     calls: Arc<Calls>,
+    /// The start of the current [`STEPPING_PERIOD`], and the time that replicas have taken in it.
+    stepping: Mutex<(Instant, Duration)>,
 }
 
 impl Dispatcher {
     fn receive(&self, from: NodeId, frame: Frame) {
         match frame {
-            Frame::Data(_) | Frame::Reply(_) | Frame::Urgent(_) => self.routes.deliver(from, frame),
+            Frame::Data(_) | Frame::Reply(_) | Frame::Urgent(_) => self.deliver(from, frame),
             Frame::Control(bytes) => {
                 self.calls.hear(from);
                 self.control.step(ControlInput::Received(from, bytes));
@@ -232,6 +233,23 @@ impl Dispatcher {
             Frame::Request(bytes) => _ = self.exchange.receive_request(from, bytes),
             Frame::Response(bytes) => self.exchange.receive_response(from, bytes),
         }
+    }
+
+    fn deliver(&self, from: NodeId, frame: Frame) {
+        let group = PeerMessage::group(frame.body());
+        let Some(mailbox) = group.and_then(|group| self.routes.mailbox(group)) else {
+            return tracing::debug!(%from, ?group, "dropped a message for a group that is not open");
+        };
+
+        let began = Instant::now();
+        let (period, spent) = &mut *lock(&self.stepping);
+        if began >= *period + STEPPING_PERIOD {
+            *period = began;
+            *spent = Duration::ZERO;
+        }
+
+        mailbox.receive_frame(from, frame, *spent < STEPPING_PERIOD / 2);
+        *spent += began.elapsed();
     }
 
     fn end(&self, peer: NodeId, direction: Direction) {

@@ -2,17 +2,23 @@
 //!
 //! The queue is bounded in bytes, and rejects frames while there is no connection. A dead peer
 //! therefore costs no memory, and senders learn at once that a frame will not be sent.
+//!
+//! A sender writes a few short frames to the socket itself if no earlier frame is still being sent.
+//! Otherwise it wakes the link's task.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
-use crate::transport::link::Frame;
+use crate::transport::link::{Frame, Writer};
 
 /// The queue rejects data frames once it holds this many bytes. That is two or three of the largest
 /// entries, or a second of a fast network. The frame that crosses the limit is accepted, however
 /// long it is.
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
+
+/// A sender writes queued frames itself up to this cost. A socket's buffer normally has that room.
+const DIRECT_COST_MAX: usize = 64 << 10;
 
 /// The frames that wait to be sent to one peer.
 #[derive(Debug, Default)]
@@ -34,6 +40,8 @@ struct Queue {
     cost: usize,
     /// The cost of all frames that have been sent or dropped.
     position: usize,
+    /// The connection's sending half, while its task waits for frames.
+    writer: Option<Box<Writer>>,
 }
 
 impl Queue {
@@ -54,6 +62,26 @@ impl Queue {
         }
         may
     }
+
+    /// Tries to write the queued frames on this thread. Returns whether they have all left.
+    fn write_now(&mut self) -> bool {
+        // A higher cost includes frames that are being sent, which must not be overtaken.
+        let is_next = self.cost <= DIRECT_COST_MAX
+            && self.cost == self.frames.iter().map(Frame::cost).sum::<usize>();
+        let Some(writer) = self.writer.as_mut().filter(|_| is_next) else { return false };
+
+        let has_left = writer.write_now(self.frames.drain(..));
+        if has_left {
+            self.release(self.cost);
+        }
+        has_left
+    }
+
+    fn release(&mut self, cost: usize) {
+        assert!(cost <= self.cost, "only what was queued can leave");
+        self.cost -= cost;
+        self.position = self.position.wrapping_add(cost);
+    }
 }
 
 impl Outgoing {
@@ -61,7 +89,7 @@ impl Outgoing {
     pub(crate) fn push(&self, frame: Frame) -> bool {
         let mut queue = self.lock();
         let is_queued = queue.push(frame);
-        self.announce(queue);
+        self.send(queue);
         is_queued
     }
 
@@ -72,11 +100,11 @@ impl Outgoing {
 
     /// Makes sure that the queued frames are sent.
     pub(crate) fn flush(&self) {
-        self.announce(self.lock());
+        self.send(self.lock());
     }
 
-    fn announce(&self, mut queue: MutexGuard<'_, Queue>) {
-        if queue.frames.is_empty() || queue.is_announced {
+    fn send(&self, mut queue: MutexGuard<'_, Queue>) {
+        if queue.frames.is_empty() || queue.is_announced || queue.write_now() {
             return;
         }
 
@@ -85,19 +113,30 @@ impl Outgoing {
         self.filled.notify_one();
     }
 
-    /// Waits for frames and takes all of them. Dropping the future loses none.
+    /// Waits for frames, or for the lent writer to need help, and takes all frames. Dropping the
+    /// future loses none.
     pub(crate) async fn take(&self) -> Vec<Frame> {
         loop {
-            let frames = {
+            {
                 let mut queue = self.lock();
                 queue.is_announced = false;
-                std::mem::take(&mut queue.frames)
-            };
-            if !frames.is_empty() {
-                return frames;
+                let has_unsent = queue.writer.as_ref().is_some_and(|writer| writer.has_unsent());
+                if has_unsent || !queue.frames.is_empty() {
+                    return std::mem::take(&mut queue.frames);
+                }
             }
             self.filled.notified().await;
         }
+    }
+
+    /// Lets senders use the connection until [`reclaim`](Self::reclaim) or [`close`](Self::close).
+    pub(crate) fn lend(&self, writer: Box<Writer>) {
+        self.lock().writer = Some(writer);
+    }
+
+    /// Takes the writer back. Returns `None` if the queue has been closed.
+    pub(crate) fn reclaim(&self) -> Option<Box<Writer>> {
+        self.lock().writer.take()
     }
 
     /// Takes the queued urgent frames.
@@ -107,10 +146,7 @@ impl Outgoing {
 
     /// Releases the cost of frames that have been sent.
     pub(crate) fn left(&self, cost: usize) {
-        let mut queue = self.lock();
-        assert!(cost <= queue.cost, "only what was queued can leave");
-        queue.cost -= cost;
-        queue.position = queue.position.wrapping_add(cost);
+        self.lock().release(cost);
     }
 
     /// Opens the queue for a new connection.

@@ -1,0 +1,183 @@
+//! Decides which thread runs a [`Driver`].
+//!
+//! | thread | when |
+//! |---|---|
+//! | the one that has an input | the input is brief, the driver is busy, and no other thread is using it |
+//! | the driver's own | for ticks, and for all other requests of a busy driver |
+//! | one that all idle drivers share | once in each [`IDLE_PERIOD`] |
+//!
+//! The first row lets a lone write run to completion. A connection's thread executes, appends and
+//! sends it, the thread that has synced the log acknowledges it, and the thread that reads the
+//! acknowledgement installs it. A thread never waits for the driver, but queues its request instead.
+//! Under load, requests therefore collect for the driver's own thread, which handles them in batches.
+//!
+//! After [`LINGER`](super::worker::LINGER) with nothing but heartbeats, a driver becomes *idle* and
+//! gives up its thread. It then makes up for the ticks between its rounds. Any other request makes
+//! it *busy* at once. The replica sees the same ticks and messages either way, so elections and
+//! leases do not depend on this state.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use crossbeam::channel::Select;
+use strandline_replication::group::Input;
+use strandline_wal::pool::{Lane, Next};
+
+use super::driver::Driver;
+use super::worker::Worker;
+use crate::sync::lock;
+use crate::{Error, Result, clock};
+
+/// The interval between the rounds of an idle driver. It exceeds the ticks of such a round a little,
+/// so that all of them are due although the previous round was late.
+pub(super) const IDLE_PERIOD: Duration = Duration::from_millis(32);
+
+#[derive(Default)]
+struct Slot {
+    /// Empty once the driver has begun to shut down, or has panicked.
+    driver: Mutex<Option<Box<Driver>>>,
+    /// Whether the driver has its own thread. It changes only while `driver` is locked.
+    is_busy: AtomicBool,
+    has_panicked: AtomicBool,
+}
+
+/// One thread's exclusive use of the driver.
+pub(super) struct Turn<'a> {
+    driver: MutexGuard<'a, Option<Box<Driver>>>,
+    has_panicked: &'a AtomicBool,
+}
+
+impl Turn<'_> {
+    /// Calls `run`, unless the driver has ended. A panic drops the driver, which releases its
+    /// callers, and leaves this thread to its other work.
+    pub(super) fn run<T>(&mut self, run: impl FnOnce(&mut Driver) -> T) -> Option<T> {
+        let mut driver = self.driver.take()?;
+        let Ok((driver, result)) = catch_unwind(AssertUnwindSafe(move || {
+            let result = run(&mut driver);
+            (driver, result)
+        })) else {
+            self.has_panicked.store(true, Ordering::Release);
+            return None;
+        };
+
+        *self.driver = Some(driver);
+        Some(result)
+    }
+}
+
+impl Slot {
+    fn turn(&self) -> Turn<'_> {
+        Turn { driver: lock(&self.driver), has_panicked: &self.has_panicked }
+    }
+
+    fn try_turn(&self) -> Option<Turn<'_>> {
+        Some(Turn { driver: self.driver.try_lock().ok()?, has_panicked: &self.has_panicked })
+    }
+
+    fn is_busy(&self) -> bool {
+        self.is_busy.load(Ordering::Acquire)
+    }
+
+    fn idle_round(&self) -> Next {
+        // The driver's own thread may be waiting for the disk, which the shared thread must not do.
+        let Some(mut turn) = self.try_turn() else { return Next::After(until_idle_round()) };
+        if self.is_busy() {
+            return Next::WhenWoken;
+        }
+        turn.run(Driver::idle_round).map_or(Next::WhenWoken, |()| Next::After(until_idle_round()))
+    }
+
+    /// Runs on the driver's own thread. Returns `None` if the driver has ended.
+    fn run_until_idle(&self) -> Option<()> {
+        let mut turn = self.turn();
+        let requests = turn.run(|driver| driver.requests().clone())?;
+        let mut select = Select::new();
+        select.recv(&requests);
+
+        while !turn.run(|driver| driver.is_idle())? {
+            if turn.run(|driver| driver.must_stop())? {
+                let driver = turn.driver.take()?;
+                drop(turn);
+                driver.shut_down();
+                return None;
+            }
+
+            self.is_busy.store(true, Ordering::Release);
+            let next_round = turn.run(Driver::busy_round)?;
+
+            // Requests are received only during a turn, so that no brief one overtakes them.
+            drop(turn);
+            let _ = select.ready_deadline(next_round);
+            turn = self.turn();
+        }
+
+        self.is_busy.store(false, Ordering::Release);
+        turn.run(Driver::become_idle)
+    }
+}
+
+/// The threads of one driver.
+pub(super) struct Runner {
+    slot: Arc<Slot>,
+    busy: Worker,
+    idle: Arc<Worker>,
+}
+
+impl Runner {
+    pub(super) fn new() -> Result<Runner> {
+        let slot = Arc::new(Slot::default());
+        let shared = slot.clone();
+        let idle = Arc::new(Worker::new("replica", Lane::Tick, move || shared.idle_round())?);
+
+        let shared = slot.clone();
+        let successor = idle.clone();
+        let busy = Worker::dedicated("replica", move || {
+            if shared.run_until_idle().is_some() {
+                successor.wake();
+            }
+        })?;
+        Ok(Runner { slot, busy, idle })
+    }
+
+    pub(super) fn start(&self, driver: Driver) {
+        *lock(&self.slot.driver) = Some(Box::new(driver));
+        self.wake();
+    }
+
+    /// Gives the driver its own thread, unless it has one.
+    pub(super) fn wake(&self) {
+        self.busy.wake();
+    }
+
+    /// Returns a turn if this thread may run a brief round for `input`. It does not wait.
+    pub(super) fn brief_turn(&self, input: &Input) -> Option<Turn<'_>> {
+        // An idle driver has ticks to make up for, which must come before any input.
+        let turn = self.slot.is_busy().then(|| self.slot.try_turn())??;
+        let is_brief = self.slot.is_busy() && turn.driver.as_ref()?.is_brief(input);
+        is_brief.then_some(turn)
+    }
+
+    /// Releases the workers, once the driver has ended.
+    pub(super) fn stop(&self) -> Result<()> {
+        self.busy.stop().and(self.idle.stop())?;
+        if self.slot.has_panicked.load(Ordering::Acquire) {
+            return Err(Error::Panicked("replica".into()));
+        }
+        Ok(())
+    }
+}
+
+impl std::fmt::Debug for Runner {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Runner").finish_non_exhaustive()
+    }
+}
+
+/// Returns the time until the next idle round. All drivers choose the same instants, so that one
+/// wake-up serves them all and their heartbeats share packets.
+fn until_idle_round() -> Duration {
+    let period_us = u64::from(IDLE_PERIOD.subsec_micros());
+    Duration::from_micros(period_us - clock::steady_us() % period_us)
+}

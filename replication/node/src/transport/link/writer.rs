@@ -1,0 +1,177 @@
+//! The sending half of a link.
+//!
+//! While the link's task has nothing to send, it lends the [`Writer`] to the peer's queue. A thread
+//! that queues a few short frames then writes them to the socket itself, without blocking. The task
+//! takes over for long frames, and when the socket is full.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::io::IoSlice;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+
+use tokio::io::{AsyncWrite, AsyncWriteExt, WriteHalf};
+use tokio::time::timeout;
+
+use super::frame::Sealer;
+use super::{Error, Frame, KEEPALIVE_INTERVAL, PIECE_LEN, Result, Stream, io_error};
+use crate::transport::peers::Outgoing;
+
+/// Bodies up to this length are copied into one buffer and sent in a single write.
+const COPY_LEN_MAX: usize = 16 << 10;
+/// The buffer is written once it holds this many bytes.
+const WRITE_LEN: usize = 256 << 10;
+/// A long body is sent in pieces of this length. At 100 Mbit/s, one takes 5 ms.
+const PIECE_SENT_LEN: usize = 64 << 10;
+
+/// Seals frames and writes them to a connection.
+pub(crate) struct Writer {
+    stream: WriteHalf<Stream>,
+    sealer: Sealer,
+    /// Sealed bytes that have not been written.
+    buffer: Vec<u8>,
+    /// The cost of the frames that have been sealed but not released from the queue's budget.
+    leaving: usize,
+}
+
+impl std::fmt::Debug for Writer {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Writer").field("leaving", &self.leaving).finish_non_exhaustive()
+    }
+}
+
+impl Writer {
+    pub(super) fn new(stream: WriteHalf<Stream>, sealer: Sealer) -> Box<Writer> {
+        Box::new(Writer { stream, sealer, buffer: Vec::new(), leaving: 0 })
+    }
+
+    /// Writes short frames without blocking, and returns whether they have left. Otherwise the
+    /// link's task must send the rest, and it also finds the error if there was one.
+    pub(crate) fn write_now(&mut self, frames: impl Iterator<Item = Frame>) -> bool {
+        assert_eq!(self.leaving, 0, "earlier frames have left");
+        frames.for_each(|frame| self.add(&frame));
+
+        let mut context = Context::from_waker(Waker::noop());
+        let mut stream = Pin::new(&mut self.stream);
+        let Poll::Ready(Ok(written)) = stream.as_mut().poll_write(&mut context, &self.buffer)
+        else {
+            return false;
+        };
+        self.buffer.drain(..written);
+
+        // TLS may be holding back its last record.
+        let has_left = self.buffer.is_empty()
+            && matches!(stream.poll_flush(&mut context), Poll::Ready(Ok(())));
+        if has_left {
+            self.leaving = 0;
+        }
+        has_left
+    }
+
+    /// Whether [`write_now`](Self::write_now) has left work for the link's task.
+    pub(crate) fn has_unsent(&self) -> bool {
+        self.leaving > 0
+    }
+
+    /// Sends queued frames, and keepalives while there are none.
+    pub(super) async fn run(mut self: Box<Self>, outgoing: &Outgoing) -> Result<Infallible> {
+        loop {
+            outgoing.lend(self);
+            let frames = timeout(KEEPALIVE_INTERVAL, outgoing.take()).await.unwrap_or_default();
+            self = outgoing.reclaim().ok_or(Error::Closed { operation: "send frames" })?;
+
+            if frames.is_empty() {
+                self.sealer.keepalive(&mut self.buffer);
+            }
+            self.send(frames.into(), outgoing).await?;
+        }
+    }
+
+    async fn send(&mut self, mut frames: VecDeque<Frame>, outgoing: &Outgoing) -> Result<()> {
+        let is_long = frames.iter().map(|frame| frame.body().len()).sum::<usize>() > PIECE_LEN;
+        if is_long {
+            // Move urgent frames ahead of bulk data.
+            frames.make_contiguous().sort_by_key(|frame| !frame.is_urgent());
+        }
+
+        while let Some(frame) = frames.pop_front() {
+            if frame.body().len() > COPY_LEN_MAX {
+                self.send_long(&frame, outgoing).await?;
+            } else {
+                self.add(&frame);
+                if self.buffer.len() < WRITE_LEN {
+                    continue;
+                }
+                self.write_with(&[]).await?;
+            }
+
+            if !frames.is_empty() {
+                outgoing.left(std::mem::take(&mut self.leaving));
+            }
+            if is_long {
+                self.add_urgent(outgoing);
+            }
+        }
+
+        self.write_with(&[]).await?;
+        self.stream.flush().await.map_err(io_error("send frames"))?;
+        outgoing.left(std::mem::take(&mut self.leaving));
+        Ok(())
+    }
+
+    /// Writes a body without copying it, and lets urgent frames pass between its pieces. The
+    /// frame's last tag stays in the buffer.
+    async fn send_long(&mut self, frame: &Frame, outgoing: &Outgoing) -> Result<()> {
+        let mut body = frame.body();
+        while frame.has_pieces() && body.len() > PIECE_LEN {
+            let (piece, rest) = body.split_at(PIECE_SENT_LEN);
+            let sealed = self.sealer.seal_piece(piece);
+            self.buffer.extend_from_slice(&sealed.header);
+            self.write_with(piece).await?;
+            self.buffer.extend_from_slice(sealed.tag());
+
+            // The other connections share this thread, and their heartbeats must not wait.
+            tokio::task::yield_now().await;
+            self.add_urgent(outgoing);
+            body = rest;
+        }
+
+        let sealed = self.sealer.seal(frame, body);
+        self.leaving += frame.cost();
+        self.buffer.extend_from_slice(&sealed.header);
+        self.write_with(body).await?;
+        self.buffer.extend_from_slice(sealed.tag());
+        Ok(())
+    }
+
+    /// Appends a whole frame to the buffer.
+    fn add(&mut self, frame: &Frame) {
+        let sealed = self.sealer.seal(frame, frame.body());
+        self.leaving += frame.cost();
+        self.buffer.extend_from_slice(&sealed.header);
+        self.buffer.extend_from_slice(frame.body());
+        self.buffer.extend_from_slice(sealed.tag());
+    }
+
+    fn add_urgent(&mut self, outgoing: &Outgoing) {
+        outgoing.take_urgent().iter().for_each(|frame| self.add(frame));
+    }
+
+    /// Writes the buffer and then `body`, in one system call if possible.
+    async fn write_with(&mut self, body: &[u8]) -> Result<()> {
+        let mut slices = [IoSlice::new(&self.buffer), IoSlice::new(body)];
+        let mut slices = &mut slices[..];
+        // This drops empty slices, because a write of zero bytes would look like a closed connection.
+        IoSlice::advance_slices(&mut slices, 0);
+        while !slices.is_empty() {
+            let written = self.stream.write_vectored(slices).await;
+            match written.map_err(io_error("send frames"))? {
+                0 => return Err(Error::Closed { operation: "send frames" }),
+                written => IoSlice::advance_slices(&mut slices, written),
+            }
+        }
+
+        self.buffer.clear();
+        Ok(())
+    }
+}

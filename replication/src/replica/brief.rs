@@ -1,0 +1,53 @@
+//! Recognizes the steps that never wait for the disk.
+//!
+//! A step can sync the term and vote, truncate the log, read old entries for a slow peer, or handle
+//! a snapshot. None of that happens while one leader replicates new entries to peers that keep up.
+//! A driver may run such *brief* steps on a thread that must not block. A wrong answer here delays
+//! that thread, but cannot change what the replica decides.
+
+use bytes::Bytes;
+use strandline_engine::{Entry, EntryKind, Index};
+
+use super::Replica;
+use crate::{Body, Envelope, RecoveryStatus};
+
+impl Replica {
+    /// Whether a proposal, a read, a durable write or an applied task needs only a brief step now.
+    pub(crate) fn is_steady(&self) -> bool {
+        let core = &self.core;
+        self.failure.is_none()
+            && self.is_active()
+            && core.consensus.leader().is_some()
+            && core.recovery_status() == RecoveryStatus::Normal
+            && !core.pipeline.is_stalled()
+            && !core.log().has_unapplied_membership()
+            && core.applier.former().members.is_empty()
+            && !core.applier.is_corrupt()
+            && !self.log_repair.is_log_corrupt()
+            && core.consensus.sends_from_memory(None)
+    }
+
+    /// Whether a [steady](Self::is_steady) replica handles this message in a brief step.
+    pub(crate) fn is_brief(&self, envelope: &Envelope) -> bool {
+        let core = &self.core;
+        if envelope.message.term != core.consensus.term() {
+            return false;
+        }
+
+        match &envelope.message.body {
+            // Any other append may truncate the log.
+            Body::Append { previous, entries, .. } => {
+                previous.0 == core.log().last() && !entries.iter().any(changes_membership)
+            }
+            Body::Appended { .. } | Body::HeartbeatAnswer { .. } => {
+                core.consensus.sends_from_memory(Some(envelope.from))
+            }
+            Body::Heartbeat { .. } | Body::ReadRequest { .. } | Body::ReadAnswer { .. } => true,
+            _ => false,
+        }
+    }
+}
+
+fn changes_membership(entry: &Bytes) -> bool {
+    Entry::decode(Index(0), entry).is_ok_and(|entry| entry.header.kind == EntryKind::MEMBERSHIP)
+}
