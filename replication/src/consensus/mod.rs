@@ -323,6 +323,11 @@ impl Consensus {
         }
     }
 
+    /// Whether a stall has lasted for an election timeout.
+    pub(crate) fn has_stalled_long(&self) -> bool {
+        self.stalled_ticks >= self.election_ticks
+    }
+
     /// Notes a heartbeat of the known leader that was not passed to Raft.
     pub(crate) fn hear_leader(&mut self) {
         self.node.raft.election_elapsed = 0;

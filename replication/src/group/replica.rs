@@ -751,7 +751,8 @@ impl GroupReplica {
     }
 
     fn is_changing_members(&self) -> bool {
-        self.is_leader() && self.replica.is_changing()
+        // The entry that ends a joint membership may still be waiting for a segment of the log.
+        self.is_leader() && (self.replica.is_changing() || self.replica.is_briefly_stalled())
     }
 
     /// Proposes the machine's missing keyspaces, once per term and before any command.

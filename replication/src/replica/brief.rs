@@ -20,7 +20,7 @@ impl Replica {
             && core.consensus.leader().is_some()
             && core.recovery_status() == RecoveryStatus::Normal
             && !core.pipeline.is_stalled()
-            && !core.log().has_unapplied_membership()
+            && !core.log().has_membership_entries()
             && core.applier.former().members.is_empty()
             && !core.applier.is_corrupt()
             && !self.log_repair.is_log_corrupt()

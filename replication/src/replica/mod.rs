@@ -318,6 +318,12 @@ impl Replica {
         self.retention.is_throttling(&self.core)
     }
 
+    /// Whether an entry that Raft has added by itself has just begun to wait for room in the log.
+    /// Proposals are rejected meanwhile, so a driver should hold them back.
+    pub(crate) fn is_briefly_stalled(&self) -> bool {
+        self.core.pipeline.is_stalled() && !self.core.consensus.has_stalled_long()
+    }
+
     /// The number of messages from peers that were rejected as invalid.
     pub fn refused_messages(&self) -> u64 {
         self.invalid_messages

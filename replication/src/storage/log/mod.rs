@@ -258,11 +258,6 @@ impl Log {
         self.memberships = self.memberships.split_off(&(index + 1));
     }
 
-    /// Whether the log has a membership entry of any kind that has not been applied.
-    pub(crate) fn has_unapplied_membership(&self) -> bool {
-        !self.memberships.is_empty()
-    }
-
     /// Starts making the appended entries durable, without waiting.
     pub(crate) fn start_sync(&self) -> Result<()> {
         let wal = self.db.log();
