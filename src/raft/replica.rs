@@ -190,7 +190,6 @@ impl From<node::Error> for Error {
             Node::Refused(Refusal::Stopped) => Error::Storage,
             Node::Refused(Refusal::Invalid(_))
             | Node::Map(ChangeError::Refused(_))
-            | Node::TooLarge { .. }
             | Node::PeerList(_)
             | Node::Secret(_)
             | Node::Unauthenticated

@@ -151,8 +151,8 @@ impl Node {
         let group_options = self.0.options.of_group(options);
         let timeout = group_options.request_timeout;
         let group = match name {
-            DEFAULT_DATABASE => node.group_with(group_options, applier),
-            _ => node.named_group_with(name, group_options, applier),
+            DEFAULT_DATABASE => node.group(group_options, applier),
+            _ => node.named_group(name, group_options, applier),
         }?;
         let id = group.id();
         let engine = group.db().clone();
@@ -249,6 +249,6 @@ pub fn restore(
     dir: impl AsRef<Path>,
     point: &Point,
 ) -> backup::Result<Vec<Restored>> {
-    let applier = |_| Some(Box::new(Applier::new()) as _);
+    let applier = |_| Box::new(Applier::new()) as _;
     node::backup::restore(target, dir, point, &GroupOptions::default(), applier)
 }

@@ -23,16 +23,6 @@ pub enum Error {
     /// The group refused the request. A transient refusal was retried until the request timeout.
     #[error("the request was not executed: {0}")]
     Refused(#[from] Refusal),
-    /// The write exceeds the size limit.
-    #[error(
-        "a write of {len} bytes exceeds the limit of {max} bytes; split it into smaller writes"
-    )]
-    TooLarge {
-        /// The size of the write in bytes.
-        len: usize,
-        /// The limit in bytes.
-        max: usize,
-    },
     /// A change of the cluster map did not succeed.
     #[error(transparent)]
     Map(#[from] ChangeError),

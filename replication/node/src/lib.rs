@@ -5,19 +5,13 @@
 //! log replicated by Raft, a storage engine and a state machine. Any node accepts writes and reads.
 //!
 //! ```
-//! use strandline_node::{Batch, GroupOptions, KeyspaceId, Node, NodeOptions, Read};
+//! use strandline_node::{Node, NodeOptions};
 //!
 //! # let dir = tempfile::tempdir()?;
 //! # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
 //! // A real cluster lists three or five nodes: "10.0.0.1:7101,10.0.0.2:7101,...".
 //! let node = Node::open(dir.path(), NodeOptions::new(&address, &address)?.init(true))?;
-//! let orders = node.group(GroupOptions::default())?;
-//!
-//! let mut batch = Batch::new();
-//! batch.put(KeyspaceId::DEFAULT, b"order:1", b"paid")?;
-//! orders.write(&batch)?;
-//! let status = orders.read()?.get(KeyspaceId::DEFAULT, b"order:1")?;
-//! assert_eq!(status.as_deref(), Some(&b"paid"[..]));
+//! assert_eq!(node.map().map(|map| map.groups.len()), Some(1));
 //! node.close()?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
@@ -30,13 +24,13 @@
 //!
 //! | thread | one per | work |
 //! |---|---|---|
-//! | replica | busy group | steps Raft, appends to the log, forwards writes |
-//! | executor | busy group | runs requests on the leader, if the machine has an executor |
-//! | apply | busy group | runs the state machine and delivers replies |
-//! | commit, twice | busy group | writes and syncs the log |
+//! | replica | busy group | ticks, and steps Raft for whatever no other thread steps at once |
+//! | executor | busy group | runs slow requests on the leader, if the machine has an executor |
+//! | apply | busy group | runs the state machine for commands and for large entries |
+//! | commit, twice | busy group | writes and syncs the log, and acknowledges what is durable |
 //! | `control` | node | decides the cluster map with the other nodes, and sends heartbeats |
 //! | `joining` | node without a cluster | calls the listed nodes until it has founded or joined one |
-//! | `links` | node | sends and receives on all peer connections |
+//! | `links` | node | receives on all peer connections, handles brief messages, and sends long ones |
 //! | `host` | node | opens and removes replicas as the cluster map says |
 //! | `services` | node | handles requests from other nodes |
 //!
@@ -63,7 +57,7 @@ mod sync;
 pub mod transport;
 
 pub use error::{Error, Result};
-pub use group::client::{Proposed, WRITE_LEN_MAX};
+pub use group::client::Proposed;
 pub use group::network::services::{REQUEST_LEN_MAX, RequestError, service};
 pub use group::{ClusterStatus, Group, GroupStatus, TICK};
 pub use joining::Joining;

@@ -29,7 +29,6 @@ use tokio::sync::{oneshot, watch};
 
 use crate::clock::Randomness;
 use crate::group::Site;
-use crate::group::client::NoCommands;
 use crate::group::network::Network;
 use crate::group::network::services::{RequestError, service};
 use crate::introduction::Caller;
@@ -237,30 +236,17 @@ impl Node {
         self.inner.network.peers().datagram_stats()
     }
 
-    /// Opens or creates the cluster's first group as a key-value store that is written in batches.
-    /// If `options.db.group` names another group, that one must be in the cluster map. A new replica takes part once the cluster map has given it an id.
+    /// Opens or creates the cluster's first group. All nodes must run the same machine. If
+    /// `options.db.group` names another group, that one must be in the cluster map. A new replica
+    /// takes part once the cluster map has given it an id.
     ///
     /// # Errors
     ///
     /// [`Error::WrongDirectory`] if the directory belongs to another node or cluster,
-    /// [`Error::InvalidInput`] if the group is already open, and storage errors.
-    pub fn group(&self, options: GroupOptions) -> Result<Group> {
-        self.open_group(&options, None)
-    }
-
-    /// Like [`group`](Node::group), with a state machine that executes commands. All nodes must run
-    /// the same machine.
-    ///
-    /// # Errors
-    ///
-    /// As for [`group`](Node::group), and [`Error::InvalidInput`] if the machine's
-    /// [keyspaces](Machine::keyspaces) are invalid.
-    pub fn group_with(
-        &self,
-        options: GroupOptions,
-        machine: impl Machine + 'static,
-    ) -> Result<Group> {
-        self.open_group(&options, Some(Box::new(machine)))
+    /// [`Error::InvalidInput`] if the group is already open or the machine's
+    /// [keyspaces](Machine::keyspaces) are invalid, and storage errors.
+    pub fn group(&self, options: GroupOptions, machine: impl Machine + 'static) -> Result<Group> {
+        self.open_group(&options, Box::new(machine))
     }
 
     /// Like [`group`](Node::group), for one of several independent groups on the same nodes. The
@@ -271,39 +257,17 @@ impl Node {
     /// group has its own caches, unless the options share a
     /// [`MemoryBudget`](strandline_engine::MemoryBudget). A node can open 32 groups.
     ///
-    /// ```
-    /// use strandline_node::{GroupOptions, Node, NodeOptions};
-    ///
-    /// # let dir = tempfile::tempdir()?;
-    /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
-    /// let node = Node::open(dir.path(), NodeOptions::new(&address, &address)?.init(true))?;
-    /// let orders = node.named_group("orders", GroupOptions::default())?;
-    /// let users = node.named_group("users", GroupOptions::default())?;
-    /// assert_ne!(orders.id(), users.id());
-    /// # node.close()?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    ///
     /// # Errors
     ///
     /// [`Error::Map`] if the name is invalid or the group cannot be created within the request
     /// timeout. Otherwise as for [`group`](Node::group).
-    pub fn named_group(&self, name: &str, options: GroupOptions) -> Result<Group> {
-        self.group(self.select(name, options)?)
-    }
-
-    /// Like [`named_group`](Node::named_group), with a state machine that executes commands.
-    ///
-    /// # Errors
-    ///
-    /// As for [`named_group`](Node::named_group) and [`group_with`](Node::group_with).
-    pub fn named_group_with(
+    pub fn named_group(
         &self,
         name: &str,
         options: GroupOptions,
         machine: impl Machine + 'static,
     ) -> Result<Group> {
-        self.group_with(self.select(name, options)?, machine)
+        self.group(self.select(name, options)?, machine)
     }
 
     /// Keeps a replica open for each group that the cluster map places on this node, until the node
@@ -549,11 +513,7 @@ impl Node {
         inner.upgrade().map(|inner| Node { _upkeep: None, inner })
     }
 
-    fn open_group(
-        &self,
-        options: &GroupOptions,
-        machine: Option<Box<dyn Machine>>,
-    ) -> Result<Group> {
+    fn open_group(&self, options: &GroupOptions, machine: Box<dyn Machine>) -> Result<Group> {
         let Inner { dir, network, .. } = &*self.inner;
         let id = options.db.group;
         let mut storage = lock(&self.inner.storage);
@@ -566,8 +526,6 @@ impl Node {
         }
         let map = self.current_map()?;
         let replica_options = options.replica_options()?;
-        let has_commands = machine.is_some();
-        let machine = machine.unwrap_or_else(|| Box::new(NoCommands));
         let keyspaces = machine.keyspaces().to_vec();
         check_keyspaces(&keyspaces)?;
         let disk = storage.disk(dir, options)?;
@@ -609,7 +567,7 @@ impl Node {
             network: network.clone(),
             retention_bytes_max: options.retention_bytes_max,
         };
-        let group = Group::start_replicated(replica, site, options, keyspaces.len(), has_commands)?;
+        let group = Group::start_replicated(replica, site, options)?;
         self.inner
             .groups
             .send_modify(|groups| drop(Arc::make_mut(groups).insert(id, group.clone())));

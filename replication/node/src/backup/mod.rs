@@ -1,33 +1,5 @@
 //! Backups of a group, and restoring them as a new cluster.
 //!
-//! ```
-//! use strandline_node::backup::{self, Point, Progress, Target};
-//! use strandline_node::{Batch, GroupOptions, KeyspaceId, Node, NodeOptions, Read};
-//!
-//! # let dir = tempfile::tempdir()?;
-//! # let (old, new, url) = (dir.path().join("old"), dir.path().join("new"), dir.path().join("b"));
-//! # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
-//! # let url = url.to_str().unwrap();
-//! let node = Node::open(old, NodeOptions::new(&address, &address)?.init(true))?;
-//! let orders = node.group(GroupOptions::default())?;
-//! let mut batch = Batch::new();
-//! batch.put(KeyspaceId::DEFAULT, b"order:1", b"paid")?;
-//! orders.write(&batch)?;
-//!
-//! let target = Target::open(url)?;
-//! node.archiver(&orders, &target)?.backup(&Progress::default())?;
-//! node.close()?;
-//!
-//! // The restored directory founds a new cluster of one node, to which others can be added.
-//! backup::restore(&target, &new, &Point::Latest, &GroupOptions::default(), |_| None)?;
-//! let node = Node::open(new, NodeOptions::new(&address, &address)?.init(true))?;
-//! let orders = node.group(GroupOptions::default())?;
-//! assert!(orders.read()?.get(KeyspaceId::DEFAULT, b"order:1")?.is_some());
-//! # assert!(!node.dir().join("RESTORED").exists());
-//! # node.close()?;
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
-//!
 //! Any node with a copy of the data can take the backups. Prefer the same one each time, because
 //! the tables differ between replicas and another node may have to upload all of its own.
 
@@ -41,7 +13,6 @@ use strandline_engine::{Db, Index, StateMachine};
 use strandline_replication::group::GroupMachine;
 use strandline_wal::disk::{RealDisk, SyncMethod, replace_file};
 
-use crate::group::client::NoCommands;
 use crate::{Group, GroupId, GroupOptions, Machine, Node};
 
 pub use strandline_backup::{
@@ -72,8 +43,7 @@ impl Node {
 /// Restores the cluster that is backed up in `target` into the empty directory `dir`. Open the
 /// directory as one founder of a new cluster, whose other founders are empty.
 ///
-/// `options` must be those of the groups, and `machine` must return each group's state machine, or
-/// `None` for a group that is written in batches.
+/// `options` must be those of the groups, and `machine` must return each group's state machine.
 ///
 /// # Errors
 ///
@@ -85,7 +55,7 @@ pub fn restore(
     dir: impl AsRef<Path>,
     point: &Point,
     options: &GroupOptions,
-    mut machine: impl FnMut(GroupId) -> Option<Box<dyn Machine>>,
+    mut machine: impl FnMut(GroupId) -> Box<dyn Machine>,
 ) -> Result<Vec<Restored>> {
     let archives = target.only_store()?;
     let dir = dir.as_ref();
@@ -102,8 +72,7 @@ pub fn restore(
             if backup.program() != REPLICATED {
                 return Err(backup.of_another_program(REPLICATED));
             }
-            let machine = machine(archive.group()).unwrap_or_else(|| Box::new(NoCommands));
-            Ok(Some(replaying(machine)))
+            Ok(Some(replaying(machine(archive.group()))))
         };
         restored.push(restore.group(archive, point, options.db.clone(), machine, &progress)?);
     }

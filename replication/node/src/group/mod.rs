@@ -6,7 +6,7 @@
 //! saves two thread switches per write.
 //!
 //! This module has the low-level interface, which never retries and suits an event loop. The
-//! `client` module builds `write`, `read` and the other convenient methods on it.
+//! `client` module builds `propose`, `read` and the other convenient methods on it.
 
 pub(crate) mod client;
 mod driver;
@@ -36,7 +36,6 @@ use strandline_wal::disk::Disk;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
-use crate::group::client::Limits;
 use crate::group::network::control::Control;
 use crate::{Error, GroupOptions, Result, clock};
 use local::Local;
@@ -58,7 +57,7 @@ struct Inner {
     /// See [`Group::progress`].
     progress: Arc<Notify>,
     applied_at_open: Index,
-    limits: Limits,
+    request_timeout: Duration,
     kind: Kind,
 }
 
@@ -116,12 +115,11 @@ impl Group {
         // The suspect tail is logged before it is fenced off.
         options.wal.keep_suspect_tail = true;
         let keyspaces = machine.keyspaces().to_vec();
-        let defaults = GroupOptions { db: options, ..GroupOptions::default() };
-        let limits = Limits::new(&defaults, keyspaces.len(), true);
+        let request_timeout = GroupOptions::default().request_timeout;
         let shared = Arc::new(Shared::default());
         let progress = watch_progress(&shared);
         let machine = Box::new(GroupMachine::new(Box::new(machine), shared.clone()));
-        let db = Db::open_with(disk, dir, defaults.db, machine)?;
+        let db = Db::open_with(disk, dir, options, machine)?;
         log_recovery(&db);
         // After a panic during replay, the state lacks acknowledged writes and must not be served.
         db.check_running()?;
@@ -129,7 +127,15 @@ impl Group {
         let applied_at_open = db.applied();
         let kind = Kind::Local(Local::start(&db, shared.clone(), &keyspaces)?);
         Ok(Group {
-            inner: Arc::new(Inner { id, db, shared, progress, applied_at_open, limits, kind }),
+            inner: Arc::new(Inner {
+                id,
+                db,
+                shared,
+                progress,
+                applied_at_open,
+                request_timeout,
+                kind,
+            }),
         })
     }
 
@@ -137,19 +143,26 @@ impl Group {
         replica: GroupReplica,
         site: Site,
         options: &GroupOptions,
-        keyspaces: usize,
-        has_commands: bool,
     ) -> Result<Group> {
         let db = replica.replica().db().clone();
         let shared = replica.shared().clone();
         log_recovery(&db);
         let progress = watch_progress(&shared);
-        let limits = Limits::new(options, keyspaces, has_commands);
+        // The timer cannot represent a deadline centuries away.
+        let request_timeout = options.request_timeout.min(Duration::from_secs(365 * 24 * 3600));
         let applied_at_open = db.applied();
         let id = site.group;
         let kind = Kind::Replicated(Replicated::start(replica, site, options, progress.clone())?);
         Ok(Group {
-            inner: Arc::new(Inner { id, db, shared, progress, applied_at_open, limits, kind }),
+            inner: Arc::new(Inner {
+                id,
+                db,
+                shared,
+                progress,
+                applied_at_open,
+                request_timeout,
+                kind,
+            }),
         })
     }
 
@@ -387,8 +400,8 @@ impl Group {
         }
     }
 
-    pub(crate) fn limits(&self) -> &Limits {
-        &self.inner.limits
+    fn request_timeout(&self) -> Duration {
+        self.inner.request_timeout
     }
 
     /// The index up to which this node's log is known to be committed. This can be below the

@@ -202,7 +202,7 @@ impl Host {
         let mut options = self.options.clone();
         options.db.group = id;
         replica.attempted = Some(Instant::now());
-        on_change(Some(&node.open_group(&options, Some(machine))?));
+        on_change(Some(&node.open_group(&options, machine)?));
         replica.on_change = Some(on_change);
         tracing::info!(group = id.0, "opened a replica");
         Ok(())

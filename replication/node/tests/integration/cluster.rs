@@ -4,9 +4,10 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use strandline_engine::EntryKind;
 use strandline_node::{
-    Batch, Changes, Entry, Group, GroupOptions, Joining, KeyspaceId, Machine, Node, NodeOptions,
-    Read, ReplyBuffer, StorageError,
+    Batch, Changes, Entry, EntryHeader, Error, Failure, Group, GroupOptions, Joining, KeyspaceId,
+    Machine, Node, NodeOptions, Read, ReplyBuffer, StorageError,
 };
 use tempfile::TempDir;
 
@@ -78,7 +79,7 @@ impl Cluster {
     pub(crate) fn start_all(&mut self, change: impl Fn(u64, NodeOptions) -> NodeOptions) {
         self.groups.clear();
         for node in self.open_nodes(change) {
-            let group = node.group_with(self.options.clone(), Counter).expect("the group opens");
+            let group = node.group(self.options.clone(), Counter).expect("the group opens");
             self.groups.push(group);
         }
     }
@@ -114,7 +115,7 @@ impl Cluster {
 
     pub(crate) fn open(&self, id: u64, options: NodeOptions) -> strandline_node::Result<Group> {
         let node = Node::open(self.dir.path().join(id.to_string()), options)?;
-        node.group_with(self.options.clone(), Counter)
+        node.group(self.options.clone(), Counter)
     }
 
     /// Waits for a leader, and returns its position in `groups`.
@@ -138,10 +139,34 @@ pub(crate) fn term(group: &Group) -> u64 {
     group.status().cluster.expect("the group is replicated").replica.term.0
 }
 
-pub(crate) fn batch(key: &str, value: &[u8]) -> Batch {
-    let mut batch = Batch::new();
-    batch.put(KeyspaceId::DEFAULT, key.as_bytes(), value).expect("the pair fits");
-    batch
+/// Writes that are repeated until the group has a leader.
+pub(crate) trait Writes {
+    fn commit(&self, kind: EntryKind, body: &[u8]) -> strandline_node::Result<Vec<u8>>;
+
+    fn execute(&self, command: &[u8]) -> strandline_node::Result<Vec<u8>> {
+        self.commit(EntryKind::COMMAND, command)
+    }
+
+    fn put(&self, key: &str, value: &[u8]) -> strandline_node::Result<()> {
+        let mut batch = Batch::new();
+        batch.put(KeyspaceId::DEFAULT, key.as_bytes(), value)?;
+        self.commit(EntryKind::BATCH, batch.encoded()).map(drop)
+    }
+}
+
+impl Writes for Group {
+    fn commit(&self, kind: EntryKind, body: &[u8]) -> strandline_node::Result<Vec<u8>> {
+        let entry = [&EntryHeader::of_kind(kind).encode()[..], body].concat();
+        loop {
+            match self.propose(&entry).wait(PATIENCE) {
+                Ok(reply) => return Ok(reply),
+                Err(Failure::Unknown) => return Err(Error::Unknown),
+                // A read waits for a leader, and fails if none can come.
+                Err(Failure::Refused(refusal)) if refusal.is_transient() => drop(self.read()?),
+                Err(Failure::Refused(refusal)) => return Err(refusal.into()),
+            }
+        }
+    }
 }
 
 pub(crate) fn get(group: &Group, key: &str) -> Option<Vec<u8>> {

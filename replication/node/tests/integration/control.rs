@@ -8,7 +8,7 @@ use pollster::block_on;
 use strandline_node::cluster::{ChangeError, Health, MapChange};
 use strandline_node::{Error, GroupId, Node, NodeId, NodeInfo, NodeOptions, Secret};
 
-use crate::cluster::{Cluster, wait_for};
+use crate::cluster::{Cluster, Counter, wait_for};
 use crate::slow_link::start_slow_proxy;
 
 fn with_secret(options: NodeOptions) -> NodeOptions {
@@ -93,7 +93,7 @@ fn a_node_on_another_machine_cannot_be_added_without_authentication() {
 #[test]
 fn every_node_learns_the_leader_and_that_a_closed_node_is_down() {
     let (cluster, nodes) = start(3);
-    let groups = [0, 1, 2].map(|at| nodes[at].group(cluster.options.clone()).unwrap());
+    let groups = [0, 1, 2].map(|at| nodes[at].group(cluster.options.clone(), Counter).unwrap());
     wait_for(|| groups[2].read().ok());
     // Without a replica, the last node can learn the leader only from heartbeats.
     groups[2].close().unwrap();

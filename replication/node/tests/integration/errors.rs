@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_node::{
-    Batch, Changes, Entry, Error, Group, GroupId, Joining, KeyspaceId, Machine, Node, NodeId,
-    NodeOptions, Refusal, ReplyBuffer, Secret, StorageError,
+    Changes, Entry, Error, Group, GroupId, Joining, KeyspaceId, Machine, Node, NodeId, NodeOptions,
+    Refusal, ReplyBuffer, Secret, StorageError,
 };
 use strandline_wal::disk::RealDisk;
 
-use crate::cluster::{Cluster, Counter, batch, get, wait_for};
+use crate::cluster::{Cluster, Counter, Writes, get, wait_for};
 
 #[test]
 fn a_malformed_or_unprotected_list_of_nodes_is_rejected() {
@@ -29,7 +29,7 @@ fn a_wrong_secret_is_named_as_the_reason_for_having_no_leader() {
     cluster.start_all(|id, options| {
         options.secret(Secret::new(format!("the secret of node {id}").as_bytes()).unwrap())
     });
-    wait_for(|| match cluster.groups[0].write(&batch("key", b"value")) {
+    wait_for(|| match cluster.groups[0].put("key", b"value") {
         Err(Error::WrongSecret { peer: NodeId(2) }) => Some(()),
         Ok(_) => panic!("the write succeeded"),
         Err(_) => None,
@@ -51,7 +51,7 @@ fn a_wrong_secret_is_named_as_the_reason_for_waiting() {
 #[test]
 fn a_younger_cluster_at_the_address_of_a_member_is_fenced_and_left_intact() {
     let mut cluster = Cluster::start(3);
-    cluster.groups[0].write(&batch("key", b"value")).unwrap();
+    cluster.groups[0].put("key", b"value").unwrap();
     assert!(cluster.groups.iter().all(|group| get(group, "key").is_some()));
     cluster.groups.clear();
 
@@ -59,13 +59,13 @@ fn a_younger_cluster_at_the_address_of_a_member_is_fenced_and_left_intact() {
     let dir = cluster.dir.path().join("other");
     let options = cluster.node_options(3).init(true);
     let stranger = Node::open(&dir, options.clone()).unwrap();
-    let group = stranger.group(cluster.options.clone()).unwrap();
-    group.write(&batch("key", b"other")).unwrap();
+    let group = stranger.group(cluster.options.clone(), Counter).unwrap();
+    group.put("key", b"other").unwrap();
 
     let members = [1, 2].map(|id| cluster.open(id, cluster.node_options(id)).unwrap());
     let cause = wait_for(|| stranger.fenced().map(str::to_owned));
     assert!(cause.contains("cluster"), "{cause}");
-    assert!(group.write(&batch("key", b"late")).is_err());
+    assert!(group.put("key", b"late").is_err());
     assert_eq!(get(&members[0], "key"), Some(b"value".to_vec()));
 
     // A fenced node closes its groups on a thread of its own, which keeps the port until it is done.
@@ -73,32 +73,6 @@ fn a_younger_cluster_at_the_address_of_a_member_is_fenced_and_left_intact() {
     let refusal = || Node::open(&dir, options.clone()).unwrap_err().to_string();
     wait_for(|| refusal().contains(&cause).then_some(()));
     assert!(GroupId::FIRST.dir(&dir).exists());
-}
-
-#[test]
-fn oversized_and_misdirected_writes_are_rejected() {
-    let cluster = Cluster::start(1);
-    let group = &cluster.groups[0];
-    let Err(Error::TooLarge { max, .. }) = group.write(&batch("key", &vec![0; 2 << 20])) else {
-        panic!("the write was not rejected as too large");
-    };
-    assert!(matches!(group.execute(&vec![0; max + 1]), Err(Error::TooLarge { .. })));
-    assert_eq!(group.execute(&vec![0; max]).unwrap(), [1]);
-    let mut misdirected = Batch::new();
-    misdirected.put(KeyspaceId(1), b"key", b"value").unwrap();
-    assert!(matches!(group.write(&misdirected), Err(Error::InvalidInput(_))));
-    assert_eq!(get(group, "key"), None);
-}
-
-#[test]
-fn a_write_that_times_out_has_an_unknown_outcome_and_may_still_be_applied() {
-    let mut cluster = Cluster::new(1);
-    cluster.options.request_timeout = Duration::from_millis(500);
-    cluster.start_all(|_, options| options);
-    let group = &cluster.groups[0];
-    wait_for(|| group.write(&batch("key", b"value")).ok());
-    assert!(matches!(group.execute(b"slow"), Err(Error::Unknown)));
-    wait_for(|| group.db().get(KeyspaceId::DEFAULT, b"count").unwrap());
 }
 
 /// Declares the given keyspaces.
@@ -125,7 +99,7 @@ fn keyspace_names_that_are_invalid_reserved_or_repeated_are_rejected() {
     let node = Node::open(&cluster.dir, cluster.node_options(1)).unwrap();
     for names in [&[""][..], &["default"], &["same", "same"]] {
         let machine = Declares(names.iter().copied().zip((1..).map(KeyspaceId)).collect());
-        let opened = node.group_with(cluster.options.clone(), machine);
+        let opened = node.group(cluster.options.clone(), machine);
         assert!(matches!(opened, Err(Error::InvalidInput(_))), "{names:?}");
     }
 }
@@ -168,9 +142,9 @@ fn a_replica_serves_nothing_after_a_panic_during_replay() {
 
     // A replica replays its log only after it has opened and learned what is committed.
     let node = Node::open(cluster.dir.path().join("1"), cluster.node_options(1)).unwrap();
-    let group = node.group_with(cluster.options.clone(), Broken).unwrap();
+    let group = node.group(cluster.options.clone(), Broken).unwrap();
     assert!(matches!(group.read(), Err(Error::Refused(Refusal::Stopped))));
-    assert!(matches!(group.write(&batch("key", b"value")), Err(Error::Refused(Refusal::Stopped))));
+    assert!(matches!(group.put("key", b"value"), Err(Error::Refused(Refusal::Stopped))));
     assert!(!group.is_readable(Duration::from_secs(3600)));
     assert!(group.failure().is_some_and(|reason| reason.contains("a bug in the machine")));
     drop((group, node));
@@ -183,7 +157,7 @@ fn a_replica_serves_nothing_after_a_panic_during_replay() {
 #[test]
 fn the_only_founder_does_not_start_after_its_map_was_deleted() {
     let mut cluster = Cluster::start(1);
-    cluster.groups[0].write(&batch("key", b"value")).unwrap();
+    cluster.groups[0].put("key", b"value").unwrap();
     cluster.groups.clear();
 
     let dir = cluster.dir.path().join("1");

@@ -8,13 +8,13 @@ use pollster::block_on;
 use strandline_engine::EntryKind;
 use strandline_node::{EntryHeader, Failure, Group, GroupId, Node, NodeId, Refusal, RequestError};
 
-use crate::cluster::{Cluster, Counter, PATIENCE, batch, get, term, wait_for};
+use crate::cluster::{Cluster, Counter, PATIENCE, Writes, get, term, wait_for};
 
 const ECHO: u8 = 128;
 
 /// Opens the group with this name on all nodes, and waits until each replica has taken part in it.
 fn open_group(cluster: &Cluster, nodes: &[Node], name: &str) -> Vec<Group> {
-    let open = |node: &Node| node.named_group_with(name, cluster.options.clone(), Counter).unwrap();
+    let open = |node: &Node| node.named_group(name, cluster.options.clone(), Counter).unwrap();
     let groups: Vec<Group> = nodes.iter().map(open).collect();
     groups.iter().for_each(|group| drop(group.read().unwrap()));
     groups
@@ -29,8 +29,8 @@ fn groups_on_the_same_nodes_are_independent() {
     let cluster = Cluster::new(3);
     let nodes = cluster.open_nodes(|_, options| options);
     let [first, second] = ["default", "second"].map(|name| open_group(&cluster, &nodes, name));
-    first[0].write(&batch("key", b"first")).unwrap();
-    second[1].write(&batch("key", b"second")).unwrap();
+    first[0].put("key", b"first").unwrap();
+    second[1].put("key", b"second").unwrap();
     assert_eq!(get(&second[2], "key"), Some(b"second".to_vec()));
     assert_eq!(nodes[0].groups().keys().collect::<Vec<_>>(), [&GroupId(1), &GroupId(2)]);
 

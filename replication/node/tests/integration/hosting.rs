@@ -12,7 +12,7 @@ use strandline_node::{
     Changes, Entry, Error, Group, GroupId, Hosted, Machine, Node, NodeId, ReplyBuffer, StorageError,
 };
 
-use crate::cluster::{Cluster, Counter, batch, get, wait_for};
+use crate::cluster::{Cluster, Counter, Writes, get, wait_for};
 
 fn open(cluster: &Cluster, id: u64) -> Node {
     Node::open(cluster.dir.path().join(id.to_string()), cluster.node_options(id)).unwrap()
@@ -46,12 +46,13 @@ fn wait_for_voters(group: &Group, absent: NodeId) -> Vec<NodeId> {
 fn named_groups_are_separate_and_reopen_without_a_majority() {
     let cluster = Cluster::new(2);
     let nodes = cluster.open_nodes(|_, options| options);
-    let named = |node: &Node, name| node.named_group(name, cluster.options.clone()).unwrap();
+    let named =
+        |node: &Node, name| node.named_group(name, cluster.options.clone(), Counter).unwrap();
     let [orders, users] = ["orders", "users"].map(|name| [0, 1].map(|at| named(&nodes[at], name)));
-    orders[0].write(&batch("key", b"order")).unwrap();
-    users[1].write(&batch("key", b"user")).unwrap();
+    orders[0].put("key", b"order").unwrap();
+    users[1].put("key", b"user").unwrap();
     assert_eq!(get(&orders[1], "key"), Some(b"order".to_vec()));
-    let refused = nodes[0].named_group("no spaces", cluster.options.clone());
+    let refused = nodes[0].named_group("no spaces", cluster.options.clone(), Counter);
     assert!(matches!(refused, Err(Error::Map(_))));
     nodes.iter().for_each(|node| node.close().unwrap());
 
@@ -68,7 +69,7 @@ fn a_dead_nodes_replica_is_rebuilt_elsewhere_and_deleted_when_it_returns() {
     let mut nodes: Vec<Node> = nodes.into_iter().map(|node| host(&cluster, node)).collect();
     let id = create_database(&nodes[0], "orders", 3);
     let group = wait_for(|| nodes[1].hosted(id));
-    group.write(&batch("key", b"value")).unwrap();
+    group.put("key", b"value").unwrap();
     assert_eq!(wait_for_voters(&group, NodeId(4)), [1, 2, 3].map(NodeId));
     assert_eq!(get(&wait_for(|| nodes[2].hosted(id)), "key"), Some(b"value".to_vec()));
 

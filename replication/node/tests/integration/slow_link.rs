@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use socket2::SockRef;
 
-use crate::cluster::{Cluster, batch, get, term, unused_address};
+use crate::cluster::{Cluster, Writes, get, term, unused_address};
 
 const LINK_BYTES_PER_SECOND: u32 = 4 << 20;
 
@@ -56,13 +56,13 @@ fn a_32_mib_value_on_a_slow_link_causes_no_election() {
         options.listen(start_slow_proxy(public).unwrap().to_string())
     });
     for group in &cluster.groups {
-        group.write(&batch("key", b"small")).unwrap();
+        group.put("key", b"small").unwrap();
     }
     let before: Vec<u64> = cluster.groups.iter().map(term).collect();
 
     let value = vec![7; 32 << 20];
     let started = Instant::now();
-    cluster.groups[cluster.leader()].write(&batch("key", &value)).unwrap();
+    cluster.groups[cluster.leader()].put("key", &value).unwrap();
     assert!(started.elapsed() > 3 * cluster.options.election_timeout, "the link must be slow");
     assert!(cluster.groups.iter().all(|group| get(group, "key").as_ref() == Some(&value)));
     assert_eq!(cluster.groups.iter().map(term).collect::<Vec<_>>(), before);

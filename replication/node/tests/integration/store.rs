@@ -6,7 +6,7 @@ use strandline_node::{
     CommitRule, Error, Group, Joining, KeyspaceId, Mode, NodeId, Read, Refusal, Route,
 };
 
-use crate::cluster::{Cluster, PATIENCE, batch, get, term, wait_for};
+use crate::cluster::{Cluster, Counter, PATIENCE, Writes, get, term, wait_for};
 
 fn id(position: usize) -> NodeId {
     NodeId(u64::try_from(position).expect("it is small") + 1)
@@ -23,7 +23,8 @@ fn a_group_can_be_founded_as_a_chain_that_waits_for_all_members() {
     drop(too_many);
 
     cluster.start_all(|_, options| options.mode(mode));
-    let index = wait_for(|| cluster.groups[0].write(&batch("key", b"value")).ok());
+    wait_for(|| cluster.groups[0].put("key", b"value").ok());
+    let index = cluster.groups.iter().map(|group| group.db().applied()).max().unwrap();
     assert!(cluster.groups.iter().all(|group| group.db().durable() >= index));
     let status = |group: &Group| group.mode_status().unwrap();
     let is_link = |group: &&Group| status(group).downstream.len() == 1;
@@ -34,7 +35,7 @@ fn a_group_can_be_founded_as_a_chain_that_waits_for_all_members() {
 fn every_node_writes_and_reads_and_the_data_survives_a_restart() {
     let mut cluster = Cluster::start(3);
     for (number, group) in (0_u8..).zip(&cluster.groups) {
-        group.write(&batch("key", &[number])).unwrap();
+        group.put("key", &[number]).unwrap();
         for other in &cluster.groups {
             assert_eq!(get(other, "key"), Some(vec![number]));
         }
@@ -51,29 +52,14 @@ fn a_group_keeps_its_files_in_the_directory_of_its_id() {
     let cluster = Cluster::new(2);
     let open = || {
         let nodes = cluster.open_nodes(|_, options| options);
-        [0, 1].map(|at| nodes[at].named_group("second", cluster.options.clone()).unwrap())
+        [0, 1].map(|at| nodes[at].named_group("second", cluster.options.clone(), Counter).unwrap())
     };
-    open()[0].write(&batch("key", b"value")).unwrap();
+    open()[0].put("key", b"value").unwrap();
     assert_eq!(get(&open()[1], "key"), Some(b"value".to_vec()));
 
     let groups = cluster.dir.path().join("1/groups");
     assert!(["log", "state", "hard-state"].iter().all(|name| groups.join("2").join(name).exists()));
     assert!(!groups.join("1").exists());
-}
-
-#[test]
-fn async_writes_run_concurrently_on_a_runtime_without_timers() {
-    let cluster = Cluster::start(3);
-    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    let execute = |group: &Group| {
-        let group = group.clone();
-        runtime.spawn(async move { group.execute_async(b"count").await.unwrap()[0] })
-    };
-    let tasks: Vec<_> = cluster.groups.iter().cycle().take(60).map(execute).collect();
-    let mut counts: Vec<u8> =
-        tasks.into_iter().map(|task| runtime.block_on(task).unwrap()).collect();
-    counts.sort_unstable();
-    assert_eq!(counts, (1..=60).collect::<Vec<u8>>());
 }
 
 #[test]
@@ -92,7 +78,7 @@ fn a_command_that_outlasts_the_election_timeout_causes_no_election() {
 fn a_follower_serves_bounded_stale_reads_by_itself() {
     let cluster = Cluster::start(3);
     let follower = &cluster.groups[(cluster.leader() + 1) % 3];
-    follower.write(&batch("key", b"value")).unwrap();
+    follower.put("key", b"value").unwrap();
     wait_for(|| {
         let view = follower.read_stale(Duration::from_secs(5)).unwrap();
         let is_local = follower.status().cluster.unwrap().stale_reads > 0;
@@ -103,7 +89,7 @@ fn a_follower_serves_bounded_stale_reads_by_itself() {
 #[test]
 fn closing_a_leader_without_a_quorum_releases_its_pending_writes() {
     let cluster = Cluster::start(2);
-    cluster.groups[0].write(&batch("key", b"value")).unwrap();
+    cluster.groups[0].put("key", b"value").unwrap();
     let position = cluster.leader();
     let leader = &cluster.groups[position];
     cluster.groups[1 - position].close().unwrap();
@@ -119,7 +105,7 @@ fn closing_a_leader_without_a_quorum_releases_its_pending_writes() {
 #[test]
 fn a_node_joins_takes_over_leadership_and_removes_another() {
     let cluster = Cluster::start(3);
-    cluster.groups[0].write(&batch("key", b"value")).unwrap();
+    cluster.groups[0].put("key", b"value").unwrap();
     let position = cluster.leader();
     let (leader, follower) = (&cluster.groups[position], &cluster.groups[(position + 1) % 3]);
     let new = cluster.open(4, cluster.node_options(4)).unwrap();
@@ -131,7 +117,7 @@ fn a_node_joins_takes_over_leadership_and_removes_another() {
     wait_for(|| (leader.status().cluster?.replica.membership.voters().len() == 4).then_some(()));
     leader.transfer_leadership(NodeId(4)).unwrap();
     wait_for(|| new.status().is_leader.then_some(()));
-    new.write(&batch("key", b"new")).unwrap();
+    new.put("key", b"new").unwrap();
     new.remove_node(id(position), false).unwrap();
     assert_eq!(new.status().cluster.unwrap().nodes.all().count(), 3);
     assert_eq!(get(follower, "key"), Some(b"new".to_vec()));
@@ -148,6 +134,6 @@ fn nodes_replicate_over_tls() {
             strandline_node::Tls::load(&certificate, &key, &dir.join("authority.pem")).unwrap(),
         )
     });
-    cluster.groups[0].write(&batch("key", b"value")).unwrap();
+    cluster.groups[0].put("key", b"value").unwrap();
     assert_eq!(get(&cluster.groups[2], "key"), Some(b"value".to_vec()));
 }

@@ -53,7 +53,7 @@ impl Group {
     fn wait_until(&self, is_done: impl Fn(&ClusterStatus) -> bool) -> Result<()> {
         let began = Instant::now();
         while !self.status().cluster.is_some_and(|status| is_done(&status)) {
-            if began.elapsed() > self.limits().timeout {
+            if began.elapsed() > self.request_timeout() {
                 return Err(ChangeError::Unknown.into());
             }
             std::thread::sleep(REPEAT_INTERVAL);
@@ -68,7 +68,7 @@ impl Group {
         is_done: impl Fn(&ClusterStatus) -> bool,
     ) -> Result<()> {
         block_on(async {
-            let mut deadline = Delay::new(self.limits().timeout);
+            let mut deadline = Delay::new(self.request_timeout());
             let mut was_accepted = false;
             loop {
                 let result = until(&mut deadline, self.admin(command.clone())).await;

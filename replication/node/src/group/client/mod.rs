@@ -1,7 +1,7 @@
-//! The convenient methods of [`Group`]: writes, reads and administration, with retries and timeouts.
+//! The convenient methods of [`Group`]: single proposals, reads and administration.
 //!
-//! A request that the group refuses for a transient reason, such as an election, is retried until
-//! the request timeout. A write whose outcome is unknown is never retried.
+//! A read or a command that the group refuses for a transient reason, such as an election, is
+//! retried until the request timeout. A proposal is never retried.
 
 mod admin;
 
@@ -10,91 +10,16 @@ use std::time::Duration;
 
 use futures_timer::Delay;
 use pollster::block_on;
-use strandline_engine::{
-    BATCH_LEN_MAX, Batch, Changes, Entry, EntryHeader, EntryKind, Index, KeyspaceId, View,
-};
-use strandline_replication::group::{
-    Completion, CompletionSink, Failure, Machine, Refusal, ReplyBuffer, Tag, Waiter,
-};
+use strandline_engine::View;
+use strandline_replication::group::{Completion, CompletionSink, Failure, Refusal, Tag, Waiter};
 use tokio::sync::oneshot;
 
-use crate::clock::Randomness;
 use crate::sync::{lock, until};
-use crate::{Error, Group, GroupOptions, Result};
-
-/// The bytes of a log entry, and of the engine's batch, that are reserved for headers.
-const WRITE_OVERHEAD: usize = 64 << 10;
-
-/// The size limit of a batch or command in bytes. Small log segments lower it.
-pub const WRITE_LEN_MAX: usize = BATCH_LEN_MAX - WRITE_OVERHEAD;
+use crate::{Error, Group, Result};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// The timeout for the requests of a group, and the rules that its writes must satisfy.
-#[derive(Debug)]
-pub(crate) struct Limits {
-    timeout: Duration,
-    write_len_max: usize,
-    /// The highest keyspace that a batch may write.
-    last_keyspace: usize,
-    has_commands: bool,
-}
-
-impl Limits {
-    pub(crate) fn new(options: &GroupOptions, last_keyspace: usize, has_commands: bool) -> Self {
-        let entry_len_max = options.db.wal.payload_len_max();
-        Self {
-            // The timer cannot represent a deadline centuries away.
-            timeout: options.request_timeout.min(Duration::from_secs(365 * 24 * 3600)),
-            write_len_max: WRITE_LEN_MAX.min(entry_len_max.saturating_sub(WRITE_OVERHEAD)),
-            last_keyspace,
-            has_commands,
-        }
-    }
-}
-
 impl Group {
-    /// Applies `batch` atomically on every replica, and returns its index once a majority has it on
-    /// disk. It can be called on any node.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Unknown`] if the batch may have been applied. After any other error it was not:
-    /// [`Error::TooLarge`], [`Error::Refused`], [`Error::WrongSecret`] or [`Error::WrongPeer`].
-    pub fn write(&self, batch: &Batch) -> Result<Index> {
-        block_on(self.write_async(batch))
-    }
-
-    /// The async form of [`write`](Self::write). Dropping the future leaves the outcome unknown.
-    ///
-    /// # Errors
-    ///
-    /// As for [`write`](Self::write).
-    pub async fn write_async(&self, batch: &Batch) -> Result<Index> {
-        self.check_batch(batch)?;
-        let entry = self.entry(EntryKind::BATCH, &[batch.encoded()]);
-        Ok(self.commit(&entry).await?.last.index)
-    }
-
-    /// Executes `command` in the group's [`Machine`] on every replica, and returns its reply.
-    ///
-    /// # Errors
-    ///
-    /// As for [`write`](Self::write), and [`Error::InvalidInput`] if the group has no machine.
-    pub fn execute(&self, command: &[u8]) -> Result<Vec<u8>> {
-        block_on(self.execute_async(command))
-    }
-
-    /// The async form of [`execute`](Self::execute). Dropping the future leaves the outcome unknown.
-    ///
-    /// # Errors
-    ///
-    /// As for [`execute`](Self::execute).
-    pub async fn execute_async(&self, command: &[u8]) -> Result<Vec<u8>> {
-        self.check_command(command)?;
-        Ok(self.commit(&self.entry(EntryKind::COMMAND, &[command])).await?.replies)
-    }
-
     /// Returns a linearizable view: it contains every write that was acknowledged, on any node,
     /// before the call. Drop the view soon, because it keeps old data on disk.
     ///
@@ -111,7 +36,7 @@ impl Group {
     ///
     /// As for [`read`](Self::read).
     pub async fn read_async(&self) -> Result<View> {
-        let mut deadline = Delay::new(self.limits().timeout);
+        let mut deadline = Delay::new(self.request_timeout());
         loop {
             let confirmed = until(&mut deadline, self.confirm_read()).await;
             match confirmed.ok_or_else(|| self.explain(Refusal::NoQuorum))? {
@@ -150,58 +75,6 @@ impl Group {
             self.drive();
         }
         Proposed(receiver)
-    }
-
-    fn check_len(&self, len: usize) -> Result<()> {
-        let max = self.limits().write_len_max;
-        if len > max { Err(Error::TooLarge { len, max }) } else { Ok(()) }
-    }
-
-    fn check_batch(&self, batch: &Batch) -> Result<()> {
-        self.check_len(batch.encoded().len())?;
-        let last = self.limits().last_keyspace;
-        let is_known = |id: KeyspaceId| usize::try_from(u64::from(id.0)).is_ok_and(|id| id <= last);
-        match batch.ops().find(|op| !is_known(op.keyspace)) {
-            Some(op) => Err(Error::InvalidInput(format!(
-                "keyspace {} does not exist; declare it in Machine::keyspaces",
-                op.keyspace.0
-            ))),
-            None => Ok(()),
-        }
-    }
-
-    fn check_command(&self, command: &[u8]) -> Result<()> {
-        if !self.limits().has_commands {
-            let reason = "this group has no state machine; open it with Node::group_with";
-            return Err(Error::InvalidInput(reason.into()));
-        }
-        self.check_len(command.len())
-    }
-
-    fn entry(&self, kind: EntryKind, parts: &[&[u8]]) -> Vec<u8> {
-        let time_ms = self.now_ms();
-        let seed = Randomness::new().draw();
-        let mut entry =
-            EntryHeader { time_ms, seed, ..EntryHeader::of_kind(kind) }.encode().to_vec();
-        parts.iter().for_each(|part| entry.extend_from_slice(part));
-        entry
-    }
-
-    /// Proposes `entry` until it is executed or its outcome is unknown.
-    async fn commit(&self, entry: &[u8]) -> Result<Completion> {
-        let mut deadline = Delay::new(self.limits().timeout);
-        loop {
-            let Some(Ok(completion)) = until(&mut deadline, self.propose(entry).0).await else {
-                return Err(Error::Unknown);
-            };
-            match completion.failure.clone() {
-                None => return Ok(completion),
-                Some(Failure::Refused(refusal)) => {
-                    self.pause_or_fail(refusal, &mut deadline).await?
-                }
-                Some(Failure::Unknown) => return Err(Error::Unknown),
-            }
-        }
     }
 
     /// Waits before a retry, or fails if the refusal is permanent or the deadline passes.
@@ -271,24 +144,5 @@ impl CompletionSink for OneCompletion {
             let _ = sender.send(completion);
         }
         false
-    }
-}
-
-/// The machine of a group that is written only in batches, which the engine applies itself.
-pub(crate) struct NoCommands;
-
-impl Machine for NoCommands {
-    fn apply(
-        &mut self,
-        entry: &Entry<'_>,
-        _: &mut Changes<'_>,
-        _: ReplyBuffer<'_>,
-    ) -> strandline_engine::Result<()> {
-        let reason = format!(
-            "index {} holds a command, but this group has no state machine; open it with \
-             Node::group_with",
-            entry.index
-        );
-        Err(strandline_engine::Error::Malformed { what: "entry", offset: 0, reason })
     }
 }
