@@ -93,10 +93,9 @@ pub(crate) fn configured_url(backups: &Backups) -> Option<String> {
 
 /// Returns all groups of the cluster, or the one of a standalone server.
 fn groups(backups: &Backups) -> Vec<GroupId> {
-    let map = backups.core.node().and_then(Node::map);
-    match map {
-        Some(map) => map.groups.keys().copied().collect(),
-        None => backups.core.stores.standalone().iter().map(|store| store.id()).collect(),
+    match backups.core.node() {
+        Some(node) => node.map().iter().flat_map(|map| map.groups.keys().copied()).collect(),
+        None => backups.core.stores().iter().map(|store| store.id()).collect(),
     }
 }
 

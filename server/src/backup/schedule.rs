@@ -326,7 +326,8 @@ mod tests {
     #[test]
     fn an_archive_is_stalled_unless_it_makes_progress() {
         let backups = Backups::new(Arc::new(crate::core::Core::new(
-            Default::default(),
+            Arc::new(crate::cluster::elected::Elected),
+            None,
             None,
             Default::default(),
         )));

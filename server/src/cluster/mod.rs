@@ -3,6 +3,7 @@
 
 pub(crate) mod commands;
 pub(crate) mod credentials;
+pub(crate) mod elected;
 pub(crate) mod forming;
 pub(crate) mod lifecycle;
 pub(crate) mod member;

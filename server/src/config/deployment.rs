@@ -25,6 +25,23 @@ impl Config {
         }
     }
 
+    /// Returns the longest name of a database. A standalone server has only numbered databases.
+    pub(crate) fn database_name_len_max(&self) -> usize {
+        match self.deployment() {
+            Deployment::Standalone => 0,
+            Deployment::Cluster => 256,
+        }
+    }
+
+    /// Returns the most bytes of different names that the clients may subscribe to. In a cluster,
+    /// they must fit into one response to another node.
+    pub(crate) fn channel_names_len_max(&self) -> usize {
+        match self.deployment() {
+            Deployment::Standalone => usize::MAX,
+            Deployment::Cluster => 64 << 20,
+        }
+    }
+
     /// Returns the settings that differ from their defaults but are not used, each with the
     /// condition that it lacks, such as `with tls-port`.
     pub fn unused(&self) -> impl Iterator<Item = (&'static str, &'static str)> {

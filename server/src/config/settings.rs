@@ -326,12 +326,12 @@ table! {
         .only(Scope::CLUSTER) => proxy_only: bool,
     startup("sentinel-port", PORT, "0",
         "Port that accepts only Sentinel commands. 0 disables it; `port` answers them too.")
-        => sentinel_port: u16,
+        .only(Scope::CLUSTER) => sentinel_port: u16,
     startup("sentinel-name", Text, "mymaster", "Master name under which Sentinel lists the default database.")
         .needs(Need::CLUSTER) => sentinel_name: String,
     startup("forward-port", PORT, "0",
         "Port of the proxy, for clients that do not speak Redis Cluster. 0 disables it.")
-        => forward_port: u16,
+        .only(Scope::CLUSTER) => forward_port: u16,
     live("forward-split-mset", Switch, "no",
         "Lets the proxy split an `MSET` whose keys are in several slots, which is not atomic.")
         .needs(Need::new("with forward-port", |config| config.forward_port != 0))

@@ -253,11 +253,7 @@ impl Connection {
 
         let count = delivery.as_ref().map_or(usize::MAX, |delivery| delivery.position);
         // Reads continue while a disk is full or has failed, or too few replicas are in sync.
-        let can_read = self.state.route.store().is_standalone()
-            || matches!(
-                failure,
-                Failure::Refused(Refusal::DiskFull | Refusal::TooFewInSync { .. })
-            );
+        let can_read = self.server.role.can_read_after(failure);
 
         for _ in 0..count.min(self.batch.roles().count()) {
             match (self.batch.first_role(), failure) {
@@ -320,7 +316,7 @@ impl Connection {
             // are not logged, so they may have been delivered all the same.
             let may_have_published = completion.failure
                 == Some(Failure::Refused(Refusal::Overwritten))
-                && !self.state.route.store().is_standalone()
+                && self.server.role.forwards_writes()
                 && self.batch.mark_maybe_published();
             if may_have_published && !wait.as_ref().is_some_and(Wait::is_served) {
                 let failure = Some(Failure::Refused(Refusal::Deferred));

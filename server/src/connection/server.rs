@@ -7,11 +7,11 @@ use crate::backup::state::Backups;
 use crate::clients::overload::Overload;
 use crate::clients::session::feeds::FeedRegistry;
 use crate::cluster::state::{ClusterState, Forming};
-use crate::config::{self, Config, ConfigError, Target};
+use crate::config::{self, ConfigError};
 use crate::core::Core;
 use crate::monitor::state::Monitor;
 use crate::proxy::Breakers;
-use crate::replicaof::store::StandaloneStore;
+use crate::replicaof::Replicaof;
 
 /// The whole of a server, as its connections see it. It dereferences to its [`Core`].
 ///
@@ -20,8 +20,7 @@ use crate::replicaof::store::StandaloneStore;
 #[derive(Debug)]
 pub struct Server {
     pub(crate) core: Arc<Core>,
-    /// The state of `REPLICAOF`, which only a standalone server has.
-    standalone: Option<Arc<StandaloneStore>>,
+    pub(crate) replicaof: Replicaof,
     pub(crate) cluster: Arc<ClusterState>,
     pub(crate) backups: Arc<Backups>,
     /// The circuit breakers of the proxy.
@@ -42,19 +41,8 @@ impl Deref for Server {
 }
 
 impl Server {
-    /// Builds a standalone server around an open store.
-    pub(crate) fn with_store(store: StandaloneStore, config: Config) -> Self {
-        let core = Core::standalone(store.store().clone(), config);
-        Self::new(core, Some(Arc::new(store)), None)
-    }
-
-    /// Builds a server that belongs to a cluster, or waits for one.
-    pub(crate) fn for_cluster(forming: Forming, config: Config) -> Self {
-        let core = Core::clustered(forming.joining.clone(), config);
-        Self::new(core, None, Some(forming))
-    }
-
-    fn new(core: Core, standalone: Option<Arc<StandaloneStore>>, forming: Option<Forming>) -> Self {
+    /// Builds the features around `core`.
+    pub(crate) fn new(core: Core, replicaof: Replicaof, forming: Option<Forming>) -> Self {
         let core = Arc::new(core);
         let cluster = Arc::new(ClusterState::new(core.clone(), forming));
         let backups = Arc::new(Backups::new(core.clone()));
@@ -65,7 +53,7 @@ impl Server {
 
         let monitor = Arc::new(Monitor {
             core: core.clone(),
-            standalone: standalone.clone(),
+            replicaof: replicaof.clone(),
             cluster: cluster.clone(),
             backups: backups.clone(),
             breakers: breakers.clone(),
@@ -74,24 +62,7 @@ impl Server {
             observed: Default::default(),
         });
         let feeds = FeedRegistry::default();
-        Self { core, standalone, cluster, backups, breakers, feeds, overload, monitor }
-    }
-
-    /// Returns the store if this is a standalone server.
-    pub fn standalone(&self) -> Option<&Arc<StandaloneStore>> {
-        self.standalone.as_ref()
-    }
-
-    /// Returns the primary that this server follows after `REPLICAOF`.
-    pub(crate) fn primary(&self) -> Option<Target> {
-        self.standalone.as_ref()?.replication().follows()
-    }
-
-    /// Recomputes which commands are refused because of the state of `REPLICAOF`.
-    pub(crate) fn refresh_admission(&self) {
-        if let Some(store) = &self.standalone {
-            store.refresh_admission(&self.core);
-        }
+        Self { core, replicaof, cluster, backups, breakers, feeds, overload, monitor }
     }
 
     /// Applies all changes of a `CONFIG SET` to the core and the features, or none.
@@ -106,8 +77,8 @@ impl Server {
         let mut has_new_target = false;
 
         self.core.replace_config(changes, |current, changed| {
-            if let Some(store) = self.standalone.as_ref().filter(|_| sets_masterauth) {
-                store.save_masterauth(&changed.masterauth)?;
+            if sets_masterauth {
+                self.replicaof.save_masterauth(&changed.masterauth)?;
             }
             self.overload.configure(changed);
             has_new_target = current.backup_to != changed.backup_to;
@@ -117,7 +88,7 @@ impl Server {
         if has_new_target {
             self.backups.forget_status();
         }
-        self.refresh_admission();
+        self.replicaof.refresh_admission(&self.core);
         Ok(())
     }
 }
@@ -130,6 +101,8 @@ mod tests {
     use strandline_wal::disk::SimulatedDisk;
 
     use super::*;
+    use crate::config::{Config, Target};
+    use crate::replicaof::store::StandaloneStore;
 
     /// The client must not get `OK` while the replica keeps using the old password.
     #[test]
@@ -138,8 +111,10 @@ mod tests {
         let store =
             StandaloneStore::open_on(disk.clone(), Path::new("/node"), DbOptions::default())
                 .unwrap();
-        let server = Server::with_store(store, Config::default());
-        let replication = server.standalone().unwrap().replication();
+        let core =
+            Core::new(store.role().clone(), Some(store.store().clone()), None, Config::default());
+        let server = Server::new(core, Replicaof::of(store), None);
+        let replication = server.replicaof.store().unwrap().replication();
         replication.follow(Target { host: "far".into(), port: 7 }, "old", None).unwrap();
         let change = [("masterauth".to_owned(), "new".to_owned())];
         disk.set_full(true);
@@ -148,6 +123,6 @@ mod tests {
         disk.set_full(false);
         server.change_config(&change).unwrap();
         assert_eq!((&*server.config().masterauth, &*replication.password()), ("new", "new"));
-        server.standalone().unwrap().close().unwrap();
+        server.replicaof.store().unwrap().close().unwrap();
     }
 }

@@ -43,7 +43,6 @@ use crate::core::scripts::Scripts;
 use crate::core::shutdown::Shutdown;
 use crate::core::stats::{SlowCommand, SlowLog, Stats};
 use crate::core::stores::Role;
-use crate::core::stores::read_failures::ReadFailures;
 use crate::net::addresses::{allows_open_access, is_reachable};
 
 /// The bytes that one permit of [`Core::in_flight`] represents.
@@ -109,6 +108,8 @@ impl Pause {
 pub struct Core {
     /// The data.
     pub(crate) stores: Stores,
+    /// The rules for the stores.
+    pub(crate) role: Arc<dyn Role>,
     /// Set once this server is a member of a cluster.
     node: OnceLock<Node>,
     /// Set if the server belongs to a cluster, or waits for one.
@@ -139,8 +140,6 @@ pub struct Core {
     pub stats: Stats,
     /// Events for the log, the dashboard and the alert channels.
     pub events: Events,
-    /// The read failures logged so far.
-    read_failures: ReadFailures,
     /// The state of `CLIENT PAUSE`.
     pub pause: Pause,
     /// Limits the bytes of uncompleted writes, in units of [`PERMIT_LEN`].
@@ -158,18 +157,19 @@ pub struct Core {
 }
 
 impl Core {
-    /// Creates the state of a standalone server around its open store.
-    pub(crate) fn standalone(store: Arc<Store>, config: Config) -> Self {
-        Self::new(Stores::of(store), None, config)
-    }
+    /// Creates the state of a server. `store` is that of the default database, if it is open.
+    pub(crate) fn new(
+        role: Arc<dyn Role>,
+        store: Option<Arc<Store>>,
+        joining: Option<Arc<Joining>>,
+        config: Config,
+    ) -> Self {
+        let redis = store.as_ref().map(|store| store.redis().clone());
+        let stores = Stores::default();
+        if let Some(store) = store {
+            stores.insert(store);
+        }
 
-    /// Creates the state of a cluster node, which starts without stores.
-    pub(crate) fn clustered(joining: Arc<Joining>, config: Config) -> Self {
-        Self::new(Stores::default(), Some(joining), config)
-    }
-
-    pub(crate) fn new(stores: Stores, joining: Option<Arc<Joining>>, config: Config) -> Self {
-        let redis = stores.standalone().map(|store| store.redis().clone());
         let mut randomness = Randomness::new();
         let digits: String = (0..3).map(|_| format!("{:016x}", randomness.draw())).collect();
         let permits = (config.bytes_of(config.in_flight_bytes_max) / PERMIT_LEN)
@@ -180,6 +180,7 @@ impl Core {
             brokers: Mutex::default(),
             users: Users::new(redis),
             stores,
+            role,
             node: OnceLock::new(),
             joining,
             is_cluster_enabled: config.cluster_enabled,
@@ -192,7 +193,6 @@ impl Core {
             peers: Peers::default(),
             stats: Stats::default(),
             events: Events::default(),
-            read_failures: ReadFailures::default(),
             pause: Pause::default(),
             in_flight: Arc::new(Semaphore::new(permits)),
             permits,
@@ -367,24 +367,15 @@ impl Core {
         assert!(self.node.set(node).is_ok(), "a server joins only one cluster");
     }
 
-    fn role(&self) -> Option<&dyn Role> {
-        self.stores.standalone()?.role()
-    }
-
     /// Returns whether the data is a copy of that of another server, as opposed to a group's.
     pub(crate) fn is_copy(&self) -> bool {
-        self.role().is_some_and(Role::is_copy)
-    }
-
-    /// Returns whether this server has, or will have, other nodes and named databases.
-    pub(crate) fn is_clustered(&self) -> bool {
-        self.joining.is_some()
+        self.role.is_copy()
     }
 
     /// Returns the commands that the role of the node currently forbids; see
     /// [`admission_flags`](crate::core::stores::admission_flags).
     pub fn admission_flags(&self) -> u8 {
-        self.role().map_or(0, Role::admission_flags)
+        self.role.admission_flags()
     }
 
     /// Returns the current settings. `CONFIG SET` waits for the guard, so do not keep it.
@@ -520,9 +511,7 @@ impl Core {
 
     /// Logs a read error and returns the error reply for it.
     pub fn read_failed(&self, error: &strandline_engine::Error) -> String {
-        if let Some(store) = self.stores.standalone() {
-            self.read_failures.report(error, store.location().1);
-        }
+        self.role.report_read_failure(error);
         format!("ERR the store cannot be read: {error}")
     }
 

@@ -13,7 +13,6 @@ use strandline_redis::executor::expiry;
 use super::TICK;
 use crate::core::Store;
 use crate::monitor::state::{Backlog, Monitor};
-use crate::replicaof::store::link_state::LinkState;
 
 /// The backlogs are read once in this many ticks of the monitor.
 pub(super) const TICKS: u32 = 4;
@@ -160,11 +159,7 @@ fn snapshots(monitor: &Monitor, store: &Store) -> Reading {
         let sending = peers.filter_map(|peer| peer.sending);
         transfers.extend(sending.map(|transfer| (transfer.bytes, transfer.bytes_total)));
     }
-    if let Some(LinkState::Syncing(done, total)) =
-        monitor.standalone.as_ref().map(|store| store.replication().link())
-    {
-        transfers.push((done, total));
-    }
+    transfers.extend(monitor.replicaof.full_sync());
 
     // A transfer may wait for its turn, and its receiver may take long to verify it.
     let is_running = transfers.iter().any(|(done, total)| (1..*total).contains(done));

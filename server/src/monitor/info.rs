@@ -20,7 +20,6 @@ use crate::clients::commands::connection::REDIS_VERSION;
 use crate::clients::{Audience, Context, Next};
 use crate::cluster::roles;
 use crate::core::routing::peers;
-use crate::core::stats::Stats;
 use crate::core::stats::figures::{self, CLIENTS, COUNTERS, MEMORY};
 use crate::core::{Core, Store};
 use crate::monitor::state::Monitor;
@@ -270,22 +269,14 @@ fn stats(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fm
         tracked.keys, tracked.items
     )?;
     write!(out, "tracking_total_prefixes:{}\r\n", tracked.prefixes)?;
-    // The snapshots between the nodes of a cluster are not counted.
-    if monitor.standalone.is_some() {
-        let Stats { full_syncs, partial_syncs, refused_syncs, .. } = &core.stats;
-        for (name, counter) in
-            [("full", full_syncs), ("partial_ok", partial_syncs), ("partial_err", refused_syncs)]
-        {
-            write!(out, "sync_{name}:{}\r\n", counter.load(Ordering::Relaxed))?;
-        }
-    }
+    monitor.replicaof.write_stats(&core.stats, out)?;
     let [channels, patterns, shards] = Topic::ALL.map(|topic| core.broker.name_count(topic));
     write!(out, "pubsub_channels:{channels}\r\npubsub_patterns:{patterns}\r\n")?;
     write!(out, "pubsubshard_channels:{shards}\r\nlatest_fork_usec:0\r\n")
 }
 
 fn replication(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
-    roles::info(monitor.standalone.as_ref(), audience, out)
+    roles::info(&monitor.replicaof, audience, out)
 }
 
 /// Writes the user and system CPU time in seconds.

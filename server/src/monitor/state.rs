@@ -15,7 +15,7 @@ use crate::cluster::state::ClusterState;
 use crate::core::Core;
 use crate::core::events::Mode;
 use crate::proxy::Breakers;
-use crate::replicaof::store::StandaloneStore;
+use crate::replicaof::Replicaof;
 
 /// A connection thread that has not run for this long is stuck.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
@@ -24,7 +24,7 @@ const STUCK_AFTER: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub struct Monitor {
     pub(crate) core: Arc<Core>,
-    pub(crate) standalone: Option<Arc<StandaloneStore>>,
+    pub(crate) replicaof: Replicaof,
     pub(crate) cluster: Arc<ClusterState>,
     pub(crate) backups: Arc<Backups>,
     pub(crate) breakers: Arc<Breakers>,

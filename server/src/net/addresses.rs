@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 
-use crate::config::{AuthClients, Config, Deployment, Result, split_address};
+use crate::config::{AuthClients, Config, Result, split_address};
 
 /// A TCP address for clients.
 #[derive(Debug)]
@@ -56,11 +56,6 @@ pub(crate) fn endpoints(config: &Config) -> Result<Vec<Endpoint>> {
     let mut ports = vec![(plain, has_plain, false), (tls, false, tls != 0)];
     let others = [("forward-port", config.forward_port), ("sentinel-port", config.sentinel_port)];
     for (name, port) in others.into_iter().filter(|(_, port)| *port != 0) {
-        if config.deployment() == Deployment::Standalone {
-            return Err(
-                config.invalid(name, "only a cluster node has it; set join or cluster-enabled")
-            );
-        }
         if !has_plain && tls == 0 && name == "forward-port" {
             return Err(
                 config.invalid(name, "the proxy needs the nodes' ports; set port or tls-port")

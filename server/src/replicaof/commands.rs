@@ -1,7 +1,6 @@
 //! The replication commands of a standalone server. See [`crate::replicaof`].
 
 use std::fmt::Write;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -9,6 +8,7 @@ use strandline_engine::Index;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::{Args, Reply};
 
+use super::Replicaof;
 use crate::clients::{Context, Next};
 use crate::config::{Config, Target, is_in_host};
 use crate::replicaof::frame;
@@ -40,13 +40,13 @@ pub(crate) fn parse_role_change(args: Args<'_>) -> std::result::Result<RoleChang
 /// `FOLLOW HELLO | FROM | COPY | LEAVE`, which a replica sends to its primary. See
 /// `docs/format/replication-stream.md`.
 pub(crate) fn follow(
-    standalone: Option<&Arc<StandaloneStore>>,
+    feature: &Replicaof,
     connection: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
     let core = connection.core;
-    let Some(store) = standalone else {
+    let Some(store) = feature.store() else {
         return Err(CommandError::other(
             "ERR a cluster node cannot have REPLICAOF replicas; add a node to the cluster \
              instead",

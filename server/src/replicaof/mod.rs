@@ -21,6 +21,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | `feature` | what the other features ask of this one |
 //! | [`role_change`] | `REPLICAOF` and `FAILOVER` |
 //! | [`follower`], [`upstream`] | the replica's side |
 //! | `stream` | the primary's side |
@@ -29,9 +30,13 @@
 //! | `commands` | `FOLLOW`, and the forms of `ROLE` and `INFO` that a standalone server has |
 
 pub(crate) mod commands;
+mod feature;
 pub mod follower;
 pub mod frame;
 pub mod role_change;
 pub mod store;
 pub(crate) mod stream;
 pub mod upstream;
+
+pub use feature::Link;
+pub(crate) use feature::Replicaof;

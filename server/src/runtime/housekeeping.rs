@@ -100,7 +100,7 @@ pub fn run(server: &Arc<Server>) {
     let mut rest = PERIOD;
     while !server.shutdown.is_asked() {
         std::thread::sleep(rest);
-        server.refresh_admission();
+        server.replicaof.refresh_admission(&server.core);
         crate::backup::review(&server.backups);
         caches::limit_tables(server);
         rate.check(&server.stats);
@@ -170,7 +170,7 @@ impl Duties {
     /// Performs one round, and returns the time to wait before the next.
     fn perform(&mut self, server: &Server) -> Duration {
         let kept_max = server.config().retention_bytes_max;
-        if let Some(store) = server.standalone() {
+        if let Some(store) = server.replicaof.store() {
             if let Err(error) = self.check_replication_state(store) {
                 tracing::debug!(%error, "cannot save the replication state");
             }

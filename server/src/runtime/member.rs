@@ -172,7 +172,8 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
         let dir = server.config().dir.clone();
         let redis = redis.clone();
         let database = database.clone();
-        let store = Store::new(group.clone(), redis, database, disk.clone(), dir);
+        let role = server.role.clone();
+        let store = Store::new(group.clone(), redis, database, role, disk.clone(), dir);
         let store = Arc::new(store);
         if is_sharded {
             store

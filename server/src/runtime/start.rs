@@ -14,6 +14,7 @@ use strandline_node::backup::Layout;
 use strandline_node::{GroupOptions, Joining, NodeOptions, check_zone};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
+use crate::cluster::elected::Elected;
 use crate::cluster::forming;
 use crate::cluster::state::Forming;
 use crate::cluster::state::membership_file::MembershipFile;
@@ -21,9 +22,10 @@ use crate::config::{Config, Deployment};
 use crate::connection::Server;
 use crate::connection::event_loop::{EventLoop, Inbox};
 use crate::connection::listener::{self, Listener};
+use crate::core::Core;
 use crate::error::{Error, Result};
-use crate::replicaof::follower;
 use crate::replicaof::store::{StandaloneStore, ownership};
+use crate::replicaof::{Replicaof, follower};
 use crate::runtime::{housekeeping, member};
 use crate::{monitor, net};
 
@@ -79,7 +81,8 @@ fn start_on(config: Config, listeners: Vec<Listener>) -> Result<RunningServer> {
         options = with_standalone_store(options, db_options(&config));
     }
     let forming = Forming::new(Arc::new(Joining::start(&dir, options)?), saved);
-    serve(Server::for_cluster(forming, config), listeners, member::begin)
+    let core = Core::new(Arc::new(Elected), None, Some(forming.joining.clone()), config);
+    serve(Server::new(core, Replicaof::default(), Some(forming)), listeners, member::begin)
 }
 
 /// Checks that a cluster node can use its directory, and returns whether that holds the data of a
@@ -205,7 +208,8 @@ fn start_standalone(
     let state = if last.0 == 0 { "open, and empty" } else { "open" };
     tracing::info!(dir = &*config.dir.to_string_lossy(), sync_method = %store.sync_method(), "the store is {state}");
     let began = store.replication().begin(last, &config.replicaof, &config.masterauth);
-    serve(Server::with_store(store, config), listeners, |_| Ok(began?))
+    let core = Core::new(store.role().clone(), Some(store.store().clone()), None, config);
+    serve(Server::new(core, Replicaof::of(store), None), listeners, |_| Ok(began?))
 }
 
 /// Calls `prepare`, and then accepts connections. After an error, everything is closed again.
@@ -220,7 +224,7 @@ fn serve(
     };
     let server = Arc::new(server);
 
-    server.refresh_admission();
+    server.replicaof.refresh_admission(&server.core);
     server.set_addresses(addresses_of(&listeners));
     let mut node = RunningServer {
         server,
@@ -253,7 +257,7 @@ impl RunningServer {
         let thread = std::thread::Builder::new().name("monitor".into());
         self.serving.push(thread.spawn(monitor.attach(self.server.monitor.clone()))?);
 
-        if let Some(store) = self.server.standalone() {
+        if let Some(store) = self.server.replicaof.store() {
             super::host::attach(&self.server, store.redis(), store.database());
         }
 
@@ -261,7 +265,7 @@ impl RunningServer {
         for (number, inbox) in inboxes.iter().enumerate() {
             let server = self.server.clone();
             let inbox = inbox.clone();
-            let polled = server.standalone().filter(|_| number == 0);
+            let polled = server.replicaof.store().filter(|_| number == 0);
             let completion_fd = polled.map_or(Ok(None), |store| store.group().completion_fd())?;
             let thread = std::thread::Builder::new().name(format!("connections-{number}"));
             self.serving.push(thread.spawn(move || EventLoop::run(server, inbox, completion_fd))?);
@@ -283,7 +287,7 @@ impl RunningServer {
         self.housekeeping = Some(thread.spawn(move || housekeeping::run(&server))?);
 
         let server = self.server.clone();
-        if let Some(store) = server.standalone().cloned() {
+        if let Some(store) = server.replicaof.store().cloned() {
             let thread = std::thread::Builder::new().name("follower".into());
             self.follower = Some(thread.spawn(move || follower::run(&server, &store))?);
         } else if server.node().is_none() {
@@ -329,7 +333,7 @@ impl RunningServer {
 
     fn close(mut self) -> Result<()> {
         self.server.shutdown.ask();
-        if let Some(store) = self.server.standalone() {
+        if let Some(store) = self.server.replicaof.store() {
             store.replication().stop();
         }
         self.listeners.clear();

@@ -467,7 +467,7 @@ fn info_reports_value_files() {
     let node = start(config(&dir.0, &[])).unwrap();
     let mut client = Client::new(&node);
     client.ask(&format!("set large {}", "x".repeat(20_000)), "+OK\r\n");
-    node.server().standalone().unwrap().db().flush().unwrap();
+    node.server().main_store().unwrap().db().flush().unwrap();
     client.send(b"info strandline\r\nquit\r\n");
     let info = client.rest();
     for line in ["value_files:1\r", "value_live_bytes:200", "value_garbage_bytes:0\r"] {

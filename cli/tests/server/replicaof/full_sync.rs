@@ -123,7 +123,7 @@ fn a_fully_flushed_node_is_not_empty_after_a_restart() {
     let dir = Directory::new();
     let node = short_log(&dir);
     assert_eq!(client_of(node.addresses()[0].port()).ask("set own 1"), "OK");
-    node.server().standalone().unwrap().db().flush().unwrap();
+    node.server().main_store().unwrap().db().flush().unwrap();
     node.finish().unwrap();
     let node = short_log(&dir);
     let mut client = client_of(node.addresses()[0].port());

@@ -215,7 +215,7 @@ fn a_waiting_client_holds_no_view() {
     assert_eq!(waits.line(), ":1");
     // Both clients share one thread, so this reply shows that the thread has reached the `WAIT`.
     assert_eq!(writes.ask("set a 1"), "+OK");
-    assert_eq!(node.server().standalone().unwrap().db().stats().0.views, 0);
+    assert_eq!(node.server().main_store().unwrap().db().stats().0.views, 0);
     drop(waits);
     node.finish().unwrap();
 }

@@ -77,8 +77,9 @@ pub(crate) fn proxied(connection: &mut Context<'_>, _: Args<'_>, reply: &mut Rep
 
 /// Returns the argument of `SELECT` if it is meant as the name of a database in a cluster.
 pub(crate) fn named_database<'a>(core: &Core, argument: &'a [u8]) -> Option<&'a str> {
-    let is_name = core.is_clustered() && argument.first()?.is_ascii_alphabetic();
-    str::from_utf8(argument).ok().filter(|name| is_name && name.len() <= 256)
+    let is_name = argument.first()?.is_ascii_alphabetic()
+        && argument.len() <= core.config().database_name_len_max();
+    str::from_utf8(argument).ok().filter(|_| is_name)
 }
 
 /// `SELECT number | name`

@@ -90,7 +90,9 @@ impl ClientState {
         match command.handler {
             // The leader can reply before this node has installed the write, and the client must
             // not find the old value in its cache then.
-            Handler::Write { .. } if core.node().is_some() && !tracker.options.ignores_own => {
+            Handler::Write { .. }
+                if core.role.forwards_writes() && !tracker.options.ignores_own =>
+            {
                 table.revoke(token, keys_of(command, args));
             }
             Handler::Write { .. } => {}

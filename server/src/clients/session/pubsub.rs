@@ -9,7 +9,6 @@ use strandline_redis::session::{Subscriber, Topic, listed_len};
 
 use super::Session;
 use crate::clients::{Context, Next};
-use crate::core::routing::peers::NAMES_LEN_MAX;
 
 /// The reply to a client of the proxy whose node does not get the messages of its channels.
 pub(crate) const NO_MESSAGES: &str =
@@ -35,15 +34,13 @@ impl Context<'_> {
             }
         }
 
-        if self.core.is_clustered() {
-            let broker = route.broker(self.core);
-            let new = args.from(1).filter(|name| broker.subscribers(topic, name) == 0);
-            let all = self.core.brokers();
-            let lengths = all.iter().map(|(_, one)| one.names_len()).chain(new.map(listed_len));
-            if lengths.sum::<usize>() > NAMES_LEN_MAX {
-                let text = "ERR the clients of this node subscribe to too many different channels";
-                return Err(CommandError::other(text).into());
-            }
+        let broker = route.broker(self.core);
+        let new = args.from(1).filter(|name| broker.subscribers(topic, name) == 0);
+        let all = self.core.brokers();
+        let lengths = all.iter().map(|(_, one)| one.names_len()).chain(new.map(listed_len));
+        if lengths.sum::<usize>() > self.core.config().channel_names_len_max() {
+            let text = "ERR the clients of this node subscribe to too many different channels";
+            return Err(CommandError::other(text).into());
         }
         Ok(())
     }

@@ -3,7 +3,6 @@
 mod leadership;
 
 use std::fmt::Write;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -18,9 +17,9 @@ use strandline_replication::{PeerState, PeerStatus, RecoveryStatus, Role, Status
 use crate::clients::{Audience, Context, Next, Wait};
 use crate::config::Target;
 use crate::core::Core;
+use crate::replicaof::Replicaof;
 use crate::replicaof::commands as replicaof;
 use crate::replicaof::role_change::{self, RoleChange};
-use crate::replicaof::store::StandaloneStore;
 
 type Result = std::result::Result<Next, Failure>;
 
@@ -29,7 +28,7 @@ const LONE_MASTER: &[u8] = b"*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n";
 
 /// `ROLE`
 pub(crate) fn role(
-    standalone: Option<&Arc<StandaloneStore>>,
+    feature: &Replicaof,
     connection: &mut Context<'_>,
     _: Args<'_>,
     reply: &mut Reply<'_>,
@@ -42,7 +41,7 @@ pub(crate) fn role(
         reply.raw(LONE_MASTER);
         return Ok(Next::Continue);
     }
-    if let Some(store) = standalone {
+    if let Some(store) = feature.store() {
         return replicaof::role(store, reply);
     }
 
@@ -92,7 +91,7 @@ fn leader(cluster: &ClusterStatus) -> Option<&NodeInfo> {
 
 /// `REPLICAOF NO ONE | host port`. In a cluster, elections decide the roles.
 pub(crate) fn replicaof(
-    standalone: Option<&Arc<StandaloneStore>>,
+    feature: &Replicaof,
     connection: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
@@ -102,7 +101,7 @@ pub(crate) fn replicaof(
         return Err(CommandError::other("ERR REPLICAOF not allowed in cluster mode.").into());
     }
     let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
-        return Ok(change_role(standalone, connection, change));
+        return Ok(change_role(feature, connection, change));
     };
 
     let leader = leader(&cluster);
@@ -150,13 +149,9 @@ pub(crate) fn replicaof(
 }
 
 /// Changes the role of a standalone server, and replies with the result.
-fn change_role(
-    standalone: Option<&Arc<StandaloneStore>>,
-    connection: &Context<'_>,
-    change: RoleChange,
-) -> Next {
+fn change_role(feature: &Replicaof, connection: &Context<'_>, change: RoleChange) -> Next {
     let core = connection.core.clone();
-    let store = standalone.cloned().ok_or("ERR a cluster elects its leaders");
+    let store = feature.store().cloned().ok_or("ERR a cluster elects its leaders");
     let changed = async move { role_change::change_role(&core, store?, change).await };
     Next::reply_later(changed, |reply, text| reply.simple(&text))
 }
@@ -175,7 +170,7 @@ fn is_at(node: &NodeInfo, target: &Target) -> bool {
 
 /// `FAILOVER [TO host port] [TIMEOUT ms] | ABORT`: transfers leadership without losing a write.
 pub(crate) fn failover(
-    standalone: Option<&Arc<StandaloneStore>>,
+    feature: &Replicaof,
     connection: &mut Context<'_>,
     args: Args<'_>,
     reply: &mut Reply<'_>,
@@ -186,7 +181,7 @@ pub(crate) fn failover(
     }
 
     if args.len() == 2 && args.is(1, "abort") {
-        let catching_up = standalone.map(|store| &store.replication().catching_up);
+        let catching_up = feature.store().map(|store| &store.replication().catching_up);
         if !catching_up.is_some_and(|catching_up| catching_up.swap(false, Ordering::AcqRel)) {
             return Err(CommandError::other("ERR No failover in progress.").into());
         }
@@ -197,7 +192,7 @@ pub(crate) fn failover(
     let (to, timeout) = replicaof::failover(args)?;
     let Some(cluster) = connection.state.route.require()?.group().status().cluster else {
         return Ok(change_role(
-            standalone,
+            feature,
             connection,
             RoleChange::TransferLeadership { to, timeout },
         ));
@@ -295,7 +290,7 @@ fn data<'a>(nodes: &'a NodeList, status: &Status) -> Vec<(&'a NodeInfo, PeerStat
 
 /// Writes the replication section of `INFO`.
 pub(crate) fn info(
-    standalone: Option<&Arc<StandaloneStore>>,
+    feature: &Replicaof,
     audience: Audience<'_>,
     out: &mut String,
 ) -> std::fmt::Result {
@@ -303,7 +298,7 @@ pub(crate) fn info(
     if audience.is_forwarded {
         write!(out, "role:master\r\nconnected_slaves:0\r\nmaster_repl_offset:0\r\n")?;
     } else {
-        group_info(standalone, audience, out)?;
+        group_info(feature, audience, out)?;
     }
     audience.core.node().map_or(Ok(()), |node| map_info(node, out))
 }
@@ -335,13 +330,9 @@ fn map_info(node: &Node, out: &mut String) -> std::fmt::Result {
     Ok(())
 }
 
-fn group_info(
-    standalone: Option<&Arc<StandaloneStore>>,
-    audience: Audience<'_>,
-    out: &mut String,
-) -> std::fmt::Result {
+fn group_info(feature: &Replicaof, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     let core = audience.core;
-    if let Some(store) = standalone {
+    if let Some(store) = feature.store() {
         return replicaof::info(store, &core.config(), out);
     }
 

@@ -62,7 +62,7 @@ fn get(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) {
     let config = server.config();
     let known = config.all().map(|(name, value, _)| (name, value));
     let known = known.filter(|(name, _)| !FOLLOWS.contains(name));
-    let target = server.primary();
+    let target = server.replicaof.primary();
     let target = target.map_or(String::new(), |target| target.as_words());
     let follows = FOLLOWS.iter().map(|name| (*name, target.clone()));
     let is_wanted = |name: &str| {

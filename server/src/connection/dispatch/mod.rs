@@ -148,16 +148,16 @@ fn feature_handler(name: &str) -> Option<FeatureHandler> {
         }
         "backup" => |server, _, args, reply| backup::commands::backup(&server.backups, args, reply),
         "role" => {
-            |server, context, args, reply| roles::role(server.standalone(), context, args, reply)
+            |server, context, args, reply| roles::role(&server.replicaof, context, args, reply)
         }
-        "replicaof" | "slaveof" => |server, context, args, reply| {
-            roles::replicaof(server.standalone(), context, args, reply)
-        },
-        "failover" => |server, context, args, reply| {
-            roles::failover(server.standalone(), context, args, reply)
-        },
+        "replicaof" | "slaveof" => {
+            |server, context, args, reply| roles::replicaof(&server.replicaof, context, args, reply)
+        }
+        "failover" => {
+            |server, context, args, reply| roles::failover(&server.replicaof, context, args, reply)
+        }
         "follow" => |server, context, args, reply| {
-            replicaof::commands::follow(server.standalone(), context, args, reply)
+            replicaof::commands::follow(&server.replicaof, context, args, reply)
         },
         _ => return None,
     })

@@ -31,9 +31,6 @@ use crate::core::stats::figures::{self, Figures};
 const POLL_MAX: Duration = Duration::from_secs(5);
 /// The pause before a peer that has not answered is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// The most bytes of different names that the clients of a node may subscribe to. They must fit
-/// into one response.
-pub(crate) const NAMES_LEN_MAX: usize = 64 << 20;
 /// A node pauses this long for each name that it has received, which bounds the cost of following
 /// a peer whose many subscriptions keep changing.
 const PAUSE_PER_NAME: Duration = Duration::from_micros(20);

@@ -127,7 +127,8 @@ impl Route {
 
     /// Selects the store for commands without keys, at the start of a pipeline.
     pub fn begin(&mut self, core: &Core) {
-        if self.store.as_ref().is_some_and(|store| store.is_standalone()) {
+        // The connection has kept a store that is never removed.
+        if self.store.is_some() && !core.role.removes_stores() {
             return;
         }
         // This is a short cut for the default database of an ordinary cluster.
@@ -143,7 +144,7 @@ impl Route {
 
     /// Releases the store at the end of a pipeline.
     pub fn end(&mut self) {
-        self.store.take_if(|store| !store.is_standalone());
+        self.store.take_if(|store| store.role().removes_stores());
         (self.checked, self.waiting_since) = (None, None);
     }
 

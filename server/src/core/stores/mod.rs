@@ -1,6 +1,5 @@
 //! The stores of one node.
 
-pub(super) mod read_failures;
 mod role;
 mod store;
 
@@ -17,23 +16,10 @@ pub use store::{Deletion, Store};
 /// One store for each group of which this node has a replica. A cluster node may have none.
 #[derive(Debug, Default)]
 pub struct Stores {
-    /// The store of a standalone server. It never changes, so hot paths reach it without a lock.
-    standalone: Option<Arc<Store>>,
     all: RwLock<BTreeMap<GroupId, Arc<Store>>>,
 }
 
 impl Stores {
-    /// Creates the set of a standalone server.
-    pub fn of(store: Arc<Store>) -> Self {
-        let all = RwLock::new(BTreeMap::from([(store.id(), store.clone())]));
-        Self { standalone: Some(store), all }
-    }
-
-    /// Returns the store of a standalone server.
-    pub fn standalone(&self) -> Option<&Arc<Store>> {
-        self.standalone.as_ref()
-    }
-
     /// Returns the store of a group.
     pub fn get(&self, id: GroupId) -> Option<Arc<Store>> {
         self.read().get(&id).cloned()
@@ -56,16 +42,13 @@ impl Stores {
 
     /// Passes the submitted proposals of every store on to its log.
     pub fn flush(&self) {
-        match &self.standalone {
-            Some(store) => store.group().flush(),
-            None => self.read().values().for_each(|store| store.group().flush()),
-        }
+        self.read().values().for_each(|store| store.group().flush());
     }
 
     /// Delivers the finished writes of a log that the connection threads drive. Returns whether they
     /// must then [`flush`](Self::flush).
     pub(crate) fn poll_completions(&self) -> bool {
-        self.standalone.as_ref().is_some_and(|store| store.group().poll_completions())
+        self.read().values().any(|store| store.group().poll_completions())
     }
 
     fn read(&self) -> RwLockReadGuard<'_, BTreeMap<GroupId, Arc<Store>>> {

@@ -1,9 +1,10 @@
-//! The rules by which a store that has no Raft group accepts writes.
+//! The part of a server's behaviour that depends on how it replicates its data.
 
 use std::fmt::Debug;
 use std::sync::MutexGuard;
 
-use strandline_engine::Index;
+use strandline_engine::{Error, Index};
+use strandline_replication::group::Failure;
 
 use super::Store;
 
@@ -19,7 +20,8 @@ pub mod admission_flags {
     pub const NO_TIMELINE: u8 = 8;
 }
 
-/// Decides what a store may do if no election decides that. The replicas in a cluster have none.
+/// The rules for the stores of a server. `replicaof` and `cluster` each implement them, and the
+/// runtime chooses at start-up, so that other code need not know the kind of server.
 pub(crate) trait Role: Debug + Send + Sync {
     /// Returns the current [`admission_flags`](mod@admission_flags).
     fn admission_flags(&self) -> u8;
@@ -28,7 +30,7 @@ pub(crate) trait Role: Debug + Send + Sync {
     fn may_clean_up(&self, store: &Store) -> bool;
 
     /// Keeps the role from changing while the guard exists.
-    fn hold(&self) -> MutexGuard<'_, ()>;
+    fn hold(&self) -> Option<MutexGuard<'_, ()>>;
 
     /// Returns whether the store is a copy of that of another server.
     fn is_copy(&self) -> bool;
@@ -36,6 +38,18 @@ pub(crate) trait Role: Debug + Send + Sync {
     /// Returns the number of other servers that have made the entry at `index` durable.
     fn copies_of(&self, index: Index) -> usize;
 
-    /// Returns the id of the history to which the entry at `index` belongs.
-    fn origin_of(&self, index: Index) -> Option<u128>;
+    /// Names the history to which the entry of `store` at `index` belongs.
+    fn origin_of(&self, store: &Store, index: Index) -> Option<String>;
+
+    /// Returns whether a store can be removed while the server runs.
+    fn removes_stores(&self) -> bool;
+
+    /// Returns whether another node may execute the writes of this server's clients.
+    fn forwards_writes(&self) -> bool;
+
+    /// Returns whether the reads in a pipeline can be served although its writes have failed.
+    fn can_read_after(&self, failure: &Failure) -> bool;
+
+    /// Tells the operator that a read has failed.
+    fn report_read_failure(&self, error: &Error);
 }

@@ -35,8 +35,7 @@ pub struct Store {
     group: Group,
     database: String,
     redis: Arc<Shared>,
-    /// The role of a standalone server, which decides whether it may clean up.
-    role: Option<Box<dyn Role>>,
+    role: Arc<dyn Role>,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     /// The backlogs that are not empty, and when they were measured.
@@ -45,20 +44,16 @@ pub struct Store {
 
 impl Store {
     /// Wraps a group of `database`. `dir` is the node's directory.
-    pub fn new(
+    pub(crate) fn new(
         group: Group,
         redis: Arc<Shared>,
         database: String,
+        role: Arc<dyn Role>,
         disk: Arc<dyn Disk>,
         dir: PathBuf,
     ) -> Store {
         let deletions = Mutex::new((Vec::new(), Instant::now()));
-        Store { group, database, redis, role: None, disk, dir, deletions }
-    }
-
-    /// Makes this the store of a standalone server with the given role.
-    pub(crate) fn with_role(self, role: Box<dyn Role>) -> Store {
-        Store { role: Some(role), ..self }
+        Store { group, database, redis, role, disk, dir, deletions }
     }
 
     /// The name of the database to which the group belongs.
@@ -107,11 +102,6 @@ impl Store {
     /// The group, through which all writes go.
     pub fn group(&self) -> &Group {
         &self.group
-    }
-
-    /// Whether this is a standalone server. Its store has a local log, and is never removed.
-    pub fn is_standalone(&self) -> bool {
-        self.role.is_some()
     }
 
     /// The storage engine.
@@ -178,33 +168,29 @@ impl Store {
             (deletions, Instant::now());
     }
 
-    /// The role of the store of a standalone server.
-    pub(crate) fn role(&self) -> Option<&dyn Role> {
-        self.role.as_deref()
+    /// The role of the server.
+    pub(crate) fn role(&self) -> &Arc<dyn Role> {
+        &self.role
     }
 
     /// Counts the copies of the entry at `index` on servers that are not members of the group.
     pub(crate) fn outside_copies(&self, index: Index) -> usize {
-        self.role.as_ref().map_or(0, |role| role.copies_of(index))
+        self.role.copies_of(index)
     }
 
     /// Names the history to which the entry at `index` belongs: its timeline, or else the cluster.
     pub(crate) fn origin_of(&self, index: Index) -> Option<String> {
-        match &self.role {
-            Some(role) => role.origin_of(index).map(|id| format!("{id:x}")),
-            None => self.group.status().cluster.map(|status| status.nodes.cluster.to_string()),
-        }
+        self.role.origin_of(self, index)
     }
 
     /// Whether this node leads the group and follows no other server.
     pub fn is_primary(&self) -> bool {
-        let flags = self.role.as_ref().map_or(0, |role| role.admission_flags());
-        flags & admission_flags::READ_ONLY == 0 && self.is_leader()
+        self.role.admission_flags() & admission_flags::READ_ONLY == 0 && self.is_leader()
     }
 
     /// Whether this node may change data that no client has asked it to change.
     pub fn may_clean_up(&self) -> bool {
-        self.role.as_ref().is_none_or(|role| role.may_clean_up(self))
+        self.role.may_clean_up(self)
     }
 
     /// Waits until the requests that have reached the executor are complete. Returns false if that
@@ -226,7 +212,7 @@ impl Store {
     /// if another node is responsible for housekeeping.
     pub fn propose_housekeeping(&self, request: &[u8]) -> bool {
         // The executor appends later, so a change of role must wait for the outcome.
-        let _appending = self.role.as_ref().map(|role| role.hold());
+        let _appending = self.role.hold();
         if !self.may_clean_up() || !self.group.status().is_leader {
             return false;
         }
@@ -284,7 +270,8 @@ mod tests {
             let (disk, dir) = (SimulatedDisk::new(seed), Path::new("/node"));
             let machine = Paused(paused.clone());
             let group = Group::open_local(disk.clone(), dir, DbOptions::default(), machine);
-            Store::new(group.unwrap(), Arc::default(), String::new(), disk, dir.into())
+            let role = Arc::new(crate::cluster::elected::Elected);
+            Store::new(group.unwrap(), Arc::default(), String::new(), role, disk, dir.into())
         });
         let mut batch = Batch::new();
         batch.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();

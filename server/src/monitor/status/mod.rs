@@ -28,8 +28,9 @@ use crate::monitor::state::Monitor;
 use view::View;
 
 pub use crate::monitor::state::Backlog;
+pub use crate::replicaof::Link;
 pub use problems::Problem;
-pub use report::{Link, Member, NodeReport, ReplicaReport};
+pub use report::{Member, NodeReport, ReplicaReport};
 
 /// The state of the cluster as one node sees it.
 ///
@@ -215,8 +216,7 @@ impl Snapshot {
 
         match monitor.core.node().and_then(View::of) {
             Some(view) => snapshot.add_cluster(&view, &reports),
-            None if monitor.standalone.is_some() => snapshot.add_standalone(&reports[&node_id]),
-            None => {}
+            None => snapshot.add_unmapped(monitor, &reports[&node_id]),
         }
         // This node may not have joined yet, or may have been removed.
         if snapshot.node(node_id).is_none() {
@@ -246,8 +246,10 @@ impl Snapshot {
         snapshot
     }
 
-    fn add_standalone(&mut self, report: &NodeReport) {
-        self.groups.extend(report.replicas.iter().map(|replica| GroupStatus {
+    /// Adds the groups that belong to no cluster map.
+    fn add_unmapped(&mut self, monitor: &Monitor, report: &NodeReport) {
+        let replicas = report.replicas.iter().filter(|one| monitor.replicaof.covers(one.group));
+        self.groups.extend(replicas.map(|replica| GroupStatus {
             id: replica.group,
             database: strandline_replication::cluster::DEFAULT_DATABASE.into(),
             route: Route::Star.to_string(),

@@ -15,8 +15,7 @@ use crate::core::Store;
 use crate::core::events::Mode;
 use crate::monitor::history::Sample;
 use crate::monitor::state::{Backlog, Certificate, Monitor};
-use crate::replicaof::store::StandaloneStore;
-use crate::replicaof::store::link_state::LinkState;
+use crate::replicaof::Link;
 
 /// A node's description of itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -59,17 +58,6 @@ pub struct NodeReport {
     /// The background work that the node has yet to do.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub backlogs: Vec<Backlog>,
-}
-
-/// The other end of a `REPLICAOF` link.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Link {
-    /// Its `HOST:PORT`.
-    pub address: String,
-    /// `online`, `snapshot` or `offline`.
-    pub state: String,
-    /// The entries that the follower lacks.
-    pub lag_entries: u64,
 }
 
 /// The state of a group on one node.
@@ -178,33 +166,14 @@ impl NodeReport {
 
         report.replicas =
             monitor.core.stores().iter().map(|store| ReplicaReport::of(store)).collect();
-        if let Some(store) = &monitor.standalone {
-            report.add_standalone(store);
-        }
+        report.primary = monitor.replicaof.primary_link();
+        report.followers = monitor.replicaof.replica_links();
         report
     }
 
     /// Returns the node's replica of a group.
     pub fn replica(&self, group: u64) -> Option<&ReplicaReport> {
         self.replicas.iter().find(|replica| replica.group == group)
-    }
-
-    fn add_standalone(&mut self, store: &StandaloneStore) {
-        let own = store.db().durable().0;
-        self.primary = store.replication().follows().map(|primary| {
-            let (state, lag_entries) = match store.replication().link() {
-                LinkState::Up { durable, .. } => ("online", durable.0.saturating_sub(own)),
-                LinkState::Syncing(..) => ("snapshot", 0),
-                LinkState::Down { .. } => ("offline", 0),
-            };
-            Link { address: primary.to_string(), state: state.into(), lag_entries }
-        });
-        let followers = store.replicas().expected().into_iter();
-        self.followers.extend(followers.map(|replica| Link {
-            address: format!("{}:{}", replica.host, replica.port),
-            state: if replica.is_alive() { "online" } else { "offline" }.into(),
-            lag_entries: own.saturating_sub(replica.durable.0),
-        }));
     }
 }
 

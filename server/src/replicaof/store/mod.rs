@@ -12,6 +12,7 @@
 pub mod full_sync;
 pub mod link_state;
 pub mod ownership;
+mod read_failures;
 pub mod replicas;
 mod standalone;
 pub mod state;

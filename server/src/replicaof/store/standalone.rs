@@ -1,17 +1,19 @@
 //! The store of a standalone server, together with the state of `REPLICAOF`.
 
 use std::ops::Deref;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
-use strandline_engine::{DbOptions, Index, Result};
+use strandline_engine::{DbOptions, Error, Index, Result};
 use strandline_node::Group;
 use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_replication::cluster::DEFAULT_DATABASE;
+use strandline_replication::group::Failure;
 use strandline_wal::disk::{Disk, RealDisk};
 
 use super::link_state::LinkState;
+use super::read_failures::ReadFailures;
 use super::replicas::Replicas;
 use super::state_file::StateFile;
 use super::{ReplicationState, full_sync, ownership, state};
@@ -70,11 +72,15 @@ impl StandaloneStore {
         }
 
         let replication = Arc::new(ReplicationState::new(file));
-        let store = Store::new(group, redis, DEFAULT_DATABASE.to_owned(), disk, dir.to_path_buf());
         let replicas = Arc::<Replicas>::default();
-        let role =
-            PrimaryOrReplica { replication: replication.clone(), replicas: replicas.clone() };
-        Ok(Self { store: Arc::new(store.with_role(Box::new(role))), replication, replicas })
+        let role = Arc::new(PrimaryOrReplica {
+            replication: replication.clone(),
+            replicas: replicas.clone(),
+            read_failures: ReadFailures::default(),
+            dir: dir.into(),
+        });
+        let store = Store::new(group, redis, DEFAULT_DATABASE.to_owned(), role, disk, dir.into());
+        Ok(Self { store: Arc::new(store), replication, replicas })
     }
 
     /// The store itself.
@@ -137,6 +143,8 @@ impl StandaloneStore {
 struct PrimaryOrReplica {
     replication: Arc<ReplicationState>,
     replicas: Arc<Replicas>,
+    read_failures: ReadFailures,
+    dir: PathBuf,
 }
 
 impl Role for PrimaryOrReplica {
@@ -157,8 +165,8 @@ impl Role for PrimaryOrReplica {
         !must_wait && role.admission_flags() & blocking == 0
     }
 
-    fn hold(&self) -> MutexGuard<'_, ()> {
-        self.replication.appending()
+    fn hold(&self) -> Option<MutexGuard<'_, ()>> {
+        Some(self.replication.appending())
     }
 
     fn is_copy(&self) -> bool {
@@ -169,7 +177,23 @@ impl Role for PrimaryOrReplica {
         self.replicas.having(index)
     }
 
-    fn origin_of(&self, index: Index) -> Option<u128> {
-        self.replication.history().at(index).map(|timeline| timeline.id)
+    fn origin_of(&self, _: &Store, index: Index) -> Option<String> {
+        self.replication.history().at(index).map(|timeline| format!("{:x}", timeline.id))
+    }
+
+    fn removes_stores(&self) -> bool {
+        false
+    }
+
+    fn forwards_writes(&self) -> bool {
+        false
+    }
+
+    fn can_read_after(&self, _: &Failure) -> bool {
+        true
+    }
+
+    fn report_read_failure(&self, error: &Error) {
+        self.read_failures.report(error, &self.dir);
     }
 }
