@@ -9,9 +9,10 @@
 //! |---|---|
 //! | [`world`] | virtual time, the network and the choice of faults |
 //! | [`simulation`] | the simulation of one group: its nodes, clients, faults and checkers |
-//! | [`sharded`] | a separate simulation of several groups that move slots |
-//! | [`library`] | a separate simulation of transactions in the library's replicated store |
-//! | [`forming`] | a separate simulation of founding and joining a cluster |
+//! | `driver` | the event loop and the replicas of the next three |
+//! | [`sharded`] | several groups that move slots |
+//! | [`library`] | transactions in the library's replicated store |
+//! | [`forming`] | founding and joining a cluster |
 //! | [`runner`] | running many seeds, minimizing failures, and canaries |
 //!
 //! ```text
@@ -23,6 +24,7 @@
 //!                                           +---> oracle (executed) --+
 //! ```
 
+mod driver;
 pub mod forming;
 pub mod hash;
 pub mod library;

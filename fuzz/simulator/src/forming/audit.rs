@@ -89,7 +89,7 @@ impl World {
         replies: &Replies,
     ) -> CheckResult {
         for other in LISTED.into_iter().filter(|other| *other != host) {
-            let directory = &self.machines[&other].directory;
+            let directory = &self.state.machines[&other].directory;
             let has_history = directory.has_data || directory.cluster.is_some();
 
             // An operator takes the responsibility for the nodes that do not answer.
@@ -106,16 +106,16 @@ impl World {
     }
 
     pub(super) fn check_admission(&self, host: Host) -> CheckResult {
-        require(!self.machines[&host].directory.has_data, Checker::Durability, || {
+        require(!self.state.machines[&host].directory.has_data, Checker::Durability, || {
             format!("host {host} joins a cluster, and so discards its data")
         })
     }
 
     /// Checks that the member on `from` is not behind what it has told the one on `to`.
     pub(super) fn check_link(&self, from: Host, to: Host) -> CheckResult {
-        let member = self.machines[&from].member().expect("a link joins members");
+        let member = self.state.machines[&from].member().expect("a link joins members");
         let found = member.at_start;
-        let report = self.machines[&to].directory.reports.get(&member.controller.own());
+        let report = self.state.machines[&to].directory.reports.get(&member.controller.own());
 
         let is_behind = report.is_some_and(|(run, told)| {
             !self.is_running(from, *run)
@@ -137,21 +137,21 @@ impl World {
 
     /// Checks that the member on `host` really is wrong.
     pub(super) fn check_fencing(&self, host: Host, cause: Cause) -> CheckResult {
-        let member = self.machines[&host].member().expect("only a member is fenced");
+        let member = self.state.machines[&host].member().expect("only a member is fenced");
         let (cluster, node) = member.identity();
-        let is_copied = self.audit.copied.contains(&member.controller.directory());
+        let is_copied = self.state.audit.copied.contains(&member.controller.directory());
 
         let is_justified = match cause {
             // The ids of clusters grow with time.
             Cause::SecondCluster(Affiliation { cluster: other, nodes, .. }) => {
-                let last_write = self.audit.last_writes.get(&other);
+                let last_write = self.state.audit.last_writes.get(&other);
                 let is_recent = |at: &Time| self.queue.now().since(*at) < LEADER_VALID + DELAY_MAX;
                 let own_nodes = member.controller.map().nodes.len();
                 (own_nodes, other) < (nodes, cluster) && last_write.is_some_and(is_recent)
             }
             Cause::Rollback => is_copied,
             Cause::Clone => member.has_twin,
-            Cause::Replaced => self.audit.hosts[&(cluster, node)].len() > 1,
+            Cause::Replaced => self.state.audit.hosts[&(cluster, node)].len() > 1,
         };
         require(is_justified, Checker::Fencing, || {
             format!("the rightful node {node} of cluster {cluster} is fenced: {cause:?}")

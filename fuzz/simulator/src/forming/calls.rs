@@ -18,7 +18,7 @@ use crate::world::violation::CheckResult;
 
 /// A call that is on its way.
 #[derive(Clone, Debug)]
-pub(super) struct Sent {
+pub(crate) struct Sent {
     host: Host,
     run: u64,
     time: Time,
@@ -92,14 +92,14 @@ impl World {
 
     /// Asks each peer for a link unless there is one, and looks at the other listed addresses.
     fn dial(&mut self, host: Host) {
-        let member = self.machines[&host].member().expect("the node is a member");
+        let member = self.state.machines[&host].member().expect("the node is a member");
         let peers = member.controller.map().nodes.iter().map(|(id, entry)| {
             (member.located.get(id).copied().unwrap_or(host_at(&entry.peer_address)), *id)
         });
         let peers: Vec<_> = peers.filter(|(_, id)| *id != member.controller.own()).collect();
 
         for (other, id) in &peers {
-            if self.links.get(&(host, *other)).is_none_or(|link| link.to != *id) {
+            if self.state.links.get(&(host, *other)).is_none_or(|link| link.to != *id) {
                 self.call(host, *other, Purpose::Link(*id));
             }
         }
@@ -123,7 +123,7 @@ impl World {
 
     pub(super) fn on_call(&mut self, call: Sent, host: Host, bytes: &[u8]) -> CheckResult {
         // A call is a connection, so it needs both directions.
-        if self.machines[&host].process.is_none() || self.network.is_cut(host, call.host) {
+        if self.state.machines[&host].process.is_none() || self.network.is_cut(host, call.host) {
             return Ok(());
         }
 
@@ -201,7 +201,7 @@ impl World {
 
         self.displace_twin(caller, place.node, host)?;
         Ok(Verdict::Linked(
-            self.machines[&host].directory.positions.before_run(place.node, from.run),
+            self.state.machines[&host].directory.positions.before_run(place.node, from.run),
         ))
     }
 
@@ -235,7 +235,7 @@ impl World {
         verdict: Verdict,
     ) -> CheckResult {
         let now = self.queue.now();
-        let starts = self.machines[&call.host].directory.starts.clone();
+        let starts = self.state.machines[&call.host].directory.starts.clone();
         let Some(member) = self.member(call.host) else { return Ok(()) };
         let (cluster, _) = member.identity();
         let Some(place) = from.affiliation().filter(|place| place.cluster == cluster) else {

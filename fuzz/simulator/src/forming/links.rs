@@ -19,7 +19,7 @@ pub(super) struct Link {
 }
 
 #[derive(Debug)]
-pub(super) enum Payload {
+pub(crate) enum Payload {
     Control(Vec<u8>),
     Datagram(Vec<u8>),
     Report(Position),
@@ -28,34 +28,37 @@ pub(super) enum Payload {
 impl World {
     /// Opens a link that the process `run` on `to` has approved.
     pub(super) fn open_link(&mut self, from: Host, to: Host, run: u64) -> CheckResult {
-        let is_new = self.is_running(to, run) && !self.links.contains_key(&(from, to));
+        let is_new = self.is_running(to, run) && !self.state.links.contains_key(&(from, to));
         let places = self.place(from).zip(self.place(to)).filter(|_| is_new);
         let Some((sender, receiver)) = places else { return Ok(()) };
 
         self.check_link(from, to)?;
-        self.links.insert((from, to), Link { from: sender.node, to: receiver.node, heard: None });
+        self.state
+            .links
+            .insert((from, to), Link { from: sender.node, to: receiver.node, heard: None });
         self.control(from, ControlInput::Connected(receiver.node))
     }
 
     /// Closes the link to `to` of any process of `node` that does not run on `caller`.
     pub(super) fn displace_twin(&mut self, caller: Host, node: NodeId, to: Host) -> CheckResult {
-        let mut links = self.links.iter();
+        let mut links = self.state.links.iter();
         let found =
             links.find(|(ends, link)| ends.1 == to && ends.0 != caller && link.from == node);
         let Some((&ends, &link)) = found else { return Ok(()) };
 
         self.check_displacement(link)?;
-        self.links.remove(&ends);
+        self.state.links.remove(&ends);
         self.control(ends.0, ControlInput::Disconnected(link.to))
     }
 
     pub(super) fn close_links(&mut self, host: Host) -> CheckResult {
-        let ends = self.links.keys().copied().filter(|(from, to)| *from == host || *to == host);
+        let ends =
+            self.state.links.keys().copied().filter(|(from, to)| *from == host || *to == host);
         ends.collect::<Vec<_>>().into_iter().try_for_each(|ends| self.close_link(ends))
     }
 
     fn close_link(&mut self, (from, to): (Host, Host)) -> CheckResult {
-        let Some(link) = self.links.remove(&(from, to)) else { return Ok(()) };
+        let Some(link) = self.state.links.remove(&(from, to)) else { return Ok(()) };
         if !self.network.is_cut(from, to) {
             self.member(to).expect("a link joins members").processes.disconnect(link.from);
         }
@@ -75,7 +78,7 @@ impl World {
         let position = Member::position(&member.controller);
         let was_writing = std::mem::replace(&mut member.is_writing, true);
 
-        let links = self.links.iter().filter(|((from, _), _)| *from == host);
+        let links = self.state.links.iter().filter(|((from, _), _)| *from == host);
         for (ends, link) in links.map(|(ends, link)| (*ends, *link)).collect::<Vec<_>>() {
             self.send(host, link.to, Payload::Report(position));
             // A connection across a partition times out after a while.
@@ -108,10 +111,10 @@ impl World {
         if effects.results.iter().any(|(_, result)| result.is_ok()) {
             member.last_write = Some(now);
             self.stats.acknowledged += 1;
-            self.audit.acknowledged(cluster, now)?;
+            self.state.audit.acknowledged(cluster, now)?;
         }
         if let Some(map) = effects.map {
-            self.audit.adopted(own, &map)?;
+            self.state.audit.adopted(own, &map)?;
             self.member(host).expect("the node is a member").forget_recorded_addresses();
         }
 
@@ -125,7 +128,7 @@ impl World {
     }
 
     fn send(&mut self, from: Host, node: NodeId, payload: Payload) {
-        let found = self.links.iter().find(|(ends, link)| ends.0 == from && link.to == node);
+        let found = self.state.links.iter().find(|(ends, link)| ends.0 == from && link.to == node);
         let Some((&(_, to), _)) = found else { return };
 
         let event = ProcessEvent::Message { from, run: self.process(from).run, payload };
@@ -141,7 +144,7 @@ impl World {
     ) -> CheckResult {
         let now = self.queue.now();
         let is_sender_running = self.is_running(from, run);
-        let link = self.links.get_mut(&(from, host)).filter(|_| is_sender_running);
+        let link = self.state.links.get_mut(&(from, host)).filter(|_| is_sender_running);
         let Some(link) = link else { return Ok(()) };
         link.heard = Some(now);
         let peer = link.from;

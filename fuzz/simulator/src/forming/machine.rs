@@ -170,7 +170,7 @@ impl Machine {
 
 impl World {
     pub(super) fn start(&mut self, host: Host) -> CheckResult {
-        if self.machines[&host].process.is_some() {
+        if self.state.machines[&host].process.is_some() {
             return Ok(());
         }
 
@@ -183,7 +183,7 @@ impl World {
         self.trace(|| format!("{host} starts run {run}"));
 
         let config = self.control_config();
-        let directory = &self.machines[&host].directory;
+        let directory = &self.state.machines[&host].directory;
         if directory.is_fenced {
             self.process(host).stage = Stage::Fenced;
             return Ok(());
@@ -208,7 +208,7 @@ impl World {
     }
 
     fn serve(&mut self, host: Host, controller: Controller) -> CheckResult {
-        self.audit.adopted(controller.own(), controller.map())?;
+        self.state.audit.adopted(controller.own(), controller.map())?;
         let mut member = Member {
             at_start: Member::position(&controller),
             controller,
@@ -220,7 +220,7 @@ impl World {
             has_twin: false,
         };
 
-        self.audit.started(member.identity(), host);
+        self.state.audit.started(member.identity(), host);
         for other in HOSTS {
             if let Some(twin) = self.member(other).filter(|one| one.identity() == member.identity())
             {
@@ -252,7 +252,7 @@ impl World {
 
     /// Returns the place of the member that runs on `host`.
     pub(super) fn place(&self, host: Host) -> Option<Affiliation> {
-        let member = self.machines[&host].member()?;
+        let member = self.state.machines[&host].member()?;
         let map = member.controller.map();
         Some(Affiliation {
             cluster: map.cluster,
@@ -267,7 +267,7 @@ impl World {
     }
 
     pub(super) fn introduce(&self, host: Host) -> Introduction {
-        let Machine { directory, process, .. } = &self.machines[&host];
+        let Machine { directory, process, .. } = &self.state.machines[&host];
         let process = process.as_ref().expect("the process runs");
         let standing = match &process.stage {
             Stage::Waiting(waiting) => Standing::Waiting(Applicant {

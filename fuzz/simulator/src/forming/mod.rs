@@ -27,12 +27,10 @@ use strandline_wal::disk::simulated::Random;
 use self::audit::Audit;
 use self::links::{Link, Payload};
 use self::machine::{Directory, Machine, Process};
-use crate::hash::Hash;
-use crate::simulation::RunResult;
-use crate::world::network::{LinkFaults, Network};
-use crate::world::stats::Stats;
+use crate::driver::Scenario;
+use crate::world::network::LinkFaults;
 use crate::world::swarm::{FaultClass, Swarm};
-use crate::world::time::{EventQueue, MILLISECOND, SECOND, Time};
+use crate::world::time::{MILLISECOND, SECOND, Time};
 use crate::world::violation::{CheckResult, Checker, Violation};
 
 /// A machine, which keeps its address whichever node runs on it.
@@ -49,8 +47,10 @@ const FAULTS_END: Time = Time(12 * SECOND);
 const REPAIR_INTERVAL: u64 = 8 * SECOND;
 const REPAIRS_MAX: u32 = 5;
 
+type World = crate::driver::World<Forming>;
+
 #[derive(Debug)]
-enum Event {
+pub(crate) enum Event {
     /// An event of the process with this `run`. It is dropped if that has ended.
     Process {
         host: Host,
@@ -69,7 +69,7 @@ enum Event {
 }
 
 #[derive(Debug)]
-enum ProcessEvent {
+pub(crate) enum ProcessEvent {
     Tick,
     /// The process makes its next calls.
     Round,
@@ -85,63 +85,51 @@ enum ProcessEvent {
     },
 }
 
-struct World {
-    swarm: Swarm,
-    queue: EventQueue<Event>,
-    network: Network,
-    random: Random,
+pub(crate) struct Forming {
     machines: BTreeMap<Host, Machine>,
     /// The open links, by their sender and receiver.
     links: BTreeMap<(Host, Host), Link>,
     audit: Audit,
-    /// The source of runs and of the ids of directories and clusters.
-    serial: u64,
-    stats: Stats,
-    hash: Hash,
-    is_traced: bool,
 }
 
-/// Runs one seed.
-pub fn run(swarm: &Swarm, is_traced: bool) -> RunResult {
-    let link_faults = LinkFaults {
-        loss: swarm.chance(FaultClass::Loss, 200),
-        delay_max: 500 + swarm.scaled(FaultClass::Delay, 0, 30 * MILLISECOND),
-        spikes: swarm.chance(FaultClass::Delay, 50),
-        spike_max: 600 * MILLISECOND,
-        reorders: true,
-        ..LinkFaults::NONE
-    };
-    let mut world = World {
-        swarm: swarm.clone(),
-        queue: EventQueue::default(),
-        network: Network::new(link_faults, swarm.stream("network")),
-        random: swarm.stream("forming"),
-        machines: HOSTS.map(|host| (host, Machine::new(Directory::empty(host.0)))).into(),
-        links: BTreeMap::new(),
-        audit: Audit::default(),
-        serial: UNLISTED.0,
-        stats: Stats { seeds: 1, ..Stats::default() },
-        hash: Hash::default(),
-        is_traced,
-    };
+impl Scenario for Forming {
+    type Event = Event;
 
-    let violation = world.run().err();
-    world.stats.simulated_us = world.queue.now().0;
-    world.stats.messages = world.network.counters.sent;
-    world.stats.partitions = world.network.counters.cuts;
-    RunResult { violation, stats: world.stats, hash: world.hash.get() }
+    const NAME: &str = "forming";
+
+    fn new(_: &Swarm, _: &mut Random) -> Self {
+        let machines = HOSTS.map(|host| (host, Machine::new(Directory::empty(host.0)))).into();
+        Forming { machines, links: BTreeMap::new(), audit: Audit::default() }
+    }
+
+    fn run(world: &mut World) -> CheckResult {
+        world.run()
+    }
+
+    fn handle(world: &mut World, event: Event) -> CheckResult {
+        world.handle(event)
+    }
 }
 
 impl World {
     fn run(&mut self) -> CheckResult {
+        // The first directories have the numbers of their hosts as ids.
+        self.serial = UNLISTED.0;
+        self.network.link_faults = LinkFaults {
+            loss: self.swarm.chance(FaultClass::Loss, 200),
+            delay_max: 500 + self.swarm.scaled(FaultClass::Delay, 0, 30 * MILLISECOND),
+            spikes: self.swarm.chance(FaultClass::Delay, 50),
+            spike_max: 600 * MILLISECOND,
+            reorders: true,
+            ..LinkFaults::NONE
+        };
         self.install();
         self.run_until(FAULTS_END)?;
 
-        self.network.link_faults = LinkFaults::NONE;
-        self.network.heal_all();
+        self.repair_network();
         for _ in 0..REPAIRS_MAX {
             HOSTS.into_iter().try_for_each(|host| self.start(host))?;
-            self.audit.begin_calm(self.queue.now());
+            self.state.audit.begin_calm(self.queue.now());
             self.run_until(self.queue.now().after(REPAIR_INTERVAL))?;
 
             if self.is_one_cluster() {
@@ -150,7 +138,7 @@ impl World {
             self.repair()?;
         }
 
-        let nodes = HOSTS.map(|host| self.machines[&host].describe()).join("; ");
+        let nodes = HOSTS.map(|host| self.state.machines[&host].describe()).join("; ");
         Err(Violation::new(Checker::Liveness, format!("the nodes are not one cluster: {nodes}")))
     }
 
@@ -162,16 +150,6 @@ impl World {
         places.dedup_by_key(|place| place.node);
 
         places.len() == HOSTS.len() && places.iter().all(|one| one.cluster == places[0].cluster)
-    }
-
-    fn run_until(&mut self, end: Time) -> CheckResult {
-        while self.queue.now() < end {
-            let event = self.queue.take_next().expect("a process runs or a fault is due");
-            self.stats.events += 1;
-            self.hash = self.hash.word(self.queue.now().0);
-            self.handle(event)?;
-        }
-        Ok(())
     }
 
     fn handle(&mut self, event: Event) -> CheckResult {
@@ -197,11 +175,11 @@ impl World {
     }
 
     fn is_running(&self, host: Host, run: u64) -> bool {
-        self.machines[&host].process.as_ref().is_some_and(|process| process.run == run)
+        self.state.machines[&host].process.as_ref().is_some_and(|process| process.run == run)
     }
 
     fn machine(&mut self, host: Host) -> &mut Machine {
-        self.machines.get_mut(&host).expect("every host has a machine")
+        self.state.machines.get_mut(&host).expect("every host has a machine")
     }
 
     fn process(&mut self, host: Host) -> &mut Process {
@@ -212,25 +190,6 @@ impl World {
     fn schedule(&mut self, host: Host, delay: u64, event: ProcessEvent) {
         let run = self.process(host).run;
         self.queue.after(delay, Event::Process { host, run, event });
-    }
-
-    /// Sends a message that becomes `event` if it arrives.
-    fn transmit(&mut self, from: Host, to: Host, event: Event) {
-        let deliveries = self.network.send_intact(self.queue.now(), from, to, Vec::new());
-        if let Some(delivery) = deliveries.first() {
-            self.queue.at(delivery.at, event);
-        }
-    }
-
-    fn next_serial(&mut self) -> u64 {
-        self.serial += 1;
-        self.serial
-    }
-
-    fn trace(&self, text: impl FnOnce() -> String) {
-        if self.is_traced {
-            println!("{} {}", self.queue.now(), text());
-        }
     }
 }
 

@@ -71,7 +71,7 @@ impl World {
                 self.make(mistake, host)?;
             }
             _ => {
-                for machine in self.machines.values_mut() {
+                for machine in self.state.machines.values_mut() {
                     machine.snapshot = machine.copy().or(machine.snapshot.take());
                 }
             }
@@ -100,7 +100,7 @@ impl World {
             }
             Mistake::Clone => {
                 let replaced = others[self.random.index(others.len())];
-                let copy = self.machines[&host].copy();
+                let copy = self.state.machines[&host].copy();
                 copy.map_or(Ok(()), |copy| self.restart_with_copy(replaced, copy))
             }
             Mistake::Init | Mistake::InitApart => self.init(host),
@@ -124,7 +124,7 @@ impl World {
     }
 
     fn restart_with_copy(&mut self, host: Host, copy: Directory) -> CheckResult {
-        self.audit.copied(copy.id);
+        self.state.audit.copied(copy.id);
         self.restart_with(host, copy)
     }
 
@@ -136,15 +136,16 @@ impl World {
 
     /// Empties the directories that cannot become part of one cluster, and no others.
     pub(super) fn repair(&mut self) -> CheckResult {
-        let is_viable =
-            |host: &Host| self.machines[host].member().is_some_and(|one| self.has_majority(one));
+        let is_viable = |host: &Host| {
+            self.state.machines[host].member().is_some_and(|one| self.has_majority(one))
+        };
         let viable: Vec<_> =
             HOSTS.into_iter().filter(is_viable).filter_map(|host| self.place(host)).collect();
-        let has_data = |host: &Host| self.machines[host].directory.has_data;
+        let has_data = |host: &Host| self.state.machines[host].directory.has_data;
         let founder = LISTED.into_iter().find(has_data).filter(|_| viable.is_empty());
 
         for host in HOSTS {
-            let directory = &self.machines[&host].directory;
+            let directory = &self.state.machines[&host].directory;
             let is_lost = |cluster| viable.iter().all(|place| place.cluster != cluster);
             let is_surplus = directory.has_data && founder != Some(host);
             let is_useless = directory.is_fenced || directory.cluster.is_some_and(is_lost);
@@ -158,7 +159,7 @@ impl World {
 
     /// Whether a copied directory runs at another member's address, which it therefore cannot record.
     fn has_address_of_another(&self, host: Host) -> bool {
-        self.machines[&host].member().is_some_and(|member| {
+        self.state.machines[&host].member().is_some_and(|member| {
             let mut nodes = member.controller.map().nodes.iter();
             nodes.any(|(id, node)| {
                 *id != member.controller.own() && node.peer_address == address(host)
@@ -169,7 +170,7 @@ impl World {
     /// Whether a majority of the acceptors in the map of `member` still run on their directories.
     fn has_majority(&self, member: &Member) -> bool {
         let map = member.controller.map();
-        let members = || self.machines.values().filter_map(|machine| machine.member());
+        let members = || self.state.machines.values().filter_map(|machine| machine.member());
         let present = map.acceptors.iter().filter(|(id, directory)| {
             members().any(|one| {
                 one.identity() == (map.cluster, **id) && one.controller.directory() == **directory

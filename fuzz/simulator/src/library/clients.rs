@@ -14,14 +14,15 @@ use strandline_replication::ReplicaId;
 use strandline_replication::group::{Completion, Failure, Tag};
 
 use super::audit::{ACCOUNT_PREFIX, ACCOUNTS, balance, client_key, receipt_key};
-use super::{ProcessEvent, World, stopped};
+use super::{ClientEvent, GROUP, World};
+use crate::driver::replicas::stopped;
 use crate::simulation::workload::machine::lock;
 use crate::world::time::{MILLISECOND, Time};
 use crate::world::violation::{CheckResult, Checker, Violation};
 
 const ATTEMPT_TIMEOUT: u64 = 100 * MILLISECOND;
 
-pub(super) struct Client {
+pub(crate) struct Client {
     id: u64,
     session: Session,
     /// The unfinished requests of the round.
@@ -56,18 +57,18 @@ impl Client {
 impl World {
     /// Proposes the unfinished requests of the round, or of a new one.
     pub(super) fn act(&mut self, node: ReplicaId) -> CheckResult {
-        if self.queue.now() >= self.process(node).client.deadline {
+        if self.queue.now() >= self.client(node).deadline {
             self.give_up(node);
         }
-        if self.process(node).client.has_finished() {
+        if self.client(node).has_finished() {
             return Ok(());
         }
-        if self.process(node).client.round.is_empty() {
-            self.begin_round(node).map_err(|error| stopped(node, error))?;
+        if self.client(node).round.is_empty() {
+            self.begin_round(node).map_err(|error| stopped((GROUP, node), error))?;
         }
 
         let token = self.next_serial();
-        let client = &mut self.process(node).client;
+        let client = self.client(node);
         client.awaited = Some(token);
         let encode = |(position, request): (u64, &Request)| {
             [&client.session.entry_prefix(position, 0)[..], &request.body].concat()
@@ -80,18 +81,19 @@ impl World {
         // Some proposals are held up on their way, and arrive after later ones.
         let is_late = self.has_faults() && self.random.chance(30);
         let delay = if is_late { self.random.below(3 * ATTEMPT_TIMEOUT) } else { 50 };
-        self.schedule(node, delay, ProcessEvent::Propose { token, entries });
-        self.schedule(node, ATTEMPT_TIMEOUT, ProcessEvent::TimeOut { token });
+        self.schedule(node, delay, ClientEvent::Propose { token, entries });
+        self.schedule(node, ATTEMPT_TIMEOUT, ClientEvent::TimeOut { token });
         Ok(())
     }
 
     fn begin_round(&mut self, node: ReplicaId) -> engine::Result<()> {
-        let (view, id) = (self.process(node).db().view(), self.process(node).client.id);
+        let view = self.running(node).expect("the node runs").db().view();
+        let id = self.client(node).id;
         let count = 1 + self.random.below(3);
         let round = (0..count).map(|_| self.choose(id, &view)).collect::<engine::Result<_>>()?;
         let deadline = self.queue.now().after(self.random.below(4 * ATTEMPT_TIMEOUT));
 
-        let client = &mut self.process(node).client;
+        let client = self.client(node);
         client.session.begin_round();
         (client.round, client.deadline) = (round, deadline);
         Ok(())
@@ -132,7 +134,7 @@ impl World {
     }
 
     fn give_up(&mut self, node: ReplicaId) {
-        let client = &mut self.process(node).client;
+        let client = self.client(node);
         if client.round.is_empty() {
             return;
         }
@@ -144,7 +146,7 @@ impl World {
                 self.stats.unknown += 1;
             } else {
                 self.stats.refused += 1;
-                lock(&self.audit).reject(serial);
+                lock(&self.state.audit).reject(serial);
             }
         }
     }
@@ -162,7 +164,7 @@ impl World {
 
     /// Ends an attempt, unless it has ended before.
     pub(super) fn complete(&mut self, node: ReplicaId, done: &Completion) -> CheckResult {
-        let client = &mut self.process(node).client;
+        let client = self.client(node);
         if client.awaited.take_if(|token| *token == done.tag.sequence).is_none() {
             return Ok(());
         }
@@ -171,23 +173,24 @@ impl World {
             client.session.finish_opening(done);
         } else {
             let finished = client.session.finish_attempt(done);
-            let (replies, interruption) = finished.map_err(|error| stopped(node, error))?;
+            let (replies, interruption) =
+                finished.map_err(|error| stopped((GROUP, node), error))?;
             replies.iter().try_for_each(|reply| self.finish_request(node, reply))?;
             if matches!(interruption, Some(Interruption::Forgotten)) {
                 self.give_up(node);
             }
-            self.stats.retries += u64::from(!self.process(node).client.round.is_empty());
+            self.stats.retries += u64::from(!self.client(node).round.is_empty());
         }
 
         self.hash = self.hash.bytes(&done.replies);
         let pause = self.random.below(20 * MILLISECOND);
-        self.schedule(node, pause, ProcessEvent::Act);
+        self.schedule(node, pause, ClientEvent::Act);
         Ok(())
     }
 
     fn finish_request(&mut self, node: ReplicaId, reply: &Reply) -> CheckResult {
         let is_settling = !self.has_faults();
-        let client = &mut self.process(node).client;
+        let client = self.client(node);
         let request = client.round.pop_front().expect("each reply has a request");
         client.has_settled |= is_settling && request.is_transfer && reply.outcome == Outcome::Done;
         self.trace(|| format!("node {node} gets {reply:?} for write {:?}", request.serial));
@@ -196,11 +199,11 @@ impl World {
             (Outcome::Done, None) => {}
             (Outcome::Done, Some(serial)) => {
                 self.stats.acknowledged += 1;
-                lock(&self.audit).acknowledge(serial, reply.index);
+                lock(&self.state.audit).acknowledge(serial, reply.index);
             }
             (Outcome::Conflict, Some(serial)) if request.is_transfer => {
                 self.stats.refused += 1;
-                lock(&self.audit).reject(serial);
+                lock(&self.state.audit).reject(serial);
             }
             _ => {
                 let reason = format!("node {node} gets the impossible reply {reply:?}");

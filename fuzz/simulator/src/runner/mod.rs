@@ -53,9 +53,15 @@ pub fn catch_panics() {
 /// Runs one simulation. A panic is reported as a violation of [`Checker::Panic`].
 pub fn run(swarm: &Swarm, is_traced: bool) -> RunResult {
     let ended = catch_unwind(AssertUnwindSafe(|| match swarm.profile {
-        crate::world::profiles::SHARDED => crate::sharded::run(swarm, is_traced),
-        crate::world::profiles::LIBRARY => crate::library::run(swarm, is_traced),
-        crate::world::profiles::FORMING => crate::forming::run(swarm, is_traced),
+        crate::world::profiles::SHARDED => {
+            crate::driver::run::<crate::sharded::Sharded>(swarm, is_traced)
+        }
+        crate::world::profiles::LIBRARY => {
+            crate::driver::run::<crate::library::Library>(swarm, is_traced)
+        }
+        crate::world::profiles::FORMING => {
+            crate::driver::run::<crate::forming::Forming>(swarm, is_traced)
+        }
         _ => simulation::run(swarm.clone(), is_traced),
     }));
     ended.unwrap_or_else(|panic| {

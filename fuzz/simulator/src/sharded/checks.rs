@@ -10,8 +10,9 @@ use strandline_redis::slots::{Stage, Usage};
 use strandline_replication::cluster::{DEFAULT_DATABASE, SlotSet};
 
 use super::clients::{BULK_KEY, REGISTERS, register_slot};
-use super::replicas::{Process, stopped};
+use super::replicas::Process;
 use super::{GROUPS, Place, World};
+use crate::driver::replicas::stopped;
 use crate::simulation::workload::history::{CallKind, CallResult};
 use crate::world::violation::{CheckResult, Checker, Violation};
 
@@ -19,29 +20,29 @@ impl World {
     /// Checks that no slot is open in two groups, if the replica's slots have changed.
     pub(super) fn check_open_slots(&mut self, place: Place) -> CheckResult {
         let Some(process) = self.process(place) else { return Ok(()) };
-        let moves = process.redis.directory.moves();
-        if std::mem::replace(&mut process.checked_moves, moves) == moves {
+        let moves = process.program.redis.directory.moves();
+        if std::mem::replace(&mut process.program.checked_moves, moves) == moves {
             return Ok(());
         }
         let (index, open) =
-            (process.db().applied(), process.redis.published.ledger().open().clone());
-        if self.open.get(&place.0).is_some_and(|(newest, _)| *newest >= index) {
+            (process.db().applied(), process.program.redis.published.ledger().open().clone());
+        if self.state.open.get(&place.0).is_some_and(|(newest, _)| *newest >= index) {
             return Ok(());
         }
         self.trace(|| format!("group {} has {open} open at index {index}", place.0));
-        for (other, (_, slots)) in self.open.iter().filter(|(other, _)| **other != place.0) {
+        for (other, (_, slots)) in self.state.open.iter().filter(|(other, _)| **other != place.0) {
             let both = slots.intersection(&open);
             if !both.is_empty() {
                 let reason = format!("slots {both} are open in groups {} and {other}", place.0);
                 return Err(Violation::new(Checker::Ownership, reason));
             }
         }
-        self.open.insert(place.0, (index, open));
+        self.state.open.insert(place.0, (index, open));
         Ok(())
     }
 
     fn processes_of(&self, group: GroupId) -> impl Iterator<Item = (Place, &Process)> {
-        let replicas = self.replicas.iter().filter(move |(place, _)| place.0 == group);
+        let replicas = self.state.replicas.iter().filter(move |(place, _)| place.0 == group);
         replicas.filter_map(|(place, replica)| Some((*place, replica.process.as_ref()?)))
     }
 
@@ -55,11 +56,13 @@ impl World {
         }
         for group in GROUPS {
             // A manager starts a tick after the election, when the leader has its first entry.
-            let leader = self.processes_of(group).find(|(_, process)| process.manager.is_some());
+            let leader =
+                self.processes_of(group).find(|(_, process)| process.program.manager.is_some());
             let Some((_, leader)) = leader else {
                 return Some(format!("group {group} has no leader"));
             };
-            let (last, ledger) = (leader.db().log().last().0, leader.redis.published.ledger());
+            let (last, ledger) =
+                (leader.db().log().last().0, leader.program.redis.published.ledger());
             let is_importing = ledger.incoming().values().any(|one| one.stage == Stage::Copying);
             if self.processes_of(group).any(|(_, process)| process.db().applied().0 != last)
                 || ledger.granted().is_empty()
@@ -68,7 +71,7 @@ impl World {
             }
             if is_importing
                 || ledger.first_stale().is_some()
-                || leader.redis.directory.garbage() > 0
+                || leader.program.redis.directory.garbage() > 0
             {
                 return Some(format!("group {group} keeps the rows of a move: {ledger:?}"));
             }
@@ -78,7 +81,7 @@ impl World {
 
     /// Checks every replica against the map, and adds a last read of every register to the history.
     pub(super) fn check_final_state(&mut self) -> CheckResult {
-        if let Some((slot, to)) = self.promises.first() {
+        if let Some((slot, to)) = self.state.promises.first() {
             let reason = format!("slot {slot} was promised to group {to}, but has not moved there");
             return Err(Violation::new(Checker::Ownership, reason));
         }
@@ -98,7 +101,7 @@ impl World {
                         .push((key, process.read_register(key).map_err(|it| stopped(place, it))?));
                 }
                 let bulk = process.read_number(&format!("hstrlen {BULK_KEY} 599")).ok();
-                if self.bulk_len.is_some() && bulk == Some(0) {
+                if self.state.bulk_len.is_some() && bulk == Some(0) {
                     return Err(Violation::new(
                         Checker::Durability,
                         "the large hash is incomplete",
@@ -111,8 +114,8 @@ impl World {
             }
         }
         for (key, value) in values {
-            let call = self.history.begin(0, 0, CallKind::Read { key });
-            self.history.end(call, CallResult::Found(value));
+            let call = self.state.history.begin(0, 0, CallKind::Read { key });
+            self.state.history.end(call, CallResult::Found(value));
         }
         Ok(())
     }
@@ -121,7 +124,7 @@ impl World {
 /// Checks that a replica at rest has exactly `slots` open, has rows only of the live keys in them,
 /// and counts those keys correctly.
 fn find_fault(process: &Process, slots: &SlotSet) -> strandline_engine::Result<Option<String>> {
-    let (redis, view) = (&process.redis, process.db().view());
+    let (redis, view) = (&process.program.redis, process.db().view());
     let ownership = redis.slots.ownership().expect("the database is sharded");
     if ownership.open != *slots || !ownership.sealed.is_empty() {
         return Ok(Some(format!("it has {ownership:?}, but the map gives it {slots}")));

@@ -14,8 +14,9 @@ use strandline_redis::state::reader::{Reader, Source};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_replication::group::Input;
 
-use super::replicas::{Origin, Process, REFUSED, stopped};
+use super::replicas::{Origin, Process, REFUSED};
 use super::{Event, Place, World};
+use crate::driver::replicas::stopped;
 use crate::simulation::workload::history::{CallId, CallKind, CallResult};
 use crate::simulation::workload::operation::Action;
 use crate::simulation::workload::redis;
@@ -84,9 +85,9 @@ impl Process {
         else {
             unreachable!("the line is a read command")
         };
-        let source = Source::Newest { cache: &self.redis.cache, db: self.db() };
-        Reader::new(source, self.redis.directory.get(0), 0, 0, &mut scratch)
-            .owning(self.redis.slots.ownership())
+        let source = Source::Newest { cache: &self.program.redis.cache, db: self.db() };
+        Reader::new(source, self.program.redis.directory.get(0), 0, 0, &mut scratch)
+            .owning(self.program.redis.slots.ownership())
             .execute(handler, args.args(), &mut Reply::new(&mut bytes, Protocol::Resp2))?;
         Ok(last_number(&bytes))
     }
@@ -102,7 +103,7 @@ impl World {
     }
 
     pub(super) fn has_calls(&self) -> bool {
-        self.clients.iter().any(|client| client.call.is_some())
+        self.state.clients.iter().any(|client| client.call.is_some())
     }
 
     /// Writes the large hash in a few runs. It is expensive to move.
@@ -119,7 +120,8 @@ impl World {
     }
 
     fn route(&mut self, client: usize, key: u16) -> Place {
-        let table = &self.maps[self.clients[client].map_at].databases[DEFAULT_DATABASE].slots;
+        let table =
+            &self.state.maps[self.state.clients[client].map_at].databases[DEFAULT_DATABASE].slots;
         self.any_place(table.owner(register_slot(key)).expect("every slot has a group"))
     }
 
@@ -129,7 +131,7 @@ impl World {
             return Ok(());
         }
         let (token, key) = (self.next_serial(), self.pick_register());
-        let watch = self.clients[client].watch.take_if(|_| self.random.chance(300));
+        let watch = self.state.clients[client].watch.take_if(|_| self.random.chance(300));
         let (kind, place) = match watch {
             // Another group does not know the watch, so the transaction goes to the same one.
             Some(Watch { key, value, group, .. }) => {
@@ -142,16 +144,17 @@ impl World {
                 (CallKind::Write(Action::Put { key, value }), self.route(client, key))
             }
         };
-        let call = self.history.begin(client as u64, token, kind);
-        self.clients[client].call = Some((call, token));
-        self.clients[client].group = Some(place.0);
+        let call = self.state.history.begin(client as u64, token, kind);
+        self.state.clients[client].call = Some((call, token));
+        self.state.clients[client].group = Some(place.0);
         self.trace(|| format!("client {client} sends {kind:?} to {place:?}"));
         let origin = Origin::Client { client, token };
         self.queue.after(TIMEOUT, Event::Reply { origin, reply: None });
         // Like the server, the node turns away a request that its own state rules out.
         let slot = register_slot(kind.key());
-        let is_open =
-            |it: &&mut Process| it.redis.slots.ownership().is_some_and(|it| it.open.contains(slot));
+        let is_open = |it: &&mut Process| {
+            it.program.redis.slots.ownership().is_some_and(|it| it.open.contains(slot))
+        };
         let Some(process) = self.process(place).filter(is_open) else {
             self.end_call(client, token, CallResult::Rejected);
             return Ok(());
@@ -167,7 +170,7 @@ impl World {
                 self.propose(place, vec![watch, redis::line(0, 0, &read_line(kind.key()))], origin)
             }
             _ => {
-                process.reads.insert(token, client);
+                process.program.reads.insert(token, client);
                 self.step(place, Input::Read { token })
             }
         }
@@ -194,14 +197,15 @@ impl World {
         token: u64,
         is_confirmed: bool,
     ) -> CheckResult {
-        let Some(client) = self.process(place).and_then(|it| it.reads.remove(&token)) else {
+        let Some(client) = self.process(place).and_then(|it| it.program.reads.remove(&token))
+        else {
             return Ok(());
         };
-        let Some((call, _)) = self.clients[client].call.filter(|call| call.1 == token) else {
+        let Some((call, _)) = self.state.clients[client].call.filter(|call| call.1 == token) else {
             return Ok(());
         };
-        let key = self.history.call(call).kind.key();
-        let process = self.replicas[&place].process.as_ref().expect("it has just answered");
+        let key = self.state.history.call(call).kind.key();
+        let process = self.state.replicas[&place].process.as_ref().expect("it has just answered");
         let result = match is_confirmed.then(|| process.read_register(key)) {
             Some(Ok(value)) => {
                 self.stats.reads += 1;
@@ -219,10 +223,10 @@ impl World {
             None => CallResult::Unknown,
             Some(REFUSED | b"*-1\r\n") => CallResult::Rejected,
             Some(reply) if reply.starts_with(b"+OK\r\n$") => {
-                let Client { call, group, watch, .. } = &mut self.clients[client];
+                let Client { call, group, watch, .. } = &mut self.state.clients[client];
                 let value = last_number(reply);
                 if let Some(((call, _), group)) = call.filter(|call| call.1 == token).zip(*group) {
-                    let key = self.history.call(call).kind.key();
+                    let key = self.state.history.call(call).kind.key();
                     *watch = Some(Watch { key, value, group, ticket: token });
                 }
                 CallResult::Found(value)
@@ -233,22 +237,23 @@ impl World {
             }
         };
         match client {
-            BULK_CLIENT => self.bulk_len = (result == CallResult::Done).then_some(BULK_LEN),
+            BULK_CLIENT => self.state.bulk_len = (result == CallResult::Done).then_some(BULK_LEN),
             _ => self.end_call(client, token, result),
         }
     }
 
     fn end_call(&mut self, client: usize, token: u64, result: CallResult) {
-        let Some((call, _)) = self.clients[client].call.take_if(|call| call.1 == token) else {
+        let Some((call, _)) = self.state.clients[client].call.take_if(|call| call.1 == token)
+        else {
             return;
         };
         self.trace(|| format!("client {client} gets {result:?}"));
         self.stats.acknowledged += u64::from(result == CallResult::Done);
         if result != CallResult::Unknown {
-            self.history.end(call, result);
+            self.state.history.end(call, result);
         }
         if result == CallResult::Rejected {
-            self.clients[client].map_at = self.maps.len() - 1;
+            self.state.clients[client].map_at = self.state.maps.len() - 1;
         }
         self.queue.after(self.random.below(30 * MILLISECOND), Event::ClientActs(client));
     }

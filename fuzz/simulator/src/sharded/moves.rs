@@ -8,8 +8,9 @@ use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange, S
 use strandline_replication::group::NodeList;
 
 use super::clients::register_slot;
-use super::replicas::{Origin, stopped};
+use super::replicas::Origin;
 use super::{Event, GROUPS, NODES, Place, World};
+use crate::driver::replicas::stopped;
 use crate::world::time::MILLISECOND;
 use crate::world::violation::CheckResult;
 
@@ -75,7 +76,7 @@ impl World {
             let most = if self.random.chance(100) { 300 * MILLISECOND } else { 2 * MILLISECOND };
             self.queue.after(self.random.below(most), Event::LearnMap(node, map.clone()));
         }
-        self.maps.push(map);
+        self.state.maps.push(map);
     }
 
     /// Notes the slots that `change` has promised, and forgets those that have arrived in `map` or
@@ -83,23 +84,23 @@ impl World {
     fn track_promises(&mut self, change: &MapChange, map: &ClusterMap) {
         match change {
             MapChange::PromiseMove { slots, to, .. } => {
-                self.promises.extend(slots.iter().map(|slot| (slot, *to)));
+                self.state.promises.extend(slots.iter().map(|slot| (slot, *to)));
             }
             MapChange::CancelMove(id) => {
                 for order in map.moves().filter(|order| order.id == *id) {
-                    self.promises.retain(|(slot, _)| !order.slots.contains(*slot));
+                    self.state.promises.retain(|(slot, _)| !order.slots.contains(*slot));
                 }
             }
             _ => {}
         }
 
         let table = &map.databases[DEFAULT_DATABASE].slots;
-        self.promises.retain(|(slot, to)| table.owner(*slot) != Some(*to));
+        self.state.promises.retain(|(slot, to)| table.owner(*slot) != Some(*to));
     }
 
     pub(super) fn learn_map(&mut self, node: ReplicaId, map: Arc<ClusterMap>) {
-        if map.version > self.known_maps[&node].version {
-            self.known_maps.insert(node, map);
+        if map.version > self.state.known_maps[&node].version {
+            self.state.known_maps.insert(node, map);
         }
     }
 
@@ -108,10 +109,10 @@ impl World {
         let token = self.next_serial();
         let Some(process) = self.process(place) else { return };
         if !process.group.is_leader() {
-            process.manager = None;
-        } else if process.manager.is_none() {
-            let manager = SlotManager::new(place.0, process.redis.clone(), token);
-            process.manager = Some((manager, token));
+            process.program.manager = None;
+        } else if process.program.manager.is_none() {
+            let manager = SlotManager::new(place.0, process.program.redis.clone(), token);
+            process.program.manager = Some((manager, token));
             self.queue.after(0, Event::Manage { place, token });
         }
     }
@@ -122,7 +123,7 @@ impl World {
         token: u64,
         reply: Option<&[u8]>,
     ) -> CheckResult {
-        let manager = self.process(place).and_then(|process| process.manager.as_mut());
+        let manager = self.process(place).and_then(|process| process.program.manager.as_mut());
         let Some((manager, _)) = manager.filter(|(_, awaited)| *awaited == token) else {
             return Ok(());
         };
@@ -134,10 +135,12 @@ impl World {
     }
 
     pub(super) fn manage(&mut self, place: Place, awaited: u64) -> CheckResult {
-        let (token, now_ms) = (self.next_serial(), self.wall_ms(place.1));
-        let map = self.known_maps[&place.1].clone();
+        let (token, now_ms) = (self.next_serial(), self.now().wall_ms);
+        let map = self.state.known_maps[&place.1].clone();
         let Some(process) = self.process(place) else { return Ok(()) };
-        let Some((manager, current)) = process.manager.as_mut().filter(|it| it.1 == awaited) else {
+        let Some((manager, current)) =
+            process.program.manager.as_mut().filter(|it| it.1 == awaited)
+        else {
             return Ok(());
         };
         *current = token;

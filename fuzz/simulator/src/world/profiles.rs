@@ -71,6 +71,18 @@ pub const LIBRARY: &str = "library";
 /// The name of the profile that runs the [`forming`](crate::forming) simulation.
 pub const FORMING: &str = "forming";
 
+/// The faults of the profiles `sharded` and `library`.
+const CRASHES_AND_LINKS: &[(FaultClass, Bias)] = &[
+    (FaultClass::Loss, Bias::Free),
+    (FaultClass::Duplicates, Bias::Free),
+    (FaultClass::Delay, Bias::Free),
+    (FaultClass::Reordering, Bias::Free),
+    (FaultClass::Partitions, Bias::Free),
+    (FaultClass::Kills, Bias::On),
+    (FaultClass::PowerCuts, Bias::Free),
+    (FaultClass::SmallLogs, Bias::Free),
+];
+
 /// All profiles.
 pub const ALL: &[Profile] = &[
     Profile {
@@ -92,16 +104,7 @@ pub const ALL: &[Profile] = &[
         name: SHARDED,
         about: "several groups move slots while nodes crash and the network fails",
         others: Bias::Off,
-        biases: &[
-            (FaultClass::Loss, Bias::Free),
-            (FaultClass::Duplicates, Bias::Free),
-            (FaultClass::Delay, Bias::Free),
-            (FaultClass::Reordering, Bias::Free),
-            (FaultClass::Partitions, Bias::Free),
-            (FaultClass::Kills, Bias::On),
-            (FaultClass::PowerCuts, Bias::Free),
-            (FaultClass::SmallLogs, Bias::Free),
-        ],
+        biases: CRASHES_AND_LINKS,
         shape: unchanged,
     },
     Profile {
@@ -121,16 +124,7 @@ pub const ALL: &[Profile] = &[
         name: LIBRARY,
         about: "the library's replicated store runs transactions while its leaders are killed",
         others: Bias::Off,
-        biases: &[
-            (FaultClass::Loss, Bias::Free),
-            (FaultClass::Duplicates, Bias::Free),
-            (FaultClass::Delay, Bias::Free),
-            (FaultClass::Reordering, Bias::Free),
-            (FaultClass::Partitions, Bias::Free),
-            (FaultClass::Kills, Bias::On),
-            (FaultClass::PowerCuts, Bias::Free),
-            (FaultClass::SmallLogs, Bias::Free),
-        ],
+        biases: CRASHES_AND_LINKS,
         shape: unchanged,
     },
     Profile {

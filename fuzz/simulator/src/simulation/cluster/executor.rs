@@ -42,9 +42,9 @@ impl Host for ScriptHost {
     }
 }
 
-/// Runs the executor of a replica until it has nothing to do, and appends its rounds to `rounds`.
+/// Runs any executor of a replica until it has nothing to do, and appends its rounds to `rounds`.
 pub(crate) fn run_rounds(group: &GroupReplica, now: Now, rounds: &mut VecDeque<Round>) {
-    let execution = group.execution().expect("the Redis machine has an executor");
+    let Some(execution) = group.execution() else { return };
     let mut emit = |round, loads: Vec<Load>| {
         rounds.push_back(round);
         loads.into_iter().for_each(Load::run);
