@@ -5,20 +5,22 @@
 //!   -> kill -9 and delete all nodes -> restore -> read back every acknowledged write
 //! ```
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use strandline_node::backup::{Point, Progress as Restoring, Target};
+use strandline_node::backup::{Point, Progress, Target};
 use strandline_server::backup::restore;
 
-use super::load::{self, Ledger, Progress};
+use super::DemoArgs;
+use super::load::{self, Client, Load};
 use super::nodes::Nodes;
 use super::report::grouped;
-use super::{CONNECTIONS, DemoArgs, TICK};
 use crate::backup::take;
 use crate::error::Result;
 use crate::harness::access::Access;
 use crate::harness::process::ServerProcess;
-use crate::harness::{interrupt, progress_bar, temp_dir};
+use crate::harness::{progress_bar, temp_dir};
+
+const CLIENTS: u64 = 16;
 
 #[derive(Debug, serde::Serialize)]
 struct Report {
@@ -59,13 +61,10 @@ pub(super) fn run(args: &DemoArgs) -> Result<bool> {
 }
 
 fn show(args: &DemoArgs) -> Result<Report> {
-    interrupt::watch()?;
-    let data = temp_dir(None, "demo")?;
     let elsewhere = temp_dir(None, "demo")?;
     let url = elsewhere.path().join("backups").display().to_string();
     let bar = progress_bar(args.json).with_message("starting the nodes");
-    let count = args.nodes;
-    let nodes = Nodes::start(&data, count)?;
+    let nodes = Nodes::start(args.nodes, "")?;
     let address = nodes.addresses()[0].to_string();
     let back_up = || -> Result<u64> {
         Ok(take(&address, &Access::default(), Some(&url), &bar)?
@@ -74,40 +73,25 @@ fn show(args: &DemoArgs) -> Result<Report> {
             .sum())
     };
 
-    let progress = Progress::new(nodes.addresses());
-    let (full_backup_bytes, ledgers) = std::thread::scope(|scope| {
-        let ledgers = (0..CONNECTIONS).map(Ledger::new).collect();
-        let writer = scope.spawn(|| load::write(&progress, ledgers));
-        let end = Instant::now() + Duration::from_secs(args.seconds);
-        while Instant::now() < end && interrupt::check().is_ok() {
-            bar.set_message(format!("{} writes acknowledged", progress.acknowledged()));
-            std::thread::sleep(TICK);
-        }
-        let uploaded = interrupt::check().and_then(|()| back_up());
-        progress.stop();
-        (uploaded, writer.join().expect("writers do not panic"))
-    });
-    let full_backup_bytes = full_backup_bytes?;
+    let mut clients = Client::many(CLIENTS, 1, nodes.addresses());
+    let load = Load::default();
+    let full_backup_bytes =
+        load.during(&mut clients, || load.watch(args.seconds, &bar).and_then(|_| back_up()))?;
     let incremental_backup_bytes = back_up()?;
 
     bar.set_message("deleting all nodes, and restoring");
-    drop((nodes, data));
+    drop(nodes);
     let lost_at = Instant::now();
     let dir = elsewhere.path().join("restored");
-    restore::run(&Target::open(&url)?.only_store()?, &dir, &Point::Latest, &Restoring::default())?;
+    restore::run(&Target::open(&url)?.only_store()?, &dir, &Point::Latest, &Progress::default())?;
     let any_port = (std::net::Ipv4Addr::LOCALHOST, 0).into();
     let server = ServerProcess::start(&dir, any_port, &[], &elsewhere.path().join("log"))?;
     let writes_resumed_after_ms = lost_at.elapsed().as_millis();
 
-    let acknowledged = ledgers.iter().map(Ledger::acknowledged).sum();
-    bar.set_message("reading back every acknowledged write");
-    bar.set_length(acknowledged);
-    bar.set_position(0);
-    let check = load::read_back(server.address(), &ledgers, &|count| bar.inc(count))?;
-    bar.finish_and_clear();
+    let check = load::read_back(&mut clients, &[server.address()], &bar)?;
     Ok(Report {
-        nodes: count,
-        acknowledged,
+        nodes: args.nodes,
+        acknowledged: load.acknowledged.into_inner(),
         lost: check.lost,
         wrong: check.wrong,
         full_backup_bytes,

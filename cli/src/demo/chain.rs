@@ -6,19 +6,14 @@
 use super::nodes::Nodes;
 use super::report::Report;
 use super::{DemoArgs, kill_and_restart, under_load};
-use crate::error::{Error, Result};
+use crate::error::Result;
 
 const DEFAULT_NODES: u32 = 5;
 /// The nodes share one saturated machine, so the default timeout would take them for stalled.
-const SETTINGS: &[(&str, &str)] = &[("route", "chain"), ("commit", "all"), ("election-ms", "1000")];
+const FLAGS: &str = "--route chain --commit all --election-ms 1000";
 
 pub(super) fn show(args: &DemoArgs) -> Result<Report> {
-    let count = match args.nodes {
-        1 => DEFAULT_NODES,
-        2 => return Err(Error::Usage { reason: "a chain needs --nodes 3 or more".into() }),
-        count => count,
-    };
-    under_load(args, count, SETTINGS, |nodes, progress, bar| {
+    under_load(args, args.cluster_size(DEFAULT_NODES)?, FLAGS, |nodes, load, bar| {
         let mut details = Vec::new();
         let mut after = Vec::new();
         let choose = |nodes: &Nodes| {
@@ -33,7 +28,7 @@ pub(super) fn show(args: &DemoArgs) -> Result<Report> {
             Ok(victim)
         };
         let observe = |nodes: &Nodes| chain(nodes).map(|chain| after = chain);
-        let mut report = kill_and_restart(args, nodes, progress, bar, choose, observe)?;
+        let mut report = kill_and_restart(args, nodes, load, bar, choose, observe)?;
         details.push(("chain_after_the_kill", describe(&after)));
         report.details = details;
         Ok(report)

@@ -23,26 +23,26 @@ mod reshard;
 mod sentinel;
 
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use indicatif::ProgressBar;
 
 use super::error::{self, Error, Result};
-use super::harness::{interrupt, progress_bar, temp_dir};
-use load::{Ledger, Progress};
+use super::harness::{interrupt, progress_bar};
+use load::{Client, Load};
 use nodes::Nodes;
 use report::Report;
 
-/// The number of writer threads.
-const THREADS: usize = 4;
-/// The number of connections per thread. Together they saturate a small machine.
-const CONNECTIONS: usize = 16;
+/// The number of clients. Together they saturate a small machine.
+const CLIENTS: u64 = 64;
+/// The timeout for connecting to a node.
+const CONNECT_MAX: Duration = Duration::from_secs(2);
 /// How long to keep writing after writes resume, so that the restarted node is also loaded.
 const AFTERWARDS: Duration = Duration::from_secs(1);
-/// How long to wait for writes to resume.
-const RESUME_MAX: Duration = Duration::from_secs(60);
+/// How long any one step may take.
+const STEP_MAX: Duration = Duration::from_secs(180);
 /// How often to update the progress bar and check for an interrupt.
 const TICK: Duration = Duration::from_millis(50);
 /// The longest demo. An hour of writes fits on most disks.
@@ -87,21 +87,32 @@ pub(crate) enum Scenario {
     Overload,
 }
 
+impl DemoArgs {
+    /// Returns the size of the cluster for a scenario that needs one.
+    fn cluster_size(&self, default: u32) -> Result<u32> {
+        match self.nodes {
+            1 => Ok(default),
+            2 => Err(Error::Usage { reason: "this demo needs --nodes 3 or more".into() }),
+            count => Ok(count),
+        }
+    }
+}
+
 /// Runs the demo. Exits with 0 if every write was intact, 1 if not, and 3 if it could not run.
 pub(crate) fn run(args: DemoArgs) -> ExitCode {
-    if let Scenario::Backup = args.scenario {
-        return error::exit("demo", backup::run(&args));
+    if let Err(error) = interrupt::watch() {
+        return error::exit("demo", Err(error));
     }
-    if let Scenario::Overload = args.scenario {
-        return error::exit("demo", overload::run(&args));
-    }
+
     let report = match args.scenario {
+        Scenario::Backup => return error::exit("demo", backup::run(&args)),
+        Scenario::Overload => return error::exit("demo", overload::run(&args)),
         Scenario::Chain => chain::show(&args),
         Scenario::Reshard => reshard::show(&args),
         Scenario::Paxos => paxos::show(&args),
         Scenario::Sentinel => sentinel::show(&args),
         Scenario::Failover => show(&args, args.nodes.max(3)),
-        _ => show(&args, args.nodes),
+        Scenario::Crash => show(&args, args.nodes),
     };
     let outcome = report.map(|report| {
         if args.json {
@@ -121,151 +132,93 @@ fn show(args: &DemoArgs, count: u32) -> Result<Report> {
         return Err(Error::Usage { reason: reason.into() });
     }
 
-    under_load(args, count, &[], |nodes, progress, bar| {
-        kill_and_restart(args, nodes, progress, bar, Nodes::leader, |_| Ok(()))
+    under_load(args, count, "", |nodes, load, bar| {
+        kill_and_restart(args, nodes, load, bar, Nodes::leader, |_| Ok(()))
     })
 }
 
-/// Starts `count` nodes with `settings`, runs `fault` while they are under load, and reads back
-/// every acknowledged write.
+/// Starts `count` nodes with `flags`, runs `fault` while they are under load, and reads back every
+/// acknowledged write.
 fn under_load(
     args: &DemoArgs,
     count: u32,
-    settings: &[(&'static str, &str)],
-    fault: impl FnOnce(&mut Nodes, &Progress, &ProgressBar) -> Result<Report>,
+    flags: &str,
+    fault: impl FnOnce(&mut Nodes, &Load, &ProgressBar) -> Result<Report>,
 ) -> Result<Report> {
-    interrupt::watch()?;
-    let temp = temp_dir(None, "demo")?;
-    let bar = progress_bar(args.json);
+    let bar = progress_bar(args.json).with_message("starting the nodes");
+    let mut nodes = Nodes::start(count, flags)?;
+    let (clients, tags) = match args.scenario {
+        Scenario::Reshard => (reshard::CLIENTS, reshard::TAGS),
+        _ => (CLIENTS, 1),
+    };
 
-    bar.set_message("starting the nodes");
-    let mut nodes = Nodes::start_with(&temp, count, settings)?;
-    // A node that joins a cluster under full load may take long to catch up.
-    (0..nodes.addresses().len()).try_for_each(|index| nodes.wait_until_readable(index))?;
-    let progress = Arc::new(Progress::new(nodes.addresses()));
-    let mut writers: Vec<_> = (0..THREADS)
-        .map(|thread| {
-            let first = thread * CONNECTIONS;
-            let ledgers = (first..first + CONNECTIONS).map(Ledger::new).collect();
-            let progress = progress.clone();
-            std::thread::spawn(move || load::write(&progress, ledgers))
-        })
-        .collect();
-    let report = fault(&mut nodes, &progress, &bar);
-    // Stop the writers before the directory is removed, even after an error.
-    progress.stop();
-    let mut ledgers = Vec::new();
-    for writer in writers.drain(..) {
-        ledgers.extend(writer.join().expect("writers do not panic"));
-    }
-    let mut report = Report { nodes: count, ..report? };
-    for index in 0..nodes.addresses().len() {
-        nodes.wait_until_readable(index)?;
-    }
+    let mut clients = Client::many(clients, tags, nodes.addresses());
+    let load = Load::default();
+    let report = load.during(&mut clients, || fault(&mut nodes, &load, &bar))?;
 
-    bar.set_message("reading back every acknowledged write");
-    report.take_ledgers(&ledgers);
-    bar.set_length(report.acknowledged);
-    let shares = distribute(ledgers);
-    let addresses = nodes.addresses();
-    let readers: Vec<_> = shares
-        .into_iter()
-        .zip(addresses.into_iter().cycle())
-        .map(|(ledgers, address)| {
-            let bar = bar.clone();
-            std::thread::spawn(move || load::read_back(address, &ledgers, &|count| bar.inc(count)))
-        })
-        .collect();
-    bar.set_position(0);
-    for reader in readers {
-        report.take_check(&reader.join().expect("readers do not panic")?);
-    }
-    bar.finish_and_clear();
-    drop(nodes);
-    Ok(report)
+    nodes.wait_until_readable()?;
+    let check = load::read_back(&mut clients, nodes.addresses(), &bar)?;
+    Ok(Report {
+        nodes: u32::try_from(nodes.addresses().len()).expect("there are few nodes"),
+        seconds: args.seconds,
+        acknowledged: load.acknowledged.load(Relaxed),
+        refused: load.refused.load(Relaxed),
+        check: report.check.plus(check),
+        ..report
+    })
 }
 
-/// Waits while the writers run, kills the node that `choose` returns, and restarts it. In a
+/// Waits while the clients write, kills the node that `choose` returns, and restarts it. In a
 /// cluster, `observe` runs after writes have resumed and before the restart.
 fn kill_and_restart(
     args: &DemoArgs,
     nodes: &mut Nodes,
-    progress: &Progress,
+    load: &Load,
     bar: &ProgressBar,
     choose: impl FnOnce(&Nodes) -> Result<usize>,
     observe: impl FnOnce(&Nodes) -> Result<()>,
 ) -> Result<Report> {
-    let ticks_per_second = 1000 / u64::try_from(TICK.as_millis()).expect("a tick is short");
-    bar.set_length(args.seconds * ticks_per_second);
-    let started = Instant::now();
-    let seconds = Duration::from_secs(args.seconds);
-    while started.elapsed() < seconds {
-        interrupt::check()?;
-        std::thread::sleep(TICK);
-        bar.set_message(format!("{} writes acknowledged", progress.acknowledged()));
-        bar.inc(1);
-    }
-    let before = progress.acknowledged();
-    let wrote_for = started.elapsed();
+    let writes_per_s = load.watch(args.seconds, bar)?;
 
     bar.set_message("kill -9");
     let victim = choose(nodes)?;
-    let killed = progress.kill();
+    let killed = load.kill();
     nodes.kill(victim)?;
+
     // A single node must restart before writes can resume. In a cluster, another node takes over.
-    let mut ready_after = None;
-    if nodes.addresses().len() == 1 {
-        nodes.restart(victim)?;
-        ready_after = Some(killed.elapsed());
+    if nodes.addresses().len() > 1 {
+        wait_for_writes(load)?;
+        std::thread::sleep(AFTERWARDS);
+        observe(nodes)?;
     }
-    let resumed_after = loop {
-        if let Some(resumed) = progress.resumed() {
-            break resumed.duration_since(killed);
-        }
-        if killed.elapsed() > RESUME_MAX {
-            let reason = "the nodes are ready, but no write was acknowledged for a minute".into();
-            return Err(Error::NotReady { reason, log: progress.refusal().unwrap_or_default() });
-        }
-        interrupt::check()?;
-        std::thread::sleep(Duration::from_millis(1));
-    };
-    let ready_after = match ready_after {
-        Some(ready_after) => ready_after,
-        None => {
-            std::thread::sleep(AFTERWARDS);
-            observe(nodes)?;
-            nodes.restart(victim)?;
-            killed.elapsed()
-        }
-    };
+    nodes.restart(victim)?;
+    let ready_after = killed.elapsed();
+    let resumed_after = wait_for_writes(load)?.duration_since(killed);
+
     bar.set_message("writing again");
     std::thread::sleep(AFTERWARDS);
-    let report = Report {
-        seconds: args.seconds,
-        writes_per_s: report::per_second(before, wrote_for),
-        ready_after,
-        resumed_after,
-        ..Report::default()
-    };
-    Ok(report)
+    Ok(Report { writes_per_s, ready_after, resumed_after, ..Report::default() })
 }
 
-/// Distributes the ledgers over the reader threads.
-fn distribute(ledgers: Vec<Ledger>) -> Vec<Vec<Ledger>> {
-    let mut shares: Vec<Vec<Ledger>> = (0..THREADS).map(|_| Vec::new()).collect();
-    for (index, ledger) in ledgers.into_iter().enumerate() {
-        shares[index % THREADS].push(ledger);
-    }
-    shares
+/// Waits until writes have resumed after the kill, and returns when they did.
+fn wait_for_writes(load: &Load) -> Result<Instant> {
+    let resumed = wait_for("no write was acknowledged", || load.resumed.get().copied());
+    resumed.map_err(|error| match (error, load.refusal.get()) {
+        (Error::NotReady { reason, .. }, Some(log)) => Error::NotReady { reason, log: log.clone() },
+        (error, _) => error,
+    })
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_ledger_is_read_by_one_thread() {
-        let shares = distribute((0..THREADS * CONNECTIONS).map(Ledger::new).collect());
-        assert!(shares.iter().all(|share| share.len() == CONNECTIONS));
+/// Polls until `find` succeeds. `failure` describes the opposite.
+fn wait_for<T>(failure: &str, mut find: impl FnMut() -> Option<T>) -> Result<T> {
+    let began = Instant::now();
+    while began.elapsed() < STEP_MAX {
+        if let Some(found) = find() {
+            return Ok(found);
+        }
+        interrupt::check()?;
+        std::thread::sleep(TICK / 5);
     }
+    let reason = format!("{failure} within {} s", STEP_MAX.as_secs());
+    Err(Error::NotReady { reason, log: String::new() })
 }

@@ -1,82 +1,76 @@
 //! Starts, kills and restarts the server processes of a demo.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use strandline_client::{Connection, Reply};
 use tempfile::TempDir;
 
-use crate::error::{Error, Result};
+use super::{CONNECT_MAX, wait_for};
+use crate::error::Result;
 use crate::harness::process::ServerProcess;
-use crate::harness::{free_addresses, interrupt, join_list};
+use crate::harness::{free_addresses, join_list, temp_dir};
 
-/// How long to wait for an election.
-const ELECTION_MAX: Duration = Duration::from_secs(30);
-/// The timeout for connecting to a node.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
-
-/// The server processes of a demo.
+/// The server processes of a demo. Dropping it kills them, and then deletes their directories.
 #[derive(Debug)]
 pub(super) struct Nodes {
     /// The processes in node ID order. `None` means that the node is down.
     list: Vec<Option<ServerProcess>>,
     addresses: Vec<SocketAddr>,
-    /// The flags that all nodes have. Empty for a single node.
-    flags: Vec<String>,
-    dir: PathBuf,
+    peers: Vec<SocketAddr>,
+    /// The flags that the nodes of a cluster have.
+    flags: String,
+    dir: TempDir,
     /// The number of processes started so far, used to give each its own log file.
     started: usize,
 }
 
 impl Nodes {
-    /// Starts `count` nodes on empty directories and waits for a leader.
-    pub(super) fn start(temp: &TempDir, count: u32) -> Result<Nodes> {
-        Self::start_with(temp, count, &[])
-    }
-
-    /// Like [`start`](Self::start), with settings for the nodes of a cluster.
-    pub(super) fn start_with(
-        temp: &TempDir,
-        count: u32,
-        settings: &[(&'static str, &str)],
-    ) -> Result<Nodes> {
+    /// Starts `count` nodes on empty directories, and waits until all of them serve reads.
+    pub(super) fn start(count: u32, flags: &str) -> Result<Nodes> {
         let count = usize::try_from(count).expect("there are few nodes");
-        let addresses = free_addresses(2 * count)?;
-        let (clients, peers) = addresses.split_at(count);
-
-        let mut flags = Vec::new();
-        if count > 1 {
-            flags.extend(["--join".to_owned(), join_list(clients, peers)]);
-            flags.extend(settings.iter().map(|(name, value)| format!("--{name}={value}")));
-        }
-
+        let mut addresses = free_addresses(2 * count)?;
+        let peers = addresses.split_off(count);
         let mut nodes = Nodes {
             list: (0..count).map(|_| None).collect(),
-            addresses: clients.to_vec(),
-            flags,
-            dir: temp.path().to_path_buf(),
+            flags: format!("--join {} {flags}", join_list(&addresses, &peers)),
+            addresses,
+            peers,
+            dir: temp_dir(None, "demo")?,
             started: 0,
         };
-        for index in 0..count {
-            nodes.restart(index)?;
-        }
-        nodes.leader()?;
+
+        // A node that joins a cluster under full load may take long to catch up.
+        (0..count).try_for_each(|index| nodes.restart(index))?;
+        nodes.wait_until_readable()?;
         Ok(nodes)
     }
 
+    /// Starts a new node. It has the same list as the founders, although it is not in it.
+    pub(super) fn add(&mut self) -> Result<()> {
+        let addresses = free_addresses(2)?;
+        self.addresses.push(addresses[0]);
+        self.peers.push(addresses[1]);
+        self.list.push(None);
+        self.restart(self.list.len() - 1)
+    }
+
     /// Returns the nodes' client addresses.
-    pub(super) fn addresses(&self) -> Vec<SocketAddr> {
-        self.addresses.clone()
+    pub(super) fn addresses(&self) -> &[SocketAddr] {
+        &self.addresses
     }
 
     /// Starts the node at `index` on its directory.
     pub(super) fn restart(&mut self, index: usize) -> Result<()> {
-        let dir = self.dir.join(format!("node-{}", index + 1));
+        let mut flags = Vec::new();
+        if self.list.len() > 1 {
+            flags.extend(self.flags.split_whitespace().map(str::to_owned));
+            flags.push(format!("--cluster-port={}", self.peers[index].port()));
+        }
+
         self.started += 1;
-        let log = self.dir.join(format!("log-{}", self.started));
-        let node = ServerProcess::start(&dir, self.addresses[index], &self.flags, &log)?;
-        self.list[index] = Some(node);
+        let dir = self.dir.path().join(format!("node-{}", index + 1));
+        let log = self.dir.path().join(format!("log-{}", self.started));
+        self.list[index] = Some(ServerProcess::start(&dir, self.addresses[index], &flags, &log)?);
         Ok(())
     }
 
@@ -87,45 +81,31 @@ impl Nodes {
 
     /// Waits for a leader and returns its index. A single node counts as the leader.
     pub(super) fn leader(&self) -> Result<usize> {
-        let began = Instant::now();
-        while began.elapsed() < ELECTION_MAX {
-            interrupt::check()?;
-            let leads = |index: &usize| self.list[*index].is_some() && self.leads(*index);
-            if let Some(leader) = (0..self.list.len()).find(leads) {
-                return Ok(leader);
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        let reason = format!("no leader was elected within {} s", ELECTION_MAX.as_secs());
-        Err(Error::NotReady { reason, log: String::new() })
+        let leads = |index: &usize| self.info(*index, "role").is_some_and(|role| role == "master");
+        wait_for("no leader was elected", || (0..self.list.len()).find(leads))
     }
 
-    /// Waits until a node serves reads. A restarted node has to catch up first.
-    pub(super) fn wait_until_readable(&self, index: usize) -> Result<()> {
-        let began = Instant::now();
-        while began.elapsed() < ELECTION_MAX {
-            interrupt::check()?;
-            let answer = Connection::open(self.addresses[index], ANSWER_MAX)
-                .and_then(|mut connection| connection.ask(&[b"GET", b"demo"]));
-            if matches!(answer, Ok(Reply::Null)) {
-                return Ok(());
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        let reason = format!("node {} does not serve reads", index + 1);
-        Err(Error::NotReady { reason, log: String::new() })
+    /// Waits until every node serves or redirects reads. A restarted node has to catch up first.
+    pub(super) fn wait_until_readable(&self) -> Result<()> {
+        (1..).zip(&self.addresses).try_for_each(|(id, address)| {
+            wait_for(&format!("node {id} did not serve reads"), || {
+                match ask(*address, &[b"GET", b"demo"])? {
+                    Reply::Error(text) => text.starts_with("MOVED").then_some(()),
+                    _ => Some(()),
+                }
+            })
+        })
     }
 
     /// Returns a field of a node's `INFO`.
     pub(super) fn info(&self, index: usize, name: &str) -> Option<String> {
-        let answer = Connection::open(self.addresses[index], ANSWER_MAX)
-            .and_then(|mut connection| connection.ask(&[b"INFO"]));
-        let Ok(Reply::Bulk(text)) = answer else { return None };
+        let Reply::Bulk(text) = ask(self.addresses[index], &[b"INFO"])? else { return None };
         let value = |line: &str| Some(line.strip_prefix(name)?.strip_prefix(':')?.to_owned());
         String::from_utf8_lossy(&text).lines().find_map(value)
     }
+}
 
-    fn leads(&self, index: usize) -> bool {
-        self.info(index, "role").is_some_and(|role| role == "master")
-    }
+/// Sends one command. Returns `None` if the node does not answer.
+pub(super) fn ask(address: SocketAddr, command: &[&[u8]]) -> Option<Reply> {
+    Connection::open(address, CONNECT_MAX).and_then(|mut connection| connection.ask(command)).ok()
 }

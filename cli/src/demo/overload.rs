@@ -19,7 +19,7 @@ use super::nodes::Nodes;
 use super::report::{grouped, per_second};
 use super::{DemoArgs, progress_bar};
 use crate::error::{Error, Result};
-use crate::harness::{interrupt, temp_dir};
+use crate::harness::interrupt;
 
 const CONNECTIONS: u64 = 64;
 /// Each connection overwrites this many keys in turn.
@@ -255,12 +255,10 @@ struct Report {
 /// Runs the demo. Returns whether every request was answered, no write was lost, and the node
 /// returned to normal.
 pub(super) fn run(args: &DemoArgs) -> Result<bool> {
-    interrupt::watch()?;
-    let temp = temp_dir(None, "demo")?;
-    let nodes = Nodes::start(&temp, args.nodes)?;
+    let nodes = Nodes::start(args.nodes, "")?;
     let address = nodes.addresses()[nodes.leader()?];
     let report = measure(args, address);
-    drop((nodes, temp));
+    drop(nodes);
     interrupt::check()?;
     let report =
         report.map_err(|source| Error::Connection { address: address.to_string(), source })?;

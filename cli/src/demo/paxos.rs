@@ -12,23 +12,18 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
-use strandline_client::{Connection, Reply};
+use strandline_client::Reply;
 
-use super::load::Progress;
-use super::nodes::Nodes;
-use super::report::{self, Report};
-use super::{DemoArgs, RESUME_MAX, TICK, under_load};
-use crate::error::{Error, Result};
-use crate::harness::interrupt;
+use super::load::Load;
+use super::nodes::{Nodes, ask};
+use super::report::Report;
+use super::{DemoArgs, TICK, under_load, wait_for, wait_for_writes};
+use crate::error::Result;
 
 /// The number of nodes unless the user gives another. All five are acceptors.
 const NODES: u32 = 5;
-
-/// The timeout for connecting to a node.
-const CONNECT_MAX: Duration = Duration::from_secs(2);
 
 /// The changes that must succeed while the acceptors are down.
 const CHANGES_WHILE_DOWN: u64 = 10;
@@ -92,33 +87,26 @@ impl Contest {
     }
 }
 
-fn ask(address: SocketAddr, command: &[&[u8]]) -> Option<Reply> {
-    Connection::open(address, CONNECT_MAX).and_then(|mut connection| connection.ask(command)).ok()
-}
-
 pub(super) fn show(args: &DemoArgs) -> Result<Report> {
-    let count = match args.nodes {
-        1 => NODES,
-        2 => return Err(Error::Usage { reason: "demo paxos needs at least 3 nodes".into() }),
-        count => count,
-    };
-    under_load(args, count, &[], |nodes, progress, bar| run_contest(args, nodes, progress, bar))
+    under_load(args, args.cluster_size(NODES)?, "", |nodes, load, bar| {
+        run_contest(args, nodes, load, bar)
+    })
 }
 
 fn run_contest(
     args: &DemoArgs,
     nodes: &mut Nodes,
-    progress: &Progress,
+    load: &Load,
     bar: &ProgressBar,
 ) -> Result<Report> {
     let contest = Contest::default();
-    let addresses = nodes.addresses();
+    let addresses = nodes.addresses().to_vec();
     let mut report = std::thread::scope(|scope| {
         for (own, address) in (1..).zip(&addresses) {
             let contest = &contest;
             scope.spawn(move || contest.compete(*address, own));
         }
-        let report = kill_acceptors(args, nodes, progress, bar, &contest);
+        let report = kill_acceptors(args, nodes, load, bar, &contest);
         contest.is_over.store(true, Ordering::Relaxed);
         report
     })?;
@@ -144,17 +132,11 @@ fn run_contest(
 fn kill_acceptors(
     args: &DemoArgs,
     nodes: &mut Nodes,
-    progress: &Progress,
+    load: &Load,
     bar: &ProgressBar,
     contest: &Contest,
 ) -> Result<Report> {
-    bar.set_message("all nodes compete to change the map");
-    let started = Instant::now();
-    while started.elapsed() < Duration::from_secs(args.seconds) {
-        interrupt::check()?;
-        std::thread::sleep(TICK);
-    }
-    let writes_per_s = report::per_second(progress.acknowledged(), started.elapsed());
+    let writes_per_s = load.watch(args.seconds, bar)?;
 
     bar.set_message("kill -9 a minority of the acceptors");
     let leader = nodes.leader()?;
@@ -162,10 +144,10 @@ fn kill_acceptors(
     let mut victims: Vec<usize> = map.acceptors.iter().map(|id| id - 1).collect();
     victims.sort_by_key(|victim| *victim != leader);
     victims.truncate(map.acceptors.len() / 2);
-    let killed = progress.kill();
+    let killed = load.kill();
     victims.iter().try_for_each(|victim| nodes.kill(*victim))?;
     let before = contest.changes();
-    let resumed = wait_for("no write was acknowledged", || progress.resumed())?;
+    let resumed = wait_for_writes(load)?;
     wait_for("the map did not change", || {
         contest.changes().checked_sub(before + CHANGES_WHILE_DOWN)
     })?;
@@ -174,7 +156,6 @@ fn kill_acceptors(
     bar.set_message("restarting the acceptors");
     victims.iter().try_for_each(|victim| nodes.restart(*victim))?;
     Ok(Report {
-        seconds: args.seconds,
         writes_per_s,
         ready_after: killed.elapsed(),
         resumed_after: resumed.duration_since(killed),
@@ -184,18 +165,4 @@ fn kill_acceptors(
         ],
         ..Report::default()
     })
-}
-
-/// Polls until `find` succeeds. `failure` describes the opposite.
-fn wait_for<T>(failure: &str, mut find: impl FnMut() -> Option<T>) -> Result<T> {
-    let began = Instant::now();
-    while began.elapsed() < RESUME_MAX {
-        if let Some(found) = find() {
-            return Ok(found);
-        }
-        interrupt::check()?;
-        std::thread::sleep(TICK);
-    }
-    let reason = format!("{failure} within {} s", RESUME_MAX.as_secs());
-    Err(Error::NotReady { reason, log: String::new() })
 }

@@ -3,7 +3,22 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use super::load::{Check, Ledger};
+/// The result of reading back.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Check {
+    /// Acknowledged writes that have the expected value.
+    pub(crate) right: u64,
+    /// Acknowledged writes that are missing.
+    pub(crate) lost: u64,
+    /// Acknowledged writes that have a different value.
+    pub(crate) wrong: u64,
+}
+
+impl Check {
+    pub(super) fn plus(self, Check { right, lost, wrong }: Check) -> Check {
+        Check { right: self.right + right, lost: self.lost + lost, wrong: self.wrong + wrong }
+    }
+}
 
 /// The result of a demo.
 #[derive(Clone, Debug, Default)]
@@ -29,19 +44,6 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// Adds the counts from the writers.
-    pub(crate) fn take_ledgers(&mut self, ledgers: &[Ledger]) {
-        self.acknowledged += ledgers.iter().map(Ledger::acknowledged).sum::<u64>();
-        self.refused += ledgers.iter().map(Ledger::refused).sum::<u64>();
-    }
-
-    /// Adds the counts from a reader.
-    pub(crate) fn take_check(&mut self, check: &Check) {
-        self.check.right += check.right;
-        self.check.lost += check.lost;
-        self.check.wrong += check.wrong;
-    }
-
     /// Returns whether at least one write was acknowledged and all of them were read back intact.
     pub(crate) fn is_good(&self) -> bool {
         let Check { right, lost, wrong } = self.check;
@@ -132,10 +134,10 @@ mod tests {
     #[test]
     fn a_lost_write_or_no_writes_at_all_is_a_failure() {
         let mut report = Report { acknowledged: 5, ..Report::default() };
-        report.take_check(&Check { right: 5, lost: 0, wrong: 0 });
+        report.check.right = 5;
         assert!(report.is_good());
         assert_eq!(report.json()["lost"], 0);
-        report.take_check(&Check { right: 0, lost: 1, wrong: 0 });
+        report.check.lost = 1;
         assert!(!report.is_good());
         assert!(!Report::default().is_good(), "nothing was acknowledged");
     }

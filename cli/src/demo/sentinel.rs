@@ -4,19 +4,16 @@
 //! kills the master, and reports the announcement that follows.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use strandline_client::{Connection, Reply};
 
 use super::nodes::Nodes;
 use super::report::Report;
-use super::{DemoArgs, kill_and_restart, under_load};
+use super::{CONNECT_MAX, DemoArgs, kill_and_restart, under_load};
 use crate::error::{Error, Result};
 
-const CONNECT_MAX: Duration = Duration::from_secs(2);
-
 pub(super) fn show(args: &DemoArgs) -> Result<Report> {
-    under_load(args, args.nodes.max(3), &[], |nodes, progress, bar| {
+    under_load(args, args.nodes.max(3), "", |nodes, load, bar| {
         let mut master = String::new();
         let subscription = std::cell::Cell::new(None);
         let choose = |nodes: &Nodes| {
@@ -38,7 +35,7 @@ pub(super) fn show(args: &DemoArgs) -> Result<Report> {
             announcement = words(message).pop().unwrap_or_default();
             Ok(())
         };
-        let mut report = kill_and_restart(args, nodes, progress, bar, choose, observe)?;
+        let mut report = kill_and_restart(args, nodes, load, bar, choose, observe)?;
         report.details = vec![("master", master), ("switch_master", announcement)];
         Ok(report)
     })

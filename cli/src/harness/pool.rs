@@ -72,19 +72,6 @@ impl Pool {
         Ok(self.pending.iter().sum())
     }
 
-    /// Reads each connection until it closes or has no outstanding request. A reply that arrived
-    /// before a crash is still an acknowledgement.
-    pub(crate) fn drain(&mut self, task: &mut dyn Task) {
-        for index in 0..self.connections.len() {
-            while self.pending[index] > 0 {
-                // The outcome of the remaining requests is unknown, so they are not counted.
-                if self.connections[index].fill().is_err() || self.take_all(index, task).is_err() {
-                    break;
-                }
-            }
-        }
-    }
-
     fn take_all(&mut self, index: usize, task: &mut dyn Task) -> io::Result<()> {
         while self.pending[index] > 0 {
             let Some(reply) = self.connections[index].take()? else { break };
