@@ -8,7 +8,7 @@
 mod common;
 use common::Family;
 
-use std::sync::mpsc;
+use std::panic::catch_unwind;
 use std::time::Duration;
 
 use strandline_wal::canary;
@@ -53,17 +53,9 @@ const CANARIES: [(u8, u64, Checker, &str); 11] = [
 
 /// Runs a checker on its own thread, so that a hang can be detected.
 fn caught(checker: Checker, seed: u64, family: Family) -> Option<String> {
-    let (sender, receiver) = mpsc::channel();
-    let thread = std::thread::spawn(move || {
-        let found = checker(seed, family);
-        // The receiver is gone after a timeout.
-        let _ = sender.send(found);
-    });
-    match receiver.recv_timeout(TIMEOUT) {
-        Ok(found) => found,
-        Err(mpsc::RecvTimeoutError::Timeout) => Some("a waiter hangs".into()),
-        Err(mpsc::RecvTimeoutError::Disconnected) => {
-            let panic = thread.join().expect_err("the thread exited without a result");
+    match catch_unwind(|| common::within(TIMEOUT, move || checker(seed, family))) {
+        Ok(found) => found.unwrap_or_else(|| Some("a waiter hangs".into())),
+        Err(panic) => {
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| text.to_string()));
             Some(text.unwrap_or_default())

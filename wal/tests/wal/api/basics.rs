@@ -6,6 +6,9 @@ use std::sync::{Arc, Mutex};
 use strandline_wal::disk::{Disk, RealDisk, SimulatedDisk, SyncMethod};
 use strandline_wal::{Error, Lsn, Options, Tail, Wal};
 
+use crate::common::read_back::contents_from;
+use crate::common::write;
+
 fn options() -> Options {
     Options { segment_size: 256 << 10, group_size_max: 32 << 10, ..Options::default() }
 }
@@ -18,18 +21,6 @@ fn open(dir: &Path, sync_method: Option<SyncMethod>) -> Option<(Wal, strandline_
             None
         }
     }
-}
-
-fn contents(wal: &Wal, from: Lsn) -> BTreeMap<u64, Vec<u8>> {
-    let mut reader = wal.reader(from);
-    let mut found = BTreeMap::new();
-    while let Some(records) = reader.next_records().unwrap() {
-        for record in records.iter() {
-            let (lsn, record) = record.unwrap();
-            found.insert(lsn.0, record.payload.to_vec());
-        }
-    }
-    found
 }
 
 #[test]
@@ -51,21 +42,24 @@ fn many_threads_on_every_sync_method_lose_nothing() {
                 scope.spawn(move || {
                     for count in 0..60_usize {
                         let payload = format!("{thread}.{count}.").repeat(1 + count * thread);
-                        let lsn = wal.append(payload.as_bytes()).unwrap();
-                        wal.wait(lsn).unwrap();
+                        let lsn = write(&wal, payload.as_bytes());
                         acknowledged.lock().unwrap().insert(lsn.0, payload.into_bytes());
                     }
                 });
             }
         });
         let acknowledged = acknowledged.into_inner().unwrap();
-        assert_eq!(contents(&wal, Lsn(1)), acknowledged, "{sync_method}: before it was closed");
+        assert_eq!(
+            contents_from(&wal, Lsn(1)),
+            acknowledged,
+            "{sync_method}: before it was closed"
+        );
         wal.close().unwrap();
         assert!(matches!(wal.append(b"late"), Err(Error::Closed)));
         let (wal, recovery) = open(dir.path(), Some(sync_method)).unwrap();
         assert!(recovery.closed, "{sync_method}: {recovery:?}");
         assert_eq!(
-            contents(&wal, Lsn(1)),
+            contents_from(&wal, Lsn(1)),
             acknowledged,
             "{sync_method}: after it was opened again"
         );
@@ -79,7 +73,7 @@ fn a_log_that_was_not_closed_is_recovered_completely() {
     for round in 0..5_u64 {
         let (wal, recovery) = open(dir.path(), None).unwrap();
         assert_eq!(recovery.tail, Tail::Clean);
-        assert_eq!(contents(&wal, Lsn(1)), expected, "round {round}");
+        assert_eq!(contents_from(&wal, Lsn(1)), expected, "round {round}");
         for count in 0..200_u64 {
             let payload = vec![round.to_le_bytes()[0]; usize::try_from(count * 13 % 5000).unwrap()];
             let lsn = wal.append(&payload).unwrap();
@@ -107,8 +101,7 @@ fn trimming_recycles_segments_and_keeps_the_rest() {
     let dir = tempfile::tempdir().unwrap();
     let (wal, _) = open(dir.path(), None).unwrap();
     for count in 0..3000_u64 {
-        let lsn = wal.append(&[count.to_le_bytes()[0]; 1000]).unwrap();
-        wal.wait(lsn).unwrap();
+        let lsn = write(&wal, &[count.to_le_bytes()[0]; 1000]);
         if count % 100 == 99 {
             wal.trim(Lsn(lsn.0 - 50));
         }
@@ -116,13 +109,13 @@ fn trimming_recycles_segments_and_keeps_the_rest() {
     let first = wal.first();
     assert!(first > Lsn(2000), "whole segments were dropped: first is {first}");
     assert!(matches!(wal.reader(Lsn(1)).next_records(), Err(Error::OutOfRange { .. })));
-    let found = contents(&wal, first);
+    let found = contents_from(&wal, first);
     wal.close().unwrap();
     let files = std::fs::read_dir(dir.path().join("log")).unwrap().count();
     assert!(files < 14, "{files} files for 3 MB through segments of 256 KiB");
     let (wal, _) = open(dir.path(), None).unwrap();
     assert!(wal.first() <= first);
-    assert_eq!(contents(&wal, first), found);
+    assert_eq!(contents_from(&wal, first), found);
 }
 
 /// A lagging reader reads the active segment while it is being written. Its read-ahead must not
@@ -174,11 +167,11 @@ fn truncation_is_permanent() {
     let lsn = wal.append(b"another").unwrap();
     assert_eq!(lsn, Lsn(401));
     wal.wait(lsn).unwrap();
-    let found = contents(&wal, Lsn(1));
+    let found = contents_from(&wal, Lsn(1));
     assert_eq!((found.len(), &found[&401]), (401, &b"another".to_vec()));
     wal.close().unwrap();
     let (wal, _) = open(dir.path(), None).unwrap();
-    assert_eq!(contents(&wal, Lsn(1)), found);
+    assert_eq!(contents_from(&wal, Lsn(1)), found);
 }
 
 #[test]
@@ -242,7 +235,7 @@ fn appends_take_as_many_segments_as_they_need() {
         );
         drop(wal);
         let (wal, _) = Wal::open(disk, Path::new("/log"), options.clone()).unwrap();
-        assert_eq!(contents(&wal, Lsn(1)).len(), 26);
+        assert_eq!(contents_from(&wal, Lsn(1)).len(), 26);
     }
 }
 
@@ -253,16 +246,14 @@ fn the_first_lsn_is_never_beyond_the_end() {
     let (wal, _) = Wal::open(SimulatedDisk::new(1), Path::new("/log"), options).unwrap();
     for last in [2, 1, 0] {
         for _ in 0..4 {
-            let lsn = wal.append(&[7; 40_000]).unwrap();
-            wal.wait(lsn).unwrap();
+            write(&wal, &[7; 40_000]);
         }
         wal.truncate(Lsn(last)).unwrap();
         assert_eq!((wal.first(), wal.last()), (Lsn(1), Lsn(last)));
     }
     // Trimming must not move `first` past records that are still pending.
     for _ in 0..3 {
-        let lsn = wal.append(&[7; 40_000]).unwrap();
-        wal.wait(lsn).unwrap();
+        write(&wal, &[7; 40_000]);
     }
     wal.truncate(Lsn(1)).unwrap();
     wal.append(b"waits").unwrap();
@@ -277,8 +268,7 @@ fn a_truncation_that_is_refused_changes_nothing() {
     let options = Options { segment_size: 64 << 10, background: false, ..Options::default() };
     let (wal, _) = Wal::open(SimulatedDisk::new(1), Path::new("/log"), options).unwrap();
     for _ in 0..6 {
-        let lsn = wal.append(&[7; 40_000]).unwrap();
-        wal.wait(lsn).unwrap();
+        write(&wal, &[7; 40_000]);
     }
     wal.trim(Lsn(4));
     assert!(matches!(wal.truncate(Lsn(2)), Err(Error::OutOfRange { .. })));

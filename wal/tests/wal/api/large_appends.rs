@@ -6,6 +6,8 @@ use std::sync::Arc;
 use strandline_wal::disk::SimulatedDisk;
 use strandline_wal::{Error, Lsn, Options, Wal};
 
+use crate::common::read_back::contents_from;
+
 const DIR: &str = "/log";
 const SEGMENT: u64 = 256 << 10;
 const GROUP: usize = 16 << 10;
@@ -26,16 +28,7 @@ fn payload(number: usize, len: usize) -> Vec<u8> {
 }
 
 fn all(wal: &Wal) -> Vec<Vec<u8>> {
-    let mut found = Vec::new();
-    let mut reader = wal.reader(Lsn(1));
-    while let Some(records) = reader.next_records().unwrap() {
-        for record in records.iter() {
-            let (lsn, record) = record.unwrap();
-            found.push(record.payload.to_vec());
-            assert_eq!(lsn, Lsn(u64::try_from(found.len()).unwrap()));
-        }
-    }
-    found
+    contents_from(wal, Lsn(1)).into_values().collect()
 }
 
 /// Mixes small and large records, in batches of less than, exactly and more than one group.

@@ -8,7 +8,9 @@ use std::sync::{Arc, Barrier};
 use strandline_wal::disk::simulated::{Fault, SimulatedDisk};
 use strandline_wal::{Error, Lsn, Options, Wal};
 
+use crate::common::read_back::read;
 use crate::common::sweep::extent;
+use crate::common::write;
 
 fn options() -> Options {
     Options {
@@ -51,20 +53,6 @@ fn fill(wal: &Wal, log: usize, rounds: &Barrier, call_for_crash: impl Fn()) -> u
     acknowledged
 }
 
-/// Checks that every record is intact and belongs to this log, and returns their number.
-fn check(wal: &Wal, log: usize) -> u64 {
-    let mut reader = wal.reader(Lsn(1));
-    let mut count = 0;
-    while let Some(records) = reader.next_records().unwrap() {
-        for record in records.iter() {
-            let (lsn, record) = record.unwrap();
-            assert_eq!(record.payload, payload(log, lsn.0));
-            count = lsn.0;
-        }
-    }
-    count
-}
-
 /// Crashes while many threads are each writing to their own log.
 #[test]
 fn many_logs_keep_their_acknowledged_records_in_a_crash() {
@@ -99,7 +87,7 @@ fn many_logs_keep_their_acknowledged_records_in_a_crash() {
         let process = disk.mount();
         for (log, acknowledged) in acknowledged.into_iter().enumerate() {
             let (wal, _) = Wal::open(process.clone(), &dir(log), options()).unwrap();
-            let found = check(&wal, log);
+            let found = read(&wal, Lsn(1), |lsn| payload(log, lsn)).unwrap().len() as u64;
             assert!(found >= acknowledged, "{seed}: log {log} has {found} of {acknowledged}");
             assert!(found <= acknowledged + 1, "{seed}: log {log} has {found}");
         }
@@ -139,8 +127,7 @@ fn a_log_whose_file_fails_does_not_hurt_the_others() {
     assert!(matches!(error, Error::Poisoned { .. }), "{error}");
     disk.clear_faults();
     for wal in [one, two] {
-        let lsn = wal.append(b"still well").unwrap();
-        wal.wait(lsn).unwrap();
+        write(wal, b"still well");
         assert_eq!(wal.stats().rewrites, 0);
         wal.close().unwrap();
     }
@@ -168,8 +155,7 @@ fn logs_are_closed_and_opened_while_others_write() {
                         assert_eq!(wal.last(), Lsn(written));
                         for _ in 0..records {
                             written += 1;
-                            let lsn = wal.append(&payload(log, written)).unwrap();
-                            wal.wait(lsn).unwrap();
+                            write(&wal, &payload(log, written));
                             if ends.load(Ordering::Acquire) {
                                 break;
                             }

@@ -5,6 +5,8 @@ use std::path::Path;
 use strandline_wal::disk::SimulatedDisk;
 use strandline_wal::{Lsn, Options, Wal};
 
+use crate::common::write;
+
 #[test]
 fn a_nonblocking_append_is_refused_while_too_much_waits_for_the_disk() {
     let disk = SimulatedDisk::new(3);
@@ -46,12 +48,10 @@ fn truncation_waits_for_a_running_hook() {
     }));
     let writer = wal.clone();
     let first = std::thread::spawn(move || {
-        let lsn = writer.append(b"first").unwrap();
-        writer.wait(lsn).unwrap();
+        write(&writer, b"first");
     });
     at_hook.recv().unwrap();
-    let lsn = wal.append(b"second").unwrap();
-    wal.wait(lsn).unwrap();
+    write(&wal, b"second");
     let truncating = wal.clone();
     let truncated = std::thread::spawn(move || truncating.truncate(Lsn(0)).unwrap());
     std::thread::sleep(std::time::Duration::from_millis(50));

@@ -11,8 +11,10 @@ pub(crate) mod small_log;
 pub(crate) mod sweep;
 
 use std::collections::BTreeMap;
+use std::panic::resume_unwind;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use strandline_wal::disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 use strandline_wal::{Error, Lsn, Options, Reader, Wal};
@@ -96,6 +98,37 @@ pub(crate) fn options() -> Options {
     }
 }
 
+/// Like [`options`], with the default number of writes in flight.
+pub(crate) fn plain_options() -> Options {
+    Options { depth: Options::default().depth, new_log_id: 7, ..options() }
+}
+
+/// Opens the log in a new process.
+pub(crate) fn open(disk: &Arc<SimulatedDisk>) -> Wal {
+    Wal::open(disk.mount(), Path::new(DIR), options()).unwrap().0
+}
+
+/// Appends one record and waits until it is acknowledged.
+pub(crate) fn write(wal: &Wal, payload: &[u8]) -> Lsn {
+    let lsn = wal.append(payload).unwrap();
+    wal.wait(lsn).unwrap();
+    lsn
+}
+
+/// Runs `work` on its own thread, and passes on its panic. Returns `None` if it hangs.
+pub(crate) fn within<T: Send + 'static>(
+    timeout: Duration,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let (sender, receiver) = mpsc::channel();
+    // The receiver is gone after a timeout.
+    let thread = std::thread::spawn(move || drop(sender.send(work())));
+    match receiver.recv_timeout(timeout) {
+        Err(mpsc::RecvTimeoutError::Disconnected) => resume_unwind(thread.join().unwrap_err()),
+        result => result.ok(),
+    }
+}
+
 /// The expected contents of the log.
 #[derive(Default)]
 pub(crate) struct Model {
@@ -158,7 +191,7 @@ pub(crate) fn work(
             4 => truncate(&wal, random, model)?,
             5 => disk.set_full(random.below(3) == 0),
             6..=8 if RESIZING.get() => {
-                disk.advance_clock(std::time::Duration::from_secs(11));
+                disk.advance_clock(Duration::from_secs(11));
                 tolerate(wal.prepare(true))?;
             }
             _ => append(&wal, random, model)?,

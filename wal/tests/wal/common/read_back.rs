@@ -1,4 +1,5 @@
-//! Helpers for reading a log whose payloads are a function of their LSN.
+//! Helpers for reading a log.
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use strandline_wal::disk::simulated::SimulatedDisk;
@@ -7,22 +8,47 @@ use strandline_wal::{Error, Lsn, Wal};
 
 const BLOCK: usize = 4096;
 
+/// The payload of each record, by LSN.
+pub(crate) type Contents = BTreeMap<u64, Vec<u8>>;
+
+/// Reads from `from` to the end or the first error. Every group that the reader returns must be
+/// valid, and must follow the one before.
+pub(crate) fn read_until_error(wal: &Wal, from: Lsn) -> (Contents, Option<Error>) {
+    let mut reader = wal.reader(from);
+    let mut found = Contents::new();
+    loop {
+        let records = match reader.next_records() {
+            Ok(Some(records)) => records,
+            end => return (found, end.err()),
+        };
+        for record in records.iter() {
+            let (lsn, record) = record.unwrap();
+            assert_eq!(lsn.0, from.0 + found.len() as u64, "records are consecutive");
+            found.insert(lsn.0, record.payload.to_vec());
+        }
+    }
+}
+
+/// Returns the records from `from` onwards, all of which must be readable.
+pub(crate) fn contents_from(wal: &Wal, from: Lsn) -> Contents {
+    let (found, error) = read_until_error(wal, from);
+    assert!(error.is_none(), "{error:?}");
+    found
+}
+
+pub(crate) fn contents(wal: &Wal) -> Contents {
+    contents_from(wal, wal.first())
+}
+
 /// Reads from `from` to the end, checks each record against `payload`, and returns the LSNs.
 pub(crate) fn read(
     wal: &Wal,
     from: Lsn,
     payload: impl Fn(u64) -> Vec<u8>,
 ) -> Result<Vec<u64>, Error> {
-    let mut reader = wal.reader(from);
-    let mut found = Vec::new();
-    while let Some(records) = reader.next_records()? {
-        for record in records.iter() {
-            let (lsn, record) = record.unwrap();
-            assert_eq!(record.payload, payload(lsn.0), "LSN {lsn}");
-            found.push(lsn.0);
-        }
-    }
-    Ok(found)
+    let (found, error) = read_until_error(wal, from);
+    found.iter().for_each(|(lsn, found)| assert!(*found == payload(*lsn), "LSN {lsn}"));
+    error.map_or(Ok(found.into_keys().collect()), Err)
 }
 
 /// Finds the group that starts at `lsn`, and returns its file, offset and header.

@@ -12,6 +12,8 @@ use strandline_wal::frame::GroupHeader;
 use strandline_wal::record::{Kind, Record};
 use strandline_wal::{Error, Lsn, Options, Reader, Wal};
 
+use crate::common::write;
+
 const DIR: &str = "/log";
 const LOG_ID: u64 = 7;
 const SECTOR: u64 = 512;
@@ -38,8 +40,7 @@ fn payload(lsn: u64) -> Vec<u8> {
 fn written(disk: &dyn Fn() -> Arc<dyn Disk>, dir: &Path) -> Wal {
     let wal = open(disk(), dir);
     while wal.stats().segments_in_use < 4 {
-        let lsn = wal.append(&payload(wal.last().0 + 1)).unwrap();
-        wal.wait(lsn).unwrap();
+        write(&wal, &payload(wal.last().0 + 1));
         wal.prepare(false).unwrap();
     }
     wal.close().unwrap();

@@ -9,6 +9,8 @@ use strandline_wal::disk::{Disk, File, Lock, OpenMode, Profile, RealDisk, SyncMe
 use strandline_wal::record::{Kind, Record};
 use strandline_wal::{Lsn, Options, Result, Wal};
 
+use crate::common::read_back::contents_from;
+
 /// Lets a set number of calls through, and blocks later ones until it is opened.
 #[derive(Debug, Default)]
 struct Blocker {
@@ -119,10 +121,6 @@ fn a_truncation_waits_for_a_repair() {
     wal.wait(wal.append(&[99; 3000]).unwrap()).unwrap();
     wal.close().unwrap();
 
-    let wal = open();
-    let (mut reader, mut found) = (wal.reader(Lsn(1)), Vec::new());
-    while let Some(records) = reader.next_records().unwrap() {
-        found.extend(records.iter().map(|record| record.unwrap().1.payload.to_vec()));
-    }
+    let found: Vec<_> = contents_from(&open(), Lsn(1)).into_values().collect();
     assert_eq!(found, [1, 2, 3, 99].map(|number| vec![number; 3000]));
 }

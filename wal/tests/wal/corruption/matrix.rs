@@ -23,9 +23,10 @@ use strandline_wal::disk::simulated::SimulatedDisk;
 use strandline_wal::record::{Kind, Record};
 use strandline_wal::{Options, Tail, Wal};
 
+use crate::common::read_back::{contents, read_until_error};
 use crate::common::small_log::{End, Log, written};
 use crate::common::sweep::stride;
-use crate::common::{DIR, options};
+use crate::common::{DIR, options, write};
 
 const BLOCK: usize = 4096;
 
@@ -96,28 +97,11 @@ fn outcome(log: &Log, disk: Arc<SimulatedDisk>, what: &str) -> Outcome {
         check_repaired(log, &disk, what);
         return Outcome::Corruption;
     };
-    let mut found = BTreeMap::new();
-    let mut refused = false;
-    let mut reader = wal.reader(wal.first());
-    loop {
-        match reader.next_records() {
-            Ok(Some(records)) => {
-                for record in records.iter() {
-                    let (lsn, record) = record.unwrap();
-                    found.insert(lsn.0, record.payload.to_vec());
-                }
-            }
-            Ok(None) => break,
-            Err(_) => {
-                refused = true;
-                break;
-            }
-        }
-    }
+    let (found, error) = read_until_error(&wal, wal.first());
     for (lsn, payload) in &found {
         assert_eq!(log.records.get(lsn), Some(payload), "{what}: wrong payload at LSN {lsn}");
     }
-    if refused {
+    if error.is_some() {
         return Outcome::OnReading;
     }
     let missing = log.records.keys().find(|lsn| !found.contains_key(lsn));
@@ -156,21 +140,15 @@ fn check_repaired(log: &Log, disk: &Arc<SimulatedDisk>, what: &str) {
     let records = log.records.range(wal.first().0..=last).map(|(_, payload)| record(payload));
     let records: Vec<Record<'_>> = records.collect();
     wal.repair(wal.first(), &records).unwrap();
-    let next = wal.append(b"next").unwrap();
-    wal.wait(next).unwrap();
+    let next = write(&wal, b"next");
     assert_eq!(next.0, last + 1, "{what}");
     let (wal, _) = Wal::open(disk.fork(1), Path::new(DIR), options()).unwrap();
-    let mut reader = wal.reader(wal.first());
-    let mut count = 0;
-    while let Some(records) = reader.next_records().unwrap() {
-        for record in records.iter() {
-            let (lsn, record) = record.unwrap();
-            let expected = if lsn == next { &b"next"[..] } else { &log.records[&lsn.0] };
-            assert_eq!(record.payload, expected, "{what}: wrong payload at LSN {lsn}");
-            count += 1;
-        }
+    let found = contents(&wal);
+    for (lsn, payload) in &found {
+        let expected = if *lsn == next.0 { &b"next"[..] } else { &log.records[lsn] };
+        assert_eq!(payload, expected, "{what}: wrong payload at LSN {lsn}");
     }
-    assert_eq!(count, records.len() + 1, "{what}");
+    assert_eq!(found.len(), records.len() + 1, "{what}");
 }
 
 /// The location of one header field.

@@ -9,25 +9,11 @@ use strandline_wal::disk::simulated::SimulatedDisk;
 use strandline_wal::{Error, Lsn, Options, Salvage, Tail, Wal, verify};
 
 use crate::common::sweep::extent;
-
-const DIR: &str = "/log";
-
-fn options() -> Options {
-    Options {
-        segment_size: 64 << 10,
-        preallocated_segments: 1,
-        group_size_max: 8 << 10,
-        pending_size_max: 32 << 10,
-        background: false,
-        new_log_id: 7,
-        ..Options::default()
-    }
-}
+use crate::common::{DIR, plain_options, write};
 
 fn append(wal: &Wal, count: u8) {
     for number in 0..count {
-        let lsn = wal.append(&[number; 3000]).unwrap();
-        wal.wait(lsn).unwrap();
+        write(wal, &[number; 3000]);
         // This preallocates segments, because the log has no background thread.
         wal.prepare(true).unwrap();
     }
@@ -38,7 +24,7 @@ fn every_misdirected_write_is_detected() {
     // Some cases truncate first, so that segments with several sequence numbers exist.
     for (before, truncated) in (0..40).flat_map(|before| [(before, false), (before, true)]) {
         let disk = SimulatedDisk::new(u64::from(before));
-        let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options()).unwrap();
+        let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), plain_options()).unwrap();
         append(&wal, before);
         if truncated && before > 3 {
             wal.truncate(Lsn(u64::from(before) - 2)).unwrap();
@@ -49,7 +35,7 @@ fn every_misdirected_write_is_detected() {
         let closed = wal.close();
         disk.kill();
         drop(wal);
-        match Wal::open(disk.mount(), Path::new(DIR), options()) {
+        match Wal::open(disk.mount(), Path::new(DIR), plain_options()) {
             Err(Error::Corruption { .. }) => {}
             Err(error) => panic!("{before} appends before: {error}, after {closed:?}"),
             Ok((_, recovery)) => {
@@ -69,7 +55,7 @@ fn a_misdirected_last_write_is_detected() {
     for (before, case) in cases.step_by(extent(5, 1)) {
         let (to, len) = (case / 2, [3000, 7000][usize::try_from(case % 2).unwrap()]);
         let disk = SimulatedDisk::new(u64::from(before));
-        let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options()).unwrap();
+        let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), plain_options()).unwrap();
         append(&wal, before);
         // Kill the process after its last group is written, but before a marker proves that.
         disk.set_stepped(true);
@@ -90,8 +76,11 @@ fn a_misdirected_last_write_is_detected() {
         // With `keep_suspect_tail`, the tail must still be reported after further crashes.
         for opening in 1..=3 {
             // A replica opens the log despite corruption, and must still see the suspect tail.
-            let options =
-                Options { keep_suspect_tail: true, allow_corrupt_tail: opening > 1, ..options() };
+            let options = Options {
+                keep_suspect_tail: true,
+                allow_corrupt_tail: opening > 1,
+                ..plain_options()
+            };
             match Wal::open(disk.mount(), Path::new(DIR), options) {
                 Err(Error::Corruption { .. }) => {}
                 Err(error) => panic!("{before} appends before, to block {to}: {error}"),
@@ -113,11 +102,12 @@ fn a_misdirected_last_write_is_detected() {
 fn a_misdirected_first_header_is_detected() {
     let disk = SimulatedDisk::new(1);
     disk.misdirect_next_write(8 * 4096);
-    let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options()).unwrap();
+    let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), plain_options()).unwrap();
     append(&wal, 3);
     disk.kill();
     drop(wal);
-    let opened = Wal::open(disk.mount(), Path::new(DIR), options()).map(|(_, recovery)| recovery);
+    let opened =
+        Wal::open(disk.mount(), Path::new(DIR), plain_options()).map(|(_, recovery)| recovery);
     assert!(matches!(opened, Err(Error::Corruption { .. })), "{opened:?}");
     assert_eq!(verify(&*disk, Path::new(DIR)).unwrap().corruptions.len(), 1);
 }
@@ -127,7 +117,7 @@ fn a_misdirected_first_header_is_detected() {
 #[test]
 fn a_header_written_to_another_file_is_detected() {
     let disk = SimulatedDisk::new(1);
-    let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options()).unwrap();
+    let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), plain_options()).unwrap();
     while wal.stats().segments_in_use < 2 {
         append(&wal, 1);
     }
@@ -145,10 +135,11 @@ fn a_header_written_to_another_file_is_detected() {
     let (old, new) = (header(unused), header(newest));
     disk.corrupt(unused, 0, &new);
     disk.corrupt(newest, 0, &old);
-    let opened = Wal::open(disk.mount(), Path::new(DIR), options()).map(|(_, recovery)| recovery);
+    let opened =
+        Wal::open(disk.mount(), Path::new(DIR), plain_options()).map(|(_, recovery)| recovery);
     assert!(matches!(opened, Err(Error::Corruption { .. })), "{opened:?}");
     let salvage = Salvage::apply(&*disk, Path::new(DIR), Lsn(1), None).unwrap();
     assert!(salvage.is_applied && salvage.cut.is_none(), "{salvage:?}");
-    let (_, recovery) = Wal::open(disk.mount(), Path::new(DIR), options()).unwrap();
+    let (_, recovery) = Wal::open(disk.mount(), Path::new(DIR), plain_options()).unwrap();
     assert_eq!(recovery.last, last);
 }

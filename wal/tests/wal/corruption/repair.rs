@@ -1,19 +1,15 @@
 //! Online scrubbing of an open log, and repairing it with records from another replica.
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
 use strandline_wal::record::{Kind, Record};
 use strandline_wal::{Corruption, Error, Lsn, Wal};
 
-use crate::common::{DIR, options};
+use crate::common::read_back::{group_of, read_until_error};
+use crate::common::{open, write};
 
 const BLOCK: u64 = 4096;
-
-fn open(disk: &Arc<SimulatedDisk>) -> Wal {
-    Wal::open(disk.mount(), Path::new(DIR), options()).unwrap().0
-}
 
 fn payload(lsn: u64) -> Vec<u8> {
     vec![u8::try_from(lsn % 251).unwrap(); 5000]
@@ -24,8 +20,7 @@ fn payload(lsn: u64) -> Vec<u8> {
 fn written(disk: &Arc<SimulatedDisk>) -> Wal {
     let wal = open(disk);
     while wal.stats().segments_in_use < 4 {
-        let lsn = wal.append(&payload(wal.last().0 + 1)).unwrap();
-        wal.wait(lsn).unwrap();
+        let lsn = write(&wal, &payload(wal.last().0 + 1));
         wal.prepare(lsn.0 == 12).unwrap();
     }
     // Reopen, so that reads go to the disk.
@@ -34,26 +29,8 @@ fn written(disk: &Arc<SimulatedDisk>) -> Wal {
     open(disk)
 }
 
-/// Returns all readable records and the first error.
-fn read(wal: &Wal) -> (BTreeMap<u64, Vec<u8>>, Option<Error>) {
-    let mut found = BTreeMap::new();
-    let mut reader = wal.reader(wal.first());
-    loop {
-        match reader.next_records() {
-            Ok(Some(records)) => {
-                for record in records.iter() {
-                    let (lsn, record) = record.unwrap();
-                    found.insert(lsn.0, record.payload.to_vec());
-                }
-            }
-            Ok(None) => return (found, None),
-            Err(error) => return (found, Some(error)),
-        }
-    }
-}
-
 fn is_intact(wal: &Wal) -> bool {
-    let (found, error) = read(wal);
+    let (found, error) = read_until_error(wal, wal.first());
     error.is_none() && (1..=wal.last().0).all(|lsn| found.get(&lsn) == Some(&payload(lsn)))
 }
 
@@ -80,18 +57,14 @@ fn repair(wal: &Wal, first: Lsn, end: Lsn) -> Result<strandline_wal::Repaired, E
 
 /// Returns the file and offset of the group that starts at `lsn`.
 fn locate(disk: &Arc<SimulatedDisk>, lsn: u64) -> (PathBuf, u64) {
-    for file in disk.files() {
-        let content = disk.visible_content(&file.path).unwrap();
-        for offset in (BLOCK..file.len).step_by(4096) {
-            let at = usize::try_from(offset).unwrap();
-            let first = u64::from_le_bytes(content[at + 24..at + 32].try_into().unwrap());
-            let count = content[at + 32];
-            if content[at..at + 4] == *b"SLGR" && first == lsn && count > 0 {
-                return (file.path, offset);
-            }
-        }
-    }
-    panic!("no group starts at LSN {lsn}");
+    let (path, offset, _) = group_of(disk, crate::common::options().new_log_id, lsn);
+    (path, offset)
+}
+
+/// Flips a bit in the body of the group that starts at `lsn`.
+fn corrupt_record(disk: &Arc<SimulatedDisk>, lsn: u64) {
+    let (path, offset) = locate(disk, lsn);
+    disk.flip_bit(&path, offset * 8 + 800);
 }
 
 #[test]
@@ -163,8 +136,7 @@ fn corruption_in_the_active_segment_is_repaired_too() {
         let disk = SimulatedDisk::new(6);
         let wal = written(&disk);
         let last = wal.last().0;
-        let (path, offset) = locate(&disk, last);
-        disk.flip_bit(&path, offset * 8 + 800);
+        corrupt_record(&disk, last);
         let corruptions = scrub(&wal);
         assert_eq!((corruptions[0].first, corruptions[0].end), (Lsn(last), Lsn(last + 1)));
         assert!(matches!(repair(&wal, Lsn(last), Lsn(last + 2)), Err(Error::OutOfRange { .. })));
@@ -176,8 +148,7 @@ fn corruption_in_the_active_segment_is_repaired_too() {
         let done = repair(&wal, Lsn(last), Lsn(last + 1)).unwrap();
         assert_eq!((done.records, done.proven), (1, 1));
         assert!(is_intact(&wal));
-        let lsn = wal.append(&payload(last + 1)).unwrap();
-        wal.wait(lsn).unwrap();
+        let lsn = write(&wal, &payload(last + 1));
         assert_eq!(scrub(&wal), vec![]);
         disk.set_survival(Survival::NOTHING);
         disk.power_cut();
@@ -216,8 +187,7 @@ fn a_repair_leaves_corruption_in_other_segments() {
     let wal = written(&disk);
     let end = wal.segment_end(Lsn(10)).unwrap();
     for lsn in [end.0 - 3, end.0 - 1, end.0] {
-        let (path, offset) = locate(&disk, lsn);
-        disk.flip_bit(&path, offset * 8 + 800);
+        corrupt_record(&disk, lsn);
     }
     let refused = repair(&wal, Lsn(end.0 - 1), end).unwrap_err();
     assert!(matches!(refused, Error::OutOfRange { .. }), "{refused}");
@@ -286,12 +256,10 @@ fn replacement_records_must_match_the_intact_ones() {
 fn a_full_disk_refuses_a_repair_and_nothing_else() {
     let disk = SimulatedDisk::new(5);
     let wal = written(&disk);
-    let (path, offset) = locate(&disk, 10);
-    disk.flip_bit(&path, offset * 8 + 800);
+    corrupt_record(&disk, 10);
     disk.set_full(true);
     assert!(matches!(repair(&wal, Lsn(10), Lsn(11)), Err(Error::Full { .. })));
-    let lsn = wal.append(&payload(wal.last().0 + 1)).unwrap();
-    wal.wait(lsn).unwrap();
+    write(&wal, &payload(wal.last().0 + 1));
     disk.set_full(false);
     repair(&wal, Lsn(10), Lsn(11)).unwrap();
     assert!(is_intact(&wal));
@@ -307,8 +275,7 @@ fn an_interrupted_repair_is_atomic() {
             let disk = SimulatedDisk::new(ahead);
             disk.set_survival(Survival::of(500));
             let wal = written(&disk);
-            let (path, offset) = locate(&disk, 10);
-            disk.flip_bit(&path, offset * 8 + 800);
+            corrupt_record(&disk, 10);
             let before = disk.operations();
             disk.fail_at(before + ahead, fault);
             let outcome = repair(&wal, Lsn(10), Lsn(11));
@@ -321,16 +288,15 @@ fn an_interrupted_repair_is_atomic() {
                 wal.trim(Lsn(last.0 - 1));
                 wal.prepare(false).unwrap();
                 while wal.last() < Lsn(last.0 + 30) {
-                    let lsn = wal.append(&payload(wal.last().0 + 1)).unwrap();
-                    wal.wait(lsn).unwrap();
+                    write(&wal, &payload(wal.last().0 + 1));
                 }
-                let (_, error) = read(&wal);
+                let (_, error) = read_until_error(&wal, wal.first());
                 assert!(error.is_none(), "{fault:?} at {ahead}: {error:?}");
                 let (first, last) = (wal.first(), wal.last());
                 disk.power_cut();
                 drop(wal);
                 let wal = open(&disk);
-                let (found, error) = read(&wal);
+                let (found, error) = read_until_error(&wal, wal.first());
                 assert!(error.is_none(), "{fault:?} at {ahead}: {error:?}");
                 let is_there = |lsn| found.get(&lsn) == Some(&payload(lsn));
                 assert!((first.0..=last.0).all(is_there), "{fault:?} at {ahead}");
@@ -365,8 +331,7 @@ fn records_appended_after_corruption_are_valid() {
         wal.scrub(1).unwrap();
     }
     for lsn in last.0 + 1..last.0 + 6 {
-        let lsn = wal.append(&payload(lsn)).unwrap();
-        wal.wait(lsn).unwrap();
+        write(&wal, &payload(lsn));
     }
     (0..3).for_each(|_| drop(scrub(&wal)));
     let corruptions = wal.corruptions();
@@ -401,14 +366,13 @@ fn corruption_in_dropped_records_is_forgotten() {
 fn records_truncated_before_a_repair_do_not_return() {
     let disk = SimulatedDisk::new(4);
     let wal = written(&disk);
-    let (path, offset) = locate(&disk, 10);
-    disk.flip_bit(&path, offset * 8 + 800);
+    corrupt_record(&disk, 10);
     wal.truncate(Lsn(11)).unwrap();
     repair(&wal, Lsn(10), Lsn(11)).unwrap();
     disk.set_survival(Survival::NOTHING);
     disk.power_cut();
     drop(wal);
     let wal = open(&disk);
-    assert!(is_intact(&wal), "{:?}", read(&wal).1);
+    assert!(is_intact(&wal), "{:?}", read_until_error(&wal, wal.first()).1);
     assert_eq!(wal.last(), Lsn(11));
 }

@@ -4,36 +4,13 @@
 //! new bytes. Recovery may therefore read old bytes from the cache while the disk has new ones,
 //! which only a power cut exposes. To prevent that, recovery rewrites every block that it relies
 //! on.
-use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
 
 use strandline_wal::disk::simulated::{SimulatedDisk, Survival};
 use strandline_wal::{Lsn, Wal};
 
-use crate::common::{DIR, options};
-
-fn open(disk: &Arc<SimulatedDisk>) -> Wal {
-    Wal::open(disk.mount(), Path::new(DIR), options()).unwrap().0
-}
-
-fn write(wal: &Wal, payload: &[u8]) -> Lsn {
-    let lsn = wal.append(payload).unwrap();
-    wal.wait(lsn).unwrap();
-    lsn
-}
-
-fn contents(wal: &Wal) -> BTreeMap<u64, Vec<u8>> {
-    let mut found = BTreeMap::new();
-    let mut reader = wal.reader(wal.first());
-    while let Some(records) = reader.next_records().unwrap() {
-        for record in records.iter() {
-            let (lsn, record) = record.unwrap();
-            found.insert(lsn.0, record.payload.to_vec());
-        }
-    }
-    found
-}
+use crate::common::read_back::contents;
+use crate::common::{DIR, open, options, write};
 
 /// Returns how many segment headers are newer in the cache, and how many are newer on the disk.
 fn count_diverged_headers(disk: &SimulatedDisk) -> (usize, usize) {
@@ -178,8 +155,7 @@ fn a_group_after_a_failed_marker_does_not_reappear() {
         let disk = SimulatedDisk::new(seed);
         disk.set_survival(Survival::EVERYTHING);
         disk.set_stepped(true);
-        let open = || Wal::open(disk.mount(), Path::new(DIR), options()).unwrap().0;
-        let wal = open();
+        let wal = open(&disk);
         write(&wal, b"before");
         disk.fail_writes_from(0, 12);
         wal.prepare(true).unwrap();
@@ -190,12 +166,12 @@ fn a_group_after_a_failed_marker_does_not_reappear() {
         drop(wal);
 
         disk.set_survival(Survival::NOTHING);
-        let wal = open();
+        let wal = open(&disk);
         let shown = contents(&wal);
         exercised += usize::from(shown.len() == 1);
         disk.power_cut();
         drop(wal);
-        assert_eq!(contents(&open()), shown, "seed {seed}");
+        assert_eq!(contents(&open(&disk)), shown, "seed {seed}");
     }
     assert!(exercised > 10, "the scenario was not exercised");
 }

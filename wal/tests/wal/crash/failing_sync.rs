@@ -5,14 +5,14 @@
 //! rewrite fails too) and a permanent failure. None, half or all of the failed sectors reach the
 //! disk.
 use std::path::Path;
-use std::sync::mpsc;
 use std::time::Duration;
 
 use strandline_wal::disk::simulated::{SimulatedDisk, Survival};
 use strandline_wal::{Error, Lsn, Wal};
 
+use crate::common::read_back::read;
 use crate::common::sweep::extent;
-use crate::common::{DIR, Family, options};
+use crate::common::{DIR, Family, options, within};
 
 /// A run that takes longer than this is considered hung.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -25,16 +25,7 @@ fn payload(lsn: u64) -> Vec<u8> {
 
 /// Reads and checks all records, and returns the last LSN.
 fn readable(wal: &Wal) -> u64 {
-    let mut reader = wal.reader(Lsn(1));
-    let mut last = 0;
-    while let Some(records) = reader.next_records().unwrap() {
-        for record in records.iter() {
-            let (lsn, record) = record.unwrap();
-            assert_eq!(record.payload, payload(lsn.0), "LSN {lsn}");
-            last = lsn.0;
-        }
-    }
-    last
+    read(wal, Lsn(1), payload).unwrap().pop().unwrap_or(0)
 }
 
 /// The outcome of one run.
@@ -109,23 +100,12 @@ fn a_failure_of_any_durable_write_loses_nothing() {
         for count in [1, 2, u64::MAX] {
             for survival in [Survival::NOTHING, Survival::of(500), Survival::EVERYTHING] {
                 for k in (1..).step_by(extent(5, 1)) {
-                    let (sender, receiver) = mpsc::channel();
-                    let thread = std::thread::spawn(move || {
-                        // The receiver is gone after a timeout.
-                        let _ = sender.send(run(family, k, count, survival));
-                    });
-                    match receiver.recv_timeout(TIMEOUT) {
-                        Ok(run) => {
-                            runs += 1;
-                            stops += u64::from(run.stopped);
-                            if !run.was_injected {
-                                break;
-                            }
-                        }
-                        Err(mpsc::RecvTimeoutError::Timeout) => {
-                            panic!("{family:?}, {count} from {k}: a waiter hangs");
-                        }
-                        Err(mpsc::RecvTimeoutError::Disconnected) => thread.join().unwrap(),
+                    let run = within(TIMEOUT, move || run(family, k, count, survival))
+                        .unwrap_or_else(|| panic!("{family:?}, {count} from {k}: a waiter hangs"));
+                    runs += 1;
+                    stops += u64::from(run.stopped);
+                    if !run.was_injected {
+                        break;
                     }
                 }
             }

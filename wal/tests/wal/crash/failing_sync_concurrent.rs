@@ -6,14 +6,14 @@
 //! permanent failure (which poisons the log).
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use strandline_wal::disk::simulated::{SimulatedDisk, Survival};
 use strandline_wal::{Error, Lsn, Options, Wal};
 
+use crate::common::read_back::contents_from;
 use crate::common::sweep::stride;
-use crate::common::{DIR, Family, options};
+use crate::common::{DIR, Family, options, within};
 
 /// A run that takes longer than this is considered hung.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -170,14 +170,9 @@ fn run(family: Family, way: Way, k: u64, count: u64, survival: Survival) -> bool
     let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), self::options())
         .unwrap_or_else(|error| panic!("{what}: {error}"));
     let mut last = 0;
-    let mut reader = wal.reader(Lsn(1));
-    while let Some(records) = reader.next_records().unwrap() {
-        for record in records.iter() {
-            let (lsn, record) = record.unwrap();
-            let was = history.appended.get(&lsn.0);
-            assert_eq!(was.map(Vec::as_slice), Some(record.payload), "{what}: LSN {lsn}");
-            last = lsn.0;
-        }
+    for (lsn, payload) in contents_from(&wal, Lsn(1)) {
+        assert_eq!(history.appended.get(&lsn), Some(&payload), "{what}: LSN {lsn}");
+        last = lsn;
     }
     assert!(last >= history.acknowledged, "{what}: {last} of {}", history.acknowledged);
     was_injected
@@ -185,8 +180,6 @@ fn run(family: Family, way: Way, k: u64, count: u64, survival: Survival) -> bool
 
 #[test]
 fn every_waiter_gets_a_result_after_a_write_failure() {
-    let (sender, receiver) = mpsc::channel();
-    let sender = Arc::new(sender);
     for family in Family::ALL {
         for way in [Way::Threads, Way::Led, Way::Pumped] {
             let mut runs = 0;
@@ -194,30 +187,11 @@ fn every_waiter_gets_a_result_after_a_write_failure() {
                 for survival in [Survival::NOTHING, Survival::of(500)] {
                     let stride = stride(13, 3);
                     for k in (1..).step_by(stride) {
-                        let sender = sender.clone();
-                        let thread = std::thread::spawn(move || {
-                            // The receiver is gone after a timeout.
-                            let _ = sender.send(run(family, way, k, count, survival));
-                        });
-                        // A panic sends nothing, so also watch for the thread to exit.
-                        let began = std::time::Instant::now();
-                        let was_injected = loop {
-                            assert!(
-                                began.elapsed() < TIMEOUT,
-                                "{family:?}, {way:?}, {count} from {k}: a waiter hangs"
-                            );
-                            match receiver.recv_timeout(Duration::from_millis(200)) {
-                                Ok(was_injected) => break was_injected,
-                                Err(_) if thread.is_finished() => match receiver.try_recv() {
-                                    Ok(was_injected) => break was_injected,
-                                    Err(_) => {
-                                        thread.join().unwrap();
-                                        unreachable!("the thread exited without a result");
-                                    }
-                                },
-                                Err(_) => {}
-                            }
-                        };
+                        let was_injected =
+                            within(TIMEOUT, move || run(family, way, k, count, survival))
+                                .unwrap_or_else(|| {
+                                    panic!("{family:?}, {way:?}, {count} from {k}: a waiter hangs")
+                                });
                         runs += 1;
                         if !was_injected {
                             break;

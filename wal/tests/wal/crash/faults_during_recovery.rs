@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::common::read_back::read;
-use crate::common::{DIR, options};
+use crate::common::{DIR, options, write};
 use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
 use strandline_wal::{Lsn, Wal};
 
@@ -27,8 +27,7 @@ fn killed(seed: u64) -> (Arc<SimulatedDisk>, Lsn, Lsn) {
     let wal = open(&disk).unwrap();
     let append = |count: u64| {
         for _ in 0..count {
-            let lsn = wal.append(&payload(wal.last().0 + 1)).unwrap();
-            wal.wait(lsn).unwrap();
+            write(&wal, &payload(wal.last().0 + 1));
             wal.prepare(false).unwrap();
         }
     };

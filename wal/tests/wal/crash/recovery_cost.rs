@@ -6,6 +6,8 @@ use strandline_wal::disk::Disk;
 use strandline_wal::disk::simulated::{Fault, SimulatedDisk};
 use strandline_wal::{Lsn, Options, Wal};
 
+use crate::common::write;
+
 const SEGMENT: u64 = 256 << 10;
 const BLOCK: u64 = 4096;
 /// The bytes read from the start of each segment: its header block and the first group's header.
@@ -100,8 +102,7 @@ fn an_unfinished_preallocation_does_not_slow_recovery() {
             // Append enough to activate a new segment, so that another must be preallocated.
             let half = vec![7; usize::try_from(SEGMENT / 2).unwrap()];
             wal.append(&half).unwrap();
-            let lsn = wal.append(&half).unwrap();
-            wal.wait(lsn).unwrap();
+            let lsn = write(&wal, &half);
             let (_, before) = Wal::open(disk.fork(at), Path::new("/log"), options()).unwrap();
             disk.fail_at(disk.operations() + at, fault);
             let _ = wal.prepare(false);

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
 use strandline_wal::{Error, Lsn, Options, Recovery, Tail, Wal};
 
-use crate::common::{DIR, options};
+use crate::common::read_back::contents;
+use crate::common::{DIR, options, write};
 
 const FIRST_SEGMENT: &str = "/log/0000000000000001.segment";
 /// The offset of the first group in a segment.
@@ -22,25 +23,6 @@ fn disk(seed: u64) -> Arc<SimulatedDisk> {
 
 fn open(disk: &Arc<SimulatedDisk>) -> Result<(Wal, Recovery), Error> {
     Wal::open(disk.mount(), Path::new(DIR), options())
-}
-
-/// Appends one record and waits until it is acknowledged.
-fn write(wal: &Wal, payload: &[u8]) -> Lsn {
-    let lsn = wal.append(payload).unwrap();
-    wal.wait(lsn).unwrap();
-    lsn
-}
-
-fn contents(wal: &Wal) -> BTreeMap<u64, Vec<u8>> {
-    let mut found = BTreeMap::new();
-    let mut reader = wal.reader(wal.first());
-    while let Some(records) = reader.next_records().unwrap() {
-        for record in records.iter() {
-            let (lsn, record) = record.unwrap();
-            found.insert(lsn.0, record.payload.to_vec());
-        }
-    }
-    found
 }
 
 /// A trimmed segment was removed immediately, but only the next segment's header records the trim.

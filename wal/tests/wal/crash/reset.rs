@@ -7,9 +7,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::common::sweep::stride;
-use crate::common::{DIR, options};
+use crate::common::{DIR, options, write};
 use strandline_wal::disk::simulated::{Fault, SimulatedDisk, Survival};
 use strandline_wal::{Error, Lsn, Wal};
+
+use crate::common::read_back::read;
 
 const OLD_COUNT: u64 = 28;
 const NEW_COUNT: u64 = 5;
@@ -68,20 +70,10 @@ fn check(disk: &Arc<SimulatedDisk>, first: u64, progress: &Progress) {
     assert_eq!(wal.first().0, begin);
     assert!(wal.last().0 >= acknowledged, "{} after {acknowledged}", wal.last());
     assert!(is_new || begin <= OLD_COUNT / 4 + 1, "the old log begins at {begin}");
-    let mut next = begin;
-    let mut reader = wal.reader(Lsn(begin));
-    while let Some(records) = reader.next_records().unwrap() {
-        for record in records.iter() {
-            let (lsn, record) = record.unwrap();
-            assert_eq!(lsn, Lsn(next));
-            assert_eq!(record.payload, payload(is_new, next), "LSN {next}");
-            next += 1;
-        }
-    }
+    let next = begin + read(&wal, Lsn(begin), |lsn| payload(is_new, lsn)).unwrap().len() as u64;
     assert_eq!(next, wal.last().0 + 1);
     // The log must still accept appends.
-    let lsn = wal.append(&payload(is_new, next)).unwrap();
-    wal.wait(lsn).unwrap();
+    let lsn = write(&wal, &payload(is_new, next));
     assert_eq!(lsn, Lsn(next));
     wal.close().unwrap();
 }

@@ -6,6 +6,9 @@ use std::sync::Arc;
 use strandline_wal::disk::simulated::SimulatedDisk;
 use strandline_wal::{Error, Lsn, Options, Recovery, Result, Tail, Wal, verify};
 
+use crate::common::read_back;
+use crate::common::write;
+
 const DIR: &str = "/log";
 const SEGMENT: u64 = 4 << 20;
 const BLOCK: u64 = 4096;
@@ -32,8 +35,7 @@ fn payload(lsn: u64) -> Vec<u8> {
 /// Appends `count` records, each in its own block.
 fn append(wal: &Wal, count: u64) {
     for _ in 0..count {
-        let lsn = wal.append(&payload(wal.last().0 + 1)).unwrap();
-        wal.wait(lsn).unwrap();
+        write(wal, &payload(wal.last().0 + 1));
     }
 }
 
@@ -52,16 +54,7 @@ fn killed(count: u64) -> (Arc<SimulatedDisk>, PathBuf) {
 
 /// Reads and checks the records from `from` onwards, and returns their number.
 fn read(wal: &Wal, from: u64) -> Result<u64> {
-    let mut reader = wal.reader(Lsn(from));
-    let mut next = from;
-    while let Some(records) = reader.next_records()? {
-        for record in records.iter() {
-            let (lsn, record) = record.unwrap();
-            assert_eq!((lsn, record.payload), (Lsn(next), &payload(next)[..]));
-            next += 1;
-        }
-    }
-    Ok(next - from)
+    Ok(read_back::read(wal, Lsn(from), payload)?.len() as u64)
 }
 
 #[test]

@@ -12,6 +12,7 @@ use strandline_wal::record::{Kind, Record};
 use strandline_wal::{Error, Lsn, Options, Salvage, Wal, inspect_segment, verify};
 
 use crate::common::DIR;
+use crate::common::read_back;
 use crate::common::sweep::extent;
 
 const SEGMENT: u64 = 1 << 20;
@@ -84,16 +85,7 @@ fn footer(disk: &SimulatedDisk, path: &Path) -> Vec<u8> {
 
 /// Reads and checks the records from `from` onwards, and returns their number.
 fn read(wal: &Wal, from: u64) -> Result<u64, Error> {
-    let mut reader = wal.reader(Lsn(from));
-    let mut next = from;
-    while let Some(records) = reader.next_records()? {
-        for record in records.iter() {
-            let (lsn, record) = record.unwrap();
-            assert_eq!((lsn, record.payload), (Lsn(next), &payload(next)[..]));
-            next += 1;
-        }
-    }
-    Ok(next - from)
+    Ok(read_back::read(wal, Lsn(from), payload)?.len() as u64)
 }
 
 /// Returns the first LSN after the oldest segment.

@@ -8,6 +8,7 @@ use strandline_wal::record::{Kind, RECORD_HEADER_LEN, Record};
 use strandline_wal::{Error, Lsn, Options, Tail, Wal, verify};
 
 use crate::common::DIR;
+use crate::common::read_back;
 
 const FIRST: &str = "/log/0000000000000001.segment";
 /// The offset of the group that starts with the large record, and the offset of its payload.
@@ -52,16 +53,7 @@ fn written() -> (Arc<SimulatedDisk>, Wal) {
 }
 
 fn read(wal: &Wal, from: u64) -> Result<Vec<u64>, Error> {
-    let mut reader = wal.reader(Lsn(from));
-    let mut found = Vec::new();
-    while let Some(records) = reader.next_records()? {
-        for record in records.iter() {
-            let (lsn, record) = record.unwrap();
-            assert!(record.payload == payload(lsn.0), "LSN {lsn}");
-            found.push(lsn.0);
-        }
-    }
-    Ok(found)
+    read_back::read(wal, Lsn(from), payload)
 }
 
 fn first() -> PathBuf {

@@ -11,7 +11,7 @@ use strandline_wal::frame::GroupHeader;
 use strandline_wal::record::{Kind, encode_header};
 use strandline_wal::{Error, Wal, verify};
 
-use crate::common::{DIR, options};
+use crate::common::{DIR, options, write};
 
 const ACTIVE: &str = "/log/0000000000000001.segment";
 const PREALLOCATED: &str = "/log/0000000000000002.segment";
@@ -24,8 +24,7 @@ fn killed() -> Arc<SimulatedDisk> {
     let disk = SimulatedDisk::new(3);
     let (wal, _) = Wal::open(disk.mount(), Path::new(DIR), options()).unwrap();
     for payload in [b"first", b"other"] {
-        let lsn = wal.append(payload).unwrap();
-        wal.wait(lsn).unwrap();
+        write(&wal, payload);
     }
     disk.kill();
     disk

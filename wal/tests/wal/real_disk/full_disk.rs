@@ -13,6 +13,8 @@ use strandline_wal::{Lsn, Options, Wal};
 
 use super::{CHILD_DIRECTORY, assert_passed, child_directory, rerun_in_child};
 
+use crate::common::write;
+
 #[test]
 fn a_log_opens_on_a_full_disk() {
     if let Some(dir) = child_directory() {
@@ -46,8 +48,7 @@ fn fill_and_open(root: &Path) {
     let [first, second] = ["first", "second"].map(|name| root.join(name));
     for dir in [&first, &second] {
         let wal = open(dir).unwrap();
-        let lsn = wal.append(b"kept").unwrap();
-        wal.wait(lsn).unwrap();
+        write(&wal, b"kept");
         wal.close().unwrap();
     }
     let mut filler = fs::File::create(root.join("filler")).unwrap();

@@ -10,6 +10,7 @@ use strandline_wal::{Lsn, Options, Wal};
 
 use super::{assert_passed, child_directory, on_every_sync_method, rerun_in_child};
 use crate::common::sweep::extent;
+use crate::common::write;
 
 /// Counts the threads that logs and disks have started in this process.
 fn threads() -> usize {
@@ -49,8 +50,7 @@ fn open_many_logs(disk: &RealDisk, dir: &Path) {
         for (log, wal) in (0..count).zip(&logs) {
             scope.spawn(move || {
                 for record in 0..3 {
-                    let lsn = wal.append(format!("{record} of {log}").as_bytes()).unwrap();
-                    wal.wait(lsn).unwrap();
+                    write(&wal, format!("{record} of {log}").as_bytes());
                 }
             });
         }
