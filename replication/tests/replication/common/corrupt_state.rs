@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use strandline_replication::{Event, Options, RejectReason, Role};
-use strandline_wal::disk::simulated::Random;
+use strandline_replication::{Event, Options, RejectReason, Replica, Role};
+use strandline_wal::disk::simulated::{Fault, Random, Survival};
 
 use super::{Cluster, options, voters};
 
@@ -98,4 +98,57 @@ pub fn check_resigns(cluster: &mut Cluster, id: u64) {
     cluster.until("another leads", |cluster| {
         cluster.replica(id).status().role != Role::Leader && cluster.leader().is_some()
     });
+}
+
+/// Cuts the power of a replica, and flips a bit in one of its tables. `offset` gets its length.
+pub fn corrupt_table(
+    cluster: &mut Cluster,
+    id: u64,
+    table: usize,
+    offset: fn(u64) -> u64,
+) -> PathBuf {
+    let (path, len) = tables(cluster, id).swap_remove(table);
+    cluster.crash(id, true);
+    cluster.nodes[&id].disk.flip_bit(&path, 8 * offset(len));
+    path
+}
+
+/// Lets `damage` crash a follower and spoil one of its files. The power then fails during the
+/// replacement of the state, later in each run until a replacement completes before it.
+///
+/// Three calls with `first` from 0 to 2 together cover every other operation.
+pub fn cut_power_throughout(
+    seed: u64,
+    first: u64,
+    damage: impl Fn(&mut Cluster, u64) -> PathBuf,
+    check: impl Fn(&mut Cluster, u64, &Path, &str),
+) {
+    for at in (first..2000).step_by(6 * super::stride()) {
+        let mut cluster = cluster(seed);
+        fill(&mut cluster);
+        let id = follower(&cluster);
+        let path = damage(&mut cluster, id);
+        cluster.open(id).unwrap();
+        read_all(&cluster, id);
+
+        let disk = cluster.nodes[&id].disk.clone();
+        disk.set_survival(Survival::of(500));
+        disk.fail_at(disk.operations() + 1 + at, Fault::PowerCut);
+        cluster.rounds(100);
+        let status = cluster.node(id).replica.take().as_ref().map(Replica::status);
+        disk.clear_faults();
+        if disk.restart().is_none() {
+            disk.power_cut();
+        }
+
+        cluster.open(id).unwrap();
+        read_all(&cluster, id);
+        cluster.step(id, Event::Tick);
+        cluster.until("the state is replaced", |cluster| !is_corrupt(cluster, id));
+        check(&mut cluster, id, &path, &format!("{} at {at}", path.display()));
+        if status.is_some_and(|status| status.states_replaced > 0) {
+            return;
+        }
+    }
+    panic!("no replacement has completed");
 }

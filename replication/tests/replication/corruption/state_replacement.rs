@@ -5,12 +5,11 @@ use crate::common;
 use std::path::Path;
 
 use common::corrupt_state::{
-    check_resigns, check_valid, cluster, cluster_of, files, fill, follower, is_corrupt, read_all,
-    replaced, tables, write,
+    check_resigns, check_valid, cluster, cluster_of, corrupt_table, cut_power_throughout, files,
+    fill, follower, is_corrupt, read_all, replaced, tables, write,
 };
-use strandline_replication::{Body, Event, RejectReason, Replica, ReplicaId};
+use strandline_replication::{Body, Event, RejectReason, ReplicaId};
 use strandline_wal::disk::Disk as _;
-use strandline_wal::disk::simulated::{Fault, Survival};
 
 /// Each file of the state gets a flipped bit at its start, middle or end, or is deleted.
 #[test]
@@ -63,9 +62,7 @@ fn a_leader_with_a_corrupt_state_transfers_leadership() {
     let mut cluster = cluster(2);
     fill(&mut cluster);
     let id = follower(&cluster);
-    let path = tables(&cluster, id)[0].0.clone();
-    cluster.crash(id, true);
-    cluster.nodes[&id].disk.flip_bit(&path, 8 * 60);
+    corrupt_table(&mut cluster, id, 0, |_| 60);
     cluster.open(id).unwrap();
     let leader = cluster.elect();
     cluster.step(leader, Event::Transfer { to: ReplicaId(id) });
@@ -87,9 +84,7 @@ fn a_replica_with_a_corrupt_state_is_not_chosen_as_successor() {
         fill(&mut cluster);
         let (leader, id) = (cluster.elect(), follower(&cluster));
         let third = (1..=3).find(|other| *other != id && *other != leader).unwrap();
-        let (path, len) = tables(&cluster, id)[0].clone();
-        cluster.crash(id, true);
-        cluster.nodes[&id].disk.flip_bit(&path, 8 * (len - 9));
+        corrupt_table(&mut cluster, id, 0, |len| len - 9);
         cluster.open(id).unwrap();
         let is_known = |cluster: &common::Cluster| {
             let status = cluster.replica(leader).status();
@@ -137,9 +132,7 @@ fn a_replica_with_a_corrupt_state_acknowledges_and_votes() {
     fill(&mut cluster);
     let id = follower(&cluster);
     let leader = cluster.leader().unwrap();
-    let (path, len) = tables(&cluster, id)[0].clone();
-    cluster.crash(id, true);
-    cluster.nodes[&id].disk.flip_bit(&path, 8 * (len - 9));
+    corrupt_table(&mut cluster, id, 0, |len| len - 9);
     cluster.open(id).unwrap();
     assert!(is_corrupt(&cluster, id));
     let third = (1..=3).find(|other| *other != id && *other != leader).unwrap();
@@ -179,9 +172,7 @@ fn intact_tables_are_not_sent() {
     let mut cluster = cluster(4);
     fill(&mut cluster);
     let id = follower(&cluster);
-    let (path, len) = tables(&cluster, id)[1].clone();
-    cluster.crash(id, true);
-    cluster.nodes[&id].disk.flip_bit(&path, 8 * (len - 9));
+    let path = corrupt_table(&mut cluster, id, 1, |len| len - 9);
     cluster.open(id).unwrap();
     let mut transfer = None;
     for _ in 0..400 {
@@ -208,9 +199,7 @@ fn a_sole_replica_with_a_corrupt_state_does_not_open() {
     let mut cluster = cluster_of(&[1], 5);
     write(&mut cluster, 200);
     assert!(cluster.replica(1).status().first.0 > 1);
-    let (path, len) = tables(&cluster, 1)[0].clone();
-    cluster.crash(1, true);
-    cluster.nodes[&1].disk.flip_bit(&path, 8 * (len - 9));
+    let path = corrupt_table(&mut cluster, 1, 0, |len| len - 9);
     let error = cluster.open(1).unwrap_err().to_string();
     assert!(error.contains(&path.display().to_string()), "{error}");
 }
@@ -218,58 +207,17 @@ fn a_sole_replica_with_a_corrupt_state_does_not_open() {
 /// The power fails at points throughout the replacement and after it.
 #[test]
 fn a_power_cut_leaves_the_corruption_or_a_valid_state() {
-    // The three cases together cover every other operation.
-    let stride = 6 * common::stride();
     for (lost, first) in [(None, 0), (Some("CURRENT"), 1), (Some("MANIFEST"), 2)] {
-        // The power cut moves later until a replacement completes before it.
-        let mut replacements = 0;
-        for at in (first..2000).step_by(stride) {
-            if replacements > 0 {
-                break;
-            }
-
-            let mut cluster = cluster(6);
-            fill(&mut cluster);
-            let id = follower(&cluster);
-            let is_lost = |path: &Path| {
-                let name = path.file_name().unwrap().display().to_string();
-                lost.is_some_and(|lost| name.starts_with(lost))
-            };
-            let corrupt = match files(&cluster, id).into_iter().find(|(path, _)| is_lost(path)) {
-                Some((path, _)) => path,
-                None => tables(&cluster, id)[0].0.clone(),
-            };
+        let damage = |cluster: &mut common::Cluster, id| {
+            let Some(lost) = lost else { return corrupt_table(cluster, id, 0, |_| 60) };
+            let is_lost =
+                |path: &Path| path.file_name().unwrap().to_string_lossy().starts_with(lost);
+            let (path, _) = files(cluster, id).into_iter().find(|(path, _)| is_lost(path)).unwrap();
             cluster.crash(id, true);
-            let disk = cluster.nodes[&id].disk.clone();
-            match lost {
-                Some(_) => disk.remove(&corrupt).unwrap(),
-                None => disk.flip_bit(&corrupt, 8 * 60),
-            }
-            cluster.open(id).unwrap();
-            read_all(&cluster, id);
-            disk.set_survival(Survival::of(500));
-            disk.fail_at(disk.operations() + 1 + at, Fault::PowerCut);
-            for _ in 0..100 {
-                cluster.round();
-            }
-            // Some power cuts come after the replacement.
-            let status = cluster.nodes[&id].replica.as_ref().map(Replica::status);
-            replacements += status.map_or(0, |status| status.states_replaced);
-            let node = cluster.node(id);
-            node.replica = None;
-            disk.clear_faults();
-            if disk.restart().is_none() {
-                disk.power_cut();
-            }
-            cluster.open(id).unwrap();
-            read_all(&cluster, id);
-            cluster.step(id, Event::Tick);
-            cluster.until("the state is replaced", |cluster| !is_corrupt(cluster, id));
-            cluster.elect();
-            cluster.converge();
-            assert!(cluster.replica(id).db().verify().unwrap().is_clean(), "{lost:?} at {at}");
-        }
-        assert!(replacements > 0, "a replacement completed");
+            cluster.nodes[&id].disk.remove(&path).unwrap();
+            path
+        };
+        cut_power_throughout(6, first, damage, |cluster, id, _, at| check_valid(cluster, id, at));
     }
 }
 

@@ -5,13 +5,12 @@ use crate::common;
 use std::path::{Path, PathBuf};
 
 use common::corrupt_state::{
-    check_resigns, check_valid, cluster, cluster_of, files, fill, follower, is_corrupt, read_all,
-    replaced, tables, write,
+    check_resigns, check_valid, cluster, cluster_of, cut_power_throughout, files, fill, follower,
+    is_corrupt, read_all, replaced, tables, write,
 };
 use common::{Cluster, options, voters};
-use strandline_replication::{Event, Options, RejectReason, Replica, ReplicaId};
+use strandline_replication::{Event, Options, RejectReason, ReplicaId};
 use strandline_wal::disk::Disk as _;
-use strandline_wal::disk::simulated::{Fault, Survival};
 
 /// Checks that the state is valid again and that the unreadable file is gone.
 fn check_replaced(cluster: &mut Cluster, id: u64, path: &Path, context: &str) {
@@ -176,48 +175,21 @@ fn a_sole_replica_reports_the_unreadable_sector() {
 /// The power fails at points throughout the replacement and after it.
 #[test]
 fn a_power_cut_leaves_the_bad_sector_or_a_valid_state() {
-    // The three cases (a table's data, a table's footer, the manifest) together cover every other
-    // operation.
-    let stride = 6 * common::stride();
+    // The three cases are a table's data, a table's footer and the manifest.
     for kind in 0..3 {
-        // The power cut moves later until a replacement completes before it.
-        let mut replacements = 0;
-        for at in (kind..2000).step_by(stride) {
-            if replacements > 0 {
-                break;
-            }
-
-            let mut cluster = cluster(26);
-            fill(&mut cluster);
-            let id = follower(&cluster);
+        let damage = |cluster: &mut Cluster, id| {
             let (path, len) = match kind {
-                2 => files(&cluster, id).pop().unwrap(),
-                _ => tables(&cluster, id)[0].clone(),
+                2 => files(cluster, id).pop().unwrap(),
+                _ => tables(cluster, id)[0].clone(),
             };
             cluster.crash(id, true);
-            let disk = cluster.nodes[&id].disk.clone();
-            disk.make_unreadable(&path, if kind == 1 { len - 9 } else { 60 });
-            cluster.open(id).unwrap();
-            read_all(&cluster, id);
-            disk.set_survival(Survival::of(500));
-            disk.fail_at(disk.operations() + 1 + at, Fault::PowerCut);
-            cluster.rounds(100);
-            // Some power cuts come after the replacement.
-            let status = cluster.nodes[&id].replica.as_ref().map(Replica::status);
-            replacements += status.map_or(0, |status| status.states_replaced);
-            cluster.node(id).replica = None;
-            disk.clear_faults();
-            if disk.restart().is_none() {
-                disk.power_cut();
-            }
-            cluster.open(id).unwrap();
-            read_all(&cluster, id);
-            cluster.step(id, Event::Tick);
-            cluster.until("the state is replaced", |cluster| !is_corrupt(cluster, id));
+            cluster.nodes[&id].disk.make_unreadable(&path, if kind == 1 { len - 9 } else { 60 });
+            path
+        };
+        cut_power_throughout(26, kind, damage, |cluster, id, path, at| {
             cluster.rounds(10);
-            check_replaced(&mut cluster, id, &path, &format!("kind {kind} at {at}"));
-        }
-        assert!(replacements > 0, "a replacement completed");
+            check_replaced(cluster, id, path, at);
+        });
     }
 }
 
