@@ -62,6 +62,7 @@ pub use types::keyspace_entry::{
     Decoded as KeyspaceCommand, create as keyspace_create_entry, decode as decode_keyspace_command,
     drop as keyspace_drop_entry,
 };
+pub use types::pending::merge_pending;
 pub use types::read::{Direction, Pair, Range, Read, ScanItem, Value};
 
 /// The position of an entry in the log, which is also the version number of everything that the

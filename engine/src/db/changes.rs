@@ -6,12 +6,9 @@ use std::ops::Bound;
 
 use crate::types::key::{FullRange, KEYSPACE_LEN, full_key, successor};
 use crate::types::keyspace_entry;
+use crate::types::pending::merge_pending;
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::{Batch, Direction, Index, KeyspaceId, OpKind, Pair, Range, Read, Result, Value};
-
-/// If a scan steps over at least this many deleted keys before its first live one, it remembers
-/// that range so that later scans can skip it.
-const DEAD_RUN_MIN: usize = 4;
 
 /// The maximum number of such runs that an entry remembers.
 const DEAD_RUNS_MAX: usize = 64;
@@ -401,45 +398,9 @@ impl Read for Changes<'_> {
             return Box::new(std::iter::empty());
         };
 
-        let mut writes = self.writes_in(keyspace, &range).peekable();
-        let mut base = self.base_pairs(keyspace, range).peekable();
-        let mut has_failed = false;
-        let mut next_pair = move |deleted: &mut usize| {
-            while !has_failed {
-                let is_base_next = match (base.peek(), writes.peek()) {
-                    (None, None) => break,
-                    (Some(Err(_)), _) | (Some(_), None) => true,
-                    (None, Some(_)) => false,
-                    (Some(Ok((key, _))), Some((written, _))) => match direction {
-                        Direction::Forward => key < written,
-                        Direction::Backward => key > written,
-                    },
-                };
-
-                if is_base_next {
-                    return base.next().inspect(|pair| has_failed = pair.is_err());
-                }
-                let (key, write) = writes.next()?;
-                base.next_if(|pair| matches!(pair, Ok((hidden, _)) if *hidden == key));
-                if let Some(value) = write {
-                    return Some(Ok((key, value)));
-                }
-                *deleted += 1;
-            }
-            None
-        };
-
-        let mut unstarted = Some(full);
-        Box::new(std::iter::from_fn(move || {
-            let mut deleted = 0;
-            let pair = next_pair(&mut deleted).transpose();
-            if let (Some(full), Ok(first)) = (unstarted.take(), &pair)
-                && deleted >= DEAD_RUN_MIN
-            {
-                let first = first.as_ref().map(|(key, _)| full_key(keyspace, key));
-                self.add_dead_run(full, first, direction);
-            }
-            pair.transpose()
+        let writes = self.writes_in(keyspace, &range);
+        Box::new(merge_pending(self.base_pairs(keyspace, range), writes, direction, move |first| {
+            self.add_dead_run(full, first.map(|key| full_key(keyspace, key)), direction);
         }))
     }
 }

@@ -8,5 +8,6 @@ pub(crate) mod group;
 pub(crate) mod key;
 pub(crate) mod keyspace;
 pub(crate) mod keyspace_entry;
+pub(crate) mod pending;
 pub(crate) mod range_tombstones;
 pub(crate) mod read;

@@ -26,8 +26,6 @@ const KEYSPACE_COUNT: usize = 4;
 /// row.
 pub(crate) const ROW_OVERHEAD: usize = 16;
 
-/// A scan that steps over this many deleted rows before its first live one remembers that range.
-const DEAD_RUN_MIN: usize = 4;
 /// The most such ranges that are remembered.
 const DEAD_RUNS_MAX: usize = 64;
 
@@ -399,43 +397,10 @@ impl Read for Layered<'_> {
             return self.committed(keyspace, rest);
         }
 
-        let mut base = self.committed(keyspace, rest).peekable();
-        let mut has_failed = false;
-        let mut next_pair = move |deleted: &mut usize| {
-            while !has_failed {
-                let is_base_next = match (base.peek(), writes.peek()) {
-                    (None, None) => break,
-                    (Some(Err(_)), _) | (Some(_), None) => true,
-                    (None, Some(_)) => false,
-                    (Some(Ok((key, _))), Some((written, _))) => match direction {
-                        Direction::Forward => key[..] < written[..],
-                        Direction::Backward => key[..] > written[..],
-                    },
-                };
-                if is_base_next {
-                    return base.next().inspect(|pair| has_failed = pair.is_err());
-                }
-                let (key, row) = writes.next()?;
-                base.next_if(|pair| matches!(pair, Ok((hidden, _)) if hidden[..] == key[..]));
-                if let Some(value) = &row.value {
-                    return Some(Ok((key.to_vec(), value.clone())));
-                }
-                *deleted += 1;
-            }
-            None
-        };
-
-        let mut unstarted = Some(range);
-        Box::new(std::iter::from_fn(move || {
-            let mut deleted = 0;
-            let pair = next_pair(&mut deleted).transpose();
-            if let (Some(range), Ok(first)) = (unstarted.take(), &pair)
-                && deleted >= DEAD_RUN_MIN
-            {
-                overlay.add_dead_run(keyspace, range, first.as_ref().map(|(key, _)| &key[..]));
-            }
-            pair.transpose()
-        }))
+        let writes = writes.map(|(key, row)| (&key[..], row.value.clone()));
+        let on_dead_run = move |first: Option<&[u8]>| overlay.add_dead_run(keyspace, range, first);
+        let base = self.committed(keyspace, rest);
+        Box::new(strandline_engine::merge_pending(base, writes, direction, on_dead_run))
     }
 }
 
