@@ -70,7 +70,7 @@ use serde::{Deserialize, Serialize};
 pub use consensus::CommitGate;
 pub use error::{Error, Result};
 pub use group::{Request, SESSION_WINDOW, SESSIONS_MAX};
-pub use message::codec::{ENVELOPE_HEADER_LEN, decode, decode_shared, encode, frame_len};
+pub use message::codec::{decode, decode_shared, encode};
 pub use message::{Body, Envelope, FileOffer, Message, SnapshotBody, VoteKind};
 pub use options::{LeaseOptions, Options};
 pub use replica::Replica;

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use crate::message::{Body, Envelope, FileOffer, Message, SnapshotBody, VoteKind};
 use crate::{Error, Index, Membership, ReplicaId, Result, Term};
 
-/// The length of a message's header. [`frame_len`] reads the total length from it.
-pub const ENVELOPE_HEADER_LEN: usize = 48;
+/// The length of a message's header.
+const ENVELOPE_HEADER_LEN: usize = 48;
 
 const MAGIC: [u8; 4] = *b"SLMG";
 const VERSION: u16 = 3;
@@ -137,24 +137,6 @@ pub fn decode_shared(bytes: &Bytes) -> Result<Envelope> {
         return Err(invalid(fields.at, "unexpected bytes after the last field".into()));
     }
     Ok(Envelope { from, to, cluster, message: Message { term, body } })
-}
-
-/// Returns the total length of the message that starts with `header`.
-///
-/// # Errors
-///
-/// Returns [`Error::Message`] if the magic bytes are wrong or the length exceeds the limit. The
-/// rest of the stream is then unusable.
-pub fn frame_len(header: &[u8; ENVELOPE_HEADER_LEN]) -> Result<usize> {
-    if header[0..4] != MAGIC {
-        return Err(invalid(0, format!("wrong magic bytes {:02x?}", &header[0..4])));
-    }
-    let body_len = u32::from_le_bytes([header[8], header[9], header[10], header[11]]);
-    let body_len = usize::try_from(body_len).unwrap_or(usize::MAX);
-    if body_len > BODY_LEN_MAX {
-        return Err(invalid(8, format!("a body of {body_len} bytes is too long")));
-    }
-    Ok(ENVELOPE_HEADER_LEN + body_len)
 }
 
 fn invalid(offset: usize, reason: String) -> Error {

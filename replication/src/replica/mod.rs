@@ -67,7 +67,6 @@ pub struct Replica {
     /// The store's number of scrub passes when the hard state was last scrubbed, and that time in
     /// microseconds.
     hard_state_scrubbed: (u64, u64),
-    invalid_messages: u64,
     /// The hard state that the canary `VOTE_ANSWERED_BEFORE_SYNC` saves one step too late.
     unsaved: Option<HardState>,
     /// The error that stopped the replica.
@@ -110,7 +109,6 @@ impl Replica {
             state_repair: StateRepair::default(),
             disk,
             hard_state_scrubbed: (0, 0),
-            invalid_messages: 0,
             unsaved: None,
             failure: None,
             core,
@@ -317,11 +315,6 @@ impl Replica {
         self.retention.is_throttling(&self.core)
     }
 
-    /// The number of messages from peers that were rejected as invalid.
-    pub fn refused_messages(&self) -> u64 {
-        self.invalid_messages
-    }
-
     /// Whether proposals that may add data are refused for lack of disk space, or soon will be.
     pub(crate) fn is_short_of_space(&self) -> bool {
         self.db().reserve().is_some_and(|reserve| reserve.is_low()) || self.is_quorum_full()
@@ -412,11 +405,7 @@ impl Replica {
             }
             Event::Received(_) | Event::Campaign if !is_active => {}
             Event::Tick => self.tick(output)?,
-            Event::Received(envelope) => {
-                let received = self.receive(envelope, output);
-                self.invalid_messages += u64::from(matches!(received, Err(Error::Message { .. })));
-                received?;
-            }
+            Event::Received(envelope) => self.receive(envelope, output)?,
             Event::Propose { token, .. } if self.retention.is_throttling(core) => {
                 output.outcomes.push(Outcome::Refused { token, reason: RejectReason::Overloaded });
             }

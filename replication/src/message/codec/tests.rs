@@ -91,8 +91,6 @@ fn every_message_round_trips() {
         let mut bytes = vec![0xaa];
         encode(&envelope, &mut bytes);
         assert_eq!(decode(&bytes[1..]).unwrap(), envelope);
-        let header = bytes[1..].first_chunk().unwrap();
-        assert_eq!(frame_len(header).unwrap(), bytes.len() - 1);
     }
 }
 
@@ -145,9 +143,4 @@ fn declared_lengths_are_checked() {
             }
         }
     }
-    let mut header = [0; ENVELOPE_HEADER_LEN];
-    assert!(frame_len(&header).is_err());
-    header[0..4].copy_from_slice(&MAGIC);
-    header[8..12].copy_from_slice(&u32::MAX.to_le_bytes());
-    assert!(frame_len(&header).is_err());
 }

@@ -21,7 +21,7 @@ use crate::executor::{OPCODE_WATCH, RedisExecutor, Stop};
 use crate::resp::{Protocol, Reply};
 use crate::session::{Subscriber, Topic};
 use crate::slots::{Answer, Step, Usage};
-use crate::state::apply::keyspaces_missing;
+use crate::state::apply::KEYSPACES;
 use crate::state::reader::{Reader, Source, keys_in_slot};
 use crate::tests::fixture::{
     command_request, flatten, request, run_round, transaction_request, with_args,
@@ -68,7 +68,11 @@ impl Group {
         let db = Db::open_with(SimulatedDisk::new(1), "/node".as_ref(), options, machine).unwrap();
         let executor = Mutex::new(RedisExecutor::new(shared.clone()));
         let group = Group { id, db, shared, executor };
-        keyspaces_missing(&group.db).iter().for_each(|entry| group.append(entry));
+        for (name, _) in KEYSPACES {
+            if group.db.keyspace(name).is_none() {
+                group.append(&strandline_engine::keyspace_create_entry(name).unwrap());
+            }
+        }
         group.apply(&Step::Grant(slots).encode(NOW_MS));
         group
     }

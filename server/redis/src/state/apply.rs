@@ -11,8 +11,7 @@ use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use strandline_engine::{
-    Batch, Changes, Db, EntryHeader, Index, KEY_LEN_MAX, KeyspaceId, OpKind, Read, VALUE_LEN_MAX,
-    Value, keyspace_create_entry,
+    Batch, Changes, EntryHeader, Index, KEY_LEN_MAX, KeyspaceId, OpKind, Read, VALUE_LEN_MAX, Value,
 };
 use strandline_replication::Request;
 use strandline_replication::group::ReplyCache;
@@ -41,12 +40,6 @@ use crate::slots::{Closed, Ownership, Shard, Usage, UsageChange, UsageTable};
 /// The keyspaces that the state machine needs besides the default one, in order of creation.
 pub const KEYSPACES: [(&str, KeyspaceId); 3] =
     [("expiry", EXPIRY), ("replies", REPLIES), ("elements", ELEMENTS)];
-
-/// Returns the entries that create the missing [`KEYSPACES`]. They start the log of every server.
-pub fn keyspaces_missing(db: &Db) -> Vec<Vec<u8>> {
-    let missing = KEYSPACES.iter().filter(|(name, _)| db.keyspace(name).is_none());
-    missing.map(|(name, _)| keyspace_create_entry(name).expect("the name is valid")).collect()
-}
 
 /// The executor's copy of the replicated state that is kept in memory and not in rows.
 #[derive(Debug)]
