@@ -184,6 +184,7 @@ impl World {
         let lines = match (value, key % 2, self.random.below(3)) {
             (0, ..) => vec![delete],
             (_, 0, 0) => vec![format!("set {name} {value} ex 100000")],
+            (_, 0, 1) if watch.is_none() => return self.state.scripts.begin(&name, value),
             (_, 0, _) => vec![format!("set {name} {value}")],
             (_, _, 0) => vec![delete, fill()],
             _ => vec![fill()],
@@ -248,6 +249,7 @@ impl World {
             return;
         };
         self.trace(|| format!("client {client} gets {result:?}"));
+        self.state.scripts.end(token, result);
         self.stats.acknowledged += u64::from(result == CallResult::Done);
         if result != CallResult::Unknown {
             self.state.history.end(call, result);

@@ -10,10 +10,12 @@
 //! | `replicas` | the Redis machines, their proposals and their replies |
 //! | `moves` | starts and cancels moves, and drives the slot managers |
 //! | `clients` | reads and writes registers through stale routing |
+//! | `messages` | writes through scripts, and checks the messages that they publish |
 //! | `checks` | a slot is open in at most one group, and no row is lost or left behind |
 
 mod checks;
 mod clients;
+mod messages;
 mod moves;
 mod replicas;
 
@@ -26,6 +28,7 @@ use strandline_replication::cluster::{ClusterMap, MapChange, SlotSet};
 use strandline_wal::disk::simulated::{Fault, Random};
 
 use self::clients::Client;
+use self::messages::Scripts;
 use self::replicas::{Origin, Program};
 use crate::driver::Scenario;
 use crate::driver::replicas::{Place, Replica, ReplicaEvent, TICK};
@@ -88,6 +91,7 @@ pub(crate) struct Sharded {
     open: BTreeMap<GroupId, (Index, SlotSet)>,
     clients: Vec<Client>,
     history: History,
+    scripts: Scripts,
     /// The number of fields in the large hash, once it has been written.
     bulk_len: Option<usize>,
 }
@@ -116,6 +120,7 @@ impl Scenario for Sharded {
             open: BTreeMap::new(),
             clients: (0..swarm.shape.clients).map(|_| Client::default()).collect(),
             history: History::default(),
+            scripts: Scripts::default(),
             bulk_len: None,
         }
     }
@@ -150,6 +155,7 @@ impl World {
             self.run_until(self.queue.now().after(2 * TICK))?;
         }
         self.check_final_state()?;
+        self.state.scripts.check()?;
         let checked = linearizability::check(&self.state.history)?;
         self.stats.operations_checked += checked.operations;
         self.stats.registers_checked += checked.registers;

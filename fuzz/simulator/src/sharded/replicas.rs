@@ -12,8 +12,10 @@ use strandline_redis::moves::SlotManager;
 use strandline_replication::ReplicaId;
 use strandline_replication::group::{Completion, Failure, Input, Machine, Tag};
 
+use super::messages::Audience;
 use super::{Event, FAULTS, NODES, Sharded, World};
 use crate::driver::replicas::{Place, Replica, Replicated, stopped};
+use crate::simulation::cluster::executor::ScriptHost;
 use crate::world::time::Time;
 use crate::world::violation::CheckResult;
 
@@ -39,6 +41,7 @@ pub(crate) struct Program {
     pub(super) reads: BTreeMap<u64, usize>,
     /// The directory's count of moves when the open slots were last checked.
     pub(super) checked_moves: u64,
+    pub(super) audience: Audience,
     expiry: ActiveExpiry,
     origins: BTreeMap<u64, Origin>,
     /// The restores of the machine that have been counted.
@@ -60,8 +63,10 @@ impl Replicated for Sharded {
         let mut redis = Shared::sharded(place.0);
         redis.limits.single_deletions = 1;
         redis.cache.set_len_max(1 << 20);
+        redis.host.get_or_init(|| Box::new(ScriptHost::default()));
 
         let program = Program {
+            audience: Audience::new(&redis),
             redis: Arc::new(redis),
             manager: None,
             reads: BTreeMap::new(),
@@ -101,6 +106,7 @@ impl Replicated for Sharded {
         world.stats.snapshots += restores - std::mem::replace(&mut program.restores, restores);
 
         world.check_open_slots(place)?;
+        world.listen(place)?;
         world.deliver_completions(place, completions);
         reads.into_iter().try_for_each(|(token, is_ok)| world.finish_read(place, token, is_ok))
     }

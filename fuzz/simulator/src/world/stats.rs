@@ -87,6 +87,8 @@ stats! {
     sweeps,
     /// Transactions proposed, each after an audit.
     transactions,
+    /// Scripts in a sharded database whose message was delivered.
+    scripts,
     /// Slot moves that succeeded.
     slot_moves,
     /// Slot moves that were cancelled.
