@@ -61,7 +61,7 @@
 //!
 //! # Limits
 //!
-//! A key has at most 64 KiB, a value at most 32 MiB, and a batch or transaction at most 48 MiB of
+//! A key has at most 64 KiB, a value at most 32 MiB, and a batch or transaction at most 128 MiB of
 //! writes. Keys are compared as bytes, so store numbers in big-endian order. One process at a time
 //! can write to a directory.
 

@@ -90,5 +90,5 @@ pub const KEY_LEN_MAX: usize = 64 << 10;
 /// The maximum length of a value, in bytes.
 pub const VALUE_LEN_MAX: usize = 32 << 20;
 
-/// The maximum encoded length of a batch, in bytes.
-pub const BATCH_LEN_MAX: usize = 48 << 20;
+/// The maximum encoded length of a batch, in bytes. It holds a million rows of 120 bytes.
+pub const BATCH_LEN_MAX: usize = 128 << 20;

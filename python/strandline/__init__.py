@@ -271,7 +271,7 @@ class Keyspace(_Writes, _Reads, MutableMapping[bytes, bytes]):
         return self.transact(lambda tx: tx.setdefault(key, default))
 
     def update(self, other: Any = (), /, **named: bytes) -> None:
-        """Writes all pairs in one batch, which holds up to 48 MiB."""
+        """Writes all pairs in one batch, which holds up to 128 MiB."""
         with self.batch() as batch:
             MutableMapping.update(batch, other, **named)  # type: ignore[call-overload]
 

@@ -23,7 +23,7 @@ pub(super) enum Edit<'a> {
 /// Puts, deletes and range deletions in any keyspaces that take effect atomically, also across a
 /// crash. The last operation on a key wins. Create one with [`Db::batch`](crate::Db::batch).
 ///
-/// A batch holds at most 48 MiB, counting keys, values and 13 bytes for each operation.
+/// A batch holds at most 128 MiB, counting keys, values and 13 bytes for each operation.
 #[must_use = "a batch does nothing until it is committed"]
 pub struct Batch {
     store: Arc<Store>,

@@ -1,6 +1,6 @@
 //! Large range deletions, compaction, size estimates and checkpoints on a real disk.
 
-use strandline::{BATCH_LEN_MAX, Db, Durability, Error};
+use strandline::{Db, Durability, Error};
 use strandline_engine as engine;
 use strandline_wal::disk::simulated::Fault;
 use strandline_wal::disk::{Disk, SimulatedDisk};
@@ -8,11 +8,11 @@ use strandline_wal::disk::{Disk, SimulatedDisk};
 use crate::{keys, open};
 
 #[test]
-fn a_range_with_more_key_bytes_than_a_batch_is_deleted_and_reclaimed() {
+fn a_range_with_50_megabytes_of_keys_is_deleted_and_reclaimed() {
     let dir = tempfile::tempdir().unwrap();
     let options = Db::options().memtable_size(8 << 20).durability(Durability::Memory);
     let db = options.open(&dir).unwrap();
-    for number in 0..=BATCH_LEN_MAX / 10_000 {
+    for number in 0..5000 {
         db.put(format!("b{number:05}{}", " ".repeat(10_000)), "").unwrap();
     }
     db.put("a", "").unwrap();
@@ -26,6 +26,19 @@ fn a_range_with_more_key_bytes_than_a_batch_is_deleted_and_reclaimed() {
     db.compact_range(..).unwrap();
     assert_eq!(keys(db.iter()), "a b1 c");
     assert!(db.estimate_size(..).unwrap() < 4096);
+}
+
+#[test]
+fn a_batch_of_120_megabytes_is_one_commit() {
+    let (dir, db) = open();
+    let mut batch = db.batch();
+    let value = vec![7; 30_000_000];
+    ["a", "b", "c", "d"].iter().for_each(|key| batch.put(&db, key, &value).unwrap());
+    assert!(matches!(batch.put(&db, "e", &value), Err(Error::InvalidArgument(_))));
+    assert_eq!(batch.commit().unwrap().0, 1);
+
+    drop(db);
+    assert_eq!(Db::open(&dir).unwrap().iter().try_count().unwrap(), 4);
 }
 
 #[test]

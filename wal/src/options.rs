@@ -14,7 +14,8 @@ use crate::{Error, Result};
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The largest size of a segment file, in bytes: a multiple of 4096, from 64 KiB to 4 GiB. It
-    /// also limits the size of a record. The default is 64 MiB.
+    /// also limits the size of a record. Segments grow beyond 64 MiB only for an append that needs
+    /// it. The default is 144 MiB.
     pub segment_size: u64,
     /// The size of the first segments, in bytes. Segments grow towards `segment_size` with the
     /// write rate, and shrink back when the log is idle. All segments have the size `segment_size`
@@ -61,7 +62,7 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
-            segment_size: 64 << 20,
+            segment_size: 144 << 20,
             segment_size_min: 256 << 10,
             preallocated_segments: 2,
             depth_max: 0,

@@ -45,7 +45,7 @@ fn open_log(dir: &Path, sync_method: Option<SyncMethod>) -> Result<Box<dyn Store
     // Keep the segments at the size that a busy WAL reaches. Otherwise they would shrink while the
     // other stores have their turn.
     let options =
-        Options { segment_size_min: Options::default().segment_size, ..Options::default() };
+        Options { segment_size: 64 << 20, segment_size_min: 64 << 20, ..Options::default() };
     let (wal, _) =
         Wal::open(Arc::new(disk), dir, options).map_err(Error::store(NAME, "open the log"))?;
     let log = Log { wal, sync_method, trimmed: AtomicU64::new(0) };

@@ -617,7 +617,9 @@ mod tests {
         changes.put(KeyspaceId::DEFAULT, b"kept", b"1").unwrap();
         let savepoint = changes.savepoint();
         let large = vec![0; crate::VALUE_LEN_MAX];
-        changes.put(KeyspaceId::DEFAULT, b"a", &large).unwrap();
+        for _ in 1..crate::BATCH_LEN_MAX / large.len() {
+            changes.put(KeyspaceId::DEFAULT, b"a", &large).unwrap();
+        }
         assert!(changes.put(KeyspaceId::DEFAULT, b"b", &large).unwrap_err().is_over_limit());
         changes.rollback(savepoint);
         assert_eq!((changes.written_rows(), changes.written_bytes()), (1, 13 + 5));

@@ -23,7 +23,7 @@ const VERSION: u16 = 3;
 const CHECKSUM: std::ops::Range<usize> = 12..16;
 
 /// The limit on a body. It fits the largest log record and its surrounding fields.
-const BODY_LEN_MAX: usize = 96 << 20;
+const BODY_LEN_MAX: usize = 160 << 20;
 /// The limit on files in a snapshot offer.
 const FILES_MAX: u32 = 1 << 20;
 
@@ -54,7 +54,7 @@ const DISK_FULL: u8 = 21;
 ///
 /// # Panics
 ///
-/// Panics if the body exceeds 96 MiB. A replica never produces such a message.
+/// Panics if the body exceeds 160 MiB. A replica never produces such a message.
 pub fn encode(envelope: &Envelope, out: &mut Vec<u8>) {
     let start = out.len();
     out.extend_from_slice(&[0; ENVELOPE_HEADER_LEN]);

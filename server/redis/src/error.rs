@@ -64,7 +64,7 @@ pub enum CommandError {
         len: usize,
     },
     /// The arguments are too large for one log entry.
-    #[error("ERR the command is over the limit of {} bytes", strandline_engine::BATCH_LEN_MAX)]
+    #[error("ERR the command is over the limit of {} bytes", crate::COMMAND_LEN_MAX)]
     CommandTooLarge,
     /// The command needs more than its [budget](crate::state::budget). This error rolls back the
     /// whole request, including the earlier commands of a transaction.

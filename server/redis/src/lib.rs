@@ -35,3 +35,6 @@ pub mod state;
 #[cfg(test)]
 mod tests;
 pub mod types;
+
+/// The most bytes of one command or transaction.
+pub const COMMAND_LEN_MAX: usize = 48 << 20;

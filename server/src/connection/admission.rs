@@ -6,7 +6,6 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use strandline_engine::BATCH_LEN_MAX;
 use strandline_node::clock;
 use strandline_redis::commands::{Command, Handler};
 use strandline_redis::encoding::head::PAYLOAD_LEN_MAX;
@@ -55,7 +54,7 @@ pub(super) fn admit(
     if len_max > PAYLOAD_LEN_MAX {
         return Err(CommandError::StringTooLong);
     }
-    if len > BATCH_LEN_MAX {
+    if len > strandline_redis::COMMAND_LEN_MAX {
         return Err(CommandError::CommandTooLarge);
     }
 

@@ -337,7 +337,7 @@ impl Transaction {
             _ if needs_all_keys && cluster.is_sharded() => {
                 "ERR a transaction runs on one shard, so send this command outside of it"
             }
-            _ if self.commands.len() + bytes.len() > strandline_engine::BATCH_LEN_MAX => {
+            _ if self.commands.len() + bytes.len() > strandline_redis::COMMAND_LEN_MAX => {
                 "ERR the transaction is too large"
             }
             _ => {

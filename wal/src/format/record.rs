@@ -24,9 +24,9 @@ const WHOLE: u8 = 0;
 /// The form in which a table of checksums follows the payload.
 const IN_PARTS: u8 = 1;
 
-/// The largest payload of one record, in bytes. It exceeds every value that the server accepts, and
-/// bounds the allocation that a corrupt length can cause.
-pub const PAYLOAD_LEN_MAX: usize = 64 << 20;
+/// The largest payload of one record, in bytes. It exceeds the largest transaction of the library,
+/// and bounds the allocation that a corrupt length can cause.
+pub const PAYLOAD_LEN_MAX: usize = 140 << 20;
 
 /// The type of a record. The values are part of the format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

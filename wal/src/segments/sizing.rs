@@ -7,7 +7,7 @@
 //! |---|---|
 //! | two segments' worth is written within [`WINDOW`] | four times the current size, up to [`BUSY_SIZE_MAX`] |
 //! | an append does not fit | the smallest step that fits it |
-//! | another [`FILES_PER_STEP`] sealed segments accumulate | at least the next step |
+//! | another [`FILES_PER_STEP`] sealed segments accumulate | at least the next step, up to [`LONG_LOG_SIZE_MAX`] |
 //! | the log is nearly idle for [`SHRINK_AFTER`] | the smallest that the file count allows |
 //! | a segment takes more than a sixteenth of the spare disk space | the largest that takes half as much |
 //!
@@ -23,6 +23,8 @@ const GROWTH: u64 = 4;
 /// The write rate alone leads to no larger size. A busy log holds about six segments besides its
 /// records, and starting one every 24 MiB costs little.
 const BUSY_SIZE_MAX: u64 = 24 << 20;
+/// Only an append that does not fit leads to a larger size.
+const LONG_LOG_SIZE_MAX: u64 = 64 << 20;
 /// The period over which written bytes are counted.
 const WINDOW: Duration = Duration::from_secs(5);
 /// The log counts as idle while it writes at most this fraction of a segment per window. The
@@ -117,13 +119,17 @@ impl SegmentSizer {
 
     /// The smallest size allowed for a log with this many sealed segments.
     pub(super) fn floor(&self, sealed: usize) -> u64 {
-        self.steps(self.min).take(sealed / FILES_PER_STEP + 1).last().unwrap_or(self.min)
+        let steps = self.steps(self.min).take_while(|size| *size <= LONG_LOG_SIZE_MAX);
+        steps.take(sealed / FILES_PER_STEP + 1).last().unwrap_or(self.min)
     }
 
     /// The sizes from `from` up to the maximum.
     fn steps(&self, from: u64) -> impl Iterator<Item = u64> + use<> {
         let max = self.max;
-        std::iter::successors(Some(from), move |size| (*size < max).then(|| max.min(size * GROWTH)))
+        std::iter::successors(Some(from), move |&size| {
+            let limit = if size < LONG_LOG_SIZE_MAX { max.min(LONG_LOG_SIZE_MAX) } else { max };
+            (size < max).then(|| limit.min(size * GROWTH))
+        })
     }
 
     /// Starts, continues or abandons an optional resize.
@@ -134,7 +140,7 @@ impl SegmentSizer {
         let floor = self.floor(sealed);
         let is_fast = self.target > self.size || self.window_bytes >= 2 * self.size;
         self.target = if floor > self.size {
-            self.max.min(self.size * GROWTH)
+            self.max.min(LONG_LOG_SIZE_MAX).min(self.size * GROWTH)
         } else if self.is_idle(now) {
             floor
         } else if is_fast {
@@ -233,6 +239,15 @@ mod tests {
         sizer.record_write(now, 2 << 20);
         sizer.update(now, 0);
         assert_eq!(sizer.target(), 1 << 20);
+    }
+
+    #[test]
+    fn only_a_large_append_leads_to_the_largest_size() {
+        let mut sizer = SegmentSizer::new((96 << 10, 144 << 20), 24 << 20, Duration::ZERO);
+        sizer.update(Duration::ZERO, 1000);
+        assert_eq!((sizer.floor(1000), sizer.target()), (64 << 20, 64 << 20));
+        sizer.require(70 << 20);
+        assert_eq!(sizer.target(), 144 << 20);
     }
 
     #[test]

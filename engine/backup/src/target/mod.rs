@@ -12,8 +12,8 @@ use strandline_wal::disk::{Disk, RealDisk, SyncMethod};
 
 use crate::{Error, Result};
 
-/// No object is larger: a log segment ends after 16 MiB, and its last entry has at most 64 MiB.
-const OBJECT_LEN_MAX: u64 = 128 << 20;
+/// No object is larger: a log segment ends after 16 MiB, and its last entry has at most 140 MiB.
+const OBJECT_LEN_MAX: u64 = 192 << 20;
 
 /// The error of a backend, as text for [`Error::Target`].
 type Outcome<T> = std::result::Result<T, String>;

@@ -15,6 +15,9 @@ use crate::state::terms::Terms;
 /// The bytes read per step when the whole log is scrubbed.
 const SCRUB_LEN: u64 = 1 << 20;
 
+/// The most bytes of several entries that are appended at once. More would enlarge the segments.
+const APPEND_LEN_MAX: u64 = 16 << 20;
+
 impl Log {
     /// Loads the unflushed entries of `db`. `terms` must reach at least to its flushed index.
     pub(crate) fn open(db: Db, terms: Terms, options: &DbOptions) -> Result<Self> {
@@ -24,7 +27,7 @@ impl Log {
             memberships: BTreeMap::new(),
             cursors: RefCell::default(),
             has_threads: options.background,
-            batch_len_max: options.wal.segment_size / 4,
+            batch_len_max: APPEND_LEN_MAX.min(options.wal.segment_size / 4),
             last: db.flushed().0,
             bytes: 0,
             marks: VecDeque::new(),

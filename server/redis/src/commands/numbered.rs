@@ -12,7 +12,6 @@
 //! In a sharded database a session belongs to one group, whose id is part of the session's. Any
 //! other group answers `EXPIRED`.
 
-use strandline_engine::BATCH_LEN_MAX;
 use strandline_replication::group::RequestState;
 use strandline_replication::{Request, SESSION_WINDOW};
 
@@ -102,7 +101,7 @@ pub(super) fn check(args: Args<'_>) -> Result<(), CommandError> {
     let Subcommand::Do { command, args, .. } = parse(args)? else { return Ok(()) };
     let len: usize = args.from(1).map(|one| one.len() + ARGUMENT_LEN).sum();
     let keys: usize = command.key_positions(args).map(|at| args.at(at).len()).sum();
-    if len + keys + REPLY_CACHE_LEN > BATCH_LEN_MAX {
+    if len + keys + REPLY_CACHE_LEN > crate::COMMAND_LEN_MAX {
         return Err(CommandError::CommandTooLarge);
     }
     match command.handler {

@@ -5,7 +5,7 @@
 
 use std::cell::Cell;
 
-use strandline_engine::{BATCH_LEN_MAX, KeyspaceId, Pair, Range, Read, ScanItem, Value};
+use strandline_engine::{KeyspaceId, Pair, Range, Read, ScanItem, Value};
 use strandline_wal::canary;
 
 use crate::encoding::ELEMENTS;
@@ -15,8 +15,8 @@ use crate::error::{CommandError, Result};
 /// held in memory, and logged in several entries.
 pub const NEW_ROWS_LEN_MAX: usize = 2 << 30;
 /// The maximum number of bytes that one request adds to its round. A row counts once, however often
-/// it changes. The rest of the engine's batch is reserved for the earlier requests of the round.
-pub const ENTRY_WRITE_LEN_MAX: usize = BATCH_LEN_MAX - (2 << 20);
+/// it changes. The rest of an entry is reserved for the earlier requests of the round.
+pub const ENTRY_WRITE_LEN_MAX: usize = crate::COMMAND_LEN_MAX - (2 << 20);
 /// The maximum number of bytes of data in the reply to one request.
 pub const ENTRY_REPLY_LEN_MAX: usize = 48 << 20;
 /// The maximum number of bytes of data in the reply to a read command. The server holds the reply

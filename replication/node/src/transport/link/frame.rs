@@ -25,8 +25,8 @@ pub(crate) const HEADER_LEN: usize = RESERVED + 3;
 /// The length of a tag, which is half an HMAC. Forging one takes about 2^127 attempts, and each
 /// failure ends the connection.
 pub(crate) const TAG_LEN: usize = 16;
-/// The longest body. The longest Raft message has 96 MiB plus its header.
-pub const BODY_LEN_MAX: usize = 97 << 20;
+/// The longest body. The longest Raft message has 160 MiB plus its header.
+pub const BODY_LEN_MAX: usize = 161 << 20;
 /// The longest urgent frame.
 pub const URGENT_LEN_MAX: usize = 64 << 10;
 /// The longest control message, which can hold a whole cluster map.
