@@ -327,28 +327,39 @@ impl Db {
         inner.background.admit()?;
         inner.committer.check()?;
         if durability == Durability::Disk {
-            let appended = inner.wal.append_then(payloads, |lsn| then(Index(lsn.0)));
-            return Ok(Index(self.or_make_room(appended)?.0));
+            return self.append_to_wal(payloads, then);
         }
         let early = payloads.iter().map(|payload| payload.to_vec()).collect();
-        let appended = inner.wal.append_then(payloads, |lsn| {
-            then(Index(lsn.0));
-            inner.committer.take_early(early, Index(lsn.0));
-        });
-        let lsn = self.or_make_room(appended)?;
+        let index = self.append_to_wal(payloads, |index| {
+            then(index);
+            inner.committer.take_early(early, index);
+        })?;
         if inner.committer.apply_early(&mut || inner.background.relieve_early())? {
             inner.background.wake();
         }
-        Ok(Index(lsn.0))
+        Ok(index)
     }
 
-    fn or_make_room(&self, appended: strandline_wal::Result<Lsn>) -> Result<Lsn> {
+    fn append_to_wal(&self, payloads: &[&[u8]], then: impl FnOnce(Index)) -> Result<Index> {
+        let Inner { wal, engine, .. } = &*self.inner;
+        let mut then = Some(then);
+        let mut append = || {
+            wal.append_then(payloads, |lsn| then.take().expect("it is accepted once")(Index(lsn.0)))
+        };
+
+        let mut appended = append();
         if appended.as_ref().is_err_and(strandline_wal::Error::is_full) {
+            // A compaction can take the whole reserve before it finds that it does not fit. It can
+            // be repeated later, while only deletions get the store out of a full disk.
+            if !payloads.iter().any(|payload| self.may_grow(payload)) {
+                appended = engine.with_space_of_compactions(append)?;
+            }
+
             // Only durable entries can be flushed, and writers at level `Memory` never sync.
-            let _ = self.inner.wal.sync();
+            let _ = wal.sync();
             self.request_room();
         }
-        Ok(appended?)
+        Ok(Index(appended?.0))
     }
 
     /// Asks a thread that is running [`lead`](Db::lead) to make all entries up to `index` durable.

@@ -322,6 +322,18 @@ impl Engine {
         }
     }
 
+    /// Runs `write` with the disk space that compactions were holding: their unfinished output, and
+    /// the inputs that they have replaced.
+    pub(crate) fn with_space_of_compactions<T>(&self, write: impl FnOnce() -> T) -> Result<T> {
+        let guard = self.storage.lock_for_changes()?;
+        let _slots = self.suspend_compactions();
+        while self.remove_obsolete() == Worked::Done {}
+
+        // The write may flush, which takes this lock too.
+        drop(guard);
+        Ok(write())
+    }
+
     /// Abandons all compactions. None starts until the result is dropped.
     pub(crate) fn suspend_compactions(&self) -> Vec<MutexGuard<'_, Option<Compaction>>> {
         let mut jobs: Vec<_> =

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use strandline_engine::{Db, KeyspaceId, Worked};
+use strandline_engine::{Db, DbOptions, KeyspaceId, Worked};
 use strandline_wal::disk::simulated::{Random, SimulatedDisk, Survival};
 
 use crate::common::{Nothing, options};
@@ -24,6 +24,33 @@ fn the_directory_of_a_new_store_outlives_a_power_cut() {
     let db = open();
     assert_eq!(db.get(KeyspaceId::DEFAULT, b"key").unwrap().as_deref(), Some(&b"value"[..]));
     assert!(!dir.exists(), "nothing was created on the real disk");
+}
+
+/// A deletion was refused, because the output of a compaction had taken the last free space.
+#[test]
+fn a_deletion_takes_the_space_of_a_running_compaction() {
+    let mut options = DbOptions { background: false, ..DbOptions::default() };
+    options.wal.segment_size = 64 << 10;
+    let disk = SimulatedDisk::new(1);
+    let db = Db::open_on_disk(disk.clone(), Path::new("/db"), options).unwrap();
+
+    let mut random = Random::new(1);
+    for count in 1..=4000 {
+        let mut row = [0; 900];
+        random.fill(&mut row);
+        db.put(KeyspaceId::DEFAULT, &row[..8], &row).unwrap();
+        if count % 700 == 0 {
+            db.flush().unwrap();
+        }
+    }
+
+    let mut lowest = disk.used();
+    while disk.used() < lowest + (1 << 20) {
+        assert_eq!(db.work().unwrap(), Worked::Done);
+        lowest = lowest.min(disk.used());
+    }
+    disk.set_capacity(Some(disk.used()));
+    (0..200_u8).for_each(|key| assert!(db.delete(KeyspaceId::DEFAULT, &[key]).is_ok(), "{key}"));
 }
 
 /// Deleted data was never reclaimed, because its tombstones were too small to trigger a compaction.
