@@ -305,6 +305,16 @@ impl Db {
 
     /// Like [`transaction`](Db::transaction), but does not block while a replicated store confirms
     /// that it is current. Reads of the transaction never use the network.
+    ///
+    /// ```
+    /// # let db = strandline::Db::temporary()?;
+    /// # futures_lite::future::block_on(async {
+    /// let mut tx = db.transaction_async().await;
+    /// tx.put(&db, "tide", "high")?;
+    /// tx.commit_async().await
+    /// # })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub async fn transaction_async(&self) -> Transaction {
         Transaction::new_async(self.store()).await
     }
@@ -337,7 +347,8 @@ impl Db {
         transact_async(self.store(), body).await
     }
 
-    /// Executes `command` in `machine` as one transaction, and returns the reply.
+    /// Executes `command` in `machine` as one transaction, and returns the reply. [`Machine`] has an
+    /// example.
     ///
     /// # Errors
     ///

@@ -97,6 +97,13 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
 
     /// Like [`get`](Keyspace::get), but does not block on the network. See
     /// [`Db::snapshot_async`](crate::Db::snapshot_async).
+    ///
+    /// ```
+    /// # let db = strandline::Db::temporary()?;
+    /// db.put("tide", "high")?;
+    /// assert!(futures_lite::future::block_on(db.get_async("tide"))?.is_some());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub async fn get_async(&self, key: impl AsKey<K>) -> Result<Option<V::Owned>> {
         Snapshot::new_async(&self.store).await.get(self, key)
     }

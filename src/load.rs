@@ -22,7 +22,7 @@ const BATCH_SIZE: usize = 4 << 20;
 const COMPLETE: &[u8] = b"complete";
 const ABANDONED: &[u8] = b"abandoned";
 
-/// Takes the pairs of [`Db::load_keyspace`].
+/// Takes the pairs of [`Db::load_keyspace`], which has an example.
 #[derive(Debug)]
 pub struct Loader<K = Bytes, V = Bytes> {
     keyspace: Keyspace<K, V>,

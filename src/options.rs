@@ -30,6 +30,8 @@ pub struct Options {
     pub(crate) sync_interval: Duration,
     pub(crate) is_read_only: bool,
     pub(crate) creates: bool,
+    /// Whether the store is under a crash test.
+    pub(crate) is_simulated: bool,
     #[cfg(feature = "replicated")]
     pub(crate) node: Option<crate::replicated::NodeOptions>,
     #[cfg(feature = "replicated")]
@@ -50,6 +52,7 @@ impl Default for Options {
             sync_interval: Duration::from_secs(1),
             is_read_only: false,
             creates: true,
+            is_simulated: false,
             #[cfg(feature = "replicated")]
             node: None,
             #[cfg(feature = "replicated")]
@@ -149,10 +152,18 @@ impl Options {
     /// The data is consistent, but **may be stale**. Its last writes may also be ones that were
     /// never acknowledged, and that the cluster discards.
     ///
-    /// ```no_run
-    /// let survivor = strandline::Db::options().stale_replica(1).open("data")?;
-    /// survivor.checkpoint("rescued")?;
-    /// # Ok::<(), strandline::Error>(())
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let [data, rescued] = ["data", "rescued"].map(|name| dir.path().join(name));
+    /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+    /// # let node = strandline::replicated::NodeOptions::new(&address, &address).init(true);
+    /// # let db = strandline::Db::options().replicated(node).open(&data)?;
+    /// # db.put("key", "value")?;
+    /// # db.close()?;
+    /// let survivor = strandline::Db::options().stale_replica(1).open(&data)?;
+    /// survivor.checkpoint(&rescued)?;
+    /// assert!(strandline::Db::open(&rescued)?.contains_key("key")?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     #[cfg(feature = "replicated")]
     pub fn stale_replica(mut self, id: u64) -> Self {
@@ -183,7 +194,8 @@ impl Options {
             return crate::replicated::Node::open_store(path.as_ref(), node.clone(), self);
         }
         if self.is_read_only {
-            return crate::read_only::open(path.as_ref(), self).map(|store| Db::of(store.into()));
+            let disk = Arc::new(crate::read_only::real_disk(path.as_ref())?);
+            return Ok(Db::of(crate::read_only::open(disk, path.as_ref(), self)?.into()));
         }
 
         let disk = RealDisk::open(path.as_ref(), self.engine.sync_method)?;

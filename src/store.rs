@@ -40,7 +40,7 @@ pub(crate) struct Store {
     dir: PathBuf,
     /// A store under a crash test starts no threads, so that its I/O happens in the same order in
     /// every run.
-    has_threads: bool,
+    is_simulated: bool,
     /// Holds one item for each [`RetryPermit`].
     retries: (async_channel::Sender<()>, async_channel::Receiver<()>),
 }
@@ -97,7 +97,7 @@ impl Store {
             durability: options.durability,
             disk,
             dir: dir.into(),
-            has_threads: options.engine.background,
+            is_simulated: options.is_simulated,
             retries: async_channel::bounded(RETRY_THREADS_MAX),
         })
     }
@@ -148,14 +148,15 @@ impl Store {
     /// Gives a read-only store the engine that `recover` opens with the store's options.
     pub(crate) fn replace_engine(
         &self,
-        recover: impl FnOnce(&Path, &Options) -> Result<engine::Db>,
+        recover: impl FnOnce(&Arc<dyn Disk>, &Path, &Options) -> Result<engine::Db>,
     ) -> Result<()> {
         self.lifecycle.check()?;
         let Access::Reading { writer, options } = &self.access else { return Ok(()) };
 
         // The options stay locked, so that an older state cannot replace a newer one.
         let options = lock(options);
-        let new = Arc::new(Writer::new(recover(&self.dir, &options)?, Log::ReadOnly, &options)?);
+        let engine = recover(&self.disk, &self.dir, &options)?;
+        let new = Arc::new(Writer::new(engine, Log::ReadOnly, &options)?);
         let old = std::mem::replace(&mut *lock(writer), new);
         old.notify_listeners();
         Ok(())
@@ -185,7 +186,7 @@ impl Store {
 
     /// Returns the time by which keys expire. A crash test has its disk's clock, to be repeatable.
     pub(crate) fn now_ms(&self) -> u64 {
-        match self.simulated_disk().filter(|_| !self.is_read_only()) {
+        match self.simulated_disk() {
             Some(disk) => disk.now().as_millis() as u64,
             None => self.writer_unchecked().now_ms(),
         }
@@ -212,7 +213,7 @@ impl Store {
     }
 
     pub(crate) fn simulated_disk(&self) -> Option<&Arc<dyn Disk>> {
-        (!self.has_threads).then_some(&self.disk)
+        self.is_simulated.then_some(&self.disk)
     }
 
     #[cfg_attr(not(feature = "backup"), expect(dead_code))]
@@ -236,23 +237,25 @@ impl Store {
     }
 
     /// Commits a write after all async writes that were submitted before it.
-    pub(crate) fn commit(&self, write: Write) -> Result<Done> {
+    pub(crate) fn commit(&self, write: impl Into<Arc<Write>>) -> Result<Done> {
+        let write = write.into();
         let writer = self.writer()?;
         match &self.access {
             // The queue may be waiting for this thread's turn to end.
             Access::Writing { queue, .. } if !queue.is_empty() && !writer.has_turn() => {
                 queue.submit(write)?.wait()
             }
-            _ => writer.finish(writer.append(Arc::new(write))?),
+            _ => writer.finish(writer.append(write)?),
         }
     }
 
-    pub(crate) async fn commit_async(&self, write: Write) -> Result<Done> {
+    pub(crate) async fn commit_async(&self, write: impl Into<Arc<Write>>) -> Result<Done> {
+        let write = write.into();
         // A closure that blocks on this future may have the turn for which the queue would wait.
         let has_turn = closure::is_running() && self.writer()?.has_turn();
         self.lifecycle.check()?;
         match &self.access {
-            Access::Writing { queue, .. } if self.has_threads && !has_turn => {
+            Access::Writing { queue, .. } if !self.is_simulated && !has_turn => {
                 queue.submit(write)?.outcome().await
             }
             _ => self.commit(write),

@@ -13,7 +13,8 @@ use strandline_wal::disk::SimulatedDisk;
 use strandline_wal::disk::simulated::{Fault, PER_MILLE, Survival};
 
 use crate::commit::journal::PageCache;
-use crate::{Db, Options, Result};
+use crate::commit::purge;
+use crate::{Db, Options, Result, read_only};
 
 /// The simulated disk of one run of a [`crash_test`].
 ///
@@ -54,11 +55,23 @@ impl TestDisk {
         }
 
         let mut options = options.clone();
+        options.is_simulated = true;
+        if options.is_read_only {
+            return Ok(Db::of(read_only::open(self.0.mount(), path.as_ref(), &options)?.into()));
+        }
+
         options.engine.background = false;
         options.engine.wal.new_log_id = log_id(path.as_ref());
         let disk = strandline_engine::with_reserve(self.0.mount(), path.as_ref());
         Db::open_on(disk, path.as_ref(), &options, |_| PageCache::UNKNOWN)
     }
+}
+
+/// Runs one step of the deletion of expired keys, which a store on a [`TestDisk`] does not do by
+/// itself.
+#[doc(hidden)]
+pub fn purge(db: &Db) -> Result<()> {
+    purge::step(&**db.store().writer()?, db.store().now_ms()).1
 }
 
 /// Returns the id for a new WAL on a simulated disk. A random one would make the bytes on disk

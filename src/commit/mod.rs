@@ -1,10 +1,9 @@
 //! Commits writes. Every write goes through the [`writer`], which validates it against the history
 //! of recent writes and appends it to the local or the replicated log. Async writes first wait in
-//! the [`queue`]. Transactions that have conflicted take [`turns`]. Writes without a sync are
-//! repeated in the [`journal`]. A job in [`purge`] deletes expired keys.
+//! the [`queue`]. Writes without a sync are repeated in the [`journal`]. A job in [`purge`] deletes
+//! expired keys.
 
 pub(crate) mod journal;
 pub(crate) mod purge;
 pub(crate) mod queue;
-mod turns;
 pub(crate) mod writer;

@@ -47,43 +47,53 @@ fn expiring_keyspaces(writer: &Writer) -> Vec<(KeyspaceId, Layout)> {
     layouts.filter(|(_, layout)| layout.expires()).collect()
 }
 
+/// Reads and writes report the errors of the store, so the job only tries again later.
 fn run(writer: &Writer) -> Next {
+    step(writer, writer.now_ms()).0
+}
+
+/// Deletes some keys that are due in each keyspace. Returns when to continue, and the first error.
+pub(crate) fn step(writer: &Writer, now_ms: u64) -> (Next, Result<()>) {
     let keyspaces = expiring_keyspaces(writer);
     if keyspaces.is_empty() && !writer.is_replicated() {
-        return Next::WhenWoken;
+        return (Next::WhenWoken, Ok(()));
     }
 
     let mut next = Next::After(INTERVAL);
+    let mut outcome = Ok(());
     for (keyspace, layout) in keyspaces.iter().filter(|_| writer.is_leader()) {
         let (snapshot, sequence) = writer.begin_visible();
-        let step = prepare(writer, &snapshot, sequence, *keyspace, layout);
-        let appended = step.and_then(|write| write.map(|write| writer.append(write)).transpose());
+        let write = prepare(writer, &snapshot, sequence, *keyspace, layout, now_ms);
+        let appended = write.and_then(|write| write.map(|write| writer.append(write)).transpose());
         writer.end_transaction(sequence);
 
-        // Reads and writes report the errors of the store, so this job only tries again later.
         // Closing the store waits for the job, which therefore never waits for other nodes.
         match appended {
-            Ok(Some(appended @ Appended::Local(..))) => {
-                next = writer.finish(appended).map_or(next, |_| Next::Now);
-            }
+            Ok(Some(appended @ Appended::Local(..))) => match writer.finish(appended) {
+                Ok(_) => next = Next::Now,
+                Err(error) => outcome = outcome.and(Err(error)),
+            },
             Ok(Some(_)) => next = Next::After(PAUSE),
-            Ok(None) | Err(_) => {}
+            Ok(None) => {}
+            Err(error) => outcome = outcome.and(Err(error)),
         }
     }
-    next
+    (next, outcome)
 }
 
 /// Returns the transaction of one step, unless nothing is due.
+#[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
 fn prepare(
     writer: &Writer,
     snapshot: &Layered,
     sequence: u64,
     keyspace: KeyspaceId,
     layout: &Layout,
+    now_ms: u64,
 ) -> Result<Option<Arc<Write>>> {
     let mut batch = engine::Batch::new();
     let mut size = 0;
-    let due = snapshot.view.range(keyspace, due_bounds(writer.now_ms()).to_range());
+    let due = snapshot.view.range(keyspace, due_bounds(now_ms).to_range());
     for row in due.take(STEP_ROWS) {
         let (index_key, _) = row?;
         batch.delete(keyspace, &index_key)?;
@@ -111,7 +121,7 @@ fn prepare(
     let reads = Reads {
         #[cfg(feature = "replicated")]
         proof: match writer.replica() {
-            Some(_) => crate::raft::format::prove(&set, snapshot, snapshot.view.index())?,
+            Some(_) => crate::raft::proof::prove(&set, snapshot)?,
             None => Vec::new(),
         },
         set,

@@ -55,7 +55,7 @@ impl Queue {
         self.unappended.load(Ordering::Acquire) == 0
     }
 
-    pub(crate) fn submit(self: &Arc<Self>, write: Write) -> Result<Submitted<'_>> {
+    pub(crate) fn submit(self: &Arc<Self>, write: Arc<Write>) -> Result<Submitted<'_>> {
         let budget = self.writer.engine().memory_budget();
         let _memory = budget.map(|budget| budget.reserve(write.size()));
         let (reply, outcome) = async_channel::bounded(1);
@@ -76,7 +76,7 @@ impl Queue {
 
         waiting.last_id += 1;
         let id = waiting.last_id;
-        waiting.writes.insert(id, Queued { write: Arc::new(write), reply, _memory });
+        waiting.writes.insert(id, Queued { write, reply, _memory });
         self.unappended.fetch_add(1, Ordering::AcqRel);
         Ok(Submitted { queue: self, id, outcome })
     }

@@ -13,20 +13,19 @@
 //!
 //! A transaction that has conflicted runs again in a [`Turn`]:
 //!
-//! - It *claims* what it read before. A write to a claimed key waits for a turn of its own, so the
-//!   transaction cannot starve, however slow it is.
+//! - It *claims* what it read and wrote before. A write to a key that it read waits for a turn of
+//!   its own, so the transaction cannot starve, however slow it is. Other writes do not wait.
 //! - It reads the pending writes as well, and its turn ends when it has been appended. A series of
 //!   transactions on one key therefore shares an fsync. Each is acknowledged after its
 //!   predecessors, since they precede it in the log.
 //!
 //! Validation is the same with and without a turn, so a turn affects only progress.
 //!
-//! Lock order: `order`, the journal, the log's lock, `history`.
+//! Lock order: `order`, the journal, the log's lock, `history`. The line of turns comes last.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use std::thread::ThreadId;
 use std::time::{Duration, SystemTime};
 
 use event_listener::Event;
@@ -34,12 +33,12 @@ use strandline_engine as engine;
 use strandline_engine::{Index, KeyspaceId, View, Worked};
 
 use super::journal::Journal;
-use super::turns::Turns;
 use crate::keys::layout::Layout;
 use crate::keys::overlay::{Layered, Overlay};
 #[cfg(feature = "replicated")]
 use crate::raft::{proposer::Ticket, replica::Replica};
 use crate::write::history::{Footprint, History, ReadSet};
+use crate::write::turns::{Claim, PlaceId, Turns};
 use crate::write::waiting::PeriodicSync;
 use crate::write::{Action, Done, Write, lock};
 use crate::{Durability, Error, Options, Result};
@@ -68,22 +67,14 @@ pub(crate) enum Appended {
     Finished(Done),
 }
 
-/// The keys that other threads may not write during a turn.
-struct Claim {
-    ticket: u64,
-    thread: ThreadId,
-    /// `None` stands for all keys.
-    keys: Option<ReadSet>,
-}
-
 /// The only path by which the library writes.
 pub(crate) struct Writer {
     periodic_sync: Option<PeriodicSync>,
     log: Log,
     engine: engine::Db,
-    order: RwLock<Option<Claim>>,
+    order: RwLock<()>,
     history: Mutex<History>,
-    turns: Turns,
+    turns: Arc<Turns>,
     /// Notified when a local commit may have become durable and visible, and on closing.
     committed: Arc<Event>,
     /// Whether anyone has ever listened to `committed`. Notifying takes a lock.
@@ -95,13 +86,19 @@ impl Writer {
         let committed = Arc::<Event>::default();
         let start_sync =
             || PeriodicSync::new(engine.log().clone(), options.sync_interval, committed.clone());
+        let turns = match &log {
+            #[cfg(feature = "replicated")]
+            Log::Replicated(replica) => Arc::clone(replica.turns()),
+            _ => Arc::new(Turns::new()),
+        };
+
         Ok(Self {
             periodic_sync: options.engine.background.then(start_sync).transpose()?,
             log,
             engine,
             order: RwLock::default(),
             history: Mutex::default(),
-            turns: Turns::default(),
+            turns,
             committed,
             has_listeners: AtomicBool::new(false),
         })
@@ -141,11 +138,11 @@ impl Writer {
         SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64)
     }
 
-    fn shared(&self) -> RwLockReadGuard<'_, Option<Claim>> {
+    fn shared(&self) -> RwLockReadGuard<'_, ()> {
         self.order.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn exclusive(&self) -> RwLockWriteGuard<'_, Option<Claim>> {
+    fn exclusive(&self) -> RwLockWriteGuard<'_, ()> {
         self.order.write().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -168,30 +165,33 @@ impl Writer {
         }
         self.check_writable()?;
 
-        let mut _turn = None;
+        // A closure that writes outside of its transaction could end up waiting for its own turn.
+        let is_retried = write.reads.as_ref().is_some_and(|reads| reads.is_retried);
+        let gives_way = is_retried || !self.has_turn();
+
+        let mut turn = None;
         loop {
-            if let Some(appended) = self.try_append(&write, Footprint::of(&write))? {
+            if let Some(appended) = self.try_append(&write, gives_way)? {
                 return Ok(appended);
             }
-            if write.reads.as_ref().is_some_and(|reads| reads.is_retried) {
+            if is_retried {
                 return Ok(Appended::Conflict(0));
             }
-            _turn = Some(self.take_turn(TURN_MIN, Some(ReadSet::default())));
+
+            let mut claim = Claim::default();
+            claim.extend(&ReadSet::default(), &Footprint::of(&write).to_set());
+            turn.get_or_insert_with(|| self.turn(false)).take(&claim, TURN_MIN)?;
         }
     }
 
-    /// Returns `None` if another thread has claimed one of the keys.
-    fn try_append(&self, write: &Arc<Write>, footprint: Footprint) -> Result<Option<Appended>> {
+    /// Returns `None` if the write `gives_way` and somebody has claimed one of its keys.
+    fn try_append(&self, write: &Arc<Write>, gives_way: bool) -> Result<Option<Appended>> {
+        let footprint = Footprint::of(write);
         let is_catalogue =
             matches!(write.action, Action::CreateKeyspace(_) | Action::DropKeyspace(_));
-        let (shared, exclusive);
-        let claim: &Option<Claim> = if write.reads.is_none() && !is_catalogue {
-            shared = self.shared();
-            &shared
-        } else {
-            exclusive = self.exclusive();
-            &exclusive
-        };
+        let is_plain = write.reads.is_none() && !is_catalogue;
+        let _shared = is_plain.then(|| self.shared());
+        let _exclusive = (!is_plain).then(|| self.exclusive());
 
         if let Some(reads) = &write.reads
             && let Some(other) = lock(&self.history).conflict(reads.sequence, &reads.set)
@@ -204,10 +204,7 @@ impl Writer {
         {
             return Ok(Some(Appended::Conflict(0)));
         }
-        if let Some(Claim { thread, keys, .. }) = claim
-            && *thread != std::thread::current().id()
-            && keys.as_ref().is_none_or(|keys| keys.intersects(&footprint))
-        {
+        if gives_way && self.turns.blocks(&footprint) {
             return Ok(None);
         }
 
@@ -418,7 +415,7 @@ impl Writer {
             // Another node's write may have doomed this one. Including it would show the
             // transaction a state that no serial order produces.
             #[cfg(feature = "replicated")]
-            if self.replica().is_some() && !Replica::is_valid(&write, &snapshot) {
+            if self.replica().is_some_and(|replica| !replica.is_valid(&write, &snapshot)) {
                 continue;
             }
             if let Action::Batch(batch) = &write.action {
@@ -440,20 +437,15 @@ impl Writer {
         lock(&self.history).end(sequence);
     }
 
-    /// Waits for a turn of at most `length`, and claims `keys`, or all keys if it is `None`.
-    pub(crate) fn take_turn(&self, length: Duration, keys: Option<ReadSet>) -> Turn<'_> {
-        let ticket = self.turns.take(length);
-        let mut claim = self.exclusive();
-        // The turn may have run out while this thread waited for the lock.
-        if claim.as_ref().is_none_or(|other| other.ticket < ticket) {
-            *claim = Some(Claim { ticket, thread: std::thread::current().id(), keys });
-        }
-        Turn { writer: self, ticket }
+    /// Returns a place that joins the line when it is first [taken](Turn::take). If it `is_shared`,
+    /// it also joins the lines of the other nodes.
+    pub(crate) fn turn(&self, is_shared: bool) -> Turn<'_> {
+        Turn { writer: self, id: self.turns.new_id(), is_shared }
     }
 
     /// Returns whether it is the current thread's turn.
     pub(crate) fn has_turn(&self) -> bool {
-        self.shared().as_ref().is_some_and(|claim| claim.thread == std::thread::current().id())
+        self.turns.has_turn()
     }
 }
 
@@ -489,16 +481,49 @@ impl Writer {
     }
 }
 
-/// A thread's turn. Dropping it ends the turn and its claim.
+/// A thread's place in the line. Dropping it ends the turn and its claim.
 pub(crate) struct Turn<'a> {
     writer: &'a Writer,
-    ticket: u64,
+    id: PlaceId,
+    is_shared: bool,
+}
+
+impl Turn<'_> {
+    pub(crate) fn is_shared(&self) -> bool {
+        self.is_shared
+    }
+
+    /// Waits for a turn of at most `length`. Taking it again keeps the place in the line.
+    pub(crate) fn take(&self, claim: &Claim, length: Duration) -> Result<()> {
+        // The first announcement gives the claim the same position on all nodes. The second restarts
+        // their timers, and lets the writes that were on their way get ahead of the snapshot.
+        self.announce(claim, length)?;
+        self.writer.turns.take(self.id, claim, length);
+        self.announce(claim, length)?;
+
+        // A write that has not seen the claim must be in the history before the turn reads it.
+        drop(self.writer.exclusive());
+        Ok(())
+    }
+
+    #[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
+    fn announce(&self, claim: &Claim, length: Duration) -> Result<()> {
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = self.writer.replica().filter(|_| self.is_shared) {
+            replica.announce(self.id, claim, length)?.wait()?;
+        }
+        Ok(())
+    }
 }
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        self.writer.exclusive().take_if(|claim| claim.ticket == self.ticket);
-        self.writer.turns.end(self.ticket);
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = self.writer.replica().filter(|_| self.is_shared) {
+            // If this fails, the turn runs out by itself.
+            let _ = replica.announce(self.id, &Claim::default(), Duration::ZERO);
+        }
+        self.writer.turns.leave(self.id);
     }
 }
 

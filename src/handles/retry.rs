@@ -1,17 +1,18 @@
 //! Runs a transaction until it commits.
 //!
 //! The first attempt is optimistic. Each later one has a [turn](crate::commit::writer) and claims
-//! what the last has read. If that is not enough, because the reads keep changing or the rivals are
-//! on other nodes, the attempts become *exclusive*: they claim all keys, on all nodes.
+//! what the earlier ones have read and written. If that is not enough, the claim *escalates*: it is
+//! announced to the other nodes, and covers the whole of a keyspace in which the reads keep moving.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::transaction::{OpenSnapshot, Transaction};
-use crate::commit::writer::TURN_MIN;
+use crate::commit::writer::{Appended, TURN_MIN, Turn, Writer};
 use crate::store::Store;
-use crate::write::history::ReadSet;
+use crate::write::history::{Footprint, ReadSet};
+use crate::write::turns::Claim;
 use crate::write::{Write, closure};
 use crate::{Error, Result, StorageError};
 
@@ -21,16 +22,33 @@ use crate::{Error, Result, StorageError};
 const ATTEMPTS_MAX: usize = 1000;
 const OVERRUNS_MAX: usize = 4;
 
-/// Attempts become exclusive after this many, or after two and this much time. One of the rivals
-/// commits in every round anyway, so holding up all writers is needed only against starvation.
-const EXCLUSIVE_AFTER_ATTEMPTS: usize = 16;
-const EXCLUSIVE_AFTER: Duration = Duration::from_millis(250);
+/// A claim escalates after this many attempts, or after two and this much time. One of the rivals
+/// commits in every round anyway, so escalation is needed only against starvation.
+const ESCALATE_AFTER_ATTEMPTS: usize = 16;
+const ESCALATE_AFTER: Duration = Duration::from_millis(250);
 
 /// The history of a transaction's attempts.
 struct Attempts {
     began: Instant,
     longest: Duration,
-    reads: Option<ReadSet>,
+    claim: Claim,
+    /// The number of attempts, including the first, that have read keys which were not claimed.
+    strays: usize,
+}
+
+impl Attempts {
+    /// Claims the keys of an attempt that has conflicted.
+    fn learn(&mut self, write: &Arc<Write>, is_escalated: bool) {
+        let none = ReadSet::default();
+        let reads = write.reads.as_ref().map_or(&none, |reads| &reads.set);
+        let keyspaces = reads.keyspaces_beyond(&self.claim.reads);
+        self.strays += usize::from(keyspaces != none);
+
+        self.claim.extend(reads, &Footprint::of(write).to_set());
+        if is_escalated && self.strays > 2 {
+            self.claim.extend(&keyspaces, &none);
+        }
+    }
 }
 
 /// Implements [`Db::transact`](crate::Db::transact).
@@ -40,11 +58,11 @@ pub(crate) fn transact<T, E: From<Error>>(
 ) -> Result<T, E> {
     refuse_nesting()?;
     let (output, open, write, attempts) = first_attempt(Transaction::new(store, false), &mut body)?;
-    match store.commit(write) {
+    match store.commit(Arc::clone(&write)) {
         Err(Error::Conflict) => drop(open),
         outcome => return outcome.map(|_| output).map_err(E::from),
     }
-    retry(store, attempts, body)
+    retry(store, attempts, write, body)
 }
 
 /// Implements [`Db::transact_async`](crate::Db::transact_async).
@@ -58,7 +76,7 @@ pub(crate) async fn transact_async<T: Send + 'static, E: From<Error> + Send + 's
     }
     let transaction = Transaction::new_async(store).await;
     let (output, open, write, attempts) = first_attempt(transaction, &mut body)?;
-    match store.commit_async(write).await {
+    match store.commit_async(Arc::clone(&write)).await {
         Err(Error::Conflict) => drop(open),
         outcome => return outcome.map(|_| output).map_err(E::from),
     }
@@ -73,7 +91,7 @@ pub(crate) async fn transact_async<T: Send + 'static, E: From<Error> + Send + 's
             let is_wanted = !reply.is_closed();
             if is_wanted { body(tx) } else { Err(Error::Closed.into()) }
         };
-        let outcome = catch_unwind(AssertUnwindSafe(|| retry(&own, attempts, body)));
+        let outcome = catch_unwind(AssertUnwindSafe(|| retry(&own, attempts, write, body)));
         (outcome, reply)
     };
 
@@ -97,31 +115,48 @@ fn refuse_nesting() -> Result<()> {
 fn first_attempt<T, E: From<Error>>(
     mut transaction: Transaction,
     body: &mut impl FnMut(&mut Transaction) -> Result<T, E>,
-) -> Result<(T, OpenSnapshot, Write, Attempts), E> {
+) -> Result<(T, OpenSnapshot, Arc<Write>, Attempts), E> {
     let began = Instant::now();
     transaction.open()?;
     let output = closure::run(|| body(&mut transaction))?;
 
     let (open, write) = transaction.into_write(true)?;
-    let reads = write.reads.as_ref().map(|reads| reads.set.clone());
-    Ok((output, open, write, Attempts { began, longest: began.elapsed(), reads }))
+    let attempts = Attempts { began, longest: began.elapsed(), claim: Claim::default(), strays: 0 };
+    Ok((output, open, Arc::new(write), attempts))
 }
 
+/// Repeats a transaction whose `last` attempt has conflicted.
 fn retry<T, E: From<Error>>(
     store: &Arc<Store>,
     mut attempts: Attempts,
+    mut last: Arc<Write>,
     mut body: impl FnMut(&mut Transaction) -> Result<T, E>,
 ) -> Result<T, E> {
+    let writer = store.writer()?;
+    let mut kept: Option<Turn<'_>> = None;
     let mut overruns = 0;
     for count in 1..ATTEMPTS_MAX {
-        let is_late = count >= 2 && attempts.began.elapsed() >= EXCLUSIVE_AFTER;
-        if is_late || count >= EXCLUSIVE_AFTER_ATTEMPTS {
-            attempts.reads = None;
-        }
+        let is_late = count >= 2 && attempts.began.elapsed() >= ESCALATE_AFTER;
+        let is_escalated = is_late || count >= ESCALATE_AFTER_ATTEMPTS;
+        attempts.learn(&last, is_escalated);
+        drop(last);
 
+        let is_shared = is_escalated && writer.is_replicated();
+        let turn = kept.take().filter(|turn| turn.is_shared() == is_shared);
+        let turn = turn.unwrap_or_else(|| writer.turn(is_shared));
         let length = TURN_MIN.max(2 * attempts.longest);
-        if let Some(output) = attempt_in_turn(store, length, &mut attempts, &mut body)? {
-            return output;
+        turn.take(&attempts.claim, length)?;
+
+        let began = Instant::now();
+        let (output, write, appended) = attempt(store, &writer, &mut body)?;
+        attempts.longest = attempts.longest.max(began.elapsed());
+
+        // The next turn may share this one's fsync. A shared turn stays, because a write of another
+        // node can still come first.
+        kept = Some(turn).filter(|_| is_shared || matches!(appended, Appended::Conflict(_)));
+        match writer.finish(appended) {
+            Err(Error::Conflict) => last = write,
+            outcome => return outcome.map_err(E::from).and(output),
         }
 
         overruns += usize::from(attempts.longest >= length);
@@ -132,41 +167,22 @@ fn retry<T, E: From<Error>>(
     Err(Error::Conflict.into())
 }
 
-/// Runs `body` in a turn, which is exclusive unless `attempts` has reads to claim. Returns its
-/// result unless there was a conflict.
-fn attempt_in_turn<T, E>(
+/// Runs `body` on top of the pending writes, and appends what it has written.
+fn attempt<T, E>(
     store: &Arc<Store>,
-    length: Duration,
-    attempts: &mut Attempts,
+    writer: &Writer,
     body: &mut impl FnMut(&mut Transaction) -> Result<T, E>,
-) -> Result<Option<Result<T, E>>> {
-    let writer = store.writer()?;
-    let (output, appended) = {
-        #[cfg(feature = "replicated")]
-        let replica = writer.replica().filter(|_| attempts.reads.is_none());
-        let _turn = writer.take_turn(length, attempts.reads.take());
-        #[cfg(feature = "replicated")]
-        let _lease = replica.map(|replica| replica.lease(length)).transpose()?;
-
-        let began = Instant::now();
-        let mut transaction = Transaction::new(store, true);
-        transaction.open()?;
-        let output = closure::run(|| body(&mut transaction));
-        if output.is_err() {
-            // The error may stem from a pending write, so the reads still have to be confirmed.
-            transaction.discard_writes();
-        }
-
-        let (_open, write) = transaction.into_write(true)?;
-        attempts.reads = write.reads.as_ref().map(|reads| reads.set.clone());
-        let appended = writer.append(Arc::new(write))?;
-        attempts.longest = attempts.longest.max(began.elapsed());
-        (output, appended)
-    };
-
-    match writer.finish(appended) {
-        Ok(_) => Ok(Some(output)),
-        Err(Error::Conflict) => Ok(None),
-        Err(error) => Err(error),
+) -> Result<(Result<T, E>, Arc<Write>, Appended)> {
+    let mut transaction = Transaction::new(store, true);
+    transaction.open()?;
+    let output = closure::run(|| body(&mut transaction));
+    if output.is_err() {
+        // The error may stem from a pending write, so the reads still have to be confirmed.
+        transaction.discard_writes();
     }
+
+    let (_open, write) = transaction.into_write(true)?;
+    let write = Arc::new(write);
+    let appended = writer.append(Arc::clone(&write))?;
+    Ok((output, write, appended))
 }

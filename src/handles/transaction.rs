@@ -65,17 +65,6 @@ pub(super) struct OpenSnapshot {
     store: Arc<Store>,
 }
 
-impl OpenSnapshot {
-    /// Returns the committed index at which `reads` had the same result, or 0 if they have seen a
-    /// pending write.
-    #[cfg(feature = "replicated")]
-    fn index_of(&self, reads: &ReadSet) -> strandline_engine::Index {
-        let Layered { view, overlay } = &self.snapshot;
-        let is_pending = reads.ranges().iter().any(|(id, bounds)| overlay.touches(*id, bounds));
-        if is_pending { strandline_engine::Index(0) } else { view.index() }
-    }
-}
-
 impl Drop for OpenSnapshot {
     fn drop(&mut self) {
         if let Ok(writer) = self.store.writer() {
@@ -183,6 +172,17 @@ impl Transaction {
     }
 
     /// Sets `key` to `value` until `ttl` has passed. See [`Keyspace::put_with_ttl`].
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # let db = strandline::Db::temporary()?;
+    /// let leases = db.expiring_keyspace::<u64, String>("leases")?;
+    /// db.transact(|tx| match tx.get(&leases, 7)? {
+    ///     Some(_) => Ok(()),
+    ///     None => tx.put_with_ttl(&leases, 7, "ada".to_owned(), Duration::from_secs(30)),
+    /// })?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn put_with_ttl<K, V>(
         &mut self,
         keyspace: &Keyspace<K, V>,
@@ -259,9 +259,7 @@ impl Transaction {
             write.reads = Some(Reads {
                 #[cfg(feature = "replicated")]
                 proof: match open.store.replica() {
-                    Some(_) => {
-                        crate::raft::format::prove(&set, &open.snapshot, open.index_of(&set))?
-                    }
+                    Some(_) => crate::raft::proof::prove(&set, &open.snapshot)?,
                     None => Vec::new(),
                 },
                 set,

@@ -86,6 +86,16 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
     }
 
     /// Returns when `key` expires, or `None` if it does not exist or has no time to live.
+    ///
+    /// ```
+    /// # use std::time::{Duration, SystemTime};
+    /// # use strandline::Readable;
+    /// # let db = strandline::Db::temporary()?;
+    /// let sessions: strandline::Keyspace = db.expiring_keyspace("sessions")?;
+    /// sessions.put_with_ttl("ada", "token", Duration::from_secs(3600))?;
+    /// assert!(sessions.expires_at("ada")? > Some(SystemTime::now()));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     fn expires_at(&self, key: impl AsKey<K>) -> Result<Option<SystemTime>> {
         Ok(self.as_view().entry(&key)?.and_then(|(deadline, _)| deadline.to_time()))
     }
@@ -116,7 +126,8 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
     }
 }
 
-/// One keyspace within a snapshot or a transaction. Its methods are those of [`Readable`].
+/// One keyspace within a snapshot or a transaction. Its methods are those of [`Readable`], which
+/// has an example.
 #[derive(Debug)]
 pub struct View<'a, K = Bytes, V = Bytes> {
     keyspace: &'a Keyspace<K, V>,

@@ -53,7 +53,7 @@ key_range!(
 );
 
 /// A half-open range of keys.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Bounds {
     /// The inclusive lower bound. The empty string is below every key.
     pub start: Vec<u8>,

@@ -28,6 +28,19 @@ pub trait KeyType: 'static {
 /// Besides [`Bytes`], the feature `typed` admits all types that implement `Serialize` and
 /// `Deserialize`. They are stored as MessagePack, with the names of their fields. A later version
 /// of a struct can therefore read old values if its new fields have defaults.
+///
+/// ```
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct Moon {
+///     planet: String,
+/// }
+///
+/// # let db = strandline::Db::temporary()?;
+/// let moons = db.typed_keyspace::<u32, Moon>("moons")?;
+/// moons.put(1, Moon { planet: "Mars".into() })?;
+/// assert_eq!(moons.get(1)?.unwrap().planet, "Mars");
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub trait ValueType: 'static {
     /// The type that a read returns.
     type Owned;

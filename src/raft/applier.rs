@@ -2,9 +2,8 @@
 //!
 //! Every decision depends only on the entry and on the stored pairs, so all replicas agree on it:
 //!
-//! 1. While another session holds the lease, the request is refused and keeps its number.
-//! 2. A request whose number was used before gets the cached reply of its first attempt.
-//! 3. A transaction is applied only if its proof still holds.
+//! 1. A request whose number was used before gets the cached reply of its first attempt.
+//! 2. A transaction is applied only if its proof still holds.
 //!
 //! No code of the program runs here, so nothing that it does can make the replicas differ.
 //!
@@ -12,17 +11,20 @@
 //! index of each other one is therefore stored.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use strandline_engine as engine;
 use strandline_engine::{Changes, Entry, KeyspaceCommand, KeyspaceId, OpKind, Read};
 use strandline_replication::group::{self, ReplyBuffer, ReplyCache, RequestState};
+use strandline_wal::canary;
 
 use super::format::{
-    Body, INTERNAL, LEASE_KEY, Lease, OPEN_SESSION, Outcome, REQUEST, Reply, decode_request, holds,
-    malformed, reads_of, skipped_key,
+    Body, INTERNAL, OPEN_SESSION, Outcome, REQUEST, Reply, decode_request, malformed, skipped_key,
 };
+use super::proof::Proof;
 use super::recent::RecentWrites;
 use crate::write::history::Footprint;
+use crate::write::turns::{Claim, PlaceId, Turns};
 use crate::write::{INTERNAL_KEYSPACE, lock};
 
 /// The saved state is this magic, followed by the table of sessions.
@@ -32,11 +34,17 @@ const STATE_MAGIC: [u8; 4] = *b"SLE1";
 pub(crate) struct Applier {
     replies: ReplyCache,
     recent: Arc<Mutex<RecentWrites>>,
+    /// The line of an open store, which learns of the claims in the log. They decide nothing here.
+    turns: Option<Arc<Turns>>,
 }
 
 impl Applier {
     pub(crate) fn new() -> Self {
-        Self { replies: ReplyCache::new(INTERNAL), recent: Arc::default() }
+        Self { replies: ReplyCache::new(INTERNAL), recent: Arc::default(), turns: None }
+    }
+
+    pub(crate) fn with_turns(turns: Arc<Turns>) -> Self {
+        Self { turns: Some(turns), ..Self::new() }
     }
 
     pub(crate) fn recent_writes(&self) -> Arc<Mutex<RecentWrites>> {
@@ -51,17 +59,6 @@ impl Applier {
             changes.put(INTERNAL, &skipped_key(entry.index), &entry.index.0.to_le_bytes())?;
             Ok(reply)
         };
-
-        // The entries of one proposal have the same term and time, so they are all refused or none
-        // is. A later write therefore cannot overtake an earlier one.
-        if let Some(row) = changes.get(INTERNAL, LEASE_KEY)? {
-            let lease = Lease::decode(&row)?;
-            if !lease.is_valid_at(&entry.header) {
-                changes.delete(INTERNAL, LEASE_KEY)?;
-            } else if lease.session != request.session {
-                return skip(changes, reply(Outcome::Busy, row.to_vec()));
-            }
-        }
 
         let unexecuted = match self.replies.begin(entry.index, request, owner, changes)? {
             RequestState::New => None,
@@ -79,7 +76,7 @@ impl Applier {
 
         let (outcome, detail) = match body {
             Body::Write { proof, batch } => self.write(proof, batch, changes)?,
-            Body::Lease(length_ms) => lease(request.session, length_ms, entry, changes)?,
+            Body::Claim { id, length_ms, claim } => self.announce(id, length_ms, claim),
             Body::Keyspace(command) => self.change_keyspaces(command, changes)?,
         };
         let reply = reply(outcome, detail);
@@ -93,9 +90,9 @@ impl Applier {
         batch: &[u8],
         changes: &mut Changes<'_>,
     ) -> engine::Result<Verdict> {
-        let reads = reads_of(proof)?;
-        let has_written = reads.and_then(|(at, reads)| lock(&self.recent).has_written(at, &reads));
-        if has_written != Some(false) && !holds(proof, changes)? {
+        let proof = Proof::decode(proof)?;
+        let written = lock(&self.recent).written(&proof);
+        if !proof.holds(changes, written.as_deref())? {
             return Ok((Outcome::Conflict, Vec::new()));
         }
 
@@ -108,8 +105,20 @@ impl Applier {
         }
 
         changes.put_batch(batch)?;
-        lock(&self.recent).record(Footprint::of_ops(engine::Batch::decode(batch).flatten()));
+        let is_faulty = canary::is_on(canary::RECENT_DELETIONS_IGNORED);
+        let ops = engine::Batch::decode(batch).flatten();
+        let ops = ops.filter(|op| !(is_faulty && op.kind == OpKind::Delete));
+        lock(&self.recent).record(Footprint::of_ops(ops));
         Ok(DONE)
+    }
+
+    fn announce(&self, id: PlaceId, length_ms: u32, claim: Claim) -> Verdict {
+        match &self.turns {
+            Some(turns) if length_ms == 0 => turns.leave(id),
+            Some(turns) => turns.announce(id, claim, Duration::from_millis(length_ms.into())),
+            None => {}
+        }
+        DONE
     }
 
     fn change_keyspaces(
@@ -132,21 +141,6 @@ type Verdict = (Outcome, Vec<u8>);
 
 const DONE: Verdict = (Outcome::Done, Vec::new());
 
-fn lease(
-    session: u64,
-    length_ms: u32,
-    entry: &Entry<'_>,
-    changes: &mut Changes<'_>,
-) -> engine::Result<Verdict> {
-    let lease =
-        Lease { session, term: entry.header.term, since_ms: entry.header.time_ms, length_ms };
-    match length_ms {
-        0 => changes.delete(INTERNAL, LEASE_KEY)?,
-        _ => changes.put(INTERNAL, LEASE_KEY, &lease.encode())?,
-    }
-    Ok(DONE)
-}
-
 impl group::Machine for Applier {
     fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
         &[(INTERNAL_KEYSPACE, INTERNAL)]
@@ -161,7 +155,7 @@ impl group::Machine for Applier {
             Ok((_, _, Body::Keyspace(command))) => {
                 matches!(engine::decode_keyspace_command(command), Ok(KeyspaceCommand::Create(_)))
             }
-            Ok((_, _, Body::Lease(_))) => false,
+            Ok((_, _, Body::Claim { .. })) => false,
             Err(_) => entry.header.kind != OPEN_SESSION,
         })
     }
@@ -190,7 +184,9 @@ impl group::Machine for Applier {
 
     fn restore(&mut self, state: &[u8]) -> engine::Result<()> {
         // A snapshot skips entries, whose writes are then unknown.
-        *lock(&self.recent) = RecentWrites::default();
+        if !canary::is_on(canary::RECENT_WRITES_OUTLIVE_SNAPSHOT) {
+            *lock(&self.recent) = RecentWrites::default();
+        }
 
         let sessions = state.strip_prefix(&STATE_MAGIC);
         let foreign = || malformed("another program or version wrote this directory".into());
@@ -205,8 +201,10 @@ mod tests {
     use strandline_replication::group::{Completion, GroupMachine, LogId, Shared, Tag, Waiter};
     use strandline_wal::disk::SimulatedDisk;
 
-    use super::super::format::{prove, request_prefix};
+    use super::super::format::request_prefix;
+    use super::super::proof::prove;
     use super::*;
+    use crate::keys::overlay::{Layered, Overlay};
     use crate::keys::range::Bounds;
     use crate::write::history::ReadSet;
 
@@ -242,21 +240,27 @@ mod tests {
             self.append(&EntryHeader::of_kind(OPEN_SESSION).encode()).last.index.0
         }
 
-        fn send(&self, (session, number): (u64, u64), time_ms: u64, body: &Body<'_>) -> Reply {
-            let header = EntryHeader { time_ms, ..EntryHeader::of_kind(REQUEST) };
+        fn send(&self, (session, number): (u64, u64), body: &Body<'_>) -> Reply {
+            let header = EntryHeader::of_kind(REQUEST);
             let mut entry = request_prefix(header, Request { session, number }, 7);
             body.encode_into(&mut entry);
             Reply::decode_all(&self.append(&entry).replies).unwrap().remove(0)
         }
 
-        fn put(&self, request: (u64, u64), time_ms: u64, proof: &[u8], value: &str) -> Reply {
+        fn put(&self, request: (u64, u64), proof: &[u8], value: &str) -> Reply {
             let mut batch = engine::Batch::new();
             batch.put(KeyspaceId::DEFAULT, b"key", value.as_bytes()).unwrap();
-            self.send(request, time_ms, &Body::Write { proof, batch: batch.encoded() })
+            self.send(request, &Body::Write { proof, batch: batch.encoded() })
         }
 
         fn change_keyspaces(&self, request: (u64, u64), entry: &[u8]) -> Outcome {
-            self.send(request, 0, &Body::Keyspace(&entry[engine::ENTRY_HEADER_LEN..])).outcome
+            self.send(request, &Body::Keyspace(&entry[engine::ENTRY_HEADER_LEN..])).outcome
+        }
+
+        fn prove(&self, bounds: Bounds) -> Vec<u8> {
+            let reads = ReadSet::new([(KeyspaceId::DEFAULT, bounds)].into_iter());
+            let view = Arc::new(self.db.view());
+            prove(&reads, &Layered { view, overlay: Overlay::default() }).unwrap()
         }
 
         fn value(&self) -> crate::Value {
@@ -285,9 +289,10 @@ mod tests {
     fn the_saved_state_and_the_internal_rows_match_the_golden_file() {
         let log = Log::open(&SimulatedDisk::new(1));
         let session = log.session();
-        log.send((session, 1), 0, &Body::Lease(0));
-        assert_eq!(log.put((session, 2), 0, &[0; 40], "").outcome, Outcome::Conflict);
-        log.send((session, 3), 1000, &Body::Lease(100));
+        let proof = log.prove(Bounds::default());
+        log.put((session, 1), b"", "");
+        assert_eq!(log.put((session, 2), &proof, "").outcome, Outcome::Conflict);
+        log.put((session, 3), b"", "");
         log.db.flush().unwrap();
 
         let mut golden = golden();
@@ -308,15 +313,15 @@ mod tests {
             let disk = SimulatedDisk::new(1);
             let log = Log::open(&disk);
             let session = log.session();
-            let first = log.put((session, 1), 0, b"", "first");
-            log.put((session, 2), 0, b"", "second");
+            let first = log.put((session, 1), b"", "first");
+            log.put((session, 2), b"", "second");
             if is_flushed {
                 log.db.flush().unwrap();
             }
             disk.power_cut();
 
             let log = Log::open(&disk);
-            assert_eq!(log.put((session, 1), 0, b"", "first"), first);
+            assert_eq!(log.put((session, 1), b"", "first"), first);
             assert_eq!(log.value(), "second");
         }
     }
@@ -325,8 +330,8 @@ mod tests {
     fn a_request_that_was_given_up_cannot_follow_a_later_one() {
         let log = Log::open(&SimulatedDisk::new(1));
         let session = log.session();
-        log.put((session, 1 + group::SESSION_WINDOW), 0, b"", "later");
-        assert_eq!(log.put((session, 1), 0, b"", "given up").outcome, Outcome::Expired);
+        log.put((session, 1 + group::SESSION_WINDOW), b"", "later");
+        assert_eq!(log.put((session, 1), b"", "given up").outcome, Outcome::Expired);
         assert_eq!(log.value(), "later");
     }
 
@@ -353,7 +358,7 @@ mod tests {
             assert_eq!(log.db.keyspace("gone"), None);
 
             // A removal that was given up does not take later writes with it.
-            log.put((session, 5 + group::SESSION_WINDOW), 0, b"", "later");
+            log.put((session, 5 + group::SESSION_WINDOW), b"", "later");
             assert_eq!(log.change_keyspaces((session, 5), &remove(3)), Outcome::Expired);
             assert_eq!(log.db.keyspace("kept"), Some(KeyspaceId(3)));
         }
@@ -364,55 +369,38 @@ mod tests {
         for bounds in [Bounds::of_key(b"key"), Bounds::default()] {
             let log = Log::open(&SimulatedDisk::new(1));
             let session = log.session();
-            let reads = ReadSet::new([(KeyspaceId::DEFAULT, bounds)].into_iter());
-            let proof = prove(&reads, &log.db.view(), log.db.applied()).unwrap();
-            assert_eq!(log.put((session, 1), 0, &proof, "").outcome, Outcome::Done);
-            assert_eq!(log.put((session, 2), 0, &proof, "stale").outcome, Outcome::Conflict);
+            let proof = log.prove(bounds);
+            assert_eq!(log.put((session, 1), &proof, "").outcome, Outcome::Done);
+            assert_eq!(log.put((session, 2), &proof, "stale").outcome, Outcome::Conflict);
             assert_eq!(log.value(), "");
         }
     }
 
-    /// The hash is wrong on purpose, which shows whether the replica has computed it.
+    /// The first hash is wrong on purpose, which shows whether the replica has computed it. The write
+    /// in between changes no value.
     #[test]
-    fn ranges_are_read_again_only_if_they_may_have_been_written() {
-        for (prefix, is_restarted, expected) in [
-            (&b"other"[..], false, Outcome::Done),
-            (b"k", false, Outcome::Conflict),
-            (b"other", true, Outcome::Conflict),
+    fn a_part_is_read_again_only_if_it_may_have_been_written() {
+        for (prefix, first_len, is_restarted, expected) in [
+            (&b"other"[..], 0, false, Outcome::Done),
+            (b"other", 0, true, Outcome::Conflict),
+            (b"k", 0, false, Outcome::Conflict),
+            (b"k", 300_000, false, Outcome::Done),
         ] {
             let disk = SimulatedDisk::new(1);
             let mut log = Log::open(&disk);
             let session = log.session();
-            let reads =
-                ReadSet::new([(KeyspaceId::DEFAULT, Bounds::of_prefix(prefix))].into_iter());
-            let mut proof = prove(&reads, &log.db.view(), log.db.applied()).unwrap();
-            proof[0] ^= 1;
+            log.db.put(KeyspaceId::DEFAULT, b"k", &vec![0; first_len]).unwrap();
+            log.put((session, 1), b"", "");
+            let mut proof = log.prove(Bounds::of_prefix(prefix));
+            proof[9] ^= 1;
 
-            log.put((session, 1), 0, b"", "");
+            log.put((session, 2), b"", "");
             if is_restarted {
                 log.db.flush().unwrap();
                 disk.power_cut();
                 log = Log::open(&disk);
             }
-            assert_eq!(log.put((session, 2), 0, &proof, "").outcome, expected);
-        }
-    }
-
-    #[test]
-    fn a_lease_holds_back_other_sessions_until_it_ends() {
-        let log = Log::open(&SimulatedDisk::new(1));
-        let (holder, other) = (log.session(), log.session());
-
-        // The lease runs out, the clock goes back, or the holder gives it up.
-        for (round, time_ms) in [(1, 1100), (2, 999), (3, 1000)] {
-            log.send((holder, 3 * round), 1000, &Body::Lease(100));
-            assert_eq!(log.put((other, round), 1099, b"", "other").outcome, Outcome::Busy);
-            assert_eq!(log.put((holder, 3 * round + 1), 1099, b"", "").outcome, Outcome::Done);
-            if time_ms == 1000 {
-                log.send((holder, 3 * round + 2), 1000, &Body::Lease(0));
-            }
-            assert_eq!(log.put((other, round), time_ms, b"", "other").outcome, Outcome::Done);
-            assert_eq!(log.value(), "other");
+            assert_eq!(log.put((session, 3), &proof, "").outcome, expected);
         }
     }
 }

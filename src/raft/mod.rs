@@ -3,6 +3,7 @@
 
 pub(crate) mod applier;
 pub(crate) mod format;
+pub(crate) mod proof;
 pub(crate) mod proposer;
 pub(crate) mod recent;
 pub(crate) mod replica;

@@ -17,8 +17,8 @@ use strandline_node as node;
 use strandline_node::{Completion, CompletionSink, Failure, Refusal, Tag, Waiter};
 use strandline_replication::group::SESSION_WINDOW;
 
-use super::format::{Body, INTERNAL, LEASE_KEY, Outcome, Reply};
-use super::session::{Interruption, Session};
+use super::format::{Body, Outcome, Reply};
+use super::session::Session;
 use crate::keys::layout::Layout;
 use crate::write::waiting::block_on;
 use crate::write::{Action, Done, Write, lock};
@@ -30,7 +30,7 @@ const ROUND_SIZE: usize = 4 << 20;
 /// The pause before a proposal that met an election is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// The longest wait for this node to apply an entry, or to see the end of a lease.
+/// The longest wait for this node to apply an entry.
 const APPLY_WAIT: Duration = Duration::from_millis(500);
 
 /// The queue between the writers and the thread.
@@ -164,17 +164,17 @@ impl Proposer {
         self.has_settled.notify_all();
 
         for (job, outcome) in outcomes {
-            // Nobody waits for the end of a lease.
+            // Nobody waits for the end of a turn.
             let _ = job.reply.try_send(outcome);
         }
     }
 
-    /// Waits a short while for `is_done`, which depends on what this node has applied.
-    fn wait_for_apply(&self, is_done: impl Fn(&engine::Db) -> bool) {
+    /// Waits a short while until this node has applied `index`.
+    fn wait_for_apply(&self, index: Index) {
         block_on(APPLY_WAIT, async {
             loop {
                 let progress = self.group.progress();
-                if is_done(self.group.db()) || self.failure().is_some() {
+                if self.group.db().applied() >= index || self.failure().is_some() {
                     return;
                 }
                 progress.await;
@@ -254,18 +254,13 @@ impl Round<'_> {
 
         // The leader's answer can arrive before this node has applied the entries. Waiting lets the
         // caller find its write in the change feed, and the next transaction in its snapshot.
-        let index = done.last.index;
-        self.proposer.wait_for_apply(|db| db.applied() >= index);
+        self.proposer.wait_for_apply(done.last.index);
 
-        let (replies, interruption) = self.session.finish_attempt(&done)?;
+        let (replies, is_forgotten) = self.session.finish_attempt(&done)?;
         for reply in replies {
             self.outcomes.push(self.outcome(reply));
         }
-        match interruption {
-            Some(Interruption::Busy(reply)) => self.wait_for_lease(&reply).map(|()| None),
-            Some(Interruption::Forgotten) => Err(Error::Unknown),
-            None => Ok(done.failure),
-        }
+        if is_forgotten { Err(Error::Unknown) } else { Ok(done.failure) }
     }
 
     fn encode(&self, position: u64, write: &Write) -> Result<Vec<u8>> {
@@ -332,24 +327,6 @@ impl Round<'_> {
         Ok(())
     }
 
-    fn wait_for_lease(&self, Reply { index, detail, .. }: &Reply) -> Result<()> {
-        let has_changed = |db: &engine::Db| {
-            let lease = db.get(INTERNAL, LEASE_KEY).ok().flatten();
-            db.applied() >= *index && lease.is_none_or(|lease| lease != detail)
-        };
-        // A witness stores no lease, so it would never wait.
-        if self.proposer.group.is_witness() {
-            std::thread::sleep(RETRY_PAUSE);
-        }
-        self.proposer.wait_for_apply(has_changed);
-
-        if Instant::now() >= self.deadline {
-            let reason = "a long transaction on another node is holding back all writes";
-            return Err(Error::Unavailable(reason.into()));
-        }
-        Ok(())
-    }
-
     fn outcome(&self, Reply { outcome, index: Index(index), detail }: Reply) -> Result<Done> {
         Err(match outcome {
             Outcome::Done => return Ok(Done::at(index)),
@@ -361,7 +338,7 @@ impl Round<'_> {
                     name: Layout::decode(&name.unwrap_or_default()).name().into(),
                 }
             }
-            Outcome::Busy | Outcome::Expired => unreachable!("these are not final"),
+            Outcome::Expired => unreachable!("this outcome is not final"),
         })
     }
 }

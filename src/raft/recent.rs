@@ -1,15 +1,17 @@
 //! The keys that the latest entries have written, on any node.
 //!
-//! A proof names the index of its snapshot. If no entry since then has touched its ranges, their
-//! hash must still be the same, and the replica need not read them again. That keeps a long scan
+//! A proof names the index of its snapshot. If no entry since then has touched one of its parts,
+//! that hash must still be the same, and the replica need not read it. That keeps a long scan
 //! from delaying the writes behind it. It is only a shortcut: a replica that has just restarted
 //! computes the hash, and reaches the same verdict.
 
 use std::collections::VecDeque;
 
 use strandline_engine::Index;
+use strandline_wal::canary;
 
-use crate::write::history::{Footprint, ReadSet};
+use super::proof::Proof;
+use crate::write::history::Footprint;
 
 /// The memory for the footprints, in bytes.
 const SIZE_MAX: usize = 16 << 20;
@@ -45,13 +47,18 @@ impl RecentWrites {
         }
     }
 
-    /// Returns whether an entry after `snapshot` has written a key in `reads`, if that is known.
-    /// The index 0 stands for a snapshot that is not a committed state.
-    pub(crate) fn has_written(&self, snapshot: Index, reads: &ReadSet) -> Option<bool> {
-        if snapshot == Index(0) || snapshot < self.complete_after? {
+    /// Returns for each range of a proof whether a later entry has written to it, if that is known.
+    pub(crate) fn written(&self, proof: &Proof) -> Option<Vec<bool>> {
+        if proof.at < self.complete_after? && !canary::is_on(canary::RECENT_WRITES_TRUSTED_TOO_FAR)
+        {
             return None;
         }
-        let mut later = self.writes.iter().rev().take_while(|(index, _)| *index > snapshot);
-        Some(later.any(|(_, footprint)| reads.intersects(footprint)))
+
+        let mut written = vec![false; proof.reads.ranges().len()];
+        let later = self.writes.iter().rev().take_while(|(index, _)| *index > proof.at);
+        for positions in later.flat_map(|(_, footprint)| proof.reads.changed_by(footprint)) {
+            written[positions].fill(true);
+        }
+        Some(written)
     }
 }

@@ -11,12 +11,13 @@ use strandline_node::Refusal;
 use strandline_node::cluster::ChangeError;
 
 use super::format::{
-    Body, INTERNAL, REQUEST, SKIPPED_SLOTS, WRITE_LEN_MAX, decode_request, holds, reads_of,
-    skipped_key,
+    Body, INTERNAL, REQUEST, SKIPPED_SLOTS, WRITE_LEN_MAX, decode_request, skipped_key,
 };
+use super::proof::Proof;
 use super::proposer::{Proposer, Ticket};
 use super::recent::RecentWrites;
 use crate::keys::overlay::Layered;
+use crate::write::turns::{Claim, PlaceId, Turns};
 use crate::write::{Action, Write, lock};
 use crate::{Error, Position, Result, StorageError};
 
@@ -24,6 +25,7 @@ use crate::{Error, Position, Result, StorageError};
 pub(crate) struct Replica {
     proposer: Arc<Proposer>,
     recent: Arc<Mutex<RecentWrites>>,
+    turns: Arc<Turns>,
     /// `None` once the replica is closed.
     thread: Mutex<Option<JoinHandle<()>>>,
     node: node::Node,
@@ -35,6 +37,7 @@ impl Replica {
     pub(crate) fn start(
         proposer: Proposer,
         recent: Arc<Mutex<RecentWrites>>,
+        turns: Arc<Turns>,
         node: node::Node,
         owns_node: bool,
     ) -> Result<Self> {
@@ -42,7 +45,7 @@ impl Replica {
         let own = Arc::clone(&proposer);
         let thread = std::thread::Builder::new().name("strandline-propose".into());
         let thread = thread.spawn(move || own.run()).map_err(node::Error::System)?;
-        Ok(Self { proposer, recent, thread: Mutex::new(Some(thread)), node, owns_node })
+        Ok(Self { proposer, recent, turns, thread: Mutex::new(Some(thread)), node, owns_node })
     }
 
     pub(crate) fn node(&self) -> &node::Node {
@@ -80,27 +83,33 @@ impl Replica {
         self.proposer.wait_until_settled(sequence);
     }
 
+    pub(crate) fn turns(&self) -> &Arc<Turns> {
+        &self.turns
+    }
+
     /// Returns whether the replicas would apply `write` if they had this state.
-    pub(crate) fn is_valid(write: &Write, state: &Layered) -> bool {
-        write.reads.as_ref().is_none_or(|reads| holds(&reads.proof, state).unwrap_or(false))
+    pub(crate) fn is_valid(&self, write: &Write, state: &Layered) -> bool {
+        let Some(reads) = &write.reads else { return true };
+        let Ok(proof) = Proof::decode(&reads.proof) else { return false };
+
+        let mut written = lock(&self.recent).written(&proof);
+        for (is_written, (id, bounds)) in written.iter_mut().flatten().zip(proof.reads.ranges()) {
+            *is_written |= state.overlay.touches(*id, bounds);
+        }
+        proof.holds(state, written.as_deref()).unwrap_or(false)
     }
 
     /// Returns whether this node has already applied a write to what `proof` has read. Refusing the
-    /// transaction here spares all replicas from reading its ranges.
+    /// transaction here saves a round trip.
     pub(crate) fn is_outdated(&self, proof: &[u8]) -> Result<bool> {
-        let Some((at, reads)) = reads_of(proof)? else { return Ok(false) };
-        Ok(lock(&self.recent).has_written(at, &reads) == Some(true))
+        let proof = Proof::decode(proof)?;
+        Ok(lock(&self.recent).written(&proof).is_some_and(|written| proof.is_outdated(&written)))
     }
 
-    /// Holds back the writes of all other nodes, for `length` or until the result is dropped.
-    pub(crate) fn lease(&self, length: Duration) -> Result<HeldLease<'_>> {
-        let lease = HeldLease(self);
-        self.request_lease(u32::try_from(length.as_millis()).unwrap_or(u32::MAX))?.wait()?;
-        Ok(lease)
-    }
-
-    fn request_lease(&self, length_ms: u32) -> Result<Ticket> {
-        let request = Action::Request(Body::Lease(length_ms).encode());
+    /// Puts a claim into the line of every node, or takes it out if `length` is zero.
+    pub(crate) fn announce(&self, id: PlaceId, claim: &Claim, length: Duration) -> Result<Ticket> {
+        let length_ms = u32::try_from(length.as_millis()).unwrap_or(u32::MAX);
+        let request = Action::Request(Body::Claim { id, length_ms, claim: claim.clone() }.encode());
         self.propose(Arc::new(Write::durable(request)), |_| ())
     }
 
@@ -160,16 +169,6 @@ impl Drop for Replica {
     fn drop(&mut self) {
         // A caller that wants to see errors calls `close` explicitly.
         let _ = self.close();
-    }
-}
-
-/// The lease of this node. Dropping it gives the lease up, after the writes that are queued.
-pub(crate) struct HeldLease<'a>(&'a Replica);
-
-impl Drop for HeldLease<'_> {
-    fn drop(&mut self) {
-        // If this fails, the lease runs out by itself.
-        let _ = self.0.request_lease(0);
     }
 }
 

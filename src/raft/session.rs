@@ -26,15 +26,6 @@ pub struct Session {
     may_be_executed: bool,
 }
 
-/// The reason why the replies to an attempt end early.
-#[derive(Debug)]
-pub enum Interruption {
-    /// Another session holds the lease that this reply describes. Try again when it has ended.
-    Busy(Reply),
-    /// The session was evicted or lost, and it may have executed requests. Give up the round.
-    Forgotten,
-}
-
 impl Session {
     /// Creates a session that is not open yet. `owner` must be random.
     pub fn new(owner: u32) -> Self {
@@ -72,40 +63,36 @@ impl Session {
         request_prefix(header, Request { number: next.number + position, ..next }, self.owner)
     }
 
-    /// Takes the outcome of an attempt, and returns the final replies to its first requests.
+    /// Takes the outcome of an attempt, and returns the final replies to its first requests. The
+    /// flag tells that the session was evicted or lost, and may have executed further requests. The
+    /// caller must then give up the round.
     ///
     /// # Errors
     ///
     /// If a reply is malformed.
-    pub fn finish_attempt(
-        &mut self,
-        done: &Completion,
-    ) -> engine::Result<(Vec<Reply>, Option<Interruption>)> {
+    pub fn finish_attempt(&mut self, done: &Completion) -> engine::Result<(Vec<Reply>, bool)> {
         let is_uncertain = done.failure == Some(Failure::Unknown);
         self.may_be_executed |= is_uncertain;
 
         let mut finished = Vec::new();
         let mut replies = Reply::decode_all(&done.replies)?.into_iter();
         while let Some(reply) = replies.next() {
-            match reply.outcome {
-                Outcome::Busy => return Ok((finished, Some(Interruption::Busy(reply)))),
-                Outcome::Expired => {
-                    // Only what the session certainly never executed can be sent in a new one.
-                    // After a forced recovery, another session can have the same id. The numbers
-                    // that it has used are then refused, but the later ones are executed.
-                    self.may_be_executed |= replies.any(|later| later.outcome != Outcome::Expired);
-                    self.next = None;
-                    return Ok((finished, self.may_be_executed.then_some(Interruption::Forgotten)));
-                }
-                _ => finished.push(reply),
+            if reply.outcome == Outcome::Expired {
+                // Only what the session certainly never executed can be sent in a new one. After a
+                // forced recovery, another session can have the same id. The numbers that it has
+                // used are then refused, but the later ones are executed.
+                self.may_be_executed |= replies.any(|later| later.outcome != Outcome::Expired);
+                self.next = None;
+                return Ok((finished, self.may_be_executed));
             }
+            finished.push(reply);
             self.skip(1);
         }
 
         if is_uncertain && canary::is_on(canary::RETRY_GETS_NEW_NUMBER) {
             self.skip(SESSION_WINDOW);
         }
-        Ok((finished, None))
+        Ok((finished, false))
     }
 
     /// Abandons the unfinished requests of the round. Returns whether they may take effect.

@@ -22,7 +22,7 @@ const FREEZE_LEN: usize = 64 << 10;
 /// Reads the real files, and keeps all changes in memory.
 #[derive(Debug)]
 pub(super) struct CopyOnWrite {
-    real: RealDisk,
+    real: Arc<dyn Disk>,
     /// The files that were opened for writing, and `None` for those that were removed.
     changed: Mutex<BTreeMap<PathBuf, Option<Arc<Shadow>>>>,
     /// The number of tables that were opened.
@@ -30,7 +30,7 @@ pub(super) struct CopyOnWrite {
 }
 
 impl CopyOnWrite {
-    pub(super) fn new(real: RealDisk) -> Self {
+    pub(super) fn new(real: Arc<dyn Disk>) -> Self {
         Self { real, changed: Mutex::default(), tables: AtomicUsize::new(0) }
     }
 

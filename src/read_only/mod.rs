@@ -28,7 +28,7 @@ use disk::{CopyOnWrite, WithoutLinks, io_error};
 const ATTEMPTS_MAX: usize = 100;
 const REPEATS_MIN: usize = 4;
 
-pub(crate) fn open(path: &Path, options: &Options) -> Result<Store> {
+pub(crate) fn open(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Result<Store> {
     let path = &std::path::absolute(path).map_err(|error| io_error("open", path, error))?;
 
     // Nothing should be flushed or compacted, because the results would only take memory.
@@ -41,8 +41,7 @@ pub(crate) fn open(path: &Path, options: &Options) -> Result<Store> {
         options.engine.group = group;
     }
 
-    let disk = Arc::new(CopyOnWrite::new(real_disk(path)?));
-    Store::new(recover(path, &options)?, Log::ReadOnly, disk, path, &options)
+    Store::new(recover(&disk, path, &options)?, Log::ReadOnly, disk, path, &options)
 }
 
 /// Returns the disk for a checkpoint. A table that a reader has flushed exists only in memory, so a
@@ -51,16 +50,16 @@ pub(crate) fn copying_disk(path: &Path) -> Result<Arc<dyn Disk>> {
     Ok(Arc::new(WithoutLinks(real_disk(path)?)))
 }
 
-fn real_disk(path: &Path) -> Result<RealDisk> {
+pub(crate) fn real_disk(path: &Path) -> Result<RealDisk> {
     Ok(RealDisk::open(path, Some(SyncMethod::PortableFsync))?)
 }
 
 /// Returns an engine with every write that was acknowledged before the call.
-pub(crate) fn recover(path: &Path, options: &Options) -> Result<engine::Db> {
+pub(crate) fn recover(disk: &Arc<dyn Disk>, path: &Path, options: &Options) -> Result<engine::Db> {
     let mut message = String::new();
     let mut repeats = 0;
     for attempt in 0..ATTEMPTS_MAX {
-        let error = match recover_once(path, options, attempt > 0) {
+        let error = match recover_once(disk, path, options, attempt > 0) {
             Ok(engine) => return Ok(engine),
             Err(error) => error,
         };
@@ -74,8 +73,13 @@ pub(crate) fn recover(path: &Path, options: &Options) -> Result<engine::Db> {
     Err(Error::Unavailable(format!("the writer keeps changing the files: {message}")))
 }
 
-fn recover_once(path: &Path, options: &Options, has_failed: bool) -> Result<engine::Db> {
-    let disk = Arc::new(CopyOnWrite::new(real_disk(path)?));
+fn recover_once(
+    disk: &Arc<dyn Disk>,
+    path: &Path,
+    options: &Options,
+    has_failed: bool,
+) -> Result<engine::Db> {
+    let disk = Arc::new(CopyOnWrite::new(Arc::clone(disk)));
     let group = options.engine.group;
     if !disk.exists(&group.state_dir(path))? && !crate::store::is_of_node(&*disk, path)? {
         return Err(Error::NotFound { path: path.into() });

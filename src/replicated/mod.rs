@@ -38,6 +38,8 @@ pub mod protocol;
 pub use group::{Group, Status};
 pub use node::{Node, Recovery, restore};
 pub use options::NodeOptions;
+/// Needs the feature `tls`.
+///
 #[cfg(feature = "tls")]
 pub use strandline_node::Tls;
 pub use strandline_node::{CommitRule, Mode, ModeChange, Route, Secret};

@@ -19,6 +19,7 @@ use crate::raft::proposer::Proposer;
 use crate::raft::replica::Replica;
 use crate::store::{Lifecycle, Store};
 use crate::write::lock;
+use crate::write::turns::Turns;
 use crate::write::waiting::block_on;
 use crate::{Db, Error, Options, Position, Result};
 
@@ -144,7 +145,8 @@ impl Node {
         check_options(options)?;
         let node = self.member()?;
         let stores = &self.0.stores;
-        let applier = Applier::new();
+        let turns = Arc::new(Turns::new());
+        let applier = Applier::with_turns(Arc::clone(&turns));
         let recent = applier.recent_writes();
         let disk = Arc::new(RealDisk::open(node.dir(), Some(SyncMethod::PortableFsync))?);
 
@@ -157,7 +159,7 @@ impl Node {
         let id = group.id();
         let engine = group.db().clone();
         let proposer = Proposer::new(group, node.dir(), timeout);
-        let replica = Replica::start(proposer, recent, node.clone(), owns_node)?;
+        let replica = Replica::start(proposer, recent, turns, node.clone(), owns_node)?;
 
         let store =
             Arc::new(Store::new(engine, Log::Replicated(replica), disk, node.dir(), options)?);

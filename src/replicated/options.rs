@@ -63,7 +63,7 @@ impl NodeOptions {
         self.with(|node| node.secret(secret))
     }
 
-    /// Authenticates and encrypts peer connections with mutual TLS.
+    /// Authenticates and encrypts peer connections with mutual TLS. Needs the feature `tls`.
     #[cfg(feature = "tls")]
     pub fn tls(self, tls: super::Tls) -> Self {
         self.with(|node| node.tls(tls))

@@ -1,42 +1,54 @@
 //! The parts of a replicated store that do no I/O, for the simulator. They are not a stable API.
 
+use std::sync::Arc;
+
 use strandline_engine as engine;
-use strandline_engine::{KeyspaceId, View};
+use strandline_engine::{KeyspaceId, Read, View};
 use strandline_replication::group;
 
+use crate::keys::overlay::{Layered, Overlay};
 use crate::keys::range::Bounds;
 use crate::raft::applier::Applier;
-use crate::raft::format::{Body, prove};
+use crate::raft::format::Body;
+use crate::raft::proof::prove;
 use crate::write::history::ReadSet;
 
 pub use crate::raft::format::{Outcome, Reply};
-pub use crate::raft::session::{Interruption, Session};
+pub use crate::raft::session::Session;
 
 /// Returns the state machine that every replica runs.
 pub fn applier() -> Box<dyn group::Machine> {
     Box::new(Applier::new())
 }
 
-/// Returns the body of a request that applies `batch`, if these keys and prefixes of the default
-/// keyspace are still as in `snapshot`.
-pub fn write(
-    snapshot: &View,
-    keys: &[&[u8]],
-    prefixes: &[&[u8]],
-    batch: &engine::Batch,
-) -> engine::Result<Vec<u8>> {
-    let keys = keys.iter().map(|key| Bounds::of_key(key));
-    let bounds = keys.chain(prefixes.iter().map(|prefix| Bounds::of_prefix(prefix)));
-    let reads = ReadSet::new(bounds.map(|bounds| (KeyspaceId::DEFAULT, bounds)));
-    let proof = if reads.ranges().is_empty() {
-        Vec::new()
-    } else {
-        prove(&reads, snapshot, snapshot.index())?
-    };
-    Ok(Body::Write { proof: &proof, batch: batch.encoded() }.encode())
-}
+/// A committed state, with the writes that a process has proposed since on top.
+pub struct Snapshot(Layered);
 
-/// Returns the body of a request that takes the lease, or gives it up if `length_ms` is 0.
-pub fn lease(length_ms: u32) -> Vec<u8> {
-    Body::Lease(length_ms).encode()
+impl Snapshot {
+    /// Starts without pending writes.
+    pub fn new(view: View) -> Self {
+        Self(Layered { view: Arc::new(view), overlay: Overlay::default() })
+    }
+
+    /// Returns the pairs.
+    pub fn state(&self) -> &dyn Read {
+        &self.0
+    }
+
+    /// Returns the body of a request that applies `batch`, if these keys and prefixes of the default
+    /// keyspace are still as they are here. The batch is pending from now on.
+    pub fn write(
+        &mut self,
+        keys: &[&[u8]],
+        prefixes: &[&[u8]],
+        batch: &engine::Batch,
+    ) -> engine::Result<Vec<u8>> {
+        let keys = keys.iter().map(|key| Bounds::of_key(key));
+        let bounds = keys.chain(prefixes.iter().map(|prefix| Bounds::of_prefix(prefix)));
+        let reads = ReadSet::new(bounds.map(|bounds| (KeyspaceId::DEFAULT, bounds)));
+        let proof = if reads.ranges().is_empty() { Vec::new() } else { prove(&reads, &self.0)? };
+
+        batch.ops().for_each(|op| self.0.overlay.apply(&op));
+        Ok(Body::Write { proof: &proof, batch: batch.encoded() }.encode())
+    }
 }

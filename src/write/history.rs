@@ -9,6 +9,7 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use strandline_engine as engine;
@@ -64,10 +65,20 @@ impl Footprint {
     pub(crate) fn size(&self) -> usize {
         WRITE_OVERHEAD + self.keys.encoded().len()
     }
+
+    /// Returns the keys as ranges.
+    pub(crate) fn to_set(&self) -> ReadSet {
+        ReadSet::new(self.keys.ops().map(|op| match op.kind {
+            OpKind::DeleteRange { end } => {
+                (op.keyspace, Bounds { start: op.key.to_vec(), end: end.map(<[u8]>::to_vec) })
+            }
+            _ => (op.keyspace, Bounds::of_key(op.key)),
+        }))
+    }
 }
 
 /// The keys that a transaction has read, as sorted ranges that do not overlap.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReadSet(Vec<(KeyspaceId, Bounds)>);
 
 impl ReadSet {
@@ -93,23 +104,69 @@ impl ReadSet {
         self.0.iter().map(|(_, bounds)| size_of::<Bounds>() + bounds.key_bytes()).sum()
     }
 
-    pub(crate) fn intersects(&self, footprint: &Footprint) -> bool {
-        footprint.keys.ops().any(|op| self.is_changed_by(&op))
+    /// Returns one range for each keyspace, which includes all of its ranges.
+    pub(crate) fn hull(&self) -> Self {
+        let hull = |ranges: &[(KeyspaceId, Bounds)]| {
+            let (keyspace, first) = &ranges[0];
+            let (_, last) = &ranges[ranges.len() - 1];
+            (*keyspace, Bounds { start: first.start.clone(), end: last.end.clone() })
+        };
+        Self(self.0.chunk_by(|a, b| a.0 == b.0).map(hull).collect())
     }
 
-    fn is_changed_by(&self, op: &Op<'_>) -> bool {
-        let is_before = |(keyspace, bounds): &(KeyspaceId, Bounds)| {
-            *keyspace < op.keyspace || *keyspace == op.keyspace && !bounds.ends_after(op.key)
+    /// Returns the whole of each keyspace in which this set has a range that `other` lacks.
+    pub(crate) fn keyspaces_beyond(&self, other: &ReadSet) -> Self {
+        let is_beyond = |(keyspace, bounds): &&(KeyspaceId, Bounds)| {
+            let Some((_, around)) = other.0[other.touched(*keyspace, &bounds.start, None)].first()
+            else {
+                return true;
+            };
+            let is_longer = |end: &Vec<u8>| bounds.ends_after(end);
+            around.start > bounds.start || around.end.as_ref().is_some_and(is_longer)
         };
-        let next = self.0.get(self.0.partition_point(is_before));
-        let Some((_, next)) = next.filter(|(keyspace, _)| *keyspace == op.keyspace) else {
-            return false;
-        };
+        Self::new(self.0.iter().filter(is_beyond).map(|(id, _)| (*id, Bounds::default())))
+    }
 
-        match op.kind {
-            OpKind::DeleteRange { end } => end.is_none_or(|end| &next.start[..] < end),
-            _ => &next.start[..] <= op.key,
+    pub(crate) fn overlaps(&self, other: &ReadSet) -> bool {
+        if self.0.len() > other.0.len() {
+            return other.overlaps(self);
         }
+        self.0.iter().any(|(keyspace, Bounds { start, end })| {
+            !other.touched(*keyspace, start, end.as_deref()).is_empty()
+        })
+    }
+
+    pub(crate) fn intersects(&self, footprint: &Footprint) -> bool {
+        self.changed_by(footprint).any(|positions| !positions.is_empty())
+    }
+
+    /// Returns, for each operation of a write, the positions of the ranges that it changes.
+    pub(crate) fn changed_by(&self, footprint: &Footprint) -> impl Iterator<Item = Range<usize>> {
+        footprint.keys.ops().map(|op| match op.kind {
+            OpKind::DeleteRange { end } => self.touched(op.keyspace, op.key, end),
+            _ => {
+                let first = self.first_from(op.keyspace, op.key);
+                let has_key =
+                    |(id, bounds): &(_, Bounds)| *id == op.keyspace && bounds.contains(op.key);
+                first..first + usize::from(self.0.get(first).is_some_and(has_key))
+            }
+        })
+    }
+
+    /// Returns the positions of the ranges that have a key from `start` up to `end`.
+    fn touched(&self, keyspace: KeyspaceId, start: &[u8], end: Option<&[u8]>) -> Range<usize> {
+        let first = self.first_from(keyspace, start);
+        let count = self.0[first..].partition_point(|(id, bounds)| {
+            *id == keyspace && end.is_none_or(|end| &bounds.start[..] < end)
+        });
+        first..first + count
+    }
+
+    /// Returns the position of the first range that does not lie before `key`.
+    fn first_from(&self, keyspace: KeyspaceId, key: &[u8]) -> usize {
+        self.0.partition_point(|(id, bounds)| {
+            *id < keyspace || *id == keyspace && !bounds.ends_after(key)
+        })
     }
 }
 

@@ -1,5 +1,6 @@
 //! The [`Write`] that a batch or a transaction becomes, the [`history`] of recent writes against
-//! which it is validated, and the [`waiting`] for its outcome.
+//! which it is validated, the [`turns`] that it takes after a conflict, and the [`waiting`] for its
+//! outcome.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -11,6 +12,7 @@ use history::ReadSet;
 
 pub(crate) mod closure;
 pub(crate) mod history;
+pub(crate) mod turns;
 pub(crate) mod waiting;
 
 /// The keyspace in which a replicated store keeps its own records. Programs never see it.
@@ -36,7 +38,7 @@ pub(crate) enum Action {
     Batch(engine::Batch),
     CreateKeyspace(String),
     DropKeyspace(KeyspaceId),
-    /// An encoded request that only a replicated store executes, such as taking the lease.
+    /// An encoded request that only a replicated store executes, such as announcing a claim.
     #[cfg(feature = "replicated")]
     Request(Vec<u8>),
 }

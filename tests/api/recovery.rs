@@ -1,6 +1,6 @@
 //! Recovery of a replicated store from a lost majority.
 
-use strandline::replicated::protocol::{self, Interruption, Session};
+use strandline::replicated::protocol::{self, Session, Snapshot};
 use strandline::{Db, Error};
 use strandline_engine as engine;
 use strandline_engine::{Changes, Entry, Index, KeyspaceId};
@@ -92,12 +92,12 @@ impl Replica {
         session
     }
 
-    /// Puts each of `keys` in one round.
-    fn put(&mut self, session: &mut Session, keys: &[&str]) -> Option<Interruption> {
+    /// Puts each of `keys` in one round. Returns whether the round must be given up.
+    fn put(&mut self, session: &mut Session, keys: &[&str]) -> bool {
         let encode = |(position, key): (u64, &&str)| {
             let mut batch = engine::Batch::new();
             batch.put(KeyspaceId::DEFAULT, key.as_bytes(), b"").unwrap();
-            let body = protocol::write(&self.db.view(), &[], &[], &batch).unwrap();
+            let body = Snapshot::new(self.db.view()).write(&[], &[], &batch).unwrap();
             [session.entry_prefix(position, 0), body].concat()
         };
         let entries: Vec<_> = (0..).zip(keys).map(encode).collect();
@@ -114,15 +114,14 @@ fn a_round_is_not_repeated_if_a_session_with_the_same_id_has_executed_part_of_it
     let mut lost = Replica::new().open_session(1);
     let mut replica = Replica::new();
     let mut other = replica.open_session(2);
-    assert!(replica.put(&mut other, &["other"]).is_none());
+    assert!(!replica.put(&mut other, &["other"]));
 
-    let interruption = replica.put(&mut lost, &["first", "second"]);
+    assert!(replica.put(&mut lost, &["first", "second"]));
     let has = |key: &[u8]| replica.db.get(KeyspaceId::DEFAULT, key).unwrap().is_some();
     assert!(!has(b"first") && has(b"second"));
-    assert!(matches!(interruption, Some(Interruption::Forgotten)), "{interruption:?}");
     assert!(lost.give_up());
 
     // A round of which nothing was executed is simply sent again.
-    assert!(replica.put(&mut other, &["refused"]).is_none());
+    assert!(!replica.put(&mut other, &["refused"]));
     assert!(other.opening_entry().is_some() && !other.may_be_executed());
 }

@@ -184,6 +184,14 @@ pub const PROOF_OMITS_SCANS: u8 = 141;
 pub const RETRY_GETS_NEW_NUMBER: u8 = 142;
 /// A request that an embedded store has abandoned can still be executed after a later one.
 pub const ABANDONED_REQUEST_STAYS_VALID: u8 = 143;
+/// A replica of an embedded store leaves deletions out of its memory of recent writes.
+pub const RECENT_DELETIONS_IGNORED: u8 = 144;
+/// It trusts that memory for a transaction that is older than the memory.
+pub const RECENT_WRITES_TRUSTED_TOO_FAR: u8 = 145;
+/// It keeps that memory when a snapshot skips entries.
+pub const RECENT_WRITES_OUTLIVE_SNAPSHOT: u8 = 146;
+/// It trusts that memory for a transaction that has read an uncommitted write.
+pub const PENDING_READS_TRUSTED: u8 = 147;
 /// A Paxos acceptor accepts a proposal although it has promised a higher ballot.
 pub const PROMISE_BROKEN: u8 = 73;
 /// A Paxos proposer proposes its own value although an acceptor has reported another.

@@ -208,6 +208,39 @@ fn a_slow_transaction_finishes_beside_fast_writers_of_its_keys() {
     assert_eq!(number(&db.get("count").unwrap().unwrap()), fast.into_inner() + 3);
 }
 
+/// Regression: a transaction that kept conflicting held back all writes, on all nodes.
+#[test]
+fn a_contended_transaction_holds_back_only_the_writes_to_what_it_reads() {
+    let (place, db) = open();
+    let other = place.elsewhere(&db);
+    let unrelated = || {
+        let mut has_rival = true;
+        other.transact(|tx| {
+            increment(tx, &other, Duration::ZERO)?;
+            if std::mem::take(&mut has_rival) { other.put("count", [0; 8]) } else { Ok(()) }
+        })
+    };
+
+    let mut attempts = 0_u8;
+    std::thread::scope(|scope| {
+        let contended = db.transact(|tx| {
+            attempts += 1;
+            tx.prefix(&db, "scanned/").try_count()?;
+            if attempts < 18 {
+                db.put("scanned/key", [attempts])?;
+            } else {
+                // If the first thread had to wait until the turn ran out, the second would win.
+                scope.spawn(unrelated).join().unwrap()?;
+                let other = &other;
+                scope.spawn(move || other.put("scanned/key", [attempts]).unwrap());
+                std::thread::sleep(Duration::from_millis(100));
+            }
+            tx.put(&db, "result", "")
+        });
+        contended.unwrap();
+    });
+}
+
 #[test]
 fn increments_of_one_key_return_distinct_counts_and_need_few_attempts() {
     let (_place, db) = open();

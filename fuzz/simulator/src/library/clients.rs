@@ -1,15 +1,15 @@
 //! The program in each process. It does what the library's proposer thread does, in virtual time.
 //!
-//! A round has up to three requests: transfers that read two accounts or scan all of them, writes
-//! that read nothing, and requests for the lease. Transfers read the local replica however far it
-//! lags, so only the validation on the replicas keeps the total. An account with the balance 0 is
-//! deleted, so absent keys are validated too.
+//! A round has up to three requests: transfers that read two accounts or scan all of them, and
+//! writes that read nothing. Transfers read the local replica however far it lags, and the earlier
+//! writes of their round, so only the validation on the replicas keeps the total. An account with
+//! the balance 0 is deleted, so absent keys are validated too.
 
 use std::collections::VecDeque;
 
-use strandline::replicated::protocol::{self, Interruption, Outcome, Reply, Session};
+use strandline::replicated::protocol::{Outcome, Reply, Session, Snapshot};
 use strandline_engine as engine;
-use strandline_engine::{Batch, KeyspaceId, View};
+use strandline_engine::{Batch, KeyspaceId};
 use strandline_replication::ReplicaId;
 use strandline_replication::group::{Completion, Failure, Tag};
 
@@ -35,8 +35,7 @@ pub(super) struct Client {
 }
 
 struct Request {
-    /// The serial number of a write, or `None` for a request for the lease.
-    serial: Option<u64>,
+    serial: u64,
     is_transfer: bool,
     body: Vec<u8>,
 }
@@ -86,9 +85,11 @@ impl World {
     }
 
     fn begin_round(&mut self, node: ReplicaId) -> engine::Result<()> {
-        let (view, id) = (self.process(node).db().view(), self.process(node).client.id);
+        let mut view = Snapshot::new(self.process(node).db().view());
+        let id = self.process(node).client.id;
         let count = 1 + self.random.below(3);
-        let round = (0..count).map(|_| self.choose(id, &view)).collect::<engine::Result<_>>()?;
+        let round =
+            (0..count).map(|_| self.choose(id, &mut view)).collect::<engine::Result<_>>()?;
         let deadline = self.queue.now().after(self.random.below(4 * ATTEMPT_TIMEOUT));
 
         let client = &mut self.process(node).client;
@@ -97,27 +98,23 @@ impl World {
         Ok(())
     }
 
-    fn choose(&mut self, client: u64, view: &View) -> engine::Result<Request> {
+    fn choose(&mut self, client: u64, view: &mut Snapshot) -> engine::Result<Request> {
         let kind = self.random.below(100);
-        if kind < 4 {
-            let body = protocol::lease([0, 30][self.random.index(2)]);
-            return Ok(Request { serial: None, is_transfer: false, body });
-        }
 
         // Every write leaves a receipt, and records that it is its client's latest.
         let (serial, mut batch) = (self.next_serial(), Batch::new());
         batch.put(KeyspaceId::DEFAULT, &receipt_key(serial), b"")?;
         batch.put(KeyspaceId::DEFAULT, &client_key(client), &serial.to_le_bytes())?;
         if kind < 30 {
-            let body = protocol::write(view, &[], &[], &batch)?;
-            return Ok(Request { serial: Some(serial), is_transfer: false, body });
+            let body = view.write(&[], &[], &batch)?;
+            return Ok(Request { serial, is_transfer: false, body });
         }
 
         let from = self.random.index(ACCOUNTS.len());
         let to = (from + 1 + self.random.index(ACCOUNTS.len() - 1)) % ACCOUNTS.len();
         let amount = [1, 2][self.random.index(2)];
         for (account, change) in [(ACCOUNTS[from], -amount), (ACCOUNTS[to], amount)] {
-            match balance(view, account)? + change {
+            match balance(view.state(), account)? + change {
                 0 => batch.delete(KeyspaceId::DEFAULT, account)?,
                 balance => batch.put(KeyspaceId::DEFAULT, account, &balance.to_le_bytes())?,
             }
@@ -125,10 +122,10 @@ impl World {
 
         self.stats.transactions += 1;
         let body = match kind {
-            ..50 => protocol::write(view, &[], &[ACCOUNT_PREFIX], &batch)?,
-            _ => protocol::write(view, &[ACCOUNTS[from], ACCOUNTS[to]], &[], &batch)?,
+            ..50 => view.write(&[], &[ACCOUNT_PREFIX], &batch)?,
+            _ => view.write(&[ACCOUNTS[from], ACCOUNTS[to]], &[], &batch)?,
         };
-        Ok(Request { serial: Some(serial), is_transfer: true, body })
+        Ok(Request { serial, is_transfer: true, body })
     }
 
     fn give_up(&mut self, node: ReplicaId) {
@@ -138,7 +135,7 @@ impl World {
         }
         let (round, is_unknown) = (std::mem::take(&mut client.round), client.session.give_up());
 
-        for serial in round.iter().filter_map(|request| request.serial) {
+        for serial in round.iter().map(|request| request.serial) {
             self.trace(|| format!("node {node} abandons write {serial}; unknown: {is_unknown}"));
             if is_unknown {
                 self.stats.unknown += 1;
@@ -171,9 +168,9 @@ impl World {
             client.session.finish_opening(done);
         } else {
             let finished = client.session.finish_attempt(done);
-            let (replies, interruption) = finished.map_err(|error| stopped(node, error))?;
+            let (replies, is_forgotten) = finished.map_err(|error| stopped(node, error))?;
             replies.iter().try_for_each(|reply| self.finish_request(node, reply))?;
-            if matches!(interruption, Some(Interruption::Forgotten)) {
+            if is_forgotten {
                 self.give_up(node);
             }
             self.stats.retries += u64::from(!self.process(node).client.round.is_empty());
@@ -192,15 +189,14 @@ impl World {
         client.has_settled |= is_settling && request.is_transfer && reply.outcome == Outcome::Done;
         self.trace(|| format!("node {node} gets {reply:?} for write {:?}", request.serial));
 
-        match (reply.outcome, request.serial) {
-            (Outcome::Done, None) => {}
-            (Outcome::Done, Some(serial)) => {
+        match reply.outcome {
+            Outcome::Done => {
                 self.stats.acknowledged += 1;
-                lock(&self.audit).acknowledge(serial, reply.index);
+                lock(&self.audit).acknowledge(request.serial, reply.index);
             }
-            (Outcome::Conflict, Some(serial)) if request.is_transfer => {
+            Outcome::Conflict if request.is_transfer => {
                 self.stats.refused += 1;
-                lock(&self.audit).reject(serial);
+                lock(&self.audit).reject(request.serial);
             }
             _ => {
                 let reason = format!("node {node} gets the impossible reply {reply:?}");

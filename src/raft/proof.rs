@@ -1,0 +1,178 @@
+//! The *proof* of what a transaction has read: its ranges, and hashes of the pairs in them. If a
+//! later state gives the same hashes, the transaction would read the same there.
+//!
+//! Versions would be cheaper to compare, but a replica may have compacted a deletion away that
+//! another still has. The pairs are the same on all of them.
+//!
+//! A replica applies nothing else while it computes a hash. A long scan is therefore cut into
+//! *parts*, and the replica reads only those that [may have changed](super::recent).
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+use sha2::{Digest, Sha256};
+use strandline_engine as engine;
+use strandline_engine::{Index, KeyspaceId, Pair, Read};
+use strandline_wal::canary;
+
+use super::format::{Input, encode_ranges, length, malformed, put_bytes};
+use crate::keys::overlay::{Layered, Overlay};
+use crate::keys::range::Bounds;
+use crate::write::history::ReadSet;
+
+/// A longer list of reads is replaced by one range for each keyspace. The whole proof must fit into
+/// the 12 MiB by which a record of the WAL can exceed a batch.
+const READS_LEN_MAX: usize = 8 << 20;
+
+/// A part ends once its pairs have this many bytes, with [`OVERHEAD`] for each.
+const PART_SIZE: usize = 256 << 10;
+/// No further part begins once the cuts have added this many bytes to the proof.
+const CUTS_LEN_MAX: usize = 2 << 20;
+/// The bytes that a pair or a cut counts besides its keys and values.
+const OVERHEAD: usize = 64;
+
+/// A decoded proof. An empty one has no parts, and always holds.
+#[derive(Default)]
+pub(crate) struct Proof {
+    /// The index of the committed state that the transaction has read.
+    pub at: Index,
+    pub reads: ReadSet,
+    parts: Vec<Part>,
+}
+
+struct Part {
+    /// Whether the transaction saw a write here that was not committed, and may never be.
+    is_pending: bool,
+    hash: [u8; 32],
+    /// The positions of its ranges in [`Proof::reads`].
+    ranges: Range<usize>,
+}
+
+/// Returns the encoded proof that `reads` have the pairs that they have in `snapshot`.
+pub(crate) fn prove(reads: &ReadSet, snapshot: &Layered) -> engine::Result<Vec<u8>> {
+    let is_long =
+        reads.size() > READS_LEN_MAX && encode_ranges(reads.ranges()).len() > READS_LEN_MAX;
+    let reads = if is_long { Cow::Owned(reads.hull()) } else { Cow::Borrowed(reads) };
+
+    let mut proof = snapshot.view.index().0.to_le_bytes().to_vec();
+    let mut part = PartBuilder::default();
+    let mut cuts_len = 0;
+    for (keyspace, bounds) in reads.ranges() {
+        let mut rest = bounds.clone();
+        for pair in pairs(snapshot, *keyspace, bounds) {
+            let pair @ (key, _) = &pair?;
+            if part.size >= PART_SIZE && cuts_len < CUTS_LEN_MAX {
+                let start = std::mem::replace(&mut rest.start, key.clone());
+                part.ranges.push((*keyspace, Bounds { start, end: Some(key.clone()) }));
+                std::mem::take(&mut part).finish(&snapshot.overlay, &mut proof);
+                cuts_len += OVERHEAD + 2 * key.len();
+            }
+            part.add(*keyspace, pair);
+        }
+        part.ranges.push((*keyspace, rest));
+    }
+
+    part.finish(&snapshot.overlay, &mut proof);
+    Ok(proof)
+}
+
+impl Proof {
+    pub(crate) fn decode(bytes: &[u8]) -> engine::Result<Self> {
+        if bytes.is_empty() {
+            return Ok(Self::default());
+        }
+        let mut input = Input(bytes);
+        let at = Index(input.u64()?);
+
+        let mut ranges = Vec::new();
+        let mut parts = Vec::new();
+        while !input.0.is_empty() {
+            let is_pending = input.array()? != [0];
+            let hash = input.array()?;
+            let first = ranges.len();
+            ranges.extend(input.ranges()?);
+            parts.push(Part { is_pending, hash, ranges: first..ranges.len() });
+        }
+
+        let reads = ReadSet::new(ranges.iter().cloned());
+        if reads.ranges() != ranges {
+            return Err(malformed("the ranges of a proof overlap or are out of order".into()));
+        }
+        Ok(Self { at, reads, parts })
+    }
+
+    /// Returns whether `state` has the pairs from which the proof was made. `written` tells for each
+    /// range whether it was written since the proof's index, if that is known.
+    pub(crate) fn holds(&self, state: &dyn Read, written: Option<&[bool]>) -> engine::Result<bool> {
+        for part in self.parts.iter().filter(|_| !canary::is_on(canary::PROOF_NOT_CHECKED)) {
+            let is_committed = !part.is_pending || canary::is_on(canary::PENDING_READS_TRUSTED);
+            if is_committed && written.is_some_and(|written| !part.is_among(written)) {
+                continue;
+            }
+
+            let mut found = PartBuilder::default();
+            for (keyspace, bounds) in &self.reads.ranges()[part.ranges.clone()] {
+                for pair in pairs(state, *keyspace, bounds) {
+                    found.add(*keyspace, &pair?);
+                }
+            }
+            if found.hash.finalize()[..] != part.hash {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns whether a range was `written` that the transaction has read in a committed state.
+    pub(crate) fn is_outdated(&self, written: &[bool]) -> bool {
+        self.parts.iter().any(|part| !part.is_pending && part.is_among(written))
+    }
+}
+
+impl Part {
+    fn is_among(&self, written: &[bool]) -> bool {
+        written[self.ranges.clone()].contains(&true)
+    }
+}
+
+#[derive(Default)]
+struct PartBuilder {
+    hash: Sha256,
+    size: usize,
+    ranges: Vec<(KeyspaceId, Bounds)>,
+}
+
+impl PartBuilder {
+    fn add(&mut self, keyspace: KeyspaceId, (key, value): &Pair) {
+        let header = [keyspace.0, length(key), length(value)].map(u32::to_le_bytes);
+        self.hash.update(header.as_flattened());
+        self.hash.update(key);
+        self.hash.update(&value[..]);
+        self.size += OVERHEAD + key.len() + value.len();
+    }
+
+    fn finish(mut self, pending: &Overlay, proof: &mut Vec<u8>) {
+        self.ranges.retain(|(_, bounds)| !bounds.is_empty());
+        proof.push(self.ranges.iter().any(|(id, bounds)| pending.touches(*id, bounds)).into());
+        proof.extend_from_slice(&self.hash.finalize());
+        put_bytes(proof, &encode_ranges(&self.ranges));
+    }
+}
+
+fn pairs<'a>(
+    state: &'a dyn Read,
+    keyspace: KeyspaceId,
+    bounds: &Bounds,
+) -> Box<dyn Iterator<Item = engine::Result<Pair>> + 'a> {
+    // A point lookup can use the Bloom filters, which a scan cannot.
+    let Bounds { start, end } = bounds;
+    if end.as_ref().and_then(|end| end.strip_prefix(&start[..])) == Some(&[0]) {
+        let value = state.get(keyspace, start).transpose();
+        return Box::new(value.map(|value| Ok((start.clone(), value?))).into_iter());
+    }
+
+    if canary::is_on(canary::PROOF_OMITS_SCANS) {
+        return Box::new(std::iter::empty());
+    }
+    state.range(keyspace, bounds.to_range())
+}

@@ -1,0 +1,173 @@
+//! The line in which writes wait for each other, so that a contended transaction finishes.
+//!
+//! Each place in the line has a [`Claim`]: the keys that its owner expects to read and to write. Its
+//! *turn* begins when no earlier claim conflicts with it, so unrelated turns run side by side. In a
+//! replicated store, the line also has the claims that any node has announced in the log.
+//!
+//! The owner of a turn runs a program's closure, which may wait for a thread that is in the line, or
+//! it may be on a node that has died. A turn therefore ends by itself, and safety must never depend
+//! on it.
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard};
+use std::thread::Thread;
+use std::time::{Duration, Instant};
+
+use super::history::{Footprint, ReadSet};
+use super::lock;
+
+/// How often a waiting thread checks whether an earlier turn has run out.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A larger set of keys in a claim is replaced by one range for each keyspace.
+const CLAIM_SIZE_MAX: usize = 1 << 20;
+
+/// The claims of other nodes are ignored while the line has this many places.
+#[cfg(feature = "replicated")]
+const PLACES_MAX: usize = 256;
+
+/// The keys that a write expects to read and to change.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Claim {
+    pub reads: ReadSet,
+    pub writes: ReadSet,
+}
+
+impl Claim {
+    /// Adds keys to the claim.
+    pub(crate) fn extend(&mut self, reads: &ReadSet, writes: &ReadSet) {
+        for (own, more) in [(&mut self.reads, reads), (&mut self.writes, writes)] {
+            let all = ReadSet::new(own.ranges().iter().chain(more.ranges()).cloned());
+            *own = if all.size() > CLAIM_SIZE_MAX { all.hull() } else { all };
+        }
+    }
+
+    fn conflicts_with(&self, other: &Claim) -> bool {
+        self.reads.overlaps(&other.writes) || self.writes.overlaps(&other.reads)
+    }
+}
+
+/// Identifies a place on all nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PlaceId {
+    /// The random number of the open store that owns the place.
+    pub origin: u64,
+    pub ticket: u64,
+}
+
+pub(crate) struct Turns {
+    origin: u64,
+    last_ticket: AtomicU64,
+    line: Mutex<Vec<Place>>,
+    /// The length of `line`, which spares most writes its lock.
+    len: AtomicUsize,
+}
+
+struct Place {
+    id: PlaceId,
+    /// The owner, if it is in this process.
+    thread: Option<Thread>,
+    claim: Claim,
+    length: Duration,
+    /// The end of the turn, once it has begun.
+    until: Option<Instant>,
+}
+
+impl Place {
+    fn is_of_this_thread(&self) -> bool {
+        self.thread.as_ref().is_some_and(|thread| thread.id() == std::thread::current().id())
+    }
+}
+
+impl Turns {
+    pub(crate) fn new() -> Self {
+        let origin = RandomState::new().hash_one(0);
+        Self { origin, last_ticket: 0.into(), line: Mutex::default(), len: 0.into() }
+    }
+
+    pub(crate) fn new_id(&self) -> PlaceId {
+        PlaceId { origin: self.origin, ticket: self.last_ticket.fetch_add(1, Ordering::Relaxed) }
+    }
+
+    /// Waits for a turn of at most `length`. A place that is in the line keeps its position.
+    pub(crate) fn take(&self, id: PlaceId, claim: &Claim, length: Duration) {
+        let thread = Some(std::thread::current());
+        let place = Place { id, thread, claim: claim.clone(), length, until: None };
+        let is_waiting = |place: &Place| place.id == id && place.until.is_none();
+
+        let mut line = self.update(|line| put(line, place));
+        while line.iter().any(is_waiting) {
+            drop(line);
+            std::thread::park_timeout(CHECK_INTERVAL);
+            line = self.update(|_| ());
+        }
+    }
+
+    /// Adds or renews a claim from the replicated log.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn announce(&self, id: PlaceId, claim: Claim, length: Duration) {
+        drop(self.update(|line| {
+            let known = line.iter().find(|place| place.id == id);
+            if known.is_some() || line.len() < PLACES_MAX {
+                let thread = known.and_then(|place| place.thread.clone());
+                put(line, Place { id, thread, claim, length, until: None });
+            }
+        }));
+    }
+
+    /// Removes a place, unless its turn has run out.
+    pub(crate) fn leave(&self, id: PlaceId) {
+        drop(self.update(|line| line.retain(|place| place.id != id)));
+    }
+
+    /// Returns whether a write of this thread would change what somebody before it is reading.
+    pub(crate) fn blocks(&self, footprint: &Footprint) -> bool {
+        if self.len.load(Ordering::Acquire) == 0 {
+            return false;
+        }
+        let line = self.update(|_| ());
+        let mut earlier = line.iter().take_while(|place| !place.is_of_this_thread());
+        earlier.any(|place| place.claim.reads.intersects(footprint))
+    }
+
+    /// Returns whether this thread has a place.
+    pub(crate) fn has_turn(&self) -> bool {
+        self.len.load(Ordering::Acquire) > 0
+            && lock(&self.line).iter().any(Place::is_of_this_thread)
+    }
+
+    /// Ends the turns that have run out, changes the line, and begins the turns that are due.
+    fn update(&self, change: impl FnOnce(&mut Vec<Place>)) -> MutexGuard<'_, Vec<Place>> {
+        let mut line = lock(&self.line);
+        let now = Instant::now();
+        while let Some(late) = line.iter().find(|place| place.until.is_some_and(|end| end <= now)) {
+            // Another node has probably died. Its other places would run out one after another.
+            let late = late.id;
+            let is_foreign = late.origin != self.origin;
+            line.retain(|place| {
+                place.id != late && !(is_foreign && place.id.origin == late.origin)
+            });
+        }
+        change(&mut line);
+
+        for position in 0..line.len() {
+            let (earlier, rest) = line.split_at_mut(position);
+            let place = &mut rest[0];
+            let conflicts = |other: &Place| other.claim.conflicts_with(&place.claim);
+            if place.until.is_none() && !earlier.iter().rev().any(conflicts) {
+                place.until = Some(now + place.length);
+                place.thread.iter().filter(|_| !place.is_of_this_thread()).for_each(Thread::unpark);
+            }
+        }
+        self.len.store(line.len(), Ordering::Release);
+        line
+    }
+}
+
+fn put(line: &mut Vec<Place>, new: Place) {
+    match line.iter_mut().find(|place| place.id == new.id) {
+        Some(place) => *place = new,
+        None => line.push(new),
+    }
+}
