@@ -4,24 +4,25 @@
 //! read. It reopens the store after a crash, and after a write whose outcome is unknown. Each error
 //! must be explained by a fault, and without corruption the store must open once the faults end.
 
-use std::collections::BTreeMap;
-use std::ops::{Bound, RangeBounds};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Bound, Deref, RangeBounds};
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use strandline::{
-    Batch, Change, Db, Durability, Error, Iter, Keyspace, Position, Readable, Snapshot,
-    Transaction, Value,
+    AsKey, AsValue, Batch, Change, Db, Durability, Error, KeyType, Position, Readable, Snapshot,
+    Transaction, ValueType,
 };
 use strandline_wal::disk::simulated::Fault;
 
+use crate::handle::{Handle, decode, with};
 use crate::machine::{Machine, STORE};
-use crate::model::{Model, State, Version, mismatch};
+use crate::model::{Model, Pairs, State, Version, mismatch};
 use crate::outcome::{Failure, FailureKind, Result, Stop, Tally, ensure};
 use crate::program::{
-    Corruption, DEFAULT, EXPIRING, Edit, Filler, Place, Planned, Program, Range, Setup, Step,
-    Write, bounds, quoted,
+    Corruption, DEFAULT, EXPIRING, Edit, Filler, LOADED, Place, Planned, Program, Range, Setup,
+    Step, Write, bounds, quoted,
 };
 
 /// The most snapshots that are open at once.
@@ -29,6 +30,9 @@ const SNAPSHOTS_MAX: usize = 3;
 /// The free space of a volume that is to be filled, and the length of the values that fill it.
 const VOLUME_ROOM: u64 = 3 << 20;
 const BULK_VALUE_LEN: usize = 24 << 10;
+/// The writes of a burst and the length of their values. With tiny files, each fills a WAL group.
+const BURST_LEN: usize = 4;
+const BURST_VALUE_LEN: usize = 7 << 10;
 const EVERYTHING: Range = (Bound::Unbounded, Bound::Unbounded);
 
 /// Runs a program on the calling thread, and adds what it did to `tally`.
@@ -43,6 +47,8 @@ pub fn run_here(program: &Program, tally: &mut Tally) -> std::result::Result<(),
         model: Model::new(),
         db: None,
         snapshots: Vec::new(),
+        reader: None,
+        unseen: BTreeSet::new(),
         checkpoints: Vec::new(),
         had_power_cut: false,
         has_reported_corruption: false,
@@ -60,7 +66,7 @@ pub fn run_here(program: &Program, tally: &mut Tally) -> std::result::Result<(),
 }
 
 /// Handles of keyspaces, by name.
-type Handles = BTreeMap<String, Keyspace>;
+type Handles = BTreeMap<String, Handle>;
 
 struct Runner<'a> {
     setup: Setup,
@@ -69,6 +75,10 @@ struct Runner<'a> {
     /// `None` once corruption keeps the store from opening.
     db: Option<Db>,
     snapshots: Vec<(Snapshot, Handles, Rc<Version>)>,
+    /// A read-only store, and the version up to which it has caught up.
+    reader: Option<(Db, Rc<Version>)>,
+    /// The positions of the commits of loads and purges, which the feed need not show as they are.
+    unseen: BTreeSet<u64>,
     /// The expected contents of each checkpoint, and whether it was completed.
     checkpoints: Vec<(Rc<Version>, bool)>,
     /// Whether the power was cut since the store was last compared with the model.
@@ -118,17 +128,21 @@ impl Runner<'_> {
             Step::DropKeyspace(name) => self.drop_keyspace(&db, name)?,
             Step::Read { place, range } => self.read(&db, place, range)?,
             Step::Snapshot => self.take_snapshot(&db)?,
+            Step::Reader => self.read_beside()?,
+            Step::Load { pairs, is_cancelled } => self.load(&db, pairs, *is_cancelled)?,
+            Step::Burst(planned) => self.burst(&db, *planned)?,
             Step::Changes(count) => self.follow_changes(&db, *count)?,
             Step::Sync => db.sync().map(|()| self.model.sync())?,
             Step::Compact { keyspace, range } => {
-                self.keyspace(&db, keyspace)?.compact_range(range.clone())?;
+                with!(self.keyspace(&db, keyspace)?, |keyspace| keyspace
+                    .compact_range(range.clone()))?;
             }
             Step::Checkpoint => self.checkpoint(&db)?,
             Step::Reopen => {
                 self.close(db)?;
                 self.recover(&[])?;
             }
-            Step::Idle => self.machine.idle(),
+            Step::Idle => self.idle(&db)?,
             Step::Crash { crash, survival, in_recovery } => {
                 self.had_power_cut |= self.machine.crash(*crash, *survival, self.tally);
                 drop(db);
@@ -141,6 +155,10 @@ impl Runner<'_> {
             Step::Corrupt(corruption) => self.corrupt(db, *corruption)?,
         }
         Ok(())
+    }
+
+    fn state_of(&self, db: &Db) -> strandline::Result<State> {
+        State::of(db, self.setup.has_types)
     }
 
     /// Accepts an error of the store if a fault explains it.
@@ -168,6 +186,7 @@ impl Runner<'_> {
     fn recover(&mut self, faults: &[Planned]) -> Result {
         // Unless the process has crashed, this closes the store.
         self.snapshots.clear();
+        self.reader = None;
         self.db = None;
 
         let mut faults = faults.iter();
@@ -193,7 +212,7 @@ impl Runner<'_> {
         let db = self.machine.open(STORE)?;
         // Corruption in the journal of unsynced writes looks like the effect of a power cut.
         let may_lose_unsynced = self.had_power_cut || self.machine.is_corrupt();
-        self.model.recover(db.position().0, &State::of(&db)?, may_lose_unsynced)?;
+        self.model.recover(db.position().0, &self.state_of(&db)?, may_lose_unsynced)?;
         self.had_power_cut = false;
         self.tally.recoveries += 1;
         self.db = Some(db);
@@ -261,7 +280,7 @@ impl Runner<'_> {
             self.batch(&db, &deletion, Durability::Disk)?;
         }
         db.compact_range(..)?;
-        self.machine.idle();
+        self.idle(&db)?;
         self.write_marker(&db)?;
 
         self.machine.disk().set_capacity(None);
@@ -283,12 +302,13 @@ impl Runner<'_> {
     fn check_checkpoint(&mut self, number: usize) -> Result {
         let (version, is_complete) = self.checkpoints[number].clone();
         let opened = self.machine.open(&checkpoint_path(number));
-        let (position, found) = match opened.and_then(|db| Ok((db.position().0, State::of(&db)?))) {
-            Ok((0, _)) | Err(_) if !is_complete => return Ok(()),
-            Ok(contents) => contents,
-            // A checkpoint shares its tables with the store, and so their corruption.
-            Err(error) => return self.tolerate(Err(error.into())),
-        };
+        let (position, found) =
+            match opened.and_then(|db| Ok((db.position().0, self.state_of(&db)?))) {
+                Ok((0, _)) | Err(_) if !is_complete => return Ok(()),
+                Ok(contents) => contents,
+                // A checkpoint shares its tables with the store, and so their corruption.
+                Err(error) => return self.tolerate(Err(error.into())),
+            };
 
         self.tally.recoveries += 1;
         let describe = || {
@@ -336,11 +356,10 @@ impl Runner<'_> {
     }
 
     /// Returns a keyspace, and creates it if necessary.
-    fn keyspace(&mut self, db: &Db, name: &str) -> Result<Keyspace> {
+    fn keyspace(&mut self, db: &Db, name: &str) -> Result<Handle> {
         if self.model.state().pairs(name).is_none() {
-            let next = self.model.state().after_changes(&[Change::CreateKeyspace(name.into())]);
-            let created =
-                if name == EXPIRING { db.expiring_keyspace(name) } else { db.keyspace(name) };
+            let next = self.model.state().with(name, Some(Pairs::new()));
+            let created = Handle::open(db, name, self.setup.has_types);
 
             let current = self.model.current();
             if current.reservation.is_none() {
@@ -353,32 +372,46 @@ impl Runner<'_> {
             }
             self.settle(db, next, Durability::Disk, created.map(drop))?;
         }
-        Ok(db.keyspace(name)?)
+
+        let is_refused = matches!(db.typed_keyspace::<u8, u8>(name), Err(Error::WrongType { .. }));
+        let handle = Handle::open(db, name, self.setup.has_types)?;
+        ensure(is_refused, || format!("{name} can be opened with other types")).map(|()| handle)
     }
 
-    fn keyspaces(&mut self, db: &Db, writes: &[Write]) -> Result<Vec<Keyspace>> {
+    fn keyspaces(&mut self, db: &Db, writes: &[Write]) -> Result<Vec<Handle>> {
         writes.iter().map(|write| self.keyspace(db, write.keyspace)).collect()
     }
 
     fn drop_keyspace(&mut self, db: &Db, name: &str) -> Result {
         let keyspace = self.keyspace(db, name)?;
-        let next = self.model.state().after_changes(&[Change::DropKeyspace(name.into())]);
-        self.settle(db, next, Durability::Disk, db.drop_keyspace(&keyspace))?;
+        let next = self.model.state().with(name, None);
+        self.settle(
+            db,
+            next,
+            Durability::Disk,
+            with!(keyspace, |keyspace| db.drop_keyspace(keyspace)),
+        )?;
 
-        let is_refused = matches!(keyspace.put("a", ""), Err(Error::KeyspaceDropped { .. }));
+        let put = with!(keyspace, |keyspace| keyspace.put(Vec::new(), Vec::new()));
+        let is_refused = matches!(put, Err(Error::KeyspaceDropped { .. }));
         ensure(is_refused, || format!("the dropped keyspace {name} does not refuse a write"))
     }
 
     fn write(&mut self, db: &Db, write: &Write, is_async: bool) -> Result {
         let keyspace = self.keyspace(db, write.keyspace)?;
-        let outcome = match &write.edit {
-            Edit::Put(key, value) if is_async => complete(keyspace.put_async(key, value.bytes())),
-            Edit::Put(key, value) => keyspace.put(key, value.bytes()),
-            Edit::PutWithTtl(key, value, ttl) => keyspace.put_with_ttl(key, value.bytes(), *ttl),
-            Edit::Delete(key) if is_async => complete(keyspace.delete_async(key)),
-            Edit::Delete(key) => keyspace.delete(key),
-            Edit::DeleteRange(range) => keyspace.delete_range(range.clone()),
-            Edit::DeletePrefix(prefix) => keyspace.delete_prefix(prefix),
+        let outcome = match (&keyspace, &write.edit) {
+            (Handle::Bytes(keyspace), Edit::DeletePrefix(prefix)) => keyspace.delete_prefix(prefix),
+            _ => with!(keyspace, |keyspace| match &write.edit {
+                Edit::Put(key, value) if is_async =>
+                    complete(keyspace.put_async(key, value.bytes())),
+                Edit::Put(key, value) => keyspace.put(key, value.bytes()),
+                Edit::PutWithTtl(key, value, ttl) =>
+                    keyspace.put_with_ttl(key, value.bytes(), *ttl),
+                Edit::Delete(key) if is_async => complete(keyspace.delete_async(key)),
+                Edit::Delete(key) => keyspace.delete(key),
+                Edit::DeleteRange(range) => keyspace.delete_range(range.clone()),
+                Edit::DeletePrefix(prefix) => keyspace.delete_range(with_prefix(prefix)),
+            }),
         };
         let next = self.model.state().after(std::slice::from_ref(write));
         self.settle(db, next, self.setup.durability, outcome)
@@ -394,6 +427,79 @@ impl Runner<'_> {
         let outcome =
             if self.setup.commits_async { complete(batch.commit_async()) } else { batch.commit() };
         self.settle(db, self.model.state().after(writes), durability, outcome.map(drop))
+    }
+
+    fn burst(&mut self, db: &Db, planned: Planned) -> Result {
+        for _ in 0..BURST_LEN {
+            let value = Filler { len: BURST_VALUE_LEN, seed: self.model.current().position };
+            let write = Write { keyspace: DEFAULT, edit: Edit::Put(b"burst".into(), value) };
+            self.batch(db, &[write], Durability::Memory)?;
+        }
+        self.machine.plan(planned);
+        Ok(db.sync().map(|()| self.model.sync())?)
+    }
+
+    /// Lets time pass. Deleting the keys that have expired then changes nothing that can be read.
+    fn idle(&mut self, db: &Db) -> Result {
+        self.machine.idle();
+        self.model.age();
+        let readers = self.reader.iter_mut().map(|(_, version)| version);
+        for version in self.checkpoints.iter_mut().map(|(version, _)| version).chain(readers) {
+            *version = version.aged();
+        }
+
+        let before = self.model.current().position;
+        self.unseen.insert(before + 1);
+        self.settle(
+            db,
+            self.model.state().clone(),
+            Durability::Disk,
+            strandline::testing::purge(db),
+        )?;
+
+        let after = db.position();
+        strandline::testing::purge(db)?;
+        ensure(db.position() == after, || "expired keys are left after their deletion".into())
+    }
+
+    /// A load makes several commits, of which only the last may change what can be read.
+    fn load(&mut self, db: &Db, pairs: &[(Vec<u8>, Filler)], is_cancelled: bool) -> Result {
+        // This makes the reservation, which precedes the first named keyspace.
+        self.keyspace(db, EXPIRING)?;
+        if self.model.state().pairs(LOADED).is_some() {
+            self.unseen.insert(self.model.current().position + 1);
+            self.drop_keyspace(db, LOADED)?;
+        }
+
+        let before = self.model.state().clone();
+        let loaded = pairs.iter().map(|(key, value)| (key.clone(), value.bytes().into()));
+        let after = before.with(LOADED, Some(loaded.collect()));
+        let outcome = db.load_keyspace(LOADED, |loader: &mut strandline::Loader| {
+            pairs.iter().try_for_each(|(key, value)| loader.put(key, value.bytes()))?;
+            if is_cancelled { Err(Error::Conflict) } else { Ok(()) }
+        });
+
+        let last = db.position().0;
+        for position in self.model.current().position + 1..=last {
+            let is_complete = position == last && outcome.is_ok();
+            self.model.acknowledge(if is_complete { after.clone() } else { before.clone() });
+            self.model.sync();
+            self.unseen.insert(position);
+        }
+
+        // A load that fails cleans up, and does not report the errors of that.
+        if outcome.is_err() && (self.machine.had_faults() || self.machine.is_corrupt()) {
+            self.unseen.insert(last + 1);
+            self.model.attempt(before);
+            if matches!(outcome, Err(Error::Storage(_))) && !is_cancelled {
+                self.model.attempt(after);
+            }
+        }
+        match outcome {
+            Err(error) if !(is_cancelled && matches!(error, Error::Conflict)) => Err(error.into()),
+            _ if self.model.is_uncertain() => Ok(()),
+            _ => self.read_everything(db),
+        }
     }
 
     /// Makes one small, durable commit.
@@ -413,12 +519,29 @@ impl Runner<'_> {
         let (keyspace, key) = (self.keyspace(db, place.keyspace)?, place.key.clone());
         let state = self.model.state();
         let expected = if is_match { state.get(place.keyspace, &key) } else { Some(&b"none"[..]) };
-        let outcome = keyspace.compare_and_swap(&key, expected, new.map(Filler::bytes).as_deref());
+        let edit = new.map_or(Edit::Delete(key.clone()), |value| Edit::Put(key.clone(), value));
+        let outcome = match &keyspace {
+            Handle::Bytes(keyspace) if !self.setup.commits_async => {
+                keyspace.compare_and_swap(&key, expected, new.map(Filler::bytes).as_deref())
+            }
+            _ => {
+                let expected = expected.map(<[u8]>::to_vec);
+                let edit = edit.clone();
+                complete(db.transact_async(move |tx| {
+                    let is_equal = with!(keyspace, |keyspace| {
+                        tx.get(keyspace, &key)?.as_deref() == expected.as_deref()
+                    });
+                    if is_equal {
+                        add_to_transaction(tx, &keyspace, &edit)?;
+                    }
+                    Ok(is_equal)
+                }))
+            }
+        };
 
         if let Ok(is_swapped) = outcome {
             ensure(is_swapped == is_match, || format!("swapping {place} returns {is_swapped}"))?;
         }
-        let edit = new.map_or(Edit::Delete(key.clone()), |value| Edit::Put(key, value));
         let write = is_match.then_some(Write { keyspace: place.keyspace, edit });
         self.settle(db, state.after(write.as_slice()), self.setup.durability, outcome.map(drop))
     }
@@ -441,16 +564,18 @@ impl Runner<'_> {
         let mut body = |tx: &mut Transaction| -> Result {
             seen = None;
             let version = Rc::clone(self.model.current());
-            check_value(&version.state, read, tx.get(&source, &read.key)?)?;
+            with!(source, |source| check_value(&version.state, read, tx.get(source, &read.key)?))?;
             rival.take().map_or(Ok(()), |rival| self.write(db, rival, false))?;
 
             for (keyspace, write) in targets.iter().zip(writes) {
                 add_to_transaction(tx, keyspace, &write.edit)?;
             }
-            let has_prefix = |key: &Vec<u8>| key.starts_with(&read.key);
             let own = version.state.after(writes);
-            check_scan(&own, read.keyspace, has_prefix, tx.prefix(&source, &read.key), "a prefix")?;
-            check_point_reads(&own, read, &tx.view(&source))?;
+            check_prefix(&own, read, &source, |source| tx.prefix(source, &read.key))?;
+            with!(source, |source| {
+                check_range(&own, read.keyspace, &with_prefix(&read.key), &tx.view(source))?;
+                check_point_reads(&own, read, &tx.view(source))
+            })?;
 
             if is_retried {
                 let is_refused = matches!(db.transact(|_| Ok(())), Err(Error::NestedTransaction));
@@ -495,50 +620,79 @@ impl Runner<'_> {
     fn read(&mut self, db: &Db, place: &Place, range: &Range) -> Result {
         let (name, key) = (place.keyspace, &place.key);
         let keyspace = self.keyspace(db, name)?;
-        let (in_range, text) = (|key: &Vec<u8>| range.contains(key), bounds(range));
-        let has_prefix = |other: &Vec<u8>| other.starts_with(key);
-
         let state = self.model.state();
-        check_value(state, place, keyspace.get(key)?)?;
-        check_scan(state, name, in_range, keyspace.range(range.clone()), &text)?;
-        check_scan(state, name, has_prefix, keyspace.prefix(key), "a prefix")?;
-        let keys: Vec<_> = state.pairs(name).into_iter().flat_map(|pairs| pairs.keys()).collect();
-        for (key, value) in keys.iter().zip(keyspace.multi_get(&keys)?) {
-            check_value(state, &Place { keyspace: name, key: key.to_vec() }, value)?;
-        }
-        check_value(state, place, complete(keyspace.get_async(key))?)?;
-        check_point_reads(state, place, &keyspace)?;
-        check_listing(state, name, &keyspace)?;
+        let keys: Vec<_> =
+            state.pairs(name).into_iter().flat_map(|pairs| pairs.keys().cloned()).collect();
         self.tally.reads += 4 + keys.len() as u64;
 
-        // The model cannot predict these answers, but they must not fail without a fault.
-        keyspace.estimate_size(range.clone())?;
+        check_prefix(state, place, &keyspace, |keyspace| keyspace.prefix(key))?;
+        with!(keyspace, |keyspace| {
+            for (key, value) in keys.iter().zip(keyspace.multi_get(&keys)?) {
+                check_value(state, &Place { keyspace: name, key: key.clone() }, value)?;
+            }
+            check_value(state, place, complete(keyspace.get_async(key))?)?;
+            check_range(state, name, range, keyspace)?;
+            check_point_reads(state, place, keyspace)?;
+            check_listing(state, name, keyspace)?;
+
+            // The model cannot predict this answer, but it must not fail without a fault.
+            keyspace.estimate_size(range.clone())?
+        });
         db.statistics()?;
 
         for (snapshot, handles, version) in &self.snapshots {
             let Some(keyspace) = handles.get(name) else { continue };
             let state = &version.state;
-            check_value(state, place, snapshot.get(keyspace, key)?)?;
-            check_scan(state, name, in_range, snapshot.range(keyspace, range.clone()), &text)?;
-            check_scan(state, name, has_prefix, snapshot.prefix(keyspace, key), "a prefix")?;
-            check_scan(state, name, |_| true, snapshot.iter(keyspace), &bounds(&EVERYTHING))?;
-            check_point_reads(state, place, &snapshot.view(keyspace))?;
-            check_listing(state, name, &snapshot.view(keyspace))?;
+            check_prefix(state, place, keyspace, |keyspace| snapshot.prefix(keyspace, key))?;
+            with!(keyspace, |keyspace| {
+                let view = snapshot.view(keyspace);
+                check_range(state, name, range, &view)?;
+                check_range(state, name, &EVERYTHING, &view)?;
+                check_point_reads(state, place, &view)?;
+                check_listing(state, name, &view)?;
+            });
             self.tally.reads += 5;
         }
         db.corruption().into_iter().next().map_or(Ok(()), |finding| Err(finding.into()))
     }
 
     fn read_everything(&mut self, db: &Db) -> Result {
-        let (expected, found) = (self.model.state(), State::of(db)?);
+        let (expected, found) = (self.model.state(), self.state_of(db)?);
         self.tally.reads += 1;
         ensure(found == *expected, || expected.difference(&found))
+    }
+
+    /// A reader keeps its state until it catches up, and then has every acknowledged write.
+    fn read_beside(&mut self) -> Result {
+        let reader = match self.reader.take() {
+            Some((reader, version)) => {
+                let found = self.state_of(&reader)?;
+                ensure(found == version.state, || version.state.difference(&found))?;
+                reader.catch_up().map(|_| reader)?
+            }
+            None => self.machine.open_reader()?,
+        };
+
+        // Corruption in the journal of unsynced writes looks like the effect of a power cut.
+        let Position(position) = reader.position();
+        let current = self.model.current().position;
+        let oldest = if self.machine.is_corrupt() { self.model.durable() } else { current };
+        let version = self.model.history().find(|version| version.position == position);
+        let Some(version) = version.filter(|_| position >= oldest) else {
+            return ensure(false, || format!("a reader is at commit {position}, not at {current}"));
+        };
+
+        let found = self.state_of(&reader)?;
+        ensure(found == version.state, || version.state.difference(&found))?;
+        self.reader = Some((reader, Rc::clone(version)));
+        self.tally.reads += 1;
+        Ok(())
     }
 
     fn take_snapshot(&mut self, db: &Db) -> Result {
         let mut handles = Handles::new();
         for name in db.keyspace_names()? {
-            handles.insert(name.clone(), db.keyspace(&name)?);
+            handles.insert(name.clone(), Handle::open(db, &name, self.setup.has_types)?);
         }
         if self.snapshots.len() == SNAPSHOTS_MAX {
             self.snapshots.remove(0);
@@ -563,20 +717,41 @@ impl Runner<'_> {
             feed => feed?,
         };
 
+        // It shows the parts of a load before their keyspace exists, so those are not compared.
+        let has_types = self.setup.has_types;
+        let visible = |state: &State| state.with(LOADED, None);
+        let unseen = &self.unseen;
+        let is_unseen = |next: &Version, last: &Version| {
+            unseen.contains(&next.position) && visible(&next.state) == visible(&last.state)
+        };
+
         while let Some(commit) = feed.try_next()? {
-            let (position, found) =
-                (commit.position.0, version.state.after_changes(&commit.changes));
+            let Position(position) = commit.position;
+            while versions
+                .pop_if(|next| next.position < position && is_unseen(next, &version))
+                .is_some()
+            {}
+
+            let changes = commit.changes.into_iter().map(|change| decode(change, has_types));
+            let changes = changes.collect::<strandline::Result<Vec<Change>>>()?;
+            let found = version.state.after_changes(&changes, has_types, self.machine.now());
             let next = versions.pop().filter(|next| next.position == position);
-            let is_right = next.as_ref().is_some_and(|next| next.state == found);
+            let is_right =
+                next.as_ref().is_some_and(|next| visible(&next.state) == visible(&found));
             ensure(is_right, || format!("commit {position} of the change feed was never made"))?;
 
             version = next.expect("it was just compared");
             self.model.sync_to(position);
             self.tally.reads += 1;
         }
-        let last = reservation.filter(|at| *at == version.position + 1).unwrap_or(version.position);
+
         let durable = self.model.durable();
-        ensure(last >= durable, || format!("the feed ends at {last}, before commit {durable}"))
+        let is_missing =
+            |next: &&Rc<Version>| next.position <= durable && !is_unseen(next, &version);
+        let missing = versions.iter().rev().find(is_missing).map(|next| next.position);
+        ensure(missing.is_none(), || {
+            format!("the feed ends before commit {}", missing.unwrap_or(0))
+        })
     }
 }
 
@@ -596,56 +771,111 @@ fn complete<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-fn add_to_batch(batch: &mut Batch, keyspace: &Keyspace, edit: &Edit) -> strandline::Result<()> {
-    match edit {
+/// Returns the range of the keys that start with `prefix`. No key of a program lies beyond it.
+fn with_prefix(prefix: &[u8]) -> Range {
+    (Bound::Included(prefix.to_vec()), Bound::Excluded([prefix, &[0xff; 8]].concat()))
+}
+
+fn add_to_batch(batch: &mut Batch, keyspace: &Handle, edit: &Edit) -> strandline::Result<()> {
+    if let (Handle::Bytes(keyspace), Edit::DeletePrefix(prefix)) = (keyspace, edit) {
+        return batch.delete_prefix(keyspace, prefix);
+    }
+    with!(keyspace, |keyspace| match edit {
         Edit::Put(key, value) => batch.put(keyspace, key, value.bytes()),
         Edit::PutWithTtl(key, value, ttl) => batch.put_with_ttl(keyspace, key, value.bytes(), *ttl),
         Edit::Delete(key) => batch.delete(keyspace, key),
         Edit::DeleteRange(range) => batch.delete_range(keyspace, range.clone()),
-        Edit::DeletePrefix(prefix) => batch.delete_prefix(keyspace, prefix),
-    }
+        Edit::DeletePrefix(prefix) => batch.delete_range(keyspace, with_prefix(prefix)),
+    })
 }
 
 fn add_to_transaction(
     tx: &mut Transaction,
-    keyspace: &Keyspace,
+    keyspace: &Handle,
     edit: &Edit,
 ) -> strandline::Result<()> {
-    match edit {
+    with!(keyspace, |keyspace| match edit {
         Edit::Put(key, value) => tx.put(keyspace, key, value.bytes()),
         Edit::PutWithTtl(key, value, ttl) => tx.put_with_ttl(keyspace, key, value.bytes(), *ttl),
         Edit::Delete(key) => tx.delete(keyspace, key),
         Edit::DeleteRange(range) => tx.delete_range(keyspace, range.clone()),
-        // No key of a program is long enough to lie beyond this end.
-        Edit::DeletePrefix(prefix) => {
-            tx.delete_range(keyspace, prefix.clone()..[prefix, &[0xff; 8][..]].concat())
-        }
-    }
+        Edit::DeletePrefix(prefix) => tx.delete_range(keyspace, with_prefix(prefix)),
+    })
 }
 
-fn check_value(state: &State, place: &Place, found: Option<Value>) -> Result {
+/// The type of the keys and values in a [`Handle`].
+trait Stored: KeyType<Owned = Vec<u8>> + ValueType<Owned: Deref<Target = [u8]>> {}
+
+impl<T: KeyType<Owned = Vec<u8>> + ValueType<Owned: Deref<Target = [u8]>>> Stored for T {}
+
+fn check_value(state: &State, place: &Place, found: Option<impl Deref<Target = [u8]>>) -> Result {
     let fate = mismatch(state.get(place.keyspace, &place.key), found.as_deref());
     ensure(fate.is_none(), || format!("{place} {}", fate.unwrap_or_default()))
 }
 
-fn check_point_reads(state: &State, place: &Place, source: &impl Readable) -> Result {
-    check_value(state, place, source.multi_get(&[&place.key])?.remove(0))?;
-    let exists = source.contains_key(&place.key)?;
-    let is_right = exists == state.get(place.keyspace, &place.key).is_some();
-    ensure(is_right, || format!("{place} exists: {exists}"))
+fn check_point_reads<T: Stored>(
+    state: &State,
+    place: &Place,
+    source: &impl Readable<T, T>,
+) -> Result
+where
+    Vec<u8>: AsKey<T>,
+{
+    let Place { keyspace, key } = place;
+    check_value(state, place, source.get(key.clone())?)?;
+    check_value(state, place, source.multi_get(std::slice::from_ref(key))?.remove(0))?;
+
+    let found = [source.contains_key(key.clone())?, source.expires_at(key.clone())?.is_some()];
+    let is_right = found == [state.get(keyspace, key).is_some(), state.has_ttl(keyspace, key)];
+    ensure(is_right, || format!("{place} exists, and expires: {found:?}"))
 }
 
 /// Compares the keys, their sizes and the two ends of a keyspace.
-fn check_listing(state: &State, keyspace: &str, source: &impl Readable) -> Result {
+fn check_listing<T: Stored>(state: &State, keyspace: &str, source: &impl Readable<T, T>) -> Result
+where
+    Vec<u8>: AsValue<T>,
+{
+    let sized = |key: &[u8], value: &[u8]| {
+        (key.to_vec(), AsValue::<T>::to_value(&value.to_vec()).map_or(0, |stored| stored.len()))
+    };
     let pairs = state.pairs(keyspace).into_iter().flatten();
-    let expected: Vec<_> = pairs.map(|(key, value)| (key.clone(), value.len())).collect();
+    let expected: Vec<_> = pairs.map(|(key, value)| sized(key, value)).collect();
     let found = source.iter().sizes().collect::<strandline::Result<Vec<_>>>()?;
     ensure(found == expected, || format!("the keys or sizes in {keyspace} are wrong"))?;
 
     let ends =
-        [source.first()?, source.last()?].map(|end| end.map(|(key, value)| (key, value.len())));
+        [source.first()?, source.last()?].map(|end| end.map(|(key, value)| sized(&key, &value)));
     let is_right = ends == [expected.first().cloned(), expected.last().cloned()];
     ensure(is_right, || format!("the first or last pair in {keyspace} is wrong"))
+}
+
+fn check_range<T: Stored>(
+    state: &State,
+    keyspace: &str,
+    range: &Range,
+    source: &impl Readable<T, T>,
+) -> Result
+where
+    Vec<u8>: AsKey<T>,
+{
+    check_scan(
+        state,
+        keyspace,
+        |key| range.contains(key),
+        source.range(range.clone()),
+        &bounds(range),
+    )
+}
+
+/// Checks a scan of the prefix `place`, unless the keyspace is typed and so has no prefixes.
+fn check_prefix(
+    state: &State,
+    place: &Place,
+    keyspace: &Handle,
+    scan: impl FnOnce(&strandline::Keyspace) -> strandline::Iter,
+) -> Result {
+    let Handle::Bytes(keyspace) = keyspace else { return Ok(()) };
+    check_scan(state, place.keyspace, |key| key.starts_with(&place.key), scan(keyspace), "a prefix")
 }
 
 /// Consumes a scan from both ends, and compares it with the pairs whose keys are `selected`.
@@ -653,16 +883,17 @@ fn check_scan(
     state: &State,
     keyspace: &str,
     selected: impl Fn(&Vec<u8>) -> bool,
-    mut scan: Iter,
+    mut scan: impl DoubleEndedIterator<Item = strandline::Result<(Vec<u8>, impl Deref<Target = [u8]>)>>,
     description: &str,
 ) -> Result {
     let pairs = state.pairs(keyspace).into_iter().flatten();
     let mut expected = pairs.filter(|(key, _)| selected(key));
     let mut is_forward = true;
     loop {
-        let (found, expected) = match is_forward {
-            true => (scan.next().transpose()?, expected.next()),
-            false => (scan.next_back().transpose()?, expected.next_back()),
+        let (found, expected) = if is_forward {
+            (scan.next().transpose()?, expected.next())
+        } else {
+            (scan.next_back().transpose()?, expected.next_back())
         };
         let found = found.as_ref().map(|(key, value)| (&key[..], &value[..]));
         let expected = expected.map(|(key, value)| (&key[..], &value[..]));

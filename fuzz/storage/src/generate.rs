@@ -4,15 +4,14 @@
 //! programs would get far enough to recycle a segment or to compact several levels.
 
 use std::ops::Bound;
-use std::time::Duration;
 
 use strandline::Durability;
 use strandline_wal::disk::simulated::{Fault, Random, Survival};
 
 use crate::Choices;
 use crate::program::{
-    Corruption, CorruptionKind, DEFAULT, EXPIRING, Edit, Filler, LONG_TTL, Place, Planned, Program,
-    Range, Setup, Step, Write,
+    Corruption, CorruptionKind, DEFAULT, EXPIRING, Edit, Filler, Place, Planned, Program, Range,
+    Setup, Step, TTLS, Write,
 };
 
 /// The limit on steps, which bounds the time of a run.
@@ -43,11 +42,8 @@ impl Program {
             ignores_fsync: false,
             reorders: choices.any(),
             has_tiny_files: !choices.once_in(5),
-            has_cache: {
-                // The corpus has a choice here that no longer means anything.
-                choices.once_in(4);
-                !choices.once_in(3)
-            },
+            has_types: choices.once_in(4),
+            has_cache: !choices.once_in(3),
             commits_async: choices.once_in(4),
             memtable_size: choices.pick(&[8 << 10, 2 << 10, 32 << 10, 1 << 20]),
             retained_commits: choices.pick(&[0, 0, 20]),
@@ -87,6 +83,13 @@ struct Generator<'a> {
 impl Generator<'_> {
     fn step(&mut self) -> Step {
         match self.choices.below(64) {
+            12 => Step::Reader,
+            13 => Step::Idle,
+            14 if self.choices.any() => Step::Load {
+                pairs: (0..self.choices.below(4)).map(|_| (self.key(), self.value())).collect(),
+                is_cancelled: self.choices.once_in(4),
+            },
+            14 if self.has_crashes => Step::Burst(self.planned(&[Fault::PowerCut], 8)),
             16..26 => Step::Batch {
                 writes: self.writes(),
                 durability: self.choices.pick(&[Durability::Disk, Durability::Memory]),
@@ -109,7 +112,6 @@ impl Generator<'_> {
             43 => Step::Sync,
             44 | 45 => Step::Compact { keyspace: self.keyspace(), range: self.range() },
             46 if self.choices.any() => Step::Checkpoint,
-            46 => Step::Idle,
             47 => Step::Reopen,
             48..51 if self.has_crashes => self.crash(),
             51..54 if self.has_crashes => Step::Plan(self.planned(&Fault::ALL[..2], 40)),
@@ -163,12 +165,10 @@ impl Generator<'_> {
             _ => Edit::DeletePrefix(self.key()),
         };
 
-        // The value decides the time to live, so that the corpus keeps its meaning.
         let keyspace = self.keyspace();
         let edit = match edit {
-            Edit::Put(key, value) if keyspace == EXPIRING && value.seed % 3 > 0 => {
-                let ttl = if value.seed % 3 == 1 { Duration::ZERO } else { LONG_TTL };
-                Edit::PutWithTtl(key, value, ttl)
+            Edit::Put(key, value) if keyspace == EXPIRING && !self.choices.once_in(4) => {
+                Edit::PutWithTtl(key, value, self.choices.pick(&TTLS))
             }
             edit => edit,
         };

@@ -15,6 +15,7 @@
 mod choices;
 mod execute;
 mod generate;
+mod handle;
 mod machine;
 mod model;
 mod outcome;

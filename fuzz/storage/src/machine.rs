@@ -2,15 +2,15 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::SystemTime;
 
 use strandline::testing::TestDisk;
 use strandline::{Db, Error, Options};
 use strandline_wal::disk::simulated::{Fault, PER_MILLE, Survival};
-use strandline_wal::disk::{ALIGNMENT_MAX, SimulatedDisk};
+use strandline_wal::disk::{ALIGNMENT_MAX, Disk, SimulatedDisk};
 
 use crate::outcome::Tally;
-use crate::program::{Corruption, CorruptionKind, Planned, Setup};
+use crate::program::{Corruption, CorruptionKind, IDLE_TIME, Planned, Setup};
 
 /// The store's directory.
 pub(crate) const STORE: &str = "/store";
@@ -57,6 +57,17 @@ impl Machine {
         TestDisk::new(Arc::clone(&self.disk)).open_with(path, &self.options)
     }
 
+    /// Opens the store once more, beside its writer.
+    pub(crate) fn open_reader(&self) -> strandline::Result<Db> {
+        TestDisk::new(Arc::clone(&self.disk))
+            .open_with(STORE, &self.options.clone().read_only(true))
+    }
+
+    /// Returns the time by which keys expire.
+    pub(crate) fn now(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH + self.disk.now()
+    }
+
     /// Returns whether the disk has failed or was full since the store was opened.
     pub(crate) fn had_faults(&self) -> bool {
         self.was_full || self.disk.counters().faults > self.faults_at_opening
@@ -94,7 +105,7 @@ impl Machine {
     }
 
     pub(crate) fn idle(&self) {
-        self.disk.advance_clock(Duration::from_secs(60));
+        self.disk.advance_clock(IDLE_TIME);
     }
 
     /// Crashes the machine now. Returns whether it lost power.

@@ -7,30 +7,54 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeBounds;
 use std::rc::Rc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use strandline::{Change, Db};
 
+use crate::handle::{Handle, encode_key, is_typed, with};
 use crate::outcome::{Failure, FailureKind};
-use crate::program::{DEFAULT, Edit, LONG_TTL, Write, quoted};
+use crate::program::{DEFAULT, EXPIRING, Edit, IDLE_TIME, Write, quoted};
 
 /// The contents of a keyspace.
 pub(crate) type Pairs = BTreeMap<Vec<u8>, Rc<[u8]>>;
 
-/// The contents of all keyspaces.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct State(BTreeMap<String, Rc<Pairs>>);
+/// The contents of all keyspaces, and the time to live with which each expiring key was last put.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct State(BTreeMap<String, Rc<Pairs>>, BTreeMap<Vec<u8>, Duration>);
+
+impl PartialEq for State {
+    fn eq(&self, other: &Self) -> bool {
+        self.0 == other.0
+    }
+}
 
 impl State {
     /// Reads everything in a store.
-    pub(crate) fn of(db: &Db) -> strandline::Result<State> {
-        let mut state = BTreeMap::new();
+    pub(crate) fn of(db: &Db, has_types: bool) -> strandline::Result<State> {
+        let mut state = State::default();
         for name in db.keyspace_names()? {
-            let pairs = db.keyspace(&name)?.iter();
-            let pairs = pairs.map(|pair| pair.map(|(key, value)| (key, Rc::from(&value[..]))));
-            state.insert(name, Rc::new(pairs.collect::<strandline::Result<Pairs>>()?));
+            let pairs: strandline::Result<Pairs> =
+                with!(Handle::open(db, &name, has_types)?, |keyspace| {
+                    keyspace
+                        .iter()
+                        .map(|pair| pair.map(|(key, value)| (key, value[..].into())))
+                        .collect()
+                });
+            state.0.insert(name, Rc::new(pairs?));
         }
-        Ok(State(state))
+        Ok(state)
+    }
+
+    pub(crate) fn has_ttl(&self, keyspace: &str, key: &[u8]) -> bool {
+        keyspace == EXPIRING && self.get(keyspace, key).is_some() && self.1.contains_key(key)
+    }
+
+    /// Returns this state with `keyspace` replaced, or without it.
+    pub(crate) fn with(&self, keyspace: &str, pairs: Option<Pairs>) -> State {
+        let mut next = self.clone();
+        next.0.remove(keyspace);
+        next.0.extend(pairs.map(|pairs| (keyspace.to_owned(), Rc::new(pairs))));
+        next
     }
 
     pub(crate) fn pairs(&self, keyspace: &str) -> Option<&Pairs> {
@@ -48,6 +72,12 @@ impl State {
     pub(crate) fn after(&self, writes: &[Write]) -> State {
         let mut next = self.clone();
         for Write { keyspace, edit } in writes {
+            match edit {
+                Edit::PutWithTtl(key, _, ttl) => drop(next.1.insert(key.clone(), *ttl)),
+                Edit::Put(key, _) if *keyspace == EXPIRING => drop(next.1.remove(key)),
+                _ => {}
+            }
+
             let pairs = next.pairs_mut(keyspace);
             match edit {
                 Edit::PutWithTtl(key, _, ttl) if ttl.is_zero() => drop(pairs.remove(key)),
@@ -62,23 +92,30 @@ impl State {
         next
     }
 
-    pub(crate) fn after_changes(&self, changes: &[Change]) -> State {
+    /// Applies [decoded](crate::handle::decode) changes from the feed.
+    pub(crate) fn after_changes(
+        &self,
+        changes: &[Change],
+        has_types: bool,
+        now: SystemTime,
+    ) -> State {
         let mut next = self.clone();
         for change in changes {
             match change {
-                // The clock of the simulated disk starts at the epoch.
-                Change::Put { keyspace, key, expires_at: Some(time), .. }
-                    if *time < SystemTime::UNIX_EPOCH + LONG_TTL =>
-                {
+                Change::Put { keyspace, key, expires_at: Some(time), .. } if *time <= now => {
                     next.pairs_mut(keyspace).remove(key);
                 }
                 Change::Put { keyspace, key, value, .. } => {
                     next.pairs_mut(keyspace).insert(key.clone(), value[..].into());
                 }
                 Change::Delete { keyspace, key } => drop(next.pairs_mut(keyspace).remove(key)),
-                Change::DeleteRange { keyspace, start, end } => next
-                    .pairs_mut(keyspace)
-                    .retain(|key, _| key < start || end.as_ref().is_some_and(|end| key >= end)),
+                Change::DeleteRange { keyspace, start, end } => {
+                    next.pairs_mut(keyspace).retain(|key, _| {
+                        let key =
+                            if is_typed(keyspace, has_types) { &encode_key(key) } else { key };
+                        key < start || end.as_ref().is_some_and(|end| key >= end)
+                    })
+                }
                 Change::CreateKeyspace(name) => drop(next.0.insert(name.clone(), Rc::default())),
                 Change::DropKeyspace(name) => drop(next.0.remove(name)),
             }
@@ -125,21 +162,34 @@ pub(crate) struct Version {
     previous: Option<Rc<Version>>,
 }
 
+impl Version {
+    /// Returns this version and its history as they read once [`IDLE_TIME`] has passed.
+    pub(crate) fn aged(&self) -> Rc<Version> {
+        let mut state = self.state.clone();
+        for (key, ttl) in &self.state.1 {
+            if *ttl < IDLE_TIME && state.has_ttl(EXPIRING, key) {
+                state.pairs_mut(EXPIRING).remove(key);
+            }
+        }
+        Rc::new(Version { state, previous: self.previous.as_deref().map(Version::aged), ..*self })
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Model {
     /// The version that reads must see.
     current: Rc<Version>,
     /// The position up to which commits must survive a power cut.
     durable: u64,
-    /// The result of a write that failed in a way that leaves its outcome open.
-    uncertain: Option<Rc<Version>>,
+    /// The possible results of a write that failed in a way that leaves its outcome open.
+    uncertain: Vec<Rc<Version>>,
 }
 
 impl Model {
     pub(crate) fn new() -> Model {
-        let state = State([(DEFAULT.to_owned(), Rc::default())].into());
+        let state = State::default().with(DEFAULT, Some(Pairs::new()));
         let current = Rc::new(Version { position: 0, state, reservation: None, previous: None });
-        Model { current, durable: 0, uncertain: None }
+        Model { current, durable: 0, uncertain: Vec::new() }
     }
 
     pub(crate) fn current(&self) -> &Rc<Version> {
@@ -161,7 +211,7 @@ impl Model {
 
     /// Returns whether only reopening the store can tell if the last write took effect.
     pub(crate) fn is_uncertain(&self) -> bool {
-        self.uncertain.is_some()
+        !self.uncertain.is_empty()
     }
 
     pub(crate) fn acknowledge(&mut self, state: State) {
@@ -169,7 +219,7 @@ impl Model {
     }
 
     pub(crate) fn attempt(&mut self, state: State) {
-        self.uncertain = Some(self.successor(state));
+        self.uncertain.push(self.successor(state));
     }
 
     fn successor(&self, state: State) -> Rc<Version> {
@@ -190,8 +240,13 @@ impl Model {
             self.current = version;
             self.sync();
         } else {
-            self.uncertain = Some(version);
+            self.uncertain.push(version);
         }
+    }
+
+    /// Records that [`IDLE_TIME`] has passed.
+    pub(crate) fn age(&mut self) {
+        self.current = self.current.aged();
     }
 
     /// Records that all acknowledged commits are durable.
@@ -212,8 +267,10 @@ impl Model {
         may_lose_unsynced: bool,
     ) -> Result<(), Failure> {
         let required = if may_lose_unsynced { self.durable } else { self.current.position };
+        let uncertain = || self.uncertain.iter().filter(|known| known.state == *found);
         let at = |position| {
-            self.uncertain.iter().chain(self.history()).find(|known| known.position == position)
+            let mut known = uncertain().chain(&self.uncertain).chain(self.history());
+            known.find(|known| known.position == position)
         };
         let recovered = format!("the store recovered to commit {position}");
 
@@ -234,7 +291,7 @@ impl Model {
             return Err(Failure { kind: FailureKind::WrongAnswer, message });
         };
 
-        *self = Model { current: Rc::clone(version), durable: position, uncertain: None };
+        *self = Model { current: Rc::clone(version), durable: position, uncertain: Vec::new() };
         Ok(())
     }
 }

@@ -14,8 +14,13 @@ use strandline_wal::disk::simulated::{Fault, Random, Survival};
 pub(crate) const DEFAULT: &str = "default";
 /// The keyspace whose keys can expire.
 pub(crate) const EXPIRING: &str = "tides";
-/// A time to live that no program outlasts. The only other one is zero.
-pub(crate) const LONG_TTL: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+/// The keyspace that is only ever loaded.
+pub(crate) const LOADED: &str = "charts";
+/// The time that [`Step::Idle`] lets pass. All other steps together take far less.
+pub(crate) const IDLE_TIME: Duration = Duration::from_secs(3600);
+/// The times to live. They end at once, at the next [`Step::Idle`], and never.
+pub(crate) const TTLS: [Duration; 3] =
+    [Duration::ZERO, Duration::from_secs(1800), Duration::from_secs(100 * 365 * 24 * 3600)];
 
 /// A configuration of the store, and the calls and faults to run against it. After the last step,
 /// the power is cut and the store is checked once more.
@@ -38,6 +43,8 @@ pub(crate) struct Setup {
     pub has_cache: bool,
     /// Whether batches and transactions are committed by their async methods.
     pub commits_async: bool,
+    /// Whether the named keyspaces are typed.
+    pub has_types: bool,
     pub memtable_size: usize,
     pub retained_commits: u64,
     /// The level of writes that do not choose one.
@@ -74,6 +81,15 @@ pub(crate) enum Step {
         range: Range,
     },
     Snapshot,
+    /// Opens a read-only store beside the writer, or lets it catch up.
+    Reader,
+    /// Replaces a keyspace by loading these pairs. The load may be cancelled after the last one.
+    Load {
+        pairs: Vec<(Vec<u8>, Filler)>,
+        is_cancelled: bool,
+    },
+    /// Commits large writes at level `Memory` and syncs, so that the fault meets several WAL writes.
+    Burst(Planned),
     /// Follows the change feed from this many commits ago.
     Changes(u64),
     Sync,
@@ -83,7 +99,7 @@ pub(crate) enum Step {
     },
     Checkpoint,
     Reopen,
-    /// Lets a minute pass on the disk's clock.
+    /// Lets an hour pass on the disk's clock, and deletes the keys that have expired.
     Idle,
     /// Crashes now. Each fault interrupts one attempt to recover.
     Crash {
@@ -203,6 +219,7 @@ impl Display for Setup {
             (self.has_tiny_files, "tiny files"),
             (!self.has_cache, "no block cache"),
             (self.commits_async, "async commits"),
+            (self.has_types, "typed keyspaces"),
             (self.retained_commits > 0, "retained commits"),
             (self.reorders, "reordered writes"),
             (self.ignores_fsync, "on a disk that ignores fsync"),
@@ -232,6 +249,12 @@ impl Display for Step {
             Step::DropKeyspace(name) => write!(out, "drop the keyspace {name}"),
             Step::Read { place, range } => write!(out, "get {place} and scan {}", bounds(range)),
             Step::Snapshot => write!(out, "take a snapshot"),
+            Step::Reader => write!(out, "read from a read-only store"),
+            Step::Load { pairs, is_cancelled } => {
+                let end = if *is_cancelled { ", and cancel that" } else { "" };
+                write!(out, "load {} pairs as the keyspace {LOADED}{end}", pairs.len())
+            }
+            Step::Burst(planned) => write!(out, "sync a burst of large writes; {planned}"),
             Step::Changes(count) => write!(out, "read the last {count} commits from the feed"),
             Step::Sync => write!(out, "sync"),
             Step::Compact { keyspace, range } => {
@@ -239,7 +262,7 @@ impl Display for Step {
             }
             Step::Checkpoint => write!(out, "write a checkpoint"),
             Step::Reopen => write!(out, "close and reopen the store"),
-            Step::Idle => write!(out, "wait for a minute"),
+            Step::Idle => write!(out, "wait for an hour and delete the expired keys"),
             Step::Crash { crash, survival, in_recovery } => {
                 match crash {
                     Fault::PowerCut => {

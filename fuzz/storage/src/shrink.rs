@@ -87,9 +87,10 @@ impl Shrinker {
     }
 
     fn simplify_setup(&mut self) -> bool {
-        let changes: [fn(&mut Setup); 6] = [
+        let changes: [fn(&mut Setup); 7] = [
             |setup| setup.has_cache = true,
             |setup| setup.commits_async = false,
+            |setup| setup.has_types = false,
             |setup| setup.reorders = false,
             |setup| setup.retained_commits = 0,
             |setup| setup.has_tiny_files = false,

@@ -65,21 +65,22 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
     /// keeps this test short. If a change to the store moves it, copy the new one from the output.
     const CANARIES: &[(u8, u64)] = &[
         (canary::NO_DIRECTORY_SYNC_AFTER_CREATE, 0),
-        (canary::NO_DIRECTORY_SYNC_AFTER_RENAME, 0),
-        (canary::CORRUPTION_TAKEN_FOR_TORN_TAIL, 81),
+        (canary::NO_DIRECTORY_SYNC_AFTER_RENAME, 3),
+        (canary::CORRUPTION_TAKEN_FOR_TORN_TAIL, 126),
         (canary::SYNC_ERROR_IGNORED, 4),
         (canary::SYNC_RETRIED_AND_BELIEVED, 4),
         (canary::RECOVERY_TRUSTS_PAGE_CACHE, 62),
         (canary::RECYCLED_GROUPS_VALID_AGAIN, 0),
-        (canary::CHECKSUM_NOT_VERIFIED, 220),
+        (canary::CHECKSUM_NOT_VERIFIED, 244),
         (canary::COMPACTION_DROPS_NEEDED, 0),
-        (canary::POSITION_NOT_COVERED, 198),
-        (canary::REWRITE_DROPS_LIVE_VALUE, 35),
-        (canary::GAP_ACKNOWLEDGED, 62),
-        (canary::BLOCK_VERIFIED_ONLY_ONCE, 280),
+        (canary::POSITION_NOT_COVERED, 711),
+        (canary::REWRITE_DROPS_LIVE_VALUE, 56),
+        (canary::GAP_ACKNOWLEDGED, 75),
+        (canary::BLOCK_VERIFIED_ONLY_ONCE, 297),
         (canary::RESERVE_SPENT_ON_GROWTH, 34),
         (canary::RESERVE_NOT_HELD, 34),
-        (canary::RANGE_TOMBSTONE_FORGOTTEN_EARLY, 0),
+        (canary::RANGE_TOMBSTONE_FORGOTTEN_EARLY, 2),
+        (canary::SEGMENT_BEGINS_EARLY, 470),
     ];
 
     let _turn = take_turn();
