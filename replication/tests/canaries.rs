@@ -442,7 +442,7 @@ fn lost_membership_change(seed: u64) {
 }
 
 /// Each canary's number, its budget of seeds, and the scenario that must catch it.
-const CANARIES: [(u8, u64, Checker); 28] = [
+const CANARIES: [(u8, u64, Checker); 29] = [
     (canary::LEADER_COUNTS_UNSYNCED, 1_000, unsynced_leader),
     (canary::FOLLOWER_ACKNOWLEDGES_UNSYNCED, 500, unsynced_follower),
     (canary::VOTE_NOT_PERSISTED, 2_000, double_vote),
@@ -470,6 +470,7 @@ const CANARIES: [(u8, u64, Checker); 28] = [
     (canary::OLD_MEMBER_NOT_FENCED, 1, old_members),
     (canary::NEWER_SURVIVOR_KEEPS_DATA, 1, newer_survivor),
     (canary::FULL_FOLLOWERS_IGNORED, 1, full_followers),
+    (canary::WRITERS_OUTRUN_SNAPSHOT, 1, common::transfers::outrun_a_transfer),
     // Skipped here. The test also runs every scenario without a canary.
     (0, 0, random),
 ];
@@ -501,7 +502,7 @@ fn every_canary_is_caught_within_its_budget() {
             None => missed.push((number, budget)),
         }
     }
-    let checkers: [Checker; 14] = [
+    let checkers: [Checker; 15] = [
         random,
         lost_log,
         joint,
@@ -516,6 +517,7 @@ fn every_canary_is_caught_within_its_budget() {
         corrupt_uncommitted_entries,
         corrupt_slot,
         lost_membership_change,
+        common::transfers::outrun_a_transfer,
     ];
     for checker in checkers {
         (1..=5).for_each(checker);

@@ -164,6 +164,8 @@ pub const REPLY_BEFORE_COMMIT: u8 = 121;
 pub const DELETION_SLOWED: u8 = 160;
 /// A collection is deleted as a range while a mover is copying its rows.
 pub const RANGE_DELETED_DURING_MOVE: u8 = 161;
+/// Writers are not slowed while they outrun a peer that catches up from a snapshot.
+pub const WRITERS_OUTRUN_SNAPSHOT: u8 = 162;
 /// The vote of a replica that may have lost acknowledged entries counts like any other.
 pub const CONDITIONAL_VOTE_COUNTED: u8 = 53;
 /// A save of the hard state writes only one slot, so a corrupt slot can lose a vote.

@@ -26,7 +26,7 @@ use crate::tree::work::SLICE_LEN;
 use crate::{Error, Index, Result, Worked};
 
 /// The pressure, in thousandths, from which writers help with background work.
-const HELP_FROM: u32 = 600;
+pub(super) const HELP_FROM: u32 = 600;
 /// How often an idle store checks for work. Failed work must be retried, and nothing signals when
 /// the last reader of an obsolete table goes away.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use strandline_wal::{Lsn, Wal};
 
 use crate::db::Inner;
+use crate::db::background::HELP_FROM;
 use crate::manifest::edit::{Edit, Flushed};
 use crate::{Checkpoint, CheckpointInstall, Db, Index, InstallProgress, Result};
 
@@ -228,6 +229,13 @@ impl Db {
     /// Returns whether flushes or compactions are so far behind that writers should wait.
     pub fn stalled(&self) -> bool {
         self.inner.engine.stalled()
+    }
+
+    /// Returns the share of the time, in thousandths, for which writers should wait so that garbage
+    /// in value files is collected faster than it arrives. It is always below 1,000.
+    pub fn garbage_delay(&self) -> u32 {
+        let pressure = self.inner.engine.garbage_pressure();
+        if pressure >= HELP_FROM { pressure } else { 0 }
     }
 
     /// Returns the WAL, so that a replica can append to it.

@@ -715,9 +715,11 @@ impl GroupReplica {
     }
 
     /// Whether the log takes `count` entries of `len` bytes now. If not, its hook starts another
-    /// round when it has preallocated segments, and so does each tick while a peer catches up.
+    /// round when it has preallocated segments, and so does each tick while writers are slowed.
     fn may_append(&self, count: usize, len: usize) -> bool {
-        !self.replica.is_throttling() && self.replica.db().log().reserve(count, len)
+        !self.replica.is_throttling()
+            && !self.replica.is_collecting_garbage()
+            && self.replica.db().log().reserve(count, len)
     }
 
     fn is_changing_members(&self) -> bool {

@@ -317,6 +317,12 @@ impl Replica {
         self.retention.is_throttling(&self.core)
     }
 
+    /// Whether a driver should hold proposals back until the next tick, so that the collection of
+    /// garbage in value files keeps up with them. That holds for at most nine ticks in a row.
+    pub fn is_collecting_garbage(&self) -> bool {
+        self.retention.is_collecting()
+    }
+
     /// The number of messages from peers that were rejected as invalid.
     pub fn refused_messages(&self) -> u64 {
         self.invalid_messages

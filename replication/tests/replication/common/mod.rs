@@ -12,6 +12,7 @@ pub mod grown;
 pub mod log_groups;
 mod members;
 mod recorder;
+pub mod transfers;
 pub mod workload;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -2,70 +2,18 @@
 
 use crate::common;
 
-use std::cell::Cell;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
-use common::{Cluster, options, voters};
-use strandline_replication::{Body, Envelope, Event, Options, SnapshotBody};
-use strandline_wal::disk::simulated::{Fault, Random};
+use common::Cluster;
+use common::transfers::{
+    cluster_with, fill, leave_behind, left_behind, offers_until, outrun_a_transfer, watched_round,
+};
+use strandline_replication::{Body, Envelope, Event, SnapshotBody};
+use strandline_wal::disk::simulated::Fault;
 
 /// A cluster with small tables that retains little log.
 fn cluster(seed: u64) -> Cluster {
     cluster_with(seed, |options| options.db.engine.table_size = 32 << 10)
-}
-
-fn cluster_with(seed: u64, set: impl Fn(&mut Options)) -> Cluster {
-    let mut cluster = Cluster::empty(seed);
-    for id in 1..=3 {
-        let options = options(id, &voters(&[1, 2, 3]), seed);
-        let (retention_bytes_max, snapshot_bytes_per_tick) = (128 << 10, 24 << 10);
-        let mut options = Options { retention_bytes_max, snapshot_bytes_per_tick, ..options };
-        set(&mut options);
-        cluster.add(options);
-    }
-    cluster
-}
-
-fn fill(cluster: &mut Cluster, leader: u64, count: u32) {
-    for _ in 0..count {
-        write(cluster, leader);
-        cluster.round();
-    }
-}
-
-/// Proposes an entry of 1 KiB.
-fn write(cluster: &mut Cluster, leader: u64) {
-    // Incompressible data fills many tables.
-    let mut random = Random::new(cluster.token);
-    let words: Vec<u8> = (0..128).flat_map(|_| random.next_u64().to_le_bytes()).collect();
-    // Ascending keys keep compaction from rewriting old tables.
-    let key = [format!("{:08}", cluster.token).as_bytes(), &words].concat();
-    cluster.propose(leader, &[&key]);
-}
-
-/// Partitions a follower until it needs a snapshot. Returns the leader and that follower.
-fn left_behind(cluster: &mut Cluster) -> (u64, u64) {
-    let leader = cluster.elect();
-    // Otherwise the follower would save the first membership in the middle of the transfer.
-    cluster.converge();
-    let away = (1..=3).find(|id| *id != leader).unwrap();
-    cluster.isolate(away);
-    fill(cluster, leader, 250);
-    leave_behind(cluster, leader, away);
-    (leader, away)
-}
-
-fn leave_behind(cluster: &mut Cluster, leader: u64, away: u64) {
-    cluster.isolate(away);
-    let last = cluster.replica(away).status().last.0;
-    for _ in 0..60 {
-        fill(cluster, leader, 10);
-        if cluster.replica(leader).status().first.0 > last + 1 {
-            cluster.heal();
-            return;
-        }
-    }
-    panic!("the log is not trimmed: {:?}", cluster.replica(leader).status());
 }
 
 /// The bytes of snapshot chunks queued for a replica.
@@ -231,20 +179,6 @@ fn a_dead_receiver_does_not_pin_files_and_log_for_ever() {
     cluster.converge();
 }
 
-/// Runs a round in which `look` can inspect or hold back messages before each delivery.
-fn watched_round(cluster: &mut Cluster, mut look: impl FnMut(&mut Cluster)) {
-    let ids: Vec<u64> = cluster.nodes.keys().copied().collect();
-    for id in ids {
-        cluster.step(id, Event::Tick);
-        let _ = cluster.replica(id).db().work();
-    }
-    for _ in 0..3 {
-        look(cluster);
-        cluster.deliver();
-        cluster.turn_disks();
-    }
-}
-
 /// Verifying one table takes twenty election timeouts. The leader must not abandon the transfer and
 /// offer a new checkpoint.
 #[test]
@@ -267,26 +201,6 @@ fn the_leader_waits_for_a_slow_verification() {
     cluster.converge();
 }
 
-/// Writes until the condition holds. Returns the number of distinct snapshots offered.
-fn offers_until(cluster: &mut Cluster, leader: u64, condition: impl Fn(&Cluster) -> bool) -> usize {
-    let mut offers = BTreeSet::new();
-    for _ in 0..600 {
-        (0..4).for_each(|_| write(cluster, leader));
-        watched_round(cluster, |cluster| {
-            offers.extend(cluster.queue.iter().filter_map(
-                |envelope| match envelope.message.body {
-                    Body::Snapshot(SnapshotBody::Offer { id, .. }) => Some(id),
-                    _ => None,
-                },
-            ));
-        });
-        if condition(cluster) {
-            break;
-        }
-    }
-    offers.len()
-}
-
 /// Under continuous writes, trimming right after the installation would make the peer need one
 /// snapshot after another.
 #[test]
@@ -304,25 +218,7 @@ fn the_log_after_a_snapshot_is_kept_until_the_peer_has_it() {
 /// got one snapshot after another.
 #[test]
 fn writers_that_outrun_a_transfer_are_slowed_until_the_peer_has_caught_up() {
-    let mut cluster = cluster_with(8, |options| options.snapshot_bytes_per_tick = 2 << 10);
-    let (leader, away) = left_behind(&mut cluster);
-    let throttled_from = Cell::new(None);
-    let has_caught_up = |cluster: &Cluster| {
-        cluster.replica(away).status().applied.0 + 20 > cluster.replica(leader).status().last.0
-    };
-
-    let offers = offers_until(&mut cluster, leader, |cluster| {
-        if throttled_from.get().is_none() && cluster.replica(leader).is_throttling() {
-            throttled_from.set(Some(cluster.replica(leader).status().last));
-        }
-        has_caught_up(cluster)
-    });
-    assert_eq!((offers, has_caught_up(&cluster)), (1, true));
-
-    let throttled_from = throttled_from.get().expect("the writers were slowed");
-    assert!(cluster.replica(leader).status().last.0 > throttled_from.0 + 10, "but not stopped");
-    cluster.converge();
-    assert!(!cluster.replica(leader).is_throttling());
+    outrun_a_transfer(8);
 }
 
 /// The peer disappears while writers wait for it. When it returns, the log after its snapshot is
@@ -344,6 +240,29 @@ fn a_stalled_transfer_loses_its_log_and_delays_no_writer_but_completes() {
     cluster.until("installed", |cluster| cluster.replica(away).status().first > before);
     assert!(cluster.replica(leader).status().first > cluster.replica(away).status().applied);
     cluster.converge();
+}
+
+#[test]
+fn garbage_in_value_files_slows_the_writers_of_a_group_but_never_stops_them() {
+    let mut cluster = cluster_with(9, |options| options.db.engine.large_value_len_min = 16);
+    let leader = cluster.elect();
+    for round in 0..1000 {
+        if cluster.replica(leader).db().garbage_delay() > 0 {
+            break;
+        }
+        cluster.propose(leader, &[&[(round % 8) as u8; 4000]]);
+        cluster.round();
+    }
+
+    // These ticks leave the engine no time for its work.
+    let waits = (0..10).filter(|_| {
+        cluster.step(leader, Event::Tick);
+        cluster.replica(leader).is_collecting_garbage()
+    });
+    assert!((6..10).contains(&waits.count()));
+
+    cluster.converge();
+    cluster.until("collected", |cluster| cluster.replica(leader).db().garbage_delay() == 0);
 }
 
 /// Regression: an idle follower kept up to `retention_bytes_max` of log for ever.

@@ -1,0 +1,125 @@
+//! Scenarios in which a follower needs a snapshot while writes go on.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+
+use strandline_replication::{Body, Event, Options, SnapshotBody};
+use strandline_wal::disk::simulated::Random;
+
+use super::{Cluster, options, voters};
+
+/// Returns a cluster that retains little log.
+pub fn cluster_with(seed: u64, set: impl Fn(&mut Options)) -> Cluster {
+    let mut cluster = Cluster::empty(seed);
+    for id in 1..=3 {
+        let options = options(id, &voters(&[1, 2, 3]), seed);
+        let (retention_bytes_max, snapshot_bytes_per_tick) = (128 << 10, 24 << 10);
+        let mut options = Options { retention_bytes_max, snapshot_bytes_per_tick, ..options };
+        set(&mut options);
+        cluster.add(options);
+    }
+    cluster
+}
+
+pub fn fill(cluster: &mut Cluster, leader: u64, count: u32) {
+    for _ in 0..count {
+        write(cluster, leader);
+        cluster.round();
+    }
+}
+
+/// Proposes an entry of 1 KiB.
+fn write(cluster: &mut Cluster, leader: u64) {
+    // Incompressible data fills many tables.
+    let mut random = Random::new(cluster.token);
+    let words: Vec<u8> = (0..128).flat_map(|_| random.next_u64().to_le_bytes()).collect();
+    // Ascending keys keep compaction from rewriting old tables.
+    let key = [format!("{:08}", cluster.token).as_bytes(), &words].concat();
+    cluster.propose(leader, &[&key]);
+}
+
+/// Partitions a follower until it needs a snapshot. Returns the leader and that follower.
+pub fn left_behind(cluster: &mut Cluster) -> (u64, u64) {
+    let leader = cluster.elect();
+    // Otherwise the follower would save the first membership in the middle of the transfer.
+    cluster.converge();
+    let away = (1..=3).find(|id| *id != leader).unwrap();
+    cluster.isolate(away);
+    fill(cluster, leader, 250);
+    leave_behind(cluster, leader, away);
+    (leader, away)
+}
+
+pub fn leave_behind(cluster: &mut Cluster, leader: u64, away: u64) {
+    cluster.isolate(away);
+    let last = cluster.replica(away).status().last.0;
+    for _ in 0..60 {
+        fill(cluster, leader, 10);
+        if cluster.replica(leader).status().first.0 > last + 1 {
+            cluster.heal();
+            return;
+        }
+    }
+    panic!("the log is not trimmed: {:?}", cluster.replica(leader).status());
+}
+
+/// Runs a round in which `look` can inspect or hold back messages before each delivery.
+pub fn watched_round(cluster: &mut Cluster, mut look: impl FnMut(&mut Cluster)) {
+    let ids: Vec<u64> = cluster.nodes.keys().copied().collect();
+    for id in ids {
+        cluster.step(id, Event::Tick);
+        let _ = cluster.replica(id).db().work();
+    }
+    for _ in 0..3 {
+        look(cluster);
+        cluster.deliver();
+        cluster.turn_disks();
+    }
+}
+
+/// Writes until the condition holds. Returns the number of distinct snapshots offered.
+pub fn offers_until(
+    cluster: &mut Cluster,
+    leader: u64,
+    condition: impl Fn(&Cluster) -> bool,
+) -> usize {
+    let mut offers = BTreeSet::new();
+    for _ in 0..600 {
+        (0..4).for_each(|_| write(cluster, leader));
+        watched_round(cluster, |cluster| {
+            offers.extend(cluster.queue.iter().filter_map(
+                |envelope| match envelope.message.body {
+                    Body::Snapshot(SnapshotBody::Offer { id, .. }) => Some(id),
+                    _ => None,
+                },
+            ));
+        });
+        if condition(cluster) {
+            break;
+        }
+    }
+    offers.len()
+}
+
+/// Writes twice as fast as the snapshot is sent. One snapshot must be enough.
+pub fn outrun_a_transfer(seed: u64) {
+    let mut cluster = cluster_with(seed, |options| options.snapshot_bytes_per_tick = 2 << 10);
+    let (leader, away) = left_behind(&mut cluster);
+    let throttled_from = Cell::new(None);
+    let has_caught_up = |cluster: &Cluster| {
+        cluster.replica(away).status().applied.0 + 20 > cluster.replica(leader).status().last.0
+    };
+
+    let offers = offers_until(&mut cluster, leader, |cluster| {
+        if throttled_from.get().is_none() && cluster.replica(leader).is_throttling() {
+            throttled_from.set(Some(cluster.replica(leader).status().last));
+        }
+        has_caught_up(cluster)
+    });
+    assert_eq!((offers, has_caught_up(&cluster)), (1, true));
+
+    let throttled_from = throttled_from.get().expect("the writers were slowed");
+    assert!(cluster.replica(leader).status().last.0 > throttled_from.0 + 10, "but not stopped");
+    cluster.converge();
+    assert!(!cluster.replica(leader).is_throttling());
+}
