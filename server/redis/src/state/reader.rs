@@ -20,8 +20,9 @@ use crate::error::Result;
 use crate::resp::{Args, Reply};
 use crate::slots::Ownership;
 
-/// The most expired keys that one command deletes. Active expiry deletes the others.
-const EXPIRED_KEYS_MAX: usize = 10_000;
+/// A read that finds more expired keys than this leaves them to active expiry. Repeating it in the
+/// executor would hold up all writers while it steps over them again.
+pub(crate) const EXPIRED_KEYS_MAX: usize = 10_000;
 
 /// Executes a read command.
 pub type ReadHandler = fn(&mut Reader<'_>, Args<'_>, &mut Reply<'_>) -> Result;
@@ -209,7 +210,7 @@ impl<'a> Reader<'a> {
     /// Notes a key that has expired or has expired fields, so that the executor deletes them.
     pub(crate) fn note_expired(&self, user_key: &[u8]) {
         let mut expired = self.expired.borrow_mut();
-        if expired.len() < EXPIRED_KEYS_MAX && expired.last().is_none_or(|last| last != user_key) {
+        if expired.len() <= EXPIRED_KEYS_MAX && expired.last().is_none_or(|last| last != user_key) {
             expired.push(user_key.to_vec());
         }
     }
@@ -217,7 +218,7 @@ impl<'a> Reader<'a> {
     /// Returns whether the command should run in the executor, which then deletes the expired keys
     /// that it has come across, or divides a long string into chunks.
     pub fn needs_upkeep(&self) -> bool {
-        !self.expired.borrow().is_empty() || self.long_string.is_some()
+        (1..=EXPIRED_KEYS_MAX).contains(&self.expired.borrow().len()) || self.long_string.is_some()
     }
 
     /// Returns the newest head of the key in `scratch`, from the cache if possible.

@@ -216,6 +216,8 @@ pub(crate) struct Fixture {
     pub(crate) events: Vec<String>,
     /// The bytes of the keys and values that have been written.
     pub(crate) written: usize,
+    /// Whether the server would repeat the last read in the executor.
+    pub(crate) needs_upkeep: bool,
     /// The number of entries so far.
     pub(crate) last_index: u64,
     serial: u64,
@@ -242,6 +244,7 @@ impl Fixture {
             protocol: Protocol::Resp2,
             events: Vec::new(),
             written: 0,
+            needs_upkeep: false,
             last_index: 0,
             random: Random::new(0),
         }
@@ -282,9 +285,13 @@ impl Fixture {
                 let source = Source::View(&self.map);
                 let database = self.database;
                 let database = self.shared.directory.get(database);
-                Reader::new(source, database, self.now_ms, self.random.bits(), &mut Vec::new())
-                    .owning(self.shared.slots.ownership())
-                    .execute(handler, args, &mut reply)
+                let mut scratch = Vec::new();
+                let mut reader =
+                    Reader::new(source, database, self.now_ms, self.random.bits(), &mut scratch)
+                        .owning(self.shared.slots.ownership());
+                let result = reader.execute(handler, args, &mut reply);
+                self.needs_upkeep = reader.needs_upkeep();
+                result
             }
             (_, Handler::Write { check, .. }) => match check(args) {
                 Ok(()) => {

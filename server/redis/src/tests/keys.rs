@@ -301,6 +301,29 @@ fn counts_and_expiries_stay_exact() {
     }
 }
 
+/// Regression: a listing that met an expired key ran again in the executor, and held up all writers.
+#[test]
+fn a_listing_needs_the_executor_only_for_a_few_expired_keys_that_its_reply_leaves_out() {
+    let mut fixture = Fixture::new();
+    let set = |number| super::fixture::command_request(0, &format!("set old:{number} v px 1"));
+    for hundred in 0..101 {
+        fixture.submit(&(100 * hundred..100 * hundred + 100).map(set).collect::<Vec<_>>());
+    }
+    fixture.run("set live v");
+    fixture.now_ms += 10;
+
+    for (line, reply, needs_upkeep) in [
+        ("randomkey", "$4 live", false),
+        ("keys l*", "*1 $4 live", false),
+        ("keys old:7", "*0", true),
+        ("keys *", "*1 $4 live", false),
+        ("scan 0 count 20000", "*2 $1 0 *1 $4 live", false),
+    ] {
+        check(&mut fixture, &[(line, reply)]);
+        assert_eq!(fixture.needs_upkeep, needs_upkeep, "{line}");
+    }
+}
+
 #[test]
 fn randomkey_returns_an_existing_key() {
     let mut fixture = Fixture::new();

@@ -10,7 +10,7 @@ use crate::encoding::{DATA, key};
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply, parse_unsigned};
 use crate::state::budget::{READ_REPLY_LEN_MAX, Store, range_bounded};
-use crate::state::reader::Reader;
+use crate::state::reader::{EXPIRED_KEYS_MAX, Reader};
 
 /// The number of elements that a scan call examines by default, as in Redis.
 const SCAN_COUNT: usize = 10;
@@ -128,19 +128,16 @@ pub(super) fn scan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
     write_page(reply, next, &found.iter().map(|found| key::user_key(found)).collect::<Vec<_>>())
 }
 
-/// Returns the data keys in a range that have not expired.
-fn live_keys<'a>(
+/// Returns the data keys and the heads in a range, including those that have expired.
+fn stored_keys<'a>(
     reader: &'a Reader<'_>,
     range: Range,
-) -> impl Iterator<Item = Result<Vec<u8>>> + 'a {
-    let budget = reader.budget();
+) -> impl Iterator<Item = Result<(Vec<u8>, Head)>> + 'a {
     let ranges = reader.held_ranges(range).into_iter();
-    let rows = ranges.flat_map(|range| reader.view().range(DATA, range)).map(move |row| {
+    ranges.flat_map(|range| reader.view().range(DATA, range)).map(|row| {
         let (data_key, value) = row?;
-        budget.count_row(0)?;
-        Ok(reader.is_live(key::user_key(&data_key), &Head::decode(value)?).then_some(data_key))
-    });
-    rows.filter_map(Result::transpose)
+        Ok((data_key, Head::decode(value)?))
+    })
 }
 
 /// `KEYS pattern`
@@ -148,9 +145,12 @@ pub(super) fn keys(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
     let wanted = args.at(1);
     let mut found = Vec::new();
     let mut len = 0;
-    for data_key in live_keys(reader, Range::prefix(&key::epoch_prefix(reader.database.epoch))) {
-        let data_key = data_key?;
-        if wanted == b"*" || pattern::matches(wanted, key::user_key(&data_key), false) {
+    for row in stored_keys(reader, Range::prefix(&key::epoch_prefix(reader.database.epoch))) {
+        let (data_key, head) = row?;
+        let name = key::user_key(&data_key);
+        // The reply says nothing about a key that does not match, so that need not be deleted.
+        if (wanted == b"*" || pattern::matches(wanted, name, false)) && reader.is_live(name, &head)
+        {
             len += data_key.len() + KEY_OVERHEAD;
             found.push(data_key);
         }
@@ -195,5 +195,21 @@ fn following(reader: &Reader<'_>, prefix: &[u8], start: Vec<u8>) -> Result<Optio
         direction: Direction::Forward,
     };
     let before = Range { end: Bound::Excluded(start), ..whole };
-    live_keys(reader, after).next().or_else(|| live_keys(reader, before).next()).transpose()
+    let rows = stored_keys(reader, after)
+        .chain([before].into_iter().flat_map(|range| stored_keys(reader, range)));
+
+    let mut expired = Vec::new();
+    for row in rows {
+        let (data_key, head) = row?;
+        if !head.is_expired(reader.now_ms) {
+            return Ok(Some(data_key));
+        }
+        if expired.len() <= EXPIRED_KEYS_MAX {
+            expired.push(data_key);
+        }
+    }
+
+    // Only an empty reply tells the client that these keys have expired.
+    expired.iter().for_each(|data_key| reader.note_expired(key::user_key(data_key)));
+    Ok(None)
 }
