@@ -539,7 +539,8 @@ impl Connection {
         let writes = command.may_write()
             || self.state.session.commits_writes(command)
             || command.changes_functions(self.input.args());
-        if self.server.is_paused(writes) && !command.has(Trait::IgnoresPause) {
+        let is_held = self.server.is_paused(writes) || writes && self.server.pause.is_throttling();
+        if is_held && !command.has(Trait::IgnoresPause) {
             return Step::Paused;
         }
 

@@ -86,13 +86,15 @@ pub struct Live {
     pub stale_read_max_us: AtomicU64,
 }
 
-/// `CLIENT PAUSE`.
+/// `CLIENT PAUSE`, and the waits of writers for a `REPLICAOF` replica.
 #[derive(Debug, Default)]
 pub struct Pause {
     /// The end of the pause, in milliseconds of a monotonic clock, or 0.
     until_ms: AtomicU64,
     /// Whether reads are paused too.
     all: AtomicBool,
+    /// The time until which writers wait for a replica, like `until_ms`.
+    throttled_until_ms: AtomicU64,
 }
 
 impl Pause {
@@ -101,6 +103,18 @@ impl Pause {
         let until_ms = (clock::steady_us() / 1000).saturating_add(timeout_ms);
         self.all.store(includes_reads, Ordering::Relaxed);
         self.until_ms.store(if timeout_ms == 0 { 0 } else { until_ms }, Ordering::Relaxed);
+    }
+
+    /// Makes writers wait for a replica. A `timeout_ms` of 0 lets them go on.
+    pub(crate) fn throttle(&self, timeout_ms: u64) {
+        let until_ms = if timeout_ms == 0 { 0 } else { clock::steady_us() / 1000 + timeout_ms };
+        self.throttled_until_ms.store(until_ms, Ordering::Relaxed);
+    }
+
+    /// Returns whether writers must wait for a replica.
+    pub(crate) fn is_throttling(&self) -> bool {
+        let until_ms = self.throttled_until_ms.load(Ordering::Relaxed);
+        until_ms != 0 && clock::steady_us() / 1000 < until_ms
     }
 }
 

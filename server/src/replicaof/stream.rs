@@ -177,6 +177,7 @@ impl Sender<'_, '_> {
                 let part = part.ok_or("a checkpoint file is shorter than announced")?;
                 Frame::Part { file, offset, bytes: &part }.encode(&mut bytes);
                 offset += u64::try_from(part.len())?;
+                store.replicas().count_sent(node, u64::try_from(part.len())?);
                 if bytes.len() >= PART_LEN {
                     self.socket.send(&bytes).await?;
                     bytes.clear();
@@ -201,7 +202,7 @@ fn checkpoint_for(store: &StandaloneStore, node: u128) -> Checkpoint {
     loop {
         let checkpoint = db.checkpoint();
         let index = checkpoint.index();
-        replicas.expect(node, index);
+        replicas.expect(node, index, checkpoint.files().iter().map(|file| file.len).sum());
         db.keep_from(replicas.needed());
         // Otherwise a flush trimmed the log just before it was retained.
         if db.log().first().0 <= index.0 + 1 {

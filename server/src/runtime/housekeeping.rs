@@ -23,7 +23,7 @@ use crate::core::Store;
 use crate::core::stats::Stats;
 use crate::core::stores::Deletion;
 use crate::replicaof::store::StandaloneStore;
-use crate::replicaof::store::replicas::LogEnd;
+use crate::replicaof::store::retention::Retention;
 use crate::runtime::caches::{self, CacheWatch};
 use crate::runtime::watch::Watch;
 
@@ -36,6 +36,9 @@ const FULL_PERIOD: Duration = Duration::from_secs(60);
 const MEASURE_PERIOD: Duration = Duration::from_secs(1);
 /// The interval between syncs of writes that were acknowledged from memory.
 const SYNC_PERIOD: Duration = Duration::from_secs(1);
+
+/// Writers that wait for a replica go on after this many milliseconds, even if this thread hangs.
+const THROTTLE_MS: u64 = 1000;
 
 /// A large enough memtable is flushed after this long without writes. Until a flush, neither
 /// deleted data nor the log frees its space.
@@ -123,7 +126,7 @@ struct Duties {
     caches: CacheWatch,
     writes: Writes,
     space: Space,
-    is_log_short: bool,
+    retention: Retention,
     /// The time of the last scan from the start of the expiry index.
     full: Instant,
     /// The time of the last periodic sync, and the durable index at that time.
@@ -144,7 +147,7 @@ impl Duties {
             caches: CacheWatch::default(),
             writes: Writes { applied: Index(0), since: now, flushed: Index(0), log_bytes: 0 },
             space: Space::default(),
-            is_log_short: false,
+            retention: Retention::default(),
             full: now,
             synced: now,
             asked: Index(u64::MAX),
@@ -174,7 +177,8 @@ impl Duties {
             if let Err(error) = self.check_replication_state(store) {
                 tracing::debug!(%error, "cannot save the replication state");
             }
-            retain_log(store, kept_max, &mut self.is_log_short);
+            let must_wait = self.retention.tick(store, kept_max);
+            server.pause.throttle(if must_wait { THROTTLE_MS } else { 0 });
         }
 
         let store = &*self.store;
@@ -226,38 +230,6 @@ impl Duties {
             }
         }
     }
-}
-
-/// During a full sync and the catch-up after it, the retention limit is multiplied by this factor.
-/// Otherwise a large store could need one full sync after another.
-const FULL_SYNC_RETENTION_FACTOR: u64 = 4;
-
-/// Retains the log that replicas need, up to a limit and only while the disk has space. A replica
-/// that falls further behind gets a full sync. `is_short` remembers that the warning was logged.
-fn retain_log(store: &StandaloneStore, kept_max: u64, is_short: &mut bool) {
-    let replicas = store.replicas();
-    let db = store.db();
-    replicas.sample(LogEnd::of(db));
-    let Some(needed) = replicas.needed() else { return db.keep_from(None) };
-    let stats = db.log().stats();
-    let times = if replicas.is_syncing() { FULL_SYNC_RETENTION_FACTOR } else { 1 };
-    let is_long = stats.live_bytes > kept_max.saturating_mul(times);
-    let lacks_room = stats.space == Space::Full && needed <= db.flushed();
-    if !is_long && !lacks_room {
-        *is_short = false;
-        return db.keep_from(Some(needed));
-    }
-    if !std::mem::replace(is_short, true) {
-        tracing::warn!(
-            %needed,
-            lacks_room,
-            "a replica lags by more log than can be retained and will need a full sync; if this \
-             keeps happening, raise retention-bytes-max or free disk space"
-        );
-    }
-    replicas.forget_absent();
-    // Other replicas may need less. A full disk drops only disconnected replicas.
-    db.keep_from(replicas.needed().filter(|left| !is_long || *left > needed));
 }
 
 /// The progress of background deletion.
@@ -339,47 +311,6 @@ mod tests {
     use strandline_redis::encoding::head::{Kind, header};
     use strandline_redis::encoding::key;
     use strandline_redis::state::budget::SLICE_KEYS_MAX;
-
-    /// Log retained for a disconnected replica must not block writes on a full disk. Releasing it
-    /// must not affect a connected replica that is catching up.
-    #[test]
-    fn full_disk_releases_the_log_of_disconnected_replicas() {
-        let disk = SimulatedDisk::new(2);
-        let mut options = DbOptions::default();
-        options.wal.segment_size = 256 << 10;
-        options.wal.group_size_max = 16 << 10;
-        let store = StandaloneStore::open_on(disk.clone(), Path::new("/node"), options).unwrap();
-        let (db, replicas) = (store.db(), store.replicas());
-        let write = || {
-            let mut batch = Batch::new();
-            let data_key = [&key::epoch_prefix(0)[..], b"hash, slot: key"].concat();
-            batch.put(DATA, &data_key, &[0; 10 << 10]).unwrap();
-            db.write(&batch, Durability::Disk)
-        };
-        replicas.expect(1, Index(1));
-        let mut is_short = false;
-        retain_log(&store, u64::MAX, &mut is_short);
-        for _ in 0..100 {
-            write().unwrap();
-        }
-        let there = db.applied();
-        replicas.begin(1, 2, "h".into(), 1, there, Index(0));
-        for _ in 0..100 {
-            write().unwrap();
-        }
-        db.flush().unwrap();
-        retain_log(&store, u64::MAX, &mut is_short);
-        assert!(!is_short && db.log().first().0 <= 2);
-        disk.set_full(true);
-        while write().is_ok() {}
-        retain_log(&store, u64::MAX, &mut is_short);
-        assert_eq!((is_short, replicas.needed()), (true, Some(Index(there.0 + 1))));
-        while write().is_err() {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        assert!(db.log().first().0 > 2 && db.log().first().0 <= there.0 + 1);
-        store.close().unwrap();
-    }
 
     /// A long deletion must not starve the thread's other duties.
     #[test]

@@ -8,11 +8,13 @@
 //! | [`link_state`], [`full_sync`] | a replica's link, and the copy that replaces its data |
 //! | [`ownership`] | the checks that keep standalone and cluster directories apart |
 //! | [`replicas`] | the primary's list of replicas |
+//! | [`retention`] | the log that is kept for them |
 
 pub mod full_sync;
 pub mod link_state;
 pub mod ownership;
 pub mod replicas;
+pub mod retention;
 mod standalone;
 pub mod state;
 pub mod state_file;

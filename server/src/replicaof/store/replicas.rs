@@ -28,8 +28,8 @@ const SAMPLES_MAX: usize = 1024;
 pub struct LogEnd {
     last: Index,
     /// The bytes that have been appended since the log was opened.
-    bytes: u64,
-    at: Instant,
+    pub(super) bytes: u64,
+    pub(super) at: Instant,
 }
 
 impl LogEnd {
@@ -51,6 +51,16 @@ pub struct Lag {
     pub time: Duration,
 }
 
+/// The progress of a full sync.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct FullSync {
+    /// The size of the checkpoint, and how many bytes of it have been sent.
+    pub(super) len: u64,
+    pub(super) sent: u64,
+    /// This node's durable index when the replica asked for the entries after the checkpoint.
+    goal: Index,
+}
+
 /// A replica of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaInfo {
@@ -64,9 +74,8 @@ pub struct ReplicaInfo {
     pub durable: Index,
     /// When it last sent an acknowledgement.
     pub heard: Instant,
-    /// After a full sync, the index at which it has caught up with the writes made meanwhile.
-    /// Otherwise 0.
-    goal: Index,
+    /// Its full sync, until it has caught up with the writes made meanwhile.
+    pub(super) full_sync: Option<FullSync>,
     /// The id of its connection, or `None` while it is disconnected.
     connection: Option<u64>,
     /// Whether it has said that it no longer follows this node.
@@ -131,8 +140,8 @@ impl Replicas {
                 && replica.is_responsive(Instant::now(), RESPONSIVE_WITHIN)
         };
         let is_same = |replica: &&ReplicaInfo| replica.node == node;
-        let goal =
-            self.lock().iter().find(is_same).map_or(Index(0), |replica| replica.goal.min(last));
+        let full_sync = self.lock().iter().find(is_same).and_then(|replica| replica.full_sync);
+        let full_sync = full_sync.map(|sync| FullSync { goal: sync.goal.min(last), ..sync });
 
         if let Some(other) = self.lock().iter().find(is_other)
             && !self.has_warned.swap(true, Ordering::Relaxed)
@@ -152,28 +161,37 @@ impl Replicas {
             port,
             durable,
             heard: Instant::now(),
-            goal,
+            full_sync,
             connection,
             has_left: false,
         });
     }
 
-    /// Registers a replica that is receiving a checkpoint at index `durable`. It counts as
-    /// disconnected until it asks for the following entries.
-    pub fn expect(&self, node: u128, durable: Index) {
+    /// Registers a replica that is receiving a checkpoint of `len` bytes at index `durable`. It
+    /// counts as disconnected until it asks for the following entries.
+    pub fn expect(&self, node: u128, durable: Index, len: u64) {
         let host = String::new();
         let port = 0;
-        let goal = Index(u64::MAX);
+        let full_sync = Some(FullSync { len, sent: 0, goal: Index(u64::MAX) });
         self.put(ReplicaInfo {
             node,
             host,
             port,
             durable,
             heard: Instant::now(),
-            goal,
+            full_sync,
             connection: None,
             has_left: false,
         });
+    }
+
+    /// Records that `len` more bytes of its checkpoint have been sent to a replica.
+    pub fn count_sent(&self, node: u128, len: u64) {
+        let mut list = self.lock();
+        let replica = list.iter_mut().find(|replica| replica.node == node);
+        if let Some(sync) = replica.and_then(|replica| replica.full_sync.as_mut()) {
+            sync.sent += len;
+        }
     }
 
     fn put(&self, replica: ReplicaInfo) {
@@ -235,9 +253,16 @@ impl Replicas {
         all.iter().filter(is_expected).cloned().collect()
     }
 
-    /// Whether a replica is in a full sync, or still lacks the writes made during one.
-    pub fn is_syncing(&self) -> bool {
-        self.lock().iter().any(|replica| replica.durable < replica.goal)
+    /// Ends the full syncs of the replicas that have caught up and need no `flushed` entry. Returns
+    /// the replica that is furthest behind among those that are still in one.
+    pub(super) fn oldest_in_full_sync(&self, flushed: Index) -> Option<ReplicaInfo> {
+        let mut list = self.lock();
+        for replica in list.iter_mut() {
+            replica.full_sync.take_if(|sync| replica.durable >= sync.goal.max(flushed));
+        }
+
+        let syncing = list.iter().filter(|replica| replica.full_sync.is_some());
+        syncing.min_by_key(|replica| replica.durable).cloned()
     }
 
     /// Forgets the disconnected replicas.
@@ -339,7 +364,7 @@ mod tests {
         replicas.forget_absent();
         assert_eq!(replicas.all().len(), 1);
         // A replica in a full sync does not count either, and needs the log after the checkpoint.
-        replicas.expect(300, Index(2));
+        replicas.expect(300, Index(2), 0);
         assert_eq!((replicas.having(Index(1)), replicas.needed()), (1, Some(Index(3))));
         begin(&replicas, 5, 300, 2);
         assert_eq!(replicas.having(Index(1)), 2);
@@ -350,20 +375,21 @@ mod tests {
     #[test]
     fn a_full_sync_lasts_until_the_replica_has_caught_up() {
         let replicas = Replicas::default();
+        let is_syncing = |flushed| replicas.oldest_in_full_sync(Index(flushed)).is_some();
         begin(&replicas, 1, 100, 5);
-        assert!(!replicas.is_syncing(), "it lags, but is not in a full sync");
-        replicas.expect(100, Index(50));
-        assert!(replicas.is_syncing());
+        assert!(!is_syncing(0), "it lags, but is not in a full sync");
+        replicas.expect(100, Index(50), 0);
+        assert!(is_syncing(0));
         begin(&replicas, 2, 100, 50);
-        assert!(replicas.heard(2, Index(99)) && replicas.is_syncing());
+        assert!(replicas.heard(2, Index(99)) && is_syncing(0));
         // After a reconnection the goal stays the same, although the log has grown.
         replicas.end(2);
         replicas.begin(3, 100, "h".into(), 1, Index(99), Index(200));
-        assert!(replicas.is_syncing());
-        assert!(replicas.heard(3, Index(100)) && !replicas.is_syncing());
+        assert!(is_syncing(0));
+        assert!(replicas.heard(3, Index(100)) && is_syncing(101) && !is_syncing(100));
         replicas.end(3);
         replicas.begin(4, 100, "h".into(), 1, Index(100), Index(300));
-        assert!(!replicas.is_syncing());
+        assert!(!is_syncing(0));
     }
 
     #[test]

@@ -1,0 +1,242 @@
+//! Retains the log that replicas need, and slows writers that a full sync cannot overtake.
+//!
+//! A replica that lags by more than `retention-bytes-max` gets a full sync. From then until it has
+//! caught up, it has an *allowance* of twice that setting plus the size of the checkpoint, like a
+//! member of a cluster. Once the log has outgrown that, writers get at most half as many bytes as
+//! the replica receives, so one full sync is enough. They do not wait for a replica that has
+//! stalled, which loses its log at twice the allowance.
+
+use std::time::{Duration, Instant};
+
+use strandline_engine::Index;
+use strandline_wal::Space;
+
+use super::StandaloneStore;
+use super::replicas::{LogEnd, ReplicaInfo, Replicas};
+
+/// Writers wait for a replica until it has received nothing for this long.
+const STALLED_AFTER: Duration = Duration::from_secs(5);
+
+/// Decides how much of a primary's log to keep.
+#[derive(Debug, Default)]
+pub struct Retention {
+    /// Whether the warning about a replica that loses its log has been logged.
+    is_short: bool,
+    throttle: Option<Throttle>,
+}
+
+/// The account of the writers while a replica catches up.
+#[derive(Clone, Copy, Debug)]
+struct Throttle {
+    node: u128,
+    /// The balance up to which they may write.
+    balance_min: i128,
+    /// The replica's durable index and the bytes of its checkpoint, and when they last changed.
+    progress: (Index, u64),
+    progressed: Instant,
+}
+
+impl Retention {
+    /// Retains the log up to its limit, and only while the disk has space. `kept_max` is
+    /// `retention-bytes-max`. Returns whether writers must wait until the next call.
+    pub fn tick(&mut self, store: &StandaloneStore, kept_max: u64) -> bool {
+        let replicas = store.replicas();
+        let db = store.db();
+        let end = LogEnd::of(db);
+        replicas.sample(end);
+
+        let log = db.log().stats();
+        let before = self.throttle.take();
+        let mut len_max = kept_max;
+        let mut must_wait = false;
+        if let Some(replica) = replicas.oldest_in_full_sync(db.flushed()) {
+            let checkpoint_len = replica.full_sync.map_or(0, |sync| sync.len);
+            let allowance = kept_max.saturating_mul(2).saturating_add(checkpoint_len);
+            len_max = allowance.saturating_mul(2);
+
+            // A throttle lasts until the replica has caught up. Otherwise the log would only stay
+            // at the allowance. Entries that are not flushed are kept in any case.
+            let before = before.filter(|before| before.node == replica.node);
+            if before.is_some() || log.live_bytes > allowance && replica.durable < db.flushed() {
+                must_wait = self.must_wait_for(&replica, before, replicas, end);
+            }
+        }
+
+        let needed = replicas.needed();
+        let is_long = needed.is_some() && log.live_bytes > len_max;
+        let lacks_room =
+            log.space == Space::Full && needed.is_some_and(|needed| needed <= db.flushed());
+        if !is_long && !lacks_room {
+            self.is_short = false;
+            db.keep_from(needed);
+            return must_wait;
+        }
+
+        if !std::mem::replace(&mut self.is_short, true) {
+            tracing::warn!(
+                needed = needed.map(|index| index.0),
+                lacks_room,
+                "a replica lags by more log than can be retained and will need a full sync; if this \
+                 keeps happening, raise retention-bytes-max or free disk space"
+            );
+        }
+        replicas.forget_absent();
+        // Other replicas may need less. A full disk drops only disconnected replicas.
+        db.keep_from(replicas.needed().filter(|left| !is_long || Some(*left) > needed));
+        false
+    }
+
+    /// Continues the throttle `before`, or starts one. Returns whether writers have had their share.
+    fn must_wait_for(
+        &mut self,
+        replica: &ReplicaInfo,
+        before: Option<Throttle>,
+        replicas: &Replicas,
+        end: LogEnd,
+    ) -> bool {
+        let sent = replica.full_sync.map_or(0, |sync| sync.sent);
+        let lag = replicas.lag(replica.durable, end).bytes;
+        let received = i128::from(sent) + i128::from(end.bytes) - i128::from(lag);
+        let balance = received / 2 - i128::from(end.bytes);
+
+        let progress = (replica.durable, sent);
+        let fresh =
+            Throttle { node: replica.node, balance_min: balance, progress, progressed: end.at };
+        let mut throttle = before.unwrap_or(fresh);
+        let was_stalled = end.at.duration_since(throttle.progressed) > STALLED_AFTER;
+        if was_stalled {
+            // What was written during a stall is not charged.
+            throttle.balance_min = balance;
+        }
+        if throttle.progress != progress {
+            throttle = Throttle { balance_min: throttle.balance_min, ..fresh };
+        }
+
+        self.throttle = Some(throttle);
+        balance < throttle.balance_min
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use strandline_engine::{Batch, Db, DbOptions, Durability, Result};
+    use strandline_redis::encoding::{DATA, key};
+    use strandline_wal::disk::SimulatedDisk;
+
+    use super::*;
+
+    const VALUE_LEN: u64 = 10 << 10;
+
+    fn open(disk: &Arc<SimulatedDisk>) -> StandaloneStore {
+        let mut options = DbOptions::default();
+        options.wal.segment_size = 256 << 10;
+        options.wal.group_size_max = 16 << 10;
+        StandaloneStore::open_on(disk.clone(), Path::new("/node"), options).unwrap()
+    }
+
+    fn write(db: &Db) -> Result<Index> {
+        let mut batch = Batch::new();
+        let data_key = [&key::epoch_prefix(0)[..], b"hash, slot: key"].concat();
+        batch.put(DATA, &data_key, &[0; VALUE_LEN as usize]).unwrap();
+        db.write(&batch, Durability::Disk)
+    }
+
+    /// Regression: the log after the checkpoint was trimmed, and the replica needed one full sync
+    /// after another.
+    #[test]
+    fn writers_that_outrun_a_full_sync_are_slowed_until_the_replica_has_caught_up() {
+        let store = open(&SimulatedDisk::new(1));
+        let db = store.db();
+        let replicas = store.replicas();
+        let mut retention = Retention::default();
+        let mut durable = write(db).unwrap();
+        replicas.expect(1, durable, 50 * VALUE_LEN);
+
+        // In each tick, the replica receives one value and the writers want to write four.
+        let mut throttled_writes = 0;
+        for tick in 0..1000 {
+            if !retention.tick(&store, 512 << 10) {
+                (0..4).for_each(|_| _ = write(db).unwrap());
+                db.flush().unwrap();
+                throttled_writes += usize::from(retention.throttle.is_some());
+            }
+            assert!(db.log().first().0 <= durable.0 + 1, "the log was trimmed in tick {tick}");
+
+            match tick {
+                ..50 => replicas.count_sent(1, VALUE_LEN),
+                50 => replicas.begin(1, 1, "h".into(), 1, durable, db.durable()),
+                _ => durable.0 += 1,
+            }
+            replicas.heard(1, durable);
+            if replicas.oldest_in_full_sync(db.flushed()).is_none() {
+                break;
+            }
+        }
+
+        assert!(durable == db.durable() && throttled_writes > 10, "{durable}, {throttled_writes}");
+        assert!(!retention.tick(&store, 512 << 10) && retention.throttle.is_none());
+        store.close().unwrap();
+    }
+
+    #[test]
+    fn writers_do_not_wait_for_a_replica_that_has_stalled() {
+        let store = open(&SimulatedDisk::new(1));
+        let replicas = store.replicas();
+        let mut retention = Retention::default();
+        replicas.expect(1, Index(0), 1);
+        let start = Instant::now();
+
+        // The columns are the second, the bytes that the replica receives, and the result.
+        for (second, sent, must_wait) in
+            [(0, 0, false), (1, 0, true), (9, 0, false), (10, 1, false), (11, 1, true)]
+        {
+            write(store.db()).unwrap();
+            replicas.count_sent(1, sent);
+            let mut end = LogEnd::of(store.db());
+            end.at = start + Duration::from_secs(second);
+            replicas.sample(end);
+
+            let replica = replicas.all().remove(0);
+            let found = retention.must_wait_for(&replica, retention.throttle, replicas, end);
+            assert_eq!(found, must_wait, "second {second}");
+        }
+        store.close().unwrap();
+    }
+
+    /// Log retained for a disconnected replica must not block writes on a full disk. Releasing it
+    /// must not affect a connected replica that is catching up.
+    #[test]
+    fn full_disk_releases_the_log_of_disconnected_replicas() {
+        let disk = SimulatedDisk::new(2);
+        let store = open(&disk);
+        let (db, replicas) = (store.db(), store.replicas());
+        replicas.expect(1, Index(1), 0);
+        let mut retention = Retention::default();
+        retention.tick(&store, u64::MAX);
+        for _ in 0..100 {
+            write(db).unwrap();
+        }
+
+        let there = db.applied();
+        replicas.begin(1, 2, "h".into(), 1, there, Index(0));
+        for _ in 0..100 {
+            write(db).unwrap();
+        }
+        db.flush().unwrap();
+        retention.tick(&store, u64::MAX);
+        assert!(!retention.is_short && db.log().first().0 <= 2);
+
+        disk.set_full(true);
+        while write(db).is_ok() {}
+        retention.tick(&store, u64::MAX);
+        assert_eq!((retention.is_short, replicas.needed()), (true, Some(Index(there.0 + 1))));
+        while write(db).is_err() {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        assert!(db.log().first().0 > 2 && db.log().first().0 <= there.0 + 1);
+        store.close().unwrap();
+    }
+}
