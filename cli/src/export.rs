@@ -27,6 +27,10 @@ pub(crate) struct ExportArgs {
     /// An RDB file, or a URL like those of `strandline import`.
     #[arg(value_name = "TARGET")]
     to: String,
+    /// Read the password for the URL from this file, which keeps it out of the list of processes.
+    /// The URL can still name a user, as redis://USER@HOST.
+    #[arg(long, value_name = "FILE")]
+    url_password_file: Option<PathBuf>,
     #[command(flatten)]
     from: Target,
     /// Keep the target server up to date. To switch over, stop writing to Strandline and press
@@ -63,7 +67,11 @@ pub(crate) fn run(args: &ExportArgs) -> ExitCode {
 }
 
 fn export(args: &ExportArgs) -> Result<bool> {
-    let server = Endpoint::parse(&args.to, &args.from.access.certificates)?;
+    let server = Endpoint::parse(
+        &args.to,
+        &args.from.access.certificates,
+        args.url_password_file.as_deref(),
+    )?;
     if server.is_none() && (args.follow || args.merge) {
         let reason = "--follow and --merge need a server, such as redis://127.0.0.1:6379".into();
         return Err(Error::Usage { reason });

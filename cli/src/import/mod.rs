@@ -64,6 +64,10 @@ pub(crate) struct ImportArgs {
     /// with TLS, using --cacert, --cert and --key unless the URL ends with
     /// ?cacert=FILE&cert=FILE&key=FILE.
     source: String,
+    /// Read the password for the URL from this file, which keeps it out of the list of processes.
+    /// The URL can still name a user, as redis://USER@HOST.
+    #[arg(long, value_name = "FILE")]
+    url_password_file: Option<PathBuf>,
     #[command(flatten)]
     target: Target,
     /// Keep applying the source's changes. To switch over, stop writing to the source and press
@@ -124,7 +128,11 @@ pub(crate) fn run(args: &ImportArgs) -> ExitCode {
 }
 
 fn import(args: &ImportArgs) -> Result<Report> {
-    let source = Endpoint::parse(&args.source, &args.target.access.certificates)?;
+    let source = Endpoint::parse(
+        &args.source,
+        &args.target.access.certificates,
+        args.url_password_file.as_deref(),
+    )?;
     if args.follow && source.is_none() {
         let reason = "--follow needs a running source, such as redis://127.0.0.1:6379".into();
         return Err(Error::Usage { reason });
@@ -320,8 +328,11 @@ fn download(args: &Options, nodes: &mut Nodes, copied: Option<&Positions>) -> Re
 
     for _ in 1..DOWNLOADS_MAX {
         match attempt(nodes) {
-            Err(error) if nodes.fail_over(&error) => std::thread::sleep(Duration::from_secs(1)),
+            Err(error) if nodes.fail_over(&error) => {}
             result => return result,
+        }
+        if !nodes.has_met_stranger() {
+            std::thread::sleep(Duration::from_secs(1));
         }
         interrupt::check()?;
     }

@@ -7,7 +7,7 @@
 //! come from any of its [`Nodes`] that has the [`Positions`] of the copy.
 
 use std::collections::VecDeque;
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -64,10 +64,15 @@ impl fmt::Display for Endpoint {
 
 impl Endpoint {
     /// Parses a URL. Returns `None` for the path of a file. TLS uses `certificates`, unless the URL
-    /// names its own.
-    pub(crate) fn parse(text: &str, certificates: &Certificates) -> Result<Option<Endpoint>> {
+    /// names its own. The password is the first line of `password_file`, if that is given.
+    pub(crate) fn parse(
+        text: &str,
+        certificates: &Certificates,
+        password_file: Option<&Path>,
+    ) -> Result<Option<Endpoint>> {
         if !text.contains("://") {
-            return Ok(None);
+            let reason = "--url-password-file needs a URL instead of a file".into();
+            return password_file.map_or(Ok(None), |_| Err(Error::Usage { reason }));
         }
         // The message does not repeat the URL, which may contain a password.
         let invalid = || Error::Usage {
@@ -97,10 +102,15 @@ impl Endpoint {
 
         let decode = |text| percent_decode_str(text).collect::<Vec<u8>>();
         let user = Some(decode(url.username())).filter(|user| !user.is_empty());
-        let login = match url.password() {
-            Some(password) => Some(Login { user, password: decode(password) }),
+        let login = match (url.password(), password_file) {
+            (Some(_), Some(_)) => {
+                let reason = "leave the password out of the URL, or leave out --url-password-file";
+                return Err(Error::Usage { reason: reason.into() });
+            }
+            (Some(password), None) => Some(Login { user, password: decode(password) }),
+            (None, Some(path)) => Some(Login { user, password: read_password(path)? }),
             // As in redis-cli, a single word is the password.
-            None => user.map(|password| Login { user: None, password }),
+            (None, None) => user.map(|password| Login { user: None, password }),
         };
 
         let tls = has_tls.then(|| files.load()).transpose()?;
@@ -169,16 +179,26 @@ impl Endpoint {
     }
 }
 
+/// Returns the first line of a file.
+fn read_password(path: &Path) -> Result<Vec<u8>> {
+    let failed = |source| Error::Path { operation: "read", path: path.into(), source };
+    let file = fs::File::open(path).map_err(failed)?;
+    let text = io::read_to_string(file.take(LINE_LEN_MAX as u64)).map_err(failed)?;
+    Ok(text.lines().next().unwrap_or_default().into())
+}
+
 /// The nodes through which a source can be reached. Only a Strandline cluster has several.
 pub(super) struct Nodes {
     /// The node in use comes first. This is never empty.
     endpoints: VecDeque<Endpoint>,
     cluster_id: Option<String>,
+    /// How many nodes in a row have answered that they belong to another cluster, or to none.
+    strangers: usize,
 }
 
 impl Nodes {
     pub(super) fn new(given: &Endpoint) -> Nodes {
-        Nodes { endpoints: [given.clone()].into(), cluster_id: None }
+        Nodes { endpoints: [given.clone()].into(), cluster_id: None, strangers: 0 }
     }
 
     pub(super) fn current(&self) -> &Endpoint {
@@ -206,10 +226,12 @@ impl Nodes {
     }
 
     /// Connects to the current node.
-    pub(super) fn connect(&self) -> Result<Destination> {
+    pub(super) fn connect(&mut self) -> Result<Destination> {
+        let strangers = std::mem::take(&mut self.strangers);
         let node = Destination::of_source(self.current())?;
         // The address may have gone to another server, whose keys must not replace the copy.
         if self.cluster_id.is_some() && node.field("cluster_id") != self.cluster_id.as_deref() {
+            self.strangers = strangers + 1;
             let reason = format!(
                 "{} no longer belongs to the cluster that was copied; {COPY_IS_KEPT}",
                 self.current()
@@ -219,11 +241,16 @@ impl Nodes {
         Ok(node)
     }
 
+    /// Returns whether the last node that was tried has left the cluster.
+    pub(super) fn has_met_stranger(&self) -> bool {
+        self.strangers > 0
+    }
+
     /// Moves on to the next node, and returns whether another attempt can succeed after `error`.
     pub(super) fn fail_over(&mut self, error: &Error) -> bool {
         self.endpoints.rotate_left(1);
         match error {
-            Error::Resync { .. } => true,
+            Error::Resync { .. } => self.strangers < self.endpoints.len(),
             Error::Connection { .. } => self.endpoints.len() > 1,
             _ => false,
         }
@@ -420,8 +447,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_file_gives_the_password_that_a_url_lacks() {
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        file.write_all(b"p@ss\n").unwrap();
+        let parse = |text| Endpoint::parse(text, &Certificates::default(), Some(file.path()));
+
+        for (url, user) in [("redis://db", None), ("redis://u@db", Some(b"u".to_vec()))] {
+            let login = parse(url).unwrap().unwrap().options.login;
+            assert_eq!(login, Some(Login { user, password: b"p@ss".into() }));
+        }
+        assert!(parse("redis://u:p@db").is_err() && parse("dump.rdb").is_err());
+    }
+
+    #[test]
     fn a_url_gives_an_address_and_credentials() {
-        let parse = |text| Endpoint::parse(text, &Certificates::default());
+        let parse = |text| Endpoint::parse(text, &Certificates::default(), None);
         assert!(parse("dump.rdb").unwrap().is_none());
         for (url, address, user, password) in [
             ("redis://db", "db:6379", None, None),

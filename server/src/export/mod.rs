@@ -19,7 +19,7 @@ mod position;
 
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use strandline_node::clock;
@@ -44,6 +44,9 @@ const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long a node waits for an entry that an export has copied from another node a moment ago.
 const COPIED_TIMEOUT: Duration = Duration::from_secs(2);
+/// A receiver reports a higher offset about once a second, because it also applies the `PING`s.
+/// After this long without one, the bytes that it accepts no longer count as progress.
+const APPLIED_WITHIN: Duration = Duration::from_secs(3);
 /// The bytes that are handed from the reading thread to the connection at a time.
 const PIECE_LEN: usize = 256 << 10;
 
@@ -70,6 +73,8 @@ impl Write for Pieces {
 struct Requests {
     bytes: Vec<u8>,
     has_acknowledged: bool,
+    /// The offset that it has applied and the time of that report, once it is above 0.
+    applied: Option<(u64, Instant)>,
     wants_acknowledgement: bool,
     /// The databases and names of the keys that it needs whole.
     missing: Vec<(usize, Vec<u8>)>,
@@ -113,13 +118,20 @@ pub(crate) struct Export {
 
 impl Takeover for Export {
     fn run(self: Box<Self>, socket: Socket<'_>) -> Streaming<'_> {
-        Box::pin(async move { Exporter { socket }.stream_rdb(*self).await })
+        let progressed_us = Arc::new(AtomicU64::new(clock::steady_us()));
+        let mut exporter = Exporter { socket, progressed_us, is_stuck: false };
+        Box::pin(async move { exporter.stream_rdb(*self).await })
     }
 }
 
 /// Sends the keys and their changes to one receiver.
 struct Exporter<'a> {
     socket: Socket<'a>,
+    /// The time of the last progress on the steady clock, which the monitor watches.
+    progressed_us: Arc<AtomicU64>,
+    /// Whether the receiver has stopped applying the stream. `strandline export` goes on accepting
+    /// it when its target hangs.
+    is_stuck: bool,
 }
 
 impl Exporter<'_> {
@@ -138,6 +150,7 @@ impl Exporter<'_> {
         };
 
         self.socket.core.stats.full_syncs.fetch_add(1, Ordering::Relaxed);
+        sources.iter().for_each(|source| source.store.watch_export(&self.progressed_us));
 
         // The size is not known in advance, so a random marker ends the file.
         let marker = format!("{:040x}", random_id());
@@ -304,6 +317,10 @@ impl Exporter<'_> {
             if !read.is_ok_and(|len| len > 0) {
                 return Ok(false);
             }
+            // Redis sends empty lines while it loads the file.
+            if !requests.has_acknowledged {
+                self.note_progress();
+            }
 
             loop {
                 let mut parser = Parser::new();
@@ -314,6 +331,12 @@ impl Exporter<'_> {
                     Parsed::Request(len) => {
                         let args = parser.args(&requests.bytes);
                         requests.has_acknowledged |= args.is(1, "ack");
+                        if args.is(1, "ack")
+                            && let Some(offset) = args.get(2).and_then(parse_unsigned)
+                            && offset > requests.applied.map_or(0, |(before, _)| before)
+                        {
+                            requests.applied = Some((offset, Instant::now()));
+                        }
                         requests.wants_acknowledgement |= args.is(1, "getack");
                         if args.len() == 4
                             && args.is(1, "resend")
@@ -328,6 +351,7 @@ impl Exporter<'_> {
             }
         }
 
+        self.is_stuck = requests.applied.is_some_and(|(_, at)| at.elapsed() > APPLIED_WITHIN);
         Ok(true)
     }
 
@@ -352,6 +376,14 @@ impl Exporter<'_> {
 
     async fn send_piece(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.socket.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
-        self.socket.send(bytes).await
+        self.socket.send(bytes).await?;
+        self.note_progress();
+        Ok(())
+    }
+
+    fn note_progress(&self) {
+        if !self.is_stuck {
+            self.progressed_us.store(clock::steady_us(), Ordering::Relaxed);
+        }
     }
 }

@@ -30,7 +30,7 @@ const GARBAGE_BYTES_MIN: u64 = 256 << 20;
 /// The log may exceed what is retained for replicas by this much. It covers the entries that are
 /// not flushed yet.
 const LOG_SLACK_BYTES: u64 = 4 << 30;
-/// A full sync may retain this many times `retention-bytes-max`.
+/// A snapshot or a full sync may retain this many times `retention-bytes-max`, plus twice the data.
 const RETENTION_FACTOR_MAX: u64 = 4;
 
 /// The state of one backlog at one moment.
@@ -143,7 +143,8 @@ fn storage(monitor: &Monitor, store: &Store) -> [Reading; 3] {
 
     let retained_max =
         monitor.core.config().retention_bytes_max.saturating_mul(RETENTION_FACTOR_MAX);
-    let must_trim = log.live_bytes > retained_max.saturating_add(LOG_SLACK_BYTES);
+    let data = engine.levels.iter().map(|level| level.bytes).sum::<u64>() + engine.values.bytes;
+    let must_trim = log.live_bytes > retained_max.saturating_add(2 * data + LOG_SLACK_BYTES);
     [
         Reading::of_bytes("compaction", engine.sealed_bytes + level_0.bytes, must_compact, worked),
         Reading::of_bytes("value-garbage", garbage, must_collect, worked),
@@ -172,10 +173,12 @@ fn snapshots(monitor: &Monitor, store: &Store) -> Reading {
     Reading::of_bytes("snapshots", left, is_running, Some(left))
 }
 
-/// Reads the changes that exports have yet to send. A receiver that stalls is disconnected.
+/// Reads the changes that exports have yet to send. The slowest export decides about the progress.
 fn exports(store: &Store) -> Reading {
     let len = store.redis().unexported_len() as u64;
-    Reading::of_bytes("exports", len, len > 0, None)
+    let progressed_us = store.exports_progressed_us();
+    let age = progressed_us.map(|us| Duration::from_micros(clock::steady_us().saturating_sub(us)));
+    Reading { age, ..Reading::of_bytes("exports", len, age.is_some(), progressed_us) }
 }
 
 /// Reads the time for which writes have not been archived. The backups raise their own alerts.

@@ -116,11 +116,19 @@ fn copy_directory(from: &Path, to: &Path) {
     assert!(clean_command("cp").arg("-a").args([from, to]).status().unwrap().success());
 }
 
+/// Returns how many connections a server has accepted.
+fn connections(node: &Node) -> u32 {
+    let stats = node.ask("info stats");
+    let after = stats.split_once("total_connections_received:").unwrap().1;
+    after.lines().next().unwrap().parse().unwrap()
+}
+
 /// Regression: the export emptied the target, which was the last copy.
 #[test]
 fn an_export_leaves_its_copy_alone_if_the_source_has_lost_writes() {
     // Each case says whether the source is a cluster, and whether it is rolled back or emptied.
-    for (is_cluster, is_rolled_back) in [(false, false), (false, true), (true, true)] {
+    for (is_cluster, is_rolled_back) in [(false, false), (false, true), (true, false), (true, true)]
+    {
         let mut source = if is_cluster { Node::start("") } else { standalone() };
         let target = standalone();
         let old = Directory::new();
@@ -145,12 +153,19 @@ fn an_export_leaves_its_copy_alone_if_the_source_has_lost_writes() {
             copy_directory(&old.0, &source.dir.0);
         }
         source.restart();
+        if is_cluster && !is_rolled_back {
+            source.run("cluster addslotsrange 0 16383");
+        }
         (0..20).for_each(|_| source.client().await_answer("set other 1", "OK"));
+        let connections_before = connections(&source);
         export.signal(Signal::CONT);
 
         let messages = export.await_failure();
         assert!(messages.contains("last copy"), "{messages}");
         assert_eq!([target.ask("mget early late"), target.ask("dbsize")], ["2 1", "2"]);
+
+        // A cluster with another id used to be asked again for a minute.
+        assert!(connections(&source) - connections_before < 60);
     }
 }
 
@@ -170,6 +185,25 @@ fn an_export_continues_after_a_restart_of_the_source() {
     export.await_following();
     assert_eq!(target.ask("keys *"), "kept");
     export.end(Signal::INT, 0);
+}
+
+/// The export keeps reading its stream while its target hangs, and another export is healthy.
+#[test]
+fn an_export_whose_target_hangs_makes_no_progress() {
+    let [source, hung, healthy] = [(); 3].map(|()| standalone());
+    let _exports = [&hung, &healthy].map(|target| Export::start(WITH_HANGUP, source.port, target));
+    source.run("set a 1");
+    hung.client().await_answer("get a", "1");
+    hung.run("client pause 600000 write");
+    source.run("set a 2");
+
+    let age_ms = || {
+        let status: serde_json::Value = serde_json::from_str(&source.ask("status")).ok()?;
+        let backlogs = status["nodes"][0]["report"]["backlogs"].as_array()?;
+        let exports = backlogs.iter().find(|backlog| backlog["name"] == "exports")?;
+        Some(exports["age_ms"].to_string())
+    };
+    await_answer("the age", age_ms, |age_ms| age_ms.parse::<u64>().unwrap() > 2000);
 }
 
 /// Returns how often a server has run a command.

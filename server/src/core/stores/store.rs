@@ -1,7 +1,8 @@
 //! One replica's data: a group that runs the Redis state machine.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use strandline_engine::{Db, EntryHeader, EntryKind, Index, View};
@@ -41,6 +42,8 @@ pub struct Store {
     dir: PathBuf,
     /// The backlogs that are not empty, and when they were measured.
     deletions: Mutex<(Vec<Deletion>, Instant)>,
+    /// The time of the last progress of each running export, in microseconds of the steady clock.
+    exports: Mutex<Vec<Weak<AtomicU64>>>,
 }
 
 impl Store {
@@ -53,7 +56,16 @@ impl Store {
         dir: PathBuf,
     ) -> Store {
         let deletions = Mutex::new((Vec::new(), Instant::now()));
-        Store { group, database, redis, role: None, disk, dir, deletions }
+        Store {
+            group,
+            database,
+            redis,
+            role: None,
+            disk,
+            dir,
+            deletions,
+            exports: Mutex::default(),
+        }
     }
 
     /// Makes this the store of a standalone server with the given role.
@@ -176,6 +188,19 @@ impl Store {
     pub fn set_deletions(&self, deletions: Vec<Deletion>) {
         *self.deletions.lock().unwrap_or_else(PoisonError::into_inner) =
             (deletions, Instant::now());
+    }
+
+    /// Registers an export, until it drops the time of its last progress.
+    pub(crate) fn watch_export(&self, progressed_us: &Arc<AtomicU64>) {
+        let mut exports = self.exports.lock().unwrap_or_else(PoisonError::into_inner);
+        exports.retain(|export| export.strong_count() > 0);
+        exports.push(Arc::downgrade(progressed_us));
+    }
+
+    /// Returns the time since which some running export has made no progress, on the steady clock.
+    pub(crate) fn exports_progressed_us(&self) -> Option<u64> {
+        let exports = self.exports.lock().unwrap_or_else(PoisonError::into_inner);
+        exports.iter().filter_map(Weak::upgrade).map(|time| time.load(Ordering::Relaxed)).min()
     }
 
     /// The role of the store of a standalone server.
