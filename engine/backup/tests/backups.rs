@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -108,15 +108,26 @@ fn with_each_fault<T>(
     }
 }
 
-#[test]
-fn an_archiver_whose_backups_were_pruned_asks_for_a_new_backup() {
-    let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
+/// Returns an empty store with a backup on each of two timelines, the archiver of the older one,
+/// and the path of its head.
+fn two_timelines() -> (Db, Arc<SimulatedDisk>, Archiver, PathBuf) {
+    let db = open(&SimulatedDisk::new(1));
+    let target = SimulatedDisk::new(2);
     let mut scheduled = archiver(&db, &target);
     scheduled.backup(&Progress::default()).unwrap();
+    let heads = Path::new("/backups/store-1/group-1/heads");
+    let head = heads.join(&target.list(heads).unwrap()[0]);
+
     // The name of a backup has its time in milliseconds.
     std::thread::sleep(std::time::Duration::from_millis(5));
     // The log is empty, so a second archiver starts a timeline of its own.
     archiver(&db, &target).backup(&Progress::default()).unwrap();
+    (db, target, scheduled, head)
+}
+
+#[test]
+fn an_archiver_whose_backups_were_pruned_asks_for_a_new_backup() {
+    let (db, target, mut scheduled, _) = two_timelines();
     archive(&target).prune(1, false, &Progress::default()).unwrap();
     write(&db, 0..1);
     assert!(matches!(scheduled.archive_log(), Err(Error::Gap(_))));
@@ -125,14 +136,8 @@ fn an_archiver_whose_backups_were_pruned_asks_for_a_new_backup() {
 
 #[test]
 fn a_corrupt_head_does_not_hide_the_newest_log() {
-    let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
-    let mut scheduled = archiver(&db, &target);
-    scheduled.backup(&Progress::default()).unwrap();
-    let heads = Path::new("/backups/store-1/group-1/heads");
-    let head = heads.join(&target.list(heads).unwrap()[0]);
-    std::thread::sleep(std::time::Duration::from_millis(5));
-    // The newest backup is on a second timeline, but the log continues on the first.
-    archiver(&db, &target).backup(&Progress::default()).unwrap();
+    // The newest backup is on the second timeline, but the log continues on the first.
+    let (db, target, mut scheduled, head) = two_timelines();
     write(&db, 0..1);
     scheduled.archive_log().unwrap();
     target.corrupt(&head, 20, b"!");
