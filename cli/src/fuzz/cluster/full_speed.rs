@@ -4,6 +4,8 @@
 //! set of keys. The live data therefore has a fixed size, and so must everything else. The phase
 //! fails if the median of a series in its last third is clearly above that in its middle third, or
 //! if deletion stays behind.
+//!
+//! If the faults include `wipe`, one node first loses its disk and must be rebuilt under that load.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,7 +16,7 @@ use strandline_client::{Cause, Connection, Failure, Reply};
 use strandline_wal::disk::simulated::Random;
 
 use super::check::Anomaly;
-use super::nemesis::{Nemesis, Step, Stop};
+use super::nemesis::{Fault, Nemesis, Step, Stop};
 use super::nodes::{Endpoints, Nodes, RESOURCES};
 
 /// Each workload has this many clients, whose keys are in different slots.
@@ -48,7 +50,7 @@ enum Workload {
     Overwrites,
 }
 
-/// What the last third of a series must satisfy.
+/// The condition that the last third of a series must satisfy.
 #[derive(Clone, Copy, Debug)]
 enum Bound {
     /// It exceeds the middle third by no more than an eighth and this much.
@@ -65,8 +67,6 @@ struct Curves(BTreeMap<String, (Bound, Vec<u64>)>);
 pub(super) fn run(nemesis: &mut Nemesis<'_>, time: Duration, mut random: Random) -> Step {
     use Workload::*;
 
-    nemesis.bar.set_message("writing at full speed");
-    nemesis.bar.set_length((nemesis.history.now() + time).as_secs());
     let endpoints = nemesis.nodes.endpoints();
     let is_stopped = &AtomicBool::new(false);
     let workloads = [ExpiringKeys, ExpiringLists, Queue, Overwrites].repeat(CLIENTS_PER_WORKLOAD);
@@ -78,7 +78,7 @@ pub(super) fn run(nemesis: &mut Nemesis<'_>, time: Duration, mut random: Random)
         });
         let clients: Vec<_> = clients.collect();
 
-        let curves = observe(nemesis, time);
+        let curves = rebuild(nemesis, time).and_then(|()| observe(nemesis, time));
         is_stopped.store(true, Ordering::Relaxed);
         (curves, clients.into_iter().all(|client| client.join().expect("it does not panic")))
     });
@@ -92,7 +92,21 @@ pub(super) fn run(nemesis: &mut Nemesis<'_>, time: Duration, mut random: Random)
     nemesis.await_health()
 }
 
+/// Wipes a node after a tenth of `time`, and waits until it has caught up.
+fn rebuild(nemesis: &mut Nemesis<'_>, time: Duration) -> Step {
+    if !nemesis.faults.contains(&Fault::Wipe) {
+        return Ok(());
+    }
+    nemesis.bar.set_message("writing at full speed");
+    nemesis.sleep(time / 10)?;
+    nemesis.fail(Fault::Wipe)?;
+    nemesis.await_health()
+}
+
 fn observe(nemesis: &mut Nemesis<'_>, time: Duration) -> Step<Curves> {
+    nemesis.bar.set_message("writing at full speed");
+    nemesis.bar.set_length((nemesis.history.now() + time).as_secs());
+
     let began = Instant::now();
     let mut curves = Curves::default();
     while began.elapsed() < time {

@@ -160,6 +160,10 @@ fn run_with(args: &ClusterArgs, soak: Option<&SoakArgs>) -> Result<bool> {
     if let Some(page) = page {
         report.write_page(page)?;
     }
+    if let Some(path) = soak.and_then(SoakArgs::charts) {
+        let failed = |source| Error::Path { operation: "write", path: path.into(), source };
+        std::fs::write(path, report.charts()).map_err(failed)?;
+    }
     Ok(report.findings.is_empty())
 }
 
@@ -198,7 +202,7 @@ fn test(
     let time = Duration::from_secs(args.seconds);
     let (attacked, samples) = std::thread::scope(|scope| {
         let (running, stop) = std::sync::mpsc::channel();
-        let interval = SAMPLE_INTERVAL_MIN.max(time / SAMPLES);
+        let interval = SAMPLE_INTERVAL_MIN.max(soak.map_or(time, SoakArgs::time) / SAMPLES);
         let watch = move || watch_usage(sandbox.path(), history, interval, &stop);
         let watcher = soak.map(|_| scope.spawn(watch));
 

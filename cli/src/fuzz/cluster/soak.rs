@@ -7,7 +7,7 @@
 //!
 //! A restart hides a leak, so the processes of the second half of the run live until its end.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
@@ -49,6 +49,9 @@ pub(crate) struct SoakArgs {
     /// resources and the backlogs level off. 0 skips this.
     #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u64).range(..=SECONDS_MAX))]
     full_speed: u64,
+    /// Write the charts of the use of resources as an image.
+    #[arg(long, value_name = "FILE.svg")]
+    charts: Option<PathBuf>,
     #[command(flatten)]
     common: CommonArgs,
     /// Switch on the deliberate bug with this number in the nodes.
@@ -76,6 +79,15 @@ pub(in crate::fuzz) fn run(soak: &SoakArgs) -> Result<bool> {
 impl SoakArgs {
     pub(super) fn command(&self) -> String {
         format!("strandline fuzz soak --mib {} --full-speed {}", self.mib, self.full_speed)
+    }
+
+    pub(super) fn charts(&self) -> Option<&Path> {
+        self.charts.as_deref()
+    }
+
+    /// Returns the time at full speed and under faults.
+    pub(super) fn time(&self) -> Duration {
+        Duration::from_secs(self.full_speed + self.seconds)
     }
 
     pub(super) fn pace(&self) -> Pace {

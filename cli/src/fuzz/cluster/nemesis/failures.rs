@@ -14,7 +14,7 @@ const ISOLATION: Duration = Duration::from_millis(300);
 
 impl Nemesis<'_> {
     /// Injects a failure, lets it last, and undoes it.
-    pub(super) fn fail(&mut self, fault: Fault) -> Step {
+    pub(in crate::fuzz::cluster) fn fail(&mut self, fault: Fault) -> Step {
         let ids = self.victims();
         let time = Duration::from_millis(DURATIONS_MS[self.random.index(DURATIONS_MS.len())]);
         match fault {

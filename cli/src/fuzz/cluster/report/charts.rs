@@ -1,6 +1,6 @@
 //! Draws the use of resources and the p99 latency over time, one chart below the other.
 //!
-//! The result needs no style sheet, so it can be cut out of the page and used as a file.
+//! The result needs no style sheet, so it is also a file of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -123,7 +123,7 @@ impl Report {
         body += "</div>\n";
         if !self.samples.is_empty() {
             body += "<h2>Resources</h2>\n";
-            body += &charts::draw(&self.samples, &self.operations, &self.events);
+            body += &self.charts();
             body += &page::table(&self.usage_table());
         }
 
@@ -140,6 +140,11 @@ impl Report {
             );
         }
         file.write(&self.title(), include_str!("page.css"), &body)
+    }
+
+    /// Returns the charts of a soak test as an SVG image.
+    pub(super) fn charts(&self) -> String {
+        charts::draw(&self.samples, &self.operations, &self.events)
     }
 
     fn title(&self) -> String {
