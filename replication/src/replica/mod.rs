@@ -322,6 +322,12 @@ impl Replica {
         self.core.pipeline.is_stalled() && !self.core.consensus.has_stalled_long()
     }
 
+    /// Whether a driver should hold proposals back until the next tick, so that the collection of
+    /// garbage in value files keeps up with them. That holds for at most nine ticks in a row.
+    pub fn is_collecting_garbage(&self) -> bool {
+        self.retention.is_collecting()
+    }
+
     /// Whether proposals that may add data are refused for lack of disk space, or soon will be.
     pub(crate) fn is_short_of_space(&self) -> bool {
         self.db().reserve().is_some_and(|reserve| reserve.is_low()) || self.is_quorum_full()
